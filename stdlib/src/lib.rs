@@ -69,6 +69,38 @@ const ALGORITHMS: &[(&str, &str)] = &[
     ("distill", include_str!("../../algorithms/distill.rlhf")),
 ];
 
+/// The rows that the programs read, by the paths that they write.
+const DATA: &[(&str, &str)] = &[
+    (
+        "data/demos.jsonl",
+        include_str!("../../algorithms/data/demos.jsonl"),
+    ),
+    (
+        "data/demos.held.jsonl",
+        include_str!("../../algorithms/data/demos.held.jsonl"),
+    ),
+    (
+        "data/labels.jsonl",
+        include_str!("../../algorithms/data/labels.jsonl"),
+    ),
+    (
+        "data/pairs.jsonl",
+        include_str!("../../algorithms/data/pairs.jsonl"),
+    ),
+    (
+        "data/pairs.held.jsonl",
+        include_str!("../../algorithms/data/pairs.held.jsonl"),
+    ),
+    (
+        "data/sums.jsonl",
+        include_str!("../../algorithms/data/sums.jsonl"),
+    ),
+    (
+        "data/sums.held.jsonl",
+        include_str!("../../algorithms/data/sums.held.jsonl"),
+    ),
+];
+
 /// The text of a module such as `std.kl`.
 pub fn module(path: &str) -> Option<&'static str> {
     MODULES
@@ -85,4 +117,9 @@ pub fn modules() -> &'static [&'static str] {
 /// The shipped programs: name and text.
 pub fn algorithms() -> &'static [(&'static str, &'static str)] {
     ALGORITHMS
+}
+
+/// The data files of the shipped programs: path and text.
+pub fn data() -> &'static [(&'static str, &'static str)] {
+    DATA
 }

@@ -27,6 +27,7 @@ mod replace;
 mod report;
 mod rundir;
 mod shell;
+mod shipped_data;
 mod terminal;
 mod watch;
 

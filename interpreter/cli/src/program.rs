@@ -8,6 +8,7 @@ use rlhf_lang::graph::Const;
 pub use rlhf_text::files::{find, nearest, within};
 
 use crate::outcome::{Outcome, Stop};
+use crate::shipped_data;
 
 /// Params and their values, as given.
 pub type Overrides = Vec<(String, String)>;
@@ -53,7 +54,7 @@ impl Program {
             name: format!("{word}.rlhf"),
             stem: word.into(),
             text: text.into(),
-            folder: PathBuf::from("."),
+            folder: shipped_data::folder(text),
             file: None,
             libraries: vec![],
         })

@@ -1,7 +1,8 @@
 //! The directory of a run and its manifest.
 
-use std::fs::File;
+use std::fs::Permissions;
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -12,7 +13,7 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
 use crate::outcome::{Outcome, Stop};
-use crate::program::Program;
+use crate::program::{self, Program};
 
 /// The libtorch that ranks are built for.
 const LIBTORCH: &str = "2.11";
@@ -216,17 +217,17 @@ impl Manifest {
     }
 }
 
-/// Writes a file of the directory as a whole, or leaves what was there.
+/// Writes a file as a whole, or leaves what was there. Several processes may do so at once, and a link is replaced, not
+/// followed.
 pub fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let fresh = path.with_extension("new");
-    let write = |mut file: File| file.write_all(bytes).and_then(|()| file.sync_all());
-    let written = File::create(&fresh).and_then(write);
-    let placed = written.and_then(|()| std::fs::rename(&fresh, path));
-    if placed.is_err() {
-        // A part of it would only take the space that is missing.
-        let _ = std::fs::remove_file(&fresh);
-    }
-    placed
+    // The user's umask decides, as for any other file.
+    let mut fresh = tempfile::Builder::new()
+        .permissions(Permissions::from_mode(0o666))
+        .tempfile_in(program::parent(path))?;
+    fresh.as_file_mut().write_all(bytes)?;
+    fresh.as_file().sync_all()?;
+    fresh.persist(path)?;
+    Ok(())
 }
 
 /// The SHA-256 digest of a text, in hexadecimal digits.

@@ -56,10 +56,19 @@ fn a_profile_of_gpus_that_are_not_there_says_so() {
 #[test]
 fn shipped_programs_are_checked_by_name() {
     let scene = Scene::new();
-    // Their data is looked for in the working directory, where it is not.
+    for (name, _) in rlhf_stdlib::algorithms() {
+        let ran = scene.rlhf(&["check", name]);
+        assert_eq!(ran.code, 0, "{name}: {}", ran.err);
+    }
+    assert!(!scene.exists("data"));
+}
+
+#[test]
+fn data_in_the_working_directory_comes_before_the_shipped_data() {
+    let scene = Scene::new();
+    scene.write("data/sums.jsonl", "{\"mine\": 1}\n");
     let ran = scene.rlhf(&["check", "grpo"]);
-    assert!(ran.err.contains("grpo.rlhf"), "{}", ran.err);
-    assert!(!ran.err.contains("no file `grpo`"), "{}", ran.err);
+    assert!(ran.code == 1 && ran.err.contains("mine"), "{}", ran.err);
 }
 
 #[test]

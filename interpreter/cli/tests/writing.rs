@@ -283,7 +283,7 @@ fn new_copies_a_shipped_program_and_names_the_data_it_expects() {
         ran.out
     );
     assert!(
-        ran.out.contains("data/sums.jsonl  is expected"),
+        ran.out.contains("data/sums.jsonl  a copy of"),
         "{}",
         ran.out
     );

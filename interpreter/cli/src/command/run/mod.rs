@@ -34,6 +34,7 @@ use crate::planning;
 use crate::program::{self, Program};
 use crate::report::{self, Format};
 use crate::rundir::{self, Facts, Manifest};
+use crate::shipped_data;
 use crate::terminal::{Mode, Terminal, number};
 use crate::watch;
 use follow::Start;
@@ -129,6 +130,9 @@ impl Examined {
         let resumed = args.resume.as_deref().filter(|_| first);
         let lock = resumed.map(earlier::alone).transpose()?;
         let earlier = Earlier::of(args)?;
+        if let Some(Earlier { program, .. }) = &earlier {
+            shipped_data::restore(&program.text, &program.folder);
+        }
         let device = match (args.device, &earlier) {
             (None, Some(earlier)) => earlier.job.device,
             (device, _) => device.map_or(Device::Cpu, Device::from),
