@@ -2,8 +2,8 @@
 # Everything lives inside the checkout: .venv (Python packages), target (build), .cache (logs). Models are in the cache
 # of Hugging Face.
 #
-# LIBTORCH set by the user wins: the build links that libtorch. With RLHF_PYTHON set as well there is
-# nothing left to take from .venv, so it is not made.
+# LIBTORCH set by the user wins: the build links that libtorch. `./rlhf` then makes no .venv, nor does `./test`
+# if RLHF_PYTHON is set as well.
 #
 # Written for bash 3.2. A call that finds everything in place forks one process, `find`.
 
@@ -12,6 +12,7 @@ logs="$root/.cache/setup"
 target="${CARGO_TARGET_DIR:-$root/target}"
 case "$target" in /*) ;; *) target="$root/$target" ;; esac
 requirements="$root/setup/requirements.txt"
+small_requirements="$root/setup/requirements-small.txt"
 sources=(Cargo.toml Cargo.lock lang stdlib kernels interpreter algorithms)
 user_libtorch="${LIBTORCH:-}"
 user_python="${RLHF_PYTHON:-}"
@@ -92,28 +93,37 @@ find_python() {
     return 1
 }
 
-# The stamp holds the requirements that were installed; it is written last, so an interrupted set-up
-# starts again where pip left off.
-venv_is_ready() {
-    local torch=("$venv"/lib/python3.*/site-packages/torch/lib)
-    [ -x "$venv/bin/python" ] && [ -d "${torch[0]}" ] && [ -f "$venv/.installed" ] &&
-        [ "$(<"$venv/.installed")" = "$(<"$requirements")" ]
+has_gpu() { [ -e /dev/nvidiactl ] || [ -e /dev/dxg ]; }
+
+# A stamp holds the requirements that were installed. It is written last, so an interrupted set-up starts again where pip
+# left off.
+is_installed() { # environment, requirements
+    [ -x "$1/bin/python" ] && [ -f "$1/.installed" ] && [ "$(<"$1/.installed")" = "$(<"$2")" ]
 }
 
-# Sets RLHF_PYTHON and LIBTORCH, making .venv first when it is not there.
-ensure_python() {
-    if [ -z "$user_libtorch" ] || [ -z "$user_python" ]; then
-        venv_is_ready || make_venv
-    fi
-    export RLHF_PYTHON="${user_python:-$venv/bin/python}"
+has_packages() { # small | whole
+    local torch=("$venv"/lib/python3.*/site-packages/torch/lib)
+    [ -d "${torch[0]}" ] || return 1
+    is_installed "$venv" "$requirements" || { [ "$1" = small ] && is_installed "$venv" "$small_requirements"; }
+}
+
+# Sets LIBTORCH, installing no more than this machine needs to train.
+ensure_libtorch() {
     export LIBTORCH="$user_libtorch"
-    if [ -z "$LIBTORCH" ]; then
-        local found=("$venv"/lib/python3.*/site-packages/torch)
-        LIBTORCH="${found[0]}"
-    fi
+    if [ -n "$LIBTORCH" ]; then return; fi
+    if has_gpu; then ensure_packages whole; else ensure_packages small; fi
+    local found=("$venv"/lib/python3.*/site-packages/torch)
+    LIBTORCH="${found[0]}"
     # Without this name a CUDA toolkit of the system would be taken first, whose PTX the driver may not know.
     local nvrtc="${LIBTORCH%/torch}/nvidia/cu13/lib/libnvrtc.so"
-    if [ -z "$user_libtorch" ] && [ -e "$nvrtc.13" ] && [ ! -e "$nvrtc" ]; then ln -s libnvrtc.so.13 "$nvrtc"; fi
+    if [ -e "$nvrtc.13" ] && [ ! -e "$nvrtc" ]; then ln -s libnvrtc.so.13 "$nvrtc"; fi
+}
+
+# Sets LIBTORCH, and RLHF_PYTHON to a Python that imports torch and transformers.
+ensure_python() {
+    if [ -z "$user_libtorch" ] || [ -z "$user_python" ]; then ensure_packages whole; fi
+    export RLHF_PYTHON="${user_python:-$venv/bin/python}"
+    ensure_libtorch
 }
 
 lock_descriptor_9='
@@ -125,25 +135,40 @@ except BlockingIOError:
     fcntl.flock(9, fcntl.LOCK_EX)
 '
 
-make_venv() {
+ensure_packages() { # small | whole
+    if has_packages "$1"; then return; fi
     require python
     mkdir -p "$logs"
     # The lock belongs to descriptor 9, so it lasts after the process that takes it, to the end of this block.
     {
         "$base_python" -c "$lock_descriptor_9"
-        venv_is_ready || install_packages
+        if has_packages "$1"; then
+            return
+        elif [ "$1" = small ]; then
+            install "libtorch (560 MB, once)" "$venv" "$small_requirements" --no-deps --no-compile
+        else
+            install "PyTorch and what goes with it (about 3 GB, once)" "$venv" "$requirements"
+        fi
     } 9>"$logs/lock"
 }
 
-install_packages() {
-    rm -f "$venv/.installed"
-    if ! "$venv/bin/python" -m pip --version >/dev/null 2>&1; then
-        step "making a Python environment in .venv" venv "$base_python" -m venv --clear "$venv" || exit 1
-    fi
-    local pip=("$venv/bin/python" -m pip install --disable-pip-version-check --no-input)
-    step "installing PyTorch and what goes with it into .venv (about 3 GB, once)" packages \
-        "${pip[@]}" -r "$requirements" || exit 1
-    printf '%s' "$(<"$requirements")" >"$venv/.installed"
+make_environment() { # environment, Python
+    if "$1/bin/python" -m pip --version >/dev/null 2>&1; then return; fi
+    step "making a Python environment in ${1##*/}" venv "$2" -m venv --clear "$1" || exit 1
+}
+
+install() { # what, environment, requirements, options of pip…
+    local what="$1" environment="$2" list="$3" package
+    shift 3
+    rm -f "$environment/.installed"
+    make_environment "$environment" "$base_python"
+    # pip takes a package that it was interrupted in for installed. INSTALLER is written when all its files are there.
+    for package in "$environment"/lib/python3.*/site-packages/*.dist-info; do
+        if [ ! -f "$package/INSTALLER" ]; then rm -rf "$package"; fi
+    done
+    step "installing $what into ${environment##*/}" packages \
+        "$environment/bin/python" -m pip install --disable-pip-version-check --no-input "$@" -r "$list" || exit 1
+    printf '%s' "$(<"$list")" >"$environment/.installed"
 }
 
 # Sets RLHF_SMOLLM2 to the model that tests and measurements read, downloading it first where it is not in the cache.

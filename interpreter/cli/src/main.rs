@@ -23,6 +23,7 @@ mod placement;
 mod planning;
 mod profiles;
 mod program;
+mod python;
 mod replace;
 mod report;
 mod rundir;

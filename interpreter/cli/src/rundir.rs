@@ -12,11 +12,9 @@ use rlhf_plan::launch::Device;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
+use crate::launch::LIBTORCH;
 use crate::outcome::{Outcome, Stop};
 use crate::program::{self, Program};
-
-/// The libtorch that ranks are built for.
-const LIBTORCH: &str = "2.11";
 
 /// The folder in a run directory for what belongs to ranks other than 0.
 pub const RANKS: &str = "ranks";

@@ -30,7 +30,7 @@ use rlhf_lang::source::Sources;
 use rlhf_text::{Tokens, files};
 use serde::Serialize;
 
-use crate::launch;
+use crate::python;
 use finding::Finding;
 use memory::{Memory, stamp};
 pub use pace::reward_seconds;
@@ -220,7 +220,7 @@ impl Session {
         data: &[Vec<Stamp>],
         (resolved, folder, extent): (&[bool], &Path, Extent),
     ) -> Vec<Finding> {
-        let python = launch::python();
+        let python = python::for_rewards(graph, folder);
         let (what, reach) = match extent {
             Extent::All => ("gold of all", Reach::All),
             _ => ("gold", Reach::First),

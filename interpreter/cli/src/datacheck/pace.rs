@@ -9,7 +9,7 @@ use super::memory::Memory;
 use super::shelf::{self, Content, Shelf};
 use super::view::View;
 use super::{Scripts, rule, trial};
-use crate::launch;
+use crate::python;
 
 /// Seconds that each reward takes for one response while all its workers are busy, as the first rows of the data show it
 /// on this machine; 0 where nobody knows. Remembered between commands; what is not remembered is measured where scripts
@@ -26,12 +26,13 @@ pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<f64
         .map(|data| shelf::locate(data, folder, Extent::Head).ok().flatten())
         .collect();
     let stamps = shelf::stamps(&files);
-    let python = launch::python();
+    // Another Python is tried only where a reward runs, so what is remembered goes by the user's.
+    let user = python::of_user();
     for scoring in &view.scorings {
         let index = scoring.reward.0 as usize;
         let reward = &graph.rewards[index];
         let of = (&view, scoring);
-        let Some(key) = trial("pace", reward, of, &stamps, (folder, &python)) else {
+        let Some(key) = trial("pace", reward, of, &stamps, (folder, &user)) else {
             continue;
         };
         let pace = memory.recall(&key, || {
@@ -40,6 +41,7 @@ pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<f64
             }
             let mut shelf = Shelf::default();
             let mut content = Content::new(&mut shelf, &files);
+            let python = python::for_rewards(graph, folder);
             let own = (folder, python.as_str());
             Some(rule::gold::pace(&view, scoring, reward, &mut content, own))
         });

@@ -5,36 +5,24 @@ use std::process::{Command, Stdio};
 
 use rlhf_lang::diag::Diagnostic;
 
-/// Prints torch's folder without importing it, which would take seconds.
-const ASK: &str = "import importlib.util as u; s = u.find_spec('torch'); \
-                   print(s.submodule_search_locations[0] if s else '')";
+use crate::python;
+
+/// The libtorch that ranks are built for.
+pub const LIBTORCH: &str = "2.11";
+
+/// Prints torch's folder without importing it, which would take seconds. The working directory is left out of the search.
+const ASK: &str = "import sys; sys.path = [p for p in sys.path if p]; import importlib.util as u; \
+                   s = u.find_spec('torch'); print(s.submodule_search_locations[0] if s else '')";
 
 /// Names a folder of CUDA libraries that are used before all others.
 const CUDA: &str = "RLHF_CUDA";
 
-/// The folders to put before the library path: `LIBTORCH`'s, or those of the torch that
-/// `RLHF_PYTHON` imports.
+/// The folders to put before the library path: `LIBTORCH`'s, or those of the torch in rlhf's own environment, or else in
+/// the user's.
 pub fn find() -> Result<Vec<PathBuf>, Box<Diagnostic>> {
     let torch = match std::env::var_os("LIBTORCH").filter(|v| !v.is_empty()) {
-        Some(path) => {
-            let path = PathBuf::from(path);
-            if !holds_libtorch(&path.join("lib")) {
-                return Err(Box::new(
-                    Diagnostic::bare(
-                        "",
-                        format!("LIBTORCH={} has no lib/{}", path.display(), library()),
-                    )
-                    .help("it names the folder of libtorch 2.11; unset it to use the checkout's"),
-                ));
-            }
-            path
-        }
-        None => ask_python().ok_or_else(|| {
-            Box::new(Diagnostic::bare("", "libtorch is not found").help(
-                "in a checkout, `./rlhf` installs it; otherwise set LIBTORCH to the folder of \
-                 libtorch 2.11, or RLHF_PYTHON to a Python that has torch 2.11",
-            ))
-        })?,
+        Some(path) => named(path.into())?,
+        None => installed()?,
     };
     // Another driver or another libtorch for GPUs than those that would be found.
     let first = std::env::var_os(CUDA).filter(|v| !v.is_empty());
@@ -47,24 +35,62 @@ pub fn find() -> Result<Vec<PathBuf>, Box<Diagnostic>> {
     Ok(folders)
 }
 
-/// The variable that the dynamic linker reads.
-pub fn variable() -> &'static str {
-    if cfg!(target_os = "macos") {
-        "DYLD_LIBRARY_PATH"
-    } else {
-        "LD_LIBRARY_PATH"
-    }
+fn named(torch: PathBuf) -> Result<PathBuf, Box<Diagnostic>> {
+    let wrong = match other_version(&torch) {
+        _ if !holds_libtorch(&torch.join("lib")) => format!("has no lib/{}", library()),
+        Some(version) => format!("is libtorch {version}"),
+        None => return Ok(torch),
+    };
+    let help = format!(
+        "it names the folder of libtorch {LIBTORCH}; unset it to use the one that was installed with rlhf"
+    );
+    Err(Box::new(
+        Diagnostic::bare("", format!("LIBTORCH={} {wrong}", torch.display())).help(help),
+    ))
 }
 
-fn ask_python() -> Option<PathBuf> {
-    let output = Command::new(super::python())
+fn installed() -> Result<PathBuf, Box<Diagnostic>> {
+    let pythons = python::own()
+        .into_iter()
+        .chain([python::of_user(), "python3".into()]);
+    let mut other = None;
+    for torch in pythons.filter_map(|python| torch_of(&python)) {
+        let Some(version) = other_version(&torch) else {
+            return Ok(torch);
+        };
+        other.get_or_insert(format!(
+            "`{}` is torch {version}, and this rlhf is built for {LIBTORCH}",
+            torch.display()
+        ));
+    }
+    let message = other.unwrap_or_else(|| "libtorch is not found".into());
+    Err(Box::new(Diagnostic::bare("", message).help(format!(
+        "`pip install 'torch=={LIBTORCH}.*'` beside rlhf, or set LIBTORCH to the folder of libtorch {LIBTORCH}. \
+         `uv tool install` gives rlhf a torch of its own and leaves yours alone; in a checkout `./rlhf` does"
+    ))))
+}
+
+/// The version of a libtorch that ranks cannot load. Wheels state it in `version.py`, archives in `build-version`.
+fn other_version(torch: &Path) -> Option<String> {
+    let read = |name: &str| std::fs::read_to_string(torch.join(name)).ok();
+    let of_wheel = || {
+        let text = read("version.py")?;
+        let line = text.lines().find(|line| line.starts_with("__version__"))?;
+        line.split(['\'', '"']).nth(1).map(String::from)
+    };
+    let version = of_wheel().or_else(|| read("build-version"))?;
+    (!version.starts_with(&format!("{LIBTORCH}."))).then(|| version.trim().into())
+}
+
+fn torch_of(python: &str) -> Option<PathBuf> {
+    let output = Command::new(python)
         .args(["-c", ASK])
         .stdin(Stdio::null())
         .stderr(Stdio::null())
         .output()
         .ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
-    let path = PathBuf::from(text.trim());
+    let path = PathBuf::from(text.lines().last()?);
     holds_libtorch(&path.join("lib")).then_some(path)
 }
 

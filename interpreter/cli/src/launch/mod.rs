@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use rlhf_lang::diag::Diagnostic;
 
 pub use groups::pause;
+pub use library::LIBTORCH;
 pub use process::{End, Running};
 pub use ranks::{Cause, Ranks, Verb};
 pub use seat::Seat;
@@ -37,13 +38,6 @@ impl Launcher {
     }
 }
 
-/// The Python for rewards and for the set-up script.
-pub fn python() -> String {
-    let set = std::env::var("RLHF_PYTHON").ok();
-    set.filter(|p| !p.is_empty())
-        .unwrap_or_else(|| "python3".into())
-}
-
 fn rank() -> Result<PathBuf, Box<Diagnostic>> {
     if let Some(path) = std::env::var_os("RLHF_RANK").map(PathBuf::from) {
         return match path.is_file() {
@@ -63,7 +57,8 @@ fn rank() -> Result<PathBuf, Box<Diagnostic>> {
         Some(path) if path.is_file() => Ok(path),
         _ => Err(Box::new(
             Diagnostic::bare("", "`rlhf-rank`, which trains, is not beside `rlhf`")
-                .help("in a checkout, `./rlhf` builds both; otherwise set RLHF_RANK to its path"),
+                .help("`pip install PATH-TO-CHECKOUT` brings both, with libtorch; so does `./rlhf` in a checkout. `cargo install` \
+                 needs `--features rank`, and LIBTORCH set to the folder of torch 2.11. RLHF_RANK names one elsewhere"),
         )),
     }
 }

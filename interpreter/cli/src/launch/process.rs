@@ -10,9 +10,10 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
+use rlhf_text::reward::environment::{LIBRARY_PATH, USERS_LIBRARY_PATH};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
-use super::{Launcher, groups, library};
+use super::{Launcher, groups};
 use crate::inbox::Message;
 
 /// How a rank ended.
@@ -98,7 +99,11 @@ impl Launcher {
         let errors = OpenOptions::new().create(true).append(true).open(log)?;
         let mut child = Command::new(&self.rank)
             .args(words)
-            .env(library::variable(), self.library_path())
+            .env(LIBRARY_PATH, self.library_path())
+            .env(
+                USERS_LIBRARY_PATH,
+                std::env::var_os(LIBRARY_PATH).unwrap_or_default(),
+            )
             .env("OMP_NUM_THREADS", threads.to_string())
             .envs(waiting())
             .envs(keeping())
@@ -129,12 +134,13 @@ impl Launcher {
     }
 
     fn library_path(&self) -> OsString {
-        let before = std::env::var_os(library::variable()).unwrap_or_default();
+        let before = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
         let all = self
             .libraries
             .iter()
             .cloned()
-            .chain(std::env::split_paths(&before));
+            // To the linker an empty entry is the working directory.
+            .chain(std::env::split_paths(&before).filter(|path| !path.as_os_str().is_empty()));
         // Only a folder with a colon in its name cannot be joined; nothing could be found in it.
         std::env::join_paths(all).unwrap_or(before)
     }

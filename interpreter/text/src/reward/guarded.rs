@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
+use super::environment;
+
 /// Stands before the Python that is guarded.
 pub(super) const GUARD: &str = include_str!("guard.py");
 
@@ -22,6 +24,7 @@ pub(super) struct Guarded(Child);
 impl Guarded {
     /// Starts it in a process group of its own, so that its guard outlives whoever ends this process with its group.
     pub(super) fn start(command: &mut Command) -> std::io::Result<Guarded> {
+        environment::restore_libraries(command);
         command.process_group(0).spawn().map(Guarded)
     }
 

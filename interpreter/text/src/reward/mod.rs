@@ -4,6 +4,7 @@
 
 mod answer;
 mod command;
+pub mod environment;
 mod guarded;
 mod http;
 mod line;

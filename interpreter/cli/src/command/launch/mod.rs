@@ -156,6 +156,8 @@ fn environment() -> Vec<(&'static str, String)> {
     let names = [
         "LIBTORCH",
         "RLHF_PYTHON",
+        "VIRTUAL_ENV",
+        "CONDA_PREFIX",
         "RLHF_RANK",
         "RLHF_ROOT",
         "RLHF_CACHE",

@@ -7,8 +7,8 @@ use serde_json::{Map, Value, json};
 
 use super::{Order, checked, environment, executable};
 use crate::args::Ray;
-use crate::launch;
 use crate::outcome::{Outcome, Stop};
+use crate::python;
 
 const DRIVER: &str = include_str!("ray.py");
 
@@ -29,7 +29,7 @@ pub fn launch(args: &Ray, order: &Order) -> Outcome<u8> {
         "cpus": order.each,
         "gpus": args.machines.gpus,
     });
-    let python = launch::python();
+    let python = python::with_package("ray");
     let error = Command::new(&python)
         .args(["-u", "-c", DRIVER, &told.to_string()])
         .exec();

@@ -25,13 +25,14 @@ use crate::args::{Plan, Run};
 use crate::datacheck::{self, Extent};
 use crate::earlier::{self, Earlier};
 use crate::inbox::Inbox;
-use crate::launch::{self, Launcher, Seat, Share};
+use crate::launch::{Launcher, Seat, Share};
 use crate::machine;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::placement;
 use crate::planning;
 use crate::program::{self, Program};
+use crate::python;
 use crate::report::{self, Format};
 use crate::rundir::{self, Facts, Manifest};
 use crate::shipped_data;
@@ -367,6 +368,10 @@ fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
             share.meet()
         ));
     }
+    let python = python::for_rewards(graph, &program.folder);
+    if python != python::of_user() {
+        terminal.say(&format!("      rewards run in {python}, which has the packages they import; RLHF_PYTHON names another"));
+    }
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.into());
     let text = |path: PathBuf| path.display().to_string();
     let job = Job {
@@ -393,7 +398,7 @@ fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
             .collect(),
         threads,
         dtype,
-        python: launch::python(),
+        python,
         patience: f64::from(args.patience),
         exact: false,
     };
