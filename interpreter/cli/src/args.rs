@@ -11,7 +11,7 @@ use crate::report::Format;
 
 /// A declarative language for reinforcement learning from human feedback, and its interpreter.
 #[derive(Debug, Parser)]
-#[command(name = "rlhf", version, disable_help_subcommand = true)]
+#[command(name = "rlhf", version = env!("RLHF_VERSION"), disable_help_subcommand = true)]
 pub struct Cli {
     /// What to do.
     #[command(subcommand)]

@@ -38,7 +38,7 @@ fn describe(info: &PanicHookInfo, line: &[String]) -> Diagnostic {
     Diagnostic::bare("", format!("bug in rlhf: {first}{place}")).help(format!(
         "a report needs three things: the version (rlhf {}), the command line (`{}`), and the program file \
          with the libraries it imports; RUST_BACKTRACE=1 adds where it happened",
-        env!("CARGO_PKG_VERSION"),
+        env!("RLHF_VERSION"),
         line.join(" "),
     ))
 }

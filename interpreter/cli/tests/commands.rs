@@ -236,7 +236,7 @@ fn usage_errors_are_2_and_help_is_0() {
     let ran = scene.rlhf(&["--version"]);
     assert_eq!(
         (ran.code, ran.out.trim()),
-        (0, concat!("rlhf ", env!("CARGO_PKG_VERSION")))
+        (0, concat!("rlhf ", env!("RLHF_VERSION")))
     );
     assert!(scene.rlhf(&["run", "--help"]).out.contains("--iterations"));
 }

@@ -10,5 +10,6 @@ pub mod fault;
 pub mod generate;
 pub mod model;
 pub mod profile;
+pub mod rank;
 pub mod reward;
 pub mod value;

@@ -1,0 +1,144 @@
+//! The rank executable: `rlhf-rank run JOB.json`, `rlhf-rank eval JOB.json` and `rlhf-rank profile JOB.json`.
+//!
+//! Started by `rlhf`, not by people. Events go to standard output, one JSON object a line; `stop` or the
+//! end of standard input asks for an orderly end. One rank of several is told its [`Party`] behind the job.
+
+use std::io::{BufRead, Write};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use rlhf_lang::graph::ValueId;
+use rlhf_plan::launch::{EvalJob, Event, Job, Party, ProfileJob};
+use rlhf_text::reward;
+use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group, kill_process};
+use signal_hook::consts::{SIGINT, SIGTERM};
+
+use crate::eval::{self, EvalRequest};
+use crate::exec;
+use crate::fault::{Fault, Result};
+use crate::profile;
+
+/// How long a rank of several may go on when its starter is gone: the others may never answer it.
+const ORPHANED: Duration = Duration::from_secs(5);
+
+/// Does what the command line says.
+pub fn main() -> ExitCode {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let outcome = match args
+        .iter()
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .as_slice()
+    {
+        ["run", path, ..] => run(path, &args[2..]),
+        ["eval", path] => read(path).and_then(|job: EvalJob| evaluate(job)),
+        ["profile", path, ..] => measure(path, &args[2..]),
+        _ => Err(Fault::new("usage: rlhf-rank run|eval|profile JOB.json")),
+    };
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(fault) => {
+            if let Some(broken) = fault.lost {
+                emit(Event::Lost {
+                    text: broken.message,
+                });
+            }
+            emit(Event::Diagnostic(*fault.diagnostic));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(path: &str, party: &[String]) -> Result<()> {
+    let party = Party::read(party).map_err(Fault::new)?;
+    let stop = stop_flag(party.as_ref());
+    let job: Job = read(path)?;
+    exec::run(&job, party.as_ref(), &mut emit, &stop)
+}
+
+/// Nothing that it measures is worth keeping, so it ends with its starter.
+fn measure(path: &str, party: &[String]) -> Result<()> {
+    let party = Party::read(party).map_err(Fault::new)?;
+    let job: ProfileJob = read(path)?;
+    profile::run(&job, party.as_ref(), &mut emit)
+}
+
+fn read<T: serde::de::DeserializeOwned>(path: &str) -> Result<T> {
+    let text = std::fs::read_to_string(path)
+        .map_err(|e| Fault::new(format!("cannot read `{path}`: {e}")))?;
+    serde_json::from_str(&text)
+        .map_err(|e| Fault::new(format!("`{path}` is not a job of this version: {e}")))
+}
+
+fn evaluate(job: EvalJob) -> Result<()> {
+    let inputs = job
+        .inputs
+        .into_iter()
+        .enumerate()
+        .map(|(i, json)| (ValueId(i as u32), json))
+        .collect();
+    let request = EvalRequest {
+        graph: job.graph,
+        root: job.root,
+        inputs,
+        grad: job.grad,
+    };
+    let mut answer = eval::run(&request)?;
+    let grad = answer.get_mut("grad").map(serde_json::Value::take);
+    emit(Event::Value {
+        value: answer["value"].take(),
+        grad,
+    });
+    Ok(())
+}
+
+/// Writes one event. A closed pipe means that nobody listens; the stop flag will say so too.
+fn emit(event: Event) {
+    if let Ok(line) = serde_json::to_string(&event) {
+        let mut out = std::io::stdout().lock();
+        let _ = writeln!(out, "{line}").and_then(|()| out.flush());
+    }
+}
+
+/// A flag that is raised when the starter says `stop` or goes away. A rank of several that cannot end in
+/// good order then, since it waits for others, is ended.
+fn stop_flag(party: Option<&Party>) -> Arc<AtomicBool> {
+    let flag = Arc::new(AtomicBool::new(false));
+    // A scheduler that ends a job may tell every process so, and the models are still to be saved.
+    for signal in [SIGINT, SIGTERM] {
+        // Neither is a signal that cannot be handled.
+        let _ = signal_hook::flag::register(signal, flag.clone());
+    }
+    let raised = flag.clone();
+    let several = party.is_some();
+    std::thread::spawn(move || {
+        for line in std::io::stdin()
+            .lock()
+            .lines()
+            .map_while(std::io::Result::ok)
+        {
+            if line.trim() == "stop" {
+                raised.store(true, Ordering::SeqCst);
+            }
+        }
+        raised.store(true, Ordering::SeqCst);
+        // The current call ends in good order, but for a reward: that may never end.
+        reward::give_up();
+        if several {
+            std::thread::sleep(ORPHANED);
+            end();
+        }
+    });
+    flag
+}
+
+/// Ends this process at once, with its reward workers if the group is its own.
+fn end() {
+    // Neither can fail: a process may always signal itself.
+    let _ = match getpgrp() == getpid() {
+        true => kill_current_process_group(Signal::KILL),
+        false => kill_process(getpid(), Signal::KILL),
+    };
+}

@@ -1,0 +1,1 @@
+"""`python -m rlhf` starts the `rlhf` command. There is no Python interface."""
