@@ -248,6 +248,13 @@ pub struct Run {
     /// Run directory: absent or empty [default: the next free runs/<program>-<n>]
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
+    /// Keep the last N saves too, as checkpoint-<iteration>
+    #[arg(long, value_name = "N")]
+    pub keep: Option<usize>,
+    /// Keep the save with the best value of an evaluation's metric as checkpoint-best: the highest, of a loss the
+    /// lowest; `max:NAME` and `min:NAME` say which
+    #[arg(long, value_name = "METRIC")]
+    pub keep_best: Option<String>,
     /// Threads of each rank [default: one a core, shared by the ranks of a machine]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub threads: Option<u16>,

@@ -72,7 +72,32 @@ pub struct Job {
     /// of sums differs.
     #[serde(default)]
     pub exact: bool,
+    /// Which checkpoints stay beside the newest.
+    #[serde(default)]
+    pub keep: Keep,
 }
+
+/// Which checkpoints of a run stay when newer ones are saved.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Keep {
+    /// So many of the latest, as `checkpoint-<iteration>`.
+    pub last: usize,
+    /// The best by an evaluation, as [`BEST`].
+    pub best: Option<Criterion>,
+}
+
+/// What makes one checkpoint better than another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Criterion {
+    /// A higher value of this metric of an evaluation.
+    Max(String),
+    /// A lower one.
+    Min(String),
+}
+
+/// The folder in a run directory with the models that were evaluated best.
+pub const BEST: &str = "checkpoint-best";
 
 /// The folder in a run directory with all that the run needs to go on; a run that has done all iterations has none. No
 /// model can have this name.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rlhf_plan::launch::{RESUME, Report};
+use rlhf_plan::launch::{BEST, RESUME, Report};
 
 use super::{History, number, table};
 use crate::shell;
@@ -72,6 +72,7 @@ pub fn lines(history: &History, dir: &Path, seconds: f64) -> Vec<String> {
         }));
     }
     for (what, file) in [
+        ("best", BEST),
         ("metrics", "metrics.jsonl"),
         ("samples", "samples.jsonl"),
         ("curves", "curves.svg"),

@@ -29,6 +29,7 @@ use super::mail::Mail;
 use super::pass::Pass;
 use super::record::Record;
 use super::resuming::Beginning;
+use super::retention::Retention;
 use super::saving::{self, Pace};
 use super::schedule::{iterations, step_load};
 use crate::device;
@@ -48,6 +49,8 @@ pub struct Context<'a> {
     pub evaluated: Option<usize>,
     /// Files of the run directory, which rank 0 writes.
     pub record: Option<Record>,
+    /// Which checkpoints stay.
+    pub retention: Retention,
     /// Data sets, as in the graph.
     pub tables: Vec<Table>,
     /// Tokenizers, one a model; models of one checkpoint share theirs.
@@ -163,6 +166,7 @@ impl<'a> Context<'a> {
             evaluated: beginning.evaluated.then_some(beginning.iteration),
             beginning,
             record,
+            retention: Retention::new(job),
             tables,
             tokens,
             configs,

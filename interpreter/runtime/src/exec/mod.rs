@@ -22,6 +22,7 @@ mod post;
 mod reach;
 mod record;
 mod resuming;
+mod retention;
 mod rollout;
 mod route;
 mod samples;
@@ -246,6 +247,7 @@ impl Context<'_> {
         }
         self.evaluated = is_whole.then_some(iteration);
         if ran && self.world.rank() == 0 {
+            self.retention.evaluated(&report);
             self.write_metrics("eval", &report);
             (self.emit)(Event::Eval(report));
         }

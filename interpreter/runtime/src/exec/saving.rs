@@ -1,6 +1,6 @@
 //! Saves the models that a run changes.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rlhf_lang::graph::ModelId;
@@ -79,23 +79,25 @@ impl Context<'_> {
     /// `<run>/<model>-adapter`. All ranks take part; rank 0 writes.
     pub fn save(&mut self, iteration: usize) -> Result<()> {
         // What others send is taken even where an earlier model could not be written.
-        let mut failure = None;
+        let mut written = vec![];
         for (model, copy) in self.changed() {
             if self.copies.is_whole_on_rank_0(copy, Buffer::Weights) {
                 if self.world.rank() == 0 {
-                    let written = self.write(iteration, model, copy, None);
-                    failure = failure.or(written.err());
+                    written.push(self.write(iteration, model, copy, None));
                 }
                 continue;
             }
             let shape = self.shape(model);
             let from = (copy, Buffer::Weights);
             if let Some(all) = self.copies.whole(from, &shape, &mut self.mail)? {
-                let written = self.write(iteration, model, copy, Some(all));
-                failure = failure.or(written.err());
+                written.push(self.write(iteration, model, copy, Some(all)));
             }
         }
-        failure.map_or(Ok(()), Err)
+        let models = written.into_iter().collect::<Result<Vec<_>>>()?.concat();
+        match &self.record {
+            Some(record) => self.retention.saved(record, iteration, &models),
+            None => Ok(()),
+        }
     }
 
     /// Saves in mid-run: a full disk must not end training that may still be saved later.
@@ -172,14 +174,14 @@ impl Context<'_> {
         changed
     }
 
-    /// Writes a model that is here, or `all` of one.
+    /// Writes a model that is here, or `all` of one; gives its directories.
     fn write(
         &mut self,
         iteration: usize,
         id: ModelId,
         copy: CopyId,
         all: Option<Model>,
-    ) -> Result<()> {
+    ) -> Result<Vec<PathBuf>> {
         let model = self.job.graph.model(id);
         let weights = match &all {
             Some(all) => all,
@@ -187,7 +189,7 @@ impl Context<'_> {
         };
         checkpoint::check_finite(&model.name, weights)?;
         let Some(record) = &self.record else {
-            return Ok(());
+            return Ok(vec![]);
         };
         let source = checkpoint::Source {
             dir: Path::new(&self.job.checkpoints[id.0 as usize]),
@@ -207,13 +209,13 @@ impl Context<'_> {
             let name = format!("{}-adapter", model.name);
             saved.push(record.checkpoint(&name, write)?);
         }
-        for path in saved {
+        for path in &saved {
             (self.emit)(Event::Saved {
                 iteration,
                 path: path.display().to_string(),
             });
         }
-        Ok(())
+        Ok(saved)
     }
 }
 

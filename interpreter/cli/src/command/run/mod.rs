@@ -4,6 +4,7 @@ mod again;
 mod begun;
 mod follow;
 mod help;
+mod keep;
 mod models;
 
 use std::collections::BTreeSet;
@@ -273,6 +274,7 @@ fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
     terminal.history.ranks = placement.ranks;
     let say = |line: &str| terminal.say(line);
     let job = earlier.as_ref().map(|earlier| &earlier.job);
+    let keep = keep::asked(args, graph, job)?;
     let checkpoints = models::checkpoints(graph, &program.folder, job, &say)?;
     let mut resolved = graph.clone();
     models::datasets(&mut resolved, &program.folder, &say)?;
@@ -361,6 +363,9 @@ fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
         std::fs::write(out.join("plan.rlhf"), written).map_err(|e| unwritable(&out, &e))?;
     }
     terminal.say(&format!("run   {}", out.display()));
+    if let Some(criterion) = &keep.best {
+        terminal.say(&keep::line(criterion));
+    }
     if share.count < share.ranks {
         terminal.say(&format!(
             "meet  {} of {ranks} ranks are here; the others come to {}",
@@ -401,6 +406,7 @@ fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
         python,
         patience: f64::from(args.patience),
         exact: false,
+        keep,
     };
     let name = match first {
         true => JOB,

@@ -1,0 +1,134 @@
+//! Checkpoints that stay when newer ones are saved: `--keep` and `--keep-best`.
+//!
+//! They are hard links to the files of a save. That is safe because a save writes new files and never changes old ones.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use rlhf_plan::launch::{BEST, Criterion, Job, Keep, Report};
+use serde::{Deserialize, Serialize};
+
+use super::checkpoint::write_json;
+use super::record::Record;
+use crate::fault::Result;
+
+/// What the names of kept checkpoints begin with. No model's name has a hyphen.
+const PREFIX: &str = "checkpoint-";
+/// The file in [`BEST`] that says why it is the best.
+const SCORE: &str = "score.json";
+
+/// Decides which saves of a run stay.
+pub struct Retention {
+    keep: Keep,
+    out: PathBuf,
+    /// Of what [`BEST`] holds.
+    best: Option<Score>,
+    /// Of the latest evaluation.
+    latest: Option<Score>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Score {
+    criterion: Criterion,
+    value: f64,
+    iteration: usize,
+}
+
+impl Score {
+    /// Of equal ones the earlier stays.
+    fn beats(&self, other: &Score) -> bool {
+        match self.criterion {
+            Criterion::Max(_) => self.value > other.value,
+            Criterion::Min(_) => self.value < other.value,
+        }
+    }
+}
+
+impl Retention {
+    /// A resumed run has to beat the best of its earlier starts.
+    pub fn new(job: &Job) -> Retention {
+        let out = PathBuf::from(&job.out);
+        let stored = job
+            .resume
+            .as_ref()
+            .and_then(|_| fs::read(out.join(BEST).join(SCORE)).ok());
+        let best: Option<Score> = stored.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        Retention {
+            best: best.filter(|best| Some(&best.criterion) == job.keep.best.as_ref()),
+            keep: job.keep.clone(),
+            out,
+            latest: None,
+        }
+    }
+
+    /// Takes in an evaluation.
+    pub fn evaluated(&mut self, report: &Report) {
+        self.latest = self.keep.best.as_ref().and_then(|criterion| {
+            let (Criterion::Max(metric) | Criterion::Min(metric)) = criterion;
+            Some(Score {
+                value: (*report.metrics.get(metric)?)?,
+                criterion: criterion.clone(),
+                iteration: report.iteration,
+            })
+        });
+    }
+
+    /// Keeps the directories that were just saved, if they are to stay, and removes those whose time is over.
+    pub fn saved(&mut self, record: &Record, iteration: usize, models: &[PathBuf]) -> Result<()> {
+        if models.is_empty() || iteration == 0 {
+            return Ok(());
+        }
+        let fill = |dir: &Path| models.iter().try_for_each(|model| link_into(model, dir));
+        let score = self
+            .latest
+            .take()
+            .filter(|score| score.iteration == iteration);
+        if let Some(score) =
+            score.filter(|score| self.best.as_ref().is_none_or(|best| score.beats(best)))
+        {
+            record.checkpoint(BEST, |dir| {
+                fill(dir).and_then(|()| write_json(&dir.join(SCORE), &score))
+            })?;
+            self.best = Some(score);
+        }
+        if self.keep.last > 0 {
+            record.checkpoint(&format!("{PREFIX}{iteration}"), fill)?;
+            self.prune(iteration)?;
+        }
+        Ok(())
+    }
+
+    /// Those of later iterations, which a resumed run is about to repeat, count when it has reached them.
+    fn prune(&self, iteration: usize) -> Result<()> {
+        let numbered = fs::read_dir(&self.out)?.flatten().filter_map(|entry| {
+            let number: usize = entry
+                .file_name()
+                .to_str()?
+                .strip_prefix(PREFIX)?
+                .parse()
+                .ok()?;
+            (number <= iteration).then(|| (number, entry.path()))
+        });
+        let mut kept: Vec<(usize, PathBuf)> = numbered.collect();
+        kept.sort();
+        for (_, path) in kept.iter().rev().skip(self.keep.last) {
+            fs::remove_dir_all(path)?;
+        }
+        Ok(())
+    }
+}
+
+/// Puts a file or a directory into another one; by copying, where the file system has no hard links.
+fn link_into(from: &Path, dir: &Path) -> Result<()> {
+    let to = dir.join(from.file_name().unwrap_or_default());
+    if from.is_dir() {
+        fs::create_dir(&to)?;
+        for entry in fs::read_dir(from)? {
+            link_into(&entry?.path(), &to)?;
+        }
+    } else if fs::hard_link(from, &to).is_err() {
+        fs::copy(from, &to)?;
+        fs::File::open(&to)?.sync_all()?;
+    }
+    Ok(())
+}
