@@ -1,5 +1,7 @@
 //! The files of a checkpoint's directory, by what they are read for.
 
+use std::path::Path;
+
 /// The shape of the model.
 pub const CONFIG: &str = "config.json";
 
@@ -41,4 +43,11 @@ pub fn without_weights() -> impl Iterator<Item = &'static str> {
 /// What training leaves as it was: a trained model's directory has copies.
 pub fn untouched() -> impl Iterator<Item = &'static str> {
     TEXT.into_iter().chain(OTHER_TOOLS)
+}
+
+/// The folder of a model's tokenizer and chat template: that of its adapter, if that has its own.
+pub fn text_folder<'a>(checkpoint: &'a Path, adapter: Option<&'a Path>) -> &'a Path {
+    adapter
+        .filter(|dir| dir.join(TEXT[0]).is_file())
+        .unwrap_or(checkpoint)
 }

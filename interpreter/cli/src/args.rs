@@ -33,6 +33,8 @@ pub enum Command {
     Run(Run),
     /// Draw a run: its calls, curves and responses on one page
     Report(Report),
+    /// Talk to the model that a run has trained
+    Chat(Chat),
     /// Train on the machines of a cluster
     #[command(subcommand)]
     Launch(Launch),
@@ -183,6 +185,37 @@ pub struct Report {
     /// Write the page here [default: report.html in the run's directory]
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
+}
+
+/// `rlhf chat`
+#[derive(Debug, Args)]
+pub struct Chat {
+    /// A run's directory, such as runs/grpo-1; a checkpoint's; or a Hugging Face id
+    #[arg(value_name = "RUN|CHECKPOINT")]
+    pub model: String,
+    /// A system message before the conversation
+    #[arg(long, value_name = "TEXT")]
+    pub system: Option<String>,
+    /// Divides the logits; 0 takes the likeliest token
+    #[arg(long, value_name = "T", default_value_t = 0.0, value_parser = temperature)]
+    pub temperature: f64,
+    /// The most tokens per answer
+    #[arg(long, value_name = "N", default_value_t = 512, value_parser = clap::value_parser!(u32).range(1..))]
+    pub max_tokens: u32,
+    /// Seed of sampling
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub seed: u64,
+    /// Where to compute
+    #[arg(long, value_enum, value_name = "DEVICE", default_value_t = Device::Cpu)]
+    pub device: Device,
+}
+
+fn temperature(text: &str) -> Result<f64, String> {
+    let number = text
+        .parse()
+        .ok()
+        .filter(|t| (0.0..f64::INFINITY).contains(t));
+    number.ok_or_else(|| "it is not a number from 0".into())
 }
 
 /// The most ranks that a command line may ask for.

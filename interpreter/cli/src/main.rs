@@ -1,6 +1,6 @@
 //! The `rlhf` command: checks, formats and shows programs, and starts the rank that trains them.
 //!
-//! No torch here: everything but `run`, `eval` and `profile` answers in milliseconds on any machine.
+//! No torch here: everything but `run`, `chat`, `eval` and `profile` answers in milliseconds on any machine.
 
 mod args;
 mod bug;
@@ -55,6 +55,7 @@ fn command() -> u8 {
         Command::Graph(args) => (Format::Human, command::graph::graph(args)),
         Command::Plan(args) => (Format::Human, command::plan::plan(args)),
         Command::Report(args) => (Format::Human, command::report::report(args)),
+        Command::Chat(args) => (Format::Human, command::chat::chat(args)),
         Command::Run(args) => (Format::Human, command::run::run(args)),
         Command::Launch(args) => (Format::Human, command::launch::launch(args)),
         Command::Profile(args) => (Format::Human, command::profile::profile(args)),

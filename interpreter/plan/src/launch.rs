@@ -173,6 +173,28 @@ pub struct EvalJob {
     pub grad: Vec<rlhf_lang::graph::ValueId>,
 }
 
+/// A request to talk to a model. Each line of the rank's input is a conversation, a JSON list of messages; it answers with
+/// [`Event::Text`] and then [`Event::Answered`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ChatJob {
+    /// The checkpoint's directory.
+    pub checkpoint: String,
+    /// The directory of a PEFT adapter on it.
+    pub adapter: Option<String>,
+    /// What the model is on.
+    pub device: Device,
+    /// The type of its weights.
+    pub dtype: Dtype,
+    /// Threads of libtorch and of the kernels.
+    pub threads: usize,
+    /// Divides the logits; 0 takes the likeliest token.
+    pub temperature: f64,
+    /// The most tokens of an answer.
+    pub max_tokens: usize,
+    /// Seeds sampling.
+    pub seed: u64,
+}
+
 /// A request to measure how long models take on this machine. Several ranks are told the same and a [`Party`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ProfileJob {
@@ -238,6 +260,16 @@ pub enum Event {
         /// The gradient, shaped like its input; of several inputs, an object by name.
         #[serde(skip_serializing_if = "Option::is_none")]
         grad: Option<serde_json::Value>,
+    },
+    /// The next piece of an answer in a [`ChatJob`].
+    Text {
+        /// Whole characters.
+        text: String,
+    },
+    /// That answer is over.
+    Answered {
+        /// The model ended it, not a limit.
+        finished: bool,
     },
     /// The result of a [`ProfileJob`]: all that the ranks have measured together.
     Measured(Shared),

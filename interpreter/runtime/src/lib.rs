@@ -1,6 +1,7 @@
 //! One rank: it executes the program's calls on libtorch.
 
 pub mod batch;
+pub mod chat;
 pub mod data;
 pub mod device;
 pub mod eval;

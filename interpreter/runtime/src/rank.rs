@@ -1,4 +1,4 @@
-//! The rank executable: `rlhf-rank run JOB.json`, `rlhf-rank eval JOB.json` and `rlhf-rank profile JOB.json`.
+//! The rank executable: `rlhf-rank run|eval|profile|chat JOB.json`.
 //!
 //! Started by `rlhf`, not by people. Events go to standard output, one JSON object a line; `stop` or the
 //! end of standard input asks for an orderly end. One rank of several is told its [`Party`] behind the job.
@@ -15,6 +15,7 @@ use rlhf_text::reward;
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
+use crate::chat;
 use crate::eval::{self, EvalRequest};
 use crate::exec;
 use crate::fault::{Fault, Result};
@@ -34,8 +35,11 @@ pub fn main() -> ExitCode {
     {
         ["run", path, ..] => run(path, &args[2..]),
         ["eval", path] => read(path).and_then(|job: EvalJob| evaluate(job)),
+        ["chat", path] => talk(path),
         ["profile", path, ..] => measure(path, &args[2..]),
-        _ => Err(Fault::new("usage: rlhf-rank run|eval|profile JOB.json")),
+        _ => Err(Fault::new(
+            "usage: rlhf-rank run|eval|profile|chat JOB.json",
+        )),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -63,6 +67,19 @@ fn measure(path: &str, party: &[String]) -> Result<()> {
     let party = Party::read(party).map_err(Fault::new)?;
     let job: ProfileJob = read(path)?;
     profile::run(&job, party.as_ref(), &mut emit)
+}
+
+/// The input is read beside the work, so that an answer ends when nobody waits for it any more.
+fn talk(path: &str) -> Result<()> {
+    static GONE: AtomicBool = AtomicBool::new(false);
+    let (send, lines) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        let mut input = std::io::stdin().lines().map_while(std::io::Result::ok);
+        // Sending fails only when the chat is over.
+        let _ = input.try_for_each(|line| send.send(line));
+        GONE.store(true, Ordering::SeqCst);
+    });
+    chat::run(&read(path)?, lines.into_iter(), &emit, &GONE)
 }
 
 fn read<T: serde::de::DeserializeOwned>(path: &str) -> Result<T> {

@@ -1,5 +1,6 @@
 //! One module a verb.
 
+pub mod chat;
 pub mod check;
 pub mod doc;
 pub mod eval;

@@ -149,9 +149,14 @@ impl Launcher {
 impl Running {
     /// Asks the rank to end after its current call.
     pub fn stop(&mut self) {
+        self.tell("stop");
+    }
+
+    /// Writes a line to the rank's input.
+    pub fn tell(&mut self, line: &str) {
         // A rank that is gone cannot be asked; its end is noticed elsewhere.
         if let Some(input) = &mut self.input {
-            let _ = input.write_all(b"stop\n").and_then(|()| input.flush());
+            let _ = writeln!(input, "{line}").and_then(|()| input.flush());
         }
     }
 

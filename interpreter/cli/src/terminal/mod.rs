@@ -156,7 +156,11 @@ impl Terminal {
                 let picture = report::human(&self.sources, &d);
                 self.bar.suspend(|| output::drawn(&picture));
             }
-            Event::Lost { .. } | Event::Value { .. } | Event::Measured(_) => {}
+            Event::Lost { .. }
+            | Event::Value { .. }
+            | Event::Text { .. }
+            | Event::Answered { .. }
+            | Event::Measured(_) => {}
             Event::Done {
                 stopped,
                 peak_memory,
@@ -229,6 +233,8 @@ impl Terminal {
             | Event::Progress { .. }
             | Event::Lost { .. }
             | Event::Value { .. }
+            | Event::Text { .. }
+            | Event::Answered { .. }
             | Event::Measured(_) => None,
         }
     }

@@ -366,6 +366,5 @@ pub fn text_folder(job: &Job, model: ModelId) -> &Path {
         _ => index,
     };
     let adapter = job.adapters.get(origin).and_then(Option::as_ref);
-    let own = adapter.filter(|dir| Path::new(dir).join(files::TEXT[0]).is_file());
-    Path::new(own.unwrap_or(&job.checkpoints[index]))
+    files::text_folder(Path::new(&job.checkpoints[index]), adapter.map(Path::new))
 }

@@ -30,10 +30,18 @@ fn of_model(job: &Job, id: ModelId) -> model::Dtype {
         (None, ModelKind::Frozen(origin)) => return of_model(job, *origin),
         (None, _) => job.dtype,
     };
-    match dtype {
-        _ if job.exact => model::Dtype::F64,
-        Dtype::F32 => model::Dtype::F32,
-        Dtype::Bf16 => model::Dtype::Bf16,
+    match job.exact {
+        true => model::Dtype::F64,
+        false => dtype.into(),
+    }
+}
+
+impl From<Dtype> for model::Dtype {
+    fn from(dtype: Dtype) -> Self {
+        match dtype {
+            Dtype::F32 => model::Dtype::F32,
+            Dtype::Bf16 => model::Dtype::Bf16,
+        }
     }
 }
 

@@ -150,6 +150,17 @@ pub fn generate(
     request: &Request,
     poll: &mut dyn FnMut(Progress) -> bool,
 ) -> Result<Generated> {
+    stream(model, ending, request, poll, &|_| {})
+}
+
+/// [`generate`], showing `grown` the tokens of a response whenever it has one more.
+pub fn stream(
+    model: &Model,
+    ending: Ending,
+    request: &Request,
+    poll: &mut dyn FnMut(Progress) -> bool,
+    grown: &dyn Fn(&[u32]),
+) -> Result<Generated> {
     check(model, request)?;
     let Request {
         prompts,
@@ -192,6 +203,7 @@ pub fn generate(
             stream,
             early: &early,
             ending,
+            grown,
         };
         let (responses, drawn) = (generated.responses.len(), generated.logp.len());
         let going = generated.complete && sampling.max_tokens > 0;

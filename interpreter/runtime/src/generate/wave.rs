@@ -31,6 +31,7 @@ pub(super) struct Wave<'a> {
     /// What may not be drawn as long as a response may not end.
     pub(super) early: &'a [u32],
     pub(super) ending: Ending<'a>,
+    pub(super) grown: &'a dyn Fn(&[u32]),
 }
 
 /// A response so far.
@@ -250,6 +251,7 @@ impl Wave<'_> {
     pub(super) fn push(&self, sample: &mut Sample, draw: Draw) {
         sample.tokens.push(draw.token);
         sample.logp.push(draw.logp);
+        (self.grown)(&sample.tokens);
         let ended = !self.sampling.ignore_eos && self.ending.eos.contains(&draw.token);
         sample.finished =
             ended || sample.tokens.len() >= self.sampling.min_tokens && self.stops(&sample.tokens);

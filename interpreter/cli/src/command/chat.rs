@@ -1,0 +1,204 @@
+//! `rlhf chat`: each line of standard input is a message, and the answers go to standard output as they are written.
+
+use std::ffi::OsStr;
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, channel};
+
+use rlhf_checkpoint::{Config, HeadKind, files};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::source::{Sources, Span};
+use rlhf_plan::launch::{ChatJob, Event, JOB};
+use rlhf_text::Message;
+use serde_json::json;
+
+use crate::args::Chat;
+use crate::hub::{self, Parts};
+use crate::launch::{Launcher, Running};
+use crate::outcome::{Outcome, Stop};
+use crate::report::{self, Format};
+use crate::{inbox, machine, output};
+
+/// Talks until the input ends. Exit code 1 if a message could not be answered.
+pub fn chat(args: &Chat) -> Outcome<u8> {
+    let name = checkpoint(&args.model)?;
+    let mut rank = Rank::start(&job(args, &name)?)?;
+    let is_typed = std::io::stdin().is_terminal();
+    if is_typed {
+        output::err(&format!(
+            "{name} · `/clear` begins a new conversation, Ctrl-D ends\n"
+        ));
+    }
+    let opening: Vec<Message> = args
+        .system
+        .iter()
+        .map(|text| Message::new("system", text))
+        .collect();
+    let mut messages = opening.clone();
+    let mut code = 0;
+    let mut lines = std::io::stdin().lines();
+    loop {
+        if is_typed {
+            output::err("\n> ");
+        }
+        let line = lines.next().transpose();
+        let line = line.map_err(|e| {
+            Stop::failed(
+                format!("the input cannot be read: {e}"),
+                "messages are lines of text in UTF-8",
+            )
+        })?;
+        match line.as_deref() {
+            None | Some("/exit") => return Ok(code),
+            Some("") => {}
+            Some("/clear") => messages.clone_from(&opening),
+            Some(text) => {
+                messages.push(Message::new("user", text));
+                match rank.answer(&messages)? {
+                    Some(answer) => messages.push(Message::new("assistant", answer)),
+                    None => {
+                        messages.pop();
+                        code = 1;
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// The checkpoint that a word means: in a run's directory, its language model.
+fn checkpoint(word: &str) -> Outcome<String> {
+    let dir = Path::new(word);
+    let is_checkpoint = [files::CONFIG, files::ADAPTER_CONFIG]
+        .iter()
+        .any(|file| dir.join(file).exists());
+    let Some(entries) = std::fs::read_dir(dir).ok().filter(|_| !is_checkpoint) else {
+        return Ok(word.into());
+    };
+    // `policy.new` is a save under way.
+    let speaks = |path: &PathBuf| {
+        path.extension().is_none() && Config::load(path).is_ok_and(|c| c.head == HeadKind::Language)
+    };
+    let mut models: Vec<PathBuf> = entries
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(speaks)
+        .collect();
+    models.sort();
+    let policy = models.iter().find(|path| path.ends_with("policy"));
+    match (policy, &models[..]) {
+        (Some(model), _) | (None, [model]) => Ok(model.display().to_string()),
+        (None, []) => Err(Stop::usage(
+            format!("`{word}` holds no language model"),
+            "name a run that has trained and saved one, such as runs/grpo-1; a reward model scores and does not talk",
+        )),
+        (None, [first, ..]) => Err(Stop::usage(
+            format!("`{word}` holds {} language models", models.len()),
+            format!("name one, such as `{}`", first.display()),
+        )),
+    }
+}
+
+fn job(args: &Chat, name: &str) -> Outcome<ChatJob> {
+    let here = Path::new(".");
+    let say = |line: &str| output::err(&format!("{line}\n"));
+    let dir = hub::resolve(name, Span::default(), here, Parts::All, &say).map_err(|mut d| {
+        // There is no program to point into.
+        d.labels.clear();
+        Stop::Failed(d)
+    })?;
+    Ok(ChatJob {
+        checkpoint: dir.display().to_string(),
+        adapter: hub::adapter(name, here).map(|dir| dir.display().to_string()),
+        device: args.device.into(),
+        dtype: machine::dtype(),
+        threads: machine::all_cores(),
+        temperature: args.temperature,
+        max_tokens: args.max_tokens as usize,
+        seed: args.seed,
+    })
+}
+
+/// The process that holds the model.
+struct Rank {
+    running: Running,
+    messages: Receiver<inbox::Message>,
+    _folder: tempfile::TempDir,
+}
+
+impl Rank {
+    /// Returns when the model is loaded.
+    fn start(job: &ChatJob) -> Outcome<Rank> {
+        let launcher = Launcher::find().map_err(Stop::Failed)?;
+        let (send, messages) = channel();
+        let started = tempfile::tempdir().and_then(|folder| {
+            let path = folder.path().join(JOB);
+            std::fs::write(&path, json!(job).to_string())?;
+            let words = [OsStr::new("chat"), path.as_os_str()];
+            let running = launcher.start(
+                0,
+                &words,
+                &folder.path().join("rank.log"),
+                job.threads,
+                send,
+            )?;
+            Ok(Rank {
+                running,
+                messages,
+                _folder: folder,
+            })
+        });
+        let rank = started.map_err(|e| {
+            Stop::failed(
+                format!("`{}` cannot be started: {e}", launcher.rank.display()),
+                "it needs a temporary folder: TMPDIR names one",
+            )
+        })?;
+        loop {
+            match rank.next()? {
+                Event::Ready { .. } => return Ok(rank),
+                Event::Diagnostic(d) => return Err(d.into()),
+                Event::Note { text } => output::err(&format!("{text}\n")),
+                _ => {}
+            }
+        }
+    }
+
+    /// Shows the answer as it comes; none if the rank says why there is none.
+    fn answer(&mut self, messages: &[Message]) -> Outcome<Option<String>> {
+        self.running.tell(&json!(messages).to_string());
+        let mut answer = String::new();
+        loop {
+            match self.next()? {
+                Event::Text { text } => {
+                    output::out(&text);
+                    answer += &text;
+                }
+                Event::Answered { finished } => {
+                    output::out("\n");
+                    if !finished {
+                        output::err(
+                            "(cut off by `--max-tokens` or by the model's last position)\n",
+                        );
+                    }
+                    return Ok(Some(answer));
+                }
+                Event::Diagnostic(d) => {
+                    report::print(Format::Human, &Sources::default(), &[d]);
+                    return Ok(None);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn next(&self) -> Outcome<Event> {
+        let how = match self.messages.recv() {
+            Ok(inbox::Message::Event(_, event)) => return Ok(*event),
+            Ok(inbox::Message::Ended(_, end)) => format!(" ({end})"),
+            _ => String::new(),
+        };
+        let d = Diagnostic::bare("R402", format!("the rank ended without an answer{how}"));
+        Err(d.help(self.running.last_words(8).join("\n")).into())
+    }
+}

@@ -1,0 +1,141 @@
+//! `rlhf chat`: one model that answers conversations, with the template and the decoder that training uses.
+
+use std::cell::RefCell;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rlhf_checkpoint::files;
+use rlhf_kernels::{parallel, philox};
+use rlhf_plan::launch::{ChatJob, Event};
+use rlhf_text::{Conversation, Message, Said, Tokens};
+
+use crate::device;
+use crate::fault::{Fault, Result};
+use crate::generate::{self, Ending, Request, SampleKey, Sampling};
+use crate::model::{Checkpoint, Model, Part};
+
+/// Answers every line until there is none left or `stop` is raised. A conversation that cannot be answered gets a diagnostic
+/// and ends nothing.
+pub fn run(
+    job: &ChatJob,
+    lines: impl Iterator<Item = String>,
+    emit: &dyn Fn(Event),
+    stop: &AtomicBool,
+) -> Result<()> {
+    tch::set_num_threads(job.threads.max(1) as i32);
+    parallel::set_threads(job.threads.max(1)).map_err(Fault::new)?;
+    let (dir, adapter) = (
+        Path::new(&job.checkpoint),
+        job.adapter.as_deref().map(Path::new),
+    );
+    let tokens = Tokens::load(files::text_folder(dir, adapter))?;
+    let part = Part {
+        device: device::open(job.device, 0, 1)?,
+        ..Part::whole()
+    };
+    let model = Checkpoint::open(dir, adapter)?.language(job.dtype.into(), &part)?;
+    if !tokens.has_template() {
+        let text = "this model has no chat template: it continues each line by itself".into();
+        emit(Event::Note { text });
+    }
+    let chat = Chat {
+        job,
+        vacant: tokens.vacant(model.config.vocab),
+        tokens,
+        model,
+    };
+    emit(Event::Ready {
+        iterations: 0,
+        done: 0,
+    });
+    for (turn, line) in (0..).zip(lines) {
+        let messages = serde_json::from_str(&line)
+            .map_err(|e| Fault::new(format!("not a conversation: {e}")))?;
+        emit(match chat.answer(messages, turn, emit, stop) {
+            Ok(finished) => Event::Answered { finished },
+            Err(fault) => Event::Diagnostic(*fault.diagnostic),
+        });
+    }
+    Ok(())
+}
+
+struct Chat<'a> {
+    job: &'a ChatJob,
+    tokens: Tokens,
+    model: Model,
+    vacant: Vec<u32>,
+}
+
+impl Chat<'_> {
+    /// Gives whether the model ended the answer itself.
+    fn answer(
+        &self,
+        messages: Vec<Message>,
+        turn: u64,
+        emit: &dyn Fn(Event),
+        stop: &AtomicBool,
+    ) -> Result<bool> {
+        let Chat {
+            job,
+            tokens,
+            model,
+            vacant,
+        } = self;
+        let prompt = match messages.last().filter(|_| !tokens.has_template()) {
+            Some(last) => tokens.prompt(Said::Text(&last.text()))?,
+            None => tokens.prompt(Said::Chat(&Conversation::new(messages)))?,
+        };
+        let (length, positions) = (prompt.len(), model.config.positions);
+        if length >= positions {
+            let message = format!(
+                "the conversation has {length} tokens, and the model has {positions} positions"
+            );
+            return Err(Fault::new(message).help("`/clear` begins a new one"));
+        }
+        let request = Request {
+            prompts: &[prompt.into()],
+            rows: &[0],
+            group: 1,
+            sampling: &Sampling {
+                temperature: job.temperature,
+                max_tokens: job.max_tokens.min(positions - length),
+                ..Sampling::default()
+            },
+            key: SampleKey {
+                seed: job.seed,
+                call: philox::hash("chat"),
+                iteration: turn,
+            },
+            max_rows: 1,
+        };
+        let ending = Ending {
+            eos: tokens.eos(),
+            vacant,
+            decode: &|ids| tokens.decode(ids),
+        };
+        let sent = RefCell::new(String::new());
+        let send = |whole: &str| {
+            let mut sent = sent.borrow_mut();
+            let text: String = whole.chars().skip(sent.chars().count()).collect();
+            sent.push_str(&text);
+            emit(Event::Text { text });
+        };
+        // A character whose bytes lie in several tokens is held back until it is whole.
+        let grown = |ids: &[u32]| {
+            send(
+                tokens
+                    .decode(ids)
+                    .trim_end_matches(char::REPLACEMENT_CHARACTER),
+            )
+        };
+        let drawn = generate::stream(
+            model,
+            ending,
+            &request,
+            &mut |_| !stop.load(Ordering::SeqCst),
+            &grown,
+        )?;
+        send(&tokens.decode(&drawn.responses[0]));
+        Ok(drawn.finished[0])
+    }
+}
