@@ -31,7 +31,7 @@ pub enum Command {
     Plan(PlanFor),
     /// Train
     Run(Run),
-    /// Draw a run: its calls, curves and responses on one page
+    /// Draw a run: its calls, curves and responses on one page; or compare several
     Report(Report),
     /// Talk to the model that a run has trained
     Chat(Chat),
@@ -179,10 +179,10 @@ pub struct PlanFor {
 /// `rlhf report`
 #[derive(Debug, Args)]
 pub struct Report {
-    /// A run's directory, such as runs/grpo-1
-    #[arg(value_name = "RUN")]
-    pub run: PathBuf,
-    /// Write the page here [default: report.html in the run's directory]
+    /// A run's directory, such as runs/grpo-1; several are compared
+    #[arg(required = true, value_name = "RUN")]
+    pub runs: Vec<PathBuf>,
+    /// Write the page here [default: report.html in the run's directory; of several, comparison.html here]
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
 }

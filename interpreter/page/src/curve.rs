@@ -19,16 +19,71 @@ const WHOLE: f64 = 99.0;
 /// are the iterations that all curves of a page share; `marks` are those with an evaluation. Values are written into the
 /// first `left` percent of the width.
 pub fn figure(series: &Series, (first, last): (f64, f64), marks: &[f64], left: f64) -> String {
-    let points = || series.steps.iter().chain(&series.evals);
-    let (low, high) = scale::extent(points().map(|p| p.1));
-    let (start, end) = scale::extent([first, last].into_iter());
-    let across = |x: f64| (x - start) / (end - start);
-    let down = |y: f64| (high - y) / (high - low);
-    let line = |class: &str, points: &[(f64, f64)]| {
-        let places = points
-            .iter()
-            .map(|(x, y)| format!("{:.1} {:.1}", across(*x) * 1000.0, down(*y) * 1000.0));
-        let places: Vec<String> = places.collect();
+    let plot = Plot::of([series], (first, last));
+    let steps = match series.steps.len() {
+        0..FEW => plot.trend(&series.steps),
+        _ => plot.line("raw", &range(&series.steps)) + &plot.trend(&series.steps),
+    };
+    let marks: String = marks
+        .iter()
+        .map(|x| format!("M{:.1} 1000V0", plot.across(*x)))
+        .collect();
+    let content = format!(
+        "<path class=\"mark\" d=\"{marks}\"/>{steps}{}",
+        plot.evaluations(&series.evals)
+    );
+    plot.figure(&series.name, &change(series), &content, left)
+}
+
+/// One metric of several runs in one figure, each under the class that gives it its colour.
+pub fn overlaid(name: &str, runs: &[(&str, &Series)], iterations: (f64, f64), left: f64) -> String {
+    let plot = Plot::of(runs.iter().map(|(_, series)| *series), iterations);
+    let curves = runs.iter().map(|(class, series)| {
+        format!(
+            "<g class=\"run {class}\">{}{}</g>",
+            plot.trend(&series.steps),
+            plot.evaluations(&series.evals)
+        )
+    });
+    plot.figure(name, "", &curves.collect::<String>(), left)
+}
+
+/// The ranges of a figure, which map to a square of 1000.
+struct Plot {
+    values: (f64, f64),
+    iterations: (f64, f64),
+    /// The iterations, widened where there is only one.
+    width: (f64, f64),
+}
+
+impl Plot {
+    fn of<'a>(series: impl IntoIterator<Item = &'a Series>, iterations: (f64, f64)) -> Plot {
+        let points = series
+            .into_iter()
+            .flat_map(|s| s.steps.iter().chain(&s.evals));
+        Plot {
+            values: scale::extent(points.map(|p| p.1)),
+            width: scale::extent([iterations.0, iterations.1].into_iter()),
+            iterations,
+        }
+    }
+
+    fn across(&self, x: f64) -> f64 {
+        let (start, end) = self.width;
+        (x - start) / (end - start) * 1000.0
+    }
+
+    fn place(&self, (x, y): (f64, f64)) -> String {
+        let (low, high) = self.values;
+        format!(
+            "{:.1} {:.1}",
+            self.across(x),
+            (high - y) / (high - low) * 1000.0
+        )
+    }
+
+    fn line(&self, class: &str, points: &[(f64, f64)]) -> String {
+        let places: Vec<String> = points.iter().map(|p| self.place(*p)).collect();
         match places.len() {
             0 | 1 => String::new(),
             _ => format!(
@@ -36,50 +91,47 @@ pub fn figure(series: &Series, (first, last): (f64, f64), marks: &[f64], left: f
                 places.join(" ")
             ),
         }
-    };
-    // The plot is stretched to its place, which would make ellipses of circles; ends of lines stay round.
-    let dots = |class: &str, points: &[(f64, f64)]| {
-        let dots = points
+    }
+
+    /// The plot is stretched to its place, which would make ellipses of circles; ends of lines stay round.
+    fn dots(&self, class: &str, points: &[(f64, f64)]) -> String {
+        let dots: String = points
             .iter()
-            .map(|(x, y)| format!("M{:.1} {:.1}h0", across(*x) * 1000.0, down(*y) * 1000.0));
+            .map(|p| format!("M{}h0", self.place(*p)))
+            .collect();
         match points.is_empty() {
             true => String::new(),
-            false => format!(
-                "<path class=\"{class}\" d=\"{}\"/>",
-                dots.collect::<String>()
-            ),
+            false => format!("<path class=\"{class}\" d=\"{dots}\"/>"),
         }
-    };
-    let steps = match series.steps.len() {
-        0..FEW => line("mean", &series.steps) + &dots("dot", &series.steps),
-        _ => {
-            line("raw", &range(&series.steps))
-                + &line("mean", &last_of_each(&smooth(&series.steps)))
+    }
+
+    fn trend(&self, steps: &[(f64, f64)]) -> String {
+        match steps.len() {
+            0..FEW => self.line("mean", steps) + &self.dots("dot", steps),
+            _ => self.line("mean", &last_of_each(&smooth(steps))),
         }
-    };
-    let marks: String = marks
-        .iter()
-        .map(|x| format!("M{:.1} 1000V0", across(*x) * 1000.0))
-        .collect();
-    format!(
-        "<figure class=\"curve\"><figcaption><b>{name}</b> <span>{}</span></figcaption>\n\
-         <svg role=\"img\" aria-label=\"{name}\">{}\
-         <svg x=\"{}%\" y=\"{}%\" width=\"{}%\" height=\"{}%\" viewBox=\"0 0 1000 1000\" preserveAspectRatio=\"none\">\
-         <path class=\"mark\" d=\"{marks}\"/>{steps}{}{}</svg></svg></figure>\n",
-        change(series),
-        axes((low, high), (start, end), (first, last), left),
-        left,
-        TOP,
-        WHOLE - left,
-        HEIGHT,
-        line("eval", &last_of_each(&series.evals)),
-        dots("eval dot", &last_of_each(&series.evals)),
-        name = escaped(&series.name),
-    )
+    }
+
+    fn evaluations(&self, evals: &[(f64, f64)]) -> String {
+        let evals = last_of_each(evals);
+        self.line("eval", &evals) + &self.dots("eval dot", &evals)
+    }
+
+    fn figure(&self, name: &str, note: &str, content: &str, left: f64) -> String {
+        format!(
+            "<figure class=\"curve\"><figcaption><b>{name}</b> <span>{note}</span></figcaption>\n\
+             <svg role=\"img\" aria-label=\"{name}\">{}\
+             <svg x=\"{left}%\" y=\"{TOP}%\" width=\"{}%\" height=\"{HEIGHT}%\" viewBox=\"0 0 1000 1000\" preserveAspectRatio=\"none\">\
+             {content}</svg></svg></figure>\n",
+            axes(self.values, self.width, self.iterations, left),
+            WHOLE - left,
+            name = escaped(name),
+        )
+    }
 }
 
 /// `0.12 → 0.71`: the means of the first and of the last tenth; of evaluations alone the first and the last.
-fn change(series: &Series) -> String {
+pub fn change(series: &Series) -> String {
     let (points, part) = match series.steps.is_empty() {
         true => (&series.evals, 1),
         false => (&series.steps, series.steps.len().div_ceil(10)),

@@ -5,6 +5,7 @@
 
 mod bars;
 mod calls;
+mod comparison;
 mod curve;
 mod document;
 mod headline;
@@ -23,6 +24,7 @@ mod scale;
 mod text;
 mod timeline;
 
+pub use comparison::comparison_page;
 pub use headline::headline;
 pub use plan::{PlanPage, plan_page};
 pub use report::report_page;

@@ -25,6 +25,8 @@ pub struct Run {
     pub graph: String,
     /// How it ended, as a sentence, if it did not do all it was to do.
     pub end: Option<String>,
+    /// What it was started with, by name: the program, its params, the seed.
+    pub settings: Vec<(String, String)>,
 }
 
 /// A line of `metrics.jsonl`.

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use rlhf_page::{Run, report_page};
+use rlhf_page::{Run, comparison_page, report_page};
 use serde::Deserialize;
+use serde_json::Value;
 
 use crate::args::Report;
 use crate::outcome::{Outcome, Stop};
@@ -11,9 +12,25 @@ use crate::outfile;
 use crate::output;
 use crate::rundir;
 
-/// Writes the page of a run into its directory, or where it was asked for.
+/// Writes the page of a run, or one that compares several.
 pub fn report(args: &Report) -> Outcome<u8> {
-    let run = &args.run;
+    let runs: Vec<Run> = args
+        .runs
+        .iter()
+        .map(|run| read(run))
+        .collect::<Outcome<_>>()?;
+    let (page, usual) = match &runs[..] {
+        [run] => (report_page(run), args.runs[0].join("report.html")),
+        runs => (comparison_page(runs), "comparison.html".into()),
+    };
+    let path = args.output.clone().unwrap_or(usual);
+    outfile::spare(Some(&path), "a page", outfile::is_drawn)?;
+    outfile::write(&path, &page)?;
+    output::out(&format!("{}\n", path.display()));
+    Ok(0)
+}
+
+fn read(run: &Path) -> Outcome<Run> {
     let lines = |name: &str| std::fs::read_to_string(run.join(name));
     let metrics = lines("metrics.jsonl").map_err(|e| {
         Stop::failed(
@@ -32,20 +49,57 @@ pub fn report(args: &Report) -> Outcome<u8> {
         .ok()
         .and_then(|text| serde_json::from_str(&text).ok());
     read.graph = graph(run).unwrap_or_default();
-    let manifest = lines("manifest.json").ok();
-    let manifest: Option<Manifest> = manifest.and_then(|text| serde_json::from_str(&text).ok());
-    if let Some(manifest) = manifest {
+    let manifest = lines("manifest.json").unwrap_or_default();
+    let manifest: Value = serde_json::from_str(&manifest).unwrap_or_default();
+    read.settings = settings(&manifest);
+    if let Ok(manifest) = Manifest::deserialize(manifest) {
         read.since = manifest.resumed.last().map_or(0, |r| r.after_iteration);
         read.end = end(manifest.outcome);
     }
-    let path = args
-        .output
-        .clone()
-        .unwrap_or_else(|| run.join("report.html"));
-    outfile::spare(Some(&path), "a page", outfile::is_drawn)?;
-    outfile::write(&path, &report_page(&read))?;
-    output::out(&format!("{}\n", path.display()));
-    Ok(0)
+    Ok(read)
+}
+
+/// What decides the numbers of a run. Texts go by their name and the beginning of their digest.
+fn settings(manifest: &Value) -> Vec<(String, String)> {
+    let text = |value: &Value| {
+        value
+            .as_str()
+            .map_or_else(|| value.to_string(), String::from)
+    };
+    let program = manifest.get("program").map(|program| {
+        (
+            "the program".into(),
+            format!(
+                "{} ({:.8})",
+                text(&program["name"]),
+                text(&program["sha256"])
+            ),
+        )
+    });
+    let libraries = manifest["libraries"].as_array().into_iter().flatten();
+    let libraries = libraries.map(|library| {
+        (
+            text(&library["file"]),
+            format!("{:.8}", text(&library["sha256"])),
+        )
+    });
+    let params = manifest["params"].as_object().into_iter().flatten();
+    let params = params.map(|(name, value)| (name.clone(), text(value)));
+    let others = [
+        ("--seed", "/seed"),
+        ("--device", "/device"),
+        ("default dtype", "/dtype"),
+        ("version of rlhf", "/versions/rlhf"),
+    ];
+    let others = others
+        .into_iter()
+        .filter_map(|(name, at)| Some((name.into(), text(manifest.pointer(at)?))));
+    program
+        .into_iter()
+        .chain(libraries)
+        .chain(params)
+        .chain(others)
+        .collect()
 }
 
 /// What is read here of the manifest.
