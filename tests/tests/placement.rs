@@ -269,6 +269,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         python: "python3".into(),
         patience: patience().min(120.0),
         exact: true,
+        trackers: vec![],
         keep: Default::default(),
     }
 }

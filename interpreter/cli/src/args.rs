@@ -281,6 +281,9 @@ pub struct Run {
     /// Run directory: absent or empty [default: the next free runs/<program>-<n>]
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
+    /// Send metrics, params and samples to experiment trackers, several with commas; `none` ends those of a resumed run
+    #[arg(long, value_name = "TRACKER", value_delimiter = ',', value_parser = ["wandb", "mlflow", "tensorboard", "trackio", "none"])]
+    pub track: Vec<String>,
     /// Keep the last N saves too, as checkpoint-<iteration>
     #[arg(long, value_name = "N")]
     pub keep: Option<usize>,

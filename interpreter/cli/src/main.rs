@@ -30,6 +30,7 @@ mod rundir;
 mod shell;
 mod shipped_data;
 mod terminal;
+mod track;
 mod watch;
 
 use std::process::ExitCode;

@@ -75,6 +75,9 @@ pub struct Job {
     /// Which checkpoints stay beside the newest.
     #[serde(default)]
     pub keep: Keep,
+    /// The trackers that the command line feeds, by name. Ranks keep them for a run that resumes.
+    #[serde(default)]
+    pub trackers: Vec<String>,
 }
 
 /// Which checkpoints of a run stay when newer ones are saved.

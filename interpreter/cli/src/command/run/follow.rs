@@ -15,6 +15,7 @@ use crate::launch::{Cause, Launcher, Ranks, Share, Verb};
 use crate::outcome::{Outcome, Stop};
 use crate::rundir::Manifest;
 use crate::terminal::{Terminal, curves, number, summary};
+use crate::track::Trackers;
 
 /// What a shell gives a command that an interrupt ended.
 const INTERRUPTED: u8 = 130;
@@ -88,7 +89,13 @@ impl Start {
                 "in a checkout, `./rlhf` builds it",
             )
         })?;
-        let interrupts = listen(&mut ranks, &share, &mut terminal, inbox, decide)?;
+        let tracked = if share.first == 0 {
+            &job.trackers[..]
+        } else {
+            &[]
+        };
+        let trackers = Trackers::start(tracked, &job);
+        let mut interrupts = listen(&mut ranks, &share, &mut terminal, &trackers, inbox, decide)?;
         terminal.close();
         let seconds = start.elapsed().as_secs_f64();
         let good = ranks.good() && terminal.history.failure.is_none();
@@ -126,6 +133,12 @@ impl Start {
             (false, 2..) => INTERRUPTED,
             (false, _) => 1,
         };
+        if good {
+            trackers.succeed();
+        }
+        if interrupts < 2 {
+            interrupts += usize::from(trackers.finish(&terminal, inbox));
+        }
         Ok(Ended { code, interrupts })
     }
 }
@@ -135,6 +148,7 @@ fn listen(
     ranks: &mut Ranks,
     share: &Share,
     terminal: &mut Terminal,
+    trackers: &Trackers,
     inbox: &mut Inbox,
     decide: Decide,
 ) -> Outcome<usize> {
@@ -148,6 +162,7 @@ fn listen(
             Some(moment) => inbox.next_before(moment),
             None => Some(inbox.next()),
         };
+        trackers.show(terminal);
         match message {
             Some(Message::Event(rank, event)) => {
                 ranks.hear(rank, &event);

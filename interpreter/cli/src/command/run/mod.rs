@@ -38,6 +38,7 @@ use crate::report::{self, Format};
 use crate::rundir::{self, Facts, Manifest};
 use crate::shipped_data;
 use crate::terminal::{Mode, Terminal, number};
+use crate::track;
 use crate::watch;
 use follow::Start;
 
@@ -407,6 +408,7 @@ fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
         patience: f64::from(args.patience),
         exact: false,
         keep,
+        trackers: track::chosen(&args.track, job),
     };
     let name = match first {
         true => JOB,

@@ -1,0 +1,185 @@
+//! Experiment trackers: one Python process each, which reads the run's files as they grow.
+//!
+//! No metric passes through a pipe, so nothing that a tracker does or fails to do can hold up the training.
+
+use std::collections::BTreeSet;
+use std::fs::OpenOptions;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use rlhf_lang::graph::{Graph, NodeKind};
+use rlhf_plan::launch::Job;
+use serde_json::{Map, Value, json};
+
+use crate::inbox::{Inbox, Message};
+use crate::python;
+use crate::terminal::Terminal;
+
+const TRACKER: &str = include_str!("tracker.py");
+
+/// How long the end of a run waits for its trackers. They go on by themselves after that.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The trackers of a run: those that are named, else those of its earlier start.
+pub fn chosen(named: &[String], earlier: Option<&Job>) -> Vec<String> {
+    let names = earlier
+        .filter(|_| named.is_empty())
+        .map_or(named, |job| &job.trackers);
+    let names: BTreeSet<&String> = names.iter().filter(|name| *name != "none").collect();
+    names.into_iter().cloned().collect()
+}
+
+/// The processes that follow one run.
+pub struct Trackers {
+    /// Lines for the input of each.
+    inputs: Vec<Sender<String>>,
+    threads: Vec<(String, JoinHandle<()>)>,
+    news: Receiver<String>,
+}
+
+impl Trackers {
+    /// Starts these trackers for a job, without waiting for them.
+    pub fn start(names: &[String], job: &Job) -> Trackers {
+        let (say, news) = channel();
+        let start = |name: &String| {
+            let (input, lines) = channel();
+            // The receiver is at hand.
+            let _ = input.send(order(name, job).to_string());
+            let log = Path::new(&job.out).join(format!("trackers/{name}.log"));
+            let (own, say) = (name.clone(), say.clone());
+            let thread = std::thread::spawn(move || {
+                // Nobody listens to a tracker that outlives its run.
+                let say = |line: &str| drop(say.send(format!("track {own}: {line}\n")));
+                match follow(&own, &log, lines, &say) {
+                    Ok(status) if status.success() => {}
+                    Ok(status) => say(&format!(
+                        "ended early ({status}), which does not affect the run; see {}",
+                        log.display()
+                    )),
+                    Err(e) => say(&format!(
+                        "cannot be started: {e}; RLHF_PYTHON names the Python for it"
+                    )),
+                }
+            });
+            (input, (name.clone(), thread))
+        };
+        let (inputs, threads) = names.iter().map(start).unzip();
+        Trackers {
+            inputs,
+            threads,
+            news,
+        }
+    }
+
+    /// Shows what they have said meanwhile.
+    pub fn show(&self, terminal: &Terminal) {
+        self.news
+            .try_iter()
+            .for_each(|line| terminal.problem(&line));
+    }
+
+    /// Says that the run ended in good order. Without this it counts as failed.
+    pub fn succeed(&self) {
+        for input in &self.inputs {
+            // One that is gone has said so.
+            let _ = input.send("done".into());
+        }
+    }
+
+    /// Waits a while for them to send the rest. Gives whether the user interrupted that.
+    pub fn finish(mut self, terminal: &Terminal, inbox: &mut Inbox) -> bool {
+        self.inputs.clear();
+        let until = Instant::now() + PATIENCE;
+        let busy = || {
+            self.threads
+                .iter()
+                .filter(|(_, thread)| !thread.is_finished())
+        };
+        let (mut interrupted, mut others) = (false, vec![]);
+        while busy().next().is_some() && Instant::now() < until && !interrupted {
+            self.show(terminal);
+            match inbox.next_before(Instant::now() + Duration::from_millis(50)) {
+                Some(Message::Interrupt) => interrupted = true,
+                other => others.extend(other),
+            }
+        }
+        for message in others {
+            // Changes of files are for `--watch`, and the inbox is open.
+            let _ = inbox.sender().send(message);
+        }
+        self.show(terminal);
+        for (name, _) in busy() {
+            terminal.problem(&format!("track {name}: still sending; it continues in the background for at most ten minutes\n"));
+        }
+        interrupted
+    }
+}
+
+/// Runs one tracker to its end, in a process group of its own: Ctrl-C is for the run.
+fn follow(
+    name: &str,
+    log: &Path,
+    lines: Receiver<String>,
+    say: &dyn Fn(&str),
+) -> std::io::Result<ExitStatus> {
+    std::fs::create_dir_all(crate::program::parent(log))?;
+    let mut child = Command::new(python::with_package(name))
+        // The name is for lists of processes.
+        .args(["-u", "-c", TRACKER, name])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(OpenOptions::new().create(true).append(true).open(log)?)
+        .process_group(0)
+        .spawn()?;
+    if let (Some(mut input), Some(output)) = (child.stdin.take(), child.stdout.take()) {
+        std::thread::spawn(move || lines.iter().try_for_each(|line| writeln!(input, "{line}")));
+        BufReader::new(output)
+            .lines()
+            .map_while(Result::ok)
+            .for_each(|line| say(&line));
+    }
+    child.wait()
+}
+
+fn order(tracker: &str, job: &Job) -> Value {
+    let graph = &job.graph;
+    let mut config: Map<String, Value> = graph
+        .params
+        .iter()
+        .map(|p| (p.name.clone(), json!(p.value)))
+        .collect();
+    config.entry("seed").or_insert(json!(job.seed));
+    let run = Path::new(&job.out)
+        .canonicalize()
+        .unwrap_or_else(|_| job.out.clone().into());
+    json!({
+        "tracker": tracker,
+        "run": run.to_string_lossy(),
+        "project": Path::new(&graph.name).file_stem().unwrap_or_default().to_string_lossy(),
+        "name": run.file_name().unwrap_or_default().to_string_lossy(),
+        "config": config,
+        "ambiguous": logged_by_step(graph),
+        "resumed": job.resume.is_some(),
+    })
+}
+
+fn logged_by_step(graph: &Graph) -> Vec<&str> {
+    let of_training = graph
+        .dag
+        .order()
+        .flat_map(|id| match &graph.dag.node(id).kind {
+            NodeKind::Train(train) => &train.metrics[..],
+            _ => &[],
+        });
+    graph
+        .metrics
+        .iter()
+        .chain(of_training)
+        .map(|metric| metric.name.as_str())
+        .collect()
+}

@@ -1,0 +1,323 @@
+"""Follows a run's directory and passes its metrics and samples on to one tracker.
+
+The first line of standard input is the order, a JSON object; the end of the input says that the run is over, and a line
+`done` before it that it did not fail. Each line on standard output is shown to the user.
+"""
+
+import sys
+
+# `wandb/` in the working directory is a folder of runs, not the package.
+if sys.path[:1] == [""]:
+    del sys.path[0]
+
+import fcntl
+import json
+import os
+import threading
+import time
+import traceback
+import uuid
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Protocol
+
+COLUMNS = ["iteration", "prompt", "response", "reward"]
+# A table holds the latest samples since the one before. Each is an upload, so they are a minute apart.
+TABLE_ROWS, TABLE_SECONDS = 256, 60
+# Seconds between two looks at the files, before a failure is tried again, and that this process may outlive its run.
+GLANCE, RETRY, AFTERLIFE = 0.5, 30, 600
+
+
+@dataclass
+class Order:
+    tracker: str
+    run: str
+    project: str
+    name: str
+    config: dict[str, Any]
+    # What the step logs: an evaluation's metric of such a name needs another.
+    ambiguous: list[str]
+    resumed: bool
+
+
+@dataclass
+class State:
+    """What the tracker has of this run: its id there, and the last iteration of each kind of line."""
+
+    id: str = ""
+    step: int = -1
+    eval: int = -1
+    samples: int = -1
+
+
+class Tracker(Protocol):
+    id: str
+    place: str
+
+    def metrics(self, iteration: int, values: dict[str, float]) -> None: ...
+    def table(self, iteration: int, rows: list[list[Any]]) -> None: ...
+    def finish(self, code: int) -> None: ...
+
+
+class Wandb:
+    def __init__(self, order: Order, known: str) -> None:
+        import wandb
+
+        self.make_table = wandb.Table
+        self.run = wandb.init(
+            id=known or None,
+            resume="allow" if known else None,
+            project=os.environ.get("WANDB_PROJECT", order.project),
+            name=os.environ.get("WANDB_NAME", order.name),
+            dir=os.environ.get("WANDB_DIR", os.path.join(order.run, "trackers")),
+        )
+        self.run.config.update(order.config, allow_val_change=True)
+        # W&B's own step takes one row and never goes back, and an evaluation follows its iteration.
+        self.run.define_metric("*", step_metric="iteration")
+        self.id = self.run.id
+        self.place = os.path.dirname(self.run.dir) if self.run.offline else self.run.url
+
+    def metrics(self, iteration: int, values: dict[str, float]) -> None:
+        self.run.log({**values, "iteration": iteration})
+
+    def table(self, iteration: int, rows: list[list[Any]]) -> None:
+        self.run.log({"rollouts/samples": self.make_table(columns=COLUMNS, data=rows), "iteration": iteration})
+
+    def finish(self, code: int) -> None:
+        self.run.finish(exit_code=code)
+
+
+class Mlflow:
+    def __init__(self, order: Order, known: str) -> None:
+        # MLflow refuses a folder as its store unless it is told twice.
+        os.environ.setdefault("MLFLOW_ALLOW_FILE_STORE", "true")
+        import mlflow
+
+        self.mlflow = mlflow
+        if not known and not {"MLFLOW_EXPERIMENT_NAME", "MLFLOW_EXPERIMENT_ID", "MLFLOW_RUN_ID"} & set(os.environ):
+            mlflow.set_experiment(order.project)
+        run = mlflow.active_run() or mlflow.start_run(run_id=known or None, run_name=order.name)
+        # Params cannot change there.
+        mlflow.log_params({name: value for name, value in order.config.items() if name not in run.data.params})
+        self.id = run.info.run_id
+        self.place = f"run {self.id}"
+
+    def metrics(self, iteration: int, values: dict[str, float]) -> None:
+        def allowed(name: str) -> str:
+            return "".join(c if c.isalnum() or c in "_-. /" else "_" for c in name)
+
+        self.mlflow.log_metrics({allowed(name): value for name, value in values.items()}, step=iteration)
+
+    def table(self, iteration: int, rows: list[list[Any]]) -> None:
+        columns = {name: [row[at] for row in rows] for at, name in enumerate(COLUMNS)}
+        self.mlflow.log_table(columns, f"samples/{iteration:06}.json")
+
+    def finish(self, code: int) -> None:
+        self.mlflow.end_run("FAILED" if code else "FINISHED")
+
+
+class Tensorboard:
+    def __init__(self, order: Order, known: str) -> None:
+        from tensorboard.plugins.hparams.summary_v2 import hparams_pb
+        from tensorboard.summary.writer.event_file_writer import EventFileWriter
+
+        self.id = order.name
+        self.place = os.path.join(order.run, "trackers", "tensorboard")
+        self.writer = EventFileWriter(self.place)
+        if not known:
+            self.write(0, [hparams_pb(order.config)])
+
+    def write(self, iteration: int, summaries: list[Any]) -> None:
+        from tensorboard.compat.proto.event_pb2 import Event
+
+        for summary in summaries:
+            self.writer.add_event(Event(wall_time=time.time(), step=iteration, summary=summary))
+        self.writer.flush()
+
+    def metrics(self, iteration: int, values: dict[str, float]) -> None:
+        from tensorboard.compat.proto.summary_pb2 import Summary
+
+        self.write(iteration, [Summary(value=[Summary.Value(tag=name, simple_value=x)]) for name, x in values.items()])
+
+    def table(self, iteration: int, rows: list[list[Any]]) -> None:
+        from tensorboard.plugins.text.summary_v2 import text_pb
+
+        # Cells are Markdown there: as indented blocks, what a model wrote stays text.
+        cells = [["\n".join(f"    {line}" for line in str(cell).splitlines()) for cell in row] for row in rows]
+        self.write(iteration, [text_pb("rollouts/samples", [COLUMNS, *cells])])
+
+    def finish(self, code: int) -> None:
+        self.writer.close()
+
+
+class Trackio:
+    def __init__(self, order: Order, known: str) -> None:
+        import trackio
+
+        self.trackio = trackio
+        # Runs resume by name there, and every working directory has a `grpo-1`.
+        self.id = known or f"{order.name}-{uuid.uuid4().hex[:4]}"
+        project = os.environ.get("TRACKIO_PROJECT", order.project)
+        trackio.init(project=project, name=self.id, config=order.config, resume="allow")
+        self.place = f"run {self.id} of the project {project}"
+
+    def metrics(self, iteration: int, values: dict[str, float]) -> None:
+        self.trackio.log(values, step=iteration)
+
+    def table(self, iteration: int, rows: list[list[Any]]) -> None:
+        self.trackio.log({"rollouts/samples": self.trackio.Table(columns=COLUMNS, data=rows)}, step=iteration)
+
+    def finish(self, code: int) -> None:
+        self.trackio.finish()
+
+
+TRACKERS: dict[str, Callable[[Order, str], Tracker]] = {
+    "wandb": Wandb,
+    "mlflow": Mlflow,
+    "tensorboard": Tensorboard,
+    "trackio": Trackio,
+}
+
+
+class Tail:
+    """The lines of a file that grows. One whose handling fails comes again."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.offset = path, 0
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        if not self.path.exists():
+            return
+        with self.path.open("rb") as file:
+            file.seek(self.offset)
+            while (line := file.readline()).endswith(b"\n"):
+                yield json.loads(line)
+                self.offset += len(line)
+
+
+def values_of(line: dict[str, Any], ambiguous: list[str]) -> dict[str, float]:
+    """A line of metrics.jsonl under the names that trackers get."""
+    if line["kind"] == "eval":
+        values = {f"eval/{name}" if name in ambiguous or "." in name else name: x for name, x in line["metrics"].items()}
+    else:
+        values = line["metrics"] | {f"seconds/{call}": x for call, x in line["seconds"].items()}
+        for name in ("total_seconds", "sampled_tokens", "gpu_memory", "gpu_utilisation"):
+            values[f"run/{name}"] = line.get(name)
+    return {name: x for name, x in values.items() if x is not None}
+
+
+def row_of(sample: dict[str, Any]) -> list[Any]:
+    prompt = sample["prompt"]
+    if isinstance(prompt, list):
+        prompt = "\n".join(f"{message['role']}: {message.get('content') or ''}" for message in prompt)
+    return [sample["iteration"], str(prompt), sample["response"], sample["reward"]]
+
+
+class Relay:
+    """Sends what a tracker does not have yet. A resumed run repeats iterations with the same numbers: they go once."""
+
+    def __init__(self, order: Order) -> None:
+        self.order = order
+        self.path = Path(order.run, "trackers", f"{order.tracker}.json")
+        self.state = State(**json.loads(self.path.read_bytes())) if order.resumed and self.path.exists() else State()
+        self.tracker = TRACKERS[order.tracker](order, self.state.id)
+        self.state.id = self.tracker.id
+        self.save()
+        self.metrics, self.samples = Tail(Path(order.run, "metrics.jsonl")), Tail(Path(order.run, "samples.jsonl"))
+        self.rows: deque[list[Any]] = deque(maxlen=TABLE_ROWS)
+
+    def save(self) -> None:
+        fresh = self.path.with_suffix(f".{uuid.uuid4().hex}")
+        fresh.write_text(json.dumps(asdict(self.state)))
+        fresh.replace(self.path)
+
+    def send_metrics(self) -> None:
+        for line in self.metrics:
+            if line["iteration"] > getattr(self.state, line["kind"]):
+                self.tracker.metrics(line["iteration"], values_of(line, self.order.ambiguous))
+                setattr(self.state, line["kind"], line["iteration"])
+                self.save()
+
+    def send_samples(self) -> bool:
+        """Whether there were any."""
+        for sample in self.samples:
+            # An iteration's samples are complete when its metrics are there.
+            if sample["iteration"] > self.state.step:
+                break
+            if sample["iteration"] > self.state.samples:
+                self.rows.append(row_of(sample))
+        if not self.rows:
+            return False
+        self.tracker.table(self.state.step, list(self.rows))
+        self.rows.clear()
+        self.state.samples = self.state.step
+        self.save()
+        return True
+
+
+class Run:
+    """The line to `rlhf run`."""
+
+    def __init__(self) -> None:
+        # Packages print to the log, and a prompt for a key gets no answer.
+        self.input, self.output = os.fdopen(os.dup(0), "rb"), os.dup(1)
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        os.dup2(2, 1)
+        self.order = Order(**json.loads(self.input.readline()))
+        self.over, self.code = threading.Event(), 1
+        threading.Thread(target=self.wait, daemon=True).start()
+
+    def wait(self) -> None:
+        self.code = int(self.input.read().strip() != b"done")
+        self.over.set()
+        time.sleep(AFTERLIFE)
+        os._exit(1)
+
+    def say(self, text: str) -> None:
+        try:
+            os.write(self.output, f"{text.splitlines()[0][:300]}\n".encode(errors="replace"))
+        except BrokenPipeError:
+            print(text)
+
+
+def follow(run: Run) -> int:
+    relay, table_due, has_failed = None, 0.0, False
+    while True:
+        is_last, pause = run.over.is_set(), GLANCE
+        try:
+            if relay is None:
+                relay = Relay(run.order)
+                run.say(str(relay.tracker.place))
+            relay.send_metrics()
+            if (is_last or time.monotonic() >= table_due) and relay.send_samples():
+                table_due = time.monotonic() + TABLE_SECONDS
+            if is_last:
+                relay.tracker.finish(run.code)
+                return 0
+        except Exception as error:  # noqa: BLE001 - each package has its own for a server that is away
+            traceback.print_exc()
+            if isinstance(error, ImportError) and relay is None:
+                run.say(f"{error}; `{sys.executable} -m pip install {run.order.tracker}` installs it")
+                return 1
+            if not has_failed:
+                run.say(f"{type(error).__name__}: {error}")
+            if is_last:
+                return 1
+            has_failed, pause = True, RETRY
+        run.over.wait(pause)
+
+
+def main() -> int:
+    run = Run()
+    with open(Path(run.order.run, "trackers", f"{run.order.tracker}.log"), "rb") as log:
+        try:
+            # The tracker of an earlier start may still be sending.
+            fcntl.flock(log, fcntl.LOCK_EX)
+        except OSError:
+            print("this file system has no locks")
+        return follow(run)
+
+
+sys.exit(main())
