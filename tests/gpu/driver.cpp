@@ -7,6 +7,7 @@
 #include <cstdio>
 #include <cstdlib>
 #include <exception>
+#include <filesystem>
 #include <mutex>
 #include <set>
 #include <string>
@@ -112,7 +113,8 @@ extern "C" {
 Result cuInit(unsigned) { return SUCCESS; }
 
 Result cuDriverGetVersion(int *version) {
-    *version = 13000;
+    const char *said = std::getenv("RLHF_GPU_DRIVER");
+    *version = said ? std::atoi(said) : 13000;
     return SUCCESS;
 }
 
@@ -154,6 +156,12 @@ Result cuDeviceGetUuid_v2(char *uuid, int device) {
     for (int i = 0; shown && i < device; i++)
         if ((shown = std::strchr(shown, ','))) shown++;
     std::memset(uuid, shown ? std::atoi(shown) : device, 16);
+    // Each network namespace and each NCCL_HOSTID is a machine with GPUs of its own.
+    const char *host = std::getenv("NCCL_HOSTID");
+    std::error_code unknown;
+    const std::string network = std::filesystem::read_symlink("/proc/self/ns/net", unknown);
+    const size_t machine = std::hash<std::string>()(network + (host ? host : ""));
+    std::memcpy(uuid, &machine, sizeof machine);
     return SUCCESS;
 }
 

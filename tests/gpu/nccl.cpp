@@ -31,6 +31,7 @@
 #include "device.h"
 
 extern "C" int cuCtxGetDevice(int *device);
+extern "C" int cuDeviceGetUuid_v2(char *uuid, int device);
 
 namespace {
 
@@ -71,7 +72,7 @@ constexpr size_t ROOM = 256 << 10;
 struct alignas(64) Seat {
     std::atomic<size_t> shown, seen;
     std::atomic<bool> taken, here, leaves;
-    char gpu[64];
+    char gpu[16];
     Shown call;
     alignas(64) char data[ROOM];
 };
@@ -116,7 +117,7 @@ struct Members {
         for (int turns = 0; !until(); turns++) {
             if (aborted) throw Aborted();
             if (turns < 200) std::this_thread::yield();
-            else std::this_thread::sleep_for(std::chrono::microseconds(50));
+            else std::this_thread::sleep_for(std::chrono::microseconds(turns < 400 ? 50 : 2000));
         }
     }
 
@@ -299,15 +300,14 @@ Result ncclCommInitRankConfig(ncclComm **communicator, int size, Id id, int plac
     if (cuCtxGetDevice(&members->device) != 0) return refuse(INVALID_USAGE, "the thread uses no GPU");
     Seat &own = members->seats[place];
     if (own.taken.exchange(true)) die("two members at place " + std::to_string(place));
-    const char *visible = std::getenv("CUDA_VISIBLE_DEVICES");
-    std::snprintf(own.gpu, sizeof own.gpu, "%d of %s", members->device, visible ? visible : "all");
+    cuDeviceGetUuid_v2(own.gpu, members->device);
     own.here = true;
     members->wait_for_all([](Seat &seat) { return seat.here.load(); });
     shm_unlink(id.name);
     for (int other = 0; other < size; other++)
-        if (other != place && !std::strcmp(members->seats[other].gpu, own.gpu))
+        if (other != place && !std::memcmp(members->seats[other].gpu, own.gpu, sizeof own.gpu))
             return refuse(INVALID_USAGE, "Duplicate GPU detected: ranks " + std::to_string(place) + " and " +
-                    std::to_string(other) + " both on CUDA device " + own.gpu);
+                    std::to_string(other) + " both on CUDA device " + std::to_string(members->device));
     *communicator = new ncclComm{members};
     return SUCCESS;
 }

@@ -145,3 +145,74 @@ fn a_machine_without_gpus_says_so() {
     assert!(ran.err.contains(told), "{}", ran.err);
     assert!(ran.err.contains("`--ranks`"), "{}", ran.err);
 }
+
+/// Runs one process per entry, each with its own variables, and gives what the first one said.
+fn as_tasks(scene: &Scene, gpus: &str, tasks: &[(&str, &str)], words: &[&str]) -> String {
+    let (meet, count) = (rlhf_comm::gloo::meeting_point(), tasks.len().to_string());
+    let run = |task: usize| {
+        let number = task.to_string();
+        let seat = [
+            ("RLHF_TASK", &*number),
+            ("RLHF_TASKS", &*count),
+            ("RLHF_MEET", &*meet),
+            tasks[task],
+        ];
+        let ran = on_gpus(
+            scene,
+            gpus,
+            &seat,
+            &[words, &["--patience", "300"]].concat(),
+        );
+        assert_eq!(ran.code, 0, "task {task}: {}{}", ran.out, ran.err);
+        ran.err
+    };
+    std::thread::scope(|scope| {
+        for task in 1..tasks.len() {
+            scope.spawn(move || run(task));
+        }
+        run(0)
+    })
+}
+
+#[test]
+fn ranks_take_the_gpus_of_their_own_machines_however_they_are_laid_out() {
+    let scene = scene();
+    scene.train(&["grpo.rlhf", "--out", "cpu"]);
+    let (a, b) = (("NCCL_HOSTID", "a"), ("NCCL_HOSTID", "b"));
+    let said = as_tasks(
+        &scene,
+        "2",
+        &[a, b],
+        &["--layout", "d2t2", "--out", "blocks"],
+    );
+    assert!(!said.contains("each other's GPUs"), "{said}");
+    same(&scene, "blocks", "cpu");
+    // Cyclic and uneven at once; the weights go from the second machine to both ranks of the first.
+    scene.write(
+        "three.rlhf",
+        "place three on cluster(gpus: 3) {\n  train policy on gpus(1, 2)\n}\n",
+    );
+    as_tasks(
+        &scene,
+        "2",
+        &[a, b, a],
+        &["--plan", "three.rlhf", "--out", "cyclic"],
+    );
+    same(&scene, "cyclic", "cpu");
+    let bound = [("CUDA_VISIBLE_DEVICES", "0"), ("CUDA_VISIBLE_DEVICES", "1")];
+    let said = as_tasks(&scene, "1", &bound, &["--out", "bound"]);
+    assert!(said.contains("each other's GPUs"), "{said}");
+    same(&scene, "bound", "cpu");
+}
+
+#[test]
+fn a_driver_that_is_too_old_is_named_with_what_is_needed() {
+    let ran = on_gpus(&scene(), "0", &[("RLHF_GPU_DRIVER", "12040")], &[]);
+    assert!(
+        ["12.4", "580", "cu126"]
+            .iter()
+            .all(|word| ran.err.contains(word)),
+        "{}",
+        ran.err
+    );
+}

@@ -99,6 +99,19 @@ pub fn local(ranks: usize, device: launch::Device) -> Outcome<Cluster> {
     })
 }
 
+/// Machines like this one that share so many ranks. The cost model knows only even shares: others count as one machine.
+pub fn like_local(machines: usize, ranks: usize, device: launch::Device) -> Outcome<Cluster> {
+    let nodes = if ranks.is_multiple_of(machines) {
+        machines
+    } else {
+        1
+    };
+    Ok(Cluster {
+        nodes,
+        ..local(ranks / nodes, device)?
+    })
+}
+
 /// The profile in a file, if there is one.
 fn measured(file: Option<PathBuf>) -> Outcome<Option<Machine>> {
     let file = file.filter(|path| path.is_file());

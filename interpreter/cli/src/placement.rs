@@ -18,6 +18,7 @@ use crate::args::Plan;
 use crate::cluster;
 use crate::datacheck::{self, Scripts};
 use crate::hub;
+use crate::launch::Seat;
 use crate::marks;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
@@ -36,23 +37,26 @@ pub struct Chosen {
 }
 
 /// Finds the plan of a run and puts it into the graph, where later messages find the text to point at. The
-/// text of `--plan` is added to `sources`. Where a cluster started several processes, `started` says how many: as
+/// text of `--plan` is added to `sources`. Where a cluster started several processes, `seat` says how many: as
 /// many ranks run if nothing else is said.
 pub fn choose(
     args: &Plan,
     device: launch::Device,
-    started: Option<usize>,
+    seat: Option<&Seat>,
     program: &Program,
     graph: &mut Graph,
     sources: &mut Sources,
 ) -> Outcome<Chosen> {
+    let started = seat.map(|seat| seat.tasks);
     let mut diagnostics = vec![];
     let mut name = program.name.clone();
     if args.plan.as_deref() == Some(Path::new(AUTO)) {
         graph.place = None;
         let say = |text: &str| output::err(&format!("{text}\n"));
         let ranks = args.ranks.or(started).unwrap_or(1);
-        let placement = match planning::best(graph, &program.folder, (ranks, device), &say) {
+        let machines = seat.map_or(1, |seat| seat.machines);
+        let cluster = cluster::like_local(machines, ranks, device)?;
+        let placement = match planning::best(graph, &program.folder, &cluster, &say) {
             Ok(placement) => Some(placement),
             Err(Stop::Failed(d)) => {
                 diagnostics.push(*d);

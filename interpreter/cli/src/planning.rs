@@ -7,7 +7,6 @@ use rlhf_lang::graph::{AxisSize, Graph, ModelKind};
 use rlhf_plan::cluster::Cluster;
 use rlhf_plan::cost::Costs;
 use rlhf_plan::forecast::Forecast;
-use rlhf_plan::launch::Device;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::search::{Budget, search};
 use rlhf_plan::shape::ModelShape;
@@ -15,7 +14,6 @@ use rlhf_plan::simulate::Calls;
 use rlhf_plan::work::{Batch, Cuts, Lengths, Work, Workload};
 
 use crate::args::PlanFor;
-use crate::cluster;
 use crate::datacheck::{self, Scripts};
 use crate::hub::{self, Parts};
 use crate::machine;
@@ -124,35 +122,36 @@ impl Expected {
     }
 }
 
-/// What a plan is expected to do on this machine.
+/// What a plan is expected to do.
 pub fn forecast(
     graph: &Graph,
     shapes: &[ModelShape],
     folder: &Path,
     placement: &Placement,
-    device: Device,
-) -> Outcome<Forecast> {
-    let cluster = cluster::local(placement.ranks, device)?;
+    cluster: &Cluster,
+) -> Forecast {
     // A run does not wait for a trial of its rewards.
     let expected = Expected::of(graph, folder, Scripts::LeaveOut);
-    let calls = calls(graph, shapes, &expected, &cluster);
-    Ok(Forecast::new(&calls, placement))
+    let calls = calls(graph, shapes, &expected, cluster);
+    Forecast::new(&calls, placement)
 }
 
-/// The fastest plan for so many ranks on such devices of this machine.
+/// The fastest plan for these devices.
 pub fn best(
     graph: &Graph,
     folder: &Path,
-    (ranks, device): (usize, Device),
+    cluster: &Cluster,
     say: &dyn Fn(&str),
 ) -> Outcome<Placement> {
     let shapes = shapes(graph, folder, say)?;
-    let cluster = cluster::local(ranks, device)?;
     let expected = Expected::of(graph, folder, Scripts::Run);
-    let calls = calls(graph, &shapes, &expected, &cluster);
+    let calls = calls(graph, &shapes, &expected, cluster);
     let found = search(&calls, &[], &Budget::default());
     // What does not fit is said of the plan that the run then has.
-    Ok(found.map_or_else(|_| Placement::widest(graph, ranks), |found| found.placement))
+    Ok(found.map_or_else(
+        |_| Placement::widest(graph, cluster.ranks()),
+        |found| found.placement,
+    ))
 }
 
 /// M119 for lengths that were said or expected.

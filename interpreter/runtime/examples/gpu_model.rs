@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use rlhf_plan::launch;
 use rlhf_runtime::batch::Rows;
-use rlhf_runtime::device::{open, settle};
+use rlhf_runtime::device::{first, settle};
 use rlhf_runtime::generate::{Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
 use rlhf_runtime::model::{AdamW, Draws, Dtype, HeadKind, LivePass, Model, Part};
 use tch::{Device, Kind, Tensor};
@@ -53,7 +53,7 @@ fn main() -> Outcome<()> {
         true => QUICK,
         false => WHOLE,
     };
-    let gpu = open(launch::Device::Cuda, 0, 1)?;
+    let gpu = first(launch::Device::Cuda)?;
     compare(dir, gpu, &sizes)?;
     decoding(dir, gpu, &sizes)?;
     training(dir, gpu, &sizes)

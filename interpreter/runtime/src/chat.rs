@@ -30,7 +30,7 @@ pub fn run(
     );
     let tokens = Tokens::load(files::text_folder(dir, adapter))?;
     let part = Part {
-        device: device::open(job.device, 0, 1)?,
+        device: device::first(job.device)?,
         ..Part::whole()
     };
     let model = Checkpoint::open(dir, adapter)?.language(job.dtype.into(), &part)?;

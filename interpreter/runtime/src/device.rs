@@ -2,33 +2,27 @@
 
 use std::env;
 
-use rlhf_comm::World;
-use rlhf_kernels::{cuda, philox};
+use rlhf_kernels::cuda;
 use rlhf_plan::launch;
-use tch::{Device, Kind, Tensor};
+use tch::Device;
 
 use crate::fault::{Fault, Result};
 
 /// Set by schedulers that give each process its own GPUs.
 const BOUND: &str = "CUDA_VISIBLE_DEVICES";
 
-/// Finds the device of a rank, where `machine` ranks share a machine.
-pub fn open(kind: launch::Device, rank: usize, machine: usize) -> Result<Device> {
-    match kind {
-        launch::Device::Cpu => Ok(Device::Cpu),
-        launch::Device::Cuda => {
-            let gpus = cuda::libtorch().and_then(|gpus| match gpus {
-                0 => Err("CUDA finds none, or no driver that it can work with".into()),
-                gpus => Ok(gpus),
-            });
-            let gpus = gpus.map_err(|why| {
-                Fault::new(format!("no GPU can be used: {why}"))
-                    .help("`--device cpu` runs the same program on the processor")
-            })?;
-            let bound = env::var_os(BOUND).is_some();
-            gpu(rank % machine.max(1), gpus, bound)
-        }
+/// The device of a rank that is alone.
+pub fn first(kind: launch::Device) -> Result<Device> {
+    if kind == launch::Device::Cpu {
+        return Ok(Device::Cpu);
     }
+    let why = match cuda::libtorch() {
+        Ok(1..) => return Ok(Device::Cuda(0)),
+        Ok(0) => cuda::why_no_gpu(),
+        Err(why) => why,
+    };
+    Err(Fault::new(format!("no GPU can be used: {why}"))
+        .help("`--device cpu` runs the same program on the processor"))
 }
 
 /// What to do about too few GPUs.
@@ -36,14 +30,8 @@ const ENOUGH: &str = "each rank computes on a GPU of its own: let `CUDA_VISIBLE_
                       on the machine, or ask for as many `--ranks` as it shows";
 
 /// Refuses ranks that would share a GPU. Where each sees a single one, only together can they tell whether it is the same.
-pub fn distinct(world: &dyn World, ordinal: usize) -> Result<()> {
-    let uuid = cuda::gpu(ordinal).and_then(|gpu| gpu.uuid());
-    let own = philox::hash(&uuid.map_err(Fault::new)?) as i64;
-    let ranks: Vec<usize> = (0..world.size()).collect();
-    let all = Tensor::zeros([ranks.len() as i64], (Kind::Int64, Device::Cpu));
-    let group = world.apart("gpus", &ranks)?;
-    group.all_gather(&Tensor::from_slice(&[own]), &all)?;
-    match alike(&Vec::<i64>::try_from(&all)?) {
+pub fn distinct(uuids: &[String]) -> Result<()> {
+    match alike(uuids) {
         None => Ok(()),
         Some((first, second)) => {
             let visible = seen(tch::Cuda::device_count().max(0) as usize);
@@ -54,7 +42,7 @@ pub fn distinct(world: &dyn World, ordinal: usize) -> Result<()> {
 }
 
 /// The first two that are the same.
-fn alike(all: &[i64]) -> Option<(usize, usize)> {
+fn alike<T: PartialEq>(all: &[T]) -> Option<(usize, usize)> {
     let first =
         |(second, own)| Some((all[..second].iter().position(|other| other == own)?, second));
     all.iter().enumerate().find_map(first)
@@ -76,11 +64,12 @@ pub fn settle(device: Device) -> Result<()> {
     }
 }
 
-/// The GPU of the rank at a place of its machine. A process that sees one GPU of its own takes it.
-fn gpu(place: usize, gpus: usize, bound: bool) -> Result<Device> {
+/// The GPU of the rank at a place among those that see the same `gpus`.
+pub fn ordinal(place: usize, gpus: usize) -> Result<usize> {
     match place {
-        _ if gpus == 1 && bound => Ok(Device::Cuda(0)),
-        _ if place < gpus => Ok(Device::Cuda(place)),
+        // Where a scheduler gave several ranks the same one, `distinct` names them.
+        _ if gpus == 1 && env::var_os(BOUND).is_some() => Ok(0),
+        _ if place < gpus => Ok(place),
         _ => {
             let visible = seen(gpus);
             let message = format!("rank {place} of this machine has no GPU: {visible}");
@@ -105,10 +94,8 @@ mod tests {
 
     #[test]
     fn every_rank_has_a_gpu_of_its_own() {
-        assert_eq!(gpu(3, 4, false).ok(), Some(Device::Cuda(3)));
-        assert_eq!(gpu(3, 1, true).ok(), Some(Device::Cuda(0)));
-        assert!(gpu(1, 1, false).is_err());
-        assert!(gpu(4, 4, true).is_err());
+        assert_eq!(ordinal(3, 4).ok(), Some(3));
+        assert!(ordinal(4, 4).is_err());
     }
 
     #[test]

@@ -9,6 +9,7 @@ pub mod exec;
 pub mod expr;
 pub mod fault;
 pub mod generate;
+pub mod meeting;
 pub mod model;
 pub mod profile;
 pub mod rank;

@@ -18,7 +18,7 @@ use rlhf_kernels::cuda;
 use rlhf_plan::launch;
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_runtime::batch::Rows;
-use rlhf_runtime::device::open;
+use rlhf_runtime::device::first;
 use rlhf_runtime::generate::{Ending, Generated, MAX_ROWS, Request, SampleKey, Sampling, generate};
 use rlhf_runtime::model::{AdamW, Draws, Dtype, HeadKind, LivePass, Model, Part};
 use tch::{Device, Kind, Tensor};
@@ -33,7 +33,7 @@ fn has_gpu(test: &str) -> bool {
 
 fn has_gpus(test: &str, count: &str) -> bool {
     process::has_gpu(test, &[("RLHF_GPU_COUNT", count)])
-        && open(launch::Device::Cuda, 0, 1).is_ok_and(|gpu| gpu == GPU)
+        && first(launch::Device::Cuda).is_ok_and(|gpu| gpu == GPU)
 }
 
 /// One checkpoint for each way in which decoders differ.

@@ -147,7 +147,7 @@ impl Gpu {
     }
 }
 
-fn written(uuid: [u8; 16]) -> String {
+pub(super) fn written(uuid: [u8; 16]) -> String {
     let digits = format!("{:032x}", u128::from_be_bytes(uuid));
     let groups = [0..8, 8..12, 12..16, 16..20, 20..32].map(|group| &digits[group]);
     format!("GPU-{}", groups.join("-"))

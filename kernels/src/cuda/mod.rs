@@ -12,6 +12,7 @@
 //! given away again, so a tensor may be dropped right after.
 
 mod compile;
+mod driver;
 mod gpu;
 mod graph;
 #[cfg(test)]
@@ -23,6 +24,7 @@ mod pinned;
 use std::ffi::c_void;
 
 pub use compile::ptx;
+pub use driver::{uuids, why_no_gpu};
 pub use gpu::{Gpu, gpu};
 pub use graph::Graph;
 pub use libtorch::libtorch;

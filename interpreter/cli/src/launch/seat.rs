@@ -12,6 +12,8 @@ pub struct Seat {
     pub tasks: usize,
     /// How many of them are on this machine, this one included.
     pub beside: usize,
+    /// How many machines they are on, where all of them are told the same; else 1.
+    pub machines: usize,
     /// Where the ranks meet, `host:port`.
     pub meet: String,
     /// A name that all of them know and no other run has.
@@ -114,12 +116,17 @@ impl Seat {
             Some(n) => n,
             None => slurm_tasks_here(&variable).unwrap_or(1),
         };
+        let told = ["RLHF_MACHINES", "GROUP_WORLD_SIZE", "SLURM_STEP_NUM_NODES"];
+        let machines = told
+            .into_iter()
+            .find_map(|name| variable(name)?.parse().ok());
         let job = name(starter.job, &variable);
         let meet = meet(&variable, beside >= tasks, job.as_deref())?;
         Ok(Some(Seat {
             task,
             tasks,
             beside: beside.clamp(1, tasks),
+            machines: machines.unwrap_or(1).clamp(1, tasks),
             meet,
             job,
         }))

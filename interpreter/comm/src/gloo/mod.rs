@@ -123,6 +123,19 @@ impl Gloo {
         })
     }
 
+    /// What every rank says under a name, by rank; each name serves once. It goes through the store and opens no connection.
+    pub fn gather(&self, name: &str, own: &str) -> Result<Vec<String>> {
+        let key = |rank: usize| format!("{}/{name}/{rank}", attempt());
+        self.store.set(&key(self.rank), own)?;
+        let said = (0..self.ranks).map(|rank| {
+            self.store
+                .wait(&key(rank), self.patience)
+                .map_err(|error| error.about(rank))?;
+            Ok(self.store.get(&key(rank))?.unwrap_or_default())
+        });
+        said.collect()
+    }
+
     /// Connects a new group, whose other members do the same.
     pub(crate) fn connect(&self, name: &str, members: &[usize]) -> Result<Seat> {
         check::members(members, self.ranks)?;

@@ -34,6 +34,7 @@ use super::saving::{self, Pace};
 use super::schedule::{iterations, step_load};
 use crate::device;
 use crate::fault::{Fault, Result};
+use crate::meeting::{Machines, Meeting};
 use crate::model::{Config, HeadKind};
 use crate::value::Value;
 
@@ -101,13 +102,26 @@ impl<'a> Context<'a> {
     /// Loads everything, and finds what can be found before the first iteration.
     pub fn prepare(
         job: &'a Job,
-        world: Rc<dyn World>,
-        device: Device,
+        meeting: Meeting,
         emit: Emit<'a>,
         stop: Arc<AtomicBool>,
     ) -> Result<Self> {
         let graph = &job.graph;
-        let program = Program::new(graph, &job.placement, world.rank());
+        let Meeting {
+            world,
+            device,
+            mut machines,
+        } = meeting;
+        let mut placement = job.placement.clone();
+        match machines.block() {
+            // One machine can rehearse the routes of a plan for several.
+            Some(size) if size == world.size() => {
+                machines = Machines::blocks(size, placement.machine)
+            }
+            // Small results prefer a sender nearby only where machines are blocks; weights always do.
+            block => placement.machine = block.unwrap_or(world.size()),
+        }
+        let program = Program::new(graph, &placement, world.rank());
         tch::set_num_threads(job.threads.max(1) as i32);
         parallel::set_threads(job.threads.max(1)).map_err(Fault::new)?;
         let base = Path::new(&job.base);
@@ -155,8 +169,7 @@ impl<'a> Context<'a> {
         let tokens = tokenizers(job)?;
         let configs = configs(job)?;
         let dtypes = dtypes(job, &program);
-        let machine = job.placement.machine;
-        let copies = Copies::connect(&program, &*world, dtypes, machine, device)?;
+        let copies = Copies::connect(&program, &*world, dtypes, machines, device)?;
         let all: Vec<usize> = (0..world.size()).collect();
         let mail = Mail::new(world.apart("mail", &all)?, device);
         let ranks = world.group(&all)?;

@@ -12,6 +12,7 @@ use tch::{Device, Tensor};
 use super::mail::{Mail, Topic};
 use super::route::Route;
 use crate::fault::{Fault, Result};
+use crate::meeting::Machines;
 use crate::model::{AdamW, Average, Buffer, Config, Dtype, Model, Part};
 
 /// What this rank has of a copy.
@@ -38,8 +39,7 @@ pub struct Copies {
     dtypes: Vec<Dtype>,
     /// How weights get from a copy to another, or to a checkpoint.
     routes: HashMap<(CopyId, Option<CopyId>, Buffer), Route>,
-    /// Ranks of one machine.
-    machine: usize,
+    machines: Machines,
     /// Where this rank computes.
     device: Device,
     /// Bytes that this rank gave to others since it was last asked.
@@ -52,7 +52,7 @@ impl Copies {
         program: &Program,
         world: &dyn World,
         dtypes: Vec<Dtype>,
-        machine: usize,
+        machines: Machines,
         device: Device,
     ) -> Result<Copies> {
         let parts = program.copies.iter();
@@ -65,7 +65,7 @@ impl Copies {
             parts,
             dtypes,
             routes: HashMap::new(),
-            machine,
+            machines,
             device,
             moved: 0,
         })
@@ -263,7 +263,12 @@ impl Copies {
             Entry::Vacant(unknown) => {
                 let source = &self.program.copy(from).mesh;
                 let target = to.map_or(Mesh::default(), |to| self.program.copy(to).mesh);
-                unknown.insert(Route::new(config, (source, buffer), &target, self.machine)?)
+                unknown.insert(Route::new(
+                    config,
+                    (source, buffer),
+                    &target,
+                    &self.machines,
+                )?)
             }
         })
     }

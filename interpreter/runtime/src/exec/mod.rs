@@ -35,15 +35,10 @@ mod standstill;
 mod terms;
 mod train;
 
-use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-use rlhf_comm::World;
-use rlhf_comm::alone::Alone;
-use rlhf_comm::gloo::{self, Gloo};
-use rlhf_comm::nccl::Nccl;
 use rlhf_lang::graph::Scope;
 use rlhf_plan::launch::{Event, Job, Party, Report};
 use rlhf_plan::program::Instruction;
@@ -51,6 +46,7 @@ use tch::Device;
 
 use crate::device;
 use crate::fault::{Fault, Result};
+use crate::meeting::{Meeting, meet};
 use context::Context;
 use ending::Ended;
 use pass::Pass;
@@ -67,10 +63,8 @@ pub type Emit<'a> = &'a mut dyn FnMut(Event);
 ///
 /// `party` says which of several ranks this is; without it the run has one.
 pub fn run(job: &Job, party: Option<&Party>, emit: Emit, stop: &Arc<AtomicBool>) -> Result<()> {
-    let rank = party.map_or(0, |party| party.rank);
-    let device = device::open(job.device, rank, job.placement.machine)?;
-    let world = world(job, party, device)?;
-    let mut context = lost::guarded(|| Context::prepare(job, world, device, emit, stop.clone()))?;
+    let meeting = agreed(job, party, emit)?;
+    let mut context = lost::guarded(|| Context::prepare(job, meeting, emit, stop.clone()))?;
     if context.world.rank() == 0 {
         (context.emit)(Event::Ready {
             iterations: context.last,
@@ -107,31 +101,16 @@ pub fn run(job: &Job, party: Option<&Party>, emit: Emit, stop: &Arc<AtomicBool>)
     Ok(())
 }
 
-/// The ranks of a party, after all have come.
-pub fn meet(party: Option<&Party>, patience: Duration, device: Device) -> Result<Rc<dyn World>> {
-    let Some(party) = party else {
-        return Ok(Rc::new(Alone::default()));
-    };
-    let gloo = Gloo::meet(&gloo::Party {
-        rank: party.rank,
-        ranks: party.ranks,
-        meet: &party.meet,
-        patience,
-    })?;
-    Ok(match device {
-        Device::Cuda(ordinal) => {
-            device::distinct(&gloo, ordinal)?;
-            Rc::new(Nccl::new(gloo, ordinal)?)
-        }
-        _ => Rc::new(gloo),
-    })
-}
-
 /// The ranks of the run, after all have come and agreed on what it is.
-fn world(job: &Job, party: Option<&Party>, device: Device) -> Result<Rc<dyn World>> {
-    let world = meet(party, Duration::from_secs_f64(job.patience), device)?;
+fn agreed(job: &Job, party: Option<&Party>, emit: Emit) -> Result<Meeting> {
+    let meeting = meet(
+        party,
+        job.device,
+        Duration::from_secs_f64(job.patience),
+        emit,
+    )?;
     let Some(party) = party else {
-        return Ok(world);
+        return Ok(meeting);
     };
     if party.ranks != job.placement.ranks {
         return Err(Fault::new(format!(
@@ -139,8 +118,8 @@ fn world(job: &Job, party: Option<&Party>, device: Device) -> Result<Rc<dyn Worl
             job.placement.ranks, party.ranks
         )));
     }
-    lost::guarded(|| terms::agree(job, &*world))?;
-    Ok(world)
+    lost::guarded(|| terms::agree(job, &*meeting.world))?;
+    Ok(meeting)
 }
 
 impl Context<'_> {

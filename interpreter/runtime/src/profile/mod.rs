@@ -22,8 +22,9 @@ use rlhf_plan::shape::ModelShape;
 use tch::{Device, Kind, Tensor};
 
 use crate::device;
-use crate::exec::{Emit, meet, peak_memory};
+use crate::exec::{Emit, peak_memory};
 use crate::fault::{Fault, Result};
+use crate::meeting::{Meeting, meet};
 use crate::model::{Config, Dtype, HeadKind, Model};
 use turns::Turns;
 
@@ -38,9 +39,7 @@ const MORE: usize = 4;
 pub fn run(job: &ProfileJob, party: Option<&Party>, emit: Emit) -> Result<()> {
     tch::set_num_threads(job.threads.max(1) as i32);
     parallel::set_threads(job.threads.max(1)).map_err(Fault::new)?;
-    let rank = party.map_or(0, |party| party.rank);
-    let device = device::open(job.device, rank, party.map_or(1, |party| party.ranks))?;
-    let world = meet(party, PATIENCE, device)?;
+    let Meeting { world, device, .. } = meet(party, job.device, PATIENCE, emit)?;
     let process = match device {
         Device::Cuda(ordinal) => {
             // The first matrix product brings its library's workspace.

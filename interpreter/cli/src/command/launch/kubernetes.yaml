@@ -39,6 +39,8 @@ spec:
           env:
             - name: RLHF_TASKS
               value: "@nodes@"
+            - name: RLHF_MACHINES
+              value: "@nodes@"
             - name: RLHF_MEET
               value: @name@-0.@name@:29500
 @gpus@

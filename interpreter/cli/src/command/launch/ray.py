@@ -150,6 +150,7 @@ def main():
     shared = {
         **order["environment"],
         "RLHF_TASKS": str(len(machines)),
+        "RLHF_MACHINES": str(len(machines)),
         "RLHF_MEET": ray.get(machines[0].address.remote()),
         "RLHF_JOB": f"ray-{uuid.uuid4().hex[:8]}",
     }

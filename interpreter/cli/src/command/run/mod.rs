@@ -23,6 +23,7 @@ use rlhf_plan::shape::ModelShape;
 use serde::Serialize;
 
 use crate::args::{Plan, Run};
+use crate::cluster;
 use crate::datacheck::{self, Extent};
 use crate::earlier::{self, Earlier};
 use crate::inbox::Inbox;
@@ -158,15 +159,8 @@ impl Examined {
                     Some(earlier.job.placement.clone())
                 }
                 _ => {
-                    let started = seat.map(|seat| seat.tasks);
-                    let chosen = placement::choose(
-                        &args.plan,
-                        device,
-                        started,
-                        &program,
-                        graph,
-                        &mut sources,
-                    )?;
+                    let chosen =
+                        placement::choose(&args.plan, device, seat, &program, graph, &mut sources)?;
                     diagnostics.extend(chosen.diagnostics);
                     chosen.placement
                 }
@@ -292,7 +286,8 @@ fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
     let shapes = placement::shapes(graph, &checkpoints)?;
     fits(args, seat, checked, &shapes)?;
     let ranks = share.ranks;
-    let forecast = planning::forecast(graph, &shapes, &program.folder, placement, *device)?;
+    let cluster = cluster::like_local(seat.map_or(1, |seat| seat.machines), ranks, *device)?;
+    let forecast = planning::forecast(graph, &shapes, &program.folder, placement, &cluster);
     let here = share.first..share.first + share.count;
     let on = models::On {
         device: *device,

@@ -7,6 +7,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::mail::{Mail, Topic};
 use crate::fault::{Fault, Result};
+use crate::meeting::Machines;
 use crate::model::{Buffer, Config, Matrices};
 
 /// Which rectangle goes from which rank to which.
@@ -14,18 +15,17 @@ use crate::model::{Buffer, Config, Matrices};
 pub struct Route(Moves);
 
 impl Route {
-    /// From a buffer of every rank of a mesh to the weights of every rank of another, for a model of this shape
-    /// and machines of so many ranks.
+    /// From a buffer of every rank of a mesh to the weights of every rank of another, for a model of this shape.
     pub fn new(
         config: &Config,
         (from, buffer): (&Mesh, Buffer),
         to: &Mesh,
-        machine: usize,
+        machines: &Machines,
     ) -> Result<Route> {
         let matrices = Matrices::new(config);
         let sources = matrices.held(from, buffer);
         let targets = matrices.held(to, Buffer::Weights);
-        let machine_of = |rank| rank / machine.max(1);
+        let machine_of = |rank| machines.of(rank);
         let moves = reallocate::moves(&sources, &targets, &machine_of);
         // Every copy is whole over its mesh, so this is a fault of ours.
         Ok(Route(moves.map_err(|gap| Fault::new(gap.to_string()))?))

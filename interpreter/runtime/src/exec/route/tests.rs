@@ -77,7 +77,12 @@ fn every_pair(world: Arc<dyn World>) {
                 (from, to, [clone(&own[i]), clone(&there)]),
                 (to, from, [clone(&there), clone(&back)]),
             ] {
-                let route = Route::new(&config, (source, Buffer::Weights), target, RANKS);
+                let route = Route::new(
+                    &config,
+                    (source, Buffer::Weights),
+                    target,
+                    &crate::meeting::Machines::blocks(RANKS, RANKS),
+                );
                 let route = route.expect("a way");
                 let holdings = [source, target].map(|m| matrices.held(m, Buffer::Weights));
                 let least = reallocate::lower_bound(&holdings[0], &holdings[1], &|_| 0);

@@ -1,0 +1,45 @@
+//! What CUDA's driver says before any GPU is opened.
+
+use cudarc::driver::{DriverError, result, sys};
+
+/// The newest CUDA that the driver serves, major and minor; none without a driver.
+pub(super) fn version() -> Option<(i32, i32)> {
+    let mut version = 0;
+    // SAFETY: NVIDIA's library runs nothing on loading that depends on this process, and the call writes one number.
+    let is_told = unsafe {
+        sys::is_culib_present() && sys::cuDriverGetVersion(&mut version).result().is_ok()
+    };
+    is_told.then_some((version / 1000, version % 1000 / 10))
+}
+
+/// Why libtorch counts no GPU, and what is needed.
+pub fn why_no_gpu() -> String {
+    let loaded = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
+    let is_for_13 = loaded
+        .lines()
+        .any(|line| line.contains("libcudart") && line.contains(".so.13"));
+    match version() {
+        None => "NVIDIA's driver is not on this machine: there is no libcuda.so".into(),
+        Some((major @ ..12, minor)) => format!(
+            "the driver serves CUDA {major}.{minor}, and torch needs 12: driver 525 or newer"
+        ),
+        Some((12, minor)) if is_for_13 => format!(
+            "the driver serves CUDA 12.{minor}, and this torch is built for CUDA 13, which needs driver 580 or newer. \
+             `uv pip install --reinstall 'torch==2.11.*' --torch-backend=cu126` in rlhf's environment gives one for this \
+             driver; LIBTORCH can name one elsewhere"
+        ),
+        Some(_) => "the driver shows none; see `nvidia-smi` and CUDA_VISIBLE_DEVICES".into(),
+    }
+}
+
+/// The names of the GPUs that this process sees, as [`Gpu::uuid`](super::Gpu::uuid) writes them. It takes no memory on any.
+pub fn uuids() -> Result<Vec<String>, String> {
+    version().ok_or_else(why_no_gpu)?;
+    let uuid = |ordinal| {
+        let uuid = result::device::get_uuid(result::device::get(ordinal)?)?;
+        Ok(super::gpu::written(uuid.bytes.map(|byte| byte as u8)))
+    };
+    let count = result::init().and_then(|()| result::device::get_count());
+    let all: Result<_, DriverError> = count.and_then(|count| (0..count).map(uuid).collect());
+    all.map_err(|e| format!("the GPUs cannot be listed: {e}"))
+}
