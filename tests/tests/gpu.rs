@@ -216,3 +216,27 @@ fn a_driver_that_is_too_old_is_named_with_what_is_needed() {
         ran.err
     );
 }
+
+#[test]
+fn gpus_compute_in_bf16_unless_a_run_or_a_plan_began_otherwise() {
+    let scene = Scene::new();
+    scene.write("grpo.rlhf", &GRPO.replace("dtype: f32, ", ""));
+    let plan_line = |words: &[&str]| {
+        let ran = on_gpus(&scene, "1", &[], words);
+        assert_eq!(ran.code, 0, "{}{}", ran.out, ran.err);
+        ran.out.lines().next().unwrap_or_default().to_string()
+    };
+    assert!(plan_line(&[]).contains("bf16 with f32 masters"));
+    scene.train(&["grpo.rlhf", "--out", "cpu"]);
+    let stored = |format| {
+        format!(
+            "{}/stored/plan-format-{format}.txt",
+            env!("CARGO_MANIFEST_DIR")
+        )
+    };
+    assert!(!plan_line(&["--plan", &stored(1), "--out", "old"]).contains("bf16"));
+    same(&scene, "old", "cpu");
+    assert!(plan_line(&["--plan", &stored(2)]).contains("bf16"));
+    scene.train(&["grpo.rlhf", "--out", "begun", "--iterations", "1"]);
+    assert!(!plan_line(&["--out", "begun", "--continue"]).contains("bf16"));
+}

@@ -13,28 +13,40 @@ pub struct Gpu {
     pub free: u64,
 }
 
-const ASK: [&str; 2] = [
-    "--query-gpu=name,memory.total,memory.free",
-    "--format=csv,noheader,nounits",
-];
-
 /// Those that CUDA shows to this process; none where the tool is missing, which says nothing about GPUs.
 pub fn all() -> Vec<Gpu> {
+    ask("name,memory.total,memory.free")
+        .lines()
+        .filter_map(read)
+        .collect()
+}
+
+/// Whether one is older than the A100, such as a T4 or a V100.
+pub fn lack_bf16() -> bool {
+    ask("compute_cap").lines().any(|line| {
+        line.trim()
+            .parse()
+            .is_ok_and(|capability: f64| capability < 8.0)
+    })
+}
+
+/// A line of these fields per GPU.
+fn ask(fields: &str) -> String {
     let mut command = Command::new("nvidia-smi");
     if let Ok(shown) = std::env::var("CUDA_VISIBLE_DEVICES") {
         command.args(["-i", &shown]);
     }
     let asked = command
-        .args(ASK)
+        .args([
+            &format!("--query-gpu={fields}"),
+            "--format=csv,noheader,nounits",
+        ])
         .stdin(Stdio::null())
         .stderr(Stdio::null())
         .output();
     let text = asked.ok().filter(|told| told.status.success());
     let text = text.map(|told| String::from_utf8_lossy(&told.stdout).into_owned());
-    text.iter()
-        .flat_map(|text| text.lines())
-        .filter_map(read)
-        .collect()
+    text.unwrap_or_default()
 }
 
 /// A line of name and mebibytes.

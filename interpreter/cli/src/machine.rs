@@ -1,7 +1,5 @@
 //! What this machine has: memory and cores.
 
-use rlhf_lang::graph::Dtype;
-
 /// Bytes that can still be taken, where the system says: the smaller of what is free and of what the
 /// control group allows.
 pub fn available_memory() -> Option<u64> {
@@ -41,11 +39,6 @@ pub fn threads(ranks: usize, beside: usize) -> usize {
         _ => allowed / beside,
     };
     share.max(1)
-}
-
-/// The type of parameters that no program decides: the same on every processor, since numbers depend on it.
-pub fn dtype() -> Dtype {
-    Dtype::F32
 }
 
 fn read(path: &str) -> Option<String> {

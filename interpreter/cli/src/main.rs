@@ -8,6 +8,7 @@ mod cache;
 mod cluster;
 mod command;
 mod datacheck;
+mod dtypes;
 mod earlier;
 mod gpus;
 mod hub;

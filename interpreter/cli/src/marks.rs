@@ -4,14 +4,13 @@
 //! the line nothing is compared.
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Graph, ModelKind, Scope};
+use rlhf_lang::graph::{Dtype, Graph, ModelKind, Scope};
 use rlhf_lang::source::Span;
 use rlhf_plan::work::{Cuts, Lengths, Workload};
 use sha2::{Digest, Sha256};
 
-use crate::machine;
-
-const LINE: &str = "// Made for ";
+/// What that line begins with.
+pub const LINE: &str = "// Made for ";
 
 /// The line for this version of a program.
 pub fn line(graph: &Graph) -> String {
@@ -60,7 +59,8 @@ fn marks(graph: &Graph) -> Vec<(String, String)> {
     let workload = Workload {
         graph,
         shapes: &[],
-        dtype: machine::dtype(),
+        // Marks are of the program, whatever the device.
+        dtype: Dtype::F32,
         // How long texts are is a matter of the data.
         lengths: Lengths {
             prompt: 1.0,

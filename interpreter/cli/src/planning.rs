@@ -15,8 +15,8 @@ use rlhf_plan::work::{Batch, Cuts, Lengths, Work, Workload};
 
 use crate::args::PlanFor;
 use crate::datacheck::{self, Scripts};
+use crate::dtypes;
 use crate::hub::{self, Parts};
-use crate::machine;
 use crate::outcome::{Outcome, Stop};
 use crate::placement;
 
@@ -185,7 +185,7 @@ pub fn calls<'g>(
     let workload = Workload {
         graph,
         shapes,
-        dtype: machine::dtype(),
+        dtype: dtypes::planned(cluster),
         lengths: expected.lengths,
         rewards: &expected.rewards,
         cuts: Cuts::OWN,

@@ -3,9 +3,10 @@
 use std::ops::Range;
 
 use rlhf_lang::diag::{Diagnostic, Level};
-use rlhf_lang::graph::{Graph, Model, Node, NodeKind};
+use rlhf_lang::graph::{Dtype, Graph, Model, Node, NodeKind};
 use rlhf_lang::source::Span;
 
+use crate::cluster::Device;
 use crate::forecast::{Forecast, Held, Kind};
 use crate::layout::{Layout, Mesh, Offload};
 use crate::memory;
@@ -73,7 +74,10 @@ pub fn too_small(graph: &Graph, least: &Forecast) -> Diagnostic {
         gigabytes(least.device_memory)
     );
     let adapted = graph.models.iter().any(|model| model.lora.is_some());
-    let is_wide = |model: &Model| model.kind.checkpoint().is_some() && model.dtype.is_none();
+    let is_wide = |model: &Model| match model.dtype {
+        Some(dtype) => dtype == Dtype::F32,
+        None => model.kind.checkpoint().is_some() && least.cluster.ends_with(Device::HOST),
+    };
     let help = match (adapted, trained) {
         (_, Some(_)) if graph.models.iter().any(is_wide) => "`dtype: bf16` needs less",
         (true, _) => {

@@ -25,6 +25,9 @@ pub struct Device {
     pub name: String,
     /// Floating-point operations a second of dense matrix products in bf16.
     pub flops: f64,
+    /// The speed in f32 as a part of that. A GPU's tensor cores take no f32.
+    #[serde(default = "half")]
+    pub f32_share: f64,
     /// The part of them that the large products of a layer reach.
     pub efficiency: f64,
     /// Bytes of memory.
@@ -49,6 +52,10 @@ pub struct Device {
     pub profile: Option<Profile>,
 }
 
+fn half() -> f64 {
+    0.5
+}
+
 /// A way between devices.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Link {
@@ -60,23 +67,23 @@ pub struct Link {
 
 const GB: f64 = 1e9;
 
-/// The kinds that are known by name: memory in GB, bf16 TFLOP/s, memory bandwidth in GB/s, and the bandwidths of
+/// The kinds that are known by name: memory in GB, bf16 and f32 TFLOP/s, memory bandwidth in GB/s, and the bandwidths of
 /// NVLink (one direction, as all-reduces reach it), of the network and of the host link in GB/s.
 ///
 /// Peaks are the vendor's for dense products; the network is one 200 Gb/s (A100) or 400 Gb/s adapter a device.
-const KINDS: [(&str, [f64; 6]); 5] = [
-    ("a100-80g", [80.0, 312.0, 2039.0, 230.0, 25.0, 20.0]),
-    ("h100-80g", [80.0, 989.0, 3350.0, 360.0, 50.0, 45.0]),
-    ("h200", [141.0, 989.0, 4800.0, 360.0, 50.0, 45.0]),
-    ("b200", [180.0, 2250.0, 8000.0, 720.0, 50.0, 45.0]),
+const KINDS: [(&str, [f64; 7]); 5] = [
+    ("a100-80g", [80.0, 312.0, 19.5, 2039.0, 230.0, 25.0, 20.0]),
+    ("h100-80g", [80.0, 989.0, 67.0, 3350.0, 360.0, 50.0, 45.0]),
+    ("h200", [141.0, 989.0, 67.0, 4800.0, 360.0, 50.0, 45.0]),
+    ("b200", [180.0, 2250.0, 75.0, 8000.0, 720.0, 50.0, 45.0]),
     // A core with AVX-512: bf16 through AMX or vector instructions, and a share of the memory.
-    ("cpu", [8.0, 0.2, 10.0, 2.0, 1.0, 10.0]),
+    ("cpu", [8.0, 0.2, 0.1, 10.0, 2.0, 1.0, 10.0]),
 ];
 
 impl Device {
     /// A kind that is known by name.
     pub fn named(name: &str) -> Option<Device> {
-        let (name, [memory, flops, bandwidth, inside, between, host]) =
+        let (name, [memory, flops, f32_flops, bandwidth, inside, between, host]) =
             KINDS.into_iter().find(|(known, _)| *known == name)?;
         let link = |bandwidth: f64, latency: f64| Link {
             bandwidth: bandwidth * GB,
@@ -85,6 +92,7 @@ impl Device {
         Some(Device {
             name: name.into(),
             flops: flops * 1e12,
+            f32_share: f32_flops / flops,
             efficiency: 0.55,
             memory: (memory * GB) as u64,
             bandwidth: bandwidth * GB,

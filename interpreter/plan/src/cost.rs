@@ -112,7 +112,7 @@ impl Seen<'_> {
     fn flops(&self) -> f64 {
         let device = &self.costs.cluster.device;
         let speed = match self.dtype {
-            Dtype::F32 => 0.5,
+            Dtype::F32 => device.f32_share,
             Dtype::Bf16 => 1.0,
         };
         device.flops * device.efficiency * speed

@@ -17,7 +17,7 @@ use crate::hub::{self, Parts};
 use crate::launch::{Launcher, Running};
 use crate::outcome::{Outcome, Stop};
 use crate::report::{self, Format};
-use crate::{inbox, machine, output};
+use crate::{dtypes, inbox, machine, output};
 
 /// Talks until the input ends. Exit code 1 if a message could not be answered.
 pub fn chat(args: &Chat) -> Outcome<u8> {
@@ -111,7 +111,7 @@ fn job(args: &Chat, name: &str) -> Outcome<ChatJob> {
         checkpoint: dir.display().to_string(),
         adapter: hub::adapter(name, here).map(|dir| dir.display().to_string()),
         device: args.device.into(),
-        dtype: machine::dtype(),
+        dtype: dtypes::on(args.device.into()),
         threads: machine::all_cores(),
         temperature: args.temperature,
         max_tokens: args.max_tokens as usize,

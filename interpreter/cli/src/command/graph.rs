@@ -10,7 +10,7 @@ use rlhf_lang::source::Sources;
 use rlhf_plan::launch::Device;
 
 use crate::args::{Graph, Plan};
-use crate::machine;
+use crate::dtypes;
 use crate::outcome::{Outcome, Stop};
 use crate::outfile;
 use crate::output;
@@ -85,5 +85,5 @@ fn lists_of(
     found.retain(|d| d.level == Level::Error);
     report::print(Format::Human, &sources, &found);
     let sound = chosen.placement.filter(|_| found.is_empty());
-    Ok(sound.map(|placement| lists::lists(&graph, &placement, &shapes, machine::dtype())))
+    Ok(sound.map(|placement| lists::lists(&graph, &placement, &shapes, dtypes::on(Device::Cpu))))
 }

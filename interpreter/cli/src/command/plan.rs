@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use rlhf_lang::diag::{Diagnostic, Level};
-use rlhf_lang::graph::{Graph, Model, show};
+use rlhf_lang::graph::{Dtype, Graph, show};
 use rlhf_lang::source::Sources;
 use rlhf_page::{PlanPage, headline, plan_page, svg, timeline};
 use rlhf_plan::advice;
@@ -19,6 +19,7 @@ use serde::Serialize;
 
 use crate::args::PlanFor;
 use crate::cluster;
+use crate::dtypes;
 use crate::marks;
 use crate::outcome::{Outcome, Stop};
 use crate::outfile;
@@ -73,7 +74,7 @@ pub fn plan(args: &PlanFor) -> Outcome<u8> {
     };
     let mut sources = compiled.sources;
     match find(args, &program, &mut graph, &mut sources) {
-        Ok(Some(found)) => tell(args, &graph, &found),
+        Ok(Some((found, dtype))) => tell(args, &graph, &found, dtype),
         Ok(None) => Ok(1),
         // It may point into the program or its plan.
         Err(Stop::Failed(d)) => {
@@ -84,13 +85,13 @@ pub fn plan(args: &PlanFor) -> Outcome<u8> {
     }
 }
 
-/// The plan with its price; `None` after showing what is wrong with a given one.
+/// The plan with its price, and the type of models that do not say; `None` after showing what is wrong with a given one.
 fn find(
     args: &PlanFor,
     program: &Program,
     graph: &mut Graph,
     sources: &mut Sources,
-) -> Outcome<Option<Found>> {
+) -> Outcome<Option<(Found, Dtype)>> {
     let own = graph.place.clone();
     let searches = args.plan.plan.as_deref() == Some(Path::new(placement::AUTO));
     let given = match !searches && (args.plan.layout.is_some() || args.plan.plan.is_some()) {
@@ -107,19 +108,18 @@ fn find(
     let ranks = given.as_ref().map(|p| p.ranks).or(args.plan.ranks);
     let cluster = devices(args, graph, ranks)?;
     let say = |text: &str| output::err(&format!("{text}\n"));
+    let mut dtype = dtypes::planned(&cluster);
+    if dtype != Dtype::F32 && args.plan.plan.as_deref().is_some_and(dtypes::is_f32_plan) {
+        dtype = Dtype::F32;
+        dtypes::declare(graph, dtype);
+        say(
+            "this plan was written for f32, which models without a `dtype:` keep under it; a new one has bf16",
+        );
+    }
     let shapes = planning::shapes(graph, &program.folder, &say)?;
     let expected = Expected::said(graph, &program.folder, args)?;
     let calls = planning::calls(graph, &shapes, &expected, &cluster);
     report::print(Format::Human, sources, &planning::too_long(&calls));
-    let is_open = |m: &&Model| m.dtype.is_none() && m.kind.checkpoint().is_some();
-    if let Some(model) = graph.models.iter().find(is_open)
-        && !cluster.device.is_host()
-    {
-        say(&format!(
-            "`{}` has no `dtype` and so is planned in f32; `dtype: bf16` takes less time and memory",
-            model.name
-        ));
-    }
     if let Some(mut placement) = given {
         if args.plan.layout.is_some() {
             // A layout says nothing of machines.
@@ -132,11 +132,16 @@ fn find(
             problems.extend(advice::check(&calls, &placement, best));
         }
         report::print(Format::Human, sources, &problems);
-        return Ok(best.filter(|_| sound(&problems)).map(|best| Found {
-            best,
-            placement,
-            runners_up: vec![],
-            left: f64::NAN,
+        return Ok(best.filter(|_| sound(&problems)).map(|best| {
+            (
+                Found {
+                    best,
+                    placement,
+                    runners_up: vec![],
+                    left: f64::NAN,
+                },
+                dtype,
+            )
         }));
     }
     let own = own.filter(|own| own.cluster.devices() == cluster.ranks());
@@ -153,7 +158,7 @@ fn find(
     waiting.finish_and_clear();
     let found = found.map_err(|least| Stop::from(advice::too_small(graph, &least)))?;
     report::print(Format::Human, sources, &advice::rewards(&calls, &found));
-    Ok(Some(found))
+    Ok(Some((found, dtype)))
 }
 
 /// The devices of `--on`, else those that the plan names, else this machine.
@@ -186,13 +191,14 @@ fn devices(args: &PlanFor, graph: &Graph, ranks: Option<usize>) -> Outcome<Clust
 }
 
 /// Writes the files that were asked for, and the plan to the terminal.
-fn tell(args: &PlanFor, graph: &Graph, found: &Found) -> Outcome<u8> {
+fn tell(args: &PlanFor, graph: &Graph, found: &Found, dtype: Dtype) -> Outcome<u8> {
     let best = &found.best;
     let source = format!(
-        "// Written by `rlhf plan` for {}: {}.\n// Edit freely: `rlhf plan --plan` says what a change does.\n{}{}",
+        "// Written by `rlhf plan` for {}: {}.\n// Edit freely: `rlhf plan --plan` says what a change does.\n{}{}{}",
         best.cluster,
         headline(best),
         marks::line(graph),
+        dtypes::plan_line(dtype),
         best.place
     );
     if let Some(path) = &args.html {

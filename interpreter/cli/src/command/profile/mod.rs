@@ -11,6 +11,7 @@ use rlhf_plan::launch::{Device, Event, ProfileJob};
 use rlhf_plan::machine::{FORMAT_VERSION, Machine, Shared};
 
 use crate::args::Profile;
+use crate::dtypes;
 use crate::gpus;
 use crate::inbox::{Inbox, Message};
 use crate::launch::{Cause, Launcher, Ranks, Share, Verb};
@@ -50,7 +51,7 @@ pub fn profile(args: &Profile) -> Outcome<u8> {
     };
     let folder = tempfile::tempdir()
         .map_err(|e| Stop::failed(format!("no temporary folder: {e}"), "set TMPDIR"))?;
-    let Some(subjects) = Subjects::of(&args.words, folder.path())? else {
+    let Some(subjects) = Subjects::of(&args.words, folder.path(), dtypes::on(device))? else {
         return Ok(1);
     };
     let launcher = Launcher::find().map_err(Stop::Failed)?;

@@ -6,7 +6,6 @@ use rlhf_lang::graph::{Dtype, Graph, ModelId, ModelKind};
 use rlhf_plan::work;
 
 use crate::hub::{self, Parts};
-use crate::machine;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::program;
@@ -23,11 +22,11 @@ pub struct Subjects {
 impl Subjects {
     /// Those of the program that the words name, or one of a common shape, whose `config.json` is written into
     /// `folder`; none where the program has errors, which are shown.
-    pub fn of(words: &[String], folder: &Path) -> Outcome<Option<Subjects>> {
+    pub fn of(words: &[String], folder: &Path, usual: Dtype) -> Outcome<Option<Subjects>> {
         if words.is_empty() {
             std::fs::write(folder.join("config.json"), SMOLLM2)
                 .map_err(|e| Stop::failed(format!("no temporary folder: {e}"), "set TMPDIR"))?;
-            let models = vec![(folder.display().to_string(), machine::dtype())];
+            let models = vec![(folder.display().to_string(), usual)];
             return Ok(Some(Subjects { models }));
         }
         let (program, overrides) = program::one(words)?;
@@ -41,13 +40,13 @@ impl Subjects {
                 "a library can be imported by a program",
             ));
         };
-        let models = models(&graph, &program.folder)?;
+        let models = models(&graph, &program.folder, usual)?;
         Ok(Some(Subjects { models }))
     }
 }
 
 /// Every shape in every type once.
-fn models(graph: &Graph, folder: &Path) -> Outcome<Vec<(String, Dtype)>> {
+fn models(graph: &Graph, folder: &Path, usual: Dtype) -> Outcome<Vec<(String, Dtype)>> {
     let mut found: Vec<(PathBuf, String, Dtype)> = vec![];
     for (index, model) in graph.models.iter().enumerate() {
         let origin = match model.kind {
@@ -61,7 +60,7 @@ fn models(graph: &Graph, folder: &Path) -> Outcome<Vec<(String, Dtype)>> {
         let directory = hub::resolve(checkpoint, model.span, folder, Parts::Shape, &say)
             .map_err(Stop::Failed)?;
         let shape = std::fs::read_to_string(directory.join("config.json")).unwrap_or_default();
-        let dtype = work::dtype(graph, ModelId(index as u32), machine::dtype());
+        let dtype = work::dtype(graph, ModelId(index as u32), usual);
         if !found.iter().any(|(_, s, d)| (s, d) == (&shape, &dtype)) {
             found.push((directory, shape, dtype));
         }

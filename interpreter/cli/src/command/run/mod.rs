@@ -12,7 +12,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use rlhf_lang::diag::{Diagnostic, Level};
-use rlhf_lang::graph::Graph;
+use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_lang::source::Sources;
 use rlhf_plan::forecast::{Basis, Held};
 use rlhf_plan::launch::{Device, JOB, Job, RESUME};
@@ -25,6 +25,7 @@ use serde::Serialize;
 use crate::args::{Plan, Run};
 use crate::cluster;
 use crate::datacheck::{self, Extent};
+use crate::dtypes;
 use crate::earlier::{self, Earlier};
 use crate::inbox::Inbox;
 use crate::launch::{Launcher, Seat, Share};
@@ -109,6 +110,7 @@ struct Examined {
     sources: Sources,
     diagnostics: Vec<Diagnostic>,
     device: Device,
+    dtype: Dtype,
     earlier: Option<Earlier>,
     lock: Option<File>,
     /// What was read for it.
@@ -122,6 +124,7 @@ struct Checked {
     placement: Placement,
     sources: Sources,
     device: Device,
+    dtype: Dtype,
     /// The run that it goes on with.
     earlier: Option<Earlier>,
     /// Keeps others from going on with that run, too.
@@ -141,6 +144,11 @@ impl Examined {
             (None, Some(earlier)) => earlier.job.device,
             (device, _) => device.map_or(Device::Cpu, Device::from),
         };
+        let dtype = match &earlier {
+            Some(earlier) => earlier.job.dtype,
+            None if args.plan.plan.as_deref().is_some_and(dtypes::is_f32_plan) => Dtype::F32,
+            None => dtypes::on(device),
+        };
         let (program, overrides) = match &earlier {
             Some(earlier) => (earlier.program.clone(), earlier.overrides()),
             None => program::one(&args.words)?,
@@ -152,6 +160,12 @@ impl Examined {
         let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
         let (mut graph, mut placement) = (compiled.graph, None);
         if let Some(graph) = &mut graph {
+            if matches!(
+                (device, dtype),
+                (Device::Cuda, Dtype::F32) | (Device::Cpu, Dtype::Bf16)
+            ) {
+                dtypes::declare(graph, dtype);
+            }
             let head = datacheck::check(graph, &program.folder, Extent::Head, &mut sources);
             diagnostics.extend(head);
             placement = match &earlier {
@@ -176,6 +190,7 @@ impl Examined {
             sources,
             diagnostics,
             device,
+            dtype,
             earlier,
             lock,
             reads,
@@ -203,6 +218,7 @@ impl Examined {
             placement,
             sources: self.sources,
             device: self.device,
+            dtype: self.dtype,
             earlier: self.earlier,
             _lock: self.lock,
         }))
@@ -242,7 +258,7 @@ fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
         sources,
         device,
         earlier,
-        _lock,
+        ..
     } = checked;
     if let (Some(earlier), Some(iterations)) = (earlier, args.iterations)
         && iterations < earlier.iteration + usize::from(earlier.evaluated)
@@ -282,7 +298,7 @@ fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
         Some(threads) => threads.into(),
         None => same.map_or(each, |earlier| earlier.job.threads),
     };
-    let dtype = machine::dtype();
+    let dtype = checked.dtype;
     let shapes = placement::shapes(graph, &checkpoints)?;
     fits(args, seat, checked, &shapes)?;
     let ranks = share.ranks;
@@ -292,6 +308,7 @@ fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
     let on = models::On {
         device: *device,
         threads,
+        dtype,
     };
     let plan = models::plan(graph, &shapes, &forecast, here, on)?;
     let shared = seat.and_then(|seat| {
@@ -356,7 +373,8 @@ fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
     if ranks > 1 && first {
         let written = placement.source(graph);
         terminal.say(written.trim_end());
-        std::fs::write(out.join("plan.rlhf"), written).map_err(|e| unwritable(&out, &e))?;
+        std::fs::write(out.join("plan.rlhf"), written + &dtypes::plan_line(dtype))
+            .map_err(|e| unwritable(&out, &e))?;
     }
     terminal.say(&format!("run   {}", out.display()));
     if let Some(criterion) = &keep.best {

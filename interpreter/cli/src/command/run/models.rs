@@ -11,6 +11,7 @@ use rlhf_plan::launch::{Device, Job};
 use rlhf_plan::memory::{self, Memory};
 use rlhf_plan::shape::ModelShape;
 
+use crate::dtypes;
 use crate::gpus;
 use crate::hub::{self, Parts};
 use crate::machine;
@@ -86,6 +87,8 @@ pub struct On {
     pub device: Device,
     /// Threads of each rank.
     pub threads: usize,
+    /// The type of models that do not say.
+    pub dtype: Dtype,
 }
 
 /// The plan in one line, after making sure that the ranks of this machine, which are `here`, fit in its memory or in
@@ -117,7 +120,7 @@ pub fn plan(
         (Device::Cuda, 1) => "plan  one rank on a GPU".to_string(),
         (Device::Cuda, n) => format!("plan  {n} ranks, a GPU each"),
     };
-    line += &format!(" · {}", models(graph, shapes, machine::dtype()));
+    line += &format!(" · {}", models(graph, shapes, on.dtype));
     if let Some(rollout) = responses(graph) {
         line += &format!(" · {rollout}");
     }
@@ -171,8 +174,8 @@ fn models(graph: &Graph, shapes: &[ModelShape], dtype: Dtype) -> String {
         ModelKind::Frozen(_) => format!("{} (frozen)", model.name),
         ModelKind::Causal { .. } | ModelKind::Scalar { .. } => {
             let dtype = match model.dtype.unwrap_or(dtype) {
-                Dtype::F32 => "f32",
-                Dtype::Bf16 => "bf16",
+                Dtype::Bf16 if model.optim.is_some() => "bf16 with f32 masters",
+                dtype => dtypes::name(dtype),
             };
             let size = number::parameters(memory::parameters(&model.kind, shape));
             format!("{} {size} {dtype}", model.name)

@@ -1,0 +1,70 @@
+//! The type of models whose declaration has no `dtype:`.
+
+use std::path::Path;
+
+use rlhf_lang::graph::{Dtype, Graph};
+use rlhf_plan::cluster::Cluster;
+use rlhf_plan::launch::{Device, JOB};
+
+use crate::{gpus, marks};
+
+/// Begins the line of a written plan that says its type. Plans of format 1 have none, and are f32.
+const PLAN_LINE: &str = "// Plan format 2. Default dtype: ";
+
+/// On this machine. All processors have the same, since numbers depend on it.
+pub fn on(device: Device) -> Dtype {
+    match device {
+        Device::Cuda if !gpus::lack_bf16() => Dtype::Bf16,
+        _ => Dtype::F32,
+    }
+}
+
+/// What plans for these devices count with.
+pub fn planned(cluster: &Cluster) -> Dtype {
+    match cluster.device.is_host() {
+        true => Dtype::F32,
+        false => Dtype::Bf16,
+    }
+}
+
+/// Whether a plan was written for f32, which it then keeps on GPUs too. One that a person wrote says nothing.
+pub fn is_f32_plan(path: &Path) -> bool {
+    let Some(text) = path
+        .is_file()
+        .then(|| std::fs::read_to_string(path).ok())
+        .flatten()
+    else {
+        return false;
+    };
+    match text.lines().find_map(|line| line.strip_prefix(PLAN_LINE)) {
+        Some(said) => said.trim() == name(Dtype::F32),
+        None => {
+            text.contains(marks::LINE)
+                || path.ends_with("plan.rlhf") && path.with_file_name(JOB).is_file()
+        }
+    }
+}
+
+/// The line by which a written plan remembers its type.
+pub fn plan_line(dtype: Dtype) -> String {
+    format!("{PLAN_LINE}{}\n", name(dtype))
+}
+
+/// Gives this type to the models that have none, so that the planner counts with it on any device.
+pub fn declare(graph: &mut Graph, dtype: Dtype) {
+    for model in graph
+        .models
+        .iter_mut()
+        .filter(|model| model.kind.checkpoint().is_some())
+    {
+        model.dtype.get_or_insert(dtype);
+    }
+}
+
+/// As a program writes it.
+pub fn name(dtype: Dtype) -> &'static str {
+    match dtype {
+        Dtype::F32 => "f32",
+        Dtype::Bf16 => "bf16",
+    }
+}
