@@ -114,9 +114,6 @@ ensure_libtorch() {
     if has_gpu; then ensure_packages whole; else ensure_packages small; fi
     local found=("$venv"/lib/python3.*/site-packages/torch)
     LIBTORCH="${found[0]}"
-    # Without this name a CUDA toolkit of the system would be taken first, whose PTX the driver may not know.
-    local nvrtc="${LIBTORCH%/torch}/nvidia/cu13/lib/libnvrtc.so"
-    if [ -e "$nvrtc.13" ] && [ ! -e "$nvrtc" ]; then ln -s libnvrtc.so.13 "$nvrtc"; fi
 }
 
 # Sets LIBTORCH, and RLHF_PYTHON to a Python that imports torch and transformers.

@@ -6,6 +6,7 @@
 #include <chrono>
 #include <cstdio>
 #include <cstdlib>
+#include <elf.h>
 #include <exception>
 #include <filesystem>
 #include <mutex>
@@ -70,6 +71,7 @@ struct Event {
 };
 
 thread_local Context *current = nullptr;
+thread_local int captures = 0;
 
 Context *primary(int device) {
     static std::vector<Context> *all = [] {
@@ -288,8 +290,11 @@ Result cuMemsetD8_v2(Address to, unsigned char value, size_t bytes) { return cuM
 // ── Kernels ──
 
 Result cuModuleLoadData(Module **module, const char *image) {
-    if (!std::strstr(image, ".target")) return INVALID_IMAGE;
-    *module = new Module{image};
+    // As drivers before CUDA 12.3 do.
+    if (captures > 0) return CAPTURE_UNSUPPORTED;
+    if (std::strncmp(image, ELFMAG, SELFMAG)) return INVALID_IMAGE;
+    // The names of a cubin's sections, one per kernel, lie before their table.
+    *module = new Module{std::string(image, reinterpret_cast<const Elf64_Ehdr *>(image)->e_shoff)};
     return SUCCESS;
 }
 
@@ -301,7 +306,7 @@ Result cuModuleUnload(Module *module) {
 Result cuModuleGetFunction(const host::Entry **function, Module *module, const char *name) {
     const host::Entry *entry = host::first;
     while (entry && std::strcmp(entry->name, name)) entry = entry->next;
-    if (!entry || module->text.find(std::string(".entry ") + name + "(") == std::string::npos) return NOT_FOUND;
+    if (!entry || module->text.find(std::string(".text.") + name + '\0') == std::string::npos) return NOT_FOUND;
     *function = entry;
     return SUCCESS;
 }
@@ -387,6 +392,7 @@ Result cuStreamBeginCapture_v2(gpu::Stream *stream, int) {
     if (stream->capture) return INVALID_VALUE;
     stream->capture = std::make_unique<gpu::Graph>();
     stream->spoilt = false;
+    captures++;
     return SUCCESS;
 }
 
@@ -394,6 +400,7 @@ Result cuStreamEndCapture(gpu::Stream *stream, gpu::Graph **graph) {
     *graph = nullptr;
     if (!gpu::captures(stream)) return CAPTURE_UNMATCHED;
     const std::unique_ptr<gpu::Graph> captured = std::move(stream->capture);
+    captures--;
     if (stream->spoilt) return CAPTURE_INVALIDATED;
     *graph = new gpu::Graph(std::move(*captured));
     return SUCCESS;

@@ -43,7 +43,7 @@ fn run(scene: &Scene) -> Command {
 #[test]
 fn rewards_run_in_the_users_python_unless_only_the_own_one_has_their_packages() {
     let scene = Scene::new();
-    let active = environment(&scene, "active", &[("both.py", "")]);
+    let active = environment(&scene, "active", &[("both.py", ""), ("mine.py", "")]);
     let own = environment(
         &scene,
         "checkout/.venv",
@@ -65,10 +65,11 @@ fn rewards_run_in_the_users_python_unless_only_the_own_one_has_their_packages() 
         ("import beside", "", &own),
         ("import beside", active.as_str(), &active),
         (
-            "try:\n    import ours\nexcept ImportError:\n    pass",
+            "try:\n    import ours, nowhere\nexcept ImportError:\n    pass",
             "",
-            &active,
+            &own,
         ),
+        ("def unused():\n    import mine, ours", "", &active),
     ] {
         scene.write(
             "fine.py",
@@ -92,11 +93,12 @@ fn libtorch_comes_from_the_own_environment_and_another_version_is_named() {
         let files = [
             ("torch/__init__.py", ""),
             ("torch/lib/libtorch_cpu.so", ""),
+            ("nvidia/cuda_nvrtc/lib/libnvrtc.so.12", ""),
             ("torch/version.py", &version),
         ];
         environment(&scene, name, &files)
     };
-    scene.rank("echo \"$LD_LIBRARY_PATH\" > libraries");
+    scene.rank("echo \"$LD_LIBRARY_PATH register=$NCCL_GRAPH_REGISTER\" > libraries");
     let start = || {
         ran(run(&scene)
             .env_remove("LIBTORCH")
@@ -111,7 +113,9 @@ fn libtorch_comes_from_the_own_environment_and_another_version_is_named() {
         "{}",
         refused.err
     );
-    with_torch("checkout/.venv", "2.11.0+cu130");
+    with_torch("checkout/.venv", "2.11.0+cu126");
     start();
-    assert!(scene.read("libraries").contains("checkout/.venv"));
+    for part in ["checkout/.venv", "cuda_nvrtc/lib", "register=0"] {
+        assert!(scene.read("libraries").contains(part), "{part}");
+    }
 }

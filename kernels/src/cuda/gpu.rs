@@ -9,7 +9,7 @@ use cudarc::driver::{CudaContext, DriverError, result, sys};
 
 use super::graph::Recorder;
 use super::libtorch::Libtorch;
-use super::{Kernel, Machine, ptx};
+use super::{Kernel, Machine, SOURCES, Source, compile};
 
 /// One GPU. Kernels are queued where libtorch queues its operators, so that both see each other's results.
 #[derive(Clone)]
@@ -118,31 +118,37 @@ impl Gpu {
         }
     }
 
+    /// Loads every kernel. Drivers before CUDA 12.3 load none while work is recorded.
+    pub(super) fn load_all(&self) -> Result<(), String> {
+        let mut kernels = SOURCES
+            .into_iter()
+            .flat_map(|source| source.names().map(move |name| (source, name)));
+        kernels.try_for_each(|(source, name)| self.function(source, name).map(drop))
+    }
+
     /// A kernel that can be launched while the context is bound.
-    fn function(&self, kernel: &Kernel) -> Result<sys::CUfunction, String> {
-        let failed = |e| format!("{} cannot be loaded: {e}", kernel.source.path);
+    fn function(&self, source: &Source, name: &'static str) -> Result<sys::CUfunction, String> {
+        let failed = |e| format!("{} cannot be loaded: {e}", source.path);
         let loaded = self.loaded.lock();
         let Loaded { modules, functions } = &mut *loaded.unwrap_or_else(PoisonError::into_inner);
-        if let Some(function) = functions.get(kernel.name) {
+        if let Some(function) = functions.get(name) {
             return Ok(*function);
         }
-        let module = match modules.get(kernel.source.path) {
+        let module = match modules.get(source.path) {
             Some(module) => *module,
             None => {
-                let capability = self.context.compute_capability().map_err(failed)?;
-                let image =
-                    CString::new(ptx(kernel.source, capability)?).map_err(|e| e.to_string())?;
-                // SAFETY: the image is PTX that ends with a zero.
+                let image = compile::image(source, self.capability()?)?;
+                // SAFETY: the image is a whole cubin, or PTX that ends with a zero.
                 let module = unsafe { result::module::load_data(image.as_ptr().cast()) };
                 let module = module.map_err(failed)?;
-                modules.insert(kernel.source.path, module);
+                modules.insert(source.path, module);
                 module
             }
         };
-        let name = CString::new(kernel.name).map_err(|e| e.to_string())?;
+        let c_name = CString::new(name).map_err(|e| e.to_string())?;
         // SAFETY: the module was loaded and is never unloaded.
-        let function = unsafe { result::module::get_function(module, name) }.map_err(failed)?;
-        functions.insert(kernel.name, function);
+        let function = unsafe { result::module::get_function(module, c_name) }.map_err(failed)?;
+        functions.insert(name, function);
         Ok(function)
     }
 }
@@ -163,7 +169,7 @@ impl Machine for Gpu {
     ) -> Result<(), String> {
         let failed = |e| format!("{} cannot run: {e}", kernel.name);
         self.bind().map_err(failed)?;
-        let (function, stream) = (self.function(kernel)?, self.stream()?);
+        let (function, stream) = (self.function(kernel.source, kernel.name)?, self.stream()?);
         let threads = (kernel.threads, 1, 1);
         // The driver copies the arguments before it returns and writes to none.
         let mut arguments = [arguments.cast_mut()];

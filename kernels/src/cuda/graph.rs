@@ -39,6 +39,7 @@ impl Gpu {
     ) -> Result<(Graph, T), String> {
         let failed = |e| format!("work on {self:?} cannot be recorded: {e}");
         self.bind().map_err(failed)?;
+        self.load_all()?;
         let recorder = self.recorder.lock();
         let mut recorder = recorder.unwrap_or_else(PoisonError::into_inner);
         let stream = recorder.stream().map_err(failed)?;

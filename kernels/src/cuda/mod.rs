@@ -19,11 +19,12 @@ mod graph;
 pub(crate) mod host;
 mod libtorch;
 mod memory;
+mod nvrtc;
 mod pinned;
 
 use std::ffi::c_void;
 
-pub use compile::ptx;
+pub use compile::{cubin, ptx};
 pub use driver::{uuids, why_no_gpu};
 pub use gpu::{Gpu, gpu};
 pub use graph::Graph;
@@ -53,6 +54,13 @@ pub struct Source {
 }
 
 impl Source {
+    /// The names of its kernels.
+    fn names(&self) -> impl Iterator<Item = &'static str> {
+        self.text
+            .lines()
+            .filter_map(|line| line.strip_prefix("KERNEL(")?.split(',').next())
+    }
+
     /// A kernel of this text.
     pub(crate) const fn kernel(&'static self, name: &'static str, threads: u32) -> Kernel {
         Kernel {

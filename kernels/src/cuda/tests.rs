@@ -10,9 +10,9 @@ use crate::philox::Stream;
 // PyTorch for macOS comes without NVRTC.
 #[cfg(not(target_os = "macos"))]
 #[test]
-fn every_source_compiles_for_an_a100_and_an_h100() {
+fn every_source_compiles_for_an_a100_an_h100_and_a_b200_without_spills() {
     for source in SOURCES {
-        for capability in [(8, 0), (9, 0)] {
+        for capability in [(8, 0), (9, 0), (10, 0)] {
             let ptx = ptx(source, capability).unwrap_or_else(|error| panic!("{error}"));
             let target = format!(".target sm_{}{}", capability.0, capability.1);
             assert!(ptx.contains(&target), "{}: {ptx}", source.path);
@@ -25,8 +25,62 @@ fn every_source_compiles_for_an_a100_and_an_h100() {
                 "{} has arrays in memory",
                 source.path
             );
+            let report = assembled(&ptx, capability);
+            println!("{report}");
+            let clean = report
+                .matches(" 0 bytes spill stores, 0 bytes spill loads")
+                .count();
+            assert!(
+                clean >= kernels && clean == report.matches("spill stores").count(),
+                "{report}"
+            );
         }
     }
+}
+
+/// Makes a cubin with the `ptxas` of PyTorch's wheel, and gives what that says of registers.
+#[cfg(not(target_os = "macos"))]
+fn assembled(ptx: &str, (major, minor): (i32, i32)) -> String {
+    let folder = tempfile::tempdir().expect("a temporary directory");
+    std::fs::write(folder.path().join("kernel.ptx"), ptx).expect("a file");
+    let torch = std::env::var("LIBTORCH").expect("./test sets it");
+    let output = std::process::Command::new(format!("{torch}/bin/ptxas"))
+        .args([
+            "-v",
+            "--fmad=false",
+            &format!("-arch=sm_{major}{minor}"),
+            "kernel.ptx",
+            "-o",
+            "kernel.cubin",
+        ])
+        .current_dir(folder.path())
+        .output()
+        .expect("ptxas starts");
+    let report = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success(), "{report}");
+    report
+}
+
+#[cfg(not(target_os = "macos"))]
+#[test]
+fn a_cubin_is_compiled_once_unless_its_file_is_damaged() -> Result<(), Box<dyn std::error::Error>> {
+    let folder = tempfile::tempdir()?;
+    let compile = |capability| cubin(&crate::norm::SOURCE, capability, Some(folder.path()));
+    let code = compile((8, 0))?;
+    assert!(code.starts_with(b"\x7fELF"));
+    let path = std::fs::read_dir(folder.path())?
+        .next()
+        .ok_or("nothing is kept")??
+        .path();
+    std::fs::write(
+        &path,
+        [*b"kept", crc32fast::hash(b"kept").to_le_bytes()].concat(),
+    )?;
+    assert_eq!(compile((8, 0))?, b"kept");
+    assert!(compile((10, 0))?.starts_with(b"\x7fELF"));
+    std::fs::write(&path, &code[..100])?;
+    assert!(compile((8, 0))? == code);
+    Ok(())
 }
 
 #[cfg(not(target_os = "macos"))]

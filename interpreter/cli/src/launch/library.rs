@@ -1,5 +1,6 @@
 //! Finds libtorch, so that nobody has to set a library path.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -29,9 +30,17 @@ pub fn find() -> Result<Vec<PathBuf>, Box<Diagnostic>> {
     let mut folders: Vec<PathBuf> = first.map(PathBuf::from).into_iter().collect();
     folders.push(torch.join("lib"));
     // The wheel's CUDA libraries: libtorch_cpu needs libcudart even where no GPU is.
-    let beside = torch.parent().map(|p| p.join("nvidia"));
-    let parts = ["cu13/lib", "nccl/lib"].map(|part| beside.as_ref().map(|p| p.join(part)));
-    folders.extend(parts.into_iter().flatten().filter(|p| p.is_dir()));
+    // Those of CUDA 13 share `nvidia/cu13`, those of CUDA 12 have a folder each.
+    let packages = std::fs::read_dir(torch.with_file_name("nvidia"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let libraries = packages.map(|package| package.path().join("lib"));
+    folders.extend(
+        libraries
+            .filter(|path| path.is_dir())
+            .collect::<BTreeSet<_>>(),
+    );
     Ok(folders)
 }
 

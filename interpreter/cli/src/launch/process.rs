@@ -14,6 +14,7 @@ use rlhf_text::reward::environment::{LIBRARY_PATH, USERS_LIBRARY_PATH};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
 use super::{Launcher, groups};
+use crate::cache;
 use crate::inbox::Message;
 
 /// How a rank ended.
@@ -84,6 +85,23 @@ fn queues() -> Option<(&'static str, &'static str)> {
     std::env::var_os(QUEUES).is_none().then_some((QUEUES, "32"))
 }
 
+/// NCCL registers the buffers of recorded calls, which hangs or fails where they lie in expandable segments. What the user
+/// set wins.
+fn registering() -> Option<(&'static str, &'static str)> {
+    const REGISTER: &str = "NCCL_GRAPH_REGISTER";
+    std::env::var_os(REGISTER)
+        .is_none()
+        .then_some((REGISTER, "0"))
+}
+
+/// Where compiled kernels are kept. What the user set wins.
+fn kernels() -> Option<(&'static str, PathBuf)> {
+    const KERNELS: &str = "RLHF_KERNELS";
+    std::env::var_os(KERNELS)
+        .is_none()
+        .then_some((KERNELS, cache::folder("kernels")?))
+}
+
 impl Launcher {
     /// Starts `rlhf-rank WORDS` in a process group of its own, so that Ctrl-C reaches this process alone.
     /// Its events go to `send` as those of `rank`, and after them [`Message::Ended`]; its standard error,
@@ -109,6 +127,8 @@ impl Launcher {
             .envs(keeping())
             .envs(allocating())
             .envs(queues())
+            .envs(registering())
+            .envs(kernels())
             // torchrun says by it that its own store is at the meeting point; ours is at another port.
             .env_remove("TORCHELASTIC_USE_AGENT_STORE")
             .stdin(Stdio::piped())

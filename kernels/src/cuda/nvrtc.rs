@@ -1,0 +1,146 @@
+//! NVRTC, NVIDIA's compiler as a library.
+//!
+//! cudarc binds it too, but opens `libnvrtc.so` first. PyTorch's packages do not have that name, so it finds a toolkit of the
+//! system, which may be newer than the driver.
+
+use std::ffi::{CString, c_char, c_int, c_void};
+use std::ptr::{null, null_mut};
+use std::sync::OnceLock;
+
+use libloading::Library;
+
+use super::driver;
+
+type Program = *mut c_void;
+type Texts = *const *const c_char;
+
+/// What a compilation gives.
+#[derive(Clone, Copy)]
+pub(super) enum Output {
+    Ptx,
+    Cubin,
+    Log,
+}
+
+pub(super) struct Nvrtc(Library);
+
+impl Nvrtc {
+    /// The newest major version that the driver serves.
+    pub(super) fn open() -> Result<&'static Nvrtc, String> {
+        static OPEN: OnceLock<Result<Nvrtc, String>> = OnceLock::new();
+        let open = OPEN.get_or_init(|| {
+            let newest = driver::version().map_or(13, |(major, _)| major);
+            let mut names = (12..=newest).rev().map(|major| format!("libnvrtc.so.{major}"));
+            // SAFETY: NVIDIA's library runs nothing on loading that depends on this process.
+            let found = names.find_map(|name| unsafe { Library::new(name.as_str()) }.ok());
+            found.map(Nvrtc).ok_or_else(|| {
+                format!(
+                    "NVRTC, the compiler of CUDA kernels, is not here: libnvrtc.so.{newest} comes with PyTorch's wheels for \
+                     CUDA and with CUDA's toolkit; RLHF_CUDA or LD_LIBRARY_PATH names its folder"
+                )
+            })
+        });
+        open.as_ref().map_err(Clone::clone)
+    }
+
+    pub(super) fn version(&self) -> Option<(c_int, c_int)> {
+        let (mut major, mut minor) = (0, 0);
+        // SAFETY: the signature is that of nvrtc.h.
+        unsafe {
+            let version: unsafe extern "C" fn(*mut c_int, *mut c_int) -> c_int =
+                self.function("nvrtcVersion").ok()?;
+            (version(&mut major, &mut minor) == 0).then_some((major, minor))
+        }
+    }
+
+    /// The error has the compiler's log.
+    pub(super) fn compile(
+        &self,
+        name: &str,
+        text: &str,
+        options: &[String],
+        output: Output,
+    ) -> Result<Vec<u8>, String> {
+        let c_text = |text: &str| CString::new(text).map_err(|e| format!("{name}: {e}"));
+        let (c_name, text) = (c_text(name)?, c_text(text)?);
+        let options: Vec<CString> = options
+            .iter()
+            .map(|option| c_text(option))
+            .collect::<Result<_, _>>()?;
+        let pointers: Vec<*const c_char> = options.iter().map(|option| option.as_ptr()).collect();
+        // SAFETY: the signatures are those of nvrtc.h, and all texts outlive the program, which ends here.
+        unsafe {
+            let create: unsafe extern "C" fn(
+                *mut Program,
+                *const c_char,
+                *const c_char,
+                c_int,
+                Texts,
+                Texts,
+            ) -> c_int = self.function("nvrtcCreateProgram")?;
+            let compile: unsafe extern "C" fn(Program, c_int, Texts) -> c_int =
+                self.function("nvrtcCompileProgram")?;
+            let destroy: unsafe extern "C" fn(*mut Program) -> c_int =
+                self.function("nvrtcDestroyProgram")?;
+            let mut program = null_mut();
+            checked(create(
+                &mut program,
+                text.as_ptr(),
+                c_name.as_ptr(),
+                0,
+                null(),
+                null(),
+            ))?;
+            let made = match checked(compile(program, pointers.len() as c_int, pointers.as_ptr())) {
+                Ok(()) => self.take(program, output),
+                Err(error) => {
+                    let log = self.take(program, Output::Log).unwrap_or_default();
+                    Err(format!(
+                        "{name}: {error}\n{}",
+                        String::from_utf8_lossy(&log).trim_end_matches('\0')
+                    ))
+                }
+            };
+            destroy(&mut program);
+            made
+        }
+    }
+
+    /// # Safety
+    /// The program was created and is not destroyed.
+    unsafe fn take(&self, program: Program, output: Output) -> Result<Vec<u8>, String> {
+        let name = match output {
+            Output::Ptx => "nvrtcGetPTX",
+            Output::Cubin => "nvrtcGetCUBIN",
+            Output::Log => "nvrtcGetProgramLog",
+        };
+        // SAFETY: the signatures are those of nvrtc.h, and the buffer has the size that NVRTC asks for.
+        unsafe {
+            let size: unsafe extern "C" fn(Program, *mut usize) -> c_int =
+                self.function(&format!("{name}Size"))?;
+            let get: unsafe extern "C" fn(Program, *mut u8) -> c_int = self.function(name)?;
+            let mut length = 0;
+            checked(size(program, &mut length))?;
+            let mut bytes = vec![0; length];
+            checked(get(program, bytes.as_mut_ptr()))?;
+            Ok(bytes)
+        }
+    }
+
+    /// # Safety
+    /// `F` is the function's type.
+    unsafe fn function<F: Copy>(&self, name: &str) -> Result<F, String> {
+        // SAFETY: by the caller's promise; the library is never closed.
+        let symbol = unsafe { self.0.get::<F>(name) };
+        symbol
+            .map(|symbol| *symbol)
+            .map_err(|e| format!("NVRTC has no {name}: {e}"))
+    }
+}
+
+fn checked(result: c_int) -> Result<(), String> {
+    match result {
+        0 => Ok(()),
+        code => Err(format!("NVRTC fails with error {code}")),
+    }
+}
