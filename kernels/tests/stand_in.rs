@@ -320,3 +320,17 @@ fn flash_attention_is_a_softmax_over_what_is_seen() -> Result<(), String> {
     }
     Ok(())
 }
+
+#[test]
+fn pinned_tensors_share_no_page() -> Result<(), String> {
+    if !has_gpu("pinned_tensors_share_no_page", &[]) {
+        return Ok(());
+    }
+    let gpu = rlhf_kernels::cuda::gpu(0)?;
+    let small = (0..8).map(|_| rlhf_kernels::cuda::Pinned::new(3, Kind::Float, &gpu));
+    for pinned in small.collect::<Result<Vec<_>, _>>()? {
+        let tensor = pinned.tensor();
+        assert_eq!((tensor.numel(), tensor.data_ptr().addr() % 4096), (3, 0));
+    }
+    Ok(())
+}

@@ -5,8 +5,11 @@ use tch::{Device, Kind, Tensor};
 
 use super::Gpu;
 
+/// The largest page of hosts with GPUs, in bytes.
+const PAGE: usize = 64 << 10;
+
 /// A tensor on the host whose memory stays where it is, so that GPUs copy from and to it at the speed of the link, several
-/// times that of other memory. It has just its size: libtorch's own pinned tensors take the next power of two.
+/// times that of other memory. It has about its size: libtorch's own pinned tensors take the next power of two.
 #[derive(Debug)]
 pub struct Pinned {
     tensor: Tensor,
@@ -16,9 +19,17 @@ pub struct Pinned {
 impl Pinned {
     /// Any numbers, flat. Where the system lets no more memory be pinned it is a tensor like others.
     pub fn new(len: usize, kind: Kind, gpu: &Gpu) -> Result<Pinned, String> {
-        let tensor = Tensor::f_empty([len as i64], (kind, Device::Cpu));
-        let tensor = tensor.map_err(|e| e.to_string())?;
-        let bytes = len * kind.elt_size_in_bytes();
+        // Whole pages are pinned, so the tensor shares none with another.
+        let width = kind.elt_size_in_bytes();
+        let bytes = (len * width).next_multiple_of(PAGE);
+        let room = Tensor::f_empty([((bytes + PAGE) / width) as i64], (kind, Device::Cpu));
+        let room = room.map_err(|e| e.to_string())?;
+        let start = room.data_ptr().addr();
+        let tensor = room.narrow(
+            0,
+            ((start.next_multiple_of(PAGE) - start) / width) as i64,
+            len as i64,
+        );
         gpu.bind()
             .map_err(|e| format!("{gpu:?} cannot be used: {e}"))?;
         // SAFETY: the memory belongs to the tensor, which is kept until it is pinned no more.
