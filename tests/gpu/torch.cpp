@@ -371,6 +371,16 @@ bool is_general(const c10::FunctionSchema &schema) {
     return has_tensor && has_device;
 }
 
+// Only GPUs have a product of halves in single precision. Registered for the CPU first, it becomes the stand-in's below.
+Tensor &wide_product(const Tensor &a, const Tensor &b, at::ScalarType type, Tensor &out) {
+    TORCH_CHECK(a.scalar_type() == b.scalar_type() && type == out.scalar_type() && type == at::kFloat,
+        "mm: factors of one type and a result in f32 are expected");
+    TORCH_CHECK(out.size(0) == a.size(0) && out.size(1) == b.size(1), "mm: the result is not resized");
+    return out.copy_(a.to(type).mm(b.to(type)));
+}
+
+TORCH_LIBRARY_IMPL(aten, CPU, library) { library.impl("mm.dtype_out", wide_product); }
+
 TORCH_LIBRARY_IMPL(aten, CUDA, library) {
     std::set<std::string> done = {"aten::empty.memory_format", "aten::empty_strided", "aten::as_strided", "aten::view",
         "aten::_reshape_alias", "aten::_fused_sdp_choice", "aten::_softmax", "aten::_log_softmax", "aten::_softmax_backward_data",

@@ -180,7 +180,7 @@ impl Scratch {
         Scratch {
             tokens,
             lines,
-            logits: buffer(hidden.kind()),
+            logits: buffer(super::ops::logits_kind(hidden.kind(), hidden.device())),
             normalized: buffer(wide(hidden.kind())),
             slope: None,
         }
@@ -219,7 +219,7 @@ impl Scratch {
     /// Logits over temperature, f32 at least.
     fn logits(&mut self, head: &Head, hidden: &Tensor) -> Tensor {
         let out = self.logits.narrow(0, 0, hidden.size()[0]);
-        let logits = hidden.mm_out(&out, &head.weight.tr());
+        let logits = super::ops::logits_into(&out, hidden, head.weight);
         let mut logits = logits.to_kind(wide(hidden.kind()));
         if let Some(cap) = head.cap {
             let mut bent = logits.g_div_scalar_(cap).tanh_();

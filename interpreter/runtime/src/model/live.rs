@@ -71,7 +71,7 @@ impl Model {
     /// Logits that follow lines of the residual stream, of the tokens that are here.
     pub fn logits(&self, stream: &Tensor) -> Tensor {
         let (hidden, _) = self.last_norm(stream);
-        let logits = hidden.mm(&self.weights.head.tr());
+        let logits = super::ops::logits(&hidden, &self.weights.head);
         let logits = logits.to_kind(wide(logits.kind()));
         match self.config.logit_cap {
             None => logits,

@@ -41,6 +41,7 @@ mod zero;
 use std::path::Path;
 use std::sync::Arc;
 
+pub(crate) use ops::{logits_into, logits_kind};
 pub use rlhf_checkpoint::{Config, HeadKind, architecture, config, names};
 use rlhf_comm::World;
 use rlhf_plan::layout::Mesh;

@@ -5,6 +5,7 @@
 
 use rlhf_checkpoint::Config;
 use rlhf_checkpoint::rope::Rope;
+use rlhf_kernels::cuda;
 use tch::{Device, Kind, Tensor};
 
 /// What embeddings in this type are multiplied by, rounded to the type as transformers does.
@@ -144,6 +145,37 @@ pub fn halves(x: &Tensor) -> (Tensor, Tensor) {
 /// `x · weightᵀ + bias`.
 pub fn linear(x: &Tensor, weight: &Tensor, bias: Option<&Tensor>) -> Tensor {
     x.linear(weight, bias)
+}
+
+/// The type in which a device gives logits of these hidden states. In bf16 one of 16 to 32 would be off by up to 0.06, which
+/// shows in importance ratios; GPUs from the A100 on write the f32 sums that they have anyway.
+pub fn logits_kind(kind: Kind, device: Device) -> Kind {
+    match device {
+        Device::Cuda(ordinal)
+            if ended(cuda::gpu(ordinal).and_then(|gpu| gpu.capability())) >= (8, 0) =>
+        {
+            wide(kind)
+        }
+        _ => kind,
+    }
+}
+
+/// `hidden · weightᵀ` in [`logits_kind`].
+pub fn logits(hidden: &Tensor, weight: &Tensor) -> Tensor {
+    let kind = logits_kind(hidden.kind(), hidden.device());
+    let out = Tensor::empty(
+        [hidden.size()[0], weight.size()[0]],
+        (kind, hidden.device()),
+    );
+    logits_into(&out, hidden, weight)
+}
+
+/// The same into `out`, which it gives back.
+pub fn logits_into(out: &Tensor, hidden: &Tensor, weight: &Tensor) -> Tensor {
+    match out.kind() == hidden.kind() {
+        true => hidden.mm_out(out, &weight.tr()),
+        false => hidden.mm_dtype_out(out, &weight.tr(), out.kind()),
+    }
 }
 
 /// Adds `a · b` to `sum`, whose type may be wider.

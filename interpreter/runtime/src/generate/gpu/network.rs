@@ -22,7 +22,7 @@ use crate::generate::draws::Drawn;
 use crate::generate::wave::Wave;
 use crate::model::config::{Branches, Gate};
 use crate::model::weights::{Mlp, NormWeights};
-use crate::model::{Layer, Model, embed_scale};
+use crate::model::{Layer, Model, embed_scale, logits_into};
 
 /// A model's part of decoding.
 pub(super) struct Network<'m> {
@@ -137,7 +137,7 @@ impl Network<'_> {
             ..
         } = &mut step.buffers;
         launched(self.norm(&model.weights.norm, x, normed))?;
-        let _ = normed.mm_out(logits, &model.weights.head.tr());
+        let _ = logits_into(logits, normed, &model.weights.head);
         if let (Some(cap), Some(bent)) = (model.config.logit_cap, bent) {
             bent.copy_(logits);
             let _ = bent.g_div_scalar_(cap).tanh_().g_mul_scalar_(cap);

@@ -9,8 +9,8 @@ use tch::{Kind, Tensor};
 use super::cache::shape;
 use super::{launched, room};
 use crate::fault::Result;
-use crate::model::Model;
 use crate::model::config::Gate;
+use crate::model::{Model, logits_kind};
 
 /// The step. Rows that no response has are idle.
 #[derive(Debug)]
@@ -139,7 +139,11 @@ impl Buffers {
                 Gate::Plain(_) => inner,
             }),
             inner: buffer(inner),
-            logits: buffer(vocabulary),
+            logits: room(
+                &[rows, vocabulary as i64],
+                logits_kind(kind, device),
+                device,
+            ),
             bent: config
                 .logit_cap
                 .map(|_| room(&[rows, vocabulary as i64], Kind::Float, device)),

@@ -1,6 +1,6 @@
 //! The head on a GPU, by the kernels of [`rlhf_kernels::logp`].
 //!
-//! Logits stay in the model's type and come in chunks of the vocabulary that have all lines, so each row of the weight
+//! Logits are f32 and come in chunks of the vocabulary that have all lines, so each row of the weight
 //! and of its gradient is used once. A logit is read once on the way there and once on the way back.
 
 use rlhf_comm::Combine;
@@ -10,7 +10,7 @@ use rlhf_kernels::logp::gpu::{Chunk, Sums, Turn};
 use tch::{Device, Kind, Tensor};
 
 use super::{Head, LOGITS, Scores};
-use crate::model::ops::{add_product, ended};
+use crate::model::ops::{add_product, ended, logits};
 use crate::model::peers::connected;
 
 /// A chunk is a multiple of so many tokens: matrix products and kernels take them together.
@@ -75,7 +75,7 @@ impl Head<'_> {
         let lines = hidden.size()[0];
         let mut known = Distributions::new(ordinal, lines);
         for (start, width) in self.vocabulary_chunks(lines) {
-            let logits = hidden.mm(&self.weight.narrow(0, start, width).tr());
+            let logits = logits(hidden, &self.weight.narrow(0, start, width));
             let turn = match start {
                 0 => Turn::First,
                 _ => Turn::Later,
@@ -122,8 +122,8 @@ impl Head<'_> {
         let mut d_hidden = Tensor::zeros(hidden.size(), (Kind::Float, hidden.device()));
         for (start, width) in self.vocabulary_chunks(hidden.size()[0]) {
             let weight = self.weight.narrow(0, start, width);
-            let logits = hidden.mm(&weight.tr());
-            let mut d_logits = logits.empty_like();
+            let logits = logits(hidden, &weight);
+            let mut d_logits = Tensor::empty(logits.size(), (hidden.kind(), hidden.device()));
             sums.gradient(
                 &known.gpu,
                 &self.chunk(&logits, start, targets)?,
