@@ -13,10 +13,14 @@ use rlhf_comm::nccl::Nccl;
 use rlhf_kernels::{cuda, philox};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_plan::launch::{self, Event, Party};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tch::Device;
 
 use crate::device;
 use crate::fault::{Fault, Result};
+
+/// After so long without any answer from the meeting point, the user is told.
+const SILENCE: Duration = Duration::from_secs(20);
 
 /// The ranks of a run, after all have come.
 pub struct Meeting {
@@ -80,6 +84,25 @@ pub fn meet(
             machines: Machines::blocks(1, 1),
         });
     };
+    // Every group connects all its members with each other: the usual 1,024 files are used up by some 300 ranks.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // Where the limit stays, a run that needs more says so.
+    let _ = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    );
+    if rank > 0 && gloo::is_silent(meet, patience.min(SILENCE)) {
+        emit(warning(
+            &format!(
+                "{meet} does not answer; rank {rank} keeps trying for {} s",
+                patience.as_secs()
+            ),
+            "open that port between the machines, or name another address of the first one with RLHF_MEET=HOST:PORT",
+        ));
+    }
     let gloo = Gloo::meet(&gloo::Party {
         rank,
         ranks,

@@ -172,7 +172,10 @@ fn meet(variable: Variable, one_machine: bool, job: Option<&str>) -> Result<Stri
         None => nodes().and_then(|nodes| hosts::first(&nodes)),
     };
     let host = host.ok_or("nothing says where the ranks meet")?;
-    Ok(format!("{host}:{port}"))
+    Ok(match host.contains(':') && !host.starts_with('[') {
+        true => format!("[{host}]:{port}"),
+        false => format!("{host}:{port}"),
+    })
 }
 
 /// The same port for every process of a job, and most likely another one for another job (FNV-1a).
@@ -287,6 +290,10 @@ mod tests {
         assert_eq!(missing, "nothing says where the ranks meet");
         let told = format!("{hydra} MASTER_ADDR=machine1");
         assert_eq!(seat(&told).3, "machine1:29500");
+        assert_eq!(
+            seat(&format!("{hydra} MASTER_ADDR=fd00::1")).3,
+            "[fd00::1]:29500"
+        );
     }
 
     #[test]

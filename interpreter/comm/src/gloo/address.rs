@@ -1,5 +1,6 @@
 //! Where ranks meet, and by which address of this machine the others reach it.
 
+use std::io::ErrorKind;
 use std::net::{
     IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket,
 };
@@ -68,6 +69,16 @@ impl<'a> Point<'a> {
         }
         Err(why)
     }
+}
+
+/// Whether a meeting point neither takes nor refuses a call. A rank 0 that is merely late refuses; a firewall does not.
+pub fn is_silent(meet: &str, patience: Duration) -> bool {
+    let is_silent = |address| {
+        TcpStream::connect_timeout(&address, patience)
+            .is_err_and(|e| e.kind() != ErrorKind::ConnectionRefused)
+    };
+    meet.to_socket_addrs()
+        .is_ok_and(|mut addresses| addresses.all(is_silent))
 }
 
 /// The address of this machine at which all ranks reach it: `own`, unless others cannot use that one.

@@ -12,6 +12,7 @@
 mod address;
 mod group;
 mod native;
+mod ports;
 #[cfg(test)]
 mod tests;
 mod underway;
@@ -28,7 +29,7 @@ use crate::known::{Known, Shared};
 use crate::{Broken, Group, Result, World, check};
 use address::Point;
 
-pub use address::meeting_point;
+pub use address::{is_silent, meeting_point};
 pub(crate) use group::Joined;
 use group::Outside;
 use native::{Connected, Device, Store};
@@ -104,15 +105,19 @@ impl Gloo {
         let (store, own) = open(party, &point, end)?;
         store.set(&here(rank), &own.to_string())?;
         let all = arrivals(&store, ranks, end)?;
-        let device = match env::var("GLOO_SOCKET_IFNAME") {
-            Ok(names) if !names.is_empty() => Device::at_interfaces(&names).map_err(|error| {
+        let own = address::common(own, &all[1..]);
+        let interfaces = env::var("GLOO_SOCKET_IFNAME")
+            .ok()
+            .filter(|names| !names.is_empty());
+        let device = match &interfaces {
+            Some(names) => Device::at_interfaces(names).map_err(|error| {
                 Broken::because(format!(
                     "GLOO_SOCKET_IFNAME is {names:?}, which is no network interface with an address ({error})"
                 ))
             }),
-            _ => Device::at_address(&address::common(own, &all[1..]).to_string()),
+            None => Device::at_address(&own.to_string()),
         };
-        Ok(Gloo {
+        let gloo = Gloo {
             rank,
             ranks,
             meet: meet.to_string(),
@@ -120,7 +125,11 @@ impl Gloo {
             device: device?,
             groups: Known::default(),
             store,
-        })
+        };
+        if all.iter().any(|address| !address.is_loopback()) {
+            ports::probe(&gloo, interfaces.is_none().then_some(own))?;
+        }
+        Ok(gloo)
     }
 
     /// What every rank says under a name, by rank; each name serves once. It goes through the store and opens no connection.

@@ -41,9 +41,11 @@ class Machine:
 
     def address(self):
         """Where the first rank can listen."""
-        with socket.socket() as probe:
+        host = ray.util.get_node_ip_address()
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             probe.bind(("", 0))
-            return f"{ray.util.get_node_ip_address()}:{probe.getsockname()[1]}"
+            port = probe.getsockname()[1]
+        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
     def start(self, command, folder, variables):
         libc = ctypes.CDLL(None)
