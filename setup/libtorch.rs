@@ -18,7 +18,9 @@ pub fn compiler() -> cc::Build {
     let mut build = cc::Build::new();
     build
         .cpp(true)
-        .std("c++20")
+        .std("c++17")
+        // Bridges only pass calls on.
+        .opt_level(0)
         // libtorch's headers warn of themselves.
         .warnings(false)
         .define("_GLIBCXX_USE_CXX11_ABI", abi.as_str())
