@@ -2,12 +2,14 @@
 
 use std::path::PathBuf;
 
+use clap::builder::PossibleValuesParser;
 use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
 
 use rlhf_plan::launch;
 use rlhf_plan::layout::Layout;
 
 use crate::report::Format;
+use crate::track;
 
 /// A declarative language for reinforcement learning from human feedback, and its interpreter.
 #[derive(Debug, Parser)]
@@ -210,6 +212,10 @@ pub struct Chat {
     pub device: Device,
 }
 
+fn trackers() -> PossibleValuesParser {
+    PossibleValuesParser::new(track::KNOWN.into_iter().chain(["none"]))
+}
+
 fn temperature(text: &str) -> Result<f64, String> {
     let number = text
         .parse()
@@ -282,7 +288,7 @@ pub struct Run {
     #[arg(long, value_name = "DIR")]
     pub out: Option<PathBuf>,
     /// Send metrics, params and samples to experiment trackers, several with commas; `none` ends those of a resumed run
-    #[arg(long, value_name = "TRACKER", value_delimiter = ',', value_parser = ["wandb", "mlflow", "tensorboard", "trackio", "none"])]
+    #[arg(long, value_name = "TRACKER", value_delimiter = ',', value_parser = trackers())]
     pub track: Vec<String>,
     /// Keep the last N saves too, as checkpoint-<iteration>
     #[arg(long, value_name = "N")]

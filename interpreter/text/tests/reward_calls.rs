@@ -28,6 +28,7 @@ fn pool(
         timeout: Some(20.0),
         otherwise,
         workers: None,
+        secrets: vec![],
         span: Span::default(),
     };
     let python = Python {

@@ -32,6 +32,7 @@ impl Scene {
             timeout: Some(timeout),
             otherwise: Some(-1.0),
             workers: Some(2),
+            secrets: vec![],
             span: Span::default(),
         };
         let python = Python {

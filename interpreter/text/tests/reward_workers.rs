@@ -37,6 +37,7 @@ impl Setup {
             timeout: Some(20.0),
             otherwise: None,
             workers: Some(2),
+            secrets: vec![],
             span: Span::default(),
         };
         Setup { dir, reward }
@@ -284,10 +285,12 @@ fn a_missing_function_is_named_with_the_nearest_one() {
 fn a_file_that_is_missing_or_cannot_be_imported_says_why() {
     let mut setup = Setup::new("x = 1\nimport no_such_module\n");
     let fault = setup.pool().err().unwrap();
+    let (said, python) = fault.message.split_once(" (in ").unwrap();
     assert_eq!(
-        fault.message,
+        said,
         "`rules.py` cannot be imported: line 2, ModuleNotFoundError: No module named 'no_such_module'"
     );
+    assert!(python.contains("RLHF_PYTHON"), "{python}");
     setup = Setup::new("def score(x):\n    return (\n");
     let fault = setup.pool().err().unwrap().message;
     assert!(

@@ -143,6 +143,9 @@ pub struct Reward {
     pub otherwise: Option<f64>,
     /// Worker processes; `None` lets the machine decide.
     pub workers: Option<usize>,
+    /// Variables of the environment that it gets although they hold secrets. Of `http`, the one with its bearer token.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
     /// The declaration.
     pub span: Span,
 }

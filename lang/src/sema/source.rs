@@ -159,11 +159,13 @@ impl Sema<'_> {
             "command" => "command",
             _ => return self.no_source("reward", callee, &REWARDS),
         };
+        let secrets = if first == "url" { "token" } else { "env" };
         let slots = [
             must(first),
             label("timeout"),
             label("otherwise"),
             label("workers"),
+            label(secrets),
         ];
         let found = self.arguments("E016", callee, args, &slots)?;
         let mut env = Env::of(0);
@@ -182,6 +184,10 @@ impl Sema<'_> {
             Some(e) => Some(self.whole(e, &mut env, "workers", (1, WORKERS))?),
             None => None,
         };
+        let secrets = match found[4] {
+            Some(e) => self.variable_names(e, &mut env, secrets)?,
+            None => vec![],
+        };
         Some(Reward {
             name: r.name.text.clone(),
             params,
@@ -190,8 +196,31 @@ impl Sema<'_> {
             timeout,
             otherwise,
             workers,
+            secrets,
             span: r.name.span,
         })
+    }
+
+    /// `env: ["NAME", …]` or `token: "NAME"`. What is no name may be the secret itself, so the message does not repeat it.
+    fn variable_names(&mut self, e: &ast::Expr, env: &mut Env, what: &str) -> Option<Vec<String>> {
+        let names = match what {
+            "token" => vec![self.text_of(e, env, what)?],
+            _ => self.texts_of(e, env, what)?,
+        };
+        let is_name = |name: &String| {
+            !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+        };
+        match names.iter().all(is_name) {
+            true => Some(names),
+            false => self.fail(
+                Diagnostic::error(
+                    "E018",
+                    e.span,
+                    format!("`{what}` takes the name of an environment variable"),
+                )
+                .help("such as \"JUDGE_API_KEY\"; the value stays out of the program"),
+            ),
+        }
     }
 
     fn reward_source(&mut self, first: &str, text: String, span: Span) -> Option<RewardSource> {

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use rlhf_page::{Run, comparison_page, report_page};
+use rlhf_text::reward::environment::without_credentials;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -64,7 +65,7 @@ fn settings(manifest: &Value) -> Vec<(String, String)> {
     let text = |value: &Value| {
         value
             .as_str()
-            .map_or_else(|| value.to_string(), String::from)
+            .map_or_else(|| value.to_string(), without_credentials)
     };
     let program = manifest.get("program").map(|program| {
         (

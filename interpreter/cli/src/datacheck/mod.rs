@@ -275,7 +275,14 @@ fn trial(
     let scripts: Vec<Stamp> = scripts.iter().map(|p| stamp(p)).collect();
     memory::key(&(
         (what, &reward.name, &reward.params, reward.result),
-        (code, scripts, reward.timeout, reward.workers, python),
+        (
+            code,
+            scripts,
+            reward.timeout,
+            reward.workers,
+            python,
+            &reward.secrets,
+        ),
         (&view.calls, scoring, scoring.reward.0, data),
     ))
 }

@@ -12,8 +12,9 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use rlhf_lang::graph::{Graph, NodeKind};
+use rlhf_lang::graph::{Const, Graph, NodeKind};
 use rlhf_plan::launch::Job;
+use rlhf_text::reward::environment::without_credentials;
 use serde_json::{Map, Value, json};
 
 use crate::inbox::{Inbox, Message};
@@ -21,6 +22,9 @@ use crate::python;
 use crate::terminal::Terminal;
 
 const TRACKER: &str = include_str!("tracker.py");
+
+/// The trackers that there are.
+pub const KNOWN: [&str; 4] = ["wandb", "mlflow", "tensorboard", "trackio"];
 
 /// How long the end of a run waits for its trackers. They go on by themselves after that.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -30,7 +34,10 @@ pub fn chosen(named: &[String], earlier: Option<&Job>) -> Vec<String> {
     let names = earlier
         .filter(|_| named.is_empty())
         .map_or(named, |job| &job.trackers);
-    let names: BTreeSet<&String> = names.iter().filter(|name| *name != "none").collect();
+    let names: BTreeSet<&String> = names
+        .iter()
+        .filter(|name| KNOWN.contains(&name.as_str()))
+        .collect();
     names.into_iter().cloned().collect()
 }
 
@@ -148,10 +155,14 @@ fn follow(
 
 fn order(tracker: &str, job: &Job) -> Value {
     let graph = &job.graph;
+    let shown = |value: &Const| match value {
+        Const::Text(text) => json!(without_credentials(text)),
+        other => json!(other),
+    };
     let mut config: Map<String, Value> = graph
         .params
         .iter()
-        .map(|p| (p.name.clone(), json!(p.value)))
+        .map(|p| (p.name.clone(), shown(&p.value)))
         .collect();
     config.entry("seed").or_insert(json!(job.seed));
     let run = Path::new(&job.out)

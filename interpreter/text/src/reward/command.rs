@@ -110,7 +110,7 @@ impl Program {
             .iter()
             .map(|call| format!("{}\n", object(reward, call)));
         let longest = LONGEST * (1 + calls.len() as u64);
-        let ran = match self.run(lines.collect(), longest, limit(reward)) {
+        let ran = match self.run(lines.collect(), longest, reward) {
             Ok(ran) => ran,
             Err(failure) => return Answer::failed(at, calls.len(), &failure),
         };
@@ -136,8 +136,9 @@ impl Program {
         &self,
         input: String,
         longest: u64,
-        limit: Option<Duration>,
+        reward: &Reward,
     ) -> std::result::Result<Ran, Failure> {
+        let limit = limit(reward);
         let until = limit.and_then(|limit| Instant::now().checked_add(limit));
         let mut command = Command::new(&self.python);
         command
@@ -149,7 +150,7 @@ impl Program {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let mut program = Guarded::start(&mut command).map_err(|e| {
+        let mut program = Guarded::start(&mut command, &reward.secrets).map_err(|e| {
             let python = self.python.display();
             Failure::plain(format!(
                 "`{python}`, which starts it, cannot be started: {e}"

@@ -33,6 +33,12 @@ def failure(error: BaseException, path: str) -> dict[str, Any]:
     if isinstance(error, SyntaxError) and error.filename == path:
         line = error.lineno
     said = str(error.msg if isinstance(error, SyntaxError) else error)[:SAID]
+    for hidden in os.environ.get("RLHF_HIDDEN", "").split():
+        if hidden in said:
+            said += f' (rewards see that secret only with `env: ["{hidden}"]`)'
+            break
+    if isinstance(error, ModuleNotFoundError):
+        said += f" (in {sys.executable}; RLHF_PYTHON names another Python)"
     name = type(error).__name__
     trace = "".join(traceback.format_exception(type(error), error, tb))
     return {"line": line, "what": f"{name}: {said}" if said else name, "trace": trace[-TRACED:]}

@@ -23,8 +23,8 @@ pub(super) struct Guarded(Child);
 
 impl Guarded {
     /// Starts it in a process group of its own, so that its guard outlives whoever ends this process with its group.
-    pub(super) fn start(command: &mut Command) -> std::io::Result<Guarded> {
-        environment::restore_libraries(command);
+    pub(super) fn start(command: &mut Command, secrets: &[String]) -> std::io::Result<Guarded> {
+        environment::prepare(command, secrets);
         command.process_group(0).spawn().map(Guarded)
     }
 

@@ -5,10 +5,13 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
+use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Reward;
 use serde_json::Value as Json;
+use url::Url;
 
 use super::answer::{Answer, Failure};
+use super::environment::without_credentials;
 use super::{brief, is_over, number, object, receive};
 
 /// How often a request is made that the service did not answer in order.
@@ -29,24 +32,48 @@ const GRACE: Duration = Duration::from_secs(1);
 /// No connection, no answer within the timeout, an answer that breaks off, and the statuses 429 and 5xx are tried
 /// again, three times in all.
 pub(super) struct Service {
+    /// As messages show it.
     url: Arc<str>,
-    agent: ureq::Agent,
+    /// With the whole address and the token.
+    request: ureq::Request,
     limit: Option<Duration>,
 }
 
 impl Service {
-    pub(super) fn new(url: &str, timeout: Option<f64>) -> Service {
-        let limit = timeout.and_then(|s| Duration::try_from_secs_f64(s).ok());
+    /// D312 where the variable with its token is not set.
+    pub(super) fn new(url: &str, reward: &Reward) -> crate::Result<Service> {
+        let limit = reward
+            .timeout
+            .and_then(|s| Duration::try_from_secs_f64(s).ok());
         let builder = ureq::AgentBuilder::new();
         let builder = match limit {
             Some(limit) => builder.timeout(limit),
             None => builder,
         };
-        Service {
-            url: url.into(),
-            agent: builder.build(),
-            limit,
+        let mut request = builder
+            .build()
+            .post(url)
+            .set("Content-Type", "application/json");
+        if let Some(name) = reward.secrets.first() {
+            let token = std::env::var(name).unwrap_or_default();
+            let token = token.trim();
+            if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
+                let message = format!(
+                    "the environment variable `{name}` holds no token for `{}`",
+                    reward.name
+                );
+                let help = format!("`export {name}=…` before the run; a token is one word");
+                return Err(Box::new(
+                    Diagnostic::error("D312", reward.span, message).help(help),
+                ));
+            }
+            request = request.set("Authorization", &format!("Bearer {token}"));
         }
+        Ok(Service {
+            url: without_credentials(url).into(),
+            request,
+            limit,
+        })
     }
 
     pub(super) fn score(&self, reward: &Reward, calls: &[Vec<Json>]) -> Answer {
@@ -85,11 +112,11 @@ impl Service {
 
     /// One request, within the limit whatever hangs.
     fn ask(&self, body: &Arc<str>, longest: u64) -> Result<Vec<Json>, Refused> {
-        let (agent, url, body) = (self.agent.clone(), self.url.clone(), body.clone());
+        let (prepared, url, body) = (self.request.clone(), self.url.clone(), body.clone());
         let (send, answer) = channel();
         std::thread::spawn(move || {
             // Nobody may wait any more.
-            let _ = send.send(request(&agent, &url, &body, longest));
+            let _ = send.send(request(&prepared, &url, &body, longest));
         });
         let limit = self.limit.map(|limit| limit.saturating_add(GRACE));
         let until = limit.and_then(|limit| Instant::now().checked_add(limit));
@@ -97,13 +124,42 @@ impl Service {
     }
 }
 
-fn request(agent: &ureq::Agent, url: &str, body: &str, longest: u64) -> Result<Vec<Json>, Refused> {
-    let request = agent.post(url).set("Content-Type", "application/json");
-    let answer = match request.send_string(body) {
+/// What a service said, without the keys of the request, which some repeat when they refuse them.
+fn quoted(said: &str, request: &ureq::Request) -> String {
+    let token = request
+        .header("Authorization")
+        .and_then(|header| header.strip_prefix("Bearer "));
+    let url = Url::parse(request.url()).ok();
+    let of_url = url.iter().flat_map(|url| {
+        let values = url
+            .query()
+            .unwrap_or_default()
+            .split('&')
+            .filter_map(|pair| pair.rsplit('=').next());
+        // `?v=2` is no key.
+        values
+            .chain([url.username()])
+            .filter(|value| value.len() > 5)
+            .chain(url.password())
+    });
+    brief(
+        &of_url
+            .chain(token)
+            .fold(said.to_string(), |said, key| said.replace(key, "…")),
+    )
+}
+
+fn request(
+    request: &ureq::Request,
+    url: &str,
+    body: &str,
+    longest: u64,
+) -> Result<Vec<Json>, Refused> {
+    let answer = match request.clone().send_string(body) {
         Ok(answer) => answer,
         Err(ureq::Error::Status(status, answer)) => {
             let said = answer.into_string().unwrap_or_default();
-            let said = brief(said.trim().lines().next().unwrap_or_default());
+            let said = quoted(said.trim().lines().next().unwrap_or_default(), request);
             return Err(Refused {
                 what: format!("{url} answered with status {status}: {said}"),
                 again: status == 429 || status >= 500,
@@ -112,7 +168,7 @@ fn request(agent: &ureq::Agent, url: &str, body: &str, longest: u64) -> Result<V
         Err(ureq::Error::Transport(error)) => {
             return Err(Refused::again(format!(
                 "{url} did not answer: {}",
-                reason(&error)
+                quoted(&reason(&error), request)
             )));
         }
     };
@@ -132,7 +188,7 @@ fn request(agent: &ureq::Agent, url: &str, body: &str, longest: u64) -> Result<V
         Ok(_) => {}
     }
     let mut answer: Json = serde_json::from_slice(&text).map_err(|e| {
-        let start = brief(String::from_utf8_lossy(&text).trim());
+        let start = quoted(String::from_utf8_lossy(&text).trim(), request);
         match e.is_eof() {
             true => Refused::again(format!("the answer of {url} broke off after `{start}`")),
             false => wrong(format!("{url} answered with no JSON: `{start}`")),
@@ -168,8 +224,7 @@ impl Refused {
 }
 
 fn reason(error: &ureq::Transport) -> String {
-    let said = error
+    error
         .message()
-        .map_or_else(|| error.kind().to_string(), String::from);
-    brief(&said)
+        .map_or_else(|| error.kind().to_string(), String::from)
 }

@@ -126,7 +126,7 @@ impl Pool {
             RewardSource::Command { command, span } => {
                 Source::Command(command::Program::find(command, *span, base, python)?)
             }
-            RewardSource::Http { url, .. } => Source::Http(http::Service::new(url, reward.timeout)),
+            RewardSource::Http { url, .. } => Source::Http(http::Service::new(url, reward)?),
         };
         let reward = reward.clone();
         Ok(Pool {

@@ -67,6 +67,7 @@ impl Workers {
             function: function.clone(),
             params: reward.params.iter().map(|(name, _)| name.clone()).collect(),
             result: reward.result.name(),
+            secrets: reward.secrets.clone(),
             log: Log::open(python.log.as_deref()),
             start: python.start,
         };

@@ -37,6 +37,8 @@ pub(super) struct Target {
     pub params: Vec<String>,
     /// `float`, `int` or `bool`.
     pub result: &'static str,
+    /// The secrets that it may see.
+    pub secrets: Vec<String>,
     /// Where the user's output goes.
     pub log: Log,
     /// How long the import may take.
@@ -126,6 +128,7 @@ impl Worker {
                 .stdin(Stdio::from(OwnedFd::from(theirs)))
                 .stdout(Stdio::from(out))
                 .stderr(Stdio::from(err)),
+            &target.secrets,
         );
         let mut worker = Worker {
             line: Line::new(own),
