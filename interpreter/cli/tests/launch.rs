@@ -109,3 +109,54 @@ fn help_lists_the_flags_of_the_cluster_and_of_the_run() {
     assert_eq!(ran.code, 0, "{}", ran.err);
     has(&ran.out, &["--nodes", "--seed", "--print"]);
 }
+
+#[test]
+fn clusters_get_settings_with_their_values_and_secrets_by_name() {
+    let scene = Scene::new();
+    let reward =
+        "reward fine(t: text) -> float = command(\"true\", env: [\"JUDGE\"])\nmodel policy";
+    scene.write(
+        "sums.rlhf",
+        &common::PROGRAM.replace("model policy", reward),
+    );
+    // In the place of Ray's Python: it shows what any list of processes would.
+    scene.rank("printf '%s' \"$4\"");
+    let told = |words: &[&str]| {
+        let mut command = scene.command(&[&["launch"], words].concat());
+        command.envs([
+            ("NCCL_IB_HCA", "mlx5"),
+            ("HF_TOKEN", "hush"),
+            ("JUDGE", "hush"),
+        ]);
+        let ran = ran(command
+            .env("RLHF_PYTHON", scene.path("rank.sh"))
+            .output()
+            .expect("rlhf starts"));
+        let all = ran.out + &ran.err;
+        has(&all, &["NCCL_IB_HCA", "mlx5"]);
+        assert!(!all.contains("hush"), "{all}");
+        all
+    };
+    told(&["slurm", "sums.rlhf", "--print"]);
+    has(&told(&["ray", "sums.rlhf"]), &["\"HF_TOKEN\"", "\"JUDGE\""]);
+    let manifest = told(&["kubernetes", "sums.rlhf", "--image", "a"]);
+    has(
+        &manifest,
+        &[
+            "secretRef",
+            "JUDGE",
+            "kind: NetworkPolicy",
+            "automountServiceAccountToken: false",
+        ],
+    );
+    assert!(!manifest.contains("LIBTORCH"), "{manifest}");
+}
+
+#[test]
+fn a_name_puts_no_line_into_a_batch_script() {
+    let scene = Scene::new();
+    scene.write("a\nb.rlhf", common::PROGRAM);
+    let ran = launch(&scene, "slurm a\nb.rlhf --print");
+    assert_eq!((ran.code, ran.out.as_str()), (2, ""));
+    has(&ran.err, &["control character"]);
+}

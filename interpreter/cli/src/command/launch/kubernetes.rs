@@ -1,5 +1,6 @@
 //! `rlhf launch kubernetes`: the manifest of an indexed job and of the service that names its pods.
 
+use super::environment::Environment;
 use super::{Order, fill};
 use crate::args::Kubernetes;
 use crate::outcome::Outcome;
@@ -12,11 +13,25 @@ const NAME: usize = 50;
 
 /// Prints the manifest. The program is the image's, so it is not looked at here.
 pub fn launch(args: &Kubernetes, order: &Order) -> Outcome<u8> {
-    output::exact(&manifest(args, order));
+    let environment = Environment::of(&args.run);
+    output::exact(&manifest(args, order, &environment));
+    if !environment.secrets.is_empty() {
+        let (names, secret) = (environment.secrets.join("|"), name(&order.name));
+        output::err(&format!(
+            "secrets are not in the manifest; this gives them to the pods:\n  \
+             env | grep -E '^({names})=' | kubectl create secret generic {secret} --from-env-file=/dev/stdin\n"
+        ));
+    }
     Ok(0)
 }
 
-fn manifest(args: &Kubernetes, order: &Order) -> String {
+fn manifest(args: &Kubernetes, order: &Order, environment: &Environment) -> String {
+    let settings = environment.portable().map(|(name, value)| {
+        format!(
+            "            - name: {name}\n              value: {}",
+            serde_json::json!(value)
+        )
+    });
     let words: Vec<&str> = std::iter::once("rlhf")
         .chain(order.words.iter().map(String::as_str))
         .collect();
@@ -26,6 +41,7 @@ fn manifest(args: &Kubernetes, order: &Order) -> String {
     let values = [
         ("name", name(&order.name)),
         ("nodes", args.machines.nodes.to_string()),
+        ("settings", settings.collect::<Vec<_>>().join("\n")),
         ("gpus", gpus.unwrap_or_default()),
         // JSON is YAML too.
         ("image", serde_json::json!(args.image).to_string()),

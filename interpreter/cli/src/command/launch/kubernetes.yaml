@@ -11,6 +11,22 @@ spec:
   selector:
     job-name: @name@
 ---
+# Ranks trust whoever reaches their ports: only the pods of this job may.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: @name@
+spec:
+  podSelector:
+    matchLabels:
+      job-name: @name@
+  policyTypes: ["Ingress"]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels:
+              job-name: @name@
+---
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -23,6 +39,7 @@ spec:
   backoffLimit: 0
   template:
     spec:
+      automountServiceAccountToken: false
       restartPolicy: Never
       subdomain: @name@
       affinity:
@@ -43,7 +60,18 @@ spec:
               value: "@nodes@"
             - name: RLHF_MEET
               value: @name@-0.@name@:29500
+@settings@
+          # Tokens and keys, such as HF_TOKEN.
+          envFrom:
+            - secretRef:
+                name: @name@
+                optional: true
 @gpus@
+          # Without RDMA, NCCL speaks TCP between machines, which is many times slower. Add your cluster's resource to
+          # the limits, such as `rdma/hca: 1`, and:
+          # securityContext:
+          #   capabilities:
+          #     add: ["IPC_LOCK"]
           volumeMounts:
             - name: shared-memory
               mountPath: /dev/shm

@@ -1,6 +1,7 @@
 //! `rlhf launch`: a run on the machines of a cluster. On each of them the cluster starts one `rlhf run`, which
 //! finds its place by itself ([`crate::launch::Seat`]) and starts its ranks.
 
+mod environment;
 mod kubernetes;
 mod ray;
 mod slurm;
@@ -151,28 +152,6 @@ fn checked(run: &Run) -> Outcome<bool> {
     Ok(compiled.diagnostics.is_empty())
 }
 
-/// What `rlhf` reads of the environment, as far as it is set here.
-fn environment() -> Vec<(&'static str, String)> {
-    let names = [
-        "LIBTORCH",
-        "RLHF_PYTHON",
-        "VIRTUAL_ENV",
-        "CONDA_PREFIX",
-        "RLHF_RANK",
-        "RLHF_ROOT",
-        "RLHF_CACHE",
-        "HF_HOME",
-        "HF_HUB_CACHE",
-        "HUGGINGFACE_HUB_CACHE",
-        "HF_HUB_OFFLINE",
-        "TRANSFORMERS_OFFLINE",
-        "HF_ENDPOINT",
-        "SSL_CERT_FILE",
-    ];
-    let set = names.map(|name| Some((name, std::env::var(name).ok().filter(|v| !v.is_empty())?)));
-    set.into_iter().flatten().collect()
-}
-
 /// This executable; the machines have it at the same place.
 fn executable() -> Outcome<String> {
     match std::env::current_exe() {
@@ -184,14 +163,15 @@ fn executable() -> Outcome<String> {
     }
 }
 
-/// A text with its `@name@` places filled in. A line that is left empty by that goes away.
+/// A text with its `@name@` places filled in, in one pass: a value stays as it is. A line that is left empty goes away.
 fn fill(text: &str, values: &[(&str, String)]) -> String {
     let mut all = String::new();
     for line in text.lines() {
-        let mut filled = line.to_string();
-        for (name, value) in values {
-            filled = filled.replace(&format!("@{name}@"), value);
-        }
+        let parts = line.split('@').enumerate().map(|(i, part)| {
+            let value = values.iter().find(|(name, _)| i % 2 == 1 && *name == part);
+            value.map_or(part, |(_, value)| value)
+        });
+        let filled: String = parts.collect();
         if line.is_empty() || !filled.trim().is_empty() {
             all += &format!("{filled}\n");
         }
@@ -226,6 +206,10 @@ mod tests {
     #[test]
     fn places_are_filled_and_empty_lines_that_come_of_it_go_away() {
         let values = [("a", String::new()), ("b", "two\nlines".to_string())];
+        assert_eq!(
+            fill("@a@", &[("a", "@b@".into()), ("b", "x".into())]),
+            "@b@\n"
+        );
         assert_eq!(fill("@a@\n\nx @b@\n", &values), "\nx two\nlines\n");
     }
 }

@@ -1,8 +1,14 @@
 """Starts one process on each of several machines of a Ray cluster and shows what they say.
 
-The argument is an object: `command`, `environment`, `machines`, and `cpus` and `gpus` of each. The first process
-has the terminal; the others speak only when they fail. When one fails, all are ended.
+The argument is an object: `command`, `environment`, the names of `secrets`, `machines`, and `cpus` and `gpus` of each.
+The first process has the terminal; the others speak only when they fail. When one fails, all are ended.
 """
+
+import sys
+
+# A file in the working directory must not stand in for one of Python's own modules.
+if sys.path[:1] == [""]:
+    del sys.path[0]
 
 import ctypes
 import json
@@ -11,7 +17,6 @@ import queue
 import signal
 import socket
 import subprocess
-import sys
 import threading
 import time
 import uuid
@@ -151,6 +156,7 @@ def main():
     machines = place(order)
     shared = {
         **order["environment"],
+        **{name: os.environ[name] for name in order["secrets"]},
         "RLHF_TASKS": str(len(machines)),
         "RLHF_MACHINES": str(len(machines)),
         "RLHF_MEET": ray.get(machines[0].address.remote()),

@@ -3,9 +3,10 @@
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use serde_json::{Map, Value, json};
+use serde_json::json;
 
-use super::{Order, checked, environment, executable};
+use super::environment::Environment;
+use super::{Order, checked, executable};
 use crate::args::Ray;
 use crate::outcome::{Outcome, Stop};
 use crate::python;
@@ -18,13 +19,11 @@ pub fn launch(args: &Ray, order: &Order) -> Outcome<u8> {
         return Ok(1);
     }
     let words = std::iter::once(executable()?).chain(order.words.iter().cloned());
-    let variables: Map<String, Value> = environment()
-        .into_iter()
-        .map(|(name, value)| (name.into(), value.into()))
-        .collect();
+    let Environment { settings, secrets } = Environment::of(&args.run);
     let told = json!({
         "command": words.collect::<Vec<_>>(),
-        "environment": variables,
+        "environment": settings,
+        "secrets": secrets,
         "machines": args.machines.nodes,
         "cpus": order.each,
         "gpus": args.machines.gpus,

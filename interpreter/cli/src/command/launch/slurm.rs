@@ -3,7 +3,8 @@
 use std::io::{ErrorKind, Write};
 use std::process::{Command, Stdio};
 
-use super::{Order, checked, environment, executable, fill};
+use super::environment::Environment;
+use super::{Order, checked, executable, fill};
 use crate::args::Slurm;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
@@ -29,11 +30,20 @@ pub fn launch(args: &Slurm, order: &Order) -> Outcome<u8> {
 }
 
 fn script(args: &Slurm, order: &Order) -> Outcome<String> {
+    // An #SBATCH line is a comment to the shell, and no quote holds its end back.
+    let mut in_comments = std::iter::once(&order.name).chain(&args.options);
+    if let Some(word) = in_comments.find(|word| word.contains(char::is_control)) {
+        return Err(Stop::usage(
+            format!("{word:?} has a control character, which cannot stand in a batch script"),
+            "rename the program, or write the option on one line",
+        ));
+    }
     let folder = std::env::current_dir()
         .map_err(|e| Stop::failed(format!("no working directory: {e}"), "change to another"))?;
     let words = std::iter::once(executable()?).chain(order.words.iter().cloned());
     let words: Vec<String> = words.map(|word| quoted(&word)).collect();
-    let environment = environment();
+    // Secrets reach the job with the rest of the environment that sbatch passes on.
+    let environment = Environment::of(&args.run).settings;
     let exports = environment
         .iter()
         .map(|(name, value)| format!("export {name}={}", quoted(value)));
