@@ -83,7 +83,7 @@ extern "C" {
 bool rlhf_comm_store_open(
     const char* host,
     uint16_t port,
-    bool serve,
+    int listener,
     int64_t patience,
     Store** out,
     char* why) {
@@ -91,7 +91,11 @@ bool rlhf_comm_store_open(
     quieten();
     c10d::TCPStoreOptions options;
     options.port = port;
-    options.isServer = serve;
+    // A socket that listens, which the store takes over; -1 for a client.
+    options.isServer = listener >= 0;
+    if (options.isServer) {
+      options.masterListenFd = listener;
+    }
     options.waitWorkers = false;
     // Connecting counts in whole seconds.
     options.timeout = std::max(milliseconds(patience), milliseconds(1000));

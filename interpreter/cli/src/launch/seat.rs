@@ -167,8 +167,9 @@ fn meet(variable: Variable, one_machine: bool, job: Option<&str>) -> Result<Stri
     };
     let nodes = || variable("SLURM_STEP_NODELIST").or_else(|| variable("SLURM_JOB_NODELIST"));
     let host = match variable("MASTER_ADDR") {
+        // Nobody else has to reach them, whatever the launcher calls this machine.
+        _ if one_machine => Some("127.0.0.1".into()),
         Some(host) => Some(host),
-        None if one_machine => Some("127.0.0.1".into()),
         None => nodes().and_then(|nodes| hosts::first(&nodes)),
     };
     let host = host.ok_or("nothing says where the ranks meet")?;
@@ -261,8 +262,8 @@ mod tests {
         let (task, tasks, beside, meet, job) = seat(TORCHRUN);
         assert_eq!((task, tasks, beside), (1, 2, 2));
         assert_eq!(job.as_deref(), Some("night.0"));
-        assert_ne!(meet, "localhost:34499");
-        assert_eq!(meet.split(':').next(), Some("localhost"));
+        assert_ne!(meet, "127.0.0.1:34499");
+        assert_eq!(meet.split(':').next(), Some("127.0.0.1"));
         let plain =
             "RANK=1 WORLD_SIZE=2 MASTER_ADDR=10.0.0.7 MASTER_PORT=34499 TORCHELASTIC_RUN_ID=none";
         let expected = (1, 2, 1, "10.0.0.7:34499".to_string(), None);

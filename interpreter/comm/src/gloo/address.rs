@@ -43,6 +43,30 @@ impl<'a> Point<'a> {
         })
     }
 
+    /// Listens at this point, and gives the address at which this machine reaches it.
+    ///
+    /// Where the others must know the machine by another address than it does itself, it listens on all: a name that is
+    /// loopback here, as Debian has its own, or an address that is forwarded to this machine.
+    pub(super) fn listen(&self) -> std::io::Result<(TcpListener, IpAddr)> {
+        let is_exact = self.host == "localhost" || self.host.parse::<IpAddr>().is_ok();
+        let named = (self.host, self.port)
+            .to_socket_addrs()
+            .into_iter()
+            .flatten();
+        let is_local_only = |ip: IpAddr| {
+            ip.is_loopback() || matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
+        };
+        for address in named.filter(|address| is_exact || !is_local_only(address.ip())) {
+            match TcpListener::bind(address) {
+                Err(error) if error.kind() != ErrorKind::AddrInUse => {}
+                bound => return Ok((bound?, address.ip())),
+            }
+        }
+        let all = TcpListener::bind((Ipv6Addr::UNSPECIFIED, self.port));
+        let all = all.or_else(|_| TcpListener::bind((Ipv4Addr::UNSPECIFIED, self.port)))?;
+        Ok((all, Ipv4Addr::LOCALHOST.into()))
+    }
+
     /// Waits until rank 0 listens, and gives the address of this machine that it sees.
     ///
     /// Its name may still be unknown when the ranks start, so it is looked up again each time.

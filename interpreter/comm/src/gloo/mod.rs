@@ -278,7 +278,12 @@ fn open(party: &Party, point: &Point, end: Instant) -> Result<(Store, IpAddr)> {
     let port = point.port;
     if rank == 0 && !launcher_keeps_store() {
         let own = Ipv4Addr::LOCALHOST;
-        let store = Store::serve(&own.to_string(), port, party.patience);
+        let listening = point
+            .listen()
+            .map_err(|error| Broken::because(error.to_string()));
+        let store = listening.and_then(|(listener, host)| {
+            Store::serve(listener, &host.to_string(), port, party.patience)
+        });
         return store.map(|store| (store, own.into())).map_err(|error| {
             Broken::because(match error.message.to_lowercase().contains("in use") {
                 true => format!(

@@ -4,6 +4,8 @@
 //! called by one thread at a time because their owner holds a lock.
 
 use std::ffi::{CStr, CString, c_char};
+use std::net::TcpListener;
+use std::os::fd::{IntoRawFd, RawFd};
 use std::ptr::null_mut;
 use std::time::Duration;
 
@@ -29,7 +31,7 @@ unsafe extern "C" {
     fn rlhf_comm_store_open(
         host: *const c_char,
         port: u16,
-        serve: bool,
+        listener: RawFd,
         patience: i64,
         out: *mut *mut CStore,
         why: *mut c_char,
@@ -150,22 +152,27 @@ unsafe impl Send for Store {}
 unsafe impl Sync for Store {}
 
 impl Store {
-    /// Listens at `port` and connects to it.
-    pub(super) fn serve(host: &str, port: u16, patience: Duration) -> Result<Self> {
-        Self::open(host, port, true, patience)
+    /// Serves at `listener` and connects to it. By itself libtorch would listen on every network.
+    pub(super) fn serve(
+        listener: TcpListener,
+        host: &str,
+        port: u16,
+        patience: Duration,
+    ) -> Result<Self> {
+        Self::open(host, port, listener.into_raw_fd(), patience)
     }
 
     /// Connects to the rank that listens there, and waits for it to do so.
     pub(super) fn connect(host: &str, port: u16, patience: Duration) -> Result<Self> {
-        Self::open(host, port, false, patience)
+        Self::open(host, port, -1, patience)
     }
 
-    fn open(host: &str, port: u16, serve: bool, patience: Duration) -> Result<Self> {
+    fn open(host: &str, port: u16, listener: RawFd, patience: Duration) -> Result<Self> {
         let (host, mut out) = (c_text(host)?, null_mut());
         // SAFETY: the text lives through the call, which writes the pointer if it succeeds.
         call(|why| unsafe {
             let patience = milliseconds(patience);
-            rlhf_comm_store_open(host.as_ptr(), port, serve, patience, &mut out, why)
+            rlhf_comm_store_open(host.as_ptr(), port, listener, patience, &mut out, why)
         })?;
         Ok(Store(out))
     }

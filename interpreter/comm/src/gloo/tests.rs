@@ -204,3 +204,19 @@ fn a_member_that_goes_away_breaks_the_operation() -> Result<()> {
     })?;
     Ok(())
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn the_store_listens_at_the_meeting_point_alone() -> Result<()> {
+    let meet = &meeting_point();
+    let _met = Gloo::meet(&Party {
+        rank: 0,
+        ranks: 1,
+        meet,
+        patience: Duration::from_secs(60),
+    })?;
+    assert!(TcpListener::bind(meet).is_err());
+    // A store on every network would have this address too.
+    assert!(TcpListener::bind(meet.replace("127.0.0.1", "127.0.0.2")).is_ok());
+    Ok(())
+}
