@@ -23,13 +23,13 @@ pub struct Cli {
 /// The verbs.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Check programs: the language, the mathematics, and the data they name
+    /// Check programs: the language, the mathematics, and the data they name. Runs their reward code, unless `--no-scripts`
     Check(Check),
     /// Put programs in the standard layout
     Fmt(Fmt),
     /// Show a program's dataflow graph
     Graph(Graph),
-    /// Find where each call runs fastest, and say how long an iteration takes
+    /// Find where each call runs fastest, and say how long an iteration takes. Runs reward code, unless `--no-scripts`
     Plan(PlanFor),
     /// Train
     Run(Run),
@@ -72,6 +72,12 @@ pub struct Check {
     /// Read every row of the data rather than the first 256
     #[arg(long)]
     pub all_rows: bool,
+    /// Run none of the program's reward code, as for one that you do not trust [default with `--format github`]
+    #[arg(long)]
+    pub no_scripts: bool,
+    /// Try rewards on the data, with `--format github` too
+    #[arg(long, conflicts_with = "no_scripts")]
+    pub scripts: bool,
     /// Apply the changes that are safe, and report what is left
     #[arg(long, conflicts_with = "watch")]
     pub fix: bool,
@@ -158,6 +164,9 @@ pub struct PlanFor {
     /// Tokens of a response [default: the program's limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub response_tokens: Option<u32>,
+    /// Run none of the program's reward code; rewards that were not timed before then cost nothing
+    #[arg(long)]
+    pub no_scripts: bool,
     /// Seed of the search; the same one finds the same plan
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub seed: u64,
@@ -272,7 +281,7 @@ pub struct Run {
     /// A program, or the name of a shipped algorithm, and `name=value` for its params
     #[arg(value_name = "FILE|name=value")]
     pub words: Vec<String>,
-    /// Go on with a run that ended early, as if it had not: its program, params, seed and plan count
+    /// Go on with a run that ended early, as if it had not: its program, params, seed and plan count, and its reward code runs
     #[arg(long, value_name = "DIR", conflicts_with_all = ["words", "seed", "out", "watch"])]
     pub resume: Option<PathBuf>,
     /// Go on with the run in the directory of `--out`, or begin it there: one command for a job that is started again

@@ -97,7 +97,12 @@ impl Expected {
                 "the limit is in the program: `[T: ..max]`",
             ));
         }
-        let mut expected = Expected::with_prompts(graph, folder, args.prompt_tokens, Scripts::Run);
+        let scripts = if args.no_scripts {
+            Scripts::LeaveOut
+        } else {
+            Scripts::Run
+        };
+        let mut expected = Expected::with_prompts(graph, folder, args.prompt_tokens, scripts);
         expected.lengths.response = args.response_tokens.map(f64::from);
         Ok(expected)
     }

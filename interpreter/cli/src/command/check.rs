@@ -13,7 +13,7 @@ use rlhf_plan::cluster::Cluster;
 
 use crate::args::{Check, Deny};
 use crate::cluster;
-use crate::datacheck::{Extent, Scripts, Session};
+use crate::datacheck::{self, Extent, Scripts, Session};
 use crate::inbox::{Inbox, Message};
 use crate::outcome::{Outcome, Stop};
 use crate::output;
@@ -42,7 +42,7 @@ pub fn check(args: &Check) -> Outcome<u8> {
             Some(on) => Some(cluster::read(on, 1)?),
             None => None,
         },
-        data: RefCell::new(Session::new(Scripts::Run)),
+        data: RefCell::new(Session::new(scripts(args))),
     };
     if args.fix {
         job.fix()?;
@@ -50,6 +50,14 @@ pub fn check(args: &Check) -> Outcome<u8> {
     match args.watch {
         true => job.watch(),
         false => Ok(job.show(&job.round(), None)),
+    }
+}
+
+/// A code host checks what strangers propose.
+fn scripts(args: &Check) -> Scripts {
+    match args.no_scripts || args.format == Format::Github && !args.scripts {
+        true => Scripts::LeaveOut,
+        false => Scripts::Run,
     }
 }
 
@@ -104,10 +112,13 @@ impl Job<'_> {
         };
         let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
         if let Some(graph) = &compiled.graph {
+            if self.args.format == Format::Human && scripts(self.args) == Scripts::Run {
+                datacheck::announce_scripts(graph, &program.folder);
+            }
             let mut session = self.data.borrow_mut();
             let data = session.check(graph, &program.folder, extent, &mut sources);
             diagnostics.extend(data);
-            let on = (self.cluster.as_ref(), Scripts::Run);
+            let on = (self.cluster.as_ref(), scripts(self.args));
             let plan = placement::check(graph, &program.folder, &sources, on);
             // Prompts of the data say it better than their mean.
             let long = diagnostics.iter().any(|d| d.code == "M119");

@@ -30,7 +30,7 @@ use rlhf_lang::source::Sources;
 use rlhf_text::{Tokens, files};
 use serde::Serialize;
 
-use crate::python;
+use crate::{output, python};
 use finding::Finding;
 use memory::{Memory, stamp};
 pub use pace::reward_seconds;
@@ -73,6 +73,29 @@ pub fn check(
     sources: &mut Sources,
 ) -> Vec<Diagnostic> {
     Session::new(Scripts::Run).check(graph, folder, extent, sources)
+}
+
+/// Says that a check runs the reward code of a program, the first time that it has this code.
+pub fn announce_scripts(graph: &Graph, folder: &Path) {
+    let scripts = graph
+        .rewards
+        .iter()
+        .filter_map(|reward| match &reward.source {
+            RewardSource::Python { file: script, .. }
+            | RewardSource::Command {
+                command: script, ..
+            } => Some(format!("`{script}`")),
+            RewardSource::Http { .. } => None,
+        });
+    let scripts = Vec::from_iter(scripts.collect::<BTreeSet<_>>()).join(", ");
+    if !scripts.is_empty()
+        && let Some(key) = memory::key(&("announced", folder.canonicalize().ok(), &scripts))
+    {
+        Memory::<()>::of_user().recall(&key, || {
+            output::err(&format!("trying reward code on the data, with your rights: {scripts}; `--no-scripts` runs none\n"));
+            Some(())
+        });
+    }
 }
 
 impl Session {
