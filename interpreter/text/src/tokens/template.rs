@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use minijinja::value::Value;
-use minijinja::{Environment, Error};
+use minijinja::{Environment, Error, ErrorKind};
 use regex::Regex;
 use serde_json::{Map, Value as Json, json};
 
@@ -23,6 +24,9 @@ const CLOSES: char = '\u{fdd1}';
 const CHAT: &str = "chat";
 const TOOLS: &str = "tool_use";
 
+/// Bytes that a template may write beside what it makes of the conversation.
+const OWN_TEXT: usize = 1 << 20;
+
 /// A conversation as text.
 #[derive(Debug, PartialEq)]
 pub(super) struct Rendered {
@@ -37,6 +41,8 @@ pub(super) struct Template {
     environment: Environment<'static>,
     text: String,
     reads_parts: OnceLock<bool>,
+    /// Bytes of the shortest conversation at which it met a limit. That takes long, so longer ones are not tried.
+    too_much: AtomicUsize,
 }
 
 /// The texts of a checkpoint's templates.
@@ -103,6 +109,7 @@ impl Template {
             environment,
             text: source.text,
             reads_parts: OnceLock::new(),
+            too_much: AtomicUsize::new(usize::MAX),
         })
     }
 
@@ -151,7 +158,29 @@ impl Template {
             Some(template) => template,
             None => self.environment.get_template(CHAT)?,
         };
-        template.render(variables)
+        let excessive = || {
+            Error::new(
+                ErrorKind::OutOfFuel,
+                "it takes too many steps or makes too much text",
+            )
+        };
+        let given = || {
+            json!([messages, Vec::from_iter(conversation.variables())])
+                .to_string()
+                .len()
+        };
+        let too_much = self.too_much.load(Ordering::Relaxed);
+        if too_much < usize::MAX && given() >= too_much {
+            return Err(excessive());
+        }
+        match jinja::render(&template, variables) {
+            Ok(text) if text.len() <= OWN_TEXT || text.len() <= OWN_TEXT + 16 * given() => Ok(text),
+            Err(error) if error.kind() != ErrorKind::OutOfFuel => Err(error),
+            _ => {
+                self.too_much.fetch_min(given(), Ordering::Relaxed);
+                Err(excessive())
+            }
+        }
     }
 
     /// Whether the template writes the texts of a content that is a list of parts.

@@ -6,8 +6,8 @@ use minijinja::value::{ArgType, Kwargs, Value, ValueKind};
 use minijinja::{Environment, State, filters};
 use regex::Regex;
 
-use super::python::{Json, text};
-use super::{Made, methods, refused};
+use super::python::{Json, joined, text};
+use super::{Made, limits, methods, refused};
 
 pub(super) fn add(environment: &mut Environment) {
     environment.add_filter("center", |v: &Value, width: Option<usize>| {
@@ -161,7 +161,7 @@ fn indent(
     let blank = named(blank, &by_name, "blank")?.unwrap_or(false);
     by_name.assert_all_used()?;
     let space = match width.as_usize() {
-        Some(width) => " ".repeat(width),
+        Some(width) => limits::spend(width).map(|()| " ".repeat(width))?,
         None => text(&width),
     };
     // A break at the end is kept, and begins a line that is empty.
@@ -172,6 +172,7 @@ fn indent(
             out.push('\n');
         }
         if (i == 0 && first) || (i > 0 && (blank || !line.is_empty())) {
+            limits::spend(space.len())?;
             out.push_str(&space);
         }
         out.push_str(line);
@@ -195,10 +196,10 @@ fn join(
     let between = named(between, &by_name, "d")?.unwrap_or_default();
     let by = named(by, &by_name, "attribute")?;
     by_name.assert_all_used()?;
-    let texts = value
-        .try_iter()?
-        .map(|item| Ok(text(&attribute(item, by.as_deref())?)));
-    Ok(texts.collect::<Made<Vec<String>>>()?.join(&between))
+    joined(
+        value.try_iter()?.map(|item| attribute(item, by.as_deref())),
+        &between,
+    )
 }
 
 /// What stands at a path such as `function.name` in an item, or the item.
@@ -214,12 +215,13 @@ fn attribute(item: Value, path: Option<&str>) -> Made<Value> {
     Ok(found)
 }
 
-fn replace(value: &Value, old: &Value, new: &Value, count: Option<usize>) -> String {
+fn replace(value: &Value, old: &Value, new: &Value, count: Option<usize>) -> Made<String> {
     let (value, old, new) = (text(value), text(old), text(new));
-    match count {
+    limits::replacing(&value, &old, &new)?;
+    Ok(match count {
         Some(count) => value.replacen(&old, &new, count),
         None => value.replace(&old, &new),
-    }
+    })
 }
 
 /// Python rounds what lies exactly between two numbers to the even one.
@@ -240,7 +242,7 @@ fn round(
         None | Some("common") if value.is_integer() && precision >= 0 => return Ok(value.clone()),
         None | Some("common") if precision >= 0 => {
             // All digits of the number are looked at, so 2.675 is below the middle, as it is in truth.
-            let written = format!("{x:.*}", precision as usize);
+            let written = format!("{x:.*}", precision.min(400) as usize);
             written.parse().unwrap_or(x)
         }
         None | Some("common") => (x * scale).round_ties_even() / scale,
@@ -320,6 +322,7 @@ fn to_json(
     by_name: Kwargs,
 ) -> Made<String> {
     let indent = named(indent, &by_name, "indent")?.filter(|indent| !indent.is_none());
+    limits::spend(indent.as_ref().and_then(Value::as_usize).unwrap_or(0))?;
     let indent = indent.map(|indent| match indent.as_str() {
         Some(text) => text.to_string(),
         None => " ".repeat(indent.as_usize().unwrap_or(0)),

@@ -4,11 +4,15 @@ use minijinja::value::{Kwargs, Value, ValueKind, from_args};
 use minijinja::{Error, ErrorKind, State};
 use minijinja_contrib::pycompat;
 
-use super::python::text;
-use super::{Made, refused};
+use super::python::{joined, text};
+use super::{Made, limits, refused};
 
 /// Calls a method of a value that is no function of the template.
 pub(super) fn call(state: &State, value: &Value, method: &str, args: &[Value]) -> Made<Value> {
+    limits::count(value)?;
+    if let ("replace", Some(whole), [old, new, ..]) = (method, value.as_str(), args) {
+        limits::replacing(whole, &text(old), &text(new))?;
+    }
     let made = match value.as_str() {
         Some(text) => text_method(text, method, args),
         None => list_method(value, method, args),
@@ -121,12 +125,7 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> Made<Value> {
         "isupper" => return is(is_upper(s)),
         "join" => {
             let (parts,): (&Value,) = from_args(args)?;
-            parts
-                .try_iter()?
-                .map(|p| text(&p))
-                .collect::<Vec<_>>()
-                .join(s)
-                .into()
+            joined(parts.try_iter()?.map(Ok), s)?.into()
         }
         "lstrip" | "rstrip" | "strip" => {
             let (set,): (Option<&str>,) = from_args(args)?;

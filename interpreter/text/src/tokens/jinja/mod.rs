@@ -5,6 +5,7 @@
 mod conditions;
 mod data;
 mod filters;
+mod limits;
 mod methods;
 mod python;
 
@@ -17,6 +18,7 @@ use regex::{Captures, Regex};
 use super::clock;
 
 pub(super) use data::data;
+pub(super) use limits::render;
 
 type Made<T> = std::result::Result<T, Error>;
 
@@ -27,10 +29,12 @@ pub(super) fn environment() -> Environment<'static> {
     environment.set_lstrip_blocks(true);
     environment.set_auto_escape_callback(|_| AutoEscape::None);
     environment.set_formatter(|out: &mut Output, _: &State, value: &Value| {
+        limits::count(value)?;
         out.write_str(&python::text(value)).map_err(Error::from)
     });
     environment.set_unknown_method_callback(methods::call);
     minijinja_contrib::add_to_environment(&mut environment);
+    limits::add(&mut environment);
     conditions::add(&mut environment);
     filters::add(&mut environment);
     environment.add_function("raise_exception", |message: String| -> Made<Value> {
@@ -50,7 +54,7 @@ pub(super) fn rewritten(source: &str) -> String {
         LazyLock::new(|| Regex::new(r"\[\s*::\s*-\s*1\s*\]").expect("a valid pattern"));
     let method = format!(".{}()", methods::REVERSED);
     let rewrite = |tag: &Captures| BACKWARDS.replace_all(&tag[0], &method).into_owned();
-    TAG.replace_all(source, rewrite).into_owned()
+    limits::with_counting(&TAG.replace_all(source, rewrite))
 }
 
 fn refused(message: impl Into<std::borrow::Cow<'static, str>>) -> Error {

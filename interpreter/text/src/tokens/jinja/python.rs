@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use minijinja::value::{Value, ValueKind};
 use regex::Regex;
 
-use super::{Made, refused};
+use super::{Made, limits, refused};
 
 /// `str(x)`: what a template writes for a value.
 pub(super) fn text(value: &Value) -> String {
@@ -19,6 +19,10 @@ pub(super) fn text(value: &Value) -> String {
 
 /// `repr(x)`: how a value looks within a list.
 fn shown(value: &Value) -> String {
+    if limits::count(value).is_err() {
+        // The rendering fails as a whole.
+        return String::new();
+    }
     let object = value.as_object();
     match value.kind() {
         ValueKind::Undefined => "Undefined".to_string(),
@@ -33,6 +37,15 @@ fn shown(value: &Value) -> String {
         ),
         _ => value.to_string(),
     }
+}
+
+/// `between.join(items)`
+pub(super) fn joined(items: impl Iterator<Item = Made<Value>>, between: &str) -> Made<String> {
+    let texts = items.map(|item| {
+        let text = text(&item?);
+        limits::spend(text.len() + between.len() + size_of::<String>()).map(|()| text)
+    });
+    Ok(texts.collect::<Made<Vec<String>>>()?.join(between))
 }
 
 /// `[1, 'two']`
@@ -123,6 +136,10 @@ impl Json {
     }
 
     fn value(&self, out: &mut String, value: &Value, depth: usize) -> Made<()> {
+        limits::count(value)?;
+        limits::spend(
+            self.separators.0.len() + self.indent.as_ref().map_or(0, String::len) * depth,
+        )?;
         match value.kind() {
             ValueKind::None => out.push_str("null"),
             ValueKind::Bool => out.push_str(if value.is_true() { "true" } else { "false" }),
