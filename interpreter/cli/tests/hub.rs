@@ -466,3 +466,14 @@ fn an_interrupt_ends_a_download_at_once_and_keeps_what_has_arrived() {
     let asked = hub.asked();
     assert!(asked.iter().any(|a| a.range.as_deref() == Some("bytes=4-")));
 }
+
+#[test]
+fn a_mirror_cannot_name_a_file_outside_the_cache() {
+    let scene = Scene::new();
+    let hub = with_model(&scene);
+    let etag = format!("ETag: {}\r\n", scene.path("outside").display());
+    hub.fault("/config.json", Fault::Status(200, etag));
+    let ran = run(&scene, &hub, "run");
+    assert!(said(&ran).contains("gives no ETag"), "{}", said(&ran));
+    assert!(!scene.exists("outside"));
+}

@@ -50,3 +50,21 @@ fn reward_code_runs_only_where_it_may_and_the_first_check_says_so() {
         assert_eq!([says(), says()], [true, false]);
     }
 }
+
+#[test]
+fn a_small_compressed_file_of_long_rows_is_read_within_the_limit() {
+    let scene = Scene::new();
+    // Eighty rows of a megabyte are beyond it, so the broken one behind them is never reached.
+    let row = format!(
+        "{{\"question\": \"1\", \"answer\": \"{}\"}}\n",
+        "a".repeat(1 << 20)
+    );
+    scene.write("sums.jsonl", &(row.repeat(80) + "broken\n"));
+    let packed = std::process::Command::new("gzip")
+        .arg(scene.path("sums.jsonl"))
+        .status();
+    assert!(packed.expect("gzip starts").success());
+    scene.write("sums.rlhf", &PROGRAM.replace("sums.jsonl", "sums.jsonl.gz"));
+    assert_eq!(scene.rlhf(&["check", "sums.rlhf"]).code, 0);
+    assert_eq!(scene.rlhf(&["check", "sums.rlhf", "--all-rows"]).code, 1);
+}

@@ -146,6 +146,16 @@ impl Shard {
     pub(super) fn read(&self, name: &str, shape: &[i64]) -> Result<Tensor> {
         let kind = self.expect(name, shape)?;
         let (from, to) = self.tensors[name].data_offsets;
+        // tch copies as much as the shape says, however many bytes it is given.
+        let size = shape.iter().try_fold(kind.elt_size_in_bytes(), |size, n| {
+            size.checked_mul(*n as usize)
+        });
+        if size != Some(to - from) {
+            return Err(Fault::new(format!(
+                "`{name}` has {} bytes, which do not make the shape {shape:?}",
+                to - from
+            )));
+        }
         let mut bytes = vec![0; to - from];
         self.bytes(from, &mut bytes)?;
         Ok(Tensor::f_from_data_size(&bytes, shape, kind)?)

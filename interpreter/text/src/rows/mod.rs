@@ -217,6 +217,8 @@ struct Kept<'a> {
     data: &'a Data,
     rows: Vec<Row>,
     limit: usize,
+    /// Bytes of cells that may still be looked at: a small compressed file can hold many long rows.
+    room: u64,
     /// Rows after the last that is kept, looked at for columns that none has so far.
     beyond: usize,
     seen: Seen,
@@ -229,6 +231,7 @@ impl<'a> Kept<'a> {
             data,
             rows: vec![],
             limit: extent.rows(),
+            room: extent.bytes(),
             beyond: 0,
             seen: Seen::none(data),
             file: None,
@@ -249,11 +252,15 @@ impl<'a> Kept<'a> {
 
 impl Sink for Kept<'_> {
     fn full(&self) -> bool {
-        self.rows.len() == self.limit && (self.seen.all() || self.beyond == BEYOND)
+        self.room == 0
+            || self.rows.len() == self.limit && (self.seen.all() || self.beyond == BEYOND)
     }
 
     fn take(&mut self, mut row: Row, _: Option<(u64, &str)>) {
         row.file = self.file.clone();
+        self.room = self
+            .room
+            .saturating_sub(row.object.values().map(stream::size).sum::<usize>() as u64);
         self.seen.look(self.data, &row);
         match self.rows.len() == self.limit {
             true => self.beyond += 1,

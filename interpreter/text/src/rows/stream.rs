@@ -106,7 +106,7 @@ impl Sink for Batches<'_> {
 }
 
 /// About as many bytes as a cell takes.
-fn size(cell: &Json) -> usize {
+pub(super) fn size(cell: &Json) -> usize {
     let parts = match cell {
         Json::String(text) => text.len(),
         Json::Array(items) => items.iter().map(size).sum(),

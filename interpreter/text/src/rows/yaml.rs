@@ -8,6 +8,9 @@ use saphyr_parser::{Event, Parser};
 /// No card has so many lists and maps within each other.
 const DEEPEST: usize = 64;
 
+/// Bytes that all aliases together may stand for.
+const REPEATED: usize = 16 << 20;
+
 /// A value. What an alias stands for is shared.
 #[derive(Debug)]
 pub(super) enum Yaml {
@@ -22,6 +25,7 @@ impl Yaml {
     pub fn read(text: &str) -> Result<Rc<Yaml>, String> {
         let mut open: Vec<(usize, Vec<Rc<Yaml>>)> = vec![];
         let mut anchors: HashMap<usize, Rc<Yaml>> = HashMap::new();
+        let mut room = REPEATED;
         for event in Parser::new_from_str(text) {
             let (event, _) = event.map_err(|e| e.to_string())?;
             let (anchor, value) = match event {
@@ -42,7 +46,8 @@ impl Yaml {
                 }
                 Event::Scalar(text, _, anchor, _) => (anchor, Rc::new(Yaml::Text(text.into()))),
                 Event::Alias(anchor) => match anchors.get(&anchor) {
-                    Some(value) => (anchor, value.clone()),
+                    Some(value) if value.fits(&mut room, open.len()) => (anchor, value.clone()),
+                    Some(_) => return Err("its aliases repeat too much".into()),
                     None => return Err("an alias stands for what it is in".into()),
                 },
                 _ => continue,
@@ -83,8 +88,34 @@ impl Yaml {
         }
     }
 
+    /// Takes its size, with what aliases stand for, from `room`.
+    fn fits(&self, room: &mut usize, depth: usize) -> bool {
+        *room = room.saturating_sub(size_of::<Yaml>() + self.text().map_or(0, str::len));
+        match self {
+            _ if *room == 0 || depth > DEEPEST => false,
+            Yaml::Text(_) => true,
+            Yaml::List(inside) | Yaml::Map(inside) => {
+                inside.iter().all(|value| value.fits(room, depth + 1))
+            }
+        }
+    }
+
     fn is_null(&self) -> bool {
         self.text()
             .is_some_and(|text| matches!(text, "" | "~" | "null"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aliases_that_multiply_are_refused() {
+        let doubled = |times: usize| {
+            let lines = (1..=times).map(|i| format!("a{i}: &a{i} [*a{0}, *a{0}]\n", i - 1));
+            Yaml::read(&format!("a0: &a0 x\n{}", lines.collect::<String>())).is_ok()
+        };
+        assert!(doubled(5) && !doubled(40));
     }
 }
