@@ -5,6 +5,7 @@ use std::path::Path;
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_plan::cluster::Cluster;
 use rlhf_plan::launch::{Device, JOB};
+use rlhf_text::untrusted;
 
 use crate::{gpus, marks};
 
@@ -29,11 +30,7 @@ pub fn planned(cluster: &Cluster) -> Dtype {
 
 /// Whether a plan was written for f32, which it then keeps on GPUs too. One that a person wrote says nothing.
 pub fn is_f32_plan(path: &Path) -> bool {
-    let Some(text) = path
-        .is_file()
-        .then(|| std::fs::read_to_string(path).ok())
-        .flatten()
-    else {
+    let Ok(text) = untrusted::read(path) else {
         return false;
     };
     match text.lines().find_map(|line| line.strip_prefix(PLAN_LINE)) {

@@ -4,7 +4,10 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use rlhf_lang::graph::Graph;
 use rlhf_plan::launch::{JOB, Job, RESUME, Report};
+use rlhf_plan::placement::Placement;
+use rlhf_text::untrusted;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use serde::Deserialize;
@@ -66,6 +69,37 @@ struct State {
     evaluated: bool,
 }
 
+impl Manifest {
+    /// The program from the copies in a run's directory.
+    fn program(self, dir: &Path, job: &Job) -> Outcome<Program> {
+        let text = |name: &Path, sha256: &str| {
+            let path = dir.join(name);
+            let text = untrusted::read(&path);
+            let text = text.map_err(|e| unreadable(&path, &e.to_string()))?;
+            match rundir::sha256(&text) == sha256 {
+                true => Ok(text),
+                false => Err(Stop::usage(
+                    format!("`{}` has changed since the run began", path.display()),
+                    "a run goes on as it was; a new one can begin with its model, as in `base=runs/grpo-1/policy`",
+                )),
+            }
+        };
+        let library = |library: &Library| {
+            let text = text(&library.copy, &library.sha256)?;
+            Ok((library.file.clone(), text))
+        };
+        let libraries = self.libraries.iter().map(library);
+        Ok(Program {
+            name: self.program.file,
+            stem: self.program.name,
+            text: text(Path::new("program.rlhf"), &self.program.sha256)?,
+            folder: PathBuf::from(&job.base),
+            file: None,
+            libraries: libraries.collect::<Outcome<_>>()?,
+        })
+    }
+}
+
 impl Earlier {
     /// Reads the run that `--resume` names, if it does.
     pub fn of(run: &Run) -> Outcome<Option<Earlier>> {
@@ -83,32 +117,14 @@ impl Earlier {
             iteration,
             evaluated,
         } = json(&state, "state.json")?;
-        let text = |name: &Path, sha256: &str| {
-            let path = dir.join(name);
-            let text = std::fs::read_to_string(&path);
-            let text = text.map_err(|e| unreadable(&path, &e.to_string()))?;
-            match rundir::sha256(&text) == sha256 {
-                true => Ok(text),
-                false => Err(Stop::usage(
-                    format!("`{}` has changed since the run began", path.display()),
-                    "a run goes on as it was; a new one can begin with its model, as in `base=runs/grpo-1/policy`",
-                )),
-            }
-        };
-        let library = |library: &Library| {
-            let text = text(&library.copy, &library.sha256)?;
-            Ok((library.file.clone(), text))
-        };
-        let libraries = manifest.libraries.iter().map(library);
+        if iteration > u32::MAX as usize || job.threads > u16::MAX.into() {
+            return Err(unreadable(
+                &state,
+                "no run has so many iterations or threads",
+            ));
+        }
         Ok(Earlier {
-            program: Program {
-                name: manifest.program.file,
-                stem: manifest.program.name,
-                text: text(Path::new("program.rlhf"), &manifest.program.sha256)?,
-                folder: PathBuf::from(&job.base),
-                file: None,
-                libraries: libraries.collect::<Outcome<_>>()?,
-            },
+            program: manifest.program(dir, &job)?,
             dir: dir.into(),
             job,
             iteration,
@@ -118,10 +134,21 @@ impl Earlier {
 
     /// The params that were given on its command line.
     pub fn overrides(&self) -> Overrides {
-        let given = self.job.graph.params.iter().filter(|p| p.overridden);
-        given
-            .map(|p| (p.name.clone(), program::given(&p.value)))
-            .collect()
+        overrides(&self.job)
+    }
+
+    /// Its plan, if that is one for this graph.
+    pub fn placement(&self, graph: &Graph) -> Outcome<Placement> {
+        match self.job.placement.is_for(graph) {
+            true => Ok(self.job.placement.clone()),
+            false => Err(Stop::usage(
+                format!(
+                    "the plan that `{}` has stored does not fit its program",
+                    self.dir.display()
+                ),
+                "`--ranks`, `--layout` or `--plan` gives it another",
+            )),
+        }
     }
 
     /// Takes away what it reported after the iteration from which it goes on. Gives what is left: iterations, and
@@ -145,13 +172,12 @@ impl Earlier {
     /// Takes later lines out of a file, and gives the others.
     fn trim(&self, name: &str) -> std::io::Result<String> {
         let path = self.dir.join(name);
-        let bytes = match std::fs::read(&path) {
+        let text = match untrusted::read(&path) {
             // A run on given responses has no samples.
             Err(e) if e.kind() == ErrorKind::NotFound => return Ok(String::new()),
             read => read?,
         };
         // The last line of a run that was killed may be a part of one.
-        let text = String::from_utf8_lossy(&bytes);
         let stays = |line: &&str| match serde_json::from_str(line) {
             Ok(Written { iteration, kind }) if kind == "eval" && !self.evaluated => {
                 iteration < self.iteration
@@ -188,9 +214,22 @@ pub fn program(run: &Run) -> Outcome<(Program, Overrides)> {
     }
 }
 
+/// The program of a run that may be over, and its overrides.
+pub fn stored_program(dir: &Path) -> Outcome<(Program, Overrides)> {
+    let (manifest, job): (Manifest, Job) = (json(dir, "manifest.json")?, json(dir, JOB)?);
+    Ok((manifest.program(dir, &job)?, overrides(&job)))
+}
+
+fn overrides(job: &Job) -> Overrides {
+    let given = job.graph.params.iter().filter(|p| p.overridden);
+    given
+        .map(|p| (p.name.clone(), program::given(&p.value)))
+        .collect()
+}
+
 fn json<T: DeserializeOwned>(dir: &Path, name: impl AsRef<Path>) -> Outcome<T> {
     let path = dir.join(name);
-    let text = std::fs::read_to_string(&path).map_err(|e| unreadable(&path, &e.to_string()))?;
+    let text = untrusted::read(&path).map_err(|e| unreadable(&path, &e.to_string()))?;
     serde_json::from_str(&text).map_err(|e| unreadable(&path, &e.to_string()))
 }
 

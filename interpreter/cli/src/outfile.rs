@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use crate::outcome::{Outcome, Stop};
+use crate::rundir;
 
 /// Refuses what cannot be written, and to write over what is no earlier output: a program that holds its plan, say.
 pub fn spare(path: Option<&Path>, what: &str, is_ours: impl Fn(&str) -> bool) -> Outcome<()> {
@@ -37,9 +38,20 @@ pub fn is_drawn(text: &str) -> bool {
     text.trim_start().starts_with('<')
 }
 
-/// Writes a file as a whole.
+/// Writes a file as a whole; a link of that name is replaced. `/dev/stdout` and its like are written to.
 pub fn write(path: &Path, text: &str) -> Outcome<()> {
-    std::fs::write(path, text).map_err(|e| unwritable(path, &e))
+    let is_stream = path
+        .symlink_metadata()
+        .is_ok_and(|facts| !facts.is_file() && !facts.is_symlink());
+    let written = match is_stream
+        || ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"]
+            .iter()
+            .any(|own| path.starts_with(own))
+    {
+        true => std::fs::write(path, text),
+        false => rundir::put(path, text.as_bytes()),
+    };
+    written.map_err(|e| unwritable(path, &e))
 }
 
 fn unwritable(path: &Path, error: &std::io::Error) -> Stop {

@@ -86,7 +86,7 @@ pub fn choose(
                 name: &plan.name,
                 text: &plan.text,
                 overrides: &[],
-                load: &|path| std::fs::read_to_string(program::within(&plan.folder, path)).ok(),
+                load: &|path| rlhf_text::untrusted::read(&program::within(&plan.folder, path)).ok(),
             },
             graph,
             sources,

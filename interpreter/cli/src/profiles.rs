@@ -51,7 +51,8 @@ pub fn read(path: &Path) -> Outcome<Machine> {
     let text = std::fs::read_to_string(path).map_err(|e| unreadable(e.to_string()))?;
     let found: Machine = serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
     match found.format_version {
-        FORMAT_VERSION => Ok(found),
+        FORMAT_VERSION if found.is_sound() => Ok(found),
+        FORMAT_VERSION => Err(unreadable("it has numbers that nothing measures".into())),
         other => Err(unreadable(format!("its format is {other}"))),
     }
 }

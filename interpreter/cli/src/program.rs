@@ -84,7 +84,7 @@ impl Program {
         let load = |path: &str| {
             let known = self.libraries.iter().find(|(file, _)| file == path);
             let known = known.map(|(_, text)| text.clone());
-            known.or_else(|| std::fs::read_to_string(within(&self.folder, path)).ok())
+            known.or_else(|| String::from_utf8(read(&within(&self.folder, path)).ok()?).ok())
         };
         compile::compile(&Request {
             name: &self.name,

@@ -9,6 +9,7 @@ use std::time::SystemTime;
 use rlhf_lang::graph::{Dtype, Param};
 use rlhf_lang::source::Source;
 use rlhf_plan::launch::Device;
+use rlhf_text::untrusted;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
@@ -80,7 +81,7 @@ pub fn create(wanted: Option<&Path>, program: &str) -> Outcome<PathBuf> {
 /// The directory of a run that another process keeps, with a folder for the ranks of this one: where it is
 /// `expected`, on this machine's own disk if the machines share none, or else a temporary one.
 pub fn join(expected: Option<PathBuf>) -> Outcome<PathBuf> {
-    let made = expected.filter(|path| std::fs::create_dir_all(path.join(RANKS)).is_ok());
+    let made = expected.filter(|path| untrusted::folder(&path.join(RANKS)).is_ok());
     if let Some(path) = made {
         return Ok(path);
     }
@@ -132,14 +133,14 @@ pub struct Facts<'a> {
 impl Manifest {
     /// Writes `manifest.json` and, beside it, the texts of the program and of its libraries.
     pub fn write(dir: &Path, program: &Program, facts: &Facts) -> std::io::Result<Manifest> {
-        std::fs::write(dir.join("program.rlhf"), &program.text)?;
+        put(&dir.join("program.rlhf"), program.text.as_bytes())?;
         let mut libraries = vec![];
         for (i, library) in facts.libraries.iter().enumerate() {
             // Numbered, since two folders may each have a library of the same name.
             let stem = Path::new(&library.name).file_name().unwrap_or_default();
             let copy = format!("{}-{}", i + 1, stem.to_string_lossy());
-            std::fs::create_dir_all(dir.join("libraries"))?;
-            std::fs::write(dir.join("libraries").join(&copy), &library.text)?;
+            untrusted::folder(&dir.join("libraries"))?;
+            put(&dir.join("libraries").join(&copy), library.text.as_bytes())?;
             libraries.push(json!({
                 "file": library.name,
                 "copy": format!("libraries/{copy}"),

@@ -193,7 +193,7 @@ impl Cluster {
 }
 
 /// The most devices that a plan is made for.
-const LARGEST: usize = 1 << 16;
+pub(crate) const LARGEST: usize = 1 << 16;
 
 /// As [`Cluster::read`] takes it.
 impl fmt::Display for Cluster {

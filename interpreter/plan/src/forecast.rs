@@ -127,6 +127,19 @@ pub struct RunnerUp {
 }
 
 impl Forecast {
+    /// Whether one that was read from a file speaks only of devices that it has, and of no more than any plan.
+    pub fn is_sound(&self) -> bool {
+        let all = self.nodes.saturating_mul(self.devices);
+        let mut ranges = self
+            .spans
+            .iter()
+            .map(|s| (s.first, s.count))
+            .chain(self.memory.iter().map(|h| (h.first, h.count)));
+        (1..=crate::cluster::LARGEST).contains(&all)
+            && ranges.all(|(first, count)| count > 0 && first.saturating_add(count) <= all)
+            && self.memory.iter().all(|held| held.total() < u64::MAX)
+    }
+
     /// What a device holds.
     pub fn of(&self, device: usize) -> Option<&Held> {
         let has = |held: &&Held| (held.first..held.first + held.count).contains(&device);

@@ -37,6 +37,21 @@ pub struct Shared {
 }
 
 impl Machine {
+    /// Whether one that was read from a file has numbers that a measurement could have.
+    pub fn is_sound(&self) -> bool {
+        let is_amount = |x: f64| (0.0..1e18).contains(&x);
+        let is_point = |p: &Point| {
+            [p.size, p.context, p.seconds].into_iter().all(is_amount) && p.shape.is_sound()
+        };
+        let is_link = |link: Link| is_amount(link.latency) && link.bandwidth >= 1.0;
+        let is_shared = |s: &Shared| {
+            is_amount(s.process as f64)
+                && s.link.is_none_or(is_link)
+                && s.profile.points.iter().all(is_point)
+        };
+        self.cores > 0 && self.shared.iter().all(is_shared)
+    }
+
     /// With newer measurements of the same machine. Older ones of other models and types stay.
     pub fn updated(self, mut newer: Machine) -> Machine {
         for new in &mut newer.shared {

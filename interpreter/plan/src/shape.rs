@@ -44,6 +44,22 @@ pub struct ModelShape {
 const MOST: u64 = 1 << 50;
 
 impl ModelShape {
+    /// Whether sizes that were read from a file could be those of a model.
+    pub(crate) fn is_sound(&self) -> bool {
+        let sizes = [
+            self.layers,
+            self.hidden,
+            self.heads,
+            self.kv_heads,
+            self.head_dim,
+            self.intermediate,
+            self.vocab,
+        ];
+        sizes.iter().all(|size| (1..1 << 24).contains(size))
+            && self.experts < 1 << 24
+            && self.parameters() < MOST
+    }
+
     /// Reads the sizes in a `config.json`; the error names the entry that is wrong.
     ///
     /// One that names no family is read as Llama's: to plan for a model that nobody has yet, sizes are enough.

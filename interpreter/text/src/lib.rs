@@ -9,6 +9,7 @@ pub mod prefix;
 pub mod reward;
 pub mod rows;
 pub mod tokens;
+pub mod untrusted;
 
 use rlhf_lang::diag::{Diagnostic, Level};
 

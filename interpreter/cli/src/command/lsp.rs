@@ -1,11 +1,12 @@
 //! `rlhf lsp`
 
 use std::cell::RefCell;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rlhf_lang::compile::Compiled;
 use rlhf_lsp::Options;
 
+use crate::cache;
 use crate::datacheck::{Extent, Scripts, Session};
 use crate::outcome::{Outcome, Stop};
 use crate::placement;
@@ -28,8 +29,21 @@ pub fn lsp() -> Outcome<u8> {
         });
         (sources, found)
     };
+    // Without a home: a folder of this process alone, since others could prepare a fixed one.
+    let temporary = cache::folder("std")
+        .is_none()
+        .then(tempfile::tempdir)
+        .transpose();
+    let temporary = temporary.map_err(|e| {
+        Stop::failed(
+            format!("no temporary folder: {e}"),
+            "set TMPDIR or RLHF_CACHE",
+        )
+    })?;
     let options = Options {
-        library: cache().join("rlhf/std"),
+        library: cache::folder("std")
+            .or_else(|| Some(temporary.as_ref()?.path().into()))
+            .unwrap_or_default(),
         extra: Some(&data),
     };
     match rlhf_lsp::serve(&options) {
@@ -39,14 +53,4 @@ pub fn lsp() -> Outcome<u8> {
             "`rlhf lsp` is started by an editor; `rlhf check FILE` prints the same problems",
         )),
     }
-}
-
-/// The user's cache directory, or else the one for temporary files.
-fn cache() -> PathBuf {
-    let variable = |name: &str| std::env::var_os(name).filter(|v| !v.is_empty());
-    let own = variable("XDG_CACHE_HOME").or_else(|| variable("LOCALAPPDATA"));
-    let home = || Some(PathBuf::from(variable("HOME")?).join(".cache"));
-    own.map(PathBuf::from)
-        .or_else(home)
-        .unwrap_or_else(std::env::temp_dir)
 }

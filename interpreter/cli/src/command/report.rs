@@ -3,11 +3,14 @@
 use std::path::Path;
 
 use rlhf_page::{Run, comparison_page, report_page};
+use rlhf_plan::forecast::Forecast;
 use rlhf_text::reward::environment::without_credentials;
+use rlhf_text::untrusted;
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::args::Report;
+use crate::earlier;
 use crate::outcome::{Outcome, Stop};
 use crate::outfile;
 use crate::output;
@@ -24,6 +27,10 @@ pub fn report(args: &Report) -> Outcome<u8> {
         [run] => (report_page(run), args.runs[0].join("report.html")),
         runs => (comparison_page(runs), "comparison.html".into()),
     };
+    if args.output.is_none() && usual.symlink_metadata().is_ok_and(|facts| !facts.is_file()) {
+        // Nobody has asked for the link or the pipe that a stranger's run has there. If it stays, writing says why.
+        let _ = std::fs::remove_file(&usual);
+    }
     let path = args.output.clone().unwrap_or(usual);
     outfile::spare(Some(&path), "a page", outfile::is_drawn)?;
     outfile::write(&path, &page)?;
@@ -32,7 +39,7 @@ pub fn report(args: &Report) -> Outcome<u8> {
 }
 
 fn read(run: &Path) -> Outcome<Run> {
-    let lines = |name: &str| std::fs::read_to_string(run.join(name));
+    let lines = |name: &str| untrusted::read(&run.join(name));
     let metrics = lines("metrics.jsonl").map_err(|e| {
         Stop::failed(
             format!(
@@ -48,7 +55,8 @@ fn read(run: &Path) -> Outcome<Run> {
     let mut read = Run::read(&name, metrics.lines(), samples.lines());
     read.forecast = lines(rundir::FORECAST)
         .ok()
-        .and_then(|text| serde_json::from_str(&text).ok());
+        .and_then(|text| serde_json::from_str(&text).ok())
+        .filter(Forecast::is_sound);
     read.graph = graph(run).unwrap_or_default();
     let manifest = lines("manifest.json").unwrap_or_default();
     let manifest: Value = serde_json::from_str(&manifest).unwrap_or_default();
@@ -137,9 +145,10 @@ fn end(outcome: Option<End>) -> Option<String> {
     }
 }
 
-/// The graph that ran, from what the ranks were told.
+/// The graph that ran. It is compiled anew: a stored one could point anywhere.
 fn graph(run: &Path) -> Option<String> {
-    let text = std::fs::read_to_string(run.join("job.json")).ok()?;
-    let job: rlhf_plan::launch::Job = serde_json::from_str(&text).ok()?;
-    Some(rlhf_lang::graph::show::svg(&job.graph))
+    let (program, overrides) = earlier::stored_program(run).ok()?;
+    Some(rlhf_lang::graph::show::svg(
+        &program.compile(&overrides).graph?,
+    ))
 }

@@ -1,7 +1,6 @@
 //! A running rank: its events, and how it ended.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
@@ -11,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
 use rlhf_text::reward::environment::{LIBRARY_PATH, USERS_LIBRARY_PATH};
+use rlhf_text::untrusted;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
 use super::{Launcher, groups};
@@ -114,7 +114,7 @@ impl Launcher {
         threads: usize,
         send: Sender<Message>,
     ) -> std::io::Result<Running> {
-        let errors = OpenOptions::new().create(true).append(true).open(log)?;
+        let errors = untrusted::append(log)?;
         let mut child = Command::new(&self.rank)
             .args(words)
             .env(LIBRARY_PATH, self.library_path())
@@ -260,7 +260,7 @@ fn listen(rank: usize, output: impl BufRead, send: &Sender<Message>, log: &Path)
             }
             Err(_) => {
                 // A library printed to standard output: keep it, it is nobody's event.
-                if let Ok(mut file) = OpenOptions::new().append(true).open(log) {
+                if let Ok(mut file) = untrusted::append(log) {
                     let _ = file.write_all(&[line.as_slice(), b"\n"].concat());
                 }
             }

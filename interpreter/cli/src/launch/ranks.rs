@@ -6,6 +6,7 @@ use std::sync::mpsc::Sender;
 
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_plan::launch::Event;
+use rlhf_text::untrusted;
 
 use super::{End, Launcher, Running, Share};
 use crate::inbox::Message;
@@ -96,7 +97,7 @@ impl Launcher {
         send: &Sender<Message>,
     ) -> std::io::Result<Ranks> {
         if share.ranks > 1 {
-            std::fs::create_dir_all(out.join("ranks"))?;
+            untrusted::folder(&out.join("ranks"))?;
         }
         let start = |rank: usize| {
             let party = share.party(rank).map(|party| party.words());

@@ -3,7 +3,6 @@
 //! No metric passes through a pipe, so nothing that a tracker does or fails to do can hold up the training.
 
 use std::collections::BTreeSet;
-use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -15,6 +14,7 @@ use std::time::{Duration, Instant};
 use rlhf_lang::graph::{Const, Graph, NodeKind};
 use rlhf_plan::launch::Job;
 use rlhf_text::reward::environment::without_credentials;
+use rlhf_text::untrusted;
 use serde_json::{Map, Value, json};
 
 use crate::inbox::{Inbox, Message};
@@ -134,13 +134,15 @@ fn follow(
     lines: Receiver<String>,
     say: &dyn Fn(&str),
 ) -> std::io::Result<ExitStatus> {
-    std::fs::create_dir_all(crate::program::parent(log))?;
+    untrusted::folder(&crate::program::parent(log))?;
+    // Where those write that keep files in the run's directory.
+    untrusted::folder(&log.with_extension(""))?;
     let mut child = Command::new(python::with_package(name))
         // The name is for lists of processes.
         .args(["-u", "-c", TRACKER, name])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
-        .stderr(OpenOptions::new().create(true).append(true).open(log)?)
+        .stderr(untrusted::append(log)?)
         .process_group(0)
         .spawn()?;
     if let (Some(mut input), Some(output)) = (child.stdin.take(), child.stdout.take()) {

@@ -221,7 +221,7 @@ class Relay:
     def __init__(self, order: Order) -> None:
         self.order = order
         self.path = Path(order.run, "trackers", f"{order.tracker}.json")
-        self.state = State(**json.loads(self.path.read_bytes())) if order.resumed and self.path.exists() else State()
+        self.state = State(**json.loads(self.path.read_bytes())) if order.resumed and self.path.is_file() else State()
         self.tracker = TRACKERS[order.tracker](order, self.state.id)
         self.state.id = self.tracker.id
         self.save()

@@ -43,6 +43,21 @@ impl Placement {
         }
     }
 
+    /// Whether one that was read from a file places just the calls of this graph, on ranks that it has.
+    pub fn is_for(&self, graph: &Graph) -> bool {
+        let fits = |mesh: &Mesh| {
+            // The text of a layout is read with the range of every setting.
+            mesh.layout.to_string().parse() == Ok(mesh.layout)
+                && mesh.first < self.ranks
+                && mesh.ranks().end <= self.ranks
+        };
+        [self.ranks, self.machine]
+            .iter()
+            .all(|n| (1..=crate::cluster::LARGEST).contains(n))
+            && calls(graph).count() == self.calls.len()
+            && calls(graph).all(|(id, _)| self.mesh(id).is_some_and(fits))
+    }
+
     /// The ranks of a call; `None` for what runs wherever it is needed.
     pub fn mesh(&self, node: NodeId) -> Option<&Mesh> {
         self.calls.get(&node.0)

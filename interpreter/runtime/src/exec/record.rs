@@ -1,11 +1,12 @@
 //! What a run leaves on disk: metrics, samples, and the trained models as Hugging Face directories.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use rlhf_plan::launch::{RESUME, Report};
+use rlhf_text::untrusted;
 use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -167,15 +168,14 @@ fn exchange(_: &Path, _: &Path) -> std::io::Result<()> {
 }
 
 fn open(path: &Path) -> Result<File> {
-    let file = OpenOptions::new().create(true).append(true).open(path);
-    file.map_err(|e| cannot_write(path, &e))
+    untrusted::append(path).map_err(|e| cannot_write(path, &e))
 }
 
 fn empty(dir: &Path) -> Result<()> {
     if dir.exists() {
         fs::remove_dir_all(dir)?;
     }
-    Ok(fs::create_dir_all(dir)?)
+    Ok(untrusted::folder(dir)?)
 }
 
 fn append(file: &mut File, path: &Path, line: &impl Serialize) -> Result<()> {

@@ -6,6 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use rlhf_plan::launch::{BEST, Criterion, Job, Keep, Report};
+use rlhf_text::untrusted;
 use serde::{Deserialize, Serialize};
 
 use super::checkpoint::write_json;
@@ -51,8 +52,8 @@ impl Retention {
         let stored = job
             .resume
             .as_ref()
-            .and_then(|_| fs::read(out.join(BEST).join(SCORE)).ok());
-        let best: Option<Score> = stored.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+            .and_then(|_| untrusted::read(&out.join(BEST).join(SCORE)).ok());
+        let best: Option<Score> = stored.and_then(|text| serde_json::from_str(&text).ok());
         Retention {
             best: best.filter(|best| Some(&best.criterion) == job.keep.best.as_ref()),
             keep: job.keep.clone(),

@@ -23,7 +23,7 @@ pub(super) struct Log(Option<Arc<File>>);
 impl Log {
     /// Opens it for appending, as several processes do.
     pub(super) fn open(path: Option<&Path>) -> Log {
-        let open = |path| File::options().create(true).append(true).open(path).ok();
+        let open = |path| crate::untrusted::append(path).ok();
         Log(path.and_then(open).map(Arc::new))
     }
 

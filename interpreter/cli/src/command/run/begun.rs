@@ -5,6 +5,7 @@ use std::path::Path;
 
 use rlhf_lang::graph::Const;
 use rlhf_plan::launch::RESUME;
+use rlhf_text::untrusted;
 use serde::Deserialize;
 
 use crate::args::Run;
@@ -43,7 +44,7 @@ pub fn settled(args: &Run) -> Outcome<Option<Run>> {
         return Ok(Some(args.clone()));
     };
     // Before the manifest is there, nothing has happened that a new run would not do again.
-    let text = std::fs::read_to_string(dir.join("manifest.json")).ok();
+    let text = untrusted::read(&dir.join("manifest.json")).ok();
     let manifest = text.and_then(|text| serde_json::from_str::<Manifest>(&text).ok());
     let saved = dir.join(RESUME).exists();
     let over = |m: &Manifest| m.outcome.as_ref().is_some_and(|o| o.completed);

@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::inbox::{Inbox, Message};
 use crate::launch::{Cause, Launcher, Ranks, Share, Verb};
 use crate::outcome::{Outcome, Stop};
-use crate::rundir::Manifest;
+use crate::rundir::{self, Manifest};
 use crate::terminal::{Terminal, curves, number, summary};
 use crate::track::Trackers;
 
@@ -281,7 +281,7 @@ fn record(out: &Path, terminal: &Terminal, manifest: &mut Manifest, good: bool, 
         number::duration(seconds)
     );
     let drawn = match curves::svg(&title, history) {
-        Some(svg) => std::fs::write(out.join("curves.svg"), svg),
+        Some(svg) => rundir::put(&out.join("curves.svg"), svg.as_bytes()),
         None => Ok(()),
     };
     for error in [written.err(), drawn.err()].into_iter().flatten() {

@@ -169,9 +169,7 @@ impl Examined {
             let head = datacheck::check(graph, &program.folder, Extent::Head, &mut sources);
             diagnostics.extend(head);
             placement = match &earlier {
-                Some(earlier) if args.plan == Plan::default() => {
-                    Some(earlier.job.placement.clone())
-                }
+                Some(earlier) if args.plan == Plan::default() => Some(earlier.placement(graph)?),
                 _ => {
                     let chosen =
                         placement::choose(&args.plan, device, seat, &program, graph, &mut sources)?;
@@ -373,8 +371,11 @@ fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
     if ranks > 1 && first {
         let written = placement.source(graph);
         terminal.say(written.trim_end());
-        std::fs::write(out.join("plan.rlhf"), written + &dtypes::plan_line(dtype))
-            .map_err(|e| unwritable(&out, &e))?;
+        rundir::put(
+            &out.join("plan.rlhf"),
+            (written + &dtypes::plan_line(dtype)).as_bytes(),
+        )
+        .map_err(|e| unwritable(&out, &e))?;
     }
     terminal.say(&format!("run   {}", out.display()));
     if let Some(criterion) = &keep.best {
@@ -388,7 +389,12 @@ fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
         ));
     }
     let python = python::for_rewards(graph, &program.folder);
-    if python != python::of_user() {
+    if let Some(job) = job.filter(|job| job.python != python && !graph.rewards.is_empty()) {
+        terminal.notice(&format!(
+            "rewards ran in {} and now run in {python}; RLHF_PYTHON names another\n",
+            job.python
+        ));
+    } else if python != python::of_user() {
         terminal.say(&format!("      rewards run in {python}, which has the packages they import; RLHF_PYTHON names another"));
     }
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.into());

@@ -1,0 +1,38 @@
+//! Files in a folder that may have come from anybody, such as a run's: a name there may be a link, a pipe or a device.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use rustix::fs::OFlags;
+
+/// The text of a regular file; anything else might never end. What is not UTF-8, as the end of a line that was cut, is
+/// replaced.
+pub fn read(path: &Path) -> io::Result<String> {
+    if !fs::metadata(path)?.is_file() {
+        return Err(io::Error::other("it is not a file"));
+    }
+    let text = String::from_utf8(fs::read(path)?);
+    Ok(text.unwrap_or_else(|e| String::from_utf8_lossy(e.as_bytes()).into_owned()))
+}
+
+/// Opens a file for appending. A link or a pipe of that name is replaced.
+pub fn append(path: &Path) -> io::Result<File> {
+    if path.symlink_metadata().is_ok_and(|facts| !facts.is_file()) {
+        fs::remove_file(path)?;
+    }
+    File::options()
+        .create(true)
+        .append(true)
+        .custom_flags(OFlags::NOFOLLOW.bits() as i32)
+        .open(path)
+}
+
+/// Makes a folder if there is none. A link of that name is replaced.
+pub fn folder(path: &Path) -> io::Result<()> {
+    if path.is_symlink() {
+        fs::remove_file(path)?;
+    }
+    fs::create_dir_all(path)
+}
