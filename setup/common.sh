@@ -1,3 +1,4 @@
+# shellcheck shell=bash disable=SC2154  # whoever reads this file has set `root`
 # What `./rlhf` and `./test` share: find what is missing on this machine, say so, set it up.
 # Everything lives inside the checkout: .venv (Python packages), target (build), .cache (logs). Models are in the cache
 # of Hugging Face.
@@ -166,6 +167,31 @@ install() { # what, environment, requirements, options of pip…
     step "installing $what into ${environment##*/}" packages \
         "$environment/bin/python" -m pip install --disable-pip-version-check --no-input "$@" -r "$list" || exit 1
     printf '%s' "$(<"$list")" >"$environment/.installed"
+}
+
+# Sets RLHF_TOOLS_PYTHON to a Python with trackers and linters, and without torch.
+ensure_tools() {
+    local tools="$root/.venv-tools" list="$root/tests/requirements.txt"
+    if ! is_installed "$tools" "$list"; then
+        require python
+        install "trackers and linters" "$tools" "$list" --no-compile
+    fi
+    export RLHF_TOOLS_PYTHON="$tools/bin/python"
+}
+
+# For executables that start without `rlhf`, which sets this path for the ranks.
+use_libtorch() {
+    local libraries="$LIBTORCH/lib" nvidia
+    for nvidia in "${LIBTORCH%/torch}"/nvidia/*/lib; do
+        if [ -d "$nvidia" ]; then libraries="$libraries:$nvidia"; fi
+    done
+    export LD_LIBRARY_PATH="${RLHF_CUDA:+$RLHF_CUDA:}$libraries${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
+    export DYLD_LIBRARY_PATH="$libraries${DYLD_LIBRARY_PATH:+:$DYLD_LIBRARY_PATH}"
+}
+
+# With the features of the whole workspace, as tests have them: for one package all its dependencies would be built again.
+build_example() { # name
+    cargo build --release --quiet --manifest-path "$root/Cargo.toml" --target-dir "$target" --workspace --example "$1"
 }
 
 # Sets RLHF_SMOLLM2 to the model that tests and measurements read, downloading it first where it is not in the cache.

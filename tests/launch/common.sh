@@ -40,7 +40,8 @@ await() {
 job() {
     cd "$folder"
     if [ -z "${MODEL:-}" ]; then
-        cargo run --quiet --release --manifest-path "$root/Cargo.toml" -p rlhf-tests --example checkpoint -- "$folder"
+        (. "$root/setup/common.sh" && ensure_libtorch && build_example checkpoint &&
+            "$target/release/examples/checkpoint" "$folder")
         MODEL="$folder/model"
     fi
     words=("$root/tests/launch/sums.rlhf" "base=$MODEL")
