@@ -1,8 +1,8 @@
 """Times one GRPO step of `rlhf` and of TRL on the same job, and prints both beside each other.
 
-    bench/run [--only trl|rlhf] [--steps N] [--smoke]
+    bench/run [--only trl|rlhf] [--steps N] [--device cuda] [--smoke]
 
-The job: SmolLM2-135M, 4 prompts x 8 responses x 32 tokens (forced), f32, two threads. A step's seconds
+The job: SmolLM2-135M, 4 prompts x 8 responses x 32 tokens (forced), f32 (bf16 on a GPU), two threads. A step's seconds
 are the time between the lines that two consecutive steps print, so they hold everything a step costs; the
 first step of each run pays for warming up and is dropped. Generation is what each side reports for
 it; training is the rest of the step: the reference's log-probabilities, the update, and what is
@@ -43,6 +43,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="bench/run", description="Times a GRPO step of rlhf and of TRL.")
     parser.add_argument("--only", choices=["trl", "rlhf"], help="time one side")
     parser.add_argument("--steps", type=int, default=3, help="steps to run; the first is dropped")
+    parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="where both sides compute")
     parser.add_argument("--smoke", action="store_true", help="one step of rlhf on a tiny random model")
     options = parser.parse_args()
     if options.steps < 2:
@@ -53,9 +54,9 @@ def main() -> int:
         return smoke(model)
     runs = {}
     if options.only != "rlhf":
-        runs["TRL"] = measure([os.environ["RLHF_BENCH_PYTHON"], "bench/trl_step.py", model, options.steps])
+        runs["TRL"] = measure([os.environ["RLHF_BENCH_PYTHON"], "bench/trl_step.py", model, options.steps, options.device])
     if options.only != "trl":
-        runs["rlhf"] = with_output(lambda out: measure(rlhf(model, options.steps, out)))
+        runs["rlhf"] = with_output(lambda out: measure(rlhf(model, options.steps, out, options.device)))
     print(f"{'seconds a step':16}{'step':>8}{'generation':>12}{'training':>10}{'peak GB':>9}")
     for name, run in runs.items():
         print("{:16}{:8.2f}{:12.2f}{:10.2f}{:9.2f}".format(name, *run.row()))
@@ -65,9 +66,9 @@ def main() -> int:
     return 0
 
 
-def rlhf(model: Path, steps: int, out: Path) -> list:
-    return [ROOT / "rlhf", "run", PROGRAM, f"base={model}", "--iterations", steps, "--seed", 0,
-            "--threads", THREADS, "--device", "cpu", "--json", "--out", out]
+def rlhf(model: Path, steps: int, out: Path, device: str = "cpu") -> list:
+    return [os.environ.get("RLHF", ROOT / "rlhf"), "run", PROGRAM, f"base={model}", "--iterations", steps, "--seed", 0,
+            "--threads", THREADS, "--device", device, "--json", "--out", out]
 
 
 def measure(command: list) -> Run:

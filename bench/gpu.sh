@@ -1,37 +1,65 @@
 #!/usr/bin/env bash
-# On a machine with an NVIDIA GPU: every kernel against its reference in f64, a model against the processor, then how fast
-# both are beside a plain copy and a large matrix product. Under 8 minutes; `--quick` tries the script with tiny sizes.
+# On a machine with an NVIDIA GPU: every kernel against its reference in f64, a model against the processor, how fast both
+# are beside a plain copy and a large matrix product, and the same work in transformers and TRL where Python has them.
 #
-# Executables that are ready are used as they are: a machine without Rust needs target/release/examples/{gpu,gpu_model}
-# and a Python with torch 2.11.
+#   bench/gpu.sh [--quick]     ends within 8 minutes, building not counted; `--quick` tries the script with tiny sizes
+#   bench/gpu.sh --pack FILE   writes a tar.gz for a machine with neither Rust nor this checkout. Unpacked there, its
+#                              bench/gpu.sh needs a Python with torch 2.11: `python3`, or that of RLHF_PYTHON
+#
+# RLHF_SMOLLM2 names the folder of the model. Without it and without a hub, weights are drawn and no GRPO step is timed.
 set -euo pipefail
 root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)"
-cd "$root"
-if command -v cargo >/dev/null; then
-    . setup/common.sh
+. "$root/setup/common.sh"
+shape=interpreter/cli/src/command/profile/smollm2.json
+if [ -f "$root/Cargo.toml" ] && command -v cargo >/dev/null; then
     ensure_python
-    export CARGO_TARGET_DIR="$target"
-    cargo build --release --quiet -p rlhf-kernels --example gpu
-    cargo build --release --quiet -p rlhf-runtime --example gpu_model
-else
-    target="${CARGO_TARGET_DIR:-$root/target}"
-    LIBTORCH="$(python3 -c 'import importlib.util as u; print(u.find_spec("torch").submodule_search_locations[0])')"
+    ensure_built rlhf-rank rlhf rlhf-runtime
+    build_example gpu
+    build_example gpu_model
 fi
-nvidia="${LIBTORCH%/torch}/nvidia"
-export LD_LIBRARY_PATH="${RLHF_CUDA:+$RLHF_CUDA:}$LIBTORCH/lib:$nvidia/cu13/lib:$nvidia/nccl/lib${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
-model="${RLHF_SMOLLM2:-}"
+if [ "${1:-}" = --pack ]; then
+    exec tar --create --gzip --file "${2:?names the archive}" --transform 's,^release/,target/release/,' \
+        --directory "$root" bench setup algorithms/data "$shape" \
+        --directory "$target" release/rlhf release/rlhf-rank release/examples/gpu release/examples/gpu_model
+fi
+
+end=$((SECONDS + 470))
+python="${RLHF_PYTHON:-python3}"
+if [ -z "$user_python" ] && [ -x "$root/.venv-bench/bin/python" ]; then python="$root/.venv-bench/bin/python"; fi
+folder_of() { "$python" -c 'import importlib.util as u, sys; print(u.find_spec(sys.argv[1]).submodule_search_locations[0])' "$1" 2>/dev/null; }
+LIBTORCH="${LIBTORCH:-$(folder_of torch)}" || { say "$python has no torch; RLHF_PYTHON names another"; exit 1; }
+scratch="$(mktemp -d)"
+trap 'rm -r "$scratch"' EXIT
+export LIBTORCH RLHF_KERNELS="${RLHF_KERNELS:-$scratch/kernels}"
+model="${RLHF_SMOLLM2:-$(timeout 60 "$python" "$root/setup/model.py" 2>/dev/null || true)}"
 if [ ! -f "$model/config.json" ]; then
-    # Its shape is enough: the weights are drawn.
-    model="$(mktemp -d)"
-    trap 'rm -r "$model"' EXIT
-    cp interpreter/cli/src/command/profile/smollm2.json "$model/config.json"
+    model="$scratch"
+    cp "$root/$shape" "$model/config.json"
 fi
+
+failed=0
+part() { # command…
+    local status=124
+    echo
+    if [ $SECONDS -lt $end ]; then timeout --kill-after 5 $((end - SECONDS)) "$@" && status=0 || status=$?; fi
+    if [ "$status" = 124 ]; then say "no time is left for: $*"; fi
+    return "$status"
+}
 
 if command -v nvidia-smi >/dev/null; then
     nvidia-smi --query-gpu=name,driver_version,memory.total --format=csv,noheader
 fi
-failed=0
-"$target/release/examples/gpu" "$@" || failed=1
-echo
-"$target/release/examples/gpu_model" "$model" "$@" || failed=1
+(use_libtorch && part "$target/release/examples/gpu" "$@") || failed=1
+(use_libtorch && part "$target/release/examples/gpu_model" "$model" "$@") || failed=1
+if folder_of transformers >/dev/null; then
+    part "$python" "$root/bench/transformers_model.py" "$model" "$@" || failed=1
+else
+    say "$python has no transformers to compare with"
+fi
+if [ -f "$model/tokenizer.json" ] && [ "${1:-}" != --quick ]; then
+    sides=()
+    folder_of trl >/dev/null || { say "$python has no TRL to compare with"; sides=(--only rlhf); }
+    RLHF="$target/release/rlhf" RLHF_SMOLLM2="$model" RLHF_BENCH_PYTHON="$python" \
+        part "$python" "$root/bench/compare.py" --device cuda --steps 3 "${sides[@]}" || failed=1
+fi
 exit $failed

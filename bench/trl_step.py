@@ -1,6 +1,6 @@
 """The job of grpo_bench.rlhf on TRL: one JSON line a step, {"iteration", "seconds": {"roll"}, "length", …}.
 
-    trl_step.py MODEL STEPS
+    trl_step.py MODEL STEPS cpu|cuda
 """
 
 import json
@@ -59,7 +59,7 @@ def last_number(text):
     return float(found[-1]) if found else None
 
 
-def main(model: str, steps: int, output: str) -> None:
+def main(model: str, steps: int, device: str, output: str) -> None:
     torch.set_num_threads(THREADS)
     rows = [json.loads(line) for line in SUMS.read_text().splitlines()[: PROMPTS * steps]]
     data = Dataset.from_list([
@@ -68,7 +68,7 @@ def main(model: str, steps: int, output: str) -> None:
     config = GRPOConfig(
         output_dir=output,
         model_init_kwargs={"dtype": "float32"},
-        use_cpu=True, bf16=False, activation_checkpointing=False,
+        use_cpu=device == "cpu", bf16=device == "cuda", activation_checkpointing=False,
         per_device_train_batch_size=PROMPTS * RESPONSES, num_generations=RESPONSES,
         max_completion_length=TOKENS, generation_kwargs={"min_new_tokens": TOKENS},
         temperature=1.0, top_p=1.0, top_k=0,
@@ -85,4 +85,4 @@ def main(model: str, steps: int, output: str) -> None:
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory(prefix="rlhf-bench-") as output:
-        main(sys.argv[1], int(sys.argv[2]), output)
+        main(sys.argv[1], int(sys.argv[2]), sys.argv[3], output)
