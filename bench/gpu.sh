@@ -13,7 +13,7 @@ root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)"
 shape=interpreter/cli/src/command/profile/smollm2.json
 if [ -f "$root/Cargo.toml" ] && command -v cargo >/dev/null; then
     ensure_python
-    ensure_built rlhf-rank rlhf rlhf-runtime
+    ensure_built rlhf-rank
     build_example gpu
     build_example gpu_model
 fi

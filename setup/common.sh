@@ -204,16 +204,15 @@ ensure_smollm2() {
 
 # Builds unless the executable is newer than every source it was built from. The stamp carries the time
 # at which that build started and the libtorch it linked.
-ensure_built() { # executable, cargo packages…
+ensure_built() { # rlhf | rlhf-rank, which brings both
     local executable="$target/release/$1" stamp="$target/.built-$1"
-    shift
     if is_built "$executable" "$stamp"; then return; fi
     require cargo cxx
     mkdir -p "$target" "$logs"
     # One build at a time. Without a Python that locks, cargo's own lock still keeps builds apart.
     {
         if find_python; then "$base_python" -c "$lock_descriptor_9"; fi
-        is_built "$executable" "$stamp" || build "$stamp" "$@"
+        is_built "$executable" "$stamp" || build "$stamp"
     } 9>"$logs/build.lock"
 }
 
@@ -222,14 +221,15 @@ is_built() { # path of the executable, its stamp
         [ -z "$(cd "$root" && find "${sources[@]}" -newer "$2" -print -quit)" ]
 }
 
-build() { # stamp, cargo packages…
-    local stamp="$1" plain="$target/.built-rlhf" package flags=()
-    shift
-    for package in "$@"; do flags+=(-p "$package"); done
+build() { # stamp
+    local stamp="$1" plain="$target/.built-rlhf" what=rlhf
+    # Both packages decide the features, so that what `rlhf` alone has compiled serves `rlhf-rank` later.
+    local flags=(-p rlhf -p rlhf-runtime)
+    if [ "$stamp" = "$plain" ]; then flags+=(--bin rlhf); else what="rlhf and rlhf-rank"; fi
     # `rlhf` itself, which knows no libtorch, is built along and not to be built again.
     : >"$plain.$$"
     printf '%s' "${LIBTORCH:-}" >"$stamp.$$"
-    if ! step "building ${*}" build cargo build --release --manifest-path "$root/Cargo.toml" \
+    if ! step "building $what (some minutes the first time)" build cargo build --release --manifest-path "$root/Cargo.toml" \
         --target-dir "$target" "${flags[@]}"; then
         rm -f "$stamp.$$" "$plain.$$"
         exit 1
