@@ -231,7 +231,15 @@ fn every_command_of_the_manual_exists() {
 fn every_link_leads_to_a_file() {
     let mut wrong = vec![];
     let readme = |path: &str| (path.to_string(), read(path));
-    let mut texts = vec![readme("README.md"), readme("docs/README.md")];
+    let docs = std::fs::read_dir(root().join("docs"))
+        .expect("the pages are there")
+        .flatten();
+    let docs = docs.map(|entry| format!("docs/{}", entry.file_name().display()));
+    let mut texts = vec![readme("README.md")];
+    texts.extend(
+        docs.filter(|path| path.ends_with(".md"))
+            .map(|path| readme(&path)),
+    );
     texts.extend(
         pages()
             .into_iter()
