@@ -136,7 +136,7 @@ impl Rank {
             std::fs::write(&path, json!(job).to_string())?;
             let words = [OsStr::new("chat"), path.as_os_str()];
             let running = launcher.start(
-                0,
+                None,
                 &words,
                 &folder.path().join("rank.log"),
                 job.threads,

@@ -105,7 +105,7 @@ fn listen(
     let mut inbox = Inbox::new()?;
     let log = folder.join("rank.log");
     let words = [OsStr::new("eval"), path.as_os_str()];
-    let rank = launcher.start(0, &words, &log, 1, inbox.sender())?;
+    let rank = launcher.start(None, &words, &log, 1, inbox.sender())?;
     let (mut answered, mut failed) = (false, false);
     let end = loop {
         match inbox.next() {

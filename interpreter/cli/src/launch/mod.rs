@@ -6,6 +6,7 @@ mod library;
 mod process;
 mod ranks;
 mod seat;
+mod settings;
 mod share;
 
 use std::path::PathBuf;

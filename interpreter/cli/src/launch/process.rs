@@ -9,12 +9,12 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
+use rlhf_plan::launch::Party;
 use rlhf_text::reward::environment::{LIBRARY_PATH, USERS_LIBRARY_PATH};
 use rlhf_text::untrusted;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
-use super::{Launcher, groups};
-use crate::cache;
+use super::{Launcher, groups, settings};
 use crate::inbox::Message;
 
 /// How a rank ended.
@@ -49,86 +49,30 @@ pub struct Running {
     log: PathBuf,
 }
 
-/// How libtorch's threads wait for each other: asleep rather than spinning. Where something else needs a
-/// core, spinning threads keep the one they wait for from running. What the user set wins.
-fn waiting() -> Option<(&'static str, &'static str)> {
-    const POLICY: &str = "OMP_WAIT_POLICY";
-    std::env::var_os(POLICY)
-        .is_none()
-        .then_some((POLICY, "PASSIVE"))
-}
-
-/// How a rank's C library keeps memory: what is freed stays with the process, which takes as much again in the next
-/// pass. Given back, every page of it would have to be found and cleared anew. What the user set wins.
-fn keeping() -> Vec<(&'static str, &'static str)> {
-    const LIMITS: [(&str, &str); 2] = [
-        ("MALLOC_MMAP_THRESHOLD_", "4000000000"),
-        ("MALLOC_TRIM_THRESHOLD_", "8000000000"),
-    ];
-    let tuned = std::env::var_os("GLIBC_TUNABLES").is_some();
-    let is_open = |(name, _): &(&str, &str)| !tuned && std::env::var_os(name).is_none();
-    LIMITS.into_iter().filter(is_open).collect()
-}
-
-/// How libtorch takes a GPU's memory: in pieces that can grow together again. What leaves the device between calls would
-/// else leave holes, in which smaller tensors settle, and find no room when it comes back. What the user set wins.
-fn allocating() -> Option<(&'static str, &'static str)> {
-    const NAMES: [&str; 2] = ["PYTORCH_ALLOC_CONF", "PYTORCH_CUDA_ALLOC_CONF"];
-    let is_open = NAMES.iter().all(|name| std::env::var_os(name).is_none());
-    is_open.then_some((NAMES[0], "expandable_segments:True"))
-}
-
-/// How many queues of a GPU its streams share. Ranks send to each other while they wait for each other, on a stream each,
-/// and two streams of one queue would wait for ever. What the user set wins.
-fn queues() -> Option<(&'static str, &'static str)> {
-    const QUEUES: &str = "CUDA_DEVICE_MAX_CONNECTIONS";
-    std::env::var_os(QUEUES).is_none().then_some((QUEUES, "32"))
-}
-
-/// NCCL registers the buffers of recorded calls, which hangs or fails where they lie in expandable segments. What the user
-/// set wins.
-fn registering() -> Option<(&'static str, &'static str)> {
-    const REGISTER: &str = "NCCL_GRAPH_REGISTER";
-    std::env::var_os(REGISTER)
-        .is_none()
-        .then_some((REGISTER, "0"))
-}
-
-/// Where compiled kernels are kept. What the user set wins.
-fn kernels() -> Option<(&'static str, PathBuf)> {
-    const KERNELS: &str = "RLHF_KERNELS";
-    std::env::var_os(KERNELS)
-        .is_none()
-        .then_some((KERNELS, cache::folder("kernels")?))
-}
-
 impl Launcher {
     /// Starts `rlhf-rank WORDS` in a process group of its own, so that Ctrl-C reaches this process alone.
-    /// Its events go to `send` as those of `rank`, and after them [`Message::Ended`]; its standard error,
+    /// Its events go to `send` as those of its rank, and after them [`Message::Ended`]; its standard error,
     /// and what is no event on its standard output, go to the end of `log`.
     pub fn start(
         &self,
-        rank: usize,
+        party: Option<&Party>,
         words: &[&OsStr],
         log: &Path,
         threads: usize,
         send: Sender<Message>,
     ) -> std::io::Result<Running> {
+        let rank = party.map_or(0, |party| party.rank);
         let errors = untrusted::append(log)?;
         let mut child = Command::new(&self.rank)
             .args(words)
+            .args(party.into_iter().flat_map(Party::words))
             .env(LIBRARY_PATH, self.library_path())
             .env(
                 USERS_LIBRARY_PATH,
                 std::env::var_os(LIBRARY_PATH).unwrap_or_default(),
             )
             .env("OMP_NUM_THREADS", threads.to_string())
-            .envs(waiting())
-            .envs(keeping())
-            .envs(allocating())
-            .envs(queues())
-            .envs(registering())
-            .envs(kernels())
+            .envs(settings::of_rank(party))
             // torchrun says by it that its own store is at the meeting point; ours is at another port.
             .env_remove("TORCHELASTIC_USE_AGENT_STORE")
             .stdin(Stdio::piped())

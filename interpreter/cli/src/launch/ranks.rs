@@ -100,13 +100,14 @@ impl Launcher {
             untrusted::folder(&out.join("ranks"))?;
         }
         let start = |rank: usize| {
-            let party = share.party(rank).map(|party| party.words());
-            let words = party.iter().flatten().map(OsStr::new);
-            let words: Vec<&OsStr> = [OsStr::new(verb.word()), job.as_os_str()]
-                .into_iter()
-                .chain(words)
-                .collect();
-            let running = self.start(rank, &words, &log(out, rank), threads, send.clone())?;
+            let words = [OsStr::new(verb.word()), job.as_os_str()];
+            let running = self.start(
+                share.party(rank).as_ref(),
+                &words,
+                &log(out, rank),
+                threads,
+                send.clone(),
+            )?;
             let known = Known::default();
             Ok(Rank { running, known })
         };
