@@ -44,6 +44,11 @@ use args::{Cli, Command};
 use outcome::Stop;
 use report::Format;
 
+/// Tokenising spends a third of its time in the system's allocator. Tests count bytes with one of their own.
+#[cfg(not(test))]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Exit codes: 0 in order, 1 problems in the program or a failed run, 2 usage, 3 a bug in this executable.
 fn main() -> ExitCode {
     ExitCode::from(bug::guard(command))
