@@ -41,7 +41,7 @@ failed=0
 part() { # command…
     local status=124
     echo
-    if [ $SECONDS -lt $end ]; then timeout --kill-after 5 $((end - SECONDS)) "$@" && status=0 || status=$?; fi
+    if [ $SECONDS -lt $end ]; then timeout --foreground --kill-after 5 $((end - SECONDS)) "$@" && status=0 || status=$?; fi
     if [ "$status" = 124 ]; then say "no time is left for: $*"; fi
     return "$status"
 }
