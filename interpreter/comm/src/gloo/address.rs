@@ -1,10 +1,10 @@
 //! Where ranks meet, and by which address of this machine the others reach it.
 
+use std::hash::{BuildHasher, RandomState};
 use std::io::ErrorKind;
 use std::net::{
     IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket,
 };
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -132,11 +132,11 @@ fn source(to: SocketAddr) -> std::io::Result<IpAddr> {
 
 /// A point at which ranks of this machine can meet, `127.0.0.1:port`: free, and below the ports that systems give to
 /// connections, one of which might take it before the ranks come.
+///
+/// The port is random: processes that start together must not try the same ones.
 pub fn meeting_point() -> String {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
     loop {
-        let next = std::process::id().wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
-        let port = 10_000 + (next % 20_000) as u16;
+        let port = 10_000 + (RandomState::new().hash_one(()) % 20_000) as u16;
         if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok() {
             return format!("127.0.0.1:{port}");
         }
