@@ -1,6 +1,7 @@
 //! What is gloo's own; `tests/groups.rs` has what holds for every engine. Ranks are threads of this process.
 
 use std::net::TcpListener;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use tch::{Device as Place, Kind, Tensor};
@@ -218,5 +219,29 @@ fn the_store_listens_at_the_meeting_point_alone() -> Result<()> {
     assert!(TcpListener::bind(meet).is_err());
     // A store on every network would have this address too.
     assert!(TcpListener::bind(meet.replace("127.0.0.1", "127.0.0.2")).is_ok());
+    Ok(())
+}
+
+/// With `TORCH_FR_BUFFER_SIZE=2000`, libtorch's default, this can crash: see `disable_flight_recorder` in the bridge.
+#[test]
+fn threads_begin_to_use_their_groups_at_the_same_moment() -> Result<()> {
+    let arrived = AtomicUsize::new(0);
+    run(2, PATIENCE, |world| {
+        for round in 1..=200 {
+            let Seat::Joined(group) = world.connect(&round.to_string(), &[0, 1])? else {
+                panic!("both ranks are members");
+            };
+            let tensor = Tensor::from((round + world.rank()) as i64);
+            // A barrier would wake one thread long after the other.
+            arrived.fetch_add(1, Ordering::SeqCst);
+            let end = Instant::now() + PATIENCE;
+            while arrived.load(Ordering::SeqCst) < 2 * round && Instant::now() < end {
+                std::hint::spin_loop();
+            }
+            group.broadcast(&tensor, 0)?;
+            assert_eq!(tensor.int64_value(&[]), round as i64);
+        }
+        Ok(())
+    })?;
     Ok(())
 }
