@@ -1,5 +1,4 @@
 //! Safe changes are applied as far as they leave a text better, and no further.
-#![allow(missing_docs)]
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::fix::{Mended, apply, mend};

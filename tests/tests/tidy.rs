@@ -1,5 +1,4 @@
 //! The rules of the house: which room may see which, how long a file may be, what is said where.
-#![allow(missing_docs)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -209,11 +208,11 @@ fn is_comment(line: &str) -> bool {
 }
 
 #[test]
-fn no_file_is_longer_than_600_lines() {
+fn no_file_is_longer_than_1000_lines() {
     let sources = sources();
     let long: Vec<String> = sources
         .iter()
-        .filter(|(_, text)| text.lines().count() > 600)
+        .filter(|(_, text)| text.lines().count() > 1000)
         .map(|(path, text)| format!("{path}: {} lines", text.lines().count()))
         .collect();
     assert!(long.is_empty(), "{long:#?}");

@@ -1,6 +1,5 @@
 //! What a `config.json` leaves out is what transformers' configuration classes say, by
 //! `tests/reference/config_defaults.py`.
-#![allow(missing_docs)]
 
 use rlhf_checkpoint::config::{Config, Positions};
 use rlhf_checkpoint::{Activation, Error};

@@ -1,5 +1,4 @@
 //! The commands that start no rank, and `eval` against a script in a rank's place.
-#![allow(missing_docs)]
 
 mod common;
 

@@ -1,5 +1,4 @@
 //! Checkpoints and data sets by their ids: from a small hub on this machine, then from the cache.
-#![allow(missing_docs)]
 
 #[allow(dead_code)] // not every test reads all of it
 mod common;

@@ -1,5 +1,4 @@
 //! `rlhf launch`: what clusters are told.
-#![allow(missing_docs)]
 
 mod common;
 

@@ -1,5 +1,4 @@
 //! Which plan a run has, and what `rlhf graph --program` shows of it.
-#![allow(missing_docs)]
 
 mod common;
 

@@ -1,5 +1,4 @@
 //! Finding plans, pricing them, and drawing what a run did.
-#![allow(missing_docs)]
 
 mod common;
 

@@ -1,5 +1,4 @@
 //! Which Python runs rewards, and which libtorch the ranks get.
-#![allow(missing_docs)]
 
 mod common;
 

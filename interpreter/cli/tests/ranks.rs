@@ -1,6 +1,5 @@
 //! Runs of several ranks, with `tests/launch/rank` in the place of the real ones: whatever happens to one of
 //! them, the run ends, says why, and leaves no process behind.
-#![allow(missing_docs)]
 
 mod common;
 

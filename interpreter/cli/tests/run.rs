@@ -1,5 +1,4 @@
 //! `rlhf run` against a script that speaks a rank's protocol.
-#![allow(missing_docs)]
 
 mod common;
 

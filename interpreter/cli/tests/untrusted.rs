@@ -1,5 +1,4 @@
 //! Programs that strangers made.
-#![allow(missing_docs)]
 
 mod common;
 

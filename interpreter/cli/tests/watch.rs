@@ -1,5 +1,4 @@
 //! `--watch`: what is read is checked again when its content changes. The tests wait for output, not for time.
-#![allow(missing_docs)]
 
 mod common;
 

@@ -1,5 +1,4 @@
 //! The commands that write programs, and those that only read out what is known.
-#![allow(missing_docs)]
 
 mod common;
 

@@ -2,7 +2,6 @@
 //!
 //! The programs and their small files are in `tests/wrong/data/`; a line that ends in
 //! `// expect: D301` is where the message begins.
-#![allow(missing_docs)]
 
 #[allow(dead_code)] // not every test reads all of it
 mod common;

@@ -1,5 +1,4 @@
 //! Sessions of an editor without a window: the protocol over a pair of channels.
-#![allow(missing_docs)]
 
 mod editor;
 

@@ -1,5 +1,4 @@
 //! Reallocations give every rank its new buffer and send no number twice.
-#![allow(missing_docs)]
 
 use std::collections::BTreeSet;
 use std::ops::Range;

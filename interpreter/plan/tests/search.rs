@@ -1,5 +1,4 @@
 //! The search against trying everything, and what must hold whatever the numbers are.
-#![allow(missing_docs)]
 
 use proptest::prelude::*;
 use rlhf_lang::compile::{Request, compile};

@@ -1,5 +1,4 @@
 //! A rank of several whose starter is gone.
-#![allow(missing_docs)]
 
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, Stdio};

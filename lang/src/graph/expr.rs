@@ -152,7 +152,6 @@ pub enum Op {
 
 /// Element-wise operations on one operand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs)] // each is the function of its name
 pub enum Unary {
     Neg,
     Not,
@@ -177,7 +176,6 @@ pub enum Unary {
 
 /// Element-wise operations on two operands. A comparison with none is false, `Ne` included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs)] // each is the operator of its name
 pub enum Binary {
     Add,
     Sub,
@@ -199,7 +197,6 @@ pub enum Binary {
 
 /// Reductions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs)] // each is the function of its name
 pub enum Reduce {
     Mean,
     Sum,

@@ -103,7 +103,6 @@ pub struct Lora {
 /// Parameter types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[allow(missing_docs)] // the usual names
 pub enum Dtype {
     F32,
     Bf16,

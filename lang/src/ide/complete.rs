@@ -7,7 +7,6 @@ use super::context::{Context, Cursor};
 
 /// What is offered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)] // the words of the language
 pub enum CompletionKind {
     Keyword,
     Operator,

@@ -14,7 +14,6 @@ pub struct DefId(pub usize);
 
 /// What defines a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[allow(missing_docs)] // the words of the language
 pub enum DefKind {
     Import,
     Param,

@@ -8,7 +8,6 @@ use super::library::one_line;
 
 /// What an entry of the outline is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(missing_docs)] // the words of the language
 pub enum SymbolKind {
     Param,
     Data,

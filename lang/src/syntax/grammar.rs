@@ -1,5 +1,4 @@
 //! The parser that `grammar.pest` generates.
-#![allow(missing_docs)]
 
 /// Generated from `grammar.pest`.
 #[derive(pest_derive::Parser)]

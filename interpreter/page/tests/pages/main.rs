@@ -1,5 +1,4 @@
 //! Plans and runs, drawn.
-#![allow(missing_docs)]
 
 mod forecasts;
 mod html;

@@ -1,5 +1,4 @@
 //! The lists that placements become: of one rank, of many, and of hands that broke them.
-#![allow(missing_docs)]
 
 mod broken;
 mod check;
