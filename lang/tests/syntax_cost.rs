@@ -11,9 +11,10 @@ const CALLS_A_TOKEN: usize = 150;
 fn parses_within(text: &str, tokens: usize) -> bool {
     let calls = NonZeroUsize::new(tokens * CALLS_A_TOKEN);
     pest::set_call_limit(calls);
-    let (_, diagnostics) = parse_expression(FileId(0), text);
+    // A limit that even the tokens exceed breaks the invariant that any text scans.
+    let parsed = std::panic::catch_unwind(|| parse_expression(FileId(0), text));
     pest::set_call_limit(None);
-    diagnostics.is_empty()
+    parsed.is_ok_and(|(_, diagnostics)| diagnostics.is_empty())
 }
 
 #[test]

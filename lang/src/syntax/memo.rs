@@ -63,7 +63,7 @@ pub(crate) struct Place {
 /// The piece at its place, with how many numbers it takes.
 pub(crate) fn recall(piece: Piece, text: &str, at: Place) -> Option<(Known, u32)> {
     MEMO.with_borrow(|memo| {
-        let entry = memo.entries.get(&(piece, text) as &dyn Key)?;
+        let entry = memo.entries.get(&(piece, text.into()))?;
         let mut known = entry.known.clone();
         let to = Move {
             file: at.file,
@@ -114,40 +114,3 @@ pub(crate) fn front(rule: Rule, text: &str, find: impl FnOnce() -> Option<usize>
 pub fn forget() {
     MEMO.with_borrow_mut(|memo| *memo = Memo::default());
 }
-
-/// Looks a piece up without copying its text.
-trait Key {
-    fn parts(&self) -> (Piece, &str);
-}
-
-impl Key for (Piece, Box<str>) {
-    fn parts(&self) -> (Piece, &str) {
-        (self.0, &self.1)
-    }
-}
-
-impl Key for (Piece, &str) {
-    fn parts(&self) -> (Piece, &str) {
-        *self
-    }
-}
-
-impl<'a> std::borrow::Borrow<dyn Key + 'a> for (Piece, Box<str>) {
-    fn borrow(&self) -> &(dyn Key + 'a) {
-        self
-    }
-}
-
-impl std::hash::Hash for dyn Key + '_ {
-    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
-        self.parts().hash(state);
-    }
-}
-
-impl PartialEq for dyn Key + '_ {
-    fn eq(&self, other: &Self) -> bool {
-        self.parts() == other.parts()
-    }
-}
-
-impl Eq for dyn Key + '_ {}

@@ -3,6 +3,9 @@
 //! [`parse()`] never fails and never stops at a mistake: the text becomes tokens, the tokens are cut
 //! into items and statements, and each piece is parsed alone. A piece that does not parse gives one
 //! diagnostic and a `Bad` node.
+//!
+//! `grammar.pest` alone decides what a token is and what parses. Two modules only save calls to it: without `memo` an
+//! edit takes three times as long, and without `library` so does a cold compile.
 
 pub mod ast;
 mod blocks;
@@ -15,7 +18,6 @@ mod memo;
 mod mistakes;
 pub mod parse;
 mod python;
-mod scan;
 mod shift;
 mod split;
 pub(crate) mod tokens;

@@ -2,8 +2,10 @@
 
 use std::ops::Range;
 
+use pest::Parser as _;
+
 use super::ast::{Comment, CommentKind};
-use super::scan::Scanner;
+use super::grammar::{Grammar, Rule};
 use crate::source::{FileId, Span};
 
 /// What a token is.
@@ -59,14 +61,24 @@ impl<'t> Tokens<'t> {
             comment_line_start: vec![],
         };
         let (mut end, mut indent) = (part.start, 0);
-        let mut scanner = Scanner {
-            text: &text[..part.end],
-            at: part.start,
-        };
+        let pairs = Grammar::parse(Rule::tokens, &text[part.clone()])
+            .expect("the rule `tokens` matches any text");
         // Whether the line holds nothing yet but `;`, which the printer leaves out.
         let mut bare = true;
-        while let Some((kind, lo)) = scanner.next() {
-            let hi = scanner.at;
+        for pair in pairs.flat_map(|all| all.into_inner()) {
+            let kind = match pair.as_rule() {
+                Rule::EOI => break,
+                Rule::comment => None,
+                Rule::word => Some(TokenKind::Word),
+                Rule::number => Some(TokenKind::Number),
+                Rule::bad_number => Some(TokenKind::BadNumber),
+                Rule::text => Some(TokenKind::Text),
+                Rule::open_text => Some(TokenKind::OpenText),
+                Rule::mark => Some(TokenKind::Mark),
+                _ => Some(TokenKind::Other),
+            };
+            let span = pair.as_span();
+            let (lo, hi) = (part.start + span.start(), part.start + span.end());
             let gap = &text.as_bytes()[end..lo];
             let newline = gap.iter().rposition(|b| matches!(b, b'\n' | b'\r'));
             let line_start = newline.is_some() || end == part.start;
