@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AxisId, StateId, ValueId};
+use super::{AxisId, Reduce, StateId, TextOp, Unary, ValueId};
 use crate::source::Span;
 
 /// Index of an expression in [`super::Graph::exprs`].
@@ -150,30 +150,6 @@ pub enum Op {
     OnText(TextOp),
 }
 
-/// Element-wise operations on one operand.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Unary {
-    Neg,
-    Not,
-    Exp,
-    Log,
-    /// `log(1 + x)`, accurate near 0.
-    Log1p,
-    /// `exp(x) - 1`, accurate near 0.
-    Expm1,
-    Abs,
-    Sqrt,
-    Sigmoid,
-    LogSigmoid,
-    Softplus,
-    Relu,
-    Tanh,
-    Sign,
-    Floor,
-    Ceil,
-    Round,
-}
-
 /// Element-wise operations on two operands. A comparison with none is false, `Ne` included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Binary {
@@ -193,60 +169,4 @@ pub enum Binary {
     Ge,
     And,
     Or,
-}
-
-/// Reductions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Reduce {
-    Mean,
-    Sum,
-    Std,
-    Var,
-    Min,
-    Max,
-    Any,
-    All,
-    Count,
-    /// The index, from 0, of the first largest element along one fixed axis.
-    Argmax,
-}
-
-/// Operations on text and on conversations. None in, none (or false) out.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TextOp {
-    /// `contains(x, part)`
-    Contains,
-    /// `starts_with(x, prefix)`
-    StartsWith,
-    /// `ends_with(x, suffix)`
-    EndsWith,
-    /// `matches(x, regex)`: the regular expression, a constant, occurs in `x`.
-    Matches,
-    /// `extract(x, regex)`: the first group (or the whole match) of the first match, or none.
-    Extract,
-    /// `number(x)`: the whole trimmed text as a number (thousands separators allowed), or none.
-    Number,
-    /// `last_number(x)`: the last number that occurs in the text, or none.
-    LastNumber,
-    /// Without surrounding white space.
-    Trim,
-    /// Lower case.
-    Lower,
-    /// Upper case.
-    Upper,
-    /// The number of words, separated by white space.
-    Words,
-    /// The number of characters.
-    Chars,
-    /// `a + b` of two texts.
-    Concat,
-    /// What two texts begin with alike, or two conversations: their messages. At least the last message or
-    /// character of each is left out, and a space before the place where two texts part.
-    CommonPrefix,
-    /// A text, or a conversation, without the other in front.
-    RemovePrefix,
-    /// The messages before the first of the assistant.
-    Opening,
-    /// A conversation of a system message and then the second operand: a user's text or a conversation.
-    System,
 }

@@ -6,6 +6,7 @@
 
 mod dag;
 mod expr;
+mod functions;
 mod model;
 mod node;
 mod place;
@@ -14,7 +15,9 @@ pub mod show;
 use serde::{Deserialize, Serialize};
 
 pub use dag::{Dag, NodeId};
-pub use expr::{Binary, Elem, Expr, ExprRef, Op, Reduce, TextOp, Type, Unary};
+pub use expr::{Binary, Elem, Expr, ExprRef, Op, Type};
+pub(crate) use functions::Builtin;
+pub use functions::{Reduce, TextOp, Unary};
 pub use model::{Dtype, Init, Lora, Model, ModelKind, Optim, Per, Reward, RewardSource};
 pub use node::{Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train};
 pub use place::{Cluster, Place, Placed, Setting};

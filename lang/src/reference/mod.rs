@@ -159,12 +159,16 @@ fn outdent(block: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::graph::Builtin;
 
     #[test]
     fn every_built_in_operator_and_verb_has_an_entry() {
-        let names = crate::sema::BUILTINS.iter();
+        let names = Builtin::names();
         let missing: Vec<_> = names.filter(|n| builtin(n).is_none()).collect();
-        assert!(missing.is_empty(), "{missing:?}");
+        assert!(
+            missing.is_empty(),
+            "{missing:?} need a section in a page of lang/src/reference"
+        );
     }
 
     #[test]
@@ -173,7 +177,7 @@ mod tests {
             matches!(e.chapter, Chapter::Operator | Chapter::Verb) && !e.name.starts_with('.')
         });
         for e in calls {
-            assert!(crate::sema::BUILTINS.contains(&e.name), "{}", e.name);
+            assert!(Builtin::named(e.name).is_some(), "{}", e.name);
         }
     }
 

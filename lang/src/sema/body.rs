@@ -3,12 +3,11 @@
 use crate::ast::{self, AxisBinder, Expr, ExprKind, Name, Stmt, StmtKind};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisSize, DataId, Eval, ExprRef, Metric, Node, NodeKind, Op, RowOrder, Schedule, Scope,
+    AxisSize, Builtin, DataId, Eval, ExprRef, Metric, Node, NodeKind, Op, RowOrder, Schedule, Scope,
 };
 use crate::source::Span;
 
 use super::args::{ROWS, label};
-use super::builtin::{Builtin, builtin};
 use super::train::Gathered;
 use super::tree::{bound_names, is_bad, lose, mentions};
 use super::{Body, Def, Env, Kind, Sema, Val, nearest};
@@ -481,7 +480,7 @@ impl Sema<'_> {
             ExprKind::Call { callee, args, axes } => {
                 let item = self.item(&callee.text, 0);
                 self.note_callee(callee, 0);
-                match (item, builtin(&callee.text)) {
+                match (item, Builtin::named(&callee.text)) {
                     (None, Some(Builtin::Generate)) => {
                         let val = self.generate(inner.span, callee, args, axes, env, name);
                         return val.or_else(|| lose(axes, env));

@@ -3,172 +3,12 @@
 use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisId, AxisSize, Binary, Const, Elem, ExprRef, ForwardOutput, Op, Reduce, TextOp, Type, Unary,
+    AxisId, AxisSize, Binary, Builtin, Const, Elem, ExprRef, Op, Reduce, TextOp, Type, Unary,
 };
 use crate::source::Span;
 
 use super::args::{label, may, must};
 use super::{Env, Sema, Val};
-
-/// What a built-in name does.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(crate) enum Builtin {
-    Unary(Unary),
-    Reduce(Reduce),
-    Clamp,
-    Stop,
-    Shift,
-    End(bool),
-    AtLast,
-    Scan(bool),
-    Len,
-    Index,
-    Pick,
-    Top,
-    Text(TextOp),
-    /// On texts or on conversations.
-    Prefix(TextOp),
-    Opening,
-    Chat,
-    Generate,
-    Answer,
-    /// One output of a pass over a rollout.
-    Pass(ForwardOutput),
-    /// Of two models, behind `next`.
-    Lerp,
-}
-
-/// Every built-in name.
-pub(crate) const NAMES: &[&str] = &[
-    "exp",
-    "log",
-    "log1p",
-    "expm1",
-    "abs",
-    "sqrt",
-    "sigmoid",
-    "log_sigmoid",
-    "softplus",
-    "relu",
-    "tanh",
-    "sign",
-    "floor",
-    "ceil",
-    "round",
-    "mean",
-    "sum",
-    "std",
-    "var",
-    "min",
-    "max",
-    "any",
-    "all",
-    "count",
-    "argmax",
-    "clamp",
-    "stop",
-    "shift",
-    "first",
-    "last",
-    "at_last",
-    "suffix_sum",
-    "prefix_sum",
-    "len",
-    "index",
-    "pick",
-    "contains",
-    "starts_with",
-    "ends_with",
-    "matches",
-    "extract",
-    "number",
-    "last_number",
-    "trim",
-    "lower",
-    "upper",
-    "words",
-    "chars",
-    "common_prefix",
-    "remove_prefix",
-    "opening",
-    "chat",
-    "generate",
-    "answer",
-    "logp",
-    "entropy",
-    "value",
-    "score",
-    "top",
-    "lerp",
-];
-
-/// What a name does as a call.
-pub(crate) fn builtin(name: &str) -> Option<Builtin> {
-    use Builtin as B;
-    Some(match name {
-        "exp" => B::Unary(Unary::Exp),
-        "log" => B::Unary(Unary::Log),
-        "log1p" => B::Unary(Unary::Log1p),
-        "expm1" => B::Unary(Unary::Expm1),
-        "abs" => B::Unary(Unary::Abs),
-        "sqrt" => B::Unary(Unary::Sqrt),
-        "sigmoid" => B::Unary(Unary::Sigmoid),
-        "log_sigmoid" => B::Unary(Unary::LogSigmoid),
-        "softplus" => B::Unary(Unary::Softplus),
-        "relu" => B::Unary(Unary::Relu),
-        "tanh" => B::Unary(Unary::Tanh),
-        "sign" => B::Unary(Unary::Sign),
-        "floor" => B::Unary(Unary::Floor),
-        "ceil" => B::Unary(Unary::Ceil),
-        "round" => B::Unary(Unary::Round),
-        "mean" => B::Reduce(Reduce::Mean),
-        "sum" => B::Reduce(Reduce::Sum),
-        "std" => B::Reduce(Reduce::Std),
-        "var" => B::Reduce(Reduce::Var),
-        "min" => B::Reduce(Reduce::Min),
-        "max" => B::Reduce(Reduce::Max),
-        "any" => B::Reduce(Reduce::Any),
-        "all" => B::Reduce(Reduce::All),
-        "count" => B::Reduce(Reduce::Count),
-        "argmax" => B::Reduce(Reduce::Argmax),
-        "clamp" => B::Clamp,
-        "stop" => B::Stop,
-        "shift" => B::Shift,
-        "first" => B::End(false),
-        "last" => B::End(true),
-        "at_last" => B::AtLast,
-        "suffix_sum" => B::Scan(true),
-        "prefix_sum" => B::Scan(false),
-        "len" => B::Len,
-        "index" => B::Index,
-        "pick" => B::Pick,
-        "contains" => B::Text(TextOp::Contains),
-        "starts_with" => B::Text(TextOp::StartsWith),
-        "ends_with" => B::Text(TextOp::EndsWith),
-        "matches" => B::Text(TextOp::Matches),
-        "extract" => B::Text(TextOp::Extract),
-        "number" => B::Text(TextOp::Number),
-        "last_number" => B::Text(TextOp::LastNumber),
-        "trim" => B::Text(TextOp::Trim),
-        "lower" => B::Text(TextOp::Lower),
-        "upper" => B::Text(TextOp::Upper),
-        "words" => B::Text(TextOp::Words),
-        "chars" => B::Text(TextOp::Chars),
-        "common_prefix" => B::Prefix(TextOp::CommonPrefix),
-        "remove_prefix" => B::Prefix(TextOp::RemovePrefix),
-        "opening" => B::Opening,
-        "chat" => B::Chat,
-        "generate" => B::Generate,
-        "answer" => B::Answer,
-        "logp" => B::Pass(ForwardOutput::Logp),
-        "entropy" => B::Pass(ForwardOutput::Entropy),
-        "value" => B::Pass(ForwardOutput::Value),
-        "score" => B::Pass(ForwardOutput::Score),
-        "top" => B::Top,
-        "lerp" => B::Lerp,
-        _ => return None,
-    })
-}
 
 impl Sema<'_> {
     /// A built-in operator other than the verbs.
@@ -222,9 +62,11 @@ impl Sema<'_> {
                 Some(self.emit(Op::Clamp, args, Type { elem, axes }, span))
             }
             Builtin::Reduce(op) => self.reduction(op, span, callee, args, env),
+            Builtin::Text(op @ (TextOp::CommonPrefix | TextOp::RemovePrefix)) => {
+                self.prefix_operator(op, span, callee, args, env)
+            }
+            Builtin::Text(TextOp::Opening) => self.opening(span, callee, args, env),
             Builtin::Text(op) => self.text_operator(op, span, callee, args, env),
-            Builtin::Prefix(op) => self.prefix_operator(op, span, callee, args, env),
-            Builtin::Opening => self.opening(span, callee, args, env),
             Builtin::Lerp => {
                 let d = Diagnostic::error("E025", span, "`lerp` cannot stand here");
                 self.fail(d.help(
@@ -374,7 +216,7 @@ impl Sema<'_> {
         let slots = match b {
             Builtin::Index => vec![must("axis")],
             Builtin::Shift => vec![must("x"), must("axis"), may("by"), may("fill")],
-            Builtin::Scan(_) => vec![must("x"), must("axis"), may("decay")],
+            Builtin::SuffixSum | Builtin::PrefixSum => vec![must("x"), must("axis"), may("decay")],
             _ => vec![must("x"), must("axis")],
         };
         let found = self.arguments("E016", callee, args, &slots)?;
@@ -430,8 +272,8 @@ impl Sema<'_> {
                 };
                 self.emit(Op::Len(axis), vec![x], ty, span)
             }
-            Builtin::End(last) => {
-                let op = if last {
+            Builtin::First | Builtin::Last => {
+                let op = if b == Builtin::Last {
                     Op::Last(axis)
                 } else {
                     Op::First(axis)
@@ -442,13 +284,13 @@ impl Sema<'_> {
                 };
                 self.emit(op, vec![x], ty, span)
             }
-            Builtin::Scan(suffix) => {
+            Builtin::SuffixSum | Builtin::PrefixSum => {
                 let decay = match found[2] {
                     Some(_) => self.operand(found[2], env)?,
                     None => (self.number(1.0, true, span), span),
                 };
                 self.need_number(name, decay.0, decay.1)?;
-                let op = if suffix {
+                let op = if b == Builtin::SuffixSum {
                     Op::SuffixSum(axis)
                 } else {
                     Op::PrefixSum(axis)

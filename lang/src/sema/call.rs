@@ -2,11 +2,10 @@
 
 use crate::ast::{Arg, AxisBinder, AxisPattern, Expr, Fn, Name, TypeKind};
 use crate::diag::Diagnostic;
-use crate::graph::{AxisId, Elem, ExprRef};
+use crate::graph::{AxisId, Builtin, Elem, ExprRef};
 use crate::source::Span;
 
 use super::args::{may, must};
-use super::builtin::{Builtin, builtin};
 use super::{Def, Env, Kind, Sema, Site, Val, describe, nearest};
 
 /// Names of a signature's axes and what they stand for in this call.
@@ -23,7 +22,7 @@ impl Sema<'_> {
     ) -> Option<Val> {
         let name = callee.text.as_str();
         let item = self.item(name, env.module);
-        let verb = match (&item, builtin(name)) {
+        let verb = match (&item, Builtin::named(name)) {
             (None, Some(b)) => Some(b),
             _ => None,
         };
@@ -93,10 +92,7 @@ impl Sema<'_> {
         if self.lost_items(env.module) || !self.missing.insert((env.module, name.to_string())) {
             return None;
         }
-        let mut names: Vec<String> = super::builtin::NAMES
-            .iter()
-            .map(|n| n.to_string())
-            .collect();
+        let mut names: Vec<String> = Builtin::names().map(|n| n.to_string()).collect();
         for m in [env.module, 1] {
             if let Some(m) = self.modules.get(m) {
                 names.extend(m.names.keys().cloned());

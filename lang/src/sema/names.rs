@@ -2,8 +2,8 @@
 
 use crate::ast::{self, AxisPattern, Expr, ExprKind, Fn, ItemKind, Name, StmtKind};
 use crate::diag::Diagnostic;
+use crate::graph::Builtin;
 
-use super::builtin::builtin;
 use super::{Env, Kind, Sema, Val};
 
 impl Sema<'_> {
@@ -14,7 +14,7 @@ impl Sema<'_> {
             let ItemKind::Fn(f) = &item.kind else {
                 continue;
             };
-            if builtin(&f.name.text).is_some() {
+            if Builtin::named(&f.name.text).is_some() {
                 let message = format!("`{0}` hides the built-in `{0}` in this file", f.name.text);
                 self.report(
                     Diagnostic::warning("L005", f.name.span, message).help("choose another name"),
@@ -80,7 +80,7 @@ impl Sema<'_> {
                 }
             }
             ExprKind::Call { callee, args, .. } => {
-                if self.item(&callee.text, 0).is_none() && builtin(&callee.text).is_none() {
+                if self.item(&callee.text, 0).is_none() && Builtin::named(&callee.text).is_none() {
                     self.unknown_function::<()>(callee, env);
                 }
                 for a in args {

@@ -2,10 +2,9 @@
 
 use crate::ast::{Expr, Name};
 use crate::facts::{Facts, Occurrence, What};
-use crate::graph::Type;
+use crate::graph::{Builtin, Type};
 use crate::source::Span;
 
-use super::builtin::builtin;
 use super::{Def, Sema, Val};
 
 impl Sema<'_> {
@@ -56,7 +55,7 @@ impl Sema<'_> {
     pub(crate) fn note_callee(&mut self, callee: &Name, module: usize) {
         match self.item_at(&callee.text, module) {
             Some((def, at)) => self.note_def(callee.span, at, &def),
-            None if builtin(&callee.text).is_some() => {
+            None if Builtin::named(&callee.text).is_some() => {
                 self.note(callee.span, None, What::Builtin);
             }
             None => {}

@@ -2,10 +2,10 @@
 
 use crate::ast::{ItemKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{Const, Elem, ExprRef, NodeKind, Op, Scope, Type};
+use crate::graph::{Builtin, Const, Elem, ExprRef, NodeKind, Op, Scope, Type};
 use crate::source::Span;
 
-use super::{Def, Sema, Val, builtin, nearest};
+use super::{Def, Sema, Val, nearest};
 
 /// Unknown names that are held against all others.
 const SUGGESTIONS: usize = 200;
@@ -230,7 +230,7 @@ impl Sema<'_> {
             d = Diagnostic::error("E010", span, format!("no column `{name}` in this data set"))
                 .help(format!("a similar one: `{near}`"))
                 .guess(format!("use `{near}`"), vec![(span, near)]);
-        } else if builtin::builtin(name).is_some() {
+        } else if Builtin::named(name).is_some() {
             d = Diagnostic::error(
                 "E017",
                 span,
@@ -274,7 +274,7 @@ impl Sema<'_> {
 
     /// A column that a built-in name may have been meant as.
     fn near_column(&self, name: &str, env: &Env) -> Option<String> {
-        builtin::builtin(name).filter(|_| env.columns)?;
+        Builtin::named(name).filter(|_| env.columns)?;
         let data = &self.graph.data[self.body.as_ref()?.data.0 as usize];
         let names = data.columns.iter().map(|c| c.name.as_str());
         nearest(name, names).map(str::to_string)
@@ -311,7 +311,7 @@ impl Sema<'_> {
             }
         }
         names.extend(["iteration".to_string(), "iterations".to_string()]);
-        names.extend(builtin::NAMES.iter().map(|n| n.to_string()));
+        names.extend(Builtin::names().map(|n| n.to_string()));
         names.sort();
         names
     }

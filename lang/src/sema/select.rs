@@ -3,13 +3,12 @@
 use crate::ast::{Arg, Expr, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisId, AxisSize, Const, Elem, ExprRef, Node, NodeKind, Op, Reduce, Rollout, RolloutId,
-    Selection, Type,
+    AxisId, AxisSize, Builtin, Const, Elem, ExprRef, Node, NodeKind, Op, Reduce, Rollout,
+    RolloutId, Selection, Type,
 };
 use crate::source::Span;
 
 use super::args::{GROUP, label, must};
-use super::builtin::Builtin;
 use super::{Env, Origin, Sema, Val};
 
 /// Which responses, as the call says.

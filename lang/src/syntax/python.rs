@@ -3,13 +3,11 @@
 use super::explain::{Failure, Piece, shown};
 use super::tokens::{TokenKind, Tokens};
 use crate::diag::Diagnostic;
+use crate::graph::Builtin;
 use crate::source::Span;
 
 /// Libraries whose functions people name with the library before them.
 const LIBRARIES: [&str; 8] = ["torch", "np", "numpy", "jnp", "jax", "math", "tf", "F"];
-
-/// Methods that reduce, as functions here.
-const REDUCTIONS: [&str; 8] = ["mean", "sum", "std", "var", "min", "max", "any", "all"];
 
 fn error(span: Span, message: impl Into<String>) -> Diagnostic {
     Diagnostic::error("E001", span, message)
@@ -51,7 +49,7 @@ fn method(tokens: &Tokens, at: usize) -> Diagnostic {
         )
         .help("values meet by the names of their axes"),
         "pow" => error(here, "`x.pow(2)` is written `x ^ 2`"),
-        _ if REDUCTIONS.contains(&name) => {
+        _ if matches!(Builtin::named(name), Some(Builtin::Reduce(_))) => {
             error(here, format!("`x.{name}()` is written `{name}(x)`"))
                 .help(format!("with the axes to remove, as in `{name}(x, T)`"))
         }

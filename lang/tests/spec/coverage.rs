@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use rlhf_lang::lint::{codes, explain};
+use rlhf_lang::reference::{Chapter, entries};
 use rlhf_lang::syntax::ast::ItemKind;
 use rlhf_lang::{source::FileId, syntax::parse};
 
 use super::page::{Page, pages};
-use super::{none, read, root, updating};
+use super::{UPDATE, none, read, root, updating};
 
 /// What stands between `<!-- name -->` and `<!-- end -->` of a page is written from the sources.
 fn written(name: &str, text: &str) {
@@ -23,10 +24,9 @@ fn written(name: &str, text: &str) {
         if page.text[range.clone()] == *text {
             return;
         }
-        let how = "UPDATE_SPEC=1 cargo test -p rlhf-lang --test spec -- --test-threads=1";
         assert!(
             updating(),
-            "{}: `{name}` has changed; `{how}` writes it",
+            "{}: `{name}` has changed; `{UPDATE}` writes it",
             page.name
         );
         page.rewrite(&[(range, text.to_string())]);
@@ -135,12 +135,13 @@ fn code_words(pages: &[Page]) -> BTreeSet<String> {
 
 #[test]
 fn the_manual_names_all_that_is_built_in() {
-    let source = read("lang/src/sema/builtin.rs");
-    let list = source
-        .split_once("const NAMES: &[&str] = &[")
-        .map(|(_, rest)| rest);
-    let list = list.and_then(|l| l.split_once("];")).map_or("", |(l, _)| l);
-    let names: Vec<&str> = list.split('"').skip(1).step_by(2).collect();
+    let calls = entries().iter().filter(|e| {
+        matches!(
+            e.chapter,
+            Chapter::Operator | Chapter::Verb | Chapter::Source
+        )
+    });
+    let names: Vec<&str> = calls.map(|e| e.name.trim_start_matches('.')).collect();
     assert!(names.len() > 50, "{} names", names.len());
     let words = code_words(&pages());
     let missing: Vec<String> = names
@@ -148,7 +149,7 @@ fn the_manual_names_all_that_is_built_in() {
         .filter(|n| !words.contains(*n))
         .map(str::to_string)
         .collect();
-    none("built-in names that no page has", &missing);
+    none("built-in names that no page of the manual has", &missing);
 }
 
 /// The commands and flags of the command line, as its source declares them.
@@ -265,4 +266,32 @@ fn the_manual_lists_its_pages_in_order() {
     let pages = pages();
     let names: Vec<&str> = pages.iter().map(|p| p.name.as_str()).collect();
     assert_eq!(listed, names, "docs/README.md");
+}
+
+#[test]
+fn the_names_in_the_editors_grammar_are_those_of_the_reference() {
+    let path = "editors/vscode/syntaxes/rlhf.tmLanguage.json";
+    let mut text = read(path);
+    for (scope, chapters, others) in [
+        ("support.function.verb", &[Chapter::Verb][..], ""),
+        ("support.function.builtin", &[Chapter::Operator], ""),
+        (
+            "support.class.kind",
+            &[Chapter::Model, Chapter::Source],
+            "|random|cluster|gpus",
+        ),
+    ] {
+        let calls = entries()
+            .iter()
+            .filter(|e| chapters.contains(&e.chapter) && !e.name.starts_with('.'));
+        let names: Vec<&str> = calls.map(|e| e.name).collect();
+        let find = |from: usize, mark: &str| from + text[from..].find(mark).expect(scope);
+        let start = find(find(0, scope), "(?:") + "(?:".len();
+        let end = find(start, ")");
+        text.replace_range(start..end, &(names.join("|") + others));
+    }
+    if text != read(path) {
+        assert!(updating(), "{path} is out of date; `{UPDATE}` writes it");
+        std::fs::write(root().join(path), text).expect("the grammar can be written");
+    }
 }

@@ -1,7 +1,6 @@
 //! The manual is the law: every block of `tests/spec/*.md` is checked, and the manual names all there is.
 //!
-//! `UPDATE_SPEC=1 cargo test -p rlhf-lang --test spec -- --test-threads=1` writes the messages and tables that
-//! pages show.
+//! `tests/update` writes the messages and tables that pages show.
 
 mod block;
 mod coverage;
@@ -15,6 +14,9 @@ mod programs;
 mod wrap;
 
 use std::path::PathBuf;
+
+/// The command that rewrites what is generated from the sources.
+const UPDATE: &str = "tests/update";
 
 /// The repository.
 fn root() -> PathBuf {

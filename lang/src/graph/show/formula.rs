@@ -1,6 +1,6 @@
 //! Expressions as the language writes them.
 
-use crate::graph::{AxisId, AxisSize, Binary, ExprRef, Graph, Op, Reduce, TextOp, Unary};
+use crate::graph::{AxisId, AxisSize, Binary, Builtin, ExprRef, Graph, Op, Reduce, TextOp, Unary};
 
 /// Beyond this many operations an expression ends in `…`: shared parts are written out, so a formula
 /// can be far longer than the expression it shows.
@@ -45,7 +45,7 @@ impl Writer<'_> {
                 let x = self.write(args[0], 7);
                 parens(format!("not {x}"), 6, outer)
             }
-            Op::Unary(u) => self.call(unary(*u), args, &[]),
+            Op::Unary(u) => self.call(Builtin::Unary(*u), args, &[]),
             Op::Binary(b) => self.binary(*b, args[0], args[1], outer),
             Op::Select => {
                 let c = self.write(args[0], 0);
@@ -53,14 +53,14 @@ impl Writer<'_> {
                 let b = self.write(args[2], 0);
                 parens(format!("if {c} then {a} else {b}"), 0, outer.min(1))
             }
-            Op::Clamp => self.call("clamp", args, &[]),
-            Op::Stop => self.call("stop", args, &[]),
+            Op::Clamp => self.call(Builtin::Clamp, args, &[]),
+            Op::Stop => self.call(Builtin::Stop, args, &[]),
             Op::Reduce { op, axes, biased } => {
                 let mut extra = vec![self.axes(axes)];
                 if *biased {
                     extra.push("biased: true".into());
                 }
-                self.call(reduce(*op), args, &extra)
+                self.call(Builtin::Reduce(*op), args, &extra)
             }
             Op::Shift { axis, by } => {
                 let fill = self.write(args[1], 0);
@@ -69,25 +69,25 @@ impl Writer<'_> {
                     format!("by: {by}"),
                     format!("fill: {fill}"),
                 ];
-                self.call("shift", &args[..1], &extra)
+                self.call(Builtin::Shift, &args[..1], &extra)
             }
-            Op::First(a) => self.call("first", args, &[self.axis(*a)]),
-            Op::Last(a) => self.call("last", args, &[self.axis(*a)]),
-            Op::AtLast(a) => self.call("at_last", args, &[self.axis(*a)]),
+            Op::First(a) => self.call(Builtin::First, args, &[self.axis(*a)]),
+            Op::Last(a) => self.call(Builtin::Last, args, &[self.axis(*a)]),
+            Op::AtLast(a) => self.call(Builtin::AtLast, args, &[self.axis(*a)]),
             Op::SuffixSum(a) | Op::PrefixSum(a) => {
-                let name = match expr.op {
-                    Op::SuffixSum(_) => "suffix_sum",
-                    _ => "prefix_sum",
+                let function = match expr.op {
+                    Op::SuffixSum(_) => Builtin::SuffixSum,
+                    _ => Builtin::PrefixSum,
                 };
                 let decay = self.write(args[1], 0);
                 let extra = [self.axis(*a), format!("decay: {decay}")];
-                self.call(name, &args[..1], &extra)
+                self.call(function, &args[..1], &extra)
             }
-            Op::Len(a) => self.call("len", args, &[self.axis(*a)]),
+            Op::Len(a) => self.call(Builtin::Len, args, &[self.axis(*a)]),
             Op::Index(a) => format!("index({})", self.axis(*a)),
             Op::Pick(a) => {
                 let index = self.write(args[1], 0);
-                self.call("pick", &args[..1], &[self.axis(*a), index])
+                self.call(Builtin::Pick, &args[..1], &[self.axis(*a), index])
             }
             Op::Top { axis, into } => {
                 let by = self.write(args[1], 0);
@@ -95,19 +95,20 @@ impl Writer<'_> {
                 if let AxisSize::Fixed(k) = self.graph.axis(*into).size {
                     extra.push(format!("k: {k}"));
                 }
-                self.call("top", &args[..1], &extra)
+                self.call(Builtin::Top, &args[..1], &extra)
             }
             // The axis of the result says it already.
             Op::Restrict(_) => self.write(args[0], outer),
             Op::OnText(TextOp::Concat) => self.binary(Binary::Add, args[0], args[1], outer),
-            Op::OnText(t) => self.call(on_text(*t), args, &[]),
+            Op::OnText(TextOp::System) => self.call(Builtin::Chat, args, &[]),
+            Op::OnText(t) => self.call(Builtin::Text(*t), args, &[]),
         }
     }
 
     fn binary(&mut self, op: Binary, a: ExprRef, b: ExprRef, outer: u8) -> String {
         let (sign, level) = match op {
-            Binary::Min => return self.call("min", &[a, b], &[]),
-            Binary::Max => return self.call("max", &[a, b], &[]),
+            Binary::Min => return self.call(Builtin::Reduce(Reduce::Min), &[a, b], &[]),
+            Binary::Max => return self.call(Builtin::Reduce(Reduce::Max), &[a, b], &[]),
             Binary::Or => ("or", 1),
             Binary::And => ("and", 2),
             Binary::Eq => ("==", 3),
@@ -130,10 +131,10 @@ impl Writer<'_> {
         parens(format!("{x} {sign} {y}"), level, outer)
     }
 
-    fn call(&mut self, name: &str, args: &[ExprRef], extra: &[String]) -> String {
+    fn call(&mut self, function: Builtin, args: &[ExprRef], extra: &[String]) -> String {
         let mut parts: Vec<String> = args.iter().map(|a| self.write(*a, 0)).collect();
         parts.extend_from_slice(extra);
-        format!("{name}({})", parts.join(", "))
+        format!("{}({})", function.name(), parts.join(", "))
     }
 
     fn axis(&self, a: AxisId) -> String {
@@ -167,63 +168,4 @@ fn number(v: f64) -> String {
         return format!("{v:e}");
     }
     format!("{v}")
-}
-
-fn unary(u: Unary) -> &'static str {
-    match u {
-        Unary::Neg => "-",
-        Unary::Not => "not",
-        Unary::Exp => "exp",
-        Unary::Log => "log",
-        Unary::Log1p => "log1p",
-        Unary::Expm1 => "expm1",
-        Unary::Abs => "abs",
-        Unary::Sqrt => "sqrt",
-        Unary::Sigmoid => "sigmoid",
-        Unary::LogSigmoid => "log_sigmoid",
-        Unary::Softplus => "softplus",
-        Unary::Relu => "relu",
-        Unary::Tanh => "tanh",
-        Unary::Sign => "sign",
-        Unary::Floor => "floor",
-        Unary::Ceil => "ceil",
-        Unary::Round => "round",
-    }
-}
-
-fn reduce(r: Reduce) -> &'static str {
-    match r {
-        Reduce::Mean => "mean",
-        Reduce::Sum => "sum",
-        Reduce::Std => "std",
-        Reduce::Var => "var",
-        Reduce::Min => "min",
-        Reduce::Max => "max",
-        Reduce::Any => "any",
-        Reduce::All => "all",
-        Reduce::Count => "count",
-        Reduce::Argmax => "argmax",
-    }
-}
-
-fn on_text(t: TextOp) -> &'static str {
-    match t {
-        TextOp::Contains => "contains",
-        TextOp::StartsWith => "starts_with",
-        TextOp::EndsWith => "ends_with",
-        TextOp::Matches => "matches",
-        TextOp::Extract => "extract",
-        TextOp::Number => "number",
-        TextOp::LastNumber => "last_number",
-        TextOp::Trim => "trim",
-        TextOp::Lower => "lower",
-        TextOp::Upper => "upper",
-        TextOp::Words => "words",
-        TextOp::Chars => "chars",
-        TextOp::Concat => "+",
-        TextOp::CommonPrefix => "common_prefix",
-        TextOp::RemovePrefix => "remove_prefix",
-        TextOp::Opening => "opening",
-        TextOp::System => "chat",
-    }
 }

@@ -1,0 +1,184 @@
+//! The table of built-in functions: a line gives an operation and the name by which programs call it.
+//!
+//! The checker, its suggestions and the printer of graphs all read the names here. Stored jobs hold the variants' own
+//! names, so a variant is never renamed.
+
+use serde::{Deserialize, Serialize};
+
+use super::ForwardOutput;
+
+/// Declares enums whose variants may have a name. One without is an operator, or is made by the checker.
+macro_rules! functions {
+    ($($(#[$doc:meta])* pub enum $family:ident {
+        $($(#[$about:meta])* $variant:ident $(= $name:literal)?,)*
+    })*) => {$(
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+        pub enum $family {
+            $($(#[$about])* $variant,)*
+        }
+
+        impl $family {
+            const NAMED: &[(&str, $family)] = &[$($(($name, $family::$variant),)?)*];
+        }
+    )*};
+}
+
+functions! {
+    /// Element-wise operations on one operand.
+    pub enum Unary {
+        Neg,
+        Not,
+        Exp = "exp",
+        Log = "log",
+        /// `log(1 + x)`, accurate near 0.
+        Log1p = "log1p",
+        /// `exp(x) - 1`, accurate near 0.
+        Expm1 = "expm1",
+        Abs = "abs",
+        Sqrt = "sqrt",
+        Sigmoid = "sigmoid",
+        LogSigmoid = "log_sigmoid",
+        Softplus = "softplus",
+        Relu = "relu",
+        Tanh = "tanh",
+        Sign = "sign",
+        Floor = "floor",
+        Ceil = "ceil",
+        Round = "round",
+    }
+
+    /// Reductions.
+    pub enum Reduce {
+        Mean = "mean",
+        Sum = "sum",
+        Std = "std",
+        Var = "var",
+        Min = "min",
+        Max = "max",
+        Any = "any",
+        All = "all",
+        Count = "count",
+        /// The index, from 0, of the first largest element along one fixed axis.
+        Argmax = "argmax",
+    }
+
+    /// Operations on text and on conversations. None in, none (or false) out.
+    pub enum TextOp {
+        /// `contains(x, part)`
+        Contains = "contains",
+        /// `starts_with(x, prefix)`
+        StartsWith = "starts_with",
+        /// `ends_with(x, suffix)`
+        EndsWith = "ends_with",
+        /// `matches(x, regex)`: the regular expression, a constant, occurs in `x`.
+        Matches = "matches",
+        /// `extract(x, regex)`: the first group (or the whole match) of the first match, or none.
+        Extract = "extract",
+        /// `number(x)`: the whole trimmed text as a number (thousands separators allowed), or none.
+        Number = "number",
+        /// `last_number(x)`: the last number that occurs in the text, or none.
+        LastNumber = "last_number",
+        /// Without surrounding white space.
+        Trim = "trim",
+        /// Lower case.
+        Lower = "lower",
+        /// Upper case.
+        Upper = "upper",
+        /// The number of words, separated by white space.
+        Words = "words",
+        /// The number of characters.
+        Chars = "chars",
+        /// `a + b` of two texts.
+        Concat,
+        /// What two texts begin with alike, or two conversations: their messages. At least the last message or
+        /// character of each is left out, and a space before the place where two texts part.
+        CommonPrefix = "common_prefix",
+        /// A text, or a conversation, without the other in front.
+        RemovePrefix = "remove_prefix",
+        /// The messages before the first of the assistant.
+        Opening = "opening",
+        /// A conversation of a system message and then the second operand: a user's text or a conversation.
+        System,
+    }
+}
+
+/// Functions with arguments and rules of their own.
+const OTHERS: &[(&str, Builtin)] = &[
+    ("clamp", Builtin::Clamp),
+    ("stop", Builtin::Stop),
+    ("shift", Builtin::Shift),
+    ("first", Builtin::First),
+    ("last", Builtin::Last),
+    ("at_last", Builtin::AtLast),
+    ("suffix_sum", Builtin::SuffixSum),
+    ("prefix_sum", Builtin::PrefixSum),
+    ("len", Builtin::Len),
+    ("index", Builtin::Index),
+    ("pick", Builtin::Pick),
+    ("top", Builtin::Top),
+    ("chat", Builtin::Chat),
+    ("generate", Builtin::Generate),
+    ("answer", Builtin::Answer),
+    ("lerp", Builtin::Lerp),
+    ("logp", Builtin::Pass(ForwardOutput::Logp)),
+    ("entropy", Builtin::Pass(ForwardOutput::Entropy)),
+    ("value", Builtin::Pass(ForwardOutput::Value)),
+    ("score", Builtin::Pass(ForwardOutput::Score)),
+];
+
+/// What a built-in name does.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Builtin {
+    Unary(Unary),
+    Reduce(Reduce),
+    Text(TextOp),
+    Clamp,
+    Stop,
+    Shift,
+    First,
+    Last,
+    AtLast,
+    SuffixSum,
+    PrefixSum,
+    Len,
+    Index,
+    Pick,
+    Top,
+    Chat,
+    Generate,
+    Answer,
+    /// Of two models, behind `next`.
+    Lerp,
+    /// One output of a pass over a rollout.
+    Pass(ForwardOutput),
+}
+
+impl Builtin {
+    pub fn named(name: &str) -> Option<Builtin> {
+        Builtin::all()
+            .find(|(own, _)| *own == name)
+            .map(|(_, builtin)| builtin)
+    }
+
+    pub fn names() -> impl Iterator<Item = &'static str> {
+        Builtin::all().map(|(name, _)| name)
+    }
+
+    /// Empty for an operation that is not written as a call.
+    pub fn name(self) -> &'static str {
+        Builtin::all()
+            .find(|(_, builtin)| *builtin == self)
+            .map_or("", |(name, _)| name)
+    }
+
+    fn all() -> impl Iterator<Item = (&'static str, Builtin)> {
+        let unary = Unary::NAMED.iter().map(|&(n, op)| (n, Builtin::Unary(op)));
+        let reduce = Reduce::NAMED.iter().map(|&(n, op)| (n, Self::Reduce(op)));
+        let text = TextOp::NAMED.iter().map(|&(n, op)| (n, Builtin::Text(op)));
+        unary
+            .chain(reduce)
+            .chain(OTHERS.iter().copied())
+            .chain(text)
+    }
+}
