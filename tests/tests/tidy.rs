@@ -277,34 +277,25 @@ fn unsafe_code_is_in_the_kernels_and_where_ranks_speak_alone() {
 }
 
 #[test]
-fn every_diagnostic_code_has_a_page() {
-    let folders = ["lang/src/lint", "interpreter/cli/src/pages"];
-    let pages: BTreeSet<String> = folders
-        .iter()
-        .flat_map(|folder| std::fs::read_dir(root().join(folder)).expect("the pages are there"))
-        .flatten()
-        .filter_map(|e| Some(e.file_name().into_string().ok()?.to_uppercase()))
-        .filter(|name| name.ends_with(".MD"))
-        .collect();
-    let mut missing = BTreeMap::new();
-    for (path, text) in sources() {
-        let rooms = [
-            "lang/src",
-            "interpreter/plan/src",
-            "interpreter/text/src",
-            "interpreter/runtime/src",
-            "interpreter/cli/src",
-        ];
-        if !rooms.iter().any(|room| path.starts_with(room)) {
-            continue;
-        }
-        for code in codes(&text) {
-            if !pages.iter().any(|page| page.starts_with(&code)) {
-                missing.insert(code, path.clone());
-            }
-        }
+fn the_codes_that_are_reported_are_those_of_the_table_of_rules() {
+    let mut reported = BTreeMap::new();
+    for (path, text) in sources()
+        .into_iter()
+        .filter(|(path, _)| path.contains("/src/"))
+    {
+        reported.extend(codes(&text).into_iter().map(|code| (code, path.clone())));
     }
-    assert!(missing.is_empty(), "{missing:#?}");
+    for rule in rlhf_lang::lint::RULES {
+        assert!(
+            reported.remove(rule.code).is_some(),
+            "nothing reports {}",
+            rule.code
+        );
+    }
+    assert!(
+        reported.is_empty(),
+        "each needs a page and a line in `rules!` of lang/src/lint/mod.rs: {reported:#?}"
+    );
 }
 
 /// String literals that are codes: a letter of the six kinds and three digits.

@@ -19,7 +19,6 @@ mod marks;
 mod outcome;
 mod outfile;
 mod output;
-mod pages;
 mod placement;
 mod planning;
 mod profiles;

@@ -1,5 +1,6 @@
 //! `// allow(M109): reason` silences a rule on its own line or on the next line with code.
 
+use super::RULES;
 use crate::ast::{CommentKind, File};
 use crate::diag::{Diagnostic, Level};
 use crate::source::{FileId, Source, Sources, Span};
@@ -55,7 +56,12 @@ pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> V
             );
         }
         // Rules over the graph do not run while it has errors, and those over data run elsewhere.
-        if !a.used && !failed && !is_elsewhere(&a.code) {
+        if !a.used
+            && !failed
+            && !RULES
+                .iter()
+                .any(|r| r.code == a.code && r.is_reported_later())
+        {
             kept.push(
                 Diagnostic::warning(
                     "L008",
@@ -67,26 +73,6 @@ pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> V
         }
     }
     kept
-}
-
-/// Rules that need the data, a checkpoint or a run: what they allow is held against them there.
-fn is_elsewhere(code: &str) -> bool {
-    code.starts_with(['D', 'R'])
-        || matches!(
-            code,
-            "M118"
-                | "M119"
-                | "M120"
-                | "P201"
-                | "P202"
-                | "P203"
-                | "P204"
-                | "P208"
-                | "P209"
-                | "P211"
-                | "P213"
-                | "P218"
-        )
 }
 
 fn allowances(file: &File, sources: &Sources) -> Vec<Allow> {

@@ -1,101 +1,248 @@
-//! Rules: what a program that has a meaning can still have wrong, and a page for every code.
+//! The table of all diagnostic codes, their pages, and the rules that read a finished graph.
 //!
-//! A rule here reads the finished graph and nothing else, so it sees through functions and names.
-//! Codes starting with E are reported where the meaning breaks down, in parsing and lowering; their
-//! pages are here too.
+//! Such a rule reads nothing else, so it sees through functions and names. A page says what its code means, with an
+//! example that fails and one that passes. The examples are tests: one without a `step` is put into a small program.
 
 mod allow;
-mod e024;
-mod facts;
-mod l006;
-mod l009;
-mod l010;
-mod m101;
-mod m102;
-mod m103;
-mod m104;
-mod m105;
-mod m106;
-mod m108;
-mod m109;
-mod m111;
-mod m112;
-mod m113;
-mod m114;
-mod m115;
-mod m116;
-mod m117;
-mod m118;
-mod m121;
-mod m122;
-mod m123;
-mod m124;
-mod m125;
-mod m126;
-mod m127;
-mod m128;
-mod m129;
-mod m130;
-mod m131;
-mod m132;
-mod p205;
-mod p206;
-mod p207;
-mod p210;
-mod p214;
-mod p217;
-mod p219;
-mod pages;
+mod analysis;
+mod e024_not_linear_over_rows;
+mod l006_constant_metric;
+mod l009_undocumented_param;
+mod l010_bare_constant;
+mod m101_unanchored_policy;
+mod m102_version_mixup;
+mod m103_temperature_mismatch;
+mod m104_truncated_sampling;
+mod m105_live_advantage;
+mod m106_loss_ignores_model;
+mod m108_group_of_one;
+mod m109_unguarded_division;
+mod m111_stale_ratio;
+mod m112_length_weighted_loss;
+mod m113_unscaled_sum;
+mod m114_kl_direction;
+mod m115_self_reference;
+mod m116_critic_target_live;
+mod m117_noisy_eval;
+mod m118_train_test_overlap;
+mod m121_unused_reward;
+mod m122_unbounded_reward;
+mod m123_reward_into_token_axis;
+mod m124_large_step;
+mod m125_objective_sign;
+mod m126_dead_term;
+mod m127_kl_sign;
+mod m128_preference_sides;
+mod m129_loose_clip;
+mod m130_baseline_across_prompts;
+mod m131_template_mismatch;
+mod m132_prompt_in_response;
+mod p205_mesh_conflict;
+mod p206_no_such_gpu;
+mod p207_tp_across_nodes;
+mod p210_indivisible_dp;
+mod p214_unknown_call;
+mod p217_layout_mismatch;
+mod p219_idle_setting;
 mod signs;
 
 pub(crate) use allow::allow;
 pub use allow::allowed;
-pub(crate) use l010::check as bare_constants;
-pub use pages::{codes, explain};
+pub(crate) use l010_bare_constant::check as bare_constants;
 
 use crate::diag::Diagnostic;
 use crate::graph::Graph;
 use crate::source::Sources;
-use facts::Facts;
+use analysis::Analysis;
+
+/// A line is `CODE file: Stage`. The page is `file.md`, and a stage's function is in `file.rs`.
+macro_rules! rules {
+    ($($code:ident $file:ident: $stage:ident $(($check:ident))?,)*) => {
+        /// Every rule, in the order of the codes.
+        pub static RULES: &[Rule] = &[$(Rule {
+            code: stringify!($code),
+            file: concat!(stringify!($file), ".md"),
+            page: include_str!(concat!(stringify!($file), ".md")),
+            stage: Stage::$stage $(($file::$check))?,
+        },)*];
+    };
+}
+
+rules! {
+    D300 d300_unreadable_data: Outside,
+    D301 d301_missing_column: Outside,
+    D302 d302_wrong_column_type: Outside,
+    D303 d303_text_truncated: Outside,
+    D304 d304_response_cut_entirely: Outside,
+    D305 d305_no_supervised_token: Outside,
+    D306 d306_double_bos: Outside,
+    D308 d308_template_not_a_prefix: Outside,
+    D309 d309_template_applied_twice: Outside,
+    D310 d310_no_template: Outside,
+    D311 d311_unknown_role: Outside,
+    D312 d312_reward_unresolvable: Outside,
+    D313 d313_reward_never_positive: Outside,
+    D314 d314_too_few_rows: Outside,
+    D315 d315_no_checkpoint: Outside,
+    D318 d318_end_inside_response: Outside,
+    D319 d319_end_not_known: Outside,
+    D320 d320_token_without_embedding: Outside,
+    E001 e001_syntax: Compiler,
+    E010 e010_unknown_name: Compiler,
+    E011 e011_duplicate_name: Compiler,
+    E012 e012_unknown_param: Compiler,
+    E013 e013_bad_value: Compiler,
+    E014 e014_cycle: Compiler,
+    E015 e015_too_large: Compiler,
+    E016 e016_wrong_arguments: Compiler,
+    E017 e017_wrong_type: Compiler,
+    E018 e018_bad_option: Compiler,
+    E019 e019_missing_param: Compiler,
+    E020 e020_unnamed_call: Compiler,
+    E021 e021_trained_twice: Compiler,
+    E022 e022_nothing_to_minimize: Compiler,
+    E023 e023_read_after_training: Compiler,
+    E024 e024_not_linear_over_rows: Graph(check),
+    E025 e025_misplaced: Compiler,
+    E026 e026_no_optimizer: Compiler,
+    E030 e030_no_such_axis: Compiler,
+    E031 e031_ragged_mismatch: Compiler,
+    E032 e032_not_a_scalar: Compiler,
+    E033 e033_wrong_model: Compiler,
+    E034 e034_reward_signature: Compiler,
+    E035 e035_tokens_remain: Compiler,
+    E036 e036_wrong_kind_of_axis: Compiler,
+    E037 e037_axis_bracket: Compiler,
+    E040 e040_import: Compiler,
+    E041 e041_bad_regex: Compiler,
+    E090 e090_not_run_yet: Outside,
+    L001 l001_unused_binding: Compiler,
+    L002 l002_unused_param: Compiler,
+    L003 l003_unused_model: Compiler,
+    L004 l004_shadowed_name: Compiler,
+    L005 l005_shadowed_builtin: Compiler,
+    L006 l006_constant_metric: Graph(check),
+    L007 l007_unexplained_allow: Compiler,
+    L008 l008_useless_allow: Compiler,
+    L009 l009_undocumented_param: Graph(check),
+    L010 l010_bare_constant: Compiler,
+    L011 l011_unchanging_state: Compiler,
+    L012 l012_impossible_case: Compiler,
+    M101 m101_unanchored_policy: Graph(check),
+    M102 m102_version_mixup: Graph(check),
+    M103 m103_temperature_mismatch: Graph(check),
+    M104 m104_truncated_sampling: Graph(check),
+    M105 m105_live_advantage: Graph(check),
+    M106 m106_loss_ignores_model: Graph(check),
+    M107 m107_frozen_trained: Compiler,
+    M108 m108_group_of_one: Graph(check),
+    M109 m109_unguarded_division: Graph(check),
+    M110 m110_indivisible_batch: Compiler,
+    M111 m111_stale_ratio: Graph(check),
+    M112 m112_length_weighted_loss: Graph(check),
+    M113 m113_unscaled_sum: Graph(check),
+    M114 m114_kl_direction: Graph(check),
+    M115 m115_self_reference: Graph(check),
+    M116 m116_critic_target_live: Graph(check),
+    M117 m117_noisy_eval: Graph(check),
+    M118 m118_train_test_overlap: GraphAndData(check),
+    M119 m119_context_overflow: Outside,
+    M120 m120_tokenizer_mismatch: Outside,
+    M121 m121_unused_reward: Graph(check),
+    M122 m122_unbounded_reward: Graph(check),
+    M123 m123_reward_into_token_axis: Graph(check),
+    M124 m124_large_step: Graph(check),
+    M125 m125_objective_sign: Graph(check),
+    M126 m126_dead_term: Graph(check),
+    M127 m127_kl_sign: Graph(check),
+    M128 m128_preference_sides: Graph(check),
+    M129 m129_loose_clip: Graph(check),
+    M130 m130_baseline_across_prompts: Graph(check),
+    M131 m131_template_mismatch: Graph(check),
+    M132 m132_prompt_in_response: Graph(check),
+    P201 p201_out_of_memory: Outside,
+    P202 p202_heads_not_divisible: Outside,
+    P203 p203_kv_heads_replicated: Outside,
+    P204 p204_uneven_stages: Outside,
+    P205 p205_mesh_conflict: Plan(check),
+    P206 p206_no_such_gpu: Plan(check),
+    P207 p207_tp_across_nodes: Plan(check),
+    P208 p208_idle_mesh: Outside,
+    P209 p209_realloc_heavy: Outside,
+    P210 p210_indivisible_dp: Plan(check),
+    P211 p211_kv_too_small: Outside,
+    P212 p212_stale_plan: Outside,
+    P213 p213_offload_on_path: Outside,
+    P214 p214_unknown_call: Plan(check),
+    P215 p215_schedule_changes_math: Compiler,
+    P216 p216_reward_bound: Outside,
+    P217 p217_layout_mismatch: Plan(check),
+    P218 p218_indivisible_experts: Outside,
+    P219 p219_idle_setting: Plan(check),
+    R401 r401_not_finite: Outside,
+    R402 r402_rank_lost: Outside,
+    R403 r403_reward_failed: Outside,
+    R404 r404_ratio_drift: Outside,
+    R405 r405_nothing_learnt: Outside,
+}
+
+/// A diagnostic code with its explanation.
+pub struct Rule {
+    pub code: &'static str,
+    /// The page's file in this folder.
+    pub file: &'static str,
+    /// Markdown, beginning with `# CODE: name`.
+    pub page: &'static str,
+    stage: Stage,
+}
+
+/// Who reports a code.
+enum Stage {
+    /// The parser or `sema`, where the meaning breaks down.
+    Compiler,
+    Graph(Check),
+    /// Also runs for a plan in a file of its own.
+    Plan(Check),
+    /// The data checks find more of the same.
+    GraphAndData(Check),
+    /// Another crate, since it needs data, checkpoints, devices or a run.
+    Outside,
+}
+
+type Check = fn(&Analysis) -> Vec<Diagnostic>;
+
+impl Rule {
+    /// The rule with this code or name, in any case.
+    pub fn find(word: &str) -> Option<&'static Rule> {
+        let by_code = RULES.iter().find(|r| r.code.eq_ignore_ascii_case(word));
+        by_code.or_else(|| RULES.iter().find(|r| r.name().eq_ignore_ascii_case(word)))
+    }
+
+    /// As in `ragged-mismatch`.
+    pub fn name(&self) -> &'static str {
+        let title = self.page.lines().next().unwrap_or_default();
+        title.split_once(": ").map_or(title, |(_, name)| name)
+    }
+
+    /// Whether the program's text alone can show it.
+    pub fn is_static(&self) -> bool {
+        !matches!(self.stage, Stage::Outside)
+    }
+
+    /// Whether it may still be reported after compiling, so that an `allow` is not known to be useless.
+    fn is_reported_later(&self) -> bool {
+        matches!(self.stage, Stage::Outside | Stage::GraphAndData(_))
+    }
+}
 
 /// Every rule over a graph, in the order of their codes.
 pub(crate) fn check(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
-    let facts = Facts::new(graph, sources);
-    let rules: [fn(&Facts) -> Vec<Diagnostic>; 31] = [
-        e024::check,
-        l006::check,
-        l009::check,
-        m101::check,
-        m102::check,
-        m103::check,
-        m104::check,
-        m105::check,
-        m106::check,
-        m108::check,
-        m109::check,
-        m111::check,
-        m112::check,
-        m113::check,
-        m114::check,
-        m115::check,
-        m116::check,
-        m117::check,
-        m118::check,
-        m121::check,
-        m122::check,
-        m123::check,
-        m124::check,
-        m125::check,
-        m126::check,
-        m127::check,
-        m128::check,
-        m129::check,
-        m130::check,
-        m131::check,
-        m132::check,
-    ];
-    let mut found: Vec<Diagnostic> = rules.iter().flat_map(|rule| rule(&facts)).collect();
-    found.extend(of_plan(&facts));
+    let analysis = Analysis::new(graph, sources);
+    let found = RULES.iter().flat_map(|rule| match rule.stage {
+        Stage::Graph(check) | Stage::GraphAndData(check) | Stage::Plan(check) => check(&analysis),
+        Stage::Compiler | Stage::Outside => vec![],
+    });
+    let mut found: Vec<Diagnostic> = found.collect();
     // A ratio that is wrong holds nothing; once it is mended it may.
     let broken =
         |d: &Diagnostic| matches!(d.code.as_str(), "E024" | "M102" | "M103" | "M105" | "M106");
@@ -111,18 +258,10 @@ pub(crate) fn check(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
 
 /// The rules over the plan of a graph alone.
 pub(crate) fn check_plan(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
-    of_plan(&Facts::new(graph, sources))
-}
-
-fn of_plan(facts: &Facts) -> Vec<Diagnostic> {
-    let rules: [fn(&Facts) -> Vec<Diagnostic>; 7] = [
-        p205::check,
-        p206::check,
-        p207::check,
-        p210::check,
-        p214::check,
-        p217::check,
-        p219::check,
-    ];
-    rules.iter().flat_map(|rule| rule(facts)).collect()
+    let analysis = Analysis::new(graph, sources);
+    let found = RULES.iter().flat_map(|rule| match rule.stage {
+        Stage::Plan(check) => check(&analysis),
+        _ => vec![],
+    });
+    found.collect()
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use super::facts::Facts;
+use super::analysis::Analysis;
 use crate::graph::{AxisSize, Binary, Const, Elem, ExprRef, Op, Reduce, Train, Unary};
 
 /// Which way a loss moves with a part of it.
@@ -39,11 +39,11 @@ pub(super) struct Signs {
 }
 
 impl Signs {
-    pub(super) fn new(facts: &Facts, train: &Train) -> Self {
-        let live = facts.live(train, false);
-        let ranges = ranges(facts);
+    pub(super) fn new(analysis: &Analysis, train: &Train) -> Self {
+        let live = analysis.live(train, false);
+        let ranges = ranges(analysis);
         let walk = Walk {
-            facts,
+            analysis,
             live: &live,
             ranges: &ranges,
         };
@@ -73,7 +73,7 @@ struct Range {
 }
 
 struct Walk<'w> {
-    facts: &'w Facts<'w>,
+    analysis: &'w Analysis<'w>,
     live: &'w [bool],
     ranges: &'w [Range],
 }
@@ -106,15 +106,15 @@ impl Walk<'_> {
     /// The operands that an expression moves with, and which way.
     fn operands(&self, e: ExprRef) -> Vec<(ExprRef, Sign)> {
         use Sign::{Minus, Plus, Unknown};
-        let expr = self.facts.graph.expr(e);
+        let expr = self.analysis.graph.expr(e);
         let args = &expr.args[..];
         // A distance moves with neither of the two.
-        if self.facts.kl(e).is_some() {
+        if self.analysis.kl(e).is_some() {
             return vec![];
         }
         match (&expr.op, args) {
             (Op::Value(v), _) => {
-                let bound = self.facts.definition(*v);
+                let bound = self.analysis.definition(*v);
                 bound.into_iter().map(|d| (d, Plus)).collect()
             }
             (Op::Binary(Binary::Add | Binary::Min | Binary::Max), [a, b]) => {
@@ -191,7 +191,7 @@ impl Walk<'_> {
     /// The constant that weighs a live log-probability or a live ratio in a product, and which way it
     /// pushes: a log-probability below 0 is still to rise with a positive weight.
     fn weight(&self, e: ExprRef) -> Option<(ExprRef, Sign)> {
-        let expr = self.facts.graph.expr(e);
+        let expr = self.analysis.graph.expr(e);
         let (Op::Binary(Binary::Mul), [a, b]) = (&expr.op, &expr.args[..]) else {
             return None;
         };
@@ -204,10 +204,10 @@ impl Walk<'_> {
     }
 
     fn pushes(&self, x: ExprRef) -> Option<Sign> {
-        if self.facts.logp(x).is_some() || self.facts.ratio(x).is_some() {
+        if self.analysis.logp(x).is_some() || self.analysis.ratio(x).is_some() {
             return Some(Sign::Plus);
         }
-        let expr = self.facts.graph.expr(x);
+        let expr = self.analysis.graph.expr(x);
         let negated = matches!(expr.op, Op::Unary(Unary::Neg));
         (negated && self.pushes(expr.args[0]).is_some()).then_some(Sign::Minus)
     }
@@ -221,9 +221,9 @@ impl Walk<'_> {
         if whole == part || depth == 0 {
             return whole == part;
         }
-        let expr = self.facts.graph.expr(whole);
+        let expr = self.analysis.graph.expr(whole);
         let bound = match expr.op {
-            Op::Value(v) => self.facts.definition(v),
+            Op::Value(v) => self.analysis.definition(v),
             _ => None,
         };
         let mut below = expr.args.iter().copied().chain(bound);
@@ -232,7 +232,7 @@ impl Walk<'_> {
 
     /// What `(m - 1)^2` draws towards 1 from 0, and which way the square moves with it there.
     fn aim(&self, x: ExprRef) -> Option<(ExprRef, Sign)> {
-        let expr = self.facts.graph.expr(x);
+        let expr = self.analysis.graph.expr(x);
         let [m, at] = expr.args[..] else { return None };
         let above = self.ranges[at.0 as usize].known? > 0.0;
         match expr.op {
@@ -244,14 +244,14 @@ impl Walk<'_> {
 }
 
 /// What is known of every expression; operands precede their users.
-fn ranges(facts: &Facts) -> Vec<Range> {
-    let mut ranges: Vec<Range> = Vec::with_capacity(facts.graph.exprs.len());
-    for i in 0..facts.graph.exprs.len() {
+fn ranges(analysis: &Analysis) -> Vec<Range> {
+    let mut ranges: Vec<Range> = Vec::with_capacity(analysis.graph.exprs.len());
+    for i in 0..analysis.graph.exprs.len() {
         let e = ExprRef(i as u32);
-        let known = known(facts, &ranges, e);
+        let known = known(analysis, &ranges, e);
         let never_negative = match known {
             Some(v) => v >= 0.0,
-            None => never_negative(facts, &ranges, e),
+            None => never_negative(analysis, &ranges, e),
         };
         ranges.push(Range {
             known,
@@ -261,8 +261,8 @@ fn ranges(facts: &Facts) -> Vec<Range> {
     ranges
 }
 
-fn known(facts: &Facts, ranges: &[Range], e: ExprRef) -> Option<f64> {
-    let expr = facts.graph.expr(e);
+fn known(analysis: &Analysis, ranges: &[Range], e: ExprRef) -> Option<f64> {
+    let expr = analysis.graph.expr(e);
     let arg = |i: usize| ranges[expr.args[i].0 as usize].known;
     match &expr.op {
         Op::Number(v) => Some(*v),
@@ -279,7 +279,7 @@ fn known(facts: &Facts, ranges: &[Range], e: ExprRef) -> Option<f64> {
             ..
         } => axes
             .iter()
-            .try_fold(arg(0)?, |sum, a| match facts.graph.axis(*a).size {
+            .try_fold(arg(0)?, |sum, a| match analysis.graph.axis(*a).size {
                 AxisSize::Fixed(n) => Some(sum * n as f64),
                 _ => None,
             }),
@@ -287,8 +287,8 @@ fn known(facts: &Facts, ranges: &[Range], e: ExprRef) -> Option<f64> {
     }
 }
 
-fn never_negative(facts: &Facts, ranges: &[Range], e: ExprRef) -> bool {
-    let expr = facts.graph.expr(e);
+fn never_negative(analysis: &Analysis, ranges: &[Range], e: ExprRef) -> bool {
+    let expr = analysis.graph.expr(e);
     let is = |i: usize| {
         let arg = expr.args.get(i);
         arg.is_some_and(|a| ranges[a.0 as usize].never_negative)
@@ -297,13 +297,13 @@ fn never_negative(facts: &Facts, ranges: &[Range], e: ExprRef) -> bool {
         _ if expr.ty.elem == Elem::Bool => true,
         Op::Len(_) | Op::Index(_) | Op::Iteration | Op::Iterations => true,
         // The weight of a penalty starts above 0 and stays there.
-        Op::State(s) => match facts.graph.states[s.0 as usize].init {
+        Op::State(s) => match analysis.graph.states[s.0 as usize].init {
             Const::Float(v) => v > 0.0,
             Const::Int(v) => v > 0,
             _ => false,
         },
         Op::Value(v) => {
-            let bound = facts.definition(*v);
+            let bound = analysis.definition(*v);
             bound.is_some_and(|d| ranges.get(d.0 as usize).is_some_and(|r| r.never_negative))
         }
         Op::Unary(Unary::Exp | Unary::Abs | Unary::Sqrt) => true,

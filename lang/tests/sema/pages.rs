@@ -1,10 +1,9 @@
 //! Every page's examples do what the page says.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use rlhf_lang::diag::Level;
-use rlhf_lang::lint::{codes, explain};
+use rlhf_lang::lint::{RULES, Rule};
 
 use super::{check, messages, program};
 
@@ -41,8 +40,7 @@ fn example(block: &str) -> Example<'_> {
 #[test]
 fn every_failing_example_has_its_code() {
     let mut wrong = String::new();
-    for code in codes() {
-        let page = explain(code).expect("listed codes have pages");
+    for &Rule { code, page, .. } in RULES.iter().filter(|rule| rule.is_static()) {
         for (block, overrides) in examples(page, "Fails") {
             let compiled = check(&program(block), &overrides);
             let fires = compiled.diagnostics.iter().any(|d| d.code == code);
@@ -64,8 +62,7 @@ fn every_failing_example_has_its_code() {
 #[test]
 fn every_passing_example_is_clean() {
     let mut wrong = String::new();
-    for code in codes() {
-        let page = explain(code).expect("listed codes have pages");
+    for &Rule { code, page, .. } in RULES.iter().filter(|rule| rule.is_static()) {
         for (block, overrides) in examples(page, "Passes") {
             let compiled = check(&program(block), &overrides);
             let found: Vec<_> = compiled
@@ -90,38 +87,48 @@ fn every_passing_example_is_clean() {
 }
 
 #[test]
-fn every_code_in_the_sources_has_a_page() {
-    let mut used = BTreeSet::new();
-    collect(
-        &Path::new(env!("CARGO_MANIFEST_DIR")).join("src"),
-        &mut used,
+fn every_file_of_a_rule_is_in_the_table_under_its_code_and_name() {
+    assert!(
+        RULES.is_sorted_by(|a, b| a.code < b.code),
+        "codes are in order"
     );
-    // Their pages are the command line's; `allow` knows them.
-    let elsewhere = [
-        "M119", "M120", "P201", "P202", "P203", "P204", "P208", "P209", "P211", "P213", "P218",
-    ];
-    used.retain(|code| !elsewhere.contains(&code.as_str()));
-    let known: BTreeSet<String> = codes().map(str::to_string).collect();
-    assert_eq!(used, known, "codes in the sources, codes with pages");
+    for rule in RULES {
+        assert!(
+            rule.page.starts_with(&format!("# {}: ", rule.code)),
+            "{}",
+            rule.file
+        );
+        let name = rule.name().replace('-', "_");
+        assert_eq!(rule.file, format!("{}_{name}.md", rule.code.to_lowercase()));
+    }
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/lint");
+    for entry in std::fs::read_dir(folder).expect("the rules are there") {
+        let file = entry.expect("an entry").file_name().display().to_string();
+        let is_listed = RULES.iter().any(|r| r.file == file.replace(".rs", ".md"));
+        assert!(
+            is_listed || !file.as_bytes()[1].is_ascii_digit(),
+            "{file} needs a line in `rules!` of lang/src/lint/mod.rs"
+        );
+    }
 }
 
-fn collect(folder: &Path, used: &mut BTreeSet<String>) {
-    for entry in std::fs::read_dir(folder).expect("the crate has sources") {
-        let path = entry.expect("an entry").path();
-        if path.is_dir() {
-            collect(&path, used);
-        } else if path.extension().is_some_and(|e| e == "rs")
-            && path.file_name().is_some_and(|n| n != "pages.rs")
-        {
-            let text = std::fs::read_to_string(&path).expect("sources are text");
-            for quoted in text.split('"') {
-                let code = quoted.len() == 4
-                    && quoted.starts_with(['E', 'L', 'M', 'P'])
-                    && quoted[1..].bytes().all(|b| b.is_ascii_digit());
-                if code {
-                    used.insert(quoted.to_string());
-                }
-            }
-        }
+#[test]
+fn allowing_what_is_reported_after_compiling_is_not_called_useless() {
+    for (code, is_useless) in [
+        ("P216", false),
+        ("D303", false),
+        ("M118", false),
+        ("M109", true),
+        ("D999", true),
+    ] {
+        let compiled = check(
+            &program(&format!("// allow({code}): known\nlog spread: std(r)\n")),
+            &[],
+        );
+        assert_eq!(
+            compiled.diagnostics.iter().any(|d| d.code == "L008"),
+            is_useless,
+            "{code}"
+        );
     }
 }

@@ -1,10 +1,10 @@
 //! The manual names every code, every built-in name, every function of the standard library and no
 //! command or flag that does not exist; its links lead somewhere.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use rlhf_lang::lint::{codes, explain};
+use rlhf_lang::lint::RULES;
 use rlhf_lang::reference::{Chapter, entries};
 use rlhf_lang::syntax::ast::ItemKind;
 use rlhf_lang::{source::FileId, syntax::parse};
@@ -37,50 +37,17 @@ fn written(name: &str, text: &str) {
 
 #[test]
 fn the_table_of_codes_is_that_of_the_pages() {
-    let mut pages = BTreeMap::new();
-    for code in codes() {
-        let page = explain(code).expect("listed codes have pages");
-        let file = format!("lang/src/lint/{}.md", code.to_lowercase());
-        pages.insert(code.to_string(), (file, page.to_string()));
-    }
-    // What the language alone cannot give: data, memory, ranks.
-    others(Path::new("interpreter"), &mut pages);
     let mut table = String::from("\n| code | name | |\n|---|---|---|\n");
-    for (code, (file, page)) in pages {
-        let mut lines = page.lines().filter(|l| !l.is_empty());
-        let title = lines.next().unwrap_or_default();
-        let name = title.split_once(": ").map_or(title, |(_, name)| name);
+    for rule in RULES {
+        let (code, file, name) = (rule.code, rule.file, rule.name());
+        let mut lines = rule.page.lines().skip(1).filter(|l| !l.is_empty());
         let text = lines.next().unwrap_or_default();
         let first = text.split_inclusive(". ").next().unwrap_or(text).trim_end();
         let first = first.replace('|', "\\|");
-        table += &format!("| [{code}](../../{file}) | {name} | {first} |\n");
+        table += &format!("| [{code}](../../lang/src/lint/{file}) | {name} | {first} |\n");
     }
     table.push('\n');
     written("codes", &table);
-}
-
-/// Pages of codes in a folder and those below it, by code.
-fn others(folder: &Path, pages: &mut BTreeMap<String, (String, String)>) {
-    let entries = std::fs::read_dir(root().join(folder)).expect("rooms are folders");
-    for entry in entries {
-        let name = entry
-            .expect("an entry")
-            .file_name()
-            .to_string_lossy()
-            .to_string();
-        let path = folder.join(&name);
-        if root().join(&path).is_dir() {
-            others(&path, pages);
-            continue;
-        }
-        let Some(code) = name.strip_suffix(".md").filter(|c| c.len() == 4) else {
-            continue;
-        };
-        if code[1..].bytes().all(|b| b.is_ascii_digit()) {
-            let file = path.to_string_lossy().replace('\\', "/");
-            pages.insert(code.to_uppercase(), (file.clone(), read(&file)));
-        }
-    }
 }
 
 #[test]

@@ -2,10 +2,11 @@
 
 use std::fmt::Write;
 
+use rlhf_lang::lint::{RULES, Rule};
+
 use crate::args::Explain;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
-use crate::pages;
 
 /// What the letter of a code says.
 const LETTERS: [(char, &str); 6] = [
@@ -24,15 +25,12 @@ pub fn explain(args: &Explain) -> Outcome<u8> {
         return Ok(0);
     };
     let code = code.trim();
-    let named = |c: &&str| pages::title(c).is_some_and(|t| t.eq_ignore_ascii_case(code));
-    let code = pages::codes().into_iter().find(named).unwrap_or(code);
-    if let Some(page) = pages::explain(code) {
-        output::out(&format!("{}\n", page.trim_end()));
+    if let Some(rule) = Rule::find(code) {
+        output::out(&format!("{}\n", rule.page.trim_end()));
         return Ok(0);
     }
-    let codes = pages::codes();
     let wanted = code.to_uppercase();
-    let near = crate::program::similar(&wanted, codes.iter().copied());
+    let near = crate::program::similar(&wanted, RULES.iter().map(|rule| rule.code));
     let near = near.map_or(String::new(), |near| {
         format!("a similar code is `{near}`; ")
     });
@@ -45,16 +43,10 @@ pub fn explain(args: &Explain) -> Outcome<u8> {
 fn list() -> String {
     let mut text = String::new();
     for (letter, meaning) in LETTERS {
-        let codes = pages::codes();
-        let of_letter: Vec<&&str> = codes.iter().filter(|c| c.starts_with(letter)).collect();
-        if of_letter.is_empty() {
-            continue;
-        }
         // Writing to a string cannot fail.
         let _ = writeln!(text, "{letter}  {meaning}");
-        for code in of_letter {
-            let title = pages::title(code).unwrap_or_default();
-            let _ = writeln!(text, "  {code}  {title}");
+        for rule in RULES.iter().filter(|rule| rule.code.starts_with(letter)) {
+            let _ = writeln!(text, "  {}  {}", rule.code, rule.name());
         }
         text.push('\n');
     }

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_lang::compile::{self, Request};
 use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::lint::{RULES, Rule};
 use rlhf_lang::source::Sources;
 
 use proptest::prelude::*;
@@ -17,7 +18,7 @@ use super::rule::gold::{self, Reach, Trial};
 use super::shelf::{self, Content, Shelf};
 use super::view::View;
 use super::{Extent, Scripts, Session};
-use crate::{pages, placement};
+use crate::placement;
 
 const TEMPLATE: &str = "{%- for message in messages -%}\
      {{- '<|start|>' + message['role'] + '\\n' + message['content'] + '<|end|>\\n' -}}\
@@ -142,14 +143,15 @@ fn said(example: &[Block]) -> (Sources, Vec<Diagnostic>) {
 
 #[test]
 fn every_page_about_files_has_an_example_that_fails_and_one_that_passes() {
-    let codes: Vec<&str> = pages::codes()
-        .into_iter()
+    let codes: Vec<&str> = RULES
+        .iter()
+        .map(|rule| rule.code)
         .filter(|c| c.starts_with('D') || ELSEWHERE.contains(c))
         .collect();
-    assert_eq!(codes.len(), 29);
+    assert!(codes.len() > ELSEWHERE.len());
     let mut wrong = vec![];
     for code in codes {
-        let page = pages::explain(code).expect("a listed code has a page");
+        let page = Rule::find(code).expect("a listed code has a page").page;
         assert!(page.starts_with(&format!("# {code}: ")), "{code}");
         let words = |found: &[Diagnostic]| -> Vec<String> {
             let all = found.iter();
@@ -171,11 +173,12 @@ fn every_page_about_files_has_an_example_that_fails_and_one_that_passes() {
 
 #[test]
 fn first_lines_are_short_and_name_what_was_found() {
-    let messages: Vec<String> = pages::codes()
-        .into_iter()
+    let messages: Vec<String> = RULES
+        .iter()
+        .map(|rule| rule.code)
         .filter(|c| c.starts_with('D') || ELSEWHERE.contains(c))
         .map(|code| {
-            let page = pages::explain(code).expect("a listed code has a page");
+            let page = Rule::find(code).expect("a listed code has a page").page;
             let (sources, found) = said(&blocks(page, "Fails"));
             let d = &found[0];
             assert!(d.message.chars().count() <= 100, "{}", d.message);

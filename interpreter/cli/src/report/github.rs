@@ -1,9 +1,8 @@
 //! Diagnostics as workflow commands, which a code host shows beside the lines of a change.
 
 use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::lint::Rule;
 use rlhf_lang::source::Sources;
-
-use crate::pages;
 
 /// `::error file=a.rlhf,line=2,…,title=E010 unknown-name::message`, one line.
 pub fn command(sources: &Sources, d: &Diagnostic) -> String {
@@ -23,7 +22,7 @@ pub fn command(sources: &Sources, d: &Diagnostic) -> String {
         properties.push(("endLine", end_line.to_string()));
         properties.push(("endColumn", end_column.to_string()));
     }
-    let title = match (d.code.as_str(), pages::title(&d.code)) {
+    let title = match (d.code.as_str(), Rule::find(&d.code).map(Rule::name)) {
         ("", _) => "rlhf".into(),
         (code, Some(title)) => format!("{code} {title}"),
         (code, None) => code.into(),

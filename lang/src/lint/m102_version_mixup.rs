@@ -1,0 +1,115 @@
+//! M102: an importance ratio whose denominator is not the policy that sampled the responses.
+
+use super::analysis::{Analysis, Logp};
+use crate::diag::Diagnostic;
+use crate::graph::{Binary, ExprRef, Op, Unary};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found = vec![];
+    for (train, _) in analysis.trains() {
+        let parts = analysis.parts(train.loss);
+        let live = Analysis::live_values(train);
+        for e in &parts {
+            let expr = analysis.graph.expr(*e);
+            if let Some((top, bottom)) = clipped_log(analysis, *e)
+                && live.contains(&top.value)
+                && analysis.samplers.contains_key(&bottom.rollout)
+            {
+                let (a, b) = (
+                    analysis.value_name(top.value),
+                    analysis.value_name(bottom.value),
+                );
+                let message = "a log-ratio is clipped around 1, as a ratio is".to_string();
+                found.push(
+                    Diagnostic::error("M102", analysis.home(expr.args[0]), message)
+                        .help(format!("the ratio is `exp({a} - {b})`")),
+                );
+                continue;
+            }
+            if !matches!(expr.op, Op::Unary(Unary::Exp)) {
+                continue;
+            }
+            let Some((top, bottom)) = analysis.log_ratio(expr.args[0]) else {
+                continue;
+            };
+            let Some(sampler) = analysis.samplers.get(&bottom.rollout) else {
+                continue;
+            };
+            let is_live = |v| live.contains(&v);
+            let own = top.model == *sampler && bottom.model == *sampler;
+            if own && !is_live(top.value) && is_live(bottom.value) && weighs(analysis, *e) {
+                let (a, b) = (
+                    analysis.value_name(top.value),
+                    analysis.value_name(bottom.value),
+                );
+                found.push(
+                    Diagnostic::error(
+                        "M102",
+                        analysis.home(*e),
+                        format!("this ratio is upside down: `{a}` is what was sampled, `{b}` is what is trained"),
+                    )
+                    .help(format!("an importance ratio is `exp({b} - {a})`")),
+                );
+                continue;
+            }
+            if bottom.model == *sampler || !weighs(analysis, *e) {
+                continue;
+            }
+            let (a, b) = (
+                analysis.model_name(top.model),
+                analysis.model_name(bottom.model),
+            );
+            let roll = &analysis.graph.rollout(bottom.rollout).name;
+            let what = if a == b {
+                format!("this ratio divides by `{b}`")
+            } else {
+                format!("this ratio divides `{a}` by `{b}`")
+            };
+            found.push(
+                Diagnostic::error(
+                    "M102",
+                    analysis.home(*e),
+                    format!("{what}; it needs the version that sampled `{roll}`"),
+                )
+                .label(
+                    analysis.graph.value(bottom.value).span,
+                    format!("scored by `{b}`"),
+                )
+                .help(format!(
+                    "an importance ratio divides by the sampling policy: `{roll}.logp`"
+                )),
+            );
+        }
+    }
+    found
+}
+
+/// The log-probabilities whose difference stands where `clamp(ratio, 0.8, 1.2)` has a ratio.
+fn clipped_log(analysis: &Analysis, e: ExprRef) -> Option<(Logp, Logp)> {
+    let expr = analysis.graph.expr(e);
+    let number = |i: usize| match analysis.graph.expr(expr.args[i]).op {
+        Op::Number(x) => Some(x),
+        _ => None,
+    };
+    if !matches!(expr.op, Op::Clamp) {
+        return None;
+    }
+    let (low, high) = (number(1)?, number(2)?);
+    let around_one = (0.0..1.0).contains(&low) && high > 1.0;
+    analysis.log_ratio(expr.args[0]).filter(|_| around_one)
+}
+
+/// Whether a ratio weighs something: it is a factor beside a value. Inside a KL it is only added.
+fn weighs(analysis: &Analysis, e: ExprRef) -> bool {
+    analysis.users[e.0 as usize].iter().any(|u| {
+        let user = analysis.graph.expr(*u);
+        match &user.op {
+            Op::Binary(Binary::Mul) => user
+                .args
+                .iter()
+                .any(|a| *a != e && !matches!(analysis.graph.expr(*a).op, Op::Number(_))),
+            Op::Clamp | Op::Stop | Op::Binary(Binary::Min | Binary::Max) => weighs(analysis, *u),
+            _ => false,
+        }
+    })
+}

@@ -1,0 +1,95 @@
+//! M105: the advantage depends on live values, so the gradient flows through it.
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::{Binary, ExprRef, Op, Unary};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found = vec![];
+    for (train, _) in analysis.trains() {
+        let live = analysis.live(train, false);
+        let is_live = |e: ExprRef| live[e.0 as usize];
+        let weight = |e: ExprRef| {
+            let direct = match analysis.graph.expr(e).op {
+                Op::Value(v) => analysis.logps.contains_key(&v),
+                _ => analysis.ratio(e).is_some(),
+            };
+            direct && is_live(e)
+        };
+        for e in analysis.parts(train.loss) {
+            let expr = analysis.graph.expr(e);
+            if !matches!(expr.op, Op::Binary(Binary::Mul)) {
+                continue;
+            }
+            let (a, b) = (expr.args[0], expr.args[1]);
+            let advantage = match (weight(a), weight(b)) {
+                (true, false) => b,
+                (false, true) => a,
+                _ => continue,
+            };
+            if !is_live(advantage) || !reads_a_reward(analysis, advantage) {
+                continue;
+            }
+            let values = Analysis::live_values(train);
+            let source = analysis.parts(advantage).into_iter().find_map(|p| {
+                match analysis.graph.expr(p).op {
+                    Op::Value(v) if values.contains(&v) => Some(v),
+                    _ => None,
+                }
+            });
+            let name = source.map_or("a live value", |v| analysis.value_name(v));
+            let factors = factors(analysis, advantage).into_iter();
+            let open: Vec<ExprRef> = factors.filter(|f| is_live(*f)).collect();
+            if let [weight] = open[..]
+                && !reads_a_reward(analysis, weight)
+            {
+                let message = format!(
+                    "this weight depends on `{name}`, so the gradient flows through it too"
+                );
+                let d = Diagnostic::error("M105", analysis.home(weight), message);
+                let text = analysis.quote(analysis.home(weight));
+                let stopped = match text.trim_matches('`') {
+                    "this" => "`stop(…)` around it".to_string(),
+                    text => format!("`stop({text})`"),
+                };
+                found.push(d.help(format!("{stopped} makes it a constant")));
+                break;
+            }
+            let at = analysis.home(advantage);
+            found.push(
+                Diagnostic::error(
+                    "M105",
+                    at,
+                    format!("this advantage depends on `{name}`, so the gradient flows through it"),
+                )
+                .help("`stop(…)` around it makes it a constant, and so does computing it outside `train`"),
+            );
+            break;
+        }
+    }
+    found
+}
+
+/// What a product is made of.
+fn factors(analysis: &Analysis, e: ExprRef) -> Vec<ExprRef> {
+    let expr = analysis.graph.expr(e);
+    match expr.op {
+        Op::Binary(Binary::Mul) | Op::Unary(Unary::Neg) => expr
+            .args
+            .iter()
+            .flat_map(|a| factors(analysis, *a))
+            .collect(),
+        _ => vec![e],
+    }
+}
+
+/// An expression of log-probabilities alone is an estimator, not an advantage.
+fn reads_a_reward(analysis: &Analysis, e: ExprRef) -> bool {
+    analysis
+        .parts(e)
+        .into_iter()
+        .any(|p| match analysis.graph.expr(p).op {
+            Op::Value(v) => !analysis.logps.contains_key(&v),
+            _ => false,
+        })
+}

@@ -1,0 +1,82 @@
+//! M106: a loss that does not depend on the model it trains.
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::{Binary, Expr, ExprRef, Op, Reduce, Train, Unary};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found = vec![];
+    for (train, span) in analysis.trains() {
+        if differentiable(analysis, train)[train.loss.0 as usize] {
+            continue;
+        }
+        let name = analysis.model_name(train.model);
+        let behind_stop = analysis.live(train, true)[train.loss.0 as usize];
+        let help = if analysis.live(train, false)[train.loss.0 as usize] {
+            over_itself(analysis, train, train.loss)
+                .unwrap_or_else(|| "a comparison, a count or a rounding has no gradient".into())
+        } else if behind_stop {
+            "everything live stands behind `stop`".to_string()
+        } else {
+            format!(
+                "inside `train {name}`, `logp({name}, roll)` and `entropy({name}, roll)` are live"
+            )
+        };
+        found.push(
+            Diagnostic::error(
+                "M106",
+                analysis.loss_place(train, span),
+                format!("this loss does not depend on `{name}`; every gradient is zero"),
+            )
+            .help(help),
+        );
+    }
+    found
+}
+
+/// For every expression, whether a gradient can flow through it to a live value.
+pub(super) fn differentiable(analysis: &Analysis, train: &Train) -> Vec<bool> {
+    let values = Analysis::live_values(train);
+    let mut open = vec![false; analysis.graph.exprs.len()];
+    for (i, e) in analysis.graph.exprs.iter().enumerate() {
+        open[i] = match &e.op {
+            Op::Value(v) => values.contains(v),
+            // x - x is 0 whatever x is.
+            Op::Binary(Binary::Sub) if e.args[0] == e.args[1] => false,
+            _ => carrying(e).iter().any(|a| open[a.0 as usize]),
+        };
+    }
+    open
+}
+
+/// What to do about a ratio of a model to itself, if there is one below `root`.
+pub(super) fn over_itself(analysis: &Analysis, train: &Train, root: ExprRef) -> Option<String> {
+    let live = Analysis::live_values(train);
+    analysis.parts(root).into_iter().find_map(|e| {
+        let expr = analysis.graph.expr(e);
+        let same = matches!(expr.op, Op::Binary(Binary::Sub)) && expr.args[0] == expr.args[1];
+        let lp = analysis.logp(*expr.args.first()?).filter(|_| same)?;
+        let (name, roll) = (analysis.value_name(lp.value), &analysis.graph.rollout(lp.rollout).name);
+        live.contains(&lp.value).then(|| {
+            format!("this divides `{name}` by itself, which is 1; an importance ratio is `exp({name} - {roll}.logp)`")
+        })
+    })
+}
+
+/// The operands that an operation has a derivative with respect to.
+fn carrying(e: &Expr) -> &[ExprRef] {
+    use {Binary as B, Unary as U};
+    match &e.op {
+        Op::Stop | Op::Len(_) | Op::Index(_) | Op::OnText(_) => &[],
+        Op::Unary(U::Not | U::Sign | U::Floor | U::Ceil | U::Round) => &[],
+        Op::Binary(B::Eq | B::Ne | B::Lt | B::Le | B::Gt | B::Ge | B::And | B::Or) => &[],
+        Op::Reduce {
+            op: Reduce::Any | Reduce::All | Reduce::Count | Reduce::Argmax,
+            ..
+        } => &[],
+        // The condition chooses, it does not carry.
+        Op::Select => &e.args[1..],
+        Op::Pick(_) => &e.args[..1],
+        _ => &e.args,
+    }
+}

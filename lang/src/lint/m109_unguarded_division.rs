@@ -1,0 +1,32 @@
+//! M109: division by a standard deviation that can be 0.
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::{Binary, ExprRef, Op, Reduce};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found = vec![];
+    for (i, expr) in analysis.graph.exprs.iter().enumerate() {
+        let Op::Binary(Binary::Div) = expr.op else {
+            continue;
+        };
+        let divisor = expr.args[1];
+        let Op::Reduce {
+            op: Reduce::Std | Reduce::Var,
+            ..
+        } = analysis.graph.expr(divisor).op
+        else {
+            continue;
+        };
+        let (at, by) = (analysis.home(ExprRef(i as u32)), analysis.home(divisor));
+        found.push(
+            Diagnostic::warning(
+                "M109",
+                at,
+                format!("{} is 0 when all entries are alike", analysis.quote(by)),
+            )
+            .help("add a small constant to the divisor, such as `+ 1e-4`"),
+        );
+    }
+    found
+}

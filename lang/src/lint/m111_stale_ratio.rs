@@ -1,0 +1,31 @@
+//! M111: several updates on one rollout without a limit on how far they may go.
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found = vec![];
+    for (train, span) in analysis.trains() {
+        let updates = analysis.updates(train);
+        let Some(pass) = analysis.weighed(train) else {
+            continue;
+        };
+        if updates < 2 || analysis.is_clipped(train) {
+            continue;
+        }
+        let roll = &analysis.graph.rollout(pass.rollout).name;
+        let name = analysis.model_name(train.model);
+        found.push(
+            Diagnostic::warning(
+                "M111",
+                analysis.named(span, name),
+                format!("{updates} updates reuse one rollout without clipping"),
+            )
+            .label(pass.span, format!("after the first update `{roll}` is no longer `{name}`'s own"))
+            .help(format!(
+                "`clipped(exp(lp - {roll}.logp), adv)` of std.ppo limits the change; without `minibatch:` and `epochs:` there is one update"
+            )),
+        );
+    }
+    found
+}

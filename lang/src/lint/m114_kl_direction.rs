@@ -1,0 +1,42 @@
+//! M114: a KL estimated from samples of the wrong model.
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::{Binary, ExprRef, Op};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found = vec![];
+    for i in 0..analysis.graph.exprs.len() {
+        let e = ExprRef(i as u32);
+        // A square is the same both ways.
+        if matches!(analysis.graph.expr(e).op, Op::Binary(Binary::Pow)) {
+            continue;
+        }
+        let Some((p, q)) = analysis.kl(e) else {
+            continue;
+        };
+        let Some(sampler) = analysis.samplers.get(&p.rollout) else {
+            continue;
+        };
+        if p.model == *sampler || q.model != *sampler || p.rollout != q.rollout {
+            continue;
+        }
+        let (a, b) = (analysis.value_name(p.value), analysis.value_name(q.value));
+        let (of, is) = (analysis.model_name(p.model), analysis.model_name(*sampler));
+        found.push(
+            Diagnostic::warning(
+                "M114",
+                analysis.home(e),
+                format!("this estimates a KL from samples of `{of}`, but the samples are `{is}`'s"),
+            )
+            .label(
+                analysis.graph.value(p.value).span,
+                format!("`{a}`: scored by `{of}`"),
+            )
+            .help(format!(
+                "swap the arguments: `k3({b}, {a})`, the sampling model first"
+            )),
+        );
+    }
+    found
+}

@@ -1,0 +1,64 @@
+//! M115: a KL between a model and itself.
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use std::collections::BTreeSet;
+
+use crate::graph::{ExprRef, ValueId};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found: Vec<Diagnostic> = vec![];
+    let live: BTreeSet<ValueId> = analysis
+        .trains()
+        .flat_map(|(t, _)| Analysis::live_values(t))
+        .collect();
+    let mut losses: BTreeSet<ExprRef> = BTreeSet::new();
+    // After the first of several updates a policy differs from what it was: such a KL holds it there.
+    for (train, _) in analysis.trains().filter(|(t, _)| analysis.updates(t) == 1) {
+        losses.extend(analysis.parts(train.loss));
+    }
+    for i in 0..analysis.graph.exprs.len() {
+        let e = ExprRef(i as u32);
+        let pair = analysis.kl(e).filter(|_| losses.contains(&e));
+        let Some((p, q)) = pair else {
+            continue;
+        };
+        if p.model != q.model || p.rollout != q.rollout || p.temperature != q.temperature {
+            continue;
+        }
+        // What was sampled is no reference that someone declared.
+        if analysis.is_sampled(p.value) || analysis.is_sampled(q.value) {
+            continue;
+        }
+        // Of the two, the one that stands for a reference.
+        let reference = match live.contains(&q.value) {
+            true => p,
+            false => q,
+        };
+        let (name, model) = (
+            analysis.value_name(reference.value),
+            analysis.model_name(p.model),
+        );
+        let at = analysis.graph.value(reference.value).span;
+        if found
+            .iter()
+            .any(|d| d.labels.get(1).is_some_and(|l| l.span == at))
+        {
+            continue;
+        }
+        found.push(
+            Diagnostic::warning(
+                "M115",
+                analysis.home(e),
+                format!(
+                    "`{name}` is scored by `{model}` itself; this KL starts at 0 and stays there"
+                ),
+            )
+            .label(at, format!("scored by `{model}`"))
+            .help(format!(
+                "a reference has weights of its own: `model ref = frozen({model})`"
+            )),
+        );
+    }
+    found
+}

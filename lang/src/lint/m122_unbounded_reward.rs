@@ -1,0 +1,41 @@
+//! M122: an external reward that may hang or fail.
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found = vec![];
+    for reward in &analysis.graph.rewards {
+        let (missing, then, fix, means) = match (reward.timeout, reward.otherwise) {
+            (Some(_), Some(_)) => continue,
+            (None, None) => (
+                "`timeout` and no `otherwise`",
+                "one call that hangs or fails stops the run",
+                "timeout: 10, otherwise: 0",
+                "seconds a call may take, and the number that stands for a failed one",
+            ),
+            (None, Some(_)) => (
+                "`timeout`",
+                "one call that hangs stops the run",
+                "timeout: 10",
+                "seconds a call may take",
+            ),
+            (Some(_), None) => (
+                "`otherwise`",
+                "one call that fails stops the run",
+                "otherwise: 0",
+                "the number that stands for a failed call",
+            ),
+        };
+        let name = &reward.name;
+        found.push(
+            Diagnostic::warning(
+                "M122",
+                reward.span,
+                format!("`{name}` has no {missing}; {then}"),
+            )
+            .help(format!("add `{fix}`: {means}")),
+        );
+    }
+    found
+}

@@ -1,0 +1,82 @@
+//! M123: a number a response that is added at every token before a sum along the tokens.
+
+use std::collections::BTreeSet;
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::{Binary, ExprRef, Op, Unary};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let graph = analysis.graph;
+    let mut found: Vec<Diagnostic> = vec![];
+    for (i, expr) in graph.exprs.iter().enumerate() {
+        let Op::SuffixSum(axis) = expr.op else {
+            continue;
+        };
+        for term in terms_of(analysis, expr.args[0]) {
+            let ty = &graph.expr(term).ty;
+            if ty.axes.is_empty() || ty.axes.contains(&axis) {
+                continue;
+            }
+            let reward = analysis
+                .origins(term)
+                .into_iter()
+                .any(|v| analysis.is_reward(v));
+            if !reward {
+                continue;
+            }
+            // Where the sum names it rather than where it is bound.
+            let whole = analysis.home(ExprRef(i as u32));
+            let named = match graph.expr(term).op {
+                Op::Value(v) => analysis.word(whole, analysis.value_name(v)),
+                _ => None,
+            };
+            let at = named.unwrap_or_else(|| analysis.home(term));
+            if found.iter().any(|d| d.span() == Some(at)) {
+                continue;
+            }
+            let (what, t) = (analysis.quote(at), &graph.axis(axis).name);
+            let x = what.trim_matches('`');
+            found.push(
+                Diagnostic::warning("M123", at, format!("{what} counts at every token of `{t}`"))
+                    .help(format!(
+                        "for a reward at the end of the response: `at_last({x}, {t})`"
+                    )),
+            );
+        }
+    }
+    found
+}
+
+/// What a sum adds up, through the values that it reads; a shared part is met once.
+fn terms_of(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
+    let (mut terms, mut seen, mut open) = (BTreeSet::new(), BTreeSet::new(), vec![root]);
+    while let Some(e) = open.pop() {
+        if !seen.insert(e) {
+            continue;
+        }
+        let expr = analysis.graph.expr(e);
+        let defined = match &expr.op {
+            Op::Value(v) => analysis
+                .definition(*v)
+                .filter(|inner| is_sum(analysis, *inner)),
+            _ => None,
+        };
+        match (defined, is_sum(analysis, e)) {
+            (Some(inner), _) => open.push(inner),
+            (None, true) => open.extend(&expr.args),
+            (None, false) => {
+                terms.insert(e);
+            }
+        }
+    }
+    terms
+}
+
+fn is_sum(analysis: &Analysis, e: ExprRef) -> bool {
+    let op = &analysis.graph.expr(e).op;
+    matches!(
+        op,
+        Op::Binary(Binary::Add | Binary::Sub) | Op::Unary(Unary::Neg)
+    )
+}

@@ -1,0 +1,57 @@
+//! M125: a loss that grows with what it should raise.
+
+use super::analysis::Analysis;
+use super::signs::{Sign, Signs};
+use crate::diag::Diagnostic;
+use crate::graph::{Binary, ExprRef, Op};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found = vec![];
+    for (train, _) in analysis.trains() {
+        let signs = Signs::new(analysis, train);
+        // A weight that is the negative of an advantage belongs in a loss with a plus.
+        let rewarded = signs.weights.iter().any(|(e, sign)| {
+            let value = match analysis.graph.expr(*e).op {
+                Op::Value(v) => analysis.is_reward(v),
+                _ => false,
+            };
+            value && *sign == Sign::Minus
+        });
+        let wrong = signs
+            .loss
+            .iter()
+            .find(|(e, sign)| **sign == Sign::Plus && is_objective(analysis, **e, &signs.live));
+        let Some((e, _)) = wrong.filter(|_| !rewarded) else {
+            continue;
+        };
+        found.push(
+            Diagnostic::warning(
+                "M125",
+                analysis.home(*e),
+                "this loss grows with ratio · advantage, so minimizing it lowers the reward",
+            )
+            .help("an objective to raise is subtracted: `minimize -mean(…)`"),
+        );
+    }
+    found
+}
+
+/// A live ratio over the sampler, with its limits, times a constant that a reward goes into.
+fn is_objective(analysis: &Analysis, e: ExprRef, live: &[bool]) -> bool {
+    let expr = analysis.graph.expr(e);
+    let (Op::Binary(Binary::Mul), [a, b]) = (&expr.op, &expr.args[..]) else {
+        return false;
+    };
+    let is_ratio = |x: ExprRef| {
+        live[x.0 as usize]
+            && analysis.ratio(x).is_some_and(|(top, bottom)| {
+                let sampled = analysis.samplers.get(&bottom.rollout) == Some(&bottom.model);
+                top.rollout == bottom.rollout && sampled
+            })
+    };
+    let rewarded = |x: ExprRef| {
+        let mut origins = analysis.origins(x).into_iter();
+        !live[x.0 as usize] && origins.any(|v| analysis.is_reward(v))
+    };
+    (is_ratio(*a) && rewarded(*b)) || (is_ratio(*b) && rewarded(*a))
+}

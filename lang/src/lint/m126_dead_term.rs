@@ -1,0 +1,109 @@
+//! M126: a part of a loss that has no gradient.
+
+use std::collections::BTreeSet;
+
+use super::analysis::Analysis;
+use super::m106_loss_ignores_model::{differentiable, over_itself};
+use crate::diag::Diagnostic;
+use crate::graph::{Binary, ExprRef, Op, Reduce, Train, Unary};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found = vec![];
+    for (train, _) in analysis.trains() {
+        let open = differentiable(analysis, train);
+        // A loss without any gradient is M106's.
+        if !open[train.loss.0 as usize] {
+            continue;
+        }
+        for term in terms(analysis, train.loss) {
+            let counts = is_penalty(analysis, term) || is_surrogate(analysis, train, term);
+            if open[term.0 as usize] || !counts {
+                continue;
+            }
+            let at = analysis.home(term);
+            let name = analysis.model_name(train.model);
+            let quoted = analysis.quote(at);
+            let what = match quoted.len() {
+                ..=32 => quoted.as_str(),
+                _ => "this",
+            };
+            found.push(
+                Diagnostic::warning(
+                    "M126",
+                    at,
+                    format!(
+                        "{what} does not depend on `{name}` as it is trained: it has no gradient"
+                    ),
+                )
+                .help(help(analysis, train, term)),
+            );
+            break;
+        }
+    }
+    found
+}
+
+fn help(analysis: &Analysis, train: &Train, term: ExprRef) -> String {
+    let name = analysis.model_name(train.model);
+    let stopped = || {
+        let behind = analysis.live(train, true)[term.0 as usize];
+        behind.then(|| {
+            "`stop(…)` makes a constant of what is live; without it the gradient flows".into()
+        })
+    };
+    let itself = over_itself(analysis, train, term);
+    itself.or_else(stopped).unwrap_or_else(|| {
+        format!(
+            "inside `train {name}`, `logp({name}, …)` is live; what is computed above is a constant"
+        )
+    })
+}
+
+/// A distance that a loss would make smaller. Single values, such as a reference inside a KL, are none.
+fn is_penalty(analysis: &Analysis, term: ExprRef) -> bool {
+    analysis.parts(term).into_iter().any(|e| {
+        let square = matches!(analysis.graph.expr(e).op, Op::Binary(Binary::Pow));
+        let of_values = || !analysis.values_in(e).is_empty();
+        analysis.kl(e).is_some() || (square && of_values())
+    })
+}
+
+/// A ratio of the trained model's log-probabilities that a gradient was to flow through.
+fn is_surrogate(analysis: &Analysis, train: &Train, term: ExprRef) -> bool {
+    let ratio = |e| {
+        analysis
+            .ratio(e)
+            .is_some_and(|(top, _)| top.model == train.model)
+    };
+    analysis.parts(term).into_iter().any(ratio)
+}
+
+/// What a loss adds up, through signs, means and constant factors.
+fn terms(analysis: &Analysis, root: ExprRef) -> BTreeSet<ExprRef> {
+    let (mut terms, mut seen, mut open) = (BTreeSet::new(), BTreeSet::new(), vec![root]);
+    while let Some(e) = open.pop() {
+        if !seen.insert(e) {
+            continue;
+        }
+        let expr = analysis.graph.expr(e);
+        let constant = |a: &ExprRef| analysis.values_in(*a).is_empty();
+        match &expr.op {
+            _ if analysis.kl(e).is_some() => {
+                terms.insert(e);
+            }
+            Op::Binary(Binary::Add | Binary::Sub) => open.extend(&expr.args),
+            Op::Unary(Unary::Neg) | Op::Restrict(_) => open.extend(&expr.args[..1]),
+            Op::Reduce {
+                op: Reduce::Mean | Reduce::Sum,
+                ..
+            } => open.extend(&expr.args),
+            Op::Binary(Binary::Mul | Binary::Div) if expr.args.iter().any(constant) => {
+                open.extend(expr.args.iter().filter(|a| !constant(a)));
+            }
+            _ => {
+                terms.insert(e);
+            }
+        }
+    }
+    terms
+}

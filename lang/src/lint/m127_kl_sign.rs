@@ -1,0 +1,87 @@
+//! M127: a KL that is rewarded instead of paid for.
+
+use super::analysis::Analysis;
+use super::signs::{Sign, Signs};
+use crate::diag::Diagnostic;
+use crate::graph::{Binary, ExprRef, Op, Train};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found = vec![];
+    for (train, _) in analysis.trains() {
+        let signs = Signs::new(analysis, train);
+        found.extend(
+            in_loss(analysis, train, &signs).or_else(|| in_reward(analysis, train, &signs)),
+        );
+    }
+    found
+}
+
+/// A distance between the model as it is trained and a constant, which the loss falls with.
+fn in_loss(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnostic> {
+    let live = Analysis::live_values(train);
+    let falls = signs.loss.iter().filter(|(_, sign)| **sign == Sign::Minus);
+    let (e, to) = falls.into_iter().find_map(|(e, _)| {
+        let (p, q) = analysis.kl(*e).filter(|_| signs.is_live(*e))?;
+        match (live.contains(&p.value), live.contains(&q.value)) {
+            (true, false) => Some((*e, q)),
+            (false, true) => Some((*e, p)),
+            _ => None,
+        }
+    })?;
+    let (name, to) = (
+        analysis.model_name(train.model),
+        analysis.value_name(to.value),
+    );
+    let message =
+        format!("this loss falls as `{name}` moves away from `{to}`: the KL has the wrong sign");
+    let d = Diagnostic::warning("M127", analysis.home(e), message);
+    Some(d.help("a loss is minimized, so a penalty is added to it: `beta * kl - …`"))
+}
+
+/// A distance from the sampling policy to another model that counts as a reward.
+fn in_reward(analysis: &Analysis, train: &Train, signs: &Signs) -> Option<Diagnostic> {
+    let own =
+        |rollout, model| model == train.model && analysis.samplers.get(&rollout) == Some(&model);
+    signs.weights.iter().find_map(|(e, sign)| {
+        let (p, q) = distance(analysis, *e)?;
+        let ours = (own(p.rollout, p.model), own(q.rollout, q.model));
+        // The weight is -r in a loss, so what is rewarded has a minus.
+        let (to, help) = match (ours, sign) {
+            ((true, false), Sign::Minus) => (
+                q,
+                "a penalty is subtracted from a reward: `r - beta * kl`".to_string(),
+            ),
+            ((false, true), Sign::Plus) if p.rollout == q.rollout => {
+                let (p, q) = (analysis.value_name(p.value), analysis.value_name(q.value));
+                let help = format!("a KL takes the sampling policy first: `k1({q}, {p})`");
+                return Some(rewarded(analysis, train, *e, p, help));
+            }
+            _ => return None,
+        };
+        Some(rewarded(
+            analysis,
+            train,
+            *e,
+            analysis.value_name(to.value),
+            help,
+        ))
+    })
+}
+
+fn rewarded(analysis: &Analysis, train: &Train, e: ExprRef, to: &str, help: String) -> Diagnostic {
+    let name = analysis.model_name(train.model);
+    let message =
+        format!("this rewards `{name}` for moving away from `{to}`: the KL has the wrong sign");
+    Diagnostic::warning("M127", analysis.home(e), message).help(help)
+}
+
+/// The two sides of a log-ratio or of an estimator made of one.
+fn distance(
+    analysis: &Analysis,
+    e: ExprRef,
+) -> Option<(super::analysis::Logp, super::analysis::Logp)> {
+    let difference = matches!(analysis.graph.expr(e).op, Op::Binary(Binary::Sub));
+    analysis
+        .kl(e)
+        .or_else(|| analysis.log_ratio(e).filter(|_| difference))
+}

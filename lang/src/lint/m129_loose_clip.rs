@@ -1,0 +1,77 @@
+//! M129: a clip that does not hold a ratio.
+
+use super::analysis::{Analysis, Logp};
+use super::signs::{Sign, Signs};
+use crate::diag::Diagnostic;
+use crate::graph::{Binary, ExprRef, Op, Unary};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found = vec![];
+    for (train, _) in analysis.trains() {
+        let signs = Signs::new(analysis, train);
+        let parts = analysis.parts(train.loss).into_iter();
+        let wrong = parts.filter(|e| signs.is_live(*e)).find_map(|e| {
+            let around = away_from_one(analysis, e);
+            around.or_else(|| optimistic(analysis, e, *signs.loss.get(&e)?))
+        });
+        found.extend(wrong);
+    }
+    found
+}
+
+/// `clamp(ratio, -0.2, 0.2)`: a ratio starts at 1.
+fn away_from_one(analysis: &Analysis, e: ExprRef) -> Option<Diagnostic> {
+    let expr = analysis.graph.expr(e);
+    let number = |i: usize| match analysis.graph.expr(*expr.args.get(i)?).op {
+        Op::Number(v) => Some(v),
+        _ => None,
+    };
+    if !matches!(expr.op, Op::Clamp) {
+        return None;
+    }
+    analysis.ratio(expr.args[0])?;
+    let (low, high) = (number(1)?, number(2)?);
+    if low <= 1.0 && 1.0 <= high {
+        return None;
+    }
+    let message = format!("a ratio starts at 1, which is outside the limits {low} and {high}");
+    let d = Diagnostic::warning("M129", analysis.home(e), message);
+    Some(d.help("the limits lie around 1: `clamp(ratio, 1 - clip, 1 + clip)`"))
+}
+
+/// The larger of the surrogate with and without a clip, where the smaller one is to be raised.
+fn optimistic(analysis: &Analysis, e: ExprRef, sign: Sign) -> Option<Diagnostic> {
+    let expr = analysis.graph.expr(e);
+    let (right, word) = match (&expr.op, sign) {
+        (Op::Binary(Binary::Max), Sign::Minus) => ("min", "larger"),
+        (Op::Binary(Binary::Min), Sign::Plus) => ("max", "smaller"),
+        _ => return None,
+    };
+    let (a, b) = (
+        surrogate(analysis, expr.args[0])?,
+        surrogate(analysis, expr.args[1])?,
+    );
+    if a.0 != b.0 || a.1 == b.1 {
+        return None;
+    }
+    let message =
+        format!("the {word} of the two lets the clip go wherever it would hold the policy");
+    let d = Diagnostic::warning("M129", analysis.home(e), message);
+    Some(d.help(format!(
+        "here it is `{right}(…)`, which takes the worse of the two"
+    )))
+}
+
+/// The ratio in a product, and whether it is clipped.
+fn surrogate(analysis: &Analysis, e: ExprRef) -> Option<((Logp, Logp), bool)> {
+    if let Some(ratio) = analysis.ratio(e) {
+        return Some((ratio, matches!(analysis.graph.expr(e).op, Op::Clamp)));
+    }
+    let expr = analysis.graph.expr(e);
+    match expr.op {
+        Op::Unary(Unary::Neg) | Op::Binary(Binary::Mul) => {
+            expr.args.iter().find_map(|a| surrogate(analysis, *a))
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,50 @@
+//! M132: a response that begins with its prompt once more.
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::{ExprRef, NodeKind, Op, TextOp};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found = vec![];
+    for id in analysis.graph.dag.order() {
+        let node = analysis.graph.dag.node(id);
+        let NodeKind::Answer { prompt, text, .. } = &node.kind else {
+            continue;
+        };
+        let beginning = analysis.graph.expr(bound(analysis, *prompt));
+        let begins = matches!(
+            beginning.op,
+            Op::OnText(TextOp::CommonPrefix | TextOp::Opening)
+        );
+        let whole = bound(analysis, *text);
+        if !begins || !beginning.args.iter().any(|a| bound(analysis, *a) == whole) {
+            continue;
+        }
+        let name = |e: ExprRef| match analysis.graph.expr(e).op {
+            Op::Value(v) => analysis.value_name(v).to_string(),
+            _ => "…".into(),
+        };
+        let (p, text) = (name(*prompt), name(*text));
+        let at = analysis.word(node.span, &text).unwrap_or(node.span);
+        found.push(
+            Diagnostic::warning(
+                "M132",
+                at,
+                format!(
+                    "`{text}` begins with the prompt, which would be learnt as part of the response"
+                ),
+            )
+            .help(format!("`remove_prefix({text}, {p})` is what follows it")),
+        );
+    }
+    found
+}
+
+/// What a name stands for.
+fn bound(analysis: &Analysis, e: ExprRef) -> ExprRef {
+    let definition = match analysis.graph.expr(e).op {
+        Op::Value(v) => analysis.definition(v),
+        _ => None,
+    };
+    definition.map_or(e, |d| bound(analysis, d))
+}

@@ -1,0 +1,56 @@
+//! P205: two calls that do not wait for each other on devices that both want, while others idle.
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::{NodeId, NodeKind, Place, Placed};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let place = analysis.graph.place.as_ref();
+    place.map_or(vec![], |place| conflict(analysis, place))
+}
+
+fn conflict(analysis: &Analysis, place: &Place) -> Vec<Diagnostic> {
+    let graph = analysis.graph;
+    let ids: Vec<(NodeId, &Placed)> = place
+        .calls
+        .iter()
+        .filter_map(|call| {
+            let id = graph
+                .dag
+                .order()
+                .find(|id| graph.dag.node(*id).name == call.name)?;
+            // A reward is computed beside the devices.
+            let is_reward = matches!(graph.dag.node(id).kind, NodeKind::Reward { .. });
+            (!is_reward).then_some((id, call))
+        })
+        .collect();
+    let mut found = vec![];
+    for (i, (a, first)) in ids.iter().enumerate() {
+        for (b, second) in ids.iter().skip(i + 1) {
+            let (lo, hi) = (first.lo.max(second.lo), first.hi.min(second.hi));
+            let used = (first.hi - first.lo) + (second.hi - second.lo) - hi.saturating_sub(lo);
+            let same_scope = graph.dag.node(*a).scope == graph.dag.node(*b).scope;
+            if lo >= hi || used >= place.cluster.devices() || !same_scope {
+                continue;
+            }
+            if analysis.precedes(*a, *b) || analysis.precedes(*b, *a) {
+                continue;
+            }
+            found.push(
+                Diagnostic::warning(
+                    "P205",
+                    second.devices,
+                    format!(
+                        "`{}` and `{}` could run together but share gpus {lo} to {}",
+                        first.name,
+                        second.name,
+                        hi - 1
+                    ),
+                )
+                .label(first.devices, format!("`{}` runs here", first.name))
+                .help("move one of them to devices that both leave free"),
+            );
+        }
+    }
+    found
+}

@@ -1,0 +1,49 @@
+//! P219: a setting that does nothing for its call.
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::{NodeKind, Placed, Setting};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let dag = &analysis.graph.dag;
+    let kind = |call: &Placed| {
+        let mut nodes = dag.order().map(|id| dag.node(id));
+        nodes.find(|n| n.name == call.name).map(|n| &n.kind)
+    };
+    let known = analysis
+        .placed()
+        .filter_map(|call| Some((call, kind(call)?)));
+    let settings = known.flat_map(|(call, kind)| {
+        let all = call.settings.iter();
+        all.filter_map(move |(name, value)| idle(call, kind, name, value))
+    });
+    settings.collect()
+}
+
+/// Why a setting is idle, if it is.
+fn idle(call: &Placed, kind: &NodeKind, name: &str, value: &Setting) -> Option<Diagnostic> {
+    if matches!(value, Setting::Bool(false) | Setting::Int(0))
+        || *value == Setting::Word("none".into())
+    {
+        return None;
+    }
+    let trains = matches!(kind, NodeKind::Train(_));
+    let samples = matches!(kind, NodeKind::Generate { .. });
+    let why = match (name, value) {
+        _ if matches!(kind, NodeKind::Reward { .. }) => "a reward is called from its first device",
+        ("sp", _) if call.tp == 1 => "it shares tokens among the devices of `tp`",
+        ("micro", _) if samples => "`decode` says how many responses are decoded together",
+        ("decode", _) if !samples => "it is for rollouts; `micro` cuts other calls",
+        ("recompute", _) if !trains => "only training keeps activations",
+        ("zero", Setting::Int(1 | 2)) if !trains => {
+            "only training has gradients and an optimizer; `zero: 3` also shares weights"
+        }
+        ("zero", _) if call.dp == 1 => "it shares what replicas hold alike, and `dp` is 1",
+        ("offload", Setting::Word(word)) if word == "optimizer" && !trains => {
+            "only training has an optimizer; `offload: host` puts weights away"
+        }
+        _ => return None,
+    };
+    let message = format!("`{name}` does nothing for `{}`", call.name);
+    Some(Diagnostic::warning("P219", call.at(name), message).help(why))
+}
