@@ -1,6 +1,6 @@
 //! Which rows a batch takes, and their cells as values.
 
-use rlhf_lang::graph::{AxisId, Column, Data, Elem};
+use rlhf_lang::graph::{AxisId, Column, Data, DataFormat, Elem};
 use rlhf_lang::source::Span;
 use rlhf_runtime::data::{Order, batch_rows, batches, values};
 use rlhf_text::rows::load;
@@ -19,7 +19,7 @@ fn cells_are_taken_in_the_order_of_the_batch() {
     };
     let data = Data {
         name: "train".into(),
-        format: "jsonl".into(),
+        format: DataFormat::Jsonl,
         path: "d.jsonl".into(),
         split: None,
         config: None,

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use proptest::prelude::*;
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Column, Data, Elem};
+use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
 use rlhf_lang::source::Span;
 use rlhf_text::rows::{self, Column as Cells, Extent, load};
 
@@ -26,7 +26,7 @@ fn declared(format: &str, path: &str, columns: &[(&str, Elem)]) -> Data {
     };
     Data {
         name: "train".into(),
-        format: format.into(),
+        format: DataFormat::named(format).expect("a format"),
         path: path.into(),
         split: None,
         config: None,
@@ -174,7 +174,7 @@ proptest! {
     #[test]
     fn no_file_brings_the_reader_down(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
         let dir = tempfile::tempdir().unwrap();
-        for format in rows::FORMATS {
+        for format in DataFormat::FILES.iter().map(|f| f.name()) {
             std::fs::write(dir.path().join("train"), &bytes).unwrap();
             if let Err(d) = load(&declared(format, "train", &ALL), dir.path(), dir.path()) {
                 prop_assert!(d.code.starts_with("D3") && d.help.is_some(), "{d:?}");

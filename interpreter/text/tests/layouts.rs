@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Column, Data, Elem};
+use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
 use rlhf_lang::source::Span;
 use rlhf_text::rows::{Column as Cells, load};
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 fn set(split: Option<&str>, config: Option<&str>) -> Data {
     Data {
         name: "rows".into(),
-        format: "hf".into(),
+        format: DataFormat::Hf,
         path: "set".into(),
         split: split.map(String::from),
         config: config.map(String::from),

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use peak_alloc::PeakAlloc;
-use rlhf_lang::graph::{Column, Data, Elem};
+use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
 use rlhf_lang::source::Span;
 use rlhf_text::rows::{Column as Cells, load};
 
@@ -33,7 +33,7 @@ fn rows_stay_on_the_disk() {
         };
         let data = Data {
             name: "d".into(),
-            format: format.into(),
+            format: DataFormat::named(format).expect("a format"),
             path: format!("d.{format}"),
             split: None,
             config: None,

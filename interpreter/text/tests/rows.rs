@@ -6,7 +6,7 @@ use std::path::Path;
 
 use common::{all, declared, loaded, said};
 use proptest::prelude::*;
-use rlhf_lang::graph::Elem;
+use rlhf_lang::graph::{DataFormat, Elem};
 use rlhf_lang::source::Sources;
 use rlhf_text::rows::{self, Column as Cells, Extent, load};
 use serde_json::{Value as Json, json};
@@ -348,7 +348,7 @@ fn a_file_without_rows_is_refused() {
 
 #[test]
 fn a_pipe_or_a_device_is_refused_without_reading_it() {
-    for format in rows::FORMATS {
+    for format in DataFormat::FILES.iter().map(|f| f.name()) {
         let d = load(
             &declared(format, "/dev/zero", &QA),
             Path::new("/"),

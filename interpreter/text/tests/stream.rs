@@ -3,14 +3,14 @@
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use rlhf_lang::graph::{Column, Data, Elem};
+use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
 use rlhf_lang::source::Span;
 use rlhf_text::rows::{Extent, Part, Row, parts, read_parts, stream};
 
 fn set(format: &str, path: &str) -> Data {
     Data {
         name: "d".into(),
-        format: format.into(),
+        format: DataFormat::named(format).expect("a format"),
         path: path.into(),
         split: None,
         config: None,

@@ -6,6 +6,7 @@
 
 mod dag;
 mod expr;
+mod format;
 mod functions;
 mod model;
 mod node;
@@ -16,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 pub use dag::{Dag, NodeId};
 pub use expr::{Binary, Elem, Expr, ExprRef, Op, Type};
+pub use format::DataFormat;
 pub(crate) use functions::Builtin;
 pub use functions::{Reduce, TextOp, Unary};
 pub use model::{Dtype, Init, Lora, Model, ModelKind, Optim, Per, Reward, RewardSource};
@@ -169,8 +171,7 @@ pub enum AxisSize {
 pub struct Data {
     /// The name.
     pub name: String,
-    /// `jsonl`, `json`, …
-    pub format: String,
+    pub format: DataFormat,
     /// The path as written, relative to the program's folder or to the working directory; the id of
     /// an `hf` data set.
     pub path: String,

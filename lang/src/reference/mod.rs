@@ -6,6 +6,8 @@
 
 use std::sync::OnceLock;
 
+use crate::graph::DataFormat;
+
 /// Chapters in the order of a reference manual.
 const CHAPTERS: &[(Chapter, &str)] = &[
     (Chapter::Item, include_str!("items.md")),
@@ -17,6 +19,7 @@ const CHAPTERS: &[(Chapter, &str)] = &[
     (Chapter::Operator, include_str!("selection.md")),
     (Chapter::Operator, include_str!("text.md")),
     (Chapter::Model, include_str!("models.md")),
+    (Chapter::Source, DataFormat::REFERENCE),
     (Chapter::Source, include_str!("sources.md")),
     (Chapter::Type, include_str!("types.md")),
 ];

@@ -2,14 +2,11 @@
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name, TypeKind};
 use crate::diag::Diagnostic;
-use crate::graph::{Column, Data, Elem, Reward, RewardSource};
+use crate::graph::{Column, Data, DataFormat, Elem, Reward, RewardSource};
 use crate::source::Span;
 
 use super::args::{WORKERS, label, must};
 use super::{Env, Sema, nearest};
-
-/// Where rows come from.
-const FORMATS: [&str; 5] = ["jsonl", "json", "csv", "parquet", "hf"];
 
 /// Where external rewards come from.
 const REWARDS: [&str; 3] = ["python", "http", "command"];
@@ -18,12 +15,12 @@ impl Sema<'_> {
     /// `jsonl("data/sums.jsonl") { question: text }`
     pub(crate) fn data(&mut self, d: &ast::Data) -> Option<Data> {
         let (callee, args) = self.source_call(&d.source)?;
-        let format = callee.text.as_str();
-        if !FORMATS.contains(&format) {
-            return self.no_source("data", callee, &FORMATS);
-        }
+        let Some(format) = DataFormat::named(&callee.text) else {
+            let names: Vec<&str> = DataFormat::all().map(DataFormat::name).collect();
+            return self.no_source("data", callee, &names);
+        };
         let slots: &[_] = match format {
-            "hf" => &[must("id"), label("split"), label("config")],
+            DataFormat::Hf => &[must("id"), label("split"), label("config")],
             _ => &[must("path")],
         };
         let found = self.arguments("E016", callee, args, slots)?;
@@ -50,7 +47,7 @@ impl Sema<'_> {
         }
         Some(Data {
             name: d.name.text.clone(),
-            format: callee.text.clone(),
+            format,
             path: self.text_of(path, &mut Env::of(0), "path")?,
             split,
             config,

@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Write};
 use std::path::{Component, Path, PathBuf};
 
 use rlhf_lang::compile::Compiled;
-use rlhf_lang::graph::RewardSource;
+use rlhf_lang::graph::{DataFormat, RewardSource};
 
 use crate::args::New;
 use crate::outcome::{Outcome, Stop};
@@ -132,7 +132,7 @@ fn unwritten(path: &Path, error: &std::io::Error) -> Stop {
 /// it. Paths in the copy count from its own folder.
 fn companions(source: &Program, compiled: &Compiled, folder: &Path) -> Outcome<Vec<String>> {
     let facts = &compiled.facts;
-    let files = facts.data.iter().filter(|d| d.format != "hf");
+    let files = facts.data.iter().filter(|d| d.format != DataFormat::Hf);
     let data = files.map(|d| {
         let columns: Vec<&str> = d.columns.iter().map(|c| c.source.as_str()).collect();
         (d.path.as_str(), format!("with {}", columns.join(", ")))

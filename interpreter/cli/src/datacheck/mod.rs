@@ -205,7 +205,7 @@ impl Session {
             return vec![];
         }
         let paths: Vec<&str> = graph.data.iter().map(|d| d.path.as_str()).collect();
-        let formats: Vec<&str> = graph.data.iter().map(|d| d.format.as_str()).collect();
+        let formats: Vec<&str> = graph.data.iter().map(|d| d.format.name()).collect();
         // How many rows are looked at follows from the batches, too.
         let extents = (0..graph.data.len()).map(|index| rule::amount::extent(graph, index, extent));
         let extents: Vec<String> = extents.map(|extent| format!("{extent:?}")).collect();

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Data, Elem};
+use rlhf_lang::graph::{Data, DataFormat, Elem};
 use rlhf_text::rows::{self, Extent, Part, Row, Rows, Unreadable};
 
 use super::memory::stamp;
@@ -17,7 +17,7 @@ use crate::hub;
 pub type Stamp = Option<(PathBuf, u64, u128)>;
 
 /// Files as they are read: where they are, their source, their columns and how far.
-pub type Reading = (Vec<PathBuf>, String, Vec<(String, Elem)>, Extent);
+pub type Reading = (Vec<PathBuf>, DataFormat, Vec<(String, Elem)>, Extent);
 
 /// A data set's files.
 pub struct Files {
@@ -40,7 +40,7 @@ pub fn locate(
     extent: Extent,
 ) -> Result<Option<Files>, Box<Diagnostic>> {
     let mut data = data.clone();
-    if data.format == "hf" {
+    if data.format == DataFormat::Hf {
         match hub::local_dataset(&data, folder) {
             Some(directory) => data.path = directory.display().to_string(),
             None => return Ok(None),
@@ -52,7 +52,7 @@ pub fn locate(
     // Cells of a csv file are read as the program declares them.
     let columns = data.columns.iter().map(|c| (c.source.clone(), c.elem));
     Ok(Some(Files {
-        reading: (paths, data.format.clone(), columns.collect(), extent),
+        reading: (paths, data.format, columns.collect(), extent),
         parts,
         stamps,
     }))

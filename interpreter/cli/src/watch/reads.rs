@@ -5,13 +5,10 @@ use std::path::PathBuf;
 
 use rlhf_checkpoint::files;
 use rlhf_lang::compile::Compiled;
-use rlhf_lang::graph::{Data, ModelKind, RewardSource};
+use rlhf_lang::graph::{Data, DataFormat, ModelKind, RewardSource};
 use rlhf_text::rows;
 
 use crate::program::{self, Program};
-
-/// A source of data that names no single file.
-const HUB: &str = "hf";
 
 /// The program, what it imports, its data, its reward scripts, and the tokenizers of local checkpoints. A
 /// relative path counts from the program's folder and from the working directory.
@@ -27,7 +24,8 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
             RewardSource::Python { file, .. } => Some(file),
             _ => None,
         });
-    let (sets, data): (Vec<&Data>, Vec<&Data>) = facts.data.iter().partition(|d| d.format == HUB);
+    let (sets, data): (Vec<&Data>, Vec<&Data>) =
+        facts.data.iter().partition(|d| d.format == DataFormat::Hf);
     for set in sets {
         // A directory is watched with the files of its split; what the hub holds does not change here.
         if let Some(directory) = program::find(&program.folder, &set.path) {

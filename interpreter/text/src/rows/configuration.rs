@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_lang::graph::Data;
+use rlhf_lang::graph::{Data, DataFormat};
 
-use super::FORMATS;
 use super::card::{self, Configuration};
 use super::layout::Refusal;
 use super::pattern::Pattern;
@@ -36,7 +35,8 @@ pub(super) fn choose<'n>(
 ) -> Result<Set<'n>, Refusal> {
     let id = &data.path;
     if files.is_empty() {
-        let help = format!("files that are read end in .{}", FORMATS.join(", ."));
+        let endings: Vec<&str> = DataFormat::FILES.iter().map(|f| f.name()).collect();
+        let help = format!("files that are read end in .{}", endings.join(", ."));
         return Err((format!("`{id}` has no file with rows"), help));
     }
     let wrong = |what: String| {

@@ -14,7 +14,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
 use indexmap::IndexMap;
-use rlhf_lang::graph::{Data, Elem};
+use rlhf_lang::graph::{Data, DataFormat, Elem};
 use serde::de::IgnoredAny;
 use serde_json::Value as Json;
 
@@ -31,14 +31,16 @@ pub(super) fn has_lines(data: &Data, path: &Path) -> std::io::Result<bool> {
         return Ok(true);
     };
     if !first.starts_with('{') {
-        return Ok(data.format == "jsonl" && !first.starts_with('['));
+        return Ok(data.format == DataFormat::Jsonl && !first.starts_with('['));
     }
     let first = object::without_words(&first);
     Ok(match serde_json::from_str::<IgnoredAny>(&first) {
         Ok(_) if next_line(&mut file)?.is_some() => true,
         Ok(_) => matches!(shape(data, &first), Ok(Shape::Row) | Err(_)),
         // The object ends on another line, unless this one has no end.
-        Err(e) if e.is_eof() => data.format == "jsonl" && first.len() as u64 + 2 > LONGEST,
+        Err(e) if e.is_eof() => {
+            data.format == DataFormat::Jsonl && first.len() as u64 + 2 > LONGEST
+        }
         // Another object follows on the line.
         Err(e) => first.as_bytes().get(e.column().saturating_sub(1)) != Some(&b'{'),
     })

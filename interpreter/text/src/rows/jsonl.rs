@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
-use rlhf_lang::graph::Data;
+use rlhf_lang::graph::{Data, DataFormat};
 use serde_json::Value as Json;
 
 use super::unreadable::{Before, Excerpt, Unreadable, slip};
@@ -80,8 +80,8 @@ pub(super) fn no_whole_row(data: &Data) -> Box<Unreadable> {
         data.path,
         megabytes()
     );
-    let help = match data.format.as_str() {
-        "csv" => "a quote that is not closed takes what follows it into its cell",
+    let help = match data.format {
+        DataFormat::Csv => "a quote that is not closed takes what follows it into its cell",
         _ => "a data set is a list of objects: [{…}, {…}]",
     };
     Unreadable::new(data, message, help)
@@ -117,9 +117,8 @@ pub(super) fn not_utf8(data: &Data, line: usize, rest: &[u8], column: usize) -> 
         column + 1
     );
     // What other programs save by default on some systems.
-    let format = ["parquet", "csv", "json"]
-        .into_iter()
-        .find(|f| *f != data.format && data.path.ends_with(&format!(".{f}")));
+    let format =
+        DataFormat::of_path(&data.path).filter(|f| *f != data.format && *f != DataFormat::Jsonl);
     if let Some(format) = format {
         return Unreadable::new(
             data,

@@ -6,9 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::Data;
+use rlhf_lang::graph::{Data, DataFormat};
 
-use super::FORMATS;
 use super::configuration::{self, File};
 use super::splits::{Shard, Split};
 use crate::Result;
@@ -155,13 +154,13 @@ fn whole(
     ))
 }
 
-/// What a file with this path is read as: one of [`FORMATS`].
-pub(super) fn format(path: &str) -> &'static str {
+/// What a file with this path is read as.
+pub(super) fn format(path: &str) -> DataFormat {
     let known = endings(path).find_map(|ending| match ending {
-        "ndjson" => Some("jsonl"),
-        _ => FORMATS.into_iter().find(|f| *f == ending).or(kind(ending)),
+        "ndjson" => Some(DataFormat::Jsonl),
+        _ => DataFormat::named(ending).or_else(|| DataFormat::named(kind(ending)?)),
     });
-    known.unwrap_or("jsonl")
+    known.unwrap_or(DataFormat::Jsonl)
 }
 
 /// All known endings of a name: what compresses a file is put behind its own.

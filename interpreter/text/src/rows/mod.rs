@@ -44,7 +44,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::Data;
+use rlhf_lang::graph::{Data, DataFormat};
 use serde_json::{Map, Value as Json};
 
 use crate::Result;
@@ -67,9 +67,6 @@ const BEYOND: usize = 64 * HEAD;
 
 /// No row is longer, in bytes, and no head.
 const LONGEST: u64 = 64 << 20;
-
-/// The formats of files; the source `hf` is a directory of them.
-pub const FORMATS: [&str; 4] = ["jsonl", "json", "csv", "parquet"];
 
 /// How much of a file is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -196,18 +193,18 @@ fn give(
     extent: Extent,
     sink: &mut (dyn Sink + Send),
 ) -> std::result::Result<bool, Box<Unreadable>> {
-    match data.format.as_str() {
-        "jsonl" | "json" => match json::has_lines(data, path) {
+    match data.format {
+        DataFormat::Jsonl | DataFormat::Json => match json::has_lines(data, path) {
             Ok(true) => jsonl::read(data, path, sink),
             Ok(false) => json::read(data, path, extent, sink),
             Err(error) => Err(jsonl::not_opened(data, &error)),
         },
-        "csv" => csv::read(data, path, extent, sink),
-        "parquet" => parquet::read(data, path, sink),
-        other => Err(Unreadable::new(
+        DataFormat::Csv => csv::read(data, path, extent, sink),
+        DataFormat::Parquet => parquet::read(data, path, sink),
+        DataFormat::Hf => Err(Unreadable::new(
             data,
-            format!("no data source `{other}` is read"),
-            format!("one of: {}, hf", FORMATS.join(", ")),
+            format!("`{}` is a data set, not one file", data.path),
+            "name one of its files",
         )),
     }
 }
@@ -294,11 +291,11 @@ pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
 /// D314: a file without rows.
 pub fn no_rows(data: &Data) -> Diagnostic {
     let message = format!("`{}` has no rows", data.path);
-    let help = match data.format.as_str() {
-        "csv" => "write the column names on the first line and one row a line after it",
-        "json" => "write a list of objects that have the declared columns",
-        "parquet" | "hf" => "a data set has at least one row",
-        _ => "write one JSON object a line, with the declared columns",
+    let help = match data.format {
+        DataFormat::Csv => "write the column names on the first line and one row a line after it",
+        DataFormat::Json => "write a list of objects that have the declared columns",
+        DataFormat::Parquet | DataFormat::Hf => "a data set has at least one row",
+        DataFormat::Jsonl => "write one JSON object a line, with the declared columns",
     };
     Diagnostic::error("D314", data.path_span, message).help(help)
 }

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::Data;
+use rlhf_lang::graph::{Data, DataFormat};
 
-use super::{FORMATS, layout};
+use super::layout;
 use crate::{Result, files};
 
 /// One file of a data set.
@@ -28,7 +28,7 @@ const LONGEST_HEAD: u64 = 16 << 20;
 ///
 /// D300 when there is none, or what is there is of another kind.
 pub fn parts(data: &Data, folder: &Path) -> Result<Vec<Part>> {
-    if data.format != "hf" {
+    if data.format != DataFormat::Hf {
         let path = locate(data, folder)?;
         let data = data.clone();
         return Ok(vec![Part { data, path }]);
@@ -42,8 +42,7 @@ pub fn parts(data: &Data, folder: &Path) -> Result<Vec<Part>> {
     };
     if !root.is_dir() {
         let message = format!("`{}` is a file, and `hf` reads a directory", data.path);
-        let format = FORMATS.into_iter().find(|f| data.path.ends_with(f));
-        let format = format.unwrap_or("jsonl");
+        let format = DataFormat::of_path(&data.path).unwrap_or(DataFormat::Jsonl);
         return Err(fail(
             message,
             format!("`{format}(\"{}\")` reads it", data.path),
@@ -60,13 +59,13 @@ fn of_directory(data: &Data, root: &Path, name: &str) -> Part {
     let path = root.join(name);
     let format = match layout::format(name) {
         // On the hub, what ends in .json has either form.
-        "json" if one_a_line(&path) => "jsonl",
+        DataFormat::Json if one_a_line(&path) => DataFormat::Jsonl,
         other => other,
     };
     let shown = Path::new(&data.path).join(name);
     Part {
         data: Data {
-            format: format.into(),
+            format,
             path: shown.display().to_string(),
             ..data.clone()
         },
@@ -128,7 +127,7 @@ fn locate(data: &Data, folder: &Path) -> Result<PathBuf> {
         let inside = std::fs::read_dir(&path).into_iter().flatten().flatten();
         let mut names: Vec<String> = inside
             .filter_map(|e| e.file_name().into_string().ok())
-            .filter(|name| FORMATS.iter().any(|f| name.ends_with(&format!(".{f}"))))
+            .filter(|name| DataFormat::of_path(name).is_some())
             .collect();
         names.sort();
         let help = match names.first() {

@@ -2,7 +2,7 @@
 #![allow(dead_code)] // not every test reads all of it
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Column, Data, Elem};
+use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
 use rlhf_lang::source::Span;
 use rlhf_text::rows::{Column as Cells, Table, load};
 
@@ -10,7 +10,7 @@ use rlhf_text::rows::{Column as Cells, Table, load};
 pub fn declared(format: &str, file: &str, columns: &[(&str, Elem)]) -> Data {
     Data {
         name: "train".into(),
-        format: format.into(),
+        format: DataFormat::named(format).expect("a format"),
         path: file.into(),
         split: None,
         config: None,

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{AxisSize, Dtype, Graph, Init, Model, ModelKind, NodeKind};
+use rlhf_lang::graph::{AxisSize, DataFormat, Dtype, Graph, Init, Model, ModelKind, NodeKind};
 use rlhf_lang::source::Span;
 use rlhf_plan::forecast::Forecast;
 use rlhf_plan::launch::{Device, Job};
@@ -72,7 +72,7 @@ pub fn adapters(graph: &Graph, folder: &Path) -> Vec<Option<PathBuf>> {
 /// The data sets of a run: those of the hub are found or fetched, and their paths are directories from
 /// then on.
 pub fn datasets(graph: &mut Graph, folder: &Path, say: &dyn Fn(&str)) -> Outcome<()> {
-    for data in graph.data.iter_mut().filter(|d| d.format == "hf") {
+    for data in graph.data.iter_mut().filter(|d| d.format == DataFormat::Hf) {
         let directory = hub::dataset(data, folder, say).map_err(Stop::Failed)?;
         let directory = std::path::absolute(&directory).unwrap_or(directory);
         data.path = directory.display().to_string();

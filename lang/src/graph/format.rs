@@ -1,0 +1,66 @@
+//! The table of data formats.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+/// A line is `Variant "name" "its paragraph in the reference"`. The name is also the ending of such files.
+macro_rules! formats {
+    ($($variant:ident $name:literal $doc:literal,)*) => {
+        /// What a `data` item reads.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+        pub enum DataFormat {
+            $(#[doc = $doc] #[serde(rename = $name)] $variant,)*
+            /// A Hugging Face data set: a directory of files in the other formats.
+            #[serde(rename = "hf")]
+            Hf,
+        }
+
+        impl DataFormat {
+            /// All but `Hf`.
+            pub const FILES: &[DataFormat] = &[$(DataFormat::$variant),*];
+
+            /// Their sections of the reference.
+            pub(crate) const REFERENCE: &str = concat!($(
+                "\n## ", $name, "\n\n    ", $name, "(path: path)\n\n", $doc,
+                "\n\n    data m = ", $name, "(\"more.", $name, "\") { question: text }\n",
+            )*);
+
+            /// As programs write it.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(DataFormat::$variant => $name,)*
+                    DataFormat::Hf => "hf",
+                }
+            }
+        }
+    };
+}
+
+formats! {
+    Jsonl "jsonl" "Rows from a file with one JSON object a line; what `json` reads is read too. The path is seen from the program's folder.",
+    Json "json" "Rows from a file that is one JSON list of objects, or a table as pandas writes it.",
+    Csv "csv" "Rows from a table with a line of column names, its cells apart by commas, semicolons, tabs or `|`.",
+    Parquet "parquet" "Rows from a Parquet file, of which only the declared columns are decoded. A list of structs with a role and a content is a `chat`.",
+}
+
+impl DataFormat {
+    pub fn all() -> impl Iterator<Item = DataFormat> {
+        DataFormat::FILES.iter().copied().chain([DataFormat::Hf])
+    }
+
+    pub fn named(name: &str) -> Option<DataFormat> {
+        DataFormat::all().find(|format| format.name() == name)
+    }
+
+    /// The format that a file's ending names.
+    pub fn of_path(path: &str) -> Option<DataFormat> {
+        DataFormat::named(path.rsplit_once('.')?.1).filter(|format| *format != DataFormat::Hf)
+    }
+}
+
+impl fmt::Display for DataFormat {
+    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
