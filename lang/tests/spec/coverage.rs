@@ -9,7 +9,7 @@ use rlhf_lang::reference::{Chapter, entries};
 use rlhf_lang::syntax::ast::ItemKind;
 use rlhf_lang::{source::FileId, syntax::parse};
 
-use super::page::{Page, pages};
+use super::markdown::{Page, pages};
 use super::{UPDATE, none, read, root, updating};
 
 /// What stands between `<!-- name -->` and `<!-- end -->` of a page is written from the sources.
@@ -208,11 +208,7 @@ fn every_link_leads_to_a_file() {
         docs.filter(|path| path.ends_with(".md"))
             .map(|path| readme(&path)),
     );
-    texts.extend(
-        pages()
-            .into_iter()
-            .map(|p| (format!("tests/spec/{}", p.name), p.text)),
-    );
+    texts.extend(pages().into_iter().map(|p| (p.path, p.text)));
     for (path, text) in &texts {
         let folder = root().join(Path::new(path).parent().unwrap_or(Path::new("")));
         for link in text.split("](").skip(1).filter_map(|l| l.split(')').next()) {

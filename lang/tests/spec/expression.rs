@@ -7,8 +7,8 @@ use rlhf_lang::compile::{Input, compile_expression};
 use rlhf_lang::graph::{Elem, show};
 
 use super::block::expectations;
+use super::markdown::{Block, pages};
 use super::none;
-use super::page::{Block, pages};
 
 #[test]
 fn every_expression_of_the_manual_is_worth_what_it_says() {

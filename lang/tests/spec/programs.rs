@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::block::{Checked, Program};
 use super::diff::apply;
-use super::page::{Block, Page, pages};
+use super::markdown::{Block, Page, pages};
 use super::{none, updating};
 
 /// What a page has told so far.

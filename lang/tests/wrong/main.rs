@@ -1,71 +1,70 @@
 //! The wrong programs of `tests/wrong/`: each has one mistake that people made, and gets one message.
 //!
-//! A line that ends in `// expect: M103` is where the message begins. The expectations are taken out
-//! before a program is checked, so nothing depends on a comment beside the mistake. Every message is
-//! kept as a snapshot under the program's line: reading `snapshots/` is reviewing messages.
+//! A case is a heading, a line on where the mistake comes from, a `diff base=NAME expect=CODE` against a program of
+//! `base/`, and a `text` block with the message. `tests/update` writes that block; the code is written by hand.
 
+#[path = "../markdown/mod.rs"]
+mod markdown;
 mod render;
 
+use std::collections::BTreeSet;
 use std::fs;
-use std::path::{Path, PathBuf};
 
+use markdown::{Block, Page, UPDATE, diff, pages_in, read, root, updating};
 use rlhf_lang::compile::{Compiled, Request, compile};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::source::FileId;
 
-const MARK: &str = "// expect: ";
+const FOLDER: &str = "tests/wrong";
 
 struct Wrong {
     name: String,
-    /// Without the expectations.
+    origin: String,
+    base: String,
     text: String,
-    /// `27 M103`, or `lib/baseline.rlhf:2 E014` where the message begins in another file.
-    expected: Vec<String>,
-}
-
-fn folder() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/wrong")
+    codes: Vec<String>,
+    message: Block,
 }
 
 fn programs() -> Vec<Wrong> {
-    let entries = fs::read_dir(folder()).expect("the corpus is there");
-    let mut paths: Vec<PathBuf> = entries.map(|e| e.expect("an entry").path()).collect();
-    paths.retain(|p| p.extension().is_some_and(|e| e == "rlhf"));
-    paths.sort();
-    paths.iter().map(|p| read(p)).collect()
+    pages_in(FOLDER).iter().flat_map(cases).collect()
 }
 
-fn read(path: &Path) -> Wrong {
-    let whole = fs::read_to_string(path).expect("programs are text");
-    let (mut text, mut expected) = (String::new(), vec![]);
-    for (i, line) in whole.split_inclusive('\n').enumerate() {
-        match line.split_once(MARK) {
-            Some((code, marks)) => {
-                text += code.trim_end();
-                text.push('\n');
-                let place = |mark: &str| match mark.split_once('@') {
-                    Some((code, elsewhere)) => format!("{elsewhere} {code}"),
-                    None => format!("{} {mark}", i + 1),
-                };
-                expected.extend(marks.split_whitespace().map(place));
-            }
-            None => text += line,
+fn cases(page: &Page) -> Vec<Wrong> {
+    let mut blocks = page.blocks().into_iter();
+    let case = |section: &str| {
+        let mut lines = section.lines().filter(|line| !line.is_empty());
+        let name = lines.next().unwrap_or_default();
+        let mut block = |language: &str| {
+            let block = blocks.next().filter(|block| block.language() == language);
+            block.unwrap_or_else(|| panic!("{}: {name} needs a `{language}` block", page.path))
+        };
+        let (change, message) = (block("diff"), block("text"));
+        let option = |key| {
+            change
+                .option(key)
+                .unwrap_or_else(|| panic!("{}: no `{key}=`", change.place))
+        };
+        let base = read(&format!("{FOLDER}/base/{}.rlhf", option("base")));
+        Wrong {
+            name: name.into(),
+            origin: lines.next().unwrap_or_default().into(),
+            text: diff::apply(&base, &change.text)
+                .unwrap_or_else(|why| panic!("{}: {why}", change.place)),
+            codes: option("expect").split(',').map(String::from).collect(),
+            base,
+            message,
         }
-    }
-    let name = path.file_stem().expect("a file has a name");
-    Wrong {
-        name: name.to_string_lossy().into(),
-        text,
-        expected,
-    }
+    };
+    page.text.split("\n## ").skip(1).map(case).collect()
 }
 
-fn check(wrong: &Wrong) -> Compiled {
+fn check(text: &str) -> Compiled {
     compile(&Request {
-        name: &format!("{}.rlhf", wrong.name),
-        text: &wrong.text,
+        name: "mine.rlhf",
+        text,
         overrides: &[],
-        load: &|path| fs::read_to_string(folder().join(path)).ok(),
+        load: &|path| fs::read_to_string(root().join(FOLDER).join(path)).ok(),
     })
 }
 
@@ -83,7 +82,7 @@ fn place(compiled: &Compiled, d: &Diagnostic) -> String {
 
 /// What counts: everything but hints that were not asked for.
 fn counted<'c>(wrong: &Wrong, compiled: &'c Compiled) -> Vec<&'c Diagnostic> {
-    let asked = |d: &Diagnostic| wrong.expected.iter().any(|e| e.ends_with(&d.code));
+    let asked = |d: &Diagnostic| wrong.codes.contains(&d.code);
     let all = compiled.diagnostics.iter();
     all.filter(|d| d.level != Level::Hint || asked(d)).collect()
 }
@@ -92,11 +91,10 @@ fn counted<'c>(wrong: &Wrong, compiled: &'c Compiled) -> Vec<&'c Diagnostic> {
 fn every_mistake_has_its_message_and_no_other() {
     let mut told = String::new();
     for wrong in programs() {
-        let compiled = check(&wrong);
+        let compiled = check(&wrong.text);
         let found = counted(&wrong, &compiled);
-        let places: Vec<_> = found.iter().map(|d| place(&compiled, d)).collect();
-        if places != wrong.expected {
-            told += &format!("\n{}: expected {:?}\n", wrong.name, wrong.expected);
+        if !found.iter().map(|d| &d.code).eq(&wrong.codes) {
+            told += &format!("\n{}: expected {:?}\n", wrong.name, wrong.codes);
             for d in found {
                 told += &render::concise(&compiled.sources, d);
             }
@@ -106,24 +104,32 @@ fn every_mistake_has_its_message_and_no_other() {
 }
 
 #[test]
-fn every_program_names_where_it_comes_from_and_is_whole() {
-    for wrong in programs() {
-        let first = wrong.text.lines().next().unwrap_or_default();
-        let cited =
-            first.starts_with("//! Modelled on ") || first.starts_with("//! A common slip: ");
-        assert!(cited, "{}: {first}", wrong.name);
-        let lines = wrong.text.lines().count();
-        assert!((15..=55).contains(&lines), "{}: {lines} lines", wrong.name);
-        assert!(!wrong.expected.is_empty(), "{} expects nothing", wrong.name);
+fn every_base_is_right() {
+    let bases: BTreeSet<String> = programs().into_iter().map(|wrong| wrong.base).collect();
+    for base in bases {
+        let found = check(&base).diagnostics;
+        assert!(
+            found.iter().all(|d| d.level == Level::Hint),
+            "{base}{found:#?}"
+        );
+    }
+}
+
+#[test]
+fn every_case_says_where_its_mistake_comes_from() {
+    let forms = ["Modelled on ", "A common slip: "];
+    for Wrong { name, origin, .. } in programs() {
+        assert!(
+            forms.iter().any(|form| origin.starts_with(form)),
+            "{name}: begin with one of {forms:?}"
+        );
     }
 }
 
 #[test]
 fn at_least_forty_five_are_modelled_on_public_reports() {
     let all = programs();
-    let cited = all
-        .iter()
-        .filter(|w| w.text.starts_with("//! Modelled on "));
+    let cited = all.iter().filter(|w| w.origin.starts_with("Modelled on "));
     assert!(cited.count() >= 45);
 }
 
@@ -131,7 +137,7 @@ fn at_least_forty_five_are_modelled_on_public_reports() {
 fn every_message_fits_a_line() {
     let mut long = String::new();
     for wrong in programs() {
-        let compiled = check(&wrong);
+        let compiled = check(&wrong.text);
         for d in counted(&wrong, &compiled) {
             let line = format!("{}: {}", d.code, d.message);
             if line.chars().count() > 100 {
@@ -155,7 +161,7 @@ fn messages_blame_nobody() {
         "failed to",
     ];
     for wrong in programs() {
-        let compiled = check(&wrong);
+        let compiled = check(&wrong.text);
         for d in counted(&wrong, &compiled) {
             // What is quoted from the program is the program's.
             let said = d.message.split('`').step_by(2).collect::<String>();
@@ -168,27 +174,34 @@ fn messages_blame_nobody() {
 
 #[test]
 fn messages_read_as_kept() {
-    let mut settings = insta::Settings::clone_current();
-    settings.set_snapshot_path("snapshots");
-    settings.set_prepend_module_to_snapshot(false);
-    settings.set_omit_expression(true);
-    settings.bind(|| {
-        for wrong in programs() {
-            let compiled = check(&wrong);
-            let mut text = String::new();
-            for d in counted(&wrong, &compiled) {
-                text += &render::whole(&compiled.sources, d);
+    let mut told = String::new();
+    for page in pages_in(FOLDER) {
+        let mut changed = vec![];
+        for wrong in cases(&page) {
+            let compiled = check(&wrong.text);
+            let found = counted(&wrong, &compiled).into_iter();
+            let text: String = found.map(|d| render::whole(&compiled.sources, d)).collect();
+            let text = format!("{}\n", text.trim_end());
+            if text != wrong.message.text {
+                told += &format!("{} is now\n{text}\n", wrong.message.place);
+                changed.push((wrong.message.range, text));
             }
-            insta::assert_snapshot!(wrong.name.as_str(), text);
         }
-    });
+        if updating() {
+            page.rewrite(&changed);
+        }
+    }
+    assert!(
+        told.is_empty() || updating(),
+        "{told}`{UPDATE}` writes them"
+    );
 }
 
 #[test]
 fn a_fix_leaves_a_program_without_its_message() {
     let mut told = String::new();
     for wrong in programs() {
-        let compiled = check(&wrong);
+        let compiled = check(&wrong.text);
         for d in counted(&wrong, &compiled) {
             let Some(fix) = &d.fix else { continue };
             let mut edits = fix.edits.clone();
@@ -197,12 +210,7 @@ fn a_fix_leaves_a_program_without_its_message() {
             for (span, new) in edits {
                 text.replace_range(span.range(), &new);
             }
-            let mended = Wrong {
-                name: wrong.name.clone(),
-                text,
-                expected: vec![],
-            };
-            let after = check(&mended);
+            let after = check(&text);
             let again = after.diagnostics.iter().find(|a| a.code == d.code);
             if let Some(again) = again {
                 told += &format!("{}: {} → {}\n", wrong.name, fix.title, again.message);
@@ -216,13 +224,8 @@ fn a_fix_leaves_a_program_without_its_message() {
 fn any_line_end_gives_the_same_messages() {
     for wrong in programs() {
         let places = |text: String| {
-            let same = Wrong {
-                name: wrong.name.clone(),
-                text,
-                expected: wrong.expected.clone(),
-            };
-            let compiled = check(&same);
-            let found = counted(&same, &compiled);
+            let compiled = check(&text);
+            let found = counted(&wrong, &compiled);
             found
                 .iter()
                 .map(|d| place(&compiled, d))
@@ -230,7 +233,12 @@ fn any_line_end_gives_the_same_messages() {
         };
         for end in ["\r", "\r\n"] {
             let found = places(wrong.text.replace('\n', end));
-            assert_eq!(found, wrong.expected, "{} with {end:?}", wrong.name);
+            assert_eq!(
+                found,
+                places(wrong.text.clone()),
+                "{} with {end:?}",
+                wrong.name
+            );
         }
     }
 }
