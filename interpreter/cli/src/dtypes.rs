@@ -34,7 +34,7 @@ pub fn is_f32_plan(path: &Path) -> bool {
         return false;
     };
     match text.lines().find_map(|line| line.strip_prefix(PLAN_LINE)) {
-        Some(said) => said.trim() == name(Dtype::F32),
+        Some(said) => said.trim() == Dtype::F32.name(),
         None => {
             text.contains(marks::LINE)
                 || path.ends_with("plan.rlhf") && path.with_file_name(JOB).is_file()
@@ -44,7 +44,7 @@ pub fn is_f32_plan(path: &Path) -> bool {
 
 /// The line by which a written plan remembers its type.
 pub fn plan_line(dtype: Dtype) -> String {
-    format!("{PLAN_LINE}{}\n", name(dtype))
+    format!("{PLAN_LINE}{}\n", dtype.name())
 }
 
 /// Gives this type to the models that have none, so that the planner counts with it on any device.
@@ -55,13 +55,5 @@ pub fn declare(graph: &mut Graph, dtype: Dtype) {
         .filter(|model| model.kind.checkpoint().is_some())
     {
         model.dtype.get_or_insert(dtype);
-    }
-}
-
-/// As a program writes it.
-pub fn name(dtype: Dtype) -> &'static str {
-    match dtype {
-        Dtype::F32 => "f32",
-        Dtype::Bf16 => "bf16",
     }
 }

@@ -1,22 +1,21 @@
 //! A run that goes on: what its directory says of it.
 
-use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use rlhf_lang::graph::Graph;
-use rlhf_plan::launch::{JOB, Job, RESUME, Report};
+use rlhf_plan::launch::{JOB, Job, MetricsLine, RESUME, Report};
 use rlhf_plan::placement::Placement;
 use rlhf_text::untrusted;
-use rustix::fs::{FlockOperation, flock};
-use rustix::io::Errno;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::args::Run;
+use crate::disk;
+use crate::manifest::{self, Manifest, StoredLibrary};
 use crate::outcome::{Outcome, Stop};
 use crate::program::{self, Overrides, Program};
-use crate::rundir;
+use crate::rundir::unreadable;
 
 /// A run as its directory has it.
 #[derive(Debug)]
@@ -41,27 +40,6 @@ struct Written {
     kind: String,
 }
 
-/// What is read here of the manifest.
-#[derive(Deserialize)]
-struct Manifest {
-    program: Named,
-    libraries: Vec<Library>,
-}
-
-#[derive(Deserialize)]
-struct Named {
-    name: String,
-    file: String,
-    sha256: String,
-}
-
-#[derive(Deserialize)]
-struct Library {
-    file: String,
-    copy: PathBuf,
-    sha256: String,
-}
-
 /// What is read here of the state that ranks go on from.
 #[derive(Deserialize)]
 struct State {
@@ -76,7 +54,7 @@ impl Manifest {
             let path = dir.join(name);
             let text = untrusted::read(&path);
             let text = text.map_err(|e| unreadable(&path, &e.to_string()))?;
-            match rundir::sha256(&text) == sha256 {
+            match manifest::sha256(&text) == sha256 {
                 true => Ok(text),
                 false => Err(Stop::usage(
                     format!("`{}` has changed since the run began", path.display()),
@@ -84,7 +62,7 @@ impl Manifest {
                 )),
             }
         };
-        let library = |library: &Library| {
+        let library = |library: &StoredLibrary| {
             let text = text(&library.copy, &library.sha256)?;
             Ok((library.file.clone(), text))
         };
@@ -92,7 +70,7 @@ impl Manifest {
         Ok(Program {
             name: self.program.file,
             stem: self.program.name,
-            text: text(Path::new("program.rlhf"), &self.program.sha256)?,
+            text: text(Path::new(manifest::PROGRAM), &self.program.sha256)?,
             folder: PathBuf::from(&job.base),
             file: None,
             libraries: libraries.collect::<Outcome<_>>()?,
@@ -107,7 +85,7 @@ impl Earlier {
     }
 
     fn read(dir: &Path) -> Outcome<Earlier> {
-        let manifest: Manifest = json(dir, "manifest.json")?;
+        let manifest: Manifest = json(dir, manifest::FILE)?;
         let state = dir.join(RESUME);
         if !state.exists() {
             return Err(nothing(dir));
@@ -154,19 +132,9 @@ impl Earlier {
     /// Takes away what it reported after the iteration from which it goes on. Gives what is left: iterations, and
     /// evaluations.
     pub fn go_back(&self) -> std::io::Result<(Vec<Report>, Vec<Report>)> {
-        #[derive(Deserialize)]
-        struct Line {
-            kind: String,
-            #[serde(flatten)]
-            report: Report,
-        }
         self.trim("samples.jsonl")?;
         let metrics = self.trim("metrics.jsonl")?;
-        let lines = metrics.lines().map(serde_json::from_str);
-        let (evals, steps): (Vec<Line>, Vec<Line>) =
-            lines.flatten().partition(|line: &Line| line.kind == "eval");
-        let reports = |lines: Vec<Line>| lines.into_iter().map(|line| line.report).collect();
-        Ok((reports(steps), reports(evals)))
+        Ok(MetricsLine::steps_and_evals(metrics.lines()))
     }
 
     /// Takes later lines out of a file, and gives the others.
@@ -187,23 +155,9 @@ impl Earlier {
         };
         let kept = text.lines().filter(stays).map(|line| format!("{line}\n"));
         let kept: String = kept.collect();
-        rundir::put(&path, kept.as_bytes())?;
+        disk::put(&path, kept.as_bytes())?;
         Ok(kept)
     }
-}
-
-/// Takes a run's directory for this process, until the file is closed. The rank that writes there has a part in it.
-pub fn alone(dir: &Path) -> Outcome<File> {
-    let file = File::open(dir).map_err(|e| unreadable(dir, &e.to_string()))?;
-    if let Err(Errno::WOULDBLOCK) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        return Err(Stop::usage(
-            format!("`{}` is still running", dir.display()),
-            "Ctrl-C in its terminal ends it with everything saved; ranks whose terminal is gone end by themselves soon",
-        ));
-    }
-    // A file system without locks cannot tell.
-    let _ = flock(&file, FlockOperation::NonBlockingLockShared);
-    Ok(file)
 }
 
 /// The program of a run, new or not, and its overrides.
@@ -216,7 +170,7 @@ pub fn program(run: &Run) -> Outcome<(Program, Overrides)> {
 
 /// The program of a run that may be over, and its overrides.
 pub fn stored_program(dir: &Path) -> Outcome<(Program, Overrides)> {
-    let (manifest, job): (Manifest, Job) = (json(dir, "manifest.json")?, json(dir, JOB)?);
+    let (manifest, job): (Manifest, Job) = (json(dir, manifest::FILE)?, json(dir, JOB)?);
     Ok((manifest.program(dir, &job)?, overrides(&job)))
 }
 
@@ -231,13 +185,6 @@ fn json<T: DeserializeOwned>(dir: &Path, name: impl AsRef<Path>) -> Outcome<T> {
     let path = dir.join(name);
     let text = untrusted::read(&path).map_err(|e| unreadable(&path, &e.to_string()))?;
     serde_json::from_str(&text).map_err(|e| unreadable(&path, &e.to_string()))
-}
-
-fn unreadable(path: &Path, why: &str) -> Stop {
-    Stop::usage(
-        format!("`{}` cannot be read: {why}", path.display()),
-        "`--resume` takes the directory of a run, such as runs/grpo-1",
-    )
 }
 
 /// A run without anything to go on from.

@@ -4,10 +4,10 @@
 
 mod args;
 mod bug;
-mod cache;
 mod cluster;
 mod command;
 mod datacheck;
+mod disk;
 mod dtypes;
 mod earlier;
 mod gpus;
@@ -15,6 +15,7 @@ mod hub;
 mod inbox;
 mod launch;
 mod machine;
+mod manifest;
 mod marks;
 mod outcome;
 mod outfile;
@@ -24,7 +25,6 @@ mod planning;
 mod profiles;
 mod program;
 mod python;
-mod replace;
 mod report;
 mod rundir;
 mod shell;

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use crate::disk;
 use crate::outcome::{Outcome, Stop};
-use crate::rundir;
 
 /// Refuses what cannot be written, and to write over what is no earlier output: a program that holds its plan, say.
 pub fn spare(path: Option<&Path>, what: &str, is_ours: impl Fn(&str) -> bool) -> Outcome<()> {
@@ -49,7 +49,7 @@ pub fn write(path: &Path, text: &str) -> Outcome<()> {
             .any(|own| path.starts_with(own))
     {
         true => std::fs::write(path, text),
-        false => rundir::put(path, text.as_bytes()),
+        false => disk::put(path, text.as_bytes()),
     };
     written.map_err(|e| unwritable(path, &e))
 }

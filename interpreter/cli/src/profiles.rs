@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use rlhf_plan::machine::{FORMAT_VERSION, Machine};
 
-use crate::cache;
+use crate::disk;
+use crate::disk::parent;
 use crate::gpus::Gpu;
 use crate::machine;
 use crate::outcome::{Outcome, Stop};
-use crate::program::parent;
 
 /// Where the profile of this machine's cores is kept; none where the user has no cache directory. Machines that share a
 /// home have one each.
@@ -31,7 +31,7 @@ fn file(name: &str) -> Option<PathBuf> {
         false => '-',
     };
     let name: String = name.chars().map(plain).collect();
-    Some(cache::folder("profile")?.join(name + ".json"))
+    Some(disk::cache("profile")?.join(name + ".json"))
 }
 
 /// Whether a text is a profile, of whatever version.
@@ -62,10 +62,7 @@ pub fn write(path: &Path, profile: &Machine) -> Outcome<()> {
     let folder = parent(path);
     let written = || -> std::io::Result<()> {
         std::fs::create_dir_all(&folder)?;
-        let file = tempfile::NamedTempFile::new_in(&folder)?;
-        serde_json::to_writer(&file, profile)?;
-        file.persist(path).map_err(|e| e.error)?;
-        Ok(())
+        disk::put(path, &serde_json::to_vec(profile)?)
     };
     written().map_err(|e| {
         Stop::failed(

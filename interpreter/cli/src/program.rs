@@ -7,6 +7,7 @@ use rlhf_lang::graph::Const;
 
 pub use rlhf_text::files::{find, nearest, within};
 
+use crate::disk;
 use crate::outcome::{Outcome, Stop};
 use crate::shipped_data;
 
@@ -72,7 +73,7 @@ impl Program {
         Ok(Program {
             stem: stem.into(),
             text,
-            folder: parent(path),
+            folder: disk::parent(path),
             file: Some(path.into()),
             libraries: vec![],
             name,
@@ -156,14 +157,6 @@ pub fn similar<'a>(wanted: &str, names: impl Iterator<Item = &'a str>) -> Option
     let scored = names.map(|name| (strsim::jaro_winkler(wanted, name), name));
     let (score, name) = scored.max_by(|a, b| a.0.total_cmp(&b.0))?;
     (score > 0.8).then_some(name)
-}
-
-/// The folder a file is in.
-pub fn parent(path: &Path) -> PathBuf {
-    match path.parent() {
-        Some(p) if !p.as_os_str().is_empty() => p.into(),
-        _ => PathBuf::from("."),
-    }
 }
 
 fn is_name(word: &str) -> bool {

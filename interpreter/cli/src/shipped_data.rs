@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::{cache, program, rundir};
+use crate::disk;
 
 /// The folder from which a shipped program reads its data. Files of these names in the working directory are the user's
 /// own and come first.
@@ -26,7 +26,7 @@ pub fn restore(program: &str, folder: &Path) {
 
 /// By version, so that an upgrade changes no rows under a run. The second is for containers without a home.
 fn places() -> impl Iterator<Item = PathBuf> {
-    let roots = cache::folder("shipped")
+    let roots = disk::cache("shipped")
         .into_iter()
         .chain([".cache/rlhf/shipped".into()]);
     roots.filter_map(|root| std::path::absolute(root.join(env!("CARGO_PKG_VERSION"))).ok())
@@ -41,8 +41,8 @@ fn unpack(program: &str, folder: &Path) -> std::io::Result<()> {
     for (path, text) in named_by(program) {
         let path = folder.join(path);
         if !std::fs::read(&path).is_ok_and(|there| there == text.as_bytes()) {
-            std::fs::create_dir_all(program::parent(&path))?;
-            rundir::put(&path, text.as_bytes())?;
+            std::fs::create_dir_all(disk::parent(&path))?;
+            disk::put(&path, text.as_bytes())?;
         }
     }
     Ok(())

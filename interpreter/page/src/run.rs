@@ -1,8 +1,7 @@
 //! A finished run, as its directory tells it.
 
 use rlhf_plan::forecast::Forecast;
-use rlhf_plan::launch::Report;
-use serde::Deserialize;
+use rlhf_plan::launch::{MetricsLine, Report};
 
 use crate::samples::{Sample, Samples};
 
@@ -29,14 +28,6 @@ pub struct Run {
     pub settings: Vec<(String, String)>,
 }
 
-/// A line of `metrics.jsonl`.
-#[derive(Deserialize)]
-struct Line {
-    kind: String,
-    #[serde(flatten)]
-    report: Report,
-}
-
 impl Run {
     /// A run from the lines of its `metrics.jsonl` and `samples.jsonl`, without forecast and graph. Lines that cannot
     /// be read are left out: a run that was killed leaves half of one. A run that went on after an earlier end has
@@ -46,9 +37,7 @@ impl Run {
         metrics: impl IntoIterator<Item = M>,
         samples: impl IntoIterator<Item = S>,
     ) -> Run {
-        let metrics = metrics.into_iter();
-        let lines = metrics.filter_map(|line| serde_json::from_str::<Line>(line.as_ref()).ok());
-        let (evals, steps): (Vec<Line>, Vec<Line>) = lines.partition(|line| line.kind == "eval");
+        let (steps, evals) = MetricsLine::steps_and_evals(metrics);
         let samples = samples.into_iter();
         Run {
             name: name.into(),
@@ -62,8 +51,7 @@ impl Run {
     }
 }
 
-fn in_order(lines: Vec<Line>) -> Vec<Report> {
-    let mut reports: Vec<Report> = lines.into_iter().map(|line| line.report).collect();
+fn in_order(mut reports: Vec<Report>) -> Vec<Report> {
     // Sorting keeps the order of equals, so that, turned round, the latest of them comes first and stays.
     reports.sort_by_key(|r| std::cmp::Reverse(r.iteration));
     reports.reverse();

@@ -315,3 +315,29 @@ pub struct Report {
 fn is_zero(count: &u64) -> bool {
     *count == 0
 }
+
+/// A line of `metrics.jsonl`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MetricsLine {
+    /// `step` or `eval`.
+    pub kind: String,
+    #[serde(flatten)]
+    pub report: Report,
+}
+
+impl MetricsLine {
+    /// The reports in the lines of a file. Unreadable lines are skipped: a run that was killed leaves half of one.
+    pub fn steps_and_evals(
+        lines: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> (Vec<Report>, Vec<Report>) {
+        let (mut steps, mut evals) = (vec![], vec![]);
+        for line in lines {
+            match serde_json::from_str(line.as_ref()) {
+                Ok(MetricsLine { kind, report }) if kind == "eval" => evals.push(report),
+                Ok(MetricsLine { report, .. }) => steps.push(report),
+                Err(_) => {}
+            }
+        }
+        (steps, evals)
+    }
+}

@@ -108,6 +108,16 @@ pub enum Dtype {
     Bf16,
 }
 
+impl Dtype {
+    /// As programs write it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Dtype::F32 => "f32",
+            Dtype::Bf16 => "bf16",
+        }
+    }
+}
+
 /// AdamW (Loshchilov and Hutter, 2019).
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Optim {

@@ -7,10 +7,10 @@ use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::source::{Source, Sources};
 
 use crate::args::Fmt;
+use crate::disk::replace;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::program::Program;
-use crate::replace::replace;
 use crate::report::{self, Format};
 
 /// Formats files in place, or tells which are not formatted.

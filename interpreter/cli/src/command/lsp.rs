@@ -6,8 +6,8 @@ use std::path::Path;
 use rlhf_lang::compile::Compiled;
 use rlhf_lsp::Options;
 
-use crate::cache;
 use crate::datacheck::{Extent, Scripts, Session};
+use crate::disk;
 use crate::outcome::{Outcome, Stop};
 use crate::placement;
 
@@ -30,7 +30,7 @@ pub fn lsp() -> Outcome<u8> {
         (sources, found)
     };
     // Without a home: a folder of this process alone, since others could prepare a fixed one.
-    let temporary = cache::folder("std")
+    let temporary = disk::cache("std")
         .is_none()
         .then(tempfile::tempdir)
         .transpose();
@@ -41,7 +41,7 @@ pub fn lsp() -> Outcome<u8> {
         )
     })?;
     let options = Options {
-        library: cache::folder("std")
+        library: disk::cache("std")
             .or_else(|| Some(temporary.as_ref()?.path().into()))
             .unwrap_or_default(),
         extra: Some(&data),

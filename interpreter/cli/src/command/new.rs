@@ -8,6 +8,7 @@ use rlhf_lang::compile::Compiled;
 use rlhf_lang::graph::{DataFormat, RewardSource};
 
 use crate::args::New;
+use crate::disk;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::program::{self, Program};
@@ -42,7 +43,7 @@ pub fn new(args: &New) -> Outcome<u8> {
     let path = with_ending(Path::new(file));
     write(&path, source.text.as_bytes()).map_err(|e| unwritten(&path, &e))?;
     output::out(&format!("{}  a copy of {}\n", path.display(), source.name));
-    for line in companions(&source, &source.compile(&[]), &program::parent(&path))? {
+    for line in companions(&source, &source.compile(&[]), &disk::parent(&path))? {
         output::out(&format!("{line}\n"));
     }
     output::out(&format!("`rlhf check {}` checks it\n", path.display()));
@@ -154,7 +155,7 @@ fn companions(source: &Program, compiled: &Compiled, folder: &Path) -> Outcome<V
         let found = from.and_then(|from| Some((std::fs::read(&from).ok()?, from)));
         match found {
             Some((bytes, from)) => {
-                std::fs::create_dir_all(program::parent(&to))
+                std::fs::create_dir_all(disk::parent(&to))
                     .and_then(|()| write(&to, &bytes))
                     .map_err(|e| unwritten(&to, &e))?;
                 lines.push(format!("{}  a copy of {}", to.display(), from.display()));

@@ -6,11 +6,11 @@ use rlhf_page::{Run, comparison_page, report_page};
 use rlhf_plan::forecast::Forecast;
 use rlhf_text::reward::environment::without_credentials;
 use rlhf_text::untrusted;
-use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::args::Report;
 use crate::earlier;
+use crate::manifest::{Manifest, RunOutcome};
 use crate::outcome::{Outcome, Stop};
 use crate::outfile;
 use crate::output;
@@ -58,10 +58,8 @@ fn read(run: &Path) -> Outcome<Run> {
         .and_then(|text| serde_json::from_str(&text).ok())
         .filter(Forecast::is_sound);
     read.graph = graph(run).unwrap_or_default();
-    let manifest = lines("manifest.json").unwrap_or_default();
-    let manifest: Value = serde_json::from_str(&manifest).unwrap_or_default();
-    read.settings = settings(&manifest);
-    if let Ok(manifest) = Manifest::deserialize(manifest) {
+    if let Ok(manifest) = Manifest::read(run) {
+        read.settings = settings(&manifest);
         read.since = manifest.resumed.last().map_or(0, |r| r.after_iteration);
         read.end = end(manifest.outcome);
     }
@@ -69,71 +67,34 @@ fn read(run: &Path) -> Outcome<Run> {
 }
 
 /// What decides the numbers of a run. Texts go by their name and the beginning of their digest.
-fn settings(manifest: &Value) -> Vec<(String, String)> {
-    let text = |value: &Value| {
+fn settings(manifest: &Manifest) -> Vec<(String, String)> {
+    let text = |value: Value| {
         value
             .as_str()
             .map_or_else(|| value.to_string(), without_credentials)
     };
-    let program = manifest.get("program").map(|program| {
-        (
-            "the program".into(),
-            format!(
-                "{} ({:.8})",
-                text(&program["name"]),
-                text(&program["sha256"])
-            ),
-        )
-    });
-    let libraries = manifest["libraries"].as_array().into_iter().flatten();
-    let libraries = libraries.map(|library| {
-        (
-            text(&library["file"]),
-            format!("{:.8}", text(&library["sha256"])),
-        )
-    });
-    let params = manifest["params"].as_object().into_iter().flatten();
-    let params = params.map(|(name, value)| (name.clone(), text(value)));
-    let others = [
-        ("--seed", "/seed"),
-        ("--device", "/device"),
-        ("default dtype", "/dtype"),
-        ("version of rlhf", "/versions/rlhf"),
-    ];
-    let others = others
-        .into_iter()
-        .filter_map(|(name, at)| Some((name.into(), text(manifest.pointer(at)?))));
-    program
-        .into_iter()
-        .chain(libraries)
-        .chain(params)
-        .chain(others)
-        .collect()
-}
-
-/// What is read here of the manifest.
-#[derive(Deserialize)]
-struct Manifest {
-    outcome: Option<End>,
-    /// Each time that the run went on after an earlier end.
-    #[serde(default)]
-    resumed: Vec<Resumed>,
-}
-
-#[derive(Deserialize)]
-struct End {
-    completed: bool,
-    failure: Option<String>,
-    iteration: usize,
-}
-
-#[derive(Deserialize)]
-struct Resumed {
-    after_iteration: usize,
+    let program = &manifest.program;
+    let mut all = vec![(
+        "the program".into(),
+        format!("{} ({:.8})", program.name, program.sha256),
+    )];
+    for library in &manifest.libraries {
+        all.push((library.file.clone(), format!("{:.8}", library.sha256)));
+    }
+    for (name, value) in &manifest.params {
+        all.push((name.clone(), text(json!(value))));
+    }
+    all.extend([
+        ("--seed".into(), manifest.seed.to_string()),
+        ("--device".into(), text(json!(manifest.device))),
+        ("default dtype".into(), manifest.dtype.name().into()),
+        ("version of rlhf".into(), manifest.versions.rlhf.clone()),
+    ]);
+    all
 }
 
 /// How a run ended that has not done all it was to do.
-fn end(outcome: Option<End>) -> Option<String> {
+fn end(outcome: Option<RunOutcome>) -> Option<String> {
     let Some(outcome) = outcome else {
         return Some("It is still running, or was killed.".into());
     };

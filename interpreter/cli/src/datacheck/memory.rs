@@ -12,7 +12,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 
-use crate::cache;
+use crate::disk;
 
 /// Older entries than so many are removed.
 const KEPT: usize = 256;
@@ -30,7 +30,7 @@ pub struct Memory<T> {
 impl<T: Clone + Default + Serialize + DeserializeOwned> Memory<T> {
     /// In the user's cache directory.
     pub fn of_user() -> Memory<T> {
-        Memory::at(cache::folder("check"))
+        Memory::at(disk::cache("check"))
     }
 
     /// In a folder, or in this process alone.

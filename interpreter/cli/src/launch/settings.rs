@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use rlhf_plan::launch::Party;
 
-use crate::cache;
+use crate::disk;
 
 /// Name, value, and other names by which the user may have decided the same.
 const SETTINGS: [(&str, &str, &[&str]); 6] = [
@@ -33,7 +33,7 @@ pub fn of_rank(party: Option<&Party>) -> impl Iterator<Item = (&'static str, OsS
     let fixed = SETTINGS
         .into_iter()
         .filter(move |(_, _, others)| others.iter().all(is_open));
-    let kernels = cache::folder("kernels").map(|folder| ("RLHF_KERNELS", folder.into()));
+    let kernels = disk::cache("kernels").map(|folder| ("RLHF_KERNELS", folder.into()));
     // Ranks that meet on loopback keep NCCL's ports there too.
     let is_local = |party: &&Party| {
         ["127.", "localhost:", "[::1]"]

@@ -11,6 +11,8 @@ use std::time::SystemTime;
 use rlhf_lang::graph::{Graph, RewardSource};
 use rlhf_text::files;
 
+use crate::disk;
+
 const MISSING: &str = include_str!("missing.py");
 
 /// What rewards may import of the packages that `setup/complete` installs.
@@ -22,16 +24,16 @@ pub fn of_user() -> String {
     let active = || {
         ["VIRTUAL_ENV", "CONDA_PREFIX"]
             .into_iter()
-            .find_map(|name| within(&variable(name)?.join("bin")))
+            .find_map(|name| within(&disk::path_from_env(name)?.join("bin")))
     };
-    let named = variable("RLHF_PYTHON").map(|path| path.display().to_string());
+    let named = disk::path_from_env("RLHF_PYTHON").map(|path| path.display().to_string());
     named.or_else(active).unwrap_or_else(|| "python3".into())
 }
 
 /// That of the environment that `rlhf` is installed in, or of the checkout that it was built in.
 pub fn own() -> Option<String> {
     let installed = || within(env::current_exe().ok()?.canonicalize().ok()?.parent()?);
-    installed().or_else(|| within(&variable("RLHF_ROOT")?.join(".venv/bin")))
+    installed().or_else(|| within(&disk::path_from_env("RLHF_ROOT")?.join(".venv/bin")))
 }
 
 /// The Python that runs a package: the user's, unless only rlhf's own environment has it.
@@ -70,9 +72,12 @@ pub fn for_rewards(graph: &Graph, folder: &Path) -> String {
 fn choose(needs: &[OsString]) -> String {
     let user = of_user();
     // A checkout that was given a libtorch has no environment until a reward needs one.
-    let can_complete =
-        variable("RLHF_ROOT").is_some() && (own().is_some() || variable("LIBTORCH").is_some());
-    if needs.is_empty() || variable("RLHF_PYTHON").is_some() || own().is_none() && !can_complete {
+    let can_complete = disk::path_from_env("RLHF_ROOT").is_some()
+        && (own().is_some() || disk::path_from_env("LIBTORCH").is_some());
+    if needs.is_empty()
+        || disk::path_from_env("RLHF_PYTHON").is_some()
+        || own().is_none() && !can_complete
+    {
         return user;
     }
     let lacks = match missing(Command::new(&user), needs) {
@@ -112,7 +117,7 @@ fn missing(mut command: Command, needs: &[OsString]) -> Option<BTreeSet<String>>
 
 /// A checkout without a GPU has little more than libtorch until something needs the rest.
 fn complete_checkout(packages: &BTreeSet<String>) -> bool {
-    variable("RLHF_ROOT").is_some_and(|root| {
+    disk::path_from_env("RLHF_ROOT").is_some_and(|root| {
         let mut command = Command::new(root.join("setup/complete"));
         command
             .args(packages)
@@ -125,10 +130,4 @@ fn complete_checkout(packages: &BTreeSet<String>) -> bool {
 fn within(folder: &Path) -> Option<String> {
     let path = folder.join("python3");
     path.is_file().then(|| path.display().to_string())
-}
-
-fn variable(name: &str) -> Option<PathBuf> {
-    env::var_os(name)
-        .filter(|v| !v.is_empty())
-        .map(PathBuf::from)
 }

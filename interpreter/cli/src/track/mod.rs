@@ -134,7 +134,7 @@ fn follow(
     lines: Receiver<String>,
     say: &dyn Fn(&str),
 ) -> std::io::Result<ExitStatus> {
-    untrusted::folder(&crate::program::parent(log))?;
+    untrusted::folder(&crate::disk::parent(log))?;
     // Where those write that keep files in the run's directory.
     untrusted::folder(&log.with_extension(""))?;
     let mut child = Command::new(python::with_package(name))

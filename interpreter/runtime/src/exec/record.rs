@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use rlhf_plan::launch::{RESUME, Report};
+use rlhf_plan::launch::{MetricsLine, RESUME, Report};
 use rlhf_text::untrusted;
 use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
@@ -75,18 +75,16 @@ impl Record {
 
     /// Appends a line to `metrics.jsonl`. `kind` is `step` or `eval`.
     pub fn metrics(&mut self, kind: &str, report: &Report) -> Result<()> {
-        #[derive(Serialize)]
-        struct Line<'a> {
-            kind: &'a str,
-            #[serde(flatten)]
-            report: &'a Report,
-        }
         let path = self.out.join("metrics.jsonl");
         if !path.exists() {
             // Someone has removed it; an open file without a name would take every line and keep none.
             self.metrics = open(&path)?;
         }
-        append(&mut self.metrics, &path, &Line { kind, report })
+        let line = MetricsLine {
+            kind: kind.into(),
+            report: report.clone(),
+        };
+        append(&mut self.metrics, &path, &line)
     }
 
     /// Appends a line to `samples.jsonl`.

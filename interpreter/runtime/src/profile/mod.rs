@@ -103,10 +103,7 @@ impl Subject {
     }
 
     fn name(&self) -> &'static str {
-        match self.dtype {
-            graph::Dtype::F32 => "f32",
-            graph::Dtype::Bf16 => "bf16",
-        }
+        self.dtype.name()
     }
 
     /// Such a model with so many layers.

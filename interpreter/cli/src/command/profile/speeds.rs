@@ -25,10 +25,7 @@ pub fn table(machine: &Machine, device: Device) -> String {
         }
     }
     for (shape, dtype) in models {
-        let dtype = match dtype {
-            Dtype::F32 => "f32",
-            Dtype::Bf16 => "bf16",
-        };
+        let dtype = dtype.name();
         let size = number::parameters(shape.parameters());
         text += &format!("\n{size} in {dtype}, tokens a second of each rank\n");
         text += &format!(

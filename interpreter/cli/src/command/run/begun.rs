@@ -1,41 +1,16 @@
 //! `--continue`: one command that begins a run, and goes on with it when it is started again.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
-use rlhf_lang::graph::Const;
 use rlhf_plan::launch::RESUME;
-use rlhf_text::untrusted;
-use serde::Deserialize;
 
 use crate::args::Run;
-use crate::earlier::{self, Earlier};
+use crate::earlier::Earlier;
+use crate::manifest::{self, Manifest};
 use crate::outcome::{Outcome, Stop};
 use crate::program;
 use crate::rundir;
 use crate::shell;
-
-/// What a manifest says of how the run was begun, and whether it is over.
-#[derive(Deserialize)]
-struct Manifest {
-    program: Text,
-    libraries: Vec<Text>,
-    params: BTreeMap<String, Const>,
-    seed: u64,
-    #[serde(default)]
-    outcome: Option<End>,
-}
-
-#[derive(Deserialize)]
-struct Text {
-    file: String,
-    sha256: String,
-}
-
-#[derive(Deserialize)]
-struct End {
-    completed: bool,
-}
 
 /// The command line as it is without `--continue`: one that resumes the run in its directory, or that begins there
 /// when nothing was saved. None when the run has done all that is asked for.
@@ -44,8 +19,7 @@ pub fn settled(args: &Run) -> Outcome<Option<Run>> {
         return Ok(Some(args.clone()));
     };
     // Before the manifest is there, nothing has happened that a new run would not do again.
-    let text = untrusted::read(&dir.join("manifest.json")).ok();
-    let manifest = text.and_then(|text| serde_json::from_str::<Manifest>(&text).ok());
+    let manifest = Manifest::read(dir).ok();
     let saved = dir.join(RESUME).exists();
     let over = |m: &Manifest| m.outcome.as_ref().is_some_and(|o| o.completed);
     let Some(manifest) = manifest.filter(|m| saved || over(m)) else {
@@ -90,13 +64,13 @@ fn is_done(args: &Run) -> Outcome<bool> {
 fn changes(args: &Run, manifest: &Manifest) -> Outcome<Vec<String>> {
     let (program, overrides) = program::one(&args.words)?;
     let mut changes = vec![];
-    if rundir::sha256(&program.text) != manifest.program.sha256 {
+    if manifest::sha256(&program.text) != manifest.program.sha256 {
         changes.push(format!("`{}` has another text now", program.name));
     }
     let compiled = program.compile(&overrides);
     for library in &manifest.libraries {
         let mut sources = compiled.sources.iter().map(|(_, source)| source);
-        let same = |text: &str| rundir::sha256(text) == library.sha256;
+        let same = |text: &str| manifest::sha256(text) == library.sha256;
         if !sources.any(|s| s.name == library.file && same(&s.text)) {
             changes.push(format!("`{}` has another text now", library.file));
         }
@@ -122,11 +96,11 @@ fn changes(args: &Run, manifest: &Manifest) -> Outcome<Vec<String>> {
 /// Makes room for a run that begins again where another one ended before it had saved anything. What that one saved of
 /// its models all the same stays until there is something newer.
 pub fn make_room(dir: &Path) -> Outcome<bool> {
-    if !dir.join("program.rlhf").is_file() {
+    if !dir.join(manifest::PROGRAM).is_file() {
         return Ok(false);
     }
     // It may still be at it.
-    earlier::alone(dir)?;
+    rundir::lock(dir)?;
     for name in ["metrics.jsonl", "samples.jsonl"] {
         match std::fs::remove_file(dir.join(name)) {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => {

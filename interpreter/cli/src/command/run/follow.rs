@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::source::Span;
 use rlhf_plan::launch::{Event, Job};
-use serde_json::json;
 
+use crate::disk;
 use crate::inbox::{Inbox, Message};
 use crate::launch::{Cause, Launcher, Ranks, Share, Verb};
+use crate::manifest::{Manifest, RunOutcome};
 use crate::outcome::{Outcome, Stop};
-use crate::rundir::{self, Manifest};
 use crate::terminal::{Terminal, curves, number, summary};
 use crate::track::Trackers;
 
@@ -264,16 +264,17 @@ fn failure(job: &Job, share: &Share, ranks: &Ranks) -> Diagnostic {
 fn record(out: &Path, terminal: &Terminal, manifest: &mut Manifest, good: bool, seconds: f64) {
     let history = &terminal.history;
     let iteration = history.steps.last().map_or(0, |r| r.iteration);
-    let written = manifest.finish(json!({
-        "completed": good && !history.stopped,
-        "stopped": history.stopped,
-        "failure": history.failure,
-        "iteration": iteration,
-        "seconds": (seconds * 10.0).round() / 10.0,
-        "peak_memory": history.peak_memory,
-        "checkpoints": history.checkpoints,
-        "saved_iteration": history.saved,
-    }));
+    let outcome = RunOutcome {
+        completed: good && !history.stopped,
+        stopped: history.stopped,
+        failure: history.failure.clone(),
+        iteration,
+        seconds: (seconds * 10.0).round() / 10.0,
+        peak_memory: history.peak_memory,
+        checkpoints: history.checkpoints.iter().cloned().collect(),
+        saved_iteration: history.saved,
+    };
+    let written = manifest.finish(out, outcome);
     let name = out.file_name().unwrap_or_default().to_string_lossy();
     let title = format!(
         "{name}  ·  {}, {}",
@@ -281,7 +282,7 @@ fn record(out: &Path, terminal: &Terminal, manifest: &mut Manifest, good: bool, 
         number::duration(seconds)
     );
     let drawn = match curves::svg(&title, history) {
-        Some(svg) => rundir::put(&out.join("curves.svg"), svg.as_bytes()),
+        Some(svg) => disk::put(&out.join("curves.svg"), svg.as_bytes()),
         None => Ok(()),
     };
     for error in [written.err(), drawn.err()].into_iter().flatten() {

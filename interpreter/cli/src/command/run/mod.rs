@@ -6,6 +6,7 @@ mod follow;
 mod help;
 mod keep;
 mod models;
+mod prepare;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -14,35 +15,24 @@ use std::path::{Path, PathBuf};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_lang::source::Sources;
-use rlhf_plan::forecast::{Basis, Held};
-use rlhf_plan::launch::{Device, JOB, Job, RESUME};
+use rlhf_plan::launch::Device;
 use rlhf_plan::placement::Placement;
-use rlhf_plan::program::Program as Instructions;
-use rlhf_plan::rehearse::rehearse;
-use rlhf_plan::shape::ModelShape;
-use serde::Serialize;
 
 use crate::args::{Plan, Run};
-use crate::cluster;
 use crate::datacheck::{self, Extent};
 use crate::dtypes;
-use crate::earlier::{self, Earlier};
+use crate::earlier::Earlier;
 use crate::inbox::Inbox;
-use crate::launch::{Launcher, Seat, Share};
-use crate::machine;
+use crate::launch::Seat;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::placement;
-use crate::planning;
 use crate::program::{self, Program};
-use crate::python;
 use crate::report::{self, Format};
-use crate::rundir::{self, Facts, Manifest};
+use crate::rundir;
 use crate::shipped_data;
-use crate::terminal::{Mode, Terminal, number};
-use crate::track;
 use crate::watch;
-use follow::Start;
+use prepare::start;
 
 /// Compiles, finds the models, makes the run directory, starts the rank and follows it to its end.
 pub fn run(args: &Run) -> Outcome<u8> {
@@ -135,7 +125,7 @@ impl Examined {
     fn new(args: &Run, seat: Option<&Seat>) -> Outcome<Examined> {
         let first = seat.is_none_or(|seat| seat.task == 0);
         let resumed = args.resume.as_deref().filter(|_| first);
-        let lock = resumed.map(earlier::alone).transpose()?;
+        let lock = resumed.map(rundir::lock).transpose()?;
         let earlier = Earlier::of(args)?;
         if let Some(Earlier { program, .. }) = &earlier {
             shipped_data::restore(&program.text, &program.folder);
@@ -245,255 +235,4 @@ fn show(args: &Run, seat: Option<&Seat>, sources: &Sources, diagnostics: &[Diagn
             output::object(&event);
         }
     }
-}
-
-/// Everything the ranks need, in the run's directory.
-fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
-    let Checked {
-        program,
-        graph,
-        placement,
-        sources,
-        device,
-        earlier,
-        ..
-    } = checked;
-    if let (Some(earlier), Some(iterations)) = (earlier, args.iterations)
-        && iterations < earlier.iteration + usize::from(earlier.evaluated)
-    {
-        return Err(Stop::usage(
-            format!(
-                "`{}` has done {}, and `--iterations {iterations}` asks for no more",
-                earlier.dir.display(),
-                number::count(earlier.iteration, "iteration")
-            ),
-            "`--iterations` counts from the beginning of the run",
-        ));
-    }
-    let first = seat.is_none_or(|seat| seat.task == 0);
-    let mode = match (args.json, args.quiet) {
-        _ if !first => Mode::Apart,
-        (false, false) => Mode::Table,
-        (false, true) => Mode::Quiet,
-        (true, false) => Mode::Json,
-        (true, true) => Mode::QuietJson,
-    };
-    let mut terminal = Terminal::new(mode, sources.clone());
-    let launcher = Launcher::find().map_err(Stop::Failed)?;
-    terminal.history.ranks = placement.ranks;
-    let say = |line: &str| terminal.say(line);
-    let job = earlier.as_ref().map(|earlier| &earlier.job);
-    let keep = keep::asked(args, graph, job)?;
-    let checkpoints = models::checkpoints(graph, &program.folder, job, &say)?;
-    let mut resolved = graph.clone();
-    models::datasets(&mut resolved, &program.folder, &say)?;
-    let share = Share::new(seat, Some(placement.ranks))?;
-    let each = machine::threads(share.count, share.beside);
-    bearable(&share)?;
-    // Sums of other numbers of threads differ in their last bits.
-    let same = earlier.as_ref().filter(|_| args.plan == Plan::default());
-    let threads = match args.threads {
-        Some(threads) => threads.into(),
-        None => same.map_or(each, |earlier| earlier.job.threads),
-    };
-    let dtype = checked.dtype;
-    let shapes = placement::shapes(graph, &checkpoints)?;
-    fits(args, seat, checked, &shapes)?;
-    let ranks = share.ranks;
-    let cluster = cluster::like_local(seat.map_or(1, |seat| seat.machines), ranks, *device)?;
-    let forecast = planning::forecast(graph, &shapes, &program.folder, placement, &cluster);
-    let here = share.first..share.first + share.count;
-    let on = models::On {
-        device: *device,
-        threads,
-        dtype,
-    };
-    let plan = models::plan(graph, &shapes, &forecast, here, on)?;
-    let shared = seat.and_then(|seat| {
-        let job = seat.job.as_deref();
-        rundir::shared(args.out.as_deref(), &program.stem, job)
-    });
-    let out = match (earlier, first) {
-        (Some(earlier), true) => earlier.dir.clone(),
-        (Some(earlier), false) => rundir::join(Some(earlier.dir.clone()))?,
-        (None, true) => match args.out.as_deref().filter(|_| args.go_on) {
-            Some(out) if begun::make_room(out)? => out.into(),
-            _ => rundir::create(shared.as_deref().or(args.out.as_deref()), &program.stem)?,
-        },
-        (None, false) => rundir::join(shared)?,
-    };
-    let seed = earlier.as_ref().map_or(args.seed, |e| e.job.seed);
-    let names = graph.models.iter().map(|m| m.name.clone());
-    // The first text is the program; the standard library's belong to the version.
-    let texts = sources.iter().skip(1).map(|(_, source)| source);
-    let plan_file = args
-        .plan
-        .plan
-        .as_ref()
-        .map(|path| path.display().to_string());
-    let facts = Facts {
-        libraries: texts
-            .filter(|source| rlhf_stdlib::module(&source.name).is_none())
-            .filter(|source| Some(&source.name) != plan_file.as_ref())
-            .collect(),
-        params: &graph.params,
-        seed,
-        iterations: args.iterations,
-        device: *device,
-        dtype,
-        threads,
-        checkpoints: names.zip(checkpoints.iter().cloned()).collect(),
-    };
-    let manifest = match (earlier, first) {
-        (_, false) => None,
-        (Some(earlier), true) => Some(Manifest::go_on(&out, earlier.iteration)),
-        (None, true) => Some(Manifest::write(&out, program, &facts)),
-    };
-    let manifest = manifest.transpose().map_err(|e| unwritable(&out, &e))?;
-    let is_new = first && earlier.is_none();
-    let lock = is_new.then(|| earlier::alone(&out)).transpose()?;
-    if let Some(earlier) = earlier.as_ref().filter(|_| first) {
-        let (steps, evals) = earlier.go_back().map_err(|e| unwritable(&out, &e))?;
-        terminal.history.earlier = steps.len();
-        (terminal.history.steps, terminal.history.evals) = (steps, evals);
-    }
-    if first {
-        write(&out, rundir::FORECAST, &forecast)?;
-    }
-    terminal.say(&plan);
-    if args.plan.plan.as_deref() == Some(Path::new(placement::AUTO))
-        && forecast.basis == Basis::Estimated
-    {
-        terminal.say(
-            "      chosen by estimates; `rlhf profile` with the same program measures its models for a better choice",
-        );
-    }
-    if ranks > 1 && first {
-        let written = placement.source(graph);
-        terminal.say(written.trim_end());
-        rundir::put(
-            &out.join("plan.rlhf"),
-            (written + &dtypes::plan_line(dtype)).as_bytes(),
-        )
-        .map_err(|e| unwritable(&out, &e))?;
-    }
-    terminal.say(&format!("run   {}", out.display()));
-    if let Some(criterion) = &keep.best {
-        terminal.say(&keep::line(criterion));
-    }
-    if share.count < share.ranks {
-        terminal.say(&format!(
-            "meet  {} of {ranks} ranks are here; the others come to {}",
-            share.count,
-            share.meet()
-        ));
-    }
-    let python = python::for_rewards(graph, &program.folder);
-    if let Some(job) = job.filter(|job| job.python != python && !graph.rewards.is_empty()) {
-        terminal.notice(&format!(
-            "rewards ran in {} and now run in {python}; RLHF_PYTHON names another\n",
-            job.python
-        ));
-    } else if python != python::of_user() {
-        terminal.say(&format!("      rewards run in {python}, which has the packages they import; RLHF_PYTHON names another"));
-    }
-    let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.into());
-    let text = |path: PathBuf| path.display().to_string();
-    let job = Job {
-        placement: placement.clone(),
-        graph: resolved,
-        checkpoints: checkpoints
-            .iter()
-            .map(|path| text(absolute(path)))
-            .collect(),
-        adapters: models::adapters(graph, &program.folder)
-            .into_iter()
-            .map(|path| Some(text(absolute(&path?))))
-            .collect(),
-        base: text(absolute(&program.folder)),
-        out: text(out.clone()),
-        seed,
-        resume: earlier
-            .as_ref()
-            .map(|earlier| text(absolute(&earlier.dir.join(RESUME)))),
-        iterations: args.iterations,
-        device: *device,
-        counted: (0..ranks)
-            .map(|rank| forecast.of(rank).map_or(0, Held::total))
-            .collect(),
-        threads,
-        dtype,
-        python,
-        patience: f64::from(args.patience),
-        exact: false,
-        keep,
-        trackers: track::chosen(&args.track, job),
-    };
-    let name = match first {
-        true => JOB,
-        false => &format!("{}/{}.json", rundir::RANKS, share.first),
-    };
-    write(&out, name, &job)?;
-    Ok(Start {
-        launcher,
-        share,
-        job,
-        path: out.join(name),
-        terminal,
-        manifest,
-        lock,
-    })
-}
-
-fn write(out: &Path, name: &str, value: &impl Serialize) -> Outcome<()> {
-    let bytes = serde_json::to_vec(value).map_err(std::io::Error::from);
-    let written = bytes.and_then(|bytes| rundir::put(&out.join(name), &bytes));
-    written.map_err(|e| unwritable(out, &e))
-}
-
-/// Ranks for each core of a machine that are still of some use, if only for a try.
-const CROWD: usize = 32;
-
-fn bearable(share: &Share) -> Outcome<()> {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    if share.count <= CROWD * cores {
-        return Ok(());
-    }
-    Err(Stop::usage(
-        format!(
-            "{} would start on this machine, which has {}",
-            number::count(share.count, "rank"),
-            number::count(cores, "core")
-        ),
-        "`rlhf launch` starts a run on the machines of a cluster; `rlhf plan --on` says what a plan does without \
-         starting anything",
-    ))
-}
-
-/// Whether the models can be laid out as the plan says, and whether its ranks' lists fit together: warnings
-/// are shown, an error ends the run.
-fn fits(args: &Run, seat: Option<&Seat>, checked: &Checked, shapes: &[ModelShape]) -> Outcome<()> {
-    let found = checked.placement.check(&checked.graph, shapes);
-    let mut found = datacheck::silence(found, &checked.sources);
-    let error = found.iter().rposition(|d| d.level == Level::Error);
-    let error = error.map(|at| found.remove(at));
-    show(args, seat, &checked.sources, &found);
-    if let Some(d) = error {
-        return Err(d.into());
-    }
-    let (graph, placement) = (&checked.graph, &checked.placement);
-    match rehearse(graph, placement, &Instructions::all(graph, placement)) {
-        Ok(_) => Ok(()),
-        Err(fault) => Err(Stop::Failed(fault.diagnostic)),
-    }
-}
-
-fn unwritable(out: &Path, error: &std::io::Error) -> Stop {
-    Stop::failed(
-        format!(
-            "the run directory `{}` cannot be written: {error}",
-            out.display()
-        ),
-        "it needs space and the right to write; a new run writes elsewhere with `--out`",
-    )
 }

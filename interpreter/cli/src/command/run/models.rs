@@ -11,7 +11,6 @@ use rlhf_plan::launch::{Device, Job};
 use rlhf_plan::memory::{self, Memory};
 use rlhf_plan::shape::ModelShape;
 
-use crate::dtypes;
 use crate::gpus;
 use crate::hub::{self, Parts};
 use crate::machine;
@@ -175,7 +174,7 @@ fn models(graph: &Graph, shapes: &[ModelShape], dtype: Dtype) -> String {
         ModelKind::Causal { .. } | ModelKind::Scalar { .. } => {
             let dtype = match model.dtype.unwrap_or(dtype) {
                 Dtype::Bf16 if model.optim.is_some() => "bf16 with f32 masters",
-                dtype => dtypes::name(dtype),
+                dtype => dtype.name(),
             };
             let size = number::parameters(memory::parameters(&model.kind, shape));
             format!("{} {size} {dtype}", model.name)

@@ -1,0 +1,75 @@
+//! Where the command line keeps files, and how it writes them so that nobody reads half of one.
+
+use std::fs::Permissions;
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+/// Writes a file atomically; several processes may do so at once. A file that was there passes on its permissions. A link
+/// is replaced, not followed.
+pub fn put(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
+    // For a new file the user's umask decides.
+    let mut fresh = tempfile::Builder::new()
+        .permissions(Permissions::from_mode(0o666))
+        .tempfile_in(parent(path))?;
+    if let Some(old) = path.symlink_metadata().ok().filter(|old| old.is_file()) {
+        // Some file systems have no permissions.
+        let _ = fresh
+            .as_file()
+            .set_permissions(Permissions::from_mode(old.permissions().mode() & 0o777));
+    }
+    fresh.as_file_mut().write_all(bytes)?;
+    fresh.as_file().sync_all()?;
+    fresh.persist(path)?;
+    Ok(())
+}
+
+/// Replaces the text of one of the user's own files atomically. A link stays a link.
+pub fn replace(path: &Path, text: &str) -> std::io::Result<()> {
+    let path = path.canonicalize()?;
+    // Renaming would replace a read-only file too.
+    std::fs::OpenOptions::new().write(true).open(&path)?;
+    put(&path, text.as_bytes())
+}
+
+/// A folder for one purpose in `RLHF_CACHE`, or else in `rlhf/` of the user's cache directory, if there is one.
+pub fn cache(purpose: &str) -> Option<PathBuf> {
+    let root = path_from_env("RLHF_CACHE").or_else(|| {
+        let cache = path_from_env("XDG_CACHE_HOME");
+        let cache = cache.or_else(|| Some(path_from_env("HOME")?.join(".cache")));
+        Some(cache?.join("rlhf"))
+    });
+    root.map(|root| root.join(purpose))
+}
+
+/// An empty variable counts as unset.
+pub fn path_from_env(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name)
+        .filter(|v| !v.is_empty())
+        .map(PathBuf::from)
+}
+
+/// The folder a file is in.
+pub fn parent(path: &Path) -> PathBuf {
+    match path.parent() {
+        Some(p) if !p.as_os_str().is_empty() => p.into(),
+        _ => PathBuf::from("."),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_private_file_stays_private_when_it_is_written_again() -> std::io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let path = folder.path().join("report.html");
+        put(&path, b"first")?;
+        std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
+        put(&path, b"second")?;
+        assert_eq!(path.metadata()?.permissions().mode() & 0o777, 0o600);
+        assert_eq!(std::fs::read(&path)?, b"second");
+        Ok(())
+    }
+}
