@@ -243,7 +243,7 @@ impl Session {
         data: &[Vec<Stamp>],
         (resolved, folder, extent): (&[bool], &Path, Extent),
     ) -> Vec<Finding> {
-        let python = python::for_rewards(graph, folder);
+        let users = python::of_user();
         let (what, reach) = match extent {
             Extent::All => ("gold of all", Reach::All),
             _ => ("gold", Reach::First),
@@ -255,10 +255,12 @@ impl Session {
                 continue;
             }
             let reward = &graph.rewards[index];
-            let Some(key) = trial(what, reward, (view, scoring), data, (folder, &python)) else {
+            let Some(key) = trial(what, reward, (view, scoring), data, (folder, &users)) else {
                 continue;
             };
             found.extend(self.memory.recall(&key, || {
+                // Choosing starts a Python, which a remembered result does not need.
+                let python = python::for_rewards(graph, folder);
                 match rule::gold::check(view, scoring, reward, content, (folder, &python), reach) {
                     Trial::Sound => Some(vec![]),
                     Trial::Wrong(finding) => Some(vec![finding]),
