@@ -7,6 +7,7 @@ extern crate alloc;
 
 pub mod compile;
 pub mod diag;
+pub mod display;
 mod edit;
 pub mod facts;
 pub mod fix;

@@ -15,7 +15,7 @@ const IMPORTS: [(&str, &[&str]); 11] = [
     ("rlhf-comm", &[]),
     ("rlhf-text", &["rlhf-lang"]),
     ("rlhf-plan", &["rlhf-lang", "rlhf-checkpoint"]),
-    ("rlhf-page", &["rlhf-plan"]),
+    ("rlhf-page", &["rlhf-lang", "rlhf-plan"]),
     (
         "rlhf-runtime",
         &[

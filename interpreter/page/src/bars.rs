@@ -4,7 +4,7 @@
 //! readable on both. A piece shows its name where there is room, else a shorter one, else nothing; which of them it shows
 //! at which width is decided by the classes `from1`, `from2`, `to1` and `to2` in the styles.
 
-use crate::markup::escaped;
+use rlhf_lang::display::markup::escaped;
 
 /// Rows, one above the other.
 pub struct Bars {

@@ -1,11 +1,11 @@
 //! The table of calls.
 
+use rlhf_lang::display::markup::escaped;
+use rlhf_lang::display::number::{duration, percent, range};
 use rlhf_plan::forecast::Kind;
 
 use crate::document;
 use crate::iteration::{Block, Iteration};
-use crate::markup::escaped;
-use crate::number::{duration, percent, range};
 use crate::timeline::class;
 
 /// A column: its head, its class, and what it says of a call.

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use rlhf_lang::display::markup::escaped;
+use rlhf_lang::display::number::duration;
+
 use crate::curve;
 use crate::document::{self, section};
-use crate::markup::escaped;
 use crate::metrics::{Series, series};
-use crate::number::duration;
 use crate::run::Run;
 
 /// Classes that colour a run; further runs take them again.

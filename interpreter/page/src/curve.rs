@@ -1,8 +1,9 @@
 //! A metric over the iterations of a run.
 
-use crate::markup::escaped;
+use rlhf_lang::display::markup::escaped;
+use rlhf_lang::display::number::metric;
+
 use crate::metrics::Series;
-use crate::number::number;
 use crate::scale;
 
 /// More pieces than this cannot be told apart in a curve.
@@ -20,19 +21,33 @@ const WHOLE: f64 = 99.0;
 /// first `left` percent of the width.
 pub fn figure(series: &Series, (first, last): (f64, f64), marks: &[f64], left: f64) -> String {
     let plot = Plot::of([series], (first, last));
-    let steps = match series.steps.len() {
-        0..FEW => plot.trend(&series.steps),
-        _ => plot.line("raw", &range(&series.steps)) + &plot.trend(&series.steps),
+    plot.figure(
+        &series.name,
+        &change(series),
+        &plot.curves(series, marks),
+        left,
+    )
+}
+
+/// The same figure without its caption, for an `<svg>` of this size in pixels. Nothing is stretched, which only browsers
+/// would draw well.
+pub fn panel(
+    series: &Series,
+    iterations: (f64, f64),
+    (width, height): (f64, f64),
+    left: f64,
+) -> String {
+    let plot = Plot {
+        size: (width * (WHOLE - left) / 100.0, height * HEIGHT / 100.0),
+        ..Plot::of([series], iterations)
     };
-    let marks: String = marks
-        .iter()
-        .map(|x| format!("M{:.1} 1000V0", plot.across(*x)))
-        .collect();
-    let content = format!(
-        "<path class=\"mark\" d=\"{marks}\"/>{steps}{}",
-        plot.evaluations(&series.evals)
-    );
-    plot.figure(&series.name, &change(series), &content, left)
+    format!(
+        "{}<g transform=\"translate({:.1} {:.1})\">{}</g>",
+        axes(plot.values, plot.width, iterations, left),
+        width * left / 100.0,
+        height * TOP / 100.0,
+        plot.curves(series, &[])
+    )
 }
 
 /// One metric of several runs in one figure, each under the class that gives it its colour.
@@ -48,8 +63,10 @@ pub fn overlaid(name: &str, runs: &[(&str, &Series)], iterations: (f64, f64), le
     plot.figure(name, "", &curves.collect::<String>(), left)
 }
 
-/// The ranges of a figure, which map to a square of 1000.
+/// The ranges of a figure.
 struct Plot {
+    /// What they map to: in a page, a square of 1000 that is stretched to its place.
+    size: (f64, f64),
     values: (f64, f64),
     iterations: (f64, f64),
     /// The iterations, widened where there is only one.
@@ -62,15 +79,31 @@ impl Plot {
             .into_iter()
             .flat_map(|s| s.steps.iter().chain(&s.evals));
         Plot {
+            size: (1000.0, 1000.0),
             values: scale::extent(points.map(|p| p.1)),
             width: scale::extent([iterations.0, iterations.1].into_iter()),
             iterations,
         }
     }
 
+    fn curves(&self, series: &Series, marks: &[f64]) -> String {
+        let steps = match series.steps.len() {
+            0..FEW => self.trend(&series.steps),
+            _ => self.line("raw", &range(&series.steps)) + &self.trend(&series.steps),
+        };
+        let marks: String = marks
+            .iter()
+            .map(|x| format!("M{:.1} {}V0", self.across(*x), self.size.1))
+            .collect();
+        format!(
+            "<path class=\"mark\" d=\"{marks}\"/>{steps}{}",
+            self.evaluations(&series.evals)
+        )
+    }
+
     fn across(&self, x: f64) -> f64 {
         let (start, end) = self.width;
-        (x - start) / (end - start) * 1000.0
+        (x - start) / (end - start) * self.size.0
     }
 
     fn place(&self, (x, y): (f64, f64)) -> String {
@@ -78,7 +111,7 @@ impl Plot {
         format!(
             "{:.1} {:.1}",
             self.across(x),
-            (high - y) / (high - low) * 1000.0
+            (high - y) / (high - low) * self.size.1
         )
     }
 
@@ -139,11 +172,11 @@ pub fn change(series: &Series) -> String {
     let mean = |part: &[(f64, f64)]| part.iter().map(|p| p.1).sum::<f64>() / part.len() as f64;
     match points.len() {
         0 => String::new(),
-        1 => number(points[0].1),
+        1 => metric(points[0].1),
         n => format!(
             "{} → {}",
-            number(mean(&points[..part])),
-            number(mean(&points[n - part..]))
+            metric(mean(&points[..part])),
+            metric(mean(&points[n - part..]))
         ),
     }
 }

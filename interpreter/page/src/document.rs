@@ -1,12 +1,13 @@
 //! What all pages have in common: the frame, its styles, and the sections that plans and runs share.
 
+use rlhf_lang::display::markup::escaped;
+use rlhf_lang::display::number;
 use rlhf_plan::forecast::Forecast;
 
 use crate::bars::Bars;
 use crate::iteration::Iteration;
-use crate::markup::escaped;
+use crate::memory;
 use crate::timeline::class;
-use crate::{memory, number};
 
 /// A whole page. The policy in its head allows no scripts and no addresses: what a model wrote stays text, even if
 /// this crate failed to escape it.

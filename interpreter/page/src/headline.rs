@@ -1,8 +1,7 @@
 //! A plan in one sentence.
 
+use rlhf_lang::display::number::{bytes_of, duration, percent};
 use rlhf_plan::forecast::{Basis, Forecast, Held};
-
-use crate::number::{bytes_of, duration, percent};
 
 /// `19.8 s an iteration, 83 % busy, peak 71 of 80 GB (estimated)`.
 pub fn headline(forecast: &Forecast) -> String {

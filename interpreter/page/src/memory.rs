@@ -1,9 +1,9 @@
 //! What devices hold, against what they have.
 
+use rlhf_lang::display::number::{bytes, bytes_of, devices, number};
 use rlhf_plan::forecast::{Forecast, Held};
 
 use crate::bars::{Bars, Piece, Row};
-use crate::number::{bytes, bytes_of, devices, number};
 use crate::scale;
 
 /// The parts of a device's memory, from what is always there to what comes and goes. Their names are their colours'.

@@ -1,12 +1,12 @@
 //! The page of a plan.
 
+use rlhf_lang::display::markup::escaped;
+use rlhf_lang::display::number::{bytes_of, duration, percent};
 use rlhf_plan::forecast::{Basis, Forecast, RunnerUp};
 
 use crate::document::{self, section};
 use crate::headline::{headline, peak};
 use crate::iteration::Iteration;
-use crate::markup::escaped;
-use crate::number::{bytes_of, duration, percent};
 use crate::{calls, timeline};
 
 /// What the page of a plan shows.

@@ -1,5 +1,6 @@
 //! The page of a finished run.
 
+use rlhf_lang::display::number::{bytes_of, count, duration, percent};
 use rlhf_plan::forecast::Basis;
 
 use crate::document::{self, section};
@@ -7,7 +8,6 @@ use crate::headline::peak;
 use crate::iteration::Iteration;
 use crate::measured::{Typical, typical};
 use crate::metrics::{Series, series};
-use crate::number::{bytes_of, count, duration, percent};
 use crate::responses::responses;
 use crate::run::Run;
 use crate::{calls, curve, timeline};
@@ -98,11 +98,7 @@ fn head(run: &Run, typical: Option<&Typical>) -> String {
 /// The metrics everyone asks for, then all others, smaller.
 fn curves(run: &Run) -> String {
     let (leading, others) = series(run);
-    let reports = || run.steps.iter().chain(&run.evals);
-    let (Some(first), Some(last)) = (
-        reports().map(|r| r.iteration).min(),
-        reports().map(|r| r.iteration).max(),
-    ) else {
+    let Some(iterations) = run.iterations() else {
         return String::new();
     };
     let marks: Vec<f64> = run.evals.iter().map(|r| r.iteration as f64).collect();
@@ -110,7 +106,7 @@ fn curves(run: &Run) -> String {
     let figures = |class: &str, all: &[Series], left: f64| {
         let figures = all.iter();
         let figures: String = figures
-            .map(|s| curve::figure(s, (first as f64, last as f64), marks, left))
+            .map(|s| curve::figure(s, iterations, marks, left))
             .collect();
         match all.is_empty() {
             true => String::new(),

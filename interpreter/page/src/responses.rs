@@ -1,10 +1,10 @@
 //! Prompts, responses and rewards to read.
 
+use rlhf_lang::display::markup::escaped;
+use rlhf_lang::display::number::metric;
 use serde_json::Value;
 
 use crate::document::section;
-use crate::markup::escaped;
-use crate::number::number;
 use crate::samples::{Sample, Samples};
 
 /// Letters of a text that are seen without unfolding it, and lines.
@@ -49,7 +49,7 @@ pub fn responses(samples: &Samples) -> String {
 fn card(sample: &Sample, calls: &[&str]) -> String {
     let reward = sample
         .reward
-        .map(|r| format!("reward <b>{}</b>", number(r)));
+        .map(|r| format!("reward <b>{}</b>", metric(r)));
     let cut = (!sample.finished).then(|| "cut off".to_string());
     let facts = [
         Some(format!("iteration {}", sample.iteration)),

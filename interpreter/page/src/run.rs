@@ -49,6 +49,12 @@ impl Run {
             ..Run::default()
         }
     }
+
+    /// The first and the last iteration that has numbers.
+    pub(crate) fn iterations(&self) -> Option<(f64, f64)> {
+        let all = || self.steps.iter().chain(&self.evals).map(|r| r.iteration);
+        Some((all().min()? as f64, all().max()? as f64))
+    }
 }
 
 fn in_order(mut reports: Vec<Report>) -> Vec<Report> {

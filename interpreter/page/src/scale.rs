@@ -1,6 +1,6 @@
 //! From values to places on an axis.
 
-use crate::number::number;
+use rlhf_lang::display::number::number;
 
 /// The range of values, widened where it would be empty.
 pub fn extent(values: impl Iterator<Item = f64>) -> (f64, f64) {

@@ -1,9 +1,9 @@
 //! The time line of a plan for a terminal.
 
+use rlhf_lang::display::number::{duration, number, range};
 use rlhf_plan::forecast::{Forecast, Kind};
 
 use crate::iteration::{Block, Iteration};
-use crate::number::{duration, number, range};
 use crate::scale;
 
 /// The head of the column of devices.

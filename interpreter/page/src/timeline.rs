@@ -1,12 +1,12 @@
 //! The time line as a picture.
 
+use rlhf_lang::display::markup::escaped;
+use rlhf_lang::display::number::{devices, duration, number, percent};
 use rlhf_plan::forecast::{Forecast, Kind};
 
 use crate::bars::{Bars, Piece, Row};
 use crate::headline::headline;
 use crate::iteration::{Block, Group, Iteration};
-use crate::markup::escaped;
-use crate::number::{devices, duration, number, percent};
 use crate::scale;
 
 /// Pixels of the stand-alone picture, and around it.

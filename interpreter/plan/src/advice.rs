@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::display::number::{self, duration};
 use rlhf_lang::graph::{Dtype, Graph, Model, Node, NodeKind};
 use rlhf_lang::source::Span;
 
@@ -70,8 +71,8 @@ pub fn too_small(graph: &Graph, least: &Forecast) -> Diagnostic {
         "`{}` does not fit on {}: the smallest plan needs {} on a device with {}",
         graph.name,
         least.cluster,
-        gigabytes(held.total()),
-        gigabytes(least.device_memory)
+        number::bytes(held.total()),
+        number::bytes(least.device_memory)
     );
     let adapted = graph.models.iter().any(|model| model.lora.is_some());
     let is_wide = |model: &Model| match model.dtype {
@@ -134,10 +135,10 @@ impl<'a> Advice<'a> {
         let found = self.cache(held).unwrap_or_else(|| {
             let message = format!(
                 "`{name}` needs {} on {}, which {} {}",
-                gigabytes(held.total()),
+                number::bytes(held.total()),
                 devices(&(held.first..held.first + held.count)),
                 if held.count == 1 { "has" } else { "have" },
-                gigabytes(memory)
+                number::bytes(memory)
             );
             let mut help = parts(held);
             if let Some(name) = self.left_out(held) {
@@ -174,8 +175,8 @@ impl<'a> Advice<'a> {
             );
             Diagnostic::error("P211", self.at(&held.largest, "on"), message).help(format!(
                 "one takes {} on each device, and {} are free beside the weights; `tp` or `pp` divides it",
-                gigabytes(each as u64),
-                gigabytes(room as u64)
+                number::bytes(each as u64),
+                number::bytes(room as u64)
             ))
         })
     }
@@ -253,7 +254,7 @@ impl<'a> Advice<'a> {
             let forecast = Forecast::new(self.calls, &changed);
             let peak = forecast.peak()?.total();
             let fits = peak <= forecast.device_memory;
-            fits.then(|| format!("{way} needs {}", gigabytes(peak)))
+            fits.then(|| format!("{way} needs {}", number::bytes(peak)))
         })
     }
 
@@ -261,7 +262,7 @@ impl<'a> Advice<'a> {
     fn found(&self) -> Option<String> {
         let found = soon(self.calls).ok()?;
         let peak = found.best.peak()?.total();
-        let peak = gigabytes(peak);
+        let peak = number::bytes(peak);
         Some(format!("`rlhf plan` finds one that needs {peak}"))
     }
 
@@ -390,7 +391,7 @@ fn parts(held: &Held) -> String {
         ("activations", held.activations),
     ];
     parts
-        .map(|(what, bytes)| format!("{what} {}", gigabytes(bytes)))
+        .map(|(what, bytes)| format!("{what} {}", number::bytes(bytes)))
         .join(" · ")
 }
 
@@ -405,15 +406,4 @@ fn devices(range: &Range<usize>) -> String {
         1 => format!("gpu {}", range.start),
         _ => format!("gpus {} to {}", range.start, range.end - 1),
     }
-}
-
-fn duration(seconds: f64) -> String {
-    match seconds < 1.0 {
-        true => format!("{:.0} ms", 1e3 * seconds),
-        false => format!("{seconds:.1} s"),
-    }
-}
-
-fn gigabytes(bytes: u64) -> String {
-    format!("{:.1} GB", bytes as f64 / 1e9)
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use rlhf_lang::compile::Compiled;
 use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::display::number;
 use rlhf_lang::fix;
 use rlhf_lang::source::Sources;
 use rlhf_plan::cluster::Cluster;
@@ -21,7 +22,7 @@ use crate::output;
 use crate::placement;
 use crate::program::{self, Overrides, Program};
 use crate::report::{self, Format};
-use crate::terminal::{self, number};
+use crate::terminal::{self};
 use crate::watch::{self, Watch};
 
 /// Checks every file. The exit code is 2 when one of them is not there, and else 1 when one has an error (or,

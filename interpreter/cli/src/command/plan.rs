@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::display::number;
 use rlhf_lang::graph::{Dtype, Graph, show};
 use rlhf_lang::source::Sources;
 use rlhf_page::{PlanPage, headline, plan_page, svg, timeline};
@@ -28,7 +29,6 @@ use crate::placement;
 use crate::planning::{self, Expected};
 use crate::program::{self, Program};
 use crate::report::{self, Format};
-use crate::terminal::number;
 
 /// The exit code of `--detailed-exitcode` where the plan differs from the saved one.
 const CHANGED: u8 = 3;

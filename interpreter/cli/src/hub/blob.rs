@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use indicatif::ProgressBar;
+use rlhf_lang::display::number;
 use rustix::fs::statvfs;
 use sha2::{Digest, Sha256};
 use ureq::Response;
@@ -13,7 +14,6 @@ use url::Url;
 
 use super::refused::Refused;
 use super::web::{Ask, Web};
-use crate::terminal::number;
 
 /// How often a connection may break without a byte in between.
 const TRIES: u32 = 5;

@@ -5,6 +5,7 @@ use std::io::{BufReader, Read};
 use std::path::PathBuf;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use rlhf_lang::display::number;
 use serde::Deserialize;
 
 use super::blob::{self, Facts};
@@ -14,7 +15,6 @@ use super::name::{Kind, Name};
 use super::refused::Refused;
 use super::settings::Settings;
 use super::web::{Ask, Web};
-use crate::terminal::number;
 
 /// A revision on the hub whose files are known.
 pub struct Remote<'s> {

@@ -1,13 +1,12 @@
 //! What a person, or a script, sees of a run.
 
-pub mod curves;
-pub mod number;
 pub mod summary;
 mod table;
 
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use rlhf_lang::display::number;
 use rlhf_lang::source::Sources;
 use rlhf_plan::launch::{Event, Report};
 use serde_json::Value;

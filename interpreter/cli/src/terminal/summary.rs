@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
+use rlhf_lang::display::number;
 use rlhf_plan::launch::{BEST, RESUME, Report};
 
-use super::{History, number, table};
+use super::{History, table};
 use crate::shell;
 
 /// The summary, one line an entry.
@@ -29,8 +30,8 @@ pub fn lines(history: &History, dir: &Path, seconds: f64) -> Vec<String> {
         let (of_first, of_last) = parts(history.steps.len());
         let row = format!(
             "{} → {}  (means: first {of_first} → last {of_last})",
-            number::maybe(first),
-            number::maybe(last)
+            number::metric(first),
+            number::metric(last)
         );
         rows.push((name, row));
     }
@@ -42,8 +43,8 @@ pub fn lines(history: &History, dir: &Path, seconds: f64) -> Vec<String> {
         let last = values.next_back().or(first);
         let row = format!(
             "{} → {}  (eval: first → last)",
-            number::maybe(first),
-            number::maybe(last)
+            number::metric(first),
+            number::metric(last)
         );
         rows.push((name, row));
     }

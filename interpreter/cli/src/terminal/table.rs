@@ -1,9 +1,8 @@
 //! One line an iteration.
 
 use indexmap::IndexMap;
+use rlhf_lang::display::number;
 use rlhf_plan::launch::Report;
-
-use super::number;
 
 /// Columns that stay the same for the whole run.
 #[derive(Clone, Debug)]
@@ -46,7 +45,7 @@ impl Table {
         let counter = format!("{}/{iterations}", report.iteration);
         let mut line = format!("{counter:>0$}", (2 * self.count + 1).max(5));
         for (name, columns) in &self.metrics {
-            let value = number::maybe(report.metrics.get(name).copied().flatten());
+            let value = number::metric(report.metrics.get(name).copied().flatten());
             line += &format!("  {value:>columns$}");
         }
         let rate = match report.total_seconds > 0.0 {
@@ -82,7 +81,7 @@ impl Table {
 pub fn evaluation(report: &Report) -> String {
     let mut line = format!("eval {}", report.iteration);
     for (name, value) in &report.metrics {
-        line += &format!("  {name} {}", number::maybe(*value));
+        line += &format!("  {name} {}", number::metric(*value));
     }
     line + &format!("  ({})", number::duration(report.total_seconds))
 }

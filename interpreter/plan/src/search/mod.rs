@@ -13,6 +13,7 @@ use crate::layout::{Layout, Mesh};
 use crate::placement::{Placement, settings};
 use crate::simulate::Calls;
 use price::{Price, Prices};
+use rlhf_lang::display::number::duration;
 pub(crate) use space::Savings;
 
 /// How much a search may do.
@@ -202,13 +203,6 @@ fn runners_up(
             }
         })
         .collect()
-}
-
-fn duration(seconds: f64) -> String {
-    match seconds < 1.0 {
-        true => format!("{:.1} ms", 1e3 * seconds),
-        false => format!("{seconds:.1} s"),
-    }
 }
 
 /// What a plan loses against a better one.

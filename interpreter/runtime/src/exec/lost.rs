@@ -2,6 +2,7 @@
 
 use std::any::Any;
 
+use rlhf_lang::display::number;
 use rlhf_plan::launch::Event;
 use tch::Device;
 
@@ -41,19 +42,18 @@ impl Context<'_> {
         if !fault.diagnostic.message.starts_with("out of memory") {
             return fault;
         }
-        let gigabytes = |bytes: u64| format!("{:.1} GB", bytes as f64 / 1e9);
         let rank = self.world.rank();
         let counted = self.job.counted.get(rank).copied().unwrap_or(0);
         let all = match self.device {
             Device::Cuda(ordinal) => device::memory(ordinal).map(|(_, all)| all),
             _ => None,
         };
-        let of = all.map_or(String::new(), |all| format!(" of {}", gigabytes(all)));
+        let of = all.map_or(String::new(), |all| format!(" of {}", number::bytes(all)));
         let mut told = fault;
         let said = told.diagnostic.message.replacen("out of memory: ", "", 1);
         told.diagnostic.message = format!(
             "`{call}` on rank {rank} ran out of memory; the plan counts on {}{of}: {said}",
-            gigabytes(counted)
+            number::bytes(counted)
         );
         told.help(
             "`{ recompute: true }` or `offload: optimizer` in `place`, a smaller `minibatch`, shorter responses or more ranks \

@@ -44,6 +44,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::display::number;
 use rlhf_lang::graph::{Data, DataFormat};
 use serde_json::{Map, Value as Json};
 
@@ -302,10 +303,7 @@ pub fn no_rows(data: &Data) -> Diagnostic {
 
 /// `1 row`, `2 rows`
 pub fn count(rows: usize) -> String {
-    match rows {
-        1 => "1 row".into(),
-        n => format!("{n} rows"),
-    }
+    number::count(rows, "row")
 }
 
 /// What a JSON value is, in words.

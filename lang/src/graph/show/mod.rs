@@ -16,6 +16,7 @@ pub use text::text;
 use super::{
     Edge, ExprRef, Graph, ModelId, ModelKind, NodeId, NodeKind, Op, Rollout, Scope, Selection, Type,
 };
+use crate::display::number::count;
 use crate::graph::Elem;
 
 /// What a node does, in a few words: `generate by policy, temperature 1`.
@@ -100,14 +101,6 @@ fn describe(graph: &Graph, id: NodeId) -> String {
             }
             text
         }
-    }
-}
-
-/// `1 row`, `2 rows`.
-fn count(n: usize, word: &str) -> String {
-    match n {
-        1 => format!("1 {word}"),
-        n => format!("{n} {word}s"),
     }
 }
 

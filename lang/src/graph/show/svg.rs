@@ -2,6 +2,7 @@
 
 use super::layout::{Layout, Plan, layout};
 use super::{describe, wires};
+use crate::display::markup;
 use crate::graph::{Graph, NodeId, NodeKind, Scope};
 
 /// Width of a character of the 13 px and 11 px texts, generously.
@@ -178,9 +179,5 @@ fn text_width(text: &str, per_character: f64) -> f64 {
 }
 
 fn escaped(text: &str) -> String {
-    super::printable(text)
-        .replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
-        .replace('"', "&quot;")
+    markup::escaped(&super::printable(text))
 }

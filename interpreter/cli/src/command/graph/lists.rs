@@ -3,14 +3,13 @@
 use std::fmt::Write;
 use std::ops::Range;
 
+use rlhf_lang::display::number;
 use rlhf_lang::graph::{Dtype, Graph, ModelId, NodeKind};
 use rlhf_plan::layout::Layout;
 use rlhf_plan::memory;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::program::{CopyId, Instruction, Program};
 use rlhf_plan::shape::ModelShape;
-
-use crate::terminal::number;
 
 /// The plan, the copies of weights it asks for, and the lists, each once with the ranks that have it.
 /// With the shapes of the models, what moves has its size.

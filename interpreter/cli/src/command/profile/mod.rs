@@ -7,6 +7,7 @@ use std::path::Path;
 
 use indicatif::ProgressBar;
 use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::display::number;
 use rlhf_plan::launch::{Device, Event, ProfileJob};
 use rlhf_plan::machine::{FORMAT_VERSION, Machine, Shared};
 
@@ -20,7 +21,6 @@ use crate::outcome::{Outcome, Stop};
 use crate::outfile;
 use crate::output;
 use crate::profiles;
-use crate::terminal::number;
 use subjects::Subjects;
 
 /// Measures, writes the profile and shows what it says.

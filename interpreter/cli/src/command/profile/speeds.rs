@@ -1,12 +1,11 @@
 //! What a profile says, in tokens a second.
 
+use rlhf_lang::display::number;
 use rlhf_lang::graph::Dtype;
 use rlhf_plan::launch::Device;
 use rlhf_plan::machine::{Machine, Shared};
 use rlhf_plan::profile::{Op, Point};
 use rlhf_plan::shape::ModelShape;
-
-use crate::terminal::number;
 
 /// The speeds of each model, a line for each number of ranks.
 pub fn table(machine: &Machine, device: Device) -> String {

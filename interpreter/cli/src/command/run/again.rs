@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use rlhf_lang::display::number;
 use rlhf_lang::source::Sources;
 
 use super::follow::Course;
@@ -12,7 +13,6 @@ use crate::inbox::{Inbox, Message};
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::program;
-use crate::terminal::number;
 use crate::watch::{self, Watch};
 
 /// Runs until interrupted. A run whose program changes and still checks is stopped as an interrupt stops it,

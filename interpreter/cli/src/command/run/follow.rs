@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::display::number;
 use rlhf_lang::source::Span;
+use rlhf_page::{Run, curves_svg};
 use rlhf_plan::launch::{Event, Job};
 
 use crate::disk;
@@ -14,7 +16,7 @@ use crate::inbox::{Inbox, Message};
 use crate::launch::{Cause, Launcher, Ranks, Share, Verb};
 use crate::manifest::{Manifest, RunOutcome};
 use crate::outcome::{Outcome, Stop};
-use crate::terminal::{Terminal, curves, number, summary};
+use crate::terminal::{Terminal, summary};
 use crate::track::Trackers;
 
 /// What a shell gives a command that an interrupt ended.
@@ -281,7 +283,13 @@ fn record(out: &Path, terminal: &Terminal, manifest: &mut Manifest, good: bool, 
         number::count(iteration, "iteration"),
         number::duration(seconds)
     );
-    let drawn = match curves::svg(&title, history) {
+    let run = Run {
+        name: title,
+        steps: history.steps.clone(),
+        evals: history.evals.clone(),
+        ..Run::default()
+    };
+    let drawn = match curves_svg(&run) {
         Some(svg) => disk::put(&out.join("curves.svg"), svg.as_bytes()),
         None => Ok(()),
     };

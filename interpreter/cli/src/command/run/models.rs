@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::display::number;
 use rlhf_lang::graph::{AxisSize, DataFormat, Dtype, Graph, Init, Model, ModelKind, NodeKind};
 use rlhf_lang::source::Span;
 use rlhf_plan::forecast::Forecast;
@@ -15,7 +16,6 @@ use crate::gpus;
 use crate::hub::{self, Parts};
 use crate::machine;
 use crate::outcome::{Outcome, Stop};
-use crate::terminal::number;
 
 /// The directory of every model's checkpoint, in the graph's order: of its base where it is an adapter. A run that goes
 /// on has those that it began with, whatever its names stand for by now.

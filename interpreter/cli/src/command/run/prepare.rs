@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_lang::diag::Level;
+use rlhf_lang::display::number;
 use rlhf_plan::forecast::{Basis, Forecast, Held};
 use rlhf_plan::launch::{JOB, Job, RESUME};
 use rlhf_plan::program::Program as Instructions;
@@ -26,7 +27,7 @@ use crate::placement;
 use crate::planning;
 use crate::python;
 use crate::rundir;
-use crate::terminal::{Mode, Terminal, number};
+use crate::terminal::{Mode, Terminal};
 use crate::track;
 
 /// Finds the models and the data, checks that they fit, and writes everything that the ranks need.

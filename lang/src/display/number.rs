@@ -1,10 +1,20 @@
-//! Numbers as people read them: three digits that count, and a unit.
+//! Numbers as people read them.
 
-/// What stands where there is no number.
+/// Shown where there is no number.
 const NONE: &str = "–";
 
-/// Three significant digits; whole numbers in full, very small and very large ones with an exponent.
+/// The value of a metric: four significant digits, and three below 0.01, so that it fits a column.
+pub fn metric(x: impl Into<Option<f64>>) -> String {
+    significant(x.into().unwrap_or(f64::NAN), 4)
+}
+
+/// A time or a size, without its unit: three significant digits.
 pub fn number(x: f64) -> String {
+    significant(x, 3)
+}
+
+/// Whole numbers are written in full, very small and very large ones with an exponent.
+fn significant(x: f64, digits: i32) -> String {
     let size = x.abs();
     if !x.is_finite() {
         return NONE.into();
@@ -17,7 +27,7 @@ pub fn number(x: f64) -> String {
         let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
         return format!("{}e{exponent}", trimmed(digits));
     }
-    let decimals = (2 - size.log10().floor() as i32).clamp(0, 5);
+    let decimals = (digits - 1 - size.log10().floor() as i32).clamp(0, 5);
     trimmed(&format!("{x:.*}", decimals as usize)).into()
 }
 
@@ -73,6 +83,15 @@ pub fn bytes_of(part: u64, whole: u64) -> String {
     format!("{} of {}", number(part as f64 / unit), bytes(whole))
 }
 
+/// `135M`, `1.7B`.
+pub fn parameters(n: u64) -> String {
+    match n {
+        0..1_000_000 => format!("{:.0}k", n as f64 / 1e3),
+        1_000_000..1_000_000_000 => format!("{:.0}M", n as f64 / 1e6),
+        _ => format!("{:.1}B", n as f64 / 1e9),
+    }
+}
+
 /// `devices 0–3`, `device 7`.
 pub fn devices(first: usize, count: usize) -> String {
     match count {
@@ -124,6 +143,13 @@ mod tests {
     }
 
     #[test]
+    fn metrics_keep_four_digits() {
+        let shown = [0.123456, 0.0012345, 21.34, 12345.6, 1.234e-4].map(metric);
+        assert_eq!(shown, ["0.1235", "0.00123", "21.34", "12346", "1.23e-4"]);
+        assert_eq!(metric(None), "–");
+    }
+
+    #[test]
     fn quantities_have_units() {
         assert_eq!(
             [
@@ -152,6 +178,8 @@ mod tests {
             [0.0, 0.004, 0.0001, 0.834, 1.0].map(percent),
             ["0 %", "0.4 %", "0 %", "83 %", "100 %"]
         );
+        assert_eq!(parameters(134_515_008), "135M");
+        assert_eq!([0, 1].map(|n| count(n, "row")), ["0 rows", "1 row"]);
         assert_eq!(bytes(520_000_000), "520 MB");
         assert_eq!(bytes_of(71_000_000_000, 80_000_000_000), "71 of 80 GB");
         assert_eq!(bytes_of(2_500_000, 16_000_000), "2.5 of 16 MB");
