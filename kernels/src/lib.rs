@@ -23,5 +23,4 @@ pub mod rotary;
 pub mod sample;
 mod simd;
 pub mod storage;
-pub mod suffix_sum;
 pub mod tiles;

@@ -5,8 +5,6 @@ use rlhf_kernels::adamw::gpu::{Begin, PARTS, State, squares};
 use rlhf_kernels::cuda::{Out, Span};
 use rlhf_kernels::logp::Logits;
 use rlhf_kernels::logp::gpu::{Chunk, Sums, Turn};
-use rlhf_kernels::suffix_sum::gpu::{Rows, Series};
-use rlhf_kernels::suffix_sum::suffix_sum;
 use rlhf_kernels::tiles::Tile;
 use rlhf_kernels::tiles::gpu::{Blend, Moves, Side};
 use tch::{Kind, Tensor};
@@ -16,7 +14,6 @@ use super::{Bench, apart};
 pub(super) fn run(bench: &mut Bench) -> Result<(), String> {
     adamw(bench)?;
     logp(bench)?;
-    sums(bench)?;
     tiles(bench)
 }
 
@@ -151,36 +148,6 @@ fn logp(bench: &mut Bench) -> Result<(), String> {
             apart(&part(&gradient), &expected)
         },
         8e-3,
-    )
-}
-
-fn sums(bench: &mut Bench) -> Result<(), String> {
-    let (count, each) = bench.size((3, 7), (4096, 500));
-    let offsets: Vec<usize> = (0..=count).map(|row| row * each).collect();
-    let rows = Rows::new(&offsets, bench.device)?;
-    let tokens = (count * each) as i64;
-    let x = bench.random(&[tokens], Kind::Double);
-    let decay = x.full_like(0.95);
-    let y = x.zeros_like();
-    let mut to = y.shallow_clone();
-    let series = Series {
-        x: Span::of(&x)?,
-        decay: Span::of(&decay)?,
-        rows: &rows,
-    };
-    let mut scratch = bench.zeros(&[series.scratch() as i64], Kind::Double);
-    bench.case(
-        "suffix_sum",
-        40 * x.numel(),
-        |gpu| series.suffix_sum(gpu, Out::of(&mut scratch)?, Out::of(&mut to)?),
-        || {
-            let Ok(mut plain) = Vec::<f64>::try_from(&x) else {
-                return f64::NAN;
-            };
-            suffix_sum(&mut plain, &vec![0.95; x.numel()], &offsets);
-            apart(&y, &Tensor::from_slice(&plain).to_device(y.device()))
-        },
-        1e-12,
     )
 }
 

@@ -169,6 +169,5 @@ extern "C" int rlhf_kernels_run(const char *name, const unsigned *grid, unsigned
 #include "../norm/kernel.cu"
 #include "../rotary/kernel.cu"
 #include "../sample/kernel.cu"
-#include "../suffix_sum/kernel.cu"
 #include "../tiles/kernel.cu"
 #include "tests.cu"

@@ -80,7 +80,6 @@ pub const SOURCES: [&Source; 9] = [
     &crate::norm::SOURCE,
     &crate::rotary::gpu::SOURCE,
     &crate::sample::gpu::SOURCE,
-    &crate::suffix_sum::gpu::SOURCE,
     &crate::tiles::gpu::SOURCE,
 ];
 
