@@ -3,7 +3,7 @@
 //!
 //! Every product is timed alone and its best time counts, so that other work on the machine disturbs little.
 
-use rlhf_kernels::gate::Activation;
+use rlhf_kernels::activation::Activation;
 use rlhf_kernels::linear::{Linear, accumulate, gated, logits, project};
 use rlhf_kernels::panel::Panels;
 use rlhf_kernels::storage::Matrix;

@@ -5,12 +5,11 @@
 //! then runs down the features of one lane in a fixed order, so what is computed for a row never depends on the
 //! rows beside it, and no operator needs a horizontal sum.
 
+pub mod activation;
 pub mod adamw;
 pub mod attention;
 pub mod cuda;
 pub mod flash;
-pub mod gate;
-pub mod layer_norm;
 pub mod linear;
 pub mod logp;
 mod math;
@@ -18,7 +17,6 @@ pub mod norm;
 pub mod panel;
 pub mod parallel;
 pub mod philox;
-pub mod rms_norm;
 pub mod rotary;
 pub mod sample;
 mod simd;

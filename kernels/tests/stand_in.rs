@@ -4,9 +4,9 @@
 #[path = "../../tests/gpu/process.rs"]
 mod process;
 
+use rlhf_kernels::activation::{self, Activation};
 use rlhf_kernels::cuda::{self, Gpu, Out};
 use rlhf_kernels::flash::Sequences;
-use rlhf_kernels::gate::{self, Activation};
 use tch::{Device, Kind, Tensor};
 
 const GPU: Device = Device::Cuda(0);
@@ -200,7 +200,7 @@ fn memory_ends_where_it_is_told_to() {
 
 /// `1 / (1 + e^-x) · x`, as the kernel computes it.
 fn silu(gpu: &Gpu, x: &mut Tensor) -> Result<(), String> {
-    gate::gpu::apply(gpu, Activation::Silu, Out::of(x)?)
+    activation::gpu::apply(gpu, Activation::Silu, Out::of(x)?)
 }
 
 #[test]

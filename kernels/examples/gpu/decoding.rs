@@ -1,10 +1,10 @@
 //! The kernels of a decoding step, and the norms of prefill.
 
+use rlhf_kernels::activation::{self, Activation};
 use rlhf_kernels::attention::gpu::{Layers, Reads, Slots};
 use rlhf_kernels::attention::{Place, Scores, Shape, Span as Positions};
 use rlhf_kernels::cuda::{Out, Span};
-use rlhf_kernels::gate::{self, Activation};
-use rlhf_kernels::norm::{Kind as NormKind, Norm};
+use rlhf_kernels::norm::gpu::{Norm, NormKind};
 use rlhf_kernels::philox::Stream;
 use rlhf_kernels::rotary::Rotary;
 use rlhf_kernels::rotary::gpu::{Angles, Heads, Norms, Stored, Writes};
@@ -285,7 +285,7 @@ fn gates(bench: &mut Bench) -> Result<(), String> {
             apart(&out, &(gate * x.narrow(1, width, width)))
         };
         let work = |gpu: &_| {
-            gate::gpu::times(
+            activation::gpu::times(
                 gpu,
                 activation,
                 width as usize,

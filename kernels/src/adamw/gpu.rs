@@ -1,21 +1,15 @@
 //! AdamW on a GPU.
 
 use super::AdamW;
-use crate::cuda::{Floats, Kernel, Machine, Out, Real, Source, Span, launch};
-
-/// The kernels.
-pub const SOURCE: Source = Source {
-    path: "adamw/kernel.cu",
-    text: include_str!("kernel.cu"),
-};
+use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
 
 const THREADS: u32 = 256;
 /// Numbers that a block takes at once.
 const BLOCK: usize = 4 * THREADS as usize;
 
-const SQUARES: Kernel = SOURCE.kernel("adamw_squares", THREADS);
-const TOTAL: Kernel = SOURCE.kernel("adamw_total", THREADS);
-const STEP: Kernel = SOURCE.kernel("adamw_step", THREADS);
+const SQUARES: Kernel = sources::ADAMW.kernel("adamw_squares", THREADS);
+const TOTAL: Kernel = sources::ADAMW.kernel("adamw_total", THREADS);
+const STEP: Kernel = sources::ADAMW.kernel("adamw_step", THREADS);
 
 /// Numbers that [`squares`] needs for itself.
 pub const PARTS: usize = 1024;

@@ -4,13 +4,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::{Place, Scores, Shape};
 use crate::cuda::{
-    Floats, Kernel, Machine, Numbers, Out, Real, Source, Span, Step, launch, number,
-};
-
-/// The kernels.
-pub const SOURCE: Source = Source {
-    path: "attention/kernel.cu",
-    text: include_str!("kernel.cu"),
+    Floats, Kernel, Machine, Numbers, Out, Real, Span, Step, launch, number, sources,
 };
 
 const THREADS: u32 = 128;
@@ -23,9 +17,9 @@ const ROW_NUMBERS: usize = 3;
 /// Heads that a block of [`JOIN`] puts together.
 const JOINED: usize = 4;
 
-const NARROW: Kernel = SOURCE.kernel("attention_narrow", THREADS);
-const WIDE: Kernel = SOURCE.kernel("attention_wide", THREADS);
-const JOIN: Kernel = SOURCE.kernel("attention_join", THREADS);
+const NARROW: Kernel = sources::ATTENTION.kernel("attention_narrow", THREADS);
+const WIDE: Kernel = sources::ATTENTION.kernel("attention_wide", THREADS);
+const JOIN: Kernel = sources::ATTENTION.kernel("attention_join", THREADS);
 
 /// Where the slots of a cache lie in each layer's keys, and alike in its values: one after another, each
 /// `[kv_heads, capacity, dim]`.

@@ -164,7 +164,7 @@ extern "C" int rlhf_kernels_run(const char *name, const unsigned *grid, unsigned
 
 #include "../adamw/kernel.cu"
 #include "../attention/kernel.cu"
-#include "../gate/kernel.cu"
+#include "../activation/kernel.cu"
 #include "../logp/kernel.cu"
 #include "../norm/kernel.cu"
 #include "../rotary/kernel.cu"

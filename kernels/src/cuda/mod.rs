@@ -1,7 +1,7 @@
 //! The operators on NVIDIA GPUs: what all of them share.
 //!
-//! An operator's folder has its kernels in `kernel.cu` and their launcher in `gpu.rs`, or in `mod.rs` where it is on GPUs
-//! alone. CUDA's libraries are opened when a [`Gpu`] is, so building needs none and a machine without them runs
+//! An operator's folder has its kernels in `kernel.cu` and their launcher in `gpu.rs`.
+//! CUDA's libraries are opened when a [`Gpu`] is, so building needs none and a machine without them runs
 //! everything else. Tests run the same launchers and the kernels' own text on the CPU.
 //!
 //! # Why launching is safe
@@ -21,6 +21,7 @@ mod libtorch;
 mod memory;
 mod nvrtc;
 mod pinned;
+pub(crate) mod sources;
 
 use std::ffi::c_void;
 
@@ -32,6 +33,7 @@ pub use libtorch::libtorch;
 pub use memory::{Element, Moved, Out, Real, Span};
 pub(crate) use memory::{Floats, Numbers, Step, number};
 pub use pinned::Pinned;
+use sources::SOURCES;
 
 /// A function that a grid of threads runs.
 #[derive(Debug)]
@@ -70,18 +72,6 @@ impl Source {
         }
     }
 }
-
-/// Every source that is compiled.
-pub const SOURCES: [&Source; 9] = [
-    &crate::adamw::gpu::SOURCE,
-    &crate::attention::gpu::SOURCE,
-    &crate::gate::gpu::SOURCE,
-    &crate::logp::gpu::SOURCE,
-    &crate::norm::SOURCE,
-    &crate::rotary::gpu::SOURCE,
-    &crate::sample::gpu::SOURCE,
-    &crate::tiles::gpu::SOURCE,
-];
 
 /// What runs kernels: a stream of a GPU.
 pub trait Machine {

@@ -7,6 +7,17 @@ use super::host::Host;
 use super::*;
 use crate::philox::Stream;
 
+#[test]
+fn every_source_is_also_compiled_for_the_processor() {
+    for source in SOURCES {
+        let line = format!("#include \"../{}\"", source.path);
+        assert!(
+            include_str!("host.cpp").contains(&line),
+            "kernels/src/cuda/host.cpp needs `{line}`"
+        );
+    }
+}
+
 // PyTorch for macOS comes without NVRTC.
 #[cfg(not(target_os = "macos"))]
 #[test]
@@ -65,7 +76,7 @@ fn assembled(ptx: &str, (major, minor): (i32, i32)) -> String {
 #[test]
 fn a_cubin_is_compiled_once_unless_its_file_is_damaged() -> Result<(), Box<dyn std::error::Error>> {
     let folder = tempfile::tempdir()?;
-    let compile = |capability| cubin(&crate::norm::SOURCE, capability, Some(folder.path()));
+    let compile = |capability| cubin(&sources::NORM, capability, Some(folder.path()));
     let code = compile((8, 0))?;
     assert!(code.starts_with(b"\x7fELF"));
     let path = std::fs::read_dir(folder.path())?

@@ -7,7 +7,7 @@
 mod avx2;
 pub(crate) mod tile;
 
-use crate::gate::{self, Activation};
+use crate::activation::{self, Activation};
 use crate::panel::{LANES, Lanes, Panels};
 use crate::parallel::{Shared, for_each};
 use crate::storage::{Elements, Matrix};
@@ -131,7 +131,7 @@ pub fn activated(x: &Panels, activation: Activation, layer: &Linear, y: &mut Pan
         let out = unsafe { out.slice(p * w.rows + first, len) };
         block(x, p, w, first, out);
         add_bias(layer.bias, first, out);
-        gate::apply(activation, out);
+        activation::apply(activation, out);
     });
 }
 
@@ -156,7 +156,7 @@ pub fn gated(x: &Panels, activation: Activation, gate: &Linear, up: &Linear, y: 
         add_bias(gate.bias, first, out);
         block(x, p, &up.weight, first, ups);
         add_bias(up.bias, first, ups);
-        gate::times(activation, out, ups);
+        activation::times(activation, out, ups);
     });
 }
 

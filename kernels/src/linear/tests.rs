@@ -72,7 +72,7 @@ fn every_form_equals_libtorch() {
             assert_close(&sum.to_rows(), &(&start + &ya));
 
             let mut product = Panels::new(outputs as usize);
-            let activation = crate::gate::Activation::Silu;
+            let activation = crate::activation::Activation::Silu;
             gated(&input, activation, &linear(&a), &linear(&b), &mut product);
             assert_close(&product.to_rows(), &(ya.silu() * &yb));
 

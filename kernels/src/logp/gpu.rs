@@ -1,20 +1,14 @@
 //! Log-probabilities and entropies on a GPU.
 
 use super::Logits;
-use crate::cuda::{Floats, Kernel, Machine, Out, Real, Source, Span, launch};
-
-/// The kernels.
-pub const SOURCE: Source = Source {
-    path: "logp/kernel.cu",
-    text: include_str!("kernel.cu"),
-};
+use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
 
 const THREADS: u32 = 256;
 
-const FOLD: Kernel = SOURCE.kernel("logp_fold", THREADS);
-const RESCALE: Kernel = SOURCE.kernel("logp_rescale", THREADS);
-const SCORES: Kernel = SOURCE.kernel("logp_scores", THREADS);
-const GRADIENT: Kernel = SOURCE.kernel("logp_gradient", THREADS);
+const FOLD: Kernel = sources::LOGP.kernel("logp_fold", THREADS);
+const RESCALE: Kernel = sources::LOGP.kernel("logp_rescale", THREADS);
+const SCORES: Kernel = sources::LOGP.kernel("logp_scores", THREADS);
+const GRADIENT: Kernel = sources::LOGP.kernel("logp_gradient", THREADS);
 
 /// Logits of some tokens of the vocabulary.
 #[derive(Clone, Copy, Debug)]

@@ -1,91 +1,10 @@
-//! The norms of [`rms_norm`](crate::rms_norm) and [`layer_norm`](crate::layer_norm) on a GPU, where one kernel does both.
+//! Root-mean-square and layer norms.
 
-pub use rlhf_checkpoint::NormKind as Kind;
-
-use crate::cuda::{Floats, Kernel, Machine, Out, Real, Source, Span, launch};
-
-/// The kernels.
-pub const SOURCE: Source = Source {
-    path: "norm/kernel.cu",
-    text: include_str!("kernel.cu"),
-};
-
-const THREADS: u32 = 256;
-
-const RMS: Kernel = SOURCE.kernel("norm_rms", THREADS);
-const LAYER: Kernel = SOURCE.kernel("norm_layer", THREADS);
-
-/// A norm with its weights.
-#[derive(Clone, Copy, Debug)]
-pub struct Norm<'a> {
-    /// Which norm.
-    pub kind: Kind,
-    /// `[width]`.
-    pub weight: Span<'a, Real>,
-    /// Added at the end, `[width]`.
-    pub bias: Option<Span<'a, Real>>,
-    /// Added to each weight.
-    pub offset: f32,
-    /// Added to the mean square.
-    pub eps: f32,
-}
-
-#[derive(Clone, Copy)]
-#[repr(C)]
-struct Arguments {
-    x: Floats,
-    y: Floats,
-    weight: Floats,
-    bias: Floats,
-    width: i64,
-    offset: f32,
-    eps: f32,
-    more: u64,
-}
-
-impl Norm<'_> {
-    /// `y = norm(x)` for rows of `width` numbers.
-    pub fn write(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>) -> Result<(), String> {
-        self.run(machine, x, y, 0)
-    }
-
-    /// `y += norm(x)`, for what a branch gives to the residual stream.
-    pub fn add(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>) -> Result<(), String> {
-        self.run(machine, x, y, 1)
-    }
-
-    fn run(
-        &self,
-        machine: &impl Machine,
-        x: Span<Real>,
-        y: Out<Real>,
-        more: u64,
-    ) -> Result<(), String> {
-        let width = self.weight.len();
-        let rows = x.len().checked_div(width).unwrap_or(0);
-        x.holds(rows * width, "numbers: whole rows")?;
-        y.holds(rows * width, "places for normed rows")?;
-        if let Some(bias) = &self.bias {
-            bias.holds(width, "biases")?;
-        }
-        let arguments = Arguments {
-            x: x.floats(),
-            y: y.floats(),
-            weight: self.weight.floats(),
-            bias: self.bias.map_or(Floats::NOWHERE, |bias| bias.floats()),
-            width: width as i64,
-            offset: self.offset,
-            eps: self.eps,
-            more,
-        };
-        let kernel = match self.kind {
-            Kind::Rms => &RMS,
-            Kind::Layer => &LAYER,
-        };
-        // SAFETY: the struct mirrors the kernel's, and the sizes fit.
-        unsafe { launch(machine, kernel, [rows, 1, 1], &arguments) }
-    }
-}
-
+pub mod gpu;
 #[cfg(test)]
-mod tests;
+mod gpu_tests;
+mod layer;
+mod rms;
+
+pub use layer::layer_norm;
+pub use rms::{rms_norm, rms_norm_heads};

@@ -5,19 +5,13 @@ use tch::Device;
 
 use crate::attention::gpu::{Cached, Layer, Slots};
 use crate::attention::{Place, Shape};
-use crate::cuda::{Floats, Kernel, Machine, Numbers, Out, Real, Source, Span, Step, launch};
-
-/// The kernel.
-pub const SOURCE: Source = Source {
-    path: "rotary/kernel.cu",
-    text: include_str!("kernel.cu"),
-};
+use crate::cuda::{Floats, Kernel, Machine, Numbers, Out, Real, Span, Step, launch, sources};
 
 const THREADS: u32 = 128;
 /// Heads that a block has.
 const HEADS: usize = 4;
 
-const STORE: Kernel = SOURCE.kernel("rotary_store", THREADS);
+const STORE: Kernel = sources::ROTARY.kernel("rotary_store", THREADS);
 
 /// Where rows write their keys and values in each of some steps, in all layers alike.
 #[derive(Debug)]

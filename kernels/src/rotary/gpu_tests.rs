@@ -9,8 +9,8 @@ use crate::attention::gpu::{Layers, Slots};
 use crate::attention::{Place, Shape, Span as Positions};
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
+use crate::norm::rms_norm_heads;
 use crate::panel::Panels;
-use crate::rms_norm::rms_norm_heads;
 
 fn numbers(tensor: &Tensor) -> Vec<f32> {
     Vec::try_from(tensor.to_kind(Kind::Float).reshape([-1])).expect("numbers")

@@ -3,16 +3,10 @@
 use tch::Device;
 
 use super::{Draw, Fault, Rule};
-use crate::cuda::{Floats, Kernel, Machine, Numbers, Out, Real, Source, Span, Step, launch};
+use crate::cuda::{Floats, Kernel, Machine, Numbers, Out, Real, Span, Step, launch, sources};
 use crate::philox::Stream;
 
-/// The kernels.
-pub const SOURCE: Source = Source {
-    path: "sample/kernel.cu",
-    text: include_str!("kernel.cu"),
-};
-
-const SAMPLE: Kernel = SOURCE.kernel("sample_rows", 512);
+const SAMPLE: Kernel = sources::SAMPLE.kernel("sample_rows", 512);
 
 /// Numbers that describe a request.
 const REQUEST: usize = 7;

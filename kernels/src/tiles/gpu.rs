@@ -3,20 +3,16 @@
 use tch::{Device, Kind, Tensor};
 
 use super::{Sequence, Tile};
-use crate::cuda::{self, Floats, Kernel, Machine, Moved, Numbers, Out, Real, Source, Span, launch};
-
-/// The kernels.
-pub const SOURCE: Source = Source {
-    path: "tiles/kernel.cu",
-    text: include_str!("kernel.cu"),
+use crate::cuda::{
+    self, Floats, Kernel, Machine, Moved, Numbers, Out, Real, Span, launch, sources,
 };
 
 const THREADS: u32 = 256;
 /// Words a block moves.
 const SHARE: usize = 16 * THREADS as usize;
 
-const MOVE: Kernel = SOURCE.kernel("tiles_move", THREADS);
-const BLEND: Kernel = SOURCE.kernel("tiles_blend", THREADS);
+const MOVE: Kernel = sources::TILES.kernel("tiles_move", THREADS);
+const BLEND: Kernel = sources::TILES.kernel("tiles_blend", THREADS);
 
 /// One side of a copy: the tiles that are read or written, of a buffer of `len` numbers.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use rlhf_kernels::gate::Activation;
+use rlhf_kernels::activation::Activation;
 use rlhf_kernels::linear::{accumulate, activated, gated, project};
 use rlhf_kernels::panel::Panels;
 use tch::Tensor;

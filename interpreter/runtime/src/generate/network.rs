@@ -3,9 +3,9 @@
 use rlhf_comm::{Combine, Group};
 use rlhf_kernels::attention::{Cache, Place, Scores, Shape, attend, store};
 use rlhf_kernels::linear::{accumulate, project};
+use rlhf_kernels::norm::rms_norm_heads;
 use rlhf_kernels::panel::Panels;
 use rlhf_kernels::parallel;
-use rlhf_kernels::rms_norm::rms_norm_heads;
 use rlhf_kernels::rotary::Rotary;
 use tch::Tensor;
 

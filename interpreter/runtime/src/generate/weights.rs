@@ -1,10 +1,10 @@
 //! A model's weights as the kernels read them: matrices in place, vectors in f32.
 
 use rlhf_checkpoint::NormKind;
-use rlhf_kernels::layer_norm::layer_norm;
 use rlhf_kernels::linear::Linear;
+use rlhf_kernels::norm::layer_norm;
+use rlhf_kernels::norm::rms_norm;
 use rlhf_kernels::panel::Panels;
-use rlhf_kernels::rms_norm::rms_norm;
 use rlhf_kernels::storage::{Elements, Matrix};
 use tch::Tensor;
 

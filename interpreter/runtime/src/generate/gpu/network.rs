@@ -5,11 +5,11 @@
 //! how tokens are drawn, and what other stages have to be told.
 
 use rlhf_comm::Combine;
+use rlhf_kernels::activation::gpu as activation;
 use rlhf_kernels::attention::Place;
 use rlhf_kernels::attention::gpu::Layers;
 use rlhf_kernels::cuda::{Gpu, Out, Real, Span};
-use rlhf_kernels::gate::gpu as gate;
-use rlhf_kernels::norm::Norm;
+use rlhf_kernels::norm::gpu::Norm;
 use rlhf_kernels::rotary::gpu::{Angles, Heads, Norms, Stored};
 use rlhf_kernels::sample::gpu::{History, Logits, Request, Requests};
 use tch::{Kind, Tensor};
@@ -244,11 +244,11 @@ impl Network<'_> {
             Gate::Gated(function) => {
                 let width = b.inner.size()[1] as usize;
                 let (wide, inner) = (Span::of(&b.wide)?, Out::of(&mut b.inner)?);
-                gate::times(&self.gpu, function, width, wide, inner)
+                activation::times(&self.gpu, function, width, wide, inner)
             }
             Gate::Plain(function) => {
                 b.inner.copy_(&b.wide);
-                gate::apply(&self.gpu, function, Out::of(&mut b.inner)?)
+                activation::apply(&self.gpu, function, Out::of(&mut b.inner)?)
             }
         }
     }

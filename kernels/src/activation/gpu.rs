@@ -1,20 +1,14 @@
 //! Activations on a GPU.
 
 use super::Activation;
-use crate::cuda::{Floats, Kernel, Machine, Out, Real, Source, Span, launch};
-
-/// The kernels.
-pub const SOURCE: Source = Source {
-    path: "gate/kernel.cu",
-    text: include_str!("kernel.cu"),
-};
+use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
 
 const THREADS: u32 = 256;
 /// Numbers that a block takes.
 const BLOCK: usize = 4 * THREADS as usize;
 
-const TIMES: Kernel = SOURCE.kernel("gate_times", THREADS);
-const APPLY: Kernel = SOURCE.kernel("gate_apply", THREADS);
+const TIMES: Kernel = sources::ACTIVATION.kernel("activation_times", THREADS);
+const APPLY: Kernel = sources::ACTIVATION.kernel("activation_apply", THREADS);
 
 #[derive(Clone, Copy)]
 #[repr(C)]

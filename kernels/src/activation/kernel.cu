@@ -1,7 +1,7 @@
 // Activation functions, with a gate's factor or without. Operation by operation those of `math.rs`.
 #include "../cuda/device.h"
 
-namespace gate {
+namespace activation {
 
 constexpr int THREADS = 256;
 
@@ -35,23 +35,23 @@ DEVICE float activate(u64 activation, float x) {
     }
 }
 
-}  // namespace gate
+}  // namespace activation
 
 // Blocks along the second axis share a row.
-KERNEL(gate_times, gate::THREADS, gate::Times) {
+KERNEL(activation_times, activation::THREADS, activation::Times) {
     const Floats row = a.x.from(2 * blockIdx.x * a.width), out = a.out.from(blockIdx.x * a.width);
-    const i64 at = 4 * (i64(blockIdx.y) * gate::THREADS + threadIdx.x), count = a.width - at;
+    const i64 at = 4 * (i64(blockIdx.y) * activation::THREADS + threadIdx.x), count = a.width - at;
     if (count <= 0) return;
     Four x = row.get_four(at, count);
     const Four up = row.from(a.width).get_four(at, count);
-    for (int i = 0; i < 4; i++) x.x[i] = gate::activate(a.activation, x.x[i]) * up.x[i];
+    for (int i = 0; i < 4; i++) x.x[i] = activation::activate(a.activation, x.x[i]) * up.x[i];
     out.set_four(at, count, x);
 }
 
-KERNEL(gate_apply, gate::THREADS, gate::Apply) {
-    const i64 at = 4 * (i64(blockIdx.x) * gate::THREADS + threadIdx.x), count = a.count - at;
+KERNEL(activation_apply, activation::THREADS, activation::Apply) {
+    const i64 at = 4 * (i64(blockIdx.x) * activation::THREADS + threadIdx.x), count = a.count - at;
     if (count <= 0) return;
     Four x = a.x.get_four(at, count);
-    for (int i = 0; i < 4; i++) x.x[i] = gate::activate(a.activation, x.x[i]);
+    for (int i = 0; i < 4; i++) x.x[i] = activation::activate(a.activation, x.x[i]);
     a.x.set_four(at, count, x);
 }

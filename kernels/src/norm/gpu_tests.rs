@@ -1,16 +1,17 @@
 //! The kernels' text, run on the CPU, against the norms of the CPU.
 
 use proptest::prelude::*;
-use tch::{Device, Kind as Type, Tensor};
+use tch::{Device, Kind, Tensor};
 
-use super::*;
+use super::gpu::*;
 use crate::cuda::host::Host;
-use crate::layer_norm::layer_norm;
+use crate::cuda::{Out, Span};
+use crate::norm::layer_norm;
+use crate::norm::rms_norm;
 use crate::panel::Panels;
-use crate::rms_norm::rms_norm;
 
 fn numbers(tensor: &Tensor) -> Vec<f32> {
-    Vec::try_from(tensor.to_kind(Type::Float).reshape([-1])).expect("numbers")
+    Vec::try_from(tensor.to_kind(Kind::Float).reshape([-1])).expect("numbers")
 }
 
 proptest! {
@@ -21,14 +22,14 @@ proptest! {
         rows in 1i64..4, width in prop_oneof![1i64..90, 1000i64..3000], layer in any::<bool>(), biased in any::<bool>(),
         offset in prop::sample::select(vec![0f32, 1.0]), more in any::<bool>(), half in any::<bool>(),
     ) {
-        let (kind, exact) = if half { (Type::BFloat16, 0.02) } else { (Type::Float, 2e-5) };
-        let random = |sizes: &[i64]| Tensor::randn(sizes, (Type::Float, Device::Cpu)).to_kind(kind);
+        let (kind, exact) = if half { (Kind::BFloat16, 0.02) } else { (Kind::Float, 2e-5) };
+        let random = |sizes: &[i64]| Tensor::randn(sizes, (Kind::Float, Device::Cpu)).to_kind(kind);
         let x = (random(&[rows, width]) * 3.0 + 1.0).to_kind(kind);
         let (weight, bias, before) = (random(&[width]), random(&[width]), random(&[rows, width]));
         let mut ours = before.copy();
         let mut run = || {
             let norm = Norm {
-                kind: if layer { Kind::Layer } else { Kind::Rms },
+                kind: if layer { NormKind::Layer } else { NormKind::Rms },
                 weight: Span::of(&weight)?,
                 bias: biased.then(|| Span::of(&bias)).transpose()?,
                 offset,
@@ -41,7 +42,7 @@ proptest! {
 
         let panels = Panels::from_rows(&numbers(&x), width as usize);
         let mut normed = Panels::new(width as usize);
-        let scales = numbers(&(weight.to_kind(Type::Float) + f64::from(offset)));
+        let scales = numbers(&(weight.to_kind(Kind::Float) + f64::from(offset)));
         let bias = if biased { numbers(&bias) } else { vec![0.0; width as usize] };
         if layer {
             layer_norm(&panels, &scales, &bias, 1e-5, &mut normed);
@@ -64,7 +65,7 @@ fn rows_that_are_not_whole_are_refused() -> Result<(), String> {
         Tensor::ones([3], tch::kind::FLOAT_CPU),
     );
     let norm = Norm {
-        kind: Kind::Rms,
+        kind: NormKind::Rms,
         weight: Span::of(&weight)?,
         bias: None,
         offset: 0.0,

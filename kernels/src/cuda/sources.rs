@@ -1,0 +1,22 @@
+//! The table of CUDA sources. All are loaded before a graph is captured, and the tests compile each for three GPUs.
+
+use super::Source;
+
+macro_rules! sources {
+    ($($name:ident $path:literal,)*) => {
+        $(pub const $name: Source = Source { path: $path, text: include_str!(concat!("../", $path)) };)*
+
+        pub const SOURCES: &[&Source] = &[$(&$name),*];
+    };
+}
+
+sources! {
+    ACTIVATION "activation/kernel.cu",
+    ADAMW "adamw/kernel.cu",
+    ATTENTION "attention/kernel.cu",
+    LOGP "logp/kernel.cu",
+    NORM "norm/kernel.cu",
+    ROTARY "rotary/kernel.cu",
+    SAMPLE "sample/kernel.cu",
+    TILES "tiles/kernel.cu",
+}

@@ -1,0 +1,82 @@
+//! Both norms on a GPU, in one kernel.
+
+pub use rlhf_checkpoint::NormKind;
+
+use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
+
+const THREADS: u32 = 256;
+
+const RMS: Kernel = sources::NORM.kernel("norm_rms", THREADS);
+const LAYER: Kernel = sources::NORM.kernel("norm_layer", THREADS);
+
+/// A norm with its weights.
+#[derive(Clone, Copy, Debug)]
+pub struct Norm<'a> {
+    /// Which norm.
+    pub kind: NormKind,
+    /// `[width]`.
+    pub weight: Span<'a, Real>,
+    /// Added at the end, `[width]`.
+    pub bias: Option<Span<'a, Real>>,
+    /// Added to each weight.
+    pub offset: f32,
+    /// Added to the mean square.
+    pub eps: f32,
+}
+
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct Arguments {
+    x: Floats,
+    y: Floats,
+    weight: Floats,
+    bias: Floats,
+    width: i64,
+    offset: f32,
+    eps: f32,
+    more: u64,
+}
+
+impl Norm<'_> {
+    /// `y = norm(x)` for rows of `width` numbers.
+    pub fn write(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>) -> Result<(), String> {
+        self.run(machine, x, y, 0)
+    }
+
+    /// `y += norm(x)`, for what a branch gives to the residual stream.
+    pub fn add(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>) -> Result<(), String> {
+        self.run(machine, x, y, 1)
+    }
+
+    fn run(
+        &self,
+        machine: &impl Machine,
+        x: Span<Real>,
+        y: Out<Real>,
+        more: u64,
+    ) -> Result<(), String> {
+        let width = self.weight.len();
+        let rows = x.len().checked_div(width).unwrap_or(0);
+        x.holds(rows * width, "numbers: whole rows")?;
+        y.holds(rows * width, "places for normed rows")?;
+        if let Some(bias) = &self.bias {
+            bias.holds(width, "biases")?;
+        }
+        let arguments = Arguments {
+            x: x.floats(),
+            y: y.floats(),
+            weight: self.weight.floats(),
+            bias: self.bias.map_or(Floats::NOWHERE, |bias| bias.floats()),
+            width: width as i64,
+            offset: self.offset,
+            eps: self.eps,
+            more,
+        };
+        let kernel = match self.kind {
+            NormKind::Rms => &RMS,
+            NormKind::Layer => &LAYER,
+        };
+        // SAFETY: the struct mirrors the kernel's, and the sizes fit.
+        unsafe { launch(machine, kernel, [rows, 1, 1], &arguments) }
+    }
+}
