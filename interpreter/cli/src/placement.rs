@@ -278,7 +278,7 @@ pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
             ModelKind::Frozen(origin) => shapes.get(origin.0 as usize).copied(),
             kind => kind.checkpoint().and_then(|c| {
                 let directory = hub::outline(c, folder)?;
-                shape(&directory, model.span).ok()
+                planning::shape(&directory, model.span).ok()
             }),
         };
         match shape {
@@ -292,18 +292,7 @@ pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
 /// The shapes of all models, read from their checkpoints' directories.
 pub fn shapes(graph: &Graph, checkpoints: &[PathBuf]) -> Outcome<Vec<ModelShape>> {
     let models = graph.models.iter().zip(checkpoints);
-    models.map(|(model, dir)| shape(dir, model.span)).collect()
-}
-
-/// The shape that a checkpoint's config.json says.
-pub fn shape(dir: &Path, span: Span) -> Outcome<ModelShape> {
-    let path = dir.join("config.json");
-    let wrong = |what: String| {
-        let message = format!("{}: {what}", path.display());
-        let d = Diagnostic::error("", span, message);
-        Stop::from(d.help("the config.json of a Llama-family checkpoint is expected"))
-    };
-    let text = std::fs::read_to_string(&path).map_err(|e| wrong(e.to_string()))?;
-    let config = serde_json::from_str(&text).map_err(|e| wrong(e.to_string()))?;
-    ModelShape::from_config(&config).map_err(wrong)
+    models
+        .map(|(model, dir)| planning::shape(dir, model.span))
+        .collect()
 }

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{AxisSize, Graph, ModelKind};
+use rlhf_lang::source::Span;
 use rlhf_plan::cluster::Cluster;
 use rlhf_plan::cost::Costs;
 use rlhf_plan::forecast::Forecast;
@@ -18,7 +19,6 @@ use crate::datacheck::{self, Scripts};
 use crate::dtypes;
 use crate::hub::{self, Parts};
 use crate::outcome::{Outcome, Stop};
-use crate::placement;
 
 /// Tokens of a prompt where nothing says how long they are.
 const PROMPT: f64 = 128.0;
@@ -35,7 +35,7 @@ pub fn shapes(graph: &Graph, folder: &Path, say: &dyn Fn(&str)) -> Outcome<Vec<M
             } => {
                 let found = hub::resolve(checkpoint, *span, folder, Parts::Config, say);
                 match found {
-                    Ok(directory) => placement::shape(&directory, *span)?,
+                    Ok(directory) => shape(&directory, *span)?,
                     // PPO is planned before its reward model is trained.
                     Err(_) if checkpoint.starts_with("runs/") => {
                         let (shape, like) = match shapes.first() {
@@ -44,7 +44,7 @@ pub fn shapes(graph: &Graph, folder: &Path, say: &dyn Fn(&str)) -> Outcome<Vec<M
                                 let own = Parts::Config;
                                 let usual = hub::resolve(hub::USUAL, *span, folder, own, say);
                                 let usual = usual.map_err(Stop::Failed)?;
-                                (placement::shape(&usual, *span)?, hub::USUAL)
+                                (shape(&usual, *span)?, hub::USUAL)
                             }
                         };
                         say(&format!(
@@ -196,4 +196,17 @@ pub fn calls<'g>(
         cuts: Cuts::OWN,
     };
     Calls::new(Costs { workload, cluster })
+}
+
+/// The shape that a checkpoint's config.json says.
+pub fn shape(dir: &Path, span: Span) -> Outcome<ModelShape> {
+    let path = dir.join("config.json");
+    let wrong = |what: String| {
+        let message = format!("{}: {what}", path.display());
+        let d = Diagnostic::error("", span, message);
+        Stop::from(d.help("the config.json of a Llama-family checkpoint is expected"))
+    };
+    let text = std::fs::read_to_string(&path).map_err(|e| wrong(e.to_string()))?;
+    let config = serde_json::from_str(&text).map_err(|e| wrong(e.to_string()))?;
+    ModelShape::from_config(&config).map_err(wrong)
 }

@@ -201,3 +201,13 @@ impl fmt::Display for Cluster {
         write!(f, "{}x{}:{}", self.nodes, self.devices, self.device.name)
     }
 }
+
+/// Where times come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Basis {
+    /// From the device's description.
+    Estimated,
+    /// From a profile of such a device.
+    Measured,
+}

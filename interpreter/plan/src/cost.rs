@@ -8,8 +8,7 @@ use std::ops::Range;
 
 use rlhf_lang::graph::{Dtype, ModelId};
 
-use crate::cluster::{Cluster, Link};
-use crate::forecast::Basis;
+use crate::cluster::{Basis, Cluster, Link};
 use crate::layout::{Layout, Mesh, part};
 use crate::profile::Op;
 use crate::shape::ModelShape;

@@ -6,6 +6,7 @@ use std::cmp::Ordering::Equal;
 
 use serde::{Deserialize, Serialize};
 
+pub use crate::cluster::Basis;
 use crate::placement::Placement;
 use crate::simulate::{self, Call, Calls};
 use crate::work::Work;
@@ -103,16 +104,6 @@ impl Held {
             .into_iter()
             .fold(self.weights, u64::saturating_add)
     }
-}
-
-/// Where times come from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Basis {
-    /// From the device's description.
-    Estimated,
-    /// From a profile of such a device.
-    Measured,
 }
 
 /// A plan that was tried and lost.

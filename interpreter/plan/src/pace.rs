@@ -5,7 +5,26 @@
 //! Synchronization and Linearity, 1992). Where that takes two or more iterations, they differ; shifted to one and each
 //! start taken as late as it comes, they give a course that keeps the same period and in which nobody starts too early.
 
-use crate::simulate::Task;
+use std::ops::Range;
+
+use rlhf_lang::graph::ModelId;
+
+/// A call or a move on its devices.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Task {
+    /// The call; for a move the one that needs it.
+    pub call: usize,
+    /// Whose weights move.
+    pub moves: Option<ModelId>,
+    /// Its devices; of a move the target's.
+    pub devices: Range<usize>,
+    /// The devices that a move takes weights from.
+    pub from: Range<usize>,
+    /// Seconds since the iteration began.
+    pub start: f64,
+    /// Seconds since the iteration began.
+    pub end: f64,
+}
 
 /// Iterations that are simulated at most, and after how many of them they are expected to repeat.
 const MOST: usize = 32;

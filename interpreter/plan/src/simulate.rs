@@ -17,6 +17,7 @@ use crate::memory::{self, Memory, Role};
 use crate::moving;
 use crate::needs::Needs;
 use crate::pace;
+pub use crate::pace::Task;
 use crate::placement::Placement;
 use crate::work::Work;
 pub use holding::Share;
@@ -55,23 +56,6 @@ impl Call {
     pub fn trains(&self) -> bool {
         matches!(self.work, Work::Train(..))
     }
-}
-
-/// A call or a move on its devices.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Task {
-    /// The call; for a move the one that needs it.
-    pub call: usize,
-    /// Whose weights move.
-    pub moves: Option<ModelId>,
-    /// Its devices; of a move the target's.
-    pub devices: Range<usize>,
-    /// The devices that a move takes weights from.
-    pub from: Range<usize>,
-    /// Seconds since the iteration began.
-    pub start: f64,
-    /// Seconds since the iteration began.
-    pub end: f64,
 }
 
 /// Devices, and until when they have something to do.

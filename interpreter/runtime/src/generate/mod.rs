@@ -23,7 +23,6 @@ use tch::Device;
 use crate::fault::{Fault, Result};
 use crate::model::{Dtype, Model};
 use decoder::Decoder;
-pub use gpu::Kept;
 
 /// How responses are drawn and when they end.
 #[derive(Clone, Debug, PartialEq)]

@@ -38,14 +38,21 @@ pub mod training;
 pub mod weights;
 mod zero;
 
+use std::any::Any;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
-pub(crate) use ops::{logits_into, logits_kind};
-pub use rlhf_checkpoint::{Config, HeadKind, architecture, config, names};
 use rlhf_comm::World;
 use rlhf_plan::layout::Mesh;
 use tch::{Device, Kind, Tensor};
+
+use crate::fault::{Fault, Result};
+use adapters::Adapters;
+use berth::Berth;
+use zero::Shares;
+
+pub(crate) use ops::{logits_into, logits_kind};
+pub use rlhf_checkpoint::{Config, HeadKind, architecture, config, names};
 
 pub use adamw::AdamW;
 pub use average::Average;
@@ -63,13 +70,6 @@ pub use random::Draws;
 pub use scalar::{ScalarPass, States, Values};
 pub use stored::Checkpoint;
 pub use weights::{Layer, Weights};
-
-use adapters::Adapters;
-use berth::Berth;
-use zero::Shares;
-
-use crate::fault::{Fault, Result};
-use crate::generate::Kept;
 
 /// The type that parameters and matrix products are in. Norms, softmax and losses are in f32 at least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,6 +107,18 @@ impl Dtype {
             Dtype::F32 => 4,
             Dtype::Bf16 => 2,
         }
+    }
+}
+
+/// State that remembers where the weights are in memory. The model only drops it when they move, so it need not know
+/// the type.
+#[derive(Debug, Default)]
+pub struct DecodingCache(Mutex<Option<Box<dyn Any + Send>>>);
+
+impl DecodingCache {
+    pub fn replace(&self, new: Option<Box<dyn Any + Send>>) -> Option<Box<dyn Any + Send>> {
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::replace(&mut kept, new)
     }
 }
 
@@ -148,7 +160,7 @@ impl Part {
 #[derive(Debug)]
 pub struct Model {
     /// What decoding on a GPU keeps between calls.
-    pub decoding: Arc<Kept>,
+    pub decoding: Arc<DecodingCache>,
     /// The shape of what is here.
     pub config: Config,
     /// Views of the parameters in [`Model::flat`].
@@ -327,7 +339,7 @@ impl Model {
             return;
         }
         self.gradient = None;
-        self.decoding.clear();
+        self.decoding.replace(None);
         self.berth.place(&mut self.flat, device, changed);
         self.weights = self
             .shares

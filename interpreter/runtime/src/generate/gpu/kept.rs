@@ -5,8 +5,6 @@
 //! offloaded, steps are recorded anew. Keys and values are looked up, since their memory is too much to keep while a model
 //! trains.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use rlhf_kernels::attention::gpu::Layers;
 use rlhf_kernels::rotary::Rotary;
 use tch::Tensor;
@@ -20,13 +18,9 @@ use crate::model::config::Positions;
 /// Recordings that are kept at most. A call has one for all its rows, one for half of them, and so on.
 const MOST: usize = 16;
 
-/// What is kept; nothing before the first call and during one. Whoever moves the weights for long clears it.
-#[derive(Debug, Default)]
-pub struct Kept(Mutex<Option<Desk>>);
-
 /// What all steps of a model share, and the steps.
 #[derive(Debug)]
-pub(super) struct Desk {
+pub(super) struct RecordedSteps {
     /// Where the weights are: all are parts of one tensor.
     weights: usize,
     /// Positions that the angles are there for.
@@ -41,40 +35,31 @@ pub(super) struct Desk {
 #[derive(Debug, Default)]
 pub(super) struct Recordings(Vec<Recording>);
 
-impl Kept {
-    /// What was kept if it fits the model as it is now, for sequences of at most `positions` tokens.
-    pub(super) fn take(&self, model: &Model, positions: usize) -> Result<Desk> {
-        let kept = self.lock().take();
-        let fits = |desk: &Desk| desk.weights == weights(model) && desk.positions >= positions;
-        match kept.filter(fits) {
-            Some(desk) => Ok(desk),
-            None => Desk::new(model, positions),
-        }
-    }
-
-    /// Keeps it for the next call, but for keys and values.
-    pub(super) fn put(&self, mut desk: Desk) -> Result<()> {
-        launched(desk.layers.hold(vec![]))?;
-        *self.lock() = Some(desk);
-        Ok(())
-    }
-
-    /// Frees the memory of what is kept.
-    pub fn clear(&self) {
-        *self.lock() = None;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Desk>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 fn weights(model: &Model) -> usize {
     model.flat().data_ptr() as usize
 }
 
-impl Desk {
-    fn new(model: &Model, positions: usize) -> Result<Desk> {
+impl RecordedSteps {
+    /// Those of the last call if they fit the model as it is now, for sequences of at most `positions` tokens.
+    pub(super) fn take(model: &Model, positions: usize) -> Result<RecordedSteps> {
+        let kept = model
+            .decoding
+            .replace(None)
+            .and_then(|kept| kept.downcast::<RecordedSteps>().ok());
+        match kept.filter(|kept| kept.weights == weights(model) && kept.positions >= positions) {
+            Some(kept) => Ok(*kept),
+            None => RecordedSteps::new(model, positions),
+        }
+    }
+
+    /// Keeps all but the keys and values for the next call.
+    pub(super) fn keep(mut self, model: &Model) -> Result<()> {
+        launched(self.layers.hold(vec![]))?;
+        model.decoding.replace(Some(Box::new(self)));
+        Ok(())
+    }
+
+    fn new(model: &Model, positions: usize) -> Result<RecordedSteps> {
         let (config, device) = (&model.config, model.device());
         // Longer sequences come: each time for twice as many.
         let positions = positions.next_power_of_two().min(config.positions);
@@ -86,7 +71,7 @@ impl Desk {
                 Some((table, rotary.dim()))
             }
         };
-        Ok(Desk {
+        Ok(RecordedSteps {
             weights: weights(model),
             positions,
             angles,

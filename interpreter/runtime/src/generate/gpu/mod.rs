@@ -22,8 +22,7 @@ use super::{Generated, Progress};
 use crate::fault::{Fault, Result};
 use crate::model::Model;
 use cache::Cache;
-use kept::Desk;
-pub use kept::Kept;
+use kept::RecordedSteps;
 use network::{Network, Round};
 
 /// Steps after which the host looks for rows that have ended.
@@ -55,15 +54,13 @@ impl Wave<'_> {
         let gpu = launched(cuda::gpu(ordinal))?;
         let count = self.prompts.len() * self.group;
         let longest = self.prompts.iter().map(|p| p.len()).max().unwrap_or(0);
-        let mut desk = model
-            .decoding
-            .take(model, longest + self.sampling.max_tokens)?;
-        let Desk {
+        let mut recorded = RecordedSteps::take(model, longest + self.sampling.max_tokens)?;
+        let RecordedSteps {
             angles,
             layers,
             recordings,
             ..
-        } = &mut desk;
+        } = &mut recorded;
         // The last token of a response is never computed, so its keys and values need no room.
         let own = std::iter::repeat_n(self.sampling.max_tokens - 1, count);
         let capacities: Vec<usize> = self.prompts.iter().map(|p| p.len()).chain(own).collect();
@@ -127,7 +124,7 @@ impl Wave<'_> {
                 at += look;
             }
         }
-        model.decoding.put(desk)?;
+        recorded.keep(model)?;
         Ok(self.collect(samples, live.is_empty()))
     }
 
