@@ -13,7 +13,6 @@ mod prompts;
 mod recipe;
 mod rule;
 mod shelf;
-mod tally;
 #[cfg(test)]
 mod tests;
 mod view;

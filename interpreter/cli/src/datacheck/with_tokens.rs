@@ -16,7 +16,7 @@ use super::finding::{Finding, Place};
 use super::rule::length::{Lengths, Pair};
 use super::rule::special::Special;
 use super::rule::template::Template;
-use super::rule::{agreement, length, vocabulary};
+use super::rule::{length, special};
 use super::shelf::Content;
 use super::view::View;
 
@@ -86,7 +86,7 @@ pub fn check(
         let here = Place::Call(case.index);
         let named = found.iter().any(|f| f.code == "D320" && f.place == here);
         // A row that has such a token says more than their number.
-        let news = agreement::check(case).into_iter();
+        let news = special::check_agreement(case).into_iter();
         found.extend(news.filter(|f| !named || f.code != "D320"));
     }
     for pair in seen.pairs {
@@ -95,7 +95,7 @@ pub fn check(
     for (index, reader) in view.readers.iter().enumerate() {
         let makers = &loaded[reader.call];
         if let (Ok(own), Some(makers)) = (load(&reader.folder), makers) {
-            found.extend(vocabulary::check(view, index, &own, makers));
+            found.extend(special::check_vocabulary(view, index, &own, makers));
         }
     }
     found

@@ -16,8 +16,6 @@ mod lost;
 mod mail;
 mod outputs;
 mod pass;
-mod pipeline;
-mod places;
 mod post;
 mod reach;
 mod record;

@@ -11,7 +11,7 @@ use rlhf_plan::launch::Report;
 use rlhf_text::rows::Table;
 use tch::Tensor;
 
-use super::places::Places;
+use super::outputs::Places;
 use super::scoring::{Ahead, Remarks};
 use crate::batch::Rows;
 use crate::data;

@@ -3,8 +3,8 @@
 use rlhf_lang::graph::{AxisId, ExprRef, Forward, ForwardOutput, Graph, Train};
 use tch::Tensor;
 
+use super::outputs::Places;
 use super::pass::Drawn;
-use super::places::Places;
 use crate::batch::Rows;
 use crate::expr::{Demand, Env, demand};
 use crate::fault::Result;

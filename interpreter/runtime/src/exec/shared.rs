@@ -5,11 +5,9 @@
 use rlhf_lang::graph::{Forward, ForwardOutput};
 use tch::Tensor;
 
-use super::outputs::{self, Live, Numbers};
-use super::pipeline::{self, Turn};
-use super::places::Places;
+use super::outputs::{self, Live, Numbers, Places};
 use super::reach::Reached;
-use super::split::{Budget, Round, Split};
+use super::split::{self, Budget, Round, Split, Turn};
 use crate::batch::Rows;
 use crate::fault::Result;
 use crate::model::{Model, Peers, Spread};
@@ -211,11 +209,8 @@ impl<'a> SharedPass<'a> {
             return Ok(());
         }
         let stages = &model.peers.stages;
-        let order = pipeline::one_forward_one_backward(
-            stages.place(),
-            stages.members().len(),
-            rounds.len(),
-        );
+        let order =
+            split::one_forward_one_backward(stages.place(), stages.members().len(), rounds.len());
         let mut lives: Vec<Option<Live>> = rounds.iter().map(|_| None).collect();
         for turn in order {
             match turn {

@@ -11,11 +11,10 @@ use super::config::{Branches, Config, Positions};
 use super::crossing::Crossing;
 use super::experts::{Mixture, Routed, Spread};
 use super::gradients::Gradients;
-use super::norm::{Moments, Passes as _};
+use super::norm::{self, Moments, Passes as _, Unnormed};
 use super::ops::{angles, embed_scale, linear, linear_backward, rotate, wide};
 use super::pack::Packed;
 use super::peers::{Peers, connected};
-use super::qk_norm::{self, Unnormed};
 use super::weights::{Layer, Mlp, NormWeights, Weights};
 
 /// What does not change from layer to layer, and the attention of each kind of layer.
@@ -354,7 +353,7 @@ impl Body {
         let unnormed = layer
             .qk_norm
             .as_ref()
-            .map(|weights| qk_norm::forward(&self.config, weights, &mut qkv));
+            .map(|weights| norm::forward(&self.config, weights, &mut qkv));
         if let Some((cos, sin)) = &self.turns {
             let width = self.config.head_dim as i64;
             rotate(&mut qkv, self.turned(), width, cos, sin);
@@ -529,7 +528,7 @@ impl Body {
         if let (Some(weights), Some(d_weights), Some(unnormed)) =
             (&layer.qk_norm, &mut grads.qk_norm, &kept.unnormed)
         {
-            qk_norm::backward(&self.config, weights, unnormed, &mut d_qkv, d_weights);
+            norm::backward(&self.config, weights, unnormed, &mut d_qkv, d_weights);
         }
         let (rule, moments) = (&self.config.norm, &kept.input_moments);
         let normed = rule.again(&kept.input, moments, &layer.input_norm);

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use rlhf_comm::{Combine, Group};
 use tch::Tensor;
 
-use super::neighbours::{gathered, own, scattered};
-use super::peers::{Peers, connected};
+use super::peers::{Peers, connected, gathered, own, scattered};
 use super::zero::length;
 
 /// The way between what tensor-parallel ranks compute alike, the residual stream, and what each computes for

@@ -10,9 +10,8 @@ use tch::{Device, Kind, Tensor};
 
 use super::extent::Held;
 use super::layout::Layout;
-use super::neighbours::scattered;
 use super::ops::{ended, sweep, wide};
-use super::peers::{Peers, connected};
+use super::peers::{Peers, connected, scattered};
 use super::weights::{Layer, Parameter, Slot, Weights};
 use super::zero::{Shares, Storage, length};
 use super::{HeadKind, Model};

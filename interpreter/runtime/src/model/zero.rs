@@ -11,7 +11,7 @@ use tch::Tensor;
 
 use super::Model;
 use super::layout::Layout;
-use super::neighbours::{gathered, own};
+use super::peers::{gathered, own};
 use super::weights::{Layer, Parameter, Slot, Weights};
 
 /// How a buffer of a model's numbers lies on one replica.

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use rlhf_plan::profile::{Op, Point};
 use tch::Device;
 
-use super::clock::Clock;
-use super::turns::Turns;
+use super::turns::{Clock, Turns};
 use super::{FEW, MORE, Subject, layer};
 use crate::fault::Result;
 use crate::generate::{Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};

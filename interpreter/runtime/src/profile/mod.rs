@@ -4,7 +4,6 @@
 //! differ in is the time of a layer; what a language head adds to a scalar one is the time of the head. Several ranks
 //! measure at the same time, as they would work: they share caches and the way to memory.
 
-mod clock;
 mod decoding;
 mod exchange;
 mod passes;

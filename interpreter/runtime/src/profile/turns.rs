@@ -1,11 +1,12 @@
 //! Measuring the same thing several times, on all ranks at once.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use rlhf_comm::{Combine, Group, World};
 use tch::{Device, Tensor};
 
-use super::clock::Clock;
+use crate::device;
 use crate::fault::Result;
 
 /// Turns that are taken at least: the first pays for fresh memory and cold caches.
@@ -59,5 +60,38 @@ impl Turns {
         let numbers = Tensor::from_slice(&own);
         self.ranks.all_reduce(&numbers, Combine::Max)?;
         Ok(std::array::from_fn(|i| numbers.double_value(&[i as i64])))
+    }
+}
+
+/// Seconds as everyone counts them. What other processes take of the cores is in them: measurements are repeated, and
+/// the least counts.
+///
+/// A GPU is waited for, as it goes on when its work is queued.
+pub struct Clock {
+    since: Instant,
+    device: Device,
+}
+
+impl Clock {
+    /// Begins now, for work on a device.
+    pub fn start(device: Device) -> Clock {
+        Clock {
+            since: Instant::now(),
+            device,
+        }
+    }
+
+    /// Seconds since it began.
+    pub fn now(&self) -> f64 {
+        self.since.elapsed().as_secs_f64()
+    }
+
+    /// What something gives, and the seconds that it takes.
+    pub fn time<T>(&self, work: impl FnOnce() -> T) -> (T, f64) {
+        let start = self.now();
+        let result = work();
+        // A GPU that fails says so when its results are read.
+        let _ = device::settle(self.device);
+        (result, self.now() - start)
     }
 }

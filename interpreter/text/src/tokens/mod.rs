@@ -10,7 +10,6 @@ mod shown;
 mod stored;
 mod template;
 mod turns;
-mod vacant;
 
 use std::collections::HashSet;
 use std::path::Path;

@@ -5,10 +5,9 @@ use rlhf_text::Message;
 use rlhf_text::rows::Row;
 use serde_json::Value as Json;
 
-use crate::datacheck::case::{Case, Example, Response};
+use crate::datacheck::case::{Case, Example, Response, Tally};
 use crate::datacheck::finding::{Finding, Place};
 use crate::datacheck::recipe::Made;
-use crate::datacheck::tally::Tally;
 
 /// Lengths of the prompts and responses of one call.
 #[derive(Default)]

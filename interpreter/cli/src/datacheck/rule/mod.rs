@@ -1,10 +1,8 @@
 //! The rules, one file a rule or a small group that looks at the same things.
 
-pub mod agreement;
 pub mod amount;
 pub mod checkpoint;
 pub mod columns;
-pub mod given;
 pub mod gold;
 pub mod length;
 pub mod overlap;
@@ -12,4 +10,3 @@ mod python;
 pub mod reward;
 pub mod special;
 pub mod template;
-pub mod vocabulary;

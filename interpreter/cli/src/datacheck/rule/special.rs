@@ -1,11 +1,13 @@
-//! D306, D318 and D320: special tokens where they do not belong, and tokens that the model does not have.
+//! D306, D318 to D320 and M120: special tokens out of place, and tokenizers that do not fit their template or model.
 
+use rlhf_lang::diag::Level;
+use rlhf_text::Tokens;
 use rlhf_text::rows::Row;
 
-use crate::datacheck::case::{Case, Example};
+use crate::datacheck::case::{Case, Example, Tally};
 use crate::datacheck::finding::{Finding, Place};
 use crate::datacheck::recipe::Made;
-use crate::datacheck::tally::Tally;
+use crate::datacheck::view::View;
 
 /// Rows with such tokens.
 #[derive(Default)]
@@ -129,3 +131,62 @@ impl Special {
 /// What to do about an embedding that is too small.
 pub const RESIZE: &str = "tokens were added to the tokenizer alone: `model.resize_token_embeddings(len(tokenizer))` in \
                           transformers makes room for them";
+
+/// What the checkpoint's files alone show.
+pub fn check_agreement(case: &Case) -> Vec<Finding> {
+    let found = [end(case), size(case)];
+    found.into_iter().flatten().collect()
+}
+
+/// D319: the template ends an answer with a token at which the checkpoint's own settings do not stop.
+fn end(case: &Case) -> Option<Finding> {
+    let end = case.tokens.unlisted_end().filter(|_| case.call.chat)?;
+    let mark = case.tokens.text_of(end.id)?;
+    let message = format!(
+        "`{}`'s template ends an answer with `{mark}`, and generation_config.json does not name it",
+        case.call.model,
+    );
+    let help = format!(
+        "here responses end at it all the same, and a saved model says so; for other programs add {} to \
+         `eos_token_id` in that file",
+        end.id
+    );
+    let finding = Finding::warning("D319", Place::Call(case.index), message, help);
+    Some(finding.graded(Level::Hint))
+}
+
+/// D320: tokens without a row of the embedding. Rows without a token are padding.
+fn size(case: &Case) -> Option<Finding> {
+    let rows = case.embedding?;
+    let last = case.tokens.last_id()? as usize;
+    (last >= rows).then(|| {
+        let message = format!(
+            "the tokenizer of `{}` has {} tokens, and the model's embedding {rows} rows",
+            case.call.model,
+            last + 1
+        );
+        Finding::warning("D320", Place::Call(case.index), message, RESIZE)
+    })
+}
+
+/// The reader of this index, with its own tokenizer and that of the model whose tokens it reads.
+pub fn check_vocabulary(
+    view: &View,
+    index: usize,
+    own: &Tokens,
+    makers: &Tokens,
+) -> Option<Finding> {
+    let reader = view.readers.get(index)?;
+    let call = view.calls.get(reader.call)?;
+    (!own.same_vocabulary(makers)).then(|| {
+        Finding::error(
+            "M120",
+            Place::Reader(index),
+            format!(
+                "`{}` uses another tokenizer than `{}`, whose tokens `{}` holds",
+                reader.model, call.model, call.name
+            ),
+            "take both models from checkpoints of one family",
+        )
+    })
+}

@@ -8,10 +8,9 @@ use rlhf_text::files::alike;
 use rlhf_text::rows::Row;
 use rlhf_text::{Conversation, Message, Tokens, Turn};
 
-use crate::datacheck::case::{Case, Example, Fault};
+use crate::datacheck::case::{Case, Example, Fault, Tally};
 use crate::datacheck::finding::{Finding, Place};
 use crate::datacheck::recipe::Made;
-use crate::datacheck::tally::Tally;
 
 /// A text that no data has and no template changes.
 const PROBE: &str = "qzjxprobeqzjx";
