@@ -12,7 +12,7 @@ use std::process::{Child, Command, Stdio};
 use rlhf_comm::gloo::meeting_point;
 use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::graph::{Dtype, Graph, ModelId, NodeId, Scope};
-use rlhf_plan::launch::{Device, Job, Party, patience};
+use rlhf_plan::job::{Device, Job, Party, patience};
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::program::{Instruction, Program};

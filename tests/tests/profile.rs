@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_plan::machine::Machine;
+use rlhf_plan::estimate::machine::Machine;
 use rlhf_tests::Scene;
 
 const PROGRAM: &str = r#"
@@ -33,7 +33,7 @@ fn every_operation_is_measured_once_a_size_by_each_number_of_ranks() {
         assert!(shared.process > 0 && shared.threads > 0);
         let points = &shared.profile.points;
         assert!(points.iter().all(|p| p.seconds > 0.0));
-        let key = |p: &rlhf_plan::profile::Point| (format!("{:?}", p.op), p.size as u64);
+        let key = |p: &rlhf_plan::estimate::profile::Point| (format!("{:?}", p.op), p.size as u64);
         let different: BTreeSet<_> = points.iter().map(key).collect();
         assert_eq!(different.len(), points.len());
         let operations: BTreeSet<_> = different.iter().map(|(op, _)| op).collect();

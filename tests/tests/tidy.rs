@@ -13,9 +13,9 @@ const IMPORTS: [(&str, &[&str]); 11] = [
     ("rlhf-checkpoint", &[]),
     ("rlhf-kernels", &["rlhf-checkpoint"]),
     ("rlhf-comm", &[]),
-    ("rlhf-text", &["rlhf-lang"]),
+    ("rlhf-inputs", &["rlhf-lang"]),
     ("rlhf-plan", &["rlhf-lang", "rlhf-checkpoint"]),
-    ("rlhf-page", &["rlhf-lang", "rlhf-plan"]),
+    ("rlhf-reports", &["rlhf-lang", "rlhf-plan"]),
     (
         "rlhf-runtime",
         &[
@@ -24,20 +24,20 @@ const IMPORTS: [(&str, &[&str]); 11] = [
             "rlhf-plan",
             "rlhf-kernels",
             "rlhf-comm",
-            "rlhf-text",
+            "rlhf-inputs",
         ],
     ),
-    ("rlhf-lsp", &["rlhf-lang", "rlhf-plan", "rlhf-text"]),
+    ("rlhf-lsp", &["rlhf-lang", "rlhf-plan", "rlhf-inputs"]),
     (
         "rlhf",
         &[
             "rlhf-lang",
             "rlhf-checkpoint",
             "rlhf-plan",
-            "rlhf-page",
+            "rlhf-reports",
             "rlhf-lsp",
             "rlhf-stdlib",
-            "rlhf-text",
+            "rlhf-inputs",
         ],
     ),
 ];
@@ -71,7 +71,7 @@ const NEVER: [(&str, &[&str]); 7] = [
         ],
     ),
     (
-        "rlhf-text",
+        "rlhf-inputs",
         &["tch", "torch-sys", "cudarc", "clap", "notify", "miette"],
     ),
     ("rlhf-checkpoint", &["tch", "torch-sys", "cudarc"]),
@@ -245,7 +245,7 @@ fn the_language_knows_no_files_clock_environment_or_terminal() {
     assert!(found.is_empty(), "{found:#?}");
     let found = breaking("interpreter/plan/src", &words);
     assert!(found.is_empty(), "{found:#?}");
-    let found = breaking("interpreter/page/src", &words);
+    let found = breaking("interpreter/reports/src", &words);
     assert!(found.is_empty(), "{found:#?}");
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::builder::PossibleValuesParser;
 use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
 
-use rlhf_plan::launch;
+use rlhf_plan::job;
 use rlhf_plan::layout::Layout;
 
 use crate::report::Format;
@@ -265,11 +265,11 @@ pub enum Device {
     Cuda,
 }
 
-impl From<Device> for launch::Device {
+impl From<Device> for job::Device {
     fn from(device: Device) -> Self {
         match device {
-            Device::Cpu => launch::Device::Cpu,
-            Device::Cuda => launch::Device::Cuda,
+            Device::Cpu => job::Device::Cpu,
+            Device::Cuda => job::Device::Cuda,
         }
     }
 }

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_lang::graph;
-use rlhf_plan::cluster::{Cluster, Device};
-use rlhf_plan::launch;
-use rlhf_plan::machine::{Machine, estimate};
+use rlhf_plan::estimate::cluster::{Cluster, Device};
+use rlhf_plan::estimate::machine::{Machine, estimate};
+use rlhf_plan::job;
 use serde::Deserialize;
 
 use crate::gpus::{self, Gpu};
@@ -39,14 +39,14 @@ fn one() -> usize {
 /// many ranks they have.
 pub fn read(on: &str, ranks: usize) -> Outcome<Cluster> {
     match on {
-        "local" => return local(ranks, launch::Device::Cpu),
+        "local" => return local(ranks, job::Device::Cpu),
         "gpus" if gpus::all().is_empty() => {
             return Err(Stop::usage(
                 "`--on gpus`: `nvidia-smi` lists none on this machine",
                 "`--on 8:h100-80g` plans for devices that are elsewhere",
             ));
         }
-        "gpus" => return local(ranks, launch::Device::Cuda),
+        "gpus" => return local(ranks, job::Device::Cuda),
         _ => {}
     }
     let cluster = match Path::new(on).extension().is_some_and(|e| e == "toml") {
@@ -79,16 +79,16 @@ pub fn named(plan: &graph::Cluster) -> Result<Option<Cluster>, &str> {
 
 /// This machine, whose ranks share its cores and its memory or have a GPU each: as `rlhf profile` has measured it, or
 /// without a profile as its size suggests. The basis of a forecast says which of them it is.
-pub fn local(ranks: usize, device: launch::Device) -> Outcome<Cluster> {
+pub fn local(ranks: usize, device: job::Device) -> Outcome<Cluster> {
     Ok(match device {
-        launch::Device::Cpu => {
+        job::Device::Cpu => {
             let memory = machine::all_memory().unwrap_or(UNKNOWN);
             match measured(profiles::of_cores())? {
                 Some(profile) => profile.cluster(ranks, memory),
                 None => estimate(ranks, machine::all_cores(), memory),
             }
         }
-        launch::Device::Cuda => {
+        job::Device::Cuda => {
             let gpus = gpus::all();
             let cluster = gpus_alike(ranks, &gpus);
             match measured(gpus.first().and_then(profiles::of_gpus))? {
@@ -100,7 +100,7 @@ pub fn local(ranks: usize, device: launch::Device) -> Outcome<Cluster> {
 }
 
 /// Machines like this one that share so many ranks. The cost model knows only even shares: others count as one machine.
-pub fn like_local(machines: usize, ranks: usize, device: launch::Device) -> Outcome<Cluster> {
+pub fn like_local(machines: usize, ranks: usize, device: job::Device) -> Outcome<Cluster> {
     let nodes = if ranks.is_multiple_of(machines) {
         machines
     } else {

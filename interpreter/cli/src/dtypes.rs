@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use rlhf_inputs::untrusted;
 use rlhf_lang::graph::{Dtype, Graph};
-use rlhf_plan::cluster::Cluster;
-use rlhf_plan::launch::{Device, JOB};
-use rlhf_text::untrusted;
+use rlhf_plan::estimate::cluster::Cluster;
+use rlhf_plan::job::{Device, JOB};
 
-use crate::{gpus, marks};
+use crate::{gpus, plan_fingerprint};
 
 /// Begins the line of a written plan that says its type. Plans of format 1 have none, and are f32.
 const PLAN_LINE: &str = "// Plan format 2. Default dtype: ";
@@ -36,7 +36,7 @@ pub fn is_f32_plan(path: &Path) -> bool {
     match text.lines().find_map(|line| line.strip_prefix(PLAN_LINE)) {
         Some(said) => said.trim() == Dtype::F32.name(),
         None => {
-            text.contains(marks::LINE)
+            text.contains(plan_fingerprint::LINE)
                 || path.ends_with("plan.rlhf") && path.with_file_name(JOB).is_file()
         }
     }

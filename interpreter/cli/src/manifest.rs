@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use indexmap::IndexMap;
+use rlhf_inputs::untrusted;
 use rlhf_lang::graph::{Const, Dtype};
 use rlhf_lang::source::Source;
-use rlhf_plan::launch::{Device, Job};
-use rlhf_text::untrusted;
+use rlhf_plan::job::{Device, Job};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};

@@ -7,10 +7,10 @@ use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Graph, ModelKind};
 use rlhf_lang::plan::compile_plan;
 use rlhf_lang::source::{Sources, Span};
-use rlhf_plan::advice;
-use rlhf_plan::cluster::{Cluster, Device};
-use rlhf_plan::forecast::Forecast;
-use rlhf_plan::launch;
+use rlhf_plan::estimate::advice;
+use rlhf_plan::estimate::cluster::{Cluster, Device};
+use rlhf_plan::estimate::forecast::Forecast;
+use rlhf_plan::job;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
@@ -19,9 +19,9 @@ use crate::cluster;
 use crate::datacheck::{self, Scripts};
 use crate::hub;
 use crate::launch::Seat;
-use crate::marks;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
+use crate::plan_fingerprint;
 use crate::planning::{self, Expected};
 use crate::program::{self, Program};
 
@@ -41,7 +41,7 @@ pub struct Chosen {
 /// many ranks run if nothing else is said.
 pub fn choose(
     args: &Plan,
-    device: launch::Device,
+    device: job::Device,
     seat: Option<&Seat>,
     program: &Program,
     graph: &mut Graph,
@@ -86,7 +86,9 @@ pub fn choose(
                 name: &plan.name,
                 text: &plan.text,
                 overrides: &[],
-                load: &|path| rlhf_text::untrusted::read(&program::within(&plan.folder, path)).ok(),
+                load: &|path| {
+                    rlhf_inputs::untrusted::read(&program::within(&plan.folder, path)).ok()
+                },
             },
             graph,
             sources,
@@ -99,7 +101,7 @@ pub fn choose(
                 diagnostics,
             });
         };
-        diagnostics.extend(marks::check(&plan.text, graph, place.span));
+        diagnostics.extend(plan_fingerprint::check(&plan.text, graph, place.span));
         graph.place = Some(place);
         name = plan.name;
     } else if args.layout.is_some() {

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use rlhf_plan::machine::{FORMAT_VERSION, Machine};
+use rlhf_plan::estimate::machine::{FORMAT_VERSION, Machine};
 
 use crate::disk;
 use crate::disk::parent;

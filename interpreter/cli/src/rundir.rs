@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use rlhf_text::untrusted;
+use rlhf_inputs::untrusted;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 

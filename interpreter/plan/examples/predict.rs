@@ -10,14 +10,14 @@ use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_lang::plan::compile_plan;
 use rlhf_lang::source::Sources;
-use rlhf_plan::cost::Costs;
-use rlhf_plan::forecast::Forecast;
+use rlhf_plan::estimate::cost::Costs;
+use rlhf_plan::estimate::forecast::Forecast;
+use rlhf_plan::estimate::machine::Machine;
+use rlhf_plan::estimate::simulate::Calls;
+use rlhf_plan::estimate::work::{Cuts, Lengths, Workload};
 use rlhf_plan::layout::Layout;
-use rlhf_plan::machine::Machine;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
-use rlhf_plan::simulate::Calls;
-use rlhf_plan::work::{Cuts, Lengths, Workload};
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 

@@ -7,15 +7,15 @@
 
 use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::graph::{Dtype, Graph};
-use rlhf_plan::cluster::Cluster;
-use rlhf_plan::cost::Costs;
-use rlhf_plan::forecast::Forecast;
+use rlhf_plan::estimate::cluster::Cluster;
+use rlhf_plan::estimate::cost::Costs;
+use rlhf_plan::estimate::forecast::Forecast;
+use rlhf_plan::estimate::search::{Budget, search};
+use rlhf_plan::estimate::simulate::Calls;
+use rlhf_plan::estimate::work::{Cuts, Lengths, Work, Workload};
 use rlhf_plan::layout::{Layout, Mesh, Offload};
 use rlhf_plan::placement::Placement;
-use rlhf_plan::search::{Budget, search};
 use rlhf_plan::shape::ModelShape;
-use rlhf_plan::simulate::Calls;
-use rlhf_plan::work::{Cuts, Lengths, Work, Workload};
 
 const PROGRAM: &str = r#"
 use std.advantage { gae, whiten }

@@ -6,6 +6,9 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+/// The most devices that a plan is made for.
+pub(crate) const MAX_DEVICES: usize = 1 << 16;
+
 /// How a call is cut. Nothing here can change a number beyond the order of additions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Layout {

@@ -5,15 +5,15 @@ use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::graph::{Dtype, Graph, ModelId, NodeId};
 use rlhf_lang::plan::compile_plan;
 use rlhf_lang::source::Sources;
-use rlhf_plan::cluster::Cluster;
-use rlhf_plan::cost::Costs;
-use rlhf_plan::forecast::Forecast;
+use rlhf_plan::estimate::cluster::Cluster;
+use rlhf_plan::estimate::cost::Costs;
+use rlhf_plan::estimate::forecast::Forecast;
+use rlhf_plan::estimate::search::{Budget, Found, search};
+use rlhf_plan::estimate::simulate::{Calls, Times, length};
+use rlhf_plan::estimate::work::{Cuts, Lengths, Workload};
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_plan::placement::Placement;
-use rlhf_plan::search::{Budget, Found, search};
 use rlhf_plan::shape::ModelShape;
-use rlhf_plan::simulate::{Calls, Times, length};
-use rlhf_plan::work::{Cuts, Lengths, Workload};
 
 const GRPO: &str = r#"
 use std.grpo { group_relative }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use rlhf_plan::launch;
+use rlhf_plan::job;
 use rlhf_runtime::batch::Rows;
 use rlhf_runtime::device::{first, settle};
 use rlhf_runtime::generate::{Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
@@ -53,7 +53,7 @@ fn main() -> Outcome<()> {
         true => QUICK,
         false => WHOLE,
     };
-    let gpu = first(launch::Device::Cuda)?;
+    let gpu = first(job::Device::Cuda)?;
     compare(dir, gpu, &sizes)?;
     decoding(dir, gpu, &sizes)?;
     training(dir, gpu, &sizes)

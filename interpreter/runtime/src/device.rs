@@ -3,7 +3,7 @@
 use std::env;
 
 use rlhf_kernels::cuda;
-use rlhf_plan::launch;
+use rlhf_plan::job;
 use tch::Device;
 
 use crate::fault::{Fault, Result};
@@ -12,8 +12,8 @@ use crate::fault::{Fault, Result};
 const BOUND: &str = "CUDA_VISIBLE_DEVICES";
 
 /// The device of a rank that is alone.
-pub fn first(kind: launch::Device) -> Result<Device> {
-    if kind == launch::Device::Cpu {
+pub fn first(kind: job::Device) -> Result<Device> {
+    if kind == job::Device::Cpu {
         return Ok(Device::Cpu);
     }
     let why = match cuda::libtorch() {

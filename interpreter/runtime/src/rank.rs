@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use rlhf_inputs::reward;
 use rlhf_lang::graph::ValueId;
-use rlhf_plan::launch::{EvalJob, Event, Job, Party, ProfileJob};
-use rlhf_text::reward;
+use rlhf_plan::job::{EvalJob, Event, Job, Party, ProfileJob};
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM};
 

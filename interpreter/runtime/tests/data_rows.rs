@@ -1,9 +1,9 @@
 //! Which rows a batch takes, and their cells as values.
 
+use rlhf_inputs::rows::load;
 use rlhf_lang::graph::{AxisId, Column, Data, DataFormat, Elem};
 use rlhf_lang::source::Span;
 use rlhf_runtime::data::{Order, batch_rows, batches, values};
-use rlhf_text::rows::load;
 
 #[test]
 fn cells_are_taken_in_the_order_of_the_batch() {

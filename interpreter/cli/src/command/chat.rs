@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 
 use rlhf_checkpoint::{Config, HeadKind, files};
+use rlhf_inputs::Message;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::{Sources, Span};
-use rlhf_plan::launch::{ChatJob, Event, JOB};
-use rlhf_text::Message;
+use rlhf_plan::job::{ChatJob, Event, JOB};
 use serde_json::json;
 
 use crate::args::Chat;
@@ -17,7 +17,7 @@ use crate::hub::{self, Parts};
 use crate::launch::{Launcher, Running};
 use crate::outcome::{Outcome, Stop};
 use crate::report::{self, Format};
-use crate::{dtypes, inbox, machine, output};
+use crate::{dtypes, events, machine, output};
 
 /// Talks until the input ends. Exit code 1 if a message could not be answered.
 pub fn chat(args: &Chat) -> Outcome<u8> {
@@ -122,7 +122,7 @@ fn job(args: &Chat, name: &str) -> Outcome<ChatJob> {
 /// The process that holds the model.
 struct Rank {
     running: Running,
-    messages: Receiver<inbox::Message>,
+    messages: Receiver<events::Message>,
     _folder: tempfile::TempDir,
 }
 
@@ -194,8 +194,8 @@ impl Rank {
 
     fn next(&self) -> Outcome<Event> {
         let how = match self.messages.recv() {
-            Ok(inbox::Message::Event(_, event)) => return Ok(*event),
-            Ok(inbox::Message::Ended(_, end)) => format!(" ({end})"),
+            Ok(events::Message::Event(_, event)) => return Ok(*event),
+            Ok(events::Message::Ended(_, end)) => format!(" ({end})"),
             _ => String::new(),
         };
         let d = Diagnostic::bare("R402", format!("the rank ended without an answer{how}"));

@@ -10,13 +10,13 @@ use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::display::number;
 use rlhf_lang::fix;
 use rlhf_lang::source::Sources;
-use rlhf_plan::cluster::Cluster;
+use rlhf_plan::estimate::cluster::Cluster;
 
 use crate::args::{Check, Deny};
 use crate::cluster;
 use crate::datacheck::{self, Extent, Scripts, Session};
 use crate::disk::replace;
-use crate::inbox::{Inbox, Message};
+use crate::events::{Inbox, Message};
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::placement;

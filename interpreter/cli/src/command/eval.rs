@@ -8,11 +8,11 @@ use rlhf_lang::compile::{Input, compile_expression};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::ValueId;
 use rlhf_lang::source::Sources;
-use rlhf_plan::launch::{EvalJob, Event};
+use rlhf_plan::job::{EvalJob, Event};
 use serde_json::json;
 
 use crate::args::Eval;
-use crate::inbox::{Inbox, Message};
+use crate::events::{Inbox, Message};
 use crate::launch::{End, Launcher};
 use crate::outcome::{Outcome, Stop};
 use crate::output;

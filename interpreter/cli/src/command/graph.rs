@@ -7,7 +7,7 @@ use std::path::Path;
 use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{self, show};
 use rlhf_lang::source::Sources;
-use rlhf_plan::launch::Device;
+use rlhf_plan::job::Device;
 
 use crate::args::{Graph, Plan};
 use crate::dtypes;

@@ -9,23 +9,23 @@ use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::display::number;
 use rlhf_lang::graph::{Dtype, Graph, show};
 use rlhf_lang::source::Sources;
-use rlhf_page::{PlanPage, headline, plan_page, svg, timeline};
-use rlhf_plan::advice;
-use rlhf_plan::cluster::Cluster;
-use rlhf_plan::forecast::{Forecast, RunnerUp};
-use rlhf_plan::launch::Device;
+use rlhf_plan::estimate::advice;
+use rlhf_plan::estimate::cluster::Cluster;
+use rlhf_plan::estimate::forecast::{Forecast, RunnerUp};
+use rlhf_plan::estimate::search::{Budget, Found, search};
+use rlhf_plan::job::Device;
 use rlhf_plan::placement::Placement;
-use rlhf_plan::search::{Budget, Found, search};
+use rlhf_reports::{PlanPage, headline, plan_page, svg, timeline};
 use serde::Serialize;
 
 use crate::args::PlanFor;
 use crate::cluster;
 use crate::dtypes;
-use crate::marks;
 use crate::outcome::{Outcome, Stop};
 use crate::outfile;
 use crate::output;
 use crate::placement;
+use crate::plan_fingerprint;
 use crate::planning::{self, Expected};
 use crate::program::{self, Program};
 use crate::report::{self, Format};
@@ -197,7 +197,7 @@ fn tell(args: &PlanFor, graph: &Graph, found: &Found, dtype: Dtype) -> Outcome<u
         "// Written by `rlhf plan` for {}: {}.\n// Edit freely: `rlhf plan --plan` says what a change does.\n{}{}{}",
         best.cluster,
         headline(best),
-        marks::line(graph),
+        plan_fingerprint::line(graph),
         dtypes::plan_line(dtype),
         best.place
     );

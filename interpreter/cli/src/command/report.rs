@@ -2,18 +2,18 @@
 
 use std::path::Path;
 
-use rlhf_page::{Run, comparison_page, report_page};
-use rlhf_plan::forecast::Forecast;
-use rlhf_text::reward::environment::without_credentials;
-use rlhf_text::untrusted;
+use rlhf_inputs::reward::environment::without_credentials;
+use rlhf_inputs::untrusted;
+use rlhf_plan::estimate::forecast::Forecast;
+use rlhf_reports::{Run, comparison_page, report_page};
 use serde_json::{Value, json};
 
 use crate::args::Report;
-use crate::earlier;
 use crate::manifest::{Manifest, RunOutcome};
 use crate::outcome::{Outcome, Stop};
 use crate::outfile;
 use crate::output;
+use crate::resume;
 use crate::rundir;
 
 /// Writes the page of a run, or one that compares several.
@@ -108,7 +108,7 @@ fn end(outcome: Option<RunOutcome>) -> Option<String> {
 
 /// The graph that ran. It is compiled anew: a stored one could point anywhere.
 fn graph(run: &Path) -> Option<String> {
-    let (program, overrides) = earlier::stored_program(run).ok()?;
+    let (program, overrides) = resume::stored_program(run).ok()?;
     Some(rlhf_lang::graph::show::svg(
         &program.compile(&overrides).graph?,
     ))

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use rlhf_checkpoint::files;
+use rlhf_inputs::rows::Row;
+use rlhf_inputs::{Answer, Conversation, Said, Tokens};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_plan::shape::ModelShape;
-use rlhf_text::rows::Row;
-use rlhf_text::{Answer, Conversation, Said, Tokens};
 
-use super::recipe::{Made, Recipe};
 use super::rule::template;
+use super::text_expr::{Made, Recipe};
 use super::view::Call;
 
 /// What one call does with rows.

@@ -5,16 +5,16 @@
 
 mod allow;
 mod case;
+mod data_cache;
 mod finding;
-mod memory;
-mod pace;
 mod progress;
 mod prompts;
-mod recipe;
+mod result_cache;
+mod reward_timing;
 mod rule;
-mod shelf;
 #[cfg(test)]
 mod tests;
+mod text_expr;
 mod view;
 mod with_tokens;
 mod without_tokens;
@@ -23,24 +23,24 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rlhf_inputs::{Tokens, files};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Graph, NodeKind, Reward, RewardSource};
 use rlhf_lang::source::Sources;
-use rlhf_text::{Tokens, files};
 use serde::Serialize;
 
 use crate::{output, python};
+use data_cache::{Content, Shelf, Stamp};
 use finding::Finding;
-use memory::{Memory, stamp};
-pub use pace::reward_seconds;
 pub use prompts::prompt_tokens;
-use rule::gold::{Reach, Trial};
-use shelf::{Content, Shelf, Stamp};
+use result_cache::{Memory, stamp};
+pub use reward_timing::reward_seconds;
+use rule::reward_trial::{Reach, Trial};
 use view::{Scoring, View};
 use with_tokens::Effort;
 
 pub use allow::silence;
-pub use rlhf_text::rows::Extent;
+pub use rlhf_inputs::rows::Extent;
 pub use rule::checkpoint::CODE as CHECKPOINT;
 
 type Loaded = Result<Arc<Tokens>, Box<Diagnostic>>;
@@ -88,7 +88,7 @@ pub fn announce_scripts(graph: &Graph, folder: &Path) {
         });
     let scripts = Vec::from_iter(scripts.collect::<BTreeSet<_>>()).join(", ");
     if !scripts.is_empty()
-        && let Some(key) = memory::key(&("announced", folder.canonicalize().ok(), &scripts))
+        && let Some(key) = result_cache::key(&("announced", folder.canonicalize().ok(), &scripts))
     {
         Memory::<()>::of_user().recall(&key, || {
             output::err(&format!("trying reward code on the data, with your rights: {scripts}; `--no-scripts` runs none\n"));
@@ -125,15 +125,17 @@ impl Session {
         let mut found = vec![];
         let mut files = vec![];
         for (index, data) in graph.data.iter().enumerate() {
-            let extent = rule::amount::extent(graph, index, extent);
-            files.push(shelf::locate(data, folder, extent).unwrap_or_else(|d| {
-                found.push(*d);
-                None
-            }));
+            let extent = rule::row_count::extent(graph, index, extent);
+            files.push(
+                data_cache::locate(data, folder, extent).unwrap_or_else(|d| {
+                    found.push(*d);
+                    None
+                }),
+            );
         }
         let mut shelf = std::mem::take(&mut self.shelf);
         let mut content = Content::new(&mut shelf, &files);
-        let stamps = shelf::stamps(&files);
+        let stamps = data_cache::stamps(&files);
         found.extend(self.rows(graph, &view, &mut content, &stamps, extent, sources));
         found.extend(rule::checkpoint::check(graph, folder));
         let rewards = graph.rewards.iter();
@@ -169,7 +171,7 @@ impl Session {
         extent: Extent,
         sources: &mut Sources,
     ) -> Vec<Diagnostic> {
-        let Some(key) = memory::key(&looked_at_in_rows(graph, view, stamps, extent)) else {
+        let Some(key) = result_cache::key(&looked_at_in_rows(graph, view, stamps, extent)) else {
             return without_tokens::check(graph, view, content, sources);
         };
         let mut found = vec![];
@@ -206,7 +208,8 @@ impl Session {
         let paths: Vec<&str> = graph.data.iter().map(|d| d.path.as_str()).collect();
         let formats: Vec<&str> = graph.data.iter().map(|d| d.format.name()).collect();
         // How many rows are looked at follows from the batches, too.
-        let extents = (0..graph.data.len()).map(|index| rule::amount::extent(graph, index, extent));
+        let extents =
+            (0..graph.data.len()).map(|index| rule::row_count::extent(graph, index, extent));
         let extents: Vec<String> = extents.map(|extent| format!("{extent:?}")).collect();
         let looked_at = (
             "tokens",
@@ -214,7 +217,7 @@ impl Session {
             (&parts, &paths, &formats, data),
             extents,
         );
-        let Some(key) = memory::key(&looked_at) else {
+        let Some(key) = result_cache::key(&looked_at) else {
             return vec![];
         };
         let tokenizers = &mut self.tokenizers;
@@ -260,7 +263,14 @@ impl Session {
             found.extend(self.memory.recall(&key, || {
                 // Choosing starts a Python, which a remembered result does not need.
                 let python = python::for_rewards(graph, folder);
-                match rule::gold::check(view, scoring, reward, content, (folder, &python), reach) {
+                match rule::reward_trial::check(
+                    view,
+                    scoring,
+                    reward,
+                    content,
+                    (folder, &python),
+                    reach,
+                ) {
                     Trial::Sound => Some(vec![]),
                     Trial::Wrong(finding) => Some(vec![finding]),
                     Trial::Unknown => None,
@@ -282,7 +292,7 @@ fn trial(
     let (code, scripts) = match &reward.source {
         RewardSource::Python { file, function, .. } => {
             // An edited module is another reward, though the script is the same.
-            let scripts = files::find(folder, file).map(|p| rule::gold::scripts(&p));
+            let scripts = files::find(folder, file).map(|p| rule::reward_trial::scripts(&p));
             (
                 (file.as_str(), function.as_str()),
                 scripts.unwrap_or_default(),
@@ -297,7 +307,7 @@ fn trial(
         RewardSource::Http { .. } => return None,
     };
     let scripts: Vec<Stamp> = scripts.iter().map(|p| stamp(p)).collect();
-    memory::key(&(
+    result_cache::key(&(
         (what, &reward.name, &reward.params, reward.result),
         (
             code,

@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
+use rlhf_inputs::Tokens;
+use rlhf_inputs::rows::Extent;
 use rlhf_lang::graph::{Data, Graph, Scope};
-use rlhf_text::Tokens;
-use rlhf_text::rows::Extent;
 
 use super::case::Case;
-use super::memory::{self, Memory};
-use super::shelf::{self, Content, Shelf};
+use super::data_cache::{self, Content, Shelf};
+use super::result_cache::{self, Memory};
 use super::tokenizer;
 use super::view::{Call, View};
 
@@ -30,10 +30,10 @@ fn prompt_tokens_in(memory: &mut Memory<Option<f64>>, graph: &Graph, folder: &Pa
 /// Mean tokens of a call's prompts.
 fn mean(memory: &mut Memory<Option<f64>>, call: &Call, data: &Data, folder: &Path) -> Option<f64> {
     let own = call.folder.as_ref()?;
-    let files = shelf::locate(data, folder, Extent::Head).ok()??;
+    let files = data_cache::locate(data, folder, Extent::Head).ok()??;
     let recipe = (&call.prompt, call.chat);
     let read = (&data.format, &files.stamps);
-    let key = memory::key(&("prompts", recipe, read, (own, tokenizer(own))))?;
+    let key = result_cache::key(&("prompts", recipe, read, (own, tokenizer(own))))?;
     memory.recall(&key, || {
         let (mut shelf, files) = (Shelf::default(), [Some(files)]);
         let rows = Content::new(&mut shelf, &files).head(0)?;
@@ -64,7 +64,8 @@ step over sums[B: 1], iterations: 1 {
     fn prompts_are_measured_again_only_when_the_rows_have_changed() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (folder, memory) = (dir.path(), dir.path().join("check"));
-        let small = Path::new(env!("CARGO_MANIFEST_DIR")).join("../text/tests/fixtures/tokenizer");
+        let small =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../inputs/tests/fixtures/tokenizer");
         std::fs::create_dir(folder.join("model")).expect("a folder");
         for file in ["tokenizer.json", "tokenizer_config.json"] {
             std::fs::copy(small.join(file), folder.join("model").join(file)).expect("a fixture");

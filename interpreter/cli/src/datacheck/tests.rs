@@ -13,9 +13,9 @@ use rlhf_lang::source::Sources;
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::memory::Memory;
-use super::rule::gold::{self, Reach, Trial};
-use super::shelf::{self, Content, Shelf};
+use super::data_cache::{self, Content, Shelf};
+use super::result_cache::Memory;
+use super::rule::reward_trial::{self, Reach, Trial};
 use super::view::View;
 use super::{Extent, Scripts, Session};
 use crate::placement;
@@ -37,7 +37,8 @@ struct Folder(tempfile::TempDir);
 impl Folder {
     fn new() -> Folder {
         let folder = Folder(tempfile::tempdir().expect("a temporary directory"));
-        let small = Path::new(env!("CARGO_MANIFEST_DIR")).join("../text/tests/fixtures/tokenizer");
+        let small =
+            Path::new(env!("CARGO_MANIFEST_DIR")).join("../inputs/tests/fixtures/tokenizer");
         for model in ["model", "base", "other"] {
             for file in ["tokenizer.json", "tokenizer_config.json"] {
                 let text = std::fs::read_to_string(small.join(file)).expect("a fixture");
@@ -364,10 +365,10 @@ fn without_a_python_it_is_not_known_whether_a_reward_is_sound() {
     });
     let graph = compiled.graph.expect("the program is right");
     let view = View::of(&graph, folder.path());
-    let located = shelf::locate(&graph.data[0], folder.path(), Extent::Head);
+    let located = data_cache::locate(&graph.data[0], folder.path(), Extent::Head);
     let files = [located.expect("the file is there")];
     let mut shelf = Shelf::default();
-    let trial = gold::check(
+    let trial = reward_trial::check(
         &view,
         &view.scorings[0],
         &graph.rewards[0],

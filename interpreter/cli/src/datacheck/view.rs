@@ -10,7 +10,7 @@ use rlhf_lang::source::Span;
 use serde::Serialize;
 
 use super::finding::Place;
-use super::recipe::{Names, Recipe};
+use super::text_expr::{Names, Recipe};
 use crate::hub;
 
 /// One call that makes tokens: `generate` or `answer`.

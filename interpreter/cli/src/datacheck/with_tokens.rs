@@ -7,17 +7,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rayon::prelude::*;
-use rlhf_text::Tokens;
-use rlhf_text::rows::Row;
+use rlhf_inputs::Tokens;
+use rlhf_inputs::rows::Row;
 
 use super::Loaded;
 use super::case::{Case, Example};
+use super::data_cache::Content;
 use super::finding::{Finding, Place};
 use super::rule::length::{Lengths, Pair};
-use super::rule::special::Special;
 use super::rule::template::Template;
-use super::rule::{length, special};
-use super::shelf::Content;
+use super::rule::tokenizer::Special;
+use super::rule::{length, tokenizer};
 use super::view::View;
 
 /// So many rows go to one processor at a time.
@@ -86,7 +86,7 @@ pub fn check(
         let here = Place::Call(case.index);
         let named = found.iter().any(|f| f.code == "D320" && f.place == here);
         // A row that has such a token says more than their number.
-        let news = special::check_agreement(case).into_iter();
+        let news = tokenizer::check_agreement(case).into_iter();
         found.extend(news.filter(|f| !named || f.code != "D320"));
     }
     for pair in seen.pairs {
@@ -95,7 +95,7 @@ pub fn check(
     for (index, reader) in view.readers.iter().enumerate() {
         let makers = &loaded[reader.call];
         if let (Ok(own), Some(makers)) = (load(&reader.folder), makers) {
-            found.extend(special::check_vocabulary(view, index, &own, makers));
+            found.extend(tokenizer::check_vocabulary(view, index, &own, makers));
         }
     }
     found

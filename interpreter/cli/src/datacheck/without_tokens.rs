@@ -6,10 +6,10 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Graph;
 use rlhf_lang::source::Sources;
 
-use super::rule::amount;
+use super::data_cache::Content;
 use super::rule::columns::{Nulls, Problems};
 use super::rule::overlap::Overlap;
-use super::shelf::Content;
+use super::rule::row_count;
 use super::view::View;
 
 /// What is wrong with the rows. Texts of data files that diagnostics point into are added to `sources`.
@@ -41,7 +41,7 @@ pub fn check(
             }
             Some(Ok(complete)) => {
                 found.extend(problems.found());
-                found.extend(amount::check(graph, index, data, (count, complete)));
+                found.extend(row_count::check(graph, index, data, (count, complete)));
                 lacking.extend(nulls.found());
                 overlap.read(index, complete);
             }

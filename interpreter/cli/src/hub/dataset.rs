@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
+use rlhf_inputs::rows::{self, dataset_files};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Data;
-use rlhf_text::rows::{self, layout};
 
 use super::cache::Snapshot;
 use super::name::{Kind, Name};
@@ -50,7 +50,7 @@ pub fn dataset(data: &Data, folder: &Path, say: &dyn Fn(&str)) -> Result<PathBuf
             return Err(fail(refused));
         }
     };
-    let cards = layout::CARDS.into_iter();
+    let cards = dataset_files::CARDS.into_iter();
     let cards = cards.filter(|card| remote.files.iter().any(|file| file == card));
     let cards = cards.map(|card| remote.text(card).map(|text| (card, text)));
     let cards: Vec<(&str, String)> = cards.collect::<Result<_, _>>().map_err(fail)?;
@@ -58,7 +58,7 @@ pub fn dataset(data: &Data, folder: &Path, say: &dyn Fn(&str)) -> Result<PathBuf
         let card = cards.iter().find(|(card, _)| *card == name);
         card.map(|(_, text)| text.clone())
     };
-    let files = layout::select(data, &remote.files, &text)?;
+    let files = dataset_files::select(data, &remote.files, &text)?;
     let files: Vec<&str> = files.iter().map(String::as_str).collect();
     remote.download(&files).map_err(fail)?;
     remote.keep().map_err(fail)
@@ -78,14 +78,14 @@ fn name(data: &Data) -> Option<Name> {
 }
 
 /// The files of the split, where all is known that says them: what the hub has, and its cards.
-fn told(there: &Snapshot, data: &Data) -> Option<rlhf_text::Result<Vec<String>>> {
+fn told(there: &Snapshot, data: &Data) -> Option<rlhf_inputs::Result<Vec<String>>> {
     let files = there.files()?;
-    let mut cards = layout::CARDS.into_iter();
+    let mut cards = dataset_files::CARDS.into_iter();
     let is_there = |card: &str| there.has(card) || !files.iter().any(|file| file == card);
     let text = |card: &str| rows::card(&there.folder, card);
     cards
         .all(is_there)
-        .then(|| layout::select(data, &files, &text))
+        .then(|| dataset_files::select(data, &files, &text))
 }
 
 /// Whether all files of the split are there. Where nobody knows what else the hub has, those that are there count.

@@ -1,24 +1,24 @@
 //! Starts ranks and listens to them.
 
-mod groups;
 mod hosts;
-mod library;
+mod launcher_env;
+mod libtorch;
+mod local_ranks;
 mod process;
+mod process_groups;
 mod ranks;
-mod seat;
 mod settings;
-mod share;
 
 use std::path::PathBuf;
 
 use rlhf_lang::diag::Diagnostic;
 
-pub use groups::pause;
-pub use library::LIBTORCH;
+pub use launcher_env::Seat;
+pub use libtorch::LIBTORCH;
+pub use local_ranks::Share;
 pub use process::{End, Running};
+pub use process_groups::pause;
 pub use ranks::{Cause, Ranks, Verb};
-pub use seat::Seat;
-pub use share::Share;
 
 /// How ranks are started on this machine.
 #[derive(Clone, Debug)]
@@ -34,7 +34,7 @@ impl Launcher {
     pub fn find() -> Result<Launcher, Box<Diagnostic>> {
         Ok(Launcher {
             rank: rank()?,
-            libraries: library::find()?,
+            libraries: libtorch::find()?,
         })
     }
 }

@@ -9,13 +9,13 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
-use rlhf_plan::launch::Party;
-use rlhf_text::reward::environment::{LIBRARY_PATH, USERS_LIBRARY_PATH};
-use rlhf_text::untrusted;
+use rlhf_inputs::reward::environment::{LIBRARY_PATH, USERS_LIBRARY_PATH};
+use rlhf_inputs::untrusted;
+use rlhf_plan::job::Party;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
-use super::{Launcher, groups, settings};
-use crate::inbox::Message;
+use super::{Launcher, process_groups, settings};
+use crate::events::Message;
 
 /// How a rank ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ impl Launcher {
             .process_group(0)
             .spawn()?;
         let pid = Pid::from_child(&child);
-        groups::started(pid);
+        process_groups::started(pid);
         let input = child.stdin.take();
         let gone = Arc::new(Mutex::new(false));
         let watcher = {
@@ -172,7 +172,7 @@ fn watch(rank: usize, mut child: Child, gone: &Mutex<bool>, log: &Path, send: &S
             WaitId::Pid(pid),
             WaitIdOptions::EXITED | WaitIdOptions::NOWAIT,
         );
-        groups::ended(pid);
+        process_groups::ended(pid);
         let mut gone = lock(gone);
         // Reward workers do not outlive their rank, nor do they hold its standard output open.
         let _ = kill_process_group(pid, Signal::KILL);

@@ -4,12 +4,12 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::Sender;
 
+use rlhf_inputs::untrusted;
 use rlhf_lang::diag::{Diagnostic, Level};
-use rlhf_plan::launch::Event;
-use rlhf_text::untrusted;
+use rlhf_plan::job::Event;
 
 use super::{End, Launcher, Running, Share};
-use crate::inbox::Message;
+use crate::events::Message;
 
 /// What ranks do together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 
-use rlhf_plan::launch::Party;
+use rlhf_plan::job::Party;
 
 use crate::disk;
 

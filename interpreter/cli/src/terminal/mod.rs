@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use rlhf_lang::display::number;
 use rlhf_lang::source::Sources;
-use rlhf_plan::launch::{Event, Report};
+use rlhf_plan::job::{Event, Report};
 use serde_json::Value;
 
 use crate::output;

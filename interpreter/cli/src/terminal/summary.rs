@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use rlhf_lang::display::number;
-use rlhf_plan::launch::{BEST, RESUME, Report};
+use rlhf_plan::job::{BEST, RESUME, Report};
 
 use super::{History, table};
 use crate::shell;

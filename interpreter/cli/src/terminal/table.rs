@@ -2,7 +2,7 @@
 
 use indexmap::IndexMap;
 use rlhf_lang::display::number;
-use rlhf_plan::launch::Report;
+use rlhf_plan::job::Report;
 
 /// Columns that stay the same for the whole run.
 #[derive(Clone, Debug)]

@@ -11,13 +11,13 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use rlhf_inputs::reward::environment::without_credentials;
+use rlhf_inputs::untrusted;
 use rlhf_lang::graph::{Const, Graph, NodeKind};
-use rlhf_plan::launch::Job;
-use rlhf_text::reward::environment::without_credentials;
-use rlhf_text::untrusted;
+use rlhf_plan::job::Job;
 use serde_json::{Map, Value, json};
 
-use crate::inbox::{Inbox, Message};
+use crate::events::{Inbox, Message};
 use crate::python;
 use crate::terminal::Terminal;
 

@@ -13,7 +13,7 @@ use notify::event::{AccessKind, AccessMode, EventKind};
 use notify::{RecommendedWatcher, RecursiveMode, Watcher};
 use sha2::{Digest, Sha256};
 
-use crate::inbox::Message;
+use crate::events::Message;
 use crate::outcome::{Outcome, Stop};
 use crate::program;
 use inputs::{Content, Inputs};

@@ -53,7 +53,7 @@ impl Placement {
         };
         [self.ranks, self.machine]
             .iter()
-            .all(|n| (1..=crate::cluster::LARGEST).contains(n))
+            .all(|n| (1..=crate::layout::MAX_DEVICES).contains(n))
             && calls(graph).count() == self.calls.len()
             && calls(graph).all(|(id, _)| self.mesh(id).is_some_and(fits))
     }

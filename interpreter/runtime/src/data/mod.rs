@@ -2,8 +2,8 @@
 
 mod order;
 
+use rlhf_inputs::rows::{Column, Table};
 use rlhf_lang::graph::AxisId;
-use rlhf_text::rows::{Column, Table};
 use tch::{Kind, Tensor};
 
 use crate::fault::{Fault, Result};

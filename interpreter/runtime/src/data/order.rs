@@ -1,6 +1,6 @@
 //! Which rows a batch takes: a new order for every epoch, fixed by the seed.
 
-use rlhf_text::rows::count as count_of;
+use rlhf_inputs::rows::count as count_of;
 
 use crate::fault::{Fault, Result};
 

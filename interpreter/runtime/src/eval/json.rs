@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use rlhf_inputs::rows::conversation;
 use rlhf_lang::graph::{AxisId, AxisSize, Elem, Graph, ValueId};
-use rlhf_text::rows::conversation;
 use serde_json::{Map, Number, Value as Json};
 
 use crate::expr::Env;

@@ -5,13 +5,13 @@ use std::time::Instant;
 
 use indexmap::IndexMap;
 use rlhf_lang::graph::{AxisId, AxisSize, Forward, Node, NodeId, NodeKind};
-use rlhf_plan::memory::SCORING_TOKENS;
+use rlhf_plan::estimate::memory::SCORING_TOKENS;
 
 use super::context::Context;
-use super::lost::guarded;
+use super::lost_ranks::guarded;
+use super::micro_batches::{Budget, Split};
 use super::pass::{Pass, missing};
-use super::split::{Budget, Split};
-use super::{outputs, shared};
+use super::{live_passes, outputs};
 use crate::expr::{self, Env};
 use crate::fault::Result;
 
@@ -127,7 +127,7 @@ impl Context<'_> {
         let model = self.copies.model(id)?;
         let budget = Budget::of(model, SCORING_TOKENS as usize);
         let split = Split::new(&drawn.rows, &model.peers, budget)?;
-        let numbers = shared::score(&split, model, forward)?;
+        let numbers = live_passes::score(&split, model, forward)?;
         for (output, id) in &forward.outputs {
             if let Some(numbers) = numbers.get(*output) {
                 let value = outputs::value(graph, *id, numbers, &pass.env.shapes)?;

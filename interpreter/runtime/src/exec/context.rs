@@ -9,33 +9,33 @@ use std::time::Duration;
 
 use rlhf_checkpoint::files;
 use rlhf_comm::{Group, World};
+use rlhf_inputs::Tokens;
+use rlhf_inputs::reward::{self, Pool, Python};
+use rlhf_inputs::rows::{self, Table};
 use rlhf_kernels::parallel;
 use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{ExprRef, ModelId, ModelKind, NodeKind, Op, Reward, StateId};
-use rlhf_plan::launch::{Event, Job};
+use rlhf_plan::job::{Event, Job};
 use rlhf_plan::program::{Instruction, Program};
-use rlhf_text::Tokens;
-use rlhf_text::reward::{self, Pool, Python};
-use rlhf_text::rows::{self, Table};
 use tch::Device;
 
 use super::Emit;
-use super::carry::first_states;
+use super::carried_state::first_states;
 use super::copies::Copies;
-use super::gauge::Gauge;
+use super::gpu_usage::Gauge;
 use super::interrupt::Interrupt;
 use super::loading::{configs, dtypes};
-use super::mail::Mail;
+use super::messages::Mail;
 use super::pass::Pass;
-use super::record::Record;
-use super::resuming::Beginning;
+use super::resume_state::Beginning;
 use super::retention::Retention;
+use super::run_files::Record;
 use super::saving::{self, Pace};
 use super::schedule::{iterations, step_load};
 use crate::device;
 use crate::fault::{Fault, Result};
-use crate::meeting::{Machines, Meeting};
 use crate::model::{Config, HeadKind};
+use crate::rendezvous::{Machines, Meeting};
 use crate::value::Value;
 
 /// The state of a run.
@@ -129,7 +129,7 @@ impl<'a> Context<'a> {
             .data
             .iter()
             .map(|d| rows::load(d, base, Path::new(&job.out)))
-            .collect::<rlhf_text::Result<Vec<_>>>()?;
+            .collect::<rlhf_inputs::Result<Vec<_>>>()?;
         let log = Some(Path::new(&job.out).join("rewards.log"));
         let python = Python {
             executable: PathBuf::from(&job.python),

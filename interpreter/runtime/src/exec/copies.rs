@@ -9,11 +9,11 @@ use rlhf_plan::layout::{Mesh, Offload};
 use rlhf_plan::program::{CopyId, Instruction, Program};
 use tch::{Device, Tensor};
 
-use super::mail::{Mail, Topic};
-use super::route::Route;
+use super::messages::{Mail, Topic};
+use super::reallocation::Route;
 use crate::fault::{Fault, Result};
-use crate::meeting::Machines;
 use crate::model::{AdamW, Average, Buffer, Config, Dtype, Model, Part};
+use crate::rendezvous::Machines;
 
 /// What this rank has of a copy.
 #[derive(Debug)]

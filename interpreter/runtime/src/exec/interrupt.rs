@@ -14,8 +14,8 @@ use rlhf_plan::placement::Placement;
 use rlhf_plan::program::{Instruction, Program};
 
 use super::context::Context;
-use super::lost::guarded;
-use super::mail::Topic;
+use super::lost_ranks::guarded;
+use super::messages::Topic;
 use super::pass::Pass;
 use crate::fault::Result;
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use rlhf_lang::graph::{self, Dtype, Graph, Init, ModelId, ModelKind, NodeKind};
-use rlhf_plan::launch::{Event, Job};
+use rlhf_plan::job::{Event, Job};
 use rlhf_plan::program::{Copy, CopyId, Program};
 
 use super::context::Context;

@@ -1,52 +1,52 @@
 //! The run: iterations of the step's calls, evaluations when they are due, a checkpoint at the end.
 
 mod answer;
-mod blame;
 mod calls;
-mod carry;
-mod checkpoint;
+mod carried_state;
 mod context;
 mod copies;
-mod description;
-mod ending;
-mod gauge;
+mod export;
+mod export_config;
+mod gpu_usage;
 mod interrupt;
+mod iteration_end;
+mod live_passes;
 mod loading;
-mod lost;
-mod mail;
+mod lost_ranks;
+mod messages;
+mod micro_batches;
+mod needed_rows;
+mod no_gradient;
+mod non_finite;
 mod outputs;
 mod pass;
-mod post;
-mod reach;
-mod record;
-mod resuming;
+mod ranks_agree;
+mod reallocation;
+mod resume_state;
 mod retention;
+mod rewards;
 mod rollout;
-mod route;
+mod run_files;
 mod samples;
 mod saving;
 mod schedule;
-mod scoring;
-mod shared;
-mod split;
-mod standstill;
-mod terms;
 mod train;
+mod transfer;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use rlhf_lang::graph::Scope;
-use rlhf_plan::launch::{Event, Job, Party, Report};
+use rlhf_plan::job::{Event, Job, Party, Report};
 use rlhf_plan::program::Instruction;
 use tch::Device;
 
 use crate::device;
 use crate::fault::{Fault, Result};
-use crate::meeting::{Meeting, meet};
+use crate::rendezvous::{Meeting, meet};
 use context::Context;
-use ending::Ended;
+use iteration_end::Ended;
 use pass::Pass;
 
 pub use interrupt::call_of;
@@ -62,7 +62,7 @@ pub type Emit<'a> = &'a mut dyn FnMut(Event);
 /// `party` says which of several ranks this is; without it the run has one.
 pub fn run(job: &Job, party: Option<&Party>, emit: Emit, stop: &Arc<AtomicBool>) -> Result<()> {
     let meeting = agreed(job, party, emit)?;
-    let mut context = lost::guarded(|| Context::prepare(job, meeting, emit, stop.clone()))?;
+    let mut context = lost_ranks::guarded(|| Context::prepare(job, meeting, emit, stop.clone()))?;
     if context.world.rank() == 0 {
         (context.emit)(Event::Ready {
             iterations: context.last,
@@ -78,7 +78,7 @@ pub fn run(job: &Job, party: Option<&Party>, emit: Emit, stop: &Arc<AtomicBool>)
         }
         return Err(context.explained(fault));
     }
-    let saved = lost::guarded(|| {
+    let saved = lost_ranks::guarded(|| {
         context.save_last(done)?;
         // Rank 0 may still be writing one model while others have sent it the next: who left now would take that
         // along.
@@ -116,7 +116,7 @@ fn agreed(job: &Job, party: Option<&Party>, emit: Emit) -> Result<Meeting> {
             job.placement.ranks, party.ranks
         )));
     }
-    lost::guarded(|| terms::agree(job, &*meeting.world))?;
+    lost_ranks::guarded(|| ranks_agree::agree(job, &*meeting.world))?;
     Ok(meeting)
 }
 

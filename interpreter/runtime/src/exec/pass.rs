@@ -4,15 +4,15 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use indexmap::IndexMap;
+use rlhf_inputs::rows::Table;
 use rlhf_lang::graph::{
     AxisId, Forward, ForwardOutput, Graph, Metric, NodeId, RolloutId, StateId, Train, ValueId,
 };
-use rlhf_plan::launch::Report;
-use rlhf_text::rows::Table;
+use rlhf_plan::job::Report;
 use tch::Tensor;
 
 use super::outputs::Places;
-use super::scoring::{Ahead, Remarks};
+use super::rewards::{Ahead, Remarks};
 use crate::batch::Rows;
 use crate::data;
 use crate::expr::{self, Env};

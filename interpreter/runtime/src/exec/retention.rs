@@ -5,12 +5,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use rlhf_plan::launch::{BEST, Criterion, Job, Keep, Report};
-use rlhf_text::untrusted;
+use rlhf_inputs::untrusted;
+use rlhf_plan::job::{BEST, Criterion, Job, Keep, Report};
 use serde::{Deserialize, Serialize};
 
-use super::checkpoint::write_json;
-use super::record::Record;
+use super::export::write_json;
+use super::run_files::Record;
 use crate::fault::Result;
 
 /// What the names of kept checkpoints begin with. No model's name has a hyphen.

@@ -3,21 +3,21 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use rlhf_inputs::{Conversation, Said};
 use rlhf_kernels::philox;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{
     AxisSize, ExprRef, Forward, Graph, Member, ModelId, Node, NodeId, NodeKind, RolloutId,
     Sampling, Scope, Selection, ValueId,
 };
-use rlhf_plan::launch::Event;
+use rlhf_plan::job::Event;
 use rlhf_plan::layout::part;
-use rlhf_text::{Conversation, Said};
 use tch::Tensor;
 
 use super::context::Context;
-use super::mail::Parcel;
+use super::messages::Parcel;
 use super::pass::{Drawn, Pass, missing};
-use super::post::responses;
+use super::transfer::responses;
 use crate::expr;
 use crate::fault::{Fault, Result};
 use crate::generate::{self, Ending, Request, SampleKey};

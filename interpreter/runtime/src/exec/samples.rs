@@ -5,7 +5,7 @@ use rlhf_plan::needs;
 
 use super::context::Context;
 use super::pass::Pass;
-use super::record::{SAMPLES, Sample};
+use super::run_files::{SAMPLES, Sample};
 use crate::fault::Result;
 use crate::value::{Data, Value};
 

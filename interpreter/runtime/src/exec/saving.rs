@@ -3,15 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use rlhf_inputs::files;
 use rlhf_lang::graph::ModelId;
-use rlhf_plan::launch::Event;
+use rlhf_plan::job::Event;
 use rlhf_plan::program::CopyId;
-use rlhf_text::files;
 
-use super::checkpoint;
 use super::context::{Context, text_folder};
-use super::lost::guarded;
-use super::record::Record;
+use super::export;
+use super::lost_ranks::guarded;
+use super::run_files::Record;
 use crate::fault::Result;
 use crate::model::{Buffer, Model};
 
@@ -187,16 +187,16 @@ impl Context<'_> {
             Some(all) => all,
             None => &self.copies.get(copy)?.model,
         };
-        checkpoint::check_finite(&model.name, weights)?;
+        export::check_finite(&model.name, weights)?;
         let Some(record) = &self.record else {
             return Ok(vec![]);
         };
-        let source = checkpoint::Source {
+        let source = export::Source {
             dir: Path::new(&self.job.checkpoints[id.0 as usize]),
             text: text_folder(self.job, id),
             tokens: &self.tokens[id.0 as usize],
         };
-        let write = |dir: &Path| checkpoint::write(dir, weights, source);
+        let write = |dir: &Path| export::write(dir, weights, source);
         let mut saved = vec![record.checkpoint(&model.name, write)?];
         if let (true, Some(checkpoint)) = (weights.is_adapted(), model.kind.checkpoint()) {
             // A hub id means the same everywhere; a path does only when it is absolute.
@@ -205,7 +205,7 @@ impl Context<'_> {
                 true => &*std::path::absolute(source.dir)?.display().to_string(),
                 false => checkpoint,
             };
-            let write = |dir: &Path| checkpoint::write_adapter(dir, weights, base, source);
+            let write = |dir: &Path| export::write_adapter(dir, weights, base, source);
             let name = format!("{}-adapter", model.name);
             saved.push(record.checkpoint(&name, write)?);
         }

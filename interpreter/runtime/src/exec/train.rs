@@ -6,17 +6,17 @@
 
 use rlhf_kernels::philox;
 use rlhf_lang::graph::{ForwardOutput, Graph, Node, NodeId, NodeKind, Scope, Train};
-use rlhf_plan::launch::Event;
-use rlhf_plan::memory::MICRO_TOKENS;
+use rlhf_plan::estimate::memory::MICRO_TOKENS;
+use rlhf_plan::job::Event;
 use tch::{Kind, Tensor};
 
-use super::blame;
 use super::context::Context;
+use super::live_passes::{self, SharedPass};
+use super::micro_batches::Budget;
+use super::needed_rows;
+use super::non_finite;
 use super::outputs;
 use super::pass::{Drawn, Pass, missing};
-use super::reach;
-use super::shared::{self, SharedPass};
-use super::split::Budget;
 use crate::data;
 use crate::expr::{self, Env};
 use crate::fault::{Fault, Result};
@@ -85,9 +85,9 @@ pub fn measure(
     model: &mut Model,
     micro_tokens: usize,
 ) -> Result<Update> {
-    let reached = reach::reached(graph, train, env, drawn)?;
+    let reached = needed_rows::reached(graph, train, env, drawn)?;
     let budget = Budget::of(model, micro_tokens);
-    let mut passes = shared::passes(&train.forwards, &reached, &model.peers, budget)?;
+    let mut passes = live_passes::passes(&train.forwards, &reached, &model.peers, budget)?;
     // With one micro-batch the pass that scores is the pass that is differentiated.
     let single = passes.iter().all(SharedPass::is_single);
     let mut numbers = vec![];
@@ -139,7 +139,7 @@ pub fn measure(
     })?;
     let total = loss.double_value(&[]);
     if !total.is_finite() {
-        return Err(blame::not_finite(graph, train, env, total));
+        return Err(non_finite::not_finite(graph, train, env, total));
     }
 
     let gradients = gradients(&loss, &leaves);
@@ -153,7 +153,7 @@ pub fn measure(
         let found = found.find(|(i, o, _)| (*i, *o) == (index, output));
         found.map(|(_, _, slope)| slope.shallow_clone())
     };
-    let whole = shared::whole(&passes, model);
+    let whole = live_passes::whole(&passes, model);
     for pass in passes {
         pass.backward(model, &slope, whole.as_ref())?;
     }
@@ -235,7 +235,7 @@ impl Context<'_> {
                     total,
                 });
                 let (mut env, drawn) = pass.minibatch(graph, train, minibatch)?;
-                if reach::reads_nothing(graph, train, &env)? {
+                if needed_rows::reads_nothing(graph, train, &env)? {
                     self.warn_once(nothing_left(graph, train).at(node.span));
                     continue;
                 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use regex::Regex;
+use rlhf_inputs::prefix;
 use rlhf_lang::graph::{AxisId, Expr, Op, TextOp};
-use rlhf_text::prefix;
 
 use super::numbers::{last_number, parse_number};
 use crate::fault::{Fault, Result};

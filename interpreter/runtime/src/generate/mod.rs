@@ -10,7 +10,7 @@ mod ends;
 mod feed_forward;
 mod gpu;
 mod network;
-mod plain;
+mod uncached;
 mod wave;
 mod weights;
 

@@ -5,7 +5,7 @@ use rlhf_kernels::adamw::gpu::State;
 use rlhf_kernels::cuda::{Out, Span, gpu};
 use tch::{Device, Kind, Tensor};
 
-use super::berth::Berth;
+use super::offload::Berth;
 use super::ops::{ended, sweep, wide};
 use super::{Model, gradients};
 

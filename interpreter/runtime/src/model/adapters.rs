@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use tch::{Kind, Tensor};
 
 use super::architecture::SCALAR_HEAD;
-use super::form::Order as _;
 use super::layout::Layout;
 use super::names::Form;
 use super::save;
+use super::tensor_order::Order as _;
 use super::weights::{Parameter, Slot};
 use super::{Config, Draws, HeadKind, Model};
 use crate::fault::{Fault, Result};

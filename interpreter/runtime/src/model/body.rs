@@ -8,13 +8,13 @@ use super::Model;
 use super::activation::Passes as _;
 use super::attention::{Attention, Kept};
 use super::config::{Branches, Config, Positions};
-use super::crossing::Crossing;
 use super::experts::{Mixture, Routed, Spread};
 use super::gradients::Gradients;
+use super::groups::{Peers, connected};
 use super::norm::{self, Moments, Passes as _, Unnormed};
 use super::ops::{angles, embed_scale, linear, linear_backward, rotate, wide};
 use super::pack::Packed;
-use super::peers::{Peers, connected};
+use super::tensor_parallel::Crossing;
 use super::weights::{Layer, Mlp, NormWeights, Weights};
 
 /// What does not change from layer to layer, and the attention of each kind of layer.
@@ -353,7 +353,7 @@ impl Body {
         let unnormed = layer
             .qk_norm
             .as_ref()
-            .map(|weights| norm::forward(&self.config, weights, &mut qkv));
+            .map(|weights| norm::qk_forward(&self.config, weights, &mut qkv));
         if let Some((cos, sin)) = &self.turns {
             let width = self.config.head_dim as i64;
             rotate(&mut qkv, self.turned(), width, cos, sin);
@@ -528,7 +528,7 @@ impl Body {
         if let (Some(weights), Some(d_weights), Some(unnormed)) =
             (&layer.qk_norm, &mut grads.qk_norm, &kept.unnormed)
         {
-            norm::backward(&self.config, weights, unnormed, &mut d_qkv, d_weights);
+            norm::qk_backward(&self.config, weights, unnormed, &mut d_qkv, d_weights);
         }
         let (rule, moments) = (&self.config.norm, &kept.input_moments);
         let normed = rule.again(&kept.input, moments, &layer.input_norm);

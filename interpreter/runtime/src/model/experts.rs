@@ -11,9 +11,9 @@ use tch::{Device, Kind, Tensor};
 use super::Model;
 use super::activation::Passes as _;
 use super::config::{Gate, Routing};
-use super::crossing::Crossing;
+use super::groups::Peers;
 use super::ops::{linear, linear_backward, wide};
-use super::peers::Peers;
+use super::tensor_parallel::Crossing;
 use super::weights::Experts;
 
 /// Where the tokens of one layer went; a copy is a token at one of its experts.

@@ -8,10 +8,10 @@ use rlhf_kernels::adamw::gpu::{Begin, PARTS, squares};
 use rlhf_kernels::cuda::{self, Out, gpu};
 use tch::{Device, Kind, Tensor};
 
-use super::extent::Held;
+use super::groups::{Peers, connected, scattered};
 use super::layout::Layout;
 use super::ops::{ended, sweep, wide};
-use super::peers::{Peers, connected, scattered};
+use super::tensor_slice::Held;
 use super::weights::{Layer, Parameter, Slot, Weights};
 use super::zero::{Shares, Storage, length};
 use super::{HeadKind, Model};

@@ -6,8 +6,8 @@ mod gpu;
 use rlhf_comm::{Combine, Group};
 use tch::{Device, Kind, Tensor};
 
+use super::groups::connected;
 use super::ops::{ended, wide};
-use super::peers::connected;
 
 /// Logits of one chunk: enough lines to keep the matrix products busy.
 const LOGITS: i64 = 1 << 24;

@@ -7,9 +7,9 @@ use rlhf_checkpoint::NormKind;
 use super::HeadKind;
 use super::architecture::SCALAR_HEAD;
 use super::config::{Config, Routing};
-use super::cut::Cut;
-use super::extent::{Extent, Held, Rows};
 use super::names::{ExpertNames, Form, MlpNames, QkvNames};
+use super::shard::Cut;
+use super::tensor_slice::{Extent, Held, Rows};
 use super::weights::{Dense, Experts, Layer, Mlp, NormWeights, Parameter, Slot, Weights};
 
 /// The places of all parameters of a model, or of those that a rank holds.

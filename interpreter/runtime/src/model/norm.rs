@@ -103,12 +103,12 @@ fn centred(x: &Tensor, mean: &Tensor) -> Tensor {
 pub(super) struct Unnormed([(Tensor, Moments); 2]);
 
 /// Norms the queries and keys of `qkv` in place.
-pub(super) fn forward(
+pub(super) fn qk_forward(
     config: &Config,
     weights: &[NormWeights<Tensor>; 2],
     qkv: &mut Tensor,
 ) -> Unnormed {
-    let parts = parts(config, qkv);
+    let parts = queries_and_keys(config, qkv);
     let norm = |part: &Tensor, weights: &NormWeights<Tensor>| {
         // A copy, since the part is overwritten.
         let lines = part.reshape([-1, config.head_dim as i64]).copy();
@@ -122,14 +122,14 @@ pub(super) fn forward(
 }
 
 /// Makes the gradients of normed queries and keys in `d_qkv` those of the queries and keys.
-pub(super) fn backward(
+pub(super) fn qk_backward(
     config: &Config,
     weights: &[NormWeights<Tensor>; 2],
     unnormed: &Unnormed,
     d_qkv: &mut Tensor,
     d_weights: &mut [NormWeights<Tensor>; 2],
 ) {
-    let parts = parts(config, d_qkv);
+    let parts = queries_and_keys(config, d_qkv);
     for (i, part) in parts.iter().enumerate() {
         let (lines, moments) = &unnormed.0[i];
         let grad = part.reshape([-1, config.head_dim as i64]).copy();
@@ -143,7 +143,7 @@ pub(super) fn backward(
 }
 
 /// Views of the queries and of the keys.
-fn parts(config: &Config, qkv: &Tensor) -> [Tensor; 2] {
+fn queries_and_keys(config: &Config, qkv: &Tensor) -> [Tensor; 2] {
     let queries = (config.heads * config.head_dim) as i64;
     let keys = (config.kv_heads * config.head_dim) as i64;
     [qkv.narrow(1, 0, queries), qkv.narrow(1, queries, keys)]

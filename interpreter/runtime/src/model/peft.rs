@@ -10,11 +10,11 @@ use tch::{Kind, Tensor};
 
 use super::Dtype;
 use super::config::Config;
-use super::cut::Cut;
-use super::form::Order as _;
 use super::layout::Layout;
-use super::shard::Shard;
-use super::stored::full_name;
+use super::load::full_name;
+use super::shard::Cut;
+use super::tensor_file::Shard;
+use super::tensor_order::Order as _;
 use super::weights::Parameter;
 use crate::fault::{Fault, Result};
 

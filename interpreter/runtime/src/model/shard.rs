@@ -1,168 +1,130 @@
-//! One safetensors file: its header is held, its tensors are read when they are asked for.
+//! The part of a model that one rank holds: some of the layers, and of each some heads, some of the MLP's
+//! width or of its experts, and some of the vocabulary.
 
-use std::collections::HashMap;
-use std::fs::File;
-use std::io::Read;
-use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::ops::Range;
 
-use safetensors::tensor::{Dtype as Stored, Metadata, TensorInfo};
-use tch::{Kind, Tensor};
+use rlhf_plan::layout::{Mesh, Seat, part};
 
-use super::architecture::{SCALAR_HEAD, several_labels};
-use crate::fault::{Fault, Result};
+use super::config::{Config, Routing};
 
-/// The longest header that the format allows.
-const LONGEST: u64 = 100_000_000;
-
-/// Bytes of two tensors that are compared at a time.
-const PIECE: usize = 1 << 20;
-
-/// An open safetensors file.
-pub(super) struct Shard {
-    path: PathBuf,
-    file: File,
-    /// Bytes before the first tensor.
-    start: u64,
-    tensors: HashMap<String, TensorInfo>,
+/// One of several equal shares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Share {
+    /// Which one, from 0.
+    pub index: usize,
+    /// How many there are.
+    pub count: usize,
 }
 
-impl Shard {
-    /// Reads the header; an error says how the file is broken.
-    pub(super) fn open(path: &Path) -> Result<Shard> {
-        let broken = |why: String| {
-            let fault = Fault::new(format!("`{}` {why}", path.display()));
-            fault.help("copy or download the file again")
-        };
-        let mut file = File::open(path)
-            .map_err(|e| Fault::new(format!("cannot read `{}`: {e}", path.display())))?;
-        let size = file.metadata()?.len();
-        let mut length = [0; 8];
-        file.read_exact(&mut length)
-            .map_err(|_| broken(format!("is cut off: {size} bytes")))?;
-        let header = u64::from_le_bytes(length);
-        if header.checked_add(8).is_none_or(|end| end > size) {
-            return Err(match &length {
-                b"version " => Fault::new(format!("`{}` is a pointer of Git LFS", path.display()))
-                    .help("`git lfs pull` in its repository fetches the weights"),
-                [b'<', b'!' | b'h' | b'H', ..] => broken("is a web page, not weights".into()),
-                _ => broken(format!(
-                    "is cut off: it has {size} bytes and its header alone should have {header}"
-                )),
-            });
-        }
-        if header > LONGEST {
-            return Err(broken(
-                "is not a safetensors file: its header is too long".into(),
-            ));
-        }
-        let mut bytes = vec![0; header as usize];
-        file.read_exact(&mut bytes)?;
-        let metadata: Metadata = serde_json::from_slice(&bytes)
-            .map_err(|e| broken(format!("is not a safetensors file: {e}")))?;
-        let start = 8 + header;
-        let end = start + metadata.data_len() as u64;
-        if end > size {
-            return Err(broken(format!(
-                "is cut off: it has {size} bytes and its tensors need {end}"
-            )));
-        }
-        let tensors = metadata.tensors();
-        Ok(Shard {
-            path: path.to_path_buf(),
-            file,
-            start,
-            tensors: tensors.into_iter().map(|(n, t)| (n, t.clone())).collect(),
-        })
-    }
+impl Share {
+    /// The only share.
+    pub const WHOLE: Share = Share { index: 0, count: 1 };
 
-    /// Where it is.
-    pub(super) fn path(&self) -> &Path {
-        &self.path
+    /// Its neighbours among `count` things: sizes differ by one at most.
+    fn of(self, count: usize) -> Range<usize> {
+        part(count, self.count, self.index)
     }
+}
 
-    /// Names of its tensors, in the order of the alphabet.
-    pub(super) fn names(&self) -> Vec<String> {
-        let mut names: Vec<String> = self.tensors.keys().cloned().collect();
-        names.sort_unstable();
-        names
-    }
+/// How a model is cut, and which part this is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Cut {
+    /// The part of every layer.
+    pub tp: Share,
+    /// The part of the layers.
+    pub pp: Share,
+    /// Parts that experts are divided into; divides `tp.count`. The other factor of it divides their width.
+    pub ep: usize,
+}
 
-    /// The shape of a tensor that is in the file.
-    pub(super) fn shape(&self, name: &str) -> Vec<i64> {
-        let shape = &self.tensors[name].shape;
-        shape.iter().map(|&length| length as i64).collect()
-    }
+impl Cut {
+    /// All of a model.
+    pub const WHOLE: Cut = Cut {
+        tp: Share::WHOLE,
+        pp: Share::WHOLE,
+        ep: 1,
+    };
 
-    /// Whether a tensor of this file is the same as one of `other`, bit for bit.
-    pub(super) fn has_same(&self, name: &str, other: &Shard, theirs: &str) -> Result<bool> {
-        let (own, their) = (&self.tensors[name], &other.tensors[theirs]);
-        if (own.dtype, &own.shape) != (their.dtype, &their.shape) {
-            return Ok(false);
-        }
-        let ((from, to), (begin, _)) = (own.data_offsets, their.data_offsets);
-        let (mut a, mut b) = (vec![0; PIECE], vec![0; PIECE]);
-        for at in (0..to - from).step_by(PIECE) {
-            let count = PIECE.min(to - from - at);
-            self.bytes(from + at, &mut a[..count])?;
-            other.bytes(begin + at, &mut b[..count])?;
-            if a[..count] != b[..count] {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// An error if a tensor that is in the file has another shape than is asked for, or no numbers that are read.
-    pub(super) fn expect(&self, name: &str, shape: &[i64]) -> Result<Kind> {
-        let stored = self.shape(name);
-        let path = self.path.display();
-        if stored != shape {
-            if let (true, [labels, _]) = (name.starts_with(SCALAR_HEAD), stored.as_slice())
-                && *labels != 1
-            {
-                return Err(several_labels(&format!(" in `{path}`"), *labels as usize).into());
-            }
-            let fault = Fault::new(format!(
-                "tensor `{name}` in `{path}` has shape {stored:?}; config.json asks for {shape:?}"
-            ));
-            return Err(fault.help("a size that config.json leaves out is its family's default"));
-        }
-        match self.tensors[name].dtype {
-            Stored::F32 => Ok(Kind::Float),
-            Stored::BF16 => Ok(Kind::BFloat16),
-            Stored::F16 => Ok(Kind::Half),
-            Stored::F64 => Ok(Kind::Double),
-            other => {
-                let fault = Fault::new(format!(
-                    "tensor `{name}` in `{path}` is stored as {other:?}"
-                ));
-                Err(fault.help("supported: F32, BF16, F16, F64"))
-            }
+    /// What the rank at a place of a mesh holds.
+    pub fn at(mesh: &Mesh, seat: Seat) -> Cut {
+        let share = |index, count| Share { index, count };
+        Cut {
+            tp: share(seat.tp, mesh.layout.tp),
+            pp: share(seat.pp, mesh.layout.pp),
+            ep: mesh.layout.ep,
         }
     }
 
-    /// A tensor that is in the file, of the shape that is asked for.
-    pub(super) fn read(&self, name: &str, shape: &[i64]) -> Result<Tensor> {
-        let kind = self.expect(name, shape)?;
-        let (from, to) = self.tensors[name].data_offsets;
-        // tch copies as much as the shape says, however many bytes it is given.
-        let size = shape.iter().try_fold(kind.elt_size_in_bytes(), |size, n| {
-            size.checked_mul(*n as usize)
-        });
-        if size != Some(to - from) {
-            return Err(Fault::new(format!(
-                "`{name}` has {} bytes, which do not make the shape {shape:?}",
-                to - from
-            )));
-        }
-        let mut bytes = vec![0; to - from];
-        self.bytes(from, &mut bytes)?;
-        Ok(Tensor::f_from_data_size(&bytes, shape, kind)?)
+    /// Whether tokens enter here: it holds the embedding.
+    pub fn is_first(&self) -> bool {
+        self.pp.index == 0
     }
 
-    /// Fills `bytes` with those from this one of the tensors on.
-    fn bytes(&self, from: usize, bytes: &mut [u8]) -> Result<()> {
-        Ok(self.file.read_exact_at(bytes, self.start + from as u64)?)
+    /// Whether numbers leave here: it holds the last norm and the head.
+    pub fn is_last(&self) -> bool {
+        self.pp.index + 1 == self.pp.count
+    }
+
+    /// The layers it holds.
+    pub fn layers(&self, whole: &Config) -> Range<usize> {
+        self.pp.of(whole.layers)
+    }
+
+    /// The query heads it holds.
+    pub(super) fn heads(&self, whole: &Config) -> Range<usize> {
+        self.tp.of(whole.heads)
+    }
+
+    /// The key and value heads it holds: those that its query heads read. Where there are fewer than ranks,
+    /// neighbours hold the same one.
+    pub(super) fn kv_heads(&self, whole: &Config) -> Range<usize> {
+        let share = whole.heads / whole.kv_heads;
+        let heads = self.heads(whole);
+        heads.start / share..heads.end.div_ceil(share)
+    }
+
+    /// Neighbouring ranks that hold the same key and value heads.
+    pub(super) fn twins(&self, whole: &Config) -> usize {
+        (self.tp.count / whole.kv_heads).max(1)
+    }
+
+    /// The part of an MLP's width.
+    pub(super) fn width(&self, width: usize) -> Range<usize> {
+        self.tp.of(width)
+    }
+
+    /// The tokens whose embeddings and logits it holds.
+    pub fn vocabulary(&self, whole: &Config) -> Range<usize> {
+        self.tp.of(whole.vocab)
+    }
+
+    /// The experts it has a part of.
+    pub(crate) fn experts(&self, routing: &Routing) -> Range<usize> {
+        part(routing.experts, self.ep, self.tp.index / self.slices())
+    }
+
+    /// The part of their width.
+    pub(super) fn expert_width(&self, whole: &Routing) -> Range<usize> {
+        part(whole.width, self.slices(), self.tp.index % self.slices())
+    }
+
+    fn slices(&self) -> usize {
+        self.tp.count / self.ep.max(1)
+    }
+
+    /// The shape of this part. The vocabulary and the number of experts are those of the whole.
+    pub fn of(&self, whole: &Config) -> Config {
+        let layers = self.layers(whole);
+        let mut own = whole.clone();
+        own.layers = layers.len();
+        own.heads = self.heads(whole).len();
+        own.kv_heads = self.kv_heads(whole).len();
+        own.intermediate = self.width(whole.intermediate).len();
+        own.windows = whole.windows[layers.clone()].to_vec();
+        if let (Some(own), Some(whole)) = (&mut own.routing, &whole.routing) {
+            own.width = self.expert_width(whole).len();
+            own.layers = whole.layers[layers].to_vec();
+        }
+        own
     }
 }

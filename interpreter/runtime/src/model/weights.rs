@@ -6,9 +6,9 @@
 
 use tch::Tensor;
 
-use super::extent::Extent;
-use super::form::Order as _;
 use super::names::Form;
+use super::tensor_order::Order as _;
+use super::tensor_slice::Extent;
 
 /// A parameter's place: `T` is a [`Slot`] in a layout and a view of a buffer in a model.
 #[derive(Debug)]

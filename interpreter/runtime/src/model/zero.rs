@@ -10,8 +10,8 @@ use rlhf_comm::Group;
 use tch::Tensor;
 
 use super::Model;
+use super::groups::{gathered, own_rows};
 use super::layout::Layout;
-use super::peers::{gathered, own};
 use super::weights::{Layer, Parameter, Slot, Weights};
 
 /// How a buffer of a model's numbers lies on one replica.
@@ -117,7 +117,7 @@ impl Shares {
 
     /// This replica's part of something so long.
     pub(super) fn own(&self, len: i64) -> Range<i64> {
-        own(len, self.place, self.count)
+        own_rows(len, self.place, self.count)
     }
 
     /// Where the own part of a layer lies in a shared buffer.

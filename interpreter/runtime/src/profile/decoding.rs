@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use rlhf_plan::profile::{Op, Point};
+use rlhf_plan::estimate::profile::{Op, Point};
 use tch::Device;
 
-use super::turns::{Clock, Turns};
+use super::timing::{Clock, Turns};
 use super::{FEW, MORE, Subject, layer};
 use crate::fault::Result;
 use crate::generate::{Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};

@@ -1,10 +1,10 @@
 //! How fast ranks reach each other.
 
 use rlhf_comm::Combine;
-use rlhf_plan::cluster::Link;
+use rlhf_plan::estimate::cluster::Link;
 use tch::{Device, Kind, Tensor};
 
-use super::turns::Turns;
+use super::timing::Turns;
 use crate::fault::Result;
 
 /// Numbers of a message that is small: a token's state.

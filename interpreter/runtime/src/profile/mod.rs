@@ -7,25 +7,25 @@
 mod decoding;
 mod exchange;
 mod passes;
-mod turns;
+mod timing;
 
 use std::path::Path;
 use std::time::Duration;
 
 use rlhf_kernels::parallel;
 use rlhf_lang::graph;
-use rlhf_plan::launch::{Event, Party, ProfileJob};
-use rlhf_plan::machine::Shared;
-use rlhf_plan::profile::{Op, Point, Profile};
+use rlhf_plan::estimate::machine::Shared;
+use rlhf_plan::estimate::profile::{Op, Point, Profile};
+use rlhf_plan::job::{Event, Party, ProfileJob};
 use rlhf_plan::shape::ModelShape;
 use tch::{Device, Kind, Tensor};
 
 use crate::device;
 use crate::exec::{Emit, peak_memory};
 use crate::fault::{Fault, Result};
-use crate::meeting::{Meeting, meet};
 use crate::model::{Config, Dtype, HeadKind, Model};
-use turns::Turns;
+use crate::rendezvous::{Meeting, meet};
+use timing::Turns;
 
 /// Ranks measure the same for as long, so none waits long for another.
 const PATIENCE: Duration = Duration::from_secs(300);

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use rlhf_plan::profile::{Op, Point};
-use rlhf_plan::work::Batch;
+use rlhf_plan::estimate::profile::{Op, Point};
+use rlhf_plan::estimate::work::Batch;
 use tch::{Kind, Tensor};
 
-use super::turns::Turns;
+use super::timing::Turns;
 use super::{FEW, MORE, Subject, layer};
 use crate::batch::Rows;
 use crate::fault::Result;

@@ -5,8 +5,8 @@ use std::ops::Range;
 
 use rlhf_lang::display::number;
 use rlhf_lang::graph::{Dtype, Graph, ModelId, NodeKind};
+use rlhf_plan::estimate::memory;
 use rlhf_plan::layout::Layout;
-use rlhf_plan::memory;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::program::{CopyId, Instruction, Program};
 use rlhf_plan::shape::ModelShape;

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use rlhf_text::reward::environment::is_secret;
+use rlhf_inputs::reward::environment::is_secret;
 
 use crate::args::Run;
-use crate::earlier;
+use crate::resume;
 
 /// Beginnings of the names that NCCL, gloo, libtorch, the hub and trackers read.
 const PREFIXES: [&str; 13] = [
@@ -50,7 +50,7 @@ impl Environment {
     /// With the secrets that the run's rewards name.
     pub fn of(run: &Run) -> Environment {
         // A container may have a program that this machine has not.
-        let graph = earlier::program(run)
+        let graph = resume::program(run)
             .ok()
             .and_then(|(program, overrides)| program.compile(&overrides).graph);
         let named: Vec<&String> = graph

@@ -9,15 +9,15 @@ mod slurm;
 use std::path::Path;
 
 use clap::CommandFactory;
-use rlhf_plan::launch::Device;
+use rlhf_plan::job::Device;
 
 use crate::args::{Cli, Launch, Machines, Plan, Run};
 use crate::command;
-use crate::earlier::{self, Earlier};
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::placement;
 use crate::program;
+use crate::resume::{self, Earlier};
 
 /// Hands a program to a cluster.
 pub fn launch(args: &Launch) -> Outcome<u8> {
@@ -106,7 +106,7 @@ fn planned(run: &Run) -> Outcome<Option<usize>> {
         return Ok(Some(earlier.job.placement.ranks));
     }
     // A container may have a program that this machine has not.
-    let Ok((program, overrides)) = earlier::program(run) else {
+    let Ok((program, overrides)) = resume::program(run) else {
         return Ok(None);
     };
     let compiled = program.compile(&overrides);
@@ -147,7 +147,7 @@ fn passed(words: &[String]) -> Vec<String> {
 
 /// Whether the program compiles: better known before the machines are waited for.
 fn checked(run: &Run) -> Outcome<bool> {
-    let (program, overrides) = earlier::program(run)?;
+    let (program, overrides) = resume::program(run)?;
     let compiled = command::compile(&program, &overrides);
     Ok(compiled.diagnostics.is_empty())
 }

@@ -8,13 +8,13 @@ use std::path::Path;
 use indicatif::ProgressBar;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::display::number;
-use rlhf_plan::launch::{Device, Event, ProfileJob};
-use rlhf_plan::machine::{FORMAT_VERSION, Machine, Shared};
+use rlhf_plan::estimate::machine::{FORMAT_VERSION, Machine, Shared};
+use rlhf_plan::job::{Device, Event, ProfileJob};
 
 use crate::args::Profile;
 use crate::dtypes;
+use crate::events::{Inbox, Message};
 use crate::gpus;
-use crate::inbox::{Inbox, Message};
 use crate::launch::{Cause, Launcher, Ranks, Share, Verb};
 use crate::machine;
 use crate::outcome::{Outcome, Stop};

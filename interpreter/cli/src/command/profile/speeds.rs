@@ -2,9 +2,9 @@
 
 use rlhf_lang::display::number;
 use rlhf_lang::graph::Dtype;
-use rlhf_plan::launch::Device;
-use rlhf_plan::machine::{Machine, Shared};
-use rlhf_plan::profile::{Op, Point};
+use rlhf_plan::estimate::machine::{Machine, Shared};
+use rlhf_plan::estimate::profile::{Op, Point};
+use rlhf_plan::job::Device;
 use rlhf_plan::shape::ModelShape;
 
 /// The speeds of each model, a line for each number of ranks.

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_lang::graph::{Dtype, Graph, ModelId, ModelKind};
-use rlhf_plan::work;
+use rlhf_plan::estimate::work;
 
 use crate::hub::{self, Parts};
 use crate::outcome::{Outcome, Stop};

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::display::number;
 use rlhf_lang::source::Span;
-use rlhf_page::{Run, curves_svg};
-use rlhf_plan::launch::{Event, Job};
+use rlhf_plan::job::{Event, Job};
+use rlhf_reports::{Run, curves_svg};
 
 use crate::disk;
-use crate::inbox::{Inbox, Message};
+use crate::events::{Inbox, Message};
 use crate::launch::{Cause, Launcher, Ranks, Share, Verb};
 use crate::manifest::{Manifest, RunOutcome};
 use crate::outcome::{Outcome, Stop};

@@ -1,7 +1,7 @@
 //! `--keep` and `--keep-best`, held against the program.
 
 use rlhf_lang::graph::Graph;
-use rlhf_plan::launch::{BEST, Criterion, Job, Keep};
+use rlhf_plan::job::{BEST, Criterion, Job, Keep};
 
 use crate::args::Run;
 use crate::outcome::{Outcome, Stop};

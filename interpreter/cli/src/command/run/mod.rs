@@ -1,12 +1,12 @@
 //! `rlhf run`
 
-mod again;
-mod begun;
+mod continuation;
 mod follow;
 mod help;
 mod keep;
 mod models;
 mod prepare;
+mod restart;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -15,20 +15,20 @@ use std::path::{Path, PathBuf};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_lang::source::Sources;
-use rlhf_plan::launch::Device;
+use rlhf_plan::job::Device;
 use rlhf_plan::placement::Placement;
 
 use crate::args::{Plan, Run};
 use crate::datacheck::{self, Extent};
 use crate::dtypes;
-use crate::earlier::Earlier;
-use crate::inbox::Inbox;
+use crate::events::Inbox;
 use crate::launch::Seat;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::placement;
 use crate::program::{self, Program};
 use crate::report::{self, Format};
+use crate::resume::Earlier;
 use crate::rundir;
 use crate::shipped_data;
 use crate::watch;
@@ -49,7 +49,7 @@ pub fn run(args: &Run) -> Outcome<u8> {
     let seat = seat.as_ref();
     if args.watch {
         return match seat {
-            None => again::again(args),
+            None => restart::again(args),
             Some(_) => Err(Stop::usage(
                 "a run that a cluster started cannot start anew",
                 "leave `--watch` away, or run the program on one machine",
@@ -57,7 +57,7 @@ pub fn run(args: &Run) -> Outcome<u8> {
         };
     }
     let asked = args;
-    let Some(args) = &begun::settled(asked)? else {
+    let Some(args) = &continuation::settled(asked)? else {
         let out = asked.out.as_deref().unwrap_or(Path::new("."));
         output::err(&format!(
             "`{}` has done all its iterations\n",

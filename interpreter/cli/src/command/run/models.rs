@@ -7,9 +7,9 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::display::number;
 use rlhf_lang::graph::{AxisSize, DataFormat, Dtype, Graph, Init, Model, ModelKind, NodeKind};
 use rlhf_lang::source::Span;
-use rlhf_plan::forecast::Forecast;
-use rlhf_plan::launch::{Device, Job};
-use rlhf_plan::memory::{self, Memory};
+use rlhf_plan::estimate::forecast::Forecast;
+use rlhf_plan::estimate::memory::{self, Memory};
+use rlhf_plan::job::{Device, Job};
 use rlhf_plan::shape::ModelShape;
 
 use crate::gpus;

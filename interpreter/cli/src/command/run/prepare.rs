@@ -4,21 +4,20 @@ use std::path::{Path, PathBuf};
 
 use rlhf_lang::diag::Level;
 use rlhf_lang::display::number;
-use rlhf_plan::forecast::{Basis, Forecast, Held};
-use rlhf_plan::launch::{JOB, Job, RESUME};
+use rlhf_plan::estimate::forecast::{Basis, Forecast, Held};
+use rlhf_plan::job::{JOB, Job, RESUME};
 use rlhf_plan::program::Program as Instructions;
 use rlhf_plan::rehearse::rehearse;
 use rlhf_plan::shape::ModelShape;
 use serde::Serialize;
 
 use super::follow::Start;
-use super::{Checked, begun, keep, models, show};
+use super::{Checked, continuation, keep, models, show};
 use crate::args::{Plan, Run};
 use crate::cluster;
 use crate::datacheck::{self};
 use crate::disk;
 use crate::dtypes;
-use crate::earlier::Earlier;
 use crate::launch::{Launcher, Seat, Share};
 use crate::machine;
 use crate::manifest::Manifest;
@@ -26,6 +25,7 @@ use crate::outcome::{Outcome, Stop};
 use crate::placement;
 use crate::planning;
 use crate::python;
+use crate::resume::Earlier;
 use crate::rundir;
 use crate::terminal::{Mode, Terminal};
 use crate::track;
@@ -177,7 +177,7 @@ fn directory(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Path
         (Some(earlier), true) => earlier.dir.clone(),
         (Some(earlier), false) => rundir::join(Some(earlier.dir.clone()))?,
         (None, true) => match args.out.as_deref().filter(|_| args.go_on) {
-            Some(out) if begun::make_room(out)? => out.into(),
+            Some(out) if continuation::make_room(out)? => out.into(),
             _ => rundir::create(shared.as_deref().or(args.out.as_deref()), &program.stem)?,
         },
         (None, false) => rundir::join(shared)?,

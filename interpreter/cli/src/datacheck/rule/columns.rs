@@ -1,9 +1,9 @@
 //! D301 and D302: the columns of the rows against the columns of the program.
 
 use rayon::prelude::*;
+use rlhf_inputs::rows::{self, Row};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Data, Graph};
-use rlhf_text::rows::{self, Row};
 
 use crate::datacheck::view::{Call, View};
 

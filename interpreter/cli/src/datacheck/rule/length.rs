@@ -1,13 +1,13 @@
 //! D303 to D305 and M119: what fits, what is cut, and what is left to learn from.
 
+use rlhf_inputs::Message;
+use rlhf_inputs::rows::Row;
 use rlhf_lang::diag::Level;
-use rlhf_text::Message;
-use rlhf_text::rows::Row;
 use serde_json::Value as Json;
 
 use crate::datacheck::case::{Case, Example, Response, Tally};
 use crate::datacheck::finding::{Finding, Place};
-use crate::datacheck::recipe::Made;
+use crate::datacheck::text_expr::Made;
 
 /// Lengths of the prompts and responses of one call.
 #[derive(Default)]

@@ -1,12 +1,12 @@
 //! The rules, one file a rule or a small group that looks at the same things.
 
-pub mod amount;
 pub mod checkpoint;
 pub mod columns;
-pub mod gold;
 pub mod length;
 pub mod overlap;
-mod python;
+mod python_names;
 pub mod reward;
-pub mod special;
+pub mod reward_trial;
+pub mod row_count;
 pub mod template;
+pub mod tokenizer;

@@ -3,11 +3,11 @@
 use std::collections::{BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
 
+use rlhf_inputs::rows::{self, Row};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Elem, Graph, NodeKind, Scope};
-use rlhf_text::rows::{self, Row};
 
-use crate::datacheck::recipe::Recipe;
+use crate::datacheck::text_expr::Recipe;
 use crate::datacheck::view::View;
 
 /// One data set as the step or an evaluation reads it.

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use rlhf_inputs::files;
+use rlhf_inputs::reward::{self, Pool, Python, START};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Reward, RewardSource};
-use rlhf_text::files;
-use rlhf_text::reward::{self, Pool, Python, START};
 
-use super::python;
+use super::python_names;
 
 /// The script is not there, or no line of it gives the function a meaning.
 pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
@@ -31,7 +31,7 @@ pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
     }
     // What cannot be read as text is left to Python, which knows other encodings.
     let text = std::fs::read_to_string(&path).ok()?;
-    let names = python::names(&text)?;
+    let names = python_names::names(&text)?;
     if names.iter().any(|n| n == function) {
         return None;
     }

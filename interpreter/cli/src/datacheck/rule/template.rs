@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use regex::Regex;
+use rlhf_inputs::files::alike;
+use rlhf_inputs::rows::Row;
+use rlhf_inputs::{Conversation, Message, Tokens, Turn};
 use rlhf_lang::diag::Diagnostic;
-use rlhf_text::files::alike;
-use rlhf_text::rows::Row;
-use rlhf_text::{Conversation, Message, Tokens, Turn};
 
 use crate::datacheck::case::{Case, Example, Fault, Tally};
 use crate::datacheck::finding::{Finding, Place};
-use crate::datacheck::recipe::Made;
+use crate::datacheck::text_expr::Made;
 
 /// A text that no data has and no template changes.
 const PROBE: &str = "qzjxprobeqzjx";

@@ -5,8 +5,8 @@
 //! few numbers of rows occur, and a later call finds a recorded step for each of them.
 
 mod cache;
-mod kept;
 mod network;
+mod recorded_steps;
 mod recording;
 
 use std::sync::Arc;
@@ -22,8 +22,8 @@ use super::{Generated, Progress};
 use crate::fault::{Fault, Result};
 use crate::model::Model;
 use cache::Cache;
-use kept::RecordedSteps;
 use network::{Network, Round};
+use recorded_steps::RecordedSteps;
 
 /// Steps after which the host looks for rows that have ended.
 const LOOK: usize = 8;

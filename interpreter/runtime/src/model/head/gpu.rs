@@ -10,8 +10,8 @@ use rlhf_kernels::logp::gpu::{Chunk, Sums, Turn};
 use tch::{Device, Kind, Tensor};
 
 use super::{Head, LOGITS, Scores};
+use crate::model::groups::connected;
 use crate::model::ops::{add_product, ended, logits};
-use crate::model::peers::connected;
 
 /// A chunk is a multiple of so many tokens: matrix products and kernels take them together.
 const TOGETHER: usize = 256;

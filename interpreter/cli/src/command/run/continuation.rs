@@ -1,0 +1,116 @@
+//! `--continue`: one command that begins a run, and goes on with it when it is started again.
+
+use std::path::Path;
+
+use rlhf_plan::job::RESUME;
+
+use crate::args::Run;
+use crate::manifest::{self, Manifest};
+use crate::outcome::{Outcome, Stop};
+use crate::program;
+use crate::resume::Earlier;
+use crate::rundir;
+use crate::shell;
+
+/// The command line as it is without `--continue`: one that resumes the run in its directory, or that begins there
+/// when nothing was saved. None when the run has done all that is asked for.
+pub fn settled(args: &Run) -> Outcome<Option<Run>> {
+    let Some(dir) = args.out.as_ref().filter(|_| args.go_on) else {
+        return Ok(Some(args.clone()));
+    };
+    // Before the manifest is there, nothing has happened that a new run would not do again.
+    let manifest = Manifest::read(dir).ok();
+    let saved = dir.join(RESUME).exists();
+    let over = |m: &Manifest| m.outcome.as_ref().is_some_and(|o| o.completed);
+    let Some(manifest) = manifest.filter(|m| saved || over(m)) else {
+        return Ok(Some(args.clone()));
+    };
+    let changes = changes(args, &manifest)?;
+    if !changes.is_empty() {
+        let shown = dir.display().to_string();
+        let goes_on = format!(
+            "`rlhf run --resume {}` goes on with it as it was; ",
+            shell::quoted(&shown)
+        );
+        let goes_on = if saved { goes_on.as_str() } else { "" };
+        return Err(Stop::usage(
+            format!("`{shown}` was begun otherwise: {}", changes.join("; ")),
+            format!("{goes_on}another `--out` begins a new run"),
+        ));
+    }
+    let resumed = Run {
+        words: vec![],
+        resume: Some(dir.clone()),
+        out: None,
+        go_on: false,
+        ..args.clone()
+    };
+    if !saved || is_done(&resumed)? {
+        return Ok(None);
+    }
+    Ok(Some(resumed))
+}
+
+/// Whether `--iterations` asks for no more than the run has done.
+fn is_done(args: &Run) -> Outcome<bool> {
+    let Some(wanted) = args.iterations else {
+        return Ok(false);
+    };
+    let earlier = Earlier::of(args)?;
+    Ok(earlier.is_some_and(|e| wanted < e.iteration + usize::from(e.evaluated)))
+}
+
+/// What the command line and its program say now and did not say then.
+fn changes(args: &Run, manifest: &Manifest) -> Outcome<Vec<String>> {
+    let (program, overrides) = program::one(&args.words)?;
+    let mut changes = vec![];
+    if manifest::sha256(&program.text) != manifest.program.sha256 {
+        changes.push(format!("`{}` has another text now", program.name));
+    }
+    let compiled = program.compile(&overrides);
+    for library in &manifest.libraries {
+        let mut sources = compiled.sources.iter().map(|(_, source)| source);
+        let same = |text: &str| manifest::sha256(text) == library.sha256;
+        if !sources.any(|s| s.name == library.file && same(&s.text)) {
+            changes.push(format!("`{}` has another text now", library.file));
+        }
+    }
+    for param in compiled.graph.iter().flat_map(|graph| &graph.params) {
+        match manifest.params.get(&param.name) {
+            Some(before) if *before != param.value => changes.push(format!(
+                "`{}` was {} and is {}",
+                param.name,
+                program::given(before),
+                program::given(&param.value)
+            )),
+            _ => {}
+        }
+    }
+    if args.seed != manifest.seed {
+        let (before, now) = (manifest.seed, args.seed);
+        changes.push(format!("`--seed` was {before} and is {now}"));
+    }
+    Ok(changes)
+}
+
+/// Makes room for a run that begins again where another one ended before it had saved anything. What that one saved of
+/// its models all the same stays until there is something newer.
+pub fn make_room(dir: &Path) -> Outcome<bool> {
+    if !dir.join(manifest::PROGRAM).is_file() {
+        return Ok(false);
+    }
+    // It may still be at it.
+    rundir::lock(dir)?;
+    for name in ["metrics.jsonl", "samples.jsonl"] {
+        match std::fs::remove_file(dir.join(name)) {
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+                return Err(Stop::failed(
+                    format!("`{}` cannot be removed: {e}", dir.join(name).display()),
+                    "`--out DIR` names another place",
+                ));
+            }
+            _ => {}
+        }
+    }
+    Ok(true)
+}

@@ -1,0 +1,53 @@
+//! D314: rows enough for one batch.
+
+use rlhf_inputs::rows::{self, Extent};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{AxisSize, Data, Graph, NodeKind};
+use rlhf_lang::source::Span;
+
+/// The file has no rows; or, read to its end, fewer than one iteration takes.
+pub fn check(
+    graph: &Graph,
+    index: usize,
+    data: &Data,
+    (count, complete): (usize, bool),
+) -> Option<Diagnostic> {
+    if count == 0 {
+        return Some(rows::no_rows(data));
+    }
+    if !complete {
+        return None;
+    }
+    let (batch, span) = batch(graph, index)?;
+    (count < batch).then(|| {
+        let rows = rows::count(count);
+        let message = format!("{rows} cannot fill one batch of {batch}");
+        Diagnostic::error("D314", data.path_span, message)
+            .label(span, format!("takes {batch} rows at a time"))
+            .help(format!("add rows, or take at most {count} at a time"))
+    })
+}
+
+/// How far the data set is read so that its batch can be judged: a large one needs more rows than the first.
+pub fn extent(graph: &Graph, index: usize, asked: Extent) -> Extent {
+    match (asked, batch(graph, index)) {
+        (Extent::Head, Some((batch, _))) if batch > rows::HEAD => Extent::First(batch),
+        _ => asked,
+    }
+}
+
+/// The rows that one iteration takes, and where the program says so.
+fn batch(graph: &Graph, index: usize) -> Option<(usize, Span)> {
+    graph.dag.order().find_map(|id| {
+        let node = graph.dag.node(id);
+        match &node.kind {
+            NodeKind::Load { data, axis, .. } if data.0 as usize == index => {
+                match graph.axis(*axis).size {
+                    AxisSize::Fixed(n) => Some((n, node.span)),
+                    _ => None,
+                }
+            }
+            _ => None,
+        }
+    })
+}

@@ -1,0 +1,197 @@
+//! A run that goes on: what its directory says of it.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use rlhf_inputs::untrusted;
+use rlhf_lang::graph::Graph;
+use rlhf_plan::job::{JOB, Job, MetricsLine, RESUME, Report};
+use rlhf_plan::placement::Placement;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use crate::args::Run;
+use crate::disk;
+use crate::manifest::{self, Manifest, StoredLibrary};
+use crate::outcome::{Outcome, Stop};
+use crate::program::{self, Overrides, Program};
+use crate::rundir::unreadable;
+
+/// A run as its directory has it.
+#[derive(Debug)]
+pub struct Earlier {
+    /// The directory.
+    pub dir: PathBuf,
+    /// What its ranks were told.
+    pub job: Job,
+    /// The iteration after which it goes on.
+    pub iteration: usize,
+    /// Whether the evaluations after it have run.
+    pub evaluated: bool,
+    /// The program as it ran, with its libraries.
+    pub program: Program,
+}
+
+/// A line of `metrics.jsonl` or `samples.jsonl`, as far as it says when it was written.
+#[derive(Deserialize)]
+struct Written {
+    iteration: usize,
+    #[serde(default)]
+    kind: String,
+}
+
+/// What is read here of the state that ranks go on from.
+#[derive(Deserialize)]
+struct State {
+    iteration: usize,
+    evaluated: bool,
+}
+
+impl Manifest {
+    /// The program from the copies in a run's directory.
+    fn program(self, dir: &Path, job: &Job) -> Outcome<Program> {
+        let text = |name: &Path, sha256: &str| {
+            let path = dir.join(name);
+            let text = untrusted::read(&path);
+            let text = text.map_err(|e| unreadable(&path, &e.to_string()))?;
+            match manifest::sha256(&text) == sha256 {
+                true => Ok(text),
+                false => Err(Stop::usage(
+                    format!("`{}` has changed since the run began", path.display()),
+                    "a run goes on as it was; a new one can begin with its model, as in `base=runs/grpo-1/policy`",
+                )),
+            }
+        };
+        let library = |library: &StoredLibrary| {
+            let text = text(&library.copy, &library.sha256)?;
+            Ok((library.file.clone(), text))
+        };
+        let libraries = self.libraries.iter().map(library);
+        Ok(Program {
+            name: self.program.file,
+            stem: self.program.name,
+            text: text(Path::new(manifest::PROGRAM), &self.program.sha256)?,
+            folder: PathBuf::from(&job.base),
+            file: None,
+            libraries: libraries.collect::<Outcome<_>>()?,
+        })
+    }
+}
+
+impl Earlier {
+    /// Reads the run that `--resume` names, if it does.
+    pub fn of(run: &Run) -> Outcome<Option<Earlier>> {
+        run.resume.as_deref().map(Earlier::read).transpose()
+    }
+
+    fn read(dir: &Path) -> Outcome<Earlier> {
+        let manifest: Manifest = json(dir, manifest::FILE)?;
+        let state = dir.join(RESUME);
+        if !state.exists() {
+            return Err(nothing(dir));
+        }
+        let job: Job = json(&state, JOB)?;
+        let State {
+            iteration,
+            evaluated,
+        } = json(&state, "state.json")?;
+        if iteration > u32::MAX as usize || job.threads > u16::MAX.into() {
+            return Err(unreadable(
+                &state,
+                "no run has so many iterations or threads",
+            ));
+        }
+        Ok(Earlier {
+            program: manifest.program(dir, &job)?,
+            dir: dir.into(),
+            job,
+            iteration,
+            evaluated,
+        })
+    }
+
+    /// The params that were given on its command line.
+    pub fn overrides(&self) -> Overrides {
+        overrides(&self.job)
+    }
+
+    /// Its plan, if that is one for this graph.
+    pub fn placement(&self, graph: &Graph) -> Outcome<Placement> {
+        match self.job.placement.is_for(graph) {
+            true => Ok(self.job.placement.clone()),
+            false => Err(Stop::usage(
+                format!(
+                    "the plan that `{}` has stored does not fit its program",
+                    self.dir.display()
+                ),
+                "`--ranks`, `--layout` or `--plan` gives it another",
+            )),
+        }
+    }
+
+    /// Takes away what it reported after the iteration from which it goes on. Gives what is left: iterations, and
+    /// evaluations.
+    pub fn go_back(&self) -> std::io::Result<(Vec<Report>, Vec<Report>)> {
+        self.trim("samples.jsonl")?;
+        let metrics = self.trim("metrics.jsonl")?;
+        Ok(MetricsLine::steps_and_evals(metrics.lines()))
+    }
+
+    /// Takes later lines out of a file, and gives the others.
+    fn trim(&self, name: &str) -> std::io::Result<String> {
+        let path = self.dir.join(name);
+        let text = match untrusted::read(&path) {
+            // A run on given responses has no samples.
+            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(String::new()),
+            read => read?,
+        };
+        // The last line of a run that was killed may be a part of one.
+        let stays = |line: &&str| match serde_json::from_str(line) {
+            Ok(Written { iteration, kind }) if kind == "eval" && !self.evaluated => {
+                iteration < self.iteration
+            }
+            Ok(Written { iteration, .. }) => iteration <= self.iteration,
+            Err(_) => false,
+        };
+        let kept = text.lines().filter(stays).map(|line| format!("{line}\n"));
+        let kept: String = kept.collect();
+        disk::put(&path, kept.as_bytes())?;
+        Ok(kept)
+    }
+}
+
+/// The program of a run, new or not, and its overrides.
+pub fn program(run: &Run) -> Outcome<(Program, Overrides)> {
+    match Earlier::of(run)? {
+        Some(earlier) => Ok((earlier.program.clone(), earlier.overrides())),
+        None => program::one(&run.words),
+    }
+}
+
+/// The program of a run that may be over, and its overrides.
+pub fn stored_program(dir: &Path) -> Outcome<(Program, Overrides)> {
+    let (manifest, job): (Manifest, Job) = (json(dir, manifest::FILE)?, json(dir, JOB)?);
+    Ok((manifest.program(dir, &job)?, overrides(&job)))
+}
+
+fn overrides(job: &Job) -> Overrides {
+    let given = job.graph.params.iter().filter(|p| p.overridden);
+    given
+        .map(|p| (p.name.clone(), program::given(&p.value)))
+        .collect()
+}
+
+fn json<T: DeserializeOwned>(dir: &Path, name: impl AsRef<Path>) -> Outcome<T> {
+    let path = dir.join(name);
+    let text = untrusted::read(&path).map_err(|e| unreadable(&path, &e.to_string()))?;
+    serde_json::from_str(&text).map_err(|e| unreadable(&path, &e.to_string()))
+}
+
+/// A run without anything to go on from.
+fn nothing(dir: &Path) -> Stop {
+    Stop::usage(
+        format!("`{}` has nothing left to go on with", dir.display()),
+        "it has done all its iterations, or ended before the first was saved; a new run can begin with its model, as \
+         in `base=runs/grpo-1/policy`",
+    )
+}

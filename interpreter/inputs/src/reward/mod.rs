@@ -1,0 +1,378 @@
+//! External rewards: the user's Python in worker processes, a program of its own, or a service behind a web
+//! address. A crash, a hang or a wrong result is a diagnostic and not a dead run, and what a reward has started ends
+//! with it.
+
+mod answer;
+mod command;
+pub mod environment;
+mod http;
+mod json_lines;
+mod log;
+mod process_guard;
+mod python;
+mod run_context;
+mod worker;
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::time::{Duration, Instant};
+
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{Elem, Reward, RewardSource};
+use rlhf_lang::source::Span;
+use serde_json::{Map, Value as Json, json};
+
+use crate::files::alike;
+use crate::{Result, failure};
+use answer::{Failure, Outcome};
+
+pub use answer::Told;
+pub use run_context::{Part, Progress, Setting};
+
+/// Where Python is and where its output goes.
+#[derive(Clone, Debug)]
+pub struct Python {
+    /// The executable.
+    pub executable: PathBuf,
+    /// A file to which everything the user's code prints is appended.
+    pub log: Option<PathBuf>,
+    /// How long importing the user's file may take.
+    pub start: Duration,
+}
+
+/// Importing a file may load models; past this it hangs.
+pub const START: Duration = Duration::from_secs(300);
+
+/// So many names of a file are listed.
+const LISTED: usize = 12;
+
+/// A reward that fails so often without ever having answered is broken.
+const HOPELESS: usize = 8;
+
+/// Whether nobody waits for scores any more.
+static OVER: AtomicBool = AtomicBool::new(false);
+
+/// How often whoever waits for a reward looks whether anybody still does.
+const PULSE: Duration = Duration::from_millis(250);
+
+/// Ends what the rewards of this process do, now and from now on: every call fails, whatever `otherwise` says. A rank
+/// does so whose starter is gone, since a reward may never end.
+pub fn give_up() {
+    OVER.store(true, Ordering::Relaxed);
+}
+
+fn is_over() -> bool {
+    OVER.load(Ordering::Relaxed)
+}
+
+/// What comes before a time; nothing where the sender is gone.
+fn receive<T>(from: &Receiver<T>, until: Option<Instant>) -> Option<T> {
+    loop {
+        let left = until.map(|until| until.saturating_duration_since(Instant::now()));
+        match from.recv_timeout(left.unwrap_or(PULSE).min(PULSE)) {
+            Ok(found) => return Some(found),
+            Err(RecvTimeoutError::Disconnected) => return None,
+            Err(RecvTimeoutError::Timeout) if is_over() || left == Some(Duration::ZERO) => {
+                return None;
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+        }
+    }
+}
+
+/// What answers the calls of one reward.
+pub struct Pool {
+    reward: Reward,
+    source: Source,
+    /// Whether a call was ever answered.
+    answered: AtomicBool,
+    /// Calls that failed.
+    failed: AtomicUsize,
+    /// Batches in which calls failed.
+    troubled: AtomicUsize,
+    /// Whether this is a trial of a reward with `otherwise`: none is a result then, as it is in the run.
+    is_lenient: bool,
+}
+
+enum Source {
+    Python(python::Workers),
+    Command(command::Program),
+    Http(http::Service),
+}
+
+/// Results of a batch of calls.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Scored {
+    /// In the order of the calls; booleans as 0 and 1. In a trial NaN for those that the reward leaves to others.
+    pub values: Vec<f64>,
+    /// What the reward tells beside them.
+    pub told: Told,
+    /// R403 when calls failed and `otherwise` took their place: the first, the second, the fourth, the eighth
+    /// … time, since thousands of iterations may have the same to say.
+    pub warning: Option<Diagnostic>,
+}
+
+impl Pool {
+    /// Makes a reward ready to be called. `base` is the program's folder. Python is started and imports
+    /// the user's file; a command is started by every batch; a web address is not asked yet.
+    ///
+    /// D312 when there is no such file, function or program, or the file cannot be imported.
+    pub fn start(reward: &Reward, base: &Path, python: &Python) -> Result<Pool> {
+        let source = match &reward.source {
+            RewardSource::Python { .. } => {
+                Source::Python(python::Workers::start(reward, base, python)?)
+            }
+            RewardSource::Command { command, span } => {
+                Source::Command(command::Program::find(command, *span, base, python)?)
+            }
+            RewardSource::Http { url, .. } => Source::Http(http::Service::new(url, reward)?),
+        };
+        let reward = reward.clone();
+        Ok(Pool {
+            reward,
+            source,
+            answered: AtomicBool::new(false),
+            failed: AtomicUsize::new(0),
+            troubled: AtomicUsize::new(0),
+            is_lenient: false,
+        })
+    }
+
+    /// The same for finding mistakes: the first call that fails ends all, whatever `otherwise` says.
+    pub fn on_trial(mut self) -> Pool {
+        self.is_lenient = self.reward.otherwise.take().is_some();
+        self
+    }
+
+    /// Whether the reward is a function that takes a part of the [`Setting`].
+    pub fn asks(&self, part: Part) -> bool {
+        match &self.source {
+            Source::Python(workers) => workers.asks(part.name()),
+            _ => false,
+        }
+    }
+
+    /// Starts all workers, which else start when they pay.
+    pub fn start_all(&self) -> Result<()> {
+        match &self.source {
+            Source::Python(workers) => workers.start_all(),
+            _ => Ok(()),
+        }
+    }
+
+    /// As the program declares it.
+    pub fn reward(&self) -> &Reward {
+        &self.reward
+    }
+
+    /// The result of each list of arguments, called in such a setting. `place` names a call: `row 3`.
+    ///
+    /// R403 when a call fails, or gives none or no finite number, and the reward has no `otherwise`; or when it
+    /// has never answered, since nothing can be learnt from `otherwise` alone.
+    pub fn score(
+        &self,
+        calls: &[Vec<Json>],
+        setting: &Setting,
+        place: &dyn Fn(usize) -> String,
+    ) -> Result<Scored> {
+        let mut answers = match &self.source {
+            Source::Python(workers) => workers.score(&self.reward, calls, setting)?,
+            Source::Command(program) => program.score(&self.reward, calls),
+            Source::Http(service) => vec![service.score(&self.reward, calls)],
+        };
+        if is_over() {
+            let name = &self.reward.name;
+            return Err(failure(format!("`{name}` was given up with the run")));
+        }
+        answers.sort_by_key(|answer| answer.at);
+        let otherwise = self.reward.otherwise;
+        let mut values = vec![otherwise.unwrap_or(0.0); calls.len()];
+        let (mut failures, mut left) = (vec![], 0);
+        let results = answers.iter().flat_map(|a| {
+            a.results
+                .iter()
+                .enumerate()
+                .map(|(i, result)| (a.at + i, result))
+        });
+        for (i, result) in results {
+            match result {
+                Outcome::Value(x) => values[i] = *x,
+                Outcome::None if self.is_lenient => (values[i], left) = (f64::NAN, left + 1),
+                Outcome::None if otherwise.is_some() => left += 1,
+                Outcome::None => failures.push((place(i), none(&self.reward))),
+                Outcome::Error(failure) => failures.push((place(i), failure.clone())),
+            }
+        }
+        if failures.len() + left < calls.len() {
+            self.answered.store(true, Ordering::Relaxed);
+        }
+        let warning = self.judge(&failures, left, calls.len())?;
+        Ok(Scored {
+            values,
+            told: Told::of(&answers),
+            warning,
+        })
+    }
+
+    /// What is said of the calls that failed, and of those that were left to other rewards.
+    fn judge(
+        &self,
+        failures: &[(String, Failure)],
+        left: usize,
+        calls: usize,
+    ) -> Result<Option<Diagnostic>> {
+        let failed = self.failed.fetch_add(failures.len(), Ordering::Relaxed) + failures.len();
+        let answered = self.answered.load(Ordering::Relaxed);
+        let often = || {
+            let times = self.troubled.fetch_add(1, Ordering::Relaxed) + 1;
+            times.is_power_of_two()
+        };
+        Ok(match (failures.first(), self.reward.otherwise) {
+            (Some((at, first)), None) => return Err(self.fatal(at, first)),
+            (Some((at, first)), Some(_)) if failed >= HOPELESS && !answered => {
+                return Err(self.broken(at, first, failed));
+            }
+            (Some((at, first)), Some(value)) => {
+                let counts = (failures.len(), calls);
+                often().then(|| self.warning(at, first, counts, value))
+            }
+            (None, Some(value)) if left > 0 && !answered => often().then(|| {
+                let name = &self.reward.name;
+                let message = format!(
+                    "`{name}` has given none for every response so far; `otherwise: {value}` used"
+                );
+                Diagnostic::warning("R403", self.reward.span, message)
+                    .help("none leaves a response to other rewards: is any of the data this one's?")
+            }),
+            _ => None,
+        })
+    }
+
+    fn fatal(&self, at: &str, failure: &Failure) -> Box<Diagnostic> {
+        let help = match failure.trace() {
+            trace if trace.is_empty() => String::new(),
+            trace => format!("{trace}\n"),
+        };
+        let message = format!("`{}` failed on {at}: {}", self.reward.name, failure.said());
+        Box::new(
+            Diagnostic::error("R403", self.reward.span, message).help(format!(
+                "{help}`otherwise: 0` would give such a call a value and let the run go on"
+            )),
+        )
+    }
+
+    fn broken(&self, at: &str, first: &Failure, calls: usize) -> Box<Diagnostic> {
+        let message = format!(
+            "`{}` failed on all {calls} responses so far (now on {at}: {})",
+            self.reward.name,
+            first.said()
+        );
+        let help = match first.trace() {
+            trace if trace.is_empty() => String::new(),
+            trace => format!("{trace}\n"),
+        };
+        Box::new(
+            Diagnostic::error("R403", self.reward.span, message).help(format!(
+                "{help}`otherwise` stands in for a call now and then; from it alone nothing is learnt"
+            )),
+        )
+    }
+
+    fn warning(
+        &self,
+        at: &str,
+        first: &Failure,
+        (failed, calls): (usize, usize),
+        value: f64,
+    ) -> Diagnostic {
+        let name = &self.reward.name;
+        let message = format!(
+            "`{name}` failed on {failed} of {calls} responses (first on {at}: {}); `otherwise: {value}` used",
+            first.said()
+        );
+        let mut warning = Diagnostic::warning("R403", self.reward.span, message);
+        let trace = first.trace();
+        if !trace.is_empty() {
+            warning = warning.help(trace);
+        }
+        warning
+    }
+}
+
+/// A number, or true or false as 1 and 0, as the reward declares it; none and what is not finite are
+/// failures.
+fn number(reward: &Reward, value: &Json) -> std::result::Result<f64, Failure> {
+    let found = match (reward.result, value) {
+        (Elem::Bool, Json::Bool(b)) => Some(f64::from(*b)),
+        (Elem::Int, Json::Number(n)) => n.as_f64().filter(|x| x.fract() == 0.0),
+        (Elem::Float, Json::Number(n)) => n.as_f64(),
+        (Elem::Float, Json::Bool(b)) => Some(f64::from(*b)),
+        _ => None,
+    };
+    found.filter(|x| x.is_finite()).ok_or_else(|| {
+        let shown = match value {
+            Json::Null => "none".to_string(),
+            other => brief(&other.to_string()),
+        };
+        Failure::plain(format!("returned {shown}, not {}", reward.result.name()))
+    })
+}
+
+/// At most 60 characters.
+fn brief(text: &str) -> String {
+    match text.char_indices().nth(57) {
+        Some((end, _)) if text.chars().count() > 60 => format!("{}...", &text[..end]),
+        _ => text.into(),
+    }
+}
+
+/// A call's arguments by their names.
+fn object(reward: &Reward, call: &[Json]) -> Json {
+    let named = reward.params.iter().zip(call);
+    let named: Map<String, Json> = named.map(|((n, _), v)| (n.clone(), v.clone())).collect();
+    Json::Object(named)
+}
+
+/// No result, where the program has nothing in its place.
+fn none(reward: &Reward) -> Failure {
+    Failure::plain(format!("returned none, not {}", reward.result.name()))
+}
+
+/// The limit of a call.
+fn limit(reward: &Reward) -> Option<Duration> {
+    let seconds = reward.timeout?;
+    Duration::try_from_secs_f64(seconds).ok()
+}
+
+/// D312: the file has no such function; `names` are those it has.
+pub fn no_function<'a>(
+    file: &str,
+    function: &str,
+    names: impl Iterator<Item = &'a str> + Clone,
+    span: Span,
+) -> Diagnostic {
+    let message = format!("`{file}` has no function `{function}`");
+    let d = Diagnostic::error("D312", span, message);
+    if let Some(near) = alike(function, names.clone()) {
+        return d.help(format!("a similar one: `{near}`"));
+    }
+    let names: Vec<&str> = names.take(LISTED).collect();
+    match names.is_empty() {
+        true => d.help("it defines no functions"),
+        false => d.help(format!("it defines: {}", names.join(", "))),
+    }
+}
+
+/// A text as an argument of a reward: for a chat a message, of the user for a prompt, of the assistant
+/// otherwise.
+pub fn text_argument(param: &str, elem: Elem, text: Option<&str>) -> Json {
+    let role = match param {
+        "prompt" | "prompts" | "question" => "user",
+        _ => "assistant",
+    };
+    match elem {
+        Elem::Chat => json!([{"role": role, "content": text}]),
+        _ => json!(text),
+    }
+}

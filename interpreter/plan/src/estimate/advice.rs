@@ -1,0 +1,409 @@
+//! What a plan does badly on the devices that it is for.
+
+use std::ops::Range;
+
+use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::display::number::{self, duration};
+use rlhf_lang::graph::{Dtype, Graph, Model, Node, NodeKind};
+use rlhf_lang::source::Span;
+
+use crate::estimate::cluster::Device;
+use crate::estimate::forecast::{Forecast, Held, Kind};
+use crate::estimate::memory;
+use crate::estimate::search::{Budget, Found, Savings, search};
+use crate::estimate::simulate::{Call, Calls, Times};
+use crate::estimate::work::Work;
+use crate::layout::{Layout, Mesh, Offload};
+use crate::placement::Placement;
+
+/// Plans that [`soon`] tries.
+const TRIED: usize = 2_000;
+
+/// The part of an iteration that devices may idle, that one move of weights may take, that a reward may, and that
+/// bringing back weights may, before it is worth a word.
+const IDLE: f64 = 0.5;
+const SCORING: f64 = 0.1;
+const MOVING: f64 = 0.1;
+const RELOADING: f64 = 0.05;
+
+/// P201, P208, P209, P211, P213 and P216: what needs the shapes of the models and the devices.
+/// `forecast` is what the placement does.
+pub fn check(calls: &Calls, placement: &Placement, forecast: &Forecast) -> Vec<Diagnostic> {
+    let own = Advice::new(calls, placement, forecast);
+    let full = own.full();
+    if !full.is_empty() {
+        // What does not run is not slow.
+        return full;
+    }
+    let mut found = own.idle();
+    found.extend(own.moving());
+    found.extend(own.reloading());
+    found.extend(own.rewards());
+    found
+}
+
+/// P216 alone: what the best plan cannot mend.
+pub fn rewards(calls: &Calls, found: &Found) -> Vec<Diagnostic> {
+    Advice::new(calls, &found.placement, &found.best).rewards()
+}
+
+/// Whether any plan fits, in some hundredths of a second; as [`search`] says it.
+pub fn soon(calls: &Calls) -> Result<Found, Box<Forecast>> {
+    let budget = Budget {
+        plans: TRIED,
+        ..Budget::default()
+    };
+    search(calls, &[], &budget)
+}
+
+/// P201 where nothing that a search tried fits, and this comes closest.
+pub fn too_small(graph: &Graph, least: &Forecast) -> Diagnostic {
+    let Some(held) = least.peak() else {
+        return Diagnostic::bare("P201", format!("{} has no devices", least.cluster));
+    };
+    let resident = held.total() - held.activations;
+    let trains = |node: &&Node| matches!(node.kind, NodeKind::Train(_));
+    let mut nodes = graph.dag.order().map(|id| graph.dag.node(id));
+    // Gradients and optimizers belong to training, whatever call needs most beside them.
+    let trained = nodes.find(trains).filter(|_| resident > held.activations);
+    let place = trained.map(|n| n.span).or(span(graph, &held.largest));
+    let message = format!(
+        "`{}` does not fit on {}: the smallest plan needs {} on a device with {}",
+        graph.name,
+        least.cluster,
+        number::bytes(held.total()),
+        number::bytes(least.device_memory)
+    );
+    let adapted = graph.models.iter().any(|model| model.lora.is_some());
+    let is_wide = |model: &Model| match model.dtype {
+        Some(dtype) => dtype == Dtype::F32,
+        None => model.kind.checkpoint().is_some() && least.cluster.ends_with(Device::HOST),
+    };
+    let help = match (adapted, trained) {
+        (_, Some(_)) if graph.models.iter().any(is_wide) => "`dtype: bf16` needs less",
+        (true, _) => {
+            "each device has whole a model that adapters are trained on, with its gradient"
+        }
+        (_, Some(_)) => "more devices or a smaller checkpoint need less on each",
+        _ => "more devices, a smaller checkpoint or shorter responses need less on each",
+    };
+    Diagnostic::error("P201", place.unwrap_or_default(), message)
+        .help(format!("{}; {help}", parts(held)))
+}
+
+struct Advice<'a> {
+    calls: &'a Calls<'a>,
+    placement: &'a Placement,
+    graph: &'a Graph,
+    forecast: &'a Forecast,
+}
+
+impl<'a> Advice<'a> {
+    fn new(calls: &'a Calls<'a>, placement: &'a Placement, forecast: &'a Forecast) -> Advice<'a> {
+        Advice {
+            calls,
+            placement,
+            graph: calls.costs.workload.graph,
+            forecast,
+        }
+    }
+
+    /// Where a setting of a call's line stands; the call itself where the program has no plan.
+    fn at(&self, name: &str, setting: &str) -> Span {
+        let lines = self.graph.place.iter().flat_map(|p| &p.calls);
+        let line = lines.into_iter().find(|line| line.name == name);
+        line.map(|line| line.at(setting))
+            .or_else(|| span(self.graph, name))
+            .unwrap_or_default()
+    }
+
+    fn mesh(&self, name: &str) -> Option<(usize, Mesh)> {
+        let all = self.calls.all().iter();
+        let at = all
+            .clone()
+            .position(|c| self.graph.dag.node(c.node).name == name)?;
+        Some((at, *self.placement.mesh(self.calls.all()[at].node)?))
+    }
+
+    /// P201 and P211: the fullest device, if it is too full.
+    fn full(&self) -> Vec<Diagnostic> {
+        let memory = self.forecast.device_memory;
+        let Some(held) = self.forecast.peak().filter(|held| held.total() > memory) else {
+            return vec![];
+        };
+        let name = &held.largest;
+        let found = self.cache(held).unwrap_or_else(|| {
+            let message = format!(
+                "`{name}` needs {} on {}, which {} {}",
+                number::bytes(held.total()),
+                devices(&(held.first..held.first + held.count)),
+                if held.count == 1 { "has" } else { "have" },
+                number::bytes(memory)
+            );
+            let mut help = parts(held);
+            if let Some(name) = self.left_out(held) {
+                help += &format!("; `{name}` has no line, so every device has its whole model");
+            }
+            help += &match self.smaller(name).or_else(|| self.found()) {
+                Some(way) => format!("; {way}"),
+                None => "; no plan that was tried fits on these devices".into(),
+            };
+            Diagnostic::error("P201", self.at(name, "on"), message).help(help)
+        });
+        vec![found]
+    }
+
+    /// P211: not even one response has room for its keys and values.
+    fn cache(&self, held: &Held) -> Option<Diagnostic> {
+        let (at, mesh) = self.mesh(&held.largest)?;
+        let Work::Generate(batch) = self.calls.all()[at].work else {
+            return None;
+        };
+        let model = self.calls.all()[at].model?;
+        let shape = &self.calls.costs.workload.shapes[model.0 as usize];
+        let tokens = batch.prompt + batch.response;
+        let width = self.calls.width(&self.calls.all()[at]);
+        let each = tokens * memory::cached(shape, &mesh.layout, width) as f64;
+        let resident = held.total() - held.activations;
+        // Where the weights alone are too large, they are what to speak of.
+        let room = self.forecast.device_memory.checked_sub(resident)? as f64;
+        (room < each).then(|| {
+            let message = format!(
+                "the cache of `{}` holds {:.1} responses of {tokens:.0} tokens",
+                held.largest,
+                (10.0 * room / each).floor() / 10.0
+            );
+            Diagnostic::error("P211", self.at(&held.largest, "on"), message).help(format!(
+                "one takes {} on each device, and {} are free beside the weights; `tp` or `pp` divides it",
+                number::bytes(each as u64),
+                number::bytes(room as u64)
+            ))
+        })
+    }
+
+    /// A call on full devices that the plan says nothing of, though it does of others.
+    fn left_out(&self, held: &Held) -> Option<&str> {
+        let lines = &self.graph.place.as_ref()?.calls;
+        let open = self.calls.all().iter().filter(|call| {
+            let mesh = self.placement.mesh(call.node);
+            call.model.is_some()
+                && mesh.is_some_and(|m| m.ranks().contains(&held.first) && m.layout.dp > 1)
+        });
+        let mut names = open.map(|call| self.graph.dag.node(call.node).name.as_str());
+        let name = names.find(|name| lines.iter().all(|line| line.name != *name))?;
+        (!lines.is_empty()).then_some(name)
+    }
+
+    /// Settings with which a call would fit.
+    fn smaller(&self, name: &str) -> Option<String> {
+        let (at, mesh) = self.mesh(name)?;
+        let own = mesh.layout;
+        let recompute = Layout {
+            recompute: true,
+            ..own
+        };
+        let replicas = own.dp > 1;
+        let ways = match self.calls.all()[at].work {
+            Work::Generate(batch) => {
+                let cuts = &self.calls.costs.workload.cuts;
+                let mut fewer: Vec<usize> = (1..=Savings::DECODING)
+                    .map(|times| batch.fewer(&own, cuts, times))
+                    .collect();
+                fewer.dedup();
+                let decode = |n: usize| {
+                    let decode = Some(n);
+                    (format!("`decode: {n}`"), Layout { decode, ..own })
+                };
+                fewer.into_iter().map(decode).collect()
+            }
+            Work::Train(..) => {
+                let mut ways = vec![
+                    ("`recompute: true`", recompute),
+                    (
+                        "`micro: 1`",
+                        Layout {
+                            micro: Some(1),
+                            ..own
+                        },
+                    ),
+                ];
+                if replicas && own.zero < 1 {
+                    ways.push(("`zero: 1`", Layout { zero: 1, ..own }));
+                }
+                if replicas {
+                    let all = Layout {
+                        zero: 3,
+                        ..recompute
+                    };
+                    ways.push(("`zero: 3, recompute: true`", all));
+                }
+                let away = Layout {
+                    offload: Some(Offload::Optimizer),
+                    ..recompute
+                };
+                ways.push(("`offload: optimizer, recompute: true`", away));
+                let named = ways.into_iter().map(|(way, layout)| (way.into(), layout));
+                named.collect()
+            }
+            _ => vec![],
+        };
+        ways.into_iter().find_map(|(way, layout)| {
+            let mut changed = self.placement.clone();
+            let node = self.calls.all()[at].node;
+            changed.calls.insert(node.0, Mesh { layout, ..mesh });
+            let forecast = Forecast::new(self.calls, &changed);
+            let peak = forecast.peak()?.total();
+            let fits = peak <= forecast.device_memory;
+            fits.then(|| format!("{way} needs {}", number::bytes(peak)))
+        })
+    }
+
+    /// Whether another plan fits.
+    fn found(&self) -> Option<String> {
+        let found = soon(self.calls).ok()?;
+        let peak = found.best.peak()?.total();
+        let peak = number::bytes(peak);
+        Some(format!("`rlhf plan` finds one that needs {peak}"))
+    }
+
+    /// P208: devices that idle for most of an iteration.
+    fn idle(&self) -> Vec<Diagnostic> {
+        let spans = &self.forecast.spans;
+        let busy = |device: usize| -> f64 {
+            let own = spans
+                .iter()
+                .filter(|s| (s.first..s.first + s.count).contains(&device));
+            own.map(|s| s.end - s.start).sum()
+        };
+        let idle = |held: &&Held| 1.0 - busy(held.first) / self.forecast.seconds > IDLE;
+        let worst = self.forecast.memory.iter().filter(idle);
+        let Some(held) = worst.max_by_key(|held| held.count) else {
+            return vec![];
+        };
+        let part = 100.0 * (1.0 - busy(held.first) / self.forecast.seconds);
+        let message = format!(
+            "{} {} idle {part:.0} % of an iteration",
+            devices(&(held.first..held.first + held.count)),
+            if held.count == 1 { "is" } else { "are" }
+        );
+        let span = self.graph.place.as_ref().map(|p| p.cluster.span);
+        let mut d = Diagnostic::warning("P208", span.unwrap_or_default(), message);
+        d.level = Level::Hint;
+        vec![d.help("`rlhf plan` finds what they could do")]
+    }
+
+    /// P209: weights that take long from one layout to another.
+    fn moving(&self) -> Vec<Diagnostic> {
+        let all = self.forecast.seconds;
+        let moves = self.forecast.spans.iter().filter(|s| s.kind == Kind::Move);
+        let slow = moves.filter(|s| s.end - s.start > MOVING * all);
+        slow.map(|span| {
+            let message = format!(
+                "moving `{}` takes {} of {}",
+                span.name,
+                duration(span.end - span.start),
+                duration(all)
+            );
+            // The call that needs it follows on the same devices.
+            let calls = self.forecast.spans.iter().filter(|s| s.kind != Kind::Move);
+            let mut calls = calls.filter(|s| s.first == span.first);
+            let first = calls.clone().next();
+            // Late weights are for the next iteration.
+            let at = calls.find(|s| s.start >= span.end).or(first);
+            let at = at.map(|s| self.at(&s.name, "on"));
+            let mut d = Diagnostic::warning("P209", at.unwrap_or_default(), message);
+            d.level = Level::Hint;
+            d.help("calls of a model that lie alike share its weights")
+        })
+        .collect()
+    }
+
+    /// P213: weights that are brought back while others wait.
+    fn reloading(&self) -> Vec<Diagnostic> {
+        let mut found = vec![];
+        for (i, call) in self.calls.all().iter().enumerate() {
+            let Some(mesh) = self.placement.mesh(call.node) else {
+                continue;
+            };
+            if mesh.layout.offload.is_none() {
+                continue;
+            }
+            let mut here = *mesh;
+            here.layout.offload = None;
+            let lost = self.calls.call(i, mesh) - self.calls.call(i, &here);
+            if lost > RELOADING * self.forecast.seconds {
+                let name = &self.graph.dag.node(call.node).name;
+                let message = format!(
+                    "`{name}` waits {} of {} for what `offload` put away",
+                    duration(lost),
+                    duration(self.forecast.seconds)
+                );
+                let d = Diagnostic::warning("P213", self.at(name, "offload"), message);
+                found.push(d.help("without `offload` it stays on the device, if it fits"));
+            }
+        }
+        found
+    }
+
+    /// P216: a reward that scores more slowly than its responses are sampled.
+    fn rewards(&self) -> Vec<Diagnostic> {
+        let all = self.calls.all();
+        let name = |call: &Call| &self.graph.dag.node(call.node).name;
+        let slow = all.iter().filter_map(|call| {
+            let Work::Reward(scoring) = call.work else {
+                return None;
+            };
+            let (at, count) = call.needs.iter().find_map(|at| match all[*at].work {
+                Work::Generate(batch) => Some((*at, batch.prompts * batch.group)),
+                _ => None,
+            })?;
+            let sampling = self.calls.call(at, self.placement.mesh(all[at].node)?);
+            if scoring < sampling || scoring < SCORING * self.forecast.seconds {
+                return None;
+            }
+            let message = format!(
+                "`{}` scores {} responses a second, and `{}` makes {}",
+                name(call),
+                rate(count / scoring),
+                name(&all[at]),
+                rate(count / sampling)
+            );
+            let span = self.graph.dag.node(call.node).span;
+            let d = Diagnostic::warning("P216", span, message);
+            Some(d.help("`workers: n` lets a reward score more responses at a time"))
+        });
+        slow.collect()
+    }
+}
+
+/// Where a call of this name is.
+fn span(graph: &Graph, name: &str) -> Option<Span> {
+    let mut nodes = graph.dag.order().map(|id| graph.dag.node(id));
+    nodes.find(|n| n.name == name).map(|n| n.span)
+}
+
+/// What fills a device.
+fn parts(held: &Held) -> String {
+    let parts = [
+        ("weights", held.weights),
+        ("gradients", held.gradients),
+        ("master weights and Adam", held.optimizer),
+        ("activations", held.activations),
+    ];
+    parts
+        .map(|(what, bytes)| format!("{what} {}", number::bytes(bytes)))
+        .join(" · ")
+}
+
+fn rate(number: f64) -> String {
+    let digits = usize::from(number < 10.0);
+    format!("{number:.digits$}")
+}
+
+/// `gpu 3`, `gpus 0 to 7`
+fn devices(range: &Range<usize>) -> String {
+    match range.len() {
+        1 => format!("gpu {}", range.start),
+        _ => format!("gpus {} to {}", range.start, range.end - 1),
+    }
+}

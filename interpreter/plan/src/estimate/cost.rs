@@ -1,0 +1,340 @@
+//! How long a call takes in a layout.
+//!
+//! Matrix products take their operations at the part of the peak that they reach, or the reading of their weights
+//! where that is longer; everything else takes its bytes. What ranks tell each other is added, not hidden. A device's
+//! profile corrects what a layer, a head and the optimizer take.
+
+use std::ops::Range;
+
+use rlhf_lang::graph::{Dtype, ModelId};
+
+use crate::estimate::cluster::{Basis, Cluster, Link};
+use crate::estimate::profile::Op;
+use crate::estimate::work::{Batch, Head, Work, Workload};
+use crate::layout::{Layout, Mesh, part};
+use crate::shape::ModelShape;
+
+/// Attention reaches less of the peak than matrix products do.
+const ATTENTION: f64 = 0.6;
+/// Numbers of the residual stream that a layer reads and writes beside its matrix products: two norms, two sums.
+const STREAM: f64 = 10.0;
+/// Bytes that a logit costs: written, read for its maximum, its sum and the token's own.
+const LOGIT: f64 = 16.0;
+
+/// The costs of a workload on a cluster.
+#[derive(Clone, Copy, Debug)]
+pub struct Costs<'w> {
+    /// What is computed.
+    pub workload: Workload<'w>,
+    /// On what.
+    pub cluster: &'w Cluster,
+}
+
+/// A model as one call sees it.
+#[derive(Clone, Copy)]
+struct Seen<'c> {
+    costs: &'c Costs<'c>,
+    shape: &'c ModelShape,
+    dtype: Dtype,
+    mesh: Mesh,
+}
+
+impl Costs<'_> {
+    /// Seconds that a call of a model takes on a mesh.
+    pub fn seconds(&self, work: Work, model: ModelId, mesh: &Mesh) -> f64 {
+        let seen = Seen {
+            costs: self,
+            shape: &self.workload.shapes[model.0 as usize],
+            dtype: self.workload.dtype(model),
+            mesh: *mesh,
+        };
+        let dp = mesh.layout.dp;
+        match work {
+            Work::Generate(batch) => seen.generate(batch.own(dp)),
+            Work::Score(batch, head) => seen.score(batch.own(dp), head),
+            Work::Train(batch, head, updates) => updates * seen.update(batch.own(dp), head),
+            Work::Reward(seconds) => seconds,
+        }
+    }
+
+    /// Whether the times of a model's calls were measured, in its own type.
+    pub fn basis(&self, model: ModelId) -> Basis {
+        let shape = &self.workload.shapes[model.0 as usize];
+        let dtype = self.workload.dtype(model);
+        let profile = self.cluster.device.profile.iter();
+        match profile
+            .flat_map(|p| &p.points)
+            .any(|point| (point.shape, point.dtype) == (*shape, dtype))
+        {
+            true => Basis::Measured,
+            false => Basis::Estimated,
+        }
+    }
+}
+
+/// How much a pass of one layer or head computes.
+#[derive(Clone, Copy)]
+struct Pass {
+    /// Tokens, or responses that get their next one.
+    tokens: f64,
+    /// Tokens that attend to each other.
+    pairs: f64,
+}
+
+impl Pass {
+    fn of(batch: &Batch) -> Pass {
+        Pass {
+            tokens: batch.tokens(),
+            pairs: batch.pairs(),
+        }
+    }
+}
+
+impl Seen<'_> {
+    fn layout(&self) -> &Layout {
+        &self.mesh.layout
+    }
+
+    fn tp(&self) -> f64 {
+        self.layout().tp as f64
+    }
+
+    /// Bytes of a number.
+    fn width(&self) -> f64 {
+        match self.dtype {
+            Dtype::F32 => 4.0,
+            Dtype::Bf16 => 2.0,
+        }
+    }
+
+    /// Operations a second in this type.
+    fn flops(&self) -> f64 {
+        let device = &self.costs.cluster.device;
+        let speed = match self.dtype {
+            Dtype::F32 => device.f32_share,
+            Dtype::Bf16 => 1.0,
+        };
+        device.flops * device.efficiency * speed
+    }
+
+    /// An operation of one rank, corrected by what was measured on the whole model.
+    fn corrected(&self, op: Op, pass: Pass, tp: f64) -> f64 {
+        let raw = self.raw(self.shape, op, pass, tp);
+        let profile = self.costs.cluster.device.profile.as_ref();
+        let correction = profile.and_then(|profile| {
+            let model = (self.shape, self.dtype);
+            profile.correction(op, model, pass.tokens, |point| {
+                let like = Pass {
+                    tokens: point.size,
+                    pairs: point.size * point.context,
+                };
+                let dtype = point.dtype;
+                Seen { dtype, ..*self }.raw(&point.shape, op, like, 1.0)
+            })
+        });
+        raw * correction.unwrap_or(1.0)
+    }
+
+    /// What the device's description promises.
+    fn raw(&self, shape: &ModelShape, op: Op, pass: Pass, tp: f64) -> f64 {
+        let device = &self.costs.cluster.device;
+        let (hidden, bandwidth) = (shape.hidden as f64, device.bandwidth);
+        let heads = (shape.heads * shape.head_dim) as f64;
+        let kv = (shape.kv_heads * shape.head_dim) as f64;
+        let Pass { tokens, pairs } = pass;
+        match op {
+            Op::Forward | Op::Prefill | Op::Decode => {
+                let product = 2.0 * tokens * shape.active() / tp / self.flops();
+                let reading = shape.read(tokens) * self.width() / tp / bandwidth;
+                let attention = match op {
+                    // Keys and values of all earlier tokens are read for one new one.
+                    Op::Decode => {
+                        let shared = tp.min(shape.kv_heads as f64);
+                        pairs * 2.0 * kv * self.width() / shared / bandwidth
+                    }
+                    _ => 4.0 * pairs * heads / tp / (self.flops() * ATTENTION),
+                };
+                let stream = match self.layout().sp {
+                    true => STREAM * hidden / tp,
+                    false => STREAM * hidden,
+                };
+                let inner = (3.0 * shape.intermediate as f64 + 4.0 * (heads + kv)) / tp;
+                let rest = tokens * (stream + inner) * self.width() / bandwidth;
+                product.max(reading) + attention + rest
+            }
+            Op::Backward => 2.0 * self.raw(shape, Op::Forward, pass, tp),
+            Op::Head | Op::Sample => {
+                let logits = tokens * shape.vocab as f64 / tp;
+                let product = 2.0 * logits * hidden / self.flops();
+                let reading = shape.vocab as f64 / tp * hidden * self.width() / bandwidth;
+                product.max(reading) + logits * LOGIT / bandwidth
+            }
+            Op::HeadBackward => 2.0 * self.raw(shape, Op::Head, pass, tp),
+            // Gradient, weights and moments are read, the last two written.
+            Op::Optimizer => tokens * 28.0 / bandwidth,
+        }
+    }
+
+    /// The ranks of a tensor-parallel group, of all replicas, and of two stages.
+    fn tensor(&self) -> Range<usize> {
+        self.mesh.first..self.mesh.first + self.layout().tp
+    }
+
+    fn replicas(&self) -> Range<usize> {
+        self.mesh.first..self.mesh.first + self.layout().tp * self.layout().dp
+    }
+
+    fn link(&self, ranks: &Range<usize>) -> Link {
+        self.costs.cluster.link(ranks)
+    }
+
+    /// An operation of a layer, with both meetings of its tensor-parallel ranks.
+    fn layer(&self, op: Op, pass: Pass) -> f64 {
+        let device = &self.costs.cluster.device;
+        let bytes = pass.tokens * self.shape.hidden as f64 * self.width();
+        let meetings = 2.0 * all_reduce(bytes, self.tp(), self.link(&self.tensor()));
+        let seconds = self.corrected(op, pass, self.tp()) + meetings;
+        let host = match (self.layout().tp, &device.profile) {
+            // What was measured had to be launched, too.
+            (_, Some(_)) => 0.0,
+            (1, None) => device.launch,
+            _ => device.launch + 2.0 * device.meet,
+        };
+        seconds.max(host)
+    }
+
+    /// What a stage sends the next one.
+    fn handover(&self, tokens: f64) -> f64 {
+        if self.layout().pp == 1 {
+            return 0.0;
+        }
+        let link = self.link(&self.mesh.ranks());
+        let shared = if self.layout().sp { self.tp() } else { 1.0 };
+        let bytes = tokens * self.shape.hidden as f64 * self.width() / shared;
+        link.latency + bytes / link.bandwidth
+    }
+
+    /// Seconds of `batches` micro-batches that follow each other through all stages, of which a layer and the head
+    /// take so long.
+    fn pipeline(&self, batches: f64, layer: f64, head: f64, handover: f64) -> f64 {
+        let (pp, layers) = (self.layout().pp, self.shape.layers as usize);
+        let stage = |i: usize| {
+            let own = part(layers, pp, i).len() as f64 * layer;
+            own + if i + 1 == pp { head } else { handover }
+        };
+        let all: f64 = (0..pp).map(stage).sum();
+        let slowest = (0..pp).map(stage).fold(0.0, f64::max);
+        all + (batches - 1.0) * slowest
+    }
+
+    /// How many micro-batches a replica's rows make.
+    fn micro(&self, batch: &Batch, budget: f64) -> f64 {
+        let all = batch.tokens();
+        let count = match (self.layout().micro, self.layout().pp) {
+            (Some(each), _) => batch.prompts / each as f64,
+            (None, 1) => all / budget,
+            (None, pp) => (all / budget).max(2.0 * pp as f64),
+        };
+        count.ceil().clamp(1.0, batch.prompts.max(1.0))
+    }
+
+    fn generate(&self, batch: Batch) -> f64 {
+        let (cuts, layout) = (&self.costs.workload.cuts, self.layout());
+        let together = batch.together(layout, cuts);
+        let waves = (batch.prompts / together.prompts).ceil().max(1.0);
+        let live = batch.responses() / waves;
+
+        let prompts = Batch {
+            group: 0.0,
+            ..batch
+        };
+        let prefill = self.passes(Op::Prefill, &prompts, cuts.scoring, None);
+
+        let lots = (layout.pp as f64).min(live);
+        let context = batch.prompt + batch.response / 2.0;
+        let each = Pass {
+            tokens: live / lots,
+            pairs: live / lots * context,
+        };
+        let layer = self.layer(Op::Decode, each);
+        let sample = self.corrected(Op::Sample, each, self.tp());
+        // While one lot is at the last stage, the others are at the stages before.
+        let step = self.pipeline(1.0, layer, sample, self.handover(each.tokens));
+        let busy = lots * (self.pipeline(2.0, layer, sample, self.handover(each.tokens)) - step);
+        self.gathering(1.0) + prefill + waves * batch.response * step.max(busy)
+    }
+
+    fn score(&self, batch: Batch, head: Head) -> f64 {
+        let budget = self.costs.workload.cuts.scoring;
+        self.gathering(1.0) + self.passes(Op::Forward, &batch, budget, Some(head))
+    }
+
+    /// Forward passes over rows in micro-batches.
+    fn passes(&self, op: Op, batch: &Batch, budget: f64, head: Option<Head>) -> f64 {
+        let count = self.micro(batch, budget);
+        let each = batch.part(count);
+        let layer = self.layer(op, Pass::of(&each));
+        let head = self.head(Op::Head, &each, head);
+        self.pipeline(count, layer, head, self.handover(each.tokens()))
+    }
+
+    /// Only what follows a response's tokens has logits.
+    fn head(&self, op: Op, batch: &Batch, head: Option<Head>) -> f64 {
+        match head {
+            Some(Head::Vocabulary) => {
+                let tokens = batch.prompts * batch.group * batch.response;
+                self.corrected(op, Pass { tokens, pairs: 0.0 }, self.tp())
+            }
+            _ => 0.0,
+        }
+    }
+
+    fn update(&self, batch: Batch, head: Head) -> f64 {
+        let (cuts, layout) = (&self.costs.workload.cuts, self.layout());
+        let count = self.micro(&batch, cuts.training);
+        let each = batch.part(count);
+        let forward = self.layer(Op::Forward, Pass::of(&each));
+        let backward = self.layer(Op::Backward, Pass::of(&each));
+        let again = if layout.recompute { forward } else { 0.0 };
+        let heads =
+            self.head(Op::Head, &each, Some(head)) + self.head(Op::HeadBackward, &each, Some(head));
+        let handover = 2.0 * self.handover(each.tokens());
+        let mut seconds = self.pipeline(count, forward + again + backward, heads, handover);
+        if count > 1.0 {
+            let look = self.passes(Op::Forward, &batch, cuts.training, Some(head));
+            seconds += cuts.looks * look;
+        }
+        let held = self.shape.parameters() as f64 / (self.tp() * layout.pp as f64);
+        let dp = layout.dp as f64;
+        let updated = if layout.zero > 0 { held / dp } else { held };
+        let optimizer = Pass {
+            tokens: updated,
+            pairs: 0.0,
+        };
+        // Gradients are f32. Replicas that share the optimizer send each other half as much, and then the weights.
+        seconds
+            + all_reduce(4.0 * held, dp, self.link(&self.replicas()))
+            + self.gathering(2.0 * count)
+            + self.corrected(Op::Optimizer, optimizer, 1.0)
+    }
+
+    /// Bringing the weights together that replicas share, so many times.
+    fn gathering(&self, times: f64) -> f64 {
+        let Layout {
+            dp, tp, pp, zero, ..
+        } = *self.layout();
+        if zero < 3 || dp == 1 {
+            return 0.0;
+        }
+        let held = self.shape.parameters() as f64 * self.width() / (tp * pp) as f64;
+        times * all_reduce(held, dp as f64, self.link(&self.replicas())) / 2.0
+    }
+}
+
+/// Seconds in which ranks add up what each has, in a ring.
+fn all_reduce(bytes: f64, ranks: f64, link: Link) -> f64 {
+    match ranks > 1.0 {
+        true => 2.0 * (link.latency + (ranks - 1.0) / ranks * bytes / link.bandwidth),
+        false => 0.0,
+    }
+}

@@ -1,0 +1,237 @@
+//! What a plan is expected to do, or a run has done, in numbers that people and tools read.
+//!
+//! Everything shown of a plan, from the text in the terminal to the page, is made of this.
+
+use std::cmp::Ordering::Equal;
+
+use serde::{Deserialize, Serialize};
+
+pub use crate::estimate::cluster::Basis;
+use crate::estimate::simulate::{self, Call, Calls};
+use crate::estimate::work::Work;
+use crate::placement::Placement;
+
+/// Changes when a reader of [`Forecast`] as JSON has to.
+pub const FORMAT_VERSION: u32 = 1;
+
+/// One iteration of the step under a plan.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Forecast {
+    /// [`FORMAT_VERSION`].
+    pub format_version: u32,
+    /// The program's name.
+    pub program: String,
+    /// The devices as a command line names them: `2x8:h100-80g`.
+    pub cluster: String,
+    /// Machines.
+    pub nodes: usize,
+    /// Devices of each machine.
+    pub devices: usize,
+    /// Bytes of memory of each device.
+    pub device_memory: u64,
+    /// Seconds that an iteration takes.
+    pub seconds: f64,
+    /// The part of this time that the devices are busy, 0 to 1, averaged over all of them.
+    pub busy: f64,
+    /// Calls and moves of weights, by when they start.
+    pub spans: Vec<Span>,
+    /// What each device holds, neighbours that hold alike together.
+    pub memory: Vec<Held>,
+    /// Whether times were measured on such a device.
+    pub basis: Basis,
+    /// The plan as one would write it.
+    pub place: String,
+}
+
+/// Something that devices do together for a while.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Span {
+    /// The call's name: `roll`, `train policy`; the model's for a move.
+    pub name: String,
+    /// What it does.
+    pub kind: Kind,
+    /// The first device.
+    pub first: usize,
+    /// Devices.
+    pub count: usize,
+    /// The short form of its layout: `d4t2p1`; empty for a move.
+    pub layout: String,
+    /// Seconds since the iteration began.
+    pub start: f64,
+    /// Seconds since the iteration began.
+    pub end: f64,
+}
+
+/// What a span does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Kind {
+    /// Samples responses.
+    Generate,
+    /// Reads responses: log-probabilities, values, scores.
+    Score,
+    /// Calls an external reward.
+    Reward,
+    /// Updates a model.
+    Train,
+    /// Moves weights between layouts.
+    Move,
+}
+
+/// What some devices hold at most, in bytes.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Held {
+    /// The first device.
+    pub first: usize,
+    /// Devices that hold alike.
+    pub count: usize,
+    /// Weights of all models.
+    pub weights: u64,
+    /// Gradients of trained models.
+    pub gradients: u64,
+    /// Master weights and moments of trained models.
+    pub optimizer: u64,
+    /// Activations, caches and logits of the call that needs most, and what the process itself takes.
+    pub activations: u64,
+    /// That call.
+    pub largest: String,
+}
+
+impl Held {
+    /// All of it.
+    pub fn total(&self) -> u64 {
+        [self.gradients, self.optimizer, self.activations]
+            .into_iter()
+            .fold(self.weights, u64::saturating_add)
+    }
+}
+
+/// A plan that was tried and lost.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RunnerUp {
+    /// The plan in few words: `d1t8p1 everywhere`.
+    pub plan: String,
+    /// Seconds an iteration; none where it does not fit.
+    pub seconds: Option<f64>,
+    /// Why it lost: `generating takes 4.2 s longer`.
+    pub why: String,
+}
+
+impl Forecast {
+    /// Whether one that was read from a file speaks only of devices that it has, and of no more than any plan.
+    pub fn is_sound(&self) -> bool {
+        let all = self.nodes.saturating_mul(self.devices);
+        let mut ranges = self
+            .spans
+            .iter()
+            .map(|s| (s.first, s.count))
+            .chain(self.memory.iter().map(|h| (h.first, h.count)));
+        (1..=crate::layout::MAX_DEVICES).contains(&all)
+            && ranges.all(|(first, count)| count > 0 && first.saturating_add(count) <= all)
+            && self.memory.iter().all(|held| held.total() < u64::MAX)
+    }
+
+    /// What a device holds.
+    pub fn of(&self, device: usize) -> Option<&Held> {
+        let has = |held: &&Held| (held.first..held.first + held.count).contains(&device);
+        self.memory.iter().find(has)
+    }
+
+    /// What one iteration of the step does under a placement.
+    pub fn new(calls: &Calls, placement: &Placement) -> Forecast {
+        let (workload, cluster) = (&calls.costs.workload, calls.costs.cluster);
+        let graph = workload.graph;
+        let meshes = calls.meshes(placement);
+        let tasks = calls.run(&meshes, calls);
+        let seconds = simulate::length(&tasks);
+        let name = |call: usize| graph.dag.node(calls.all()[call].node).name.clone();
+        let mut spans: Vec<Span> = tasks
+            .iter()
+            .map(|task| Span {
+                name: match task.moves {
+                    Some(model) => graph.model(model).name.clone(),
+                    None => name(task.call),
+                },
+                kind: match (task.moves, calls.all()[task.call].work) {
+                    (Some(_), _) => Kind::Move,
+                    (_, Work::Generate(_)) => Kind::Generate,
+                    (_, Work::Score(..)) => Kind::Score,
+                    (_, Work::Train(..)) => Kind::Train,
+                    (_, Work::Reward(_)) => Kind::Reward,
+                },
+                first: task.devices.start,
+                count: task.devices.len(),
+                layout: match task.moves {
+                    Some(_) => String::new(),
+                    None => meshes[task.call].layout.to_string(),
+                },
+                start: task.start,
+                end: task.end,
+            })
+            .collect();
+        spans.sort_by(|a, b| {
+            (a.start, a.first)
+                .partial_cmp(&(b.start, b.first))
+                .unwrap_or(Equal)
+        });
+        let worked: f64 = tasks
+            .iter()
+            .map(|t| (t.end - t.start) * t.devices.len() as f64)
+            .sum();
+        let mut memory: Vec<Held> = vec![];
+        for share in calls.memory_of(placement) {
+            let held = Held {
+                first: share.devices.start,
+                count: share.devices.len(),
+                weights: share.memory.weights,
+                gradients: share.memory.gradients,
+                optimizer: share.memory.optimizer,
+                activations: share.memory.activations,
+                largest: share
+                    .largest
+                    .map_or(String::new(), |id| graph.dag.node(id).name.clone()),
+            };
+            match memory.last_mut() {
+                Some(last) if last.is_like(&held) => last.count += held.count,
+                _ => memory.push(held),
+            }
+        }
+        let measured = |call: &Call| {
+            call.model
+                .is_none_or(|m| calls.costs.basis(m) == Basis::Measured)
+        };
+        Forecast {
+            format_version: FORMAT_VERSION,
+            program: graph.name.clone(),
+            cluster: cluster.to_string(),
+            nodes: cluster.nodes,
+            devices: cluster.devices,
+            device_memory: cluster.device.memory,
+            seconds,
+            busy: worked / (seconds * cluster.ranks() as f64).max(f64::MIN_POSITIVE),
+            spans,
+            memory,
+            basis: match calls.all().iter().all(measured) {
+                true => Basis::Measured,
+                false => Basis::Estimated,
+            },
+            place: placement.source_on(graph, &cluster.device.name),
+        }
+    }
+
+    /// What the fullest device holds at most.
+    pub fn peak(&self) -> Option<&Held> {
+        self.memory.iter().max_by_key(|held| held.total())
+    }
+}
+
+impl Held {
+    fn is_like(&self, other: &Held) -> bool {
+        let own = |held: &Held| Held {
+            first: 0,
+            count: 0,
+            ..held.clone()
+        };
+        own(self) == own(other)
+    }
+}

@@ -1,0 +1,483 @@
+//! How much memory a device needs, before anything is loaded.
+//!
+//! Static: weights, gradients, master weights and Adam's moments of every copy on it. Dynamic: the largest call.
+//! Estimates, meant to be slightly high.
+
+use rlhf_lang::graph::{Dtype, Lora, ModelId, ModelKind};
+
+use crate::estimate::work::{Batch, Cuts, Head, Work, Workload};
+use crate::layout::Layout;
+use crate::shape::ModelShape;
+
+/// Bytes by purpose.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Memory {
+    /// Parameters of all models.
+    pub weights: u64,
+    /// Gradients of trained models.
+    pub gradients: u64,
+    /// Master weights and moments of trained models.
+    pub optimizer: u64,
+    /// The largest call's activations, caches and logits, and what the process itself takes.
+    pub activations: u64,
+}
+
+impl Memory {
+    /// Everything.
+    pub fn total(&self) -> u64 {
+        [self.gradients, self.optimizer, self.activations]
+            .into_iter()
+            .fold(self.weights, u64::saturating_add)
+    }
+}
+
+/// Logits of a head chunk, lines times vocabulary: no more are held at once, but for one line.
+pub const HEAD_LOGITS: u64 = 1 << 24;
+/// Tokens of one packed pass of training, unless one response with its prompt has more.
+pub const MICRO_TOKENS: usize = 2048;
+/// The same of scoring.
+pub const SCORING_TOKENS: u64 = 4096;
+/// Responses decoded at once; a group is never cut.
+pub const DECODING_ROWS: u64 = 256;
+
+/// Bytes of a number in f32: gradients, moments and logits are, whatever the parameters are.
+const F32: u64 = 4;
+
+/// Parameters of a model of this kind on a decoder of this shape. A scalar head is one row; biases are
+/// left out.
+pub fn parameters(kind: &ModelKind, shape: &ModelShape) -> u64 {
+    let head = match shape.tied {
+        true => 0,
+        false => shape.vocab.saturating_mul(shape.hidden),
+    };
+    match kind {
+        ModelKind::Scalar { .. } => {
+            (shape.parameters().saturating_sub(head)).saturating_add(shape.hidden)
+        }
+        ModelKind::Causal { .. } | ModelKind::Frozen(_) => shape.parameters(),
+    }
+}
+
+/// What a device holds of a model from beginning to end, in a layout.
+///
+/// `trained` says whether this copy is the one that training or `next` changes.
+pub(crate) fn held(workload: &Workload, id: ModelId, layout: &Layout, role: Role) -> Memory {
+    let graph = workload.graph;
+    let shape = &workload.shapes[id.0 as usize];
+    let declared = graph.model(id);
+    let dtype = workload.dtype(id);
+    let layout = &crate::copies::held(graph, id, *layout);
+    let count = share(parameters(graph.head(id), shape), shape, layout);
+    let trained = match (role, &declared.optim, &declared.lora) {
+        (Role::Follows, ..) => Trained::Followed,
+        (Role::Trained, Some(_), Some(lora)) => Trained::Adapters(adapters(shape, lora)),
+        (Role::Trained, Some(_), None) => Trained::Whole,
+        _ => Trained::Not,
+    };
+    if let ModelKind::Frozen(of) = declared.kind
+        && role == Role::Read
+        && graph.model(of).lora.is_some()
+        && dtype == workload.dtype(of)
+    {
+        // The base of an adapted model serves its frozen copy.
+        return Memory::default();
+    }
+    let all = resident(count, dtype, trained);
+    // Replicas share the layers, and the optimizer's part of the tables; the tables themselves each has whole.
+    let ends = resident(
+        tables(shape).div_ceil(layout.tp as u64).min(count),
+        dtype,
+        trained,
+    );
+    let shared = |bytes: u64, whole: u64, from: u8| match layout.zero >= from {
+        true => whole + (bytes - whole).div_ceil(layout.dp as u64),
+        false => bytes,
+    };
+    Memory {
+        weights: shared(all.weights, ends.weights, 3),
+        gradients: shared(all.gradients, ends.gradients, 2),
+        optimizer: shared(all.optimizer, 0, 1),
+        activations: 0,
+    }
+}
+
+/// What happens to a copy of a model's weights.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// Calls read it.
+    Read,
+    /// An optimizer changes it.
+    Trained,
+    /// It moves towards another model.
+    Follows,
+}
+
+/// The numbers that the fullest device has of so many: those of its stage, divided among tensor-parallel ranks. The
+/// first and the last stage have a table beside their layers.
+fn share(parameters: u64, shape: &ModelShape, layout: &Layout) -> u64 {
+    let (tp, pp) = (layout.tp as u64, layout.pp as u64);
+    if pp == 1 {
+        return parameters.div_ceil(tp);
+    }
+    let table = shape.vocab.saturating_mul(shape.hidden);
+    let layers = parameters.saturating_sub(tables(shape));
+    let stage = layers / shape.layers.max(1) * shape.layers.div_ceil(pp);
+    stage.saturating_add(table).div_ceil(tp)
+}
+
+/// Numbers of the embedding and of a head of its own.
+fn tables(shape: &ModelShape) -> u64 {
+    let table = shape.vocab.saturating_mul(shape.hidden);
+    table.saturating_mul(if shape.tied { 1 } else { 2 })
+}
+
+/// What a call of a model needs beside the weights, in a layout. A number that it keeps has `width` bytes.
+pub(crate) fn needed(
+    workload: &Workload,
+    model: ModelId,
+    work: Work,
+    layout: &Layout,
+    width: u64,
+) -> u64 {
+    let (shape, cuts) = (&workload.shapes[model.0 as usize], &workload.cuts);
+    let micro = |batch: &Batch, budget: f64| {
+        let least = match shape.experts {
+            0 => batch.prompt + batch.response,
+            // The balance of experts counts a prompt once, so its responses stay together.
+            _ => batch.part(batch.prompts).tokens(),
+        };
+        // Fewer rows than a micro-batch may have are one.
+        let each = layout
+            .micro
+            .map(|m| batch.part((batch.prompts / m as f64).max(1.0)));
+        each.map_or(batch.tokens().min(budget.max(least)), |b| b.tokens()) as u64
+    };
+    let weight = match workload.dtype(model) {
+        Dtype::F32 => F32,
+        Dtype::Bf16 => 2,
+    };
+    match work {
+        Work::Reward(_) => 0,
+        Work::Generate(batch) => {
+            let caches = decoding(shape, &batch.own(layout.dp), cuts, layout, width);
+            match layout.zero {
+                // Replicas that share the weights bring them together for as long as they decode.
+                3 => caches + weight * share(shape.parameters(), shape, layout),
+                _ => caches,
+            }
+        }
+        Work::Score(batch, head) => {
+            let tokens = micro(&batch.own(layout.dp), cuts.scoring);
+            pass(shape, tokens, head, Pass::Scoring, layout, width)
+        }
+        Work::Train(batch, head, _) => {
+            let tokens = micro(&batch.own(layout.dp), cuts.training);
+            pass(shape, tokens, head, Pass::Training, layout, width)
+        }
+    }
+}
+
+/// Numbers in the adapters of a model: rank · (in + out) for each adapted layer. A target by a name of
+/// another family's counts as every layer.
+fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
+    let (queries, keys) = (
+        shape.heads.saturating_mul(shape.head_dim),
+        shape.kv_heads.saturating_mul(shape.head_dim),
+    );
+    let (hidden, wide) = (shape.hidden, shape.intermediate);
+    let layers = [
+        ("q_proj", hidden, queries),
+        ("k_proj", hidden, keys),
+        ("v_proj", hidden, keys),
+        ("o_proj", queries, hidden),
+        ("gate_proj", hidden, wide),
+        ("up_proj", hidden, wide),
+        ("down_proj", wide, hidden),
+    ];
+    let known = |target: &String| layers.iter().any(|(name, ..)| target.ends_with(name));
+    let all = lora.targets.is_empty() || !lora.targets.iter().all(known);
+    let rows = layers
+        .iter()
+        .filter(|(name, ..)| all || lora.targets.iter().any(|t| t.ends_with(name)))
+        .fold(0u64, |sum, (_, input, output)| {
+            sum.saturating_add(*input).saturating_add(*output)
+        });
+    product(&[rows, lora.rank as u64, shape.layers])
+}
+
+/// What changes of a model.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Trained {
+    Not,
+    /// All weights, by `next` rather than by an optimizer.
+    Followed,
+    Whole,
+    /// So many numbers of adapters.
+    Adapters(u64),
+}
+
+/// What a pass keeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pass {
+    /// One layer's activations at a time.
+    Scoring,
+    /// Every layer's, for the way back.
+    Training,
+}
+
+/// Weights of `parameters` numbers, and what training them needs.
+fn resident(parameters: u64, dtype: Dtype, trained: Trained) -> Memory {
+    let (weight, master) = match dtype {
+        Dtype::F32 => (F32, 0),
+        // The optimizer works on a copy in f32, and so does an average.
+        Dtype::Bf16 => (2, F32),
+    };
+    let moments = 2 * F32;
+    let weights = parameters.saturating_mul(weight);
+    let gradient = parameters.saturating_mul(F32);
+    let (weights, gradients, optimizer) = match trained {
+        Trained::Not => (weights, 0, 0),
+        Trained::Followed => (weights, 0, parameters.saturating_mul(master)),
+        Trained::Whole => (
+            weights,
+            gradient,
+            parameters.saturating_mul(moments + master),
+        ),
+        // Base and merged weights; the adapters with their gradient, in f32.
+        Trained::Adapters(numbers) => (
+            weights.saturating_mul(2),
+            gradient.saturating_add(numbers.saturating_mul(F32)),
+            numbers.saturating_mul(moments + F32),
+        ),
+    };
+    Memory {
+        weights,
+        gradients,
+        optimizer,
+        activations: 0,
+    }
+}
+
+/// Cached keys and values, and one token's logits, of the responses decoded at once.
+fn decoding(shape: &ModelShape, batch: &Batch, cuts: &Cuts, layout: &Layout, width: u64) -> u64 {
+    let together = batch.together(layout, cuts);
+    let logits = shape.vocab.div_ceil(layout.tp as u64);
+    let tokens = together.tokens() as u64;
+    product(&[tokens, cached(shape, layout, width)]).saturating_add(product(&[
+        together.responses() as u64,
+        logits,
+        2,
+        F32,
+    ]))
+}
+
+/// Bytes of one token's keys and values in all layers of a device.
+pub(crate) fn cached(shape: &ModelShape, layout: &Layout, width: u64) -> u64 {
+    let heads = shape.kv_heads.div_ceil(layout.tp as u64);
+    let layers = shape.layers.div_ceil(layout.pp as u64);
+    product(&[2, layers, heads, shape.head_dim, width])
+}
+
+/// Activations of one packed pass over `tokens`.
+fn pass(
+    shape: &ModelShape,
+    tokens: u64,
+    head: Head,
+    kind: Pass,
+    layout: &Layout,
+    width: u64,
+) -> u64 {
+    let copies = match kind {
+        Pass::Scoring => 3,
+        Pass::Training => 5,
+    };
+    let vocab = shape.vocab.div_ceil(layout.tp as u64);
+    let lines = (HEAD_LOGITS / vocab.max(1)).max(1).min(tokens);
+    let logits = match head {
+        Head::Vocabulary => product(&[lines, vocab, F32, copies]),
+        Head::Scalar => 0,
+    };
+    product(&[body(shape, tokens, kind, layout), width]).saturating_add(logits)
+}
+
+/// Numbers that its layers keep.
+fn body(shape: &ModelShape, tokens: u64, kind: Pass, layout: &Layout) -> u64 {
+    let (tp, pp) = (layout.tp as u64, layout.pp as u64);
+    // Kept for the way back in a layer: what its two norms read, queries, keys and values, attention's output, gate and
+    // up. The rest is computed again.
+    let stream = product(&[2, shape.hidden]);
+    let inner = [
+        product(&[2, shape.heads, shape.head_dim]),
+        product(&[2, shape.kv_heads, shape.head_dim]),
+        product(&[2, shape.intermediate]),
+    ]
+    .into_iter()
+    .fold(0, u64::saturating_add)
+    .div_ceil(tp);
+    let layer = match layout.sp {
+        true => stream.div_ceil(tp),
+        false => stream,
+    }
+    .saturating_add(inner);
+    // The first stage keeps as many micro-batches as there are stages, of its own layers each.
+    let kept = product(&[shape.layers.div_ceil(pp), pp]);
+    let numbers = match (kind, layout.recompute) {
+        // One layer's, what is computed of them and what the next one reads.
+        (Pass::Scoring, _) => layer.saturating_mul(4),
+        (Pass::Training, false) => layer.saturating_mul(kept),
+        // The input of every layer, and all of one.
+        (Pass::Training, true) => layer.saturating_add(product(&[kept, shape.hidden])),
+    };
+    product(&[tokens, numbers])
+}
+
+fn product(factors: &[u64]) -> u64 {
+    factors.iter().copied().fold(1, u64::saturating_mul)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rlhf_lang::graph::Per;
+
+    const SMALL: ModelShape = ModelShape {
+        layers: 3,
+        hidden: 8,
+        heads: 2,
+        kv_heads: 1,
+        head_dim: 4,
+        intermediate: 16,
+        experts: 0,
+        mlps: 3 * 3 * 8 * 16,
+        vectors: 2 * 8,
+        last_norm: 8,
+        places: 0,
+        vocab: 100,
+        positions: 64,
+        tied: true,
+    };
+
+    #[test]
+    fn gradients_and_moments_are_f32_whatever_the_parameters_are() {
+        let f32 = resident(10, Dtype::F32, Trained::Whole);
+        assert_eq!((f32.weights, f32.gradients, f32.optimizer), (40, 40, 80));
+        let bf16 = resident(10, Dtype::Bf16, Trained::Whole);
+        assert_eq!(
+            (bf16.weights, bf16.gradients, bf16.optimizer),
+            (20, 40, 120)
+        );
+        let frozen = resident(10, Dtype::Bf16, Trained::Not);
+        assert_eq!(frozen.total(), 20);
+        let followed = resident(10, Dtype::Bf16, Trained::Followed);
+        assert_eq!((followed.weights, followed.optimizer), (20, 40));
+        assert_eq!(resident(10, Dtype::F32, Trained::Followed).total(), 40);
+    }
+
+    #[test]
+    fn an_adapted_model_has_moments_of_its_adapters_alone() {
+        let lora = |targets: &[&str]| Lora {
+            rank: 2,
+            alpha: 4.0,
+            targets: targets.iter().map(|t| t.to_string()).collect(),
+        };
+        // Widths 8 → 8, 8 → 4 twice, 8 → 8, 8 → 16 twice, 16 → 8, in each of three layers.
+        let all = 3 * 2 * (16 + 12 + 12 + 16 + 24 + 24 + 24);
+        assert_eq!(adapters(&SMALL, &lora(&[])), all);
+        let some = 3 * 2 * (16 + 12);
+        assert_eq!(
+            adapters(&SMALL, &lora(&["q_proj", "self_attn.v_proj"])),
+            some
+        );
+        assert_eq!(adapters(&SMALL, &lora(&["c_attn"])), all);
+        let held = resident(1000, Dtype::Bf16, Trained::Adapters(10));
+        assert_eq!(
+            (held.weights, held.gradients, held.optimizer),
+            (4000, 4040, 120)
+        );
+    }
+
+    #[test]
+    fn a_scalar_head_is_one_row() {
+        let kind = ModelKind::Scalar {
+            checkpoint: String::new(),
+            per: Per::Token,
+            span: Default::default(),
+        };
+        let untied = ModelShape {
+            tied: false,
+            ..SMALL
+        };
+        let body = SMALL.parameters() - 100 * 8;
+        assert_eq!(parameters(&kind, &SMALL), body + 100 * 8 + 8);
+        assert_eq!(parameters(&kind, &untied), body + 100 * 8 + 8);
+    }
+
+    fn batch(prompts: f64, group: f64) -> Batch {
+        Batch {
+            prompts,
+            group,
+            prompt: 10.0,
+            response: 5.0,
+        }
+    }
+
+    #[test]
+    fn whole_groups_are_decoded_up_to_the_limit() {
+        // Keys and values of three layers with one head of four, and two lines of logits a response.
+        let bytes = |prompts: u64, responses: u64| {
+            (10 * prompts + 5 * responses) * 2 * 3 * 4 * 4 + responses * 100 * 2 * 4
+        };
+        let of = |prompts, group| {
+            decoding(
+                &SMALL,
+                &batch(prompts, group),
+                &Cuts::OWN,
+                &Layout::default(),
+                4,
+            )
+        };
+        assert_eq!(of(8.0, 8.0), bytes(8, 64));
+        assert_eq!(of(1000.0, 1.0), bytes(256, 256));
+        assert_eq!(of(1000.0, 100.0), bytes(2, 200));
+        assert_eq!(of(2.0, 300.0), bytes(1, 300));
+    }
+
+    #[test]
+    fn what_no_machine_has_saturates() {
+        let huge = ModelShape {
+            vocab: u64::MAX,
+            layers: u64::MAX,
+            ..SMALL
+        };
+        assert_eq!(huge.parameters(), u64::MAX);
+        assert_eq!(
+            pass(
+                &huge,
+                2048,
+                Head::Vocabulary,
+                Pass::Training,
+                &Layout::default(),
+                4
+            ),
+            u64::MAX
+        );
+        let memory = resident(huge.parameters(), Dtype::F32, Trained::Whole);
+        assert_eq!(memory.total(), u64::MAX);
+    }
+
+    #[test]
+    fn a_pass_holds_its_layers_and_one_chunk_of_logits() {
+        let of = |shape, kind| pass(shape, 10, Head::Vocabulary, kind, &Layout::default(), 4);
+        let layer = 2 * 8 + 2 * 8 + 2 * 4 + 2 * 16;
+        let scoring = 10 * layer * 4 * 4 + 10 * 100 * 4 * 3;
+        assert_eq!(of(&SMALL, Pass::Scoring), scoring);
+        let training = 10 * layer * 3 * 4 + 10 * 100 * 4 * 5;
+        assert_eq!(of(&SMALL, Pass::Training), training);
+        let wide = ModelShape {
+            vocab: HEAD_LOGITS,
+            ..SMALL
+        };
+        let logits = of(&wide, Pass::Scoring) - 10 * layer * 4 * 4;
+        assert_eq!(logits, HEAD_LOGITS * 4 * 3, "one line at a time");
+    }
+}

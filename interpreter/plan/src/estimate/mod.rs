@@ -1,0 +1,15 @@
+//! How long a plan takes, how much memory it needs, and the search for the best one. Nothing here decides what a rank
+//! executes.
+
+pub mod advice;
+pub mod cluster;
+pub mod cost;
+pub mod forecast;
+pub mod machine;
+pub mod memory;
+mod overlap;
+pub mod profile;
+mod reallocation_cost;
+pub mod search;
+pub mod simulate;
+pub mod work;

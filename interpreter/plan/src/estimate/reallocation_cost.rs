@@ -1,0 +1,126 @@
+//! How long weights take from one layout to another.
+//!
+//! Every rank of the target wants its stage's layers and its slice of them. What it has already stays; what another
+//! rank of its machine has comes from there; the rest comes from other machines, each number once a machine.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use crate::estimate::cluster::Cluster;
+use crate::layout::{Mesh, Seat};
+
+/// Seconds until every rank of `to` has its part of weights of so many bytes that lie like `from`.
+pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
+    if from.lies_like(to) {
+        return 0.0;
+    }
+    let machine = |rank: usize| rank / cluster.devices;
+    // Replicas hold alike, so a seat stands for all of them.
+    let mut sources: BTreeMap<usize, Vec<Seat>> = BTreeMap::new();
+    for rank in from.ranks() {
+        if let Some(seat) = from.seat(rank) {
+            let seats = sources.entry(machine(rank)).or_default();
+            let alike = |s: &Seat| (s.pp, s.tp) == (seat.pp, seat.tp);
+            if !seats.iter().any(alike) {
+                seats.push(seat);
+            }
+        }
+    }
+    let mut near: f64 = 0.0;
+    let mut entering: BTreeMap<usize, Vec<(Seat, f64)>> = BTreeMap::new();
+    for rank in to.ranks() {
+        let Some(seat) = to.seat(rank) else {
+            continue;
+        };
+        let wanted = area(to, seat);
+        let own = from.seat(rank).map_or(0.0, |s| both(from, s, to, seat));
+        let here = sources.get(&machine(rank));
+        let here: f64 = here
+            .into_iter()
+            .flatten()
+            .map(|s| both(from, *s, to, seat))
+            .sum();
+        near = near.max(wanted - own);
+        let entered = entering.entry(machine(rank)).or_default();
+        let alike = |(s, _): &(Seat, f64)| (s.pp, s.tp) == (seat.pp, seat.tp);
+        if !entered.iter().any(alike) {
+            entered.push((seat, wanted - here));
+        }
+    }
+    let entered = |parts: &Vec<(Seat, f64)>| parts.iter().map(|(_, part)| part).sum::<f64>();
+    let most = entering.values().map(entered).fold(0.0, f64::max);
+    let all: f64 = entering.values().map(entered).sum();
+    let device = &cluster.device;
+    let sending = (from.layout.ranks().min(sources.len() * cluster.devices)) as f64;
+    let taking = to.layout.ranks().min(cluster.devices) as f64;
+    let far = (most / taking).max(all / sending) * bytes / device.between.bandwidth;
+    let near = near * bytes / device.inside.bandwidth;
+    let latency = match all > 0.0 {
+        true => device.between.latency,
+        false => device.inside.latency,
+    };
+    latency + near + far
+}
+
+/// The part of a model that a seat holds, 0 to 1.
+fn area(mesh: &Mesh, seat: Seat) -> f64 {
+    both(mesh, seat, mesh, seat)
+}
+
+/// The part of a model that two seats have in common.
+fn both(a: &Mesh, own: Seat, b: &Mesh, other: Seat) -> f64 {
+    let layers = overlap(
+        &interval(own.pp, a.layout.pp),
+        &interval(other.pp, b.layout.pp),
+    );
+    let slices = overlap(
+        &interval(own.tp, a.layout.tp),
+        &interval(other.tp, b.layout.tp),
+    );
+    layers * slices
+}
+
+fn interval(index: usize, parts: usize) -> Range<f64> {
+    index as f64 / parts as f64..(index + 1) as f64 / parts as f64
+}
+
+fn overlap(a: &Range<f64>, b: &Range<f64>) -> f64 {
+    (a.end.min(b.end) - a.start.max(b.start)).max(0.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn cluster() -> Cluster {
+        let mut cluster = Cluster::read("2x2:h100-80g").expect("a cluster");
+        cluster.device.inside.bandwidth = 10.0;
+        cluster.device.between.bandwidth = 1.0;
+        cluster.device.inside.latency = 0.0;
+        cluster.device.between.latency = 0.0;
+        cluster
+    }
+
+    fn mesh(first: usize, layout: &str) -> Mesh {
+        let layout = layout.parse().expect("a layout");
+        Mesh { first, layout }
+    }
+
+    #[test]
+    fn what_is_there_does_not_move() {
+        let seconds = |a, b| seconds(&a, &b, 20.0, &cluster());
+        assert_eq!(seconds(mesh(0, "t2"), mesh(0, "t2")), 0.0);
+        // Each replica has half and takes the other one from its neighbour.
+        assert_eq!(seconds(mesh(0, "t2"), mesh(0, "d2")), 1.0);
+        // What is needed of a replica is all here.
+        assert_eq!(seconds(mesh(0, "d2"), mesh(0, "t2")), 0.0);
+    }
+
+    #[test]
+    fn a_number_enters_a_machine_once() {
+        let seconds = |a, b| seconds(&a, &b, 20.0, &cluster());
+        // Both replicas of the other machine want all: one brings half of it, and they exchange.
+        let both = seconds(mesh(0, "d2"), mesh(2, "d2"));
+        assert!((both - (2.0 + 10.0)).abs() < 1e-9, "{both}");
+    }
+}

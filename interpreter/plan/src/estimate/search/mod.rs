@@ -1,0 +1,224 @@
+//! The fastest plan that fits.
+//!
+//! On few devices every plan is tried or ruled out by a bound; on more a plan is improved call by call, from several
+//! beginnings. Deterministic: effort is counted in plans, not in seconds.
+
+mod climb;
+mod exact;
+mod price;
+mod space;
+
+use crate::estimate::forecast::{Forecast, RunnerUp};
+use crate::estimate::simulate::Calls;
+use crate::layout::{Layout, Mesh};
+use crate::placement::{Placement, settings};
+use price::{Price, Prices};
+use rlhf_lang::display::number::duration;
+pub(crate) use space::Savings;
+
+/// How much a search may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Budget {
+    /// Plans that are simulated at most.
+    pub plans: usize,
+    /// Where the search begins anew depends on it.
+    pub seed: u64,
+}
+
+impl Default for Budget {
+    /// Seconds on one core.
+    fn default() -> Self {
+        Budget {
+            plans: 300_000,
+            seed: 0,
+        }
+    }
+}
+
+/// What a search found.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Found {
+    /// The best plan.
+    pub placement: Placement,
+    /// What it does.
+    pub best: Forecast,
+    /// What else one would have thought of.
+    pub runners_up: Vec<RunnerUp>,
+    /// The part of an iteration, 0 to 1, that no plan of the same space could save; 0 for a proven best one.
+    pub left: f64,
+}
+
+/// Finds a plan that is at least as fast as all of `known` that fit. Where none fits, the error is what the plan that
+/// lacks the least memory would do.
+pub fn search(calls: &Calls, known: &[Placement], budget: &Budget) -> Result<Found, Box<Forecast>> {
+    let prices = Prices::new(calls);
+    let symmetric = symmetric(&prices);
+    let known: Vec<Vec<Mesh>> = known.iter().map(|p| calls.meshes(p)).collect();
+    let mut begins: Vec<Vec<Mesh>> = known.clone();
+    begins.extend(symmetric.iter().map(|(_, meshes)| meshes.clone()));
+    let mut best = climb::climb(&prices, &begins, budget);
+    let mut left = 1.0 - prices.least() / best.seconds;
+    if calls.costs.cluster.ranks() <= exact::FEW {
+        let proven = exact::exact(&prices, best, budget.plans / 10);
+        left = 1.0 - proven.bound / proven.best.seconds;
+        best = proven.best;
+    }
+    let placement = placement(calls, &best.meshes);
+    let forecast = Forecast::new(calls, &placement);
+    if !best.fits() {
+        return Err(Box::new(forecast));
+    }
+    let runners_up = runners_up(&prices, &symmetric, &known, &forecast);
+    Ok(Found {
+        placement,
+        best: forecast,
+        runners_up,
+        left: left.max(0.0),
+    })
+}
+
+/// One layout for all calls on all devices, wherever every call can have it.
+fn symmetric(prices: &Prices) -> Vec<(Layout, Vec<Mesh>)> {
+    let ranks = prices.calls.costs.cluster.ranks();
+    let cut = |mesh: &Mesh| {
+        let Layout { dp, tp, pp, .. } = mesh.layout;
+        (dp, tp, pp)
+    };
+    let of_models: Vec<&Vec<Mesh>> = prices
+        .options
+        .iter()
+        .zip(prices.calls.all())
+        .filter(|(_, call)| call.model.is_some())
+        .map(|(options, _)| options)
+        .collect();
+    let first = of_models
+        .first()
+        .into_iter()
+        .flat_map(|options| options.iter());
+    let everywhere = first.filter(|mesh| mesh.layout.ranks() == ranks);
+    let mut found = vec![];
+    for wanted in everywhere {
+        let own = |options: &Vec<Mesh>| {
+            let mut alike = options.iter();
+            alike
+                .find(|m| m.first == 0 && cut(m) == cut(wanted))
+                .copied()
+        };
+        let all = prices.options.iter().zip(prices.calls.all());
+        let meshes: Option<Vec<Mesh>> = all
+            .map(|(options, call)| match call.model {
+                Some(_) => own(options),
+                None => options.first().copied(),
+            })
+            .collect();
+        let Layout { dp, tp, pp, .. } = wanted.layout;
+        let layout = Layout {
+            dp,
+            tp,
+            pp,
+            ..Layout::default()
+        };
+        found.extend(meshes.map(|meshes| (layout, meshes)));
+    }
+    found
+}
+
+fn placement(calls: &Calls, meshes: &[Mesh]) -> Placement {
+    let cluster = calls.costs.cluster;
+    let placed = calls.all().iter().map(|call| call.node);
+    let placed = placed.zip(meshes.iter().copied()).chain(calls.alone());
+    let placement = Placement {
+        ranks: cluster.ranks(),
+        machine: cluster.devices,
+        calls: placed.map(|(node, mesh)| (node.0, mesh)).collect(),
+    };
+    placement.complete(calls.costs.workload.graph)
+}
+
+/// What a plan sets beyond another one, so that it fits or is faster.
+fn added(before: &[Mesh], after: &[Mesh]) -> String {
+    let all = |meshes: &[Mesh]| -> Vec<String> {
+        let layouts = meshes.iter().map(|mesh| settings(&mesh.layout));
+        layouts.flatten().collect()
+    };
+    let (known, mut more) = (all(before), vec![]);
+    for setting in all(after) {
+        if !known.contains(&setting) && !more.contains(&setting) {
+            more.push(setting);
+        }
+    }
+    match more.is_empty() {
+        true => String::new(),
+        false => format!(", with {}", more.join(", ")),
+    }
+}
+
+/// Plans whose times differ by a smaller part are as fast as each other.
+const ALIKE: f64 = 1e-3;
+
+/// The plans that people try first, and why they lost.
+fn runners_up(
+    prices: &Prices,
+    symmetric: &[(Layout, Vec<Mesh>)],
+    known: &[Vec<Mesh>],
+    best: &Forecast,
+) -> Vec<RunnerUp> {
+    let calls = prices.calls;
+    let mut tried: Vec<(String, Price)> = symmetric
+        .iter()
+        .map(|(layout, meshes)| {
+            let price = prices.of(meshes);
+            let cut = meshes.iter().map(|mesh| Mesh {
+                layout: *layout,
+                ..*mesh
+            });
+            let more = added(&cut.collect::<Vec<_>>(), &price.meshes);
+            (format!("{layout} for every call{more}"), price)
+        })
+        .collect();
+    tried.sort_by(|a, b| a.1.seconds.total_cmp(&b.1.seconds));
+    tried.truncate(3);
+    let given = known.iter().map(|meshes| {
+        let price = prices.of(meshes);
+        let more = added(meshes, &price.meshes);
+        (format!("the plan it began with{more}"), price)
+    });
+    tried.extend(given);
+    tried
+        .into_iter()
+        .filter(|(_, price)| price.seconds > best.seconds * (1.0 + ALIKE))
+        .map(|(plan, price)| match price.fits() {
+            false => RunnerUp {
+                plan,
+                seconds: None,
+                why: "it does not fit into memory".into(),
+            },
+            true => {
+                let own = Forecast::new(calls, &placement(calls, &price.meshes));
+                RunnerUp {
+                    plan,
+                    seconds: Some(own.seconds),
+                    why: slower(&own, best),
+                }
+            }
+        })
+        .collect()
+}
+
+/// What a plan loses against a better one.
+fn slower(own: &Forecast, best: &Forecast) -> String {
+    let takes = |forecast: &Forecast, name: &str| {
+        let spans = forecast.spans.iter().filter(|s| s.name == name);
+        spans.map(|s| s.end - s.start).sum::<f64>()
+    };
+    let names = own.spans.iter().map(|s| s.name.as_str());
+    let more = names.map(|name| (takes(own, name) - takes(best, name), name));
+    let most = more.max_by(|a, b| a.0.total_cmp(&b.0));
+    let lost = own.seconds - best.seconds;
+    match most {
+        Some((more, name)) if more > 0.3 * lost => {
+            format!("`{name}` takes {} longer", duration(more))
+        }
+        _ => "calls that could run together wait for each other".into(),
+    }
+}

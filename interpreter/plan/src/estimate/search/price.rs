@@ -1,0 +1,211 @@
+//! What plans take, remembered by their parts.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+
+use foldhash::fast::FixedState;
+use rlhf_lang::graph::{ModelId, NodeKind};
+
+use super::space::{self, Savings};
+use crate::estimate::simulate::{self, Calls, Times};
+use crate::layout::Mesh;
+
+/// The prices of all plans.
+pub struct Prices<'c> {
+    pub calls: &'c Calls<'c>,
+    /// What each call could be given.
+    pub options: Vec<Vec<Mesh>>,
+    seconds: RefCell<HashMap<(usize, Mesh), f64, FixedState>>,
+    moving: RefCell<HashMap<(ModelId, Mesh, Mesh), f64, FixedState>>,
+}
+
+/// A plan with its price.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Price {
+    /// Seconds an iteration; for a plan that does not fit the more, the less it fits.
+    pub seconds: f64,
+    /// With what it does to save memory.
+    pub meshes: Vec<Mesh>,
+}
+
+/// Seconds that no plan takes.
+const NEVER: f64 = 1e12;
+
+impl Price {
+    /// Whether the devices have enough memory.
+    pub fn fits(&self) -> bool {
+        self.seconds < NEVER
+    }
+}
+
+impl<'c> Prices<'c> {
+    pub fn new(calls: &'c Calls<'c>) -> Prices<'c> {
+        let options = calls.all().iter().map(|c| space::options(calls, c));
+        Prices {
+            options: options.collect(),
+            calls,
+            seconds: RefCell::default(),
+            moving: RefCell::default(),
+        }
+    }
+
+    /// Seconds of an iteration with these meshes as they are.
+    pub fn seconds(&self, meshes: &[Mesh]) -> f64 {
+        simulate::length(&self.calls.run(meshes, self))
+    }
+
+    /// A plan with as few savings as it needs to fit.
+    pub fn of(&self, meshes: &[Mesh]) -> Price {
+        // Everything costs less than this.
+        let price = self.under(meshes, f64::INFINITY);
+        price.unwrap_or_else(|| Price {
+            seconds: f64::INFINITY,
+            meshes: meshes.to_vec(),
+        })
+    }
+
+    /// The same, if it costs less than so much.
+    pub fn under(&self, meshes: &[Mesh], limit: f64) -> Option<Price> {
+        // Nothing that saves memory takes less time, and memory is dearer to find out than time.
+        let bare = self.saved(meshes, Savings::default());
+        let seconds = self.seconds(&bare);
+        if seconds >= limit {
+            return None;
+        }
+        if self.over(&bare).0 == 0 {
+            let meshes = bare;
+            return Some(Price { seconds, meshes });
+        }
+        let least = self.saved(meshes, Savings::MOST);
+        let over = self.over(&least).0;
+        if over > 0 {
+            let seconds = NEVER + over as f64;
+            let meshes = least;
+            return (seconds < limit).then_some(Price { seconds, meshes });
+        }
+        self.cheapest(meshes, limit)
+    }
+
+    /// The savings with which a plan fits in the least time, if that is less than so much.
+    fn cheapest(&self, meshes: &[Mesh], limit: f64) -> Option<Price> {
+        let mut ways: Vec<(f64, Savings, Vec<Mesh>)> = vec![];
+        for savings in Savings::all() {
+            let meshes = self.saved(meshes, savings);
+            // Not every plan has replicas, or a frozen model.
+            if !ways.iter().any(|(_, _, known)| *known == meshes) {
+                ways.push((self.seconds(&meshes), savings, meshes));
+            }
+        }
+        ways.sort_by(|a, b| a.0.total_cmp(&b.0));
+        let mut best: Option<Price> = None;
+        for (least, mut savings, _) in ways {
+            for decoding in 0..=Savings::DECODING {
+                savings.decoding = decoding;
+                let limit = best.as_ref().map_or(limit, |best| best.seconds);
+                if least >= limit {
+                    return best;
+                }
+                let meshes = self.saved(meshes, savings);
+                let seconds = self.seconds(&meshes);
+                if seconds >= limit {
+                    break;
+                }
+                let (over, samples) = self.over(&meshes);
+                if over == 0 {
+                    best = Some(Price { seconds, meshes });
+                }
+                if over == 0 || !samples {
+                    break;
+                }
+            }
+        }
+        best
+    }
+
+    fn saved(&self, meshes: &[Mesh], savings: Savings) -> Vec<Mesh> {
+        let all = self.calls.all();
+        let frozen = |model| !all.iter().any(|c| c.model == model && c.trains());
+        let cuts = &self.calls.costs.workload.cuts;
+        let calls = all.iter().zip(meshes);
+        calls
+            .map(|(call, mesh)| savings.of(call, frozen(call.model), *mesh, cuts))
+            .collect()
+    }
+
+    /// Bytes that the fullest device lacks, and whether sampling is what needs most there.
+    fn over(&self, meshes: &[Mesh]) -> (u64, bool) {
+        let memory = self.calls.costs.cluster.device.memory;
+        let shares = self.calls.memory(meshes);
+        let fullest = shares.iter().max_by_key(|s| s.memory.total());
+        let Some(full) = fullest else {
+            return (0, false);
+        };
+        let dag = &self.calls.costs.workload.graph.dag;
+        let kind = full.largest.map(|id| &dag.node(id).kind);
+        (
+            full.memory.total().saturating_sub(memory),
+            matches!(kind, Some(NodeKind::Generate { .. })),
+        )
+    }
+
+    /// Seconds that an iteration takes at least: no device does nothing, and each call is as cheap as it can be.
+    pub fn least(&self) -> f64 {
+        let ranks = self.calls.costs.cluster.ranks() as f64;
+        let areas = (0..self.options.len()).map(|call| self.least_area(call));
+        let path = self.paths().into_iter().fold(0.0, f64::max);
+        // An iteration that overlaps the next goes on for two periods at most.
+        let path = path / if self.calls.can_overlap() { 2.0 } else { 1.0 };
+        (areas.sum::<f64>() / ranks).max(path)
+    }
+
+    /// Seconds times devices that a call takes at least.
+    pub fn least_area(&self, call: usize) -> f64 {
+        self.least_of(call, |mesh, seconds| seconds * mesh.layout.ranks() as f64)
+    }
+
+    /// Seconds that a call takes at least.
+    pub fn least_seconds(&self, call: usize) -> f64 {
+        self.least_of(call, |_, seconds| seconds)
+    }
+
+    fn least_of(&self, call: usize, value: impl Fn(&Mesh, f64) -> f64) -> f64 {
+        let all = self.options[call].iter();
+        let all = all.map(|mesh| value(mesh, self.call(call, mesh)));
+        let least = all.fold(f64::INFINITY, f64::min);
+        if least.is_finite() { least } else { 0.0 }
+    }
+
+    /// For each call the least seconds from its start to the end of everything that waits for it.
+    pub fn paths(&self) -> Vec<f64> {
+        let calls = self.calls.all();
+        let mut paths: Vec<f64> = vec![0.0; calls.len()];
+        for i in (0..calls.len()).rev() {
+            paths[i] += self.least_seconds(i);
+            for need in &calls[i].needs {
+                paths[*need] = paths[*need].max(paths[i]);
+            }
+        }
+        paths
+    }
+}
+
+impl Times for Prices<'_> {
+    fn call(&self, call: usize, mesh: &Mesh) -> f64 {
+        if let Some(known) = self.seconds.borrow().get(&(call, *mesh)) {
+            return *known;
+        }
+        let seconds = self.calls.call(call, mesh);
+        self.seconds.borrow_mut().insert((call, *mesh), seconds);
+        seconds
+    }
+
+    fn moving(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
+        let key = (model, *from, *to);
+        if let Some(known) = self.moving.borrow().get(&key) {
+            return *known;
+        }
+        let seconds = self.calls.moving(model, from, to);
+        self.moving.borrow_mut().insert(key, seconds);
+        seconds
+    }
+}

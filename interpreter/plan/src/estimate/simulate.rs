@@ -1,0 +1,323 @@
+//! One iteration of a plan, as time passes on the devices.
+//!
+//! Every rank runs its calls in the program's one order, so a call starts when its devices have ended what comes
+//! before it and what it reads is there. An iteration ends when all ranks have; where some sample with late weights,
+//! it overlaps the next, and its time is the one from each to the next.
+
+mod holding;
+
+use std::ops::Range;
+
+use rlhf_lang::graph::{Dtype, ModelId, NodeId, NodeKind, Scope};
+
+use crate::copies::samples_late;
+use crate::estimate::cost::Costs;
+use crate::estimate::memory::{self, Memory, Role};
+use crate::estimate::overlap;
+pub use crate::estimate::overlap::Task;
+use crate::estimate::reallocation_cost;
+use crate::estimate::work::Work;
+use crate::layout::{Mesh, Offload};
+use crate::needs::Needs;
+use crate::placement::Placement;
+pub use holding::Share;
+use holding::{Eval, evals};
+
+/// What a plan places of a program's step, in the order in which ranks run it.
+#[derive(Debug)]
+pub struct Calls<'w> {
+    /// What they cost.
+    pub costs: Costs<'w>,
+    all: Vec<Call>,
+    /// Models that follow others: the model, and what it follows.
+    followers: Vec<(ModelId, ModelId)>,
+    /// The calls whose results the next iteration reads as states.
+    carried: Vec<usize>,
+    evals: Vec<Eval>,
+}
+
+/// A call.
+#[derive(Clone, Debug)]
+pub struct Call {
+    /// Its node.
+    pub node: NodeId,
+    /// The model that it reads or changes.
+    pub model: Option<ModelId>,
+    /// What it computes.
+    pub work: Work,
+    /// The calls whose results it needs, through whatever is computed between them.
+    pub needs: Vec<usize>,
+    /// Whether it samples with the weights from before the latest training, which are a copy of their own.
+    pub late: bool,
+}
+
+impl Call {
+    /// Whether it changes its model.
+    pub fn trains(&self) -> bool {
+        matches!(self.work, Work::Train(..))
+    }
+}
+
+/// Devices, and until when they have something to do.
+type Busy = (Range<usize>, f64);
+
+impl<'w> Calls<'w> {
+    /// The calls of the step.
+    pub fn new(costs: Costs<'w>) -> Calls<'w> {
+        let workload = costs.workload;
+        let graph = workload.graph;
+        let needs = Needs::of(graph);
+        let mut all: Vec<Call> = vec![];
+        let (mut followers, mut carried) = (vec![], vec![]);
+        // The calls that a node's results depend on, by node.
+        let mut behind: Vec<Vec<usize>> = vec![vec![]; graph.dag.order().count()];
+        for id in graph.order(Scope::Step) {
+            if let NodeKind::Blend { model, toward, .. } = graph.dag.node(id).kind {
+                followers.push((model, toward));
+            }
+            let read = needs.inputs(id).iter();
+            let mut earlier: Vec<usize> = read.flat_map(|n| behind[n.0 as usize].clone()).collect();
+            earlier.sort_unstable();
+            earlier.dedup();
+            if let NodeKind::Next { .. } = graph.dag.node(id).kind {
+                carried.extend(&earlier);
+            }
+            behind[id.0 as usize] = match workload.of(id) {
+                Some(work) => {
+                    all.push(Call {
+                        node: id,
+                        model: workload.model(id),
+                        work,
+                        needs: earlier,
+                        late: samples_late(graph, graph.dag.node(id)),
+                    });
+                    vec![all.len() - 1]
+                }
+                None => earlier,
+            };
+        }
+        Calls {
+            costs,
+            evals: evals(&costs, &all),
+            all,
+            followers,
+            carried,
+        }
+    }
+
+    /// All calls.
+    pub fn all(&self) -> &[Call] {
+        &self.all
+    }
+
+    /// The mesh that a placement has for every call.
+    pub fn meshes(&self, placement: &Placement) -> Vec<Mesh> {
+        let mesh = |call: &Call| placement.mesh(call.node).copied();
+        // Every call that a plan can place is in every placement.
+        self.all
+            .iter()
+            .map(|c| mesh(c).unwrap_or_default())
+            .collect()
+    }
+
+    /// When everything runs, given the mesh of every call and how long things take. It ends with the iteration.
+    pub fn run(&self, meshes: &[Mesh], times: &dyn Times) -> Vec<Task> {
+        let apart = |(call, mesh): (&Call, &Mesh)| {
+            let source = call.model.and_then(|model| self.source(model, meshes));
+            call.late && source.is_some_and(|source| source.ranks() != mesh.ranks())
+        };
+        match self.all.iter().zip(meshes).any(apart) {
+            true => overlap::steady(|all| self.iteration(meshes, times, &self.busy(meshes, all))),
+            false => self.iteration(meshes, times, &[]),
+        }
+    }
+
+    /// Whether a plan can have iterations that overlap.
+    pub fn can_overlap(&self) -> bool {
+        self.all.iter().any(|call| call.late)
+    }
+
+    /// The tasks of an iteration, given until when devices are busy with those before.
+    fn iteration(&self, meshes: &[Mesh], times: &dyn Times, busy: &[Busy]) -> Vec<Task> {
+        let mut tasks: Vec<Task> = Vec::with_capacity(2 * self.all.len());
+        let mut ends = vec![0.0; self.all.len()];
+        // The layouts that have the newest weights.
+        let mut fresh: Vec<(ModelId, Mesh)> = vec![];
+        for (i, call) in self.all.iter().enumerate() {
+            let mesh = &meshes[i];
+            let devices = mesh.ranks();
+            let moved = |tasks: &[Task], model, source: &Mesh| {
+                let moving = times.moving(model, source, mesh);
+                let from = source.ranks();
+                let start = free(tasks, busy, &devices).max(free(tasks, busy, &from));
+                let (moves, devices) = (Some(model), devices.clone());
+                (moving > 0.0).then_some(Task {
+                    call: i,
+                    moves,
+                    devices,
+                    from,
+                    start,
+                    end: start + moving,
+                })
+            };
+            let source = call.model.and_then(|model| self.source(model, meshes));
+            let source = call.model.zip(source);
+            if let Some((model, source)) = source.filter(|_| !call.late) {
+                let is_fresh = |(m, f): &(ModelId, Mesh)| *m == model && f.lies_like(mesh);
+                if !fresh.iter().any(is_fresh) {
+                    fresh.push((model, *mesh));
+                    tasks.extend(moved(&tasks, model, &source));
+                }
+            }
+            let ready = call.needs.iter().map(|n| ends[*n]).fold(0.0, f64::max);
+            let start = free(&tasks, busy, &devices).max(ready);
+            let end = start + times.call(i, mesh);
+            ends[i] = end;
+            tasks.push(Task {
+                call: i,
+                moves: None,
+                from: devices.start..devices.start,
+                devices: devices.clone(),
+                start,
+                end,
+            });
+            if let Some((model, source)) = source.filter(|_| call.late) {
+                // Late weights follow when the last call has read them.
+                let reads =
+                    |(c, m): (&Call, &Mesh)| c.late && c.model == call.model && m.lies_like(mesh);
+                let mut later = self.all.iter().zip(meshes).skip(i + 1);
+                if !later.any(reads) {
+                    tasks.extend(moved(&tasks, model, &source));
+                }
+            }
+        }
+        tasks
+    }
+
+    /// Until when devices are busy after some iterations.
+    fn busy(&self, meshes: &[Mesh], before: &[Vec<Task>]) -> Vec<Busy> {
+        let all = 0..self.costs.cluster.ranks();
+        let mut busy = vec![];
+        if let Some(last) = before.last() {
+            let ends = |call: usize| {
+                let own = last
+                    .iter()
+                    .filter(move |t| t.call == call && t.moves.is_none());
+                own.map(|t| t.end).fold(0.0, f64::max)
+            };
+            for task in last {
+                busy.push((task.devices.clone(), task.end));
+                busy.push((task.from.clone(), task.end));
+            }
+            // Every rank computes the states, and an average waits for what it follows.
+            busy.extend(self.carried.iter().map(|call| (all.clone(), ends(*call))));
+            for (model, toward) in &self.followers {
+                let trains = |c: &Call| c.model == Some(*toward) && c.trains();
+                let train = self.all.iter().position(trains);
+                if let Some((at, train)) = self.source(*model, meshes).zip(train) {
+                    busy.push((at.ranks(), ends(train)));
+                }
+            }
+        }
+        // Nobody begins an iteration before all have ended the last but one.
+        if let [.., earlier, _] = before {
+            busy.push((all, length(earlier)));
+        }
+        busy
+    }
+
+    /// Where the weights of a model change, if they do.
+    fn source(&self, model: ModelId, meshes: &[Mesh]) -> Option<Mesh> {
+        let trains = |c: &Call| c.model == Some(model) && c.trains();
+        if let Some(at) = self.all.iter().position(trains) {
+            return Some(meshes[at]);
+        }
+        // An average moves where its model's first copy lies, and else beside what it follows.
+        let (_, toward) = self.followers.iter().find(|(m, _)| *m == model)?;
+        let first = |model| {
+            let own = |c: &Call| c.model == Some(model) && !c.late;
+            self.all.iter().position(own).map(|at| meshes[at])
+        };
+        first(model)
+            .or_else(|| self.source(*toward, meshes))
+            .or_else(|| first(*toward))
+    }
+
+    fn bytes(&self, model: ModelId) -> f64 {
+        let workload = &self.costs.workload;
+        let width = match workload.dtype(model) {
+            Dtype::F32 => 4.0,
+            Dtype::Bf16 => 2.0,
+        };
+        workload.shapes[model.0 as usize].parameters() as f64 * width
+    }
+
+    /// Seconds in which what had left the device comes back.
+    fn reload(&self, call: &Call, mesh: &Mesh) -> f64 {
+        let (Some(offload), Some(model)) = (mesh.layout.offload, call.model) else {
+            return 0.0;
+        };
+        if self.costs.cluster.device.is_host() {
+            return 0.0;
+        }
+        let memory = self.held(model, mesh, self.role(call));
+        let bytes = match (offload, call.trains()) {
+            (Offload::Host, false) => memory.weights,
+            (Offload::Host, true) => memory.weights + 2 * memory.optimizer,
+            // It also has to leave again.
+            (Offload::Optimizer, true) => 2 * memory.optimizer,
+            (Offload::Optimizer, false) => 0,
+        };
+        bytes as f64 / self.costs.cluster.device.host
+    }
+
+    fn role(&self, call: &Call) -> Role {
+        match call.trains() {
+            true => Role::Trained,
+            false => Role::Read,
+        }
+    }
+
+    fn held(&self, model: ModelId, mesh: &Mesh, role: Role) -> Memory {
+        memory::held(&self.costs.workload, model, &mesh.layout, role)
+    }
+}
+
+/// How long things take.
+pub trait Times {
+    /// Seconds of a call on a mesh.
+    fn call(&self, call: usize, mesh: &Mesh) -> f64;
+    /// Seconds until weights that lie in one way lie in another.
+    fn moving(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64;
+}
+
+impl Times for Calls<'_> {
+    fn call(&self, call: usize, mesh: &Mesh) -> f64 {
+        let own = &self.all[call];
+        match (own.work, own.model) {
+            (Work::Reward(seconds), _) => seconds,
+            (work, Some(model)) => self.costs.seconds(work, model, mesh) + self.reload(own, mesh),
+            _ => 0.0,
+        }
+    }
+
+    fn moving(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
+        reallocation_cost::seconds(from, to, self.bytes(model), self.costs.cluster)
+    }
+}
+
+/// When devices have ended everything they were given.
+fn free(tasks: &[Task], busy: &[Busy], devices: &Range<usize>) -> f64 {
+    let meets = |own: &Range<usize>| own.start < devices.end && devices.start < own.end;
+    let own = tasks.iter().filter(|t| meets(&t.devices) || meets(&t.from));
+    let before = busy
+        .iter()
+        .filter(|(own, _)| meets(own))
+        .map(|(_, end)| *end);
+    own.map(|t| t.end).chain(before).fold(0.0, f64::max)
+}
+
+/// Seconds until the last task has ended.
+pub fn length(tasks: &[Task]) -> f64 {
+    tasks.iter().map(|t| t.end).fold(0.0, f64::max)
+}

@@ -1,0 +1,283 @@
+//! What the devices of a plan hold.
+
+use std::ops::Range;
+
+use rlhf_lang::graph::{Dtype, ModelId, NodeId, Scope};
+
+use super::{Call, Calls};
+use crate::estimate::cost::Costs;
+use crate::estimate::memory::{self, Memory, Role};
+use crate::layout::{Layout, Mesh, Offload};
+use crate::needs::scopes;
+use crate::placement::{self, Placement};
+
+/// What neighbouring devices hold.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Share {
+    /// The devices.
+    pub devices: Range<usize>,
+    /// Of all copies, and of the call that needs most.
+    pub memory: Memory,
+    /// That call.
+    pub largest: Option<NodeId>,
+}
+
+/// One set of weights on a mesh.
+struct Held {
+    model: ModelId,
+    mesh: Mesh,
+    role: Role,
+    late: bool,
+}
+
+impl Held {
+    /// Whether a call on a mesh reads or changes it.
+    fn serves(&self, call: &Call, mesh: &Mesh) -> bool {
+        Some(self.model) == call.model && self.late == call.late && self.mesh.lies_like(mesh)
+    }
+}
+
+/// A call of an evaluation, which takes memory and now and then time.
+#[derive(Debug)]
+pub(super) struct Eval {
+    call: Call,
+    /// The call of the step that it runs like.
+    like: Option<usize>,
+    /// Where else a search has it run: its model is in as many parts as can be.
+    alone: Mesh,
+}
+
+/// The calls of all evaluations, given those of the step.
+pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
+    let (workload, cluster) = (&costs.workload, costs.cluster);
+    let graph = workload.graph;
+    let all = scopes(graph).filter(|scope| *scope != Scope::Step);
+    let eval = |id: NodeId| {
+        let like = placement::like(graph, id);
+        let shape = &workload.shapes[workload.model(id)?.0 as usize];
+        let tp = (1..=cluster.devices).rev().find(|tp| {
+            let shares = shape.shares_heads(*tp as u64);
+            shares && cluster.devices.is_multiple_of(*tp)
+        });
+        let tp = tp.unwrap_or(1);
+        let pp = match cluster.nodes as u64 <= shape.layers {
+            true => cluster.nodes,
+            false => 1,
+        };
+        let layout = Layout {
+            dp: cluster.ranks() / tp / pp,
+            tp,
+            pp,
+            ..Layout::default()
+        };
+        Some(Eval {
+            call: Call {
+                node: id,
+                model: Some(workload.model(id)?),
+                work: workload.of(id)?,
+                needs: vec![],
+                late: false,
+            },
+            like: like.and_then(|like| step.iter().position(|call| call.node == like)),
+            alone: placement::mesh(&graph.dag.node(id).kind, 0, layout),
+        })
+    };
+    all.flat_map(|scope| graph.order(scope))
+        .filter_map(eval)
+        .collect()
+}
+
+impl Calls<'_> {
+    /// What every device holds at most, given the meshes of the step's calls; evaluations run like them.
+    pub fn memory(&self, meshes: &[Mesh]) -> Vec<Share> {
+        let graph = self.costs.workload.graph;
+        let evals = self.evals.iter().map(|eval| match eval.like {
+            Some(like) => {
+                let Mesh { first, layout } = meshes[like];
+                placement::mesh(&graph.dag.node(eval.call.node).kind, first, layout)
+            }
+            None => eval.alone,
+        });
+        self.held_by(meshes, &evals.collect::<Vec<_>>())
+    }
+
+    /// What every device holds at most under a placement.
+    pub fn memory_of(&self, placement: &Placement) -> Vec<Share> {
+        let mesh = |eval: &Eval| placement.mesh(eval.call.node).copied();
+        let evals = self.evals.iter().map(|e| mesh(e).unwrap_or(e.alone));
+        self.held_by(&self.meshes(placement), &evals.collect::<Vec<_>>())
+    }
+
+    /// The calls of evaluations that run like none of the step, and where a search has them run.
+    pub fn alone(&self) -> impl Iterator<Item = (NodeId, Mesh)> {
+        let alone = self.evals.iter().filter(|eval| eval.like.is_none());
+        alone.map(|eval| (eval.call.node, eval.alone))
+    }
+
+    fn held_by(&self, meshes: &[Mesh], evals: &[Mesh]) -> Vec<Share> {
+        let evals = self.evals.iter().map(|eval| &eval.call).zip(evals);
+        let calls: Vec<(&Call, &Mesh)> = self.all.iter().zip(meshes).chain(evals).collect();
+        let copies = self.copies(&calls);
+        let weights: Vec<Weights> = copies.iter().map(|copy| self.weights(copy)).collect();
+        let needs: Vec<Need> = calls
+            .iter()
+            .filter_map(|(call, mesh)| {
+                let workload = &self.costs.workload;
+                let own = memory::needed(
+                    workload,
+                    call.model?,
+                    call.work,
+                    &mesh.layout,
+                    self.width(call),
+                );
+                let alike = |c: &Held| c.serves(call, mesh);
+                let copy = copies.iter().position(alike);
+                Some(Need {
+                    call: call.node,
+                    devices: mesh.ranks(),
+                    own,
+                    back: copy.map_or(Memory::default(), |c| weights[c].away),
+                })
+            })
+            .collect();
+        let mut cuts: Vec<usize> = calls
+            .iter()
+            .flat_map(|(_, mesh)| [mesh.ranks().start, mesh.ranks().end])
+            .chain([0, self.costs.cluster.ranks()])
+            .collect();
+        cuts.sort_unstable();
+        cuts.dedup();
+        let device = &self.costs.cluster.device;
+        let share = |pair: &[usize]| {
+            let mut share = share(pair[0]..pair[1], &weights, &needs);
+            let own = &mut share.memory.activations;
+            if device.is_host() && pair[0] == 0 {
+                *own = (*own).max(self.saving(meshes));
+            }
+            *own += device.process;
+            share
+        };
+        cuts.windows(2).map(share).collect()
+    }
+
+    /// Bytes of a number that a call keeps. What a processor computes is f32 whatever the weights are.
+    pub(crate) fn width(&self, call: &Call) -> u64 {
+        let dtype = call.model.map(|model| self.costs.workload.dtype(model));
+        match dtype.filter(|_| !self.costs.cluster.device.is_host()) {
+            Some(Dtype::Bf16) => 2,
+            _ => 4,
+        }
+    }
+
+    /// What a device holds of a set of weights all the time, and what it puts away between calls.
+    fn weights(&self, copy: &Held) -> Weights {
+        let mut memory = self.held(copy.model, &copy.mesh, copy.role);
+        let is_host = self.costs.cluster.device.is_host();
+        let mut away = Memory::default();
+        let offload = copy.mesh.layout.offload.filter(|_| !is_host);
+        if offload.is_some() {
+            away.optimizer = std::mem::take(&mut memory.optimizer);
+        }
+        if offload == Some(Offload::Host) {
+            away.weights = std::mem::take(&mut memory.weights);
+        }
+        Weights {
+            devices: copy.mesh.ranks(),
+            memory,
+            away,
+        }
+    }
+
+    /// Bytes that saving takes: the first rank brings together a trained model that it does not have whole, and copies
+    /// one matrix after another.
+    fn saving(&self, meshes: &[Mesh]) -> u64 {
+        let trained = self
+            .all
+            .iter()
+            .zip(meshes)
+            .filter(|(call, _)| call.trains());
+        let needs = trained.filter_map(|(call, mesh)| {
+            let model = call.model?;
+            let Layout { tp, pp, zero, .. } = mesh.layout;
+            let is_whole = mesh.first == 0 && tp * pp == 1 && zero < 3;
+            let shape = &self.costs.workload.shapes[model.0 as usize];
+            let table = shape.vocab as f64 * shape.hidden as f64 / shape.parameters() as f64;
+            Some(self.bytes(model) * (table + f64::from(u8::from(!is_whole))))
+        });
+        needs.fold(0.0, f64::max) as u64
+    }
+
+    /// All sets of weights; calls whose weights lie alike share one.
+    fn copies(&self, calls: &[(&Call, &Mesh)]) -> Vec<Held> {
+        let mut copies: Vec<Held> = vec![];
+        for (call, mesh) in calls {
+            let Some(model) = call.model else {
+                continue;
+            };
+            let role = self.role(call);
+            match copies.iter_mut().find(|c| c.serves(call, mesh)) {
+                Some(known) if call.trains() => {
+                    (known.role, known.mesh) = (role, **mesh);
+                }
+                Some(known) => {
+                    let offload = known.mesh.layout.offload.or(mesh.layout.offload);
+                    known.mesh.layout.offload = offload;
+                }
+                None => copies.push(Held {
+                    model,
+                    mesh: **mesh,
+                    role,
+                    late: call.late,
+                }),
+            }
+        }
+        for (model, _) in &self.followers {
+            if let Some(first) = copies.iter_mut().find(|c| c.model == *model && !c.late) {
+                first.role = Role::Follows;
+            }
+        }
+        copies
+    }
+}
+
+/// A set of weights on its devices.
+struct Weights {
+    devices: Range<usize>,
+    memory: Memory,
+    away: Memory,
+}
+
+/// What a call needs beside weights.
+struct Need {
+    call: NodeId,
+    devices: Range<usize>,
+    /// Activations, caches and logits.
+    own: u64,
+    /// What had left the device.
+    back: Memory,
+}
+
+/// What devices hold that are in the same meshes.
+fn share(devices: Range<usize>, weights: &[Weights], needs: &[Need]) -> Share {
+    let mut memory = Memory::default();
+    for own in weights
+        .iter()
+        .filter(|w| w.devices.contains(&devices.start))
+    {
+        memory.weights += own.memory.weights;
+        memory.gradients += own.memory.gradients;
+        memory.optimizer += own.memory.optimizer;
+    }
+    let here = needs.iter().filter(|n| n.devices.contains(&devices.start));
+    let largest = here.max_by_key(|need| need.own + need.back.total());
+    if let Some(need) = largest {
+        memory.weights += need.back.weights;
+        memory.optimizer += need.back.optimizer;
+        memory.activations = need.own;
+    }
+    Share {
+        devices,
+        memory,
+        largest: largest.map(|need| need.call),
+    }
+}

@@ -1,0 +1,262 @@
+//! How much every call of a program computes.
+
+use rlhf_lang::graph::{
+    AxisId, AxisSize, Dtype, ForwardOutput, Graph, ModelId, ModelKind, NodeId, NodeKind, RolloutId,
+    Train,
+};
+
+use crate::layout::Layout;
+use crate::shape::ModelShape;
+
+/// A program with the sizes that planning needs.
+#[derive(Clone, Copy, Debug)]
+pub struct Workload<'g> {
+    /// The program.
+    pub graph: &'g Graph,
+    /// The shape of every model, in the graph's order.
+    pub shapes: &'g [ModelShape],
+    /// The type of models that do not say.
+    pub dtype: Dtype,
+    /// How long prompts and responses are.
+    pub lengths: Lengths,
+    /// Seconds that each external reward takes for one response, in the graph's order; 0 where nobody knows.
+    pub rewards: &'g [f64],
+    /// How passes are cut.
+    pub cuts: Cuts,
+}
+
+/// Tokens of a prompt and of a response, on average.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Lengths {
+    /// Of a prompt.
+    pub prompt: f64,
+    /// Of a response; the program's limit where nothing is said.
+    pub response: Option<f64>,
+}
+
+/// How the executor cuts passes where a layout does not say.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Cuts {
+    /// Tokens of a micro-batch in training.
+    pub training: f64,
+    /// Tokens of a micro-batch where no gradient is wanted.
+    pub scoring: f64,
+    /// Responses decoded together.
+    pub decoding: f64,
+    /// Passes that look at a minibatch of several micro-batches before its gradient is computed.
+    pub looks: f64,
+}
+
+impl Cuts {
+    /// Those of the interpreter.
+    pub const OWN: Cuts = Cuts {
+        training: crate::estimate::memory::MICRO_TOKENS as f64,
+        scoring: crate::estimate::memory::SCORING_TOKENS as f64,
+        decoding: crate::estimate::memory::DECODING_ROWS as f64,
+        looks: 1.0,
+    };
+}
+
+/// Prompts with their responses. A prompt is computed once for all of them.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Batch {
+    /// Prompts.
+    pub prompts: f64,
+    /// Responses to one prompt.
+    pub group: f64,
+    /// Tokens of a prompt.
+    pub prompt: f64,
+    /// Tokens of a response.
+    pub response: f64,
+}
+
+impl Batch {
+    /// Tokens.
+    pub fn tokens(&self) -> f64 {
+        self.prompts * (self.prompt + self.group * self.response)
+    }
+
+    /// Tokens that attend to each other, counted in pairs.
+    pub fn pairs(&self) -> f64 {
+        let own = self.response * (self.prompt + self.response / 2.0);
+        self.prompts * (self.prompt * self.prompt / 2.0 + self.group * own)
+    }
+
+    /// What the replica with most prompts has, of so many.
+    pub fn own(&self, replicas: usize) -> Batch {
+        let dp = replicas as f64;
+        let prompts = match self.prompts > dp {
+            true => (self.prompts / dp).ceil(),
+            // Less than a row cannot be divided.
+            false => self.prompts.min(1.0),
+        };
+        Batch { prompts, ..*self }
+    }
+
+    /// What a replica with these prompts decodes at a time: whole groups.
+    pub fn together(&self, layout: &Layout, cuts: &Cuts) -> Batch {
+        let most = layout.decode.map_or(cuts.decoding, |n| n as f64);
+        let groups = (most / self.group.max(1.0)).floor().max(1.0);
+        Batch {
+            prompts: self.prompts.min(groups),
+            ..*self
+        }
+    }
+
+    /// A value of `decode` with which fewer responses are decoded together, halved so many times.
+    pub fn fewer(&self, layout: &Layout, cuts: &Cuts, times: usize) -> usize {
+        let now = self.own(layout.dp).together(layout, cuts).responses();
+        (now as usize >> times).max(1)
+    }
+
+    /// Responses.
+    pub fn responses(&self) -> f64 {
+        self.prompts * self.group
+    }
+
+    /// One of so many equal parts.
+    pub fn part(&self, parts: f64) -> Batch {
+        Batch {
+            prompts: self.prompts / parts,
+            ..*self
+        }
+    }
+}
+
+/// Rows of a data set that is read whole.
+const MANY: f64 = 65536.0;
+
+/// What a call computes.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Work {
+    /// Samples responses.
+    Generate(Batch),
+    /// One pass without a gradient.
+    Score(Batch, Head),
+    /// So many updates, each on such a minibatch.
+    Train(Batch, Head, f64),
+    /// Calls an external reward for so many seconds.
+    Reward(f64),
+}
+
+/// What stands on the decoder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Head {
+    /// Logits over the vocabulary.
+    Vocabulary,
+    /// One number.
+    Scalar,
+}
+
+impl Workload<'_> {
+    /// What a node computes; none for what costs next to nothing.
+    pub fn of(&self, id: NodeId) -> Option<Work> {
+        let graph = self.graph;
+        Some(match &graph.dag.node(id).kind {
+            NodeKind::Generate { rollout, .. } => Work::Generate(self.batch(*rollout)),
+            NodeKind::Forward(forward) => {
+                let outputs = forward.outputs.iter().map(|(output, _)| *output);
+                Work::Score(self.batch(forward.rollout), head(outputs))
+            }
+            NodeKind::Train(train) => self.train(train),
+            NodeKind::Reward { reward, value, .. } => {
+                let axes = graph.value(*value).ty.axes.iter();
+                let calls: f64 = axes.map(|axis| self.size(*axis)).product();
+                let each = self.rewards.get(reward.0 as usize);
+                Work::Reward(calls * each.copied().unwrap_or(0.0))
+            }
+            _ => return None,
+        })
+    }
+
+    /// The model that a node reads or changes.
+    pub fn model(&self, id: NodeId) -> Option<ModelId> {
+        crate::placement::model(&self.graph.dag.node(id).kind)
+    }
+
+    /// The type of a model's weights.
+    pub fn dtype(&self, model: ModelId) -> Dtype {
+        dtype(self.graph, model, self.dtype)
+    }
+
+    fn train(&self, train: &Train) -> Work {
+        // Rollouts over the same prompts are branches of one tree.
+        let batches: Vec<Batch> = train
+            .forwards
+            .iter()
+            .map(|f| self.batch(f.rollout))
+            .collect();
+        let mut all = batches.first().copied().unwrap_or_default();
+        let responses: f64 = batches.iter().map(|b| b.group * b.response).sum();
+        all.response = responses / all.group.max(1.0);
+        let rows = train
+            .minibatch
+            .map_or(all.prompts, |m| all.prompts.min(m as f64));
+        let updates = (all.prompts / rows.max(1.0)).ceil() * train.epochs as f64;
+        let outputs = train.forwards.iter().flat_map(|f| &f.outputs);
+        let head = head(outputs.map(|(output, _)| *output));
+        Work::Train(
+            Batch {
+                prompts: rows,
+                ..all
+            },
+            head,
+            updates,
+        )
+    }
+
+    fn batch(&self, rollout: RolloutId) -> Batch {
+        let graph = self.graph;
+        let least = graph
+            .dag
+            .order()
+            .find_map(|id| match &graph.dag.node(id).kind {
+                NodeKind::Generate {
+                    rollout: made,
+                    sampling,
+                    ..
+                } if *made == rollout => Some(sampling.min_tokens as f64),
+                _ => None,
+            });
+        let least = least.unwrap_or(0.0);
+        let rollout = graph.rollout(rollout);
+        let size = |axis| self.size(axis);
+        let limit = size(rollout.tokens);
+        Batch {
+            prompts: size(rollout.rows) * rollout.over.map_or(1.0, size),
+            group: rollout.group.map_or(1.0, size),
+            prompt: self.lengths.prompt,
+            response: self
+                .lengths
+                .response
+                .unwrap_or(limit)
+                .clamp(least.min(limit), limit),
+        }
+    }
+
+    fn size(&self, axis: AxisId) -> f64 {
+        match self.graph.axis(axis).size {
+            AxisSize::Fixed(n) | AxisSize::Ragged(n) | AxisSize::Subset(Some(n)) => n as f64,
+            AxisSize::Subset(None) => self.graph.axis(axis).of.map_or(1.0, |of| self.size(of)),
+            // Only evaluations read all rows of a data set: more than are computed at a time.
+            AxisSize::Rows(_) => MANY,
+        }
+    }
+}
+
+/// The type of a model's weights: its own, else its origin's, else that of models that do not say.
+pub fn dtype(graph: &Graph, model: ModelId, otherwise: Dtype) -> Dtype {
+    let declared = graph.model(model);
+    let origin = match declared.kind {
+        ModelKind::Frozen(of) => graph.model(of).dtype,
+        _ => None,
+    };
+    declared.dtype.or(origin).unwrap_or(otherwise)
+}
+
+fn head(mut outputs: impl Iterator<Item = ForwardOutput>) -> Head {
+    match outputs.any(|o| matches!(o, ForwardOutput::Logp | ForwardOutput::Entropy)) {
+        true => Head::Vocabulary,
+        false => Head::Scalar,
+    }
+}

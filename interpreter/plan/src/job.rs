@@ -1,0 +1,343 @@
+//! What the command line tells a rank, and what a rank tells back.
+//!
+//! A rank is started with the path of a [`Job`] as JSON. It writes one [`Event`] a line on standard
+//! output and leaves standard error to libraries. The line `stop` on its standard input, or the end of
+//! that input, ends the run after the current call, or the iteration once it has changed a model, with the checkpoint
+//! saved.
+//!
+//! Of several ranks every one is told the same job and its [`Party`], and `stop` reaches them one after
+//! another. Rank 0 speaks for all: what it says of iterations is shown, and when it says [`Event::Done`] the
+//! others have a few seconds to end. Of the others only errors count, and [`Event::Progress`], which tells
+//! where they were. When the input of a rank of several ends, its starter is gone: it ends within seconds.
+
+use indexmap::IndexMap;
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{Dtype, Graph};
+use serde::{Deserialize, Serialize};
+
+use crate::estimate::machine::Shared;
+use crate::placement::Placement;
+
+/// What ranks compute on.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Device {
+    /// The processor.
+    #[default]
+    Cpu,
+    /// NVIDIA GPUs, one a rank.
+    Cuda,
+}
+
+/// Everything a rank needs to run.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Job {
+    /// The checked program.
+    pub graph: Graph,
+    /// Where every call runs. Each rank derives its own instructions from it.
+    pub placement: Placement,
+    /// The directory of each model's checkpoint, by model; a frozen model has its origin's.
+    pub checkpoints: Vec<String>,
+    /// The directory of the PEFT adapter on each model's checkpoint, where there is one; a frozen model
+    /// has its origin's weights.
+    #[serde(default)]
+    pub adapters: Vec<Option<String>>,
+    /// The program's folder: paths in it are relative to this, then to the working directory.
+    pub base: String,
+    /// The run directory; it exists.
+    pub out: String,
+    /// Seeds sampling and shuffling.
+    pub seed: u64,
+    /// Where a run that goes on finds what it needs; none for a new one.
+    #[serde(default)]
+    pub resume: Option<String>,
+    /// Stops after so many iterations, whatever the program says. The schedules do not change.
+    pub iterations: Option<usize>,
+    /// What models are on.
+    #[serde(default)]
+    pub device: Device,
+    /// Bytes that the plan counts on, by rank: what a rank says that runs out of memory.
+    #[serde(default)]
+    pub counted: Vec<u64>,
+    /// Threads of libtorch and of the kernels.
+    pub threads: usize,
+    /// Parameter type of models that do not say.
+    pub dtype: Dtype,
+    /// The Python that runs rewards.
+    pub python: String,
+    /// Seconds that ranks wait for each other.
+    #[serde(default = "patience")]
+    pub patience: f64,
+    /// Computes in f64, whatever the program says: for tests that compare plans, of which nothing but the order
+    /// of sums differs.
+    #[serde(default)]
+    pub exact: bool,
+    /// Which checkpoints stay beside the newest.
+    #[serde(default)]
+    pub keep: Keep,
+    /// The trackers that the command line feeds, by name. Ranks keep them for a run that resumes.
+    #[serde(default)]
+    pub trackers: Vec<String>,
+}
+
+/// Which checkpoints of a run stay when newer ones are saved.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Keep {
+    /// So many of the latest, as `checkpoint-<iteration>`.
+    pub last: usize,
+    /// The best by an evaluation, as [`BEST`].
+    pub best: Option<Criterion>,
+}
+
+/// What makes one checkpoint better than another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Criterion {
+    /// A higher value of this metric of an evaluation.
+    Max(String),
+    /// A lower one.
+    Min(String),
+}
+
+/// The folder in a run directory with the models that were evaluated best.
+pub const BEST: &str = "checkpoint-best";
+
+/// The folder in a run directory with all that the run needs to go on; a run that has done all iterations has none. No
+/// model can have this name.
+pub const RESUME: &str = "resume-state";
+
+/// The file with what the ranks of a run are told: in the run directory, and in [`RESUME`] as it was when that was kept.
+pub const JOB: &str = "job.json";
+
+/// Long enough for any call that others wait for.
+pub fn patience() -> f64 {
+    1800.0
+}
+
+/// A rank's part in a run of several, as it is told on its command line:
+/// `rlhf-rank run JOB.json --rank 1 --ranks 4 --meet 127.0.0.1:29500`. Without these it is alone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Party {
+    /// This rank.
+    pub rank: usize,
+    /// How many there are.
+    pub ranks: usize,
+    /// Where they meet, `host:port`: rank 0 listens there.
+    pub meet: String,
+}
+
+impl Party {
+    /// The words of the command line that say it.
+    pub fn words(&self) -> [String; 6] {
+        let Party { rank, ranks, meet } = self;
+        [
+            "--rank",
+            &rank.to_string(),
+            "--ranks",
+            &ranks.to_string(),
+            "--meet",
+            meet,
+        ]
+        .map(str::to_string)
+    }
+
+    /// Reads what [`Party::words`] gives; none where there is nothing. The error says what is wrong.
+    pub fn read(words: &[String]) -> Result<Option<Party>, String> {
+        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        let number = |text: &str| {
+            let parsed = text.parse::<usize>();
+            parsed.map_err(|_| format!("`{text}` is no number of ranks"))
+        };
+        match words[..] {
+            [] => Ok(None),
+            ["--rank", rank, "--ranks", ranks, "--meet", meet] => Ok(Some(Party {
+                rank: number(rank)?,
+                ranks: number(ranks)?,
+                meet: meet.to_string(),
+            })),
+            _ => Err(format!(
+                "expected `--rank R --ranks N --meet HOST:PORT`, not `{}`",
+                words.join(" ")
+            )),
+        }
+    }
+}
+
+/// A request to evaluate a pure expression.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct EvalJob {
+    /// Holds the expression and its inputs, which are the values of the first ids.
+    pub graph: Graph,
+    /// The expression.
+    pub root: rlhf_lang::graph::ExprRef,
+    /// Nested lists, one an input.
+    pub inputs: Vec<serde_json::Value>,
+    /// The inputs with respect to which gradients are wanted.
+    pub grad: Vec<rlhf_lang::graph::ValueId>,
+}
+
+/// A request to talk to a model. Each line of the rank's input is a conversation, a JSON list of messages; it answers with
+/// [`Event::Text`] and then [`Event::Answered`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ChatJob {
+    /// The checkpoint's directory.
+    pub checkpoint: String,
+    /// The directory of a PEFT adapter on it.
+    pub adapter: Option<String>,
+    /// What the model is on.
+    pub device: Device,
+    /// The type of its weights.
+    pub dtype: Dtype,
+    /// Threads of libtorch and of the kernels.
+    pub threads: usize,
+    /// Divides the logits; 0 takes the likeliest token.
+    pub temperature: f64,
+    /// The most tokens of an answer.
+    pub max_tokens: usize,
+    /// Seeds sampling.
+    pub seed: u64,
+}
+
+/// A request to measure how long models take on this machine. Several ranks are told the same and a [`Party`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct ProfileJob {
+    /// Directories with a `config.json`, and the type of weights of its shape. No weights are read.
+    pub models: Vec<(String, Dtype)>,
+    /// What is measured.
+    #[serde(default)]
+    pub device: Device,
+    /// Threads of libtorch and of the kernels.
+    pub threads: usize,
+}
+
+/// What a rank reports, one JSON object a line.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(tag = "event", rename_all = "snake_case")]
+pub enum Event {
+    /// Something slow begins, such as loading a model.
+    Note {
+        /// One line.
+        text: String,
+    },
+    /// Loading is over.
+    Ready {
+        /// Iterations that will run.
+        iterations: usize,
+        /// The iteration the run starts after; 0 for a new run.
+        done: usize,
+    },
+    /// A call advances.
+    Progress {
+        /// Iteration, from 1.
+        iteration: usize,
+        /// The call's name.
+        call: String,
+        /// Units done, such as tokens.
+        done: usize,
+        /// Units in all.
+        total: usize,
+    },
+    /// An iteration ended.
+    Iteration(Report),
+    /// An evaluation ended.
+    Eval(Report),
+    /// A checkpoint is complete.
+    Saved {
+        /// The iteration it holds.
+        iteration: usize,
+        /// Its directory.
+        path: String,
+    },
+    /// Something the user should see: a warning, or the error that ended the run.
+    Diagnostic(Diagnostic),
+    /// Other ranks do not answer: whatever this one says from here on follows from their failure, and is
+    /// shown only when nothing is known of that.
+    Lost {
+        /// What the connection says, in one line.
+        text: String,
+    },
+    /// The result of an [`EvalJob`].
+    Value {
+        /// The value as nested lists.
+        value: serde_json::Value,
+        /// The gradient, shaped like its input; of several inputs, an object by name.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        grad: Option<serde_json::Value>,
+    },
+    /// The next piece of an answer in a [`ChatJob`].
+    Text {
+        /// Whole characters.
+        text: String,
+    },
+    /// That answer is over.
+    Answered {
+        /// The model ended it, not a limit.
+        finished: bool,
+    },
+    /// The result of a [`ProfileJob`]: all that the ranks have measured together.
+    Measured(Shared),
+    /// The run is over, in good order.
+    Done {
+        /// Iterations completed.
+        iteration: usize,
+        /// Stopped by the user rather than by its schedule.
+        stopped: bool,
+        /// Largest resident memory, in bytes.
+        peak_memory: u64,
+    },
+}
+
+/// The numbers of one iteration or evaluation.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Report {
+    /// Iteration, from 1; an evaluation before training has 0.
+    pub iteration: usize,
+    /// Logged values in the order of the program, then `policy.loss`, `policy.grad_norm`,
+    /// `policy.lr` of each trained model. `null` is a value that is none or not finite.
+    pub metrics: IndexMap<String, Option<f64>>,
+    /// Seconds by call.
+    pub seconds: IndexMap<String, f64>,
+    /// Seconds in all.
+    pub total_seconds: f64,
+    /// Tokens that were sampled.
+    pub sampled_tokens: usize,
+    /// Bytes of weights that went from rank to rank.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub moved_bytes: u64,
+    /// Bytes that are taken on the GPU of rank 0 after the iteration; absent on processors.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu_memory: Option<u64>,
+    /// The part of the iteration, 0 to 1, in which that GPU computed; absent too where NVIDIA's management library is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu_utilisation: Option<f64>,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
+}
+
+/// A line of `metrics.jsonl`.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct MetricsLine {
+    /// `step` or `eval`.
+    pub kind: String,
+    #[serde(flatten)]
+    pub report: Report,
+}
+
+impl MetricsLine {
+    /// The reports in the lines of a file. Unreadable lines are skipped: a run that was killed leaves half of one.
+    pub fn steps_and_evals(
+        lines: impl IntoIterator<Item = impl AsRef<str>>,
+    ) -> (Vec<Report>, Vec<Report>) {
+        let (mut steps, mut evals) = (vec![], vec![]);
+        for line in lines {
+            match serde_json::from_str(line.as_ref()) {
+                Ok(MetricsLine { kind, report }) if kind == "eval" => evals.push(report),
+                Ok(MetricsLine { report, .. }) => steps.push(report),
+                Err(_) => {}
+            }
+        }
+        (steps, evals)
+    }
+}

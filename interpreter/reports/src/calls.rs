@@ -1,0 +1,131 @@
+//! The table of calls.
+
+use rlhf_lang::display::markup::escaped;
+use rlhf_lang::display::number::{duration, percent, range};
+use rlhf_plan::estimate::forecast::Kind;
+
+use crate::document;
+use crate::iteration::{Block, Iteration};
+use crate::timeline::class;
+
+/// A column: its head, its class, and what it says of a call.
+type Column = (&'static str, &'static str, fn(&Row) -> String);
+
+const NAMES: &[Column] = &[
+    ("#", "n", |row| row.number.to_string()),
+    ("Call", "", |row| row.planned.label()),
+];
+const PLACES: &[Column] = &[
+    ("Devices", "place", |row| row.planned.range()),
+    ("Layout", "wide", |row| escaped(row.planned.layout)),
+];
+const TIME: &[Column] = &[("Time", "n", |row| row.call.time())];
+const TIMES: &[Column] = &[
+    ("Measured", "n", |row| row.call.time()),
+    ("Forecast", "n", |row| row.planned.time()),
+    ("Off by", "n", |row| {
+        difference(row.call.seconds, row.planned.seconds)
+    }),
+];
+const SHARE: &[Column] = &[("Share", "n", |row| {
+    row.share.map_or_else(|| "–".into(), percent)
+})];
+
+/// A row for every call, and one for the time that devices wait. Shares are of all devices' time, so they add up to
+/// the whole. With a forecast, what was expected stands beside it.
+pub fn table(iteration: &Iteration, forecast: Option<&Iteration>) -> String {
+    // On one device there is nothing to place.
+    let places = if iteration.devices > 1 { PLACES } else { &[] };
+    let times = if forecast.is_some() { TIMES } else { TIME };
+    let columns = [NAMES, places, times, SHARE].concat();
+    let planned = forecast.unwrap_or(iteration);
+    let whole = iteration.devices as f64 * iteration.seconds;
+    let names = planned.names();
+    let calls = names.iter().enumerate().map(|(i, name)| {
+        let call = Call::of(iteration, name);
+        let row = Row {
+            number: i + 1,
+            share: (call.work > 0.0).then(|| call.work / whole),
+            planned: Call::of(planned, name),
+            call,
+        };
+        columns.iter().map(|(_, _, cell)| cell(&row)).collect()
+    });
+    let mut wait = vec![String::new(); columns.len()];
+    wait[1] = "devices wait".into();
+    wait[columns.len() - 1] = percent(1.0 - iteration.busy_on_average());
+    let heads: Vec<(&str, &str)> = columns
+        .iter()
+        .map(|(head, class, _)| (*head, *class))
+        .collect();
+    document::table(&heads, &calls.chain([wait]).collect::<Vec<_>>())
+}
+
+/// A call as it went, and as it was planned.
+struct Row<'a> {
+    number: usize,
+    call: Call<'a>,
+    planned: Call<'a>,
+    /// Of all devices' time, 0 to 1; none of a call that was not measured.
+    share: Option<f64>,
+}
+
+/// All that an iteration does under one name.
+struct Call<'a> {
+    name: &'a str,
+    kind: Option<Kind>,
+    layout: &'a str,
+    /// The first device and the one after the last.
+    devices: (usize, usize),
+    seconds: f64,
+    /// Seconds times devices.
+    work: f64,
+}
+
+impl<'a> Call<'a> {
+    fn of(iteration: &'a Iteration, name: &'a str) -> Call<'a> {
+        let blocks = || iteration.blocks.iter().filter(|b| b.name == name);
+        let seconds = |b: &Block| b.end - b.start;
+        Call {
+            name,
+            kind: blocks().next().and_then(|b| b.kind),
+            layout: blocks().next().map_or("", |b| &b.layout),
+            devices: (
+                blocks().map(|b| b.first).min().unwrap_or(0),
+                blocks().map(|b| b.first + b.count).max().unwrap_or(1),
+            ),
+            seconds: blocks().map(seconds).sum(),
+            work: blocks().map(|b| seconds(b) * b.count as f64).sum(),
+        }
+    }
+
+    fn label(&self) -> String {
+        format!(
+            "<i class=\"{}\"></i>{}",
+            class(self.kind),
+            escaped(self.name)
+        )
+    }
+
+    fn range(&self) -> String {
+        range(self.devices.0, self.devices.1 - self.devices.0)
+    }
+
+    fn time(&self) -> String {
+        match self.work > 0.0 {
+            true => duration(self.seconds),
+            false => "–".into(),
+        }
+    }
+}
+
+/// `+12 %`, `−3 %`; a dash where one of them is missing.
+pub fn difference(measured: f64, expected: f64) -> String {
+    let off = (measured / expected - 1.0) * 100.0;
+    match off.round() {
+        _ if !off.is_finite() || measured <= 0.0 => "–".into(),
+        off if off < 0.0 => format!("−{} %", -off),
+        off if off > 0.0 => format!("+{off} %"),
+        _ => "0 %".into(),
+    }
+}

@@ -1,0 +1,236 @@
+//! The page that compares runs.
+
+use std::collections::BTreeSet;
+
+use rlhf_lang::display::markup::escaped;
+use rlhf_lang::display::number::duration;
+
+use crate::curve;
+use crate::document::{self, section};
+use crate::metrics::{Series, series};
+use crate::run::Run;
+
+/// Classes that colour a run; further runs take them again.
+const COLOURS: [&str; 8] = [
+    "run0", "run1", "run2", "run3", "run4", "run5", "run6", "run7",
+];
+
+/// In the place of what a run does not have.
+const ABSENT: &str = "–";
+
+/// What differs between runs, and every metric of all of them in one figure.
+pub fn comparison_page(runs: &[Run]) -> String {
+    let names: Vec<&str> = runs.iter().map(|run| run.name.as_str()).collect();
+    let title = names.join(" · ");
+    let ends = runs
+        .iter()
+        .filter_map(|run| Some(format!("{}: {}", run.name, run.end.as_ref()?)));
+    let metrics = Metrics(runs.iter().map(series).collect());
+    let body = [
+        document::head(
+            &title,
+            &[(runs.len().to_string(), "runs compared")],
+            &ends.collect::<Vec<_>>().join(" "),
+        ),
+        differences(runs),
+        curves(runs, &metrics),
+        results(runs, &metrics),
+    ];
+    document::document(&title, &body.concat())
+}
+
+/// The leading and the other series of each run.
+struct Metrics(Vec<(Vec<Series>, Vec<Series>)>);
+
+impl Metrics {
+    /// Those that lead in any run, and the others.
+    fn names(&self) -> (Vec<&str>, Vec<&str>) {
+        let leading = distinct(
+            self.0
+                .iter()
+                .flat_map(|run| &run.0)
+                .map(|s| s.name.as_str()),
+        );
+        let others = self
+            .0
+            .iter()
+            .flat_map(|run| &run.1)
+            .map(|s| s.name.as_str());
+        let others = distinct(others.filter(|name| !leading.contains(name)));
+        (leading, others)
+    }
+
+    /// One entry per run.
+    fn named(&self, name: &str) -> impl Iterator<Item = Option<&Series>> {
+        self.0
+            .iter()
+            .map(move |(leading, others)| leading.iter().chain(others).find(|s| s.name == name))
+    }
+}
+
+fn differences(runs: &[Run]) -> String {
+    let names = distinct(
+        runs.iter()
+            .flat_map(|run| &run.settings)
+            .map(|(name, _)| name.as_str()),
+    );
+    let rows = names.into_iter().map(|name| {
+        let value = |run: &Run| Some(run.settings.iter().find(|(n, _)| n == name)?.1.clone());
+        row(name, runs.iter().map(value))
+    });
+    let rows: Vec<Vec<String>> = rows
+        .filter(|row| row[1..].iter().any(|cell| *cell != row[1]))
+        .collect();
+    match rows.is_empty() {
+        true => section("Differences", "None in programs, params and seeds.", ""),
+        false => section(
+            "Differences",
+            "What the runs were started with, where it is not the same.",
+            &table(runs, &rows),
+        ),
+    }
+}
+
+fn curves(runs: &[Run], metrics: &Metrics) -> String {
+    let iterations = || {
+        runs.iter()
+            .flat_map(|run| run.steps.iter().chain(&run.evals))
+            .map(|r| r.iteration)
+    };
+    let (Some(first), Some(last)) = (iterations().min(), iterations().max()) else {
+        return String::new();
+    };
+    let figures = |class: &str, names: Vec<&str>, left: f64| {
+        let figures = names.into_iter().map(|name| {
+            let coloured = colours().zip(metrics.named(name));
+            let there: Vec<_> = coloured
+                .filter_map(|(colour, series)| Some((colour, series?)))
+                .collect();
+            curve::overlaid(name, &there, (first as f64, last as f64), left)
+        });
+        format!(
+            "<div class=\"{class}\">\n{}</div>\n",
+            figures.collect::<String>()
+        )
+    };
+    let legend: String = labels(runs)
+        .map(|label| format!("<li>{label}</li>"))
+        .collect();
+    let (leading, others) = metrics.names();
+    section(
+        "Metrics",
+        "By iteration. Long runs are drawn as moving averages; dashed lines are evaluations.",
+        &(format!("<ul class=\"legend\">{legend}</ul>\n")
+            + &figures("leading", leading, 13.0)
+            + &figures("others", others, 20.0)),
+    )
+}
+
+fn results(runs: &[Run], metrics: &Metrics) -> String {
+    let time = |run: &Run| {
+        Some(duration(
+            run.steps
+                .iter()
+                .chain(&run.evals)
+                .map(|r| r.total_seconds)
+                .sum(),
+        ))
+    };
+    let mut rows = vec![
+        row(
+            "iterations",
+            runs.iter().map(|run| Some(run.steps.len().to_string())),
+        ),
+        row("time", runs.iter().map(time)),
+    ];
+    let (leading, others) = metrics.names();
+    let changes = |name| {
+        row(
+            name,
+            metrics.named(name).map(|series| series.map(curve::change)),
+        )
+    };
+    rows.extend(leading.into_iter().chain(others).map(changes));
+    section(
+        "Results",
+        "The means of the first and of the last tenth of each run; of evaluations the first and the last.",
+        &table(runs, &rows),
+    )
+}
+
+fn row(name: &str, cells: impl Iterator<Item = Option<String>>) -> Vec<String> {
+    let cells = cells.map(|cell| escaped(cell.as_deref().unwrap_or(ABSENT)));
+    std::iter::once(escaped(name)).chain(cells).collect()
+}
+
+fn table(runs: &[Run], rows: &[Vec<String>]) -> String {
+    let heads: Vec<String> = std::iter::once(String::new()).chain(labels(runs)).collect();
+    let columns: Vec<(&str, &str)> = heads.iter().map(|head| (head.as_str(), "")).collect();
+    format!(
+        "<div class=\"runs\">{}</div>\n",
+        document::table(&columns, rows)
+    )
+}
+
+/// Each run's colour and name, as markup.
+fn labels(runs: &[Run]) -> impl Iterator<Item = String> {
+    colours()
+        .zip(runs)
+        .map(|(colour, run)| format!("<i class=\"mean {colour}\"></i>{}", escaped(&run.name)))
+}
+
+fn colours() -> impl Iterator<Item = &'static str> {
+    COLOURS.into_iter().cycle()
+}
+
+fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let mut seen = BTreeSet::new();
+    names.filter(|name| seen.insert(*name)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use rlhf_plan::job::Report;
+
+    use super::*;
+
+    fn run(name: &str, lr: &str, metric: &str, values: [f64; 2]) -> Run {
+        let report = |(iteration, value)| Report {
+            iteration,
+            metrics: [(metric.to_string(), Some(value))].into(),
+            ..Report::default()
+        };
+        Run {
+            name: name.into(),
+            steps: (1..).zip(values).map(report).collect(),
+            settings: vec![("lr".into(), lr.into()), ("batch".into(), "4".into())],
+            ..Run::default()
+        }
+    }
+
+    #[test]
+    fn runs_share_figures_and_only_what_differs_is_listed() {
+        let page = comparison_page(&[
+            run("<a>", "<1>", "reward", [1.0, 2.0]),
+            run("b", "2", "reward", [3.0, 4.0]),
+            run("c", "2", "margin", [5.0, 6.0]),
+        ]);
+        let figure = page
+            .split("<figure")
+            .find(|f| f.contains("<b>reward</b>"))
+            .expect("a figure");
+        assert_eq!(
+            COLOURS.map(|colour| figure.contains(colour))[..3],
+            [true, true, false]
+        );
+        assert!(page.contains("&lt;1&gt;") && !page.contains("batch") && !page.contains("<a>"));
+        let margin = page
+            .lines()
+            .find(|line| line.contains(">margin</td>"))
+            .expect("a row");
+        assert_eq!(
+            (margin.matches(ABSENT).count(), margin.matches('→').count()),
+            (2, 1)
+        );
+    }
+}

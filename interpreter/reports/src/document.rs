@@ -1,0 +1,150 @@
+//! What all pages have in common: the frame, its styles, and the sections that plans and runs share.
+
+use rlhf_lang::display::markup::escaped;
+use rlhf_lang::display::number;
+use rlhf_plan::estimate::forecast::Forecast;
+
+use crate::bars::Bars;
+use crate::iteration::Iteration;
+use crate::memory;
+use crate::timeline::class;
+
+/// A whole page. The policy in its head allows no scripts and no addresses: what a model wrote stays text, even if
+/// this crate failed to escape it.
+pub fn document(title: &str, body: &str) -> String {
+    format!(
+        "<!DOCTYPE html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\"/>\n\
+         <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; style-src 'unsafe-inline'\"/>\n\
+         <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\"/>\n\
+         <meta name=\"color-scheme\" content=\"light dark\"/>\n\
+         <title>{}</title>\n<style>\n{}{}</style>\n</head>\n<body>\n{body}</body>\n</html>\n",
+        escaped(title),
+        include_str!("drawing.css"),
+        include_str!("page.css"),
+    )
+}
+
+/// The head of a page: what it is about, its one sentence, and where the numbers come from.
+/// Numbers in the sentence stand out from their words.
+pub fn head(about: &str, sentence: &[(String, &str)], source: &str) -> String {
+    let sentence: Vec<String> = sentence
+        .iter()
+        .map(|(number, words)| {
+            format!("<span><b>{}</b> {}</span>", escaped(number), escaped(words))
+        })
+        .collect();
+    format!(
+        "<header>\n<p class=\"about\"><bdi>{}</bdi></p>\n<h1>{}</h1>\n<p>{}</p>\n</header>\n",
+        escaped(about),
+        sentence.join(" "),
+        escaped(source)
+    )
+}
+
+/// A part of the page with a line that says how to read it. `content` is markup, the others are text.
+pub fn section(title: &str, note: &str, content: &str) -> String {
+    let note = match note {
+        "" => String::new(),
+        note => format!("<p>{}</p>\n", escaped(note)),
+    };
+    format!(
+        "<section>\n<h2>{}</h2>\n{note}{content}</section>\n",
+        escaped(title)
+    )
+}
+
+/// Bars as wide as the page.
+pub fn drawing(bars: &Bars, label: &str) -> String {
+    format!(
+        "<svg role=\"img\" aria-label=\"{}\" width=\"100%\" height=\"{}\">\n{}</svg>\n",
+        escaped(label),
+        bars.height(),
+        bars.elements()
+    )
+}
+
+/// Colours and what they stand for.
+pub fn legend(entries: &[(&str, &str)]) -> String {
+    let entries: String = entries
+        .iter()
+        .map(|(class, name)| format!("<li><i class=\"{class}\"></i>{}</li>", escaped(name)))
+        .collect();
+    format!("<ul class=\"legend\">{entries}</ul>\n")
+}
+
+/// The kinds of calls that an iteration has.
+pub fn kinds(iteration: &Iteration) -> String {
+    let names = [
+        ("generate", "generates"),
+        ("score", "scores"),
+        ("reward", "external reward"),
+        ("train", "trains"),
+        ("move", "moves weights"),
+        ("other", "other"),
+    ];
+    let is_there = |name: &str| iteration.blocks.iter().any(|b| class(b.kind) == name);
+    let there: Vec<_> = names
+        .into_iter()
+        .filter(|(class, _)| is_there(class))
+        .collect();
+    legend(&there)
+}
+
+/// A table; columns have a name and a class, cells are markup.
+pub fn table(columns: &[(&str, &str)], rows: &[Vec<String>]) -> String {
+    let heads: String = columns
+        .iter()
+        .map(|(name, class)| format!("<th class=\"{class}\">{name}</th>"))
+        .collect();
+    let row = |cells: &Vec<String>| {
+        let cells = columns.iter().zip(cells);
+        let cells: String = cells
+            .map(|((_, class), cell)| format!("<td class=\"{class}\">{cell}</td>"))
+            .collect();
+        format!("<tr>{cells}</tr>\n")
+    };
+    let rows: String = rows.iter().map(row).collect();
+    format!("<table>\n<thead><tr>{heads}</tr></thead>\n<tbody>\n{rows}</tbody>\n</table>\n")
+}
+
+/// What devices hold; nothing where it is not known.
+pub fn memory(forecast: &Forecast) -> String {
+    if forecast.memory.is_empty() {
+        return String::new();
+    }
+    let parts = memory::PARTS.map(|name| (name, name));
+    let note = format!(
+        "The most that a device is expected to hold, of the {} it has.",
+        number::bytes(forecast.device_memory)
+    );
+    let content = drawing(&memory::bars(forecast), "memory by device") + &legend(&parts);
+    section("Memory by device", &note, &content)
+}
+
+/// The plan as text.
+pub fn place(forecast: &Forecast) -> String {
+    if forecast.place.trim().is_empty() {
+        return String::new();
+    }
+    let text = format!("<pre>{}</pre>\n", escaped(forecast.place.trim_end()));
+    section(
+        "Plan",
+        "One click selects it all, to copy into the program.",
+        &text,
+    )
+}
+
+/// The program's graph, which is SVG already.
+pub fn graph(svg: &str) -> String {
+    match svg.trim() {
+        "" => String::new(),
+        svg => {
+            let figure = format!("<figure class=\"graph\">{svg}</figure>\n");
+            section(
+                "Program",
+                "Its calls and what they give each other; dashed lines are versions of a model.",
+                &figure,
+            )
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! One iteration as it is drawn, whether it was forecast or measured.
+
+use std::collections::BTreeSet;
+
+use rlhf_plan::estimate::forecast::{Forecast, Kind, Span};
+
+/// What every device does while an iteration lasts.
+pub struct Iteration {
+    /// Devices in all.
+    pub devices: usize,
+    /// Seconds it takes; with calls that run into the next iteration, until the last of them ends.
+    pub seconds: f64,
+    /// Calls and moves, by when they start.
+    pub blocks: Vec<Block>,
+}
+
+/// Something that neighbouring devices do together.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Block {
+    /// `roll`, `train policy`, `move policy`.
+    pub name: String,
+    /// What it does, where that is known.
+    pub kind: Option<Kind>,
+    /// The first device.
+    pub first: usize,
+    /// Devices.
+    pub count: usize,
+    /// `d4t2p1`; empty where it has none.
+    pub layout: String,
+    /// Seconds since the iteration began.
+    pub start: f64,
+    /// Seconds since the iteration began.
+    pub end: f64,
+}
+
+/// Neighbouring devices that take part in the same calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Group {
+    /// The first device.
+    pub first: usize,
+    /// Devices.
+    pub count: usize,
+}
+
+impl Iteration {
+    /// An iteration that takes `seconds`, or as long as its blocks do. Blocks without a time or a device are left out: a
+    /// forecast may come from a file.
+    pub fn new(devices: usize, seconds: f64, blocks: Vec<Block>) -> Iteration {
+        let devices = devices.max(1);
+        let is_there = |b: &Block| {
+            b.start >= 0.0 && b.start <= b.end && b.end.is_finite() && b.first < devices
+        };
+        let blocks = blocks.into_iter().filter(is_there);
+        let mut blocks: Vec<Block> = blocks
+            .map(|b| Block {
+                count: b.count.clamp(1, devices - b.first),
+                ..b
+            })
+            .collect();
+        blocks.sort_by(|a, b| a.start.total_cmp(&b.start));
+        let ends = blocks.iter().map(|b| b.end);
+        Iteration {
+            devices,
+            seconds: ends
+                .chain([seconds])
+                .filter(|s| s.is_finite())
+                .fold(0.0, f64::max),
+            blocks,
+        }
+    }
+
+    /// The part of the iteration that lies before `second`, 0 to 1.
+    pub fn part(&self, second: f64) -> f64 {
+        match self.seconds > 0.0 {
+            true => (second / self.seconds).clamp(0.0, 1.0),
+            false => 0.0,
+        }
+    }
+
+    /// Names in the order in which they begin, each once. A call's place here is its number in every drawing.
+    pub fn names(&self) -> Vec<&str> {
+        let mut seen = BTreeSet::new();
+        let names = self.blocks.iter().map(|b| b.name.as_str());
+        names.filter(|name| seen.insert(*name)).collect()
+    }
+
+    /// Devices that do the same, together. Moves part no group: they are short, and each concerns other devices.
+    pub fn groups(&self) -> Vec<Group> {
+        let calls = self.blocks.iter().filter(|b| b.kind != Some(Kind::Move));
+        let cuts: BTreeSet<usize> = calls
+            .flat_map(|b| [b.first, b.first + b.count])
+            .chain([0])
+            .filter(|cut| *cut < self.devices)
+            .collect();
+        let ends = cuts.iter().skip(1).copied().chain([self.devices]);
+        cuts.iter()
+            .zip(ends)
+            .map(|(first, end)| Group {
+                first: *first,
+                count: end - first,
+            })
+            .collect()
+    }
+
+    /// What a group does; moves first, so that calls are drawn over them.
+    pub fn blocks_of(&self, group: Group) -> Vec<&Block> {
+        let touches =
+            |b: &&Block| b.first < group.first + group.count && group.first < b.first + b.count;
+        let (mut blocks, calls): (Vec<&Block>, Vec<&Block>) = self
+            .blocks
+            .iter()
+            .filter(touches)
+            .partition(|b| b.kind == Some(Kind::Move));
+        blocks.extend(calls);
+        blocks
+    }
+
+    /// The part of the iteration that a group works, 0 to 1. What overlaps counts once.
+    pub fn busy(&self, group: Group) -> f64 {
+        let mut blocks = self.blocks_of(group);
+        blocks.sort_by(|a, b| a.start.total_cmp(&b.start));
+        let (busy, _) = blocks.iter().fold((0.0, 0.0_f64), |(busy, until), b| {
+            let end = b.end.max(until);
+            (busy + end - b.start.max(until).min(end), end)
+        });
+        self.part(busy)
+    }
+
+    /// The same, averaged over all devices.
+    pub fn busy_on_average(&self) -> f64 {
+        let groups = self.groups().into_iter();
+        let busy: f64 = groups.map(|g| self.busy(g) * g.count as f64).sum();
+        busy / self.devices as f64
+    }
+}
+
+impl From<&Forecast> for Iteration {
+    fn from(forecast: &Forecast) -> Iteration {
+        let blocks = forecast.spans.iter().map(Block::from).collect();
+        Iteration::new(forecast.nodes * forecast.devices, forecast.seconds, blocks)
+    }
+}
+
+impl From<&Span> for Block {
+    fn from(span: &Span) -> Block {
+        let name = match span.kind {
+            Kind::Move => format!("move {}", span.name),
+            _ => span.name.clone(),
+        };
+        Block {
+            name,
+            kind: Some(span.kind),
+            first: span.first,
+            count: span.count,
+            layout: span.layout.clone(),
+            start: span.start,
+            end: span.end,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn block(name: &str, first: usize, count: usize, start: f64, end: f64) -> Block {
+        Block {
+            name: name.into(),
+            kind: None,
+            first,
+            count,
+            layout: String::new(),
+            start,
+            end,
+        }
+    }
+
+    #[test]
+    fn devices_are_grouped_by_what_they_do() {
+        let blocks = vec![block("a", 0, 8, 0.0, 2.0), block("b", 4, 2, 2.0, 4.0)];
+        let iteration = Iteration::new(8, 4.0, blocks);
+        let groups: Vec<(usize, usize)> = iteration
+            .groups()
+            .iter()
+            .map(|g| (g.first, g.count))
+            .collect();
+        assert_eq!(groups, [(0, 4), (4, 2), (6, 2)]);
+        assert_eq!(iteration.busy_on_average(), 0.625);
+    }
+
+    #[test]
+    fn what_overlaps_is_busy_once() {
+        let blocks = vec![
+            block("a", 0, 1, 0.0, 2.0),
+            block("b", 0, 1, 1.0, 3.0),
+            block("c", 0, 1, 1.5, 2.0),
+        ];
+        assert_eq!(Iteration::new(1, 4.0, blocks).busy_on_average(), 0.75);
+    }
+
+    #[test]
+    fn an_iteration_without_calls_or_time_is_one_idle_group() {
+        let iteration = Iteration::new(0, f64::NAN, vec![]);
+        assert_eq!(
+            (iteration.groups().len(), iteration.busy_on_average()),
+            (1, 0.0)
+        );
+    }
+}

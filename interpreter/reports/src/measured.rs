@@ -1,0 +1,223 @@
+//! A time line from what a run has measured.
+//!
+//! A run writes down how long every call took, not when it began. Where it began follows from the forecast: which
+//! devices a call has, and which calls came before it.
+
+use std::collections::BTreeMap;
+
+use rlhf_plan::estimate::forecast::Kind;
+use rlhf_plan::job::Report;
+
+use crate::iteration::{Block, Iteration};
+use crate::run::Run;
+
+/// Without a forecast, smaller parts of an iteration are listed, not drawn.
+const VISIBLE: f64 = 1e-3;
+
+/// The iteration that stands for a run.
+pub struct Typical {
+    /// Its number, from 1.
+    pub number: usize,
+    /// Of how many it is the median.
+    pub of: usize,
+    /// Seconds that it took.
+    pub seconds: f64,
+    /// What it did.
+    pub iteration: Iteration,
+    /// What it was expected to do; none without a forecast, or with that of another program.
+    pub expected: Option<Iteration>,
+    /// Calls that are not drawn, with their seconds: without a place in the forecast, or else too short.
+    pub left_out: Vec<(String, f64)>,
+}
+
+/// The iteration that took the median time, of those under the last plan; none where no iteration has ended.
+pub fn typical(run: &Run) -> Option<Typical> {
+    let steps = run.steps.iter().filter(|r| r.total_seconds.is_finite());
+    let mut steps: Vec<&Report> = steps.collect();
+    let is_late = |r: &&Report| r.iteration > run.since;
+    if steps.iter().any(is_late) {
+        steps.retain(is_late);
+    }
+    steps.sort_by(|a, b| a.total_seconds.total_cmp(&b.total_seconds));
+    let median = *steps.get(steps.len().checked_sub(1)? / 2)?;
+    let expected = run.forecast.as_ref().map(Iteration::from);
+    let placed = expected.map(|expected| (after(&expected, median), expected));
+    let (blocks, expected) = match placed.filter(|(blocks, _)| !blocks.is_empty()) {
+        Some((blocks, expected)) => (blocks, Some(expected)),
+        None => (one_by_one(run, median), None),
+    };
+    let drawn = |name: &String| blocks.iter().any(|b| b.name == *name);
+    let left_out = median.seconds.iter().filter(|(name, _)| !drawn(name));
+    Some(Typical {
+        number: median.iteration,
+        of: steps.len(),
+        seconds: median.total_seconds,
+        left_out: left_out
+            .map(|(name, seconds)| (name.clone(), *seconds))
+            .collect(),
+        iteration: Iteration::new(
+            expected.as_ref().map_or(1, |e| e.devices),
+            median.total_seconds,
+            blocks,
+        ),
+        expected,
+    })
+}
+
+/// The calls of a forecast with measured lengths. Each waits for its devices and for all calls that had ended when it
+/// was expected to begin: its inputs are among them.
+fn after(expected: &Iteration, measured: &Report) -> Vec<Block> {
+    let calls = &expected.blocks;
+    let mut whole: BTreeMap<&str, f64> = BTreeMap::new();
+    for call in calls {
+        *whole.entry(&call.name).or_default() += call.end - call.start;
+    }
+    let mut placed: Vec<(&Block, Block)> = vec![];
+    for call in calls {
+        let Some(seconds) = measured.seconds.get(&call.name) else {
+            continue;
+        };
+        // A call that is expected several times has one measured sum.
+        let part = match whole[call.name.as_str()] {
+            whole if whole > 0.0 => (call.end - call.start) / whole,
+            _ => 1.0,
+        };
+        let shares =
+            |b: &Block| b.first < call.first + call.count && call.first < b.first + b.count;
+        let before = placed
+            .iter()
+            .filter(|(was, _)| shares(was) || was.end <= call.start);
+        let start = before.map(|(_, is)| is.end).fold(0.0, f64::max);
+        let block = Block {
+            start,
+            end: start + seconds * part,
+            ..call.clone()
+        };
+        placed.push((call, block));
+    }
+    placed.into_iter().map(|(_, block)| block).collect()
+}
+
+/// All calls on one device, in their order, without those that are too short to be seen.
+fn one_by_one(run: &Run, measured: &Report) -> Vec<Block> {
+    let sampled = run.samples.calls();
+    let kind = |name: &str| match name {
+        _ if name.starts_with("train ") => Some(Kind::Train),
+        _ if sampled.contains(&name) => Some(Kind::Generate),
+        _ => None,
+    };
+    let mut start = 0.0;
+    let is_long = |seconds: f64| seconds >= VISIBLE * measured.total_seconds;
+    let calls = measured
+        .seconds
+        .iter()
+        .filter(|(_, seconds)| is_long(**seconds));
+    let blocks = calls.map(|(name, seconds)| {
+        let block = Block {
+            name: name.clone(),
+            kind: kind(name),
+            first: 0,
+            count: 1,
+            layout: String::new(),
+            start,
+            end: start + seconds,
+        };
+        start = block.end;
+        block
+    });
+    blocks.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::iteration::Group;
+
+    fn block(name: &str, (first, count): (usize, usize), (start, end): (f64, f64)) -> Block {
+        Block {
+            name: name.into(),
+            kind: Some(Kind::Score),
+            first,
+            count,
+            layout: String::new(),
+            start,
+            end,
+        }
+    }
+
+    fn measured(total_seconds: f64, seconds: &[(&str, f64)]) -> Report {
+        Report {
+            iteration: 1,
+            seconds: seconds
+                .iter()
+                .map(|(name, s)| (name.to_string(), *s))
+                .collect(),
+            total_seconds,
+            ..Report::default()
+        }
+    }
+
+    #[test]
+    fn calls_wait_for_their_devices_and_for_what_came_before() {
+        let blocks = vec![
+            block("roll", (0, 2), (0.0, 2.0)),
+            block("ref", (0, 1), (2.0, 3.0)),
+            block("old", (1, 1), (2.0, 4.0)),
+            block("train", (0, 1), (4.0, 6.0)),
+            block("roll", (0, 2), (6.0, 8.0)),
+        ];
+        let expected = Iteration::new(2, 8.0, blocks);
+        let report = measured(
+            9.0,
+            &[("roll", 2.0), ("ref", 4.0), ("old", 1.0), ("train", 1.0)],
+        );
+        let places: Vec<(f64, f64)> = after(&expected, &report)
+            .iter()
+            .map(|b| (b.start, b.end))
+            .collect();
+        // The two rollouts share their two seconds; training waits for `ref`, which took longer than expected.
+        assert_eq!(
+            places,
+            [(0.0, 1.0), (1.0, 5.0), (1.0, 2.0), (5.0, 6.0), (6.0, 7.0)]
+        );
+    }
+
+    #[test]
+    fn iterations_under_the_last_plan_stand_for_a_run() {
+        let mut steps = [9.0, 8.0, 2.0].map(|total| measured(total, &[("roll", total)]));
+        for (step, iteration) in steps.iter_mut().zip(1..) {
+            step.iteration = iteration;
+        }
+        let after = |since| {
+            let run = Run {
+                steps: steps.clone().into(),
+                since,
+                ..Run::default()
+            };
+            typical(&run).map(|t| (t.number, t.of))
+        };
+        assert_eq!(after(0), Some((2, 3)));
+        assert_eq!(after(2), Some((3, 1)));
+        // It has gone on, and no iteration has ended since.
+        assert_eq!(after(3), Some((2, 3)));
+    }
+
+    #[test]
+    fn without_a_forecast_one_device_does_one_call_after_the_other() {
+        let steps = [9.0, 4.0, 5.0].map(|total| {
+            measured(
+                total,
+                &[("roll", 3.0), ("next beta", 1e-5), ("train policy", 1.0)],
+            )
+        });
+        let run = Run {
+            steps: steps.into(),
+            ..Run::default()
+        };
+        let typical = typical(&run).expect("three iterations have ended");
+        assert_eq!(typical.seconds, 5.0);
+        assert_eq!(typical.left_out, [("next beta".to_string(), 1e-5)]);
+        assert_eq!(typical.iteration.names(), ["roll", "train policy"]);
+        assert_eq!(typical.iteration.busy(Group { first: 0, count: 1 }), 0.8);
+    }
+}

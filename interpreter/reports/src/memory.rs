@@ -1,0 +1,67 @@
+//! What devices hold, against what they have.
+
+use rlhf_lang::display::number::{bytes, bytes_of, devices, number};
+use rlhf_plan::estimate::forecast::{Forecast, Held};
+
+use crate::bars::{Bars, Piece, Row};
+use crate::scale;
+
+/// The parts of a device's memory, from what is always there to what comes and goes. Their names are their colours'.
+pub const PARTS: [&str; 4] = ["weights", "gradients", "optimizer", "activations"];
+
+/// Bytes of [`PARTS`].
+fn sizes(held: &Held) -> [u64; 4] {
+    [
+        held.weights,
+        held.gradients,
+        held.optimizer,
+        held.activations,
+    ]
+}
+
+/// A row for all devices that hold alike. What reaches past the background does not fit.
+pub fn bars(forecast: &Forecast) -> Bars {
+    let most = forecast.memory.iter().map(Held::total);
+    let whole = most.chain([forecast.device_memory, 1]).max().unwrap_or(1) as f64;
+    let unit = if whole < 1e9 { 1e6 } else { 1e9 };
+    let row = |held: &Held| {
+        let mut below = 0;
+        let pieces = PARTS.iter().zip(sizes(held)).map(|(name, size)| {
+            let from = below as f64 / whole;
+            below += size;
+            Piece {
+                from,
+                to: below as f64 / whole,
+                class: name,
+                name: format!("{name} {}", number(size as f64 / unit)),
+                short: number(size as f64 / unit),
+                title: format!("{name}: {}", bytes(size)),
+            }
+        });
+        let pieces = pieces.filter(|p| p.to > p.from).collect();
+        let fits = match held.total() > forecast.device_memory {
+            true => " – does not fit",
+            false => "",
+        };
+        let detail = match held.largest.as_str() {
+            "" => String::new(),
+            call => format!(", most during {call}"),
+        };
+        Row {
+            name: devices(held.first, held.count),
+            detail,
+            note: format!("{}{fits}", bytes_of(held.total(), forecast.device_memory)),
+            track: forecast.device_memory as f64 / whole,
+            pieces,
+        }
+    };
+    Bars {
+        ticks: scale::ticks(0.0, whole / unit)
+            .into_iter()
+            .map(|(tick, text)| (tick * unit / whole, text))
+            .filter(|(at, _)| *at < 0.86)
+            .chain([(1.0, bytes(whole as u64))])
+            .collect(),
+        rows: forecast.memory.iter().map(row).collect(),
+    }
+}

@@ -1,0 +1,143 @@
+//! The metrics of a run as series, those that everyone asks for first.
+
+use std::collections::BTreeSet;
+
+use rlhf_plan::job::Report;
+
+use crate::run::Run;
+
+/// A metric over the iterations.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Series {
+    /// The name it is logged under.
+    pub name: String,
+    /// Iteration and value; what is none or not finite is left out.
+    pub steps: Vec<(f64, f64)>,
+    /// The same of evaluations.
+    pub evals: Vec<(f64, f64)>,
+}
+
+/// The series of a run: the leading ones, and all others in the order of the program.
+pub fn series(run: &Run) -> (Vec<Series>, Vec<Series>) {
+    let mut seen = BTreeSet::new();
+    let names = run
+        .steps
+        .iter()
+        .chain(&run.evals)
+        .flat_map(|r| r.metrics.keys());
+    let names: Vec<&String> = names.filter(|name| seen.insert(name.as_str())).collect();
+    let logged = names.into_iter().map(|name| {
+        let value = |r: &Report| r.metrics.get(name).copied().flatten();
+        Series {
+            name: name.clone(),
+            steps: points(&run.steps, value),
+            evals: points(&run.evals, value),
+        }
+    });
+    let derived = [
+        (
+            "sampled tokens",
+            points(&run.steps, |r| {
+                Some(r.sampled_tokens as f64).filter(|n| *n > 0.0)
+            }),
+        ),
+        ("seconds", points(&run.steps, |r| Some(r.total_seconds))),
+    ];
+    let derived = derived.map(|(name, steps)| Series {
+        name: name.into(),
+        steps,
+        evals: vec![],
+    });
+    let all: Vec<Series> = logged
+        .chain(derived)
+        .filter(|s| !s.steps.is_empty() || !s.evals.is_empty())
+        .collect();
+    let leading: Vec<usize> = TOPICS
+        .iter()
+        .filter_map(|topic| leader(&all, topic))
+        .collect();
+    let others = (0..all.len()).filter(|i| !leading.contains(i));
+    let take = |i: usize| all[i].clone();
+    (
+        leading.iter().map(|i| take(*i)).collect(),
+        others.map(take).collect(),
+    )
+}
+
+/// Words of a name that belong to a topic, the surest first.
+type Topic = &'static [&'static str];
+
+/// What a run is judged by: reward, distance from the reference, length of responses, loss.
+const TOPICS: [Topic; 4] = [
+    &["reward", "rewards", "score", "accuracy", "correct"],
+    &["kl"],
+    &["length", "len", "tokens"],
+    &["loss"],
+];
+
+/// The series that stands for a topic. Of several the first in the program, the policy's before others'.
+fn leader(all: &[Series], topic: Topic) -> Option<usize> {
+    topic.iter().find_map(|word| {
+        let about = |s: &&Series| words(&s.name).any(|w| w.eq_ignore_ascii_case(word));
+        let mut matching = all.iter().filter(about);
+        let first = matching.clone().next();
+        let chosen = matching.find(|s| s.name.starts_with("policy.")).or(first)?;
+        all.iter().position(|s| s.name == chosen.name)
+    })
+}
+
+fn words(name: &str) -> impl Iterator<Item = &str> {
+    name.split(|c: char| !c.is_alphanumeric())
+}
+
+fn points(reports: &[Report], value: impl Fn(&Report) -> Option<f64>) -> Vec<(f64, f64)> {
+    let points = reports.iter().filter_map(|r| {
+        let y = value(r).filter(|y| y.is_finite())?;
+        Some((r.iteration as f64, y))
+    });
+    points.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(logged: &[&str]) -> (Vec<String>, Vec<String>) {
+        let report = Report {
+            iteration: 1,
+            metrics: logged.iter().map(|n| (n.to_string(), Some(1.0))).collect(),
+            ..Report::default()
+        };
+        let run = Run {
+            steps: vec![report],
+            ..Run::default()
+        };
+        let (leading, others) = series(&run);
+        let names = |all: Vec<Series>| all.into_iter().map(|s| s.name).collect();
+        (names(leading), names(others))
+    }
+
+    #[test]
+    fn reward_kl_length_and_loss_lead() {
+        let (leading, others) = names(&[
+            "beta",
+            "critic.loss",
+            "response_len",
+            "mean_kl",
+            "policy.loss",
+            "score",
+            "reward",
+        ]);
+        assert_eq!(
+            leading,
+            ["reward", "mean_kl", "response_len", "policy.loss"]
+        );
+        assert_eq!(others, ["beta", "critic.loss", "score", "seconds"]);
+    }
+
+    #[test]
+    fn a_word_within_a_word_is_no_topic() {
+        let (leading, _) = names(&["lens_flare", "closset", "tickle"]);
+        assert!(leading.is_empty(), "{leading:?}");
+    }
+}

@@ -1,0 +1,170 @@
+//! The page of a finished run.
+
+use rlhf_lang::display::number::{bytes_of, count, duration, percent};
+use rlhf_plan::estimate::forecast::Basis;
+
+use crate::document::{self, section};
+use crate::headline::peak;
+use crate::iteration::Iteration;
+use crate::measured::{Typical, typical};
+use crate::metrics::{Series, series};
+use crate::responses::responses;
+use crate::run::Run;
+use crate::{calls, curve, timeline};
+
+/// More evaluations than this are no landmarks.
+const MARKS: usize = 40;
+
+/// The page of a run: what it learnt, what it wrote, and where its time went beside what was expected. It needs nothing
+/// besides itself.
+pub fn report_page(run: &Run) -> String {
+    let typical = typical(run);
+    let body = [
+        head(run, typical.as_ref()),
+        curves(run),
+        responses(&run.samples),
+        typical.as_ref().map_or_else(String::new, times),
+        run.forecast
+            .as_ref()
+            .map_or_else(String::new, document::memory),
+        run.forecast
+            .as_ref()
+            .map_or_else(String::new, document::place),
+        document::graph(&run.graph),
+    ];
+    document::document(&run.name, &body.concat())
+}
+
+/// How far an estimate may be off before the page says how to better it.
+const FAR: f64 = 0.5;
+
+fn head(run: &Run, typical: Option<&Typical>) -> String {
+    let end = run.end.as_ref().map(|end| format!(" {end}"));
+    let end = end.unwrap_or_default();
+    let Some(typical) = typical else {
+        let evals = match run.evals.len() {
+            0 => "The run has written no numbers.".into(),
+            n => format!("{} before any training.", count(n, "evaluation")),
+        };
+        let sentence = [("No iteration".into(), "has ended")];
+        return document::head(&run.name, &sentence, &(evals + &end));
+    };
+    let iteration = &typical.iteration;
+    let memory = run.forecast.as_ref().and_then(|forecast| {
+        let memory = bytes_of(peak(forecast)?.total(), forecast.device_memory);
+        Some((memory, "expected"))
+    });
+    let time = typical.seconds;
+    let sentence: Vec<(String, &str)> = [
+        (duration(time), "an iteration"),
+        (percent(iteration.busy_on_average()), "busy"),
+    ]
+    .into_iter()
+    .chain(memory)
+    .collect();
+    let forecast = run.forecast.as_ref().map(|forecast| {
+        let (off, word) = match time / forecast.seconds - 1.0 {
+            off if off < 0.0 => (-off, "less"),
+            off => (off, "more"),
+        };
+        let expected = duration(forecast.seconds);
+        let advice = match forecast.basis {
+            Basis::Estimated if off > FAR => {
+                " `rlhf profile` with the same program measures its models for better ones."
+            }
+            _ => "",
+        };
+        format!(
+            " That is {} {word} than the forecast of {expected}.{advice}",
+            percent(off)
+        )
+    });
+    let total: f64 = run
+        .steps
+        .iter()
+        .chain(&run.evals)
+        .map(|r| r.total_seconds)
+        .sum();
+    let source = format!(
+        "Measured: iteration {}, the median of {}; {} in all.{}{end}",
+        typical.number,
+        count(typical.of, "iteration"),
+        duration(total),
+        forecast.unwrap_or_default()
+    );
+    document::head(&run.name, &sentence, &source)
+}
+
+/// The metrics everyone asks for, then all others, smaller.
+fn curves(run: &Run) -> String {
+    let (leading, others) = series(run);
+    let Some(iterations) = run.iterations() else {
+        return String::new();
+    };
+    let marks: Vec<f64> = run.evals.iter().map(|r| r.iteration as f64).collect();
+    let marks = if marks.len() > MARKS { &[] } else { &marks[..] };
+    let figures = |class: &str, all: &[Series], left: f64| {
+        let figures = all.iter();
+        let figures: String = figures
+            .map(|s| curve::figure(s, iterations, marks, left))
+            .collect();
+        match all.is_empty() {
+            true => String::new(),
+            false => format!("<div class=\"{class}\">\n{figures}</div>\n"),
+        }
+    };
+    let steps: &[_] = match run.steps.len() {
+        0 => &[],
+        1..curve::FEW => &[("mean", "iterations")],
+        _ => &[("raw", "iterations"), ("mean", "moving average")],
+    };
+    let evals: &[_] = match run.evals.is_empty() {
+        true => &[],
+        false => &[("eval", "evaluations")],
+    };
+    let content = figures("leading", &leading, 13.0)
+        + &figures("others", &others, 20.0)
+        + &document::legend(&[steps, evals].concat());
+    section(
+        "Metrics",
+        "Beside each name: the means of the first and of the last tenth of the run.",
+        &content,
+    )
+}
+
+/// The measured time line above the expected one, on one axis, and the calls of both.
+fn times(typical: &Typical) -> String {
+    let measured = &typical.iteration;
+    let expected = typical.expected.as_ref();
+    let longest = expected.map_or(0.0, |e| e.seconds).max(measured.seconds);
+    let names = expected.unwrap_or(measured).names();
+    let line = |iteration: &Iteration, title: &str| {
+        let bars = timeline::bars(iteration, &names, longest);
+        format!("<h3>{title}</h3>\n{}", document::drawing(&bars, title))
+    };
+    let (note, left_out) = match expected {
+        Some(_) => (
+            "How long calls took is measured, when they began is not: each is drawn after its devices and the calls \
+             that the forecast has before it.",
+            "Not in the forecast",
+        ),
+        None => (
+            "How long calls took is measured; they are drawn one after the other.",
+            "Too short to be drawn",
+        ),
+    };
+    let others: Vec<String> = typical
+        .left_out
+        .iter()
+        .map(|(name, seconds)| format!("{name} {}", duration(*seconds)))
+        .collect();
+    let others = match others.is_empty() {
+        true => String::new(),
+        false => format!("{left_out}: {}.", others.join(", ")),
+    };
+    let lines = line(measured, "Measured")
+        + &expected.map_or_else(String::new, |expected| line(expected, "Forecast"))
+        + &document::kinds(expected.unwrap_or(measured));
+    section("Time line", note, &lines)
+        + &section("Calls", &others, &calls::table(measured, expected))
+}

@@ -1,0 +1,166 @@
+//! The time line of a plan for a terminal.
+
+use rlhf_lang::display::number::{duration, number, range};
+use rlhf_plan::estimate::forecast::{Forecast, Kind};
+
+use crate::iteration::{Block, Iteration};
+use crate::scale;
+
+/// The head of the column of devices.
+const HEAD: &str = "devices";
+/// Fewer columns than this tell nothing apart.
+const LEAST: usize = 24;
+
+/// A line for every group of devices that do the same, under an axis in seconds. Readable without colour: calls carry
+/// their names, or numbers that are explained below. Lines are at most `width` wide, where that is 40 or more.
+pub fn timeline(forecast: &Forecast, width: usize) -> String {
+    let iteration = Iteration::from(forecast);
+    let groups = iteration.groups();
+    let labels: Vec<String> = groups.iter().map(|g| range(g.first, g.count)).collect();
+    let margin = labels
+        .iter()
+        .map(|l| l.chars().count())
+        .chain([HEAD.len()])
+        .max()
+        .unwrap_or(0)
+        + 2;
+    let plot = width.saturating_sub(margin).max(LEAST);
+    let names = iteration.names();
+    let drawn: Vec<Drawn> = groups
+        .iter()
+        .map(|group| draw(&iteration, &iteration.blocks_of(*group), &names, plot))
+        .collect();
+    let mut lines = vec![format!("{HEAD:margin$}{}", axis(iteration.seconds, plot))];
+    lines.extend(
+        labels
+            .iter()
+            .zip(&drawn)
+            .map(|(label, row)| format!("{label:margin$}{}", row.text)),
+    );
+    lines.extend(key(&iteration, &names, &drawn, width.max(LEAST)));
+    let lines = lines.iter().map(|line| format!("{}\n", line.trim_end()));
+    lines.collect()
+}
+
+/// One line of the time line.
+struct Drawn {
+    text: String,
+    /// Calls that are there as numbers.
+    numbered: Vec<usize>,
+    /// Calls that are too short to be there.
+    left_out: Vec<usize>,
+}
+
+fn draw(iteration: &Iteration, blocks: &[&Block], names: &[&str], plot: usize) -> Drawn {
+    let mut cells = vec![' '; plot];
+    let mut numbered = vec![];
+    let mut left_out = vec![];
+    let column = |second: f64| (iteration.part(second) * plot as f64).round() as usize;
+    for block in blocks {
+        let (from, to) = (column(block.start), column(block.end));
+        let number = names.iter().position(|n| *n == block.name).unwrap_or(0);
+        if block.kind == Some(Kind::Move) {
+            cells[from..to].fill('░');
+        } else if from == to {
+            left_out.push(number);
+        } else {
+            let (bar, named) = bar(&block.name, number, to - from);
+            cells.splice(from..to, bar);
+            if !named {
+                numbered.push(number);
+            }
+        }
+    }
+    Drawn {
+        text: cells.into_iter().collect(),
+        numbered,
+        left_out,
+    }
+}
+
+/// `█ roll ████▌`, or `█3█▌` where the name has no room; and whether it had.
+fn bar(name: &str, number: usize, width: usize) -> (Vec<char>, bool) {
+    let mut cells = vec!['█'; width];
+    // The half block keeps calls apart that follow each other.
+    cells[width - 1] = '▌';
+    let name: Vec<char> = format!(" {} ", plain(name)).chars().collect();
+    let named = name.len() + 2 <= width;
+    let label = match named {
+        true => name,
+        false => (number + 1).to_string().chars().collect(),
+    };
+    // A number that fills its bar replaces it; one that is longer is in the table alone.
+    let at = usize::from(label.len() + 2 <= width);
+    if at + label.len() <= width {
+        cells.splice(at..at + label.len(), label);
+    }
+    (cells, named)
+}
+
+/// `0         5         10        15        19.8 s`
+fn axis(seconds: f64, plot: usize) -> String {
+    let mut cells = vec![' '; plot];
+    let end: Vec<char> = format!("{} s", number(seconds)).chars().collect();
+    let free = plot.saturating_sub(end.len());
+    cells.splice(free.., end);
+    for (tick, label) in scale::ticks(0.0, seconds) {
+        let label: Vec<char> = label.chars().collect();
+        let at = (tick / seconds * plot as f64).round() as usize;
+        if at + label.len() + 2 <= free {
+            cells.splice(at..at + label.len(), label);
+        }
+    }
+    cells.into_iter().collect()
+}
+
+/// What the numbers and the shades stand for, in lines of at most `width`.
+fn key(iteration: &Iteration, names: &[&str], drawn: &[Drawn], width: usize) -> Vec<String> {
+    let any =
+        |n: &usize, of: fn(&Drawn) -> &Vec<usize>| drawn.iter().any(|row| of(row).contains(n));
+    let all = 0..names.len();
+    let mut entries: Vec<String> = all
+        .clone()
+        .filter(|n| any(n, |row| &row.numbered))
+        .map(|n| {
+            let blocks = iteration.blocks.iter().filter(|b| b.name == names[n]);
+            let seconds: f64 = blocks.map(|b| b.end - b.start).sum();
+            format!("{} {} {}", n + 1, plain(names[n]), duration(seconds))
+        })
+        .collect();
+    if iteration.blocks.iter().any(|b| b.kind == Some(Kind::Move)) {
+        entries.push("░ weights move".into());
+    }
+    let left_out = all
+        .filter(|n| any(n, |row| &row.left_out) && !any(n, |row| &row.numbered))
+        .map(|n| plain(names[n]))
+        .collect::<Vec<_>>();
+    if !left_out.is_empty() {
+        entries.push(format!("too short to see: {}", left_out.join(", ")));
+    }
+    wrapped(&entries, width)
+}
+
+/// Entries with three spaces between them; what is longer than a line ends in `…`.
+fn wrapped(entries: &[String], width: usize) -> Vec<String> {
+    let mut lines: Vec<String> = vec![];
+    for entry in entries {
+        let length = entry.chars().count();
+        let entry = match length > width {
+            true => entry.chars().take(width - 1).chain(['…']).collect(),
+            false => entry.clone(),
+        };
+        match lines.last_mut() {
+            Some(line) if line.chars().count() + 3 + length <= width => {
+                *line += &format!("   {entry}")
+            }
+            _ => lines.push(entry),
+        }
+    }
+    lines
+}
+
+/// A name can change neither the line nor the colour of a terminal.
+fn plain(name: &str) -> String {
+    let plain = |c: char| if c.is_control() { ' ' } else { c };
+    name.chars().map(plain).collect()
+}

@@ -1,0 +1,136 @@
+//! The time line as a picture.
+
+use rlhf_lang::display::markup::escaped;
+use rlhf_lang::display::number::{devices, duration, number, percent};
+use rlhf_plan::estimate::forecast::{Forecast, Kind};
+
+use crate::bars::{Bars, Piece, Row};
+use crate::headline::headline;
+use crate::iteration::{Block, Group, Iteration};
+use crate::scale;
+
+/// Pixels of the stand-alone picture, and around it.
+const WIDTH: usize = 960;
+const MARGIN: usize = 24;
+/// Pixels above the time line, and of a line of the list below it.
+const TOP: usize = 64;
+const LINE: usize = 20;
+/// Calls beside each other in that list.
+const COLUMNS: usize = 3;
+
+/// The time line as a picture that needs nothing else, in the colours of whoever looks at it: light or dark.
+pub fn svg(forecast: &Forecast) -> String {
+    let iteration = Iteration::from(forecast);
+    let names = iteration.names();
+    let bars = bars(&iteration, &names, iteration.seconds);
+    let plot = WIDTH - 2 * MARGIN;
+    let list = TOP + bars.height() + 6;
+    let height = list + names.len().div_ceil(COLUMNS) * LINE + MARGIN;
+    let key: String = names
+        .iter()
+        .enumerate()
+        .map(|(i, name)| {
+            let blocks = || iteration.blocks.iter().filter(|b| b.name == *name);
+            let seconds: f64 = blocks().map(|b| b.end - b.start).sum();
+            let class = blocks().next().map_or("other", |b| class(b.kind));
+            let x = MARGIN + i % COLUMNS * (plot / COLUMNS);
+            let y = list + i / COLUMNS * LINE + 12;
+            format!(
+                "<rect class=\"{class}\" x=\"{x}\" y=\"{}\" width=\"10\" height=\"10\" rx=\"2\"/>\
+                 <text class=\"name\" x=\"{}\" y=\"{y}\">{} {} <tspan class=\"note\">{}</tspan></text>\n",
+                y - 9,
+                x + 16,
+                i + 1,
+                escaped(&shortened(name)),
+                duration(seconds)
+            )
+        })
+        .collect();
+    format!(
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{WIDTH}\" height=\"{height}\" \
+         viewBox=\"0 0 {WIDTH} {height}\" font-family=\"system-ui, sans-serif\">\n\
+         <title>{program}: {headline}</title>\n\
+         <style>{}.to1,.from2{{display:none}}</style>\n\
+         <rect class=\"paper\" width=\"100%\" height=\"100%\"/>\n\
+         <text class=\"title\" x=\"{MARGIN}\" y=\"30\">{program} on {}</text>\n\
+         <text class=\"note\" x=\"{MARGIN}\" y=\"49\">{headline}</text>\n\
+         <svg x=\"{MARGIN}\" y=\"{TOP}\" width=\"{plot}\" height=\"{}\">\n{}</svg>\n{key}</svg>\n",
+        include_str!("drawing.css"),
+        escaped(&forecast.cluster),
+        bars.height(),
+        bars.elements(),
+        program = escaped(&forecast.program),
+        headline = escaped(&headline(forecast)),
+    )
+}
+
+/// A row for every group of devices that do the same, on an axis of `seconds`. Calls are numbered as in `names`.
+pub fn bars(iteration: &Iteration, names: &[&str], seconds: f64) -> Bars {
+    let part = match seconds > 0.0 {
+        true => iteration.seconds / seconds,
+        false => 1.0,
+    };
+    let piece = |block: &Block| Piece {
+        from: iteration.part(block.start) * part,
+        to: iteration.part(block.end) * part,
+        class: class(block.kind),
+        name: block.name.clone(),
+        short: names
+            .iter()
+            .position(|n| *n == block.name)
+            .map_or_else(String::new, |n| (n + 1).to_string()),
+        title: title(block),
+    };
+    let row = |group: &Group| Row {
+        name: devices(group.first, group.count),
+        detail: String::new(),
+        note: format!("{} busy", percent(iteration.busy(*group))),
+        track: part,
+        pieces: iteration.blocks_of(*group).into_iter().map(piece).collect(),
+    };
+    let end = (seconds > 0.0).then(|| (1.0, format!("{} s", number(seconds))));
+    Bars {
+        ticks: scale::ticks(0.0, seconds)
+            .into_iter()
+            .map(|(tick, text)| (tick / seconds, text))
+            // The last label is the whole; others leave it room on a phone, too.
+            .filter(|(at, _)| *at < 0.86)
+            .chain(end)
+            .collect(),
+        rows: iteration.groups().iter().map(row).collect(),
+    }
+}
+
+/// What a kind of call is coloured as.
+pub fn class(kind: Option<Kind>) -> &'static str {
+    match kind {
+        Some(Kind::Generate) => "generate",
+        Some(Kind::Score) => "score",
+        Some(Kind::Reward) => "reward",
+        Some(Kind::Train) => "train",
+        Some(Kind::Move) => "move",
+        None => "other",
+    }
+}
+
+fn title(block: &Block) -> String {
+    let layout = match block.layout.as_str() {
+        "" => String::new(),
+        layout => format!(", {layout}"),
+    };
+    format!(
+        "{}: {} on {}{layout}, from {}",
+        block.name,
+        duration(block.end - block.start),
+        devices(block.first, block.count),
+        duration(block.start)
+    )
+}
+
+/// A name that has room in its column.
+fn shortened(name: &str) -> String {
+    match name.chars().count() > 26 {
+        true => name.chars().take(25).chain(['…']).collect(),
+        false => name.into(),
+    }
+}

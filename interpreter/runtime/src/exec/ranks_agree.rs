@@ -1,0 +1,89 @@
+//! Whether all ranks were told the same: processes that people or clusters start may have been given different
+//! command lines, or have another version of a file.
+
+use rlhf_comm::{Combine, Group, World};
+use rlhf_kernels::philox;
+use rlhf_lang::graph::Graph;
+use rlhf_plan::job::Job;
+use serde::Serialize;
+use tch::Tensor;
+
+use super::resume_state::Beginning;
+use crate::fault::{Fault, Result};
+
+/// Fails on all ranks, naming what differs, unless every rank has the same program, params, seed and plan.
+pub fn agree(job: &Job, world: &dyn World) -> Result<()> {
+    let all: Vec<usize> = (0..world.size()).collect();
+    let ranks = world.group(&all)?;
+    let params = &job.graph.params;
+    let names: Vec<&str> = params.iter().map(|p| p.name.as_str()).collect();
+    let values: Vec<u64> = params.iter().map(|p| digest(&p.value)).collect();
+    let told = [
+        ("program", digest(&(&job.graph.name, &names))),
+        ("params", digest(&values)),
+        ("program", digest(&bare(&job.graph))),
+        ("--seed", digest(&job.seed)),
+        ("--iterations", digest(&job.iterations)),
+        ("plan", digest(&job.placement)),
+        (
+            "state to go on from",
+            digest(&Beginning::read(job.resume.as_deref())?),
+        ),
+        ("type of numbers", digest(&(job.dtype, job.exact))),
+    ];
+    let different = differing(&*ranks, &told.map(|(_, digest)| digest))?;
+    let Some(first) = different.first() else {
+        return Ok(());
+    };
+    let (what, here) = match told[*first].0 {
+        "params" => {
+            // All have as many: their names are the same.
+            let own = differing(&*ranks, &values)?;
+            let param = own.first().and_then(|i| params.get(*i));
+            match param {
+                Some(p) => (format!("`{}`", p.name), format!(" {}", value(&p.value))),
+                None => ("params".into(), String::new()),
+            }
+        }
+        what => (what.into(), String::new()),
+    };
+    Err(Fault::new(format!(
+        "the processes of this run do not have the same {what}"
+    ))
+    .help(match here.as_str() {
+        "" => "each is started with the same command line, and with the same files".into(),
+        here => format!("here it is{here}; each is started with the same command line"),
+    }))
+}
+
+/// The program without what may be elsewhere on each machine, and without the plan, which is compared by itself.
+fn bare(graph: &Graph) -> Graph {
+    let mut graph = graph.clone();
+    graph.place = None;
+    graph.data.iter_mut().for_each(|data| data.path.clear());
+    graph
+}
+
+fn value(value: &impl Serialize) -> String {
+    serde_json::to_string(value).unwrap_or_default()
+}
+
+/// Not negative as an i64, so that its opposite exists.
+fn digest(told: &impl Serialize) -> u64 {
+    philox::hash(&value(told)) >> 1
+}
+
+/// The places at which ranks have different numbers, the same on all ranks.
+fn differing(ranks: &dyn Group, own: &[u64]) -> Result<Vec<usize>> {
+    let numbers: Vec<i64> = own.iter().map(|n| *n as i64).collect();
+    let opposite = numbers.iter().map(|n| -n);
+    let both: Vec<i64> = numbers.iter().copied().chain(opposite).collect();
+    let both = Tensor::from_slice(&both);
+    // The largest number, and the opposite of the smallest.
+    ranks.all_reduce(&both, Combine::Max)?;
+    let both = Vec::<i64>::try_from(&both)?;
+    let places = 0..own.len();
+    Ok(places
+        .filter(|i| both[*i] != -both[own.len() + i])
+        .collect())
+}

@@ -1,0 +1,132 @@
+//! Weights go from every layout to every other and back. Ranks are threads of one world.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rlhf_comm::World;
+use rlhf_comm::gloo::{Gloo, Party, meeting_point};
+use rlhf_comm::recorded::Recorded;
+use rlhf_plan::layout::Layout;
+use rlhf_plan::program::CopyId;
+
+use super::*;
+use crate::exec::messages::HEADER;
+use crate::model::{Cut, Dtype, Model, Part};
+
+const RANKS: usize = 8;
+
+/// A llama with two layers, four heads and two key heads.
+fn fixture() -> PathBuf {
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/llama-tied-gqa")
+}
+
+/// All layouts on up to eight ranks into which the model can be cut; of three and more replicas, those that also
+/// share their layers.
+fn layouts() -> Vec<Mesh> {
+    let mut all = vec![];
+    for (tp, pp) in [(1, 1), (2, 1), (4, 1), (1, 2), (2, 2), (4, 2)] {
+        for dp in 1..=RANKS / (tp * pp) {
+            let plain = Layout {
+                dp,
+                tp,
+                pp,
+                ..Layout::default()
+            };
+            let zero = if dp == 3 { 3 } else { 0 };
+            let layout = Layout { zero, ..plain };
+            // Some begin behind rank 0, so that meshes overlap in part.
+            let first = (RANKS - layout.ranks()) * (dp % 2);
+            all.push(Mesh { first, layout });
+        }
+    }
+    all
+}
+
+/// This rank's part of the model without a connection to the others, its weights read from the checkpoint.
+fn held(mesh: &Mesh, rank: usize) -> Option<Tensor> {
+    let seat = mesh.seat(rank)?;
+    let part = Part {
+        cut: Cut::at(mesh, seat),
+        ..Part::whole()
+    };
+    let model = Model::load_part(&fixture(), Dtype::F32, &part).expect("a model");
+    Some(match mesh.layout.zero {
+        3 => model.share_of(seat.dp, mesh.layout.dp),
+        _ => model.flat().shallow_clone(),
+    })
+}
+
+/// What one rank sees: forth and back leave the same bits, and no number is sent that need not be.
+fn every_pair(world: Arc<dyn World>) {
+    let rank = world.rank();
+    let recorded = Recorded::new(world);
+    let all: Vec<usize> = (0..RANKS).collect();
+    let mut mail = Mail::new(recorded.apart("mail", &all).expect("a group"), Device::Cpu);
+    let config = Config::load(&fixture()).expect("a shape");
+    let meshes = layouts();
+    let own: Vec<Option<Tensor>> = meshes.iter().map(|mesh| held(mesh, rank)).collect();
+    let matrices = Matrices::new(&config);
+    for (i, from) in meshes.iter().enumerate() {
+        for (j, to) in meshes.iter().enumerate() {
+            let topic = Topic::Weights(CopyId((i * meshes.len() + j) as u32));
+            let mut back = own[i].as_ref().map(Tensor::zeros_like);
+            let there = own[j].as_ref().map(Tensor::zeros_like);
+            let clone = |t: &Option<Tensor>| t.as_ref().map(Tensor::shallow_clone);
+            for (source, target, buffers) in [
+                (from, to, [clone(&own[i]), clone(&there)]),
+                (to, from, [clone(&there), clone(&back)]),
+            ] {
+                let route = Route::new(
+                    &config,
+                    (source, Buffer::Weights),
+                    target,
+                    &crate::rendezvous::Machines::blocks(RANKS, RANKS),
+                );
+                let route = route.expect("a way");
+                let holdings = [source, target].map(|m| matrices.held(m, Buffer::Weights));
+                let least = reallocate::lower_bound(&holdings[0], &holdings[1], &|_| 0);
+                assert_eq!(
+                    route.0.traffic(&|_| 0).ranks,
+                    least.ranks,
+                    "{source:?} {target:?}"
+                );
+                let before = recorded.bytes_sent();
+                let [sends, takes] = buffers;
+                route
+                    .carry(topic, (sends, takes), Device::Cpu, &mut mail)
+                    .expect("it arrives");
+                let transfers = route.0.rounds.iter().flatten();
+                let mine = transfers.filter(|t| t.from == rank && t.to != rank);
+                let bytes = mine.map(|t| HEADER + 4 * t.pieces.iter().map(numbers).sum::<i64>());
+                assert_eq!(recorded.bytes_sent() - before, bytes.sum::<i64>() as u64);
+            }
+            if let (Some(there), Some(own)) = (&there, &own[j]) {
+                assert!(there.equal(own), "{from:?} to {to:?} on rank {rank}");
+            }
+            if let (Some(back), Some(own)) = (back.take(), &own[i]) {
+                assert!(back.equal(own), "{to:?} back to {from:?} on rank {rank}");
+            }
+        }
+    }
+}
+
+#[test]
+fn weights_reach_every_layout_and_come_back_bit_for_bit_by_the_least_traffic() {
+    let meet = meeting_point();
+    let run = |rank: usize, meet: String| {
+        move || {
+            let party = Party {
+                rank,
+                ranks: RANKS,
+                meet: &meet,
+                patience: Duration::from_secs(60),
+            };
+            every_pair(Arc::new(Gloo::meet(&party).expect("all ranks meet")));
+        }
+    };
+    let threads = (0..RANKS).map(|rank| std::thread::spawn(run(rank, meet.clone())));
+    for thread in threads.collect::<Vec<_>>() {
+        thread.join().expect("every rank agrees");
+    }
+}

@@ -1,0 +1,223 @@
+//! Results of calls between ranks that took part and ranks that did not, and weights between copies.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use rlhf_lang::graph::{ModelId, Node, NodeId, NodeKind, RolloutId, Scope};
+use rlhf_plan::program::CopyId;
+use tch::{Kind, Tensor};
+
+use super::context::Context;
+use super::lost_ranks::guarded;
+use super::messages::{Parcel, Topic};
+use super::pass::{Drawn, Pass, missing};
+use super::rewards::Remarks;
+use crate::batch::Rows;
+use crate::fault::{Fault, Result};
+use crate::value::{Data, Value, storage};
+
+impl Context<'_> {
+    /// Sends the results of a node that this rank has.
+    pub fn send(&mut self, id: NodeId, to: usize, pass: &Pass) -> Result<()> {
+        let node = self.job.graph.dag.node(id);
+        let mut parcel = self.parcel(node, pass).map_err(|f| f.at(node.span))?;
+        if let Some(remarks) = pass.remarks.get(&id) {
+            parcel.push(remarks.packed()?);
+        }
+        let seconds = pass.seconds.get(&node.name).copied().unwrap_or_default();
+        parcel.push(Tensor::from_slice(&[seconds]));
+        guarded(|| self.mail.send(Topic::Results(id), &parcel, to)).map_err(|f| f.at(node.span))
+    }
+
+    /// Waits for the results of a node that ran elsewhere.
+    pub fn receive(&mut self, id: NodeId, from: usize, pass: &mut Pass) -> Result<()> {
+        let node = self.job.graph.dag.node(id);
+        self.begin_instruction(&node.name, pass.iteration)?;
+        guarded(|| {
+            let mut parcel = self.mail.receive(Topic::Results(id), from)?;
+            let seconds = parcel.pop().ok_or_else(absent)?;
+            pass.seconds
+                .insert(node.name.clone(), seconds.double_value(&[0]));
+            if let (NodeKind::Reward { .. }, 2..) = (&node.kind, parcel.len()) {
+                let remarks = parcel.pop().ok_or_else(absent)?;
+                pass.hear(id, Remarks::unpacked(&remarks)?);
+            }
+            self.unpack(node, parcel, pass)?;
+            tch::no_grad(|| pass.env.settle(&self.job.graph))
+        })
+        .map_err(|f| f.at(node.span))
+    }
+
+    /// Gives a copy the weights that another has at this place of the program.
+    pub fn reallocate(
+        &mut self,
+        (from, to): (CopyId, CopyId),
+        scope: Scope,
+        pass: &mut Pass,
+    ) -> Result<()> {
+        let model: ModelId = self.program.copy(to).model;
+        // In the step an average alone reads a model as the iteration leaves it.
+        let after = scope != Scope::Step || self.program.toward.values().any(|c| *c == to);
+        let age = match after {
+            true => pass.iteration,
+            false => pass.iteration - 1,
+        };
+        if self.copies.is_of(to, age) {
+            return Ok(());
+        }
+        let declared = self.job.graph.model(model);
+        let name = format!("move {}", declared.name);
+        self.begin_instruction(&name, pass.iteration)?;
+        let shape = self.shape(model);
+        let start = Instant::now();
+        guarded(|| {
+            self.copies
+                .reallocate((from, to), age, &shape, &mut self.mail)?;
+            self.settle()
+        })
+        .map_err(|f| f.at(declared.span))?;
+        // Whoever takes late weights waits for their training, which is no move.
+        let gives = self.program.copy(from).mesh.ranks();
+        if gives.contains(&self.world.rank()) || !self.program.copy(to).late {
+            *pass.seconds.entry(name).or_default() += start.elapsed().as_secs_f64();
+        }
+        Ok(())
+    }
+
+    /// What a rank needs that did not run the node, but for the seconds it took.
+    fn parcel(&self, node: &Node, pass: &Pass) -> Result<Parcel> {
+        let number = |id| {
+            let value: &Value = pass.env.values.get(id).ok_or_else(absent)?;
+            match &value.data {
+                Data::Num(numbers) => Ok(numbers.detach().contiguous().view(-1)),
+                Data::Bool(flags) => Ok(flags.to_kind(Kind::Int64).contiguous().view(-1)),
+                _ => Err(Fault::new("a result of this type is not sent")),
+            }
+        };
+        match &node.kind {
+            NodeKind::Generate { rollout, .. } => {
+                let drawn = pass.rollouts.get(rollout);
+                let drawn = drawn.ok_or_else(|| missing(&self.job.graph, *rollout))?;
+                let logp = drawn.logp.shallow_clone();
+                responses(&drawn.rows.responses, &drawn.finished, logp)
+            }
+            NodeKind::Forward(forward) => {
+                forward.outputs.iter().map(|(_, id)| number(id)).collect()
+            }
+            NodeKind::Reward { value, .. } => Ok(vec![number(value)?]),
+            NodeKind::Train(train) => {
+                let numbers = pass.trained(&self.job.graph, train);
+                Ok(vec![Tensor::f_from_slice(&numbers)?])
+            }
+            _ => Err(Fault::new(format!(
+                "`{}` is computed where it is read",
+                node.name
+            ))),
+        }
+    }
+
+    fn unpack(&mut self, node: &Node, parcel: Parcel, pass: &mut Pass) -> Result<()> {
+        let graph = &self.job.graph;
+        let value = |id, flat: &Tensor, pass: &Pass| {
+            let axes = graph.value(id).ty.axes.clone();
+            let sizes = storage(&axes, &pass.env.shapes)?;
+            let shaped = flat.f_reshape(sizes)?;
+            Ok::<_, Fault>(match flat.kind() {
+                Kind::Int64 => Value::bool(axes, &shaped.to_kind(Kind::Bool)),
+                _ => Value::num(axes, &shaped),
+            })
+        };
+        match &node.kind {
+            NodeKind::Generate {
+                model,
+                prompt,
+                chat,
+                rollout,
+                members,
+                ..
+            } => {
+                let prompts = self.encode_prompts(*model, *prompt, *chat, *rollout, pass)?;
+                let group = graph.rollout(*rollout).group;
+                let group = group.map_or(Ok(1), |g| pass.env.shapes.length(g))?;
+                let tokens = self.tokens[model.0 as usize].clone();
+                let drawn =
+                    Drawn::of(*rollout, prompts, group, &parcel, &|ids| tokens.decode(ids))?;
+                pass.sampled_tokens += drawn.rows.tokens();
+                self.bind_rollout(drawn, members, pass)
+            }
+            NodeKind::Forward(forward) => {
+                for ((_, id), numbers) in forward.outputs.iter().zip(&parcel) {
+                    let value = value(*id, numbers, pass)?;
+                    pass.env.values.insert(*id, value);
+                }
+                Ok(())
+            }
+            NodeKind::Reward { value: id, .. } => {
+                let value = value(*id, parcel.first().ok_or_else(absent)?, pass)?;
+                pass.env.values.insert(*id, value);
+                Ok(())
+            }
+            NodeKind::Train(train) => {
+                let numbers = Vec::<f64>::try_from(parcel.first().ok_or_else(absent)?)?;
+                pass.report_training(graph, train, &numbers);
+                Ok(())
+            }
+            _ => Err(Fault::new(format!(
+                "`{}` is computed where it is read",
+                node.name
+            ))),
+        }
+    }
+}
+
+fn absent() -> Fault {
+    Fault::new("a result is sent before it is there")
+}
+
+/// Responses on their way: their lengths with how each ended, i64 `[responses]`, their tokens, i64 `[tokens]`, and the
+/// log-probabilities of these.
+pub fn responses(tokens: &[Vec<u32>], finished: &[bool], logp: Tensor) -> Result<Parcel> {
+    let lengths = tokens.iter().zip(finished);
+    let lengths = lengths.map(|(own, finished)| 2 * own.len() as i64 + i64::from(*finished));
+    let tokens = tokens.iter().flatten().map(|t| i64::from(*t));
+    Ok(vec![
+        Tensor::f_from_slice(&lengths.collect::<Vec<_>>())?,
+        Tensor::f_from_slice(&tokens.collect::<Vec<_>>())?,
+        logp,
+    ])
+}
+
+impl Drawn {
+    /// Reads what [`responses`] gives.
+    pub fn of(
+        rollout: RolloutId,
+        prompts: Vec<Arc<[u32]>>,
+        group: usize,
+        parcel: &Parcel,
+        decode: &dyn Fn(&[u32]) -> String,
+    ) -> Result<Drawn> {
+        let [lengths, tokens, logp] = &parcel[..] else {
+            return Err(absent());
+        };
+        let lengths = Vec::<i64>::try_from(lengths)?;
+        let tokens = Vec::<i64>::try_from(tokens)?;
+        let mut rest = tokens.as_slice();
+        let mut responses: Vec<Vec<u32>> = vec![];
+        for length in &lengths {
+            let (own, after) = rest.split_at((*length / 2) as usize);
+            responses.push(own.iter().map(|t| *t as u32).collect());
+            rest = after;
+        }
+        Ok(Drawn {
+            rollout,
+            texts: responses.iter().map(|r| Arc::from(decode(r))).collect(),
+            rows: Rows {
+                prompts,
+                group,
+                responses,
+            },
+            logp: logp.shallow_clone(),
+            finished: lengths.iter().map(|l| l % 2 == 1).collect(),
+        })
+    }
+}

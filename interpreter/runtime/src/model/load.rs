@@ -1,0 +1,343 @@
+//! A checkpoint's weights: which tensor of which file each parameter is, and the model that they make.
+
+use std::collections::{BTreeMap, HashSet};
+use std::path::{Path, PathBuf};
+
+use rlhf_checkpoint::files;
+use tch::Tensor;
+
+use super::architecture::{SCALAR_HEAD, classification};
+use super::config::Config;
+use super::layout::Layout;
+use super::peft::Changes;
+use super::shard::Cut;
+use super::tensor_file::Shard;
+use super::tensor_order::Order as _;
+use super::weights::Parameter;
+use super::{Draws, Dtype, HeadKind, Model, Part, random};
+use crate::fault::{Fault, Result};
+
+/// What wrappers put into the names of the modules in them: PyTorch's compiler, its ways to train on several devices,
+/// TRL's models with a value head.
+const WRAPPERS: [&str; 5] = [
+    "_orig_mod",
+    "module",
+    "_fsdp_wrapped_module",
+    "_checkpoint_wrapped_module",
+    "pretrained_model",
+];
+
+/// The beginning of what TRL saves beside a language model: its value head.
+const VALUE_HEAD: &str = "v_head.";
+
+/// The files of a checkpoint, with the adapter that stands on it.
+pub struct Checkpoint {
+    /// The shape of its model, whose head is tied if there is but one matrix, whatever config.json says.
+    pub config: Config,
+    dir: PathBuf,
+    files: Vec<Shard>,
+    /// The tensor of each parameter.
+    home: BTreeMap<String, Home>,
+    /// Whether the one of embedding and head that is missing is the other.
+    twins: bool,
+    changes: Option<Changes>,
+    remark: Option<Fault>,
+}
+
+/// Where a tensor is.
+struct Home {
+    file: usize,
+    name: String,
+}
+
+impl Checkpoint {
+    /// Finds the tensors in the files of `dir`, and what an adapter changes.
+    ///
+    /// Errors name the file and the tensor: no config or weights, an architecture that is not supported, a file that is
+    /// cut off, a tensor that is unknown, or stored twice with different numbers.
+    pub fn open(dir: &Path, adapter: Option<&Path>) -> Result<Checkpoint> {
+        let config = Config::load(dir)?;
+        let twins = config.tied;
+        let mut checkpoint = Checkpoint::of(dir, config, twins)?;
+        checkpoint.settle_head()?;
+        if let Some(adapter) = adapter {
+            let changes = Changes::open(adapter, &checkpoint.config)?;
+            // What changes one of two tied matrices leaves the other as it is.
+            checkpoint.config.tied &= !changes.parts_head(&checkpoint.config);
+            checkpoint.changes = Some(changes);
+        }
+        Ok(checkpoint)
+    }
+
+    fn of(dir: &Path, config: Config, twins: bool) -> Result<Checkpoint> {
+        let files: Result<Vec<Shard>> = paths(dir)?.iter().map(|path| Shard::open(path)).collect();
+        let mut checkpoint = Checkpoint {
+            config,
+            dir: dir.to_path_buf(),
+            files: files?,
+            home: BTreeMap::new(),
+            twins,
+            changes: None,
+            remark: None,
+        };
+        checkpoint.find_homes()?;
+        Ok(checkpoint)
+    }
+
+    /// What its user should know, though it loads.
+    pub fn remark(&self) -> Option<Fault> {
+        self.remark.clone()
+    }
+
+    /// The language model, or a part of it.
+    pub fn language(self, dtype: Dtype, part: &Part) -> Result<Model> {
+        if self.config.head == HeadKind::Scalar {
+            let class = classification(self.config.family);
+            let dir = self.dir.display();
+            let message = format!("`{dir}` is a {class}, without a language head");
+            return Err(Fault::new(message).help("`scalar(…)` reads it"));
+        }
+        self.model(dtype, part)
+    }
+
+    /// The scalar model, or a part of it. The head of a sequence classifier is read; on the body of a language model a
+    /// new one is drawn, unless the adapter has one. The language head is left out.
+    pub fn scalar(mut self, dtype: Dtype, draws: &Draws, part: &Part) -> Result<Model> {
+        let stored = std::mem::replace(&mut self.config.head, HeadKind::Scalar);
+        let head = format!("{SCALAR_HEAD}.weight");
+        let is_changed = self.changes.as_ref().is_some_and(|c| c.replaces(&head));
+        if stored == HeadKind::Scalar || is_changed {
+            return self.model(dtype, part);
+        }
+        let model = self.filled(dtype, part, Some(&head))?;
+        random::fill_head(&model, draws);
+        Ok(model)
+    }
+
+    fn model(&self, dtype: Dtype, part: &Part) -> Result<Model> {
+        self.filled(dtype, part, None)
+    }
+
+    /// The model with all that is stored; `drawn` is still to be made. Every other parameter is there in its shape.
+    fn filled(&self, dtype: Dtype, part: &Part, drawn: Option<&str>) -> Result<Model> {
+        self.check(drawn)?;
+        let model = Model::blank(&self.config, dtype, part)?;
+        for parameter in &model.layout.parameters {
+            let stored = match self.home(&parameter.name) {
+                Some(home) => Some(self.read(parameter, home)?),
+                None => None,
+            };
+            let value = match &self.changes {
+                Some(changes) => changes.apply(parameter, stored, dtype)?,
+                None => stored,
+            };
+            if let Some(value) = value {
+                model.put(parameter, &value);
+            }
+        }
+        Ok(model)
+    }
+
+    /// A parameter in the decoder's order.
+    fn read(&self, parameter: &Parameter, home: &Home) -> Result<Tensor> {
+        let shape = parameter.form.shape(&parameter.extent.whole);
+        let stored = self.files[home.file].read(&home.name, &shape)?;
+        Ok(parameter.form.read(&stored))
+    }
+
+    /// The tensor that a parameter is.
+    fn home(&self, name: &str) -> Option<&Home> {
+        let names = self.config.family.names;
+        let twin = match name.strip_suffix(".weight") {
+            Some(module) if module == names.embed => Some(names.head),
+            Some(module) if module == names.head => Some(names.embed),
+            _ => None,
+        };
+        let own = self.home.get(name);
+        own.or_else(|| {
+            let twin = twin.filter(|_| self.twins)?;
+            self.home.get(&format!("{twin}.weight"))
+        })
+    }
+
+    fn find_homes(&mut self) -> Result<()> {
+        let names = self.config.family.names;
+        let layout = Layout::new(&self.config, &Cut::WHOLE);
+        let parameters = layout.parameters.iter().map(|p| p.name.clone());
+        // A head that is not needed may be stored.
+        let spare = format!("{}.weight", names.head);
+        let known: HashSet<String> = parameters.chain([spare]).collect();
+        let mut unknown = vec![];
+        for file in 0..self.files.len() {
+            for name in self.files[file].names() {
+                let Some(full) = full_name(&name, names.body, |name| known.contains(name)) else {
+                    let ignored = names.ignored.iter().any(|end| name.ends_with(end));
+                    if !ignored && !name.starts_with(VALUE_HEAD) {
+                        unknown.push(name);
+                    }
+                    continue;
+                };
+                let home = Home { file, name };
+                match self.home.get(&full) {
+                    Some(first) => self.expect_same(&full, first, &home)?,
+                    None => drop(self.home.insert(full, home)),
+                }
+            }
+        }
+        let Some(first) = unknown.first() else {
+            return Ok(());
+        };
+        let (dir, more) = (self.dir.display(), more(unknown.len()));
+        let architecture = self.config.family.architecture;
+        let message =
+            format!("`{dir}` holds a tensor `{first}`{more} that {architecture} does not have");
+        Err(Fault::new(message))
+    }
+
+    /// An error for a tensor that is stored twice, unless both are the same.
+    fn expect_same(&self, full: &str, first: &Home, second: &Home) -> Result<()> {
+        let (a, b) = (&self.files[first.file], &self.files[second.file]);
+        if a.has_same(&first.name, b, &second.name)? {
+            return Ok(());
+        }
+        let shown = |home: &Home| {
+            let path = self.files[home.file].path();
+            format!("`{}` in `{}`", home.name, path.display())
+        };
+        let message = format!(
+            "`{full}` is stored twice with different numbers: as {} and as {}",
+            shown(first),
+            shown(second)
+        );
+        Err(Fault::new(message).help("remove the one that is out of date"))
+    }
+
+    /// Parts head and embedding where both are stored and differ, as transformers 5 does.
+    fn settle_head(&mut self) -> Result<()> {
+        let names = self.config.family.names;
+        let home = |name: &str| self.home.get(&format!("{name}.weight"));
+        let (Some(embed), Some(head)) = (home(names.embed), home(names.head)) else {
+            return Ok(());
+        };
+        let (a, b) = (&self.files[embed.file], &self.files[head.file]);
+        let is_tied = self.config.tied && self.config.head == HeadKind::Language;
+        if !is_tied || a.has_same(&embed.name, b, &head.name)? {
+            return Ok(());
+        }
+        self.config.tied = false;
+        let message = format!(
+            "`{}` says that the head is the embedding, and holds a `{}.weight` of its own, which is taken",
+            self.dir.display(),
+            names.head
+        );
+        let help = "`tie_word_embeddings: false` in config.json says so to all tools; transformers 4 leaves that head out";
+        self.remark = Some(Fault::new(message).help(help));
+        Ok(())
+    }
+
+    /// An error unless every parameter but `drawn` is there in its shape.
+    fn check(&self, drawn: Option<&str>) -> Result<()> {
+        let layout = Layout::new(&self.config, &Cut::WHOLE);
+        if let Some(changes) = &self.changes {
+            changes.check(&layout)?;
+        }
+        let mut missing = vec![];
+        for parameter in &layout.parameters {
+            let name = parameter.name.as_str();
+            let is_replaced = self.changes.as_ref().is_some_and(|c| c.replaces(name));
+            match self.home(name) {
+                Some(home) => {
+                    let shape = parameter.form.shape(&parameter.extent.whole);
+                    self.files[home.file].expect(&home.name, &shape)?;
+                }
+                None if is_replaced || drawn == Some(name) => {}
+                None => missing.push(name),
+            }
+        }
+        let Some(first) = missing.first() else {
+            return Ok(());
+        };
+        let (dir, more) = (self.dir.display(), more(missing.len()));
+        let fault = Fault::new(format!("`{dir}` has no tensor `{first}`{more}"));
+        Err(match first.starts_with(self.config.family.names.head) {
+            true => fault.help(
+                "`tie_word_embeddings: true` in config.json says that the head is the embedding",
+            ),
+            false => fault.help("copy or download the checkpoint again, or save it again whole"),
+        })
+    }
+}
+
+impl Model {
+    /// Reads a language model from a Hugging Face directory: `config.json` and its safetensors, whole or
+    /// in shards.
+    pub fn load(dir: &Path, dtype: Dtype) -> Result<Model> {
+        Model::load_part(dir, dtype, &Part::whole())
+    }
+
+    /// Reads a part of a language model.
+    pub fn load_part(dir: &Path, dtype: Dtype, part: &Part) -> Result<Model> {
+        Checkpoint::open(dir, None)?.language(dtype, part)
+    }
+
+    /// Reads a scalar model.
+    pub fn load_scalar(dir: &Path, dtype: Dtype, draws: &Draws) -> Result<Model> {
+        Checkpoint::open(dir, None)?.scalar(dtype, draws, &Part::whole())
+    }
+
+    /// Reads a part of a model of exactly this shape that a run has kept.
+    pub(super) fn kept(dir: &Path, whole: &Config, dtype: Dtype, part: &Part) -> Result<Model> {
+        // Runs once tied a head that they part now.
+        Checkpoint::of(dir, whole.clone(), true)?.model(dtype, part)
+    }
+}
+
+/// The name that a tensor has in the family's class: without what wrappers put in, and with what all names of the body
+/// begin with, which files of the bare body leave out and some write twice.
+pub(super) fn full_name(name: &str, body: &str, is_known: impl Fn(&str) -> bool) -> Option<String> {
+    let parts = name.split('.').filter(|part| !WRAPPERS.contains(part));
+    let plain = parts.collect::<Vec<_>>().join(".");
+    let longer = format!("{body}{plain}");
+    let shorter = plain.strip_prefix(body).unwrap_or(&plain).to_string();
+    let mut names = [plain, longer, shorter].into_iter();
+    names.find(|name| is_known(name))
+}
+
+fn more(count: usize) -> String {
+    match count {
+        0 | 1 => String::new(),
+        n => format!(" (and {} more)", n - 1),
+    }
+}
+
+/// The files with weights: one, or those that an index names.
+fn paths(dir: &Path) -> Result<Vec<PathBuf>> {
+    let single = dir.join(files::WEIGHTS);
+    let index = dir.join(files::INDEX);
+    if single.is_file() {
+        return Ok(vec![single]);
+    }
+    if !index.is_file() {
+        let other = dir.join("pytorch_model.bin").is_file();
+        let fault = Fault::new(format!("no weights in `{}`", dir.display()));
+        return Err(fault.help(match other {
+            true => "pytorch_model.bin is not read: save the model again as safetensors",
+            false => "expected model.safetensors, or model.safetensors.index.json with its shards",
+        }));
+    }
+    let text = std::fs::read_to_string(&index)?;
+    let json: serde_json::Value = serde_json::from_str(&text)
+        .map_err(|e| Fault::new(format!("`{}` is not JSON: {e}", index.display())))?;
+    let map = json.get("weight_map").and_then(|m| m.as_object());
+    let named = map.into_iter().flatten().filter_map(|(_, f)| f.as_str());
+    let named: std::collections::BTreeSet<&str> = named.collect();
+    if named.is_empty() {
+        return Err(Fault::new(format!("`{}` names no files", index.display())));
+    }
+    if let Some(file) = named.iter().find(|file| !dir.join(file).is_file()) {
+        let index = index.display();
+        let fault = Fault::new(format!("`{index}` names `{file}`, which is missing"));
+        return Err(fault.help("copy or download the file as well"));
+    }
+    Ok(named.into_iter().map(|file| dir.join(file)).collect())
+}

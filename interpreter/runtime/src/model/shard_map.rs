@@ -1,0 +1,139 @@
+//! Which numbers of a model a rank holds, as rectangles of its matrices: what reallocation is planned over.
+
+use std::collections::HashMap;
+use std::ops::Range;
+
+use rlhf_plan::layout::Mesh;
+use rlhf_plan::reallocate::{Holding, Tile};
+
+use super::config::Config;
+use super::layout::Layout;
+use super::shard::Cut;
+use super::zero::{Shares, Storage};
+
+/// The matrices of a model, in the order of the whole one's layout.
+#[derive(Debug)]
+pub struct Matrices {
+    whole: Config,
+    numbers: HashMap<String, u32>,
+}
+
+/// Which buffer of a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Buffer {
+    /// Its weights.
+    Weights,
+    /// The exact weights that an optimizer keeps of what its rank updates.
+    Master,
+    /// Its first moments.
+    First,
+    /// Its second moments.
+    Second,
+    /// The exact weights of an average.
+    Average,
+}
+
+impl Matrices {
+    /// Those of a model of this shape.
+    pub fn new(whole: &Config) -> Matrices {
+        let layout = Layout::new(whole, &Cut::WHOLE);
+        let names = layout.parameters.into_iter().zip(0..);
+        Matrices {
+            whole: whole.clone(),
+            numbers: names.map(|(parameter, i)| (parameter.name, i)).collect(),
+        }
+    }
+
+    /// What every rank of a mesh holds.
+    pub fn held(&self, mesh: &Mesh, buffer: Buffer) -> Vec<Holding> {
+        let ranks = mesh.ranks();
+        ranks.map(|rank| self.held_by(mesh, rank, buffer)).collect()
+    }
+
+    fn held_by(&self, mesh: &Mesh, rank: usize, buffer: Buffer) -> Holding {
+        let mut tiles = vec![];
+        if let Some(seat) = mesh.seat(rank) {
+            let layout = Layout::new(&self.whole, &Cut::at(mesh, seat));
+            let shares = Shares::new(&layout, seat.dp, mesh.layout.dp, mesh.layout.zero);
+            let spans = match buffer {
+                Buffer::Weights | Buffer::Average => shares.spans(),
+                Buffer::Master | Buffer::First | Buffer::Second => {
+                    let mut at = 0;
+                    let updated = shares.updated(Storage::Whole).into_iter();
+                    let placed = updated.map(|(start, len)| {
+                        at += len;
+                        (start..start + len, at - len)
+                    });
+                    placed.collect()
+                }
+            };
+            for span in spans {
+                self.add(&mut tiles, &layout, &span);
+            }
+        }
+        Holding { rank, tiles }
+    }
+
+    /// The tiles of neighbouring numbers of the layout that begin at an element of the buffer.
+    fn add(&self, tiles: &mut Vec<Tile>, layout: &Layout, (span, at): &(Range<i64>, i64)) {
+        for parameter in &layout.parameters {
+            let extent = &parameter.extent;
+            let width = extent.columns.end - extent.columns.start;
+            let mut offset = parameter.slot.offset;
+            for rows in &extent.rows {
+                let count = (rows.range.end - rows.range.start) * width;
+                let (from, to) = (offset.max(span.start), (offset + count).min(span.end));
+                if from < to {
+                    let place = at + from - span.start;
+                    let own = from - offset..to - offset;
+                    for (lines, columns, before) in rectangles(own, width) {
+                        tiles.push(Tile {
+                            // Every part's parameters are the whole's.
+                            matrix: self.numbers[&parameter.name],
+                            rows: unsigned(rows.range.start, &lines),
+                            columns: unsigned(extent.columns.start, &columns),
+                            at: (place + before) as u64,
+                            pitch: width as u64,
+                        });
+                    }
+                }
+                offset += count;
+            }
+        }
+    }
+}
+
+fn unsigned(first: i64, range: &Range<i64>) -> Range<u64> {
+    (first + range.start) as u64..(first + range.end) as u64
+}
+
+/// Neighbouring elements of a matrix with `width` columns as rectangles, at most three: rows, columns, and how
+/// many of the elements come before.
+fn rectangles(elements: Range<i64>, width: i64) -> Vec<(Range<i64>, Range<i64>, i64)> {
+    let mut found = vec![];
+    let mut at = elements.start;
+    while at < elements.end {
+        let (row, column) = (at / width, at % width);
+        let whole = (elements.end - at) / width;
+        let (rows, columns) = match column == 0 && whole > 0 {
+            true => (row..row + whole, 0..width),
+            false => (row..row + 1, column..width.min(column + elements.end - at)),
+        };
+        let count = (rows.end - rows.start) * (columns.end - columns.start);
+        found.push((rows, columns, at - elements.start));
+        at += count;
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neighbouring_elements_are_a_part_of_a_row_whole_rows_and_another_part() {
+        let found = rectangles(3..14, 4);
+        assert_eq!(found, [(0..1, 3..4, 0), (1..3, 0..4, 1), (3..4, 0..2, 9)]);
+        assert_eq!(rectangles(5..7, 4), [(1..2, 1..3, 0)]);
+    }
+}

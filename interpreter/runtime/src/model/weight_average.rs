@@ -1,0 +1,93 @@
+//! A frozen model that follows another: an average of weights, as `next anchor = lerp(…)` asks.
+
+use rlhf_kernels::cuda::{Out, Span, gpu};
+use rlhf_kernels::tiles::Tile;
+use rlhf_kernels::tiles::gpu::{Blend, Side};
+use tch::{Device, Kind, Tensor};
+
+use super::Model;
+use super::offload::Berth;
+use super::ops::{ended, sweep};
+
+/// The average in f32 where the model's own weights are narrower: a small step towards another model
+/// is less than the spacing of bf16 numbers and would be rounded away in every iteration.
+#[derive(Debug)]
+pub struct Average {
+    exact: Option<Tensor>,
+    berth: Berth,
+}
+
+impl Average {
+    /// Starts from a model's weights.
+    pub fn new(model: &Model) -> Self {
+        let flat = model.flat();
+        Average {
+            berth: Berth::default(),
+            exact: (flat.kind() == Kind::BFloat16).then(|| flat.to_kind(Kind::Float)),
+        }
+    }
+
+    /// The weights as exactly as they are known, where the model's own are narrower.
+    pub fn exact(&self) -> Option<&Tensor> {
+        self.exact.as_ref()
+    }
+
+    /// Goes on from exact weights, in the order of [`Model::flat`].
+    pub fn resume(&mut self, exact: &Tensor) {
+        if let Some(own) = &mut self.exact {
+            own.copy_(exact);
+        }
+    }
+
+    /// Moves its numbers to a device.
+    pub fn place(&mut self, device: Device) {
+        if let Some(exact) = &mut self.exact {
+            self.berth.place(exact, device, true);
+        }
+    }
+
+    /// Moves every weight w of `model` to w + rate · (v - w), where v is its namesake in `toward`: a
+    /// buffer in the order of [`Model::flat`], of any type. In place and in pieces; on a GPU by one kernel.
+    pub fn step(&mut self, model: &Model, toward: &Tensor, rate: f64) {
+        let exact = self.exact.as_ref().unwrap_or(model.flat());
+        if exact.kind() == Kind::Float
+            && let Device::Cuda(ordinal) = exact.device()
+        {
+            let rounded = self.exact.as_ref().map(|_| model.flat().shallow_clone());
+            let toward = toward.to_device(exact.device());
+            ended(blend(
+                ordinal,
+                &toward,
+                rate,
+                exact.shallow_clone(),
+                rounded,
+            ));
+            return;
+        }
+        for (start, len) in sweep(toward) {
+            let piece = |t: &Tensor| t.narrow(0, start, len);
+            let mut weights = piece(self.exact.as_ref().unwrap_or(model.flat()));
+            // The exact weights may have stayed with an optimizer on the host.
+            let toward = piece(toward).to_device(weights.device());
+            let _ = weights.lerp_(&toward.to_kind(weights.kind()), rate);
+            if self.exact.is_some() {
+                piece(model.flat()).copy_(&weights);
+            }
+        }
+    }
+}
+
+fn blend(
+    ordinal: usize,
+    toward: &Tensor,
+    rate: f64,
+    mut exact: Tensor,
+    mut rounded: Option<Tensor>,
+) -> Result<(), String> {
+    let (len, device) = (exact.numel(), exact.device());
+    let tiles = &[Tile::whole(len)];
+    let all = Side { len, tiles };
+    let rounded = rounded.as_mut().map(Out::of).transpose()?;
+    let (toward, exact) = (Span::of(toward)?, Out::of(&mut exact)?);
+    Blend::new(all, all, device)?.run(&gpu(ordinal)?, toward, rate as f32, exact, rounded)
+}

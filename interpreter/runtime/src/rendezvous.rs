@@ -1,0 +1,179 @@
+//! Ranks meet, find out which of them share a machine, and take a device each.
+//!
+//! They ask each other, not the launcher, so it does not matter how they were laid out: in blocks, cyclically or unevenly.
+
+use std::rc::Rc;
+use std::time::Duration;
+use std::{env, fs};
+
+use rlhf_comm::World;
+use rlhf_comm::alone::Alone;
+use rlhf_comm::gloo::{self, Gloo};
+use rlhf_comm::nccl::Nccl;
+use rlhf_kernels::{cuda, philox};
+use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_plan::job::{self, Event, Party};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tch::Device;
+
+use crate::device;
+use crate::fault::{Fault, Result};
+
+/// After so long without any answer from the meeting point, the user is told.
+const SILENCE: Duration = Duration::from_secs(20);
+
+/// The ranks of a run, after all have come.
+pub struct Meeting {
+    /// How they speak.
+    pub world: Rc<dyn World>,
+    /// Where this one computes.
+    pub device: Device,
+    /// Where all are.
+    pub machines: Machines,
+}
+
+/// For each rank the first rank of its machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Machines(Vec<usize>);
+
+impl Machines {
+    /// Machines that have `size` consecutive ranks each.
+    pub fn blocks(ranks: usize, size: usize) -> Machines {
+        Machines((0..ranks).map(|rank| rank - rank % size.max(1)).collect())
+    }
+
+    fn named<T: PartialEq>(names: &[T]) -> Machines {
+        Machines(
+            names
+                .iter()
+                .filter_map(|own| names.iter().position(|name| name == own))
+                .collect(),
+        )
+    }
+
+    /// The same number for ranks that share a machine.
+    pub fn of(&self, rank: usize) -> usize {
+        self.0[rank]
+    }
+
+    /// How many consecutive ranks each machine has, if that describes them.
+    pub fn block(&self) -> Option<usize> {
+        let size = self.0.iter().take_while(|first| **first == 0).count();
+        (*self == Machines::blocks(self.0.len(), size)).then_some(size)
+    }
+}
+
+/// Waits for the other ranks of a party.
+pub fn meet(
+    party: Option<&Party>,
+    kind: job::Device,
+    patience: Duration,
+    emit: &mut dyn FnMut(Event),
+) -> Result<Meeting> {
+    // A machine without GPUs says so before it waits for others.
+    let first = device::first(kind)?;
+    let Some(&Party {
+        rank,
+        ranks,
+        ref meet,
+    }) = party
+    else {
+        return Ok(Meeting {
+            world: Rc::new(Alone::default()),
+            device: first,
+            machines: Machines::blocks(1, 1),
+        });
+    };
+    // Every group connects all its members with each other: the usual 1,024 files are used up by some 300 ranks.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // Where the limit stays, a run that needs more says so.
+    let _ = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    );
+    if rank > 0 && gloo::is_silent(meet, patience.min(SILENCE)) {
+        emit(warning(
+            &format!(
+                "{meet} does not answer; rank {rank} keeps trying for {} s",
+                patience.as_secs()
+            ),
+            "open that port between the machines, or name another address of the first one with RLHF_MEET=HOST:PORT",
+        ));
+    }
+    let gloo = Gloo::meet(&gloo::Party {
+        rank,
+        ranks,
+        meet,
+        patience,
+    })?;
+    let machine = machine_name();
+    let machines = Machines::named(&gloo.gather("machine", &digest(&machine))?);
+    if kind == job::Device::Cpu {
+        return Ok(Meeting {
+            world: Rc::new(gloo),
+            device: first,
+            machines,
+        });
+    }
+    let visible = cuda::uuids().map_err(Fault::new)?;
+    // Ranks that see the same GPUs take them in turn.
+    let views = gloo.gather("view", &digest(&format!("{machine} {visible:?}")))?;
+    let place = views[..rank]
+        .iter()
+        .filter(|view| **view == views[rank])
+        .count();
+    let ordinal = device::ordinal(place, visible.len())?;
+    device::distinct(&gloo.gather("gpu", &visible[ordinal])?)?;
+    if rank == 0 && (0..ranks).any(|other| views[other] != views[machines.of(other)]) {
+        emit(warning(
+            "ranks of one machine do not see each other's GPUs, so NCCL may copy through the host, several times slower",
+            "start one task per machine with `--gpus-per-node`, as `rlhf launch slurm` does, rather than with \
+             `--gpus-per-task` or `--gpu-bind`",
+        ));
+    }
+    Ok(Meeting {
+        world: Rc::new(Nccl::new(gloo, ordinal)?),
+        device: Device::Cuda(ordinal),
+        machines,
+    })
+}
+
+/// A machine as NCCL tells it from others: by `NCCL_HOSTID`, else by its name and its boot. Containers with networks of
+/// their own count as machines too.
+fn machine_name() -> String {
+    env::var("NCCL_HOSTID").unwrap_or_else(|_| {
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let network = fs::read_link("/proc/self/ns/net").unwrap_or_default();
+        format!(
+            "{:?} {boot} {}",
+            rustix::system::uname().nodename(),
+            network.display()
+        )
+    })
+}
+
+fn digest(text: &str) -> String {
+    philox::hash(text).to_string()
+}
+
+fn warning(message: &str, help: &str) -> Event {
+    let mut d = Diagnostic::bare("", message).help(help);
+    d.level = Level::Warning;
+    Event::Diagnostic(d)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranks_know_their_machines_in_any_layout() {
+        let layout = |names: &str| Machines::named(names.as_bytes());
+        assert_eq!(layout("abab"), Machines(vec![0, 1, 0, 1]));
+        let blocks = ["aaaa", "aabb", "aab", "abab", "abb"].map(|names| layout(names).block());
+        assert_eq!(blocks, [Some(4), Some(2), Some(2), None, None]);
+    }
+}
