@@ -5,7 +5,7 @@ use std::rc::Rc;
 use crate::diag::{Diagnostic, Level};
 use crate::facts::Facts;
 use crate::graph::{AxisId, AxisSize, Elem, ExprRef, Graph, Op, Param, Type};
-use crate::sema::{Env, Kind, Sema, Val};
+use crate::sema::{Env, LocalKind, Sema, Val};
 use crate::source::{FileId, Source, Sources, Span};
 use crate::syntax::ast;
 
@@ -224,7 +224,7 @@ fn declare(
         };
         let value = sema.value(&input.name, ty.clone(), whole);
         let x = sema.emit(Op::Value(value), vec![], ty, whole);
-        env.push(&name, Val::Expr(x), Kind::Argument);
+        env.push(&name, Val::Expr(x), LocalKind::Argument);
     }
     Some(())
 }
@@ -251,7 +251,7 @@ fn input_axis(
                 text: axis.into(),
                 span: whole,
             };
-            env.push(&name, Val::Axis(a), Kind::Axis);
+            env.push(&name, Val::Axis(a), LocalKind::Axis);
             return Some(a);
         }
         Some(Val::Axis(a)) => a,

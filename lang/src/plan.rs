@@ -3,7 +3,7 @@
 use crate::ast::ItemKind;
 use crate::compile::Request;
 use crate::diag::{Diagnostic, Level};
-use crate::graph::{Graph, Place};
+use crate::graph::{Graph, WrittenPlan};
 use crate::lint;
 use crate::sema::Sema;
 use crate::source::{Sources, Span};
@@ -13,7 +13,7 @@ pub struct Planned {
     /// The texts of the program, and after them that of the plan.
     pub sources: Sources,
     /// The plan; `None` when there is an error.
-    pub place: Option<Place>,
+    pub place: Option<WrittenPlan>,
     /// Errors, warnings and hints about the plan.
     pub diagnostics: Vec<Diagnostic>,
 }

@@ -12,10 +12,10 @@ use std::process::{Child, Command, Stdio};
 use rlhf_comm::gloo::meeting_point;
 use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::graph::{Dtype, Graph, ModelId, NodeId, Scope};
-use rlhf_plan::job::{Device, Job, Party, patience};
+use rlhf_plan::job::{DeviceType, Job, Party, patience};
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_plan::placement::Placement;
-use rlhf_plan::program::{Instruction, Program};
+use rlhf_plan::program::{Instruction, RankProgram};
 use rlhf_plan::rehearse::rehearse;
 use rlhf_runtime::exec::call_of;
 use rlhf_tests::{Checkpoint, Scene};
@@ -262,7 +262,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         seed: 3,
         resume: None,
         iterations: None,
-        device: Device::Cpu,
+        device: DeviceType::Cpu,
         counted: vec![],
         threads: 1,
         dtype: Dtype::F32,
@@ -451,10 +451,10 @@ fn random_plan(graph: &Graph, random: &mut Random) -> Placement {
 
 /// A run may end after any call of the step: whoever takes part in what is done up to there does it, and all that is
 /// sent is taken.
-fn ends_anywhere(graph: &Graph, placement: &Placement, programs: &[Program]) {
+fn ends_anywhere(graph: &Graph, placement: &Placement, programs: &[RankProgram]) {
     let order = graph.order(Scope::Step);
     for last in 0..order.len() {
-        let done = |program: &Program| -> BTreeSet<Instruction> {
+        let done = |program: &RankProgram| -> BTreeSet<Instruction> {
             let call = |i: &Instruction| call_of(*i, program, placement, &order);
             let list = program.step.iter().copied();
             let mut ended = false;
@@ -507,7 +507,7 @@ fn two_hundred_random_plans_are_rehearsed_and_some_of_them_run() {
     let mut random = Random(11);
     for i in 0..200 {
         let placement = random_plan(&alone.graph, &mut random);
-        let programs = Program::all(&alone.graph, &placement);
+        let programs = RankProgram::all(&alone.graph, &placement);
         let rehearsal = rehearse(&alone.graph, &placement, &programs);
         assert!(rehearsal.is_ok(), "{placement:?}: {rehearsal:?}");
         ends_anywhere(&alone.graph, &placement, &programs);

@@ -217,8 +217,8 @@ pub struct Chat {
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub seed: u64,
     /// Where to compute
-    #[arg(long, value_enum, value_name = "DEVICE", default_value_t = Device::Cpu)]
-    pub device: Device,
+    #[arg(long, value_enum, value_name = "DEVICE", default_value_t = DeviceArg::Cpu)]
+    pub device: DeviceArg,
 }
 
 fn trackers() -> PossibleValuesParser {
@@ -249,8 +249,8 @@ pub struct Profile {
     #[arg(value_name = "FILE|name=value")]
     pub words: Vec<String>,
     /// What to measure
-    #[arg(long, value_enum, value_name = "DEVICE", default_value_t = Device::Cpu)]
-    pub device: Device,
+    #[arg(long, value_enum, value_name = "DEVICE", default_value_t = DeviceArg::Cpu)]
+    pub device: DeviceArg,
     /// Write here instead of to the cache directory, where plans look for it
     #[arg(short, long, value_name = "OUT")]
     pub output: Option<PathBuf>,
@@ -258,18 +258,18 @@ pub struct Profile {
 
 /// What ranks compute on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Device {
+pub enum DeviceArg {
     /// The processor
     Cpu,
     /// NVIDIA GPUs, one a rank
     Cuda,
 }
 
-impl From<Device> for job::Device {
-    fn from(device: Device) -> Self {
+impl From<DeviceArg> for job::DeviceType {
+    fn from(device: DeviceArg) -> Self {
         match device {
-            Device::Cpu => job::Device::Cpu,
-            Device::Cuda => job::Device::Cuda,
+            DeviceArg::Cpu => job::DeviceType::Cpu,
+            DeviceArg::Cuda => job::DeviceType::Cuda,
         }
     }
 }
@@ -286,7 +286,7 @@ pub struct Run {
     pub resume: Option<PathBuf>,
     /// Go on with the run in the directory of `--out`, or begin it there: one command for a job that is started again
     #[arg(long = "continue", requires = "out", conflicts_with_all = ["resume", "watch"])]
-    pub go_on: bool,
+    pub continues: bool,
     /// Stop after so many iterations; the schedules do not change
     #[arg(long, value_name = "N")]
     pub iterations: Option<usize>,
@@ -311,7 +311,7 @@ pub struct Run {
     pub threads: Option<u16>,
     /// Where to compute [default: cpu]
     #[arg(long, value_enum, value_name = "DEVICE")]
-    pub device: Option<Device>,
+    pub device: Option<DeviceArg>,
     /// On how many ranks, and what each does
     #[command(flatten)]
     pub plan: Plan,

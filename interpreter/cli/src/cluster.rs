@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_lang::graph;
-use rlhf_plan::estimate::cluster::{Cluster, Device};
+use rlhf_plan::estimate::cluster::{Cluster, DeviceSpec};
 use rlhf_plan::estimate::machine::{Machine, estimate};
 use rlhf_plan::job;
 use serde::Deserialize;
@@ -39,14 +39,14 @@ fn one() -> usize {
 /// many ranks they have.
 pub fn read(on: &str, ranks: usize) -> Outcome<Cluster> {
     match on {
-        "local" => return local(ranks, job::Device::Cpu),
+        "local" => return local(ranks, job::DeviceType::Cpu),
         "gpus" if gpus::all().is_empty() => {
             return Err(Stop::usage(
                 "`--on gpus`: `nvidia-smi` lists none on this machine",
                 "`--on 8:h100-80g` plans for devices that are elsewhere",
             ));
         }
-        "gpus" => return local(ranks, job::Device::Cuda),
+        "gpus" => return local(ranks, job::DeviceType::Cuda),
         _ => {}
     }
     let cluster = match Path::new(on).extension().is_some_and(|e| e == "toml") {
@@ -66,10 +66,10 @@ pub fn read(on: &str, ranks: usize) -> Outcome<Cluster> {
 /// The devices that a plan in a program names. `None` for those of this machine, which differ from one to the next.
 /// The error is the name of a kind that is not known.
 pub fn named(plan: &graph::Cluster) -> Result<Option<Cluster>, &str> {
-    if plan.device == Device::HOST {
+    if plan.device == DeviceSpec::HOST {
         return Ok(None);
     }
-    let device = Device::named(&plan.device).ok_or(plan.device.as_str())?;
+    let device = DeviceSpec::named(&plan.device).ok_or(plan.device.as_str())?;
     Ok(Some(Cluster {
         nodes: plan.nodes,
         devices: plan.gpus,
@@ -79,16 +79,16 @@ pub fn named(plan: &graph::Cluster) -> Result<Option<Cluster>, &str> {
 
 /// This machine, whose ranks share its cores and its memory or have a GPU each: as `rlhf profile` has measured it, or
 /// without a profile as its size suggests. The basis of a forecast says which of them it is.
-pub fn local(ranks: usize, device: job::Device) -> Outcome<Cluster> {
+pub fn local(ranks: usize, device: job::DeviceType) -> Outcome<Cluster> {
     Ok(match device {
-        job::Device::Cpu => {
+        job::DeviceType::Cpu => {
             let memory = machine::all_memory().unwrap_or(UNKNOWN);
             match measured(profiles::of_cores())? {
                 Some(profile) => profile.cluster(ranks, memory),
                 None => estimate(ranks, machine::all_cores(), memory),
             }
         }
-        job::Device::Cuda => {
+        job::DeviceType::Cuda => {
             let gpus = gpus::all();
             let cluster = gpus_alike(ranks, &gpus);
             match measured(gpus.first().and_then(profiles::of_gpus))? {
@@ -100,7 +100,7 @@ pub fn local(ranks: usize, device: job::Device) -> Outcome<Cluster> {
 }
 
 /// Machines like this one that share so many ranks. The cost model knows only even shares: others count as one machine.
-pub fn like_local(machines: usize, ranks: usize, device: job::Device) -> Outcome<Cluster> {
+pub fn like_local(machines: usize, ranks: usize, device: job::DeviceType) -> Outcome<Cluster> {
     let nodes = if ranks.is_multiple_of(machines) {
         machines
     } else {
@@ -120,9 +120,9 @@ fn measured(file: Option<PathBuf>) -> Outcome<Option<Machine>> {
 
 /// So many GPUs as this machine's first one. Of one that is not known the speeds of an A100 count.
 fn gpus_alike(ranks: usize, gpus: &[Gpu]) -> Cluster {
-    let kind = gpus.first().and_then(|gpu| Device::like(&gpu.name));
+    let kind = gpus.first().and_then(|gpu| DeviceSpec::like(&gpu.name));
     // It is in the table.
-    let mut device = kind.unwrap_or_else(|| Device::named("a100-80g").expect("a kind"));
+    let mut device = kind.unwrap_or_else(|| DeviceSpec::named("a100-80g").expect("a kind"));
     if let Some(gpu) = gpus.first() {
         device.memory = gpu.memory;
     }

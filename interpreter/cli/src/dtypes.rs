@@ -5,7 +5,7 @@ use std::path::Path;
 use rlhf_inputs::untrusted;
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_plan::estimate::cluster::Cluster;
-use rlhf_plan::job::{Device, JOB};
+use rlhf_plan::job::{DeviceType, JOB};
 
 use crate::{gpus, plan_fingerprint};
 
@@ -13,9 +13,9 @@ use crate::{gpus, plan_fingerprint};
 const PLAN_LINE: &str = "// Plan format 2. Default dtype: ";
 
 /// On this machine. All processors have the same, since numbers depend on it.
-pub fn on(device: Device) -> Dtype {
+pub fn on(device: DeviceType) -> Dtype {
     match device {
-        Device::Cuda if !gpus::lack_bf16() => Dtype::Bf16,
+        DeviceType::Cuda if !gpus::lack_bf16() => Dtype::Bf16,
         _ => Dtype::F32,
     }
 }

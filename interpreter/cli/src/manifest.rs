@@ -8,7 +8,7 @@ use indexmap::IndexMap;
 use rlhf_inputs::untrusted;
 use rlhf_lang::graph::{Const, Dtype};
 use rlhf_lang::source::Source;
-use rlhf_plan::job::{Device, Job};
+use rlhf_plan::job::{DeviceType, Job};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
@@ -33,7 +33,7 @@ pub struct Manifest {
     pub seed: u64,
     /// What `--iterations` asked for.
     iterations: Option<usize>,
-    pub device: Device,
+    pub device: DeviceType,
     /// Of models that declare none.
     pub dtype: Dtype,
     threads: usize,

@@ -8,7 +8,7 @@ use rlhf_lang::graph::{Graph, ModelKind};
 use rlhf_lang::plan::compile_plan;
 use rlhf_lang::source::{Sources, Span};
 use rlhf_plan::estimate::advice;
-use rlhf_plan::estimate::cluster::{Cluster, Device};
+use rlhf_plan::estimate::cluster::{Cluster, DeviceSpec};
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::job;
 use rlhf_plan::placement::Placement;
@@ -18,7 +18,7 @@ use crate::args::Plan;
 use crate::cluster;
 use crate::datacheck::{self, Scripts};
 use crate::hub;
-use crate::launch::Seat;
+use crate::launch::LauncherEnv;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::plan_fingerprint;
@@ -37,24 +37,24 @@ pub struct Chosen {
 }
 
 /// Finds the plan of a run and puts it into the graph, where later messages find the text to point at. The
-/// text of `--plan` is added to `sources`. Where a cluster started several processes, `seat` says how many: as
+/// text of `--plan` is added to `sources`. Where a cluster started several processes, `launched` says how many: as
 /// many ranks run if nothing else is said.
 pub fn choose(
     args: &Plan,
-    device: job::Device,
-    seat: Option<&Seat>,
+    device: job::DeviceType,
+    launched: Option<&LauncherEnv>,
     program: &Program,
     graph: &mut Graph,
     sources: &mut Sources,
 ) -> Outcome<Chosen> {
-    let started = seat.map(|seat| seat.tasks);
+    let started = launched.map(|launched| launched.tasks);
     let mut diagnostics = vec![];
     let mut name = program.name.clone();
     if args.plan.as_deref() == Some(Path::new(AUTO)) {
         graph.place = None;
         let say = |text: &str| output::err(&format!("{text}\n"));
         let ranks = args.ranks.or(started).unwrap_or(1);
-        let machines = seat.map_or(1, |seat| seat.machines);
+        let machines = launched.map_or(1, |launched| launched.machines);
         let cluster = cluster::like_local(machines, ranks, device)?;
         let placement = match planning::best(graph, &program.folder, &cluster, &say) {
             Ok(placement) => Some(placement),
@@ -267,7 +267,7 @@ pub fn unknown(kind: &str, span: Span) -> Diagnostic {
     d.level = Level::Hint;
     d.help(format!(
         "there are {}; `--on cluster.toml` describes others",
-        Device::names()
+        DeviceSpec::names()
     ))
 }
 

@@ -19,7 +19,7 @@ use crate::rundir::unreadable;
 
 /// A run as its directory has it.
 #[derive(Debug)]
-pub struct Earlier {
+pub struct StoredRun {
     /// The directory.
     pub dir: PathBuf,
     /// What its ranks were told.
@@ -78,13 +78,13 @@ impl Manifest {
     }
 }
 
-impl Earlier {
+impl StoredRun {
     /// Reads the run that `--resume` names, if it does.
-    pub fn of(run: &Run) -> Outcome<Option<Earlier>> {
-        run.resume.as_deref().map(Earlier::read).transpose()
+    pub fn of(run: &Run) -> Outcome<Option<StoredRun>> {
+        run.resume.as_deref().map(StoredRun::read).transpose()
     }
 
-    fn read(dir: &Path) -> Outcome<Earlier> {
+    fn read(dir: &Path) -> Outcome<StoredRun> {
         let manifest: Manifest = json(dir, manifest::FILE)?;
         let state = dir.join(RESUME);
         if !state.exists() {
@@ -101,7 +101,7 @@ impl Earlier {
                 "no run has so many iterations or threads",
             ));
         }
-        Ok(Earlier {
+        Ok(StoredRun {
             program: manifest.program(dir, &job)?,
             dir: dir.into(),
             job,
@@ -131,7 +131,7 @@ impl Earlier {
 
     /// Takes away what it reported after the iteration from which it goes on. Gives what is left: iterations, and
     /// evaluations.
-    pub fn go_back(&self) -> std::io::Result<(Vec<Report>, Vec<Report>)> {
+    pub fn rewind(&self) -> std::io::Result<(Vec<Report>, Vec<Report>)> {
         self.trim("samples.jsonl")?;
         let metrics = self.trim("metrics.jsonl")?;
         Ok(MetricsLine::steps_and_evals(metrics.lines()))
@@ -162,7 +162,7 @@ impl Earlier {
 
 /// The program of a run, new or not, and its overrides.
 pub fn program(run: &Run) -> Outcome<(Program, Overrides)> {
-    match Earlier::of(run)? {
+    match StoredRun::of(run)? {
         Some(earlier) => Ok((earlier.program.clone(), earlier.overrides())),
         None => program::one(&run.words),
     }

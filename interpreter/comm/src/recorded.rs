@@ -10,7 +10,7 @@ use crate::{Combine, Group, Result, Sending, World};
 
 /// The operations of a [`Group`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum Collective {
     /// [`Group::all_reduce`].
     AllReduce,
     /// [`Group::broadcast`].
@@ -29,7 +29,7 @@ pub enum Kind {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
     /// What was called.
-    pub kind: Kind,
+    pub kind: Collective,
     /// The members of the group, by their ranks in the run.
     pub members: Vec<usize>,
     /// The other rank: whom it was sent to or came from, or who broadcast.
@@ -75,12 +75,12 @@ impl Recorded {
     /// Bytes that this rank sent to single others.
     pub fn bytes_sent(&self) -> u64 {
         let calls = self.calls();
-        let sent = calls.iter().filter(|call| call.kind == Kind::Send);
+        let sent = calls.iter().filter(|call| call.kind == Collective::Send);
         sent.map(|call| call.bytes).sum()
     }
 
     /// How often each operation was called.
-    pub fn counts(&self) -> BTreeMap<Kind, usize> {
+    pub fn counts(&self) -> BTreeMap<Collective, usize> {
         let mut counts = BTreeMap::new();
         for call in self.calls() {
             *counts.entry(call.kind).or_default() += 1;
@@ -125,7 +125,7 @@ impl World for Recorded {
 
 impl Listened {
     /// Notes a call; `peer` is a place in the group.
-    fn hear(&self, kind: Kind, tensor: &Tensor, peer: Option<usize>) {
+    fn hear(&self, kind: Collective, tensor: &Tensor, peer: Option<usize>) {
         let members = self.group.members().to_vec();
         let call = Call {
             kind,
@@ -148,38 +148,38 @@ impl Group for Listened {
     }
 
     fn all_reduce(&self, tensor: &Tensor, how: Combine) -> Result<()> {
-        self.hear(Kind::AllReduce, tensor, None);
+        self.hear(Collective::AllReduce, tensor, None);
         self.group.all_reduce(tensor, how)
     }
 
     fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()> {
-        self.hear(Kind::Broadcast, tensor, Some(from));
+        self.hear(Collective::Broadcast, tensor, Some(from));
         self.group.broadcast(tensor, from)
     }
 
     fn all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<()> {
-        self.hear(Kind::AllGather, whole, None);
+        self.hear(Collective::AllGather, whole, None);
         self.group.all_gather(part, whole)
     }
 
     fn reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<()> {
-        self.hear(Kind::ReduceScatter, whole, None);
+        self.hear(Collective::ReduceScatter, whole, None);
         self.group.reduce_scatter(whole, part)
     }
 
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending> {
-        self.hear(Kind::Send, tensor, Some(to));
+        self.hear(Collective::Send, tensor, Some(to));
         self.group.send(tensor, to)
     }
 
     fn receive(&self, tensor: &Tensor, from: usize) -> Result<()> {
-        self.hear(Kind::Receive, tensor, Some(from));
+        self.hear(Collective::Receive, tensor, Some(from));
         self.group.receive(tensor, from)
     }
 
     fn receive_all(&self, messages: &[(&Tensor, usize)]) -> Result<()> {
         for (tensor, from) in messages {
-            self.hear(Kind::Receive, tensor, Some(*from));
+            self.hear(Collective::Receive, tensor, Some(*from));
         }
         self.group.receive_all(messages)
     }
@@ -212,12 +212,12 @@ mod tests {
             }
         };
         let expected = [
-            call(Kind::Broadcast, Some(0), 12),
-            call(Kind::AllReduce, None, 12),
-            call(Kind::AllReduce, None, 6),
+            call(Collective::Broadcast, Some(0), 12),
+            call(Collective::AllReduce, None, 12),
+            call(Collective::AllReduce, None, 6),
         ];
         assert_eq!(world.calls(), expected);
-        assert_eq!(world.counts()[&Kind::AllReduce], 2);
+        assert_eq!(world.counts()[&Collective::AllReduce], 2);
         assert_eq!(world.bytes_sent(), 0);
         Ok(())
     }

@@ -21,7 +21,7 @@ use crate::placement::Placement;
 /// What ranks compute on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Device {
+pub enum DeviceType {
     /// The processor.
     #[default]
     Cpu,
@@ -55,7 +55,7 @@ pub struct Job {
     pub iterations: Option<usize>,
     /// What models are on.
     #[serde(default)]
-    pub device: Device,
+    pub device: DeviceType,
     /// Bytes that the plan counts on, by rank: what a rank says that runs out of memory.
     #[serde(default)]
     pub counted: Vec<u64>,
@@ -185,7 +185,7 @@ pub struct ChatJob {
     /// The directory of a PEFT adapter on it.
     pub adapter: Option<String>,
     /// What the model is on.
-    pub device: Device,
+    pub device: DeviceType,
     /// The type of its weights.
     pub dtype: Dtype,
     /// Threads of libtorch and of the kernels.
@@ -205,7 +205,7 @@ pub struct ProfileJob {
     pub models: Vec<(String, Dtype)>,
     /// What is measured.
     #[serde(default)]
-    pub device: Device,
+    pub device: DeviceType,
     /// Threads of libtorch and of the kernels.
     pub threads: usize,
 }

@@ -233,7 +233,7 @@ pub struct Mesh {
 
 /// A rank's place in a mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Seat {
+pub struct Coordinates {
     /// Which replica it belongs to.
     pub dp: usize,
     /// Which part of a layer it holds.
@@ -259,12 +259,12 @@ impl Mesh {
     }
 
     /// The place of a rank of the run, if it has one.
-    pub fn seat(&self, rank: usize) -> Option<Seat> {
+    pub fn seat(&self, rank: usize) -> Option<Coordinates> {
         let Layout { dp, tp, .. } = self.layout;
         let at = rank
             .checked_sub(self.first)
             .filter(|at| *at < self.layout.ranks())?;
-        Some(Seat {
+        Some(Coordinates {
             tp: at % tp,
             dp: at / tp % dp,
             pp: at / (tp * dp),
@@ -272,27 +272,27 @@ impl Mesh {
     }
 
     /// The rank at a place.
-    pub fn rank(&self, seat: Seat) -> usize {
+    pub fn rank(&self, seat: Coordinates) -> usize {
         let Layout { dp, tp, .. } = self.layout;
         self.first + (seat.pp * dp + seat.dp) * tp + seat.tp
     }
 
     /// The ranks that hold the other parts of the same layers for the same rows, this one among them.
-    pub fn tensor_group(&self, seat: Seat) -> Vec<usize> {
+    pub fn tensor_group(&self, seat: Coordinates) -> Vec<usize> {
         let tp = 0..self.layout.tp;
-        tp.map(|tp| self.rank(Seat { tp, ..seat })).collect()
+        tp.map(|tp| self.rank(Coordinates { tp, ..seat })).collect()
     }
 
     /// The ranks that hold the same parameters.
-    pub fn data_group(&self, seat: Seat) -> Vec<usize> {
+    pub fn data_group(&self, seat: Coordinates) -> Vec<usize> {
         let dp = 0..self.layout.dp;
-        dp.map(|dp| self.rank(Seat { dp, ..seat })).collect()
+        dp.map(|dp| self.rank(Coordinates { dp, ..seat })).collect()
     }
 
     /// The ranks of the same rows and the same part of a layer, first stage first.
-    pub fn stage_group(&self, seat: Seat) -> Vec<usize> {
+    pub fn stage_group(&self, seat: Coordinates) -> Vec<usize> {
         let pp = 0..self.layout.pp;
-        pp.map(|pp| self.rank(Seat { pp, ..seat })).collect()
+        pp.map(|pp| self.rank(Coordinates { pp, ..seat })).collect()
     }
 }
 

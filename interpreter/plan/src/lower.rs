@@ -14,7 +14,7 @@ use crate::copies::{Copies, CopyId};
 use crate::layout::Mesh;
 use crate::needs::{Needs, scopes};
 use crate::placement::Placement;
-use crate::program::{Instruction, Program};
+use crate::program::{Instruction, RankProgram};
 
 /// What the lists of all ranks share.
 pub(crate) struct Lowering<'g> {
@@ -156,9 +156,9 @@ impl<'g> Lowering<'g> {
         moves
     }
 
-    pub fn program(&self, rank: usize) -> Program {
+    pub fn program(&self, rank: usize) -> RankProgram {
         let mut lists = self.parts.iter().map(|part| self.list(part, rank));
-        Program {
+        RankProgram {
             rank,
             ranks: self.placement.ranks,
             copies: self.copies.all.clone(),

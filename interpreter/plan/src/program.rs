@@ -15,7 +15,7 @@ use crate::placement::Placement;
 
 /// What one rank does: the step in every iteration, an evaluation when it is due.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Program {
+pub struct RankProgram {
     /// This rank.
     pub rank: usize,
     /// How many there are.
@@ -68,14 +68,14 @@ pub enum Instruction {
     Reload(CopyId),
 }
 
-impl Program {
+impl RankProgram {
     /// The program of one rank of a placement.
-    pub fn new(graph: &Graph, placement: &Placement, rank: usize) -> Program {
+    pub fn new(graph: &Graph, placement: &Placement, rank: usize) -> RankProgram {
         Lowering::new(graph, placement).program(rank)
     }
 
     /// The programs of all ranks, in their order; what they share is worked out once.
-    pub fn all(graph: &Graph, placement: &Placement) -> Vec<Program> {
+    pub fn all(graph: &Graph, placement: &Placement) -> Vec<RankProgram> {
         let lowering = Lowering::new(graph, placement);
         (0..placement.ranks)
             .map(|rank| lowering.program(rank))
@@ -83,8 +83,8 @@ impl Program {
     }
 
     /// The program of the only rank: every call, in an order that respects data and versions.
-    pub fn single(graph: &Graph) -> Program {
-        Program::new(graph, &Placement::single(graph), 0)
+    pub fn single(graph: &Graph) -> RankProgram {
+        RankProgram::new(graph, &Placement::single(graph), 0)
     }
 
     /// The ranks that run a node together; `None` for what every rank computes that needs it.

@@ -1,7 +1,7 @@
 //! A run of all ranks' lists against each other, without values, before anything starts.
 //!
 //! Whatever could make ranks wait for each other for ever, or read what is not there, shows here: with lists
-//! that [`Program`] derives it never does, and a list from elsewhere has to prove itself. The work grows with
+//! that [`RankProgram`] derives it never does, and a list from elsewhere has to prove itself. The work grows with
 //! the number of instructions.
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -15,7 +15,7 @@ use crate::copies::CopyId;
 use crate::layout::{Mesh, Offload};
 use crate::needs::Needs;
 use crate::placement::Placement;
-use crate::program::{Instruction, Program};
+use crate::program::{Instruction, RankProgram};
 
 /// What a rehearsal that came to its end has counted, over all iterations and their evaluations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub struct Rehearsal {
 
 /// Why the lists do not fit together.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault {
+pub struct Mismatch {
     /// The ranks whose instructions are at fault, in the order in which the message names them.
     pub ranks: Vec<usize>,
     /// The message, which points at the calls.
@@ -40,8 +40,8 @@ pub struct Fault {
 pub fn rehearse(
     graph: &Graph,
     placement: &Placement,
-    programs: &[Program],
-) -> Result<Rehearsal, Fault> {
+    programs: &[RankProgram],
+) -> Result<Rehearsal, Mismatch> {
     let Some(first) = programs.first() else {
         return Ok(Rehearsal::default());
     };
@@ -69,7 +69,7 @@ pub fn rehearse(
 }
 
 /// Whether a rank begins without a copy's weights on its device, by copy.
-fn stored(program: &Program, rank: usize) -> Vec<bool> {
+fn stored(program: &RankProgram, rank: usize) -> Vec<bool> {
     let copies = program.copies.iter().map(|c| c.mesh);
     let away = |m: Mesh| m.layout.offload == Some(Offload::Host) && m.ranks().contains(&rank);
     copies.map(away).collect()
@@ -78,7 +78,7 @@ fn stored(program: &Program, rank: usize) -> Vec<bool> {
 struct Stage<'a> {
     graph: &'a Graph,
     placement: &'a Placement,
-    programs: &'a [Program],
+    programs: &'a [RankProgram],
     needs: Needs,
     /// The results that a rank has, by rank and node.
     has: Vec<Vec<bool>>,
@@ -132,8 +132,8 @@ struct Course<'a> {
 }
 
 impl<'a> Stage<'a> {
-    fn run(&mut self, scope: Scope) -> Result<(), Fault> {
-        let list = |p: &'a Program| match scope {
+    fn run(&mut self, scope: Scope) -> Result<(), Mismatch> {
+        let list = |p: &'a RankProgram| match scope {
             Scope::Step => p.step.as_slice(),
             Scope::Eval(index) => p.evals.get(index as usize).map_or(&[][..], Vec::as_slice),
         };
@@ -170,7 +170,7 @@ impl<'a> Stage<'a> {
         course: &mut Course,
         rank: usize,
         instruction: Instruction,
-    ) -> Result<bool, Fault> {
+    ) -> Result<bool, Mismatch> {
         self.prepared(rank, instruction)?;
         match instruction {
             Instruction::Send { node, to } => {
@@ -235,7 +235,7 @@ impl<'a> Stage<'a> {
     }
 
     /// Whether a rank has what an instruction reads.
-    fn prepared(&self, rank: usize, instruction: Instruction) -> Result<(), Fault> {
+    fn prepared(&self, rank: usize, instruction: Instruction) -> Result<(), Mismatch> {
         let (reads, what): (&[NodeId], _) = match instruction {
             Instruction::Call(id) => (self.needs.inputs(id), Some(id)),
             Instruction::Receive { node, .. } => (self.needs.lengths(node), Some(node)),
@@ -291,7 +291,7 @@ impl<'a> Stage<'a> {
         scope: Scope,
         instruction: Instruction,
         group: &Group,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), Mismatch> {
         let id = match instruction {
             Instruction::Call(id) => id,
             Instruction::Reallocate { from, to } => {
@@ -324,7 +324,13 @@ impl<'a> Stage<'a> {
         Ok(())
     }
 
-    fn is_new(&self, id: NodeId, group: &Group, copy: CopyId, wanted: usize) -> Result<(), Fault> {
+    fn is_new(
+        &self,
+        id: NodeId,
+        group: &Group,
+        copy: CopyId,
+        wanted: usize,
+    ) -> Result<(), Mismatch> {
         let version = self.versions[copy.0 as usize];
         if version == wanted {
             return Ok(());
@@ -337,7 +343,7 @@ impl<'a> Stage<'a> {
     }
 
     /// Nothing is left under way, and everything was done.
-    fn complete(&self, course: &Course) -> Result<(), Fault> {
+    fn complete(&self, course: &Course) -> Result<(), Mismatch> {
         if let Some((node, from, to)) = course.sent.iter().min() {
             let name = self.name(*node);
             let message =
@@ -370,7 +376,7 @@ impl<'a> Stage<'a> {
     }
 
     /// Who waits for whom, until someone occurs twice or has nothing left to do.
-    fn stuck(&self, course: &Course, first: usize) -> Fault {
+    fn stuck(&self, course: &Course, first: usize) -> Mismatch {
         let mut ranks = vec![];
         let mut instructions = vec![];
         let mut message = format!("rank {first}");
@@ -403,7 +409,7 @@ impl<'a> Stage<'a> {
         self.fault(ranks, message + " has ended", &instructions)
     }
 
-    fn fault(&self, ranks: Vec<usize>, message: String, at: &[Instruction]) -> Fault {
+    fn fault(&self, ranks: Vec<usize>, message: String, at: &[Instruction]) -> Mismatch {
         let mut spans = at.iter().filter_map(|i| self.span(*i));
         let mut d = match spans.next() {
             Some((span, what)) => Diagnostic::error("", span, message).here(what),
@@ -415,7 +421,7 @@ impl<'a> Stage<'a> {
             }
         }
         let help = "these lists were not derived from one plan; `rlhf graph --program` prints them";
-        Fault {
+        Mismatch {
             ranks,
             diagnostic: Box::new(d.help(help)),
         }

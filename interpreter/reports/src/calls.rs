@@ -2,7 +2,7 @@
 
 use rlhf_lang::display::markup::escaped;
 use rlhf_lang::display::number::{duration, percent, range};
-use rlhf_plan::estimate::forecast::Kind;
+use rlhf_plan::estimate::forecast::Activity;
 
 use crate::document;
 use crate::iteration::{Block, Iteration};
@@ -73,7 +73,7 @@ struct Row<'a> {
 /// All that an iteration does under one name.
 struct Call<'a> {
     name: &'a str,
-    kind: Option<Kind>,
+    kind: Option<Activity>,
     layout: &'a str,
     /// The first device and the one after the last.
     devices: (usize, usize),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_plan::estimate::forecast::{Forecast, Kind, Span};
+use rlhf_plan::estimate::forecast::{Activity, Forecast, Interval};
 
 /// What every device does while an iteration lasts.
 pub struct Iteration {
@@ -20,7 +20,7 @@ pub struct Block {
     /// `roll`, `train policy`, `move policy`.
     pub name: String,
     /// What it does, where that is known.
-    pub kind: Option<Kind>,
+    pub kind: Option<Activity>,
     /// The first device.
     pub first: usize,
     /// Devices.
@@ -86,7 +86,10 @@ impl Iteration {
 
     /// Devices that do the same, together. Moves part no group: they are short, and each concerns other devices.
     pub fn groups(&self) -> Vec<Group> {
-        let calls = self.blocks.iter().filter(|b| b.kind != Some(Kind::Move));
+        let calls = self
+            .blocks
+            .iter()
+            .filter(|b| b.kind != Some(Activity::Move));
         let cuts: BTreeSet<usize> = calls
             .flat_map(|b| [b.first, b.first + b.count])
             .chain([0])
@@ -110,7 +113,7 @@ impl Iteration {
             .blocks
             .iter()
             .filter(touches)
-            .partition(|b| b.kind == Some(Kind::Move));
+            .partition(|b| b.kind == Some(Activity::Move));
         blocks.extend(calls);
         blocks
     }
@@ -141,10 +144,10 @@ impl From<&Forecast> for Iteration {
     }
 }
 
-impl From<&Span> for Block {
-    fn from(span: &Span) -> Block {
+impl From<&Interval> for Block {
+    fn from(span: &Interval) -> Block {
         let name = match span.kind {
-            Kind::Move => format!("move {}", span.name),
+            Activity::Move => format!("move {}", span.name),
             _ => span.name.clone(),
         };
         Block {

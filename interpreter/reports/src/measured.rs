@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use rlhf_plan::estimate::forecast::Kind;
+use rlhf_plan::estimate::forecast::Activity;
 use rlhf_plan::job::Report;
 
 use crate::iteration::{Block, Iteration};
@@ -102,8 +102,8 @@ fn after(expected: &Iteration, measured: &Report) -> Vec<Block> {
 fn one_by_one(run: &Run, measured: &Report) -> Vec<Block> {
     let sampled = run.samples.calls();
     let kind = |name: &str| match name {
-        _ if name.starts_with("train ") => Some(Kind::Train),
-        _ if sampled.contains(&name) => Some(Kind::Generate),
+        _ if name.starts_with("train ") => Some(Activity::Train),
+        _ if sampled.contains(&name) => Some(Activity::Generate),
         _ => None,
     };
     let mut start = 0.0;
@@ -136,7 +136,7 @@ mod tests {
     fn block(name: &str, (first, count): (usize, usize), (start, end): (f64, f64)) -> Block {
         Block {
             name: name.into(),
-            kind: Some(Kind::Score),
+            kind: Some(Activity::Score),
             first,
             count,
             layout: String::new(),

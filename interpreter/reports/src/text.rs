@@ -1,7 +1,7 @@
 //! The time line of a plan for a terminal.
 
 use rlhf_lang::display::number::{duration, number, range};
-use rlhf_plan::estimate::forecast::{Forecast, Kind};
+use rlhf_plan::estimate::forecast::{Activity, Forecast};
 
 use crate::iteration::{Block, Iteration};
 use crate::scale;
@@ -59,7 +59,7 @@ fn draw(iteration: &Iteration, blocks: &[&Block], names: &[&str], plot: usize) -
     for block in blocks {
         let (from, to) = (column(block.start), column(block.end));
         let number = names.iter().position(|n| *n == block.name).unwrap_or(0);
-        if block.kind == Some(Kind::Move) {
+        if block.kind == Some(Activity::Move) {
             cells[from..to].fill('░');
         } else if from == to {
             left_out.push(number);
@@ -127,7 +127,11 @@ fn key(iteration: &Iteration, names: &[&str], drawn: &[Drawn], width: usize) -> 
             format!("{} {} {}", n + 1, plain(names[n]), duration(seconds))
         })
         .collect();
-    if iteration.blocks.iter().any(|b| b.kind == Some(Kind::Move)) {
+    if iteration
+        .blocks
+        .iter()
+        .any(|b| b.kind == Some(Activity::Move))
+    {
         entries.push("░ weights move".into());
     }
     let left_out = all

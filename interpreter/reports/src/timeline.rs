@@ -2,7 +2,7 @@
 
 use rlhf_lang::display::markup::escaped;
 use rlhf_lang::display::number::{devices, duration, number, percent};
-use rlhf_plan::estimate::forecast::{Forecast, Kind};
+use rlhf_plan::estimate::forecast::{Activity, Forecast};
 
 use crate::bars::{Bars, Piece, Row};
 use crate::headline::headline;
@@ -102,13 +102,13 @@ pub fn bars(iteration: &Iteration, names: &[&str], seconds: f64) -> Bars {
 }
 
 /// What a kind of call is coloured as.
-pub fn class(kind: Option<Kind>) -> &'static str {
+pub fn class(kind: Option<Activity>) -> &'static str {
     match kind {
-        Some(Kind::Generate) => "generate",
-        Some(Kind::Score) => "score",
-        Some(Kind::Reward) => "reward",
-        Some(Kind::Train) => "train",
-        Some(Kind::Move) => "move",
+        Some(Activity::Generate) => "generate",
+        Some(Activity::Score) => "score",
+        Some(Activity::Reward) => "reward",
+        Some(Activity::Train) => "train",
+        Some(Activity::Move) => "move",
         None => "other",
     }
 }

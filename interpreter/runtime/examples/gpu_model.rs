@@ -53,7 +53,7 @@ fn main() -> Outcome<()> {
         true => QUICK,
         false => WHOLE,
     };
-    let gpu = first(job::Device::Cuda)?;
+    let gpu = first(job::DeviceType::Cuda)?;
     compare(dir, gpu, &sizes)?;
     decoding(dir, gpu, &sizes)?;
     training(dir, gpu, &sizes)

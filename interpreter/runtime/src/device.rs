@@ -12,8 +12,8 @@ use crate::fault::{Fault, Result};
 const BOUND: &str = "CUDA_VISIBLE_DEVICES";
 
 /// The device of a rank that is alone.
-pub fn first(kind: job::Device) -> Result<Device> {
-    if kind == job::Device::Cpu {
+pub fn first(kind: job::DeviceType) -> Result<Device> {
+    if kind == job::DeviceType::Cpu {
         return Ok(Device::Cpu);
     }
     let why = match cuda::libtorch() {

@@ -66,7 +66,7 @@ impl Machines {
 /// Waits for the other ranks of a party.
 pub fn meet(
     party: Option<&Party>,
-    kind: job::Device,
+    kind: job::DeviceType,
     patience: Duration,
     emit: &mut dyn FnMut(Event),
 ) -> Result<Meeting> {
@@ -111,7 +111,7 @@ pub fn meet(
     })?;
     let machine = machine_name();
     let machines = Machines::named(&gloo.gather("machine", &digest(&machine))?);
-    if kind == job::Device::Cpu {
+    if kind == job::DeviceType::Cpu {
         return Ok(Meeting {
             world: Rc::new(gloo),
             device: first,

@@ -33,7 +33,7 @@ fn has_gpu(test: &str) -> bool {
 
 fn has_gpus(test: &str, count: &str) -> bool {
     process::has_gpu(test, &[("RLHF_GPU_COUNT", count)])
-        && first(job::Device::Cuda).is_ok_and(|gpu| gpu == GPU)
+        && first(job::DeviceType::Cuda).is_ok_and(|gpu| gpu == GPU)
 }
 
 /// One checkpoint for each way in which decoders differ.
@@ -121,7 +121,7 @@ fn relative(a: &Tensor, b: &Tensor) -> f64 {
 }
 
 /// What each rank of a layout asks of the others in a training step, on processors or on GPUs.
-fn calls(layout: Layout, on: job::Device) -> Vec<Vec<Call>> {
+fn calls(layout: Layout, on: job::DeviceType) -> Vec<Vec<Call>> {
     let meet = &meeting_point();
     let ranks = layout.ranks();
     let run = |rank: usize| -> Result<Vec<Call>, Box<dyn std::error::Error>> {
@@ -132,8 +132,8 @@ fn calls(layout: Layout, on: job::Device) -> Vec<Vec<Call>> {
             patience: Duration::from_secs(120),
         })?;
         let (world, device): (Arc<dyn World>, _) = match on {
-            job::Device::Cpu => (Arc::new(gloo), Device::Cpu),
-            job::Device::Cuda => (Arc::new(Nccl::new(gloo, rank)?), Device::Cuda(rank)),
+            job::DeviceType::Cpu => (Arc::new(gloo), Device::Cpu),
+            job::DeviceType::Cuda => (Arc::new(Nccl::new(gloo, rank)?), Device::Cuda(rank)),
         };
         let world = Recorded::new(world);
         let part = Part::of(&world, &Mesh { first: 0, layout }, device)?;
@@ -164,9 +164,9 @@ fn gpus_ask_of_each_other_what_processors_do() -> Outcome {
     }
     for layout in ["t2", "t2sp", "p2", "d2", "d2z3"] {
         let layout: Layout = layout.parse()?;
-        let ours = calls(layout, job::Device::Cuda);
+        let ours = calls(layout, job::DeviceType::Cuda);
         assert!(ours.iter().all(|calls| !calls.is_empty()), "{layout}");
-        assert_eq!(ours, calls(layout, job::Device::Cpu), "{layout}");
+        assert_eq!(ours, calls(layout, job::DeviceType::Cpu), "{layout}");
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use rlhf_kernels::activation::{self, Activation};
 use rlhf_kernels::attention::gpu::{Layers, Reads, Slots};
-use rlhf_kernels::attention::{Place, Scores, Shape, Span as Positions};
+use rlhf_kernels::attention::{Prefix as Positions, Scores, Shape, TokenSlot};
 use rlhf_kernels::cuda::{Out, Span};
 use rlhf_kernels::norm::gpu::{Norm, NormKind};
 use rlhf_kernels::philox::Stream;
@@ -29,7 +29,7 @@ pub(super) fn run(bench: &mut Bench) -> Result<(), String> {
 struct Batch {
     shape: Shape,
     slots: Slots,
-    places: Vec<Place>,
+    places: Vec<TokenSlot>,
     prompt: usize,
     own: usize,
     groups: usize,
@@ -47,7 +47,7 @@ impl Batch {
             kv_heads,
             dim,
         };
-        let place = |sample: usize| Place {
+        let place = |sample: usize| TokenSlot {
             position: prompt + own - 1,
             context: Some(Positions {
                 slot: sample / GROUP,
@@ -146,7 +146,7 @@ fn heads(bench: &mut Bench) -> Result<(), String> {
         dim,
         ..
     } = batch.shape;
-    let place = |row: usize| Place {
+    let place = |row: usize| TokenSlot {
         position: row % batch.prompt,
         context: None,
         own: Positions {
@@ -154,7 +154,7 @@ fn heads(bench: &mut Bench) -> Result<(), String> {
             len: row % batch.prompt + 1,
         },
     };
-    let places: Vec<Place> = (0..batch.groups * batch.prompt).map(place).collect();
+    let places: Vec<TokenSlot> = (0..batch.groups * batch.prompt).map(place).collect();
     let writes = Writes::new(&batch.slots, &places, 1, bench.device)?;
     let frequencies: Vec<f32> = (0..dim / 2)
         .map(|i| 10_000f32.powf(-2.0 * i as f32 / dim as f32))

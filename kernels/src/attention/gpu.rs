@@ -2,7 +2,7 @@
 
 use tch::{Device, Kind, Tensor};
 
-use super::{Place, Scores, Shape};
+use super::{Scores, Shape, TokenSlot};
 use crate::cuda::{
     Floats, Kernel, Machine, Numbers, Out, Real, Span, Step, launch, number, sources,
 };
@@ -226,7 +226,7 @@ impl Reads {
     /// one position on. Rows of a group follow each other, so that their prompt is read once for them.
     pub fn new(
         slots: &Slots,
-        places: &[Place],
+        places: &[TokenSlot],
         rule: &Scores,
         steps: usize,
         device: Device,
@@ -256,7 +256,7 @@ impl Reads {
     pub fn refill(
         &mut self,
         slots: &Slots,
-        places: &[Place],
+        places: &[TokenSlot],
         steps: usize,
     ) -> Result<bool, String> {
         if places.len() > self.rows {
@@ -273,7 +273,7 @@ impl Reads {
             .rule
             .window
             .map_or(i64::MAX / 2, |window| window as i64);
-        let seen = |place: &Place| {
+        let seen = |place: &TokenSlot| {
             let total = place.context.map_or(0, |c| c.len) + place.own.len;
             total as i64 - window
         };

@@ -6,7 +6,7 @@ use tch::{Device, Kind, Tensor};
 use super::gpu::{Layers, Reads, Slots};
 use super::*;
 use crate::cuda::host::Host;
-use crate::cuda::{Out, Span as Memory};
+use crate::cuda::{Out, Span};
 
 /// Groups of a prompt's length and those of its samples, after the prompt.
 type Groups = Vec<(usize, Vec<usize>)>;
@@ -17,7 +17,7 @@ struct Filled {
     slots: Slots,
     keys: Tensor,
     values: Tensor,
-    places: Vec<Place>,
+    places: Vec<TokenSlot>,
     /// `[places, heads · dim]`
     queries: Vec<f32>,
 }
@@ -26,17 +26,17 @@ fn fill(shape: Shape, groups: &Groups) -> Result<Filled, String> {
     let mut capacities = vec![];
     let mut places = vec![];
     for (prompt, samples) in groups {
-        let context = (*prompt > 0).then_some(Span {
+        let context = (*prompt > 0).then_some(Prefix {
             slot: capacities.len(),
             len: *prompt,
         });
         capacities.push(prompt + 3);
         for len in samples {
-            let own = Span {
+            let own = Prefix {
                 slot: capacities.len(),
                 len: *len,
             };
-            places.push(Place {
+            places.push(TokenSlot {
                 position: prompt + len - 1,
                 context,
                 own,
@@ -61,10 +61,10 @@ fn fill(shape: Shape, groups: &Groups) -> Result<Filled, String> {
     for (slot, capacity) in capacities.iter().enumerate() {
         let (mut rows, mut own) = (vec![], vec![]);
         for position in 0..*capacity {
-            own.push(Place {
+            own.push(TokenSlot {
                 position,
                 context: None,
-                own: Span {
+                own: Prefix {
                     slot,
                     len: position + 1,
                 },
@@ -107,10 +107,10 @@ fn by_kernel(filled: &Filled, rule: &Scores, done: usize, kind: Kind) -> Result<
     );
     let mut layers = Layers::new(1, kind, Device::Cpu)?;
     layers.hold(vec![[keys, values]])?;
-    let (scratch, queries) = (Out::of(&mut scratch)?, Memory::of(&queries)?);
+    let (scratch, queries) = (Out::of(&mut scratch)?, Span::of(&queries)?);
     reads.attend(
         &Host,
-        Memory::of(&step)?,
+        Span::of(&step)?,
         layers.layer(0),
         scratch,
         queries,
@@ -171,13 +171,13 @@ fn a_group_reads_its_prompt_once() -> Result<(), String> {
         dim: 64,
     };
     let slots = Slots::new(shape, &[512, 10, 10, 10, 10, 10, 10, 10, 10])?;
-    let place = |slot, len| Place {
+    let place = |slot, len| TokenSlot {
         position: 499 + len,
-        context: Some(Span { slot: 0, len: 500 }),
-        own: Span { slot, len },
+        context: Some(Prefix { slot: 0, len: 500 }),
+        own: Prefix { slot, len },
     };
     let reads = |len, steps| {
-        let places: Vec<Place> = (1..9).map(|slot| place(slot, len)).collect();
+        let places: Vec<TokenSlot> = (1..9).map(|slot| place(slot, len)).collect();
         Reads::new(&slots, &places, &Scores::plain(64), steps, Device::Cpu)
     };
     // Two runs of the prompt for 8 · 2 queries, one run of its own for each sample.
@@ -197,10 +197,10 @@ fn beyond_the_last_step_nothing_is_written() -> Result<(), String> {
         dim: 8,
     };
     let slots = Slots::new(shape, &[9])?;
-    let place = Place {
+    let place = TokenSlot {
         position: 4,
         context: None,
-        own: Span { slot: 0, len: 5 },
+        own: Prefix { slot: 0, len: 5 },
     };
     let reads = Reads::new(&slots, &[place], &Scores::plain(8), 3, Device::Cpu)?;
     let numbers = |len: usize| Tensor::ones([len as i64], (Kind::Float, Device::Cpu));
@@ -213,10 +213,10 @@ fn beyond_the_last_step_nothing_is_written() -> Result<(), String> {
         let (scratch, to) = (Out::of(&mut scratch)?, Out::of(&mut out)?);
         reads.attend(
             &Host,
-            Memory::of(&step)?,
+            Span::of(&step)?,
             layers.layer(0),
             scratch,
-            Memory::of(&queries)?,
+            Span::of(&queries)?,
             to,
         )?;
         let expected = if written { 1.0 } else { 7.0 };

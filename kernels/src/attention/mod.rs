@@ -17,7 +17,7 @@ pub use cache::{Cache, Shape};
 
 /// The first positions of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Span {
+pub struct Prefix {
     /// Slot of the cache.
     pub slot: usize,
     /// Positions, at least 1.
@@ -26,13 +26,13 @@ pub struct Span {
 
 /// Where one new position stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct TokenSlot {
     /// Position in the sequence, which its rotation depends on.
     pub position: usize,
     /// What comes before its own span.
-    pub context: Option<Span>,
+    pub context: Option<Prefix>,
     /// Its own span, ending in itself.
-    pub own: Span,
+    pub own: Prefix,
 }
 
 /// What is done with the products of queries and keys before the softmax.
@@ -71,7 +71,7 @@ struct Seen {
 
 impl Seen {
     /// The span without its first `outside` positions.
-    fn of(span: Span, outside: usize) -> Option<Seen> {
+    fn of(span: Prefix, outside: usize) -> Option<Seen> {
         let start = outside / LANES * LANES;
         (outside < span.len).then(|| Seen {
             slot: span.slot,
@@ -82,7 +82,7 @@ impl Seen {
     }
 
     /// What a place sees of its context and of its own span.
-    fn by(place: &Place, window: Option<usize>) -> impl Iterator<Item = Seen> + Clone {
+    fn by(place: &TokenSlot, window: Option<usize>) -> impl Iterator<Item = Seen> + Clone {
         let before = place.context.map_or(0, |c| c.len);
         let total = before + place.own.len;
         let outside = window.map_or(0, |w| total.saturating_sub(w));
@@ -100,7 +100,7 @@ pub fn store(
     cache: &mut Cache,
     layer: usize,
     qkv: &Panels,
-    places: &[Place],
+    places: &[TokenSlot],
     rotary: Option<&Rotary>,
     queries: &mut Vec<f32>,
 ) {
@@ -123,8 +123,8 @@ pub fn store(
     );
     queries.resize(places.len() * width, 0.0);
     let queries = Shared::new(queries);
-    let spans = |place: &Place, head| {
-        let Span { slot, len } = place.own;
+    let spans = |place: &TokenSlot, head| {
+        let Prefix { slot, len } = place.own;
         assert!(
             (1..=cache.slots[slot].capacity).contains(&len),
             "a position within the slot"
@@ -183,7 +183,7 @@ pub fn attend(
     cache: &Cache,
     layer: usize,
     queries: &[f32],
-    places: &[Place],
+    places: &[TokenSlot],
     rule: &Scores,
     out: &mut Panels,
 ) {

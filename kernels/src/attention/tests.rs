@@ -114,11 +114,11 @@ fn prefill_then_decoding_equals_attention_of_the_whole_sequence() {
         let mut cache = Cache::new(shape, [prompt, more, more]);
         let mut queries = Vec::new();
         let mut out = Panels::new(width);
-        let places: Vec<Place> = (0..prompt)
-            .map(|position| Place {
+        let places: Vec<TokenSlot> = (0..prompt)
+            .map(|position| TokenSlot {
                 position,
                 context: None,
-                own: Span {
+                own: Prefix {
                     slot: 0,
                     len: position + 1,
                 },
@@ -130,14 +130,14 @@ fn prefill_then_decoding_equals_attention_of_the_whole_sequence() {
         check(out.to_rows(), 0, 0);
 
         for step in 0..more {
-            let places: Vec<Place> = (0..samples)
-                .map(|s| Place {
+            let places: Vec<TokenSlot> = (0..samples)
+                .map(|s| TokenSlot {
                     position: prompt + step,
-                    context: Some(Span {
+                    context: Some(Prefix {
                         slot: 0,
                         len: prompt,
                     }),
-                    own: Span {
+                    own: Prefix {
                         slot: 1 + s,
                         len: step + 1,
                     },

@@ -11,7 +11,7 @@ use libloading::Library;
 
 use super::driver;
 
-type Program = *mut c_void;
+type NvrtcProgram = *mut c_void;
 type Texts = *const *const c_char;
 
 /// What a compilation gives.
@@ -71,16 +71,16 @@ impl Nvrtc {
         // SAFETY: the signatures are those of nvrtc.h, and all texts outlive the program, which ends here.
         unsafe {
             let create: unsafe extern "C" fn(
-                *mut Program,
+                *mut NvrtcProgram,
                 *const c_char,
                 *const c_char,
                 c_int,
                 Texts,
                 Texts,
             ) -> c_int = self.function("nvrtcCreateProgram")?;
-            let compile: unsafe extern "C" fn(Program, c_int, Texts) -> c_int =
+            let compile: unsafe extern "C" fn(NvrtcProgram, c_int, Texts) -> c_int =
                 self.function("nvrtcCompileProgram")?;
-            let destroy: unsafe extern "C" fn(*mut Program) -> c_int =
+            let destroy: unsafe extern "C" fn(*mut NvrtcProgram) -> c_int =
                 self.function("nvrtcDestroyProgram")?;
             let mut program = null_mut();
             checked(create(
@@ -108,7 +108,7 @@ impl Nvrtc {
 
     /// # Safety
     /// The program was created and is not destroyed.
-    unsafe fn take(&self, program: Program, output: Output) -> Result<Vec<u8>, String> {
+    unsafe fn take(&self, program: NvrtcProgram, output: Output) -> Result<Vec<u8>, String> {
         let name = match output {
             Output::Ptx => "nvrtcGetPTX",
             Output::Cubin => "nvrtcGetCUBIN",
@@ -116,9 +116,9 @@ impl Nvrtc {
         };
         // SAFETY: the signatures are those of nvrtc.h, and the buffer has the size that NVRTC asks for.
         unsafe {
-            let size: unsafe extern "C" fn(Program, *mut usize) -> c_int =
+            let size: unsafe extern "C" fn(NvrtcProgram, *mut usize) -> c_int =
                 self.function(&format!("{name}Size"))?;
-            let get: unsafe extern "C" fn(Program, *mut u8) -> c_int = self.function(name)?;
+            let get: unsafe extern "C" fn(NvrtcProgram, *mut u8) -> c_int = self.function(name)?;
             let mut length = 0;
             checked(size(program, &mut length))?;
             let mut bytes = vec![0; length];

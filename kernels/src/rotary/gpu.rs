@@ -4,7 +4,7 @@
 use tch::Device;
 
 use crate::attention::gpu::{Cached, Layer, Slots};
-use crate::attention::{Place, Shape};
+use crate::attention::{Shape, TokenSlot};
 use crate::cuda::{Floats, Kernel, Machine, Numbers, Out, Real, Span, Step, launch, sources};
 
 const THREADS: u32 = 128;
@@ -97,7 +97,7 @@ impl Writes {
     /// own span at the same position of one slot.
     pub fn new(
         slots: &Slots,
-        places: &[Place],
+        places: &[TokenSlot],
         steps: usize,
         device: Device,
     ) -> Result<Self, String> {
@@ -118,7 +118,12 @@ impl Writes {
     }
 
     /// Gives the first rows other places, as for [`Writes::new`]; the others are idle. What was recorded follows.
-    pub fn refill(&mut self, slots: &Slots, places: &[Place], steps: usize) -> Result<(), String> {
+    pub fn refill(
+        &mut self,
+        slots: &Slots,
+        places: &[TokenSlot],
+        steps: usize,
+    ) -> Result<(), String> {
         let more = steps.saturating_sub(1);
         let mut numbers = Vec::with_capacity(1 + 3 * self.rows);
         numbers.push(steps as i64);

@@ -6,7 +6,7 @@ use tch::{Device, Kind, Tensor};
 use super::Rotary;
 use super::gpu::{Angles, Heads, Norms, Stored, Writes};
 use crate::attention::gpu::{Layers, Slots};
-use crate::attention::{Place, Shape, Span as Positions};
+use crate::attention::{Prefix, Shape, TokenSlot};
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
 use crate::norm::rms_norm_heads;
@@ -34,8 +34,8 @@ proptest! {
         let random = |sizes: &[i64]| Tensor::randn(sizes, (Kind::Float, Device::Cpu)).to_kind(kind);
         let steps = done + later + 1;
         let capacities: Vec<usize> = rows.iter().map(|(len, _)| len + steps - 1).collect();
-        let places: Vec<Place> = rows.iter().enumerate().map(|(slot, (len, before))| Place {
-            position: before + len - 1, context: None, own: Positions { slot, len: *len },
+        let places: Vec<TokenSlot> = rows.iter().enumerate().map(|(slot, (len, before))| TokenSlot {
+            position: before + len - 1, context: None, own: Prefix { slot, len: *len },
         }).collect();
         let count = rows.len() as i64;
         let qkv = random(&[count, ((heads + 2 * kv_heads) * dim) as i64]);
@@ -105,10 +105,10 @@ fn places_that_are_not_in_the_cache_and_angles_that_are_missing_are_refused() ->
         dim: 4,
     };
     let slots = Slots::new(shape, &[5])?;
-    let place = |slot, len| Place {
+    let place = |slot, len| TokenSlot {
         position: len,
         context: None,
-        own: Positions { slot, len },
+        own: Prefix { slot, len },
     };
     let writes = |place, steps| Writes::new(&slots, &[place], steps, Device::Cpu);
     assert!(writes(place(0, 4), 3).is_err());

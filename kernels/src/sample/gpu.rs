@@ -2,7 +2,7 @@
 
 use tch::Device;
 
-use super::{Draw, Fault, Rule};
+use super::{Draw, Rule, SampleError};
 use crate::cuda::{Floats, Kernel, Machine, Numbers, Out, Real, Span, Step, launch, sources};
 use crate::philox::Stream;
 
@@ -152,11 +152,11 @@ impl Requests {
 }
 
 /// What the two numbers of a request say.
-pub fn drawn(token: i64, logp: f32) -> Result<Draw, Fault> {
+pub fn drawn(token: i64, logp: f32) -> Result<Draw, SampleError> {
     match u32::try_from(token) {
         Ok(token) => Ok(Draw { token, logp }),
-        Err(_) if token == -1 => Err(Fault::NothingLeft),
-        Err(_) => Err(Fault::NotFinite {
+        Err(_) if token == -1 => Err(SampleError::NothingLeft),
+        Err(_) => Err(SampleError::NotFinite {
             token: (-2 - token) as u32,
         }),
     }

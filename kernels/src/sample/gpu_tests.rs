@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use tch::{Device, Kind, Tensor};
 
 use super::gpu::{History, Logits, Request, Requests, drawn};
-use super::{Draw, Fault, Rule, Scratch, sample};
+use super::{Draw, Rule, SampleError, Scratch, sample};
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
 use crate::philox::Stream;
@@ -24,7 +24,7 @@ fn by_kernel(
     rule: Rule,
     stream: Stream,
     requests: &[Request],
-) -> Result<Vec<Result<Draw, Fault>>, String> {
+) -> Result<Vec<Result<Draw, SampleError>>, String> {
     let count = requests.len() as i64;
     let logits = Tensor::from_slice(logits).to_kind(kind);
     let step = Tensor::from_slice(&[i64::from(STEP)]);
@@ -64,7 +64,13 @@ fn by_kernel(
 }
 
 /// Whether a kernel's draw is that of the CPU, at `u` or as close to it as the sums of two engines may be apart.
-fn agrees(ours: Result<Draw, Fault>, logits: &[f32], rule: &Rule, banned: &[u32], u: f64) -> bool {
+fn agrees(
+    ours: Result<Draw, SampleError>,
+    logits: &[f32],
+    rule: &Rule,
+    banned: &[u32],
+    u: f64,
+) -> bool {
     let mut scratch = Scratch::default();
     [u, u - 2e-6, u + 2e-6].iter().any(|&u| {
         let theirs = sample(logits, rule, banned, u.clamp(0.0, 1.0), &mut scratch);

@@ -59,7 +59,7 @@ pub struct Draw {
 
 /// Why no token can be chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum SampleError {
     /// This token's logit is NaN or +∞, so there is no distribution.
     NotFinite {
         /// Its id.
@@ -89,7 +89,7 @@ pub fn sample(
     banned: &[u32],
     u: f64,
     scratch: &mut Scratch,
-) -> Result<Draw, Fault> {
+) -> Result<Draw, SampleError> {
     let top = largest(logits);
     if !top.is_finite() {
         return Err(diagnose(logits));
@@ -103,7 +103,7 @@ pub fn sample(
         scratch.keep(rule.top_k, rule.top_p);
         scratch.invert(0.0, u * scratch.total())
     };
-    let token = token.ok_or(Fault::NothingLeft)?;
+    let token = token.ok_or(SampleError::NothingLeft)?;
     Ok(Draw {
         token: token as u32,
         logp: rule.logp(logits[token], top, total),
@@ -127,7 +127,7 @@ pub fn sample_rows(
     vocabulary: usize,
     rule: &Rule,
     requests: &[Request],
-) -> Vec<Result<Draw, Fault>> {
+) -> Vec<Result<Draw, SampleError>> {
     let draws = requests
         .par_iter()
         .map_init(Scratch::default, |scratch, r| {
@@ -169,13 +169,13 @@ fn extremes_body<const FMA: bool>(logits: &[f32]) -> (f32, bool) {
 }
 
 /// What is wrong with a row whose largest logit is not finite.
-fn diagnose(logits: &[f32]) -> Fault {
+fn diagnose(logits: &[f32]) -> SampleError {
     let bad = |x: &f32| x.is_nan() || *x == f32::INFINITY;
     match logits.iter().position(bad) {
-        Some(token) => Fault::NotFinite {
+        Some(token) => SampleError::NotFinite {
             token: token as u32,
         },
-        None => Fault::NothingLeft,
+        None => SampleError::NothingLeft,
     }
 }
 

@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use rayon::prelude::*;
 
-use super::{Draw, Fault, Request, Rule, Scratch, diagnose, first_largest, largest};
+use super::{Draw, Request, Rule, SampleError, Scratch, diagnose, first_largest, largest};
 
 /// What one rank has of the rows.
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ impl Part<'_> {
         let weights = requests.map_init(Scratch::default, |scratch, (request, &top)| {
             let row = self.row(request);
             if !top.is_finite() {
-                let reason = matches!(diagnose(row), Fault::NotFinite { .. });
+                let reason = matches!(diagnose(row), SampleError::NotFinite { .. });
                 return [0.0, f64::from(u8::from(reason))];
             }
             scratch.fill(row, top, self.rule.scale());
@@ -64,7 +64,7 @@ impl Part<'_> {
         place: usize,
         tops: &[f32],
         weights: &[f64],
-    ) -> Vec<Option<Result<Draw, Fault>>> {
+    ) -> Vec<Option<Result<Draw, SampleError>>> {
         let count = self.requests.len();
         let requests = self.requests.par_iter().zip(tops).enumerate();
         let draws = requests.map_init(Scratch::default, |scratch, (i, (request, &top))| {
@@ -90,7 +90,7 @@ impl Part<'_> {
                         scratch.invert(before, request.u * total)
                     }
                 };
-                let token = token.ok_or(Fault::NothingLeft)?;
+                let token = token.ok_or(SampleError::NothingLeft)?;
                 let all = parts.map(|[all, _]| all).sum();
                 Ok(Draw {
                     token: (first + token) as u32,
@@ -108,12 +108,12 @@ impl Part<'_> {
 }
 
 /// The fault of a part as that of the whole row.
-fn moved(fault: Fault, first: usize) -> Fault {
+fn moved(fault: SampleError, first: usize) -> SampleError {
     match fault {
-        Fault::NotFinite { token } => Fault::NotFinite {
+        SampleError::NotFinite { token } => SampleError::NotFinite {
             token: token + first as u32,
         },
-        Fault::NothingLeft => Fault::NothingLeft,
+        SampleError::NothingLeft => SampleError::NothingLeft,
     }
 }
 

@@ -182,22 +182,25 @@ fn rows_without_a_distribution_are_errors() {
     for rule in [PLAIN, greedy] {
         assert_eq!(
             draw(&[f32::NAN; 70], &rule, &[]),
-            Err(Fault::NotFinite { token: 0 })
+            Err(SampleError::NotFinite { token: 0 })
         );
         assert_eq!(
             draw(&[0.0, f32::NAN], &rule, &[]),
-            Err(Fault::NotFinite { token: 1 })
+            Err(SampleError::NotFinite { token: 1 })
         );
         assert_eq!(
             draw(&[0.0, f32::INFINITY], &rule, &[]),
-            Err(Fault::NotFinite { token: 1 })
+            Err(SampleError::NotFinite { token: 1 })
         );
         assert_eq!(
             draw(&[f32::NEG_INFINITY; 3], &rule, &[]),
-            Err(Fault::NothingLeft)
+            Err(SampleError::NothingLeft)
         );
-        assert_eq!(draw(&[], &rule, &[]), Err(Fault::NothingLeft));
-        assert_eq!(draw(&[1.0, 2.0], &rule, &[0, 1]), Err(Fault::NothingLeft));
+        assert_eq!(draw(&[], &rule, &[]), Err(SampleError::NothingLeft));
+        assert_eq!(
+            draw(&[1.0, 2.0], &rule, &[0, 1]),
+            Err(SampleError::NothingLeft)
+        );
         let rest = draw(&[f32::NEG_INFINITY, 2.0], &rule, &[]);
         assert_eq!(
             rest,
@@ -215,7 +218,7 @@ fn drawn_in_parts(
     cuts: &[usize],
     rule: &Rule,
     request: Request,
-) -> Result<Draw, Fault> {
+) -> Result<Draw, SampleError> {
     let ends: Vec<usize> = [&[0], cuts, &[logits.len()]].concat();
     let requests = [request];
     let part = |pair: &[usize]| Part {

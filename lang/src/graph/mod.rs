@@ -22,7 +22,7 @@ pub(crate) use functions::Builtin;
 pub use functions::{Reduce, TextOp, Unary};
 pub use model::{Dtype, Init, Lora, Model, ModelKind, Optim, Per, Reward, RewardSource};
 pub use node::{Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train};
-pub use place::{Cluster, Place, Placed, Setting};
+pub use place::{Cluster, Placed, Setting, WrittenPlan};
 
 use crate::source::Span;
 
@@ -85,7 +85,7 @@ pub struct Graph {
     /// The evaluations.
     pub evals: Vec<Eval>,
     /// The plan that the program's text holds.
-    pub place: Option<Place>,
+    pub place: Option<WrittenPlan>,
     /// Bodies of imported functions are inlined, but the fact is worth showing: `std.kl.k3`.
     pub imports: Vec<String>,
 }

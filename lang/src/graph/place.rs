@@ -6,7 +6,7 @@ use crate::source::Span;
 
 /// `place grpo on cluster(…) { … }`
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Place {
+pub struct WrittenPlan {
     /// The program it is for.
     pub program: String,
     /// The devices there are.

@@ -7,7 +7,7 @@ use crate::source::Span;
 use crate::syntax::ast::ItemKind;
 
 use super::library::{one_line, signature};
-use super::names::{Def, DefId, DefKind, Mention, Place, Target};
+use super::names::{Def, DefId, DefKind, Mention, Target, VersionRead};
 use super::{Document, first_word};
 
 /// What is shown beside a name.
@@ -211,7 +211,7 @@ impl Document {
     }
 
     /// Which weights are read where a model is named.
-    fn version(&self, id: DefId, place: Place) -> String {
+    fn version(&self, id: DefId, place: VersionRead) -> String {
         let def = self.names.def(id);
         let name = &def.name;
         let models = &self.compiled.facts.models;
@@ -223,12 +223,12 @@ impl Document {
             return format!("`{name}`: the initial weights of `{of}`, never trained.");
         }
         match place {
-            Place::Train(Some(trained)) if trained == id => {
+            VersionRead::Train(Some(trained)) if trained == id => {
                 format!("`{name}`, live in `train {name}`: gradients flow through it.")
             }
-            Place::Step | Place::Train(_) => format!("`{name}`, as the step started."),
-            Place::Eval => format!("`{name}`, as the last training left it."),
-            Place::Items | Place::Function => String::new(),
+            VersionRead::Step | VersionRead::Train(_) => format!("`{name}`, as the step started."),
+            VersionRead::Eval => format!("`{name}`, as the last training left it."),
+            VersionRead::Items | VersionRead::Function => String::new(),
         }
     }
 

@@ -60,7 +60,7 @@ pub enum Target {
 
 /// Which version of a model is read where a mention stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum VersionRead {
     /// Among the items.
     Items,
     /// In a function.
@@ -81,7 +81,7 @@ pub struct Mention {
     /// What it means.
     pub target: Target,
     /// Where in the program.
-    pub place: Place,
+    pub place: VersionRead,
 }
 
 /// A `step`, an `eval` or a function: the text in which its locals are names.
@@ -90,7 +90,7 @@ pub struct Block {
     /// From its keyword to its end.
     pub span: Span,
     /// Where in the program.
-    pub place: Place,
+    pub place: VersionRead,
     /// The data set whose columns are names in it.
     pub data: Option<DefId>,
 }

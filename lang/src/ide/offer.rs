@@ -9,7 +9,7 @@ use super::complete::{Completion, CompletionKind};
 use super::context::ITEMS;
 use super::hover::described;
 use super::library::{self, LibraryFunction};
-use super::names::{DefId, DefKind, Place, Target};
+use super::names::{DefId, DefKind, Target, VersionRead};
 use super::{Document, first_word};
 
 /// Completions as they are gathered.
@@ -391,7 +391,10 @@ impl<'d> Offers<'d> {
             self.def(id, rank);
         }
         let block = document.names.block(at).map(|b| b.place);
-        let verbs = matches!(block, Some(Place::Step | Place::Eval | Place::Train(_)));
+        let verbs = matches!(
+            block,
+            Some(VersionRead::Step | VersionRead::Eval | VersionRead::Train(_))
+        );
         for entry in reference::entries() {
             match entry.chapter {
                 Chapter::Operator => {

@@ -9,7 +9,7 @@ use crate::syntax::ast::{
     Name, PlaceCall, Stmt, StmtKind, Type, TypeKind,
 };
 
-use super::names::{Block, Def, DefId, DefKind, Mention, Names, Place, Target, item_name};
+use super::names::{Block, Def, DefId, DefKind, Mention, Names, Target, VersionRead, item_name};
 
 /// The walk's state.
 pub(super) struct Walk<'f> {
@@ -23,7 +23,7 @@ pub(super) struct Walk<'f> {
     data: Option<DefId>,
     /// What the step binds, for the plan.
     step: Vec<DefId>,
-    place: Place,
+    place: VersionRead,
     index: usize,
     /// The end of the block being read.
     end: u32,
@@ -39,7 +39,7 @@ impl<'f> Walk<'f> {
             scope: vec![],
             data: None,
             step: vec![],
-            place: Place::Items,
+            place: VersionRead::Items,
             index: 0,
             end: 0,
         }
@@ -139,7 +139,7 @@ impl<'f> Walk<'f> {
         self.end = item.span.hi;
         self.scope.clear();
         self.data = None;
-        self.place = Place::Items;
+        self.place = VersionRead::Items;
         if !matches!(item.kind, ItemKind::Bad(_)) {
             self.word(item.span, Chapter::Item);
         }
@@ -172,7 +172,7 @@ impl<'f> Walk<'f> {
             }
             ItemKind::Fn(f) => self.function(f, item.span),
             ItemKind::Step(s) => {
-                self.open(item.span, Place::Step, &s.over);
+                self.open(item.span, VersionRead::Step, &s.over);
                 self.binders(&s.axes, item.span.lo);
                 self.options(item.span, &s.options);
                 self.statements(&s.body);
@@ -180,7 +180,7 @@ impl<'f> Walk<'f> {
             }
             ItemKind::Eval(e) => {
                 self.expr(&e.every);
-                self.open(item.span, Place::Eval, &e.over);
+                self.open(item.span, VersionRead::Eval, &e.over);
                 self.binders(&e.axes, item.span.lo);
                 self.statements(&e.body);
             }
@@ -194,7 +194,7 @@ impl<'f> Walk<'f> {
         }
     }
 
-    fn open(&mut self, span: Span, place: Place, over: &Name) {
+    fn open(&mut self, span: Span, place: VersionRead, over: &Name) {
         let data = self.items.get(&over.text).copied();
         let data = data.filter(|d| self.names.def(*d).kind == DefKind::Data);
         self.reference(&over.text, over.span);
@@ -212,7 +212,7 @@ impl<'f> Walk<'f> {
     }
 
     fn function(&mut self, f: &Fn, span: Span) {
-        self.place = Place::Function;
+        self.place = VersionRead::Function;
         self.block(span);
         let own = |d: &Def| d.kind == DefKind::Argument;
         for p in &f.params {
@@ -336,7 +336,7 @@ impl<'f> Walk<'f> {
         self.word(span, Chapter::Statement);
         let (outer, end, depth) = (self.place, self.end, self.scope.len());
         let trained = self.items.get(&model.text).copied();
-        self.place = Place::Train(trained);
+        self.place = VersionRead::Train(trained);
         self.reference(&model.text, model.span);
         self.options(span, options);
         self.block(span);

@@ -2,14 +2,14 @@
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
-use crate::graph::{NodeId, NodeKind, Place, Placed};
+use crate::graph::{NodeId, NodeKind, Placed, WrittenPlan};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let place = analysis.graph.place.as_ref();
     place.map_or(vec![], |place| conflict(analysis, place))
 }
 
-fn conflict(analysis: &Analysis, place: &Place) -> Vec<Diagnostic> {
+fn conflict(analysis: &Analysis, place: &WrittenPlan) -> Vec<Diagnostic> {
     let graph = analysis.graph;
     let ids: Vec<(NodeId, &Placed)> = place
         .calls

@@ -10,7 +10,7 @@ use crate::source::Span;
 use super::args::{ROWS, label};
 use super::train::Gathered;
 use super::tree::{bound_names, is_bad, lose, mentions};
-use super::{Body, Def, Env, Kind, Sema, Val, nearest};
+use super::{Body, Def, Env, LocalKind, Sema, Val, nearest};
 
 impl Sema<'_> {
     pub(crate) fn step(&mut self, step: &ast::Step, span: Span) {
@@ -198,7 +198,7 @@ impl Sema<'_> {
         if let Some(a) = axis {
             self.free_name(a, &mut env);
             self.note_val(a.span, Some(a.span), &Val::Axis(rows));
-            env.push(a, Val::Axis(rows), Kind::Axis);
+            env.push(a, Val::Axis(rows), LocalKind::Axis);
         }
         env
     }
@@ -223,7 +223,9 @@ impl Sema<'_> {
             data.columns.iter().find(|c| c.name == name.text)
         });
         let local = env.find(&name.text).map(|l| (l.span, l.kind));
-        if let (Some((first, Kind::Binding)), true) = (local, self.shadows(local.map(|(s, _)| s))) {
+        if let (Some((first, LocalKind::Binding)), true) =
+            (local, self.shadows(local.map(|(s, _)| s)))
+        {
             let line = self.line(first);
             self.report(
                 Diagnostic::warning(
@@ -460,7 +462,7 @@ impl Sema<'_> {
                 )
                 .help("names are bound once; take another name for the new value"),
             );
-            env.push(name, Val::Poison, Kind::Binding);
+            env.push(name, Val::Poison, LocalKind::Binding);
             if let Some(l) = env.find(&name.text) {
                 l.used = true;
             }
@@ -468,7 +470,7 @@ impl Sema<'_> {
         }
         let val = self.bound_value(name, value, env).unwrap_or(Val::Poison);
         self.note_val(name.span, Some(name.span), &val);
-        env.push(name, val, Kind::Binding);
+        env.push(name, val, LocalKind::Binding);
     }
 
     fn bound_value(&mut self, name: &Name, value: &Expr, env: &mut Env) -> Option<Val> {

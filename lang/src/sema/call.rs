@@ -6,7 +6,7 @@ use crate::graph::{AxisId, Builtin, Elem, ExprRef};
 use crate::source::Span;
 
 use super::args::{may, must};
-use super::{Def, Env, Kind, Sema, Site, Val, describe, nearest};
+use super::{Def, Env, LocalKind, Sema, Site, Val, describe, nearest};
 
 /// Names of a signature's axes and what they stand for in this call.
 type Axes = Vec<(String, AxisId)>;
@@ -167,7 +167,7 @@ impl Sema<'_> {
                 let at = given.map_or(callee.span, |e| e.span);
                 self.argument_type(f, p, &val, at, &mut axes)?;
                 self.note_val(p.name.span, Some(p.name.span), &val);
-                inner.push(&p.name, val, Kind::Argument);
+                inner.push(&p.name, val, LocalKind::Argument);
             }
         }
         for (name, a) in &axes {
@@ -176,7 +176,7 @@ impl Sema<'_> {
                     text: name.clone(),
                     span: f.name.span,
                 };
-                inner.push(&name, Val::Axis(*a), Kind::Axis);
+                inner.push(&name, Val::Axis(*a), LocalKind::Axis);
             }
         }
         self.stack.push((module, item));
@@ -388,7 +388,7 @@ impl Sema<'_> {
                     }
                     let val = self.val(value, env).unwrap_or(Val::Poison);
                     self.note_val(name.span, Some(name.span), &val);
-                    env.push(name, val, Kind::Binding);
+                    env.push(name, val, LocalKind::Binding);
                 }
                 crate::ast::StmtKind::Bad => return None,
                 _ => {

@@ -48,7 +48,7 @@ use crate::graph::{
 use crate::source::{FileId, Sources, Span};
 
 pub(crate) use module::{Def, Module};
-pub(crate) use scope::{Env, Kind};
+pub(crate) use scope::{Env, LocalKind};
 
 /// How many tree nodes one compilation may visit, inlined functions included. A program written by
 /// hand stays thousands of times below; functions that call each other twice at every level do not.

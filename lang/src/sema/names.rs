@@ -4,7 +4,7 @@ use crate::ast::{self, AxisPattern, Expr, ExprKind, Fn, ItemKind, Name, StmtKind
 use crate::diag::Diagnostic;
 use crate::graph::Builtin;
 
-use super::{Env, Kind, Sema, Val};
+use super::{Env, LocalKind, Sema, Val};
 
 impl Sema<'_> {
     /// L005 for functions named like a built-in one; checks the functions of the program's file that no
@@ -39,7 +39,7 @@ impl Sema<'_> {
 
     fn function_names(&mut self, f: &Fn, item: usize) {
         let mut env = Env::of(0);
-        let push = |env: &mut Env, name: &Name| env.push(name, Val::Poison, Kind::Argument);
+        let push = |env: &mut Env, name: &Name| env.push(name, Val::Poison, LocalKind::Argument);
         for p in &f.params {
             for axis in p.ty.axes.iter().flatten() {
                 if let AxisPattern::Name(n) = axis {

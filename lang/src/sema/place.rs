@@ -2,7 +2,7 @@
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{Cluster, Place, Placed, Setting};
+use crate::graph::{Cluster, Placed, Setting, WrittenPlan};
 use crate::source::Span;
 
 use super::args::{ROWS, label, must};
@@ -53,7 +53,7 @@ const MATHEMATICS: [(&str, &str); 15] = [
 ];
 
 impl Sema<'_> {
-    pub(crate) fn plan(&mut self, p: &ast::Place, span: Span) -> Option<Place> {
+    pub(crate) fn plan(&mut self, p: &ast::Place, span: Span) -> Option<WrittenPlan> {
         let cluster = self.cluster(&p.cluster)?;
         let mut calls: Vec<Placed> = vec![];
         for call in &p.calls {
@@ -75,7 +75,7 @@ impl Sema<'_> {
             }
             calls.push(placed);
         }
-        Some(Place {
+        Some(WrittenPlan {
             program: p.program.text.clone(),
             cluster,
             calls,

@@ -9,7 +9,7 @@ use crate::graph::{
 use crate::source::Span;
 
 use super::args::{GROUP, ROWS, TOKENS, label, may, must};
-use super::{Env, Kind, Origin, Sema, Val, describe};
+use super::{Env, LocalKind, Origin, Sema, Val, describe};
 
 impl Sema<'_> {
     /// `generate(m, prompt, temperature: 1, …)[G: n, T: ..max]`
@@ -304,7 +304,7 @@ impl Sema<'_> {
         );
         let at = tokens.name.span;
         self.note_val(at, Some(at), &Val::Axis(axis));
-        env.push(&tokens.name, Val::Axis(axis), Kind::Axis);
+        env.push(&tokens.name, Val::Axis(axis), LocalKind::Axis);
         self.graph.rollouts.push(Rollout {
             name: name.text.clone(),
             rows,
@@ -331,7 +331,7 @@ impl Sema<'_> {
                 }
                 let axis = self.new_axis(&g.name.text, AxisSize::Fixed(n), vec![], g.span);
                 self.note_val(g.name.span, Some(g.name.span), &Val::Axis(axis));
-                env.push(&g.name, Val::Axis(axis), Kind::Axis);
+                env.push(&g.name, Val::Axis(axis), LocalKind::Axis);
                 Some(axis)
             }
             Some(Size::Ragged(_)) => self.response_axis(callee, binders),

@@ -6,7 +6,7 @@ use crate::graph::{AxisId, AxisSize, Elem, ExprRef, Op, Type};
 use crate::source::Span;
 
 use super::args::{ROWS, label};
-use super::{Env, Kind, Sema, Val};
+use super::{Env, LocalKind, Sema, Val};
 
 impl Sema<'_> {
     pub(crate) fn rows(
@@ -24,7 +24,7 @@ impl Sema<'_> {
         };
         if free {
             self.note_val(name.span, Some(name.span), &val);
-            env.push(name, val, Kind::Axis);
+            env.push(name, val, LocalKind::Axis);
         }
     }
 

@@ -12,7 +12,7 @@ const SUGGESTIONS: usize = 200;
 
 /// What kind of local a name is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum LocalKind {
     /// `name = value`
     Binding,
     /// A function's argument.
@@ -27,7 +27,7 @@ pub(crate) struct Local {
     pub name: String,
     pub span: Span,
     pub val: Val,
-    pub kind: Kind,
+    pub kind: LocalKind,
     pub used: bool,
 }
 
@@ -55,7 +55,7 @@ impl Env {
         }
     }
 
-    pub(crate) fn push(&mut self, name: &Name, val: Val, kind: Kind) {
+    pub(crate) fn push(&mut self, name: &Name, val: Val, kind: LocalKind) {
         self.locals.push(Local {
             name: name.text.clone(),
             span: name.span,

@@ -3,7 +3,7 @@
 use crate::ast::{self, AxisBinder, Expr, ExprKind, Stmt, StmtKind};
 use crate::source::Span;
 
-use super::{Env, Kind, Val};
+use super::{Env, LocalKind, Val};
 
 pub(crate) fn bound_names(body: &[Stmt]) -> Vec<(String, Span)> {
     body.iter()
@@ -20,7 +20,7 @@ pub(super) fn lose(axes: &[AxisBinder], env: &mut Env) -> Option<Val> {
     env.lost_axes |= axes.is_empty();
     for a in axes {
         if env.find(&a.name.text).is_none() {
-            env.push(&a.name, Val::Poison, Kind::Axis);
+            env.push(&a.name, Val::Poison, LocalKind::Axis);
         }
     }
     None

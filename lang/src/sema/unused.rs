@@ -3,7 +3,7 @@
 use crate::diag::Diagnostic;
 use crate::graph::{AxisSize, ForwardOutput, ModelKind, Op};
 
-use super::{Env, Kind, Sema, Val};
+use super::{Env, LocalKind, Sema, Val};
 
 impl Sema<'_> {
     /// L001 for the bindings from `start` on.
@@ -13,7 +13,7 @@ impl Sema<'_> {
                 Val::Axis(a) => matches!(self.graph.axis(a).size, AxisSize::Subset(_)),
                 _ => false,
             };
-            let named = local.kind == Kind::Binding || part;
+            let named = local.kind == LocalKind::Binding || part;
             if named && !local.used && !local.name.starts_with('_') {
                 let d = Diagnostic::warning(
                     "L001",

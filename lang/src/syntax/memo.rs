@@ -54,14 +54,14 @@ thread_local! {
 
 /// Where a piece stands and the first free number of an expression.
 #[derive(Clone, Copy)]
-pub(crate) struct Place {
+pub(crate) struct Origin {
     pub file: FileId,
     pub lo: usize,
     pub id: u32,
 }
 
 /// The piece at its place, with how many numbers it takes.
-pub(crate) fn recall(piece: Piece, text: &str, at: Place) -> Option<(Known, u32)> {
+pub(crate) fn recall(piece: Piece, text: &str, at: Origin) -> Option<(Known, u32)> {
     MEMO.with_borrow(|memo| {
         let entry = memo.entries.get(&(piece, text.into()))?;
         let mut known = entry.known.clone();
@@ -79,7 +79,7 @@ pub(crate) fn recall(piece: Piece, text: &str, at: Place) -> Option<(Known, u32)
 }
 
 /// Remembers a piece that parsed without a message.
-pub(crate) fn remember(piece: Piece, text: &str, at: Place, ids: u32, mut known: Known) {
+pub(crate) fn remember(piece: Piece, text: &str, at: Origin, ids: u32, mut known: Known) {
     let back = Move {
         file: FileId(0),
         bytes: -(at.lo as i64),

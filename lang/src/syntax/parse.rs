@@ -353,7 +353,7 @@ impl<'a, 't> Reader<'a, 't> {
     ) -> Option<T> {
         let span = self.tokens.span(a, b);
         let text = &self.tokens.text[span.range()];
-        let place = memo::Place {
+        let place = memo::Origin {
             file: span.file,
             lo: span.lo as usize,
             id: self.ids.get(),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rlhf_plan::layout::Layout;
 use rlhf_plan::placement::Placement;
-use rlhf_plan::program::Program;
+use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
 use rlhf_tests::Scene;
 
@@ -115,7 +115,7 @@ fn plans_with_late_weights_are_rehearsed_and_end_anywhere() {
         let graph = graph("late", text);
         for _ in 0..100 {
             let placement = random_plan(&graph, &mut random);
-            let programs = Program::all(&graph, &placement);
+            let programs = RankProgram::all(&graph, &placement);
             let rehearsal = rehearse(&graph, &placement, &programs);
             assert!(rehearsal.is_ok(), "{placement:?}: {rehearsal:?}");
             ends_anywhere(&graph, &placement, &programs);

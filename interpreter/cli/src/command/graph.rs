@@ -7,7 +7,7 @@ use std::path::Path;
 use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{self, show};
 use rlhf_lang::source::Sources;
-use rlhf_plan::job::Device;
+use rlhf_plan::job::DeviceType;
 
 use crate::args::{Graph, Plan};
 use crate::dtypes;
@@ -71,7 +71,7 @@ fn lists_of(
 ) -> Outcome<Option<String>> {
     let chosen = placement::choose(
         &args.plan,
-        Device::Cpu,
+        DeviceType::Cpu,
         None,
         program,
         &mut graph,
@@ -85,5 +85,6 @@ fn lists_of(
     found.retain(|d| d.level == Level::Error);
     report::print(Format::Human, &sources, &found);
     let sound = chosen.placement.filter(|_| found.is_empty());
-    Ok(sound.map(|placement| lists::lists(&graph, &placement, &shapes, dtypes::on(Device::Cpu))))
+    Ok(sound
+        .map(|placement| lists::lists(&graph, &placement, &shapes, dtypes::on(DeviceType::Cpu))))
 }

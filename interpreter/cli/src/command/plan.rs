@@ -13,7 +13,7 @@ use rlhf_plan::estimate::advice;
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::forecast::{Forecast, RunnerUp};
 use rlhf_plan::estimate::search::{Budget, Found, search};
-use rlhf_plan::job::Device;
+use rlhf_plan::job::DeviceType;
 use rlhf_plan::placement::Placement;
 use rlhf_reports::{PlanPage, headline, plan_page, svg, timeline};
 use serde::Serialize;
@@ -96,7 +96,8 @@ fn find(
     let searches = args.plan.plan.as_deref() == Some(Path::new(placement::AUTO));
     let given = match !searches && (args.plan.layout.is_some() || args.plan.plan.is_some()) {
         true => {
-            let chosen = placement::choose(&args.plan, Device::Cpu, None, program, graph, sources)?;
+            let chosen =
+                placement::choose(&args.plan, DeviceType::Cpu, None, program, graph, sources)?;
             report::print(Format::Human, sources, &chosen.diagnostics);
             let Some(placement) = chosen.placement else {
                 return Ok(None);
@@ -168,14 +169,14 @@ fn devices(args: &PlanFor, graph: &Graph, ranks: Option<usize>) -> Outcome<Clust
         (Some(on), _) => cluster::read(on, ranks.unwrap_or(1))?,
         (None, Some(place)) => match cluster::named(&place.cluster) {
             Ok(Some(cluster)) => cluster,
-            Ok(None) => cluster::local(place.cluster.devices(), Device::Cpu)?,
+            Ok(None) => cluster::local(place.cluster.devices(), DeviceType::Cpu)?,
             Err(kind) => {
                 let mut unknown = placement::unknown(kind, place.cluster.span);
                 unknown.level = Level::Error;
                 return Err(Stop::from(unknown));
             }
         },
-        (None, None) => cluster::local(ranks.unwrap_or(1), Device::Cpu)?,
+        (None, None) => cluster::local(ranks.unwrap_or(1), DeviceType::Cpu)?,
     };
     match ranks.filter(|ranks| *ranks != cluster.ranks()) {
         Some(ranks) => Err(Stop::usage(

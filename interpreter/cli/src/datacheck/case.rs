@@ -45,11 +45,11 @@ pub struct Example {
     /// A response from the data.
     pub response: Option<Response>,
     /// Why there are no tokens.
-    pub fault: Option<Fault>,
+    pub fault: Option<Untokenized>,
 }
 
 /// Why a row has no tokens.
-pub enum Fault {
+pub enum Untokenized {
     /// Its response has no message.
     Unanswered,
     /// What the tokenizer or the template says.
@@ -191,7 +191,7 @@ impl<'a> Case<'a> {
             },
             Err(why) => Example {
                 chat,
-                fault: Some(Fault::Refused(why)),
+                fault: Some(Untokenized::Refused(why)),
                 ..Example::default()
             },
         }
@@ -199,11 +199,11 @@ impl<'a> Case<'a> {
 
     fn answered(&self, asked: Made, answer: Made) -> Example {
         let written = match &answer {
-            Made::Chat(answer) if answer.messages.is_empty() => Err(Fault::Unanswered),
+            Made::Chat(answer) if answer.messages.is_empty() => Err(Untokenized::Unanswered),
             _ => self
                 .tokens
                 .answer(said(&asked), said(&answer))
-                .map_err(Fault::Refused),
+                .map_err(Untokenized::Refused),
         };
         let chat = match (chat(asked), &answer) {
             (Some(asked), Made::Chat(answer)) => Some(asked.followed_by(&answer.messages)),

@@ -60,14 +60,14 @@ pub fn locate(
 
 /// First rows that were read before.
 #[derive(Debug, Default)]
-pub struct Shelf {
+pub struct DataCache {
     /// With when their files were written.
     pub tables: HashMap<Reading, (Vec<Stamp>, Arc<Rows>)>,
 }
 
 /// The rows of the data sets of one check. Nothing is read before a rule asks for it.
 pub struct Content<'a> {
-    shelf: &'a mut Shelf,
+    data_cache: &'a mut DataCache,
     files: &'a [Option<Files>],
     /// The rows that each data set was found to have.
     counts: Vec<Option<usize>>,
@@ -77,13 +77,13 @@ pub struct Content<'a> {
 type Read = Result<bool, Box<(Data, Unreadable)>>;
 
 impl<'a> Content<'a> {
-    /// What the shelf has of other files is forgotten.
-    pub fn new(shelf: &'a mut Shelf, files: &'a [Option<Files>]) -> Content<'a> {
+    /// Cached rows of other files are dropped.
+    pub fn new(data_cache: &'a mut DataCache, files: &'a [Option<Files>]) -> Content<'a> {
         let asked = |reading: &Reading| files.iter().flatten().any(|f| f.reading == *reading);
-        shelf.tables.retain(|reading, _| asked(reading));
+        data_cache.tables.retain(|reading, _| asked(reading));
         let counts = vec![None; files.len()];
         Content {
-            shelf,
+            data_cache,
             files,
             counts,
         }
@@ -100,7 +100,7 @@ impl<'a> Content<'a> {
         let files = self.files.get(index)?.as_ref()?;
         let extent = files.reading.3;
         if extent == Extent::Head {
-            return Some(self.shelf.head(files).map(|rows| {
+            return Some(self.data_cache.head(files).map(|rows| {
                 let _ = see(&rows.rows);
                 rows.complete
             }));
@@ -122,11 +122,11 @@ impl<'a> Content<'a> {
     /// The first rows of a data set, where they can be read.
     pub fn head(&mut self, index: usize) -> Option<Arc<Rows>> {
         let files = self.files.get(index)?.as_ref()?;
-        self.shelf.head(files).ok()
+        self.data_cache.head(files).ok()
     }
 }
 
-impl Shelf {
+impl DataCache {
     fn head(&mut self, files: &Files) -> Result<Arc<Rows>, Box<(Data, Unreadable)>> {
         let kept = self.tables.get(&files.reading);
         if let Some((_, rows)) = kept.filter(|(at, _)| *at == files.stamps) {

@@ -8,7 +8,7 @@ use super::view::View;
 
 /// A part of the program by its index in the [`View`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Place {
+pub enum Subject {
     /// The whole call.
     Call(usize),
     /// A call's prompt.
@@ -35,12 +35,12 @@ pub struct Finding {
     /// What would work.
     pub help: String,
     /// The part to change.
-    pub place: Place,
+    pub place: Subject,
 }
 
 impl Finding {
     /// A finding that stops a run.
-    pub fn error(code: &str, place: Place, message: String, help: impl Into<String>) -> Finding {
+    pub fn error(code: &str, place: Subject, message: String, help: impl Into<String>) -> Finding {
         Finding {
             code: code.into(),
             level: Level::Error,
@@ -51,7 +51,12 @@ impl Finding {
     }
 
     /// A likely mistake.
-    pub fn warning(code: &str, place: Place, message: String, help: impl Into<String>) -> Finding {
+    pub fn warning(
+        code: &str,
+        place: Subject,
+        message: String,
+        help: impl Into<String>,
+    ) -> Finding {
         Finding {
             level: Level::Warning,
             ..Finding::error(code, place, message, help)
@@ -64,7 +69,7 @@ impl Finding {
     }
 
     /// What another room says, at a place.
-    pub fn told(d: Diagnostic, place: Place) -> Finding {
+    pub fn told(d: Diagnostic, place: Subject) -> Finding {
         Finding {
             code: d.code,
             level: d.level,

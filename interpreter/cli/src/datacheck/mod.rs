@@ -30,7 +30,7 @@ use rlhf_lang::source::Sources;
 use serde::Serialize;
 
 use crate::{output, python};
-use data_cache::{Content, Shelf, Stamp};
+use data_cache::{Content, DataCache, Stamp};
 use finding::Finding;
 pub use prompts::prompt_tokens;
 use result_cache::{Memory, stamp};
@@ -59,7 +59,7 @@ pub enum Scripts {
 #[derive(Debug)]
 pub struct Session {
     memory: Memory<Vec<Finding>>,
-    shelf: Shelf,
+    data_cache: DataCache,
     tokenizers: HashMap<(PathBuf, Vec<Stamp>), Loaded>,
     scripts: Scripts,
 }
@@ -106,7 +106,7 @@ impl Session {
     fn with(memory: Memory<Vec<Finding>>, scripts: Scripts) -> Session {
         Session {
             memory,
-            shelf: Shelf::default(),
+            data_cache: DataCache::default(),
             tokenizers: HashMap::new(),
             scripts,
         }
@@ -133,8 +133,8 @@ impl Session {
                 }),
             );
         }
-        let mut shelf = std::mem::take(&mut self.shelf);
-        let mut content = Content::new(&mut shelf, &files);
+        let mut data_cache = std::mem::take(&mut self.data_cache);
+        let mut content = Content::new(&mut data_cache, &files);
         let stamps = data_cache::stamps(&files);
         found.extend(self.rows(graph, &view, &mut content, &stamps, extent, sources));
         found.extend(rule::checkpoint::check(graph, folder));
@@ -154,7 +154,7 @@ impl Session {
                 (&resolved, folder, extent),
             ));
         }
-        self.shelf = shelf;
+        self.data_cache = data_cache;
         let mut said = HashSet::new();
         findings.retain(|f| said.insert((f.code.clone(), f.message.clone())));
         found.extend(findings.iter().map(|f| f.diagnostic(&view)));

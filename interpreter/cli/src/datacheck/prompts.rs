@@ -7,7 +7,7 @@ use rlhf_inputs::rows::Extent;
 use rlhf_lang::graph::{Data, Graph, Scope};
 
 use super::case::Case;
-use super::data_cache::{self, Content, Shelf};
+use super::data_cache::{self, Content, DataCache};
 use super::result_cache::{self, Memory};
 use super::tokenizer;
 use super::view::{Call, View};
@@ -35,8 +35,8 @@ fn mean(memory: &mut Memory<Option<f64>>, call: &Call, data: &Data, folder: &Pat
     let read = (&data.format, &files.stamps);
     let key = result_cache::key(&("prompts", recipe, read, (own, tokenizer(own))))?;
     memory.recall(&key, || {
-        let (mut shelf, files) = (Shelf::default(), [Some(files)]);
-        let rows = Content::new(&mut shelf, &files).head(0)?;
+        let (mut data_cache, files) = (DataCache::default(), [Some(files)]);
+        let rows = Content::new(&mut data_cache, &files).head(0)?;
         let tokens = Tokens::load(own).ok()?;
         let case = Case::new(0, call, &tokens, own, &[]);
         let prompts = rows.rows.iter().filter_map(|row| case.example(row).prompt);

@@ -119,12 +119,12 @@ pub fn stamp(path: &Path) -> Option<(PathBuf, u64, u128)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::datacheck::finding::{Finding, Place};
+    use crate::datacheck::finding::{Finding, Subject};
 
     type Findings = Memory<Vec<Finding>>;
 
     fn finding(message: &str) -> Finding {
-        Finding::error("D303", Place::Call(0), message.into(), "")
+        Finding::error("D303", Subject::Call(0), message.into(), "")
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::Path;
 use rlhf_inputs::rows::Extent;
 use rlhf_lang::graph::Graph;
 
-use super::data_cache::{self, Content, Shelf};
+use super::data_cache::{self, Content, DataCache};
 use super::result_cache::Memory;
 use super::view::View;
 use super::{Scripts, rule, trial};
@@ -43,8 +43,8 @@ pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<f64
             if scripts == Scripts::LeaveOut {
                 return None;
             }
-            let mut shelf = Shelf::default();
-            let mut content = Content::new(&mut shelf, &files);
+            let mut data_cache = DataCache::default();
+            let mut content = Content::new(&mut data_cache, &files);
             let python = python::for_rewards(graph, folder);
             let own = (folder, python.as_str());
             Some(rule::reward_trial::pace(

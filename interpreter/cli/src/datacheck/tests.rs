@@ -13,7 +13,7 @@ use rlhf_lang::source::Sources;
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::data_cache::{self, Content, Shelf};
+use super::data_cache::{self, Content, DataCache};
 use super::result_cache::Memory;
 use super::rule::reward_trial::{self, Reach, Trial};
 use super::view::View;
@@ -256,7 +256,7 @@ fn rows_that_were_sound_are_not_read_again_before_the_file_or_a_batch_changes() 
     assert!(folder.check_in(&mut session(), PROGRAM).1.is_empty());
     let mut next = session();
     assert!(folder.check_in(&mut next, PROGRAM).1.is_empty());
-    assert!(next.shelf.tables.is_empty());
+    assert!(next.data_cache.tables.is_empty());
     let larger = PROGRAM.replace("[B: 1]", "[B: 2]");
     assert_eq!(codes(&folder.check_in(&mut next, &larger).1), ["D314"]);
     // What was found is not remembered: the next command says it again.
@@ -367,12 +367,12 @@ fn without_a_python_it_is_not_known_whether_a_reward_is_sound() {
     let view = View::of(&graph, folder.path());
     let located = data_cache::locate(&graph.data[0], folder.path(), Extent::Head);
     let files = [located.expect("the file is there")];
-    let mut shelf = Shelf::default();
+    let mut data_cache = DataCache::default();
     let trial = reward_trial::check(
         &view,
         &view.scorings[0],
         &graph.rewards[0],
-        &mut Content::new(&mut shelf, &files),
+        &mut Content::new(&mut data_cache, &files),
         (folder.path(), "no-such-python"),
         Reach::First,
     );
@@ -392,7 +392,7 @@ fn a_session_keeps_what_its_last_check_used_and_folders_without_files_apart() {
             .replace("\"model\"", &format!("\"{model}\""));
         folder.check_in(&mut session, &program);
         let tables: Vec<String> = session
-            .shelf
+            .data_cache
             .tables
             .keys()
             .map(|k| k.0[0].display().to_string())

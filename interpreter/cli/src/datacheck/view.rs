@@ -9,7 +9,7 @@ use rlhf_lang::graph::{
 use rlhf_lang::source::Span;
 use serde::Serialize;
 
-use super::finding::Place;
+use super::finding::Subject;
 use super::text_expr::{Names, Recipe};
 use crate::hub;
 
@@ -125,15 +125,15 @@ impl View {
     }
 
     /// Where a place is in this version of the program.
-    pub fn span(&self, place: Place) -> Span {
+    pub fn span(&self, place: Subject) -> Span {
         let of = |i: usize, part: usize| self.calls.get(i).map(|c| c.spans[part]);
         let span = match place {
-            Place::Call(i) => of(i, 0),
-            Place::Prompt(i) => of(i, 1),
-            Place::Response(i) => of(i, 2),
-            Place::Limit(i) => of(i, 3),
-            Place::Reader(i) => self.readers.get(i).map(|r| r.span),
-            Place::Reward(i) => self.rewards.get(i).copied(),
+            Subject::Call(i) => of(i, 0),
+            Subject::Prompt(i) => of(i, 1),
+            Subject::Response(i) => of(i, 2),
+            Subject::Limit(i) => of(i, 3),
+            Subject::Reader(i) => self.readers.get(i).map(|r| r.span),
+            Subject::Reward(i) => self.rewards.get(i).copied(),
         };
         span.unwrap_or_default()
     }

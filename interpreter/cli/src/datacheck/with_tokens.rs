@@ -13,7 +13,7 @@ use rlhf_inputs::rows::Row;
 use super::Loaded;
 use super::case::{Case, Example};
 use super::data_cache::Content;
-use super::finding::{Finding, Place};
+use super::finding::{Finding, Subject};
 use super::rule::length::{Lengths, Pair};
 use super::rule::template::Template;
 use super::rule::tokenizer::Special;
@@ -49,7 +49,7 @@ pub fn check(
         loaded.push(match tokens {
             Some(Ok(tokens)) => Some(tokens),
             Some(Err(d)) => {
-                found.push(Finding::told(*d, Place::Call(index)));
+                found.push(Finding::told(*d, Subject::Call(index)));
                 None
             }
             None => None,
@@ -83,7 +83,7 @@ pub fn check(
         found.extend(of_case.template.found(case));
         found.extend(of_case.lengths.found(case));
         found.extend(of_case.special.found(case));
-        let here = Place::Call(case.index);
+        let here = Subject::Call(case.index);
         let named = found.iter().any(|f| f.code == "D320" && f.place == here);
         // A row that has such a token says more than their number.
         let news = tokenizer::check_agreement(case).into_iter();

@@ -22,15 +22,15 @@ const PAUSE: Duration = Duration::from_secs(1);
 const SMALL: u64 = 10 << 20;
 
 /// What the hub says of a file before it sends it.
-pub struct Facts {
+pub struct FileMetadata {
     /// Names the content. Of a large file it is its SHA-256.
     pub etag: String,
     pub size: Option<u64>,
 }
 
-impl Facts {
+impl FileMetadata {
     /// Reads the headers as huggingface_hub does; none where they do not say what the content is.
-    pub fn of(answer: &Response) -> Option<Facts> {
+    pub fn of(answer: &Response) -> Option<FileMetadata> {
         let linked = answer.header("X-Linked-Etag");
         let etag = linked.or_else(|| answer.header("ETag"))?;
         let etag = etag.trim_start_matches("W/").trim_matches('"');
@@ -40,7 +40,7 @@ impl Facts {
         let redirected = (300..400).contains(&answer.status());
         let own = answer.header("Content-Length").filter(|_| !redirected);
         let size = answer.header("X-Linked-Size").or(own);
-        (is_name && !etag.is_empty()).then(|| Facts {
+        (is_name && !etag.is_empty()).then(|| FileMetadata {
             etag: etag.into(),
             size: size.and_then(|size| size.parse().ok()),
         })
@@ -58,7 +58,7 @@ impl Facts {
 pub fn download(
     web: &Web,
     url: &Url,
-    facts: &Facts,
+    facts: &FileMetadata,
     blob: &Path,
     bar: &ProgressBar,
 ) -> Result<(), Refused> {
@@ -161,7 +161,7 @@ impl Part {
     }
 
     /// What is wrong with the content, if anything is.
-    fn damage(&mut self, facts: &Facts, size: Option<u64>) -> Option<String> {
+    fn damage(&mut self, facts: &FileMetadata, size: Option<u64>) -> Option<String> {
         if let Some(size) = size.filter(|size| *size != self.length) {
             return Some(format!("{} bytes of {size}", self.length));
         }

@@ -14,15 +14,15 @@ use super::name::Name;
 
 /// The part of the cache that one name has.
 #[derive(Clone, Debug)]
-pub struct Shelf {
+pub struct CachedRepo {
     folder: PathBuf,
     locks: PathBuf,
     revision: String,
 }
 
-impl Shelf {
-    pub fn new(cache: &Path, name: &Name) -> Shelf {
-        Shelf {
+impl CachedRepo {
+    pub fn new(cache: &Path, name: &Name) -> CachedRepo {
+        CachedRepo {
             folder: cache.join(name.folder()),
             locks: cache.join(".locks").join(name.folder()),
             revision: name.revision.clone(),

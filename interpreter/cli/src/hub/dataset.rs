@@ -7,7 +7,7 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Data;
 
 use super::cache::Snapshot;
-use super::name::{Kind, Name};
+use super::name::{Name, RepoKind};
 use super::refused::Refused;
 use super::remote::{self, Remote};
 use super::settings::Settings;
@@ -74,7 +74,7 @@ pub fn local_dataset(data: &Data, folder: &Path) -> Option<PathBuf> {
 }
 
 fn name(data: &Data) -> Option<Name> {
-    Name::parse(&data.path, Kind::Dataset).filter(|_| !is_path(&data.path))
+    Name::parse(&data.path, RepoKind::Dataset).filter(|_| !is_path(&data.path))
 }
 
 /// The files of the split, where all is known that says them: what the hub has, and its cards.

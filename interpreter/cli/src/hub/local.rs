@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::name::{Kind, Name};
+use super::name::{Name, RepoKind};
 use super::settings::Settings;
 use super::{adapter, home, is_path, kept};
 use crate::program;
@@ -20,7 +20,7 @@ pub fn outline(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
 fn with(checkpoint: &str, folder: &Path, file: &str) -> Option<PathBuf> {
     let expanded = home(checkpoint);
     let found = program::find(folder, &expanded).or_else(|| {
-        let name = Name::parse(checkpoint, Kind::Model).filter(|_| !is_path(checkpoint))?;
+        let name = Name::parse(checkpoint, RepoKind::Model).filter(|_| !is_path(checkpoint))?;
         Some(kept(&Settings::of_environment(), &name)?.folder)
     })?;
     if found.join(file).is_file() {

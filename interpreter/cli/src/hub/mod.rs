@@ -23,8 +23,8 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::Span;
 
 use crate::program;
-use cache::{Shelf, Snapshot};
-use name::{Kind, Name};
+use cache::{CachedRepo, Snapshot};
+use name::{Name, RepoKind};
 use settings::Settings;
 
 pub use dataset::{dataset, local_dataset};
@@ -48,7 +48,7 @@ pub fn resolve(
             false => Ok(path),
         };
     }
-    let name = Name::parse(checkpoint, Kind::Model).ok_or_else(|| {
+    let name = Name::parse(checkpoint, RepoKind::Model).ok_or_else(|| {
         let help = "a Hugging Face id is `organisation/model`; a directory is given as \
                     `base=path/to/directory`";
         let message = format!("`{checkpoint}` is neither a directory nor a Hugging Face id");
@@ -88,7 +88,7 @@ pub fn resolve(
 
 /// What the cache has under a name.
 fn kept(settings: &Settings, name: &Name) -> Option<Snapshot> {
-    Shelf::new(settings.cache.as_deref()?, name).snapshot()
+    CachedRepo::new(settings.cache.as_deref()?, name).snapshot()
 }
 
 /// The model that earlier versions put into a checkout, with rounded weights.

@@ -2,7 +2,7 @@
 
 /// What a name stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum RepoKind {
     /// A checkpoint.
     Model,
     /// Rows.
@@ -15,14 +15,14 @@ pub struct Name {
     /// The part before `@`.
     pub id: String,
     /// What it names.
-    pub kind: Kind,
+    pub kind: RepoKind,
     /// The part after `@`, or the main branch.
     pub revision: String,
 }
 
 impl Name {
     /// Refuses what no hub id looks like.
-    pub fn parse(text: &str, kind: Kind) -> Option<Name> {
+    pub fn parse(text: &str, kind: RepoKind) -> Option<Name> {
         let (id, revision) = text.split_once('@').unwrap_or((text, "main"));
         let part = |p: &str| {
             !matches!(p, "" | "." | "..")
@@ -41,8 +41,8 @@ impl Name {
     /// The folder in the cache.
     pub fn folder(&self) -> String {
         let kind = match self.kind {
-            Kind::Model => "models",
-            Kind::Dataset => "datasets",
+            RepoKind::Model => "models",
+            RepoKind::Dataset => "datasets",
         };
         format!("{kind}--{}", self.id.replace('/', "--"))
     }
@@ -50,16 +50,16 @@ impl Name {
     /// Where its page is, below the hub's address.
     pub fn page(&self) -> String {
         match self.kind {
-            Kind::Model => self.id.clone(),
-            Kind::Dataset => format!("datasets/{}", self.id),
+            RepoKind::Model => self.id.clone(),
+            RepoKind::Dataset => format!("datasets/{}", self.id),
         }
     }
 
     /// What people call such a thing.
     pub fn noun(&self) -> &'static str {
         match self.kind {
-            Kind::Model => "model",
-            Kind::Dataset => "data set",
+            RepoKind::Model => "model",
+            RepoKind::Dataset => "data set",
         }
     }
 }
@@ -71,13 +71,13 @@ mod tests {
     #[test]
     fn nothing_that_leaves_the_cache_is_a_name() {
         for text in ["../x", "a/b/c", "a b", "", "a/", "a@", "a/b@../c", "a@b@c"] {
-            assert_eq!(Name::parse(text, Kind::Model), None, "{text}");
+            assert_eq!(Name::parse(text, RepoKind::Model), None, "{text}");
         }
     }
 
     #[test]
     fn a_revision_follows_the_name() {
-        let name = |text| Name::parse(text, Kind::Dataset).expect("a hub id");
+        let name = |text| Name::parse(text, RepoKind::Dataset).expect("a hub id");
         assert_eq!(name("org/set").revision, "main");
         let converted = name("org/set@refs/convert/parquet");
         assert_eq!(converted.revision, "refs/convert/parquet");

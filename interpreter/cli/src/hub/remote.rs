@@ -8,10 +8,10 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use rlhf_lang::display::number;
 use serde::Deserialize;
 
-use super::blob::{self, Facts};
-use super::cache::{self, Shelf, Snapshot};
+use super::blob::{self, FileMetadata};
+use super::cache::{self, CachedRepo, Snapshot};
 use super::interrupts::AtOnce;
-use super::name::{Kind, Name};
+use super::name::{Name, RepoKind};
 use super::refused::Refused;
 use super::settings::Settings;
 use super::web::{Ask, Web};
@@ -19,7 +19,7 @@ use super::web::{Ask, Web};
 /// A revision on the hub whose files are known.
 pub struct Remote<'s> {
     web: Web<'s>,
-    shelf: Shelf,
+    repo: CachedRepo,
     commit: String,
     snapshot: Snapshot,
     /// The paths of its files.
@@ -61,8 +61,8 @@ impl<'s> Remote<'s> {
         let interrupts = AtOnce::new();
         let web = Web::new(settings, name, say);
         let kind = match name.kind {
-            Kind::Model => "models",
-            Kind::Dataset => "datasets",
+            RepoKind::Model => "models",
+            RepoKind::Dataset => "datasets",
         };
         let parts = ["api", kind].into_iter().chain(name.id.split('/'));
         let parts: Vec<&str> = parts.chain(["revision", &name.revision]).collect();
@@ -79,11 +79,11 @@ impl<'s> Remote<'s> {
         })?;
         let known = info.siblings.into_iter();
         let known: Vec<Sibling> = known.filter(|s| cache::is_inside(&s.rfilename)).collect();
-        let shelf = Shelf::new(cache, name);
+        let repo = CachedRepo::new(cache, name);
         Ok(Remote {
             web,
-            snapshot: shelf.at(&info.sha),
-            shelf,
+            snapshot: repo.at(&info.sha),
+            repo,
             commit: info.sha,
             _interrupts: interrupts,
             sizes: known
@@ -141,7 +141,7 @@ impl<'s> Remote<'s> {
     /// Makes what was downloaded the revision's snapshot, and gives its folder.
     pub fn keep(self) -> Result<PathBuf, Refused> {
         let folder = self.snapshot.folder;
-        let kept = self.shelf.keep(&self.commit, &self.files);
+        let kept = self.repo.keep(&self.commit, &self.files);
         match kept {
             Err(e) if !folder.is_dir() => Err(Refused::disk(&folder, &e)),
             // A cache that is only read is asked about again.
@@ -158,7 +158,7 @@ impl<'s> Remote<'s> {
         let parts: Vec<&str> = parts.chain(file.split('/')).collect();
         let url = self.web.address(&parts)?;
         let answer = self.web.ask(Ask::About, &url)?;
-        let facts = Facts::of(&answer).ok_or_else(|| {
+        let facts = FileMetadata::of(&answer).ok_or_else(|| {
             let what = format!(
                 "{} gives no ETag, as a hub does",
                 self.web.settings.endpoint
@@ -174,13 +174,13 @@ impl<'s> Remote<'s> {
             bar.suspend(|| (self.web.say)(&line));
         };
         let disk = |e| Refused::disk(&self.snapshot.folder, &e);
-        let _lock = self.shelf.lock(&facts.etag, &waiting).map_err(disk)?;
-        let blob = self.shelf.blob(&facts.etag);
+        let _lock = self.repo.lock(&facts.etag, &waiting).map_err(disk)?;
+        let blob = self.repo.blob(&facts.etag);
         match blob.exists() {
             true => bar.inc(size.unwrap_or_default()),
             false => blob::download(&self.web, &url, &facts, &blob, bar)?,
         }
-        let linked = self.shelf.link(&facts.etag, &self.snapshot, file);
+        let linked = self.repo.link(&facts.etag, &self.snapshot, file);
         linked.map_err(disk)
     }
 }

@@ -5,7 +5,7 @@ use super::hosts;
 
 /// This process among those that something else started for one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seat {
+pub struct LauncherEnv {
     /// This process.
     pub task: usize,
     /// How many there are.
@@ -85,10 +85,10 @@ const PORT: u16 = 29500;
 /// Ports for jobs that have only a name: below those that systems give to outgoing connections.
 const PORTS: std::ops::Range<u64> = 20000..32000;
 
-impl Seat {
+impl LauncherEnv {
     /// Reads the environment. None where this process is alone, so that it starts all ranks itself. The error
     /// says which variable makes no sense, or which one is missing.
-    pub fn read(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<Seat>, String> {
+    pub fn read(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<LauncherEnv>, String> {
         let variable = |name: &str| variable(name).filter(|value| !value.trim().is_empty());
         let set = |s: &&Starter| variable(s.task).is_some() && variable(s.tasks).is_some();
         let Some(starter) = STARTERS.iter().find(set) else {
@@ -122,7 +122,7 @@ impl Seat {
             .find_map(|name| variable(name)?.parse().ok());
         let job = name(starter.job, &variable);
         let meet = meet(&variable, beside >= tasks, job.as_deref())?;
-        Ok(Some(Seat {
+        Ok(Some(LauncherEnv {
             task,
             tasks,
             beside: beside.clamp(1, tasks),
@@ -200,21 +200,27 @@ mod tests {
     use super::*;
 
     /// What is read of an environment that is written as `A=1 B=2`.
-    fn read(environment: &str) -> Result<Option<Seat>, String> {
+    fn read(environment: &str) -> Result<Option<LauncherEnv>, String> {
         let set: Vec<(&str, &str)> = environment
             .split_whitespace()
             .filter_map(|word| word.split_once('='))
             .collect();
-        Seat::read(&|name| {
+        LauncherEnv::read(&|name| {
             let found = set.iter().find(|(key, _)| *key == name);
             found.map(|(_, value)| value.to_string())
         })
     }
 
     /// Task, tasks, tasks on this machine, meeting place, job.
-    fn seat(environment: &str) -> (usize, usize, usize, String, Option<String>) {
-        let seat = read(environment).expect(environment).expect(environment);
-        (seat.task, seat.tasks, seat.beside, seat.meet, seat.job)
+    fn launched(environment: &str) -> (usize, usize, usize, String, Option<String>) {
+        let launched = read(environment).expect(environment).expect(environment);
+        (
+            launched.task,
+            launched.tasks,
+            launched.beside,
+            launched.meet,
+            launched.job,
+        )
     }
 
     /// As `srun -N2 -n4` sets it for its last task.
@@ -229,14 +235,14 @@ mod tests {
 
     #[test]
     fn a_task_of_slurm_meets_the_others_on_the_first_machine() {
-        let (task, tasks, beside, meet, job) = seat(STEP);
+        let (task, tasks, beside, meet, job) = launched(STEP);
         assert_eq!((task, tasks, beside), (3, 4, 2));
         assert_eq!(job.as_deref(), Some("4711.0"));
         let port = port_of("4711.0");
         assert_eq!(meet, format!("machine1:{port}"));
         assert!(PORTS.contains(&u64::from(port)));
         let next = STEP.replace("STEP_ID=0", "STEP_ID=1");
-        assert_ne!(seat(&next).3, meet, "steps of a job do not meet");
+        assert_ne!(launched(&next).3, meet, "steps of a job do not meet");
     }
 
     #[test]
@@ -259,7 +265,7 @@ mod tests {
 
     #[test]
     fn torchrun_keeps_its_port_for_itself_unless_it_says_otherwise() {
-        let (task, tasks, beside, meet, job) = seat(TORCHRUN);
+        let (task, tasks, beside, meet, job) = launched(TORCHRUN);
         assert_eq!((task, tasks, beside), (1, 2, 2));
         assert_eq!(job.as_deref(), Some("night.0"));
         assert_ne!(meet, "127.0.0.1:34499");
@@ -267,16 +273,16 @@ mod tests {
         let plain =
             "RANK=1 WORLD_SIZE=2 MASTER_ADDR=10.0.0.7 MASTER_PORT=34499 TORCHELASTIC_RUN_ID=none";
         let expected = (1, 2, 1, "10.0.0.7:34499".to_string(), None);
-        assert_eq!(seat(plain), expected);
+        assert_eq!(launched(plain), expected);
     }
 
     #[test]
     fn what_runs_inside_something_else_counts() {
         let both = format!("{STEP} {TORCHRUN}");
-        assert_eq!(seat(&both), seat(TORCHRUN));
+        assert_eq!(launched(&both), launched(TORCHRUN));
         let mpi = "OMPI_COMM_WORLD_RANK=5 OMPI_COMM_WORLD_SIZE=8 OMPI_COMM_WORLD_LOCAL_SIZE=4 \
             PMIX_NAMESPACE=prterun-machine1-77@1";
-        let (task, tasks, beside, meet, job) = seat(&format!("{STEP} {mpi}"));
+        let (task, tasks, beside, meet, job) = launched(&format!("{STEP} {mpi}"));
         assert_eq!((task, tasks, beside), (5, 8, 4));
         assert_eq!(job.as_deref(), Some("prterun-machine1-77-1"));
         assert!(meet.starts_with("machine1:"), "{meet}");
@@ -285,14 +291,14 @@ mod tests {
     #[test]
     fn on_one_machine_nobody_has_to_say_where_to_meet() {
         let mpi = "OMPI_COMM_WORLD_RANK=1 OMPI_COMM_WORLD_SIZE=2 OMPI_COMM_WORLD_LOCAL_SIZE=2";
-        assert_eq!(seat(mpi), (1, 2, 2, "127.0.0.1:29500".into(), None));
+        assert_eq!(launched(mpi), (1, 2, 2, "127.0.0.1:29500".into(), None));
         let hydra = "PMI_RANK=1 PMI_SIZE=4 MPI_LOCALNRANKS=2 MPI_LOCALRANKID=1";
         let missing = read(hydra).expect_err("there are two machines");
         assert_eq!(missing, "nothing says where the ranks meet");
         let told = format!("{hydra} MASTER_ADDR=machine1");
-        assert_eq!(seat(&told).3, "machine1:29500");
+        assert_eq!(launched(&told).3, "machine1:29500");
         assert_eq!(
-            seat(&format!("{hydra} MASTER_ADDR=fd00::1")).3,
+            launched(&format!("{hydra} MASTER_ADDR=fd00::1")).3,
             "[fd00::1]:29500"
         );
     }
@@ -301,9 +307,9 @@ mod tests {
     fn pods_of_an_indexed_job_and_scripts_use_the_variables_of_our_own() {
         let pod = "JOB_COMPLETION_INDEX=2 RLHF_TASKS=4 RLHF_MEET=rlhf-grpo-0.rlhf-grpo:29500";
         let expected = (2, 4, 1, "rlhf-grpo-0.rlhf-grpo:29500".to_string(), None);
-        assert_eq!(seat(pod), expected);
+        assert_eq!(launched(pod), expected);
         let own = "RLHF_TASK=1 RLHF_TASKS=2 RLHF_TASKS_HERE=2 RLHF_MEET=a:1 RLHF_JOB=a/b";
-        assert_eq!(seat(own), (1, 2, 2, "a:1".into(), Some("a-b".into())));
+        assert_eq!(launched(own), (1, 2, 2, "a:1".into(), Some("a-b".into())));
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use rlhf_plan::job::Party;
 
-use super::Seat;
+use super::LauncherEnv;
 use crate::outcome::{Outcome, Stop};
 
 /// The ranks of a run that this process starts: all of them, or its part where something else started several
@@ -26,8 +26,8 @@ pub struct Share {
 
 impl Share {
     /// Divides the ranks evenly among the processes that were started; without a number each starts one.
-    pub fn new(seat: Option<&Seat>, ranks: Option<usize>) -> Outcome<Share> {
-        let Some(seat) = seat else {
+    pub fn new(launched: Option<&LauncherEnv>, ranks: Option<usize>) -> Outcome<Share> {
+        let Some(launched) = launched else {
             let ranks = ranks.unwrap_or(1);
             return Ok(Share {
                 first: 0,
@@ -45,23 +45,23 @@ impl Share {
                 },
             });
         };
-        let ranks = ranks.unwrap_or(seat.tasks);
-        let count = ranks / seat.tasks;
-        if count * seat.tasks != ranks {
+        let ranks = ranks.unwrap_or(launched.tasks);
+        let count = ranks / launched.tasks;
+        if count * launched.tasks != ranks {
             return Err(Stop::usage(
                 format!(
                     "{ranks} ranks cannot be divided among the {} processes that were started",
-                    seat.tasks
+                    launched.tasks
                 ),
                 "start one process a rank, or one a machine with as many ranks on each",
             ));
         }
         Ok(Share {
-            first: seat.task * count,
+            first: launched.task * count,
             count,
-            beside: seat.beside * count,
+            beside: launched.beside * count,
             ranks,
-            meet: seat.meet.clone(),
+            meet: launched.meet.clone(),
         })
     }
 

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 
 use rlhf_lang::diag::Diagnostic;
 
-pub use launcher_env::Seat;
+pub use launcher_env::LauncherEnv;
 pub use libtorch::LIBTORCH;
 pub use local_ranks::Share;
 pub use process::{End, Running};

@@ -32,7 +32,7 @@ use address::Point;
 pub use address::{is_silent, meeting_point};
 pub(crate) use group::Joined;
 use group::Outside;
-use native::{Connected, Device, Store};
+use native::{Connected, Store, Transport};
 
 /// The longest wait: milliseconds that still fit where libtorch counts them.
 const LONGEST: Duration = Duration::from_secs(20 * 24 * 3600);
@@ -63,24 +63,24 @@ pub struct Gloo {
     ranks: usize,
     meet: String,
     patience: Duration,
-    device: Device,
+    device: Transport,
     groups: Known,
     store: Store,
 }
 
 /// What a rank is in a group.
-pub(crate) enum Seat {
+pub(crate) enum Membership {
     /// One of several members.
     Joined(Joined),
     /// Alone in it or outside: there is nobody to speak with.
     Quiet(Shared),
 }
 
-impl Seat {
+impl Membership {
     fn group(self) -> Shared {
         match self {
-            Seat::Joined(joined) => Arc::new(joined),
-            Seat::Quiet(group) => group,
+            Membership::Joined(joined) => Arc::new(joined),
+            Membership::Quiet(group) => group,
         }
     }
 }
@@ -110,12 +110,12 @@ impl Gloo {
             .ok()
             .filter(|names| !names.is_empty());
         let device = match &interfaces {
-            Some(names) => Device::at_interfaces(names).map_err(|error| {
+            Some(names) => Transport::at_interfaces(names).map_err(|error| {
                 Broken::because(format!(
                     "GLOO_SOCKET_IFNAME is {names:?}, which is no network interface with an address ({error})"
                 ))
             }),
-            None => Device::at_address(&own.to_string()),
+            None => Transport::at_address(&own.to_string()),
         };
         let gloo = Gloo {
             rank,
@@ -146,15 +146,15 @@ impl Gloo {
     }
 
     /// Connects a new group, whose other members do the same.
-    pub(crate) fn connect(&self, name: &str, members: &[usize]) -> Result<Seat> {
+    pub(crate) fn connect(&self, name: &str, members: &[usize]) -> Result<Membership> {
         check::members(members, self.ranks)?;
         let members = members.to_vec();
         let Some(place) = members.iter().position(|member| *member == self.rank) else {
             let rank = self.rank;
-            return Ok(Seat::Quiet(Arc::new(Outside { rank, members })));
+            return Ok(Membership::Quiet(Arc::new(Outside { rank, members })));
         };
         if members.len() == 1 {
-            return Ok(Seat::Quiet(Arc::new(One::new(self.rank))));
+            return Ok(Membership::Quiet(Arc::new(One::new(self.rank))));
         }
         // Name and members tell groups apart: all members ask for one, and nobody connects it twice.
         let prefix = format!("{}/{name}/{members:?}", attempt());
@@ -164,7 +164,7 @@ impl Gloo {
                 message: format!("the ranks {members:?} did not connect: {error}"),
                 ..error
             })?;
-        Ok(Seat::Joined(Joined {
+        Ok(Membership::Joined(Joined {
             place,
             members,
             patience: self.patience,

@@ -224,14 +224,14 @@ impl Drop for Store {
 
 /// Where this rank listens for the others of its groups.
 #[derive(Debug)]
-pub(super) struct Device(*mut CDevice);
+pub(super) struct Transport(*mut CDevice);
 
 // SAFETY: a device is only handed to new groups, which lock what they share of it.
-unsafe impl Send for Device {}
+unsafe impl Send for Transport {}
 // SAFETY: as above.
-unsafe impl Sync for Device {}
+unsafe impl Sync for Transport {}
 
-impl Device {
+impl Transport {
     /// At an address of this machine.
     pub(super) fn at_address(address: &str) -> Result<Self> {
         Self::open(address, false)
@@ -246,11 +246,11 @@ impl Device {
         let (name, mut out) = (c_text(name)?, null_mut());
         // SAFETY: the text lives through the call, which writes the pointer if it succeeds.
         call(|why| unsafe { rlhf_comm_device_open(name.as_ptr(), interfaces, &mut out, why) })?;
-        Ok(Device(out))
+        Ok(Transport(out))
     }
 }
 
-impl Drop for Device {
+impl Drop for Transport {
     fn drop(&mut self) {
         // SAFETY: opened by the bridge and closed once. Groups hold references of their own.
         unsafe { rlhf_comm_device_close(self.0) }
@@ -268,7 +268,7 @@ impl Connected {
     /// Connects to the other members, which do the same with the same `prefix`.
     pub(super) fn open(
         store: &Store,
-        device: &Device,
+        device: &Transport,
         prefix: &str,
         (place, size): (usize, usize),
         patience: Duration,

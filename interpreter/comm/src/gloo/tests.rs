@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use tch::{Device as Place, Kind, Tensor};
+use tch::{Device, Kind, Tensor};
 
 use super::*;
 use crate::Combine;
@@ -83,10 +83,10 @@ fn a_sum_of_halves_is_rounded_once() -> Result<()> {
     run(3, PATIENCE, |world| {
         // 256 + 1 is 256 in bf16, where 258 is the next number.
         let whole = match world.rank() {
-            0 => Tensor::full([3], 256.0, (Kind::BFloat16, Place::Cpu)),
-            _ => Tensor::ones([3], (Kind::BFloat16, Place::Cpu)),
+            0 => Tensor::full([3], 256.0, (Kind::BFloat16, Device::Cpu)),
+            _ => Tensor::ones([3], (Kind::BFloat16, Device::Cpu)),
         };
-        let part = Tensor::zeros([1], (Kind::BFloat16, Place::Cpu));
+        let part = Tensor::zeros([1], (Kind::BFloat16, Device::Cpu));
         let group = world.group(&everyone(world))?;
         group.reduce_scatter(&whole, &part)?;
         assert_eq!(part.double_value(&[0]), 258.0);
@@ -100,7 +100,7 @@ fn three_hundred_megabytes_are_reduced_at_once() -> Result<()> {
     run(2, PATIENCE, |world| {
         let group = world.group(&[0, 1])?;
         let value = 1.0 + world.rank() as f64;
-        let tensor = Tensor::full([75_000_000], value, (Kind::Float, Place::Cpu));
+        let tensor = Tensor::full([75_000_000], value, (Kind::Float, Device::Cpu));
         group.all_reduce(&tensor, Combine::Sum)?;
         assert_eq!(tensor.min().double_value(&[]), 3.0);
         assert_eq!(tensor.max().double_value(&[]), 3.0);
@@ -228,7 +228,7 @@ fn threads_begin_to_use_their_groups_at_the_same_moment() -> Result<()> {
     let arrived = AtomicUsize::new(0);
     run(2, PATIENCE, |world| {
         for round in 1..=200 {
-            let Seat::Joined(group) = world.connect(&round.to_string(), &[0, 1])? else {
+            let Membership::Joined(group) = world.connect(&round.to_string(), &[0, 1])? else {
                 panic!("both ranks are members");
             };
             let tensor = Tensor::from((round + world.rank()) as i64);

@@ -19,7 +19,7 @@ mod watch;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::gloo::{Gloo, Seat};
+use crate::gloo::{Gloo, Membership};
 use crate::known::{Known, Shared};
 use crate::{Group, Result, World};
 use gpu::Gpu;
@@ -52,8 +52,8 @@ impl Nccl {
 
     fn connect(&self, name: &str, members: &[usize]) -> Result<Shared> {
         Ok(match self.gloo.connect(name, members)? {
-            Seat::Joined(gloo) => Arc::new(Mixed::new(gloo, self.watch.clone())),
-            Seat::Quiet(group) => group,
+            Membership::Joined(gloo) => Arc::new(Mixed::new(gloo, self.watch.clone())),
+            Membership::Quiet(group) => group,
         })
     }
 }

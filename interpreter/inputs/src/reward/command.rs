@@ -29,17 +29,22 @@ const FAREWELL: Duration = Duration::from_secs(1);
 
 /// A program with its arguments. It is started for every batch, gets the end of its input after the last
 /// call, and so may write its answers as late as it likes.
-pub(super) struct Program {
+pub(super) struct RewardCommand {
     python: PathBuf,
     path: PathBuf,
     arguments: Vec<String>,
     log: Log,
 }
 
-impl Program {
+impl RewardCommand {
     /// Splits the words as a shell does, without running one. A path is looked for in the program's folder
     /// and in the working directory, a bare name by the system.
-    pub(super) fn find(command: &str, span: Span, base: &Path, python: &Python) -> Result<Program> {
+    pub(super) fn find(
+        command: &str,
+        span: Span,
+        base: &Path,
+        python: &Python,
+    ) -> Result<RewardCommand> {
         let fail = |message: String, help: String| {
             Box::new(Diagnostic::error("D312", span, message).help(help))
         };
@@ -72,7 +77,7 @@ impl Program {
             true => base.join(word).display().to_string(),
             false => word.clone(),
         };
-        Ok(Program {
+        Ok(RewardCommand {
             python: python.executable.clone(),
             path,
             arguments: arguments.iter().map(argument).collect(),

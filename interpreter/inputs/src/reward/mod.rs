@@ -97,7 +97,7 @@ pub struct Pool {
 
 enum Source {
     Python(python::Workers),
-    Command(command::Program),
+    Command(command::RewardCommand),
     Http(http::Service),
 }
 
@@ -124,7 +124,7 @@ impl Pool {
                 Source::Python(python::Workers::start(reward, base, python)?)
             }
             RewardSource::Command { command, span } => {
-                Source::Command(command::Program::find(command, *span, base, python)?)
+                Source::Command(command::RewardCommand::find(command, *span, base, python)?)
             }
             RewardSource::Http { url, .. } => Source::Http(http::Service::new(url, reward)?),
         };

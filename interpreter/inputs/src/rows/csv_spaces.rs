@@ -13,7 +13,7 @@ pub(super) struct Tight<R> {
     escaped: bool,
     /// The last byte was such a backslash, perhaps.
     slash: bool,
-    place: Place,
+    place: CellState,
     /// Spaces that may yet be left out.
     held: usize,
     /// What is read and not given yet.
@@ -26,7 +26,7 @@ pub(super) struct Tight<R> {
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Place {
+enum CellState {
     Start,
     Bare,
     Quoted,
@@ -42,7 +42,7 @@ impl<R: Read> Tight<R> {
             spaced,
             escaped,
             slash: false,
-            place: Place::Start,
+            place: CellState::Start,
             held: 0,
             ready: vec![],
             given: 0,
@@ -52,7 +52,7 @@ impl<R: Read> Tight<R> {
     }
 
     fn push(&mut self, byte: u8) {
-        if self.escaped && self.place == Place::Quoted {
+        if self.escaped && self.place == CellState::Quoted {
             if std::mem::take(&mut self.slash) {
                 self.ready.push(if byte == b'"' { b'"' } else { b'\\' });
                 self.ready.push(byte);
@@ -64,7 +64,7 @@ impl<R: Read> Tight<R> {
             }
         }
         let ends = byte == self.separator || matches!(byte, b'\n' | b'\r');
-        if self.place == Place::Start {
+        if self.place == CellState::Start {
             if byte == b' ' && self.separator != b' ' {
                 self.held += 1;
                 return;
@@ -75,12 +75,12 @@ impl<R: Read> Tight<R> {
             self.held = 0;
         }
         self.place = match (self.place, byte) {
-            (Place::Start | Place::Closed, b'"') => Place::Quoted,
-            (Place::Quoted, b'"') => Place::Closed,
-            (Place::Quoted, _) => Place::Quoted,
-            _ if ends => Place::Start,
-            (Place::Closed, _) => Place::Closed,
-            _ => Place::Bare,
+            (CellState::Start | CellState::Closed, b'"') => CellState::Quoted,
+            (CellState::Quoted, b'"') => CellState::Closed,
+            (CellState::Quoted, _) => CellState::Quoted,
+            _ if ends => CellState::Start,
+            (CellState::Closed, _) => CellState::Closed,
+            _ => CellState::Bare,
         };
         self.ready.push(byte);
     }

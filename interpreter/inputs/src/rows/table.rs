@@ -46,12 +46,12 @@ pub(super) struct Part {
     /// As the program declares it, under this file's own name.
     data: Data,
     file: File,
-    places: Vec<Place>,
+    places: Vec<RowOffset>,
 }
 
 /// Where a row is.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct RowOffset {
     at: u64,
     length: u32,
     /// Of its bytes, so that a file that changes while a run reads it is noticed.
@@ -89,7 +89,7 @@ impl Table {
     /// Bytes of memory that stay in use whatever is read.
     pub fn held(&self) -> usize {
         let places = self.parts.iter().map(|part| part.places.capacity());
-        places.sum::<usize>() * size_of::<Place>()
+        places.sum::<usize>() * size_of::<RowOffset>()
     }
 
     /// The cells of some columns, by their index in the declaration, at some rows, each below
@@ -161,7 +161,7 @@ impl Part {
 pub(super) struct Opening<'a> {
     data: &'a Data,
     source: File,
-    places: Vec<Place>,
+    places: Vec<RowOffset>,
     scratch: Option<Scratch>,
     folder: &'a Path,
     seen: &'a mut Seen,
@@ -227,7 +227,7 @@ impl<'a> Opening<'a> {
         }
         if let Some(scratch) = &mut self.scratch {
             scratch.file.write_all(&bytes).map_err(failed)?;
-            self.places.push(Place::of(scratch.at, &bytes));
+            self.places.push(RowOffset::of(scratch.at, &bytes));
             scratch.at += bytes.len() as u64;
         }
         Ok(())
@@ -250,7 +250,7 @@ impl Sink for Opening<'_> {
         }
         let kept = match line {
             Some((at, line)) => {
-                self.places.push(Place::of(at, line.as_bytes()));
+                self.places.push(RowOffset::of(at, line.as_bytes()));
                 Ok(())
             }
             None => self.keep(&row.object),
@@ -259,10 +259,10 @@ impl Sink for Opening<'_> {
     }
 }
 
-impl Place {
+impl RowOffset {
     /// No row is longer than what 32 bits count: `LONGEST`.
-    fn of(at: u64, bytes: &[u8]) -> Place {
-        Place {
+    fn of(at: u64, bytes: &[u8]) -> RowOffset {
+        RowOffset {
             at,
             length: bytes.len() as u32,
             checksum: crc32fast::hash(bytes),

@@ -107,13 +107,13 @@ fn file(dir: &Path) -> Result<Tokenizer> {
 /// The class that transformers makes of the files.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Class {
-    kind: Kind,
+    kind: TokenizerClass,
     /// Whether it is that of transformers 4.
     four: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Kind {
+enum TokenizerClass {
     Gemma,
     Gpt2,
     GptNeoX,
@@ -134,22 +134,25 @@ impl Class {
         let named = text(named.or(model.get("tokenizer_class")));
         let kind = match (named.trim_end_matches("Fast"), &*family) {
             // transformers 5 takes no class of these families at its word.
-            ("LlamaTokenizer", "mistral" | "mixtral" | "phi3") if !four => Kind::Plain,
-            ("LlamaTokenizer", "qwen2") if !four => Kind::Qwen2,
-            ("LlamaTokenizer" | "CodeLlamaTokenizer", _) => Kind::Llama,
-            ("GemmaTokenizer", _) | ("", "gemma" | "gemma2") => Kind::Gemma,
-            ("GPT2Tokenizer", _) | ("", "gpt2") => Kind::Gpt2,
-            ("GPTNeoXTokenizer", _) | ("", "gpt_neox") => Kind::GptNeoX,
-            ("Qwen2Tokenizer", _) | ("", "qwen2" | "qwen3" | "qwen3_moe") => Kind::Qwen2,
-            ("", "llama" | "mistral" | "mixtral" | "phi3") if four => Kind::Llama,
-            _ => Kind::Plain,
+            ("LlamaTokenizer", "mistral" | "mixtral" | "phi3") if !four => TokenizerClass::Plain,
+            ("LlamaTokenizer", "qwen2") if !four => TokenizerClass::Qwen2,
+            ("LlamaTokenizer" | "CodeLlamaTokenizer", _) => TokenizerClass::Llama,
+            ("GemmaTokenizer", _) | ("", "gemma" | "gemma2") => TokenizerClass::Gemma,
+            ("GPT2Tokenizer", _) | ("", "gpt2") => TokenizerClass::Gpt2,
+            ("GPTNeoXTokenizer", _) | ("", "gpt_neox") => TokenizerClass::GptNeoX,
+            ("Qwen2Tokenizer", _) | ("", "qwen2" | "qwen3" | "qwen3_moe") => TokenizerClass::Qwen2,
+            ("", "llama" | "mistral" | "mixtral" | "phi3") if four => TokenizerClass::Llama,
+            _ => TokenizerClass::Plain,
         };
         Class { kind, four }
     }
 
     /// Whether nothing is changed of a tokenizer.json.
     fn takes_the_file(self) -> bool {
-        !matches!(self.kind, Kind::Gemma | Kind::GptNeoX | Kind::Llama)
+        !matches!(
+            self.kind,
+            TokenizerClass::Gemma | TokenizerClass::GptNeoX | TokenizerClass::Llama
+        )
     }
 
     /// Makes what tokenizer.json holds the tokenizer of this class, and gives the special tokens.
@@ -167,29 +170,29 @@ impl Class {
     /// The special tokens of a configuration that names none.
     fn special(self) -> &'static [(&'static str, &'static str)] {
         match self.kind {
-            Kind::Gemma => &[
+            TokenizerClass::Gemma => &[
                 ("bos_token", "<bos>"),
                 ("eos_token", "<eos>"),
                 ("unk_token", "<unk>"),
                 ("pad_token", "<pad>"),
             ],
-            Kind::Gpt2 | Kind::GptNeoX => &[
+            TokenizerClass::Gpt2 | TokenizerClass::GptNeoX => &[
                 ("bos_token", "<|endoftext|>"),
                 ("eos_token", "<|endoftext|>"),
                 ("unk_token", "<|endoftext|>"),
                 ("pad_token", "<|padding|>"),
             ],
-            Kind::Llama => &[
+            TokenizerClass::Llama => &[
                 ("bos_token", "<s>"),
                 ("eos_token", "</s>"),
                 ("unk_token", "<unk>"),
             ],
-            Kind::Qwen2 => &[
+            TokenizerClass::Qwen2 => &[
                 ("eos_token", "<|endoftext|>"),
                 ("unk_token", "<|endoftext|>"),
                 ("pad_token", "<|endoftext|>"),
             ],
-            Kind::Plain => &[],
+            TokenizerClass::Plain => &[],
         }
     }
 
@@ -203,18 +206,18 @@ impl Class {
         let flag = |key: &str| config.get(key).and_then(Json::as_bool);
         match (self.kind, self.four) {
             // transformers 4 writes around a text what the configuration says, and 5 what the file says.
-            (Kind::Llama | Kind::Gemma, true) => {
+            (TokenizerClass::Llama | TokenizerClass::Gemma, true) => {
                 let begins = flag("add_bos_token").unwrap_or(true);
                 let ends = flag("add_eos_token").unwrap_or(false);
                 surround(tokenizer, special, begins, ends)
             }
-            (Kind::GptNeoX, four) => {
+            (TokenizerClass::GptNeoX, four) => {
                 let [begins, ends] =
                     ["add_bos_token", "add_eos_token"].map(|key| flag(key) == Some(true));
                 surround(tokenizer, special, four && begins, four && ends)
             }
             // transformers 5 puts a space before the text, and with `legacy` behind each special token too.
-            (Kind::Llama, false) if !by_bytes(tokenizer) => {
+            (TokenizerClass::Llama, false) if !by_bytes(tokenizer) => {
                 let scheme = match (flag("add_prefix_space"), flag("legacy")) {
                     (Some(false), _) => PrependScheme::Never,
                     (_, Some(true)) => PrependScheme::Always,

@@ -7,8 +7,8 @@ use rlhf_lang::display::number::{self, duration};
 use rlhf_lang::graph::{Dtype, Graph, Model, Node, NodeKind};
 use rlhf_lang::source::Span;
 
-use crate::estimate::cluster::Device;
-use crate::estimate::forecast::{Forecast, Held, Kind};
+use crate::estimate::cluster::DeviceSpec;
+use crate::estimate::forecast::{Activity, Forecast, Held};
 use crate::estimate::memory;
 use crate::estimate::search::{Budget, Found, Savings, search};
 use crate::estimate::simulate::{Call, Calls, Times};
@@ -77,7 +77,7 @@ pub fn too_small(graph: &Graph, least: &Forecast) -> Diagnostic {
     let adapted = graph.models.iter().any(|model| model.lora.is_some());
     let is_wide = |model: &Model| match model.dtype {
         Some(dtype) => dtype == Dtype::F32,
-        None => model.kind.checkpoint().is_some() && least.cluster.ends_with(Device::HOST),
+        None => model.kind.checkpoint().is_some() && least.cluster.ends_with(DeviceSpec::HOST),
     };
     let help = match (adapted, trained) {
         (_, Some(_)) if graph.models.iter().any(is_wide) => "`dtype: bf16` needs less",
@@ -295,7 +295,11 @@ impl<'a> Advice<'a> {
     /// P209: weights that take long from one layout to another.
     fn moving(&self) -> Vec<Diagnostic> {
         let all = self.forecast.seconds;
-        let moves = self.forecast.spans.iter().filter(|s| s.kind == Kind::Move);
+        let moves = self
+            .forecast
+            .spans
+            .iter()
+            .filter(|s| s.kind == Activity::Move);
         let slow = moves.filter(|s| s.end - s.start > MOVING * all);
         slow.map(|span| {
             let message = format!(
@@ -305,7 +309,11 @@ impl<'a> Advice<'a> {
                 duration(all)
             );
             // The call that needs it follows on the same devices.
-            let calls = self.forecast.spans.iter().filter(|s| s.kind != Kind::Move);
+            let calls = self
+                .forecast
+                .spans
+                .iter()
+                .filter(|s| s.kind != Activity::Move);
             let mut calls = calls.filter(|s| s.first == span.first);
             let first = calls.clone().next();
             // Late weights are for the next iteration.

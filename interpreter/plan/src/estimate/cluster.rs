@@ -16,12 +16,12 @@ pub struct Cluster {
     /// Devices of each.
     pub devices: usize,
     /// What a device is.
-    pub device: Device,
+    pub device: DeviceSpec,
 }
 
 /// A device, and how it reaches others.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Device {
+pub struct DeviceSpec {
     /// `h100-80g`
     pub name: String,
     /// Floating-point operations a second of dense matrix products in bf16.
@@ -81,16 +81,16 @@ const KINDS: [(&str, [f64; 7]); 5] = [
     ("cpu", [8.0, 0.2, 0.1, 10.0, 2.0, 1.0, 10.0]),
 ];
 
-impl Device {
+impl DeviceSpec {
     /// A kind that is known by name.
-    pub fn named(name: &str) -> Option<Device> {
+    pub fn named(name: &str) -> Option<DeviceSpec> {
         let (name, [memory, flops, f32_flops, bandwidth, inside, between, host]) =
             KINDS.into_iter().find(|(known, _)| *known == name)?;
         let link = |bandwidth: f64, latency: f64| Link {
             bandwidth: bandwidth * GB,
             latency,
         };
-        Some(Device {
+        Some(DeviceSpec {
             name: name.into(),
             flops: flops * 1e12,
             f32_share: f32_flops / flops,
@@ -104,28 +104,32 @@ impl Device {
             between: link(between, 20e-6),
             host: host * GB,
             // CUDA's context and the workspaces of its libraries; a processor's is in what the system has left.
-            process: if name == Device::HOST { 0 } else { 700 << 20 },
+            process: if name == DeviceSpec::HOST {
+                0
+            } else {
+                700 << 20
+            },
             profile: None,
         })
     }
 
     /// The known kind of a product as its maker names it, such as `NVIDIA H100 80GB HBM3`.
-    pub fn like(product: &str) -> Option<Device> {
+    pub fn like(product: &str) -> Option<DeviceSpec> {
         let product = product.to_lowercase();
         let (name, _) = KINDS.iter().find(|(name, _)| {
             let model = name.split('-').next().unwrap_or(name);
             *name != "cpu" && product.contains(model)
         })?;
-        Device::named(name)
+        DeviceSpec::named(name)
     }
 
     /// The kind whose devices are a machine's own cores.
     pub const HOST: &str = "cpu";
 
     /// So many cores of a processor as one device.
-    pub fn cores(count: f64) -> Device {
+    pub fn cores(count: f64) -> DeviceSpec {
         // It is in the table.
-        let mut device = Device::named(Device::HOST).expect("a kind");
+        let mut device = DeviceSpec::named(DeviceSpec::HOST).expect("a kind");
         device.flops *= count;
         device.bandwidth *= count;
         device
@@ -133,7 +137,7 @@ impl Device {
 
     /// Whether its memory is the host's: nothing can leave it, and checkpoints are put together there.
     pub fn is_host(&self) -> bool {
-        self.name == Device::HOST
+        self.name == DeviceSpec::HOST
     }
 
     /// All names.
@@ -155,8 +159,8 @@ impl Cluster {
             }
             None => ("1", text),
         };
-        let device = Device::named(kind)
-            .ok_or_else(|| format!("no device `{kind}`; there are {}", Device::names()))?;
+        let device = DeviceSpec::named(kind)
+            .ok_or_else(|| format!("no device `{kind}`; there are {}", DeviceSpec::names()))?;
         let (nodes, devices) = sizes.split_once('x').unwrap_or(("1", sizes));
         let number = |text: &str| match text.parse::<usize>() {
             Ok(0) => Err(format!("`{sizes}` has no devices")),

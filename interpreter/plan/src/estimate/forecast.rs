@@ -34,7 +34,7 @@ pub struct Forecast {
     /// The part of this time that the devices are busy, 0 to 1, averaged over all of them.
     pub busy: f64,
     /// Calls and moves of weights, by when they start.
-    pub spans: Vec<Span>,
+    pub spans: Vec<Interval>,
     /// What each device holds, neighbours that hold alike together.
     pub memory: Vec<Held>,
     /// Whether times were measured on such a device.
@@ -45,11 +45,11 @@ pub struct Forecast {
 
 /// Something that devices do together for a while.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Span {
+pub struct Interval {
     /// The call's name: `roll`, `train policy`; the model's for a move.
     pub name: String,
     /// What it does.
-    pub kind: Kind,
+    pub kind: Activity,
     /// The first device.
     pub first: usize,
     /// Devices.
@@ -65,7 +65,7 @@ pub struct Span {
 /// What a span does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Kind {
+pub enum Activity {
     /// Samples responses.
     Generate,
     /// Reads responses: log-probabilities, values, scores.
@@ -145,19 +145,19 @@ impl Forecast {
         let tasks = calls.run(&meshes, calls);
         let seconds = simulate::length(&tasks);
         let name = |call: usize| graph.dag.node(calls.all()[call].node).name.clone();
-        let mut spans: Vec<Span> = tasks
+        let mut spans: Vec<Interval> = tasks
             .iter()
-            .map(|task| Span {
+            .map(|task| Interval {
                 name: match task.moves {
                     Some(model) => graph.model(model).name.clone(),
                     None => name(task.call),
                 },
                 kind: match (task.moves, calls.all()[task.call].work) {
-                    (Some(_), _) => Kind::Move,
-                    (_, Work::Generate(_)) => Kind::Generate,
-                    (_, Work::Score(..)) => Kind::Score,
-                    (_, Work::Train(..)) => Kind::Train,
-                    (_, Work::Reward(_)) => Kind::Reward,
+                    (Some(_), _) => Activity::Move,
+                    (_, Work::Generate(_)) => Activity::Generate,
+                    (_, Work::Score(..)) => Activity::Score,
+                    (_, Work::Train(..)) => Activity::Train,
+                    (_, Work::Reward(_)) => Activity::Reward,
                 },
                 first: task.devices.start,
                 count: task.devices.len(),

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::estimate::cluster::{Cluster, Device, Link};
+use crate::estimate::cluster::{Cluster, DeviceSpec, Link};
 use crate::estimate::profile::{Point, Profile};
 
 /// Changes when a reader of [`Machine`] as JSON has to.
@@ -112,7 +112,7 @@ impl Machine {
 
 /// A machine of which nothing is known but its size: ranks divide its cores and its memory.
 pub fn estimate(ranks: usize, cores: usize, memory: u64) -> Cluster {
-    let mut device = Device::cores(cores as f64 / ranks as f64);
+    let mut device = DeviceSpec::cores(cores as f64 / ranks as f64);
     device.memory = memory / ranks as u64;
     Cluster {
         nodes: 1,

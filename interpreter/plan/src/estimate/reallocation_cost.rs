@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::estimate::cluster::Cluster;
-use crate::layout::{Mesh, Seat};
+use crate::layout::{Coordinates, Mesh};
 
 /// Seconds until every rank of `to` has its part of weights of so many bytes that lie like `from`.
 pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
@@ -16,18 +16,18 @@ pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
     }
     let machine = |rank: usize| rank / cluster.devices;
     // Replicas hold alike, so a seat stands for all of them.
-    let mut sources: BTreeMap<usize, Vec<Seat>> = BTreeMap::new();
+    let mut sources: BTreeMap<usize, Vec<Coordinates>> = BTreeMap::new();
     for rank in from.ranks() {
         if let Some(seat) = from.seat(rank) {
             let seats = sources.entry(machine(rank)).or_default();
-            let alike = |s: &Seat| (s.pp, s.tp) == (seat.pp, seat.tp);
+            let alike = |s: &Coordinates| (s.pp, s.tp) == (seat.pp, seat.tp);
             if !seats.iter().any(alike) {
                 seats.push(seat);
             }
         }
     }
     let mut near: f64 = 0.0;
-    let mut entering: BTreeMap<usize, Vec<(Seat, f64)>> = BTreeMap::new();
+    let mut entering: BTreeMap<usize, Vec<(Coordinates, f64)>> = BTreeMap::new();
     for rank in to.ranks() {
         let Some(seat) = to.seat(rank) else {
             continue;
@@ -42,12 +42,12 @@ pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
             .sum();
         near = near.max(wanted - own);
         let entered = entering.entry(machine(rank)).or_default();
-        let alike = |(s, _): &(Seat, f64)| (s.pp, s.tp) == (seat.pp, seat.tp);
+        let alike = |(s, _): &(Coordinates, f64)| (s.pp, s.tp) == (seat.pp, seat.tp);
         if !entered.iter().any(alike) {
             entered.push((seat, wanted - here));
         }
     }
-    let entered = |parts: &Vec<(Seat, f64)>| parts.iter().map(|(_, part)| part).sum::<f64>();
+    let entered = |parts: &Vec<(Coordinates, f64)>| parts.iter().map(|(_, part)| part).sum::<f64>();
     let most = entering.values().map(entered).fold(0.0, f64::max);
     let all: f64 = entering.values().map(entered).sum();
     let device = &cluster.device;
@@ -63,12 +63,12 @@ pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
 }
 
 /// The part of a model that a seat holds, 0 to 1.
-fn area(mesh: &Mesh, seat: Seat) -> f64 {
+fn area(mesh: &Mesh, seat: Coordinates) -> f64 {
     both(mesh, seat, mesh, seat)
 }
 
 /// The part of a model that two seats have in common.
-fn both(a: &Mesh, own: Seat, b: &Mesh, other: Seat) -> f64 {
+fn both(a: &Mesh, own: Coordinates, b: &Mesh, other: Coordinates) -> f64 {
     let layers = overlap(
         &interval(own.pp, a.layout.pp),
         &interval(other.pp, b.layout.pp),

@@ -3,7 +3,7 @@
 use std::mem::discriminant;
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Cluster, Graph, NodeId, NodeKind, Place, Placed, Scope, Setting};
+use rlhf_lang::graph::{Cluster, Graph, NodeId, NodeKind, Placed, Scope, Setting, WrittenPlan};
 use rlhf_lang::source::Span;
 
 use super::{Placement, calls, mesh, model, update_rows};
@@ -19,7 +19,7 @@ impl Placement {
             device: String::new(),
             span: Span::default(),
         };
-        let place = Place {
+        let place = WrittenPlan {
             program: graph.name.clone(),
             cluster,
             calls: vec![],
@@ -34,7 +34,7 @@ impl Placement {
     /// Of the calls that it does not name, those of evaluations run where the step has a call of the same
     /// kind and model, else any of that model; the rest run on all ranks with as many replicas as there
     /// can be, and rewards on rank 0. The errors are those of an item that was not checked with its program.
-    pub fn of(graph: &Graph, place: &Place) -> Result<Placement, Vec<Diagnostic>> {
+    pub fn of(graph: &Graph, place: &WrittenPlan) -> Result<Placement, Vec<Diagnostic>> {
         let ranks = place.cluster.devices();
         let wrong: Vec<Diagnostic> = place.calls.iter().filter_map(|c| unfit(c, ranks)).collect();
         if !wrong.is_empty() {

@@ -1,23 +1,23 @@
 //! Lists that do not fit are refused before anything starts, in words that name both sides.
 
-use rlhf_plan::program::{Instruction, Program};
-use rlhf_plan::rehearse::{Fault, rehearse};
+use rlhf_plan::program::{Instruction, RankProgram};
+use rlhf_plan::rehearse::{Mismatch, rehearse};
 
 use super::programs::{Compiled, SUMS, program};
 
 /// The anchor has a rank of its own, which helps to train, too.
 const PLAN: &str = "roll on gpus(0, 1)\n ref on gpus(1, 2)\n train policy on gpus(0, 2)";
 
-fn broken(sums: &Compiled, spoil: impl FnOnce(&mut [Program])) -> Fault {
+fn broken(sums: &Compiled, spoil: impl FnOnce(&mut [RankProgram])) -> Mismatch {
     let placement = sums.on(2, PLAN);
-    let mut programs = Program::all(&sums.graph, &placement);
+    let mut programs = RankProgram::all(&sums.graph, &placement);
     rehearse(&sums.graph, &placement, &programs).expect("the lists fit as they are derived");
     spoil(&mut programs);
     rehearse(&sums.graph, &placement, &programs).expect_err("a list is broken")
 }
 
 /// Takes an instruction out of a rank's step.
-fn take(program: &mut Program, instruction: Instruction) {
+fn take(program: &mut RankProgram, instruction: Instruction) {
     let at = program.step.iter().position(|i| *i == instruction);
     program.step.remove(at.expect("it is there"));
 }
@@ -52,7 +52,7 @@ fn what_is_missing_left_over_or_out_of_turn_is_named() {
         sums.node("ref"),
         sums.node("train policy"),
     );
-    let said = |spoil: &dyn Fn(&mut [Program])| broken(&sums, spoil).diagnostic.message.clone();
+    let said = |spoil: &dyn Fn(&mut [RankProgram])| broken(&sums, spoil).diagnostic.message.clone();
     let send = |node, to| Instruction::Send { node, to };
     assert_eq!(
         said(&|p| {

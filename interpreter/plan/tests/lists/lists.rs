@@ -5,7 +5,7 @@ use std::time::Instant;
 use rlhf_lang::graph::Scope;
 use rlhf_plan::layout::Layout;
 use rlhf_plan::placement::Placement;
-use rlhf_plan::program::{Instruction, Program};
+use rlhf_plan::program::{Instruction, RankProgram};
 use rlhf_plan::rehearse::rehearse;
 
 use super::programs::{SUMS, program, shipped};
@@ -18,7 +18,7 @@ fn one_rank_calls_every_node_in_the_order_of_the_graph() {
             let nodes = graph.order(scope).into_iter();
             nodes.map(Instruction::Call).collect::<Vec<_>>()
         };
-        let program = Program::single(graph);
+        let program = RankProgram::single(graph);
         assert_eq!(program.step, order(Scope::Step), "{}", graph.name);
         for (index, list) in program.evals.iter().enumerate() {
             assert_eq!(*list, order(Scope::Eval(index as u32)), "{}", graph.name);
@@ -47,7 +47,7 @@ fn disjoint_meshes_exchange_results_as_late_as_they_can() {
 #[test]
 fn calls_that_lie_alike_share_weights_and_others_follow_the_trained_copy() {
     let sums = program("sums", SUMS);
-    let alike = Program::all(
+    let alike = RankProgram::all(
         &sums.graph,
         &Placement::symmetric(&sums.graph, "d2z1m4".parse().expect("a layout")),
     );
@@ -86,9 +86,9 @@ fn an_average_moves_where_it_lies_towards_exact_weights() {
     let plan = |reference: &str| {
         let lines = format!("roll on gpus(0, 2)\n train policy on gpus(0, 2)\n ref on {reference}");
         let placement = sums.on(2, &lines);
-        let programs = Program::all(&sums.graph, &placement);
+        let programs = RankProgram::all(&sums.graph, &placement);
         rehearse(&sums.graph, &placement, &programs).expect("the lists fit");
-        let last = |p: &Program| sums.words(p, &p.step).join(", ");
+        let last = |p: &RankProgram| sums.words(p, &p.step).join(", ");
         (programs[0].clone(), last(&programs[0]), last(&programs[1]))
     };
     let blend = sums.node("next anchor").0;
@@ -128,7 +128,7 @@ fn late_weights_follow_after_their_last_use_and_in_a_copy_of_their_own() {
         steps[1].join(", "),
         "sums, policy d1t1p1 -> d1t1p1, roll < 0, ref, r, adv, train policy, train policy > 0"
     );
-    let programs = Program::all(&sums.graph, &apart);
+    let programs = RankProgram::all(&sums.graph, &apart);
     assert!(programs.iter().all(|p| p.overlaps));
     // Whoever samples reports when it has done the next rollout.
     let reports = programs[0].reports(&sums.graph, &apart);
@@ -136,7 +136,7 @@ fn late_weights_follow_after_their_last_use_and_in_a_copy_of_their_own() {
         sums.words(&programs[0], &programs[0].step[reports..]),
         ["r", "train policy < 1"]
     );
-    let alone = Program::single(&sums.graph);
+    let alone = RankProgram::single(&sums.graph);
     assert_eq!((alone.copies.len(), alone.overlaps), (3, false));
     rehearse(&sums.graph, &apart, &programs).expect("the lists fit");
 }
@@ -150,7 +150,7 @@ fn an_evaluation_and_what_never_changes_have_no_late_weights() {
     let held = format!(
         "{text}\ndata held = jsonl(\"held.jsonl\") {{ question: text }}\neval every 5 over held {{\n  best = generate(policy, question, temperature: 0, stale: 1)[T: ..8]\n  log length: mean(len(best, T))\n}}\n"
     );
-    let program = Program::single(&program("sums", &held).graph);
+    let program = RankProgram::single(&program("sums", &held).graph);
     assert!(program.copies.iter().all(|copy| !copy.late));
     assert_eq!(program.copies.len(), 2);
 }
@@ -186,7 +186,7 @@ fn a_thousand_ranks_are_lowered_and_rehearsed_in_no_time() {
         ..Placement::symmetric(&ppo.graph, layout)
     };
     let start = Instant::now();
-    let programs = Program::all(&ppo.graph, &placement);
+    let programs = RankProgram::all(&ppo.graph, &placement);
     let lowered = start.elapsed();
     let count = rehearse(&ppo.graph, &placement, &programs).expect("the lists fit");
     println!(

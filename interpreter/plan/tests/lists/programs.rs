@@ -5,7 +5,7 @@ use rlhf_lang::graph::{Graph, NodeId};
 use rlhf_lang::plan::{Planned, compile_plan};
 use rlhf_lang::source::Sources;
 use rlhf_plan::placement::Placement;
-use rlhf_plan::program::{Instruction, Program};
+use rlhf_plan::program::{Instruction, RankProgram};
 
 pub struct Compiled {
     pub graph: Graph,
@@ -98,7 +98,7 @@ impl Compiled {
     }
 
     /// A list in short words: `roll`, `roll > 1`, `roll < 0`, `policy d1t1p1 -> d2t1p1`.
-    pub fn words(&self, program: &Program, list: &[Instruction]) -> Vec<String> {
+    pub fn words(&self, program: &RankProgram, list: &[Instruction]) -> Vec<String> {
         let name = |node: &NodeId| self.graph.dag.node(*node).name.clone();
         let copy = |id| {
             let copy = program.copy(id);
@@ -120,7 +120,7 @@ impl Compiled {
     }
 
     pub fn steps(&self, placement: &Placement) -> Vec<Vec<String>> {
-        let programs = Program::all(&self.graph, placement);
+        let programs = RankProgram::all(&self.graph, placement);
         programs.iter().map(|p| self.words(p, &p.step)).collect()
     }
 }

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use proptest::prelude::*;
 use rlhf_lang::graph::{Graph, NodeKind};
 use rlhf_plan::placement::Placement;
-use rlhf_plan::program::Program;
+use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
 
 use super::programs::{Compiled, late, shipped};
@@ -86,11 +86,11 @@ proptest! {
         let program = which.get(&shipped);
         let graph = &program.graph;
         let placement = program.place(&written(graph, machines, &lines));
-        let programs = Program::all(graph, &placement);
+        let programs = RankProgram::all(graph, &placement);
         if let Err(fault) = rehearse(graph, &placement, &programs) {
             panic!("{}: {}\n{}", graph.name, fault.diagnostic.message, placement.source(graph));
         }
-        prop_assert_eq!(&Program::new(graph, &placement, 1), &programs[1]);
+        prop_assert_eq!(&RankProgram::new(graph, &placement, 1), &programs[1]);
         let again = program.place(&placement.source(graph));
         prop_assert_eq!(&again, &placement);
         let json = serde_json::to_string(&placement).expect("plain data");

@@ -1,17 +1,31 @@
 //! Plans of PPO as a planner might find them, on machines of several sizes.
 
-use rlhf_plan::estimate::forecast::{Basis, FORMAT_VERSION, Forecast, Held, Kind, RunnerUp, Span};
+use rlhf_plan::estimate::forecast::{
+    Activity, Basis, FORMAT_VERSION, Forecast, Held, Interval, RunnerUp,
+};
 
 /// Six calls on eight devices: the responses are sampled by all, read and learnt from by halves.
 pub fn eight() -> Forecast {
     let spans = vec![
-        span("roll", Kind::Generate, (0, 8), "d4t2p1", (0.0, 7.9)),
-        span("policy", Kind::Move, (0, 4), "", (7.9, 8.2)),
-        span("ref", Kind::Score, (0, 4), "d4t1p1", (8.2, 10.3)),
-        span("s", Kind::Score, (4, 2), "d2t1p1", (7.9, 9.6)),
-        span("old", Kind::Score, (6, 2), "d2t1p1", (7.9, 9.7)),
-        span("train policy", Kind::Train, (0, 4), "d2t2p1", (10.3, 19.8)),
-        span("train critic", Kind::Train, (4, 4), "d4t1p1", (10.3, 17.1)),
+        span("roll", Activity::Generate, (0, 8), "d4t2p1", (0.0, 7.9)),
+        span("policy", Activity::Move, (0, 4), "", (7.9, 8.2)),
+        span("ref", Activity::Score, (0, 4), "d4t1p1", (8.2, 10.3)),
+        span("s", Activity::Score, (4, 2), "d2t1p1", (7.9, 9.6)),
+        span("old", Activity::Score, (6, 2), "d2t1p1", (7.9, 9.7)),
+        span(
+            "train policy",
+            Activity::Train,
+            (0, 4),
+            "d2t2p1",
+            (10.3, 19.8),
+        ),
+        span(
+            "train critic",
+            Activity::Train,
+            (4, 4),
+            "d4t1p1",
+            (10.3, 17.1),
+        ),
     ];
     Forecast {
         memory: vec![
@@ -25,15 +39,21 @@ pub fn eight() -> Forecast {
 /// The same algorithm with a larger policy on eight machines.
 pub fn sixty_four() -> Forecast {
     let spans = vec![
-        span("roll", Kind::Generate, (0, 64), "d16t4p1", (0.0, 21.4)),
-        span("policy", Kind::Move, (0, 32), "", (21.4, 22.6)),
-        span("ref", Kind::Score, (0, 32), "d8t4p1", (22.6, 26.2)),
-        span("s", Kind::Score, (32, 16), "d16t1p1", (21.4, 23.0)),
-        span("old", Kind::Score, (48, 16), "d16t1p1", (21.4, 22.2)),
-        span("train policy", Kind::Train, (0, 32), "d2t8p2", (26.2, 48.3)),
+        span("roll", Activity::Generate, (0, 64), "d16t4p1", (0.0, 21.4)),
+        span("policy", Activity::Move, (0, 32), "", (21.4, 22.6)),
+        span("ref", Activity::Score, (0, 32), "d8t4p1", (22.6, 26.2)),
+        span("s", Activity::Score, (32, 16), "d16t1p1", (21.4, 23.0)),
+        span("old", Activity::Score, (48, 16), "d16t1p1", (21.4, 22.2)),
+        span(
+            "train policy",
+            Activity::Train,
+            (0, 32),
+            "d2t8p2",
+            (26.2, 48.3),
+        ),
         span(
             "train critic",
-            Kind::Train,
+            Activity::Train,
             (32, 32),
             "d32t1p1",
             (26.2, 37.0),
@@ -51,13 +71,19 @@ pub fn sixty_four() -> Forecast {
 /// A part of every call on 128 machines, and one call that only the last of them has.
 pub fn thousand() -> Forecast {
     let spans = vec![
-        span("roll", Kind::Generate, (0, 1024), "d256t4p1", (0.0, 41.0)),
-        span("reward", Kind::Reward, (1016, 8), "", (41.0, 44.5)),
-        span("ref", Kind::Score, (0, 512), "d64t8p1", (41.0, 47.0)),
-        span("old", Kind::Score, (512, 504), "d504t1p1", (41.0, 41.2)),
+        span(
+            "roll",
+            Activity::Generate,
+            (0, 1024),
+            "d256t4p1",
+            (0.0, 41.0),
+        ),
+        span("reward", Activity::Reward, (1016, 8), "", (41.0, 44.5)),
+        span("ref", Activity::Score, (0, 512), "d64t8p1", (41.0, 47.0)),
+        span("old", Activity::Score, (512, 504), "d504t1p1", (41.0, 41.2)),
         span(
             "train policy",
-            Kind::Train,
+            Activity::Train,
             (0, 1024),
             "d16t8p8",
             (47.0, 95.0),
@@ -72,12 +98,24 @@ pub fn thousand() -> Forecast {
 /// Everything on one processor.
 pub fn one() -> Forecast {
     let spans = vec![
-        span("roll", Kind::Generate, (0, 1), "d1t1p1", (0.0, 3.61)),
-        span("s", Kind::Score, (0, 1), "d1t1p1", (3.61, 4.55)),
-        span("ref", Kind::Score, (0, 1), "d1t1p1", (4.55, 5.52)),
-        span("old", Kind::Score, (0, 1), "d1t1p1", (5.52, 6.41)),
-        span("train policy", Kind::Train, (0, 1), "d1t1p1", (6.41, 13.2)),
-        span("train critic", Kind::Train, (0, 1), "d1t1p1", (13.2, 18.9)),
+        span("roll", Activity::Generate, (0, 1), "d1t1p1", (0.0, 3.61)),
+        span("s", Activity::Score, (0, 1), "d1t1p1", (3.61, 4.55)),
+        span("ref", Activity::Score, (0, 1), "d1t1p1", (4.55, 5.52)),
+        span("old", Activity::Score, (0, 1), "d1t1p1", (5.52, 6.41)),
+        span(
+            "train policy",
+            Activity::Train,
+            (0, 1),
+            "d1t1p1",
+            (6.41, 13.2),
+        ),
+        span(
+            "train critic",
+            Activity::Train,
+            (0, 1),
+            "d1t1p1",
+            (13.2, 18.9),
+        ),
     ];
     Forecast {
         memory: vec![held(0, 1, [1.6, 1.1, 2.2, 1.9], "train policy")],
@@ -116,12 +154,12 @@ pub fn runners_up() -> Vec<RunnerUp> {
 
 fn span(
     name: &str,
-    kind: Kind,
+    kind: Activity,
     (first, count): (usize, usize),
     layout: &str,
     (start, end): (f64, f64),
-) -> Span {
-    Span {
+) -> Interval {
+    Interval {
         name: name.into(),
         kind,
         first,
@@ -149,7 +187,7 @@ fn forecast(
     cluster: &str,
     (nodes, devices): (usize, usize),
     seconds: f64,
-    spans: Vec<Span>,
+    spans: Vec<Interval>,
 ) -> Forecast {
     let work: f64 = spans
         .iter()
@@ -168,7 +206,7 @@ fn forecast(
             format!(" {{ {long} }}")
         }
     };
-    let lines = spans.iter().filter(|s| s.kind != Kind::Move).map(|s| {
+    let lines = spans.iter().filter(|s| s.kind != Activity::Move).map(|s| {
         format!(
             "  {} on gpus({}, {}){}\n",
             s.name,

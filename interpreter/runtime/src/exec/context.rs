@@ -16,16 +16,16 @@ use rlhf_kernels::parallel;
 use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{ExprRef, ModelId, ModelKind, NodeKind, Op, Reward, StateId};
 use rlhf_plan::job::{Event, Job};
-use rlhf_plan::program::{Instruction, Program};
+use rlhf_plan::program::{Instruction, RankProgram};
 use tch::Device;
 
 use super::Emit;
 use super::carried_state::first_states;
 use super::copies::Copies;
-use super::gpu_usage::Gauge;
+use super::gpu_usage::GpuUsage;
 use super::interrupt::Interrupt;
 use super::loading::{configs, dtypes};
-use super::messages::Mail;
+use super::messages::Messages;
 use super::pass::Pass;
 use super::resume_state::Beginning;
 use super::retention::Retention;
@@ -61,17 +61,17 @@ pub struct Context<'a> {
     /// Of models that have generated, the rows of the head that no token has.
     pub vacant: HashMap<ModelId, Arc<[u32]>>,
     /// The instructions of this rank.
-    pub program: Program,
+    pub program: RankProgram,
     /// The other ranks.
     pub world: Rc<dyn World>,
     /// Where this rank computes.
     pub device: Device,
     /// What rank 0 says of its GPU.
-    pub gauge: Option<Gauge>,
+    pub gpu_usage: Option<GpuUsage>,
     /// All of them, this one included.
     pub ranks: Arc<dyn Group>,
     /// Parcels between ranks.
-    pub mail: Mail,
+    pub messages: Messages,
     /// The copies of models that this rank has a part of.
     pub copies: Copies,
     /// What the next iteration begins with.
@@ -121,7 +121,7 @@ impl<'a> Context<'a> {
             // Small results prefer a sender nearby only where machines are blocks; weights always do.
             block => placement.machine = block.unwrap_or(world.size()),
         }
-        let program = Program::new(graph, &placement, world.rank());
+        let program = RankProgram::new(graph, &placement, world.rank());
         tch::set_num_threads(job.threads.max(1) as i32);
         parallel::set_threads(job.threads.max(1)).map_err(Fault::new)?;
         let base = Path::new(&job.base);
@@ -162,8 +162,8 @@ impl<'a> Context<'a> {
             0 => Some(Record::open(Path::new(&job.out))?),
             _ => None,
         };
-        let gauge = match device {
-            Device::Cuda(ordinal) if world.rank() == 0 => Some(Gauge::new(ordinal)),
+        let gpu_usage = match device {
+            Device::Cuda(ordinal) if world.rank() == 0 => Some(GpuUsage::new(ordinal)),
             _ => None,
         };
         let tokens = tokenizers(job)?;
@@ -171,7 +171,7 @@ impl<'a> Context<'a> {
         let dtypes = dtypes(job, &program);
         let copies = Copies::connect(&program, &*world, dtypes, machines, device)?;
         let all: Vec<usize> = (0..world.size()).collect();
-        let mail = Mail::new(world.apart("mail", &all)?, device);
+        let messages = Messages::new(world.apart("messages", &all)?, device);
         let ranks = world.group(&all)?;
         let mut context = Context {
             job,
@@ -187,9 +187,9 @@ impl<'a> Context<'a> {
             program,
             world,
             device,
-            gauge,
+            gpu_usage,
             ranks,
-            mail,
+            messages,
             copies,
             states: first_states(graph),
             rewards: vec![],
@@ -210,7 +210,7 @@ impl<'a> Context<'a> {
             .map(|model| context.shape(ModelId(model as u32)))
             .collect();
         let shape = |model: ModelId| shapes[model.0 as usize].clone();
-        context.copies.greet(shape, &mut context.mail)?;
+        context.copies.greet(shape, &mut context.messages)?;
         context.load_models()?;
         context.take_up()?;
         for starting in rewards {

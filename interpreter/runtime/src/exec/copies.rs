@@ -6,10 +6,10 @@ use std::collections::hash_map::Entry;
 use rlhf_comm::World;
 use rlhf_lang::graph::{ModelId, NodeId};
 use rlhf_plan::layout::{Mesh, Offload};
-use rlhf_plan::program::{CopyId, Instruction, Program};
+use rlhf_plan::program::{CopyId, Instruction, RankProgram};
 use tch::{Device, Tensor};
 
-use super::messages::{Mail, Topic};
+use super::messages::{Messages, Topic};
 use super::reallocation::Route;
 use crate::fault::{Fault, Result};
 use crate::model::{AdamW, Average, Buffer, Config, Dtype, Model, Part};
@@ -29,7 +29,7 @@ pub struct Held {
 /// All copies of the run.
 #[derive(Debug)]
 pub struct Copies {
-    program: Program,
+    program: RankProgram,
     /// This rank's part of each; none where it is not in the mesh.
     parts: Vec<Option<Part>>,
     held: Vec<Option<Held>>,
@@ -49,7 +49,7 @@ pub struct Copies {
 impl Copies {
     /// Connects the ranks of every copy. Nothing is loaded yet.
     pub fn connect(
-        program: &Program,
+        program: &RankProgram,
         world: &dyn World,
         dtypes: Vec<Dtype>,
         machines: Machines,
@@ -148,13 +148,13 @@ impl Copies {
         (from, to): (CopyId, CopyId),
         iteration: usize,
         config: &Config,
-        mail: &mut Mail,
+        messages: &mut Messages,
     ) -> Result<()> {
         let target = to.0 as usize;
         let taken = self.held[target].as_ref();
         let taken = taken.map(|held| held.numbers(Buffer::Weights));
         let buffer = self.buffer(from, to);
-        self.moved += self.carry((from, Some(to)), buffer, config, taken, mail)?;
+        self.moved += self.carry((from, Some(to)), buffer, config, taken, messages)?;
         self.ages[target] = iteration;
         Ok(())
     }
@@ -205,7 +205,7 @@ impl Copies {
         &mut self,
         (id, buffer): (CopyId, Buffer),
         config: &Config,
-        mail: &mut Mail,
+        messages: &mut Messages,
     ) -> Result<Option<Model>> {
         let first = self.program.rank == 0;
         let dtype = self.dtype_of(id, buffer);
@@ -223,7 +223,7 @@ impl Copies {
             false => None,
         };
         let taken = all.as_ref().map(|all| all.flat().shallow_clone());
-        self.carry((id, None), buffer, config, taken, mail)?;
+        self.carry((id, None), buffer, config, taken, messages)?;
         Ok(all)
     }
 
@@ -243,14 +243,19 @@ impl Copies {
         buffer: Buffer,
         config: &Config,
         taken: Option<Tensor>,
-        mail: &mut Mail,
+        messages: &mut Messages,
     ) -> Result<u64> {
         let held = self.held[from.0 as usize].as_ref();
         let sent = held.map(|held| held.numbers(buffer));
         // A checkpoint is written by the host.
         let on = to.map_or(Device::Cpu, |_| self.device);
         let route = self.route((from, to, buffer), config)?;
-        route.carry(Topic::Weights(to.unwrap_or(from)), (sent, taken), on, mail)
+        route.carry(
+            Topic::Weights(to.unwrap_or(from)),
+            (sent, taken),
+            on,
+            messages,
+        )
     }
 
     fn route(
@@ -275,7 +280,11 @@ impl Copies {
 
     /// Sends a number along every way that tensors will take between GPUs. They connect then, which they might not in the
     /// midst of work that waits for others.
-    pub fn greet(&mut self, shape: impl Fn(ModelId) -> Config, mail: &mut Mail) -> Result<()> {
+    pub fn greet(
+        &mut self,
+        shape: impl Fn(ModelId) -> Config,
+        messages: &mut Messages,
+    ) -> Result<()> {
         if self.device == Device::Cpu {
             return Ok(());
         }
@@ -291,7 +300,7 @@ impl Copies {
             let (config, on) = (shape(self.program.copy(to).model), self.device);
             let buffer = self.buffer(from, to);
             let route = self.route((from, Some(to), buffer), &config)?;
-            route.greet(Topic::Weights(to), on, mail)?;
+            route.greet(Topic::Weights(to), on, messages)?;
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 /// Looks at a GPU as long as it lives. The run waits for none of its questions: a thread asks them.
 #[derive(Debug)]
-pub struct Gauge {
+pub struct GpuUsage {
     ordinal: usize,
     seen: Arc<Mutex<Seen>>,
 }
@@ -32,16 +32,16 @@ struct Seen {
     last: Option<f64>,
 }
 
-impl Gauge {
+impl GpuUsage {
     /// Begins to look at a GPU of this process.
-    pub fn new(ordinal: usize) -> Gauge {
+    pub fn new(ordinal: usize) -> GpuUsage {
         let seen = Arc::default();
         let watched = Arc::downgrade(&seen);
         // Without the thread nothing is seen, as without the library.
         let _ = thread::Builder::new()
-            .name("gauge".into())
+            .name("gpu_usage".into())
             .spawn(move || watch(ordinal, &watched));
-        Gauge { ordinal, seen }
+        GpuUsage { ordinal, seen }
     }
 
     /// An iteration begins.

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rlhf_comm::World;
 use rlhf_lang::graph::{Graph, NodeId, NodeKind, Scope};
 use rlhf_plan::placement::Placement;
-use rlhf_plan::program::{Instruction, Program};
+use rlhf_plan::program::{Instruction, RankProgram};
 
 use super::context::Context;
 use super::lost_ranks::guarded;
@@ -21,7 +21,7 @@ use crate::fault::Result;
 
 /// A place in the order of a run: the iteration; the step, an evaluation or what comes after these; and the place in
 /// its order of calls.
-pub type Place = [usize; 3];
+pub type RunPoint = [usize; 3];
 
 /// What this rank knows of the end.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl Interrupt {
     }
 
     /// Whether the run goes as far as this place.
-    pub fn reaches(&mut self, place: Place, world: &dyn World) -> Result<bool> {
+    pub fn reaches(&mut self, place: RunPoint, world: &dyn World) -> Result<bool> {
         loop {
             let (furthest, closed) = self.furthest();
             let closes = self.asked.load(Ordering::SeqCst);
@@ -72,7 +72,7 @@ impl Interrupt {
     }
 
     /// Where a run that has come to a place ends.
-    fn end(&self, [iteration, part, call]: Place) -> Place {
+    fn end(&self, [iteration, part, call]: RunPoint) -> RunPoint {
         match part == part_of(Scope::Step) && call >= self.change {
             true => [iteration, part, usize::MAX],
             false => [iteration, part, call],
@@ -80,7 +80,7 @@ impl Interrupt {
     }
 
     /// The furthest place that a rank has begun, and whether the run ends there.
-    fn furthest(&self) -> (Place, bool) {
+    fn furthest(&self) -> (RunPoint, bool) {
         // Before the first call there is no text.
         serde_json::from_str(&self.shared).unwrap_or_default()
     }
@@ -96,7 +96,7 @@ impl Context<'_> {
     ) -> Result<bool> {
         for (i, place) in self.places(list, scope, pass.iteration).iter().enumerate() {
             if let Some(place) = place
-                && !self.goes_on(*place)?
+                && !self.reaches(*place)?
             {
                 self.take_rest(&list[i..], scope, pass.iteration)?;
                 return Ok(false);
@@ -107,11 +107,16 @@ impl Context<'_> {
         let order = self.job.graph.order(scope);
         let is_shared = |id: &NodeId| self.program.mesh(&self.job.placement, *id).is_some();
         let last = order.iter().rposition(is_shared).unwrap_or_default();
-        self.goes_on([pass.iteration, part_of(scope), last])
+        self.reaches([pass.iteration, part_of(scope), last])
     }
 
     /// Where the instructions of a list belong in the order of the run; none where a rank does one for itself.
-    fn places(&self, list: &[Instruction], scope: Scope, iteration: usize) -> Vec<Option<Place>> {
+    fn places(
+        &self,
+        list: &[Instruction],
+        scope: Scope,
+        iteration: usize,
+    ) -> Vec<Option<RunPoint>> {
         let order = self.job.graph.order(scope);
         let place = |instruction: &Instruction| {
             let call = call_of(*instruction, &self.program, &self.job.placement, &order)?;
@@ -121,7 +126,7 @@ impl Context<'_> {
     }
 
     /// Whether the run goes as far as this place; all ranks have the same answer.
-    pub fn goes_on(&mut self, place: Place) -> Result<bool> {
+    pub fn reaches(&mut self, place: RunPoint) -> Result<bool> {
         self.interrupt.reaches(place, &*self.world)
     }
 
@@ -135,9 +140,9 @@ impl Context<'_> {
         let places = self.places(list, scope, iteration);
         for (instruction, place) in list.iter().zip(places) {
             if let (Instruction::Receive { node, from }, Some(place)) = (instruction, place)
-                && self.goes_on(place)?
+                && self.reaches(place)?
             {
-                guarded(|| self.mail.receive(Topic::Results(*node), *from))?;
+                guarded(|| self.messages.receive(Topic::Results(*node), *from))?;
             }
         }
         Ok(())
@@ -167,7 +172,7 @@ fn part_of(scope: Scope) -> usize {
 /// rank does it for itself.
 pub fn call_of(
     instruction: Instruction,
-    program: &Program,
+    program: &RankProgram,
     placement: &Placement,
     order: &[NodeId],
 ) -> Option<usize> {

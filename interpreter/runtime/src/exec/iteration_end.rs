@@ -1,6 +1,6 @@
 //! The end of an iteration: what the ranks tell each other, and what rank 0 reports.
 //!
-//! Where ranks [overlap iterations](rlhf_plan::program::Program), one is closed when the calls of the next are
+//! Where ranks [overlap iterations](rlhf_plan::program::RankProgram), one is closed when the calls of the next are
 //! done: whoever samples that one waits for no training, and nobody gets further ahead.
 
 use std::time::Instant;
@@ -45,7 +45,7 @@ impl Context<'_> {
         let others = self.others();
         guarded(|| {
             let mut others = others.iter();
-            others.try_for_each(|other| self.mail.send(Topic::End, &parcel, *other))
+            others.try_for_each(|other| self.messages.send(Topic::End, &parcel, *other))
         })?;
         Ok(news)
     }
@@ -54,7 +54,7 @@ impl Context<'_> {
     fn hear(&mut self, told: Tensor) -> Result<u64> {
         let mut sum = told;
         for other in self.others() {
-            let parcel = guarded(|| self.mail.receive(Topic::End, other))?;
+            let parcel = guarded(|| self.messages.receive(Topic::End, other))?;
             let news = parcel.first();
             // The own part may still be on its way to others, and stays as it is.
             sum = &sum + news.ok_or_else(|| Fault::new("a rank that has nothing to tell"))?;
@@ -106,8 +106,8 @@ impl Context<'_> {
             moved_bytes,
             ..pass.finish(ended.start.elapsed().as_secs_f64())
         };
-        if let Some(gauge) = &self.gauge {
-            gauge.read(&mut report);
+        if let Some(gpu_usage) = &self.gpu_usage {
+            gpu_usage.read(&mut report);
         }
         self.write_metrics("step", &report);
         (self.emit)(Event::Iteration(report));

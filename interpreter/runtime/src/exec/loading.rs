@@ -4,7 +4,7 @@ use std::path::Path;
 
 use rlhf_lang::graph::{self, Dtype, Graph, Init, ModelId, ModelKind, NodeKind};
 use rlhf_plan::job::{Event, Job};
-use rlhf_plan::program::{Copy, CopyId, Program};
+use rlhf_plan::program::{Copy, CopyId, RankProgram};
 
 use super::context::Context;
 use super::copies::Held;
@@ -12,7 +12,7 @@ use crate::fault::{Fault, Result};
 use crate::model::{self, AdamW, Average, Checkpoint, Config, Draws, HeadKind, Model, Part};
 
 /// The type of each copy's weights, which every rank knows.
-pub fn dtypes(job: &Job, program: &Program) -> Vec<model::Dtype> {
+pub fn dtypes(job: &Job, program: &RankProgram) -> Vec<model::Dtype> {
     let copies = program.copies.iter();
     copies
         .map(|copy| match (of_model(job, copy.model), copy.exact) {

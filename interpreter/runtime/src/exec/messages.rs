@@ -55,7 +55,7 @@ pub type Parcel = Vec<Tensor>;
 
 /// Parcels between the ranks of a run.
 #[derive(Debug)]
-pub struct Mail {
+pub struct Messages {
     ranks: Arc<dyn Group>,
     /// Where tensors arrive that come from another rank's device.
     device: Device,
@@ -63,10 +63,10 @@ pub struct Mail {
     early: HashMap<(usize, Topic), VecDeque<Parcel>>,
 }
 
-impl Mail {
+impl Messages {
     /// Between the members of a group of all ranks, which nothing else uses.
-    pub fn new(ranks: Arc<dyn Group>, device: Device) -> Mail {
-        Mail {
+    pub fn new(ranks: Arc<dyn Group>, device: Device) -> Messages {
+        Messages {
             ranks,
             device,
             early: HashMap::new(),

@@ -147,7 +147,7 @@ impl Context<'_> {
             let evaluated = self.evaluations(iteration)?;
             let due = (evaluated || self.pace.due()) && iteration < self.last;
             // All ranks save together, after the evaluations; a run that ends saves anyway.
-            if due && self.goes_on([iteration, 1 + self.job.graph.evals.len(), 0])? {
+            if due && self.reaches([iteration, 1 + self.job.graph.evals.len(), 0])? {
                 // Whoever goes on from here has the numbers of all iterations before.
                 open.take().map_or(Ok(()), |before| self.close(before))?;
                 self.save_or_warn(iteration);
@@ -159,8 +159,8 @@ impl Context<'_> {
     /// The calls of one iteration; false when it was stopped before the last.
     fn iterate(&mut self, iteration: usize) -> Result<(Ended, bool)> {
         let start = Instant::now();
-        if let Some(gauge) = &self.gauge {
-            gauge.begin();
+        if let Some(gpu_usage) = &self.gpu_usage {
+            gpu_usage.begin();
         }
         let rows = self.step_rows(iteration)?;
         let mut pass = self.begin(iteration, rows);

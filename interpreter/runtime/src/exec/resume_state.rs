@@ -285,7 +285,7 @@ impl Context<'_> {
             let name = self.job.graph.model(piece.model).name.clone();
             let shape = self.shape(piece.model);
             let from = (piece.copy, piece.buffer);
-            if let Some(all) = guarded(|| self.copies.whole(from, &shape, &mut self.mail))? {
+            if let Some(all) = guarded(|| self.copies.whole(from, &shape, &mut self.messages))? {
                 write(&|dir| {
                     export::check_finite(&name, &all)?;
                     all.save(&dir.join(&name).join(piece.name))
@@ -313,7 +313,7 @@ impl Context<'_> {
         let (own, first) = (self.world.rank(), self.program.copy(copy).mesh.first);
         if own != first {
             return match own {
-                0 => self.mail.receive(Topic::Weights(copy), first).map(Some),
+                0 => self.messages.receive(Topic::Weights(copy), first).map(Some),
                 _ => Ok(None),
             };
         }
@@ -325,7 +325,7 @@ impl Context<'_> {
         }
         // Training goes on before they have left.
         let state = state.iter().map(Tensor::copy).collect();
-        self.mail.send(Topic::Weights(copy), &state, 0)?;
+        self.messages.send(Topic::Weights(copy), &state, 0)?;
         Ok(None)
     }
 }

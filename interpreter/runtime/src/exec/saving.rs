@@ -89,7 +89,7 @@ impl Context<'_> {
             }
             let shape = self.shape(model);
             let from = (copy, Buffer::Weights);
-            if let Some(all) = self.copies.whole(from, &shape, &mut self.mail)? {
+            if let Some(all) = self.copies.whole(from, &shape, &mut self.messages)? {
                 written.push(self.write(iteration, model, copy, Some(all)));
             }
         }

@@ -26,7 +26,7 @@ impl Context<'_> {
         }
         let seconds = pass.seconds.get(&node.name).copied().unwrap_or_default();
         parcel.push(Tensor::from_slice(&[seconds]));
-        guarded(|| self.mail.send(Topic::Results(id), &parcel, to)).map_err(|f| f.at(node.span))
+        guarded(|| self.messages.send(Topic::Results(id), &parcel, to)).map_err(|f| f.at(node.span))
     }
 
     /// Waits for the results of a node that ran elsewhere.
@@ -34,7 +34,7 @@ impl Context<'_> {
         let node = self.job.graph.dag.node(id);
         self.begin_instruction(&node.name, pass.iteration)?;
         guarded(|| {
-            let mut parcel = self.mail.receive(Topic::Results(id), from)?;
+            let mut parcel = self.messages.receive(Topic::Results(id), from)?;
             let seconds = parcel.pop().ok_or_else(absent)?;
             pass.seconds
                 .insert(node.name.clone(), seconds.double_value(&[0]));
@@ -72,7 +72,7 @@ impl Context<'_> {
         let start = Instant::now();
         guarded(|| {
             self.copies
-                .reallocate((from, to), age, &shape, &mut self.mail)?;
+                .reallocate((from, to), age, &shape, &mut self.messages)?;
             self.settle()
         })
         .map_err(|f| f.at(declared.span))?;

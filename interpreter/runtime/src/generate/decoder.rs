@@ -4,7 +4,7 @@
 //! another rank would keep others from their work.
 
 use rlhf_comm::{Combine, Group};
-use rlhf_kernels::attention::{Cache, Place};
+use rlhf_kernels::attention::{Cache, TokenSlot};
 use rlhf_kernels::panel::Panels;
 use rlhf_kernels::parallel;
 use rlhf_kernels::sample::{self, Request, Rule};
@@ -60,7 +60,7 @@ impl<'m> Decoder<'m> {
         &mut self,
         cache: &mut Cache,
         tokens: &[u32],
-        places: &[Place],
+        places: &[TokenSlot],
     ) -> Result<()> {
         let (network, entry) = (&mut self.network, &self.entry);
         let place = self.stages.place();

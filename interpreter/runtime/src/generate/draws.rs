@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use rlhf_comm::{Combine, Group};
-use rlhf_kernels::sample::{self, Draw, Fault, Part, Request, Rule};
+use rlhf_kernels::sample::{self, Draw, Part, Request, Rule, SampleError};
 use rlhf_kernels::storage::Elements;
 use rlhf_plan::layout::part;
 use tch::{Device, Kind, Tensor};
@@ -11,7 +11,7 @@ use tch::{Device, Kind, Tensor};
 use crate::fault::{self, Result};
 
 /// A token, or why there is none.
-pub(super) type Drawn = std::result::Result<Draw, Fault>;
+pub(super) type Drawn = std::result::Result<Draw, SampleError>;
 
 /// Logits of which each rank of a group has those of some tokens.
 pub(super) struct Apart<'a> {
@@ -109,8 +109,8 @@ pub(super) fn told(stages: &dyn Group, count: usize) -> Result<Vec<Drawn>> {
 fn written(draw: &Drawn) -> [f64; 2] {
     match draw {
         Ok(draw) => [f64::from(draw.token), f64::from(draw.logp)],
-        Err(Fault::NotFinite { token }) => [f64::from(*token), f64::NAN],
-        Err(Fault::NothingLeft) => [0.0, f64::INFINITY],
+        Err(SampleError::NotFinite { token }) => [f64::from(*token), f64::NAN],
+        Err(SampleError::NothingLeft) => [0.0, f64::INFINITY],
     }
 }
 
@@ -119,8 +119,8 @@ fn read(numbers: &Tensor) -> Result<Vec<Drawn>> {
     let draw = |pair: &[f64]| {
         let (token, logp) = (pair[0] as u32, pair[1]);
         match logp {
-            _ if logp.is_nan() => Err(Fault::NotFinite { token }),
-            f64::INFINITY => Err(Fault::NothingLeft),
+            _ if logp.is_nan() => Err(SampleError::NotFinite { token }),
+            f64::INFINITY => Err(SampleError::NothingLeft),
             _ => Ok(Draw {
                 token,
                 logp: logp as f32,

@@ -1,6 +1,6 @@
 //! The ends of a decoder on panels of rows: where tokens enter, and where logits leave.
 
-use rlhf_kernels::attention::Place;
+use rlhf_kernels::attention::TokenSlot;
 use rlhf_kernels::linear::logits;
 use rlhf_kernels::panel::Panels;
 use rlhf_kernels::storage::Matrix;
@@ -41,7 +41,7 @@ impl<'m> Entry<'m> {
 
     /// Writes the stream that enters the first layer, a row a token. Among ranks with parts of the vocabulary it is
     /// the sum of what they write.
-    pub(super) fn embed(&self, tokens: &[u32], places: &[Place], x: &mut Panels) {
+    pub(super) fn embed(&self, tokens: &[u32], places: &[TokenSlot], x: &mut Panels) {
         for (r, (&token, place)) in tokens.iter().zip(places).enumerate() {
             let row = (token as usize).checked_sub(self.first);
             let row = row.filter(|row| *row < self.embed.rows);

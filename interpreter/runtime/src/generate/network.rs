@@ -1,7 +1,7 @@
 //! The layers of a decoder without gradients, on panels of rows: what prefill and every decoding step run.
 
 use rlhf_comm::{Combine, Group};
-use rlhf_kernels::attention::{Cache, Place, Scores, Shape, attend, store};
+use rlhf_kernels::attention::{Cache, Scores, Shape, TokenSlot, attend, store};
 use rlhf_kernels::linear::{accumulate, project};
 use rlhf_kernels::norm::rms_norm_heads;
 use rlhf_kernels::panel::Panels;
@@ -103,7 +103,7 @@ impl<'m> Network<'m> {
     }
 
     /// Runs all layers on the stream, which has a row for each place.
-    pub(super) fn forward(&mut self, cache: &mut Cache, places: &[Place]) {
+    pub(super) fn forward(&mut self, cache: &mut Cache, places: &[TokenSlot]) {
         for i in 0..self.layers.len() {
             self.attend(i, cache, places);
             let layer = &mut self.layers[i];
@@ -134,7 +134,7 @@ impl<'m> Network<'m> {
     pub(super) fn forward_apart(
         &mut self,
         cache: &mut Cache,
-        places: &[Place],
+        places: &[TokenSlot],
         tensor: &dyn Group,
     ) -> Result<()> {
         for i in 0..self.layers.len() {
@@ -185,7 +185,7 @@ impl<'m> Network<'m> {
 
     /// What the heads of layer `i` give for the stream, in `attended`. Where both branches read the layer's input,
     /// the MLP's is in `normed` then.
-    fn attend(&mut self, i: usize, cache: &mut Cache, places: &[Place]) {
+    fn attend(&mut self, i: usize, cache: &mut Cache, places: &[TokenSlot]) {
         let (layer, shape) = (&self.layers[i], self.shape);
         layer.input_norm.apply(&self.x, &mut self.normed);
         project(&self.normed, &[layer.qkv.linear()], &mut self.qkv);

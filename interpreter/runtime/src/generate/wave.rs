@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rlhf_kernels::attention::{Cache, Place, Span};
+use rlhf_kernels::attention::{Cache, Prefix, TokenSlot};
 use rlhf_kernels::panel::{LANES, Panels};
 use rlhf_kernels::philox::Stream;
 use rlhf_kernels::sample::{self, Draw, Rule};
@@ -147,11 +147,11 @@ impl Wave<'_> {
     fn prefill(&self, decoder: &mut Decoder, cache: &mut Cache) -> Result<Panels> {
         let packed = self.prompts.iter().enumerate().flat_map(|(slot, prompt)| {
             prompt.iter().enumerate().map(move |(position, &token)| {
-                let own = Span {
+                let own = Prefix {
                     slot,
                     len: position + 1,
                 };
-                let place = Place {
+                let place = TokenSlot {
                     position,
                     context: None,
                     own,
@@ -159,7 +159,7 @@ impl Wave<'_> {
                 (token, place)
             })
         });
-        let (tokens, places): (Vec<u32>, Vec<Place>) = packed.unzip();
+        let (tokens, places): (Vec<u32>, Vec<TokenSlot>) = packed.unzip();
         // Each stage has some to compute while the others are at theirs.
         let each = tokens.len().div_ceil(decoder.stages());
         let each = each.next_multiple_of(LANES).min(PREFILL);
@@ -178,15 +178,15 @@ impl Wave<'_> {
     }
 
     /// The last token of each live sample and where it stands.
-    fn step(&self, live: &[usize], samples: &[Sample]) -> (Vec<u32>, Vec<Place>) {
+    fn step(&self, live: &[usize], samples: &[Sample]) -> (Vec<u32>, Vec<TokenSlot>) {
         let rows = live.iter().map(|&s| {
             let slot = s / self.group;
             let prompt = self.prompts[slot].len();
             let drawn = &samples[s].tokens;
-            let place = Place {
+            let place = TokenSlot {
                 position: prompt + drawn.len() - 1,
-                context: Some(Span { slot, len: prompt }),
-                own: Span {
+                context: Some(Prefix { slot, len: prompt }),
+                own: Prefix {
                     slot: self.prompts.len() + s,
                     len: drawn.len(),
                 },
@@ -270,7 +270,7 @@ impl Wave<'_> {
             .any(|stop| text.contains(stop.as_str()))
     }
 
-    pub(super) fn explain(&self, fault: sample::Fault, s: usize, sample: &Sample) -> Fault {
+    pub(super) fn explain(&self, fault: sample::SampleError, s: usize, sample: &Sample) -> Fault {
         let place = format!(
             "at token {} of response {} to row {}",
             sample.tokens.len(),
@@ -278,11 +278,11 @@ impl Wave<'_> {
             super::data_row(self.rows[s / self.group])
         );
         match fault {
-            sample::Fault::NotFinite { token } => Fault::code(
+            sample::SampleError::NotFinite { token } => Fault::code(
                 "R401",
                 format!("the logit of token {token} is not finite {place}"),
             ),
-            sample::Fault::NothingLeft => Fault::code(
+            sample::SampleError::NothingLeft => Fault::code(
                 "R401",
                 format!("no token has a probability above 0 {place}"),
             ),

@@ -5,7 +5,7 @@ use rlhf_kernels::adamw::gpu::State;
 use rlhf_kernels::cuda::{Out, Span, gpu};
 use tch::{Device, Kind, Tensor};
 
-use super::offload::Berth;
+use super::offload::OffloadBuffer;
 use super::ops::{ended, sweep, wide};
 use super::{Model, gradients};
 
@@ -22,7 +22,7 @@ pub struct AdamW {
     second: Tensor,
     master: Option<Tensor>,
     /// Where they wait while no update needs them.
-    berths: [Berth; 3],
+    offload_buffers: [OffloadBuffer; 3],
 }
 
 impl AdamW {
@@ -32,13 +32,13 @@ impl AdamW {
         let spans = model.updated();
         let len = spans.iter().map(|s| s.len).sum::<i64>();
         let zeros = || Tensor::zeros([len], (kind, trained.device()));
-        let own = |s: &gradients::Span| trained.narrow(0, s.weights, s.len).to_kind(kind);
+        let own = |s: &gradients::UpdateRange| trained.narrow(0, s.weights, s.len).to_kind(kind);
         AdamW {
             betas,
             eps,
             weight_decay,
             steps: 0,
-            berths: Default::default(),
+            offload_buffers: Default::default(),
             first: zeros(),
             second: zeros(),
             master: (trained.kind() != kind)
@@ -79,9 +79,9 @@ impl AdamW {
             Some(&mut self.second),
             self.master.as_mut(),
         ];
-        for (tensor, berth) in tensors.into_iter().zip(&mut self.berths) {
+        for (tensor, offload_buffer) in tensors.into_iter().zip(&mut self.offload_buffers) {
             if let Some(tensor) = tensor {
-                berth.place(tensor, device, true);
+                offload_buffer.place(tensor, device, true);
             }
         }
     }

@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 use tch::{Kind, Tensor};
 
 use super::architecture::SCALAR_HEAD;
-use super::layout::Layout;
 use super::names::Form;
+use super::parameter_map::ParameterMap;
 use super::save;
 use super::tensor_order::Order as _;
 use super::weights::{Parameter, Slot};
@@ -211,7 +211,7 @@ impl Adapters {
 }
 
 /// The linear layers of the body by module, with their weights.
-fn linears<'l>(config: &Config, layout: &'l Layout) -> Vec<(&'l str, &'l Parameter)> {
+fn linears<'l>(config: &Config, layout: &'l ParameterMap) -> Vec<(&'l str, &'l Parameter)> {
     let linear = |p: &'l Parameter| {
         let inside = p.name.starts_with(config.family.names.layer) && p.slot.shape.len() == 2;
         let module = p.name.strip_suffix(".weight").filter(|_| inside)?;

@@ -10,7 +10,7 @@ use tch::{Device, Kind, Tensor};
 use super::config::Config;
 use super::flash::Flash;
 use super::ops::wide;
-use super::pack::{Span, Tree};
+use super::pack::{PackedRange, Tree};
 
 /// Most queries of one block along the sequence: bounds the scores of a long response.
 const QUERIES: i64 = 256;
@@ -104,7 +104,7 @@ impl Attention {
             let way = Way::Flash(flash);
             return Attention { heads, way };
         }
-        let none = Span { start: 0, len: 0 };
+        let none = PackedRange { start: 0, len: 0 };
         let mut blocks = Vec::new();
         for tree in trees {
             plan(&mut blocks, heads, none, std::slice::from_ref(&tree.trunk));
@@ -206,8 +206,8 @@ fn like(tensor: &Tensor) -> (Kind, Device) {
 }
 
 /// Adds the blocks of spans that each see `before` and themselves.
-fn plan(blocks: &mut Vec<Block>, heads: Heads, before: Span, spans: &[Span]) {
-    let mut short: Vec<Span> = Vec::new();
+fn plan(blocks: &mut Vec<Block>, heads: Heads, before: PackedRange, spans: &[PackedRange]) {
+    let mut short: Vec<PackedRange> = Vec::new();
     for &span in spans {
         match span.len {
             0 => {}
@@ -236,7 +236,13 @@ fn plan(blocks: &mut Vec<Block>, heads: Heads, before: Span, spans: &[Span]) {
 
 impl Block {
     /// Queries `at..at + queries` of each span, seeing `before` and the span up to themselves.
-    fn new(heads: Heads, before: Span, spans: &[Span], at: i64, queries: i64) -> Block {
+    fn new(
+        heads: Heads,
+        before: PackedRange,
+        spans: &[PackedRange],
+        at: i64,
+        queries: i64,
+    ) -> Block {
         let mut from = Vec::new();
         let mut to = Vec::new();
         // Keys that the window hides even from the first query.

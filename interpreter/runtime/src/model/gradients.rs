@@ -9,8 +9,8 @@ use rlhf_kernels::cuda::{self, Out, gpu};
 use tch::{Device, Kind, Tensor};
 
 use super::groups::{Peers, connected, scattered};
-use super::layout::Layout;
 use super::ops::{ended, sweep, wide};
+use super::parameter_map::ParameterMap;
 use super::tensor_slice::Held;
 use super::weights::{Layer, Parameter, Slot, Weights};
 use super::zero::{Shares, Storage, length};
@@ -25,7 +25,7 @@ pub(super) struct Gradients {
     storage: Storage,
     shares: Shares,
     peers: Peers,
-    layout: Arc<Layout>,
+    layout: Arc<ParameterMap>,
     /// The gradients of the layer that is being computed, where layers are shared.
     open: Option<(Tensor, Layer<Tensor>)>,
 }
@@ -139,9 +139,9 @@ impl Model {
     }
 
     /// What this rank updates of [`Model::trained`].
-    pub(super) fn updated(&self) -> Vec<Span> {
+    pub(super) fn updated(&self) -> Vec<UpdateRange> {
         if self.adapters.is_some() {
-            return vec![Span {
+            return vec![UpdateRange {
                 weights: 0,
                 gradient: 0,
                 len: self.trained().size()[0],
@@ -152,7 +152,7 @@ impl Model {
         let weights = shares.updated(shares.weights()).into_iter();
         weights
             .zip(gradients)
-            .map(|((weights, len), (gradient, _))| Span {
+            .map(|((weights, len), (gradient, _))| UpdateRange {
                 weights,
                 gradient,
                 len,
@@ -197,7 +197,7 @@ impl Model {
 
 /// Neighbouring numbers that one rank updates.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Span {
+pub(super) struct UpdateRange {
     /// Where they begin among the weights.
     pub(super) weights: i64,
     /// Where their gradients do.

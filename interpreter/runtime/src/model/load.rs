@@ -8,7 +8,7 @@ use tch::Tensor;
 
 use super::architecture::{SCALAR_HEAD, classification};
 use super::config::Config;
-use super::layout::Layout;
+use super::parameter_map::ParameterMap;
 use super::peft::Changes;
 use super::shard::Cut;
 use super::tensor_file::Shard;
@@ -162,7 +162,7 @@ impl Checkpoint {
 
     fn find_homes(&mut self) -> Result<()> {
         let names = self.config.family.names;
-        let layout = Layout::new(&self.config, &Cut::WHOLE);
+        let layout = ParameterMap::new(&self.config, &Cut::WHOLE);
         let parameters = layout.parameters.iter().map(|p| p.name.clone());
         // A head that is not needed may be stored.
         let spare = format!("{}.weight", names.head);
@@ -237,7 +237,7 @@ impl Checkpoint {
 
     /// An error unless every parameter but `drawn` is there in its shape.
     fn check(&self, drawn: Option<&str>) -> Result<()> {
-        let layout = Layout::new(&self.config, &Cut::WHOLE);
+        let layout = ParameterMap::new(&self.config, &Cut::WHOLE);
         if let Some(changes) = &self.changes {
             changes.check(&layout)?;
         }

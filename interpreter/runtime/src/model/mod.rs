@@ -14,7 +14,6 @@ mod flash;
 mod gradients;
 mod groups;
 mod head;
-mod layout;
 mod live;
 mod load;
 mod norm;
@@ -22,6 +21,7 @@ mod offload;
 mod ops;
 pub mod optimizer_state;
 mod pack;
+mod parameter_map;
 mod peft;
 mod random;
 mod save;
@@ -46,7 +46,7 @@ use tch::{Device, Kind, Tensor};
 
 use crate::fault::{Fault, Result};
 use adapters::Adapters;
-use offload::Berth;
+use offload::OffloadBuffer;
 use zero::Shares;
 
 pub(crate) use ops::{logits_into, logits_kind};
@@ -56,11 +56,11 @@ pub use adamw::AdamW;
 pub use experts::Spread;
 pub use groups::{Lost, Peers, connected};
 pub use head::Scores;
-pub use layout::{Layout, parameter_count};
 pub use live::LivePass;
 pub use load::Checkpoint;
 pub(crate) use ops::embed_scale;
 pub use pack::Packed;
+pub use parameter_map::{ParameterMap, parameter_count};
 pub use random::Draws;
 pub use scalar::{ScalarPass, States, Values};
 pub use shard::{Cut, Share};
@@ -167,14 +167,14 @@ pub struct Model {
     pub cut: Cut,
     /// The ranks that have the others.
     pub peers: Peers,
-    layout: Arc<Layout>,
+    layout: Arc<ParameterMap>,
     shares: Shares,
     flat: Tensor,
     gradient: Option<Tensor>,
     adapters: Option<Adapters>,
     /// Whether the numbers are those of another model too.
     lent: bool,
-    berth: Berth,
+    offload_buffer: OffloadBuffer,
     dtype: Dtype,
 }
 
@@ -212,7 +212,7 @@ impl Model {
 
     /// A part of a model of this shape whose parameters have no values yet.
     pub fn blank(whole: &Config, dtype: Dtype, part: &Part) -> Result<Model> {
-        let layout = Layout::new(whole, &part.cut);
+        let layout = ParameterMap::new(whole, &part.cut);
         let (data, zero) = (&part.peers.data, part.peers.layout.zero);
         let shares = Shares::new(&layout, data.place(), data.members().len(), zero);
         let len = shares.len(shares.weights());
@@ -232,7 +232,7 @@ impl Model {
             gradient: None,
             adapters: None,
             lent: false,
-            berth: Berth::default(),
+            offload_buffer: OffloadBuffer::default(),
             dtype,
         })
     }
@@ -256,7 +256,7 @@ impl Model {
             gradient: None,
             adapters: None,
             lent: false,
-            berth: Berth::default(),
+            offload_buffer: OffloadBuffer::default(),
             dtype,
         }
     }
@@ -338,7 +338,7 @@ impl Model {
         }
         self.gradient = None;
         self.decoding.replace(None);
-        self.berth.place(&mut self.flat, device, changed);
+        self.offload_buffer.place(&mut self.flat, device, changed);
         self.weights = self
             .shares
             .views(&self.layout, &self.flat, self.shares.weights());
@@ -354,7 +354,7 @@ impl Model {
     }
 
     /// Where each parameter lies.
-    pub fn layout(&self) -> &Layout {
+    pub fn layout(&self) -> &ParameterMap {
         &self.layout
     }
 

@@ -5,9 +5,9 @@ use tch::{Device, Tensor};
 
 /// Pinned memory of the host for one tensor. It is kept, since pinning takes long.
 #[derive(Debug, Default)]
-pub struct Berth(Option<Pinned>);
+pub struct OffloadBuffer(Option<Pinned>);
 
-impl Berth {
+impl OffloadBuffer {
     /// Moves a tensor to a device. One that has not `changed` since it was last on the host leaves nothing to copy there.
     pub fn place(&mut self, tensor: &mut Tensor, device: Device, changed: bool) {
         let from = tensor.device();

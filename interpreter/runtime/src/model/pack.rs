@@ -30,14 +30,14 @@ pub struct Packed {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tree {
     /// The prompt.
-    pub trunk: Span,
+    pub trunk: PackedRange,
     /// Inputs of the responses; those of fewer than two tokens have none.
-    pub branches: Vec<Span>,
+    pub branches: Vec<PackedRange>,
 }
 
 /// Neighbouring packed lines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Span {
+pub struct PackedRange {
     /// The first.
     pub start: i64,
     /// How many.
@@ -145,12 +145,12 @@ impl Packing {
         self.trees.push(Tree { trunk, branches });
     }
 
-    fn span(&mut self, ids: &[u32], position: i64) -> Span {
+    fn span(&mut self, ids: &[u32], position: i64) -> PackedRange {
         let start = self.ids.len() as i64;
         let len = ids.len() as i64;
         self.ids.extend(ids.iter().map(|&t| i64::from(t)));
         self.positions.extend(position..position + len);
-        Span { start, len }
+        PackedRange { start, len }
     }
 
     fn finish(self) -> Packed {
@@ -184,7 +184,7 @@ mod tests {
             [1, 2, 3, 1, 4, 5]
         );
         assert_eq!(Vec::<i64>::try_from(&packed.targets)?, [1, 2, 3, 4, 8, 9]);
-        assert_eq!(packed.trees[0].branches, [Span { start: 2, len: 2 }]);
+        assert_eq!(packed.trees[0].branches, [PackedRange { start: 2, len: 2 }]);
         Ok(())
     }
 

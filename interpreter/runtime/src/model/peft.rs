@@ -10,8 +10,8 @@ use tch::{Kind, Tensor};
 
 use super::Dtype;
 use super::config::Config;
-use super::layout::Layout;
 use super::load::full_name;
+use super::parameter_map::ParameterMap;
 use super::shard::Cut;
 use super::tensor_file::Shard;
 use super::tensor_order::Order as _;
@@ -64,7 +64,7 @@ impl Changes {
             whole: BTreeMap::new(),
             shard,
         };
-        let layout = Layout::new(config, &Cut::WHOLE);
+        let layout = ParameterMap::new(config, &Cut::WHOLE);
         let is_known = |name: &str| layout.parameters.iter().any(|p| p.name == name);
         for name in changes.shard.names() {
             changes.sort_in(name, config.family.names.body, &is_known)?;
@@ -127,7 +127,7 @@ impl Changes {
     }
 
     /// An error for a change of something that the model does not have.
-    pub(super) fn check(&self, layout: &Layout) -> Result<()> {
+    pub(super) fn check(&self, layout: &ParameterMap) -> Result<()> {
         let weights = self
             .low_rank
             .keys()

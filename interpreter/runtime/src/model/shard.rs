@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use rlhf_plan::layout::{Mesh, Seat, part};
+use rlhf_plan::layout::{Coordinates, Mesh, part};
 
 use super::config::{Config, Routing};
 
@@ -46,7 +46,7 @@ impl Cut {
     };
 
     /// What the rank at a place of a mesh holds.
-    pub fn at(mesh: &Mesh, seat: Seat) -> Cut {
+    pub fn at(mesh: &Mesh, seat: Coordinates) -> Cut {
         let share = |index, count| Share { index, count };
         Cut {
             tp: share(seat.tp, mesh.layout.tp),

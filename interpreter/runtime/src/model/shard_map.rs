@@ -7,7 +7,7 @@ use rlhf_plan::layout::Mesh;
 use rlhf_plan::reallocate::{Holding, Tile};
 
 use super::config::Config;
-use super::layout::Layout;
+use super::parameter_map::ParameterMap;
 use super::shard::Cut;
 use super::zero::{Shares, Storage};
 
@@ -36,7 +36,7 @@ pub enum Buffer {
 impl Matrices {
     /// Those of a model of this shape.
     pub fn new(whole: &Config) -> Matrices {
-        let layout = Layout::new(whole, &Cut::WHOLE);
+        let layout = ParameterMap::new(whole, &Cut::WHOLE);
         let names = layout.parameters.into_iter().zip(0..);
         Matrices {
             whole: whole.clone(),
@@ -53,7 +53,7 @@ impl Matrices {
     fn held_by(&self, mesh: &Mesh, rank: usize, buffer: Buffer) -> Holding {
         let mut tiles = vec![];
         if let Some(seat) = mesh.seat(rank) {
-            let layout = Layout::new(&self.whole, &Cut::at(mesh, seat));
+            let layout = ParameterMap::new(&self.whole, &Cut::at(mesh, seat));
             let shares = Shares::new(&layout, seat.dp, mesh.layout.dp, mesh.layout.zero);
             let spans = match buffer {
                 Buffer::Weights | Buffer::Average => shares.spans(),
@@ -75,7 +75,7 @@ impl Matrices {
     }
 
     /// The tiles of neighbouring numbers of the layout that begin at an element of the buffer.
-    fn add(&self, tiles: &mut Vec<Tile>, layout: &Layout, (span, at): &(Range<i64>, i64)) {
+    fn add(&self, tiles: &mut Vec<Tile>, layout: &ParameterMap, (span, at): &(Range<i64>, i64)) {
         for parameter in &layout.parameters {
             let extent = &parameter.extent;
             let width = extent.columns.end - extent.columns.start;

@@ -6,7 +6,7 @@ use rlhf_kernels::tiles::gpu::{Blend, Side};
 use tch::{Device, Kind, Tensor};
 
 use super::Model;
-use super::offload::Berth;
+use super::offload::OffloadBuffer;
 use super::ops::{ended, sweep};
 
 /// The average in f32 where the model's own weights are narrower: a small step towards another model
@@ -14,7 +14,7 @@ use super::ops::{ended, sweep};
 #[derive(Debug)]
 pub struct Average {
     exact: Option<Tensor>,
-    berth: Berth,
+    offload_buffer: OffloadBuffer,
 }
 
 impl Average {
@@ -22,7 +22,7 @@ impl Average {
     pub fn new(model: &Model) -> Self {
         let flat = model.flat();
         Average {
-            berth: Berth::default(),
+            offload_buffer: OffloadBuffer::default(),
             exact: (flat.kind() == Kind::BFloat16).then(|| flat.to_kind(Kind::Float)),
         }
     }
@@ -42,7 +42,7 @@ impl Average {
     /// Moves its numbers to a device.
     pub fn place(&mut self, device: Device) {
         if let Some(exact) = &mut self.exact {
-            self.berth.place(exact, device, true);
+            self.offload_buffer.place(exact, device, true);
         }
     }
 

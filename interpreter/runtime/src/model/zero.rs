@@ -11,7 +11,7 @@ use tch::Tensor;
 
 use super::Model;
 use super::groups::{gathered, own_rows};
-use super::layout::Layout;
+use super::parameter_map::ParameterMap;
 use super::weights::{Layer, Parameter, Slot, Weights};
 
 /// How a buffer of a model's numbers lies on one replica.
@@ -55,7 +55,7 @@ impl Deref for Lent<'_> {
 
 impl Shares {
     /// For one of `count` replicas.
-    pub(super) fn new(layout: &Layout, place: usize, count: usize, zero: u8) -> Shares {
+    pub(super) fn new(layout: &ParameterMap, place: usize, count: usize, zero: u8) -> Shares {
         Shares {
             layers: layout.layers.clone(),
             total: layout.len(),
@@ -198,7 +198,7 @@ impl Shares {
     /// Views of a buffer by the decoder's names; of a shared one without layers.
     pub(super) fn views(
         &self,
-        layout: &Layout,
+        layout: &ParameterMap,
         buffer: &Tensor,
         storage: Storage,
     ) -> Weights<Tensor> {

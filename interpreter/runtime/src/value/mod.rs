@@ -3,7 +3,7 @@
 //! Numbers are f64 throughout: a few bytes a token, and exact enough that a loss does not depend on
 //! the order in which its parts were summed. `none` is NaN.
 
-mod layout;
+mod broadcast;
 mod select;
 mod shapes;
 
@@ -15,8 +15,8 @@ use tch::{Kind, Tensor};
 
 use crate::fault::{Fault, Result};
 
-pub use layout::{align, numel, storage};
-pub(crate) use layout::{align_tensor, dims, ragged_of};
+pub use broadcast::{align, numel, storage};
+pub(crate) use broadcast::{align_tensor, dims, ragged_of};
 pub use select::restrict;
 pub(crate) use select::tokens_of_rows;
 pub(crate) use shapes::arange;

@@ -6,7 +6,7 @@ use std::hash::Hash;
 use rlhf_lang::graph::AxisId;
 use tch::Tensor;
 
-use super::layout::{dims, ragged_of};
+use super::broadcast::{dims, ragged_of};
 use super::shapes::arange;
 use super::{Ragged, Shapes, Value, storage, to_i64s};
 use crate::fault::{Fault, Result};

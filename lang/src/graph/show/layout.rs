@@ -12,7 +12,7 @@ pub(super) struct Plan {
 }
 
 /// Where things are; all positions are centres.
-pub(super) struct Layout {
+pub(super) struct Drawing {
     pub width: f64,
     pub height: f64,
     pub nodes: Vec<(f64, f64)>,
@@ -39,7 +39,7 @@ struct Cell {
     below: Vec<usize>,
 }
 
-pub(super) fn layout(plan: &Plan) -> Layout {
+pub(super) fn layout(plan: &Plan) -> Drawing {
     let ranks = ranks(plan);
     let mut cells: Vec<Cell> = plan
         .nodes
@@ -86,7 +86,7 @@ pub(super) fn layout(plan: &Plan) -> Layout {
         let (top, bottom) = stripes[cells[i].layer];
         (cells[i].x, top, bottom)
     };
-    Layout {
+    Drawing {
         width: cells
             .iter()
             .map(|c| c.x + c.width / 2.0)

@@ -1,6 +1,6 @@
 //! The graph as a drawing.
 
-use super::layout::{Layout, Plan, layout};
+use super::layout::{Drawing, Plan, layout};
 use super::{describe, wires};
 use crate::display::markup;
 use crate::graph::{Graph, NodeId, NodeKind, Scope};
@@ -84,7 +84,7 @@ pub fn svg(graph: &Graph) -> String {
 }
 
 /// From the source's lower edge through the wire's points to the target's upper edge.
-fn line(out: &mut String, plan: &Plan, place: &Layout, i: usize, wire: &Wire) {
+fn line(out: &mut String, plan: &Plan, place: &Drawing, i: usize, wire: &Wire) {
     let (fx, fy) = place.nodes[wire.from];
     let (tx, ty) = place.nodes[wire.to];
     let start = (fx, fy + plan.nodes[wire.from].1 / 2.0);
@@ -115,7 +115,7 @@ fn curve(a: (f64, f64), b: (f64, f64)) -> String {
     )
 }
 
-fn label_text(out: &mut String, plan: &Plan, place: &Layout, i: usize, wire: &Wire) {
+fn label_text(out: &mut String, plan: &Plan, place: &Drawing, i: usize, wire: &Wire) {
     let Some((x, top, bottom)) = place.edges[i].first() else {
         return;
     };

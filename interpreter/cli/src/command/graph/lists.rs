@@ -8,13 +8,13 @@ use rlhf_lang::graph::{Dtype, Graph, ModelId, NodeKind};
 use rlhf_plan::estimate::memory;
 use rlhf_plan::layout::Layout;
 use rlhf_plan::placement::Placement;
-use rlhf_plan::program::{CopyId, Instruction, Program};
+use rlhf_plan::program::{CopyId, Instruction, RankProgram};
 use rlhf_plan::shape::ModelShape;
 
 /// The plan, the copies of weights it asks for, and the lists, each once with the ranks that have it.
 /// With the shapes of the models, what moves has its size.
 pub fn lists(graph: &Graph, placement: &Placement, shapes: &[ModelShape], dtype: Dtype) -> String {
-    let programs = Program::all(graph, placement);
+    let programs = RankProgram::all(graph, placement);
     let writer = Writer {
         graph,
         shapes,
@@ -41,11 +41,11 @@ struct Writer<'a> {
     graph: &'a Graph,
     shapes: &'a [ModelShape],
     dtype: Dtype,
-    programs: &'a [Program],
+    programs: &'a [RankProgram],
 }
 
 impl Writer<'_> {
-    fn part(&self, title: &str, list: impl Fn(&Program) -> &Vec<Instruction>) -> String {
+    fn part(&self, title: &str, list: impl Fn(&RankProgram) -> &Vec<Instruction>) -> String {
         let mut groups: Vec<(&Vec<Instruction>, Vec<Range<usize>>)> = vec![];
         for program in self.programs {
             let (own, rank) = (list(program), program.rank);

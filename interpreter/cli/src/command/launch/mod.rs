@@ -9,7 +9,7 @@ mod slurm;
 use std::path::Path;
 
 use clap::CommandFactory;
-use rlhf_plan::job::Device;
+use rlhf_plan::job::DeviceType;
 
 use crate::args::{Cli, Launch, Machines, Plan, Run};
 use crate::command;
@@ -17,7 +17,7 @@ use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::placement;
 use crate::program;
-use crate::resume::{self, Earlier};
+use crate::resume::{self, StoredRun};
 
 /// Hands a program to a cluster.
 pub fn launch(args: &Launch) -> Outcome<u8> {
@@ -101,7 +101,7 @@ fn order(run: &Run, machines: &Machines, words: &[String]) -> Outcome<Order> {
 /// How many ranks a plan has, the program's own or another, if there is one.
 fn planned(run: &Run) -> Outcome<Option<usize>> {
     if run.plan == Plan::default()
-        && let Ok(Some(earlier)) = Earlier::of(run)
+        && let Ok(Some(earlier)) = StoredRun::of(run)
     {
         return Ok(Some(earlier.job.placement.ranks));
     }
@@ -118,7 +118,7 @@ fn planned(run: &Run) -> Outcome<Option<usize>> {
     let mut sources = compiled.sources;
     let chosen = placement::choose(
         &run.plan,
-        run.device.map_or(Device::Cpu, Device::from),
+        run.device.map_or(DeviceType::Cpu, DeviceType::from),
         None,
         &program,
         &mut graph,

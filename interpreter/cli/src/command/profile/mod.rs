@@ -9,7 +9,7 @@ use indicatif::ProgressBar;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::display::number;
 use rlhf_plan::estimate::machine::{FORMAT_VERSION, Machine, Shared};
-use rlhf_plan::job::{Device, Event, ProfileJob};
+use rlhf_plan::job::{DeviceType, Event, ProfileJob};
 
 use crate::args::Profile;
 use crate::dtypes;
@@ -30,15 +30,15 @@ pub fn profile(args: &Profile) -> Outcome<u8> {
     outfile::spare(earlier, "a profile", profiles::is_one)?;
     let device = args.device.into();
     let gpus = match device {
-        Device::Cpu => vec![],
-        Device::Cuda => gpus::all(),
+        DeviceType::Cpu => vec![],
+        DeviceType::Cuda => gpus::all(),
     };
     let file = || match device {
-        Device::Cpu => profiles::of_cores(),
-        Device::Cuda => profiles::of_gpus(gpus.first()?),
+        DeviceType::Cpu => profiles::of_cores(),
+        DeviceType::Cuda => profiles::of_gpus(gpus.first()?),
     };
     let Some(path) = args.output.clone().or_else(file) else {
-        if device == Device::Cuda && gpus.is_empty() {
+        if device == DeviceType::Cuda && gpus.is_empty() {
             return Err(Stop::usage(
                 "`--device cuda`: `nvidia-smi` lists no GPU on this machine",
                 "without `--device cuda` its cores are measured",
@@ -59,8 +59,8 @@ pub fn profile(args: &Profile) -> Outcome<u8> {
         .map_err(|e| Stop::failed(format!("interrupts cannot be received: {e}"), "start again"))?;
     let cores = machine::all_cores();
     let (processor, most) = match device {
-        Device::Cpu => (machine::processor(), cores),
-        Device::Cuda => {
+        DeviceType::Cpu => (machine::processor(), cores),
+        DeviceType::Cuda => {
             let name = gpus.first().map(|gpu| gpu.name.clone());
             (name.unwrap_or_else(|| "GPU".into()), gpus.len().max(1))
         }

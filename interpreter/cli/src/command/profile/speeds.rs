@@ -4,17 +4,17 @@ use rlhf_lang::display::number;
 use rlhf_lang::graph::Dtype;
 use rlhf_plan::estimate::machine::{Machine, Shared};
 use rlhf_plan::estimate::profile::{Op, Point};
-use rlhf_plan::job::Device;
+use rlhf_plan::job::DeviceType;
 use rlhf_plan::shape::ModelShape;
 
 /// The speeds of each model, a line for each number of ranks.
-pub fn table(machine: &Machine, device: Device) -> String {
+pub fn table(machine: &Machine, device: DeviceType) -> String {
     let mut text = match device {
-        Device::Cpu => {
+        DeviceType::Cpu => {
             let cores = number::count(machine.cores, "core");
             format!("{}, {cores}\n", machine.processor)
         }
-        Device::Cuda => format!("{}\n", machine.processor),
+        DeviceType::Cuda => format!("{}\n", machine.processor),
     };
     let points = machine.shared.iter().flat_map(|s| &s.profile.points);
     let mut models: Vec<(ModelShape, Dtype)> = vec![];

@@ -8,14 +8,14 @@ use crate::args::Run;
 use crate::manifest::{self, Manifest};
 use crate::outcome::{Outcome, Stop};
 use crate::program;
-use crate::resume::Earlier;
+use crate::resume::StoredRun;
 use crate::rundir;
 use crate::shell;
 
 /// The command line as it is without `--continue`: one that resumes the run in its directory, or that begins there
 /// when nothing was saved. None when the run has done all that is asked for.
 pub fn settled(args: &Run) -> Outcome<Option<Run>> {
-    let Some(dir) = args.out.as_ref().filter(|_| args.go_on) else {
+    let Some(dir) = args.out.as_ref().filter(|_| args.continues) else {
         return Ok(Some(args.clone()));
     };
     // Before the manifest is there, nothing has happened that a new run would not do again.
@@ -42,7 +42,7 @@ pub fn settled(args: &Run) -> Outcome<Option<Run>> {
         words: vec![],
         resume: Some(dir.clone()),
         out: None,
-        go_on: false,
+        continues: false,
         ..args.clone()
     };
     if !saved || is_done(&resumed)? {
@@ -56,7 +56,7 @@ fn is_done(args: &Run) -> Outcome<bool> {
     let Some(wanted) = args.iterations else {
         return Ok(false);
     };
-    let earlier = Earlier::of(args)?;
+    let earlier = StoredRun::of(args)?;
     Ok(earlier.is_some_and(|e| wanted < e.iteration + usize::from(e.evaluated)))
 }
 

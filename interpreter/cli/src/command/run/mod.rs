@@ -15,20 +15,20 @@ use std::path::{Path, PathBuf};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_lang::source::Sources;
-use rlhf_plan::job::Device;
+use rlhf_plan::job::DeviceType;
 use rlhf_plan::placement::Placement;
 
 use crate::args::{Plan, Run};
 use crate::datacheck::{self, Extent};
 use crate::dtypes;
 use crate::events::Inbox;
-use crate::launch::Seat;
+use crate::launch::LauncherEnv;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::placement;
 use crate::program::{self, Program};
 use crate::report::{self, Format};
-use crate::resume::Earlier;
+use crate::resume::StoredRun;
 use crate::rundir;
 use crate::shipped_data;
 use crate::watch;
@@ -45,10 +45,10 @@ pub fn run(args: &Run) -> Outcome<u8> {
             "`rlhf check` checks a program without running it",
         ));
     }
-    let seat = Seat::read(&|name| std::env::var(name).ok()).map_err(unseated)?;
-    let seat = seat.as_ref();
+    let launched = LauncherEnv::read(&|name| std::env::var(name).ok()).map_err(incomplete_env)?;
+    let launched = launched.as_ref();
     if args.watch {
-        return match seat {
+        return match launched {
             None => restart::again(args),
             Some(_) => Err(Stop::usage(
                 "a run that a cluster started cannot start anew",
@@ -65,17 +65,17 @@ pub fn run(args: &Run) -> Outcome<u8> {
         ));
         return Ok(0);
     };
-    let Some(checked) = Examined::new(args, seat)?.checked(args, seat)? else {
+    let Some(checked) = Examined::new(args, launched)?.checked(args, launched)? else {
         return Ok(1);
     };
     let mut inbox = inbox()?;
-    let ended =
-        start(args, seat, &checked).and_then(|run| run.follow(&mut inbox, &mut follow::to_the_end));
+    let ended = start(args, launched, &checked)
+        .and_then(|run| run.follow(&mut inbox, &mut follow::to_the_end));
     match ended {
         Ok(ended) => Ok(ended.code),
         // What has a place in the program is drawn over it.
         Err(Stop::Failed(d)) => {
-            show(args, seat, &checked.sources, &[*d]);
+            show(args, launched, &checked.sources, &[*d]);
             Ok(1)
         }
         Err(stop) => Err(stop),
@@ -83,7 +83,7 @@ pub fn run(args: &Run) -> Outcome<u8> {
 }
 
 /// The environment says half of what a process of several must know.
-fn unseated(what: String) -> Stop {
+fn incomplete_env(what: String) -> Stop {
     Stop::usage(
         what,
         "each process of a run is told RLHF_TASK, its number from 0, RLHF_TASKS, how many there are, and \
@@ -99,9 +99,9 @@ struct Examined {
     placement: Option<Placement>,
     sources: Sources,
     diagnostics: Vec<Diagnostic>,
-    device: Device,
+    device: DeviceType,
     dtype: Dtype,
-    earlier: Option<Earlier>,
+    earlier: Option<StoredRun>,
     lock: Option<File>,
     /// What was read for it.
     reads: BTreeSet<PathBuf>,
@@ -113,26 +113,26 @@ struct Checked {
     graph: Graph,
     placement: Placement,
     sources: Sources,
-    device: Device,
+    device: DeviceType,
     dtype: Dtype,
     /// The run that it goes on with.
-    earlier: Option<Earlier>,
+    earlier: Option<StoredRun>,
     /// Keeps others from going on with that run, too.
     _lock: Option<File>,
 }
 
 impl Examined {
-    fn new(args: &Run, seat: Option<&Seat>) -> Outcome<Examined> {
-        let first = seat.is_none_or(|seat| seat.task == 0);
+    fn new(args: &Run, launched: Option<&LauncherEnv>) -> Outcome<Examined> {
+        let first = launched.is_none_or(|launched| launched.task == 0);
         let resumed = args.resume.as_deref().filter(|_| first);
         let lock = resumed.map(rundir::lock).transpose()?;
-        let earlier = Earlier::of(args)?;
-        if let Some(Earlier { program, .. }) = &earlier {
+        let earlier = StoredRun::of(args)?;
+        if let Some(StoredRun { program, .. }) = &earlier {
             shipped_data::restore(&program.text, &program.folder);
         }
         let device = match (args.device, &earlier) {
             (None, Some(earlier)) => earlier.job.device,
-            (device, _) => device.map_or(Device::Cpu, Device::from),
+            (device, _) => device.map_or(DeviceType::Cpu, DeviceType::from),
         };
         let dtype = match &earlier {
             Some(earlier) => earlier.job.dtype,
@@ -152,7 +152,7 @@ impl Examined {
         if let Some(graph) = &mut graph {
             if matches!(
                 (device, dtype),
-                (Device::Cuda, Dtype::F32) | (Device::Cpu, Dtype::Bf16)
+                (DeviceType::Cuda, Dtype::F32) | (DeviceType::Cpu, Dtype::Bf16)
             ) {
                 dtypes::declare(graph, dtype);
             }
@@ -161,8 +161,14 @@ impl Examined {
             placement = match &earlier {
                 Some(earlier) if args.plan == Plan::default() => Some(earlier.placement(graph)?),
                 _ => {
-                    let chosen =
-                        placement::choose(&args.plan, device, seat, &program, graph, &mut sources)?;
+                    let chosen = placement::choose(
+                        &args.plan,
+                        device,
+                        launched,
+                        &program,
+                        graph,
+                        &mut sources,
+                    )?;
                     diagnostics.extend(chosen.diagnostics);
                     chosen.placement
                 }
@@ -186,8 +192,8 @@ impl Examined {
     }
 
     /// Shows what is wrong; the program, if nothing keeps it from running.
-    fn checked(self, args: &Run, seat: Option<&Seat>) -> Outcome<Option<Checked>> {
-        show(args, seat, &self.sources, &self.diagnostics);
+    fn checked(self, args: &Run, launched: Option<&LauncherEnv>) -> Outcome<Option<Checked>> {
+        show(args, launched, &self.sources, &self.diagnostics);
         if self.diagnostics.iter().any(|d| d.level == Level::Error) {
             return Ok(None);
         }
@@ -220,11 +226,14 @@ fn inbox() -> Outcome<Inbox> {
 
 /// Problems for people, and with `--json` for scripts too. Of several processes the first shows them; what
 /// keeps another one from running, such as a file that its machine lacks, is a line.
-fn show(args: &Run, seat: Option<&Seat>, sources: &Sources, diagnostics: &[Diagnostic]) {
-    if let Some(seat) = seat.filter(|seat| seat.task > 0) {
+fn show(args: &Run, launched: Option<&LauncherEnv>, sources: &Sources, diagnostics: &[Diagnostic]) {
+    if let Some(launched) = launched.filter(|launched| launched.task > 0) {
         for d in diagnostics.iter().filter(|d| d.level == Level::Error) {
             let line = report::concise(sources, d);
-            output::err(&format!("process {} of {}: {line}", seat.task, seat.tasks));
+            output::err(&format!(
+                "process {} of {}: {line}",
+                launched.task, launched.tasks
+            ));
         }
         return;
     }

@@ -9,7 +9,7 @@ use rlhf_lang::graph::{AxisSize, DataFormat, Dtype, Graph, Init, Model, ModelKin
 use rlhf_lang::source::Span;
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::memory::{self, Memory};
-use rlhf_plan::job::{Device, Job};
+use rlhf_plan::job::{DeviceType, Job};
 use rlhf_plan::shape::ModelShape;
 
 use crate::gpus;
@@ -83,7 +83,7 @@ pub fn datasets(graph: &mut Graph, folder: &Path, say: &dyn Fn(&str)) -> Outcome
 #[derive(Clone, Copy, Debug)]
 pub struct On {
     /// The kind of device.
-    pub device: Device,
+    pub device: DeviceType,
     /// Threads of each rank.
     pub threads: usize,
     /// The type of models that do not say.
@@ -100,8 +100,8 @@ pub fn plan(
     on: On,
 ) -> Outcome<String> {
     let (need, available) = match on.device {
-        Device::Cpu => (needed(forecast, &here), machine::available_memory()),
-        Device::Cuda => {
+        DeviceType::Cpu => (needed(forecast, &here), machine::available_memory()),
+        DeviceType::Cuda => {
             let each = here.map(|rank| needed(forecast, &(rank..rank + 1)));
             let count = each.len();
             let most = each.max_by_key(Memory::total).unwrap_or_default();
@@ -114,10 +114,10 @@ pub fn plan(
     }
     let threads = number::count(on.threads, "thread");
     let mut line = match (on.device, forecast.nodes * forecast.devices) {
-        (Device::Cpu, 1) => format!("plan  one rank on cpu, {threads}"),
-        (Device::Cpu, n) => format!("plan  {n} ranks on cpu, {threads} each"),
-        (Device::Cuda, 1) => "plan  one rank on a GPU".to_string(),
-        (Device::Cuda, n) => format!("plan  {n} ranks, a GPU each"),
+        (DeviceType::Cpu, 1) => format!("plan  one rank on cpu, {threads}"),
+        (DeviceType::Cpu, n) => format!("plan  {n} ranks on cpu, {threads} each"),
+        (DeviceType::Cuda, 1) => "plan  one rank on a GPU".to_string(),
+        (DeviceType::Cuda, n) => format!("plan  {n} ranks, a GPU each"),
     };
     line += &format!(" · {}", models(graph, shapes, on.dtype));
     if let Some(rollout) = responses(graph) {

@@ -6,7 +6,7 @@ use rlhf_lang::diag::Level;
 use rlhf_lang::display::number;
 use rlhf_plan::estimate::forecast::{Basis, Forecast, Held};
 use rlhf_plan::job::{JOB, Job, RESUME};
-use rlhf_plan::program::Program as Instructions;
+use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
 use rlhf_plan::shape::ModelShape;
 use serde::Serialize;
@@ -18,20 +18,24 @@ use crate::cluster;
 use crate::datacheck::{self};
 use crate::disk;
 use crate::dtypes;
-use crate::launch::{Launcher, Seat, Share};
+use crate::launch::{Launcher, LauncherEnv, Share};
 use crate::machine;
 use crate::manifest::Manifest;
 use crate::outcome::{Outcome, Stop};
 use crate::placement;
 use crate::planning;
 use crate::python;
-use crate::resume::Earlier;
+use crate::resume::StoredRun;
 use crate::rundir;
 use crate::terminal::{Mode, Terminal};
 use crate::track;
 
 /// Finds the models and the data, checks that they fit, and writes everything that the ranks need.
-pub(super) fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<Start> {
+pub(super) fn start(
+    args: &Run,
+    launched: Option<&LauncherEnv>,
+    checked: &Checked,
+) -> Outcome<Start> {
     let Checked {
         program,
         graph,
@@ -41,8 +45,8 @@ pub(super) fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outco
         ..
     } = checked;
     has_iterations_left(args, earlier.as_ref())?;
-    let first = is_first(seat);
-    let mut terminal = Terminal::new(mode(args, seat), checked.sources.clone());
+    let first = is_first(launched);
+    let mut terminal = Terminal::new(mode(args, launched), checked.sources.clone());
     let launcher = Launcher::find().map_err(Stop::Failed)?;
     terminal.history.ranks = placement.ranks;
     let say = |line: &str| terminal.say(line);
@@ -52,7 +56,7 @@ pub(super) fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outco
     let mut resolved = graph.clone();
     models::datasets(&mut resolved, &program.folder, &say)?;
 
-    let share = Share::new(seat, Some(placement.ranks))?;
+    let share = Share::new(launched, Some(placement.ranks))?;
     let each = machine::threads(share.count, share.beside);
     bearable(&share)?;
     // Sums of other numbers of threads differ in their last bits.
@@ -63,9 +67,13 @@ pub(super) fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outco
     };
     let dtype = checked.dtype;
     let shapes = placement::shapes(graph, &checkpoints)?;
-    fits(args, seat, checked, &shapes)?;
+    fits(args, launched, checked, &shapes)?;
     let ranks = share.ranks;
-    let cluster = cluster::like_local(seat.map_or(1, |seat| seat.machines), ranks, *device)?;
+    let cluster = cluster::like_local(
+        launched.map_or(1, |launched| launched.machines),
+        ranks,
+        *device,
+    )?;
     let forecast = planning::forecast(graph, &shapes, &program.folder, placement, &cluster);
     let here = share.first..share.first + share.count;
     let on = models::On {
@@ -75,7 +83,7 @@ pub(super) fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outco
     };
     let plan = models::plan(graph, &shapes, &forecast, here, on)?;
 
-    let out = directory(args, seat, checked)?;
+    let out = directory(args, launched, checked)?;
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.into());
     let text = |path: PathBuf| path.display().to_string();
     let job = Job {
@@ -134,11 +142,11 @@ pub(super) fn start(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outco
 }
 
 /// Of several processes, the first has the terminal and the run's files.
-fn is_first(seat: Option<&Seat>) -> bool {
-    seat.is_none_or(|seat| seat.task == 0)
+fn is_first(launched: Option<&LauncherEnv>) -> bool {
+    launched.is_none_or(|launched| launched.task == 0)
 }
 
-fn has_iterations_left(args: &Run, earlier: Option<&Earlier>) -> Outcome<()> {
+fn has_iterations_left(args: &Run, earlier: Option<&StoredRun>) -> Outcome<()> {
     if let (Some(earlier), Some(iterations)) = (earlier, args.iterations)
         && iterations < earlier.iteration + usize::from(earlier.evaluated)
     {
@@ -154,9 +162,9 @@ fn has_iterations_left(args: &Run, earlier: Option<&Earlier>) -> Outcome<()> {
     Ok(())
 }
 
-fn mode(args: &Run, seat: Option<&Seat>) -> Mode {
+fn mode(args: &Run, launched: Option<&LauncherEnv>) -> Mode {
     match (args.json, args.quiet) {
-        _ if !is_first(seat) => Mode::Apart,
+        _ if !is_first(launched) => Mode::Apart,
         (false, false) => Mode::Table,
         (false, true) => Mode::Quiet,
         (true, false) => Mode::Json,
@@ -165,18 +173,18 @@ fn mode(args: &Run, seat: Option<&Seat>) -> Mode {
 }
 
 /// The directory of the run: the resumed one, a new one, or the one that the first process makes.
-fn directory(args: &Run, seat: Option<&Seat>, checked: &Checked) -> Outcome<PathBuf> {
+fn directory(args: &Run, launched: Option<&LauncherEnv>, checked: &Checked) -> Outcome<PathBuf> {
     let Checked {
         program, earlier, ..
     } = checked;
-    let shared = seat.and_then(|seat| {
-        let job = seat.job.as_deref();
+    let shared = launched.and_then(|launched| {
+        let job = launched.job.as_deref();
         rundir::shared(args.out.as_deref(), &program.stem, job)
     });
-    Ok(match (earlier, is_first(seat)) {
+    Ok(match (earlier, is_first(launched)) {
         (Some(earlier), true) => earlier.dir.clone(),
         (Some(earlier), false) => rundir::join(Some(earlier.dir.clone()))?,
-        (None, true) => match args.out.as_deref().filter(|_| args.go_on) {
+        (None, true) => match args.out.as_deref().filter(|_| args.continues) {
             Some(out) if continuation::make_room(out)? => out.into(),
             _ => rundir::create(shared.as_deref().or(args.out.as_deref()), &program.stem)?,
         },
@@ -196,7 +204,7 @@ fn open_records(
     let manifest = if let Some(earlier) = &checked.earlier {
         let manifest = Manifest::resume(out, earlier.iteration)?;
         let history = &mut terminal.history;
-        (history.steps, history.evals) = earlier.go_back()?;
+        (history.steps, history.evals) = earlier.rewind()?;
         history.earlier = history.steps.len();
         manifest
     } else {
@@ -288,17 +296,22 @@ fn bearable(share: &Share) -> Outcome<()> {
 
 /// Whether the models can be laid out as the plan says, and whether its ranks' lists fit together: warnings
 /// are shown, an error ends the run.
-fn fits(args: &Run, seat: Option<&Seat>, checked: &Checked, shapes: &[ModelShape]) -> Outcome<()> {
+fn fits(
+    args: &Run,
+    launched: Option<&LauncherEnv>,
+    checked: &Checked,
+    shapes: &[ModelShape],
+) -> Outcome<()> {
     let found = checked.placement.check(&checked.graph, shapes);
     let mut found = datacheck::silence(found, &checked.sources);
     let error = found.iter().rposition(|d| d.level == Level::Error);
     let error = error.map(|at| found.remove(at));
-    show(args, seat, &checked.sources, &found);
+    show(args, launched, &checked.sources, &found);
     if let Some(d) = error {
         return Err(d.into());
     }
     let (graph, placement) = (&checked.graph, &checked.placement);
-    match rehearse(graph, placement, &Instructions::all(graph, placement)) {
+    match rehearse(graph, placement, &RankProgram::all(graph, placement)) {
         Ok(_) => Ok(()),
         Err(fault) => Err(Stop::Failed(fault.diagnostic)),
     }

@@ -6,7 +6,7 @@ use rlhf_lang::diag::Level;
 use serde_json::Value as Json;
 
 use crate::datacheck::case::{Case, Example, Response, Tally};
-use crate::datacheck::finding::{Finding, Place};
+use crate::datacheck::finding::{Finding, Subject};
 use crate::datacheck::text_expr::Made;
 
 /// Lengths of the prompts and responses of one call.
@@ -112,7 +112,7 @@ impl Lengths {
         let help = "a model needs at least one token to continue from: leave such rows out";
         Some(Finding::error(
             "D302",
-            Place::Prompt(case.index),
+            Subject::Prompt(case.index),
             message,
             help,
         ))
@@ -138,7 +138,7 @@ impl Lengths {
         };
         Some(Finding::error(
             "M119",
-            Place::Call(case.index),
+            Subject::Call(case.index),
             message,
             help,
         ))
@@ -164,7 +164,7 @@ impl Lengths {
         let help = format!(
             "the longest has {longest}, with the token that ends it: `[{axis}: ..{longest}]` keeps all of them whole"
         );
-        let place = Place::Limit(case.index);
+        let place = Subject::Limit(case.index);
         Some(Finding::warning("D303", place, message, help))
     }
 }
@@ -221,7 +221,7 @@ impl Nothing {
                 let message = format!("{row} has an empty answer in {name}{more}");
                 let help = "it teaches the model to end at once: leave such rows out, or mark the message with \
                             `\"weight\": 0`";
-                let place = Place::Response(case.index);
+                let place = Subject::Response(case.index);
                 return Finding::warning("D305", place, message, help);
             }
             Why::Cut(first) => (
@@ -234,7 +234,7 @@ impl Nothing {
             ),
         };
         let message = format!("no response token of {row} reaches the loss: {why}{more}");
-        let finding = Finding::error("D305", Place::Response(case.index), message, help);
+        let finding = Finding::error("D305", Subject::Response(case.index), message, help);
         match self.why {
             // The other rows of a minibatch still teach something.
             Why::Cut(_) if self.rows.count < all => finding.graded(Level::Warning),
@@ -318,12 +318,12 @@ impl Pair {
             return;
         }
         let [a, b] = self.of.map(|i| &cases[i]);
-        let both = [Place::Limit(a.index), Place::Limit(b.index)];
+        let both = [Subject::Limit(a.index), Subject::Limit(b.index)];
         found.retain(|f| f.code != "D303" || !both.contains(&f.place));
         let (limit, axis) = (a.call.limit, &a.call.axis);
         found.push(Finding::error(
             "D304",
-            Place::Limit(a.index),
+            Subject::Limit(a.index),
             format!(
                 "with `[{axis}: ..{limit}]`, {} {}{} rows lose every token in which {} and {} differ",
                 self.lost,

@@ -15,7 +15,7 @@ use rlhf_lang::graph::Reward;
 use serde_json::Value as Json;
 
 use crate::datacheck::data_cache::Content;
-use crate::datacheck::finding::{Finding, Place};
+use crate::datacheck::finding::{Finding, Subject};
 use crate::datacheck::view::{Argument, Call, Scoring, View};
 
 /// So many rows are tried.
@@ -123,7 +123,7 @@ pub fn check(
             false => ControlFlow::Break(()),
         }
     });
-    let place = Place::Reward(scoring.reward.0 as usize);
+    let place = Subject::Reward(scoring.reward.0 as usize);
     match (read, end) {
         (None | Some(Err(_)), _) => Trial::Sound,
         (_, Some(End::Failed(failed))) => failure(*failed, place, &name, reward),
@@ -188,7 +188,7 @@ impl Tried {
         Ok(())
     }
 
-    fn nothing(&self, place: Place, name: &str, reward: &Reward) -> Option<Finding> {
+    fn nothing(&self, place: Subject, name: &str, reward: &Reward) -> Option<Finding> {
         let value = self.value.filter(|_| !self.differ)?;
         let (row, answer) = self.first.as_ref()?;
         Some(Finding::warning(
@@ -203,7 +203,7 @@ impl Tried {
         ))
     }
 
-    fn not_all(&self, place: Place, reward: &Reward) -> Finding {
+    fn not_all(&self, place: Subject, reward: &Reward) -> Finding {
         let seconds = Reach::All.patience().as_secs();
         let finding = Finding::warning(
             "D313",
@@ -321,7 +321,7 @@ fn pool(reward: &Reward, folder: &Path, python: &str) -> Result<Pool, Box<Diagno
     Ok(Pool::start(&reward, folder, &python)?.on_trial())
 }
 
-fn failure(d: Diagnostic, place: Place, name: &str, reward: &Reward) -> Trial {
+fn failure(d: Diagnostic, place: Subject, name: &str, reward: &Reward) -> Trial {
     match d.code.as_str() {
         // Without a Python nothing is known.
         "" => Trial::Unknown,

@@ -8,8 +8,8 @@ use rlhf_inputs::rows::Row;
 use rlhf_inputs::{Conversation, Message, Tokens, Turn};
 use rlhf_lang::diag::Diagnostic;
 
-use crate::datacheck::case::{Case, Example, Fault, Tally};
-use crate::datacheck::finding::{Finding, Place};
+use crate::datacheck::case::{Case, Example, Tally, Untokenized};
+use crate::datacheck::finding::{Finding, Subject};
 use crate::datacheck::text_expr::Made;
 
 /// A text that no data has and no template changes.
@@ -72,12 +72,12 @@ impl Template {
         };
         let stranger = example.stranger(case);
         match &example.fault {
-            Some(Fault::Refused(why)) if why.code == "D308" => {
+            Some(Untokenized::Refused(why)) if why.code == "D308" => {
                 let said = format!("{}: {}", case.place(row), why.message);
                 let help = why.help.clone().unwrap_or_default();
                 self.broken.get_or_insert((said, help));
             }
-            Some(Fault::Refused(why)) => {
+            Some(Untokenized::Refused(why)) => {
                 self.refused.get_or_insert_with(|| Refused {
                     row: case.place(row),
                     stranger: unknown().map(|m| m.role().into()),
@@ -91,7 +91,7 @@ impl Template {
                     why: None,
                 });
             }
-            Some(Fault::Unanswered) => self.unanswered.add(case, row),
+            Some(Untokenized::Unanswered) => self.unanswered.add(case, row),
             None => {}
         }
         if example.prompt.is_none() {
@@ -176,7 +176,7 @@ impl Template {
         let remarks = self.remarks.iter().map(|(remark, rows)| {
             let row = rows.first.as_deref().unwrap_or_default();
             let message = format!("{row}: {}{}", remark.message, rows.more());
-            let place = Place::Response(case.index);
+            let place = Subject::Response(case.index);
             let finding = Finding::told(remark.clone(), place);
             Finding { message, ..finding }
         });
@@ -194,7 +194,7 @@ impl Template {
                     let help = "change the messages of such rows, or leave the rows out";
                     Some(Finding::error(
                         "D311",
-                        Place::Prompt(case.index),
+                        Subject::Prompt(case.index),
                         message,
                         help,
                     ))
@@ -243,7 +243,7 @@ impl Template {
                 ),
             ),
         };
-        let place = Place::Prompt(case.index);
+        let place = Subject::Prompt(case.index);
         Some(Finding::warning("D309", place, message, help))
     }
 
@@ -252,7 +252,7 @@ impl Template {
         let (message, help) = self.broken.clone()?;
         Some(Finding::error(
             "D308",
-            Place::Call(case.index),
+            Subject::Call(case.index),
             message,
             help,
         ))
@@ -267,7 +267,7 @@ impl Template {
         let help = "leave such rows out of the data: there is nothing to learn from them";
         Some(Finding::error(
             "D305",
-            Place::Response(case.index),
+            Subject::Response(case.index),
             message,
             help,
         ))
@@ -278,7 +278,7 @@ impl Template {
 fn no_template(case: &Case) -> Finding {
     Finding::error(
         "D310",
-        Place::Prompt(case.index),
+        Subject::Prompt(case.index),
         "`chat(…)` needs a chat template and this checkpoint has none".into(),
         format!(
             "take the instruction-tuned checkpoint for `{}`, put a chat_template.jinja beside its \
@@ -298,7 +298,7 @@ fn unknown(case: &Case, row: &str, role: &str, more: &str) -> Finding {
             format!("it knows {}{more}", names.join(", "))
         }
     };
-    Finding::error("D311", Place::Prompt(case.index), message, help)
+    Finding::error("D311", Subject::Prompt(case.index), message, help)
 }
 
 /// The usual roles, and the words that the template compares with.

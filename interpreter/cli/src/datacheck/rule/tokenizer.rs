@@ -5,7 +5,7 @@ use rlhf_inputs::rows::Row;
 use rlhf_lang::diag::Level;
 
 use crate::datacheck::case::{Case, Example, Tally};
-use crate::datacheck::finding::{Finding, Place};
+use crate::datacheck::finding::{Finding, Subject};
 use crate::datacheck::text_expr::Made;
 use crate::datacheck::view::View;
 
@@ -92,7 +92,7 @@ impl Special {
         };
         Some(Finding::warning(
             "D306",
-            Place::Prompt(case.index),
+            Subject::Prompt(case.index),
             message,
             format!("the first two ids of {first} are {bos}, {bos}; {help}"),
         ))
@@ -106,7 +106,7 @@ impl Special {
         let message =
             format!("{first}: {name} goes on after `{mark}`, which ends a response{more}");
         let help = "the model learns to end there, and what follows is never reached: take the token out of the data";
-        let place = Place::Response(case.index);
+        let place = Subject::Response(case.index);
         Some(Finding::warning("D318", place, message, help))
     }
 
@@ -121,7 +121,7 @@ impl Special {
         );
         Some(Finding::error(
             "D320",
-            Place::Call(case.index),
+            Subject::Call(case.index),
             message,
             RESIZE,
         ))
@@ -151,7 +151,7 @@ fn end(case: &Case) -> Option<Finding> {
          `eos_token_id` in that file",
         end.id
     );
-    let finding = Finding::warning("D319", Place::Call(case.index), message, help);
+    let finding = Finding::warning("D319", Subject::Call(case.index), message, help);
     Some(finding.graded(Level::Hint))
 }
 
@@ -165,7 +165,7 @@ fn size(case: &Case) -> Option<Finding> {
             case.call.model,
             last + 1
         );
-        Finding::warning("D320", Place::Call(case.index), message, RESIZE)
+        Finding::warning("D320", Subject::Call(case.index), message, RESIZE)
     })
 }
 
@@ -181,7 +181,7 @@ pub fn check_vocabulary(
     (!own.same_vocabulary(makers)).then(|| {
         Finding::error(
             "M120",
-            Place::Reader(index),
+            Subject::Reader(index),
             format!(
                 "`{}` uses another tokenizer than `{}`, whose tokens `{}` holds",
                 reader.model, call.model, call.name

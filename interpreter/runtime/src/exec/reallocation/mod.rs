@@ -5,7 +5,7 @@ use rlhf_plan::layout::Mesh;
 use rlhf_plan::reallocate::{self, Moves, Piece};
 use tch::{Device, Kind, Tensor};
 
-use super::messages::{Mail, Topic};
+use super::messages::{Messages, Topic};
 use crate::fault::{Fault, Result};
 use crate::model::{Buffer, Config, Matrices};
 use crate::rendezvous::Machines;
@@ -38,9 +38,9 @@ impl Route {
         topic: Topic,
         (sent, mut taken): (Option<Tensor>, Option<Tensor>),
         on: Device,
-        mail: &mut Mail,
+        messages: &mut Messages,
     ) -> Result<u64> {
-        let own = mail.place();
+        let own = messages.place();
         let mut bytes = 0;
         for (i, round) in self.0.rounds.iter().enumerate() {
             // What came in an earlier round is passed on from where it lies now.
@@ -50,7 +50,7 @@ impl Route {
                 for load in loads(&transfer.pieces, on) {
                     let packed = packed(source, &load, on)?;
                     bytes += (packed.numel() * packed.kind().elt_size_in_bytes()) as u64;
-                    mail.send(topic, &vec![packed], transfer.to)?;
+                    messages.send(topic, &vec![packed], transfer.to)?;
                 }
             }
             let mut arriving = vec![];
@@ -79,7 +79,7 @@ impl Route {
                     .filter_map(|(from, loads)| Some((*from, loads.get(i)?)));
                 let (from, loads): (Vec<usize>, Vec<&Vec<Piece>>) = next.unzip();
                 let target = taken.as_mut().ok_or_else(missing)?;
-                for (load, parcel) in loads.into_iter().zip(mail.receive_all(topic, &from)?) {
+                for (load, parcel) in loads.into_iter().zip(messages.receive_all(topic, &from)?) {
                     let packed = parcel.first().ok_or_else(missing)?;
                     tiles::unpack(packed, &targets(load), target).map_err(Fault::new)?;
                 }
@@ -91,15 +91,15 @@ impl Route {
 
 impl Route {
     /// Sends a number from each rank to each that it will give weights to.
-    pub fn greet(&self, topic: Topic, on: Device, mail: &mut Mail) -> Result<()> {
-        let own = mail.place();
+    pub fn greet(&self, topic: Topic, on: Device, messages: &mut Messages) -> Result<()> {
+        let own = messages.place();
         let transfers = self.0.rounds.iter().flatten().filter(|t| t.from != t.to);
         for transfer in transfers.clone().filter(|t| t.from == own) {
             let one = Tensor::zeros([1], (Kind::Float, on));
-            mail.send(topic, &vec![one], transfer.to)?;
+            messages.send(topic, &vec![one], transfer.to)?;
         }
         for transfer in transfers.filter(|t| t.to == own) {
-            mail.receive(topic, transfer.from)?;
+            messages.receive(topic, transfer.from)?;
         }
         Ok(())
     }

@@ -62,7 +62,10 @@ fn every_pair(world: Arc<dyn World>) {
     let rank = world.rank();
     let recorded = Recorded::new(world);
     let all: Vec<usize> = (0..RANKS).collect();
-    let mut mail = Mail::new(recorded.apart("mail", &all).expect("a group"), Device::Cpu);
+    let mut messages = Messages::new(
+        recorded.apart("messages", &all).expect("a group"),
+        Device::Cpu,
+    );
     let config = Config::load(&fixture()).expect("a shape");
     let meshes = layouts();
     let own: Vec<Option<Tensor>> = meshes.iter().map(|mesh| held(mesh, rank)).collect();
@@ -94,7 +97,7 @@ fn every_pair(world: Arc<dyn World>) {
                 let before = recorded.bytes_sent();
                 let [sends, takes] = buffers;
                 route
-                    .carry(topic, (sends, takes), Device::Cpu, &mut mail)
+                    .carry(topic, (sends, takes), Device::Cpu, &mut messages)
                     .expect("it arrives");
                 let transfers = route.0.rounds.iter().flatten();
                 let mine = transfers.filter(|t| t.from == rank && t.to != rank);

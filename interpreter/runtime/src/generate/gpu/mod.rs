@@ -11,7 +11,7 @@ mod recording;
 
 use std::sync::Arc;
 
-use rlhf_kernels::attention::{Place, Span};
+use rlhf_kernels::attention::{Prefix, TokenSlot};
 use rlhf_kernels::cuda;
 use rlhf_kernels::sample::gpu::{Request, drawn};
 use tch::{Device, Kind, Tensor};
@@ -92,7 +92,7 @@ impl Wave<'_> {
             };
             let steps = (end - drawn).min(ROUND);
             let rows = live.clone();
-            let places: Vec<Place> = rows.iter().map(|s| self.place(*s, &samples)).collect();
+            let places: Vec<TokenSlot> = rows.iter().map(|s| self.place(*s, &samples)).collect();
             let requests = self.requests(&rows, &samples, |s| {
                 rows.binary_search(&s).unwrap_or_default()
             });
@@ -169,14 +169,14 @@ impl Wave<'_> {
     }
 
     /// Where the last token of a sample stands.
-    fn place(&self, s: usize, samples: &[Sample]) -> Place {
+    fn place(&self, s: usize, samples: &[Sample]) -> TokenSlot {
         let slot = s / self.group;
         let prompt = self.prompts[slot].len();
         let drawn = samples[s].tokens.len();
-        Place {
+        TokenSlot {
             position: prompt + drawn - 1,
-            context: Some(Span { slot, len: prompt }),
-            own: Span {
+            context: Some(Prefix { slot, len: prompt }),
+            own: Prefix {
                 slot: self.prompts.len() + s,
                 len: drawn,
             },

@@ -6,7 +6,7 @@
 
 use rlhf_comm::Combine;
 use rlhf_kernels::activation::gpu as activation;
-use rlhf_kernels::attention::Place;
+use rlhf_kernels::attention::TokenSlot;
 use rlhf_kernels::attention::gpu::Layers;
 use rlhf_kernels::cuda::{Gpu, Out, Real, Span};
 use rlhf_kernels::norm::gpu::Norm;
@@ -371,7 +371,7 @@ impl<'r> Round<'r> {
     pub(super) fn new(
         network: &Network,
         (cache, recording): (&Cache, &'r mut Recording),
-        places: &[Place],
+        places: &[TokenSlot],
         requests: &[Request],
         steps: usize,
     ) -> Result<Round<'r>> {

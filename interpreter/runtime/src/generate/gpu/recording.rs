@@ -1,7 +1,7 @@
 //! A step of a fixed number of rows: what it reads and writes, each at its own place, and its graphs.
 
 use rlhf_kernels::attention::gpu::{Reads, Slots};
-use rlhf_kernels::attention::{Place, Scores};
+use rlhf_kernels::attention::{Scores, TokenSlot};
 use rlhf_kernels::cuda::{Gpu, Graph};
 use rlhf_kernels::rotary::gpu::Writes;
 use tch::{Kind, Tensor};
@@ -83,7 +83,12 @@ impl Recording {
     }
 
     /// Gives the first rows their places for the next `steps` steps.
-    pub(super) fn begin(&mut self, slots: &Slots, places: &[Place], steps: usize) -> Result<()> {
+    pub(super) fn begin(
+        &mut self,
+        slots: &Slots,
+        places: &[TokenSlot],
+        steps: usize,
+    ) -> Result<()> {
         let _ = self.step.zero_();
         launched(self.writes.refill(slots, places, steps))?;
         let mut fits = true;

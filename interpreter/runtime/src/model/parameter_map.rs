@@ -14,7 +14,7 @@ use super::weights::{Dense, Experts, Layer, Mlp, NormWeights, Parameter, Slot, W
 
 /// The places of all parameters of a model, or of those that a rank holds.
 #[derive(Debug)]
-pub struct Layout {
+pub struct ParameterMap {
     /// Places by the decoder's names.
     pub weights: Weights<Slot>,
     /// Stored tensors in buffer order, each element of the buffer in exactly one.
@@ -23,9 +23,9 @@ pub struct Layout {
     pub layers: Vec<Range<i64>>,
 }
 
-impl Layout {
+impl ParameterMap {
     /// The layout of this part of a model of this shape.
-    pub fn new(whole: &Config, cut: &Cut) -> Layout {
+    pub fn new(whole: &Config, cut: &Cut) -> ParameterMap {
         let names = whole.family.names;
         let hidden = whole.hidden as i64;
         let table = [whole.vocab as i64, hidden];
@@ -97,7 +97,7 @@ impl Layout {
                 absent(&[0, hidden]),
             ),
         };
-        Layout {
+        ParameterMap {
             weights: Weights {
                 embed,
                 positions,
@@ -140,7 +140,7 @@ impl Layout {
 
 /// Parameters of a model of this shape.
 pub fn parameter_count(config: &Config) -> u64 {
-    Layout::new(config, &Cut::WHOLE).len() as u64
+    ParameterMap::new(config, &Cut::WHOLE).len() as u64
 }
 
 fn at_table(name: &str, shape: &[i64], cut: &Cut) -> (String, Extent) {
