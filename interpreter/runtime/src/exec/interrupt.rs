@@ -87,31 +87,8 @@ impl Interrupt {
 }
 
 impl Context<'_> {
-    /// Runs the step or an evaluation; false when the run ends before its last call.
-    pub fn run_list(
-        &mut self,
-        list: &[Instruction],
-        scope: Scope,
-        pass: &mut Pass,
-    ) -> Result<bool> {
-        for (i, place) in self.places(list, scope, pass.iteration).iter().enumerate() {
-            if let Some(place) = place
-                && !self.reaches(*place)?
-            {
-                self.take_rest(&list[i..], scope, pass.iteration)?;
-                return Ok(false);
-            }
-            self.execute(list[i], scope, pass)?;
-        }
-        // Ranks whose part was over earlier end where the others do.
-        let order = self.job.graph.order(scope);
-        let is_shared = |id: &NodeId| self.program.mesh(&self.job.placement, *id).is_some();
-        let last = order.iter().rposition(is_shared).unwrap_or_default();
-        self.reaches([pass.iteration, part_of(scope), last])
-    }
-
     /// Where the instructions of a list belong in the order of the run; none where a rank does one for itself.
-    fn places(
+    pub fn places(
         &self,
         list: &[Instruction],
         scope: Scope,
@@ -128,6 +105,15 @@ impl Context<'_> {
     /// Whether the run goes as far as this place; all ranks have the same answer.
     pub fn reaches(&mut self, place: RunPoint) -> Result<bool> {
         self.interrupt.reaches(place, &*self.world)
+    }
+
+    /// Whether the run gets past the last call of the step or of an evaluation.
+    pub fn reaches_end(&mut self, scope: Scope, iteration: usize) -> Result<bool> {
+        // Ranks whose part was over earlier end where the others do.
+        let order = self.job.graph.order(scope);
+        let is_shared = |id: &NodeId| self.program.mesh(&self.job.placement, *id).is_some();
+        let last = order.iter().rposition(is_shared).unwrap_or_default();
+        self.reaches([iteration, part_of(scope), last])
     }
 
     /// Takes the results that were sent to this rank before the end: their senders wait for that.

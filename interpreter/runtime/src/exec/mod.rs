@@ -1,4 +1,7 @@
-//! The run: iterations of the step's calls, evaluations when they are due, a checkpoint at the end.
+//! The interpreter's loop. It reads from the top down:
+//!
+//! `run` loads the models and saves them at the end; `training_loop` iterates, reports, evaluates and saves; `iterate` takes a
+//! batch; `run_list` walks this rank's instructions; `execute` does one. `calls.rs` has what each kind of call does.
 
 mod answer;
 mod calls;
@@ -61,7 +64,7 @@ pub type Emit<'a> = &'a mut dyn FnMut(Event);
 ///
 /// `party` says which of several ranks this is; without it the run has one.
 pub fn run(job: &Job, party: Option<&Party>, emit: Emit, stop: &Arc<AtomicBool>) -> Result<()> {
-    let meeting = agreed(job, party, emit)?;
+    let meeting = ranks_agree::meet_and_agree(job, party, emit)?;
     let mut context = lost_ranks::guarded(|| Context::prepare(job, meeting, emit, stop.clone()))?;
     if context.world.rank() == 0 {
         (context.emit)(Event::Ready {
@@ -70,7 +73,7 @@ pub fn run(job: &Job, party: Option<&Party>, emit: Emit, stop: &Arc<AtomicBool>)
         });
     }
     let mut done = context.beginning.iteration;
-    if let Err(fault) = context.iterations(&mut done) {
+    if let Err(fault) = context.training_loop(&mut done) {
         // What was learnt so far is worth more than the failure. Of several ranks the others are gone or wait
         // at another place, so only what is whole here can be saved.
         if context.updated {
@@ -93,63 +96,53 @@ pub fn run(job: &Job, party: Option<&Party>, emit: Emit, stop: &Arc<AtomicBool>)
         stopped,
         peak_memory: match context.device {
             Device::Cuda(ordinal) => device::memory(ordinal).map_or(0, |(taken, _)| taken),
-            _ => peak_memory(),
+            _ => device::peak_memory(),
         },
     });
     Ok(())
 }
 
-/// The ranks of the run, after all have come and agreed on what it is.
-fn agreed(job: &Job, party: Option<&Party>, emit: Emit) -> Result<Meeting> {
-    let meeting = meet(
-        party,
-        job.device,
-        Duration::from_secs_f64(job.patience),
-        emit,
-    )?;
-    let Some(party) = party else {
-        return Ok(meeting);
-    };
-    if party.ranks != job.placement.ranks {
-        return Err(Fault::new(format!(
-            "the plan is for {} ranks; {} were started",
-            job.placement.ranks, party.ranks
-        )));
-    }
-    lost_ranks::guarded(|| ranks_agree::agree(job, &*meeting.world))?;
-    Ok(meeting)
-}
-
 impl Context<'_> {
     /// All iterations with their evaluations; `done` counts those that ended.
-    fn iterations(&mut self, done: &mut usize) -> Result<()> {
+    fn training_loop(&mut self, done: &mut usize) -> Result<()> {
         let begun = self.beginning.iteration;
         if !self.beginning.evaluated {
             self.evaluations(begun)?;
         }
-        let mut open: Option<Ended> = None;
+        // With `stale` rollouts iterations overlap, and each is reported when the calls of the next are done.
+        let mut unreported: Option<Ended> = None;
         for iteration in begun + 1..=self.last {
+            // Sample, score and train.
             let (mut ended, is_whole) = self.iterate(iteration)?;
-            if let Some(before) = open.take() {
-                self.close(before)?;
+            if let Some(previous) = unreported.take() {
+                self.close(previous)?;
                 ended.start = Instant::now();
             }
             if !is_whole {
+                // The user interrupted it.
                 self.take_rest(&ended.rest, Scope::Step, iteration)?;
                 break;
             }
             *done = iteration;
-            let evaluates = (0..self.job.graph.evals.len()).any(|i| self.is_due(i, iteration));
-            match ended.told.is_some() && !evaluates && iteration < self.last {
-                true => open = Some(ended),
-                false => self.close(ended)?,
+
+            // Report.
+            let evals = self.job.graph.evals.len();
+            let evaluates = (0..evals).any(|i| self.is_due(i, iteration));
+            let overlaps_next = ended.told.is_some() && !evaluates && iteration < self.last;
+            if overlaps_next {
+                unreported = Some(ended);
+            } else {
+                self.close(ended)?;
             }
+
+            // Evaluate, then save on all ranks together. After the last iteration `run` saves.
             let evaluated = self.evaluations(iteration)?;
-            let due = (evaluated || self.pace.due()) && iteration < self.last;
-            // All ranks save together, after the evaluations; a run that ends saves anyway.
-            if due && self.reaches([iteration, 1 + self.job.graph.evals.len(), 0])? {
-                // Whoever goes on from here has the numbers of all iterations before.
-                open.take().map_or(Ok(()), |before| self.close(before))?;
+            let saves = (evaluated || self.pace.due()) && iteration < self.last;
+            if saves && self.reaches([iteration, 1 + evals, 0])? {
+                // A run that resumes here needs the metrics of all earlier iterations.
+                if let Some(previous) = unreported.take() {
+                    self.close(previous)?;
+                }
                 self.save_or_warn(iteration);
             }
         }
@@ -183,6 +176,32 @@ impl Context<'_> {
             told,
         };
         Ok((ended, is_whole))
+    }
+
+    /// Runs the step or an evaluation; false when the run ends before its last call.
+    fn run_list(&mut self, list: &[Instruction], scope: Scope, pass: &mut Pass) -> Result<bool> {
+        for (i, place) in self.places(list, scope, pass.iteration).iter().enumerate() {
+            if let Some(place) = place
+                && !self.reaches(*place)?
+            {
+                self.take_rest(&list[i..], scope, pass.iteration)?;
+                return Ok(false);
+            }
+            self.execute(list[i], scope, pass)?;
+        }
+        self.reaches_end(scope, pass.iteration)
+    }
+
+    /// Runs one instruction of a list.
+    fn execute(&mut self, instruction: Instruction, scope: Scope, pass: &mut Pass) -> Result<()> {
+        match instruction {
+            Instruction::Call(node) => self.call(node, pass),
+            Instruction::Send { node, to } => self.send(node, to, pass),
+            Instruction::Receive { node, from } => self.receive(node, from, pass),
+            Instruction::Reallocate { from, to } => self.reallocate((from, to), scope, pass),
+            Instruction::Offload(copy) => self.copies.offload(copy),
+            Instruction::Reload(copy) => self.copies.reload(copy),
+        }
     }
 
     /// Whether an evaluation runs after an iteration. All of them do before the first one and after the last.
@@ -237,26 +256,4 @@ impl Context<'_> {
             self.unless_written(written);
         }
     }
-
-    /// Runs one instruction of a list.
-    fn execute(&mut self, instruction: Instruction, scope: Scope, pass: &mut Pass) -> Result<()> {
-        match instruction {
-            Instruction::Call(node) => self.call(node, pass),
-            Instruction::Send { node, to } => self.send(node, to, pass),
-            Instruction::Receive { node, from } => self.receive(node, from, pass),
-            Instruction::Reallocate { from, to } => self.reallocate((from, to), scope, pass),
-            Instruction::Offload(copy) => self.copies.offload(copy),
-            Instruction::Reload(copy) => self.copies.reload(copy),
-        }
-    }
-}
-
-/// Largest resident memory of this process in bytes; 0 where the system does not say.
-pub fn peak_memory() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|l| l.strip_prefix("VmHWM:"));
-    let kilobytes = line
-        .and_then(|l| l.split_whitespace().next())
-        .and_then(|n| n.parse::<u64>().ok());
-    kilobytes.unwrap_or(0) * 1024
 }

@@ -1,15 +1,19 @@
 //! Whether all ranks were told the same: processes that people or clusters start may have been given different
 //! command lines, or have another version of a file.
 
+use std::time::Duration;
+
 use rlhf_comm::{Combine, Group, World};
 use rlhf_kernels::philox;
 use rlhf_lang::graph::Graph;
-use rlhf_plan::job::Job;
+use rlhf_plan::job::{Job, Party};
 use serde::Serialize;
 use tch::Tensor;
 
 use super::resume_state::Beginning;
+use super::{Emit, lost_ranks};
 use crate::fault::{Fault, Result};
+use crate::rendezvous::{Meeting, meet};
 
 /// Fails on all ranks, naming what differs, unless every rank has the same program, params, seed and plan.
 pub fn agree(job: &Job, world: &dyn World) -> Result<()> {
@@ -86,4 +90,25 @@ fn differing(ranks: &dyn Group, own: &[u64]) -> Result<Vec<usize>> {
     Ok(places
         .filter(|i| both[*i] != -both[own.len() + i])
         .collect())
+}
+
+/// The ranks of the run, after all have come and agreed on what it is.
+pub fn meet_and_agree(job: &Job, party: Option<&Party>, emit: Emit) -> Result<Meeting> {
+    let meeting = meet(
+        party,
+        job.device,
+        Duration::from_secs_f64(job.patience),
+        emit,
+    )?;
+    let Some(party) = party else {
+        return Ok(meeting);
+    };
+    if party.ranks != job.placement.ranks {
+        return Err(Fault::new(format!(
+            "the plan is for {} ranks; {} were started",
+            job.placement.ranks, party.ranks
+        )));
+    }
+    lost_ranks::guarded(|| agree(job, &*meeting.world))?;
+    Ok(meeting)
 }

@@ -21,7 +21,8 @@ use rlhf_plan::shape::ModelShape;
 use tch::{Device, Kind, Tensor};
 
 use crate::device;
-use crate::exec::{Emit, peak_memory};
+use crate::device::peak_memory;
+use crate::exec::Emit;
 use crate::fault::{Fault, Result};
 use crate::model::{Config, Dtype, HeadKind, Model};
 use crate::rendezvous::{Meeting, meet};
