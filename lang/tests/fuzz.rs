@@ -174,10 +174,7 @@ proptest! {
         let mut gaps = gaps.iter().cycle();
         let scattered: String = text
             .lines()
-            .map(|line| match line.contains("//") {
-                true => format!("{line}\n"),
-                false => line.trim().split(' ').map(|w| format!("{w}{}", gaps.next().unwrap_or(&" "))).collect::<String>() + "\n",
-            })
+            .map(|line| if line.contains("//") { format!("{line}\n") } else { line.trim().split(' ').map(|w| format!("{w}{}", gaps.next().unwrap_or(&" "))).collect::<String>() + "\n" })
             .collect();
         let (tree, diagnostics) = parse(FileId(0), &scattered);
         prop_assert_eq!(messages(&scattered, &diagnostics), "");

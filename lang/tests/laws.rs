@@ -67,15 +67,19 @@ impl Term {
             ),
             Term::Reduce(op, wanted, a) => {
                 let gone = removed(*wanted, &a.axes(leaves));
-                match gone.is_empty() {
-                    true => write(a),
-                    false => format!("{op}({}, {})", write(a), list(&gone, axes)),
+                if gone.is_empty() {
+                    write(a)
+                } else {
+                    format!("{op}({}, {})", write(a), list(&gone, axes))
                 }
             }
-            Term::Along(f, a) => match a.axes(leaves).contains(&2) {
-                true => format!("{f}({}, {})", write(a), axes[2]),
-                false => write(a),
-            },
+            Term::Along(f, a) => {
+                if a.axes(leaves).contains(&2) {
+                    format!("{f}({}, {})", write(a), axes[2])
+                } else {
+                    write(a)
+                }
+            }
         }
     }
 }
@@ -87,9 +91,10 @@ fn removed(wanted: u8, all: &Axes) -> Axes {
         .copied()
         .filter(|a| wanted >> a & 1 == 1)
         .collect();
-    match all.contains(&2) && !gone.contains(&2) {
-        true => Axes::new(),
-        false => gone,
+    if all.contains(&2) && !gone.contains(&2) {
+        Axes::new()
+    } else {
+        gone
     }
 }
 

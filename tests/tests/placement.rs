@@ -326,9 +326,10 @@ fn run(scene: &Scene, mut job: Job, out: &str) -> Left {
             ));
         }
     }
-    let samples = match Path::new(&path(&format!("{out}/samples.jsonl"))).is_file() {
-        true => scene.lines(&format!("{out}/samples.jsonl")),
-        false => vec![],
+    let samples = if Path::new(&path(&format!("{out}/samples.jsonl"))).is_file() {
+        scene.lines(&format!("{out}/samples.jsonl"))
+    } else {
+        vec![]
     };
     let text = |line: &Value| format!("{} {} {}", line["row"], line["sample"], line["response"]);
     let mut weights = BTreeMap::new();

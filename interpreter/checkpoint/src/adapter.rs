@@ -120,9 +120,10 @@ impl Adapter {
         };
         let rank = named(&self.ranks).map_or(self.rank, |rank| rank as usize);
         let alpha = named(&self.alphas).unwrap_or(self.alpha);
-        let divisor = match self.by_root {
-            true => (rank as f64).sqrt(),
-            false => rank as f64,
+        let divisor = if self.by_root {
+            (rank as f64).sqrt()
+        } else {
+            rank as f64
         };
         Scale {
             rank,

@@ -36,9 +36,10 @@ pub(crate) fn of_config(json: &Value) -> Result<(&'static Family, HeadKind)> {
         let family = FAMILIES.iter().find(|f| Some(f.model_type) == kind)?;
         Some((family, HeadKind::Language))
     };
-    let found = match names.is_empty() {
-        true => by_kind(),
-        false => names.iter().find_map(|n| named(n)),
+    let found = if names.is_empty() {
+        by_kind()
+    } else {
+        names.iter().find_map(|n| named(n))
     };
     let found = found.ok_or_else(|| {
         let known: Vec<&str> = FAMILIES.iter().map(|f| stem(f.architecture)).collect();

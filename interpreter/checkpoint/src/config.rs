@@ -167,9 +167,10 @@ impl Config {
     pub fn load(dir: &Path) -> Result<Config> {
         let path = dir.join(files::CONFIG);
         let text = std::fs::read_to_string(&path).map_err(|e| {
-            Error::new(match dir.is_dir() {
-                true => format!("cannot read `{}`: {e}", path.display()),
-                false => format!("no checkpoint directory `{}`", dir.display()),
+            Error::new(if dir.is_dir() {
+                format!("cannot read `{}`: {e}", path.display())
+            } else {
+                format!("no checkpoint directory `{}`", dir.display())
             })
         })?;
         let json: Value = serde_json::from_str(&text)
@@ -285,12 +286,13 @@ fn attention(family: &Family, fields: &Fields, hidden: usize) -> Result<(usize, 
         let error = Error::new(format!(
             "{heads} attention heads are not a multiple of {kv_heads} key-value heads"
         ));
-        return Err(match fields.names("num_key_value_heads") {
-            true => error,
-            false => error.help(format!(
+        return Err(if fields.names("num_key_value_heads") {
+            error
+        } else {
+            error.help(format!(
                 "`num_key_value_heads` is not there; in {} it is then {kv_heads}",
                 family.architecture
-            )),
+            ))
         });
     }
     match width {
@@ -427,9 +429,10 @@ fn routing(
         Some(list) => list.iter().filter_map(Value::as_u64).collect(),
         None => Vec::new(),
     };
-    let balance = match fields.is("output_router_logits", Otherwise::No)? {
-        true => fields.number("router_aux_loss_coef")?.unwrap_or(0.001),
-        false => 0.0,
+    let balance = if fields.is("output_router_logits", Otherwise::No)? {
+        fields.number("router_aux_loss_coef")?.unwrap_or(0.001)
+    } else {
+        0.0
     };
     Ok(Some(Routing {
         experts,

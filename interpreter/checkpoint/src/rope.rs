@@ -196,9 +196,12 @@ fn yarn(plain: Rope, inner: &Fields, original: f64, positions: usize) -> Result<
     let factor = inner
         .positive("factor")?
         .unwrap_or(positions as f64 / original);
-    let longer = |scale: f64| match factor > 1.0 {
-        true => 0.1 * scale * factor.ln() + 1.0,
-        false => 1.0,
+    let longer = |scale: f64| {
+        if factor > 1.0 {
+            0.1 * scale * factor.ln() + 1.0
+        } else {
+            1.0
+        }
     };
     let nonzero = |key: &str| inner.number(key).map(|n| n.filter(|n| *n != 0.0));
     let scales = (nonzero("mscale")?, nonzero("mscale_all_dim")?);
@@ -212,9 +215,10 @@ fn yarn(plain: Rope, inner: &Fields, original: f64, positions: usize) -> Result<
     let index = |turns: f64| width * (original / (turns * TAU)).ln() / (2.0 * plain.theta.ln());
     let low = index(nonzero("beta_fast")?.unwrap_or(32.0));
     let high = index(nonzero("beta_slow")?.unwrap_or(1.0));
-    let (low, high) = match inner.is("truncate", Otherwise::Yes)? {
-        false => (low, high),
-        true => (low.floor(), high.ceil()),
+    let (low, high) = if !inner.is("truncate", Otherwise::Yes)? {
+        (low, high)
+    } else {
+        (low.floor(), high.ceil())
     };
     Ok(Rope {
         scaling: RopeScaling::Yarn {
@@ -245,12 +249,13 @@ fn longrope(plain: Rope, inner: &Fields, original: f64, positions: usize) -> Res
     let factor = inner
         .positive("factor")?
         .unwrap_or(positions as f64 / original);
-    let attention = inner
-        .number("attention_factor")?
-        .unwrap_or_else(|| match factor > 1.0 {
-            true => (1.0 + factor.ln() / original.ln()).sqrt(),
-            false => 1.0,
-        });
+    let attention = inner.number("attention_factor")?.unwrap_or_else(|| {
+        if factor > 1.0 {
+            (1.0 + factor.ln() / original.ln()).sqrt()
+        } else {
+            1.0
+        }
+    });
     Ok(Rope {
         scaling: RopeScaling::Each(factors),
         attention,

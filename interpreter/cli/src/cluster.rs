@@ -49,9 +49,10 @@ pub fn read(on: &str, ranks: usize) -> Outcome<Cluster> {
         "gpus" => return local(ranks, job::DeviceType::Cuda),
         _ => {}
     }
-    let cluster = match Path::new(on).extension().is_some_and(|e| e == "toml") {
-        true => described(on),
-        false => Cluster::read(on),
+    let cluster = if Path::new(on).extension().is_some_and(|e| e == "toml") {
+        described(on)
+    } else {
+        Cluster::read(on)
     };
     cluster.map_err(|why| {
         Stop::usage(

@@ -22,9 +22,10 @@ pub fn on(device: DeviceType) -> Dtype {
 
 /// What plans for these devices count with.
 pub fn planned(cluster: &Cluster) -> Dtype {
-    match cluster.device.is_host() {
-        true => Dtype::F32,
-        false => Dtype::Bf16,
+    if cluster.device.is_host() {
+        Dtype::F32
+    } else {
+        Dtype::Bf16
     }
 }
 

@@ -43,13 +43,14 @@ pub fn write(path: &Path, text: &str) -> Outcome<()> {
     let is_stream = path
         .symlink_metadata()
         .is_ok_and(|facts| !facts.is_file() && !facts.is_symlink());
-    let written = match is_stream
+    let written = if is_stream
         || ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"]
             .iter()
             .any(|own| path.starts_with(own))
     {
-        true => std::fs::write(path, text),
-        false => disk::put(path, text.as_bytes()),
+        std::fs::write(path, text)
+    } else {
+        disk::put(path, text.as_bytes())
     };
     written.map_err(|e| unwritable(path, &e))
 }

@@ -28,9 +28,10 @@ pub fn object(value: &Value) {
     let special = |c: char| c.is_control() && !c.is_ascii_control() || c == '\u{7f}';
     let mut line = String::new();
     for c in value.to_string().chars() {
-        match special(c) {
-            true => line += &format!("\\u{:04x}", u32::from(c)),
-            false => line.push(c),
+        if special(c) {
+            line += &format!("\\u{:04x}", u32::from(c))
+        } else {
+            line.push(c)
         }
     }
     exact(&(line + "\n"));

@@ -71,9 +71,10 @@ pub fn choose(
     }
     if let Some(file) = &args.plan {
         if !file.is_file() {
-            let what = match file.is_dir() {
-                true => "is a folder",
-                false => "is not there",
+            let what = if file.is_dir() {
+                "is a folder"
+            } else {
+                "is not there"
             };
             return Err(Stop::usage(
                 format!("`{}` {what}", file.display()),

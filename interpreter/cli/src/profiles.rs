@@ -26,9 +26,12 @@ pub fn of_gpus(first: &Gpu) -> Option<PathBuf> {
 }
 
 fn file(name: &str) -> Option<PathBuf> {
-    let plain = |c: char| match c.is_ascii_alphanumeric() {
-        true => c.to_ascii_lowercase(),
-        false => '-',
+    let plain = |c: char| {
+        if c.is_ascii_alphanumeric() {
+            c.to_ascii_lowercase()
+        } else {
+            '-'
+        }
     };
     let name: String = name.chars().map(plain).collect();
     Some(disk::cache("profile")?.join(name + ".json"))

@@ -54,12 +54,13 @@ impl Manifest {
             let path = dir.join(name);
             let text = untrusted::read(&path);
             let text = text.map_err(|e| unreadable(&path, &e.to_string()))?;
-            match manifest::sha256(&text) == sha256 {
-                true => Ok(text),
-                false => Err(Stop::usage(
+            if manifest::sha256(&text) == sha256 {
+                Ok(text)
+            } else {
+                Err(Stop::usage(
                     format!("`{}` has changed since the run began", path.display()),
                     "a run goes on as it was; a new one can begin with its model, as in `base=runs/grpo-1/policy`",
-                )),
+                ))
             }
         };
         let library = |library: &StoredLibrary| {
@@ -117,15 +118,16 @@ impl StoredRun {
 
     /// Its plan, if that is one for this graph.
     pub fn placement(&self, graph: &Graph) -> Outcome<Placement> {
-        match self.job.placement.is_for(graph) {
-            true => Ok(self.job.placement.clone()),
-            false => Err(Stop::usage(
+        if self.job.placement.is_for(graph) {
+            Ok(self.job.placement.clone())
+        } else {
+            Err(Stop::usage(
                 format!(
                     "the plan that `{}` has stored does not fit its program",
                     self.dir.display()
                 ),
                 "`--ranks`, `--layout` or `--plan` gives it another",
-            )),
+            ))
         }
     }
 

@@ -45,13 +45,14 @@ pub fn create(wanted: Option<&Path>, program: &str) -> Outcome<PathBuf> {
             Err(e) => return Err(fail(path, e)),
         };
         let full = entries.flatten().any(|entry| entry.file_name() != RANKS);
-        return match full {
-            false => Ok(path.into()),
-            true => Err(Stop::usage(
+        return if !full {
+            Ok(path.into())
+        } else {
+            Err(Stop::usage(
                 format!("the run directory `{}` is not empty", path.display()),
                 "name another with `--out`, or leave `--out` away for the next free one in `runs/`; `--continue` goes on with the \
-                 run that is there",
-            )),
+             run that is there",
+            ))
         };
     }
     let runs = Path::new("runs");

@@ -6,12 +6,13 @@ use crate::{Broken, Result};
 
 /// Operations read and write memory from a tensor's first element on.
 pub(crate) fn contiguous(tensor: &Tensor) -> Result<()> {
-    match tensor.is_contiguous() {
-        true => Ok(()),
-        false => Err(Broken::because(format!(
+    if tensor.is_contiguous() {
+        Ok(())
+    } else {
+        Err(Broken::because(format!(
             "a tensor of shape {:?} is not contiguous",
             tensor.size()
-        ))),
+        )))
     }
 }
 
@@ -32,24 +33,26 @@ pub(crate) fn parts(part: &Tensor, whole: &Tensor, members: usize) -> Result<()>
 
 /// `place` is that of a member.
 pub(crate) fn member(place: usize, members: &[usize]) -> Result<()> {
-    match place < members.len() {
-        true => Ok(()),
-        false => Err(Broken::because(format!(
+    if place < members.len() {
+        Ok(())
+    } else {
+        Err(Broken::because(format!(
             "there is no place {place} in a group of {}",
             members.len()
-        ))),
+        )))
     }
 }
 
 /// `place` is that of another member: no rank sends to itself.
 pub(crate) fn peer(place: usize, own: usize, members: &[usize]) -> Result<()> {
     member(place, members)?;
-    match place == own {
-        false => Ok(()),
-        true => Err(Broken::because(format!(
+    if place != own {
+        Ok(())
+    } else {
+        Err(Broken::because(format!(
             "rank {} cannot send to or receive from itself",
             members[own]
-        ))),
+        )))
     }
 }
 

@@ -11,9 +11,10 @@ pub fn find(folder: &Path, path: &str) -> Option<PathBuf> {
 
 /// `path` in a program's folder, without the `./` of the working directory.
 pub fn within(folder: &Path, path: &str) -> PathBuf {
-    match folder == Path::new(".") {
-        true => PathBuf::from(path),
-        false => folder.join(path),
+    if folder == Path::new(".") {
+        PathBuf::from(path)
+    } else {
+        folder.join(path)
     }
 }
 

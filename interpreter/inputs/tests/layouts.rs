@@ -35,9 +35,10 @@ fn directory(files: &[&str], card: Option<&str>) -> tempfile::TempDir {
         std::fs::write(path, text).unwrap();
     };
     for file in files {
-        let text = match file.ends_with(".csv") {
-            true => format!("t\n{file}\n"),
-            false => json!({ "t": file }).to_string() + "\n",
+        let text = if file.ends_with(".csv") {
+            format!("t\n{file}\n")
+        } else {
+            json!({ "t": file }).to_string() + "\n"
         };
         write(file, text);
     }

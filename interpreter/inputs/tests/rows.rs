@@ -428,12 +428,11 @@ fn a_line_far_down_is_told_and_not_drawn_elsewhere() {
             "{}",
             d.message
         );
-        match drawn {
-            true => {
-                let span = d.span().unwrap();
-                assert_eq!(sources.get(span.file).line_column(span.lo).0, number);
-            }
-            false => assert!(d.help.unwrap().starts_with("the line is `{\"é\" 1}`")),
+        if drawn {
+            let span = d.span().unwrap();
+            assert_eq!(sources.get(span.file).line_column(span.lo).0, number);
+        } else {
+            assert!(d.help.unwrap().starts_with("the line is `{\"é\" 1}`"))
         }
     }
 }

@@ -60,9 +60,10 @@ impl Session<'_> {
         let related: Vec<DiagnosticRelatedInformation> = others
             .filter_map(|label| {
                 let location = self.location(text, document, sources, label.span)?;
-                let message = match label.text.is_empty() {
-                    true => d.message.clone(),
-                    false => label.text.clone(),
+                let message = if label.text.is_empty() {
+                    d.message.clone()
+                } else {
+                    label.text.clone()
                 };
                 Some(DiagnosticRelatedInformation { location, message })
             })
@@ -97,9 +98,10 @@ impl Session<'_> {
     ) -> Option<Location> {
         // `extra` may speak of texts that it did not hand over.
         let (_, source) = sources.iter().find(|(id, _)| *id == span.file)?;
-        let uri = match span.file == document.compiled().file.id {
-            true => text.uri.clone(),
-            false => self.uri_of_source(text, source)?,
+        let uri = if span.file == document.compiled().file.id {
+            text.uri.clone()
+        } else {
+            self.uri_of_source(text, source)?
         };
         let places = Places {
             source,

@@ -43,19 +43,20 @@ pub fn run(connection: &Connection, options: &Options) -> Result<(), Failure> {
     let mut session = Session::new(options, encoding);
     loop {
         // Diagnostics wait until the editor pauses.
-        let message = match session.texts.is_unsent() {
-            true => match connection.receiver.try_recv() {
+        let message = if session.texts.is_unsent() {
+            match connection.receiver.try_recv() {
                 Ok(message) => message,
                 Err(_) => {
                     publish(connection, &mut session)?;
                     continue;
                 }
-            },
-            false => match connection.receiver.recv() {
+            }
+        } else {
+            match connection.receiver.recv() {
                 Ok(message) => message,
                 // The editor went away without a word.
                 Err(_) => return Ok(()),
-            },
+            }
         };
         match message {
             Message::Request(request) => {

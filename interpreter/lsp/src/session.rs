@@ -50,11 +50,12 @@ impl<'a> Session<'a> {
 pub fn encoding(params: &InitializeParams) -> Encoding {
     let general = params.capabilities.general.as_ref();
     let offered = general.and_then(|g| g.position_encodings.as_deref());
-    match offered
+    if offered
         .unwrap_or_default()
         .contains(&PositionEncodingKind::UTF8)
     {
-        true => Encoding::Utf8,
-        false => Encoding::Utf16,
+        Encoding::Utf8
+    } else {
+        Encoding::Utf16
     }
 }

@@ -110,9 +110,10 @@ impl<'g> Lowering<'g> {
                 needed[id.0 as usize] = true;
             }
             if needed[id.0 as usize] {
-                let reads = match self.runs(*id, rank) {
-                    true => self.needs.inputs(*id),
-                    false => self.needs.lengths(*id),
+                let reads = if self.runs(*id, rank) {
+                    self.needs.inputs(*id)
+                } else {
+                    self.needs.lengths(*id)
                 };
                 reads.iter().for_each(|read| needed[read.0 as usize] = true);
             }

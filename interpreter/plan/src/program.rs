@@ -89,10 +89,11 @@ impl RankProgram {
 
     /// The ranks that run a node together; `None` for what every rank computes that needs it.
     pub fn mesh<'a>(&'a self, placement: &'a Placement, node: NodeId) -> Option<&'a Mesh> {
-        match self.toward.contains_key(&node.0) {
+        if self.toward.contains_key(&node.0) {
             // An average moves where its weights lie.
-            true => Some(&self.copy(*self.copy_of.get(&node.0)?).mesh),
-            false => placement.mesh(node),
+            Some(&self.copy(*self.copy_of.get(&node.0)?).mesh)
+        } else {
+            placement.mesh(node)
         }
     }
 

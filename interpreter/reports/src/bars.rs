@@ -115,22 +115,24 @@ impl Piece {
         let part = self.to - self.from;
         let named = room(part, self.name.chars().count());
         let short = room(part, self.short.chars().count());
-        let name = match named < ROOMS.len() {
-            true => format!(
+        let name = if named < ROOMS.len() {
+            format!(
                 "<text class=\"on{}\" x=\"7\" y=\"20\">{}</text>",
                 ["", " from1", " from2"][named],
                 escaped(&self.name)
-            ),
-            false => String::new(),
+            )
+        } else {
+            String::new()
         };
-        let instead = match short < named {
-            true => format!(
+        let instead = if short < named {
+            format!(
                 "<text class=\"on{}{}\" x=\"50%\" y=\"20\" text-anchor=\"middle\">{}</text>",
                 ["", " from1", " from2"][short],
                 ["", " to1", " to2", ""][named],
                 escaped(&self.short)
-            ),
-            false => String::new(),
+            )
+        } else {
+            String::new()
         };
         format!(
             "<svg x=\"{}\" y=\"{y}\" width=\"{}\" height=\"{BAR}\"><title>{}</title>\

@@ -112,9 +112,10 @@ impl<'a> Call<'a> {
     }
 
     fn time(&self) -> String {
-        match self.work > 0.0 {
-            true => duration(self.seconds),
-            false => "–".into(),
+        if self.work > 0.0 {
+            duration(self.seconds)
+        } else {
+            "–".into()
         }
     }
 }

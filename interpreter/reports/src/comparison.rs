@@ -81,13 +81,14 @@ fn differences(runs: &[Run]) -> String {
     let rows: Vec<Vec<String>> = rows
         .filter(|row| row[1..].iter().any(|cell| *cell != row[1]))
         .collect();
-    match rows.is_empty() {
-        true => section("Differences", "None in programs, params and seeds.", ""),
-        false => section(
+    if rows.is_empty() {
+        section("Differences", "None in programs, params and seeds.", "")
+    } else {
+        section(
             "Differences",
             "What the runs were started with, where it is not the same.",
             &table(runs, &rows),
-        ),
+        )
     }
 }
 

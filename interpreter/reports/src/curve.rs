@@ -132,9 +132,10 @@ impl Plot {
             .iter()
             .map(|p| format!("M{}h0", self.place(*p)))
             .collect();
-        match points.is_empty() {
-            true => String::new(),
-            false => format!("<path class=\"{class}\" d=\"{dots}\"/>"),
+        if points.is_empty() {
+            String::new()
+        } else {
+            format!("<path class=\"{class}\" d=\"{dots}\"/>")
         }
     }
 
@@ -165,9 +166,10 @@ impl Plot {
 
 /// `0.12 → 0.71`: the means of the first and of the last tenth; of evaluations alone the first and the last.
 pub fn change(series: &Series) -> String {
-    let (points, part) = match series.steps.is_empty() {
-        true => (&series.evals, 1),
-        false => (&series.steps, series.steps.len().div_ceil(10)),
+    let (points, part) = if series.steps.is_empty() {
+        (&series.evals, 1)
+    } else {
+        (&series.steps, series.steps.len().div_ceil(10))
     };
     let mean = |part: &[(f64, f64)]| part.iter().map(|p| p.1).sum::<f64>() / part.len() as f64;
     match points.len() {

@@ -71,9 +71,10 @@ impl Iteration {
 
     /// The part of the iteration that lies before `second`, 0 to 1.
     pub fn part(&self, second: f64) -> f64 {
-        match self.seconds > 0.0 {
-            true => (second / self.seconds).clamp(0.0, 1.0),
-            false => 0.0,
+        if self.seconds > 0.0 {
+            (second / self.seconds).clamp(0.0, 1.0)
+        } else {
+            0.0
         }
     }
 

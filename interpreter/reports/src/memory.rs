@@ -39,9 +39,10 @@ pub fn bars(forecast: &Forecast) -> Bars {
             }
         });
         let pieces = pieces.filter(|p| p.to > p.from).collect();
-        let fits = match held.total() > forecast.device_memory {
-            true => " – does not fit",
-            false => "",
+        let fits = if held.total() > forecast.device_memory {
+            " – does not fit"
+        } else {
+            ""
         };
         let detail = match held.largest.as_str() {
             "" => String::new(),

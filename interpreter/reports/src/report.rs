@@ -108,9 +108,10 @@ fn curves(run: &Run) -> String {
         let figures: String = figures
             .map(|s| curve::figure(s, iterations, marks, left))
             .collect();
-        match all.is_empty() {
-            true => String::new(),
-            false => format!("<div class=\"{class}\">\n{figures}</div>\n"),
+        if all.is_empty() {
+            String::new()
+        } else {
+            format!("<div class=\"{class}\">\n{figures}</div>\n")
         }
     };
     let steps: &[_] = match run.steps.len() {
@@ -118,9 +119,10 @@ fn curves(run: &Run) -> String {
         1..curve::FEW => &[("mean", "iterations")],
         _ => &[("raw", "iterations"), ("mean", "moving average")],
     };
-    let evals: &[_] = match run.evals.is_empty() {
-        true => &[],
-        false => &[("eval", "evaluations")],
+    let evals: &[_] = if run.evals.is_empty() {
+        &[]
+    } else {
+        &[("eval", "evaluations")]
     };
     let content = figures("leading", &leading, 13.0)
         + &figures("others", &others, 20.0)
@@ -158,9 +160,10 @@ fn times(typical: &Typical) -> String {
         .iter()
         .map(|(name, seconds)| format!("{name} {}", duration(*seconds)))
         .collect();
-    let others = match others.is_empty() {
-        true => String::new(),
-        false => format!("{left_out}: {}.", others.join(", ")),
+    let others = if others.is_empty() {
+        String::new()
+    } else {
+        format!("{left_out}: {}.", others.join(", "))
     };
     let lines = line(measured, "Measured")
         + &expected.map_or_else(String::new, |expected| line(expected, "Forecast"))

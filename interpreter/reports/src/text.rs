@@ -85,9 +85,10 @@ fn bar(name: &str, number: usize, width: usize) -> (Vec<char>, bool) {
     cells[width - 1] = '▌';
     let name: Vec<char> = format!(" {} ", plain(name)).chars().collect();
     let named = name.len() + 2 <= width;
-    let label = match named {
-        true => name,
-        false => (number + 1).to_string().chars().collect(),
+    let label = if named {
+        name
+    } else {
+        (number + 1).to_string().chars().collect()
     };
     // A number that fills its bar replaces it; one that is longer is in the table alone.
     let at = usize::from(label.len() + 2 <= width);
@@ -149,9 +150,10 @@ fn wrapped(entries: &[String], width: usize) -> Vec<String> {
     let mut lines: Vec<String> = vec![];
     for entry in entries {
         let length = entry.chars().count();
-        let entry = match length > width {
-            true => entry.chars().take(width - 1).chain(['…']).collect(),
-            false => entry.clone(),
+        let entry = if length > width {
+            entry.chars().take(width - 1).chain(['…']).collect()
+        } else {
+            entry.clone()
         };
         match lines.last_mut() {
             Some(line) if line.chars().count() + 3 + length <= width => {

@@ -66,9 +66,10 @@ pub fn svg(forecast: &Forecast) -> String {
 
 /// A row for every group of devices that do the same, on an axis of `seconds`. Calls are numbered as in `names`.
 pub fn bars(iteration: &Iteration, names: &[&str], seconds: f64) -> Bars {
-    let part = match seconds > 0.0 {
-        true => iteration.seconds / seconds,
-        false => 1.0,
+    let part = if seconds > 0.0 {
+        iteration.seconds / seconds
+    } else {
+        1.0
     };
     let piece = |block: &Block| Piece {
         from: iteration.part(block.start) * part,
@@ -129,8 +130,9 @@ fn title(block: &Block) -> String {
 
 /// A name that has room in its column.
 fn shortened(name: &str) -> String {
-    match name.chars().count() > 26 {
-        true => name.chars().take(25).chain(['…']).collect(),
-        false => name.into(),
+    if name.chars().count() > 26 {
+        name.chars().take(25).chain(['…']).collect()
+    } else {
+        name.into()
     }
 }

@@ -49,9 +49,10 @@ const QUICK: Sizes = Sizes {
 fn main() -> Outcome<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let dir = Path::new(arguments.first().ok_or("which model directory?")?);
-    let sizes = match arguments.iter().any(|a| a == "--quick") {
-        true => QUICK,
-        false => WHOLE,
+    let sizes = if arguments.iter().any(|a| a == "--quick") {
+        QUICK
+    } else {
+        WHOLE
     };
     let gpu = first(job::DeviceType::Cuda)?;
     compare(dir, gpu, &sizes)?;
@@ -171,9 +172,10 @@ fn compare(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     let right = 2 * alike >= all
         && apart(&ours.1, &theirs.1) < 1e-2
         && (ours.2 / theirs.2 - 1.0).abs() < 1e-3;
-    match right {
-        true => Ok(()),
-        false => Err("the GPU computes something else than the processor".into()),
+    if right {
+        Ok(())
+    } else {
+        Err("the GPU computes something else than the processor".into())
     }
 }
 

@@ -85,9 +85,10 @@ impl Rows {
         let prompt = |r: &usize| &self.prompts[r / self.group];
         let group = group.max(1);
         let alike = |of: &[usize]| of.iter().all(|r| prompt(r) == prompt(&of[0]));
-        let group = match responses.chunks(group).all(alike) {
-            true => group,
-            false => 1,
+        let group = if responses.chunks(group).all(alike) {
+            group
+        } else {
+            1
         };
         Rows {
             prompts: responses

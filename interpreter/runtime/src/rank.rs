@@ -154,8 +154,9 @@ fn stop_flag(party: Option<&Party>) -> Arc<AtomicBool> {
 /// Ends this process at once, with its reward workers if the group is its own.
 fn end() {
     // Neither can fail: a process may always signal itself.
-    let _ = match getpgrp() == getpid() {
-        true => kill_current_process_group(Signal::KILL),
-        false => kill_process(getpid(), Signal::KILL),
+    let _ = if getpgrp() == getpid() {
+        kill_current_process_group(Signal::KILL)
+    } else {
+        kill_process(getpid(), Signal::KILL)
     };
 }

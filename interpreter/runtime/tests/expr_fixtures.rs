@@ -161,9 +161,10 @@ fn weighted(b: &mut Build, y: ExprRef, weights: &Json) -> ExprRef {
     let w = b.input("w", Elem::Float, &axes);
     let wy = b.bin(Binary::Mul, w, y);
     assert_eq!(flat(weights).first(), Some(&0.3));
-    match axes.is_empty() {
-        true => wy,
-        false => b.reduce(Reduce::Sum, wy, &axes),
+    if axes.is_empty() {
+        wy
+    } else {
+        b.reduce(Reduce::Sum, wy, &axes)
     }
 }
 

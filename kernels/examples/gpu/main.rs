@@ -124,8 +124,9 @@ fn main() -> Result<(), String> {
     drop((from, to));
     decoding::run(&mut bench)?;
     training::run(&mut bench)?;
-    match bench.wrong.is_empty() {
-        true => Ok(()),
-        false => Err(format!("wrong results: {}", bench.wrong.join(", "))),
+    if bench.wrong.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("wrong results: {}", bench.wrong.join(", ")))
     }
 }

@@ -121,7 +121,7 @@ impl Gpu {
     /// Loads every kernel. Drivers before CUDA 12.3 load none while work is recorded.
     pub(super) fn load_all(&self) -> Result<(), String> {
         let mut kernels = SOURCES
-            .into_iter()
+            .iter()
             .flat_map(|source| source.names().map(move |name| (source, name)));
         kernels.try_for_each(|(source, name)| self.function(source, name).map(drop))
     }

@@ -161,9 +161,10 @@ impl<T> Span<'_, T> {
 
     /// An error unless there are `len`, which is `what`.
     pub(crate) fn holds(&self, len: usize, what: &str) -> Result<(), String> {
-        match self.len == len {
-            true => Ok(()),
-            false => Err(format!("expected {len} {what}, found {}", self.len)),
+        if self.len == len {
+            Ok(())
+        } else {
+            Err(format!("expected {len} {what}, found {}", self.len))
         }
     }
 }

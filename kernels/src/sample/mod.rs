@@ -31,9 +31,10 @@ impl Rule {
 
     /// What log-probabilities are taken at.
     fn divisor(&self) -> f64 {
-        match self.is_greedy() {
-            true => 1.0,
-            false => self.temperature,
+        if self.is_greedy() {
+            1.0
+        } else {
+            self.temperature
         }
     }
 

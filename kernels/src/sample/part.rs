@@ -72,9 +72,10 @@ impl Part<'_> {
             let parts = parts.map(|part| [part[2 * i], part[2 * i + 1]]);
             let total: f64 = parts.clone().map(|[_, open]| open).sum();
             let largest = self.rule.is_greedy() || !top.is_finite();
-            let (owner, before) = match largest {
-                true => (first_of_largest(parts.clone()), 0.0),
-                false => crossing(parts.clone(), request.u * total),
+            let (owner, before) = if largest {
+                (first_of_largest(parts.clone()), 0.0)
+            } else {
+                crossing(parts.clone(), request.u * total)
             };
             (owner == place).then(|| {
                 let row = self.row(request);
@@ -82,13 +83,12 @@ impl Part<'_> {
                 if !top.is_finite() {
                     return Err(moved(diagnose(row), first));
                 }
-                let token = match self.rule.is_greedy() {
-                    true => first_largest(row, first, request.banned),
-                    false => {
-                        scratch.fill(row, top, self.rule.scale());
-                        scratch.exclude(first, request.banned);
-                        scratch.invert(before, request.u * total)
-                    }
+                let token = if self.rule.is_greedy() {
+                    first_largest(row, first, request.banned)
+                } else {
+                    scratch.fill(row, top, self.rule.scale());
+                    scratch.exclude(first, request.banned);
+                    scratch.invert(before, request.u * total)
                 };
                 let token = token.ok_or(SampleError::NothingLeft)?;
                 let all = parts.map(|[all, _]| all).sum();

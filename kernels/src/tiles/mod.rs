@@ -173,14 +173,15 @@ impl Lines {
     /// Lines without a gap are one, whose pitch is its length.
     fn joined(self) -> Self {
         let columns = self.rows * self.columns;
-        match self.rows == 1 || self.pitch == self.columns {
-            true => Lines {
+        if self.rows == 1 || self.pitch == self.columns {
+            Lines {
                 at: self.at,
                 pitch: columns,
                 rows: 1,
                 columns,
-            },
-            false => self,
+            }
+        } else {
+            self
         }
     }
 
@@ -209,10 +210,7 @@ impl Lines {
             if a < b + other.columns && b < a + self.columns {
                 return true;
             }
-            match a < b {
-                true => i += 1,
-                false => j += 1,
-            }
+            if a < b { i += 1 } else { j += 1 }
         }
         false
     }

@@ -33,9 +33,10 @@ fn significant(x: f64, digits: i32) -> String {
 
 /// Without zeros that say nothing.
 fn trimmed(digits: &str) -> &str {
-    match digits.contains('.') {
-        true => digits.trim_end_matches('0').trim_end_matches('.'),
-        false => digits,
+    if digits.contains('.') {
+        digits.trim_end_matches('0').trim_end_matches('.')
+    } else {
+        digits
     }
 }
 

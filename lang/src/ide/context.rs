@@ -264,9 +264,10 @@ impl<'t> Reader<'_, 't> {
             return self.member();
         }
         let Some(head) = self.item() else {
-            return match self.fresh_line() {
-                true => Context::Item,
-                false => Context::Nothing,
+            return if self.fresh_line() {
+                Context::Item
+            } else {
+                Context::Nothing
             };
         };
         let frames = self.frames(head);

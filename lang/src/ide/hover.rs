@@ -25,9 +25,10 @@ impl Hover {
     /// All of it as Markdown.
     pub fn markdown(&self) -> String {
         let code = format!("```rlhf\n{}\n```", self.code);
-        match self.doc.is_empty() {
-            true => code,
-            false => format!("{code}\n\n{}", self.doc),
+        if self.doc.is_empty() {
+            code
+        } else {
+            format!("{code}\n\n{}", self.doc)
         }
     }
 }
@@ -187,9 +188,10 @@ impl Document {
         let (item, f) = self.function(at)?;
         let source = self.compiled.sources.get(at.file);
         let doc = item.doc.clone().unwrap_or_default();
-        let from = match at.file == self.compiled.file.id {
-            true => String::new(),
-            false => format!("From `{}`.", source.name),
+        let from = if at.file == self.compiled.file.id {
+            String::new()
+        } else {
+            format!("From `{}`.", source.name)
         };
         Some((signature(item, f, source), join(&[&doc, &from])))
     }
@@ -266,15 +268,14 @@ impl Document {
             hi: span.lo,
             ..span
         }) == ".";
-        let entry = match is_member {
-            true => {
-                let entry = reference::builtin(&format!(".{word}"))?;
-                return Some(match self.meaning(span).and_then(|w| self.show(w)) {
-                    Some(ty) => (format!(".{word}: {ty}"), entry.doc.to_string()),
-                    None => described(entry),
-                });
-            }
-            false => reference::within(word, chapter)?,
+        let entry = if is_member {
+            let entry = reference::builtin(&format!(".{word}"))?;
+            return Some(match self.meaning(span).and_then(|w| self.show(w)) {
+                Some(ty) => (format!(".{word}: {ty}"), entry.doc.to_string()),
+                None => described(entry),
+            });
+        } else {
+            reference::within(word, chapter)?
         };
         Some(described(entry))
     }
@@ -331,9 +332,10 @@ impl Document {
 
 /// An entry's signature, and its text with the example.
 pub(super) fn described(entry: &Entry) -> (String, String) {
-    let doc = match entry.example.is_empty() {
-        true => entry.doc.to_string(),
-        false => format!("{}\n\n```rlhf\n{}\n```", entry.doc, entry.example),
+    let doc = if entry.example.is_empty() {
+        entry.doc.to_string()
+    } else {
+        format!("{}\n\n```rlhf\n{}\n```", entry.doc, entry.example)
     };
     (entry.signature.clone(), doc)
 }

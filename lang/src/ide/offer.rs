@@ -178,9 +178,10 @@ impl<'d> Offers<'d> {
         let before = text.get(..self.replace.lo as usize).unwrap_or_default();
         let dotted = before.ends_with('.');
         for module in rlhf_stdlib::modules() {
-            let name = match dotted {
-                true => module.strip_prefix("std.").unwrap_or(module),
-                false => module,
+            let name = if dotted {
+                module.strip_prefix("std.").unwrap_or(module)
+            } else {
+                module
             };
             let doc = rlhf_stdlib::module(module).unwrap_or_default();
             let first = doc.lines().next().and_then(|l| l.strip_prefix("//! "));

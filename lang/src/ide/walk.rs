@@ -240,9 +240,10 @@ impl<'f> Walk<'f> {
     fn place_call(&mut self, call: &PlaceCall) {
         let of_step = self.step.iter().rev().copied();
         let mut of_step = of_step.filter(|d| self.names.def(*d).name == call.name.text);
-        let target = match call.train {
-            true => self.items.get(&call.name.text).copied(),
-            false => of_step.next(),
+        let target = if call.train {
+            self.items.get(&call.name.text).copied()
+        } else {
+            of_step.next()
         };
         self.mention(call.name.span, target.map_or(Target::Open, Target::Def));
         self.expr(&call.devices);

@@ -20,9 +20,10 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         }
         // Of the two, the one that was not taken at the rollout's own temperature is the cause.
         let own = analysis.temperatures.get(&a.rollout).copied();
-        let cause = match own == Some(a.temperature) {
-            true => b.value,
-            false => a.value,
+        let cause = if own == Some(a.temperature) {
+            b.value
+        } else {
+            a.value
         };
         let sampled = matches!(analysis.makers.get(&b.value), Some(id)
             if matches!(analysis.graph.dag.node(*id).kind, NodeKind::Generate { .. }));

@@ -31,10 +31,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             continue;
         }
         // Of the two, the one that stands for a reference.
-        let reference = match live.contains(&q.value) {
-            true => p,
-            false => q,
-        };
+        let reference = if live.contains(&q.value) { p } else { q };
         let (name, model) = (
             analysis.value_name(reference.value),
             analysis.model_name(p.model),

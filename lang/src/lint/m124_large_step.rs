@@ -112,10 +112,13 @@ fn operation(
         Op::Unary(Unary::Sqrt) => arg(0)?.sqrt(),
         Op::Unary(Unary::Exp) => arg(0)?.exp(),
         Op::Clamp => arg(0)?.max(arg(1)?).min(arg(2)?),
-        Op::Select => match arg(0)? != 0.0 {
-            true => arg(1)?,
-            false => arg(2)?,
-        },
+        Op::Select => {
+            if arg(0)? != 0.0 {
+                arg(1)?
+            } else {
+                arg(2)?
+            }
+        }
         Op::Binary(b) => {
             let (x, y) = (arg(0)?, arg(1)?);
             let truth = |b: bool| f64::from(u8::from(b));

@@ -133,9 +133,10 @@ fn same(analysis: &Analysis, raised: &Side, lowered: &Side) -> Option<Diagnostic
     if raised.text != lowered.text || raised.prompt != lowered.prompt {
         return None;
     }
-    let later = match raised.span.lo < lowered.span.lo {
-        true => lowered,
-        false => raised,
+    let later = if raised.span.lo < lowered.span.lo {
+        lowered
+    } else {
+        raised
     };
     let name = column(analysis, later.text).unwrap_or("response");
     let at = analysis.word(later.span, name).unwrap_or(later.span);

@@ -182,9 +182,10 @@ impl Sema<'_> {
                 missing.push(format!("`{}`", slot.name));
             }
         }
-        self.fail(match missing.is_empty() {
-            true => d.help("leave out what is too many, or give it by its label"),
-            false => d.help(format!("missing: {}", missing.join(", "))),
+        self.fail(if missing.is_empty() {
+            d.help("leave out what is too many, or give it by its label")
+        } else {
+            d.help(format!("missing: {}", missing.join(", ")))
         })
     }
 

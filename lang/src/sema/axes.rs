@@ -111,9 +111,10 @@ impl Sema<'_> {
     fn parts_differ<T>(&mut self, a: AxisId, b: AxisId, span: Span) -> Option<T> {
         let (an, bn) = (self.axis_name(a).to_string(), self.axis_name(b).to_string());
         let of = self.axis_name(self.graph.origin(a)).to_string();
-        let what = match an == bn {
-            true => format!("these are two different selections of `{of}`"),
-            false => format!("`{an}` and `{bn}` are different selections of `{of}`"),
+        let what = if an == bn {
+            format!("these are two different selections of `{of}`")
+        } else {
+            format!("`{an}` and `{bn}` are different selections of `{of}`")
         };
         self.fail(
             Diagnostic::error(

@@ -277,8 +277,8 @@ impl Sema<'_> {
         // After something else on its line it is no statement of its own.
         let line = self.sources.get(name.span.file).slice(before);
         let alone = line.trim_end_matches([' ', '\t']).ends_with(['\n', '{']);
-        self.report(match alone {
-            true => found.fix(
+        self.report(if alone {
+            found.fix(
                 "write `next`",
                 vec![(
                     Span {
@@ -287,8 +287,9 @@ impl Sema<'_> {
                     },
                     "next ".into(),
                 )],
-            ),
-            false => found,
+            )
+        } else {
+            found
         });
         false
     }

@@ -144,9 +144,10 @@ impl Sema<'_> {
                 .help("the second number is one past the last device"),
             );
         }
-        let name = match call.train {
-            true => format!("train {}", call.name.text),
-            false => call.name.text.clone(),
+        let name = if call.train {
+            format!("train {}", call.name.text)
+        } else {
+            call.name.text.clone()
         };
         let mut placed = Placed {
             name,

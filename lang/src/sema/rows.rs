@@ -77,9 +77,10 @@ impl Sema<'_> {
         let axes = self.ty(x).axes.clone();
         if axes != [parent] {
             let (shown, p) = (self.show_axes(&axes), self.axis_name(parent).to_string());
-            let is = match axes.is_empty() {
-                true => "is one truth value".to_string(),
-                false => format!("has axes `{shown}`"),
+            let is = if axes.is_empty() {
+                "is one truth value".to_string()
+            } else {
+                format!("has axes `{shown}`")
             };
             return self.fail(
                 Diagnostic::error(
@@ -188,9 +189,10 @@ impl Sema<'_> {
             return x;
         }
         let x = self.narrow_to(x, of);
-        match self.ty(x).axes.contains(&of) {
-            true => self.restrict(x, of, part),
-            false => x,
+        if self.ty(x).axes.contains(&of) {
+            self.restrict(x, of, part)
+        } else {
+            x
         }
     }
 
@@ -229,10 +231,10 @@ impl Sema<'_> {
             return *known;
         }
         let old = self.graph.axis(a).clone();
-        let parents = old.parents.iter().filter_map(|p| match *p == by {
-            true => into,
-            false => Some(*p),
-        });
+        let parents = old
+            .parents
+            .iter()
+            .filter_map(|p| if *p == by { into } else { Some(*p) });
         let parents = parents.collect();
         let axis = self.new_axis(&old.name, old.size, parents, old.span);
         self.graph.axes[axis.0 as usize].of = Some(a);

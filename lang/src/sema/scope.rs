@@ -244,9 +244,10 @@ impl Sema<'_> {
             });
         } else {
             // Beyond so many, suggestions cost more than they help.
-            let names = match self.missing.len() > SUGGESTIONS {
-                true => vec![],
-                false => self.names_in_scope(env),
+            let names = if self.missing.len() > SUGGESTIONS {
+                vec![]
+            } else {
+                self.names_in_scope(env)
             };
             if let Some(near) = nearest(name, names.iter().map(String::as_str)) {
                 d = d

@@ -286,9 +286,12 @@ impl Sema<'_> {
             None => format!("{}({})", callee.text, of.name),
         };
         let tokens = self.derived(of.tokens, &choice.key, choice.axis, choice.into);
-        let kept = |a: Option<AxisId>| match a == Some(choice.axis) {
-            true => choice.into,
-            false => a,
+        let kept = |a: Option<AxisId>| {
+            if a == Some(choice.axis) {
+                choice.into
+            } else {
+                a
+            }
         };
         let rollout = RolloutId(self.graph.rollouts.len() as u32);
         self.graph.rollouts.push(Rollout {

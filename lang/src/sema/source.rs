@@ -207,16 +207,17 @@ impl Sema<'_> {
         let is_name = |name: &String| {
             !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
         };
-        match names.iter().all(is_name) {
-            true => Some(names),
-            false => self.fail(
+        if names.iter().all(is_name) {
+            Some(names)
+        } else {
+            self.fail(
                 Diagnostic::error(
                     "E018",
                     e.span,
                     format!("`{what}` takes the name of an environment variable"),
                 )
                 .help("such as \"JUDGE_API_KEY\"; the value stays out of the program"),
-            ),
+            )
         }
     }
 

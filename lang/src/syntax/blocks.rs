@@ -168,9 +168,10 @@ impl Reader<'_, '_> {
                 let verbatim = value.is_none();
                 let value = value.unwrap_or_else(|| self.bad(self.tokens.span(a + 1, b)));
                 body.returns.push((a, value));
-                body.nodes.push(match verbatim {
-                    true => Node::Verbatim { a, b },
-                    false => Node::Line { a, b, bind: false },
+                body.nodes.push(if verbatim {
+                    Node::Verbatim { a, b }
+                } else {
+                    Node::Line { a, b, bind: false }
                 });
                 return b;
             }

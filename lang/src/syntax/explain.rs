@@ -143,10 +143,11 @@ fn plain(tokens: &Tokens, failure: &Failure) -> Diagnostic {
         piece, a, b, at, ..
     } = failure;
     let after = after(tokens, failure);
-    let here = match at < b {
-        true => tokens.span(at, at + 1),
+    let here = if at < b {
+        tokens.span(at, at + 1)
+    } else {
         // The end of the piece: the last token is what there is to point at.
-        false => tokens.span(b - 1, b),
+        tokens.span(b - 1, b)
     };
     let wanted = match wanted(failure) {
         Some("a value") if at > a && tokens.at(at - 1) == "in" => Some("a range"),

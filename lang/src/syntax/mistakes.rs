@@ -479,9 +479,10 @@ pub(crate) fn unknown_item(tokens: &Tokens, a: usize, b: usize) -> Diagnostic {
         let d =
             error(here, format!("`{word}` begins no item")).help(format!("similar: `{similar}`"));
         // A name or a file follows the word that begins an item.
-        return match tokens.is_name(a + 1) || tokens.at(a + 1).starts_with('"') {
-            true => d.fix(format!("write `{similar}`"), vec![(here, similar.into())]),
-            false => d,
+        return if tokens.is_name(a + 1) || tokens.at(a + 1).starts_with('"') {
+            d.fix(format!("write `{similar}`"), vec![(here, similar.into())])
+        } else {
+            d
         };
     }
     if matches!(word, ")" | "]" | "}") {

@@ -75,9 +75,10 @@ impl Grammar {
                 Some(rule) => {
                     let scope = rule["name"].as_str();
                     let is_begin = rule["begin"].is_string();
-                    let captures = match is_begin {
-                        true => &rule["beginCaptures"],
-                        false => &rule["captures"],
+                    let captures = if is_begin {
+                        &rule["beginCaptures"]
+                    } else {
+                        &rule["captures"]
                     };
                     paint(scopes, base, &region, stack, captures, scope);
                     fill(scopes, base + hi, stack, scope);
@@ -119,9 +120,10 @@ impl Grammar {
             };
             let named = &self.json["repository"][include.trim_start_matches('#')];
             let is_rule = named["match"].is_string() || named["begin"].is_string();
-            match is_rule {
-                true => rules.push(named),
-                false => rules.extend(self.rules(&named["patterns"])),
+            if is_rule {
+                rules.push(named)
+            } else {
+                rules.extend(self.rules(&named["patterns"]))
             }
         }
         rules

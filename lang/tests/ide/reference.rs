@@ -21,9 +21,10 @@ fn program(entry: &Entry) -> String {
         (_, true) => (String::new(), example.replace('\n', "\n  ")),
         _ => (String::new(), format!("z = {example}")),
     };
-    let train = match body.starts_with("train ") {
-        true => "",
-        false => "train policy { minimize -mean(logp(policy, roll) * r) }",
+    let train = if body.starts_with("train ") {
+        ""
+    } else {
+        "train policy { minimize -mean(logp(policy, roll) * r) }"
     };
     // A moving average and a critic read models that the others do not.
     let models = match entry.name {

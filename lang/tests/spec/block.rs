@@ -91,9 +91,10 @@ impl Program {
 
     /// Checks it under a name; `files` are what it can import.
     pub fn check(&self, name: &str, files: &BTreeMap<String, String>) -> Checked {
-        let (text, before) = match self.fragment {
-            true => wrap(&self.text),
-            false => (self.text.clone(), 0),
+        let (text, before) = if self.fragment {
+            wrap(&self.text)
+        } else {
+            (self.text.clone(), 0)
         };
         let request = Request {
             name,

@@ -159,12 +159,13 @@ impl Reader {
         if said == next.text {
             return;
         }
-        match updating() {
-            true => self.rewritten.push((next.range.clone(), said)),
-            false => self.wrong.push(format!(
+        if updating() {
+            self.rewritten.push((next.range.clone(), said))
+        } else {
+            self.wrong.push(format!(
                 "{}: shows\n{}instead of\n{said}",
                 next.place, next.text
-            )),
+            ))
         }
     }
 }

@@ -48,17 +48,19 @@ pub fn check(args: &Check) -> Outcome<u8> {
     if args.fix {
         job.fix()?;
     }
-    match args.watch {
-        true => job.watch(),
-        false => Ok(job.show(&job.round(), None)),
+    if args.watch {
+        job.watch()
+    } else {
+        Ok(job.show(&job.round(), None))
     }
 }
 
 /// A code host checks what strangers propose.
 fn scripts(args: &Check) -> Scripts {
-    match args.no_scripts || args.format == Format::Github && !args.scripts {
-        true => Scripts::LeaveOut,
-        false => Scripts::Run,
+    if args.no_scripts || args.format == Format::Github && !args.scripts {
+        Scripts::LeaveOut
+    } else {
+        Scripts::Run
     }
 }
 
@@ -107,9 +109,10 @@ impl Job<'_> {
     }
 
     fn with_data(&self, program: &Program, compiled: Compiled) -> (Sources, Vec<Diagnostic>) {
-        let extent = match self.args.all_rows {
-            true => Extent::All,
-            false => Extent::Head,
+        let extent = if self.args.all_rows {
+            Extent::All
+        } else {
+            Extent::Head
         };
         let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
         if let Some(graph) = &compiled.graph {
@@ -278,8 +281,9 @@ fn verdict(errors: usize, warnings: usize, hints: usize) -> String {
         .filter(|(n, _)| *n > 0)
         .map(|(n, word)| number::count(n, word))
         .collect();
-    match parts.is_empty() {
-        true => "no problems".into(),
-        false => parts.join(", "),
+    if parts.is_empty() {
+        "no problems".into()
+    } else {
+        parts.join(", ")
     }
 }

@@ -56,9 +56,10 @@ fn position(given: &[Given], name: &str) -> Outcome<ValueId> {
             let names: Vec<&str> = given.iter().map(|g| g.input.name.as_str()).collect();
             Err(Stop::usage(
                 format!("`--grad {name}` names no input"),
-                match names.is_empty() {
-                    true => "give it as `--let name=value`".into(),
-                    false => format!("inputs: {}", names.join(", ")),
+                if names.is_empty() {
+                    "give it as `--let name=value`".into()
+                } else {
+                    format!("inputs: {}", names.join(", "))
                 },
             ))
         }

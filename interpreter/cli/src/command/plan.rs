@@ -94,17 +94,15 @@ fn find(
 ) -> Outcome<Option<(Found, Dtype)>> {
     let own = graph.place.clone();
     let searches = args.plan.plan.as_deref() == Some(Path::new(placement::AUTO));
-    let given = match !searches && (args.plan.layout.is_some() || args.plan.plan.is_some()) {
-        true => {
-            let chosen =
-                placement::choose(&args.plan, DeviceType::Cpu, None, program, graph, sources)?;
-            report::print(Format::Human, sources, &chosen.diagnostics);
-            let Some(placement) = chosen.placement else {
-                return Ok(None);
-            };
-            Some(placement)
-        }
-        false => None,
+    let given = if !searches && (args.plan.layout.is_some() || args.plan.plan.is_some()) {
+        let chosen = placement::choose(&args.plan, DeviceType::Cpu, None, program, graph, sources)?;
+        report::print(Format::Human, sources, &chosen.diagnostics);
+        let Some(placement) = chosen.placement else {
+            return Ok(None);
+        };
+        Some(placement)
+    } else {
+        None
     };
     let ranks = given.as_ref().map(|p| p.ranks).or(args.plan.ranks);
     let cluster = devices(args, graph, ranks)?;
@@ -233,9 +231,10 @@ fn tell(args: &PlanFor, graph: &Graph, found: &Found, dtype: Dtype) -> Outcome<u
         output::out(&told(found, changed.as_deref()));
     }
     let differs = changed.is_some_and(|changed| !changed.is_empty());
-    Ok(match args.detailed_exitcode && differs {
-        true => CHANGED,
-        false => 0,
+    Ok(if args.detailed_exitcode && differs {
+        CHANGED
+    } else {
+        0
     })
 }
 

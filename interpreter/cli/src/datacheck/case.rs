@@ -151,9 +151,10 @@ impl<'a> Case<'a> {
 
     /// `of the first ` where rows are left, else `of `.
     pub fn of(&self) -> &'static str {
-        match self.complete {
-            true => "of ",
-            false => "of the first ",
+        if self.complete {
+            "of "
+        } else {
+            "of the first "
         }
     }
 

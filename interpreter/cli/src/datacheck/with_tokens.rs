@@ -149,9 +149,10 @@ impl Seen {
             done = next;
         }
         self.all &= done == rows.len();
-        match self.all {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        if self.all {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         }
     }
 

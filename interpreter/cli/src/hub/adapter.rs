@@ -21,9 +21,10 @@ pub fn base(dir: &Path) -> Result<String> {
         error.help("that key in its adapter_config.json names the checkpoint under it")
     })?;
     let beside = dir.join(&named);
-    Ok(match beside.is_dir() {
-        true => beside.display().to_string(),
-        false => named,
+    Ok(if beside.is_dir() {
+        beside.display().to_string()
+    } else {
+        named
     })
 }
 

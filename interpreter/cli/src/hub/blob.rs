@@ -202,9 +202,10 @@ impl Part {
             self.length += n as u64;
             bar.inc(n as u64);
         }
-        match size.is_some_and(|size| self.length < size) {
-            true => Err(self.broken(web, "it ended early")),
-            false => Ok(()),
+        if size.is_some_and(|size| self.length < size) {
+            Err(self.broken(web, "it ended early"))
+        } else {
+            Ok(())
         }
     }
 

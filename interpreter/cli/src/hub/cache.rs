@@ -76,9 +76,10 @@ impl CachedRepo {
     pub fn keep(&self, commit: &str, files: &[String]) -> io::Result<()> {
         let list = self.at(commit).list;
         put(&list, &(files.join("\n") + "\n"))?;
-        match self.revision == commit {
-            true => Ok(()),
-            false => put(&self.folder.join("refs").join(&self.revision), commit),
+        if self.revision == commit {
+            Ok(())
+        } else {
+            put(&self.folder.join("refs").join(&self.revision), commit)
         }
     }
 

@@ -87,11 +87,12 @@ fn fetch(remote: Remote, parts: Parts) -> Result<PathBuf, Refused> {
 /// What to do with a model of another kind.
 fn other(remote: &Remote) -> String {
     let id = remote.id();
-    match remote.files.iter().any(|file| file == ADAPTER_CONFIG) {
-        true => format!(
+    if remote.files.iter().any(|file| file == ADAPTER_CONFIG) {
+        format!(
             "it is an adapter: `hf download {id} --local-dir mine`, then `mine` can stand for it"
-        ),
-        false => directory::other(&remote.files, &format!("\"{id}\"")),
+        )
+    } else {
+        directory::other(&remote.files, &format!("\"{id}\""))
     }
 }
 

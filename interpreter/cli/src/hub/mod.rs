@@ -43,9 +43,10 @@ pub fn resolve(
     say: &dyn Fn(&str),
 ) -> Result<PathBuf, Box<Diagnostic>> {
     if let Some(path) = here(checkpoint, span, folder, parts)? {
-        return match adapter::is_adapter(&path) {
-            true => under(&path, span, folder, parts, say),
-            false => Ok(path),
+        return if adapter::is_adapter(&path) {
+            under(&path, span, folder, parts, say)
+        } else {
+            Ok(path)
         };
     }
     let name = Name::parse(checkpoint, RepoKind::Model).ok_or_else(|| {

@@ -58,9 +58,10 @@ impl Proxy {
         };
         let user = user.map(|user| {
             let user = percent_decode_str(user).decode_utf8_lossy();
-            match user.contains(':') {
-                true => format!("{user}@"),
-                false => format!("{user}:@"),
+            if user.contains(':') {
+                format!("{user}@")
+            } else {
+                format!("{user}:@")
             }
         });
         let user = user.unwrap_or_default();

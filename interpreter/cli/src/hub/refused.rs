@@ -66,9 +66,10 @@ impl Refused {
         };
         match (code, status) {
             ("GatedRepo", _) => {
-                let said = match said.is_empty() {
-                    true => "only accounts with access get it".to_string(),
-                    false => said,
+                let said = if said.is_empty() {
+                    "only accounts with access get it".to_string()
+                } else {
+                    said
                 };
                 let how = match token {
                     None => format!("ask for access at {page}, then {log_in}"),
@@ -118,9 +119,10 @@ impl Refused {
                 }
             }
             _ => {
-                let said = match said.is_empty() {
-                    true => String::new(),
-                    false => format!(": {said}"),
+                let said = if said.is_empty() {
+                    String::new()
+                } else {
+                    format!(": {said}")
                 };
                 let what = format!("{url} answered with status {status}{said}");
                 match status {
@@ -142,9 +144,10 @@ impl Refused {
         let reason = text.strip_prefix(&format!("{url}: ")).unwrap_or(&text);
         if let Some((_, why)) = text.split_once("invalid peer certificate: ") {
             let about_time = ["verification time", "Expired", "NotValidYet"];
-            let help = match about_time.iter().any(|words| why.contains(words)) {
-                true => "is the clock of this machine right?".into(),
-                false => trust(),
+            let help = if about_time.iter().any(|words| why.contains(words)) {
+                "is the clock of this machine right?".into()
+            } else {
+                trust()
             };
             let what = format!("this machine does not trust the certificate of {host} ({why})");
             return Refused::last(what).help(help);

@@ -176,9 +176,10 @@ impl<'s> Remote<'s> {
         let disk = |e| Refused::disk(&self.snapshot.folder, &e);
         let _lock = self.repo.lock(&facts.etag, &waiting).map_err(disk)?;
         let blob = self.repo.blob(&facts.etag);
-        match blob.exists() {
-            true => bar.inc(size.unwrap_or_default()),
-            false => blob::download(&self.web, &url, &facts, &blob, bar)?,
+        if blob.exists() {
+            bar.inc(size.unwrap_or_default())
+        } else {
+            blob::download(&self.web, &url, &facts, &blob, bar)?
         }
         let linked = self.repo.link(&facts.etag, &self.snapshot, file);
         linked.map_err(disk)

@@ -71,9 +71,10 @@ impl Settings {
             endpoint: endpoint.trim_end_matches('/').into(),
             offline: offline.filter(|name| is_true(name, variables)),
             cache: cache.and_then(|path| std::path::absolute(path).ok()),
-            token: match is_true("HF_HUB_DISABLE_IMPLICIT_TOKEN", variables) {
-                true => None,
-                false => token(kept.as_deref(), variables),
+            token: if is_true("HF_HUB_DISABLE_IMPLICIT_TOKEN", variables) {
+                None
+            } else {
+                token(kept.as_deref(), variables)
             },
             answer: seconds("HF_HUB_ETAG_TIMEOUT", variables),
             silence: seconds("HF_HUB_DOWNLOAD_TIMEOUT", variables),

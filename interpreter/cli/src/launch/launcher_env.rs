@@ -141,9 +141,12 @@ fn name(parts: &[&str], variable: Variable) -> Option<String> {
     let first = variable(parts[0]).filter(|name| name != "none")?;
     let rest = parts[1..].iter().filter_map(|part| variable(part));
     let all: Vec<String> = std::iter::once(first).chain(rest).collect();
-    let plain = |c: char| match c.is_ascii_alphanumeric() || "._-".contains(c) {
-        true => c,
-        false => '-',
+    let plain = |c: char| {
+        if c.is_ascii_alphanumeric() || "._-".contains(c) {
+            c
+        } else {
+            '-'
+        }
     };
     Some(all.join(".").chars().map(plain).collect())
 }
@@ -173,9 +176,10 @@ fn meet(variable: Variable, one_machine: bool, job: Option<&str>) -> Result<Stri
         None => nodes().and_then(|nodes| hosts::first(&nodes)),
     };
     let host = host.ok_or("nothing says where the ranks meet")?;
-    Ok(match host.contains(':') && !host.starts_with('[') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
+    Ok(if host.contains(':') && !host.starts_with('[') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
     })
 }
 

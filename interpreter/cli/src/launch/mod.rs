@@ -41,12 +41,13 @@ impl Launcher {
 
 fn rank() -> Result<PathBuf, Box<Diagnostic>> {
     if let Some(path) = std::env::var_os("RLHF_RANK").map(PathBuf::from) {
-        return match path.is_file() {
-            true => Ok(path),
-            false => Err(Box::new(
+        return if path.is_file() {
+            Ok(path)
+        } else {
+            Err(Box::new(
                 Diagnostic::bare("", format!("RLHF_RANK names no file: {}", path.display()))
                     .help("unset it to use the `rlhf-rank` beside `rlhf`"),
-            )),
+            ))
         };
     }
     let name = format!("rlhf-rank{}", std::env::consts::EXE_SUFFIX);

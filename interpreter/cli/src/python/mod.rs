@@ -95,9 +95,10 @@ fn choose(needs: &[OsString]) -> String {
         .partition(|name| can_complete && WHOLE_SET.split(' ').any(|known| known == name));
     // What neither has may be optional, or on a path that the script adds itself.
     let is_better = left.is_subset(&lacks) && left != lacks;
-    match is_better && (to_install.is_empty() || complete_checkout(&to_install)) {
-        true => own().unwrap_or(user),
-        false => user,
+    if is_better && (to_install.is_empty() || complete_checkout(&to_install)) {
+        own().unwrap_or(user)
+    } else {
+        user
     }
 }
 

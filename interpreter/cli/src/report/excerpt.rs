@@ -45,9 +45,12 @@ impl Excerpt {
             start = end;
         }
         // A sign may have more bytes than what it stands for.
-        let shift = |at: usize| match text[..at].ends_with('\r') && text[at..].starts_with('\n') {
-            true => shown(&text[..at - 1]).len() + 1,
-            false => shown(&text[..at]).len(),
+        let shift = |at: usize| {
+            if text[..at].ends_with('\r') && text[at..].starts_with('\n') {
+                shown(&text[..at - 1]).len() + 1
+            } else {
+                shown(&text[..at]).len()
+            }
         };
         for moved in &mut moved {
             *moved = shift(moved.start)..shift(moved.end.max(moved.start));

@@ -213,9 +213,10 @@ impl Terminal {
         let position = self.history.steps.last().map_or(0, |r| r.iteration);
         let left = self.iterations.saturating_sub(position) as f64;
         let left = left * self.start.elapsed().as_secs_f64() / ran as f64;
-        let left = match left < 60.0 {
-            true => format!("{left:.0} s"),
-            false => number::duration(left),
+        let left = if left < 60.0 {
+            format!("{left:.0} s")
+        } else {
+            number::duration(left)
         };
         self.bar.set_prefix(format!("{left} left  "));
     }

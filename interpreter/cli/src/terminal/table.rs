@@ -48,9 +48,10 @@ impl Table {
             let value = number::metric(report.metrics.get(name).copied().flatten());
             line += &format!("  {value:>columns$}");
         }
-        let rate = match report.total_seconds > 0.0 {
-            true => report.sampled_tokens as f64 / report.total_seconds,
-            false => 0.0,
+        let rate = if report.total_seconds > 0.0 {
+            report.sampled_tokens as f64 / report.total_seconds
+        } else {
+            0.0
         };
         line += &format!("  {rate:>6.0}  {:.1}", report.total_seconds);
         let calls: Vec<String> = report
@@ -70,9 +71,10 @@ impl Table {
 
     /// With one trained model, `train` says it.
     fn call<'a>(&self, name: &'a str) -> &'a str {
-        match name.starts_with("train ") && self.calls == 1 {
-            true => "train",
-            false => name,
+        if name.starts_with("train ") && self.calls == 1 {
+            "train"
+        } else {
+            name
         }
     }
 }

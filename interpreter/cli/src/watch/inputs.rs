@@ -159,9 +159,12 @@ mod tests {
     fn a_folder_that_appears_concerns_what_is_in_it() {
         let mut inputs = inputs(&["/a/data/rows.jsonl", "/a/p.rlhf"]);
         let touched = paths(&["/a/data"]);
-        let content = |path: &Path| match path.ends_with("rows.jsonl") {
-            true => OTHER,
-            false => panic!("{path:?} is read"),
+        let content = |path: &Path| {
+            if path.ends_with("rows.jsonl") {
+                OTHER
+            } else {
+                panic!("{path:?} is read")
+            }
         };
         assert!(inputs.moved(&touched));
         assert!(inputs.changed(&touched, &content));

@@ -165,18 +165,17 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
     );
     let mut stream = reader.into_inner();
     stream.write_all(head.as_bytes())?;
-    match is_head {
-        true => Ok(()),
-        false => {
-            stream.write_all(&body[..sent.min(length)])?;
-            // The connection stays open as long as the test.
-            if stalls {
-                loop {
-                    std::thread::park();
-                }
+    if is_head {
+        Ok(())
+    } else {
+        stream.write_all(&body[..sent.min(length)])?;
+        // The connection stays open as long as the test.
+        if stalls {
+            loop {
+                std::thread::park();
             }
-            Ok(())
         }
+        Ok(())
     }
 }
 
@@ -201,13 +200,14 @@ impl State {
                 Some(json!({"rfilename": file, "size": body.len()}))
             });
             let files: Vec<_> = files.collect();
-            return match files.is_empty() {
-                true => none("RepoNotFound"),
-                false => (
+            return if files.is_empty() {
+                none("RepoNotFound")
+            } else {
+                (
                     200,
                     String::new(),
                     json!({"sha": COMMIT, "siblings": files}).to_string().into(),
-                ),
+                )
             };
         }
         let path = place.replace(&format!("/resolve/{COMMIT}"), "");

@@ -285,11 +285,12 @@ fn open(party: &Party, point: &Point, end: Instant) -> Result<(Store, IpAddr)> {
             Store::serve(listener, &host.to_string(), port, party.patience)
         });
         return store.map(|store| (store, own.into())).map_err(|error| {
-            Broken::because(match error.message.to_lowercase().contains("in use") {
-                true => format!(
+            Broken::because(if error.message.to_lowercase().contains("in use") {
+                format!(
                     "rank 0 cannot listen at {meet}: port {port} is in use; meet at another one"
-                ),
-                false => format!("rank 0 cannot listen at port {port}: {error}"),
+                )
+            } else {
+                format!("rank 0 cannot listen at port {port}: {error}")
             })
         });
     }
@@ -326,16 +327,17 @@ fn arrivals(store: &Store, ranks: usize, end: Instant) -> Result<Vec<IpAddr>> {
     let mut missing = vec![];
     for rank in 0..ranks {
         let left = end.saturating_duration_since(Instant::now());
-        let came = match left.is_zero() {
-            true => store.get(&here(rank))?.is_some(),
-            false => match store.wait(&here(rank), left) {
+        let came = if left.is_zero() {
+            store.get(&here(rank))?.is_some()
+        } else {
+            match store.wait(&here(rank), left) {
                 Err(error) if !error.late => {
                     return Err(Broken::because(format!(
                         "rank 0 went away while rank {rank} was awaited: {error}"
                     )));
                 }
                 waited => waited.is_ok(),
-            },
+            }
         };
         if came {
             let text = store.get(&here(rank))?.unwrap_or_default();

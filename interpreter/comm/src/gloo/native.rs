@@ -115,12 +115,11 @@ unsafe extern "C" {
 /// Runs a function of the bridge; its text becomes the error.
 fn call(function: impl FnOnce(*mut c_char) -> bool) -> Result<()> {
     let mut why = [0u8; WHY];
-    match function(why.as_mut_ptr().cast()) {
-        true => Ok(()),
-        false => {
-            let text = CStr::from_bytes_until_nul(&why).unwrap_or_default();
-            Err(Broken::said(&text.to_string_lossy()))
-        }
+    if function(why.as_mut_ptr().cast()) {
+        Ok(())
+    } else {
+        let text = CStr::from_bytes_until_nul(&why).unwrap_or_default();
+        Err(Broken::said(&text.to_string_lossy()))
     }
 }
 

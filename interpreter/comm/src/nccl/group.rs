@@ -48,13 +48,14 @@ impl Mixed {
 
     fn are_on_gpu(&self, part: &Tensor, whole: &Tensor) -> Result<bool> {
         let is = self.is_on_gpu(part)?;
-        match is == self.is_on_gpu(whole)? {
-            true => Ok(is),
-            false => Err(Broken::because(format!(
+        if is == self.is_on_gpu(whole)? {
+            Ok(is)
+        } else {
+            Err(Broken::because(format!(
                 "a part is on {:?} and the whole on {:?}",
                 part.device(),
                 whole.device()
-            ))),
+            )))
         }
     }
 

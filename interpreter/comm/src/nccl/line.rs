@@ -82,9 +82,10 @@ impl Line {
     /// The stream on which a message is written or read.
     fn stream(&self) -> Result<Arc<CudaStream>> {
         let stream = self.watch.gpu().stream()?;
-        match captures(&stream)? {
-            false => Ok(stream),
-            true => Err(Broken::because("a message cannot be part of a CUDA graph")),
+        if !captures(&stream)? {
+            Ok(stream)
+        } else {
+            Err(Broken::because("a message cannot be part of a CUDA graph"))
         }
     }
 

@@ -125,15 +125,19 @@ fn said(functions: &Functions, answer: c_int) -> Result<()> {
             (functions.ncclGetErrorString)(answer),
             (functions.ncclGetLastError)(null_mut()),
         ]
-        .map(|text| match text.is_null() {
-            true => String::new(),
-            false => CStr::from_ptr(text).to_string_lossy().into_owned(),
+        .map(|text| {
+            if text.is_null() {
+                String::new()
+            } else {
+                CStr::from_ptr(text).to_string_lossy().into_owned()
+            }
         })
     };
     let why = why.lines().next().unwrap_or_default().trim();
-    Err(Broken::because(match why.is_empty() {
-        true => format!("NCCL: {what}"),
-        false => format!("NCCL: {what}: {why}"),
+    Err(Broken::because(if why.is_empty() {
+        format!("NCCL: {what}")
+    } else {
+        format!("NCCL: {what}: {why}")
     }))
 }
 

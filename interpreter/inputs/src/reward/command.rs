@@ -56,9 +56,10 @@ impl RewardCommand {
         };
         let path = match first.contains('/') {
             false if !on_path(first) => {
-                let beside = match base.join(first).is_file() {
-                    true => format!("the file beside the program is `./{first}`"),
-                    false => "a name without `/` is looked for in the folders of PATH".into(),
+                let beside = if base.join(first).is_file() {
+                    format!("the file beside the program is `./{first}`")
+                } else {
+                    "a name without `/` is looked for in the folders of PATH".into()
                 };
                 return Err(fail(format!("there is no program `{first}`"), beside));
             }
@@ -73,9 +74,12 @@ impl RewardCommand {
                 })?,
         };
         // What names a file of the program's folder is that file, wherever the run was started.
-        let argument = |word: &String| match base.join(word).is_file() {
-            true => base.join(word).display().to_string(),
-            false => word.clone(),
+        let argument = |word: &String| {
+            if base.join(word).is_file() {
+                base.join(word).display().to_string()
+            } else {
+                word.clone()
+            }
         };
         Ok(RewardCommand {
             python: python.executable.clone(),

@@ -6,9 +6,10 @@ use std::process::Command;
 use url::Url;
 
 /// The variable that the dynamic linker reads.
-pub const LIBRARY_PATH: &str = match cfg!(target_os = "macos") {
-    true => "DYLD_LIBRARY_PATH",
-    false => "LD_LIBRARY_PATH",
+pub const LIBRARY_PATH: &str = if cfg!(target_os = "macos") {
+    "DYLD_LIBRARY_PATH"
+} else {
+    "LD_LIBRARY_PATH"
 };
 
 /// In a rank: what [`LIBRARY_PATH`] was before libtorch was put into it.

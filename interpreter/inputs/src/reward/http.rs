@@ -189,9 +189,10 @@ fn request(
     }
     let mut answer: Json = serde_json::from_slice(&text).map_err(|e| {
         let start = quoted(String::from_utf8_lossy(&text).trim(), request);
-        match e.is_eof() {
-            true => Refused::again(format!("the answer of {url} broke off after `{start}`")),
-            false => wrong(format!("{url} answered with no JSON: `{start}`")),
+        if e.is_eof() {
+            Refused::again(format!("the answer of {url} broke off after `{start}`"))
+        } else {
+            wrong(format!("{url} answered with no JSON: `{start}`"))
         }
     })?;
     let list = match &mut answer {

@@ -358,9 +358,10 @@ pub fn no_function<'a>(
         return d.help(format!("a similar one: `{near}`"));
     }
     let names: Vec<&str> = names.take(LISTED).collect();
-    match names.is_empty() {
-        true => d.help("it defines no functions"),
-        false => d.help(format!("it defines: {}", names.join(", "))),
+    if names.is_empty() {
+        d.help("it defines no functions")
+    } else {
+        d.help(format!("it defines: {}", names.join(", ")))
     }
 }
 

@@ -67,9 +67,10 @@ fn is_message(json: &Json) -> bool {
 
 /// A text as programs write it.
 fn quoted(text: &str) -> String {
-    match text.chars().count() <= SHOWN {
-        true => Json::from(text).to_string(),
-        false => "\"…\"".into(),
+    if text.chars().count() <= SHOWN {
+        Json::from(text).to_string()
+    } else {
+        "\"…\"".into()
     }
 }
 

@@ -27,9 +27,10 @@ pub(super) fn configurations(
 ) -> Result<Vec<Configuration>, String> {
     for name in CARDS.into_iter().rev() {
         let Some(text) = text(name) else { continue };
-        let yaml = match name.ends_with(".md") {
-            true => head(&text),
-            false => Some(text.as_str()),
+        let yaml = if name.ends_with(".md") {
+            head(&text)
+        } else {
+            Some(text.as_str())
         };
         // Whatever else is written there is none of a reader's business, right or wrong.
         let Some(yaml) = yaml.filter(|yaml| yaml.lines().any(|l| l.starts_with("configs"))) else {

@@ -90,9 +90,10 @@ fn list<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
     if more > 0 {
         names.push(format!("{more} more"));
     }
-    match names.is_empty() {
-        true => "nothing".into(),
-        false => names.join(", "),
+    if names.is_empty() {
+        "nothing".into()
+    } else {
+        names.join(", ")
     }
 }
 

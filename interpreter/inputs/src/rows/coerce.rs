@@ -22,9 +22,10 @@ pub(super) fn fit(data: &Data, object: &mut Map<String, Json>, text: Option<&str
         // What one column reads as text and another as a number stays text.
         let text_too = |c: &Column| c.source == *source && c.elem == Elem::Text;
         let as_text = column.elem != Elem::Text && data.columns.iter().any(text_too);
-        let fitted = match as_text {
-            true => None,
-            false => cast(column.elem, &cell, &|| raw_json::find(text?, source)),
+        let fitted = if as_text {
+            None
+        } else {
+            cast(column.elem, &cell, &|| raw_json::find(text?, source))
         };
         let cell = match fitted {
             Some(cell) => cell,

@@ -16,9 +16,10 @@ const BESIDE: [&str; 2] = ["tools", "chat_template_kwargs"];
 
 /// The columns of the file that a declaration reads without naming them.
 pub(super) fn beside(data: &Data) -> &'static [&'static str] {
-    match data.columns.iter().any(|c| c.elem == Elem::Chat) {
-        true => &BESIDE,
-        false => &[],
+    if data.columns.iter().any(|c| c.elem == Elem::Chat) {
+        &BESIDE
+    } else {
+        &[]
     }
 }
 

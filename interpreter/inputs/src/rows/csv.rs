@@ -83,18 +83,22 @@ pub(super) fn read(
         };
         sink.take(row, None);
     };
-    match count == 0 && !complete {
-        true => Err(jsonl::no_whole_row(data)),
-        false => Ok(complete),
+    if count == 0 && !complete {
+        Err(jsonl::no_whole_row(data))
+    } else {
+        Ok(complete)
     }
 }
 
 /// The column names, without spaces around them.
 fn header(data: &Data, record: &StringRecord) -> Result<Vec<String>, Box<Unreadable>> {
     let declared = |name: &str| data.columns.iter().any(|c| c.source == name);
-    let names = record.iter().map(|name| match declared(name) {
-        true => name.into(),
-        false => name.trim().into(),
+    let names = record.iter().map(|name| {
+        if declared(name) {
+            name.into()
+        } else {
+            name.trim().into()
+        }
     });
     let names: Vec<String> = names.collect();
     for column in &data.columns {
@@ -130,9 +134,10 @@ fn uneven(data: &Data, line: usize, found: usize, named: usize) -> Box<Unreadabl
         "line {line} of `{}` has {cells}, and the line with the column names has {named}",
         data.path
     );
-    let help = match found < named {
-        true => "a cell may be empty and its comma stays; a quote that opens a cell closes it too",
-        false => "a comma inside a cell needs quotes around the cell: \"1,250 apples\"",
+    let help = if found < named {
+        "a cell may be empty and its comma stays; a quote that opens a cell closes it too"
+    } else {
+        "a comma inside a cell needs quotes around the cell: \"1,250 apples\""
     };
     Unreadable::new(data, message, help)
 }

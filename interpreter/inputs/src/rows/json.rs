@@ -181,13 +181,14 @@ impl Table<'_> {
             self.row(row, at + rows.end() - row.len())?;
         }
         let rest = &list[rows.end().min(list.len())..];
-        match rest.trim().is_empty() {
-            true => Ok(()),
-            false => Err(Stop::Broken(Broken {
+        if rest.trim().is_empty() {
+            Ok(())
+        } else {
+            Err(Stop::Broken(Broken {
                 at: whole.len() - rest.trim_start().len(),
                 reason: "trailing characters".into(),
                 ends: false,
-            })),
+            }))
         }
     }
 

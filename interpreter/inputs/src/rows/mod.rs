@@ -260,9 +260,10 @@ impl Sink for Kept<'_> {
             .room
             .saturating_sub(row.object.values().map(stream::size).sum::<usize>() as u64);
         self.seen.look(self.data, &row);
-        match self.rows.len() == self.limit {
-            true => self.beyond += 1,
-            false => self.rows.push(row),
+        if self.rows.len() == self.limit {
+            self.beyond += 1
+        } else {
+            self.rows.push(row)
         }
     }
 }

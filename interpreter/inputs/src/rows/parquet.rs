@@ -57,9 +57,10 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Unr
     let there = |path: &&str| reaches(fields, path);
     let (there, lacking): (Vec<&str>, Vec<&str>) = paths.into_iter().partition(there);
     // The names of the file, for the message about one that it does not have.
-    let names = match lacking.is_empty() {
-        true => Map::new(),
-        false => outline(fields),
+    let names = if lacking.is_empty() {
+        Map::new()
+    } else {
+        outline(fields)
     };
     let mut count = 0;
     let mut take = |cells: Map<String, Json>| {
@@ -160,9 +161,12 @@ fn is_struct(field: &TypePtr) -> bool {
 
 /// An object with the names of the fields, and theirs in them.
 fn outline(fields: &[TypePtr]) -> Map<String, Json> {
-    let cell = |field: &TypePtr| match is_struct(field) {
-        true => Json::Object(outline(field.get_fields())),
-        false => Json::Null,
+    let cell = |field: &TypePtr| {
+        if is_struct(field) {
+            Json::Object(outline(field.get_fields()))
+        } else {
+            Json::Null
+        }
     };
     let cells = fields
         .iter()

@@ -34,9 +34,10 @@ impl Before {
     /// Takes what was read.
     pub(super) fn push(&mut self, text: &str) {
         self.cut |= self.text.len() + text.len() > KEPT;
-        match self.cut {
-            true => self.text = String::new(),
-            false => self.text.push_str(text),
+        if self.cut {
+            self.text = String::new()
+        } else {
+            self.text.push_str(text)
         }
     }
 }

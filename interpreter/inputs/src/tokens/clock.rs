@@ -26,9 +26,10 @@ fn at(time: NaiveDateTime, format: &str) -> String {
         }
         let mut out = String::new();
         let known = StrftimeItems::new(code).all(|item| item != Item::Error);
-        match known && write!(out, "{}", time.format(code)).is_ok() {
-            true => out,
-            false => code.to_string(),
+        if known && write!(out, "{}", time.format(code)).is_ok() {
+            out
+        } else {
+            code.to_string()
         }
     };
     CODE.replace_all(format, write).into_owned()

@@ -39,9 +39,10 @@ impl Tokens {
                 continue;
             }
             let lost = self.remembered(&has, || self.lost(whole, i, &has));
-            let trained = match lost.len() == has.len() {
-                true => ", and its answer is trained as an empty one",
-                false => "",
+            let trained = if lost.len() == has.len() {
+                ", and its answer is trained as an empty one"
+            } else {
+                ""
             };
             found.extend(lost.iter().map(|part| {
                 let number = i + 1;

@@ -224,9 +224,10 @@ fn eos_ids(dir: &Path) -> Result<Vec<u32>> {
         })
     };
     let ids = named("generation_config.json")?;
-    match ids.is_empty() {
-        true => named("config.json"),
-        false => Ok(ids),
+    if ids.is_empty() {
+        named("config.json")
+    } else {
+        Ok(ids)
     }
 }
 

@@ -294,9 +294,10 @@ fn special_tokens(
         }
     }
     // This file comes last where it is read at all.
-    let separate = match config.contains_key("added_tokens_decoder") {
-        true => Map::new(),
-        false => object(&dir.join("special_tokens_map.json"))?,
+    let separate = if config.contains_key("added_tokens_decoder") {
+        Map::new()
+    } else {
+        object(&dir.join("special_tokens_map.json"))?
     };
     for source in [config, &separate] {
         let of_model = ["extra_special_tokens", "model_specific_special_tokens"];

@@ -123,9 +123,10 @@ impl Template {
         let written = self.write(conversation, turn, plain).or_else(|refused| {
             // Many templates take every message to have a content.
             let silent = |message: &Message| message.get("content").is_none();
-            match !plain && messages.iter().any(silent) {
-                true => self.write(conversation, turn, true),
-                false => Err(refused),
+            if !plain && messages.iter().any(silent) {
+                self.write(conversation, turn, true)
+            } else {
+                Err(refused)
             }
         });
         let refused = |e| {

@@ -268,12 +268,13 @@ fn no_answer(prompt: &Conversation) -> Diagnostic {
             roles.push(role);
         }
     }
-    let message = match roles.is_empty() {
-        true => "the response has no messages".into(),
-        false => format!(
+    let message = if roles.is_empty() {
+        "the response has no messages".into()
+    } else {
+        format!(
             "the response has no messages; those before it are of {}",
             roles.join(", ")
-        ),
+        )
     };
     failure(message).help(
         "the messages of the model have the role `assistant`; rename it in the data, or leave out rows \

@@ -185,9 +185,10 @@ impl Cluster {
 
     /// The slowest link among neighbouring devices.
     pub fn link(&self, devices: &Range<usize>) -> Link {
-        match self.is_one_machine(devices) {
-            true => self.device.inside,
-            false => self.device.between,
+        if self.is_one_machine(devices) {
+            self.device.inside
+        } else {
+            self.device.between
         }
     }
 

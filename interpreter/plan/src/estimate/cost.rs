@@ -62,12 +62,13 @@ impl Costs<'_> {
         let shape = &self.workload.shapes[model.0 as usize];
         let dtype = self.workload.dtype(model);
         let profile = self.cluster.device.profile.iter();
-        match profile
+        if profile
             .flat_map(|p| &p.points)
             .any(|point| (point.shape, point.dtype) == (*shape, dtype))
         {
-            true => Basis::Measured,
-            false => Basis::Estimated,
+            Basis::Measured
+        } else {
+            Basis::Estimated
         }
     }
 }
@@ -154,9 +155,10 @@ impl Seen<'_> {
                     }
                     _ => 4.0 * pairs * heads / tp / (self.flops() * ATTENTION),
                 };
-                let stream = match self.layout().sp {
-                    true => STREAM * hidden / tp,
-                    false => STREAM * hidden,
+                let stream = if self.layout().sp {
+                    STREAM * hidden / tp
+                } else {
+                    STREAM * hidden
                 };
                 let inner = (3.0 * shape.intermediate as f64 + 4.0 * (heads + kv)) / tp;
                 let rest = tokens * (stream + inner) * self.width() / bandwidth;
@@ -333,8 +335,9 @@ impl Seen<'_> {
 
 /// Seconds in which ranks add up what each has, in a ring.
 fn all_reduce(bytes: f64, ranks: f64, link: Link) -> f64 {
-    match ranks > 1.0 {
-        true => 2.0 * (link.latency + (ranks - 1.0) / ranks * bytes / link.bandwidth),
-        false => 0.0,
+    if ranks > 1.0 {
+        2.0 * (link.latency + (ranks - 1.0) / ranks * bytes / link.bandwidth)
+    } else {
+        0.0
     }
 }

@@ -211,9 +211,10 @@ impl Forecast {
             busy: worked / (seconds * cluster.ranks() as f64).max(f64::MIN_POSITIVE),
             spans,
             memory,
-            basis: match calls.all().iter().all(measured) {
-                true => Basis::Measured,
-                false => Basis::Estimated,
+            basis: if calls.all().iter().all(measured) {
+                Basis::Measured
+            } else {
+                Basis::Estimated
             },
             place: placement.source_on(graph, &cluster.device.name),
         }

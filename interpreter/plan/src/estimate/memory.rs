@@ -46,9 +46,10 @@ const F32: u64 = 4;
 /// Parameters of a model of this kind on a decoder of this shape. A scalar head is one row; biases are
 /// left out.
 pub fn parameters(kind: &ModelKind, shape: &ModelShape) -> u64 {
-    let head = match shape.tied {
-        true => 0,
-        false => shape.vocab.saturating_mul(shape.hidden),
+    let head = if shape.tied {
+        0
+    } else {
+        shape.vocab.saturating_mul(shape.hidden)
     };
     match kind {
         ModelKind::Scalar { .. } => {
@@ -89,9 +90,12 @@ pub(crate) fn held(workload: &Workload, id: ModelId, layout: &Layout, role: Role
         dtype,
         trained,
     );
-    let shared = |bytes: u64, whole: u64, from: u8| match layout.zero >= from {
-        true => whole + (bytes - whole).div_ceil(layout.dp as u64),
-        false => bytes,
+    let shared = |bytes: u64, whole: u64, from: u8| {
+        if layout.zero >= from {
+            whole + (bytes - whole).div_ceil(layout.dp as u64)
+        } else {
+            bytes
+        }
     };
     Memory {
         weights: shared(all.weights, ends.weights, 3),
@@ -314,9 +318,10 @@ fn body(shape: &ModelShape, tokens: u64, kind: Pass, layout: &Layout) -> u64 {
     .into_iter()
     .fold(0, u64::saturating_add)
     .div_ceil(tp);
-    let layer = match layout.sp {
-        true => stream.div_ceil(tp),
-        false => stream,
+    let layer = if layout.sp {
+        stream.div_ceil(tp)
+    } else {
+        stream
     }
     .saturating_add(inner);
     // The first stage keeps as many micro-batches as there are stages, of its own layers each.

@@ -55,9 +55,10 @@ pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
     let taking = to.layout.ranks().min(cluster.devices) as f64;
     let far = (most / taking).max(all / sending) * bytes / device.between.bandwidth;
     let near = near * bytes / device.inside.bandwidth;
-    let latency = match all > 0.0 {
-        true => device.between.latency,
-        false => device.inside.latency,
+    let latency = if all > 0.0 {
+        device.between.latency
+    } else {
+        device.inside.latency
     };
     latency + near + far
 }

@@ -126,9 +126,10 @@ impl<'w> Calls<'w> {
             let source = call.model.and_then(|model| self.source(model, meshes));
             call.late && source.is_some_and(|source| source.ranks() != mesh.ranks())
         };
-        match self.all.iter().zip(meshes).any(apart) {
-            true => overlap::steady(|all| self.iteration(meshes, times, &self.busy(meshes, all))),
-            false => self.iteration(meshes, times, &[]),
+        if self.all.iter().zip(meshes).any(apart) {
+            overlap::steady(|all| self.iteration(meshes, times, &self.busy(meshes, all)))
+        } else {
+            self.iteration(meshes, times, &[])
         }
     }
 
@@ -272,9 +273,10 @@ impl<'w> Calls<'w> {
     }
 
     fn role(&self, call: &Call) -> Role {
-        match call.trains() {
-            true => Role::Trained,
-            false => Role::Read,
+        if call.trains() {
+            Role::Trained
+        } else {
+            Role::Read
         }
     }
 

@@ -85,10 +85,11 @@ impl Batch {
     /// What the replica with most prompts has, of so many.
     pub fn own(&self, replicas: usize) -> Batch {
         let dp = replicas as f64;
-        let prompts = match self.prompts > dp {
-            true => (self.prompts / dp).ceil(),
+        let prompts = if self.prompts > dp {
+            (self.prompts / dp).ceil()
+        } else {
             // Less than a row cannot be divided.
-            false => self.prompts.min(1.0),
+            self.prompts.min(1.0)
         };
         Batch { prompts, ..*self }
     }
@@ -255,8 +256,9 @@ pub fn dtype(graph: &Graph, model: ModelId, otherwise: Dtype) -> Dtype {
 }
 
 fn head(mut outputs: impl Iterator<Item = ForwardOutput>) -> Head {
-    match outputs.any(|o| matches!(o, ForwardOutput::Logp | ForwardOutput::Entropy)) {
-        true => Head::Vocabulary,
-        false => Head::Scalar,
+    if outputs.any(|o| matches!(o, ForwardOutput::Logp | ForwardOutput::Entropy)) {
+        Head::Vocabulary
+    } else {
+        Head::Scalar
     }
 }

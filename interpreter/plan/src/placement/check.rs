@@ -139,16 +139,15 @@ impl<'g> Call<'g> {
         }
         let legal = divisors(layers, |d| d <= 2 * pp);
         let mut d = Diagnostic::warning("P204", self.at("pp"), "");
-        d.message = match pp > layers {
-            true => {
-                d.level = Level::Error;
-                format!("`pp: {pp}` has more stages than `{model}` has layers: {layers}")
-            }
-            false => format!(
+        d.message = if pp > layers {
+            d.level = Level::Error;
+            format!("`pp: {pp}` has more stages than `{model}` has layers: {layers}")
+        } else {
+            format!(
                 "`pp: {pp}` cuts the {layers} layers of `{model}` into stages of {} and {}",
                 layers / pp,
                 layers / pp + 1
-            ),
+            )
         };
         Some(d.help(format!("these cut evenly: {legal}")))
     }

@@ -79,8 +79,9 @@ fn identifier(name: &str) -> String {
     let text: String = name.chars().map(plain).collect();
     let reserved = ["if", "then", "else", "and", "or", "not", "true", "false"];
     let begins = text.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_');
-    match begins && !reserved.contains(&text.as_str()) {
-        true => text,
-        false => format!("_{text}"),
+    if begins && !reserved.contains(&text.as_str()) {
+        text
+    } else {
+        format!("_{text}")
     }
 }

@@ -96,9 +96,12 @@ fn gradients_by(value: &Value, leaves: &[Tensor]) -> Result<Vec<Tensor>> {
             let found = Tensor::f_run_backward(&[t], leaves, false, false)?;
             let found = found.into_iter().zip(leaves);
             found
-                .map(|(gradient, leaf)| match gradient.defined() {
-                    true => Ok(gradient),
-                    false => zero(leaf),
+                .map(|(gradient, leaf)| {
+                    if gradient.defined() {
+                        Ok(gradient)
+                    } else {
+                        zero(leaf)
+                    }
                 })
                 .collect()
         }

@@ -218,9 +218,10 @@ impl Copies {
         if !first && self.held[id.0 as usize].is_none() {
             return Ok(None);
         }
-        let all = match first {
-            true => Some(Model::blank(config, dtype, &Part::whole())?),
-            false => None,
+        let all = if first {
+            Some(Model::blank(config, dtype, &Part::whole())?)
+        } else {
+            None
         };
         let taken = all.as_ref().map(|all| all.flat().shallow_clone());
         self.carry((id, None), buffer, config, taken, messages)?;
@@ -309,9 +310,10 @@ impl Copies {
     /// the model's own are narrower.
     fn buffer(&self, from: CopyId, to: CopyId) -> Buffer {
         let narrow = self.dtypes[from.0 as usize] == Dtype::Bf16;
-        match self.program.copy(to).exact && narrow {
-            true => Buffer::Master,
-            false => Buffer::Weights,
+        if self.program.copy(to).exact && narrow {
+            Buffer::Master
+        } else {
+            Buffer::Weights
         }
     }
 }

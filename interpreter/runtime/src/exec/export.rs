@@ -117,12 +117,13 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 
 /// Refuses weights, or what else is stored like them, that are no numbers any more.
 pub fn check_finite(name: &str, weights: &Model) -> Result<()> {
-    match weights.is_finite() {
-        true => Ok(()),
-        false => Err(Fault::code(
+    if weights.is_finite() {
+        Ok(())
+    } else {
+        Err(Fault::code(
             "R401",
             format!("the weights of `{name}` are no longer finite and are not saved"),
-        )),
+        ))
     }
 }
 

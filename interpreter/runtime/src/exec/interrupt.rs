@@ -16,7 +16,6 @@ use rlhf_plan::program::{Instruction, RankProgram};
 use super::context::Context;
 use super::lost_ranks::guarded;
 use super::messages::Topic;
-use super::pass::Pass;
 use crate::fault::Result;
 
 /// A place in the order of a run: the iteration; the step, an evaluation or what comes after these; and the place in
@@ -62,9 +61,10 @@ impl Interrupt {
             if closed || (place <= furthest && !closes) {
                 return Ok(place <= furthest);
             }
-            let next = match closes {
-                true => (self.end(furthest), true),
-                false => (place, false),
+            let next = if closes {
+                (self.end(furthest), true)
+            } else {
+                (place, false)
             };
             let next = serde_json::json!(next).to_string();
             self.shared = world.exchange(&self.shared, &next)?;
@@ -73,9 +73,10 @@ impl Interrupt {
 
     /// Where a run that has come to a place ends.
     fn end(&self, [iteration, part, call]: RunPoint) -> RunPoint {
-        match part == part_of(Scope::Step) && call >= self.change {
-            true => [iteration, part, usize::MAX],
-            false => [iteration, part, call],
+        if part == part_of(Scope::Step) && call >= self.change {
+            [iteration, part, usize::MAX]
+        } else {
+            [iteration, part, call]
         }
     }
 

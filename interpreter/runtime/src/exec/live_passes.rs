@@ -195,9 +195,10 @@ impl<'a> SharedPass<'a> {
             let Round::Own { first, end, .. } = round else {
                 return None;
             };
-            let (from, to) = match outputs::per_token(output) {
-                true => (offsets[*first], offsets[*end]),
-                false => (*first, *end),
+            let (from, to) = if outputs::per_token(output) {
+                (offsets[*first], offsets[*end])
+            } else {
+                (*first, *end)
             };
             let of = own.iter().find(|(o, _)| *o == output)?;
             Some(of.1.narrow(0, from as i64, (to - from) as i64))

@@ -30,9 +30,10 @@ fn of_model(job: &Job, id: ModelId) -> model::Dtype {
         (None, ModelKind::Frozen(origin)) => return of_model(job, *origin),
         (None, _) => job.dtype,
     };
-    match job.exact {
-        true => model::Dtype::F64,
-        false => dtype.into(),
+    if job.exact {
+        model::Dtype::F64
+    } else {
+        dtype.into()
     }
 }
 

@@ -99,9 +99,10 @@ impl Context<'_> {
             });
         let behind: Vec<String> = behind.collect();
         let seconds = self.world.patience().as_secs();
-        let message = match behind.is_empty() {
-            true => format!("waited {seconds} s for other ranks: {}", broken.message),
-            false => format!("waited {seconds} s for {}", behind.join(", and for ")),
+        let message = if behind.is_empty() {
+            format!("waited {seconds} s for other ranks: {}", broken.message)
+        } else {
+            format!("waited {seconds} s for {}", behind.join(", and for "))
         };
         let mut told = fault;
         told.diagnostic.code = "R402".into();

@@ -183,9 +183,10 @@ fn cuts(rows: &Rows, layout: &Layout, budget: Budget) -> Vec<Range<usize>> {
             budget.tokens.min(few)
         }
     };
-    match budget.whole_groups {
-        true => rows.portions(tokens).into_iter().map(whole).collect(),
-        false => rows.parts(tokens),
+    if budget.whole_groups {
+        rows.portions(tokens).into_iter().map(whole).collect()
+    } else {
+        rows.parts(tokens)
     }
 }
 

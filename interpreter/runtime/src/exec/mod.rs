@@ -38,7 +38,7 @@ mod transfer;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rlhf_lang::graph::Scope;
 use rlhf_plan::job::{Event, Job, Party, Report};
@@ -46,8 +46,7 @@ use rlhf_plan::program::Instruction;
 use tch::Device;
 
 use crate::device;
-use crate::fault::{Fault, Result};
-use crate::rendezvous::{Meeting, meet};
+use crate::fault::Result;
 use context::Context;
 use iteration_end::Ended;
 use pass::Pass;
@@ -159,9 +158,10 @@ impl Context<'_> {
         let mut pass = self.begin(iteration, rows);
         let mut list = self.program.step.clone();
         let overlaps = self.program.overlaps;
-        let rest = match overlaps {
-            true => list.split_off(self.program.reports(&self.job.graph, &self.job.placement)),
-            false => vec![],
+        let rest = if overlaps {
+            list.split_off(self.program.reports(&self.job.graph, &self.job.placement))
+        } else {
+            vec![]
         };
         let is_whole = self.run_list(&list, Scope::Step, &mut pass)?;
         let mut told = None;

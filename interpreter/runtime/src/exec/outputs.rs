@@ -42,17 +42,21 @@ impl Numbers {
         none(forward).map(|output, none| {
             let of = parts.iter().filter_map(|part| part.get(output));
             let of: Vec<&Tensor> = of.collect();
-            match of.is_empty() {
-                true => Ok(none.shallow_clone()),
-                false => Ok(Tensor::f_cat(&of, 0)?),
+            if of.is_empty() {
+                Ok(none.shallow_clone())
+            } else {
+                Ok(Tensor::f_cat(&of, 0)?)
             }
         })
     }
 
     fn of_values(values: &Values, outputs: &[ForwardOutput]) -> Numbers {
-        let of = |output| match per_token(output) {
-            true => (output, values.before.shallow_clone()),
-            false => (output, values.after.shallow_clone()),
+        let of = |output| {
+            if per_token(output) {
+                (output, values.before.shallow_clone())
+            } else {
+                (output, values.after.shallow_clone())
+            }
         };
         Numbers(outputs.iter().copied().map(of).collect())
     }
@@ -166,9 +170,10 @@ impl Live {
                     let Some(d) = slope(output) else {
                         continue;
                     };
-                    match per_token(output) {
-                        true => grads.before += d,
-                        false => grads.after += d,
+                    if per_token(output) {
+                        grads.before += d
+                    } else {
+                        grads.after += d
                     }
                 }
                 pass.backward(model, &grads);
@@ -237,9 +242,10 @@ impl Places {
 
     /// Numbers of these responses among all, which have 0.
     pub fn among_all(&self, output: ForwardOutput, numbers: &Tensor) -> Result<Tensor> {
-        let (at, count) = match per_token(output) {
-            true => (&self.tokens, self.all_tokens),
-            false => (&self.responses, self.all_responses),
+        let (at, count) = if per_token(output) {
+            (&self.tokens, self.all_tokens)
+        } else {
+            (&self.responses, self.all_responses)
         };
         let zeros = Tensor::f_zeros([count], (Kind::Double, numbers.device()))?;
         Ok(zeros.f_index_copy(0, at, &numbers.f_to_kind(Kind::Double)?)?)
@@ -247,9 +253,10 @@ impl Places {
 
     /// These responses' part of numbers of all.
     pub fn among_these(&self, output: ForwardOutput, numbers: &Tensor) -> Result<Tensor> {
-        let at = match per_token(output) {
-            true => &self.tokens,
-            false => &self.responses,
+        let at = if per_token(output) {
+            &self.tokens
+        } else {
+            &self.responses
         };
         Ok(numbers.f_index_select(0, at)?)
     }

@@ -64,9 +64,10 @@ impl Context<'_> {
                         let row = rows.get(i).unwrap_or(&i) + 1;
                         Fault::new(format!("the prompt of row {row} is none"))
                     })?;
-                    Ok(match chat {
-                        true => Asked::Chat(Conversation::user(&*text)),
-                        false => Asked::Text(text),
+                    Ok(if chat {
+                        Asked::Chat(Conversation::user(&*text))
+                    } else {
+                        Asked::Text(text)
                     })
                 });
                 asked.collect()
@@ -202,12 +203,11 @@ impl Context<'_> {
         };
         let model = self.copies.model(id)?;
         let gathered;
-        let model = match model.is_shared() {
-            true => {
-                gathered = model.gathered();
-                &gathered
-            }
-            false => model,
+        let model = if model.is_shared() {
+            gathered = model.gathered();
+            &gathered
+        } else {
+            model
         };
         let own = generate::generate(model, ending, &request, &mut poll)?;
         let all = among_replicas(&own, &peers)?;

@@ -67,9 +67,10 @@ impl Record {
     /// Takes away what a run needs to go on, when it has done all.
     pub fn clear(&self) -> Result<()> {
         let path = self.out.join(RESUME);
-        match path.exists() {
-            true => Ok(fs::remove_dir_all(path)?),
-            false => Ok(()),
+        if path.exists() {
+            Ok(fs::remove_dir_all(path)?)
+        } else {
+            Ok(())
         }
     }
 

@@ -133,9 +133,10 @@ impl Context<'_> {
 
     /// Keeps what the run needs to go on after an iteration, if nothing has changed since.
     fn keep_end(&mut self, iteration: usize) -> Result<()> {
-        match iteration > 0 && self.interrupt.is_at_end_of(iteration) {
-            true => self.keep(iteration),
-            false => Ok(()),
+        if iteration > 0 && self.interrupt.is_at_end_of(iteration) {
+            self.keep(iteration)
+        } else {
+            Ok(())
         }
     }
 
@@ -201,9 +202,10 @@ impl Context<'_> {
         if let (true, Some(checkpoint)) = (weights.is_adapted(), model.kind.checkpoint()) {
             // A hub id means the same everywhere; a path does only when it is absolute.
             let local = files::find(Path::new(&self.job.base), checkpoint);
-            let base = match local.is_some() || checkpoint.starts_with('~') {
-                true => &*std::path::absolute(source.dir)?.display().to_string(),
-                false => checkpoint,
+            let base = if local.is_some() || checkpoint.starts_with('~') {
+                &*std::path::absolute(source.dir)?.display().to_string()
+            } else {
+                checkpoint
             };
             let write = |dir: &Path| export::write_adapter(dir, weights, base, source);
             let name = format!("{}-adapter", model.name);

@@ -92,9 +92,10 @@ pub fn measure(
     let single = passes.iter().all(SharedPass::is_single);
     let mut numbers = vec![];
     for pass in &mut passes {
-        numbers.extend(match single {
-            true => pass.open(model)?,
-            false => pass.score(model)?,
+        numbers.extend(if single {
+            pass.open(model)?
+        } else {
+            pass.score(model)?
         });
     }
     // The first forward pass of the program that can gives the ratio.

@@ -58,9 +58,10 @@ impl Context<'_> {
         let model: ModelId = self.program.copy(to).model;
         // In the step an average alone reads a model as the iteration leaves it.
         let after = scope != Scope::Step || self.program.toward.values().any(|c| *c == to);
-        let age = match after {
-            true => pass.iteration,
-            false => pass.iteration - 1,
+        let age = if after {
+            pass.iteration
+        } else {
+            pass.iteration - 1
         };
         if self.copies.is_of(to, age) {
             return Ok(());

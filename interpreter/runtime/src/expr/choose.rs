@@ -146,9 +146,12 @@ fn best(
     let mut at = Vec::with_capacity(numbers.len() / length.max(1) * count);
     for row in numbers.chunks(length.max(1)) {
         let mut places: Vec<usize> = (0..row.len()).collect();
-        let rank = |i: usize| match row[i].is_nan() {
-            true => (1, 0.0),
-            false => (0, -row[i]),
+        let rank = |i: usize| {
+            if row[i].is_nan() {
+                (1, 0.0)
+            } else {
+                (0, -row[i])
+            }
         };
         places.sort_by(|a, b| rank(*a).partial_cmp(&rank(*b)).unwrap_or(Ordering::Equal));
         at.extend(places[..count].iter().map(|i| *i as f64));
@@ -215,20 +218,19 @@ fn positions(from: &[AxisId], choice: &Choice, axes: &[AxisId], shapes: &Shapes)
     )?;
     let mut stride = 1;
     for (axis, size) in from.iter().zip(&sizes).rev() {
-        let along = match *axis == choice.axis {
-            true => {
-                let at = match &choice.at.data {
-                    Data::Num(t) => t.f_to_kind(Kind::Int64)?,
-                    other => {
-                        return Err(Fault::new(format!(
-                            "an index is a number, not {}",
-                            other.kind()
-                        )));
-                    }
-                };
-                align_tensor(&at, &choice.at.axes, axes, shapes)?
-            }
-            false => align_tensor(&arange(*size as usize)?, &[*axis], axes, shapes)?,
+        let along = if *axis == choice.axis {
+            let at = match &choice.at.data {
+                Data::Num(t) => t.f_to_kind(Kind::Int64)?,
+                other => {
+                    return Err(Fault::new(format!(
+                        "an index is a number, not {}",
+                        other.kind()
+                    )));
+                }
+            };
+            align_tensor(&at, &choice.at.axes, axes, shapes)?
+        } else {
+            align_tensor(&arange(*size as usize)?, &[*axis], axes, shapes)?
         };
         total = total.f_add(&along.f_mul_scalar(stride)?)?;
         stride *= size;

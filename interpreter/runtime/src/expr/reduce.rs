@@ -203,9 +203,10 @@ impl Fold {
     fn var(&self, biased: bool) -> Result<Tensor> {
         let centred = self.x.f_sub(&self.spread(&self.mean()?)?)?;
         let squares = self.sum(&centred.f_square()?)?;
-        let free = match biased {
-            true => self.counts.shallow_clone(),
-            false => self.counts.f_sub_scalar(1.0)?,
+        let free = if biased {
+            self.counts.shallow_clone()
+        } else {
+            self.counts.f_sub_scalar(1.0)?
         };
         // No elements: 0 / 1. One element without bias: 0 / 0, which is none.
         let none = self.counts.f_eq(0.0)?;
@@ -216,9 +217,10 @@ impl Fold {
     fn max(&self, x: &Tensor) -> Result<Tensor> {
         let Some(ids) = &self.segments else {
             let empty = x.size().last() == Some(&0);
-            return match empty {
-                true => self.sum(x),
-                false => Ok(x.f_amax([-1i64].as_slice(), false)?),
+            return if empty {
+                self.sum(x)
+            } else {
+                Ok(x.f_amax([-1i64].as_slice(), false)?)
             };
         };
         let best = self.largest(x, ids)?;

@@ -189,9 +189,10 @@ pub(super) fn running_sum(
 ) -> Result<Value> {
     let rows = Rows::new(axes, axis, shapes)?;
     let (x, decay) = (rows.tensor(x, shapes)?, rows.tensor(decay, shapes)?);
-    let y = match x.requires_grad() || decay.requires_grad() {
-        true => recorded(&x, &decay, &rows.ragged, from)?,
-        false => plain(&x, &decay, &rows.ragged, from)?,
+    let y = if x.requires_grad() || decay.requires_grad() {
+        recorded(&x, &decay, &rows.ragged, from)?
+    } else {
+        plain(&x, &decay, &rows.ragged, from)?
     };
     rows.tokens(&y, axes, shapes)
 }

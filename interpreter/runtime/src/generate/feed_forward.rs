@@ -127,9 +127,10 @@ fn chosen(routing: &Routing, logits: &[f32]) -> Vec<(usize, f32)> {
     let mut order: Vec<usize> = (0..logits.len()).collect();
     order.sort_by(|&a, &b| weights[b].total_cmp(&weights[a]));
     order.truncate(routing.chosen);
-    let among: f32 = match routing.normalised {
-        true => order.iter().map(|&e| weights[e]).sum(),
-        false => all,
+    let among: f32 = if routing.normalised {
+        order.iter().map(|&e| weights[e]).sum()
+    } else {
+        all
     };
     order.iter().map(|&e| (e, weights[e] / among)).collect()
 }

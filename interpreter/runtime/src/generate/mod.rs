@@ -177,12 +177,11 @@ pub fn stream(
     // The kernels read all layers of a part, in the types that are trained.
     let on_gpu = model.device() != Device::Cpu;
     let plainly = model.dtype() == Dtype::F64 || model.is_shared() || on_gpu && !gpu::serves(model);
-    let mut decoder = match plainly || on_gpu {
-        true => None,
-        false => {
-            let longest = prompts.iter().map(|p| p.len()).max().unwrap_or(0);
-            Some(Decoder::new(model, longest + sampling.max_tokens, rule)?)
-        }
+    let mut decoder = if plainly || on_gpu {
+        None
+    } else {
+        let longest = prompts.iter().map(|p| p.len()).max().unwrap_or(0);
+        Some(Decoder::new(model, longest + sampling.max_tokens, rule)?)
     };
     let stream = Stream::new(key.seed, key.call, key.iteration);
     let early: Vec<u32> = ending.eos.iter().chain(ending.vacant).copied().collect();

@@ -121,9 +121,10 @@ impl Wave<'_> {
 
     /// The next tokens of a lot, on every stage.
     fn learn(&self, decoder: &Decoder, lot: &mut Lot) -> Result<Vec<Drawn>> {
-        match decoder.is_last() {
-            true => Ok(std::mem::take(&mut lot.drawn)),
-            false => decoder.told(lot.live.len()),
+        if decoder.is_last() {
+            Ok(std::mem::take(&mut lot.drawn))
+        } else {
+            decoder.told(lot.live.len())
         }
     }
 
@@ -241,9 +242,10 @@ impl Wave<'_> {
 
     /// Tokens that may not be drawn at this position of a response.
     pub(super) fn banned(&self, position: usize) -> &[u32] {
-        match position < self.sampling.min_tokens && !self.sampling.ignore_eos {
-            true => self.early,
-            false => self.ending.vacant,
+        if position < self.sampling.min_tokens && !self.sampling.ignore_eos {
+            self.early
+        } else {
+            self.ending.vacant
         }
     }
 

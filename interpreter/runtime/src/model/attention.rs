@@ -253,12 +253,11 @@ impl Block {
             for i in at..at + queries {
                 let slot = from.len() as i64;
                 from.push(line(i));
-                match i < span.len {
-                    true => {
-                        real.push(slot);
-                        lines.push(line(i));
-                    }
-                    false => padded.push(slot),
+                if i < span.len {
+                    real.push(slot);
+                    lines.push(line(i));
+                } else {
+                    padded.push(slot)
                 }
             }
             // Padding among the keys comes after every real query, where the mask hides it.

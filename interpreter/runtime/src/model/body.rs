@@ -187,9 +187,10 @@ impl Body {
             if let Widened::Experts(routed) = &kept.widened {
                 spread.add(routed);
             }
-            steps.push(match self.peers.layout.recompute {
-                true => Step::Again(kept.input),
-                false => Step::Kept(Box::new(kept)),
+            steps.push(if self.peers.layout.recompute {
+                Step::Again(kept.input)
+            } else {
+                Step::Kept(Box::new(kept))
             });
             x = output;
         }
@@ -263,9 +264,10 @@ impl Body {
             }
             grads.finish(i);
         }
-        match model.cut.is_first() {
-            true => self.embedding_backward(model, grads.ends(), grad),
-            false => self.to_stage(&grad, -1),
+        if model.cut.is_first() {
+            self.embedding_backward(model, grads.ends(), grad)
+        } else {
+            self.to_stage(&grad, -1)
         }
     }
 

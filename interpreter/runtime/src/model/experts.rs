@@ -66,9 +66,10 @@ impl Mixture<'_> {
         let kind = wide(x.kind());
         let probabilities = logits.softmax(-1, kind);
         let (values, chosen) = probabilities.topk(self.routing.chosen as i64, -1, true, true);
-        let shares = match self.routing.normalised {
-            true => &values / values.sum_dim_intlist([-1i64].as_slice(), true, kind),
-            false => values.shallow_clone(),
+        let shares = if self.routing.normalised {
+            &values / values.sum_dim_intlist([-1i64].as_slice(), true, kind)
+        } else {
+            values.shallow_clone()
         };
         let flat = chosen.view(-1);
         let order = flat.argsort_stable(true, 0, false);
@@ -152,13 +153,12 @@ impl Mixture<'_> {
         let mut d_shares = Tensor::zeros([routed.shares.numel() as i64], (kind, x.device()));
         let _ = d_shares.index_copy_(0, &routed.here.order, &d_share);
         let d_shares = self.crossing.sum(d_shares).view_as(&routed.shares);
-        let d_values = match self.routing.normalised {
-            false => d_shares,
-            true => {
-                let sum = |t: &Tensor| t.sum_dim_intlist([-1i64].as_slice(), true, kind);
-                let along = sum(&(&d_shares * &routed.shares));
-                (d_shares - along) / sum(&routed.values)
-            }
+        let d_values = if !self.routing.normalised {
+            d_shares
+        } else {
+            let sum = |t: &Tensor| t.sum_dim_intlist([-1i64].as_slice(), true, kind);
+            let along = sum(&(&d_shares * &routed.shares));
+            (d_shares - along) / sum(&routed.values)
         };
         let mut d_probabilities = routed.probabilities.zeros_like();
         let _ = d_probabilities.scatter_add_(1, &routed.chosen, &d_values);
@@ -299,15 +299,16 @@ fn per_expert(
             product(&copies.narrow(0, from, count), &matrix)
         })
         .collect();
-    match parts.is_empty() {
-        true => Tensor::zeros(
+    if parts.is_empty() {
+        Tensor::zeros(
             [
                 0,
                 product(copies, &expert(stacked, counts.len(), 0)).size()[1],
             ],
             (copies.kind(), copies.device()),
-        ),
-        false => Tensor::cat(&parts, 0),
+        )
+    } else {
+        Tensor::cat(&parts, 0)
     }
 }
 

@@ -226,9 +226,10 @@ impl Scratch {
             self.slope = Some(1.0 - bent.square());
             logits = bent.g_mul_scalar_(cap);
         }
-        match head.temperature == 1.0 {
-            true => logits,
-            false => logits.g_mul_scalar_(1.0 / head.temperature),
+        if head.temperature == 1.0 {
+            logits
+        } else {
+            logits.g_mul_scalar_(1.0 / head.temperature)
         }
     }
 }
@@ -240,8 +241,9 @@ fn largest(numbers: &Tensor) -> Tensor {
 
 /// Numbers of a model of type `kind`, one after another.
 pub(super) fn joined(parts: &[Tensor], kind: Kind) -> Tensor {
-    match parts.is_empty() {
-        true => Tensor::empty([0], (wide(kind), Device::Cpu)),
-        false => Tensor::cat(parts, 0),
+    if parts.is_empty() {
+        Tensor::empty([0], (wide(kind), Device::Cpu))
+    } else {
+        Tensor::cat(parts, 0)
     }
 }

@@ -259,11 +259,12 @@ impl Checkpoint {
         };
         let (dir, more) = (self.dir.display(), more(missing.len()));
         let fault = Fault::new(format!("`{dir}` has no tensor `{first}`{more}"));
-        Err(match first.starts_with(self.config.family.names.head) {
-            true => fault.help(
+        Err(if first.starts_with(self.config.family.names.head) {
+            fault.help(
                 "`tie_word_embeddings: true` in config.json says that the head is the embedding",
-            ),
-            false => fault.help("copy or download the checkpoint again, or save it again whole"),
+            )
+        } else {
+            fault.help("copy or download the checkpoint again, or save it again whole")
         })
     }
 }
@@ -320,9 +321,10 @@ fn paths(dir: &Path) -> Result<Vec<PathBuf>> {
     if !index.is_file() {
         let other = dir.join("pytorch_model.bin").is_file();
         let fault = Fault::new(format!("no weights in `{}`", dir.display()));
-        return Err(fault.help(match other {
-            true => "pytorch_model.bin is not read: save the model again as safetensors",
-            false => "expected model.safetensors, or model.safetensors.index.json with its shards",
+        return Err(fault.help(if other {
+            "pytorch_model.bin is not read: save the model again as safetensors"
+        } else {
+            "expected model.safetensors, or model.safetensors.index.json with its shards"
         }));
     }
     let text = std::fs::read_to_string(&index)?;

@@ -276,9 +276,10 @@ impl Model {
     /// A copy of the parameters as they are now, in a type of its own.
     pub fn snapshot_in(&self, dtype: Dtype) -> Model {
         // `to_kind` copies nothing where the type is the same.
-        let flat = match dtype == self.dtype {
-            true => self.flat.copy(),
-            false => self.flat.to_kind(dtype.kind()),
+        let flat = if dtype == self.dtype {
+            self.flat.copy()
+        } else {
+            self.flat.to_kind(dtype.kind())
         };
         self.over(flat, dtype)
     }

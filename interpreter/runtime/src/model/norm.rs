@@ -88,9 +88,10 @@ impl Passes for Norm {
 }
 
 fn weight(norm: &Norm, weights: &NormWeights<Tensor>) -> Tensor {
-    match norm.offset == 0.0 {
-        true => weights.weight.shallow_clone(),
-        false => weights.weight.to_kind(wide(weights.weight.kind())) + norm.offset,
+    if norm.offset == 0.0 {
+        weights.weight.shallow_clone()
+    } else {
+        weights.weight.to_kind(wide(weights.weight.kind())) + norm.offset
     }
 }
 

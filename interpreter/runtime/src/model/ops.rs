@@ -19,9 +19,10 @@ pub(super) fn angles(rope: &Rope, positions: &[i64]) -> (Tensor, Tensor) {
     let frequencies = Tensor::from_slice(&rope.frequencies());
     let positions = Tensor::from_slice(positions).to_kind(Kind::Float);
     let angles = positions.outer(&frequencies);
-    match rope.attention == 1.0 {
-        true => (angles.cos(), angles.sin()),
-        false => (angles.cos() * rope.attention, angles.sin() * rope.attention),
+    if rope.attention == 1.0 {
+        (angles.cos(), angles.sin())
+    } else {
+        (angles.cos() * rope.attention, angles.sin() * rope.attention)
     }
 }
 
@@ -172,17 +173,19 @@ pub fn logits(hidden: &Tensor, weight: &Tensor) -> Tensor {
 
 /// The same into `out`, which it gives back.
 pub fn logits_into(out: &Tensor, hidden: &Tensor, weight: &Tensor) -> Tensor {
-    match out.kind() == hidden.kind() {
-        true => hidden.mm_out(out, &weight.tr()),
-        false => hidden.mm_dtype_out(out, &weight.tr(), out.kind()),
+    if out.kind() == hidden.kind() {
+        hidden.mm_out(out, &weight.tr())
+    } else {
+        hidden.mm_dtype_out(out, &weight.tr(), out.kind())
     }
 }
 
 /// Adds `a · b` to `sum`, whose type may be wider.
 pub fn add_product(sum: &mut Tensor, a: &Tensor, b: &Tensor) {
-    match b.kind() == sum.kind() {
-        true => drop(sum.addmm_(a, b)),
-        false => *sum += a.mm(b),
+    if b.kind() == sum.kind() {
+        drop(sum.addmm_(a, b))
+    } else {
+        *sum += a.mm(b)
     }
 }
 

@@ -64,9 +64,10 @@ pub fn restore_adapted(
     let shape = model.trained().size();
     let read = |name: &str| {
         let is_there = file.names().iter().any(|n| n == name);
-        match is_there {
-            true => file.read(name, &shape),
-            false => Err(Fault::new(format!("`{}` has no `{name}`", dir.display()))),
+        if is_there {
+            file.read(name, &shape)
+        } else {
+            Err(Fault::new(format!("`{}` has no `{name}`", dir.display())))
         }
     };
     let [numbers, first, second] = NUMBERS.map(read);

@@ -47,20 +47,19 @@ impl ParameterMap {
             offset: 0,
             shape: shape.to_vec(),
         };
-        let (embed, positions) = match cut.is_first() {
-            true => {
-                let (name, extent) = tokens_of(names.embed);
-                let shape = [whole.positions as i64, hidden];
-                let table = |name: &str| at_table(name, &shape, cut);
-                (
-                    at.push(name, extent, Form::Plain),
-                    names
-                        .positions
-                        .map(table)
-                        .map(|(n, e)| at.push(n, e, Form::Plain)),
-                )
-            }
-            false => (absent(&[0, hidden]), None),
+        let (embed, positions) = if cut.is_first() {
+            let (name, extent) = tokens_of(names.embed);
+            let shape = [whole.positions as i64, hidden];
+            let table = |name: &str| at_table(name, &shape, cut);
+            (
+                at.push(name, extent, Form::Plain),
+                names
+                    .positions
+                    .map(table)
+                    .map(|(n, e)| at.push(n, e, Form::Plain)),
+            )
+        } else {
+            (absent(&[0, hidden]), None)
         };
         let mut spans = vec![];
         let mut spanned = |i| {
@@ -70,32 +69,31 @@ impl ParameterMap {
             layer
         };
         let layers = cut.layers(whole).map(&mut spanned).collect();
-        let (norm, head) = match cut.is_last() {
-            true => {
-                let norm = at.norm(names.norm, hidden, Held::Alike);
-                let head = match whole.head {
-                    HeadKind::Scalar => at.alike(SCALAR_HEAD, &[1, hidden]),
-                    HeadKind::Language if whole.tied && cut.is_first() => embed.clone(),
-                    HeadKind::Language if whole.tied => {
-                        // The first stage's embedding once more, for which that stage speaks.
-                        let (name, mut extent) = tokens_of(names.embed);
-                        extent.rows[0].counted = false;
-                        at.push(name, extent, Form::Plain)
-                    }
-                    HeadKind::Language => {
-                        let (name, extent) = tokens_of(names.head);
-                        at.push(name, extent, Form::Plain)
-                    }
-                };
-                (norm, head)
-            }
-            false => (
+        let (norm, head) = if cut.is_last() {
+            let norm = at.norm(names.norm, hidden, Held::Alike);
+            let head = match whole.head {
+                HeadKind::Scalar => at.alike(SCALAR_HEAD, &[1, hidden]),
+                HeadKind::Language if whole.tied && cut.is_first() => embed.clone(),
+                HeadKind::Language if whole.tied => {
+                    // The first stage's embedding once more, for which that stage speaks.
+                    let (name, mut extent) = tokens_of(names.embed);
+                    extent.rows[0].counted = false;
+                    at.push(name, extent, Form::Plain)
+                }
+                HeadKind::Language => {
+                    let (name, extent) = tokens_of(names.head);
+                    at.push(name, extent, Form::Plain)
+                }
+            };
+            (norm, head)
+        } else {
+            (
                 NormWeights {
                     weight: absent(&[0]),
                     bias: None,
                 },
                 absent(&[0, hidden]),
-            ),
+            )
         };
         ParameterMap {
             weights: Weights {

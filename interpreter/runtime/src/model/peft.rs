@@ -182,9 +182,10 @@ impl Changes {
         let product = self.product(module, change, parameter)? * factor;
         let base = self.base(module, stored, dtype);
         let Some(magnitude) = &change.magnitude else {
-            return match self.adapter.has_magnitudes {
-                true => Err(self.unreadable(format!("has no magnitudes for `{module}`"))),
-                false => Ok(Some(base + product)),
+            return if self.adapter.has_magnitudes {
+                Err(self.unreadable(format!("has no magnitudes for `{module}`")))
+            } else {
+                Ok(Some(base + product))
             };
         };
         let sum = base + product;

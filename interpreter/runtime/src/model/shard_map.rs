@@ -115,9 +115,10 @@ fn rectangles(elements: Range<i64>, width: i64) -> Vec<(Range<i64>, Range<i64>, 
     while at < elements.end {
         let (row, column) = (at / width, at % width);
         let whole = (elements.end - at) / width;
-        let (rows, columns) = match column == 0 && whole > 0 {
-            true => (row..row + whole, 0..width),
-            false => (row..row + 1, column..width.min(column + elements.end - at)),
+        let (rows, columns) = if column == 0 && whole > 0 {
+            (row..row + whole, 0..width)
+        } else {
+            (row..row + 1, column..width.min(column + elements.end - at))
         };
         let count = (rows.end - rows.start) * (columns.end - columns.start);
         found.push((rows, columns, at - elements.start));

@@ -113,9 +113,10 @@ fn long_rows_score_as_plain_sequences() -> Outcome {
                 responses: vec![vec![]],
             };
             let plain = model.values(&alone, States::After).after.double_value(&[0]);
-            let packed = match t < response.len() {
-                true => found.before.double_value(&[(offsets[r] + t) as i64]),
-                false => found.after.double_value(&[r as i64]),
+            let packed = if t < response.len() {
+                found.before.double_value(&[(offsets[r] + t) as i64])
+            } else {
+                found.after.double_value(&[r as i64])
             };
             if t % 40 == 0 || t == response.len() {
                 assert!((plain - packed).abs() < 1e-4, "{r} {t}: {plain} {packed}");

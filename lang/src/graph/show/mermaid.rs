@@ -20,9 +20,10 @@ pub fn mermaid(graph: &Graph) -> String {
     for wire in wires(graph) {
         let lines: Vec<String> = wire.lines.iter().map(|l| escaped(l)).collect();
         let text = lines.join("<br/>");
-        let arrow = match wire.version {
-            true => format!("-. \"{text}\" .->"),
-            false => format!("-- \"{text}\" -->"),
+        let arrow = if wire.version {
+            format!("-. \"{text}\" .->")
+        } else {
+            format!("-- \"{text}\" -->")
         };
         out += &format!("  n{} {arrow} n{}\n", wire.from.0, wire.to.0);
     }

@@ -108,9 +108,10 @@ fn describe(graph: &Graph, id: NodeId) -> String {
 fn prompt(graph: &Graph, prompt: ExprRef, chat: bool) -> String {
     let text = formula(graph, prompt);
     // A column of chats is a prompt by itself.
-    match chat && graph.expr(prompt).ty.elem != Elem::Chat {
-        true => format!("chat({text})"),
-        false => text,
+    if chat && graph.expr(prompt).ty.elem != Elem::Chat {
+        format!("chat({text})")
+    } else {
+        text
     }
 }
 
@@ -158,9 +159,10 @@ fn label(graph: &Graph, from: NodeId, edge: &Edge) -> String {
             format!("{}: {}", rollout.name, tokens(graph, rollout))
         }
         Edge::Version(m) => {
-            let which = match makes(graph, from, *m) {
-                true => "new",
-                false => "start",
+            let which = if makes(graph, from, *m) {
+                "new"
+            } else {
+                "start"
             };
             format!("{}@{which}", graph.model(*m).name)
         }

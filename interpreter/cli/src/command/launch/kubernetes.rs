@@ -52,9 +52,12 @@ fn manifest(args: &Kubernetes, order: &Order, environment: &Environment) -> Stri
 
 /// A name that Kubernetes takes: lower-case letters, digits and dashes between them, a letter first.
 fn name(program: &str) -> String {
-    let letters = program.chars().map(|c| match c.is_ascii_alphanumeric() {
-        true => c.to_ascii_lowercase(),
-        false => '-',
+    let letters = program.chars().map(|c| {
+        if c.is_ascii_alphanumeric() {
+            c.to_ascii_lowercase()
+        } else {
+            '-'
+        }
     });
     let name: String = format!("rlhf-{}", letters.collect::<String>())
         .chars()

@@ -51,9 +51,10 @@ fn script(args: &Slurm, order: &Order) -> Outcome<String> {
     let options = options.map(|option| format!("#SBATCH {}", quoted(option)));
     // Without an amount of its own a job gets one core and a part of the memory.
     let sized = |option: &String| option.starts_with("--cpus") || option.starts_with("-c");
-    let machine = match args.options.iter().any(sized) {
-        true => "",
-        false => "#SBATCH --exclusive\n#SBATCH --mem=0",
+    let machine = if args.options.iter().any(sized) {
+        ""
+    } else {
+        "#SBATCH --exclusive\n#SBATCH --mem=0"
     };
     let gpus = args.machines.gpus;
     let gpus = gpus.map(|gpus| format!("#SBATCH --gpus-per-node={gpus}"));

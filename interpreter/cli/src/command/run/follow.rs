@@ -257,9 +257,10 @@ fn failure(job: &Job, share: &Share, ranks: &Ranks) -> Diagnostic {
     let process = ranks.process(rank);
     let log = process.log().display();
     let words = process.last_words(12);
-    d.help(match words.is_empty() {
-        true => format!("nothing is in {log}"),
-        false => format!("the end of {log}:\n{}", words.join("\n")),
+    d.help(if words.is_empty() {
+        format!("nothing is in {log}")
+    } else {
+        format!("the end of {log}:\n{}", words.join("\n"))
     })
 }
 
@@ -273,7 +274,7 @@ fn record(out: &Path, terminal: &Terminal, manifest: &mut Manifest, good: bool, 
         iteration,
         seconds: (seconds * 10.0).round() / 10.0,
         peak_memory: history.peak_memory,
-        checkpoints: history.checkpoints.iter().cloned().collect(),
+        checkpoints: history.checkpoints.to_vec(),
         saved_iteration: history.saved,
     };
     let written = manifest.finish(out, outcome);

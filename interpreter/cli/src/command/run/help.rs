@@ -50,9 +50,10 @@ fn params(params: &[Param]) -> String {
                 Some(default) => format!(" = {default}"),
                 None => "  (to be given)".into(),
             };
-            let given = match p.overridden {
-                true => format!("  (given: {}={})", p.name, shell(&p.value)),
-                false => String::new(),
+            let given = if p.overridden {
+                format!("  (given: {}={})", p.name, shell(&p.value))
+            } else {
+                String::new()
             };
             let head = format!("{}{}{default}{given}", p.ty, range.unwrap_or_default());
             (p.name.as_str(), head)

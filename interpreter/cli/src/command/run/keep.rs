@@ -56,9 +56,10 @@ fn criterion(word: &str, graph: &Graph) -> Outcome<Criterion> {
     if logged.contains(&name.as_str()) {
         return Ok(criterion);
     }
-    let way_out = match logged.is_empty() {
-        true => "add an `eval every N over DATA { … }` that logs it".into(),
-        false => format!("the evaluations log: {}", logged.join(", ")),
+    let way_out = if logged.is_empty() {
+        "add an `eval every N over DATA { … }` that logs it".into()
+    } else {
+        format!("the evaluations log: {}", logged.join(", "))
     };
     Err(Stop::usage(
         format!("`--keep-best {word}`: no evaluation logs `{name}`"),

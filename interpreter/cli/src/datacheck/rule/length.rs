@@ -149,17 +149,16 @@ impl Lengths {
         let first = self.cut.first.as_ref()?;
         let (axis, longest, limit) = (&case.call.axis, self.longest, case.call.limit);
         let name = case.response_name();
-        let message = match case.talks() {
-            true => {
-                let more = self.cut.more();
-                format!("{first}: {name} has more than {limit} tokens and loses its end{more}")
-            }
-            false => format!(
+        let message = if case.talks() {
+            let more = self.cut.more();
+            format!("{first}: {name} has more than {limit} tokens and loses its end{more}")
+        } else {
+            format!(
                 "{} {}{} texts of {name} are longer than {limit} tokens and lose their end",
                 self.cut.count,
                 case.of(),
                 self.responses,
-            ),
+            )
         };
         let help = format!(
             "the longest has {longest}, with the token that ends it: `[{axis}: ..{longest}]` keeps all of them whole"

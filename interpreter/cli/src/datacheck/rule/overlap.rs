@@ -138,15 +138,14 @@ impl<'a> Overlap<'a> {
 fn shared<'a>(graph: &Graph, view: &View, test: &Use<'a>, train: &Use<'a>) -> Option<Vec<&'a str>> {
     let both: Vec<&str> = test.columns.intersection(&train.columns).copied().collect();
     let prompts = [told(view, test), told(view, train)].concat();
-    let enough = match prompts.is_empty() {
-        false => prompts.iter().all(|column| both.contains(column)),
-        true => {
-            let columns = graph.data[test.data].columns.iter();
-            let mut texts = columns.filter(|c| matches!(c.elem, Elem::Text | Elem::Chat));
-            test.columns == train.columns
-                && both.len() > 1
-                && texts.any(|c| both.contains(&c.source.as_str()))
-        }
+    let enough = if !prompts.is_empty() {
+        prompts.iter().all(|column| both.contains(column))
+    } else {
+        let columns = graph.data[test.data].columns.iter();
+        let mut texts = columns.filter(|c| matches!(c.elem, Elem::Text | Elem::Chat));
+        test.columns == train.columns
+            && both.len() > 1
+            && texts.any(|c| both.contains(&c.source.as_str()))
     };
     (enough && !both.is_empty()).then_some(both)
 }
@@ -160,13 +159,12 @@ fn told<'v>(view: &'v View, of: &Use) -> Vec<&'v str> {
     };
     let prompts = calls.clone().flat_map(|c| read(c.prompt.as_ref()));
     let prompts: Vec<&str> = prompts.collect();
-    match prompts.is_empty() {
-        false => prompts,
-        true => {
-            // A prompt that is not known may read any column.
-            let constant = calls.filter(|c| c.prompt.is_some());
-            constant.flat_map(|c| read(c.response.as_ref())).collect()
-        }
+    if !prompts.is_empty() {
+        prompts
+    } else {
+        // A prompt that is not known may read any column.
+        let constant = calls.filter(|c| c.prompt.is_some());
+        constant.flat_map(|c| read(c.response.as_ref())).collect()
     }
 }
 

@@ -111,16 +111,18 @@ pub fn check(
             let begun = Instant::now();
             if let Err(failed) = tried.add(reward, &mut pool, slice, &given, (folder, python)) {
                 // A slow reward is no wrong one.
-                end = Some(match begun.elapsed() >= PATIENCE {
-                    true => End::Late,
-                    false => End::Failed(failed),
+                end = Some(if begun.elapsed() >= PATIENCE {
+                    End::Late
+                } else {
+                    End::Failed(failed)
                 });
                 return ControlFlow::Break(());
             }
         }
-        match tried.rows < reach.rows() {
-            true => ControlFlow::Continue(()),
-            false => ControlFlow::Break(()),
+        if tried.rows < reach.rows() {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
         }
     });
     let place = Subject::Reward(scoring.reward.0 as usize);

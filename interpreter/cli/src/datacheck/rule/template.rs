@@ -209,9 +209,10 @@ impl Template {
             if !slip && !left_out(case.tokens, &role.chat, role.at) {
                 return None;
             }
-            let more = match slip {
-                true => "",
-                false => "; what the message says is left out of the prompt",
+            let more = if slip {
+                ""
+            } else {
+                "; what the message says is left out of the prompt"
             };
             Some(unknown(case, &role.row, name, more))
         })
@@ -221,16 +222,17 @@ impl Template {
     fn applied_twice(&self, case: &Case) -> Option<Finding> {
         let (first, mark) = (self.marked.first.as_ref()?, self.mark.as_ref()?);
         let name = case.prompt_name();
-        let (message, help) = match case.talks() {
-            true => (
+        let (message, help) = if case.talks() {
+            (
                 format!(
                     "{first}: {name} already contains `{mark}`, which the template writes again{}",
                     self.marked.more()
                 ),
                 "take the marks out of the data: inside a message they begin or end another one"
                     .into(),
-            ),
-            false => (
+            )
+        } else {
+            (
                 format!(
                     "{name} already contains `{mark}` and is wrapped by `chat(…)` again ({} {}{} rows)",
                     self.marked.count,
@@ -239,9 +241,9 @@ impl Template {
                 ),
                 format!(
                     "the first is {first}; pass the text itself as the prompt, without `chat(…)`, or take the marks \
-                     out of the data"
+                 out of the data"
                 ),
-            ),
+            )
         };
         let place = Subject::Prompt(case.index);
         Some(Finding::warning("D309", place, message, help))

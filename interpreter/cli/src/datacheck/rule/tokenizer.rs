@@ -75,12 +75,13 @@ impl Special {
         let (first, bos) = (self.twice.first.as_ref()?, case.tokens.bos()?);
         let mark = case.tokens.text_of(bos).unwrap_or_default();
         let rows = format!("{} {}{} rows", self.twice.count, case.of(), self.prompts);
-        let (message, help) = match case.call.chat {
-            true => (
+        let (message, help) = if case.call.chat {
+            (
                 format!("the template writes `{mark}` twice at the start of a prompt ({rows})"),
                 format!("the template writes one itself: leave `{mark}` out of the messages"),
-            ),
-            false => (
+            )
+        } else {
+            (
                 format!(
                     "{} starts with `{mark}` and the tokenizer adds another ({rows})",
                     case.prompt_name()
@@ -88,7 +89,7 @@ impl Special {
                 format!(
                     "the tokenizer writes one before every plain prompt: leave `{mark}` out of the data"
                 ),
-            ),
+            )
         };
         Some(Finding::warning(
             "D306",

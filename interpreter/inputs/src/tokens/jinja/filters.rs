@@ -260,9 +260,10 @@ fn sum(value: &Value, by: Option<String>, start: Option<f64>, by_name: Kwargs) -
         whole &= !item.is_number() || item.is_integer();
         total += f64::try_from(item)?;
     }
-    Ok(match whole {
-        true => Value::from(total as i64),
-        false => Value::from(total),
+    Ok(if whole {
+        Value::from(total as i64)
+    } else {
+        Value::from(total)
     })
 }
 
@@ -271,9 +272,10 @@ fn title(value: &Value) -> String {
     let mut begins = true;
     let mut out = String::new();
     for c in text(value).chars() {
-        match begins {
-            true => out.extend(c.to_uppercase()),
-            false => out.extend(c.to_lowercase()),
+        if begins {
+            out.extend(c.to_uppercase())
+        } else {
+            out.extend(c.to_lowercase())
         }
         begins = c.is_whitespace() || "-({[<".contains(c);
     }

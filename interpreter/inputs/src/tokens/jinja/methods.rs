@@ -87,9 +87,10 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> Made<Value> {
                 // Between two characters and at both ends is room for an empty text.
                 return Ok(within.matches(part).count().into());
             }
-            let found = match method.starts_with('r') {
-                true => within.rfind(part),
-                false => within.find(part),
+            let found = if method.starts_with('r') {
+                within.rfind(part)
+            } else {
+                within.find(part)
             };
             match found {
                 Some(at) => (before + within[..at].chars().count()).into(),
@@ -185,9 +186,10 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> Made<Value> {
             no_args()?;
             let mut out = String::new();
             for c in s.chars() {
-                match c.is_uppercase() {
-                    true => out.extend(c.to_lowercase()),
-                    false => out.extend(c.to_uppercase()),
+                if c.is_uppercase() {
+                    out.extend(c.to_lowercase())
+                } else {
+                    out.extend(c.to_uppercase())
                 }
             }
             out.into()
@@ -267,9 +269,10 @@ fn split<'s>(s: &'s str, mark: Option<&str>, most: usize, right: bool) -> Made<V
 /// The parts of a text between white space, the last first where they are cut from the right.
 fn words(s: &str, most: usize, right: bool) -> Vec<&str> {
     let mut parts = vec![];
-    let mut rest = match right {
-        true => s.trim_end_matches(is_space),
-        false => s.trim_start_matches(is_space),
+    let mut rest = if right {
+        s.trim_end_matches(is_space)
+    } else {
+        s.trim_start_matches(is_space)
     };
     while !rest.is_empty() {
         let cut = match right {
@@ -307,9 +310,10 @@ pub(super) fn lines(s: &str, keep: bool) -> Vec<&str> {
             lines.push(rest);
             break;
         };
-        let behind = match rest[at..].starts_with("\r\n") {
-            true => at + 2,
-            false => at + c.len_utf8(),
+        let behind = if rest[at..].starts_with("\r\n") {
+            at + 2
+        } else {
+            at + c.len_utf8()
         };
         lines.push(&rest[..if keep { behind } else { at }]);
         rest = &rest[behind..];

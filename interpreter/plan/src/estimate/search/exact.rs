@@ -105,10 +105,11 @@ impl Search<'_> {
             };
             let spent = state.free.iter().sum::<f64>() - before.iter().sum::<f64>()
                 + taken.iter().sum::<f64>();
-            let longest = match self.overlap {
-                false => end + after,
+            let longest = if self.overlap {
                 // An iteration goes on for two periods at most.
-                true => taken.iter().copied().fold((end + after) / 2.0, f64::max),
+                taken.iter().copied().fold((end + after) / 2.0, f64::max)
+            } else {
+                end + after
             };
             let least = ((spent + self.areas[call + 1]) / ranks).max(longest);
             if least >= self.best.seconds * (1.0 - 1e-9) {

@@ -147,9 +147,10 @@ fn added(before: &[Mesh], after: &[Mesh]) -> String {
             more.push(setting);
         }
     }
-    match more.is_empty() {
-        true => String::new(),
-        false => format!(", with {}", more.join(", ")),
+    if more.is_empty() {
+        String::new()
+    } else {
+        format!(", with {}", more.join(", "))
     }
 }
 
@@ -187,13 +188,14 @@ fn runners_up(
     tried
         .into_iter()
         .filter(|(_, price)| price.seconds > best.seconds * (1.0 + ALIKE))
-        .map(|(plan, price)| match price.fits() {
-            false => RunnerUp {
-                plan,
-                seconds: None,
-                why: "it does not fit into memory".into(),
-            },
-            true => {
+        .map(|(plan, price)| {
+            if !price.fits() {
+                RunnerUp {
+                    plan,
+                    seconds: None,
+                    why: "it does not fit into memory".into(),
+                }
+            } else {
                 let own = Forecast::new(calls, &placement(calls, &price.meshes));
                 RunnerUp {
                     plan,

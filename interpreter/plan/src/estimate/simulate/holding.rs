@@ -60,9 +60,10 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
             shares && cluster.devices.is_multiple_of(*tp)
         });
         let tp = tp.unwrap_or(1);
-        let pp = match cluster.nodes as u64 <= shape.layers {
-            true => cluster.nodes,
-            false => 1,
+        let pp = if cluster.nodes as u64 <= shape.layers {
+            cluster.nodes
+        } else {
+            1
         };
         let layout = Layout {
             dp: cluster.ranks() / tp / pp,

@@ -86,9 +86,10 @@ impl Wave<'_> {
         while going && !live.is_empty() {
             let drawn = samples[live[0]].tokens.len();
             // What may not be drawn is the same in all steps of a round.
-            let end = match drawn < self.sampling.min_tokens {
-                true => self.sampling.min_tokens.min(self.sampling.max_tokens),
-                false => self.sampling.max_tokens,
+            let end = if drawn < self.sampling.min_tokens {
+                self.sampling.min_tokens.min(self.sampling.max_tokens)
+            } else {
+                self.sampling.max_tokens
             };
             let steps = (end - drawn).min(ROUND);
             let rows = live.clone();
@@ -141,12 +142,11 @@ impl Wave<'_> {
         let stages = &*model.peers.stages;
         let before = live.clone();
         for draws in steps {
-            let draws = match model.cut.is_last() {
-                true => {
-                    tell(stages, &draws)?;
-                    draws
-                }
-                false => told(stages, before.len())?,
+            let draws = if model.cut.is_last() {
+                tell(stages, &draws)?;
+                draws
+            } else {
+                told(stages, before.len())?
             };
             for (&s, draw) in before.iter().zip(draws) {
                 if self.is_over(&samples[s]) {
