@@ -47,7 +47,7 @@ pub struct Block {
 
 /// The chapters of the manual.
 pub fn pages() -> Vec<Page> {
-    pages_in("tests/spec")
+    pages_in("docs/manual")
 }
 
 /// The pages of a folder in order, without its README.

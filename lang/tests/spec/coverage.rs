@@ -203,7 +203,8 @@ fn every_link_leads_to_a_file() {
         .expect("the pages are there")
         .flatten();
     let docs = docs.map(|entry| format!("docs/{}", entry.file_name().display()));
-    let mut texts = vec![readme("README.md")];
+    let mut texts =
+        Vec::from(["README.md", "ARCHITECTURE.md", "docs/manual/README.md"].map(readme));
     texts.extend(
         docs.filter(|path| path.ends_with(".md"))
             .map(|path| readme(&path)),
@@ -223,12 +224,12 @@ fn every_link_leads_to_a_file() {
 
 #[test]
 fn the_manual_lists_its_pages_in_order() {
-    let index = read("docs/README.md");
-    let links = index.split("](../tests/spec/").skip(1);
+    let index = read("docs/manual/README.md");
+    let links = index.split("](").skip(1).filter(|l| !l.starts_with("../"));
     let listed: Vec<&str> = links.filter_map(|l| l.split(')').next()).collect();
     let pages = pages();
     let names: Vec<&str> = pages.iter().map(|p| p.name.as_str()).collect();
-    assert_eq!(listed, names, "docs/README.md");
+    assert_eq!(listed, names, "docs/manual/README.md");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The manual is the law: every block of `tests/spec/*.md` is checked, and the manual names all there is.
+//! The manual is the law: every block of `docs/manual/*.md` is checked, and the manual names all there is.
 //!
 //! `tests/update` writes the messages and tables that pages show.
 
