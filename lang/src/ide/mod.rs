@@ -31,6 +31,7 @@ pub use complete::{Completion, CompletionKind};
 pub use edits::{Action, format};
 pub use hints::Hint;
 pub use hover::Hover;
+pub use library::one_line;
 pub use names::DefKind;
 pub use symbols::{Symbol, SymbolKind};
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use rlhf_lang::ide::one_line;
 use rlhf_lang::lint::RULES;
 use rlhf_lang::reference::{Chapter, entries};
 use rlhf_lang::syntax::ast::ItemKind;
@@ -77,13 +78,6 @@ fn the_library_is_written_from_its_comments() {
     }
     text.push('\n');
     written("library", &text);
-}
-
-/// A head of a function, which may have an argument a line.
-fn one_line(head: &str) -> String {
-    let lines: Vec<&str> = head.lines().map(str::trim).collect();
-    let joined = lines.join(" ");
-    joined.replace("( ", "(").replace(", )", ")")
 }
 
 /// The words of code: fenced blocks and what stands in backticks.

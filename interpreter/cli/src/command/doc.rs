@@ -1,5 +1,6 @@
 //! `rlhf doc`
 
+use rlhf_lang::ide::one_line;
 use rlhf_lang::reference::{self, Chapter, Entry};
 use rlhf_lang::source::FileId;
 use rlhf_lang::syntax::{ast, parse};
@@ -131,7 +132,7 @@ fn function(module: &'static str, text: &str, item: &ast::Item, f: &ast::Fn) -> 
     Function {
         module,
         name: f.name.text.clone(),
-        signature: head.split_whitespace().collect::<Vec<_>>().join(" "),
+        signature: one_line(head),
         doc: item.doc.clone().unwrap_or_default(),
         body: body.trim().into(),
         call: format!("{}({})", f.name.text, given.join(", ")),
@@ -244,8 +245,23 @@ fn paragraphs(doc: &str) -> String {
     paragraphs.collect::<Vec<_>>().join("\n\n") + "\n"
 }
 
+/// On one line if it fits, else with one argument per line.
 fn signature(line: &str) -> String {
-    textwrap::fill(line, options("", "    "))
+    if line.chars().count() <= WIDTH {
+        return line.into();
+    }
+    let (mut text, mut depth) = (String::new(), 0);
+    for c in line.chars() {
+        match (c, depth) {
+            ('(', 0) => text += "(\n  ",
+            // The space after the comma completes the indentation.
+            (',', 1) if text.contains('(') && !text.contains("\n)") => text += ",\n ",
+            (')', 1) => text += ",\n)",
+            _ => text.push(c),
+        }
+        depth += i32::from("([{".contains(c)) - i32::from(")]}".contains(c));
+    }
+    text
 }
 
 fn indented(block: &str) -> String {
@@ -278,6 +294,24 @@ mod tests {
                 assert_eq!(wide, None, "{}", f.path());
             }
         }
+    }
+
+    #[test]
+    fn a_long_signature_has_one_argument_per_line() {
+        let page = &lookup("std.grpo.group_relative")[0];
+        assert!(
+            page.starts_with("fn group_relative(\n  r: float[..],\n  g: axis,\n"),
+            "{page}"
+        );
+        assert!(
+            page.contains("\n  after: float = 1e30,\n) -> float[..]\n"),
+            "{page}"
+        );
+        let name = "f".repeat(WIDTH);
+        assert_eq!(
+            signature(&format!("{name}(x: float[.., T])[G, T]")),
+            format!("{name}(\n  x: float[.., T],\n)[G, T]")
+        );
     }
 
     #[test]
