@@ -1,4 +1,4 @@
-"""Holds what plans are predicted to take against what they take: seconds an iteration and memory of a rank.
+"""Holds what plans are predicted to take against what they take: seconds per iteration and memory of a rank.
 
     bench/plans [--profile FILE] [--steps N] [--only NAME] [--calls]
 
@@ -91,7 +91,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="rlhf-bench-") as folder:
         folder = Path(folder)
         profile = options.profile or measured(options.target, folder / "profile.json")
-        print(f"{'':12}{'seconds an iteration':>30}{'GB of rank 0':>24}")
+        print(f"{'':12}{'seconds per iteration':>30}{'GB of rank 0':>24}")
         print(f"{'':12}{'predicted':>10}{'measured':>10}{'error':>10}{'predicted':>10}{'measured':>10}{'error':>8}")
         for program, (text, plans) in PLANS.items():
             file = folder / f"{program}.rlhf"

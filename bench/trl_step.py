@@ -1,4 +1,4 @@
-"""The job of grpo_bench.rlhf on TRL: one JSON line a step, {"iteration", "seconds": {"roll"}, "length", …}.
+"""The job of grpo_bench.rlhf on TRL: one JSON line per step, {"iteration", "seconds": {"roll"}, "length", …}.
 
     trl_step.py MODEL STEPS cpu|cuda
 """

@@ -1,4 +1,4 @@
-//! The numerical kernels of the interpreter, one folder an op: a fast implementation, a plain reference, and the
+//! The numerical kernels of the interpreter, one folder per op: a fast implementation, a plain reference, and the
 //! tests that compare the two. Some also run on NVIDIA GPUs, see [`cuda`].
 //!
 //! Decoding keeps activations in [`panel::Panels`]: sixteen rows side by side in the lanes of a vector. Every sum

@@ -46,7 +46,7 @@ fn main() -> ExitCode {
     println!("compiled          {}", seen.compiled);
     println!("fixes applied     {}", seen.fixes);
     println!("items surviving   {:.1} %", 100.0 * survived);
-    println!("slowest parse     {:.2} µs a byte", seen.slowest / 1000.0);
+    println!("slowest parse     {:.2} µs per byte", seen.slowest / 1000.0);
     println!("seconds           {:.0}", start.elapsed().as_secs_f64());
     for wrong in &seen.wrong {
         println!("==== {wrong}");

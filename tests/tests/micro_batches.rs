@@ -233,7 +233,7 @@ fn sampled(graph: &Graph, rollout: RolloutId, draw: &Draw, policy: &Model) -> Dr
     } else {
         1
     };
-    // Rollouts of one response a row take different ones.
+    // Rollouts of one response per row take different ones.
     let skip = match group {
         1 => rollout.0 as usize,
         _ => 0,

@@ -85,7 +85,7 @@ fn goes_on(program: &str, words: &[&str], models: &[&str]) {
     let again = scene.rlhf(&["run", "--resume", "cut"]);
     assert_eq!(again.code, 2);
     assert!(
-        again.err.contains("nothing left to go on with"),
+        again.err.contains("nothing left to resume"),
         "{}",
         again.err
     );

@@ -66,7 +66,7 @@ pub struct Check {
     /// Fail on warnings too
     #[arg(long, value_enum, value_name = "LEVEL")]
     pub deny: Option<Deny>,
-    /// Price the plan on these devices, such as 2x8:h100-80g, whatever it names itself
+    /// Estimate the plan on these devices, such as 2x8:h100-80g, whatever it names itself
     #[arg(long, value_name = "CLUSTER")]
     pub on: Option<String>,
     /// Read every row of the data rather than the first 256
@@ -116,7 +116,7 @@ pub struct Graph {
     /// As a picture
     #[arg(long, group = "form")]
     pub svg: bool,
-    /// In Mermaid's language, which pages of code hosts draw
+    /// In Mermaid's language, which GitHub and GitLab render
     #[arg(long, group = "form")]
     pub mermaid: bool,
     /// The instructions of every rank that runs it
@@ -134,7 +134,7 @@ pub struct Graph {
 /// for each process that a cluster started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub struct Plan {
-    /// So many ranks; without a plan they share the rows
+    /// The number of ranks; without a plan they share the rows
     #[arg(long, value_name = "N", value_parser = ranks)]
     pub ranks: Option<usize>,
     /// One layout for every call: d4t2p1 is dp 4, tp 2, pp 1
@@ -155,13 +155,13 @@ pub struct PlanFor {
     /// or `gpus`, those in it [default: those that the plan or the program names, else `local`]
     #[arg(long, value_name = "CLUSTER")]
     pub on: Option<String>,
-    /// A plan to price instead of searching for one; with `--ranks` alone, how many ranks this machine has
+    /// A plan to estimate instead of searching for one; with `--ranks` alone, how many ranks this machine has
     #[command(flatten)]
     pub plan: Plan,
-    /// Tokens of a prompt [default: as the first rows of the data have them]
+    /// Tokens per prompt [default: as the first rows of the data have them]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub prompt_tokens: Option<u32>,
-    /// Tokens of a response [default: the program's limit]
+    /// Tokens per response [default: the program's limit]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub response_tokens: Option<u32>,
     /// Run none of the program's reward code; rewards that were not timed before then cost nothing
@@ -182,7 +182,7 @@ pub struct PlanFor {
     /// Print everything as JSON
     #[arg(long)]
     pub json: bool,
-    /// Exit with 3 if the plan is another one than in the file of `--output`
+    /// Exit with 3 if the plan differs from the one in the file of `--output`
     #[arg(long, requires = "output")]
     pub detailed_exitcode: bool,
 }
@@ -193,7 +193,7 @@ pub struct Report {
     /// A run's directory, such as runs/grpo-1; several are compared
     #[arg(required = true, value_name = "RUN")]
     pub runs: Vec<PathBuf>,
-    /// Write the page here [default: report.html in the run's directory; of several, comparison.html here]
+    /// Write the page here [default: report.html in the run's directory; for several runs, comparison.html here]
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
 }
@@ -261,7 +261,7 @@ pub struct Profile {
 pub enum DeviceArg {
     /// The processor
     Cpu,
-    /// NVIDIA GPUs, one a rank
+    /// NVIDIA GPUs, one per rank
     Cuda,
 }
 
@@ -281,13 +281,13 @@ pub struct Run {
     /// A program, or the name of a shipped algorithm, and `name=value` for its params
     #[arg(value_name = "FILE|name=value")]
     pub words: Vec<String>,
-    /// Go on with a run that ended early, as if it had not: its program, params, seed and plan count, and its reward code runs
+    /// Resume an interrupted run with its own program, params, seed and plan. Runs its reward code
     #[arg(long, value_name = "DIR", conflicts_with_all = ["words", "seed", "out", "watch"])]
     pub resume: Option<PathBuf>,
-    /// Go on with the run in the directory of `--out`, or begin it there: one command for a job that is started again
+    /// Resume the run in the directory of `--out`, or begin it there: one command for a job that is started again
     #[arg(long = "continue", requires = "out", conflicts_with_all = ["resume", "watch"])]
     pub continues: bool,
-    /// Stop after so many iterations; the schedules do not change
+    /// Stop after this many iterations; the schedules do not change
     #[arg(long, value_name = "N")]
     pub iterations: Option<usize>,
     /// Seed of sampling and shuffling
@@ -302,11 +302,11 @@ pub struct Run {
     /// Keep the last N saves too, as checkpoint-<iteration>
     #[arg(long, value_name = "N")]
     pub keep: Option<usize>,
-    /// Keep the save with the best value of an evaluation's metric as checkpoint-best: the highest, of a loss the
+    /// Keep the save with the best value of an evaluation's metric as checkpoint-best: the highest, or for a loss the
     /// lowest; `max:NAME` and `min:NAME` say which
     #[arg(long, value_name = "METRIC")]
     pub keep_best: Option<String>,
-    /// Threads of each rank [default: one a core, shared by the ranks of a machine]
+    /// Threads per rank [default: one per core, shared by the ranks of a machine]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub threads: Option<u16>,
     /// Where to compute [default: cpu]
@@ -318,13 +318,13 @@ pub struct Run {
     /// How long ranks wait for each other before they give up
     #[arg(long, value_name = "SECONDS", default_value_t = 1800, value_parser = clap::value_parser!(u32).range(1..))]
     pub patience: u32,
-    /// Start anew, in a fresh run directory, whenever the program has changed and checks
+    /// Restart in a fresh run directory whenever the program changes and passes its checks
     #[arg(long, conflicts_with = "out")]
     pub watch: bool,
     /// Print only the summary
     #[arg(long)]
     pub quiet: bool,
-    /// One JSON object a line on standard output instead of the table
+    /// One JSON object per line on standard output instead of the table
     #[arg(long)]
     pub json: bool,
     /// List these flags and the program's own params
@@ -349,7 +349,7 @@ pub struct Machines {
     /// Machines
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     pub nodes: u16,
-    /// GPUs of each; as many ranks as GPUs are started, unless `--ranks` says otherwise
+    /// GPUs per machine; as many ranks as GPUs are started, unless `--ranks` says otherwise
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub gpus: Option<u16>,
 }
@@ -434,7 +434,7 @@ pub struct Doc {
 /// `rlhf new`
 #[derive(Debug, Args)]
 pub struct New {
-    /// The file to write; `.rlhf` is added to a name without an ending
+    /// The file to write; `.rlhf` is added to a name without an extension
     pub file: Option<String>,
     /// The shipped algorithm to copy; without it, they are listed
     #[arg(long, value_name = "NAME")]

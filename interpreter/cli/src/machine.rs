@@ -30,7 +30,7 @@ pub fn processor() -> String {
     name.unwrap_or(std::env::consts::ARCH).into()
 }
 
-/// Threads of each rank: one a core. What this process may use is shared by the ranks that it starts, the cores
+/// Threads of each rank: one per core. What this process may use is shared by the ranks that it starts, the cores
 /// by all ranks `beside` them on this machine: a launcher may or may not have bound each process to its own.
 pub fn threads(ranks: usize, beside: usize) -> usize {
     let allowed = std::thread::available_parallelism().map_or(1, usize::from);

@@ -25,7 +25,7 @@ pub struct Program {
     pub text: String,
     /// Paths in the program are relative to this folder.
     pub folder: PathBuf,
-    /// Where the text is; `None` inside this executable, and for a run that goes on.
+    /// Where the text is; `None` inside this executable, and for a run that resumes.
     pub file: Option<PathBuf>,
     /// Texts of imported files, by the paths that the program writes; others are read from its folder.
     pub libraries: Vec<(String, String)>,

@@ -1,4 +1,4 @@
-//! A run that goes on: what its directory says of it.
+//! A run that resumes: what its directory says of it.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -59,7 +59,7 @@ impl Manifest {
             } else {
                 Err(Stop::usage(
                     format!("`{}` has changed since the run began", path.display()),
-                    "a run goes on as it was; a new one can begin with its model, as in `base=runs/grpo-1/policy`",
+                    "a run resumes as it was; a new one can begin with its model, as in `base=runs/grpo-1/policy`",
                 ))
             }
         };
@@ -99,7 +99,7 @@ impl StoredRun {
         if iteration > u32::MAX as usize || job.threads > u16::MAX.into() {
             return Err(unreadable(
                 &state,
-                "no run has so many iterations or threads",
+                "no run has that many iterations or threads",
             ));
         }
         Ok(StoredRun {
@@ -192,7 +192,7 @@ fn json<T: DeserializeOwned>(dir: &Path, name: impl AsRef<Path>) -> Outcome<T> {
 /// A run without anything to go on from.
 fn nothing(dir: &Path) -> Stop {
     Stop::usage(
-        format!("`{}` has nothing left to go on with", dir.display()),
+        format!("`{}` has nothing left to resume", dir.display()),
         "it has done all its iterations, or ended before the first was saved; a new run can begin with its model, as \
          in `base=runs/grpo-1/policy`",
     )

@@ -50,7 +50,7 @@ pub fn create(wanted: Option<&Path>, program: &str) -> Outcome<PathBuf> {
         } else {
             Err(Stop::usage(
                 format!("the run directory `{}` is not empty", path.display()),
-                "name another with `--out`, or leave `--out` away for the next free one in `runs/`; `--continue` goes on with the \
+                "name another with `--out`, or omit `--out` for the next free one in `runs/`; `--continue` resumes the \
              run that is there",
             ))
         };

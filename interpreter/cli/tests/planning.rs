@@ -55,7 +55,7 @@ fn a_plan_needs_no_more_than_a_configuration_and_is_what_runs() {
     let last = found.out.lines().last().unwrap_or_default();
     holds(
         last,
-        &["s an iteration, ", "% busy, peak ", "of 80 GB (estimated)"],
+        &["s per iteration, ", "% busy, peak ", "of 80 GB (estimated)"],
     );
     holds(&found.out, &["device: \"h100-80g\"", "also tried"]);
     let saved = scene.read("best.rlhf");

@@ -216,7 +216,7 @@ fn no_rank_outlives_the_command() {
     assert_eq!(all_ended(&scene), 6);
 }
 
-/// Starts what torchrun would: a process a rank.
+/// Starts what torchrun would: a process per rank.
 fn cluster(scene: &Scene, words: &[&str], wrong: &str) -> Vec<Ran> {
     let port = std::net::TcpListener::bind("127.0.0.1:0").and_then(|l| l.local_addr());
     let port = port.expect("a free port").port().to_string();

@@ -38,7 +38,7 @@ fn a_run_prints_a_plan_a_line_an_iteration_and_a_summary() {
     );
     assert!(lines[0].contains("policy 210k f32"), "{}", lines[0]);
     assert!(
-        lines[0].contains("4 responses ≤ 8 tokens an iteration"),
+        lines[0].contains("4 responses ≤ 8 tokens per iteration"),
         "{}",
         lines[0]
     );

@@ -60,7 +60,7 @@ fn every_mistake_in_the_data_has_its_message_and_no_other() {
         let found: Vec<Value> = ran
             .out
             .lines()
-            .map(|l| serde_json::from_str(l).expect("one JSON object a line"))
+            .map(|l| serde_json::from_str(l).expect("one JSON object per line"))
             .collect();
         let counted: Vec<(usize, String)> = found
             .iter()
@@ -82,7 +82,7 @@ fn messages_about_data_fit_a_line() {
     for (name, _) in programs() {
         let ran = scene.rlhf(&["check", &name, "--format", "json"]);
         for line in ran.out.lines() {
-            let d: Value = serde_json::from_str(line).expect("one JSON object a line");
+            let d: Value = serde_json::from_str(line).expect("one JSON object per line");
             let message = d["message"].as_str().unwrap_or_default();
             assert!(message.chars().count() <= 100, "{name}: {message}");
         }

@@ -184,7 +184,9 @@ fn a_malformed_line_is_quoted_with_its_number() {
         "line 3 of `train.jsonl` is not a JSON object: expected `,` or `}` at column 18"
     );
     assert!(
-        help.starts_with("the line is `{\"question\": \"a\" \"answer\"}`; one JSON object a line"),
+        help.starts_with(
+            "the line is `{\"question\": \"a\" \"answer\"}`; one JSON object per line"
+        ),
         "{help}"
     );
     let [_, message, _] = said("jsonl", "[1, 2]\n", &QA);

@@ -237,7 +237,7 @@ fn a_key_that_some_rows_leave_out_is_none() {
         message,
         "`train.jsonl` has no column `inputs` (row 1 has `q`)"
     );
-    // A truth value cannot be none.
+    // A boolean cannot be none.
     let rows = "{\"q\": 1}\n{\"q\": 1, \"b\": true}\n";
     let [code, message, _] = said("jsonl", rows, &[("q", Elem::Int), ("b", Elem::Bool)]);
     assert_eq!(code, "D302");

@@ -47,7 +47,7 @@ step over texts[B: batch], iterations: 1 {
 
 /// Tokens of a response and prompts of a step.
 const LENGTHS: [(u32, u32); 3] = [(128, 512), (384, 256), (896, 128)];
-/// Published seconds a step of 7B models on 8 devices, by length.
+/// Published seconds per step of 7B models on 8 devices, by length.
 const PUBLISHED: [f64; 3] = [31.3, 42.3, 63.3];
 /// Layers, hidden, heads, key and value heads, width of the MLP.
 const MODELS: [(&str, [u64; 5]); 4] = [
@@ -237,7 +237,7 @@ fn main() {
     if std::env::args().any(|word| word == "--fit") {
         return;
     }
-    println!("\nseconds a step, heuristic plan / searched plan");
+    println!("\nseconds per step, heuristic plan / searched plan");
     println!("actor critic devices   128 × 512        384 × 256        896 × 128");
     for (actor, critic, devices) in jobs {
         let job = Job {

@@ -25,7 +25,7 @@ pub enum DeviceType {
     /// The processor.
     #[default]
     Cpu,
-    /// NVIDIA GPUs, one a rank.
+    /// NVIDIA GPUs, one per rank.
     Cuda,
 }
 
@@ -48,7 +48,7 @@ pub struct Job {
     pub out: String,
     /// Seeds sampling and shuffling.
     pub seed: u64,
-    /// Where a run that goes on finds what it needs; none for a new one.
+    /// Where a run that resumes finds what it needs; none for a new one.
     #[serde(default)]
     pub resume: Option<String>,
     /// Stops after so many iterations, whatever the program says. The schedules do not change.
@@ -210,7 +210,7 @@ pub struct ProfileJob {
     pub threads: usize,
 }
 
-/// What a rank reports, one JSON object a line.
+/// What a rank reports, one JSON object per line.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {

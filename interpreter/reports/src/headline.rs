@@ -3,7 +3,7 @@
 use rlhf_lang::display::number::{bytes_of, duration, percent};
 use rlhf_plan::estimate::forecast::{Basis, Forecast, Held};
 
-/// `19.8 s an iteration, 83 % busy, peak 71 of 80 GB (estimated)`.
+/// `19.8 s per iteration, 83 % busy, peak 71 of 80 GB (estimated)`.
 pub fn headline(forecast: &Forecast) -> String {
     let memory = peak(forecast).map(|held| {
         let memory = bytes_of(held.total(), forecast.device_memory);
@@ -14,7 +14,7 @@ pub fn headline(forecast: &Forecast) -> String {
         Basis::Measured => "measured",
     };
     format!(
-        "{} an iteration, {} busy{} ({basis})",
+        "{} per iteration, {} busy{} ({basis})",
         duration(forecast.seconds),
         percent(forecast.busy),
         memory.unwrap_or_default()

@@ -57,7 +57,7 @@ fn sentence(forecast: &Forecast) -> Vec<(String, &'static str)> {
         (memory, "at the peak")
     });
     let time = [
-        (duration(forecast.seconds), "an iteration"),
+        (duration(forecast.seconds), "per iteration"),
         (percent(forecast.busy), "busy"),
     ];
     time.into_iter().chain(memory).collect()

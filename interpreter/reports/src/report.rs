@@ -56,7 +56,7 @@ fn head(run: &Run, typical: Option<&Typical>) -> String {
     });
     let time = typical.seconds;
     let sentence: Vec<(String, &str)> = [
-        (duration(time), "an iteration"),
+        (duration(time), "per iteration"),
         (percent(iteration.busy_on_average()), "busy"),
     ]
     .into_iter()

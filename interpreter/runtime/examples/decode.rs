@@ -1,7 +1,7 @@
 //! Milliseconds a decoding step takes: `cargo run --release -p rlhf-runtime --example decode -- MODEL_DIR [f32|bf16]
 //! [prompts] [group] [prompt tokens] [response tokens] [threads] [layout]`.
 //!
-//! A layout as `t2p1` starts a process a rank, each with so many threads.
+//! A layout as `t2p1` starts a process per rank, each with so many threads.
 
 use std::path::Path;
 use std::process::Command;

@@ -179,7 +179,7 @@ fn compare(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     }
 }
 
-/// Tokens a second against what it takes to read the weights once a step.
+/// Tokens a second against what it takes to read the weights once per step.
 fn decoding(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     let model = load(dir, Dtype::Bf16, gpu)?;
     let bytes = 2.0 * model.flat().numel() as f64;
@@ -190,7 +190,7 @@ fn decoding(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     let bandwidth = 2.0 * 2.0 * from.numel() as f64 / copy;
     println!("\nmemory copies {:.0} GB/s", bandwidth / 1e9);
     println!(
-        "\n| decoding in bf16, rows | tokens/s | ms a step | of the bandwidth floor |\n|---|---|---|---|"
+        "\n| decoding in bf16, rows | tokens/s | ms per step | of the bandwidth floor |\n|---|---|---|---|"
     );
     let sampling = Sampling {
         max_tokens: sizes.response,
@@ -228,7 +228,7 @@ fn training(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     let work = 6.0 * tokens * model.flat().numel() as f64;
     println!("\n| training in bf16 | tokens/s | TFLOP/s | of a large product |\n|---|---|---|---|");
     println!(
-        "| {tokens} tokens a step | {:.0} | {:.1} | {:.0} % of {:.0} |",
+        "| {tokens} tokens per step | {:.0} | {:.1} | {:.0} % of {:.0} |",
         tokens / seconds,
         work / seconds / 1e12,
         100.0 * work / seconds / most,

@@ -1,6 +1,6 @@
 //! The rank executable: `rlhf-rank run|eval|profile|chat JOB.json`.
 //!
-//! Started by `rlhf`, not by people. Events go to standard output, one JSON object a line; `stop` or the
+//! Started by `rlhf`, not by people. Events go to standard output, one JSON object per line; `stop` or the
 //! end of standard input asks for an orderly end. One rank of several is told its [`Party`] behind the job.
 
 use std::io::{BufRead, Write};

@@ -27,7 +27,7 @@ impl Random {
     }
 }
 
-/// Named rows: of tokens, or one number a response.
+/// Named rows: of tokens, or one number per response.
 struct Batch {
     tokens: Vec<(&'static str, Vec<Vec<f64>>)>,
     numbers: Vec<(&'static str, Vec<f64>)>,

@@ -1,4 +1,4 @@
-//! Every kernel on a GPU: how far it is from libtorch in f64, and how many bytes a second it moves beside a plain copy.
+//! Every kernel on a GPU: how far it is from libtorch in f64, and how many bytes per second it moves beside a plain copy.
 //! `cargo run --release -p rlhf-kernels --example gpu -- [--quick]`; quick shapes are tiny and tell nothing of speed.
 //!
 //! Shapes are those of a model with 8 billion weights. Bytes are those that each kernel's README counts.
@@ -19,7 +19,7 @@ struct Bench {
     gpu: Gpu,
     device: Device,
     quick: bool,
-    /// Bytes a second of a copy.
+    /// Bytes per second of a copy.
     copy: f64,
     /// Kernels whose results are wrong.
     wrong: Vec<&'static str>,

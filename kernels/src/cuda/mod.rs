@@ -42,7 +42,7 @@ pub struct Kernel {
     pub name: &'static str,
     /// The CUDA C++ text it is in.
     pub source: &'static Source,
-    /// Threads a block.
+    /// Threads per block.
     pub threads: u32,
 }
 

@@ -171,14 +171,14 @@ pub enum RewardSource {
         /// The literal.
         span: Span,
     },
-    /// `http("url")`: one POST a batch, JSON in and out.
+    /// `http("url")`: one POST per batch, JSON in and out.
     Http {
         /// Where.
         url: String,
         /// The literal.
         span: Span,
     },
-    /// `command("words")`: one JSON object a line in, one number a line out.
+    /// `command("words")`: one JSON object per line in, one number per line out.
     Command {
         /// The command line.
         command: String,

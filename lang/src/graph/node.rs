@@ -201,7 +201,7 @@ pub enum Selection {
     Top {
         /// The axis of responses.
         axis: AxisId,
-        /// A number a response.
+        /// A number per response.
         by: ExprRef,
         /// The axis of those that are kept.
         into: AxisId,

@@ -73,6 +73,6 @@ pub(super) fn signature(item: &ast::Item, f: &ast::Fn, source: &Source) -> Strin
 /// A text with every run of white space as one space.
 pub fn one_line(text: &str) -> String {
     let joined = text.split_whitespace().collect::<Vec<_>>().join(" ");
-    // Of a head with an argument a line.
+    // Of a head with an argument per line.
     joined.replace("( ", "(").replace(", )", ")")
 }

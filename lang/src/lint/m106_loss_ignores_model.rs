@@ -16,7 +16,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             over_itself(analysis, train, train.loss)
                 .unwrap_or_else(|| "a comparison, a count or a rounding has no gradient".into())
         } else if behind_stop {
-            "everything live stands behind `stop`".to_string()
+            "every live value is inside `stop`".to_string()
         } else {
             format!(
                 "inside `train {name}`, `logp({name}, roll)` and `entropy({name}, roll)` are live"

@@ -23,7 +23,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             Diagnostic::warning(
                 "M109",
                 at,
-                format!("{} is 0 when all entries are alike", analysis.quote(by)),
+                format!("{} is 0 when all entries are equal", analysis.quote(by)),
             )
             .help("add a small constant to the divisor, such as `+ 1e-4`"),
         );

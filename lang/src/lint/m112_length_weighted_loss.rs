@@ -46,7 +46,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                     long / short
                 ),
             )
-            .help(format!("`mean(mean(x, {t}), …)` weighs responses alike; the token mean is DAPO's choice"));
+            .help(format!("`mean(mean(x, {t}), …)` weighs responses equally; the token mean is DAPO's choice"));
             d.level = Level::Hint;
             found.push(d);
             break;

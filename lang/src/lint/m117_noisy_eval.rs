@@ -1,4 +1,4 @@
-//! M117: an evaluation that samples once a prompt.
+//! M117: an evaluation that samples once per prompt.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
@@ -32,11 +32,11 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 "M117",
                 node.span,
                 format!(
-                    "this evaluation samples at temperature {} once a prompt; a rate over it will wobble{wobble}",
+                    "this evaluation samples at temperature {} once per prompt; a rate over it will wobble{wobble}",
                     sampling.temperature
                 ),
             )
-            .help("`temperature: 0` is greedy; `[G: 8, T: …]` averages over eight responses a prompt"),
+            .help("`temperature: 0` is greedy; `[G: 8, T: …]` averages over eight responses per prompt"),
         );
     }
     found

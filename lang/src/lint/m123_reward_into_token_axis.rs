@@ -1,4 +1,4 @@
-//! M123: a number a response that is added at every token before a sum along the tokens.
+//! M123: a number per response that is added at every token before a sum along the tokens.
 
 use std::collections::BTreeSet;
 

@@ -210,5 +210,5 @@ fn lengths(
     let (_, at) = mean.first()?;
     let message = "one response counts by the mean over its tokens, the other by their sum";
     let d = Diagnostic::warning("M128", analysis.home(*at), message);
-    Some(d.help("both alike: sums as in DPO, or means as in SimPO"))
+    Some(d.help("reduce both the same way: sums as in DPO, or means as in SimPO"))
 }

@@ -19,7 +19,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 call.tp
             ),
         )
-        .label(place.cluster.span, format!("{gpus} devices a node"))
+        .label(place.cluster.span, format!("{gpus} devices per node"))
         .help(format!(
             "`tp: {gpus}` stays within a node; `pp` splits further"
         ))

@@ -43,7 +43,7 @@ fn divides(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
                 call.dp
             ),
         )
-        .label(node.span, format!("{minibatch} rows an update"))
+        .label(node.span, format!("{minibatch} rows per update"))
         .help(format!("these do: {}", near.join(", "))),
     )
 }

@@ -38,7 +38,7 @@ fn idle(call: &Placed, kind: &NodeKind, name: &str, value: &Setting) -> Option<D
         ("zero", Setting::Int(1 | 2)) if !trains => {
             "only training has gradients and an optimizer; `zero: 3` also shares weights"
         }
-        ("zero", _) if call.dp == 1 => "it shares what replicas hold alike, and `dp` is 1",
+        ("zero", _) if call.dp == 1 => "it shards state among replicas, and `dp` is 1",
         ("offload", Setting::Word(word)) if word == "optimizer" && !trains => {
             "only training has an optimizer; `offload: host` puts weights away"
         }

@@ -1,6 +1,6 @@
 //! What the language has built in: a signature, a paragraph and an example of every name.
 //!
-//! The text is Markdown beside this file, one section a name: an indented block with the signature, the
+//! The text is Markdown beside this file, one section per name: an indented block with the signature, the
 //! paragraph, an indented block with an example. An editor shows it on hover, the command line prints
 //! it, and the labels that a call takes are read from the signature.
 
@@ -50,7 +50,7 @@ pub struct Entry {
     pub name: &'static str,
     /// Where it stands.
     pub chapter: Chapter,
-    /// How it is written, one form a line.
+    /// How it is written, one form per line.
     pub signature: String,
     /// What it does, as Markdown.
     pub doc: &'static str,

@@ -138,7 +138,7 @@ impl Sema<'_> {
                 "generate",
                 "max_tokens" | "max_new_tokens" | "max_length" | "max_completion_length",
             ) => Some(format!(
-                "the limit stands at the response axis: `generate(…)[T: ..{value}]`"
+                "the limit goes on the response axis: `generate(…)[T: ..{value}]`"
             )),
             (
                 "generate",
@@ -284,7 +284,7 @@ impl Sema<'_> {
         }
     }
 
-    /// A constant truth value.
+    /// A constant boolean.
     pub(crate) fn truth_of(&mut self, e: &Expr, env: &mut Env, what: &str) -> Option<bool> {
         match self.constant_of(e, env, what)? {
             Const::Bool(b) => Some(b),

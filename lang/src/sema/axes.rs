@@ -340,13 +340,13 @@ impl Sema<'_> {
         let found = match axes {
             [] => "none is there".to_string(),
             [_] => format!("`{}` has a length for each response", named[0]),
-            _ => format!("`{}` are {}", named.join("`, `"), axes.len()),
+            _ => format!("`[{}]` are {} axes", named.join(", "), axes.len()),
         };
         self.fail(
             Diagnostic::error(
                 "E036",
                 span,
-                format!("`{name}` works along one axis of fixed size, and {found}"),
+                format!("`{name}` takes one axis of fixed size; {found}"),
             )
             .help(format!("as in `{name}(x, G)`")),
         )

@@ -323,7 +323,7 @@ impl Sema<'_> {
                 StmtKind::Minimize(e) => match &mut train {
                     Some(t) => self.minimize(e, stmt.span, env, t),
                     None => self.report(
-                        Diagnostic::error("E025", stmt.span, "`minimize` stands outside `train`")
+                        Diagnostic::error("E025", stmt.span, "`minimize` is outside `train`")
                             .help("only `train m { … minimize e … }` changes a model"),
                     ),
                 },
@@ -341,9 +341,9 @@ impl Sema<'_> {
                             Diagnostic::error(
                                 "E025",
                                 model.span,
-                                format!("`train {}` cannot stand in {place}", model.text),
+                                format!("`train {}` cannot appear in {place}", model.text),
                             )
-                            .help("`train` stands in `step`"),
+                            .help("`train` belongs in `step`"),
                         );
                     }
                 },
@@ -376,9 +376,9 @@ impl Sema<'_> {
                 )
                 .label(first, "logged here")
                 .help(if eval {
-                    "the metrics of all evaluations stand side by side; take another name"
+                    "the metrics of all evaluations share one namespace; take another name"
                 } else {
-                    "the metrics of `step` and of its `train` blocks stand side by side; take another name"
+                    "the metrics of `step` and of its `train` blocks share one namespace; take another name"
                 }),
             );
             return;
@@ -399,7 +399,7 @@ impl Sema<'_> {
         let x = self.expr(e, env)?;
         let axes = self.ty(x).axes.clone();
         if !self.is_number(x) && !axes.is_empty() {
-            // The missing reduction would also make a number of a truth value.
+            // The missing reduction would also make a number of a boolean.
             self.wrong_type::<()>(who, "one number", x, e.span);
             return None;
         }

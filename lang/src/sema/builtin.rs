@@ -68,9 +68,9 @@ impl Sema<'_> {
             Builtin::Text(TextOp::Opening) => self.opening(span, callee, args, env),
             Builtin::Text(op) => self.text_operator(op, span, callee, args, env),
             Builtin::Lerp => {
-                let d = Diagnostic::error("E025", span, "`lerp` cannot stand here");
+                let d = Diagnostic::error("E025", span, "`lerp` cannot appear here");
                 self.fail(d.help(
-                    "it blends models behind `next`: `next anchor = lerp(anchor, policy, 0.01)`",
+                    "it blends models after `next`: `next anchor = lerp(anchor, policy, 0.01)`",
                 ))
             }
             _ => self.sequence(b, span, callee, args, env),
@@ -190,9 +190,7 @@ impl Sema<'_> {
         let (is, number) = (self.elem(x), self.is_number(x));
         match op {
             Reduce::Any | Reduce::All if is == Elem::Bool => Some(Elem::Bool),
-            Reduce::Any | Reduce::All => {
-                self.wrong_type(&format!("`{name}`"), "a truth value", x, at)
-            }
+            Reduce::Any | Reduce::All => self.wrong_type(&format!("`{name}`"), "a boolean", x, at),
             Reduce::Count if number || is == Elem::Bool => Some(Elem::Int),
             Reduce::Mean if is == Elem::Bool => Some(Elem::Float),
             Reduce::Sum if is == Elem::Bool => Some(Elem::Int),
@@ -244,7 +242,7 @@ impl Sema<'_> {
                 return self.fail(Diagnostic::error(
                     "E036",
                     at,
-                    format!("`at_last` puts one number a response on its last token, and {what} has `{t}` already"),
+                    format!("`at_last` puts one number per response on its last token, and {what} has `{t}` already"),
                 ));
             }
             let i = self.index(axis, span);

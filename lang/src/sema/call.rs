@@ -287,7 +287,7 @@ impl Sema<'_> {
             if let Val::Expr(x) = val
                 && self.elem(*x) == Elem::Bool
             {
-                d = d.help("`if … then 1 else 0` makes a number of a truth value");
+                d = d.help("`if … then 1 else 0` makes a number of a boolean");
             }
             return self.fail(d);
         }

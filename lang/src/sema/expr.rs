@@ -145,7 +145,7 @@ impl Sema<'_> {
             ExprKind::Range { .. } => {
                 return self.fail(
                     Diagnostic::error("E017", e.span, "a range is not a value").help(
-                        "ranges stand behind `in` of a `param` and in brackets such as `[T: ..64]`",
+                        "ranges come after `in` of a `param` and in brackets such as `[T: ..64]`",
                     ),
                 );
             }
@@ -189,7 +189,7 @@ impl Sema<'_> {
     fn unary(&mut self, op: UnaryOp, x: ExprRef, operand: &Expr, e: &Expr) -> Option<ExprRef> {
         let (op, ok, wants) = match op {
             UnaryOp::Neg => (Unary::Neg, self.is_number(x), "a number"),
-            UnaryOp::Not => (Unary::Not, self.elem(x) == Elem::Bool, "a truth value"),
+            UnaryOp::Not => (Unary::Not, self.elem(x) == Elem::Bool, "a boolean"),
         };
         if !ok {
             let sign = if op == Unary::Neg { "-" } else { "not" };
@@ -220,7 +220,7 @@ impl Sema<'_> {
         );
         d = match (self.elem(got), wants) {
             (Elem::Bool, "a number") => {
-                d.help("a truth value becomes 0 or 1 only through `if … then 1 else 0`, `mean`, `sum` or `count`")
+                d.help("a boolean becomes 0 or 1 only through `if … then 1 else 0`, `mean`, `sum` or `count`")
             }
             (Elem::Text, "a number") => {
                 d.help("`number(…)` and `last_number(…)` read a number from text")

@@ -378,7 +378,7 @@ pub(crate) fn nearest<'n>(name: &str, names: impl Iterator<Item = &'n str>) -> O
 pub(crate) fn describe(elem: Elem) -> &'static str {
     match elem {
         Elem::Float | Elem::Int => "a number",
-        Elem::Bool => "a truth value",
+        Elem::Bool => "a boolean",
         Elem::Text => "text",
         Elem::Chat => "a chat",
         Elem::TextList => "a list of texts",

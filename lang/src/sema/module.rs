@@ -192,7 +192,7 @@ impl Sema<'_> {
                 names.push(format!("`{path}`"));
                 let around = names.join(" → ");
                 return self.fail(
-                    Diagnostic::error("E014", span, format!("imports in a circle: {around}"))
+                    Diagnostic::error("E014", span, format!("circular import: {around}"))
                         .help("move what both need into a file that imports neither"),
                 );
             }

@@ -22,7 +22,7 @@ impl Sema<'_> {
             Binary::And | Binary::Or => {
                 for x in [a, b] {
                     if self.elem(x.0) != Elem::Bool {
-                        return self.wrong_type(&format!("`{sign}`"), "a truth value", x.0, x.1);
+                        return self.wrong_type(&format!("`{sign}`"), "a boolean", x.0, x.1);
                     }
                 }
                 self.pair(op, a, b, Elem::Bool, span)
@@ -91,7 +91,7 @@ impl Sema<'_> {
         span: Span,
     ) -> Option<ExprRef> {
         if self.elem(c.0) != Elem::Bool {
-            return self.wrong_type("`if`", "a truth value", c.0, c.1);
+            return self.wrong_type("`if`", "a boolean", c.0, c.1);
         }
         let (x, y) = (self.elem(a.0), self.elem(b.0));
         if family(x) != family(y) {

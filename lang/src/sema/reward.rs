@@ -37,7 +37,7 @@ impl Sema<'_> {
                 Diagnostic::error(
                     "E025",
                     span,
-                    format!("`{}` cannot stand in a `train` block", callee.text),
+                    format!("`{}` cannot appear in a `train` block", callee.text),
                 )
                 .help("rewards are computed above `train`, once for all of its updates"),
             );
@@ -77,7 +77,7 @@ impl Sema<'_> {
                     "E034",
                     span,
                     format!(
-                        "`{}` is called once a response, and this has the token axis `{t}`",
+                        "`{}` is called once per response, and this has the token axis `{t}`",
                         callee.text
                     ),
                 )

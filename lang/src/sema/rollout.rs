@@ -36,7 +36,7 @@ impl Sema<'_> {
         let scope = self.in_body(span, "generate")?;
         if self.live.is_some() {
             return self.fail(
-                Diagnostic::error("E025", span, "`generate` cannot stand in a `train` block").help(
+                Diagnostic::error("E025", span, "`generate` cannot appear in a `train` block").help(
                     "responses are sampled before `train`, by the version at the start of the step",
                 ),
             );
@@ -264,7 +264,7 @@ impl Sema<'_> {
         }
         self.fail(
             Diagnostic::error("E037", at, format!("{what} has axes `{shown}`"))
-                .help("prompts and answers stand over the rows and at most one axis beside them"),
+                .help("prompts and answers range over the rows and at most one axis beside them"),
         )
     }
 
@@ -368,7 +368,7 @@ impl Sema<'_> {
             _ => callee.span,
         };
         let help = if callee.text == "generate" {
-            "`[T: ..64]` gives one response a row, `[G: 8, T: ..64]` eight"
+            "`[T: ..64]` gives one response per row, `[G: 8, T: ..64]` eight"
         } else {
             "as in `[T: ..64]`"
         };

@@ -38,7 +38,7 @@ impl Sema<'_> {
     ) -> Option<AxisId> {
         if self.live.is_some() {
             return self.fail(
-                Diagnostic::error("E025", name.span, "`rows` cannot stand in a `train` block")
+                Diagnostic::error("E025", name.span, "`rows` cannot appear in a `train` block")
                     .help("choose the rows above `train`; values over them can be used in it"),
             );
         }
@@ -71,14 +71,14 @@ impl Sema<'_> {
         }
         let x = self.expr(cond, env)?;
         if self.elem(x) != Elem::Bool {
-            return self.wrong_type("`where`", "a truth value", x, cond.span);
+            return self.wrong_type("`where`", "a boolean", x, cond.span);
         }
         let x = self.narrow_to(x, parent);
         let axes = self.ty(x).axes.clone();
         if axes != [parent] {
             let (shown, p) = (self.show_axes(&axes), self.axis_name(parent).to_string());
             let is = if axes.is_empty() {
-                "is one truth value".to_string()
+                "is one boolean".to_string()
             } else {
                 format!("has axes `{shown}`")
             };
@@ -86,7 +86,7 @@ impl Sema<'_> {
                 Diagnostic::error(
                     "E032",
                     cond.span,
-                    format!("`where` needs one truth value for each of `{p}`; this {is}"),
+                    format!("`where` needs one boolean for each of `{p}`; this {is}"),
                 )
                 .help(format!("as in `where std(r, G) > 0`: reduced to `[{p}]`")),
             );

@@ -255,7 +255,7 @@ impl Sema<'_> {
                     "E025",
                     span,
                     format!(
-                        "`{}` of a rollout cannot stand in a `train` block",
+                        "`{}` of a rollout cannot appear in a `train` block",
                         callee.text
                     ),
                 )

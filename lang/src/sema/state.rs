@@ -57,8 +57,12 @@ impl Sema<'_> {
         if self.live.is_some() || self.body.as_ref().map(|b| b.scope) != Some(Scope::Step) {
             let place = self.place();
             self.report(
-                Diagnostic::error("E025", name.span, format!("`next` cannot stand in {place}"))
-                    .help("it stands in `step`, outside `train`"),
+                Diagnostic::error(
+                    "E025",
+                    name.span,
+                    format!("`next` cannot appear in {place}"),
+                )
+                .help("it belongs in `step`, outside `train`"),
             );
             return;
         }

@@ -49,9 +49,7 @@ impl Sema<'_> {
                         at,
                         format!("this regular expression does not parse: {why}"),
                     )
-                    .help(
-                        "a character with a meaning stands for itself behind `\\\\`, as in `\\\\(`",
-                    ),
+                    .help("a character with a meaning is literal after `\\\\`, as in `\\\\(`"),
                 );
             }
         }

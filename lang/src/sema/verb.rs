@@ -16,8 +16,8 @@ impl Sema<'_> {
         match &self.body {
             Some(body) => Some(body.scope),
             None => self.fail(
-                Diagnostic::error("E025", span, format!("`{verb}` cannot stand here"))
-                    .help("verbs stand in `step` and `eval`"),
+                Diagnostic::error("E025", span, format!("`{verb}` cannot appear here"))
+                    .help("verbs belong in `step` and `eval`"),
             ),
         }
     }

@@ -238,7 +238,7 @@ impl Reader<'_, '_> {
             Diagnostic::error(
                 "E001",
                 tokens.span(colon, colon + 1),
-                "the block of `train` stands in `{ … }`, not behind `:`",
+                "the block of `train` goes in `{ … }`, not after `:`",
             )
             .help(Piece::Train.example()),
         );
@@ -379,7 +379,7 @@ impl Reader<'_, '_> {
         for statement in &body.statements {
             if !matches!(statement.kind, StmtKind::Bind { .. } | StmtKind::Bad) {
                 let first = tokens.index_at(statement.span.lo as usize);
-                let message = format!("`{}` cannot stand in a `fn`", tokens.at(first));
+                let message = format!("`{}` cannot appear in a `fn`", tokens.at(first));
                 self.report(
                     Diagnostic::error("E001", tokens.span(first, first + 1), message)
                         .help("a `fn` body holds bindings and, at its end, one `return`"),
@@ -412,7 +412,7 @@ impl Reader<'_, '_> {
             );
         } else if let Some(late) = body.statements.iter().find(|s| s.span.lo > here.lo) {
             self.report(
-                Diagnostic::error("E001", late.span, "this stands behind the `return`")
+                Diagnostic::error("E001", late.span, "this comes after the `return`")
                     .label(here, "the `fn` ends here"),
             );
         }

@@ -243,7 +243,7 @@ fn wanted(failure: &Failure) -> Option<&'static str> {
         (Rule::names, "the names to take in `{ … }`"),
         (Rule::columns, "the columns in `{ … }`"),
         (Rule::dotted, "where to import from"),
-        (Rule::text, "a text in quotes"),
+        (Rule::text, "a string"),
         (Rule::arrow, "`->`"),
         (Rule::colon, "`:`"),
         (Rule::equals, "`=`"),

@@ -66,15 +66,15 @@ fn lexical(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         let replace = |right: &str| vec![(here, right.to_string())];
         let text = tokens.at(i);
         Some(match tokens.code[i].kind {
-            TokenKind::OpenText => error(here, "this text has no closing `\"`")
-                .help("a text ends on the line it begins on; `\\n` in it is a line break"),
+            TokenKind::OpenText => error(here, "this string has no closing `\"`")
+                .help("a string ends on the line it begins on; `\\n` in it is a line break"),
             TokenKind::BadNumber => error(here, format!("`{text}` is not a number"))
                 .help("numbers are written `8`, `1_000`, `0.5`, `1e-5`; names begin with a letter"),
             TokenKind::Other if text.contains(['“', '”', '„', '‘', '’']) => {
-                error(here, "a text stands between straight quotes, `\"`")
+                error(here, "strings use straight quotes, `\"`")
             }
             TokenKind::Other => error(here, format!("`{}` is not part of the language", shown(tokens, i)))
-                .help("names have the letters a to z, digits and `_`; anything may stand in a text or a comment"),
+                .help("names have the letters a to z, digits and `_`; strings and comments may contain anything"),
             TokenKind::Mark => match text {
                 "&&" => error(here, "`&&` is written `and`").fix("write `and`", replace("and")),
                 "||" => error(here, "`||` is written `or`").fix("write `or`", replace("or")),
@@ -85,7 +85,7 @@ fn lexical(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
                 "+=" | "-=" | "*=" | "/=" => error(here, format!("`{text}` does not exist: a binding is never changed"))
                     .help("bind a new name, or carry a `state` to the next iteration with `next`"),
                 ":=" => error(here, "`:=` is written `=`").fix("write `=`", replace("=")),
-                "=>" => error(here, "`=>` has no meaning here").help("`>=` compares; `->` stands before a result type"),
+                "=>" => error(here, "`=>` has no meaning here").help("`>=` compares; `->` comes before a result type"),
                 "?" => error(here, "`?` has no meaning here").help("choose with `if c then a else b`"),
                 "@" | "$" | "~" | "`" | "\\" => error(here, format!("`{text}` has no meaning here")),
                 _ => return None,
@@ -128,8 +128,8 @@ fn foreign_word(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
             }
             "in" if i == at && failure.piece != Piece::Param => {
                 return Some(
-                    error(here(i), "`in` stands only behind the type of a `param`")
-                        .help("`contains(text, part)` looks into a text"),
+                    error(here(i), "`in` comes only after the type of a `param`")
+                        .help("`contains(text, part)` searches a string"),
                 );
             }
             _ => {}
@@ -229,7 +229,7 @@ fn conditional(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         return Some(
             error(
                 tokens.span(at, at + 1),
-                "`if` stands before the value it chooses",
+                "`if` comes before the value it chooses",
             )
             .help(form),
         );
@@ -334,7 +334,7 @@ fn comma(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     let here = tokens.span(at, at + 1);
     if tokens.code[at].lo == end && matches!(tokens.code[at].kind, TokenKind::Text) {
         let prefix = tokens.span(at - 1, at);
-        let message = format!("a text has no `{}` before it", shown(tokens, at - 1));
+        let message = format!("a string has no `{}` before it", shown(tokens, at - 1));
         return Some(
             error(prefix, message).help("texts are joined by `+`: `\"Solve \" + question`"),
         );
@@ -355,7 +355,7 @@ fn comma_before_block(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> 
     let stray = |i: &usize| tokens.at(*i) == "," && tokens.at(i + 1) == "{";
     let i = (failure.a..failure.at).find(stray)?;
     let here = tokens.span(i, i + 1);
-    let message = "no `,` stands before the `{` of a block";
+    let message = "no `,` goes before the `{` of a block";
     Some(error(here, message).fix("remove it", vec![(here, String::new())]))
 }
 
@@ -382,7 +382,7 @@ fn shape(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
     match tokens.at(at) {
         "[" if tokens.ends_value(at - 1) => Some(
             error(here, "values are not indexed with brackets")
-                .help("`pick(x, G, index)` selects; a bracket behind a call names axes, as in `[G: 8, T: ..64]`"),
+                .help("`pick(x, G, index)` selects; a bracket after a call names axes, as in `[G: 8, T: ..64]`"),
         ),
         "(" if at >= 2 && tokens.at(at - 2) == "." => Some(
             error(here, format!("`.{}` is a member, not a function", shown(tokens, at - 1)))
@@ -494,7 +494,7 @@ pub(crate) fn unknown_item(tokens: &Tokens, a: usize, b: usize) -> Diagnostic {
             "=" => "a binding".to_string(),
             _ => format!("`{word}`"),
         };
-        return error(here, format!("{what} stands in a block, not outside")).help(
+        return error(here, format!("{what} belongs in a block, not outside")).help(
             "as in `step over d[B: 8], iterations: 60 { … }`; outside, a `param` names a value",
         );
     }
@@ -541,7 +541,7 @@ pub(crate) fn unknown_statement(tokens: &Tokens, a: usize, b: usize) -> Diagnost
         return error(here, format!("this `{word}` is not complete")).help(piece.example());
     }
     if ITEMS.contains(&word) && tokens.is_name(a + 1) && b > a + 1 {
-        return error(here, format!("`{word}` stands outside blocks"))
+        return error(here, format!("`{word}` belongs outside blocks"))
             .help("move it above the `step`");
     }
     if matches!(word, "maximize" | "maximise" | "max") && tokens.is_word(a) && b > a + 1 {

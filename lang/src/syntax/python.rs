@@ -32,7 +32,7 @@ fn method(tokens: &Tokens, at: usize) -> Diagnostic {
     if LIBRARIES.contains(&base) {
         let before = Span::new(tokens.file, tokens.code[at - 3].lo, tokens.code[at - 1].lo);
         return error(whole, format!("`{base}.{name}` is written `{name}`"))
-            .help("functions stand alone; those of a paper are imported, as in `use std.kl { k3 }`")
+            .help("functions have no prefix; those of a paper are imported, as in `use std.kl { k3 }`")
             .fix(format!("write `{name}`"), vec![(before, String::new())]);
     }
     let here = tokens.span(at - 2, at);
@@ -167,7 +167,7 @@ pub(crate) fn import(tokens: &Tokens, a: usize) -> Option<Diagnostic> {
 
 /// `'yes'`, with the change where the closing quote stands on the line.
 pub(super) fn single_quotes(tokens: &Tokens, here: Span) -> Diagnostic {
-    let d = error(here, "a text stands between double quotes, `\"`");
+    let d = error(here, "strings use double quotes, `\"`");
     let rest = &tokens.text[here.hi as usize..];
     let line = rest.lines().next().unwrap_or_default();
     let inside = line.split('\'').next().unwrap_or_default();

@@ -202,7 +202,7 @@ fn a_frozen_model_moves_towards_the_version_that_an_iteration_leaves() {
             "next anchor = 0.5",
             "E033 `0.5` is no model that `anchor` can move to",
         ),
-        ("x = lerp(r, r, 0.5)", "E025 `lerp` cannot stand here"),
+        ("x = lerp(r, r, 0.5)", "E025 `lerp` cannot appear here"),
     ] {
         assert_eq!(
             error(
@@ -232,7 +232,7 @@ fn a_part_of_the_rows_narrows_what_meets_it() {
     for (statements, said) in [
         (
             "rows D = B where r > 0",
-            "E032 `where` needs one truth value for each of `B`; this has axes `[B, G]`",
+            "E032 `where` needs one boolean for each of `B`; this has axes `[B, G]`",
         ),
         (
             "rows D = G where mean(r, G) > 0",
@@ -240,7 +240,7 @@ fn a_part_of_the_rows_narrows_what_meets_it() {
         ),
         (
             "rows D = B where mean(r, G)",
-            "E017 `where` takes a truth value, and `mean(r, G)` is a number",
+            "E017 `where` takes a boolean, and `mean(r, G)` is a number",
         ),
         (
             "rows D = B where mean(r, G) > 0\nrows E = B where mean(r, G) < 1\na = mean(mean(r, G) + sum(r, [G]), [D])\nlog a: a, b: mean(r, [D, E])",

@@ -234,7 +234,7 @@ fn preferences_lower() {
 #[test]
 fn metrics_do_not_overwrite_each_other() {
     let help =
-        "the metrics of `step` and of its `train` blocks stand side by side; take another name";
+        "the metrics of `step` and of its `train` blocks share one namespace; take another name";
     assert_eq!(
         body("train policy {\n  minimize -mean(logp(policy, roll) * r)\n  log reward: mean(r)\n}"),
         format!("E011 `reward` `reward` is already logged on line 10 | {help}")

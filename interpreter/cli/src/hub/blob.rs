@@ -213,7 +213,7 @@ impl Part {
         let endpoint = &web.settings.endpoint;
         let length = self.length;
         let what = format!("the connection to {endpoint} broke after {length} bytes ({why})");
-        Refused::passing(what).help("what has arrived is kept, so the same command goes on there")
+        Refused::passing(what).help("what has arrived is kept, so the same command resumes there")
     }
 
     /// The SHA-256 of git's object with this content, if it is small enough to be one.

@@ -11,7 +11,7 @@ use super::name::Name;
 use super::proxy::Proxy;
 use super::settings::Settings;
 
-const KEPT: &str = "what has arrived is kept, so the same command goes on later";
+const KEPT: &str = "what has arrived is kept, so the same command resumes later";
 
 /// A request without a result.
 #[derive(Debug)]
@@ -176,7 +176,7 @@ impl Refused {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 Refused::last(format!("there is no space left for {place}"))
-                    .help(format!("what has arrived is kept, so the same command goes on once there is more; {elsewhere}"))
+                    .help(format!("what has arrived is kept, so the same command resumes once there is more; {elsewhere}"))
             }
             _ => Refused::last(format!("{place} cannot be written: {error}")).help(elsewhere),
         }

@@ -121,7 +121,7 @@ impl<'s> Web<'s> {
             }
             url = next;
         }
-        let what = format!("{} leads in a circle", self.settings.endpoint);
+        let what = format!("{} redirects in a loop", self.settings.endpoint);
         Err(Refused::last(what))
     }
 

@@ -18,7 +18,7 @@ pub fn first(list: &str) -> Option<String> {
     Some(name).filter(|n| !n.is_empty())
 }
 
-/// The counts, one a machine.
+/// The counts, one per machine.
 pub fn counts(list: &str) -> Vec<usize> {
     let mut all = vec![];
     for part in list.split(',') {

@@ -53,7 +53,7 @@ impl Share {
                     "{ranks} ranks cannot be divided among the {} processes that were started",
                     launched.tasks
                 ),
-                "start one process a rank, or one a machine with as many ranks on each",
+                "start one process per rank, or one per machine with as many ranks on each",
             ));
         }
         Ok(Share {

@@ -1,4 +1,4 @@
-//! Diagnostics as JSON objects, for editors and scripts: one object a problem, one problem a line.
+//! Diagnostics as JSON objects, for editors and scripts: one object per problem, one problem per line.
 //!
 //! | key | value |
 //! |---|---|

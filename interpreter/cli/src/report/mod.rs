@@ -19,7 +19,7 @@ use crate::output;
 pub enum Format {
     /// The program's text with the problem marked in it, on standard error.
     Human,
-    /// One JSON object a line, on standard output.
+    /// One JSON object per line, on standard output.
     Json,
     /// `file:line:column: error[E010]: message`, one a line, on standard output.
     Concise,

@@ -18,7 +18,7 @@ use table::Table;
 /// How much is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// A line an iteration.
+    /// A line per iteration.
     Table,
     /// Nothing but problems and the summary.
     Quiet,

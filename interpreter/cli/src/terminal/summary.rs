@@ -61,7 +61,7 @@ pub fn lines(history: &History, dir: &Path, seconds: f64) -> Vec<String> {
         let trained = metrics
             .iter()
             .filter_map(|name| name.strip_suffix(".grad_norm"));
-        // A run that goes on has those of its earlier start until it saves anew.
+        // A run that resumes has those of its earlier start until it saves anew.
         let earlier =
             |model: &str| Some(dir.join(model)).filter(|p| p.join("config.json").exists());
         rows.extend(trained.map(|model| {
@@ -86,7 +86,7 @@ pub fn lines(history: &History, dir: &Path, seconds: f64) -> Vec<String> {
     if dir.join(RESUME).exists() {
         let dir = shell::quoted(&dir.display().to_string());
         let command = format!("rlhf run --resume {dir}");
-        rows.push(("go on".into(), command));
+        rows.push(("resume".into(), command));
     }
     let width = rows.iter().map(|(n, _)| n.chars().count()).max();
     let width = width.unwrap_or(0);

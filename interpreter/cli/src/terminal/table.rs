@@ -1,4 +1,4 @@
-//! One line an iteration.
+//! One line per iteration.
 
 use indexmap::IndexMap;
 use rlhf_lang::display::number;

@@ -157,7 +157,7 @@ fn unwatchable(error: notify::Error) -> Stop {
         notify::ErrorKind::MaxFilesWatch => {
             "the system's limit of watches is reached; close another program that watches files"
         }
-        _ => "leave `--watch` away to check once",
+        _ => "omit `--watch` to check once",
     };
     Stop::failed(format!("changes of files cannot be watched: {error}"), help)
 }

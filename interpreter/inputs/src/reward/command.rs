@@ -1,4 +1,4 @@
-//! Rewards by a program of its own: one JSON object a line in, one number a line out.
+//! Rewards by a program of its own: one JSON object per line in, one number per line out.
 
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};

@@ -257,7 +257,7 @@ impl Pool {
         let message = format!("`{}` failed on {at}: {}", self.reward.name, failure.said());
         Box::new(
             Diagnostic::error("R403", self.reward.span, message).help(format!(
-                "{help}`otherwise: 0` would give such a call a value and let the run go on"
+                "{help}`otherwise: 0` would give such a call a value and let the run continue"
             )),
         )
     }

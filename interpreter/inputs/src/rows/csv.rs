@@ -1,4 +1,4 @@
-//! Tables of text: a line of column names, then one row a line.
+//! Tables of text: a line of column names, then one row per line.
 
 use std::io::{Cursor, Read};
 use std::path::Path;
@@ -155,7 +155,7 @@ fn failed(data: &Data, error: &csv::Error) -> Box<Unreadable> {
         _ => Unreadable::new(
             data,
             format!("line {line} of `{name}` cannot be read: {error}"),
-            "a csv file has the column names on its first line and one row a line after it",
+            "a csv file has the column names on its first line and one row per line after it",
         ),
     }
 }

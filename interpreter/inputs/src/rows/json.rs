@@ -24,7 +24,7 @@ use super::{Extent, LONGEST, Row, Sink, describe, input, jsonl, object};
 
 const LIST: &str = "a list of objects, such as [{\"question\": \"2 + 3 =\", \"answer\": \"5\"}]";
 
-/// Whether a file has one object a line, so that its lines can be read one by one.
+/// Whether a file has one object per line, so that its lines can be read one by one.
 pub(super) fn has_lines(data: &Data, path: &Path) -> std::io::Result<bool> {
     let mut file = BufReader::new(input::open(path)?.bytes);
     let Some(first) = next_line(&mut file)? else {

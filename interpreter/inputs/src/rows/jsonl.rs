@@ -1,4 +1,4 @@
-//! One JSON object a line.
+//! One JSON object per line.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -11,7 +11,7 @@ use super::{LONGEST, Row, Sink, describe, input, object};
 
 const MARK: &[u8] = "\u{feff}".as_bytes();
 const EXAMPLE: &str =
-    "one JSON object a line, such as {\"question\": \"2 + 3 =\", \"answer\": \"5\"}";
+    "one JSON object per line, such as {\"question\": \"2 + 3 =\", \"answer\": \"5\"}";
 
 /// What to do about a text that is in no encoding that is certain.
 pub(super) const OTHER_ENCODING: &str =

@@ -3,9 +3,9 @@
 //!
 //! | source | in the file |
 //! |---|---|
-//! | `jsonl` | one object a line; blank lines are skipped |
+//! | `jsonl` | one object per line; blank lines are skipped |
 //! | `json` | a list of objects, or another form in which pandas writes a table |
-//! | `csv` | a line of column names, then one row a line |
+//! | `csv` | a line of column names, then one row per line |
 //! | `parquet` | its declared columns |
 //! | `hf` | the files of one split in a directory as the Hugging Face hub lays it out |
 //!
@@ -104,7 +104,7 @@ impl Extent {
 pub struct Row {
     /// The row, from 1; blank lines do not count.
     pub number: usize,
-    /// The line it starts on, from 1, where the format has one row a line.
+    /// The line it starts on, from 1, where the format has one row per line.
     pub line: Option<usize>,
     /// The file, where a data set has several.
     pub file: Option<Arc<str>>,
@@ -294,10 +294,10 @@ pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
 pub fn no_rows(data: &Data) -> Diagnostic {
     let message = format!("`{}` has no rows", data.path);
     let help = match data.format {
-        DataFormat::Csv => "write the column names on the first line and one row a line after it",
+        DataFormat::Csv => "write the column names on the first line and one row per line after it",
         DataFormat::Json => "write a list of objects that have the declared columns",
         DataFormat::Parquet | DataFormat::Hf => "a data set has at least one row",
-        DataFormat::Jsonl => "write one JSON object a line, with the declared columns",
+        DataFormat::Jsonl => "write one JSON object per line, with the declared columns",
     };
     Diagnostic::error("D314", data.path_span, message).help(help)
 }

@@ -33,7 +33,7 @@ pub enum Column {
 }
 
 /// A data set. Rows stay on the disk, as one JSON object each: in a jsonl file where they are, of other
-/// formats in a scratch file that has no name and goes with the process. 16 bytes a row are in memory.
+/// formats in a scratch file that has no name and goes with the process. 16 bytes per row are in memory.
 #[derive(Debug)]
 pub struct Table {
     data: Data,

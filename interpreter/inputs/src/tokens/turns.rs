@@ -287,7 +287,7 @@ fn rewritten() -> Diagnostic {
         "D308",
         "the template writes earlier answers in another way than the model gives them",
         "each answer is trained as it is asked for, and the next ones read it so; a chat_template.jinja \
-         that writes all answers alike is taken as it is",
+         that writes all answers the same way is taken as it is",
     )
 }
 

@@ -321,7 +321,7 @@ impl<'a> Advice<'a> {
             let at = at.map(|s| self.at(&s.name, "on"));
             let mut d = Diagnostic::warning("P209", at.unwrap_or_default(), message);
             d.level = Level::Hint;
-            d.help("calls of a model that lie alike share its weights")
+            d.help("calls of a model with the same layout share its weights")
         })
         .collect()
     }
@@ -370,7 +370,7 @@ impl<'a> Advice<'a> {
                 return None;
             }
             let message = format!(
-                "`{}` scores {} responses a second, and `{}` makes {}",
+                "`{}` scores {} responses per second, and `{}` makes {}",
                 name(call),
                 rate(count / scoring),
                 name(&all[at]),

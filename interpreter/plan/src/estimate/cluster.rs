@@ -33,7 +33,7 @@ pub struct DeviceSpec {
     pub efficiency: f64,
     /// Bytes of memory.
     pub memory: u64,
-    /// Bytes a second from and to it.
+    /// Bytes per second from and to it.
     pub bandwidth: f64,
     /// Seconds that the host needs to start the operations of one layer, which the device cannot undercut.
     pub launch: f64,
@@ -43,7 +43,7 @@ pub struct DeviceSpec {
     pub inside: Link,
     /// To devices of other machines.
     pub between: Link,
-    /// Bytes a second from and to the memory of the host.
+    /// Bytes per second from and to the memory of the host.
     pub host: f64,
     /// Bytes of memory that a rank takes before it holds a model.
     #[serde(default)]
@@ -60,7 +60,7 @@ fn half() -> f64 {
 /// A way between devices.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Link {
-    /// Bytes a second that one device sends, while the others send, too.
+    /// Bytes per second that one device sends, while the others send, too.
     pub bandwidth: f64,
     /// Seconds until a small message is there.
     pub latency: f64,

@@ -111,7 +111,7 @@ impl Held {
 pub struct RunnerUp {
     /// The plan in few words: `d1t8p1 everywhere`.
     pub plan: String,
-    /// Seconds an iteration; none where it does not fit.
+    /// Seconds per iteration; none where it does not fit.
     pub seconds: Option<f64>,
     /// Why it lost: `generating takes 4.2 s longer`.
     pub why: String,

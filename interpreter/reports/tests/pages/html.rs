@@ -97,7 +97,7 @@ fn pages_and_pictures_are_well_formed_and_need_nothing() {
 fn the_page_of_a_plan_says_what_matters() {
     let text = page(&forecasts::eight());
     for part in [
-        "<b>19.8 s</b> an iteration",
+        "<b>19.8 s</b> per iteration",
         "<b>92 %</b> busy",
         "<b>70.8 of 80 GB</b> at the peak",
         "Estimated",

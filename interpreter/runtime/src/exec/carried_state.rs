@@ -17,7 +17,7 @@ pub fn first_states(graph: &Graph) -> HashMap<StateId, Value> {
         Const::Bool(b) => Value::bool(vec![], &Tensor::from(*b)),
         Const::Int(i) => Value::scalar(*i as f64),
         Const::Float(x) => Value::scalar(*x),
-        // A state is a number or a truth value.
+        // A state is a number or a boolean.
         Const::Text(_) => Value::scalar(f64::NAN),
     };
     let states = graph.states.iter().enumerate();

@@ -30,7 +30,7 @@ pub fn agree(job: &Job, world: &dyn World) -> Result<()> {
         ("--iterations", digest(&job.iterations)),
         ("plan", digest(&job.placement)),
         (
-            "state to go on from",
+            "state to resume from",
             digest(&Beginning::read(job.resume.as_deref())?),
         ),
         ("type of numbers", digest(&(job.dtype, job.exact))),

@@ -135,7 +135,7 @@ impl Context<'_> {
         for data in changed {
             let message = format!("`{}` has changed since the run read it", data.path);
             self.warn(Fault::new(message).at(data.path_span).help(
-                "the run goes on with the rows as they are now; its numbers are not those of a run that never ended",
+                "the run resumes with the rows as they are now; its numbers are not those of a run that never ended",
             ));
         }
     }

@@ -6,7 +6,7 @@ use super::context::Context;
 use crate::data::{self, Order};
 use crate::fault::Result;
 
-/// The data set and the batch of the step: (data index, rows an iteration).
+/// The data set and the batch of the step: (data index, rows per iteration).
 pub fn step_load(graph: &Graph) -> Option<(usize, usize)> {
     graph
         .order(Scope::Step)

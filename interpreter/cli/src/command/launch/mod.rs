@@ -82,7 +82,7 @@ fn order(run: &Run, machines: &Machines, words: &[String]) -> Outcome<Order> {
     }
     let mut all = vec!["run".to_string()];
     all.extend(passed(words));
-    // A run that goes on keeps its own.
+    // A run that resumes keeps its own.
     let has_plan = run.resume.is_some() || run.plan.layout.is_some() || run.plan.plan.is_some();
     if let Some(ranks) = ranks.filter(|_| run.plan.ranks.is_none() && !has_plan) {
         all.extend(["--ranks".into(), ranks.to_string()]);

@@ -34,7 +34,7 @@ fn script(args: &Slurm, order: &Order) -> Outcome<String> {
     let mut in_comments = std::iter::once(&order.name).chain(&args.options);
     if let Some(word) = in_comments.find(|word| word.contains(char::is_control)) {
         return Err(Stop::usage(
-            format!("{word:?} has a control character, which cannot stand in a batch script"),
+            format!("{word:?} has a control character, which cannot appear in a batch script"),
             "rename the program, or write the option on one line",
         ));
     }
@@ -98,7 +98,7 @@ fn submit(script: &str) -> Outcome<String> {
     if !ended.status.success() {
         return Err(Stop::failed(
             "SLURM does not take the job",
-            "options for sbatch go behind `--`: `-- --partition=gpu --time=2:00:00`",
+            "options for sbatch go after `--`: `-- --partition=gpu --time=2:00:00`",
         ));
     }
     // `4711`, or `4711;cluster`

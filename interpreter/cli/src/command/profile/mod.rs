@@ -96,7 +96,7 @@ pub fn profile(args: &Profile) -> Outcome<u8> {
     Ok(0)
 }
 
-/// One rank, two, four, … up to one a core or a GPU.
+/// One rank, two, four, … up to one per core or GPU.
 fn numbers(cores: usize) -> Vec<usize> {
     let powers = std::iter::successors(Some(1), |n| Some(2 * n));
     let mut numbers: Vec<usize> = powers.take_while(|n| *n < cores).collect();

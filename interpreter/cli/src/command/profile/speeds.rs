@@ -1,4 +1,4 @@
-//! What a profile says, in tokens a second.
+//! What a profile says, in tokens per second.
 
 use rlhf_lang::display::number;
 use rlhf_lang::graph::Dtype;
@@ -26,7 +26,7 @@ pub fn table(machine: &Machine, device: DeviceType) -> String {
     for (shape, dtype) in models {
         let dtype = dtype.name();
         let size = number::parameters(shape.parameters());
-        text += &format!("\n{size} in {dtype}, tokens a second of each rank\n");
+        text += &format!("\n{size} in {dtype}, tokens per second of each rank\n");
         text += &format!(
             "{:>7}{:>9}{:>9}{:>9}{:>12}{:>14}\n",
             "ranks", "threads", "score", "train", "decode one", "decode many"

@@ -1,4 +1,4 @@
-//! `--continue`: one command that begins a run, and goes on with it when it is started again.
+//! `--continue`: one command that begins a run, and resumes it when it is started again.
 
 use std::path::Path;
 
@@ -29,12 +29,15 @@ pub fn settled(args: &Run) -> Outcome<Option<Run>> {
     if !changes.is_empty() {
         let shown = dir.display().to_string();
         let goes_on = format!(
-            "`rlhf run --resume {}` goes on with it as it was; ",
+            "`rlhf run --resume {}` resumes it as it was; ",
             shell::quoted(&shown)
         );
         let goes_on = if saved { goes_on.as_str() } else { "" };
         return Err(Stop::usage(
-            format!("`{shown}` was begun otherwise: {}", changes.join("; ")),
+            format!(
+                "`{shown}` was started with other settings: {}",
+                changes.join("; ")
+            ),
             format!("{goes_on}another `--out` begins a new run"),
         ));
     }

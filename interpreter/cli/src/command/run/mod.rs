@@ -52,7 +52,7 @@ pub fn run(args: &Run) -> Outcome<u8> {
             None => restart::again(args),
             Some(_) => Err(Stop::usage(
                 "a run that a cluster started cannot start anew",
-                "leave `--watch` away, or run the program on one machine",
+                "omit `--watch`, or run the program on one machine",
             )),
         };
     }

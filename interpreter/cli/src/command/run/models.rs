@@ -17,8 +17,8 @@ use crate::hub::{self, Parts};
 use crate::machine;
 use crate::outcome::{Outcome, Stop};
 
-/// The directory of every model's checkpoint, in the graph's order: of its base where it is an adapter. A run that goes
-/// on has those that it began with, whatever its names stand for by now.
+/// The directory of every model's checkpoint, in the graph's order: of its base where it is an adapter. A run that
+/// resumes has those that it began with, whatever its names stand for by now.
 pub fn checkpoints(
     graph: &Graph,
     folder: &Path,
@@ -50,7 +50,7 @@ pub fn checkpoints(
                 if let Some(began) = began {
                     let (began, now) = (began.display(), now.display());
                     say(&format!(
-                        "`{}` began with {began}, which is gone; it goes on with {now}",
+                        "`{}` began with {began}, which is gone; it resumes with {now}",
                         model.name
                     ));
                 }
@@ -183,7 +183,7 @@ fn models(graph: &Graph, shapes: &[ModelShape], dtype: Dtype) -> String {
     parts.collect::<Vec<_>>().join(" + ")
 }
 
-/// `64 responses ≤ 24 tokens an iteration`, of the step's first rollout.
+/// `64 responses ≤ 24 tokens per iteration`, of the step's first rollout.
 fn responses(graph: &Graph) -> Option<String> {
     let nodes = graph.order(rlhf_lang::graph::Scope::Step);
     let rollout = nodes
@@ -204,5 +204,5 @@ fn responses(graph: &Graph) -> Option<String> {
     };
     let responses = number::count(rows, "response");
     let tokens = number::count(longest, "token");
-    Some(format!("{responses} ≤ {tokens} an iteration"))
+    Some(format!("{responses} ≤ {tokens} per iteration"))
 }

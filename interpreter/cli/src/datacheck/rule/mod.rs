@@ -1,4 +1,4 @@
-//! The rules, one file a rule or a small group that looks at the same things.
+//! The rules, one file per rule or a small group that looks at the same things.
 
 pub mod checkpoint;
 pub mod columns;

@@ -105,7 +105,7 @@ impl Special {
         let mark = case.tokens.text_of(end).unwrap_or_default();
         let (name, more) = (case.response_name(), self.inside.more());
         let message =
-            format!("{first}: {name} goes on after `{mark}`, which ends a response{more}");
+            format!("{first}: {name} continues after `{mark}`, which ends a response{more}");
         let help = "the model learns to end there, and what follows is never reached: take the token out of the data";
         let place = Subject::Response(case.index);
         Some(Finding::warning("D318", place, message, help))

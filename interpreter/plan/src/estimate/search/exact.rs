@@ -91,17 +91,17 @@ impl Search<'_> {
             let devices = mesh.ranks();
             let before: Vec<f64> = state.free[devices.clone()].to_vec();
             let after = self.paths[call] - self.prices.least_seconds(call);
-            let (end, taken): (f64, Vec<f64>) = match self.overlap {
-                // What a device misses while it waits is lost, as calls keep their order.
-                false => {
-                    let end = before.iter().copied().fold(ready, f64::max) + seconds;
-                    (end, vec![end; devices.len()])
-                }
+            let (end, taken): (f64, Vec<f64>) = if self.overlap {
                 // Meanwhile it may work at another iteration.
-                true => (
+                (
                     ready + seconds,
                     before.iter().map(|b| b + seconds).collect(),
-                ),
+                )
+            } else {
+                // What a device misses while it waits is lost, as calls keep their order.
+
+                let end = before.iter().copied().fold(ready, f64::max) + seconds;
+                (end, vec![end; devices.len()])
             };
             let spent = state.free.iter().sum::<f64>() - before.iter().sum::<f64>()
                 + taken.iter().sum::<f64>();

@@ -22,7 +22,7 @@ pub struct Prices<'c> {
 /// A plan with its price.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Price {
-    /// Seconds an iteration; for a plan that does not fit the more, the less it fits.
+    /// Seconds per iteration; for a plan that does not fit the more, the less it fits.
     pub seconds: f64,
     /// With what it does to save memory.
     pub meshes: Vec<Mesh>,

@@ -1,4 +1,4 @@
-//! What decoding keeps for later calls with the same model, so that a step is recorded once and not once a call.
+//! What decoding keeps for later calls with the same model, so that a step is recorded once and not once per call.
 //!
 //! A recorded step remembers addresses. Its tables and activations keep theirs, and are refilled. Weights are changed in
 //! place by training and by copies of other ranks' weights; where they are elsewhere all the same, as after they were
