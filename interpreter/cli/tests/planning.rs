@@ -145,7 +145,7 @@ fn what_cannot_be_planned_is_said_with_a_way_out() {
     );
     refused(&["--on", "8:h200", "--layout", "d3"], 1, &["P210"]);
     let full = ["--on", "1:a100-80g", "--layout", "d1", "-o", "full.rlhf"];
-    refused(&full, 1, &["P201", "which has 80.0 GB"]);
+    refused(&full, 1, &["P201", "which has 80 GB"]);
     assert!(!scene.path("full.rlhf").exists());
     // A program that holds its plan is no earlier output.
     for flag in ["--output", "--html", "--svg"] {

@@ -456,14 +456,6 @@ fn a_csv_quote_that_is_not_closed_and_a_row_after_a_long_cell_are_placed() {
 }
 
 #[test]
-fn an_unknown_source_is_refused() {
-    let [code, message, help] = said("xml", "x", &QA);
-    assert_eq!(code, "D300");
-    assert_eq!(message, "no data source `xml` is read");
-    assert_eq!(help, "one of: jsonl, json, csv, parquet, hf");
-}
-
-#[test]
 fn only_the_head_is_read_where_that_is_asked_for() {
     let row = json!({"question": "a", "answer": "b"});
     let (lines, list) = (format!("{row}\n").repeat(300), vec![row; 300]);

@@ -45,7 +45,7 @@ pub fn duration(seconds: f64) -> String {
     match seconds {
         0.0 => return "0 s".into(),
         s if s.abs() < 5e-5 => return "0 ms".into(),
-        s if s.abs() < 0.01 => return format!("{} ms", number((s * 1e4).round() / 10.0)),
+        s if s.abs() < 0.1 => return format!("{} ms", number((s * 1e4).round() / 10.0)),
         _ => (),
     }
     // 59.96 is shown as 60 already.

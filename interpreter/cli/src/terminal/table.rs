@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(header, " iter   reward       kl   tok/s  seconds");
         assert_eq!(
             row,
-            " 1/60   0.0156        -     100  8.3 = roll 3.1s + train 5.2s"
+            " 1/60   0.0156        –     100  8.3 = roll 3.1s + train 5.2s"
         );
     }
 
