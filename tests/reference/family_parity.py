@@ -6,7 +6,7 @@ under the names that the checkpoint has. Prompts and responses are longer than t
 a mixture of experts there are also the load-balancing loss of the sequence and its gradient. Run it
 with torch and transformers installed:
 
-    python tests/reference/family_parity.py interpreter/runtime/tests/fixtures
+    python tests/reference/family_parity.py interpreter/runtime/tests/fixtures [NAME…]
 """
 
 import copy
@@ -188,6 +188,6 @@ def make(name, config, root):
     (folder / "rows.json").write_text(json.dumps(rows))
 
 
-for name, config in CONFIGS.items():
-    make(name, config, Path(sys.argv[1]))
+for name in sys.argv[2:] or CONFIGS:
+    make(name, CONFIGS[name], Path(sys.argv[1]))
     print(name)

@@ -74,7 +74,15 @@ fn alike(value: &Value) -> Value {
 #[test]
 fn absent_keys_are_what_transformers_takes_them_for() -> Result<(), Error> {
     let cases: Vec<Value> = serde_json::from_str(CASES).expect("the script writes JSON");
-    assert!(cases.len() > 11, "every family and more");
+    for family in rlhf_checkpoint::families::FAMILIES {
+        let name = family.model_type;
+        assert!(
+            cases
+                .iter()
+                .any(|case| case["config"]["model_type"] == name),
+            "{name} needs an entry in tests/reference/config_defaults.py"
+        );
+    }
     for case in &cases {
         let config = Config::from_json(&case["config"])?;
         let (ours, theirs) = (values(&config), expected(&case["values"]));

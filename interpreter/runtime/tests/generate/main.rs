@@ -2,12 +2,15 @@
 
 mod draws;
 mod endings;
+#[path = "../family_fixtures/mod.rs"]
+mod family_fixtures;
 mod greedy;
 mod ranks;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use family_fixtures::FAMILIES;
 use rlhf_runtime::fault::Fault;
 use rlhf_runtime::generate::{Ending, Generated, MAX_ROWS, Request, SampleKey, Sampling, generate};
 use rlhf_runtime::model::{Dtype, Model};
@@ -20,24 +23,6 @@ const FIXTURES: [&str; 5] = [
     "llama3-scaled-sharded",
     "qwen2",
     "mistral",
-];
-
-/// One checkpoint a family and option, from `tests/reference/family_parity.py`.
-const FAMILIES: [&str; 14] = [
-    "llama-yarn",
-    "llama-linear",
-    "llama-dynamic",
-    "mistral-window",
-    "qwen3",
-    "gemma",
-    "gemma2",
-    "phi3",
-    "phi3-longrope",
-    "gpt2",
-    "gpt-neox",
-    "gpt-neox-sequential",
-    "mixtral",
-    "qwen3-moe",
 ];
 
 const KEY: SampleKey = SampleKey {

@@ -507,7 +507,7 @@ fn parameters_are_counted_without_weights() -> Outcome {
 
 #[test]
 fn the_planner_counts_the_same_parameters() -> Outcome {
-    for name in FIXTURES.iter().chain(&super::FAMILIES) {
+    for name in FIXTURES.iter().chain(super::FAMILIES) {
         let config = Config::load(&folder(name))?;
         let planned = ModelShape::of(&config)?.parameters();
         assert_eq!(planned, parameter_count(&config), "{name}");

@@ -10,7 +10,7 @@ use super::{FAMILIES, Outcome, apart, fixture, folder, relative};
 
 #[test]
 fn a_saved_model_is_the_file_that_was_loaded() -> Outcome {
-    for name in FAMILIES {
+    for &name in FAMILIES {
         let model = Model::load(&folder(name), Dtype::F32)?;
         let dir = tempfile::tempdir()?;
         model.save(dir.path())?;
@@ -42,7 +42,7 @@ fn long_prompts_and_responses_are_packed_as_plain_sequences() -> Outcome {
     let ids = |seed: u32, len: u32| -> Vec<u32> {
         (0..len).map(|i| (seed * 31 + i * i * 7 + i) % 48).collect()
     };
-    for name in FAMILIES {
+    for &name in FAMILIES {
         let f = fixture(name)?;
         let rows = Rows {
             prompts: vec![ids(1, 30).into(), ids(2, 3).into()],
@@ -101,7 +101,7 @@ fn the_load_balancing_loss_and_its_gradient_equal_transformers() -> Outcome {
 
 #[test]
 fn every_family_in_bf16_follows_f32() -> Outcome {
-    for name in FAMILIES {
+    for &name in FAMILIES {
         let mut f = fixture(name)?;
         let mut half = Model::load(&folder(name), Dtype::Bf16)?;
         // Experts are chosen by rounded probabilities, so tokens between two experts differ by more.
@@ -124,6 +124,22 @@ fn every_family_in_bf16_follows_f32() -> Outcome {
         );
         let off = relative(a, b);
         assert!(off < bound, "{name}: gradient {off}");
+    }
+    Ok(())
+}
+
+#[test]
+fn every_family_has_a_fixture() -> Outcome {
+    let mut configs = String::new();
+    for name in super::FIXTURES.iter().chain(FAMILIES) {
+        configs += &fs::read_to_string(folder(name).join("config.json"))?;
+    }
+    for family in rlhf_checkpoint::families::FAMILIES {
+        let class = family.architecture;
+        assert!(
+            configs.contains(&format!("\"{class}\"")),
+            "{class} needs an entry in tests/reference/family_parity.py and in family_fixtures/mod.rs"
+        );
     }
     Ok(())
 }

@@ -3,6 +3,8 @@
 mod average;
 mod checkpoint;
 mod families;
+#[path = "../family_fixtures/mod.rs"]
+mod family_fixtures;
 mod lora;
 mod packing;
 mod parity;
@@ -12,6 +14,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use family_fixtures::FAMILIES;
 use rlhf_runtime::batch::Rows;
 use rlhf_runtime::model::{Dtype, Model};
 use tch::{Kind, Tensor};
@@ -24,24 +27,6 @@ const FIXTURES: [&str; 5] = [
     "llama3-scaled-sharded",
     "qwen2",
     "mistral",
-];
-
-/// One checkpoint a family and option, from `tests/reference/family_parity.py`.
-const FAMILIES: [&str; 14] = [
-    "llama-yarn",
-    "llama-linear",
-    "llama-dynamic",
-    "mistral-window",
-    "qwen3",
-    "gemma",
-    "gemma2",
-    "phi3",
-    "phi3-longrope",
-    "gpt2",
-    "gpt-neox",
-    "gpt-neox-sequential",
-    "mixtral",
-    "qwen3-moe",
 ];
 
 /// The temperature of `tests/reference/llama_parity.py`.

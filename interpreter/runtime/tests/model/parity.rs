@@ -7,7 +7,7 @@ use super::{FAMILIES, FIXTURES, Outcome, TEMPERATURE, apart, fixture, folder, re
 
 #[test]
 fn logits_equal_transformers() -> Outcome {
-    for name in FIXTURES.iter().chain(&FAMILIES) {
+    for name in FIXTURES.iter().chain(FAMILIES) {
         let f = fixture(name)?;
         let off = apart(&f.model.forward_logits(&f.sequence), &f.expected["logits"]);
         assert!(off < 2e-4, "{name}: {off}");
@@ -17,7 +17,7 @@ fn logits_equal_transformers() -> Outcome {
 
 #[test]
 fn scores_at_a_temperature_equal_transformers() -> Outcome {
-    for name in FIXTURES.iter().chain(&FAMILIES) {
+    for name in FIXTURES.iter().chain(FAMILIES) {
         let f = fixture(name)?;
         let scores = f.model.score(&f.rows, TEMPERATURE, true);
         let off = apart(&scores.logp, &f.expected["logp"]);
@@ -31,7 +31,7 @@ fn scores_at_a_temperature_equal_transformers() -> Outcome {
 
 #[test]
 fn gradients_of_every_weight_equal_autograds() -> Outcome {
-    for name in FIXTURES.iter().chain(&FAMILIES) {
+    for name in FIXTURES.iter().chain(FAMILIES) {
         let mut f = fixture(name)?;
         let live = LivePass::forward(&f.model, &f.rows, TEMPERATURE, true);
         live.backward(
