@@ -310,3 +310,10 @@ fn codes(text: &str) -> Vec<String> {
         .map(String::from)
         .collect()
 }
+
+#[test]
+fn what_ranks_execute_does_not_depend_on_estimates() {
+    let mut found = breaking("interpreter/plan/src", &["estimate::"]);
+    found.retain(|place| !place.contains("/estimate/"));
+    assert!(found.is_empty(), "{found:#?}");
+}

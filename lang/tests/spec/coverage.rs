@@ -197,8 +197,15 @@ fn every_link_leads_to_a_file() {
         .expect("the pages are there")
         .flatten();
     let docs = docs.map(|entry| format!("docs/{}", entry.file_name().display()));
-    let mut texts =
-        Vec::from(["README.md", "ARCHITECTURE.md", "docs/manual/README.md"].map(readme));
+    let mut texts = Vec::from(
+        [
+            "README.md",
+            "ARCHITECTURE.md",
+            "CONTRIBUTING.md",
+            "docs/manual/README.md",
+        ]
+        .map(readme),
+    );
     texts.extend(
         docs.filter(|path| path.ends_with(".md"))
             .map(|path| readme(&path)),
