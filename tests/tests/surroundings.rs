@@ -194,3 +194,17 @@ fn a_run_that_fails_after_it_went_on_names_the_checkpoint_it_still_has() {
     let kept = "checkpoint  run/policy";
     assert!(failed.out.contains(kept), "{}{}", failed.out, failed.err);
 }
+
+#[test]
+fn a_damaged_manifest_does_not_make_a_saved_run_begin_again() {
+    let scene = scene();
+    scene.train(&["p.rlhf", "--out", "night", "--iterations", "2"]);
+    scene.write("night/manifest.json", "{");
+    let refused = scene.rlhf(&["run", "p.rlhf", "--out", "night", "--continue"]);
+    assert!(
+        refused.err.contains("manifest.json` cannot be read"),
+        "{}",
+        refused.err
+    );
+    assert_eq!(scene.metrics("night", "step").len(), 2);
+}

@@ -1,5 +1,6 @@
 //! `--continue`: one command that begins a run, and resumes it when it is started again.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use rlhf_plan::job::RESUME;
@@ -18,9 +19,21 @@ pub fn settled(args: &Run) -> Outcome<Option<Run>> {
     let Some(dir) = args.out.as_ref().filter(|_| args.continues) else {
         return Ok(Some(args.clone()));
     };
-    // Before the manifest is there, nothing has happened that a new run would not do again.
-    let manifest = Manifest::read(dir).ok();
     let saved = dir.join(RESUME).exists();
+    let manifest = match Manifest::read(dir) {
+        Ok(manifest) => Some(manifest),
+        // Before the manifest is there, nothing has happened that a new run would not do again.
+        Err(e) if e.kind() == ErrorKind::NotFound && !saved => None,
+        Err(e) => {
+            return Err(Stop::usage(
+                format!(
+                    "`{}` cannot be read: {e}",
+                    dir.join(manifest::FILE).display()
+                ),
+                "restore it, or begin a new run with another `--out`",
+            ));
+        }
+    };
     let over = |m: &Manifest| m.outcome.as_ref().is_some_and(|o| o.completed);
     let Some(manifest) = manifest.filter(|m| saved || over(m)) else {
         return Ok(Some(args.clone()));
@@ -28,17 +41,17 @@ pub fn settled(args: &Run) -> Outcome<Option<Run>> {
     let changes = changes(args, &manifest)?;
     if !changes.is_empty() {
         let shown = dir.display().to_string();
-        let goes_on = format!(
+        let resume = format!(
             "`rlhf run --resume {}` resumes it as it was; ",
             shell::quoted(&shown)
         );
-        let goes_on = if saved { goes_on.as_str() } else { "" };
+        let resume = if saved { resume.as_str() } else { "" };
         return Err(Stop::usage(
             format!(
                 "`{shown}` was started with other settings: {}",
                 changes.join("; ")
             ),
-            format!("{goes_on}another `--out` begins a new run"),
+            format!("{resume}another `--out` begins a new run"),
         ));
     }
     let resumed = Run {
@@ -106,7 +119,7 @@ pub fn make_room(dir: &Path) -> Outcome<bool> {
     rundir::lock(dir)?;
     for name in ["metrics.jsonl", "samples.jsonl"] {
         match std::fs::remove_file(dir.join(name)) {
-            Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+            Err(e) if e.kind() != ErrorKind::NotFound => {
                 return Err(Stop::failed(
                     format!("`{}` cannot be removed: {e}", dir.join(name).display()),
                     "`--out DIR` names another place",
