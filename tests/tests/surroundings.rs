@@ -208,3 +208,27 @@ fn a_damaged_manifest_does_not_make_a_saved_run_begin_again() {
     );
     assert_eq!(scene.metrics("night", "step").len(), 2);
 }
+
+#[test]
+fn a_reward_that_lacked_a_package_is_tried_again_once_it_is_installed() {
+    let scene = scene();
+    let program = TRAINS
+        .replace("t: text", "response: text, answer: text")
+        .replace("answer(question, answer)", "generate(policy, question)")
+        .replace("fine(question)", "fine(gold.text, answer)");
+    scene.write("p.rlhf", &program);
+    scene.write(
+        "fine.py",
+        "import late_package\ndef fine(response, answer):\n    return 1.0\n",
+    );
+    // Files beside the script count as part of it.
+    let site = Scene::new();
+    let check = || {
+        let mut command = scene.command(&["check", "p.rlhf"]);
+        let output = command.env("PYTHONPATH", site.path("")).output();
+        output.expect("it starts").status.code()
+    };
+    assert_eq!(check(), Some(1));
+    site.write("late_package.py", "");
+    assert_eq!(check(), Some(0));
+}

@@ -260,6 +260,7 @@ impl Session {
             let Some(key) = trial(what, reward, (view, scoring), data, (folder, &users)) else {
                 continue;
             };
+            let mut unremembered = None;
             found.extend(self.memory.recall(&key, || {
                 // Choosing starts a Python, which a remembered result does not need.
                 let python = python::for_rewards(graph, folder);
@@ -273,9 +274,14 @@ impl Session {
                 ) {
                     Trial::Sound => Some(vec![]),
                     Trial::Wrong(finding) => Some(vec![finding]),
+                    Trial::NotLoaded(finding) => {
+                        unremembered = Some(finding);
+                        None
+                    }
                     Trial::Unknown => None,
                 }
             }));
+            found.extend(unremembered);
         }
         found
     }

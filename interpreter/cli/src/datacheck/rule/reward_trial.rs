@@ -79,6 +79,8 @@ pub enum Trial {
     Sound,
     /// Something is.
     Wrong(Finding),
+    /// It did not load, which installing a package may change.
+    NotLoaded(Finding),
     /// The reward was too slow, or there is no Python: another time it may show more.
     Unknown,
 }
@@ -336,7 +338,7 @@ fn failure(d: Diagnostic, place: Subject, name: &str, reward: &Reward) -> Trial 
             }
             Trial::Wrong(Finding::warning("R403", place, message, help))
         }
-        _ => Trial::Wrong(Finding::told(d, place)),
+        _ => Trial::NotLoaded(Finding::told(d, place)),
     }
 }
 
