@@ -321,7 +321,16 @@ fn never_negative(analysis: &Analysis, ranges: &[Range], e: ExprRef) -> bool {
         Op::Clamp => is(1) || (is(0) && is(2)),
         Op::Reduce { op, .. } => match op {
             Reduce::Mean | Reduce::Sum | Reduce::Max | Reduce::Min => is(0),
-            _ => true,
+            // One that is not listed may have any sign.
+            _ => matches!(
+                op,
+                Reduce::Std
+                    | Reduce::Var
+                    | Reduce::Any
+                    | Reduce::All
+                    | Reduce::Count
+                    | Reduce::Argmax
+            ),
         },
         Op::Stop | Op::Restrict(_) | Op::Pick(_) | Op::First(_) | Op::Last(_) | Op::AtLast(_) => {
             is(0)
