@@ -57,7 +57,7 @@ def main() -> int:
         runs["TRL"] = measure([os.environ["RLHF_BENCH_PYTHON"], "bench/trl_step.py", model, options.steps, options.device])
     if options.only != "trl":
         runs["rlhf"] = with_output(lambda out: measure(rlhf(model, options.steps, out, options.device)))
-    print(f"{'seconds a step':16}{'step':>8}{'generation':>12}{'training':>10}{'peak GB':>9}")
+    print(f"{'seconds per step':16}{'step':>8}{'generation':>12}{'training':>10}{'peak GB':>9}")
     for name, run in runs.items():
         print("{:16}{:8.2f}{:12.2f}{:10.2f}{:9.2f}".format(name, *run.row()))
     if len(runs) == 2:

@@ -56,7 +56,7 @@ def main() -> int:
         apart = run("apart", "--plan", folder / "plan.rlhf", "--threads", "1")
     seconds = lambda lines: median(line["total_seconds"] for line in lines)
     one = seconds(alone)
-    print(f"{'seconds a step':24}{'':>8}{'to one rank':>13}")
+    print(f"{'seconds per step':24}{'':>8}{'to one rank':>13}")
     for name, lines in [("one rank", alone), ("connected", connected), ("dp 2", halves), ("apart", apart)]:
         print(f"{name:24}{seconds(lines):8.2f}{seconds(lines) / one:13.3f}")
     moved = [line["moved_bytes"] / line["seconds"]["move policy"] / 1e6 for line in apart]

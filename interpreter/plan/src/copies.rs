@@ -9,7 +9,7 @@ use crate::layout::{Layout, Mesh, Offload};
 use crate::needs::scopes;
 use crate::placement::Placement;
 
-/// Index into [`Program::copies`](crate::program::RankProgram::copies).
+/// Index into [`RankProgram::copies`](crate::program::RankProgram::copies).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CopyId(pub u32);
 

@@ -27,13 +27,17 @@ pub fn curves_svg(run: &Run) -> Option<String> {
     }
     let (w, h) = (WIDTH - 2 * MARGIN, HEIGHT - CAPTION);
     let panels = all.iter().enumerate().map(|(i, series)| {
-format!(
+        format!(
             "<g transform=\"translate({} {})\"><text class=\"name\" y=\"20\">{}{} <tspan class=\"note\">{}</tspan></text>\
              <svg y=\"{CAPTION}\" width=\"{w}\" height=\"{h}\" overflow=\"visible\">{}</svg></g>\n",
-MARGIN + i % COLUMNS * WIDTH, CAPTION + i / COLUMNS * HEIGHT, escaped(&series.name),
-if series.steps.is_empty() { " (eval)" } else { "" },
-curve::change(series), curve::panel(series, iterations, (w as f64, h as f64), 16.0))
-});
+            MARGIN + i % COLUMNS * WIDTH,
+            CAPTION + i / COLUMNS * HEIGHT,
+            escaped(&series.name),
+            if series.steps.is_empty() { " (eval)" } else { "" },
+            curve::change(series),
+            curve::panel(series, iterations, (w as f64, h as f64), 16.0),
+        )
+    });
     let width = all.len().min(COLUMNS) * WIDTH;
     let height = CAPTION + all.len().div_ceil(COLUMNS) * HEIGHT + MARGIN;
     Some(format!(

@@ -40,7 +40,7 @@ macro_rules! formats {
 formats! {
     Jsonl "jsonl" "Rows from a file with one JSON object per line; what `json` reads is read too. The path is seen from the program's folder.",
     Json "json" "Rows from a file that is one JSON list of objects, or a table as pandas writes it.",
-    Csv "csv" "Rows from a table with a line of column names, its cells apart by commas, semicolons, tabs or `|`.",
+    Csv "csv" "Rows from a table with a line of column names, its cells separated by commas, semicolons, tabs or `|`.",
     Parquet "parquet" "Rows from a Parquet file, of which only the declared columns are decoded. A list of structs with a role and a content is a `chat`.",
 }
 

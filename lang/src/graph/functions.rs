@@ -92,7 +92,7 @@ functions! {
         /// `a + b` of two texts.
         Concat,
         /// What two texts begin with alike, or two conversations: their messages. At least the last message or
-        /// character of each is left out, and a space before the place where two texts part.
+        /// character of each is left out, and a space before the place where two strings diverge.
         CommonPrefix = "common_prefix",
         /// A text, or a conversation, without the other in front.
         RemovePrefix = "remove_prefix",

@@ -338,9 +338,9 @@ impl Sema<'_> {
         }
         let named: Vec<&str> = axes.iter().map(|a| self.axis_name(*a)).collect();
         let found = match axes {
-            [] => "none is there".to_string(),
+            [] => "there is none".to_string(),
             [_] => format!("`{}` has a length for each response", named[0]),
-            _ => format!("`[{}]` are {} axes", named.join(", "), axes.len()),
+            _ => format!("`[{}]` names {}", named.join(", "), axes.len()),
         };
         self.fail(
             Diagnostic::error(

@@ -1,4 +1,4 @@
-//! L012: comparing a param of fixed cases with a text that is none of them.
+//! L012: comparing a param of fixed cases with a string that is none of them.
 
 use crate::ast::{BinaryOp, Expr, ExprKind, ItemKind, TypeKind};
 use crate::diag::Diagnostic;

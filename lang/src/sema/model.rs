@@ -223,7 +223,7 @@ impl Sema<'_> {
             return self.fail(Diagnostic::error(
                 "E033",
                 e.span,
-                format!("`frozen` takes a model, and {text} is none"),
+                format!("`frozen` takes a model, and {text} is not one"),
             ));
         };
         if of == id {

@@ -86,7 +86,7 @@ impl Sema<'_> {
                 let d = Diagnostic::error(
                     "E017",
                     e.span,
-                    format!("a call is expected here, and {text} is none"),
+                    format!("a call is expected here, and {text} is not one"),
                 );
                 self.fail(match text.as_str() {
                     "`random`" => d.help("with brackets: `random()`"),

@@ -42,7 +42,7 @@ impl Sema<'_> {
             return self.fail(Diagnostic::error(
                 "E033",
                 name.span,
-                format!("`train` takes a model, and `{}` is none", name.text),
+                format!("`train` takes a model, and `{}` is not one", name.text),
             ));
         };
         self.used.insert(('m', model.0 as usize));

@@ -40,7 +40,7 @@ impl Sema<'_> {
                 self.fail(Diagnostic::error(
                     "E033",
                     e.span,
-                    format!("`{verb}` reads a model first, and {text} is none"),
+                    format!("`{verb}` takes a model first, and {text} is not one"),
                 ))
             }
         }
@@ -223,7 +223,7 @@ impl Sema<'_> {
                     Diagnostic::error(
                         "E017",
                         found[1]?.span,
-                        format!("`{}` reads a rollout, and {text} is none", callee.text),
+                        format!("`{}` takes a rollout, and {text} is not one", callee.text),
                     )
                     .help("a rollout is what `generate` or `answer` gives"),
                 );

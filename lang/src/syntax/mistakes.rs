@@ -393,7 +393,7 @@ fn shape(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         }
         "," if inside.is_some_and(|o| tokens.at(o) == "(" && !tokens.is_name(o - 1)) => Some(
             error(here, "parentheses hold one value")
-                .help("a list stands in brackets, as in `[B, G]`"),
+                .help("a list goes in brackets, as in `[B, G]`"),
         ),
         ".." if inside.is_some_and(|o| tokens.at(o) == "[" && tokens.ends_value(o - 1)) => Some(
             error(here, "the length of an axis is `n` or at most `..n`")

@@ -22,7 +22,7 @@ use crate::output;
 use crate::placement;
 use crate::program::{self, Overrides, Program};
 use crate::report::{self, Format};
-use crate::terminal::{self};
+use crate::terminal;
 use crate::watch::{self, Watch};
 
 /// Checks every file. The exit code is 2 when one of them is not there, and else 1 when one has an error (or,

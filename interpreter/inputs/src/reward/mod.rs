@@ -243,7 +243,7 @@ impl Pool {
                     "`{name}` has given none for every response so far; `otherwise: {value}` used"
                 );
                 Diagnostic::warning("R403", self.reward.span, message)
-                    .help("none leaves a response to other rewards: is any of the data this one's?")
+                    .help("none leaves a response to other rewards: does this reward apply to any of the data?")
             }),
             _ => None,
         })

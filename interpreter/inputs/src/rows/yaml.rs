@@ -32,7 +32,7 @@ impl Yaml {
                 Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
                     open.push((anchor, vec![]));
                     if open.len() > DEEPEST {
-                        return Err("its lists and maps lie too deep".into());
+                        return Err("its lists and maps are nested too deeply".into());
                     }
                     continue;
                 }
@@ -48,7 +48,7 @@ impl Yaml {
                 Event::Alias(anchor) => match anchors.get(&anchor) {
                     Some(value) if value.fits(&mut room, open.len()) => (anchor, value.clone()),
                     Some(_) => return Err("its aliases repeat too much".into()),
-                    None => return Err("an alias stands for what it is in".into()),
+                    None => return Err("an alias refers to a value that contains it".into()),
                 },
                 _ => continue,
             };

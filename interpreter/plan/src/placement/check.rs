@@ -91,7 +91,7 @@ impl<'g> Call<'g> {
         let model = graph.model(train.model);
         model.lora.as_ref()?;
         let message = format!(
-            "`lora` is not trained with `{setting}` yet: `{}` cuts the matrices that adapters stand on",
+            "`lora` is not trained with `{setting}` yet: `{}` splits the matrices that adapters are attached to",
             self.node.name
         );
         let d = Diagnostic::error("E090", self.at(&setting[..2]), message);

@@ -33,7 +33,7 @@ pub fn launch(args: &Launch) -> Outcome<u8> {
     if run.watch {
         return Err(Stop::usage(
             "`--watch` is for runs on this machine",
-            "leave it away; `rlhf check --watch` checks a program while you write it",
+            "omit it; `rlhf check --watch` checks a program while you write it",
         ));
     }
     match args {

@@ -81,14 +81,14 @@ fn changes(args: &Run, manifest: &Manifest) -> Outcome<Vec<String>> {
     let (program, overrides) = program::one(&args.words)?;
     let mut changes = vec![];
     if manifest::sha256(&program.text) != manifest.program.sha256 {
-        changes.push(format!("`{}` has another text now", program.name));
+        changes.push(format!("`{}` has changed", program.name));
     }
     let compiled = program.compile(&overrides);
     for library in &manifest.libraries {
         let mut sources = compiled.sources.iter().map(|(_, source)| source);
         let same = |text: &str| manifest::sha256(text) == library.sha256;
         if !sources.any(|s| s.name == library.file && same(&s.text)) {
-            changes.push(format!("`{}` has another text now", library.file));
+            changes.push(format!("`{}` has changed", library.file));
         }
     }
     for param in compiled.graph.iter().flat_map(|graph| &graph.params) {

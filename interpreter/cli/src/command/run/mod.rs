@@ -51,7 +51,7 @@ pub fn run(args: &Run) -> Outcome<u8> {
         return match launched {
             None => restart::again(args),
             Some(_) => Err(Stop::usage(
-                "a run that a cluster started cannot start anew",
+                "a run that a cluster started cannot restart",
                 "omit `--watch`, or run the program on one machine",
             )),
         };

@@ -15,7 +15,7 @@ use super::follow::Start;
 use super::{Checked, continuation, keep, models, show};
 use crate::args::{Plan, Run};
 use crate::cluster;
-use crate::datacheck::{self};
+use crate::datacheck;
 use crate::disk;
 use crate::dtypes;
 use crate::launch::{Launcher, LauncherEnv, Share};

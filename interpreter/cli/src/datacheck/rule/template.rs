@@ -360,7 +360,7 @@ fn not_a_prefix(
         case.row(row)
     );
     let help = format!(
-        "the prompt alone goes on with {ends:?}, which the whole conversation has not; a model \
+        "the prompt alone continues with {ends:?}, which the whole conversation lacks; a model \
          trained so would answer in a form it never sees, so mend the template's generation prompt"
     );
     Some((message, help))

@@ -333,7 +333,7 @@ fn to_json(
         Some([items, keys]) => (items.clone(), keys.clone()),
         Some(_) => {
             return Err(refused(
-                "separators are two: between items, and behind a key",
+                "two separators are needed: between items, and after a key",
             ));
         }
         None if indent.is_some() => (",".to_string(), ": ".to_string()),
