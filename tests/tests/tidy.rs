@@ -314,6 +314,7 @@ fn codes(text: &str) -> Vec<String> {
 #[test]
 fn what_ranks_execute_does_not_depend_on_estimates() {
     let mut found = breaking("interpreter/plan/src", &["estimate::"]);
-    found.retain(|place| !place.contains("/estimate/"));
+    // An event of `job.rs` carries what `rlhf profile` measured.
+    found.retain(|place| !place.contains("/estimate/") && !place.contains("/job.rs"));
     assert!(found.is_empty(), "{found:#?}");
 }
