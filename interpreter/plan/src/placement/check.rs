@@ -91,7 +91,7 @@ impl<'g> Call<'g> {
         let model = graph.model(train.model);
         model.lora.as_ref()?;
         let message = format!(
-            "`lora` is not trained with `{setting}` yet: `{}` splits the matrices that adapters are attached to",
+            "`lora` is not trained with `{setting}` yet: `{}` splits the adapted matrices",
             self.node.name
         );
         let d = Diagnostic::error("E090", self.at(&setting[..2]), message);
