@@ -344,3 +344,23 @@ def odd(t):
     assert_eq!(numbers(&scene, "whole", 0), numbers(&scene, "cut", 0));
     same_files(&scene, ["whole", "cut"], &["policy/model.safetensors"]);
 }
+
+/// Version 0.1.0 wrote the sample after two of four iterations, and had these losses when it ran without a break.
+#[test]
+fn a_run_of_format_1_resumes() {
+    let scene = Scene::new();
+    let stored = concat!(env!("CARGO_MANIFEST_DIR"), "/stored/run-format-1");
+    let mut copy = std::process::Command::new("cp");
+    copy.args(["-R", stored]).arg(scene.path("run"));
+    assert!(copy.status().expect("cp starts").success());
+    let job = "run/resume-state/job.json";
+    let folder = scene.path(".").display().to_string();
+    scene.write(job, &scene.read(job).replace("FOLDER", &folder));
+    scene.train(&["--resume", "run"]);
+    let steps = scene.metrics("run", "step");
+    assert_eq!(steps.len(), 4);
+    for (step, expected) in steps[2..].iter().zip([1.482_449_8, 0.660_676_06]) {
+        let loss = step["metrics"]["policy.loss"].as_f64().expect("a loss");
+        assert!((loss - expected).abs() < 1e-5, "{loss}");
+    }
+}
