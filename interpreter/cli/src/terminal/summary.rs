@@ -86,7 +86,7 @@ pub fn lines(history: &History, dir: &Path, seconds: f64) -> Vec<String> {
     if dir.join(RESUME).exists() {
         let dir = shell::quoted(&dir.display().to_string());
         let command = format!("rlhf run --resume {dir}");
-        rows.push(("resume".into(), command));
+        rows.push(("go on".into(), command));
     }
     let width = rows.iter().map(|(n, _)| n.chars().count()).max();
     let width = width.unwrap_or(0);
