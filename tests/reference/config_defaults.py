@@ -10,10 +10,12 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from transformers import AutoConfig, PretrainedConfig
+import torch
+from transformers import AutoConfig, AutoModel, PretrainedConfig
 
 FAMILIES = [
     "llama", "mistral", "qwen2", "qwen3", "gemma", "gemma2", "phi3", "gpt2", "gpt_neox", "mixtral", "qwen3_moe",
+    "gemma3_text", "smollm3", "ministral3", "gemma3", "qwen2_5_vl", "qwen3_vl",
 ]
 SLIDING = {"use_sliding_window": True}
 # Keys that change what others are when they are absent.
@@ -24,6 +26,10 @@ MORE: list[dict[str, Any]] = [
     {"model_type": "mistral", "sliding_window": None},
     {"model_type": "gpt2", "hidden_size": 96, "num_attention_heads": 4, "num_hidden_layers": 3},
     {"model_type": "gemma2", "attn_logit_softcapping": None, "num_hidden_layers": 5},
+    {"model_type": "gemma3_text", "sliding_window_pattern": 3, "rope_theta": 5e5, "rope_local_base_freq": 2e4},
+    {"model_type": "smollm3", "no_rope_layer_interval": 3, "sliding_window": 64} | SLIDING,
+    {"model_type": "mistral3", "tie_word_embeddings": True, "text_config": {"hidden_size": 1024}},
+    {"model_type": "qwen2_5_vl", "num_hidden_layers": 3, "rope_scaling": {"type": "mrope", "mrope_section": [16, 24, 24]}},
     {"model_type": "llama", "rope_theta": 5e5, "hidden_size": 2048},
     {
         "model_type": "phi3",
@@ -39,14 +45,31 @@ def either(config: PretrainedConfig, *names: str) -> Any:
     return next((value for value in found if value is not None), None)
 
 
-def rope(config: PretrainedConfig) -> dict[str, Any]:
-    """The options of rotary positions, wherever this version keeps them."""
-    options = dict(either(config, "rope_parameters", "rope_scaling") or {})
-    return {
-        "theta": options.get("rope_theta") or either(config, "rope_theta"),
-        "part": options.get("partial_rotary_factor") or either(config, "partial_rotary_factor") or 1.0,
-        "type": options.get("rope_type") or options.get("type") or "default",
-    }
+def rope(config: PretrainedConfig, layer: int) -> list[float] | None:
+    """The base of a layer's rotary positions, and how much of a head they turn."""
+    options, turned = either(config, "rope_parameters"), either(config, "no_rope_layers")
+    if not options or turned and not turned[layer]:
+        return None
+    if "full_attention" in options:
+        options = options[config.layer_types[layer]]
+    width = either(config, "head_dim") or config.hidden_size // config.num_attention_heads
+    return [options["rope_theta"], int(width * options.get("partial_rotary_factor", 1.0))]
+
+
+def positions(config: PretrainedConfig) -> int:
+    """The longest sequence within which neither frequencies nor the factor of queries change."""
+    options = either(config, "rope_parameters") or {}
+    if options.get("rope_type") == "longrope" or options.get("llama_4_scaling_beta"):
+        return options["original_max_position_embeddings"]
+    return config.max_position_embeddings
+
+
+def biases(config: PretrainedConfig) -> list[bool]:
+    """Whether the model has biases of queries, of attention's output and of the MLP."""
+    with torch.device("meta"):
+        names = [name for name, _ in AutoModel.from_config(config).named_parameters() if name.endswith(".bias")]
+    modules = [("q_proj", "c_attn", "query_key_value"), ("o_proj", "attn.c_proj", "attention.dense"), (".mlp.",)]
+    return [any(module in name for module in kind for name in names) for kind in modules]
 
 
 def windows(config: PretrainedConfig) -> list[int | None]:
@@ -56,8 +79,9 @@ def windows(config: PretrainedConfig) -> list[int | None]:
     return [width if kind == "sliding_attention" else None for kind in kinds]
 
 
-def values(config: PretrainedConfig) -> dict[str, Any]:
+def values(whole: PretrainedConfig) -> dict[str, Any]:
     """What the model of this configuration is built with, by the names of `rlhf_checkpoint::Config`."""
+    config = whole.get_text_config()
     hidden, heads = config.hidden_size, config.num_attention_heads
     found = {
         "vocab": config.vocab_size,
@@ -67,16 +91,17 @@ def values(config: PretrainedConfig) -> dict[str, Any]:
         "heads": heads,
         "kv_heads": either(config, "num_key_value_heads") or heads,
         "head_dim": either(config, "head_dim") or hidden // heads,
-        "positions": config.max_position_embeddings,
+        "positions": positions(config),
+        "biases": biases(config),
         "eps": either(config, "rms_norm_eps", "layer_norm_eps", "layer_norm_epsilon"),
         "activation": either(config, "hidden_activation", "activation_function", "hidden_act"),
         "windows": windows(config),
         "attention_cap": either(config, "attn_logit_softcapping"),
         "logit_cap": either(config, "final_logit_softcapping"),
         "query_scalar": either(config, "query_pre_attn_scalar"),
-        "tied": config.tie_word_embeddings,
+        "tied": whole.tie_word_embeddings,
         "init_range": config.initializer_range,
-        "rope": None if config.model_type == "gpt2" else rope(config),
+        "ropes": [rope(config, layer) for layer in range(config.num_hidden_layers)],
         "experts": None,
     }
     experts = either(config, "num_local_experts", "num_experts")

@@ -18,7 +18,9 @@ from pathlib import Path
 import torch
 from safetensors.torch import load_file, save_file
 from transformers import (
+    AutoConfig,
     AutoModelForCausalLM,
+    AutoModelForImageTextToText,
     Gemma2Config,
     GemmaConfig,
     GPT2Config,
@@ -54,6 +56,16 @@ LONGROPE = dict(
     long_factor=[4.0],
     original_max_position_embeddings=64,
 )
+GEMMA3 = GROUPED | dict(
+    head_dim=6, query_pre_attn_scalar=10, sliding_window=7, sliding_window_pattern=2, rope_local_base_freq=100.0,
+    rope_scaling=dict(rope_type="linear", factor=8.0),
+)
+MINISTRAL3 = GROUPED | dict(
+    head_dim=8, rope_parameters=YARN | dict(factor=2.0, original_max_position_embeddings=64, llama_4_scaling_beta=0.1)
+)
+TOWER = dict(hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=2, image_size=4, patch_size=2)
+QWEN_TOWER = dict(hidden_size=8, intermediate_size=8, depth=1, num_heads=2, out_hidden_size=16, patch_size=2)
+of_type = AutoConfig.for_model
 CONFIGS = {
     "llama-yarn": LlamaConfig(**GROUPED | dict(num_hidden_layers=1, head_dim=8), rope_parameters=YARN),
     "llama-linear": LlamaConfig(
@@ -103,9 +115,32 @@ CONFIGS = {
         decoder_sparse_step=2,
         norm_topk_prob=False,
     ),
+    "qwen2-as-mimo": of_type("qwen2", **GROUPED | dict(num_hidden_layers=1)),
+    "gemma3": of_type("gemma3_text", **GEMMA3),
+    "smollm3": of_type("smollm3", **GROUPED, no_rope_layers=[1, 0]),
+    "ministral3": of_type("ministral3", **MINISTRAL3),
+    "gemma3-vision": of_type("gemma3", text_config=GEMMA3, vision_config=TOWER, mm_tokens_per_image=4, initializer_range=0.3),
+    "mistral3-vision": of_type(
+        "mistral3", text_config=MINISTRAL3 | dict(model_type="ministral3"), vision_config=TOWER, image_token_index=50,
+        tie_word_embeddings=False,
+    ),
+    "qwen2-5-vl": of_type(
+        "qwen2_5_vl", **GROUPED, rope_scaling=dict(type="mrope", mrope_section=[1, 1, 0]),
+        vision_config=QWEN_TOWER | dict(spatial_merge_size=1),
+    ),
+    "qwen3-vl": of_type(
+        "qwen3_vl",
+        text_config=GROUPED | dict(head_dim=8, rope_parameters=dict(rope_type="default", mrope_section=[2, 1, 1])),
+        vision_config=QWEN_TOWER | dict(num_position_embeddings=4, spatial_merge_size=1, deepstack_visual_indexes=[0]),
+        tie_word_embeddings=True,
+    ),
 }
 GROUP = 3
 TEMPERATURE = 0.7
+
+
+def class_of(config):
+    return AutoModelForImageTextToText if hasattr(config, "vision_config") else AutoModelForCausalLM
 
 
 def draw(length, generator):
@@ -134,7 +169,12 @@ def gradients(model):
             own.copy_(torch.zeros_like(own) if parameter.grad is None else parameter.grad)
     with tempfile.TemporaryDirectory() as folder:
         twin.save_pretrained(folder)
-        return load_file(Path(folder) / "model.safetensors")
+        stored = load_file(Path(folder) / "model.safetensors")
+    return {name.replace("language_model.", ""): g for name, g in stored.items() if not is_vision(name)}
+
+
+def is_vision(name):
+    return any(part in name for part in ("visual.", "vision_tower.", "multi_modal_projector."))
 
 
 def balance(model, sequence):
@@ -148,7 +188,7 @@ def balance(model, sequence):
 def make(name, config, root):
     generator = torch.Generator().manual_seed(sum(name.encode()))
     torch.manual_seed(sum(name.encode()))
-    model = AutoModelForCausalLM.from_config(config, attn_implementation="eager").float().eval()
+    model = class_of(config).from_config(config, attn_implementation="eager").float().eval()
     with torch.no_grad():
         for parameter in model.parameters():
             if parameter.dim() == 1:
@@ -167,7 +207,7 @@ def make(name, config, root):
     responses = [draw(n, generator) for n in (4, 1, 0, 12, 3, 5)]
     with torch.no_grad():
         out = {"logits": model(torch.tensor([sequence])).logits[0].contiguous()}
-    again = AutoModelForCausalLM.from_pretrained(folder, attn_implementation="eager").eval()
+    again = class_of(config).from_pretrained(folder, attn_implementation="eager").eval()
     with torch.no_grad():
         assert torch.equal(again(torch.tensor([sequence])).logits[0], out["logits"])
     logp, entropy = scores(model, prompts, responses)
@@ -188,6 +228,7 @@ def make(name, config, root):
     (folder / "rows.json").write_text(json.dumps(rows))
 
 
-for name in sys.argv[2:] or CONFIGS:
-    make(name, CONFIGS[name], Path(sys.argv[1]))
-    print(name)
+if __name__ == "__main__":
+    for name in sys.argv[2:] or CONFIGS:
+        make(name, CONFIGS[name], Path(sys.argv[1]))
+        print(name)

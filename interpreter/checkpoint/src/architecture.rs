@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use crate::composite::COMPOSITES;
 use crate::families::FAMILIES;
 use crate::family::Family;
 use crate::{Error, Result};
@@ -19,9 +20,9 @@ pub enum HeadKind {
 pub const SCALAR_HEAD: &str = "score";
 
 /// Endings of the classes with a language head.
-const LANGUAGE: [&str; 2] = ["ForCausalLM", "LMHeadModel"];
+const LANGUAGE: [&str; 3] = ["ForCausalLM", "LMHeadModel", "ForConditionalGeneration"];
 /// Ending of the classes with a scalar head.
-const CLASSIFICATION: &str = "ForSequenceClassification";
+pub(crate) const CLASSIFICATION: &str = "ForSequenceClassification";
 /// Ending of the classes without a head.
 const BODY: &str = "Model";
 
@@ -42,7 +43,11 @@ pub(crate) fn of_config(json: &Value) -> Result<(&'static Family, HeadKind)> {
         names.iter().find_map(|n| named(n))
     };
     let found = found.ok_or_else(|| {
-        let known: Vec<&str> = FAMILIES.iter().map(|f| stem(f.architecture)).collect();
+        let classes = FAMILIES.iter().map(|f| f.architecture);
+        let classes = classes.chain(COMPOSITES.iter().map(|c| c.architecture));
+        let mut known: Vec<&str> = classes.map(stem).collect();
+        known.sort_unstable();
+        known.dedup();
         let message = match (names.first(), kind) {
             (Some(name), _) => format!("architecture `{name}` is not supported"),
             (None, Some(kind)) => format!("`model_type` `{kind}` is not supported"),
@@ -64,7 +69,13 @@ pub fn is_named(json: &Value) -> bool {
 
 /// `LlamaForSequenceClassification` of the family of `LlamaForCausalLM`.
 pub fn classification(family: &Family) -> String {
-    format!("{}{CLASSIFICATION}", stem(family.architecture))
+    // The plain name of such a family is that of the class with a vision tower.
+    let text = if family.model_type.ends_with("_text") {
+        "Text"
+    } else {
+        ""
+    };
+    format!("{}{text}{CLASSIFICATION}", stem(family.architecture))
 }
 
 /// The failure of reading a classifier of several labels; `place` says where it is.
@@ -78,7 +89,7 @@ fn named(architecture: &str) -> Option<(&'static Family, HeadKind)> {
     let mut families = FAMILIES.iter();
     families.find_map(|family| {
         let rest = architecture.strip_prefix(stem(family.architecture))?;
-        let head = match rest {
+        let head = match rest.trim_start_matches("Text") {
             _ if architecture == family.architecture => HeadKind::Language,
             // Its embedding is the head where the two are tied.
             BODY => HeadKind::Language,
@@ -133,7 +144,7 @@ mod tests {
         for other in [
             json!({ "model_type": "mamba" }),
             json!({ "architectures": ["MambaForCausalLM"], "model_type": "llama" }),
-            json!({ "architectures": ["Gemma3ForCausalLM"] }),
+            json!({ "architectures": ["Gemma3nForCausalLM"] }),
             json!({}),
         ] {
             assert!(found(other).is_err());

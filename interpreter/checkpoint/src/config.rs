@@ -1,10 +1,12 @@
 //! What `config.json` says about a model: its shape, before any weight is read.
 
+use std::ops::Range;
 use std::path::Path;
 
 use serde_json::Value;
 
 use crate::architecture::{self, HeadKind};
+use crate::composite::Composite;
 use crate::family::{
     EmbedScale, Encoding, ExpertFields, Family, Heads, Otherwise, QueryScale, Residual, Width,
     Windows,
@@ -12,7 +14,7 @@ use crate::family::{
 use crate::fields::{Fields, short};
 use crate::files;
 use crate::names::MlpNames;
-use crate::rope::{self, Rope};
+use crate::rope::{self, Rope, Ropes};
 use crate::{Activation, Error, NormKind, Result};
 
 /// The shape of a decoder.
@@ -20,6 +22,8 @@ use crate::{Activation, Error, NormKind, Result};
 pub struct Config {
     /// The family it belongs to.
     pub family: &'static Family,
+    /// The class of its checkpoint, where that has other parts too.
+    pub within: Option<&'static Composite>,
     /// Rows of the embedding and of the head.
     pub vocab: usize,
     /// Width of the residual stream.
@@ -112,7 +116,7 @@ impl Gate {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Positions {
     /// Queries and keys are turned.
-    Rotary(Rope),
+    Rotary(Ropes),
     /// A table with a vector a position.
     Learned,
 }
@@ -147,14 +151,40 @@ pub struct Routing {
 impl Config {
     /// The same shape with another number of layers, whose kinds follow each other as here.
     pub fn with_layers(&self, layers: usize) -> Config {
+        self.of_layers(0..layers)
+    }
+
+    /// The shape of some layers; behind the last one the kinds begin again.
+    pub fn of_layers(&self, layers: Range<usize>) -> Config {
+        fn keep<T: Copy>(all: &mut Vec<T>, layers: &Range<usize>) {
+            *all = layers.clone().map(|i| all[i % all.len()]).collect();
+        }
         let mut config = self.clone();
-        config.layers = layers;
-        config.windows = self.windows.iter().copied().cycle().take(layers).collect();
+        config.layers = layers.len();
+        keep(&mut config.windows, &layers);
+        if let Positions::Rotary(ropes) = &mut config.encoding {
+            keep(&mut ropes.of_layer, &layers);
+        }
         if let Some(routing) = &mut config.routing {
-            let kinds = std::mem::take(&mut routing.layers);
-            routing.layers = kinds.into_iter().cycle().take(layers).collect();
+            keep(&mut routing.layers, &layers);
         }
         config
+    }
+
+    /// The different rotary positions of its layers.
+    pub fn ropes(&self) -> &[Rope] {
+        match &self.encoding {
+            Positions::Rotary(ropes) => &ropes.kinds,
+            Positions::Learned => &[],
+        }
+    }
+
+    /// Which of [`Config::ropes`] a layer has.
+    pub fn rope_of(&self, layer: usize) -> Option<usize> {
+        match &self.encoding {
+            Positions::Rotary(ropes) => ropes.of_layer[layer],
+            Positions::Learned => None,
+        }
     }
 
     /// The weight of the load-balancing loss, where training has one.
@@ -180,6 +210,13 @@ impl Config {
 
     /// The shape described by the contents of a `config.json`. What it leaves out has the family's defaults.
     pub fn from_json(json: &Value) -> Result<Config> {
+        if let Some(class) = Composite::of(json) {
+            let decoder = Config::from_json(&class.decoder(json)?.into())?;
+            return Ok(Config {
+                within: Some(class),
+                ..decoder
+            });
+        }
         let (family, head) = architecture::of_config(json)?;
         let fields = Fields(json);
         fields.refuse(family.off)?;
@@ -195,12 +232,17 @@ impl Config {
         }
         let (heads, kv_heads, head_dim) = attention(family, &fields, hidden)?;
         let mut positions = fields.size(&sizes.positions)?;
+        let windows = windows(family, &fields, layers)?;
         let encoding = match family.encoding {
             Encoding::Learned => Positions::Learned,
             _ => {
-                let rope = rope::read(&fields, family, head_dim, positions)?;
-                positions = rope.limit.map_or(positions, |limit| positions.min(limit));
-                Positions::Rotary(rope)
+                let ropes = rope::by_layer(&fields, family, &windows, head_dim, positions)?;
+                positions = ropes
+                    .kinds
+                    .iter()
+                    .filter_map(|rope| rope.limit)
+                    .fold(positions, usize::min);
+                Positions::Rotary(ropes)
             }
         };
         let intermediate = match &sizes.intermediate {
@@ -209,6 +251,7 @@ impl Config {
         };
         Ok(Config {
             family,
+            within: None,
             vocab: fields.size(&sizes.vocab)?,
             hidden,
             intermediate,
@@ -229,7 +272,7 @@ impl Config {
                 }
                 _ => Branches::Sequential,
             },
-            windows: windows(family, &fields, layers)?,
+            windows,
             query_scale: query_scale(family, &fields, head_dim)?,
             attention_cap: cap(&fields, family.attention_cap)?,
             logit_cap: cap(&fields, family.logit_cap)?,
@@ -337,9 +380,9 @@ fn query_scale(family: &Family, fields: &Fields, head_dim: usize) -> Result<f64>
 }
 
 /// A bound; null takes it away.
-fn cap(fields: &Fields, option: Option<(&str, f64)>) -> Result<Option<f64>> {
+fn cap(fields: &Fields, option: Option<(&str, Option<f64>)>) -> Result<Option<f64>> {
     match option {
-        Some((key, default)) if !fields.names(key) => Ok(Some(default)),
+        Some((key, default)) if !fields.names(key) => Ok(default),
         Some((key, _)) => fields.positive(key),
         None => Ok(None),
     }
@@ -348,8 +391,8 @@ fn cap(fields: &Fields, option: Option<(&str, f64)>) -> Result<Option<f64>> {
 fn windows(family: &Family, fields: &Fields, layers: usize) -> Result<Vec<Option<usize>>> {
     let there = match family.windows {
         Windows::Never => false,
-        Windows::All | Windows::Alternating => true,
-        Windows::AllIfUsed | Windows::FromLayer => {
+        Windows::All | Windows::Alternating | Windows::AllButEvery(_) => true,
+        Windows::AllIfUsed | Windows::FromLayer | Windows::Unturned => {
             fields.is("use_sliding_window", Otherwise::No)?
         }
     };
@@ -362,23 +405,22 @@ fn windows(family: &Family, fields: &Fields, layers: usize) -> Result<Vec<Option
     let Some(width) = width else {
         return Ok(vec![None; layers]);
     };
-    let listed = match family.windows {
-        Windows::FromLayer | Windows::Alternating => fields.list("layer_types")?,
-        _ => None,
-    };
-    let slides: Vec<bool> = match listed {
-        Some(types) => layer_types(types, layers)?,
-        None => {
-            let first = match family.windows {
-                Windows::FromLayer => fields.number("max_window_layers")?.unwrap_or(28.0) as usize,
-                _ => 0,
-            };
-            let every = match family.windows {
-                Windows::Alternating => 2,
-                _ => 1,
-            };
-            (0..layers).map(|i| i >= first && i % every == 0).collect()
+    let slides: Vec<bool> = match (family.windows, fields.list("layer_types")?) {
+        (Windows::Never | Windows::All | Windows::AllIfUsed, _) => vec![true; layers],
+        (_, Some(types)) => layer_types(types, layers)?,
+        (Windows::FromLayer, None) => {
+            let first = fields.number("max_window_layers")?.unwrap_or(28.0) as usize;
+            (0..layers).map(|i| i >= first).collect()
         }
+        (Windows::Alternating, None) => (0..layers).map(|i| i % 2 == 0).collect(),
+        (Windows::AllButEvery(every), None) => {
+            let every = fields.count("sliding_window_pattern")?.unwrap_or(every);
+            (1..=layers).map(|n| n % every != 0).collect()
+        }
+        (Windows::Unturned, None) => rope::turned(fields, family, layers)?
+            .iter()
+            .map(|turns| !turns)
+            .collect(),
     };
     Ok(slides.into_iter().map(|s| s.then_some(width)).collect())
 }

@@ -8,7 +8,7 @@ use crate::family::{
     Scaling, Size, Sizes, Width, Windows,
 };
 use crate::names::{
-    GEMMA2_NAMES, GPT_NEOX_NAMES, GPT2_NAMES, LLAMA_NAMES, MIXTRAL_NAMES, PHI3_NAMES,
+    GEMMA2_NAMES, GEMMA3_NAMES, GPT_NEOX_NAMES, GPT2_NAMES, LLAMA_NAMES, MIXTRAL_NAMES, PHI3_NAMES,
     QWEN3_MOE_NAMES, QWEN3_NAMES,
 };
 use crate::{Activation, NormKind};
@@ -155,8 +155,8 @@ const GEMMA2: Family = Family {
     windows: Windows::Alternating,
     window: Some(4096),
     query_scale: QueryScale::Config,
-    attention_cap: Some(("attn_logit_softcapping", 50.0)),
-    logit_cap: Some(("final_logit_softcapping", 30.0)),
+    attention_cap: Some(("attn_logit_softcapping", Some(50.0))),
+    logit_cap: Some(("final_logit_softcapping", Some(30.0))),
     activation_field: "hidden_activation",
     gelu: Activation::Gelu,
     names: &GEMMA2_NAMES,
@@ -286,7 +286,69 @@ const QWEN3_MOE: Family = Family {
     ..QWEN3
 };
 
+const GEMMA3: Family = Family {
+    architecture: "Gemma3ForCausalLM",
+    model_type: "gemma3_text",
+    sizes: Sizes {
+        vocab: size(&["vocab_size"], 262_208),
+        positions: size(&["max_position_embeddings"], 131_072),
+        ..GEMMA2.sizes
+    },
+    windows: Windows::AllButEvery(6),
+    encoding: Encoding::RotaryByWindow(10_000.0),
+    theta: 1_000_000.0,
+    attention_cap: None,
+    logit_cap: Some(("final_logit_softcapping", None)),
+    names: &GEMMA3_NAMES,
+    ..GEMMA2
+};
+
+const SMOLLM3: Family = Family {
+    architecture: "SmolLM3ForCausalLM",
+    model_type: "smollm3",
+    sizes: Sizes {
+        vocab: size(&["vocab_size"], 128_256),
+        hidden: size(&["hidden_size"], 2048),
+        layers: size(&["num_hidden_layers"], 36),
+        heads: size(&["num_attention_heads"], 16),
+        positions: size(&["max_position_embeddings"], 32_768),
+        ..LLAMA.sizes
+    },
+    heads: Heads::Grouped {
+        shared: Some(4),
+        width: None,
+    },
+    windows: Windows::Unturned,
+    encoding: Encoding::RotaryButEvery(4),
+    theta: 2_000_000.0,
+    tied: Otherwise::Yes,
+    ..LLAMA
+};
+
+const MINISTRAL3: Family = Family {
+    architecture: "Ministral3ForCausalLM",
+    model_type: "ministral3",
+    sizes: Sizes {
+        vocab: size(&["vocab_size"], 131_072),
+        layers: size(&["num_hidden_layers"], 34),
+        positions: size(&["max_position_embeddings"], 262_144),
+        ..MISTRAL.sizes
+    },
+    heads: Heads::Grouped {
+        shared: Some(8),
+        width: Some(128),
+    },
+    window: None,
+    eps: ("rms_norm_eps", 1e-5),
+    scaling: Scaling::GrowingQueries(
+        r#"{"type": "yarn", "rope_theta": 1e6, "factor": 16, "original_max_position_embeddings": 16384,
+            "mscale": 1, "mscale_all_dim": 1, "llama_4_scaling_beta": 0.1}"#,
+    ),
+    ..MISTRAL
+};
+
 /// Every family that loads.
 pub static FAMILIES: &[Family] = &[
-    LLAMA, MISTRAL, QWEN2, QWEN3, GEMMA, GEMMA2, PHI3, GPT2, GPT_NEOX, MIXTRAL, QWEN3_MOE,
+    LLAMA, MISTRAL, QWEN2, QWEN3, GEMMA, GEMMA2, PHI3, GPT2, GPT_NEOX, MIXTRAL, QWEN3_MOE, GEMMA3,
+    SMOLLM3, MINISTRAL3,
 ];

@@ -37,6 +37,10 @@ pub enum Windows {
     FromLayer,
     /// Every second, beginning with the first; or as `layer_types` says.
     Alternating,
+    /// All but every `sliding_window_pattern`-th, by default every this many; or as `layer_types` says.
+    AllButEvery(usize),
+    /// Those without rotary positions, where `use_sliding_window` is true; or as `layer_types` says.
+    Unturned,
 }
 
 /// How a token's position enters.
@@ -47,6 +51,10 @@ pub enum Encoding {
     /// Of each query and key a fraction is turned: `partial_rotary_factor`, or the field of the older
     /// configurations named here, or this fraction.
     PartRotary(&'static str, f64),
+    /// Turned whole; in layers with a sliding window by options of their own, whose base is this by default.
+    RotaryByWindow(f64),
+    /// Turned whole where `no_rope_layers` has a 1; by default in all layers but every this many.
+    RotaryButEvery(usize),
     /// A learned vector a position is added to the embedding.
     Learned,
 }
@@ -59,6 +67,9 @@ pub enum Scaling {
     /// `longrope` is the only one: `su` and `yarn` are its earlier names. The positions of pre-training
     /// stand outside of its options; where `config.json` does not say them they are this many.
     LongRope(usize),
+    /// By its word; beyond the positions of pre-training queries grow as well, so sequences end there. The text is
+    /// the JSON of the options where `config.json` has none.
+    GrowingQueries(&'static str),
 }
 
 /// What the two branches of a layer read.
@@ -193,9 +204,9 @@ pub struct Family {
     /// What attention's products are multiplied by.
     pub query_scale: QueryScale,
     /// Field of the bound c of attention's products x, c · tanh(x / c), and its default.
-    pub attention_cap: Option<(&'static str, f64)>,
+    pub attention_cap: Option<(&'static str, Option<f64>)>,
     /// The same of logits.
-    pub logit_cap: Option<(&'static str, f64)>,
+    pub logit_cap: Option<(&'static str, Option<f64>)>,
     /// The field that names the activation.
     pub activation_field: &'static str,
     /// The activation where `config.json` names none.

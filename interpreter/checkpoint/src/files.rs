@@ -27,12 +27,16 @@ pub const TEXT: [&str; 6] = [
     "generation_config.json",
 ];
 
-/// What only other tools read of a tokenizer: those that build it from its vocabulary, and converters.
-pub const OTHER_TOOLS: [&str; 4] = [
+/// What only other tools read: those that build a tokenizer from its vocabulary, converters, processors of pictures.
+pub const OTHER_TOOLS: [&str; 8] = [
     "added_tokens.json",
     "vocab.json",
     "merges.txt",
     "tokenizer.model",
+    "tekken.json",
+    "preprocessor_config.json",
+    "processor_config.json",
+    "video_preprocessor_config.json",
 ];
 
 /// All that is read of a checkpoint beside its weights.

@@ -7,6 +7,7 @@
 
 pub mod adapter;
 pub mod architecture;
+pub mod composite;
 pub mod config;
 mod error;
 pub mod families;

@@ -122,11 +122,18 @@ pub(crate) static LLAMA_NAMES: Names = LLAMA;
 
 pub(crate) static QWEN3_NAMES: Names = QWEN3;
 
-pub(crate) static GEMMA2_NAMES: Names = Names {
+const GEMMA2: Names = Names {
     attention_norm: Some("post_attention_layernorm"),
     post_norm: "pre_feedforward_layernorm",
     mlp_norm: Some("post_feedforward_layernorm"),
     ..LLAMA
+};
+
+pub(crate) static GEMMA2_NAMES: Names = GEMMA2;
+
+pub(crate) static GEMMA3_NAMES: Names = Names {
+    qk_norm: QWEN3.qk_norm,
+    ..GEMMA2
 };
 
 pub(crate) static PHI3_NAMES: Names = Names {

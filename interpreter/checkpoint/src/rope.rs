@@ -5,11 +5,20 @@
 
 use std::f64::consts::TAU;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::family::{Encoding, Family, Otherwise, Scaling};
-use crate::fields::Fields;
+use crate::fields::{Fields, short};
 use crate::{Error, Result};
+
+/// The rotary positions of all layers.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Ropes {
+    /// The different ones.
+    pub kinds: Vec<Rope>,
+    /// Which of them each layer has; none where a layer turns nothing.
+    pub of_layer: Vec<Option<usize>>,
+}
 
 /// Rotary position embedding: the base and how frequencies are scaled.
 #[derive(Clone, Debug, PartialEq)]
@@ -63,23 +72,83 @@ pub enum RopeScaling {
 
 const KINDS: &str = "supported: default, linear, dynamic, llama3, yarn, longrope";
 
+/// Reads the rotary positions of layers with these sliding windows.
+pub(crate) fn by_layer(
+    fields: &Fields,
+    family: &Family,
+    windows: &[Option<usize>],
+    head_dim: usize,
+    positions: usize,
+) -> Result<Ropes> {
+    let read = |fields: &Fields| read(fields, family, head_dim, positions);
+    let Encoding::RotaryByWindow(local) = family.encoding else {
+        let turned = turned(fields, family, windows.len())?;
+        return Ok(Ropes {
+            kinds: vec![read(fields)?],
+            of_layer: turned.into_iter().map(|turns| turns.then_some(0)).collect(),
+        });
+    };
+    fields.object("rope_parameters")?;
+    let by_kind = Fields(&fields.0["rope_parameters"]);
+    let mut full = by_kind
+        .object("full_attention")?
+        .cloned()
+        .unwrap_or_default();
+    full.extend(fields.object("rope_scaling")?.cloned().unwrap_or_default());
+    let full = json!({ "rope_parameters": full, "rope_theta": fields.get("rope_theta") });
+    let sliding = json!({
+        "rope_parameters": by_kind.object("sliding_attention")?,
+        "rope_theta": fields.positive("rope_local_base_freq")?.unwrap_or(local),
+    });
+    Ok(Ropes {
+        kinds: vec![read(&Fields(&full))?, read(&Fields(&sliding))?],
+        of_layer: windows
+            .iter()
+            .map(|window| Some(usize::from(window.is_some())))
+            .collect(),
+    })
+}
+
+/// Whether each layer turns its queries and keys.
+pub(crate) fn turned(fields: &Fields, family: &Family, layers: usize) -> Result<Vec<bool>> {
+    let Encoding::RotaryButEvery(every) = family.encoding else {
+        return Ok(vec![true; layers]);
+    };
+    let key = "no_rope_layers";
+    let Some(listed) = fields.list(key)? else {
+        let every = fields.count("no_rope_layer_interval")?.unwrap_or(every);
+        return Ok((1..=layers).map(|n| n % every != 0).collect());
+    };
+    let turns = |layer: usize| Some(listed.get(layer)?.as_u64()? != 0);
+    (0..layers)
+        .map(turns)
+        .collect::<Option<_>>()
+        .ok_or_else(|| {
+            let given = short(&fields.0[key]);
+            Error::new(format!(
+                "`{key}` should have a 0 or 1 for each of {layers} layers; it is {given}"
+            ))
+        })
+}
+
 /// Reads `rope_theta` with `rope_scaling`, or the `rope_parameters` of transformers 5, which count where
 /// there is no `rope_scaling`.
 ///
 /// Two scalings change with the length of a sequence, `dynamic` and `longrope`. A token would then be
 /// scored by other frequencies than those it was drawn with, so sequences are limited to the range in
 /// which the frequencies stay: [`Rope::limit`].
-pub(crate) fn read(
-    fields: &Fields,
-    family: &Family,
-    head_dim: usize,
-    positions: usize,
-) -> Result<Rope> {
+fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> Result<Rope> {
     let mut nested = None;
     for key in ["rope_parameters", "rope_scaling"] {
         nested = fields.object(key)?.filter(|o| !o.is_empty()).or(nested);
     }
-    let nested = nested.map_or(Value::Null, |map| Value::Object(map.clone()));
+    let nested = match (nested, family.scaling) {
+        (Some(map), _) => Value::Object(map.clone()),
+        (None, Scaling::GrowingQueries(default)) => {
+            serde_json::from_str(default).expect("the table holds JSON")
+        }
+        (None, _) => Value::Null,
+    };
     let inner = Fields(&nested);
     let either = |keys: &[&str]| -> Result<Option<f64>> {
         for fields in [&inner, fields] {
@@ -128,7 +197,9 @@ pub(crate) fn read(
         None => inner.text("type")?.unwrap_or("default"),
     };
     let (kind, original) = match family.scaling {
-        Scaling::Named => (kind, inside.or(outside).unwrap_or(positions as f64)),
+        Scaling::Named | Scaling::GrowingQueries(_) => {
+            (kind, inside.or(outside).unwrap_or(positions as f64))
+        }
         Scaling::LongRope(default) => {
             let kind = match kind {
                 "su" | "yarn" => "longrope",
@@ -137,7 +208,14 @@ pub(crate) fn read(
             (kind, outside.unwrap_or(default as f64))
         }
     };
-    scaled_by(plain, kind, &inner, original, positions)
+    let mut rope = scaled_by(plain, kind, &inner, original, positions)?;
+    let grows = inner
+        .number("llama_4_scaling_beta")?
+        .is_some_and(|beta| beta != 0.0);
+    if grows && matches!(family.scaling, Scaling::GrowingQueries(_)) {
+        rope.limit = Some(original as usize);
+    }
+    Ok(rope)
 }
 
 fn scaled_by(

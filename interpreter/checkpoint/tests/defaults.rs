@@ -1,7 +1,7 @@
 //! What a `config.json` leaves out is what transformers' configuration classes say, by
 //! `tests/reference/config_defaults.py`.
 
-use rlhf_checkpoint::config::{Config, Positions};
+use rlhf_checkpoint::config::Config;
 use rlhf_checkpoint::{Activation, Error};
 use serde_json::{Value, json};
 
@@ -17,9 +17,9 @@ fn activation(config: &Config) -> &'static str {
 
 /// The same values of a configuration that was read here.
 fn values(config: &Config) -> Value {
-    let rope = match &config.encoding {
-        Positions::Learned => Value::Null,
-        Positions::Rotary(rope) => json!({ "theta": rope.theta, "width": rope.width }),
+    let rope = |layer| {
+        let rope = &config.ropes()[config.rope_of(layer)?];
+        Some(json!([rope.theta, rope.width]))
     };
     let experts = config.routing.as_ref().map(|routing| {
         json!({ "experts": routing.experts, "chosen": routing.chosen, "width": routing.width })
@@ -39,7 +39,9 @@ fn values(config: &Config) -> Value {
         "logit_cap": config.logit_cap,
         "tied": config.tied,
         "init_range": config.init_range,
-        "rope": rope,
+        "ropes": (0..config.layers).map(rope).collect::<Vec<_>>(),
+        "positions": config.positions,
+        "biases": [config.qkv_bias, config.o_bias, config.mlp_bias],
         "experts": experts,
     })
 }
@@ -48,15 +50,9 @@ fn values(config: &Config) -> Value {
 fn expected(theirs: &Value) -> Value {
     let mut values = theirs.clone();
     let entries = values.as_object_mut().expect("values by name");
-    entries.remove("positions");
     entries.remove("query_scalar");
     if theirs["activation"] == "gelu_new" {
         entries["activation"] = "gelu_pytorch_tanh".into();
-    }
-    let width = theirs["head_dim"].as_f64().expect("a number");
-    if let Some(part) = theirs["rope"]["part"].as_f64() {
-        let width = (width * part) as u64;
-        entries["rope"] = json!({ "theta": theirs["rope"]["theta"], "width": width });
     }
     values
 }
@@ -94,12 +90,6 @@ fn absent_keys_are_what_transformers_takes_them_for() -> Result<(), Error> {
                 case["config"]
             );
         }
-        let positions = match case["values"]["rope"]["type"].as_str() {
-            // Beyond the positions of pre-training its frequencies change.
-            Some("longrope") => json!(4096),
-            _ => case["values"]["positions"].clone(),
-        };
-        assert_eq!(json!(config.positions), positions, "{}", case["config"]);
         if let Some(scalar) = case["values"]["query_scalar"].as_f64() {
             assert_eq!(config.query_scale, 1.0 / scalar.sqrt());
         }
@@ -151,13 +141,27 @@ fn a_value_of_the_wrong_kind_is_named_with_its_key() {
             "32 attention heads are not a multiple of 5 key-value heads",
         ),
         (
+            json!({ "model_type": "smollm3", "no_rope_layers": [1, 0] }),
+            "`no_rope_layers` should have a 0 or 1 for each of 36 layers; it is [1,0]",
+        ),
+        (
+            json!({ "model_type": "mistral3", "text_config": { "model_type": "mamba" } }),
+            "`text_config`: `model_type` `mamba` is not supported",
+        ),
+        (
+            json!({ "model_type": "gemma3", "text_config": {}, "quantization_config": {} }),
+            "`quantization_config` is there, which is not supported",
+        ),
+        (
             json!({ "num_hidden_layers": 1u64 << 30 }),
             "`num_hidden_layers` is 1073741824; no model has more than 1048576",
         ),
     ];
     for (given, message) in cases {
         let mut config = given;
-        config["model_type"] = "llama".into();
+        if config["model_type"].is_null() {
+            config["model_type"] = "llama".into();
+        }
         let refused = Config::from_json(&config).map_err(|error| error.message);
         assert_eq!(refused.err().as_deref(), Some(message));
     }

@@ -12,11 +12,13 @@ use rlhf_runtime::model::{AdamW, Dtype, LivePass, Model, Part};
 use tch::{Device, Kind, Tensor};
 
 /// A checkpoint for each way in which families differ where a model is cut.
-const FAMILIES: [&str; 9] = [
+const FAMILIES: [&str; 11] = [
     "llama-tied-gqa",
     "llama-untied-biases",
     "qwen3",
     "gemma2",
+    "gemma3",
+    "smollm3",
     "phi3",
     "gpt2",
     "gpt-neox",

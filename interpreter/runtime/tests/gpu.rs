@@ -37,12 +37,14 @@ fn has_gpus(test: &str, count: &str) -> bool {
 }
 
 /// One checkpoint for each way in which decoders differ.
-const MODELS: [&str; 9] = [
+const MODELS: [&str; 11] = [
     "llama-untied-biases",
     "qwen2",
     "qwen3",
     "mistral-window",
     "gemma2",
+    "gemma3",
+    "smollm3",
     "phi3",
     "gpt2",
     "gpt-neox",

@@ -217,11 +217,14 @@ fn object(path: &Path) -> Result<Map<String, Json>> {
 fn eos_ids(dir: &Path) -> Result<Vec<u32>> {
     let named = |file: &str| -> Result<Vec<u32>> {
         let config = object(&dir.join(file))?;
-        Ok(match config.get("eos_token_id") {
-            Some(Json::Array(ids)) => ids.iter().filter_map(id).collect(),
-            Some(one) => id(one).into_iter().collect(),
-            None => vec![],
-        })
+        let own = config.get("eos_token_id").filter(|ids| !ids.is_null());
+        Ok(
+            match own.or_else(|| config.get("text_config")?.get("eos_token_id")) {
+                Some(Json::Array(ids)) => ids.iter().filter_map(id).collect(),
+                Some(one) => id(one).into_iter().collect(),
+                None => vec![],
+            },
+        )
     };
     let ids = named("generation_config.json")?;
     if ids.is_empty() {

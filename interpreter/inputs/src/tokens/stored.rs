@@ -134,13 +134,22 @@ impl Class {
         let named = text(named.or(model.get("tokenizer_class")));
         let kind = match (named.trim_end_matches("Fast"), &*family) {
             // transformers 5 takes no class of these families at its word.
-            ("LlamaTokenizer", "mistral" | "mixtral" | "phi3") if !four => TokenizerClass::Plain,
+            ("LlamaTokenizer", "mistral" | "mistral3" | "ministral3" | "mixtral" | "phi3")
+                if !four =>
+            {
+                TokenizerClass::Plain
+            }
             ("LlamaTokenizer", "qwen2") if !four => TokenizerClass::Qwen2,
             ("LlamaTokenizer" | "CodeLlamaTokenizer", _) => TokenizerClass::Llama,
-            ("GemmaTokenizer", _) | ("", "gemma" | "gemma2") => TokenizerClass::Gemma,
+            ("GemmaTokenizer", _) | ("", "gemma" | "gemma2" | "gemma3" | "gemma3_text") => {
+                TokenizerClass::Gemma
+            }
             ("GPT2Tokenizer", _) | ("", "gpt2") => TokenizerClass::Gpt2,
             ("GPTNeoXTokenizer", _) | ("", "gpt_neox") => TokenizerClass::GptNeoX,
-            ("Qwen2Tokenizer", _) | ("", "qwen2" | "qwen3" | "qwen3_moe") => TokenizerClass::Qwen2,
+            ("Qwen2Tokenizer", _)
+            | ("", "qwen2" | "qwen3" | "qwen3_moe" | "qwen2_5_vl" | "qwen3_vl") => {
+                TokenizerClass::Qwen2
+            }
             ("", "llama" | "mistral" | "mixtral" | "phi3") if four => TokenizerClass::Llama,
             _ => TokenizerClass::Plain,
         };

@@ -4,13 +4,14 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 
+use rlhf_checkpoint::composite::Saved;
 use rlhf_checkpoint::files;
 use rlhf_inputs::{Padding, Tokens};
 use serde::Serialize;
 
 use super::export_config::{Entries, describe, stopping};
 use crate::fault::{Fault, Result};
-use crate::model::{HeadKind, Model};
+use crate::model::{Checkpoint, HeadKind, Model};
 
 /// Where the files beside a model's weights come from: the checkpoint that it started from.
 #[derive(Clone, Copy, Debug)]
@@ -25,8 +26,22 @@ pub struct Source<'a> {
 
 /// Writes what transformers loads into an empty directory.
 pub fn write(dir: &Path, model: &Model, source: Source) -> Result<()> {
-    model.save(dir)?;
     let mut config = object(&source.dir.join("config.json"))?;
+    let has_weights = [files::WEIGHTS, files::INDEX]
+        .iter()
+        .any(|file| source.dir.join(file).is_file());
+    let is_language = model.config.head == HeadKind::Language;
+    match model.config.within {
+        Some(class) if class.saved == Saved::Whole && is_language && has_weights => {
+            Checkpoint::open(source.dir, None)?.save_with(model, dir)?
+        }
+        // transformers has no class for most of them with a scalar head, and a random model has no other parts.
+        Some(class) => {
+            config = class.decoder(&config.into())?;
+            model.save(dir)?;
+        }
+        None => model.save(dir)?,
+    }
     let padding = source.write_text(dir, model, &config)?;
     describe(&mut config, model, padding.as_ref());
     write_json(&dir.join("config.json"), &config)

@@ -16,12 +16,18 @@ pub fn describe(entries: &mut Entries, model: &Model, padding: Option<&Padding>)
         Dtype::F32 => "float32",
         Dtype::Bf16 => "bfloat16",
     };
-    both(entries, ["dtype", "torch_dtype"], dtype.into());
-    for_all(entries);
     let was_tied = Config::from_json(&Value::Object(entries.clone())).is_ok_and(|c| c.tied);
-    if was_tied && !model.config.tied {
-        // The weights have a head of their own, whatever the source said.
-        entries.insert("tie_word_embeddings".into(), false.into());
+    let update = |entries: &mut Entries| {
+        both(entries, ["dtype", "torch_dtype"], dtype.into());
+        for_all(entries);
+        // The weights may have a head of their own whatever the source said, and `text_config` may disagree with the rest.
+        if was_tied != model.config.tied || model.config.within.is_some() {
+            entries.insert("tie_word_embeddings".into(), model.config.tied.into());
+        }
+    };
+    update(entries);
+    if let Some(Value::Object(decoder)) = entries.get_mut("text_config") {
+        update(decoder);
     }
     if model.config.head == HeadKind::Language {
         return;
@@ -61,6 +67,13 @@ fn rotary(entries: &mut Entries) {
         return;
     };
     let mut scaling = parameters.clone();
+    if let Some(Value::Object(full)) = scaling.remove("full_attention") {
+        let local = scaling
+            .get("sliding_attention")
+            .and_then(|rope| rope.get("rope_theta"));
+        entries.extend(local.map(|theta| ("rope_local_base_freq".into(), theta.clone())));
+        scaling = full;
+    }
     // GPT-NeoX has words of its own.
     let [theta, part] = match entries.get("model_type").and_then(Value::as_str) {
         Some("gpt_neox") => ["rotary_emb_base", "rotary_pct"],
@@ -76,7 +89,7 @@ fn rotary(entries: &mut Entries) {
         .find_map(|key| scaling.get(*key))
         .cloned();
     let kind = kind.unwrap_or_else(|| "default".into());
-    if kind == "default" {
+    if kind == "default" && !scaling.contains_key("mrope_section") {
         return;
     }
     if entries

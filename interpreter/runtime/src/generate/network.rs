@@ -12,13 +12,13 @@ use tch::Tensor;
 use super::feed_forward::FeedForward;
 use super::weights::{Affine, Norm};
 use crate::fault::Result;
-use crate::model::config::{Branches, Config, Positions};
+use crate::model::config::{Branches, Config};
 use crate::model::{Cut, Layer, Model};
 
 /// The weights of the layers here as the kernels read them, and the activations of one step.
 pub(super) struct Network<'m> {
     layers: Vec<Weights<'m>>,
-    rotary: Option<Rotary>,
+    rotaries: Vec<Rotary>,
     shape: Shape,
     branches: Branches,
     /// The residual stream.
@@ -35,6 +35,8 @@ struct Weights<'m> {
     input_norm: Norm,
     qkv: Affine<'m>,
     qk_norm: Option<[Norm; 2]>,
+    /// Which of the rotaries.
+    rope: Option<usize>,
     scores: Scores,
     o: Affine<'m>,
     attention_norm: Option<Norm>,
@@ -66,17 +68,7 @@ impl<'m> Network<'m> {
             .collect::<Result<_>>()?;
         Ok(Network {
             layers,
-            rotary: match &config.encoding {
-                Positions::Learned => None,
-                Positions::Rotary(rope) => {
-                    let frequencies = rope.frequencies();
-                    Some(Rotary::scaled(
-                        &frequencies,
-                        rope.attention as f32,
-                        positions,
-                    ))
-                }
-            },
+            rotaries: rotaries(config, positions),
             shape,
             branches: config.branches,
             x: Panels::new(config.hidden),
@@ -194,7 +186,7 @@ impl<'m> Network<'m> {
             rms_norm_heads(&mut self.qkv, 0, shape.heads, &q.weight, q.eps);
             rms_norm_heads(&mut self.qkv, keys, shape.kv_heads, &k.weight, k.eps);
         }
-        let rotary = self.rotary.as_ref();
+        let rotary = layer.rope.map(|kind| &self.rotaries[kind]);
         store(cache, i, &self.qkv, places, rotary, &mut self.queries);
         let (queries, attended) = (&self.queries, &mut self.attended);
         attend(cache, i, queries, places, &layer.scores, attended);
@@ -202,6 +194,15 @@ impl<'m> Network<'m> {
             layer.post_norm.apply(&self.x, &mut self.normed);
         }
     }
+}
+
+/// The angles of each kind of rotary positions.
+pub(super) fn rotaries(config: &Config, positions: usize) -> Vec<Rotary> {
+    config
+        .ropes()
+        .iter()
+        .map(|rope| Rotary::scaled(&rope.frequencies(), rope.attention as f32, positions))
+        .collect()
 }
 
 fn layer<'m>(
@@ -218,6 +219,7 @@ fn layer<'m>(
             Some([q, k]) => Some([norm(q)?, norm(k)?]),
             None => None,
         },
+        rope: config.rope_of(index),
         scores: Scores {
             scale: config.query_scale as f32,
             cap: config.attention_cap.map(|cap| cap as f32),

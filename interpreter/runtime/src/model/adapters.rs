@@ -7,6 +7,7 @@
 
 use std::path::Path;
 
+use rlhf_checkpoint::composite::{DECODER, module_name};
 use rlhf_lang::graph::Lora;
 use serde_json::{Value, json};
 use tch::{Kind, Tensor};
@@ -61,10 +62,11 @@ impl Model {
         let targets: Vec<Target> = linears
             .iter()
             .filter(|(module, _)| {
+                let module = &module_name(self.config.within, module);
                 lora.targets.is_empty() || lora.targets.iter().any(|t| named(module, t))
             })
             .map(|(module, parameter)| Target {
-                module: module.to_string(),
+                module: module_name(self.config.within, module),
                 a: cursor.slot(&[rank, parameter.slot.shape[1]]),
                 b: cursor.slot(&[parameter.slot.shape[0], rank]),
                 weight: parameter.slot.clone(),
@@ -184,7 +186,11 @@ impl Adapters {
 
     /// `adapter_config.json`.
     fn description(&self, base: &str) -> Value {
-        let mut modules: Vec<&str> = self.targets.iter().map(|t| last(&t.module)).collect();
+        // A vision tower has modules with the same last names.
+        let modules = self.targets.iter().map(|t| t.module.as_str());
+        let mut modules: Vec<&str> = modules
+            .map(|m| if m.contains(DECODER) { m } else { last(m) })
+            .collect();
         modules.sort_unstable();
         modules.dedup();
         let (task, whole) = match self.head {

@@ -28,8 +28,8 @@ pub struct Body {
     ids: Entering,
     /// Rows of the table of learned positions.
     places: Option<Tensor>,
-    /// Cosines and sines of the turns of queries and keys.
-    turns: Option<(Tensor, Tensor)>,
+    /// Cosines and sines of the turns of queries and keys, for each kind of rotary positions.
+    turns: Vec<(Tensor, Tensor)>,
     /// The experts that are here.
     experts: Range<usize>,
     /// One for each width of window.
@@ -107,13 +107,13 @@ impl Body {
     pub fn new(model: &Model, packed: &Packed) -> Body {
         let config = &model.config;
         let there = |tensor: Tensor| tensor.to_device(model.device());
-        let (places, turns) = match &config.encoding {
-            Positions::Learned => (Some(there(Tensor::from_slice(&packed.positions))), None),
-            Positions::Rotary(rope) => {
-                let (cos, sin) = angles(rope, &packed.positions);
-                (None, Some((there(cos), there(sin))))
-            }
-        };
+        let places = (config.encoding == Positions::Learned)
+            .then(|| there(Tensor::from_slice(&packed.positions)));
+        let turns = config
+            .ropes()
+            .iter()
+            .map(|rope| angles(rope, &packed.positions));
+        let turns = turns.map(|(cos, sin)| (there(cos), there(sin))).collect();
         let mut widths: Vec<Option<usize>> = Vec::new();
         let mut attention_of = Vec::with_capacity(config.layers);
         for window in &config.windows {
@@ -164,7 +164,7 @@ impl Body {
         for i in 0..self.config.layers {
             let layer = &*model.layer(i);
             let attention = &self.attentions[self.attention_of[i]];
-            let (qkv, ..) = self.projected(layer, &x);
+            let (qkv, ..) = self.projected(i, layer, &x);
             show(i, &qkv);
             let attended = attention.forward(&qkv);
             let (middle, _) = self.after_attention(layer, &attended, &x);
@@ -199,7 +199,7 @@ impl Body {
 
     fn layer_taped(&self, index: usize, layer: &Layer<Tensor>, x: Tensor) -> (Tensor, Activations) {
         let attention = &self.attentions[self.attention_of[index]];
-        let (qkv, input_moments, unnormed) = self.projected(layer, &x);
+        let (qkv, input_moments, unnormed) = self.projected(index, layer, &x);
         let (attended, kept) = attention.forward_kept(&qkv);
         let (middle, attention_out) = self.after_attention(layer, &attended, &x);
         let (mlp, middle_moments, widened) = self.mlp(layer, self.mlp_input(&x, &middle));
@@ -342,13 +342,22 @@ impl Body {
         x
     }
 
+    fn turns(&self, layer: usize) -> Option<&(Tensor, Tensor)> {
+        self.turns.get(self.config.rope_of(layer)?)
+    }
+
     /// Query and key heads.
     fn turned(&self) -> i64 {
         (self.config.heads + self.config.kv_heads) as i64
     }
 
     /// Queries, keys and values of the layer with positions applied, and what their gradients need.
-    fn projected(&self, layer: &Layer<Tensor>, x: &Tensor) -> (Tensor, Moments, Option<Unnormed>) {
+    fn projected(
+        &self,
+        index: usize,
+        layer: &Layer<Tensor>,
+        x: &Tensor,
+    ) -> (Tensor, Moments, Option<Unnormed>) {
         let (normed, moments) = self.config.norm.forward(x, &layer.input_norm);
         let normed = self.crossing.enter(&normed);
         let mut qkv = linear(&normed, &layer.qkv, layer.qkv_bias.as_ref());
@@ -356,7 +365,7 @@ impl Body {
             .qk_norm
             .as_ref()
             .map(|weights| norm::qk_forward(&self.config, weights, &mut qkv));
-        if let Some((cos, sin)) = &self.turns {
+        if let Some((cos, sin)) = self.turns(index) {
             let width = self.config.head_dim as i64;
             rotate(&mut qkv, self.turned(), width, cos, sin);
         }
@@ -522,7 +531,7 @@ impl Body {
         let d_attended = d_out.mm(&layer.o);
         let attention = &self.attentions[self.attention_of[index]];
         let mut d_qkv = attention.backward(&kept.qkv, &kept.kept, &d_attended);
-        if let Some((cos, sin)) = &self.turns {
+        if let Some((cos, sin)) = self.turns(index) {
             // The inverse of a rotation is its transpose.
             let width = self.config.head_dim as i64;
             rotate(&mut d_qkv, self.turned(), width, cos, &-sin);

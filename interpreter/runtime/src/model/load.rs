@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
 
-use rlhf_checkpoint::files;
+use rlhf_checkpoint::{composite, files};
 use tch::Tensor;
 
 use super::architecture::{SCALAR_HEAD, classification};
 use super::config::Config;
 use super::parameter_map::ParameterMap;
 use super::peft::Changes;
+use super::save::write_file;
 use super::shard::Cut;
 use super::tensor_file::Shard;
 use super::tensor_order::Order as _;
@@ -18,8 +19,9 @@ use super::{Draws, Dtype, HeadKind, Model, Part, random};
 use crate::fault::{Fault, Result};
 
 /// What wrappers put into the names of the modules in them: PyTorch's compiler, its ways to train on several devices,
-/// TRL's models with a value head.
-const WRAPPERS: [&str; 5] = [
+/// TRL's models with a value head, models with a vision tower.
+const WRAPPERS: [&str; 6] = [
+    composite::DECODER,
     "_orig_mod",
     "module",
     "_fsdp_wrapped_module",
@@ -38,6 +40,8 @@ pub struct Checkpoint {
     files: Vec<Shard>,
     /// The tensor of each parameter.
     home: BTreeMap<String, Home>,
+    /// The tensors of other parts than the decoder.
+    others: Vec<Home>,
     /// Whether the one of embedding and head that is missing is the other.
     twins: bool,
     changes: Option<Changes>,
@@ -76,6 +80,7 @@ impl Checkpoint {
             dir: dir.to_path_buf(),
             files: files?,
             home: BTreeMap::new(),
+            others: vec![],
             twins,
             changes: None,
             remark: None,
@@ -112,6 +117,28 @@ impl Checkpoint {
         let model = self.filled(dtype, part, Some(&head))?;
         random::fill_head(&model, draws);
         Ok(model)
+    }
+
+    /// Writes this checkpoint's weights into `dir` with `model` as its decoder, under the names that they have here.
+    pub fn save_with(&self, model: &Model, dir: &Path) -> Result<()> {
+        let trained = model.layout.parameters.iter().map(|parameter| {
+            let name = match self.home.get(&parameter.name) {
+                Some(home) => {
+                    let parts = home
+                        .name
+                        .split('.')
+                        .filter(|part| *part == composite::DECODER || !WRAPPERS.contains(part));
+                    parts.collect::<Vec<_>>().join(".")
+                }
+                None => composite::module_name(self.config.within, &parameter.name),
+            };
+            (name, parameter.stored(&model.flat))
+        });
+        let mut tensors: Vec<_> = trained.collect();
+        for Home { file, name } in &self.others {
+            tensors.push((name.clone(), self.files[*file].whole(name)?));
+        }
+        write_file(dir, files::WEIGHTS, tensors)
     }
 
     fn model(&self, dtype: Dtype, part: &Part) -> Result<Model> {
@@ -170,6 +197,14 @@ impl Checkpoint {
         let mut unknown = vec![];
         for file in 0..self.files.len() {
             for name in self.files[file].names() {
+                if self
+                    .config
+                    .within
+                    .is_some_and(|class| class.is_other(&name))
+                {
+                    self.others.push(Home { file, name });
+                    continue;
+                }
                 let Some(full) = full_name(&name, names.body, |name| known.contains(name)) else {
                     let ignored = names.ignored.iter().any(|end| name.ends_with(end));
                     if !ignored && !name.starts_with(VALUE_HEAD) {

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use rlhf_checkpoint::adapter::{Adapter, Start};
+use rlhf_checkpoint::adapter::{Adapter, Scale, Start};
+use rlhf_checkpoint::composite::{Composite, module_name};
 use rlhf_checkpoint::files;
 use rlhf_checkpoint::names::Form;
 use tch::{Kind, Tensor};
@@ -27,6 +28,7 @@ const WRAPPERS: [&str; 2] = ["modules_to_save", "base_layer"];
 /// The changes of an adapter.
 pub(super) struct Changes {
     adapter: Adapter,
+    within: Option<&'static Composite>,
     shard: Shard,
     /// By the module's name in the model.
     low_rank: BTreeMap<String, LowRank>,
@@ -60,6 +62,7 @@ impl Changes {
         let shard = Shard::open(&path)?;
         let mut changes = Changes {
             adapter,
+            within: config.within,
             low_rank: BTreeMap::new(),
             whole: BTreeMap::new(),
             shard,
@@ -67,9 +70,27 @@ impl Changes {
         let layout = ParameterMap::new(config, &Cut::WHOLE);
         let is_known = |name: &str| layout.parameters.iter().any(|p| p.name == name);
         for name in changes.shard.names() {
-            changes.sort_in(name, config.family.names.body, &is_known)?;
+            if config.within.is_some_and(|class| class.is_other(&name)) {
+                changes.expect_idle(&name)?;
+            } else {
+                changes.sort_in(name, config.family.names.body, &is_known)?;
+            }
         }
         Ok(changes)
+    }
+
+    /// Training on text leaves the adapters of a vision tower at zero. A change would be missing from the saved model.
+    fn expect_idle(&self, name: &str) -> Result<()> {
+        if name.contains(".lora_A.")
+            || self.shard.whole(name)?.count_nonzero(None).int64_value(&[]) == 0
+        {
+            return Ok(());
+        }
+        Err(self.unreadable(format!("changes `{name}`, which is outside the decoder")))
+    }
+
+    fn scale(&self, module: &str) -> Scale {
+        self.adapter.scale(&module_name(self.within, module))
     }
 
     fn sort_in(&mut self, name: String, body: &str, is_known: &dyn Fn(&str) -> bool) -> Result<()> {
@@ -174,7 +195,7 @@ impl Changes {
         };
         // The base's weights are in this type, whatever the file's.
         let stored = stored.to_kind(dtype.kind()).to_kind(Kind::Float);
-        let factor = self.adapter.scale(module).factor;
+        let factor = self.scale(module).factor;
         if let (1, Some(bias)) = (shape.len(), &change.bias) {
             let bias = parameter.form.read(&self.shard.read(bias, shape)?);
             return Ok(Some(stored + bias.to_kind(Kind::Float) * factor));
@@ -202,7 +223,7 @@ impl Changes {
             let there = there.map_or(module, String::as_str);
             return Err(self.unreadable(format!("has no pair for `{there}`")));
         };
-        let rank = self.adapter.scale(module).rank as i64;
+        let rank = self.scale(module).rank as i64;
         if let Some(other) = self.shard.shape(a).first().filter(|found| **found != rank) {
             let config = files::ADAPTER_CONFIG;
             return Err(self.unreadable(format!("has rank {other} in `{a}`; {config} says {rank}")));
@@ -227,7 +248,7 @@ impl Changes {
     /// The weights beside which the adapter was trained, f32 `[out, in]`: PEFT has taken from them what the adapter was
     /// at first, and rounded them to their type.
     fn base(&self, module: &str, stored: Tensor, dtype: Dtype) -> Tensor {
-        let scale = self.adapter.scale(module);
+        let scale = self.scale(module);
         let rank = scale.rank as i64;
         let first = match self.adapter.start {
             Start::Nothing => return stored,

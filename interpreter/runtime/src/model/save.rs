@@ -24,7 +24,7 @@ impl Model {
     }
 }
 
-/// Writes tensors of f32 or bf16 as a safetensors file, complete or not at all.
+/// Writes tensors as a safetensors file, complete or not at all.
 pub(super) fn write_file(dir: &Path, name: &str, tensors: Vec<(String, Tensor)>) -> Result<()> {
     replace(dir, name, |path| {
         let tensors = tensors
@@ -81,9 +81,10 @@ impl<'t> Bytes<'t> {
     fn of(tensor: &'t Tensor) -> Self {
         Bytes {
             tensor,
-            // The types of parameters.
             stored: match tensor.kind() {
                 Kind::BFloat16 => Stored::BF16,
+                Kind::Half => Stored::F16,
+                Kind::Int64 => Stored::I64,
                 Kind::Double => Stored::F64,
                 _ => Stored::F32,
             },

@@ -114,16 +114,12 @@ impl Cut {
 
     /// The shape of this part. The vocabulary and the number of experts are those of the whole.
     pub fn of(&self, whole: &Config) -> Config {
-        let layers = self.layers(whole);
-        let mut own = whole.clone();
-        own.layers = layers.len();
+        let mut own = whole.of_layers(self.layers(whole));
         own.heads = self.heads(whole).len();
         own.kv_heads = self.kv_heads(whole).len();
         own.intermediate = self.width(whole.intermediate).len();
-        own.windows = whole.windows[layers.clone()].to_vec();
         if let (Some(own), Some(whole)) = (&mut own.routing, &whole.routing) {
             own.width = self.expert_width(whole).len();
-            own.layers = whole.layers[layers].to_vec();
         }
         own
     }

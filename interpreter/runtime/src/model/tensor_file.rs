@@ -144,7 +144,18 @@ impl Shard {
 
     /// A tensor that is in the file, of the shape that is asked for.
     pub(super) fn read(&self, name: &str, shape: &[i64]) -> Result<Tensor> {
-        let kind = self.expect(name, shape)?;
+        self.read_as(name, shape, self.expect(name, shape)?)
+    }
+
+    /// A tensor that is in the file, as it is there; it may hold indices.
+    pub(super) fn whole(&self, name: &str) -> Result<Tensor> {
+        match self.tensors[name].dtype {
+            Stored::I64 => self.read_as(name, &self.shape(name), Kind::Int64),
+            _ => self.read(name, &self.shape(name)),
+        }
+    }
+
+    fn read_as(&self, name: &str, shape: &[i64], kind: Kind) -> Result<Tensor> {
         let (from, to) = self.tensors[name].data_offsets;
         // tch copies as much as the shape says, however many bytes it is given.
         let size = shape.iter().try_fold(kind.elt_size_in_bytes(), |size, n| {

@@ -15,4 +15,11 @@ pub const FAMILIES: &[&str] = &[
     "gpt-neox-sequential",
     "mixtral",
     "qwen3-moe",
+    "gemma3",
+    "smollm3",
+    "ministral3",
+    "gemma3-vision",
+    "mistral3-vision",
+    "qwen2-5-vl",
+    "qwen3-vl",
 ];

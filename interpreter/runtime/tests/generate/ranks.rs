@@ -14,7 +14,7 @@ use super::*;
 const LAYOUTS: [&str; 5] = ["t2", "t4e2", "p2", "p3", "t2p2"];
 
 /// A checkpoint of every family, and of every way in which a layer can be made.
-const CUT: [&str; 13] = [
+const CUT: [&str; 15] = [
     "llama-tied-gqa",
     "llama-untied-biases",
     "qwen2",
@@ -22,6 +22,8 @@ const CUT: [&str; 13] = [
     "qwen3",
     "gemma",
     "gemma2",
+    "gemma3",
+    "smollm3",
     "phi3",
     "gpt2",
     "gpt-neox",

@@ -3,7 +3,7 @@
 use std::fs;
 
 use rlhf_runtime::batch::Rows;
-use rlhf_runtime::model::{Config, Dtype, LivePass, Model, parameter_count};
+use rlhf_runtime::model::{Checkpoint, Config, Dtype, LivePass, Model, parameter_count};
 use tch::{Kind, Tensor};
 
 use super::{FAMILIES, Outcome, apart, fixture, folder, relative};
@@ -13,7 +13,10 @@ fn a_saved_model_is_the_file_that_was_loaded() -> Outcome {
     for &name in FAMILIES {
         let model = Model::load(&folder(name), Dtype::F32)?;
         let dir = tempfile::tempdir()?;
-        model.save(dir.path())?;
+        match model.config.within {
+            Some(_) => Checkpoint::open(&folder(name), None)?.save_with(&model, dir.path())?,
+            None => model.save(dir.path())?,
+        }
         let read = |dir: &std::path::Path| -> Result<Vec<(String, Tensor)>, tch::TchError> {
             let mut tensors = Tensor::read_safetensors(dir.join("model.safetensors"))?;
             tensors.sort_by(|a, b| a.0.cmp(&b.0));

@@ -68,7 +68,7 @@ impl Wave<'_> {
         let network = Network {
             model,
             gpu,
-            angles: angles.as_ref(),
+            angles,
             layers: cache.layers,
         };
         let mut samples = vec![Sample::default(); count];

@@ -29,7 +29,7 @@ pub(super) struct Network<'m> {
     pub(super) model: &'m Model,
     pub(super) gpu: Gpu,
     /// Cosines and sines by position, and how much of a head is turned.
-    pub(super) angles: Option<&'m (Tensor, usize)>,
+    pub(super) angles: &'m [(Tensor, usize)],
     /// Keys and values.
     pub(super) layers: &'m Layers,
 }
@@ -204,7 +204,7 @@ impl Network<'_> {
             }),
             None => None,
         };
-        let angles = match self.angles {
+        let angles = match config.rope_of(index).map(|kind| &self.angles[kind]) {
             Some((table, dim)) => Some(Angles {
                 table: Span::of(table)?,
                 dim: *dim,

@@ -12,8 +12,8 @@ use tch::Tensor;
 use super::launched;
 use super::recording::Recording;
 use crate::fault::Result;
+use crate::generate::network::rotaries;
 use crate::model::Model;
-use crate::model::config::Positions;
 
 /// Recordings that are kept at most. A call has one for all its rows, one for half of them, and so on.
 const MOST: usize = 16;
@@ -26,7 +26,7 @@ pub(super) struct RecordedSteps {
     /// Positions that the angles are there for.
     positions: usize,
     /// Cosines and sines by position, and how much of a head is turned.
-    pub(super) angles: Option<(Tensor, usize)>,
+    pub(super) angles: Vec<(Tensor, usize)>,
     pub(super) layers: Layers,
     pub(super) recordings: Recordings,
 }
@@ -63,14 +63,13 @@ impl RecordedSteps {
         let (config, device) = (&model.config, model.device());
         // Longer sequences come: each time for twice as many.
         let positions = positions.next_power_of_two().min(config.positions);
-        let angles = match &config.encoding {
-            Positions::Learned => None,
-            Positions::Rotary(rope) => {
-                let rotary = Rotary::scaled(&rope.frequencies(), rope.attention as f32, positions);
-                let table = Tensor::from_slice(rotary.table()).to_device(device);
-                Some((table, rotary.dim()))
-            }
+        let there = |rotary: &Rotary| {
+            (
+                Tensor::from_slice(rotary.table()).to_device(device),
+                rotary.dim(),
+            )
         };
+        let angles = rotaries(config, positions).iter().map(there).collect();
         Ok(RecordedSteps {
             weights: weights(model),
             positions,

@@ -1,0 +1,166 @@
+//! Checkpoints that hold a decoder among other parts, such as a vision tower. The decoder alone is computed.
+
+use serde_json::{Map, Value, json};
+
+use crate::architecture::{CLASSIFICATION, classification};
+use crate::families::FAMILIES;
+use crate::fields::Fields;
+use crate::{Error, Result};
+
+/// A class of such checkpoints.
+#[derive(Debug, PartialEq)]
+pub struct Composite {
+    /// The name in `architectures` of `config.json`.
+    pub architecture: &'static str,
+    /// Its `model_type`.
+    pub model_type: &'static str,
+    /// The `model_type` of its decoder's family, unless `text_config` names another.
+    family: &'static str,
+    /// Where the defaults of its decoder differ from that family's, as JSON.
+    defaults: &'static str,
+    /// The modules that are not the decoder.
+    others: &'static [&'static str],
+    /// What a trained language model is saved as.
+    pub saved: Saved,
+}
+
+/// What is written of a composite checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Saved {
+    /// All of it, with the other parts as they were.
+    Whole,
+    /// The decoder, as a model of its family: transformers has no class for the whole.
+    Decoder,
+}
+
+/// The module in which transformers keeps the decoder.
+pub const DECODER: &str = "language_model";
+
+const GEMMA3: Composite = Composite {
+    architecture: "Gemma3ForConditionalGeneration",
+    model_type: "gemma3",
+    family: "gemma3_text",
+    defaults: "{}",
+    others: &["vision_tower", "multi_modal_projector"],
+    saved: Saved::Whole,
+};
+
+/// Every class that loads.
+pub static COMPOSITES: &[Composite] = &[
+    GEMMA3,
+    Composite {
+        architecture: "Mistral3ForConditionalGeneration",
+        model_type: "mistral3",
+        family: "mistral",
+        ..GEMMA3
+    },
+    Composite {
+        architecture: "Qwen2_5_VLForConditionalGeneration",
+        model_type: "qwen2_5_vl",
+        family: "qwen2",
+        defaults: r#"{"vocab_size": 152064, "hidden_size": 8192, "intermediate_size": 29568, "num_hidden_layers": 80,
+            "num_attention_heads": 64, "num_key_value_heads": 8, "rms_norm_eps": 1e-5, "max_window_layers": 80,
+            "rope_theta": 1e6}"#,
+        others: &["visual"],
+        saved: Saved::Whole,
+    },
+    Composite {
+        architecture: "Qwen3VLForConditionalGeneration",
+        model_type: "qwen3_vl",
+        family: "qwen3",
+        defaults: r#"{"max_position_embeddings": 128000, "rope_theta": 5e5}"#,
+        others: &["visual"],
+        saved: Saved::Whole,
+    },
+    Composite {
+        architecture: "MiMoForCausalLM",
+        model_type: "mimo",
+        family: "qwen2",
+        defaults: "{}",
+        others: &["mtp_layers"],
+        saved: Saved::Decoder,
+    },
+];
+
+/// Keys beside `text_config` that hold for the decoder.
+const SHARED: [&str; 7] = [
+    "quantization_config",
+    "id2label",
+    "num_labels",
+    "bos_token_id",
+    "eos_token_id",
+    "pad_token_id",
+    "transformers_version",
+];
+
+impl Composite {
+    /// The class that a `config.json` names, if it is one of these.
+    pub(crate) fn of(json: &Value) -> Option<&'static Composite> {
+        COMPOSITES
+            .iter()
+            .find(|class| match json["model_type"].as_str() {
+                Some(kind) => kind == class.model_type,
+                None => json["architectures"][0] == class.architecture,
+            })
+    }
+
+    /// Whether a tensor belongs to another part than the decoder.
+    pub fn is_other(&self, tensor: &str) -> bool {
+        tensor.split('.').any(|part| self.others.contains(&part))
+    }
+
+    /// The `config.json` that the decoder would have as a checkpoint of its own.
+    pub fn decoder(&self, json: &Value) -> Result<Map<String, Value>> {
+        let outer = Fields(json);
+        let mut own: Map<String, Value> =
+            serde_json::from_str(self.defaults).expect("the table holds JSON");
+        let inner = outer.object("text_config")?.or(json.as_object());
+        own.extend(inner.cloned().unwrap_or_default());
+        own.remove("vision_config");
+        for key in SHARED {
+            own.extend(outer.get(key).map(|value| (key.into(), value.clone())));
+        }
+        // transformers 4 reads it inside and 5 outside. A head that is stored and differs is taken anyway.
+        let tied = "tie_word_embeddings";
+        if own.get(tied) != Some(&Value::Bool(true)) {
+            own.extend(outer.get(tied).map(|value| (tied.into(), value.clone())));
+        }
+        // The three parts of a position are equal for text, which makes them plain rotary positions.
+        for key in ["rope_parameters", "rope_scaling"] {
+            if let Some(Value::Object(rope)) = own.get_mut(key) {
+                rope.retain(|key, _| !key.starts_with("mrope"));
+                rope.values_mut()
+                    .filter(|kind| *kind == "mrope")
+                    .for_each(|kind| *kind = "default".into());
+            }
+        }
+        let named = own.get("model_type").and_then(Value::as_str);
+        let kind = named
+            .filter(|kind| kind.trim_end_matches("_text") != self.model_type)
+            .unwrap_or(self.family);
+        let family = FAMILIES.iter().find(|family| family.model_type == kind);
+        let family = family.ok_or_else(|| {
+            Error::new(format!(
+                "`text_config`: `model_type` `{kind}` is not supported"
+            ))
+        })?;
+        let class = match json["architectures"][0].as_str() {
+            Some(class) if class.ends_with(CLASSIFICATION) => classification(family),
+            _ => family.architecture.into(),
+        };
+        own.insert("architectures".into(), json!([class]));
+        own.insert("model_type".into(), family.model_type.into());
+        Ok(own)
+    }
+}
+
+/// What transformers and PEFT call a module of the decoder, given its name in the decoder's family.
+pub fn module_name(within: Option<&Composite>, module: &str) -> String {
+    match (
+        within.map(|class| class.saved),
+        module.strip_prefix("model."),
+    ) {
+        (Some(Saved::Whole), Some(rest)) => format!("model.{DECODER}.{rest}"),
+        _ => module.into(),
+    }
+}

@@ -1,0 +1,132 @@
+"""Trains every fixture of `family_parity.py` with `rlhf run` and with PyTorch, and compares.
+
+Compared are greedy tokens, the losses and gradient norms of two AdamW steps, and what transformers computes from the saved
+model. Of a checkpoint with other parts than the decoder, a reward model is trained and loaded too.
+
+    python tests/reference/family_training.py RLHF interpreter/runtime/tests/fixtures [NAME…]
+"""
+
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import torch
+from family_parity import CONFIGS, SMALL, class_of, is_vision
+from safetensors.torch import load_file, save_file
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import AutoConfig, AutoModelForSequenceClassification
+
+PROMPT, ANSWER, END = [5, 9, 31, 7, 22, 40, 3, 18, 11], [12, 44, 6, 27, 30, 8, 19, 4], SMALL["eos_token_id"]
+DATA = 'data d = jsonl("rows.jsonl") { question: text, answer: text }'
+LANGUAGE = """
+model policy = causal("./model", optim: adamw(1e-3, eps: 1e-5, weight_decay: 0, clip_norm: 1000))
+step over d[B: 1], iterations: 2 {
+  best = generate(policy, question, temperature: 0)[S: ..12]
+  gold = answer(question, answer)[T: ..12]
+  train policy { minimize -mean(logp(policy, gold)) }
+  log length: mean(len(best, S))
+}
+"""
+SCALAR = """
+model judge = scalar("./model", per: response, optim: adamw(1e-3))
+step over d[B: 1], iterations: 1 {
+  gold = answer(question, answer)[T: ..12]
+  train judge { minimize mean(score(judge, gold)) }
+}
+eval every 1 over d {
+  gold = answer(question, answer)[T: ..12]
+  s = score(judge, gold)
+  log s: mean(s)
+}
+"""
+
+
+def words(ids):
+    return " ".join(f"w{token:02}" for token in ids if token != END)
+
+
+def lines(path):
+    return [json.loads(line) for line in path.read_text().splitlines()]
+
+
+def prepare(fixture, folder):
+    shutil.copytree(fixture, folder / "model")
+    tokenizer = Tokenizer(models.WordLevel({f"w{i:02}": i for i in range(SMALL["vocab_size"])}, "w00"))
+    tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
+    tokenizer.save(str(folder / "model/tokenizer.json"))
+    settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": f"w{END:02}"}
+    (folder / "model/tokenizer_config.json").write_text(json.dumps(settings))
+    (folder / "rows.jsonl").write_text(json.dumps({"question": words(PROMPT), "answer": " " + words(ANSWER)}))
+
+
+def as_mimo(model):
+    """MiMo is Qwen2 with more layers that predict ahead."""
+    config = json.loads((model / "config.json").read_text()) | {"architectures": ["MiMoForCausalLM"], "model_type": "mimo"}
+    (model / "config.json").write_text(json.dumps(config))
+    tensors = load_file(model / "model.safetensors") | {"model.mtp_layers.0.input_proj.weight": torch.ones(4, 4)}
+    save_file({name: tensor.clone() for name, tensor in tensors.items()}, model / "model.safetensors")
+
+
+def run(rlhf, folder, name, program):
+    (folder / f"{name}.rlhf").write_text(DATA + program)
+    command = [rlhf, "run", f"{name}.rlhf", "--out", name, "--threads", "1"]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    return folder / name
+
+
+def load(folder, kind=None):
+    kind = kind or class_of(AutoConfig.from_pretrained(folder))
+    model, report = kind.from_pretrained(folder, attn_implementation="eager", output_loading_info=True)
+    assert not any(report.values()), report
+    return model.eval()
+
+
+def logp(model):
+    logits = model(torch.tensor([PROMPT + ANSWER])).logits[0, len(PROMPT) - 1 :]
+    return logits.log_softmax(-1).gather(1, torch.tensor([*ANSWER, END])[:, None])
+
+
+def compare(rlhf, fixture, folder):
+    """The largest difference; that of gradient norms is relative."""
+    out, model = run(rlhf, folder, "language", LANGUAGE), load(fixture)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, eps=1e-5, weight_decay=0)
+    gaps = []
+    for step, sample in zip(lines(out / "metrics.jsonl"), lines(out / "samples.jsonl"), strict=True):
+        greedy = model.generate(torch.tensor([PROMPT]), max_new_tokens=12, do_sample=False, eos_token_id=END)
+        assert sample["response"] == words(greedy[0, len(PROMPT) :].tolist()), sample
+        optimizer.zero_grad()
+        loss = -logp(model).mean()
+        loss.backward()
+        norm = torch.nn.utils.clip_grad_norm_(model.parameters(), 1000).item()
+        optimizer.step()
+        gaps += [step["metrics"]["loss"] - loss.item(), step["metrics"]["grad_norm"] / norm - 1]
+    assert len(gaps) == 4
+    gaps.append((logp(load(out / "policy")) - logp(model)).abs().max().item())
+    before, after = (load_file(of / "model.safetensors") for of in (fixture, out / "policy"))
+    assert before.keys() == after.keys()
+    assert all(torch.equal(before[name], after[name]) for name in before if is_vision(name))
+    if any(map(is_vision, before)):
+        out = run(rlhf, folder, "scalar", SCALAR)
+        score = load(out / "judge", AutoModelForSequenceClassification)(torch.tensor([[*PROMPT, *ANSWER, END]])).logits
+        gaps.append(lines(out / "metrics.jsonl")[-1]["metrics"]["s"] - score.item())
+    return max(map(abs, gaps))
+
+
+def main(rlhf, fixtures, *names):
+    torch.set_num_threads(1)
+    for name in names or CONFIGS:
+        with tempfile.TemporaryDirectory() as folder:
+            prepare(Path(fixtures, name), Path(folder))
+            if name == "qwen2-as-mimo":
+                as_mimo(Path(folder, "model"))
+            gap = compare(Path(rlhf).resolve(), Path(fixtures, name), Path(folder))
+        print(f"{name:24} {gap:.1e}", flush=True)
+        assert gap < 2e-4, name
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
