@@ -15,7 +15,7 @@ from transformers import AutoConfig, AutoModel, PretrainedConfig
 
 FAMILIES = [
     "llama", "mistral", "qwen2", "qwen3", "gemma", "gemma2", "phi3", "gpt2", "gpt_neox", "mixtral", "qwen3_moe",
-    "gemma3_text", "smollm3", "ministral3", "gemma3", "qwen2_5_vl", "qwen3_vl",
+    "gemma3_text", "smollm3", "ministral3", "gemma3", "qwen2_5_vl", "qwen3_vl", "seed_oss",
 ]
 SLIDING = {"use_sliding_window": True}
 # Keys that change what others are when they are absent.

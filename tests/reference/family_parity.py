@@ -119,6 +119,7 @@ CONFIGS = {
     "gemma3": of_type("gemma3_text", **GEMMA3),
     "smollm3": of_type("smollm3", **GROUPED, no_rope_layers=[1, 0]),
     "ministral3": of_type("ministral3", **MINISTRAL3),
+    "seed-oss": of_type("seed_oss", **GROUPED, head_dim=6),
     "gemma3-vision": of_type("gemma3", text_config=GEMMA3, vision_config=TOWER, mm_tokens_per_image=4, initializer_range=0.3),
     "mistral3-vision": of_type(
         "mistral3", text_config=MINISTRAL3 | dict(model_type="ministral3"), vision_config=TOWER, image_token_index=50,

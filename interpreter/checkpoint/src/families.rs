@@ -347,8 +347,28 @@ const MINISTRAL3: Family = Family {
     ..MISTRAL
 };
 
+const SEED_OSS: Family = Family {
+    architecture: "SeedOssForCausalLM",
+    model_type: "seed_oss",
+    sizes: Sizes {
+        vocab: size(&["vocab_size"], 155_136),
+        intermediate: Width::Own(size(&["intermediate_size"], 27_648)),
+        layers: size(&["num_hidden_layers"], 64),
+        heads: size(&["num_attention_heads"], 80),
+        positions: size(&["max_position_embeddings"], 524_288),
+        ..LLAMA.sizes
+    },
+    heads: Heads::Grouped {
+        shared: Some(8),
+        width: Some(128),
+    },
+    qkv_bias: Bias::Config("attention_bias", Otherwise::Yes),
+    o_bias: Bias::Config("attention_out_bias", Otherwise::No),
+    ..LLAMA
+};
+
 /// Every family that loads.
 pub static FAMILIES: &[Family] = &[
     LLAMA, MISTRAL, QWEN2, QWEN3, GEMMA, GEMMA2, PHI3, GPT2, GPT_NEOX, MIXTRAL, QWEN3_MOE, GEMMA3,
-    SMOLLM3, MINISTRAL3,
+    SMOLLM3, MINISTRAL3, SEED_OSS,
 ];

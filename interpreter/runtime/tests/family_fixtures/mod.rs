@@ -22,4 +22,5 @@ pub const FAMILIES: &[&str] = &[
     "mistral3-vision",
     "qwen2-5-vl",
     "qwen3-vl",
+    "seed-oss",
 ];
