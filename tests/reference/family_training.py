@@ -22,7 +22,7 @@ from transformers import AutoConfig, AutoModelForSequenceClassification
 PROMPT, ANSWER, END = [5, 9, 31, 7, 22, 40, 3, 18, 11], [12, 44, 6, 27, 30, 8, 19, 4], SMALL["eos_token_id"]
 DATA = 'data d = jsonl("rows.jsonl") { question: text, answer: text }'
 LANGUAGE = """
-model policy = causal("./model", optim: adamw(1e-3, eps: 1e-5, weight_decay: 0, clip_norm: 1000))
+model policy = causal("./model", optim: adamw(1e-3, eps: 1e-5, weight_decay: 0, clip: 1000))
 step over d[B: 1], iterations: 2 {
   best = generate(policy, question, temperature: 0)[S: ..12]
   gold = answer(question, answer)[T: ..12]
@@ -36,7 +36,8 @@ step over d[B: 1], iterations: 1 {
   gold = answer(question, answer)[T: ..12]
   train judge { minimize mean(score(judge, gold)) }
 }
-eval every 1 over d {
+data held = jsonl("held.jsonl") { question: text, answer: text }
+eval every 1 over held {
   gold = answer(question, answer)[T: ..12]
   s = score(judge, gold)
   log s: mean(s)
@@ -59,7 +60,8 @@ def prepare(fixture, folder):
     tokenizer.save(str(folder / "model/tokenizer.json"))
     settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": f"w{END:02}"}
     (folder / "model/tokenizer_config.json").write_text(json.dumps(settings))
-    (folder / "rows.jsonl").write_text(json.dumps({"question": words(PROMPT), "answer": " " + words(ANSWER)}))
+    for file, prompt in ("rows.jsonl", PROMPT), ("held.jsonl", PROMPT[1:]):
+        (folder / file).write_text(json.dumps({"question": words(prompt), "answer": " " + words(ANSWER)}))
 
 
 def as_mimo(model):
@@ -103,7 +105,7 @@ def compare(rlhf, fixture, folder):
         loss.backward()
         norm = torch.nn.utils.clip_grad_norm_(model.parameters(), 1000).item()
         optimizer.step()
-        gaps += [step["metrics"]["loss"] - loss.item(), step["metrics"]["grad_norm"] / norm - 1]
+        gaps += [step["metrics"]["policy.loss"] - loss.item(), step["metrics"]["policy.grad_norm"] / norm - 1]
     assert len(gaps) == 4
     gaps.append((logp(load(out / "policy")) - logp(model)).abs().max().item())
     before, after = (load_file(of / "model.safetensors") for of in (fixture, out / "policy"))
@@ -111,7 +113,7 @@ def compare(rlhf, fixture, folder):
     assert all(torch.equal(before[name], after[name]) for name in before if is_vision(name))
     if any(map(is_vision, before)):
         out = run(rlhf, folder, "scalar", SCALAR)
-        score = load(out / "judge", AutoModelForSequenceClassification)(torch.tensor([[*PROMPT, *ANSWER, END]])).logits
+        score = load(out / "judge", AutoModelForSequenceClassification)(torch.tensor([[*PROMPT[1:], *ANSWER, END]])).logits
         gaps.append(lines(out / "metrics.jsonl")[-1]["metrics"]["s"] - score.item())
     return max(map(abs, gaps))
 

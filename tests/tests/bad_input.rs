@@ -249,7 +249,7 @@ fn an_architecture_that_is_not_supported_is_answered_with_those_that_are() {
         &[
             "MambaForCausalLM",
             "not supported",
-            "Llama, Mistral",
+            "Gemma2, Gemma3",
             "p.rlhf:",
         ],
     );

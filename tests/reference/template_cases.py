@@ -1,0 +1,69 @@
+"""Renders five conversations through chat templates with transformers, with thinking on, off and unset.
+
+    python tests/reference/template_cases.py FOLDER-OF-JINJA-FILES OUT
+
+OUT gets a folder per template of a supported family, with a tokenizer of bytes and `cases.json`.
+"""
+
+import json
+import re
+import sys
+from pathlib import Path
+
+from jinja2 import TemplateError
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers
+from transformers import PreTrainedTokenizerFast
+
+FAMILIES = r"^own|^gemma3?\.|llama3|m(in)?istral|phi|qwen|smollm|seed|mimo|deepseek_r1"
+SPECIAL = r"<\|\w+\|>|<｜.+?｜>|<\w+_of_turn>|<seed:[be]os>|\[/?[A-Z_]{4,}\]"
+ENDS = ["<|im_end|>", "<|eot_id|>", "<end_of_turn>", "<|end|>", "<seed:eos>", "<｜end▁of▁sentence｜>"]
+ARGUMENTS = {"city": {"type": "string", "description": "Its name."}, "days": {"type": "integer", "description": "How many."}}
+PARAMETERS = {"type": "object", "properties": ARGUMENTS, "required": ["city"]}
+TOOLS = [{"type": "function", "function": {"name": "weather", "description": "A forecast.", "parameters": PARAMETERS}}]
+CALL = {"id": "call00000", "type": "function", "function": {"name": "weather", "arguments": {"city": "Zürich", "days": 2}}}
+
+
+def say(role, content, **more):
+    return {"role": role, "content": content} | more
+
+
+ASKED = say("user", "Will it rain in <Zürich>?")
+CALLED = [say("assistant", "", tool_calls=[CALL]), say("tool", "Dry.", name="weather", tool_call_id=CALL["id"])]
+CONVERSATIONS = [
+    ([ASKED], {}),
+    ([say("system", " Be brief.\n"), ASKED], {}),
+    ([ASKED, say("assistant", "<think>\nClouds?\n</think>\n\nNo. "), say("user", "And 明日?")], {}),
+    ([ASKED], {"tools": TOOLS}),
+    ([say("system", "Be brief."), ASKED, *CALLED], {"tools": TOOLS}),
+]
+THINKING = [{}, {"enable_thinking": True, "thinking_budget": 512}, {"enable_thinking": False, "thinking_budget": 0}]
+
+
+def tokenizer_for(template):
+    letters = sorted(pre_tokenizers.ByteLevel.alphabet())
+    tokenizer = Tokenizer(models.BPE({letter: i for i, letter in enumerate(letters)}, []))
+    tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False), decoders.ByteLevel()
+    tokenizer.add_special_tokens(sorted(set(re.findall(SPECIAL, template))))
+    end = next((end for end in ENDS if end in template), "</s>")
+    return PreTrainedTokenizerFast(tokenizer_object=tokenizer, bos_token="<s>", eos_token=end, chat_template=template)
+
+
+def case(tokenizer, messages, variables):
+    try:
+        text = tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False, **variables)
+    except (TemplateError, TypeError):
+        text = None
+    return {"messages": messages, "variables": variables, "text": text}
+
+
+def main(templates, out):
+    for file in Path(templates).glob("*.jinja"):
+        if re.search(FAMILIES, file.name.lower()) and "training" not in file.name:
+            tokenizer = tokenizer_for(file.read_text())
+            tokenizer.save_pretrained(Path(out, file.stem))
+            cases = [case(tokenizer, messages, given | thinking) for messages, given in CONVERSATIONS for thinking in THINKING]
+            Path(out, file.stem, "cases.json").write_text(json.dumps(cases))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
