@@ -15,6 +15,15 @@ pub struct Rows {
 }
 
 impl Rows {
+    /// Prompts with an empty response each.
+    pub fn unanswered(prompts: Vec<Arc<[u32]>>) -> Rows {
+        Rows {
+            group: 1,
+            responses: vec![vec![]; prompts.len()],
+            prompts,
+        }
+    }
+
     /// Response tokens in all rows.
     pub fn tokens(&self) -> usize {
         self.responses.iter().map(Vec::len).sum()

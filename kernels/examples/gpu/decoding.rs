@@ -1,7 +1,7 @@
 //! The kernels of a decoding step, and the norms of prefill.
 
 use rlhf_kernels::activation::{self, Activation};
-use rlhf_kernels::attention::gpu::{Layers, Reads, Slots};
+use rlhf_kernels::attention::gpu::{LARGEST_PAGE, Layers, Reads, Slots};
 use rlhf_kernels::attention::{Prefix as Positions, Scores, Shape, TokenSlot};
 use rlhf_kernels::cuda::{Out, Span};
 use rlhf_kernels::norm::gpu::{Norm, NormKind};
@@ -61,7 +61,7 @@ impl Batch {
         let capacities = [vec![prompt; groups], vec![own; groups * GROUP]].concat();
         Ok(Batch {
             shape,
-            slots: Slots::new(shape, &capacities)?,
+            slots: Slots::new(shape, LARGEST_PAGE, &capacities)?,
             places: (0..groups * GROUP).map(place).collect(),
             prompt,
             own,
@@ -76,11 +76,14 @@ impl Batch {
         } else {
             self.own
         };
-        let sizes = [self.shape.kv_heads, positions, self.shape.dim].map(|n| n as i64);
-        let start = self.slots.element(slot, 0, 0) as i64;
-        layer
-            .narrow(0, start, sizes.iter().product())
-            .view(sizes)
+        let sizes = [self.shape.kv_heads, LARGEST_PAGE, self.shape.dim].map(|n| n as i64);
+        let page = |position| {
+            let start = self.slots.element(slot, 0, position) as i64;
+            layer.narrow(0, start, sizes.iter().product()).view(sizes)
+        };
+        let pages: Vec<Tensor> = (0..positions).step_by(LARGEST_PAGE).map(page).collect();
+        Tensor::cat(&pages, 1)
+            .narrow(1, 0, positions as i64)
             .to_kind(Kind::Double)
     }
 }
@@ -120,7 +123,10 @@ fn attention(bench: &mut Bench) -> Result<(), String> {
     };
     bench.case(
         "attention",
-        2 * 2 * batch.slots.len(),
+        2 * 2
+            * (batch.groups * batch.prompt + batch.places.len() * batch.own)
+            * shape.kv_heads
+            * shape.dim,
         |gpu| {
             let (scratch, to) = (Out::of(&mut scratch)?, Out::of(&mut to)?);
             reads.attend(

@@ -1,18 +1,20 @@
 //! Keys and values of past positions, laid out so that attention is two uses of the linear layers' inner loop.
 
+use super::Pages;
 use crate::panel::{LANES, Lanes};
+
+/// Positions of a page.
+pub const PAGE: usize = 2 * LANES;
 
 /// Keys and values of many sequences ("slots"), all layers and key-value heads.
 ///
-/// A slot holds, for each layer and head, keys as panels of sixteen positions, `[capacity/16][dim]` lanes, and values
-/// as panels of sixteen elements, `[dim/16][capacity]` lanes. Memory is touched only as positions are written.
+/// A page holds, for each layer and head, keys as panels of sixteen positions, `[PAGE/16][dim]` lanes, and then values
+/// as panels of sixteen elements, `[dim/16][PAGE]` lanes. A page is allocated when no released one is left.
 #[derive(Debug)]
 pub struct Cache {
     pub(super) shape: Shape,
-    /// Where each slot starts among the keys and among the values, and its capacity.
-    pub(super) slots: Vec<Slot>,
-    pub(super) keys: Vec<Lanes>,
-    pub(super) values: Vec<Lanes>,
+    pub(super) table: Pages,
+    pub(super) pages: Vec<Vec<Lanes>>,
 }
 
 /// Sizes of attention that all slots share.
@@ -28,98 +30,58 @@ pub struct Shape {
     pub dim: usize,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Slot {
-    keys: usize,
-    values: usize,
-    /// Positions, a multiple of sixteen.
-    pub(super) capacity: usize,
-}
-
 impl Shape {
     /// Query heads to a key-value head.
     pub fn shared(&self) -> usize {
         self.heads / self.kv_heads
     }
 
-    fn value_panels(&self) -> usize {
+    pub(super) fn value_panels(&self) -> usize {
         self.dim.div_ceil(LANES)
     }
 
-    /// Bytes of a slot for `positions` positions.
-    pub fn bytes(&self, positions: usize) -> usize {
-        let capacity = positions.next_multiple_of(LANES);
-        let keys = capacity / LANES * self.dim;
-        let values = capacity * self.value_panels();
-        self.layers * self.kv_heads * (keys + values) * size_of::<Lanes>()
+    /// The lanes of a page at which the keys of a head begin, and its values.
+    pub(super) fn within_page(&self, layer: usize, head: usize) -> (usize, usize) {
+        let keys = PAGE / LANES * self.dim;
+        let first = (layer * self.kv_heads + head) * (keys + PAGE * self.value_panels());
+        (first, first + keys)
     }
 }
 
 impl Cache {
-    /// One slot for each of `capacities` positions.
+    /// One slot for each of `capacities` positions; others are empty.
     pub fn new(shape: Shape, capacities: impl IntoIterator<Item = usize>) -> Self {
-        let (mut keys, mut values) = (0, 0);
-        let each = shape.layers * shape.kv_heads;
-        let slots = capacities
-            .into_iter()
-            .map(|positions| {
-                let capacity = positions.next_multiple_of(LANES);
-                let slot = Slot {
-                    keys,
-                    values,
-                    capacity,
-                };
-                keys += each * (capacity / LANES) * shape.dim;
-                values += each * capacity * shape.value_panels();
-                slot
-            })
-            .collect();
-        Cache {
+        let mut cache = Cache {
             shape,
-            slots,
-            keys: zeroed(keys),
-            values: zeroed(values),
+            table: Pages::new(PAGE),
+            pages: vec![],
+        };
+        for (slot, positions) in capacities.into_iter().enumerate() {
+            cache.reserve(slot, positions);
         }
+        cache
     }
 
-    /// The sizes that all slots share.
-    pub fn shape(&self) -> Shape {
-        self.shape
+    /// Makes room for so many positions in a slot.
+    pub fn reserve(&mut self, slot: usize, positions: usize) {
+        self.table.reserve(slot, positions);
+        let (lanes, _) = self.shape.within_page(self.shape.layers, 0);
+        self.pages
+            .resize_with(self.table.count(), || vec![Lanes::ZERO; lanes]);
     }
 
-    /// Where the keys of a head start, and how many lanes they take.
-    pub(super) fn key_span(&self, slot: usize, layer: usize, head: usize) -> (usize, usize) {
-        let Slot { keys, capacity, .. } = self.slots[slot];
-        let len = capacity / LANES * self.shape.dim;
-        (keys + (layer * self.shape.kv_heads + head) * len, len)
+    /// Leaves the pages of a slot to others.
+    pub fn release(&mut self, slot: usize) {
+        self.table.release(slot);
     }
 
-    /// Where the values of a head start, and how many lanes they take.
-    pub(super) fn value_span(&self, slot: usize, layer: usize, head: usize) -> (usize, usize) {
-        let Slot {
-            values, capacity, ..
-        } = self.slots[slot];
-        let len = capacity * self.shape.value_panels();
-        (values + (layer * self.shape.kv_heads + head) * len, len)
+    /// Which slot has which pages.
+    pub fn table(&self) -> &Pages {
+        &self.table
     }
-}
 
-/// Zero lanes whose pages the system provides when they are first written.
-fn zeroed(len: usize) -> Vec<Lanes> {
-    if len == 0 {
-        return Vec::new();
-    }
-    let layout = match std::alloc::Layout::array::<Lanes>(len) {
-        Ok(layout) => layout,
-        Err(_) => return vec![Lanes::ZERO; len],
-    };
-    // SAFETY: the layout is that of `len > 0` lanes, zero bytes are zero f32, and the vector takes ownership of an
-    // allocation made with its own layout; a failed allocation ends in the standard handler.
-    unsafe {
-        let start = std::alloc::alloc_zeroed(layout);
-        if start.is_null() {
-            std::alloc::handle_alloc_error(layout);
-        }
-        Vec::from_raw_parts(start.cast(), len, len)
+    /// The page with a position of a slot.
+    pub(super) fn page(&self, slot: usize, position: usize) -> &[Lanes] {
+        &self.pages[self.table.page(slot, position)]
     }
 }

@@ -2,15 +2,16 @@
 
 use tch::{Device, Kind, Tensor};
 
-use super::{Scores, Shape, TokenSlot};
+use super::{Pages, Scores, Shape, TokenSlot};
 use crate::cuda::{
     Floats, Kernel, Machine, Numbers, Out, Real, Span, Step, launch, number, sources,
 };
 
 const THREADS: u32 = 128;
-/// Positions of a run: enough that what it writes is little beside what it reads, few enough to fill a GPU.
-const RUN: usize = 256;
-/// Numbers that describe one.
+/// Positions of a page at most. A block reads one, as a run: enough that what it writes is little beside what it reads, few
+/// enough to fill a GPU.
+pub const LARGEST_PAGE: usize = 256;
+/// Numbers that describe a run.
 const RUN_NUMBERS: usize = 10;
 /// Numbers that describe a row.
 const ROW_NUMBERS: usize = 3;
@@ -21,17 +22,15 @@ const NARROW: Kernel = sources::ATTENTION.kernel("attention_narrow", THREADS);
 const WIDE: Kernel = sources::ATTENTION.kernel("attention_wide", THREADS);
 const JOIN: Kernel = sources::ATTENTION.kernel("attention_join", THREADS);
 
-/// Where the slots of a cache lie in each layer's keys, and alike in its values: one after another, each
-/// `[kv_heads, capacity, dim]`.
+/// Where the slots of a cache lie in each layer's keys, and alike in its values: in pages of `[kv_heads, positions, dim]`.
 #[derive(Clone, Debug)]
 pub struct Slots {
     shape: Shape,
-    /// Where each begins, and its capacity.
-    slots: Vec<(usize, usize)>,
-    len: usize,
+    /// The pages of each slot.
+    pub pages: Pages,
 }
 
-/// The keys, after rotation, and the values of all layers, each [`Slots::len`] elements. Kernels look up where they are, so
+/// The keys, after rotation, and the values of all layers, each at least [`Slots::len`] elements. Kernels look up where they are, so
 /// that a recorded launch finds those that are there by then.
 #[derive(Debug)]
 pub struct Layers {
@@ -111,30 +110,27 @@ struct Arguments {
 }
 
 impl Slots {
-    /// One slot for each of `capacities` positions. Heads have at most 256 elements, a multiple of 4.
-    pub fn new(shape: Shape, capacities: &[usize]) -> Result<Self, String> {
+    /// One slot for each of `capacities` positions, in pages of `page`. Heads have at most 256 elements, a multiple of 4.
+    pub fn new(shape: Shape, page: usize, capacities: &[usize]) -> Result<Self, String> {
         let whole = shape.dim.is_multiple_of(4) && shape.heads.is_multiple_of(shape.kv_heads);
         if shape.dim > 256 || !whole {
             return Err(format!("attention on a GPU is not made for {shape:?}"));
         }
-        let mut len = 0;
-        let slot = |capacity: &usize| {
-            let start = len;
-            len += shape.kv_heads * capacity * shape.dim;
-            (start, *capacity)
-        };
-        let slots = capacities.iter().map(slot).collect();
-        Ok(Slots { shape, slots, len })
+        let mut pages = Pages::new(page);
+        for (slot, positions) in capacities.iter().enumerate() {
+            pages.reserve(slot, *positions);
+        }
+        Ok(Slots { shape, pages })
     }
 
     /// Elements of a layer's keys.
     pub fn len(&self) -> usize {
-        self.len
+        self.pages.count() * self.shape.kv_heads * self.pages.size() * self.shape.dim
     }
 
     /// Whether there is no room at all.
     pub fn is_empty(&self) -> bool {
-        self.len == 0
+        self.pages.count() == 0
     }
 
     pub(crate) fn shape(&self) -> Shape {
@@ -143,18 +139,18 @@ impl Slots {
 
     /// An error unless a slot has room for so many positions.
     pub(crate) fn check(&self, slot: usize, positions: usize) -> Result<(), String> {
-        match self.slots.get(slot) {
-            Some((_, capacity)) if positions <= *capacity => Ok(()),
-            _ => Err(format!(
+        if positions > self.pages.capacity(slot) {
+            return Err(format!(
                 "slot {slot} of the cache has no room for {positions} positions"
-            )),
+            ));
         }
+        Ok(())
     }
 
     /// Where key-value head `head` of a position is.
     pub fn element(&self, slot: usize, head: usize, position: usize) -> usize {
-        let (start, capacity) = self.slots[slot];
-        start + (head * capacity + position) * self.shape.dim
+        let (page, size) = (self.pages.page(slot, position), self.pages.size());
+        ((page * self.shape.kv_heads + head) * size + position % size) * self.shape.dim
     }
 }
 
@@ -190,6 +186,24 @@ impl Layers {
         Ok(())
     }
 
+    /// Makes room for `len` elements in each tensor and keeps what they hold. One old tensor at a time is there beside.
+    pub fn grow(&mut self, len: usize, device: Device) -> Result<(), String> {
+        let mut tensors = std::mem::take(&mut self.tensors);
+        let empty = |len: usize| Tensor::empty([len as i64], (self.kind, device));
+        tensors.resize_with(self.count, || [empty(0), empty(0)]);
+        for tensor in tensors.iter_mut().flatten() {
+            let larger = empty(len);
+            larger.narrow(0, 0, tensor.numel() as i64).copy_(tensor);
+            *tensor = larger;
+        }
+        self.hold(tensors)
+    }
+
+    /// Elements of each tensor.
+    pub fn room(&self) -> usize {
+        self.tensors.first().map_or(0, |[keys, _]| keys.numel())
+    }
+
     /// The keys and values of a layer.
     pub fn tensors(&self, index: usize) -> &[Tensor; 2] {
         &self.tensors[index]
@@ -205,7 +219,7 @@ impl Layer<'_> {
     /// An error unless there are so many elements of keys, and of values.
     pub(crate) fn holds(&self, len: usize) -> Result<(), String> {
         match self.all.tensors.get(self.index) {
-            Some([keys, _]) if keys.numel() == len => Ok(()),
+            Some([keys, _]) if keys.numel() >= len => Ok(()),
             _ => Err(format!(
                 "layer {} has no cache of {len} elements",
                 self.index
@@ -395,14 +409,15 @@ impl Runs<'_> {
             if is_wide(shape.dim) { 8 } else { 16 },
         );
         let hidden = usize::try_from(of.seen - of.before as i64).unwrap_or(0);
-        let starts = (hidden..most).step_by(RUN);
+        let page = self.slots.pages.size();
+        let starts = (hidden / page * page..most).step_by(page);
         for (i, start) in starts.clone().enumerate() {
             for skipped in (0..queries).step_by(block) {
                 let run: [i64; RUN_NUMBERS] = [
                     head(0, start) as i64,
                     (head(1, 0) - head(0, 0)) as i64,
                     (of.before + start) as i64,
-                    RUN.min(most - start) as i64,
+                    page.min(most - start) as i64,
                     now as i64 - start as i64,
                     of.seen,
                     row as i64,

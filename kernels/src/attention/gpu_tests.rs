@@ -44,7 +44,7 @@ fn fill(shape: Shape, groups: &Groups) -> Result<Filled, String> {
             capacities.push(*len);
         }
     }
-    let slots = Slots::new(shape, &capacities)?;
+    let slots = Slots::new(shape, 64, &capacities)?;
     let mut cache = Cache::new(shape, capacities.iter().copied());
     let numbers = |len: usize| Tensor::randn([len as i64], (Kind::Float, Device::Cpu));
     let list = |t: &Tensor| Vec::<f32>::try_from(t).map_err(|e| e.to_string());
@@ -170,7 +170,7 @@ fn a_group_reads_its_prompt_once() -> Result<(), String> {
         kv_heads: 2,
         dim: 64,
     };
-    let slots = Slots::new(shape, &[512, 10, 10, 10, 10, 10, 10, 10, 10])?;
+    let slots = Slots::new(shape, 256, &[512, 10, 10, 10, 10, 10, 10, 10, 10])?;
     let place = |slot, len| TokenSlot {
         position: 499 + len,
         context: Some(Prefix { slot: 0, len: 500 }),
@@ -183,8 +183,8 @@ fn a_group_reads_its_prompt_once() -> Result<(), String> {
     // Two runs of the prompt for 8 · 2 queries, one run of its own for each sample.
     assert_eq!(reads(10, 1)?.runs, 2 + 8);
     assert_eq!(reads(4, 7)?.runs, 2 + 8);
-    // The slots have no room for an eleventh position.
-    assert!(reads(11, 1).is_err() && reads(4, 8).is_err());
+    // The slots have no room for a second page.
+    assert!(reads(257, 1).is_err() && reads(250, 8).is_err());
     Ok(())
 }
 
@@ -196,7 +196,7 @@ fn beyond_the_last_step_nothing_is_written() -> Result<(), String> {
         kv_heads: 1,
         dim: 8,
     };
-    let slots = Slots::new(shape, &[9])?;
+    let slots = Slots::new(shape, 9, &[9])?;
     let place = TokenSlot {
         position: 4,
         context: None,

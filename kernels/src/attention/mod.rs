@@ -5,15 +5,17 @@
 
 mod cache;
 pub mod gpu;
+mod pages;
 
 use crate::linear::tile::{self, FULL, Half};
 use crate::math::exp;
 use crate::panel::{LANES, Lanes, Panels};
 use crate::parallel::{Shared, for_each};
 use crate::rotary::Rotary;
-use crate::simd::dispatch;
+use crate::simd::{dispatch, madd};
 
-pub use cache::{Cache, Shape};
+pub use cache::{Cache, PAGE, Shape};
+pub use pages::Pages;
 
 /// The first positions of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,27 +125,12 @@ pub fn store(
     );
     queries.resize(places.len() * width, 0.0);
     let queries = Shared::new(queries);
-    let spans = |place: &TokenSlot, head| {
-        let Prefix { slot, len } = place.own;
-        assert!(
-            (1..=cache.slots[slot].capacity).contains(&len),
-            "a position within the slot"
-        );
-        (
-            cache.key_span(slot, layer, head),
-            cache.value_span(slot, layer, head),
-        )
-    };
-    let located: Vec<_> = places
-        .iter()
-        .map(|place| (0..kv_heads).map(|h| spans(place, h)).collect::<Vec<_>>())
+    let (shape, table) = (cache.shape, &cache.table);
+    let pages: Vec<_> = cache
+        .pages
+        .iter_mut()
+        .map(|page| Shared::new(floats(page)))
         .collect();
-    let capacities: Vec<usize> = places
-        .iter()
-        .map(|p| cache.slots[p.own.slot].capacity)
-        .collect();
-    let keys = Shared::new(floats(&mut cache.keys));
-    let values = Shared::new(floats(&mut cache.values));
     for_each(qkv.panels(), |p| {
         let mut row = vec![0f32; qkv.features()];
         for r in p * LANES..p * LANES + qkv.live(p) {
@@ -157,15 +144,17 @@ pub fn store(
             }
             // SAFETY: a row's queries are its own.
             unsafe { queries.slice(r * width, width) }.copy_from_slice(q);
-            let at = place.own.len - 1;
-            for (h, ((key, _), (value, _))) in located[r].iter().enumerate() {
+            let page = pages[table.page(place.own.slot, place.own.len - 1)];
+            let at = (place.own.len - 1) % PAGE;
+            for h in 0..kv_heads {
+                let (key, value) = shape.within_page(layer, h);
                 for i in 0..dim {
                     let key = (key + at / LANES * dim + i) * LANES + at % LANES;
-                    let value = (value + i / LANES * capacities[r] + at) * LANES + i % LANES;
+                    let value = (value + i / LANES * PAGE + at) * LANES + i % LANES;
                     // SAFETY: no other place ends at this position, so these elements are this row's alone.
                     unsafe {
-                        keys.write(key, k[h * dim + i]);
-                        values.write(value, v[h * dim + i]);
+                        page.write(key, k[h * dim + i]);
+                        page.write(value, v[h * dim + i]);
                     }
                 }
             }
@@ -225,6 +214,8 @@ struct Work {
     /// Scores of the spans one after another, each `[shared, len]`.
     scores: Vec<f32>,
     tiles: Vec<Lanes>,
+    /// Weighted values of a span, `[shared, dim / 16]`.
+    sums: Vec<Lanes>,
     /// `[shared, dim]`.
     result: Vec<f32>,
 }
@@ -236,6 +227,7 @@ impl Work {
             dim,
             scores: Vec::new(),
             tiles: vec![Lanes::ZERO; shared],
+            sums: vec![Lanes::ZERO; shared * dim.div_ceil(LANES)],
             result: vec![0.0; shared * dim],
         }
     }
@@ -251,6 +243,7 @@ impl Work {
         spans: impl Iterator<Item = Seen> + Clone,
     ) {
         let (shared, dim) = (self.shared, self.dim);
+        let (keys, values) = cache.shape.within_page(layer, head);
         let total: usize = spans.clone().map(|s| s.len).sum();
         self.scores.resize(shared * total, 0.0);
         let mut at = 0;
@@ -261,11 +254,14 @@ impl Work {
             len,
         } in spans.clone()
         {
-            let (first, size) = cache.key_span(slot, layer, head);
-            let keys = &cache.keys[first + start / LANES * dim..first + size];
             let scores = &mut self.scores[at..at + shared * len];
-            for (b, block) in keys.chunks_exact(dim).take(len.div_ceil(LANES)).enumerate() {
-                rows(block, q, &mut self.tiles);
+            for (b, position) in (start..start + len).step_by(LANES).enumerate() {
+                let first = keys + position % PAGE / LANES * dim;
+                rows(
+                    &cache.page(slot, position)[first..first + dim],
+                    q,
+                    &mut self.tiles,
+                );
                 let live = LANES.min(len - b * LANES);
                 for (scores, tile) in scores.chunks_exact_mut(len).zip(&self.tiles) {
                     scores[b * LANES..b * LANES + live].copy_from_slice(&tile.0[..live]);
@@ -300,16 +296,29 @@ impl Work {
             slot, start, len, ..
         } in spans
         {
-            let (first, size) = cache.value_span(slot, layer, head);
-            let values = &cache.values[first..first + size];
             let weights = &self.scores[at..at + shared * len];
-            for (b, block) in values.chunks_exact(cache.slots[slot].capacity).enumerate() {
-                rows(&block[start..start + len], weights, &mut self.tiles);
-                let live = LANES.min(dim - b * LANES);
-                for (result, tile) in self.result.chunks_exact_mut(dim).zip(&self.tiles) {
-                    for (r, t) in result[b * LANES..b * LANES + live].iter_mut().zip(tile.0) {
-                        *r += t;
-                    }
+            let panels = cache.shape.value_panels();
+            self.sums.fill(Lanes::ZERO);
+            let mut done = 0;
+            while done < len {
+                let within = (start + done) % PAGE;
+                let count = (PAGE - within).min(len - done);
+                let page = &cache.page(slot, start + done)[values + within..];
+                for (weights, sums) in weights
+                    .chunks_exact(len)
+                    .zip(self.sums.chunks_exact_mut(panels))
+                {
+                    add_weighted(page, &weights[done..done + count], sums);
+                }
+                done += count;
+            }
+            for (result, sums) in self
+                .result
+                .chunks_exact_mut(dim)
+                .zip(self.sums.chunks_exact(panels))
+            {
+                for (result, sum) in result.chunks_mut(LANES).zip(sums) {
+                    result.iter_mut().zip(sum.0).for_each(|(r, s)| *r += s);
                 }
             }
             at += shared * len;
@@ -340,6 +349,41 @@ fn each_span(
         each(&mut scores[at + h * len..at + (h + 1) * len]);
         at += shared * len;
     }
+}
+
+dispatch! {
+    /// `sums[b] += Σ_k weights[k] · values[b · PAGE + k]`, term by term: where pages end changes no bit.
+    fn add_weighted(values: &[Lanes], weights: &[f32], sums: &mut [Lanes]) = add_weighted_body
+}
+
+#[inline(always)]
+fn add_weighted_body<const FMA: bool>(values: &[Lanes], weights: &[f32], sums: &mut [Lanes]) {
+    // Four panels are eight independent sums, which hide the latency of a multiplication.
+    let (fours, rest) = sums.as_chunks_mut::<4>();
+    for (i, sums) in fours.iter_mut().enumerate() {
+        add_panels::<FMA, 4>(&values[4 * i * PAGE..], weights, sums);
+    }
+    for (b, sum) in (4 * fours.len()..).zip(rest) {
+        add_panels::<FMA, 1>(&values[b * PAGE..], weights, std::array::from_mut(sum));
+    }
+}
+
+#[inline(always)]
+fn add_panels<const FMA: bool, const N: usize>(
+    values: &[Lanes],
+    weights: &[f32],
+    sums: &mut [Lanes; N],
+) {
+    let panels: [&[Lanes]; N] = std::array::from_fn(|b| &values[b * PAGE..][..weights.len()]);
+    let mut own = *sums;
+    for (k, &weight) in weights.iter().enumerate() {
+        for (sum, panel) in own.iter_mut().zip(panels) {
+            for (sum, &value) in sum.0.iter_mut().zip(&panel[k].0) {
+                *sum = madd::<FMA>(weight, value, *sum);
+            }
+        }
+    }
+    *sums = own;
 }
 
 dispatch! {

@@ -11,13 +11,16 @@ const THREADS: u32 = 128;
 /// Heads that a block has.
 const HEADS: usize = 4;
 
+/// Numbers in `struct Place` of the kernel.
+const PLACE: usize = 5;
+
 const STORE: Kernel = sources::ROTARY.kernel("rotary_store", THREADS);
 
 /// Where rows write their keys and values in each of some steps, in all layers alike.
 #[derive(Debug)]
 pub struct Writes {
     shape: Shape,
-    /// The number of steps; of each row its position, its element of the cache, and how far its heads are apart.
+    /// The number of steps; then the place of each row.
     table: Numbers,
     rows: usize,
     /// Positions that the angles have to be there for.
@@ -110,7 +113,7 @@ impl Writes {
     pub fn idle(shape: Shape, rows: usize, device: Device) -> Result<Self, String> {
         Ok(Writes {
             shape,
-            table: Numbers::new(&vec![0; 1 + 3 * rows], device)?,
+            table: Numbers::new(&vec![0; 1 + PLACE * rows], device)?,
             rows,
             positions: 0,
             cache: 0,
@@ -125,7 +128,7 @@ impl Writes {
         steps: usize,
     ) -> Result<(), String> {
         let more = steps.saturating_sub(1);
-        let mut numbers = Vec::with_capacity(1 + 3 * self.rows);
+        let mut numbers = Vec::with_capacity(1 + PLACE * self.rows);
         numbers.push(steps as i64);
         for place in places {
             let (slot, len) = (place.own.slot, place.own.len);
@@ -133,12 +136,20 @@ impl Writes {
             let at = len.checked_sub(1).ok_or("a row ends its own span")?;
             let first = slots.element(slot, 0, at);
             let next = slots.element(slot, 1, at);
-            numbers.extend([place.position, first, next - first].map(|n| n as i64));
+            let page = slots.pages.size();
+            let left = page - at % page;
+            if steps > left + page {
+                return Err(format!(
+                    "{steps} steps go beyond the next page of {page} positions"
+                ));
+            }
+            let later = slots.element(slot, 0, at + left.min(more));
+            numbers.extend([place.position, first, next - first, left, later].map(|n| n as i64));
         }
         if places.len() > self.rows {
             return Err(format!("{} places for {} rows", places.len(), self.rows));
         }
-        numbers.resize(1 + 3 * self.rows, 0);
+        numbers.resize(1 + PLACE * self.rows, 0);
         self.table.refill(&numbers)?;
         self.positions = places.iter().map(|p| p.position + steps).max().unwrap_or(0);
         self.cache = slots.len();

@@ -44,7 +44,7 @@ proptest! {
         let rotary = Rotary::new(&frequencies, 40);
         let mut queries = random(&[count, (heads * dim) as i64]);
 
-        let slots = Slots::new(shape, &capacities).map_err(TestCaseError::fail)?;
+        let slots = Slots::new(shape, done + 1, &capacities).map_err(TestCaseError::fail)?;
         let empty = Tensor::full([slots.len() as i64], 7.0, (kind, Device::Cpu));
         let (keys, values) = (empty.copy(), empty);
         let mut run = || {
@@ -104,7 +104,7 @@ fn places_that_are_not_in_the_cache_and_angles_that_are_missing_are_refused() ->
         kv_heads: 1,
         dim: 4,
     };
-    let slots = Slots::new(shape, &[5])?;
+    let slots = Slots::new(shape, 5, &[5])?;
     let place = |slot, len| TokenSlot {
         position: len,
         context: None,

@@ -12,6 +12,8 @@ struct Place {
     i64 position;
     // Of its first head in the cache, and how far it is to the next head: 0 for a row that is idle.
     i64 element, head;
+    // Steps that are left on its page, and where its first head is on the next.
+    i64 left, later;
 };
 
 struct Norm {
@@ -81,7 +83,7 @@ KERNEL(rotary_store, rotary::THREADS, rotary::Store) {
     if (place.head == 0) return;
     const Floats from = a.qkv.from((row * all + head) * a.dim);
     // In the cache, where the row's first head is.
-    const i64 first = place.element + step * a.dim;
+    const i64 first = step < place.left ? place.element + step * a.dim : place.later + (step - place.left) * a.dim;
     if (head < a.heads) {
         const Floats to = a.queries.from((row * a.heads + head) * a.dim);
         turn(a, a.query_norm, place.position + step, from, to);

@@ -83,10 +83,14 @@ impl Requests {
         let mut numbers = Vec::with_capacity(1 + requests.len() * REQUEST);
         numbers.push(steps as i64);
         let mut banned: Vec<i64> = Vec::new();
+        let (mut first, mut latest): (usize, &[u32]) = (0, &[]);
         for request in requests {
-            let first = banned.len();
-            banned.extend(request.banned.iter().map(|token| i64::from(*token)));
-            banned[first..].sort_unstable();
+            // Most requests ban what the one before them does.
+            if request.banned != latest {
+                (first, latest) = (banned.len(), request.banned);
+                banned.extend(request.banned.iter().map(|token| i64::from(*token)));
+                banned[first..].sort_unstable();
+            }
             let request: [i64; REQUEST] = [
                 request.line as i64,
                 request.row as i64,

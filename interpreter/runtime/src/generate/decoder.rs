@@ -3,17 +3,26 @@
 //! What ranks exchange is between the pieces of work for the compute threads, never inside: a thread that waited for
 //! another rank would keep others from their work.
 
+use std::sync::Arc;
+
 use rlhf_comm::{Combine, Group};
-use rlhf_kernels::attention::{Cache, TokenSlot};
-use rlhf_kernels::panel::Panels;
+use rlhf_kernels::attention::{Cache, Prefix, TokenSlot};
+use rlhf_kernels::panel::{LANES, Panels};
 use rlhf_kernels::parallel;
+use rlhf_kernels::philox::Stream;
 use rlhf_kernels::sample::{self, Request, Rule};
 
-use super::draws::{self, Apart, Drawn};
+use super::backend::{Backend, Limits, Next, Step, on_host};
+use super::draws::{Apart, Drawn};
 use super::ends::{Entry, Exit};
 use super::network::Network;
 use crate::fault::Result;
 use crate::model::Model;
+
+/// Tokens computed at a time: enough to use the processor fully, few enough for their activations to be small.
+const PREFILL: usize = 512;
+/// Rows whose logits exist at a time.
+const HEAD: usize = 64;
 
 /// A model's part of decoding and its peers.
 pub(super) struct Decoder<'m> {
@@ -21,7 +30,9 @@ pub(super) struct Decoder<'m> {
     entry: Option<Entry<'m>>,
     network: Network<'m>,
     exit: Option<Exit<'m>>,
+    cache: Cache,
     rule: Rule,
+    stream: Stream,
     logits: Vec<f32>,
     /// The other parts of the layers here.
     tensor: &'m dyn Group,
@@ -30,39 +41,29 @@ pub(super) struct Decoder<'m> {
 }
 
 impl<'m> Decoder<'m> {
-    /// A view of `model` for sequences of at most `positions` tokens, drawn by `rule`.
-    pub(super) fn new(model: &'m Model, positions: usize, rule: Rule) -> Result<Self> {
+    pub(super) fn new(model: &'m Model, request: &super::Request) -> Result<Self> {
+        let network = Network::new(model)?;
         Ok(Decoder {
             model,
             entry: Entry::new(model)?,
-            network: Network::new(model, positions)?,
+            cache: Cache::new(network.shape(), []),
+            network,
             exit: Exit::new(model)?,
-            rule,
+            rule: request.rule(),
+            stream: request.stream(),
             logits: Vec::new(),
             tensor: &*model.peers.tensor,
             stages: &*model.peers.stages,
         })
     }
 
-    /// Room for the keys and values of sequences with these numbers of tokens.
-    pub(super) fn cache(&self, capacities: impl IntoIterator<Item = usize>) -> Cache {
-        Cache::new(self.network.shape(), capacities)
-    }
-
-    /// Stages that work one after another.
-    pub(super) fn stages(&self) -> usize {
-        self.stages.members().len()
-    }
-
-    /// Runs the layers here on one token for each place. The last stage has their hidden states after it, for
-    /// [`Decoder::hidden`].
-    pub(super) fn forward(
-        &mut self,
-        cache: &mut Cache,
-        tokens: &[u32],
-        places: &[TokenSlot],
-    ) -> Result<()> {
-        let (network, entry) = (&mut self.network, &self.entry);
+    /// Runs the layers here on one token for each place. The last stage has their hidden states after it.
+    fn forward(&mut self, tokens: &[u32], places: &[TokenSlot]) -> Result<()> {
+        let (network, entry, cache) = (&mut self.network, &self.entry, &mut self.cache);
+        for place in places {
+            cache.reserve(place.own.slot, place.own.len);
+            network.reach(&self.model.config, place.position);
+        }
         let place = self.stages.place();
         if self.tensor.members().len() == 1 {
             if entry.is_none() {
@@ -95,18 +96,22 @@ impl<'m> Decoder<'m> {
         Ok(())
     }
 
-    /// Hidden states of some rows of the last [`Decoder::forward`], `[rows, hidden]`, before the last norm.
-    pub(super) fn hidden(&self, rows: &[usize]) -> Panels {
-        self.network.x.gather(rows)
-    }
-
-    /// Whether tokens are drawn here.
-    pub(super) fn is_last(&self) -> bool {
-        self.exit.is_some()
+    /// The draws that follow lines of `hidden`; none but on the last stage.
+    fn draw(&mut self, hidden: &Panels, draws: &[Next]) -> Result<Vec<Drawn>> {
+        let mut drawn = Vec::with_capacity(draws.len());
+        for chunk in draws.chunk_by(|a, b| a.line / HEAD == b.line / HEAD) {
+            let rows: Vec<usize> = (chunk[0].line..=chunk[chunk.len() - 1].line).collect();
+            let requests: Vec<Request> = chunk
+                .iter()
+                .map(|next| on_host(next, rows[0], self.stream))
+                .collect();
+            drawn.extend(self.draw_rows(&hidden.gather(&rows), &requests)?);
+        }
+        Ok(drawn)
     }
 
     /// A draw for each request, whose row is one of `hidden`; none but on the last stage.
-    pub(super) fn draw(&mut self, hidden: &Panels, requests: &[Request]) -> Result<Vec<Drawn>> {
+    fn draw_rows(&mut self, hidden: &Panels, requests: &[Request]) -> Result<Vec<Drawn>> {
         let (Some(exit), logits, rule) = (&mut self.exit, &mut self.logits, &self.rule) else {
             return Ok(Vec::new());
         };
@@ -126,14 +131,57 @@ impl<'m> Decoder<'m> {
         };
         apart.draw(rule, requests)
     }
+}
 
-    /// Tells the stages before the last what that has drawn.
-    pub(super) fn tell(&self, draws: &[Drawn]) -> Result<()> {
-        draws::tell(self.stages, draws)
+impl Backend for Decoder<'_> {
+    fn limits(&self) -> Limits {
+        Limits {
+            tokens: PREFILL,
+            repeats: 1,
+            underway: self.stages.members().len(),
+        }
     }
 
-    /// What the last stage has told of `count` draws.
-    pub(super) fn told(&self, count: usize) -> Result<Vec<Drawn>> {
-        draws::told(self.stages, count)
+    fn prefill(&mut self, prompts: &[(usize, Arc<[u32]>)], draws: &[Next]) -> Result<Vec<Drawn>> {
+        let (mut tokens, mut places, mut ends) = (vec![], vec![], vec![]);
+        for (slot, prompt) in prompts {
+            tokens.extend_from_slice(prompt);
+            places.extend((0..prompt.len()).map(|position| TokenSlot {
+                position,
+                context: None,
+                own: Prefix {
+                    slot: *slot,
+                    len: position + 1,
+                },
+            }));
+            ends.push(tokens.len() - 1);
+        }
+        // Each stage has some to compute while the others are at theirs.
+        let each = tokens.len().div_ceil(self.stages.members().len());
+        let each = each.next_multiple_of(LANES).min(PREFILL);
+        let mut last = vec![];
+        for (i, (tokens, places)) in tokens.chunks(each).zip(places.chunks(each)).enumerate() {
+            self.forward(tokens, places)?;
+            let here = ends.iter().filter(|end| *end / each == i);
+            let here: Vec<usize> = here.map(|end| end % each).collect();
+            last.extend(self.network.x.gather(&here).to_rows());
+        }
+        self.draw(&Panels::from_rows(&last, self.model.config.hidden), draws)
+    }
+
+    fn step(&mut self, step: &Step) -> Result<Vec<Drawn>> {
+        self.forward(&step.tokens, &step.places)?;
+        let lines: Vec<usize> = step.draws.iter().map(|next| next.line).collect();
+        let draws = step.draws.iter().enumerate();
+        let draws: Vec<Next> = draws.map(|(line, next)| Next { line, ..*next }).collect();
+        self.draw(&self.network.x.gather(&lines), &draws)
+    }
+
+    fn release(&mut self, slot: usize) {
+        self.cache.release(slot);
+    }
+
+    fn held(&self) -> usize {
+        self.cache.table().held()
     }
 }

@@ -1,17 +1,19 @@
 //! Sampling responses to prompts with a key-value cache.
 //!
 //! A prompt is computed once for its whole group and its keys and values are shared by the samples. Every decoding
-//! step is one packed batch of the rows that still run; a row that finished leaves it. What is drawn for a row
-//! depends on its tokens and its key alone: neither the rows beside it nor the size of the batch changes a bit.
+//! step is one packed batch of the rows that still run; a row that finished leaves its place to the next. What is
+//! drawn for a row depends on its tokens and its key alone: on a processor the rows beside it change no bit.
 
+mod backend;
 mod decoder;
 mod draws;
 mod ends;
+mod engine;
 mod feed_forward;
 mod gpu;
 mod network;
+mod partner;
 mod uncached;
-mod wave;
 mod weights;
 
 use std::sync::Arc;
@@ -23,6 +25,9 @@ use tch::Device;
 use crate::fault::{Fault, Result};
 use crate::model::{Dtype, Model};
 use decoder::Decoder;
+use engine::{Call, Engine};
+pub use partner::{Heard, Pace, Partner, Spoken};
+use uncached::Uncached;
 
 /// How responses are drawn and when they end.
 #[derive(Clone, Debug, PartialEq)]
@@ -94,9 +99,32 @@ pub struct Request<'a> {
     pub sampling: &'a Sampling,
     /// What their random numbers depend on.
     pub key: SampleKey,
-    /// Most responses decoded at a time; a group is never cut. [`MAX_ROWS`] suits most memories. No response depends
+    /// Most responses decoded at a time; at least a group. [`MAX_ROWS`] suits most memories. No response depends
     /// on it.
     pub max_rows: usize,
+}
+
+impl Request<'_> {
+    /// Responses in a step at most.
+    fn at_a_time(&self) -> usize {
+        (self.max_rows / self.group).min(self.prompts.len()).max(1) * self.group
+    }
+
+    fn longest_prompt(&self) -> usize {
+        self.prompts.iter().map(|p| p.len()).max().unwrap_or(0)
+    }
+
+    fn rule(&self) -> Rule {
+        Rule {
+            temperature: self.sampling.temperature,
+            top_k: self.sampling.top_k,
+            top_p: self.sampling.top_p,
+        }
+    }
+
+    fn stream(&self) -> Stream {
+        Stream::new(self.key.seed, self.key.call, self.key.iteration)
+    }
 }
 
 /// The row of the data in a prompt's part of the key: above its 32 bits stands which of the row's prompts
@@ -127,7 +155,7 @@ pub struct Generated {
 }
 
 /// How far a call is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
     /// Responses of the call.
     pub rows: usize,
@@ -135,6 +163,19 @@ pub struct Progress {
     pub done: usize,
     /// Tokens drawn.
     pub tokens: usize,
+    /// What the cache holds.
+    pub cached: Cached,
+}
+
+/// The use of a key-value cache.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Cached {
+    /// Prompts and responses in it.
+    pub sequences: usize,
+    /// Their tokens.
+    pub tokens: usize,
+    /// Positions that their pages have.
+    pub room: usize,
 }
 
 /// Samples `group` responses to every prompt.
@@ -160,69 +201,52 @@ pub fn stream(
     poll: &mut dyn FnMut(Progress) -> bool,
     grown: &dyn Fn(&[u32]),
 ) -> Result<Generated> {
+    decode(model, ending, request, None, poll, grown)
+}
+
+/// [`generate`] with a partner, who gives each episode its prompt and answers its turns. A response is what the model wrote in
+/// all turns, and is finished if its last turn is.
+pub fn converse(
+    model: &Model,
+    ending: Ending,
+    request: &Request,
+    partner: &mut dyn Partner,
+    poll: &mut dyn FnMut(Progress) -> bool,
+) -> Result<Generated> {
+    decode(model, ending, request, Some(partner), poll, &|_| {})
+}
+
+fn decode(
+    model: &Model,
+    ending: Ending,
+    request: &Request,
+    partner: Option<&mut dyn Partner>,
+    poll: &mut dyn FnMut(Progress) -> bool,
+    grown: &dyn Fn(&[u32]),
+) -> Result<Generated> {
     check(model, request)?;
-    let Request {
-        prompts,
-        rows,
-        group,
-        sampling,
-        key,
-        max_rows,
-    } = *request;
-    let rule = Rule {
-        temperature: sampling.temperature,
-        top_k: sampling.top_k,
-        top_p: sampling.top_p,
+    let early = &[ending.eos, ending.vacant].concat();
+    let call = Call {
+        model,
+        request,
+        ending,
+        early,
+        grown,
     };
     // The kernels read all layers of a part, in the types that are trained.
     let on_gpu = model.device() != Device::Cpu;
-    let plainly = model.dtype() == Dtype::F64 || model.is_shared() || on_gpu && !gpu::serves(model);
-    let mut decoder = if plainly || on_gpu {
-        None
-    } else {
-        let longest = prompts.iter().map(|p| p.len()).max().unwrap_or(0);
-        Some(Decoder::new(model, longest + sampling.max_tokens, rule)?)
-    };
-    let stream = Stream::new(key.seed, key.call, key.iteration);
-    let early: Vec<u32> = ending.eos.iter().chain(ending.vacant).copied().collect();
-    let mut generated = Generated {
-        complete: true,
-        ..Generated::default()
-    };
-    let total = prompts.len() * group;
-    let at_once = (max_rows / group).max(1);
-    for (prompts, rows) in prompts.chunks(at_once).zip(rows.chunks(at_once)) {
-        let wave = wave::Wave {
-            prompts,
-            rows,
-            group,
-            sampling,
-            rule,
-            stream,
-            early: &early,
-            ending,
-            grown,
-        };
-        let (responses, drawn) = (generated.responses.len(), generated.logp.len());
-        let going = generated.complete && sampling.max_tokens > 0;
-        let mut poll = |now: Progress| {
-            poll(Progress {
-                rows: total,
-                done: responses + now.done,
-                tokens: drawn + now.tokens,
-            })
-        };
-        let finished = match &mut decoder {
-            _ if !going => wave.empty(),
-            Some(decoder) => wave.run(decoder, &mut poll)?,
-            None if plainly => wave.run_plainly(model, &mut poll)?,
-            None => wave.run_on_gpu(model, &mut poll)?,
-        };
-        generated.complete &= finished.complete;
-        generated.responses.extend(finished.responses);
-        generated.logp.extend(finished.logp);
-        generated.finished.extend(finished.finished);
+    if model.dtype() == Dtype::F64 || model.is_shared() || on_gpu && !gpu::serves(model) {
+        return Engine::new(call, &mut Uncached::new(model, request), partner).run(poll);
     }
+    if !on_gpu {
+        return Engine::new(call, &mut Decoder::new(model, request)?, partner).run(poll);
+    }
+    let turns = partner
+        .as_ref()
+        .map_or(gpu::Turns::One, |_| gpu::Turns::Several);
+    let mut decoder = gpu::Decoder::new(model, request, turns)?;
+    let generated = Engine::new(call, &mut decoder, partner).run(poll)?;
+    decoder.keep_recordings()?;
     Ok(generated)
 }
 

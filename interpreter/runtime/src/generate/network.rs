@@ -19,6 +19,8 @@ use crate::model::{Cut, Layer, Model};
 pub(super) struct Network<'m> {
     layers: Vec<Weights<'m>>,
     rotaries: Vec<Rotary>,
+    /// Positions that they have angles for.
+    positions: usize,
     shape: Shape,
     branches: Branches,
     /// The residual stream.
@@ -52,8 +54,8 @@ enum Half {
 }
 
 impl<'m> Network<'m> {
-    /// A view of `model` for sequences of at most `positions` tokens.
-    pub(super) fn new(model: &'m Model, positions: usize) -> Result<Self> {
+    /// A view of `model`.
+    pub(super) fn new(model: &'m Model) -> Result<Self> {
         let config = &model.config;
         let weights = &model.weights;
         let shape = Shape {
@@ -68,7 +70,8 @@ impl<'m> Network<'m> {
             .collect::<Result<_>>()?;
         Ok(Network {
             layers,
-            rotaries: rotaries(config, positions),
+            rotaries: vec![],
+            positions: 0,
             shape,
             branches: config.branches,
             x: Panels::new(config.hidden),
@@ -78,6 +81,14 @@ impl<'m> Network<'m> {
             attended: Panels::new(config.heads * config.head_dim),
             branch: Panels::new(config.hidden),
         })
+    }
+
+    /// Makes the angles reach a position.
+    pub(super) fn reach(&mut self, config: &Config, position: usize) {
+        if position >= self.positions {
+            self.positions = (position + 1).next_power_of_two();
+            self.rotaries = rotaries(config, self.positions);
+        }
     }
 
     /// The sizes of its key-value cache.

@@ -3,82 +3,102 @@
 //! Slow, and true for every type of weights and every way in which a model is cut, since it runs the same pass as
 //! scoring: the reference of the decoder with a cache.
 
+use std::collections::HashMap;
+use std::sync::Arc;
+
 use rlhf_comm::Combine;
 use rlhf_kernels::sample;
 use tch::{Kind, Tensor};
 
-use super::draws::{Drawn, tell, told};
-use super::wave::{Sample, Wave};
-use super::{Generated, Progress};
+use super::Request;
+use super::backend::{Backend, Limits, Next, Step, on_host};
+use super::draws::Drawn;
 use crate::batch::Rows;
 use crate::fault::Result;
 use crate::model::{Model, connected};
 
-impl Wave<'_> {
-    /// Decodes all samples; `max_tokens` is at least 1. Every rank that shares the model draws the same tokens.
-    pub(super) fn run_plainly(
-        &self,
-        model: &Model,
-        poll: &mut dyn FnMut(Progress) -> bool,
-    ) -> Result<Generated> {
-        let count = self.prompts.len() * self.group;
-        let mut samples = vec![Sample::default(); count];
-        let mut live: Vec<usize> = (0..count).collect();
-        let mut progress = Progress {
-            rows: count,
-            done: 0,
-            tokens: 0,
-        };
-        while !live.is_empty() {
-            let logits = model.next_logits(&self.rows_of(&live, &samples));
-            for (s, draw) in live.iter().zip(self.draws(model, logits, &live, &samples)?) {
-                let draw = draw.map_err(|fault| self.explain(fault, *s, &samples[*s]))?;
-                self.push(&mut samples[*s], draw);
-            }
-            progress.tokens += live.len();
-            live.retain(|&s| {
-                !samples[s].finished && samples[s].tokens.len() < self.sampling.max_tokens
-            });
-            progress.done = count - live.len();
-            if !poll(progress) {
-                return Ok(self.collect(samples, live.is_empty()));
-            }
-        }
-        Ok(self.collect(samples, true))
-    }
+/// A model with the tokens of each slot.
+pub(super) struct Uncached<'a> {
+    model: &'a Model,
+    request: &'a Request<'a>,
+    slots: HashMap<usize, Vec<u32>>,
+}
 
-    /// The sequences so far, each with its prompt.
-    fn rows_of(&self, live: &[usize], samples: &[Sample]) -> Rows {
-        Rows {
-            prompts: live
-                .iter()
-                .map(|s| self.prompts[s / self.group].clone())
-                .collect(),
-            group: 1,
-            responses: live.iter().map(|s| samples[*s].tokens.clone()).collect(),
+impl<'a> Uncached<'a> {
+    pub(super) fn new(model: &'a Model, request: &'a Request<'a>) -> Self {
+        Uncached {
+            model,
+            request,
+            slots: HashMap::new(),
         }
     }
 
-    /// A token for each live sample. The last stage draws and tells the others.
-    fn draws(
-        &self,
-        model: &Model,
-        logits: Option<Tensor>,
-        live: &[usize],
-        samples: &[Sample],
-    ) -> Result<Vec<Drawn>> {
-        let stages = &*model.peers.stages;
-        let Some(logits) = logits else {
-            return told(stages, live.len());
+    /// The `line` of a draw is the sequence that it follows.
+    fn draw(&self, sequences: Vec<Arc<[u32]>>, draws: &[Next]) -> Result<Vec<Drawn>> {
+        let Some(logits) = self.model.next_logits(&Rows::unanswered(sequences)) else {
+            return Ok(vec![]);
         };
         let vocabulary = logits.size()[1] as usize;
         let logits = Vec::<f32>::try_from(logits.to_kind(Kind::Float).contiguous().view(-1))?;
-        let requests: Vec<sample::Request> = (0..live.len())
-            .map(|row| self.request(row, live[row], samples))
+        let requests: Vec<_> = draws
+            .iter()
+            .map(|next| on_host(next, 0, self.request.stream()))
             .collect();
-        let drawn = sample::sample_rows(&logits, vocabulary, &self.rule, &requests);
-        tell(stages, &drawn)?;
-        Ok(drawn)
+        Ok(sample::sample_rows(
+            &logits,
+            vocabulary,
+            &self.request.rule(),
+            &requests,
+        ))
+    }
+}
+
+impl Backend for Uncached<'_> {
+    fn limits(&self) -> Limits {
+        Limits {
+            tokens: usize::MAX,
+            repeats: 1,
+            underway: 1,
+        }
+    }
+
+    fn prefill(&mut self, prompts: &[(usize, Arc<[u32]>)], draws: &[Next]) -> Result<Vec<Drawn>> {
+        self.slots.extend(
+            prompts
+                .iter()
+                .map(|(slot, tokens)| (*slot, tokens.to_vec())),
+        );
+        self.draw(
+            prompts.iter().map(|(_, tokens)| tokens.clone()).collect(),
+            draws,
+        )
+    }
+
+    fn step(&mut self, step: &Step) -> Result<Vec<Drawn>> {
+        for (token, place) in step.tokens.iter().zip(&step.places) {
+            self.slots.entry(place.own.slot).or_default().push(*token);
+        }
+        let (mut sequences, mut draws) = (vec![], vec![]);
+        for (line, next) in step.draws.iter().enumerate() {
+            let place = step.places[next.line];
+            let spans = place.context.into_iter().chain([place.own]);
+            sequences.push(
+                spans
+                    .flat_map(|span| &self.slots[&span.slot])
+                    .copied()
+                    .collect(),
+            );
+            draws.push(Next { line, ..*next });
+        }
+        self.draw(sequences, &draws)
+    }
+
+    fn release(&mut self, slot: usize) {
+        self.slots.remove(&slot);
+    }
+
+    fn held(&self) -> usize {
+        0
     }
 }
 

@@ -1,7 +1,6 @@
 //! How responses end, and what is refused.
 
 use super::*;
-use rlhf_runtime::generate::Progress;
 
 fn plain() -> Sampling {
     Sampling {
@@ -139,12 +138,8 @@ fn a_poll_that_says_no_ends_the_call_with_what_there_is() -> Outcome {
     assert!(!generated.complete);
     let lengths: Vec<usize> = generated.responses.iter().map(Vec::len).collect();
     assert_eq!(lengths, [40, 40, 5, 5, 0, 0]);
-    let last = Progress {
-        rows: 6,
-        done: 2,
-        tokens: 90,
-    };
-    assert_eq!(seen.last(), Some(&last));
+    let last = seen.last().map(|now| (now.rows, now.done, now.tokens));
+    assert_eq!(last, Some((6, 2, 90)));
     Ok(())
 }
 

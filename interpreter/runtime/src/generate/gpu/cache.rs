@@ -3,22 +3,14 @@
 use std::sync::Arc;
 
 use rlhf_kernels::attention::Shape;
-use rlhf_kernels::attention::gpu::{Layers, Slots};
 use tch::Tensor;
 
-use super::{alone, launched, room};
-use crate::fault::Result;
+use super::network::Network;
+use crate::batch::Rows;
 use crate::model::{Model, Packed};
 
 /// Tokens of prompts that are computed at a time, where prompts allow it.
 const LINES: usize = 8192;
-
-/// The keys and values of all layers here.
-pub(super) struct Cache<'l> {
-    pub(super) slots: Slots,
-    shape: Shape,
-    pub(super) layers: &'l Layers,
-}
 
 /// The sizes of a model's attention.
 pub(super) fn shape(model: &Model) -> Shape {
@@ -31,50 +23,32 @@ pub(super) fn shape(model: &Model) -> Shape {
     }
 }
 
-impl<'l> Cache<'l> {
-    /// Room for sequences of these lengths, where `layers` says from now on.
-    pub(super) fn new(
-        model: &Model,
-        capacities: &[usize],
-        layers: &'l mut Layers,
-    ) -> Result<Cache<'l>> {
-        let shape = shape(model);
-        let slots = launched(Slots::new(shape, capacities))?;
-        let tensor = |()| room(&[slots.len() as i64], model.flat().kind(), model.device());
-        let layer = |_| [(); 2].map(tensor);
-        launched(layers.hold((0..shape.layers).map(layer).collect()))?;
-        Ok(Cache {
-            slots,
-            shape,
-            layers,
-        })
-    }
-
-    /// Computes prompts, each in the slot of its number. Gives the stream after each one's last token,
-    /// `[prompts, hidden]`, on the last stage.
-    pub(super) fn fill(&self, model: &Model, prompts: &[Arc<[u32]>]) -> Result<Option<Tensor>> {
-        let mut last = vec![];
-        let rows = alone(prompts);
+impl Network<'_> {
+    /// Computes prompts, each into its slot. Gives the stream after each one's last token, `[prompts, hidden]`, on the last
+    /// stage.
+    pub(super) fn fill(&self, prompts: &[(usize, Arc<[u32]>)]) -> Option<Tensor> {
+        let (model, mut last) = (self.model, vec![]);
+        let rows = Rows::unanswered(prompts.iter().map(|(_, tokens)| tokens.clone()).collect());
         for range in rows.portions(LINES) {
             let part = rows.select_prompts(range.clone());
             let packed = Packed::whole(&part).on(model.device());
-            let places = self.places(range.start, &part.prompts);
+            let places = self.places(&prompts[range]);
             let places = Tensor::from_slice(&places).to_device(model.device());
             let stream = model.shown(&packed, &mut |layer, qkv| self.put(layer, qkv, &places));
             if model.cut.is_last() {
                 last.push(stream.index_select(0, &packed.last));
             }
         }
-        Ok(model.cut.is_last().then(|| Tensor::cat(&last, 0)))
+        model.cut.is_last().then(|| Tensor::cat(&last, 0))
     }
 
     /// Lines of `[…, dim]` for the key-value heads of each token.
-    fn places(&self, first: usize, prompts: &[Arc<[u32]>]) -> Vec<i64> {
-        let Shape { kv_heads, dim, .. } = self.shape;
+    fn places(&self, prompts: &[(usize, Arc<[u32]>)]) -> Vec<i64> {
+        let Shape { kv_heads, dim, .. } = shape(self.model);
         let mut places = vec![];
-        for (slot, prompt) in (first..).zip(prompts) {
+        for (slot, prompt) in prompts {
             for position in 0..prompt.len() {
-                let line = |head| (self.slots.element(slot, head, position) / dim) as i64;
+                let line = |head| (self.slots.element(*slot, head, position) / dim) as i64;
                 places.extend((0..kv_heads).map(line));
             }
         }
@@ -88,7 +62,7 @@ impl<'l> Cache<'l> {
             kv_heads,
             dim,
             ..
-        } = self.shape;
+        } = shape(self.model);
         let dim = dim as i64;
         let (queries, own) = (heads as i64 * dim, kv_heads as i64 * dim);
         let [keys, values] = self.layers.tensors(layer);

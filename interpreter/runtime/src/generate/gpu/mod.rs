@@ -1,8 +1,8 @@
-//! Decoding on a GPU: rounds of many steps, whose layers are one launch of a graph that was recorded once.
+//! Decoding on a GPU: rounds of a few steps, whose layers are one launch of a graph that was recorded once.
 //!
-//! The host reads what was drawn every few steps only, so the GPU seldom waits for it. Rows that have ended in the
-//! meantime draw on, and what they draw is dropped; when half of a round has ended, the others go on in a smaller one. So
-//! few numbers of rows occur, and a later call finds a recorded step for each of them.
+//! The host reads what was drawn after a round only, so the GPU seldom waits for it. Rows that have ended in the meantime draw
+//! on, and what they draw is dropped. Steps have all rows, half of them, half of those…, so few numbers of rows occur, and a
+//! later call finds a recorded step for each of them.
 
 mod cache;
 mod network;
@@ -11,24 +11,42 @@ mod recording;
 
 use std::sync::Arc;
 
-use rlhf_kernels::attention::{Prefix, TokenSlot};
-use rlhf_kernels::cuda;
-use rlhf_kernels::sample::gpu::{Request, drawn};
+use rlhf_kernels::attention::gpu::{LARGEST_PAGE, Slots};
+use rlhf_kernels::cuda::{self, Gpu};
+use rlhf_kernels::sample::gpu::drawn;
 use tch::{Device, Kind, Tensor};
 
-use super::draws::{Drawn, tell, told};
-use super::wave::{Sample, Wave};
-use super::{Generated, Progress};
+use super::Request;
+use super::backend::{Backend, Limits, Next, Step};
+use super::draws::Drawn;
 use crate::fault::{Fault, Result};
 use crate::model::Model;
-use cache::Cache;
 use network::{Network, Round};
-use recorded_steps::RecordedSteps;
+use recorded_steps::{RecordedSteps, Recordings};
 
-/// Steps after which the host looks for rows that have ended.
-const LOOK: usize = 8;
-/// Steps of a round at most: its tables have room for them all.
-const ROUND: usize = 256;
+/// Steps of a round.
+const ROUND: usize = 8;
+/// Positions of a page at least: a warp's worth.
+const SMALLEST_PAGE: usize = 32;
+/// Rows of a step at least, where the tokens of replies take rows too.
+const READING_ROWS: usize = 32;
+
+/// How many turns the responses of a call may have.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Turns {
+    One,
+    Several,
+}
+
+/// A model on a GPU with its cache.
+pub(super) struct Decoder<'a> {
+    model: &'a Model,
+    request: &'a Request<'a>,
+    turns: Turns,
+    gpu: Gpu,
+    slots: Slots,
+    recorded: RecordedSteps,
+}
 
 /// Whether the kernels are made for the model's heads.
 pub(super) fn serves(model: &Model) -> bool {
@@ -41,169 +59,128 @@ pub(super) fn launched<T>(result: std::result::Result<T, String>) -> Result<T> {
     result.map_err(|why| Fault::full(&why).unwrap_or_else(|| Fault::new(why)))
 }
 
-impl Wave<'_> {
-    /// Decodes all samples on the GPU where the model is; `max_tokens` is at least 1.
-    pub(super) fn run_on_gpu(
-        &self,
-        model: &Model,
-        poll: &mut dyn FnMut(Progress) -> bool,
-    ) -> Result<Generated> {
+impl<'a> Decoder<'a> {
+    pub(super) fn new(model: &'a Model, request: &'a Request<'a>, turns: Turns) -> Result<Self> {
         let Device::Cuda(ordinal) = model.device() else {
             return Err(Fault::new("a model on the processor is decoded there"));
         };
-        let gpu = launched(cuda::gpu(ordinal))?;
-        let count = self.prompts.len() * self.group;
-        let longest = self.prompts.iter().map(|p| p.len()).max().unwrap_or(0);
-        let mut recorded = RecordedSteps::take(model, longest + self.sampling.max_tokens)?;
-        let RecordedSteps {
-            angles,
-            layers,
-            recordings,
-            ..
-        } = &mut recorded;
-        // The last token of a response is never computed, so its keys and values need no room.
-        let own = std::iter::repeat_n(self.sampling.max_tokens - 1, count);
-        let capacities: Vec<usize> = self.prompts.iter().map(|p| p.len()).chain(own).collect();
-        let cache = Cache::new(model, &capacities, layers)?;
-        let network = Network {
+        let longest = request.sampling.max_tokens;
+        let positions = match turns {
+            Turns::One => request.longest_prompt() + longest,
+            Turns::Several => model.config.positions,
+        };
+        // A response leaves half a page empty on average.
+        let page = (longest.next_power_of_two() / 4).clamp(SMALLEST_PAGE, LARGEST_PAGE);
+        Ok(Decoder {
             model,
-            gpu,
-            angles,
-            layers: cache.layers,
-        };
-        let mut samples = vec![Sample::default(); count];
-        let mut live: Vec<usize> = (0..count).collect();
+            request,
+            turns,
+            gpu: launched(cuda::gpu(ordinal))?,
+            slots: launched(Slots::new(cache::shape(model), page, &[]))?,
+            recorded: RecordedSteps::take(model, positions)?,
+        })
+    }
 
-        let hidden = cache.fill(model, self.prompts)?;
-        let logits = hidden.map(|hidden| model.whole_logits(model.logits(&hidden)));
-        // A prompt's samples all follow its last token.
-        let requests = self.requests(&live, &samples, |s| s / self.group);
-        let first = match logits {
-            Some(logits) => network.draw(&logits, &requests, self)?,
-            None => vec![],
-        };
-        let mut going = self.go_on(model, vec![first], &mut live, &mut samples, poll)?;
-        while going && !live.is_empty() {
-            let drawn = samples[live[0]].tokens.len();
-            // What may not be drawn is the same in all steps of a round.
-            let end = if drawn < self.sampling.min_tokens {
-                self.sampling.min_tokens.min(self.sampling.max_tokens)
-            } else {
-                self.sampling.max_tokens
-            };
-            let steps = (end - drawn).min(ROUND);
-            let rows = live.clone();
-            let places: Vec<TokenSlot> = rows.iter().map(|s| self.place(*s, &samples)).collect();
-            let requests = self.requests(&rows, &samples, |s| {
-                rows.binary_search(&s).unwrap_or_default()
-            });
-            let recording = recordings.of(enough(count, rows.len()), model)?;
-            let most = recording.rows();
-            let mut round = Round::new(&network, (&cache, recording), &places, &requests, steps)?;
-            round.set_tokens(&self.last_tokens(&rows, &samples));
-            let mut at = 0;
-            while going && at < steps && 2 * live.len() > most {
-                let look = match model.peers.stages.members().len() {
-                    1 => LOOK.min(steps - at),
-                    // The first stage has to be told what the last one drew.
-                    _ => 1,
-                };
-                for _ in 0..look {
-                    network.step(&mut round, self)?;
-                }
-                let draws = round.drawn(at, look)?;
-                let of_live = |draws: Vec<Drawn>| {
-                    let with_rows = rows.iter().zip(draws);
-                    let live = with_rows.filter(|(s, _)| live.binary_search(s).is_ok());
-                    live.map(|(_, draw)| draw).collect()
-                };
-                let draws = draws.into_iter().map(of_live).collect();
-                going = self.go_on(model, draws, &mut live, &mut samples, poll)?;
-                if model.peers.stages.members().len() > 1 {
-                    round.set_tokens(&self.last_tokens(&rows, &samples));
-                }
-                at += look;
-            }
+    /// Frees the cache, and leaves the recorded steps to the model's next call.
+    pub(super) fn keep_recordings(mut self) -> Result<()> {
+        self.recorded.needed = self.slots.len();
+        self.recorded.keep(self.model)
+    }
+
+    /// Gives the reserved pages memory. Growing copies the cache, so it begins as large as the last call needed it.
+    fn allocate(&mut self) -> Result<()> {
+        let RecordedSteps { layers, needed, .. } = &mut self.recorded;
+        if self.slots.len() <= layers.room() {
+            return Ok(());
         }
-        recorded.keep(model)?;
-        Ok(self.collect(samples, live.is_empty()))
+        let len = self
+            .slots
+            .len()
+            .max(*needed)
+            .max(layers.room() + layers.room() / 8);
+        launched(layers.grow(len, self.model.device()))
     }
 
-    /// Adds the tokens of some steps to the samples that were live before them, on every stage. False where the call is
-    /// to end.
-    fn go_on(
-        &self,
-        model: &Model,
-        steps: Vec<Vec<Drawn>>,
-        live: &mut Vec<usize>,
-        samples: &mut [Sample],
-        poll: &mut dyn FnMut(Progress) -> bool,
-    ) -> Result<bool> {
-        let stages = &*model.peers.stages;
-        let before = live.clone();
-        for draws in steps {
-            let draws = if model.cut.is_last() {
-                tell(stages, &draws)?;
-                draws
-            } else {
-                told(stages, before.len())?
-            };
-            for (&s, draw) in before.iter().zip(draws) {
-                if self.is_over(&samples[s]) {
-                    continue;
-                }
-                let draw = draw.map_err(|fault| self.explain(fault, s, &samples[s]))?;
-                self.push(&mut samples[s], draw);
-            }
-        }
-        live.retain(|&s| !self.is_over(&samples[s]));
-        Ok(poll(Progress {
-            rows: samples.len(),
-            done: samples.len() - live.len(),
-            tokens: samples.iter().map(|s| s.tokens.len()).sum(),
-        }))
+    fn network(&mut self) -> (Network<'_>, &mut Recordings) {
+        let network = Network {
+            model: self.model,
+            request: self.request,
+            gpu: self.gpu.clone(),
+            angles: &self.recorded.angles,
+            layers: &self.recorded.layers,
+            slots: &self.slots,
+        };
+        (network, &mut self.recorded.recordings)
     }
+}
 
-    fn is_over(&self, sample: &Sample) -> bool {
-        sample.finished || sample.tokens.len() >= self.sampling.max_tokens
-    }
-
-    /// Where the last token of a sample stands.
-    fn place(&self, s: usize, samples: &[Sample]) -> TokenSlot {
-        let slot = s / self.group;
-        let prompt = self.prompts[slot].len();
-        let drawn = samples[s].tokens.len();
-        TokenSlot {
-            position: prompt + drawn - 1,
-            context: Some(Prefix { slot, len: prompt }),
-            own: Prefix {
-                slot: self.prompts.len() + s,
-                len: drawn,
+impl Backend for Decoder<'_> {
+    fn limits(&self) -> Limits {
+        Limits {
+            tokens: match self.turns {
+                Turns::One => self.request.at_a_time(),
+                Turns::Several => self.request.at_a_time().max(READING_ROWS),
             },
+            repeats: match self.model.peers.stages.members().len() {
+                1 => ROUND,
+                // The first stage has to be told what the last one drew.
+                _ => 1,
+            },
+            underway: 1,
         }
     }
 
-    /// The next draws of some samples, each from the line of logits that `line` tells.
-    fn requests(
-        &self,
-        rows: &[usize],
-        samples: &[Sample],
-        line: impl Fn(usize) -> usize,
-    ) -> Vec<Request<'_>> {
-        let request = |&s: &usize| Request {
-            line: line(s),
-            row: self.rows[s / self.group],
-            sample: (s % self.group) as u32,
-            position: samples[s].tokens.len() as u32,
-            banned: self.banned(samples[s].tokens.len()),
-            until: u32::MAX,
+    fn prefill(&mut self, prompts: &[(usize, Arc<[u32]>)], draws: &[Next]) -> Result<Vec<Drawn>> {
+        for (slot, prompt) in prompts {
+            self.slots.pages.reserve(*slot, prompt.len());
+        }
+        self.allocate()?;
+        // Products of another size round differently, and which prompts come together depends on a partner's pace.
+        let together = if self.turns == Turns::One {
+            prompts.len()
+        } else {
+            1
         };
-        rows.iter().map(request).collect()
+        let (model, (network, _)) = (self.model, self.network());
+        let hidden = prompts
+            .chunks(together)
+            .filter_map(|prompts| network.fill(prompts));
+        let logits: Vec<Tensor> = hidden
+            .map(|hidden| model.whole_logits(model.logits(&hidden)))
+            .collect();
+        match &logits[..] {
+            [] => Ok(vec![]),
+            [all] => network.draw(all, draws),
+            parts => network.draw(&Tensor::cat(parts, 0), draws),
+        }
     }
 
-    fn last_tokens(&self, rows: &[usize], samples: &[Sample]) -> Vec<i64> {
-        let last = |s: &usize| samples[*s].tokens.last().copied().map_or(0, i64::from);
-        rows.iter().map(last).collect()
+    fn step(&mut self, step: &Step) -> Result<Vec<Drawn>> {
+        for place in &step.places {
+            self.slots
+                .pages
+                .reserve(place.own.slot, place.own.len + step.repeats - 1);
+        }
+        self.allocate()?;
+        let rows = match self.turns {
+            Turns::One => enough(self.limits().tokens, step.tokens.len()),
+            // One size, for the same reason as in `prefill`.
+            Turns::Several => self.limits().tokens,
+        };
+        let (network, recordings) = self.network();
+        let mut round = Round::new(&network, recordings.of(rows, network.model)?, step)?;
+        for _ in 0..step.repeats {
+            network.step(&mut round)?;
+        }
+        round.drawn()
+    }
+
+    fn release(&mut self, slot: usize) {
+        self.slots.pages.release(slot);
+    }
+
+    fn held(&self) -> usize {
+        self.slots.pages.held()
     }
 }
 
@@ -217,25 +194,14 @@ fn enough(all: usize, live: usize) -> usize {
 }
 
 /// Draws of some steps, read from the GPU: tokens and log-probabilities `[steps, rows]`.
-fn read(tokens: &Tensor, logps: &Tensor) -> Result<Vec<Vec<Drawn>>> {
-    let rows = tokens.size()[1] as usize;
+fn read(tokens: &Tensor, logps: &Tensor) -> Result<Vec<Drawn>> {
     let tokens = Vec::<i64>::try_from(tokens.to_device(Device::Cpu).view(-1))?;
     let logps = Vec::<f32>::try_from(logps.to_device(Device::Cpu).view(-1))?;
-    let draws: Vec<Drawn> = tokens
+    Ok(tokens
         .into_iter()
         .zip(logps)
         .map(|(t, l)| drawn(t, l))
-        .collect();
-    Ok(draws.chunks(rows.max(1)).map(<[Drawn]>::to_vec).collect())
-}
-
-/// Prompts as rows without responses.
-fn alone(prompts: &[Arc<[u32]>]) -> crate::batch::Rows {
-    crate::batch::Rows {
-        prompts: prompts.to_vec(),
-        group: 1,
-        responses: vec![vec![]; prompts.len()],
-    }
+        .collect())
 }
 
 /// An empty tensor for a GPU's results.

@@ -6,20 +6,18 @@
 
 use rlhf_comm::Combine;
 use rlhf_kernels::activation::gpu as activation;
-use rlhf_kernels::attention::TokenSlot;
-use rlhf_kernels::attention::gpu::Layers;
+use rlhf_kernels::attention::gpu::{Layers, Slots};
 use rlhf_kernels::cuda::{Gpu, Out, Real, Span};
 use rlhf_kernels::norm::gpu::Norm;
 use rlhf_kernels::rotary::gpu::{Angles, Heads, Norms, Stored};
 use rlhf_kernels::sample::gpu::{History, Logits, Request, Requests};
 use tch::{Kind, Tensor};
 
-use super::cache::Cache;
 use super::recording::{Buffers, Recording};
 use super::{launched, read, room};
 use crate::fault::Result;
+use crate::generate::backend::Step;
 use crate::generate::draws::Drawn;
-use crate::generate::wave::Wave;
 use crate::model::config::{Branches, Gate};
 use crate::model::weights::{Mlp, NormWeights};
 use crate::model::{Layer, Model, embed_scale, logits_into};
@@ -27,17 +25,18 @@ use crate::model::{Layer, Model, embed_scale, logits_into};
 /// A model's part of decoding.
 pub(super) struct Network<'m> {
     pub(super) model: &'m Model,
+    pub(super) request: &'m crate::generate::Request<'m>,
     pub(super) gpu: Gpu,
     /// Cosines and sines by position, and how much of a head is turned.
     pub(super) angles: &'m [(Tensor, usize)],
     /// Keys and values.
     pub(super) layers: &'m Layers,
+    pub(super) slots: &'m Slots,
 }
 
 /// Responses that are decoded together for some steps.
 pub(super) struct Round<'r> {
     recording: &'r mut Recording,
-    steps: usize,
     /// Whether tokens are drawn here.
     draws: bool,
     requests: Requests,
@@ -51,12 +50,7 @@ pub(super) struct Round<'r> {
 
 impl Network<'_> {
     /// Draws a token for each request from logits that are all there.
-    pub(super) fn draw(
-        &self,
-        logits: &Tensor,
-        requests: &[Request],
-        wave: &Wave,
-    ) -> Result<Vec<Drawn>> {
+    pub(super) fn draw(&self, logits: &Tensor, requests: &[Request]) -> Result<Vec<Drawn>> {
         let (rows, device) = (requests.len() as i64, logits.device());
         let requests = launched(Requests::new(requests, 1, device))?;
         let step = Tensor::zeros([1], (Kind::Int64, device));
@@ -68,7 +62,7 @@ impl Network<'_> {
                 tokens: Out::of(&mut tokens)?,
                 logps: Out::of(&mut logps)?,
             };
-            let from = wave.logits(logits)?;
+            let from = self.logits(logits)?;
             requests.sample(
                 &self.gpu,
                 Span::of(&step)?,
@@ -77,18 +71,18 @@ impl Network<'_> {
                 history,
             )
         })())?;
-        Ok(read(&tokens, &logps)?.pop().unwrap_or_default())
+        read(&tokens, &logps)
     }
 
     /// Takes a step. What was drawn is in [`Round::drawn`] later.
-    pub(super) fn step(&self, round: &mut Round, wave: &Wave) -> Result<()> {
+    pub(super) fn step(&self, round: &mut Round) -> Result<()> {
         self.enter(round)?;
         match self.model.config.routing {
             // Where tokens go among experts is known only when they are there.
             Some(_) => self.layers(round.recording)?,
             None => round.recording.take(&self.gpu, |step| self.layers(step))?,
         }
-        self.leave(round, wave)
+        self.leave(round)
     }
 
     /// Writes the stream that enters the first layer here.
@@ -297,9 +291,9 @@ impl Network<'_> {
     }
 
     /// Gives the stream to the next stage, or draws from the logits.
-    fn leave(&self, round: &mut Round, wave: &Wave) -> Result<()> {
+    fn leave(&self, round: &mut Round) -> Result<()> {
         let (model, stages) = (self.model, &self.model.peers.stages);
-        if model.cut.is_last() {
+        if round.draws {
             let Buffers { logits, bent, .. } = &round.recording.buffers;
             let own = bent.as_ref().unwrap_or(logits);
             let whole = model.whole_logits(own.shallow_clone());
@@ -310,11 +304,11 @@ impl Network<'_> {
                     tokens: Out::of(&mut round.drawn.0)?,
                     logps: Out::of(&mut round.drawn.1)?,
                 };
-                let (step, from) = (Span::of(&round.recording.step)?, wave.logits(&whole)?);
+                let (step, from) = (Span::of(&round.recording.step)?, self.logits(&whole)?);
                 let next = Out::of(&mut next)?;
                 round.requests.sample(&self.gpu, step, &from, next, history)
             })())?;
-        } else {
+        } else if !model.cut.is_last() {
             // A copy, since the next step writes to the stream before this one has arrived.
             stages.send(&round.recording.buffers.x.copy(), stages.place() + 1)?;
         }
@@ -355,58 +349,48 @@ fn project(x: &Tensor, weight: &Tensor, bias: Option<&Tensor>, out: &mut Tensor)
     }
 }
 
-impl Wave<'_> {
+impl Network<'_> {
     fn logits<'l>(&self, logits: &'l Tensor) -> std::result::Result<Logits<'l>, String> {
         Ok(Logits {
             logits: Span::<Real>::of(logits)?,
             vocabulary: logits.size()[1] as usize,
-            rule: self.rule,
-            stream: self.stream,
+            rule: self.request.rule(),
+            stream: self.request.stream(),
         })
     }
 }
 
 impl<'r> Round<'r> {
-    /// Responses at these places, which go on for so many steps.
     pub(super) fn new(
         network: &Network,
-        (cache, recording): (&Cache, &'r mut Recording),
-        places: &[TokenSlot],
-        requests: &[Request],
-        steps: usize,
+        recording: &'r mut Recording,
+        step: &Step,
     ) -> Result<Round<'r>> {
-        recording.begin(&cache.slots, places, steps)?;
-        let device = network.model.device();
-        let (rows, responses) = (recording.rows(), places.len() as i64);
-        let mut positions: Vec<i64> = places.iter().map(|p| p.position as i64).collect();
-        positions.resize(rows, 0);
+        recording.begin(network.slots, &step.places, step.repeats)?;
+        let (device, rows) = (network.model.device(), recording.rows());
+        let of_rows = |mut numbers: Vec<i64>| {
+            numbers.resize(rows, 0);
+            Tensor::from_slice(&numbers).to_device(device)
+        };
+        let shape = [step.repeats as i64, step.draws.len() as i64];
         Ok(Round {
             recording,
-            steps,
-            draws: network.model.cut.is_last(),
-            requests: launched(Requests::new(requests, steps, device))?,
-            positions: Tensor::from_slice(&positions).to_device(device),
-            tokens: Tensor::zeros([rows as i64], (Kind::Int64, device)),
+            draws: network.model.cut.is_last() && !step.draws.is_empty(),
+            requests: launched(Requests::new(&step.draws, step.repeats, device))?,
+            positions: of_rows(step.places.iter().map(|p| p.position as i64).collect()),
+            tokens: of_rows(step.tokens.iter().map(|t| i64::from(*t)).collect()),
             drawn: (
-                room(&[steps as i64, responses], Kind::Int64, device),
-                room(&[steps as i64, responses], Kind::Float, device),
+                room(&shape, Kind::Int64, device),
+                room(&shape, Kind::Float, device),
             ),
         })
     }
 
-    /// Sets the last token of each response.
-    pub(super) fn set_tokens(&mut self, tokens: &[i64]) {
-        let mut own = self.tokens.narrow(0, 0, tokens.len() as i64);
-        own.copy_(&Tensor::from_slice(tokens));
-    }
-
-    /// What `count` steps from `first` on have drawn, row by row; nothing where others draw.
-    pub(super) fn drawn(&self, first: usize, count: usize) -> Result<Vec<Vec<Drawn>>> {
-        debug_assert!(first + count <= self.steps);
+    /// What its steps have drawn; nothing where others draw.
+    pub(super) fn drawn(&self) -> Result<Vec<Drawn>> {
         if !self.draws {
-            return Ok(vec![vec![]; count]);
+            return Ok(vec![]);
         }
-        let part = |t: &Tensor| t.narrow(0, first as i64, count as i64);
-        read(&part(&self.drawn.0), &part(&self.drawn.1))
+        read(&self.drawn.0, &self.drawn.1)
     }
 }

@@ -28,6 +28,8 @@ pub(super) struct RecordedSteps {
     /// Cosines and sines by position, and how much of a head is turned.
     pub(super) angles: Vec<(Tensor, usize)>,
     pub(super) layers: Layers,
+    /// Elements of a layer's keys that the last call needed.
+    pub(super) needed: usize,
     pub(super) recordings: Recordings,
 }
 
@@ -74,6 +76,7 @@ impl RecordedSteps {
             weights: weights(model),
             positions,
             angles,
+            needed: 0,
             layers: launched(Layers::new(config.layers, model.flat().kind(), device))?,
             recordings: Recordings::default(),
         })

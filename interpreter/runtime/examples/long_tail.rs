@@ -1,0 +1,90 @@
+//! Continuous batching beside waves, on responses with a long tail: `bench/run --long-tail`.
+//!
+//! 64 prompts have 8 responses each, of 20 to 60 tokens and one in sixteen of 400; 64 are decoded at a time. A wave is a call
+//! of its own, which takes no new response until its last one has ended.
+
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
+
+use rlhf_runtime::generate::{Ending, Request, SampleKey, Sampling, generate};
+use rlhf_runtime::model::{Dtype, Model};
+
+const PROMPTS: usize = 64;
+const GROUP: usize = 8;
+const TOGETHER: usize = 64;
+const LONGEST: usize = 400;
+
+/// The length of a response follows from its first tokens.
+fn is_over(tokens: &[u32]) -> bool {
+    let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(tokens.get(..20)) as usize;
+    !hash.is_multiple_of(16) && tokens.len() >= 20 + hash / 16 % 41
+}
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let dir = std::env::args().nth(1).ok_or("which model directory?")?;
+    let model = Model::load(Path::new(&dir), Dtype::F32)?;
+    let prompt = |p: usize| (0..44).map(|i| (100 + 37 * p + i * 11) as u32).collect();
+    let prompts: Vec<Arc<[u32]>> = (0..PROMPTS).map(prompt).collect();
+    let rows: Vec<u64> = (0..PROMPTS as u64).collect();
+    // For a stop string as long as this, all tokens of a response are decoded.
+    let stop = ".".repeat(LONGEST);
+    let sampling = Sampling {
+        max_tokens: LONGEST,
+        stop: vec![stop.clone()],
+        ..Sampling::default()
+    };
+    let ending = Ending {
+        eos: &[],
+        vacant: &[],
+        decode: &|tokens| stop.repeat(usize::from(is_over(tokens))),
+    };
+    let (mut room, mut unused) = (0, 0);
+    let mut sample = |part: Range<usize>| {
+        let request = Request {
+            prompts: &prompts[part.clone()],
+            rows: &rows[part],
+            group: GROUP,
+            sampling: &sampling,
+            key: SampleKey {
+                seed: 0,
+                call: 1,
+                iteration: 0,
+            },
+            max_rows: TOGETHER,
+        };
+        generate(&model, ending, &request, &mut |now| {
+            room = room.max(now.cached.room);
+            unused = unused
+                .max((now.cached.room - now.cached.tokens).div_ceil(now.cached.sequences.max(1)));
+            true
+        })
+    };
+    let start = Instant::now();
+    let mut in_waves = vec![];
+    for first in (0..PROMPTS).step_by(TOGETHER / GROUP) {
+        in_waves.extend(sample(first..first + TOGETHER / GROUP)?.responses);
+    }
+    let waves = start.elapsed().as_secs_f64();
+    let responses = sample(0..PROMPTS)?.responses;
+    let continuous = start.elapsed().as_secs_f64() - waves;
+    if responses != in_waves {
+        return Err("the two ways drew different tokens".into());
+    }
+    let mut lengths: Vec<usize> = responses.iter().map(Vec::len).collect();
+    lengths.sort_unstable();
+    let long = lengths.iter().filter(|length| **length == LONGEST).count();
+    println!(
+        "{} responses, median {} tokens, {long} of {LONGEST}",
+        lengths.len(),
+        lengths[lengths.len() / 2]
+    );
+    println!(
+        "waves {waves:.0} s, continuous {continuous:.0} s: {:.2} times as fast",
+        waves / continuous
+    );
+    println!("cache: at most {room} positions, at most {unused} unused per sequence");
+    Ok(())
+}
