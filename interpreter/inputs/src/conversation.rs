@@ -86,6 +86,8 @@ pub struct Conversation {
     pub messages: Arc<[Message]>,
     /// What the template can read by name: `tools`, and the keys of `chat_template_kwargs`.
     variables: Option<Arc<Map<String, Json>>>,
+    /// The tokens of its first messages as a model read and wrote them, and how many messages these are.
+    sampled: Option<(Arc<[u32]>, usize)>,
 }
 
 impl Conversation {
@@ -94,6 +96,7 @@ impl Conversation {
         Conversation {
             messages: messages.into(),
             variables: None,
+            sampled: None,
         }
     }
 
@@ -107,6 +110,7 @@ impl Conversation {
         Conversation {
             messages: messages.into(),
             variables: self.variables.clone(),
+            sampled: None,
         }
     }
 
@@ -123,7 +127,51 @@ impl Conversation {
 
     /// The same conversation with `messages` behind its own.
     pub fn followed_by(&self, messages: &[Message]) -> Conversation {
-        self.with([&self.messages[..], messages].concat())
+        Conversation {
+            messages: [&self.messages[..], messages].concat().into(),
+            ..self.clone()
+        }
+    }
+
+    /// The same with more variables, which take the place of those with their names.
+    pub fn also_given(self, more: impl IntoIterator<Item = (String, Json)>) -> Conversation {
+        let mut variables = self.variables.as_deref().cloned().unwrap_or_default();
+        variables.extend(more);
+        self.given(variables)
+    }
+
+    /// The same with the options of a `chat(…)`, which the compiler has written as a JSON object.
+    pub fn with_options(self, options: &str) -> Conversation {
+        self.also_given(serde_json::from_str::<Map<String, Json>>(options).unwrap_or_default())
+    }
+
+    /// The same with a text at the end of its last message; as a message of the user behind what a model has written.
+    pub fn extended(&self, text: &str) -> Conversation {
+        let mut messages = self.messages.to_vec();
+        let fixed = self.sampled.as_ref().map_or(0, |(_, count)| *count);
+        match messages[fixed..].last_mut() {
+            _ if text.is_empty() => {}
+            Some(last) => *last = last.with("content", format!("{}{text}", last.text())),
+            None => messages.push(Message::new("user", text)),
+        }
+        Conversation {
+            messages: messages.into(),
+            ..self.clone()
+        }
+    }
+
+    /// The same messages with the tokens that they are. These are never made again from their text.
+    pub fn of_tokens(self, ids: Arc<[u32]>) -> Conversation {
+        Conversation {
+            sampled: Some((ids, self.messages.len())),
+            ..self
+        }
+    }
+
+    /// The tokens that it begins with, if they are known, and the messages behind them.
+    pub(crate) fn sampled(&self) -> Option<(&[u32], &[Message])> {
+        let (ids, count) = self.sampled.as_ref()?;
+        Some((ids, &self.messages[*count..]))
     }
 }
 

@@ -94,6 +94,15 @@ impl Tokens {
     ///
     /// An error for messages that the template does not write behind the prompt, and D310 without a template.
     pub fn answer(&self, prompt: Said, response: Said) -> Result<Answer> {
+        if let Said::Chat(chat) = prompt
+            && chat.sampled().is_some()
+        {
+            let answer = self.answer(Said::Chat(&chat.with(chat.messages.clone())), response)?;
+            return Ok(Answer {
+                prompt: self.chat(chat)?,
+                ..answer
+            });
+        }
         let (before, text, ending, mut asked) = match (prompt, response) {
             (Said::Chat(prompt), Said::Chat(response)) => return self.turns(prompt, response),
             (Said::Text(_), Said::Chat(_)) => {

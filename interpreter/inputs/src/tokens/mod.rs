@@ -6,9 +6,11 @@ mod ending;
 mod jinja;
 mod left_out;
 mod padding;
+mod reply;
 mod shown;
 mod stored;
 mod template;
+pub mod tool_calls;
 mod turns;
 
 use std::collections::HashSet;
@@ -148,7 +150,11 @@ impl Tokens {
     /// A conversation through the template, with the generation prompt. The template writes every
     /// special token itself, so none is added.
     pub fn chat(&self, chat: &Conversation) -> Result<Vec<u32>> {
-        self.encode(&self.render(chat, Turn::Open)?, false)
+        match chat.sampled() {
+            Some((ids, [])) => Ok(ids.to_vec()),
+            Some((ids, more)) => Ok([ids, &self.reply(chat, ids, more)?].concat()),
+            None => self.encode(&self.render(chat, Turn::Open)?, false),
+        }
     }
 
     /// A conversation as text. [`Tokens::chat`] tokenises the open one.
