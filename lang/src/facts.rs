@@ -25,6 +25,8 @@ pub struct Facts {
     pub rewards: Vec<Reward>,
     /// The rollouts.
     pub rollouts: Vec<Rollout>,
+    /// Those of them that were played with an environment.
+    pub episodes: Vec<RolloutId>,
 }
 
 /// A name where it stands.

@@ -75,7 +75,7 @@ def as_mimo(model):
 def run(rlhf, folder, name, program):
     (folder / f"{name}.rlhf").write_text(DATA + program)
     command = [rlhf, "run", f"{name}.rlhf", "--out", name, "--threads", "1"]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True)
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return folder / name
 

@@ -188,6 +188,8 @@ impl Prepared {
             finished: vec![true; rows.responses.len()],
             texts: vec![Arc::from(""); rows.responses.len()],
             rows,
+            asked: vec![],
+            episodes: vec![],
         }
     }
 }
@@ -201,6 +203,7 @@ fn rows(fixture: &Fixture) -> Rows {
             .collect(),
         group: fixture.group,
         responses: fixture.responses.clone(),
+        told: vec![],
     }
 }
 

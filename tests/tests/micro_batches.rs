@@ -246,6 +246,7 @@ fn sampled(graph: &Graph, rollout: RolloutId, draw: &Draw, policy: &Model) -> Dr
             .collect(),
         group,
         responses: draw.responses[skip..skip + ROWS * group].to_vec(),
+        told: vec![],
     };
     let own = policy.score(&rows, 1.0, false).logp;
     // As an older version would have sampled.
@@ -257,6 +258,8 @@ fn sampled(graph: &Graph, rollout: RolloutId, draw: &Draw, policy: &Model) -> Dr
         finished: vec![true; rows.responses.len()],
         texts: vec![Arc::from(""); rows.responses.len()],
         rows,
+        asked: vec![],
+        episodes: vec![],
     }
 }
 

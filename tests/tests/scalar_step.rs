@@ -69,6 +69,7 @@ fn drawn(train: &Train) -> Drawn {
         prompts: lists("prompts").into_iter().map(Arc::from).collect(),
         group: 3,
         responses: lists("responses"),
+        told: vec![],
     };
     Drawn {
         rollout: train.forwards[0].rollout,
@@ -76,6 +77,8 @@ fn drawn(train: &Train) -> Drawn {
         finished: vec![true; rows.responses.len()],
         texts: vec![Arc::from(""); rows.responses.len()],
         rows,
+        asked: vec![],
+        episodes: vec![],
     }
 }
 

@@ -203,6 +203,7 @@ print(json.dumps(model(torch.tensor([[1, 2, 3, 257]])).logits[0].tolist()))
         prompts: vec![vec![1, 2].into()],
         group: 1,
         responses: vec![vec![3, 257]],
+        told: vec![],
     };
     let values = model
         .expect("a classifier loads")

@@ -30,6 +30,7 @@ fn pool(
         workers: None,
         secrets: vec![],
         span: Span::default(),
+        turns: None,
     };
     let python = Python {
         executable: std::env::var_os("RLHF_PYTHON").map_or("python3".into(), PathBuf::from),

@@ -34,6 +34,7 @@ impl Scene {
             workers: Some(2),
             secrets: vec![],
             span: Span::default(),
+            turns: None,
         };
         let python = Python {
             executable: std::env::var_os("RLHF_PYTHON").map_or("python3".into(), PathBuf::from),

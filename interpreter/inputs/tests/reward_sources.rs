@@ -22,6 +22,7 @@ fn reward(params: &[(&str, Elem)], source: RewardSource) -> Reward {
         workers: Some(2),
         secrets: vec![],
         span: Span::default(),
+        turns: None,
     }
 }
 

@@ -39,6 +39,7 @@ impl Setup {
             workers: Some(2),
             secrets: vec![],
             span: Span::default(),
+            turns: None,
         };
         Setup { dir, reward }
     }

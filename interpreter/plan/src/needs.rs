@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rlhf_lang::graph::{
-    AxisId, Edge, Elem, ExprRef, Graph, Metric, NodeId, NodeKind, Op, RolloutId, Scope, ValueId,
+    AxisId, Edge, Elem, ExprRef, Graph, Member, Metric, NodeId, NodeKind, Op, RolloutId, Scope,
+    ValueId,
 };
 
 /// What the nodes of a graph need, by node.
@@ -42,7 +43,11 @@ impl Needs {
             let own = values.iter().flat_map(|v| &graph.value(*v).ty.axes);
             let rollout = node.kind.rollout().map(|r| makers.axes_of(r));
             let own = own.copied().chain(rollout.into_iter().flatten()).collect();
-            let lengths = makers.lengths(own);
+            let mut lengths = makers.lengths(own);
+            // Responses are sent without their prompts.
+            if let NodeKind::Generate { prompt, .. } = &node.kind {
+                lengths.extend(makers.read(*prompt));
+            }
             let read = graph
                 .dag
                 .inputs(id)
@@ -109,6 +114,9 @@ pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
     let external = || {
         kinds().find_map(|kind| match kind {
             NodeKind::Reward { value, .. } => Some(*value).filter(fits),
+            _ if kind.rollout() == Some(rollout) => {
+                Some(kind.members().iter().find(|(m, _)| *m == Member::Reward)?.1)
+            }
             _ => None,
         })
     };

@@ -50,7 +50,10 @@ fn card(sample: &Sample, calls: &[&str]) -> String {
     let reward = sample
         .reward
         .map(|r| format!("reward <b>{}</b>", metric(r)));
-    let cut = (!sample.finished).then(|| "cut off".to_string());
+    let cut = (!sample.finished).then(|| match &sample.end {
+        Some(end) => format!("unfinished: {}", escaped(end)),
+        None => "cut off".into(),
+    });
     let facts = [
         Some(format!("iteration {}", sample.iteration)),
         (calls.len() > 1).then(|| format!("<bdi>{}</bdi>", escaped(&sample.call))),
@@ -61,9 +64,42 @@ fn card(sample: &Sample, calls: &[&str]) -> String {
     format!(
         "<article>\n<div class=\"prompt\">{}</div>\n<div class=\"response\">{}</div>\n<footer>{}</footer>\n</article>\n",
         prompt(&sample.prompt),
-        folded(&sample.response),
+        if sample.messages.is_empty() {
+            folded(&sample.response)
+        } else {
+            turns(sample)
+        },
         facts.join(" · ")
     )
+}
+
+/// The messages of an episode, the model's with their calls and what they earned.
+fn turns(sample: &Sample) -> String {
+    let mut rewards = sample.turn_rewards.iter();
+    let turn = |message: &Value| {
+        let role = message["role"].as_str().unwrap_or_default();
+        let mut text = message["content"].as_str().unwrap_or_default().to_string();
+        for call in message["tool_calls"].as_array().into_iter().flatten() {
+            let function = &call["function"];
+            text += &format!(
+                "\n{}({})",
+                function["name"].as_str().unwrap_or_default(),
+                function["arguments"]
+            );
+        }
+        let (class, earned) = if role == "assistant" {
+            ("turn", rewards.next().filter(|r| **r != 0.0))
+        } else {
+            ("turn told", None)
+        };
+        let earned = earned.map_or(String::new(), |r| format!(" · {}", metric(*r)));
+        format!(
+            "<div class=\"{class}\"><span class=\"role\">{}{earned}</span>{}</div>",
+            escaped(role),
+            folded(&text)
+        )
+    };
+    sample.messages.iter().map(turn).collect()
 }
 
 /// A text, or messages with who says them.

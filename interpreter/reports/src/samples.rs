@@ -21,6 +21,14 @@ pub struct Sample {
     pub prompt: Value,
     /// The response.
     pub response: String,
+    /// All that follows the prompt, of an episode.
+    #[serde(default)]
+    pub messages: Vec<Value>,
+    /// What each of its turns earned.
+    #[serde(default)]
+    pub turn_rewards: Vec<f64>,
+    /// Why it ended.
+    pub end: Option<String>,
     /// Ended by itself rather than by the limit.
     pub finished: bool,
     /// The program's reward, where it has one.
@@ -156,6 +164,9 @@ mod tests {
             response: String::new(),
             finished: true,
             reward,
+            messages: vec![],
+            turn_rewards: vec![],
+            end: None,
         }
     }
 

@@ -91,6 +91,7 @@ fn rows(prompts: usize, prompt: usize, response: usize) -> Rows {
         prompts: (0..prompts).map(|p| ids(p, prompt).into()).collect(),
         group: 8,
         responses: (0..8 * prompts).map(|r| ids(r + 99, response)).collect(),
+        told: vec![],
     }
 }
 

@@ -54,6 +54,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         responses: (0..prompts * group)
             .map(|r| ids(r + 99, response_len).collect())
             .collect(),
+        told: vec![],
     };
     let mut adamw = AdamW::new(&model, (0.9, 0.999), 1e-8, 0.0);
     for _ in 0..2 {

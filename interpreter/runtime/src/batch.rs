@@ -3,6 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
+
 /// `prompts.len() × group` responses; response `r` answers prompt `r / group`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rows {
@@ -12,6 +14,16 @@ pub struct Rows {
     pub group: usize,
     /// Response tokens; a response may be empty.
     pub responses: Vec<Vec<u32>>,
+    /// What others said within each response; empty where nobody did in any.
+    pub told: Vec<Vec<Told>>,
+}
+
+/// Tokens between two turns of a response. A model reads them, and they are never scored.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Told {
+    /// The place in the response of the token that follows them.
+    pub before: usize,
+    pub tokens: Vec<u32>,
 }
 
 impl Rows {
@@ -21,6 +33,7 @@ impl Rows {
             group: 1,
             responses: vec![vec![]; prompts.len()],
             prompts,
+            told: vec![],
         }
     }
 
@@ -29,11 +42,44 @@ impl Rows {
         self.responses.iter().map(Vec::len).sum()
     }
 
-    /// Tokens of each prompt with its responses.
+    /// What others said within a response.
+    pub fn told(&self, response: usize) -> &[Told] {
+        self.told.get(response).map_or(&[], Vec::as_slice)
+    }
+
+    /// All that follows the prompt of a response, each token with whether the model wrote it.
+    pub fn sequence(&self, response: usize) -> Vec<(u32, bool)> {
+        let (mut told, mut all) = (self.told(response).iter().peekable(), vec![]);
+        for (at, token) in self.responses[response].iter().enumerate() {
+            let others = told.next_if(|told| told.before == at);
+            all.extend(
+                others
+                    .iter()
+                    .flat_map(|told| &told.tokens)
+                    .map(|token| (*token, false)),
+            );
+            all.push((*token, true));
+        }
+        all
+    }
+
+    /// The length of [`Rows::sequence`].
+    pub fn length(&self, response: usize) -> usize {
+        let told = self.told(response).iter().map(|told| told.tokens.len());
+        self.responses[response].len() + told.sum::<usize>()
+    }
+
+    /// Tokens of each prompt with its responses and what was told in them.
     pub fn lengths(&self) -> Vec<usize> {
-        let responses = self.responses.chunks(self.group);
-        let each = self.prompts.iter().zip(responses);
-        each.map(|(prompt, own)| prompt.len() + own.iter().map(Vec::len).sum::<usize>())
+        let own = |p: usize| {
+            self.responses_of(&[p])
+                .map(|r| self.length(r))
+                .sum::<usize>()
+        };
+        self.prompts
+            .iter()
+            .enumerate()
+            .map(|(p, prompt)| prompt.len() + own(p))
             .collect()
     }
 
@@ -52,33 +98,50 @@ impl Rows {
     /// The prompts of a range with all their responses.
     pub fn select_prompts(&self, range: Range<usize>) -> Rows {
         let responses = range.start * self.group..range.end * self.group;
-        Rows {
-            prompts: self.prompts[range].to_vec(),
-            group: self.group,
-            responses: self.responses[responses].to_vec(),
-        }
+        self.regrouped(self.prompts[range].to_vec(), self.group, responses)
     }
 
     /// A range of responses with their prompts: whole groups, or some of one.
     pub fn select_part(&self, range: Range<usize>) -> Rows {
         let prompts = range.start / self.group..range.end.div_ceil(self.group);
-        Rows {
-            group: match prompts.len() {
-                1 => range.len(),
-                _ => self.group,
-            },
-            prompts: self.prompts[prompts].to_vec(),
-            responses: self.responses[range].to_vec(),
-        }
+        let group = if prompts.len() == 1 {
+            range.len()
+        } else {
+            self.group
+        };
+        self.regrouped(self.prompts[prompts].to_vec(), group, range)
     }
 
     /// The given prompts with all their responses, in that order.
     pub fn select(&self, prompts: &[usize]) -> Rows {
-        let responses = self.responses_of(prompts);
+        let own = prompts.iter().map(|p| self.prompts[*p].clone());
+        self.regrouped(own.collect(), self.group, self.responses_of(prompts))
+    }
+
+    fn regrouped(
+        &self,
+        prompts: Vec<Arc<[u32]>>,
+        group: usize,
+        responses: impl Iterator<Item = usize>,
+    ) -> Rows {
+        Rows::gathered(prompts, group, responses.map(|r| (self, r)))
+    }
+
+    fn gathered<'r>(
+        prompts: Vec<Arc<[u32]>>,
+        group: usize,
+        responses: impl Iterator<Item = (&'r Rows, usize)>,
+    ) -> Rows {
+        let both = responses.map(|(of, r)| (of.responses[r].clone(), of.told(r).to_vec()));
+        let (responses, mut told): (_, Vec<Vec<Told>>) = both.unzip();
+        if told.iter().all(Vec::is_empty) {
+            told.clear();
+        }
         Rows {
-            prompts: prompts.iter().map(|p| self.prompts[*p].clone()).collect(),
-            group: self.group,
-            responses: responses.map(|r| self.responses[r].clone()).collect(),
+            prompts,
+            group,
+            responses,
+            told,
         }
     }
 
@@ -99,31 +162,19 @@ impl Rows {
         } else {
             1
         };
-        Rows {
-            prompts: responses
-                .chunks(group)
-                .map(|c| prompt(&c[0]).clone())
-                .collect(),
-            group,
-            responses: responses
-                .iter()
-                .map(|r| self.responses[*r].clone())
-                .collect(),
-        }
+        let prompts = responses.chunks(group).map(|c| prompt(&c[0]).clone());
+        self.regrouped(prompts.collect(), group, responses.iter().copied())
     }
 
     /// Rows of the same prompts as one: each prompt with its responses of the first, then of the next.
     pub fn side_by_side(parts: &[&Rows]) -> Rows {
         let prompts = parts.first().map_or(vec![], |part| part.prompts.clone());
-        let of =
-            |part: &Rows, p: usize| part.responses[p * part.group..(p + 1) * part.group].to_vec();
-        Rows {
-            group: parts.iter().map(|part| part.group).sum::<usize>().max(1),
-            responses: (0..prompts.len())
-                .flat_map(|p| parts.iter().flat_map(move |part| of(part, p)))
-                .collect(),
-            prompts,
-        }
+        let group = parts.iter().map(|part| part.group).sum::<usize>().max(1);
+        let each =
+            (0..prompts.len()).flat_map(|p| parts.iter().map(move |part| (*part, p * part.group)));
+        let responses =
+            each.flat_map(|(part, first)| (first..first + part.group).map(move |r| (part, r)));
+        Rows::gathered(prompts, group, responses)
     }
 
     /// Ranges of prompts that each hold at most `budget` tokens, prompts and responses together, and at
@@ -153,7 +204,7 @@ impl Rows {
                 let prompt = self.prompts[prompts.start].len();
                 let mut held = prompt;
                 for i in all.clone() {
-                    let more = self.responses[i].len();
+                    let more = self.length(i);
                     if i > start && held + more > budget {
                         parts.push(start..i);
                         (start, held) = (i, prompt);
@@ -185,6 +236,7 @@ mod tests {
                 long.clone(),
                 long.clone(),
             ],
+            told: vec![],
         };
         assert_eq!(rows.parts(100), vec![0..6]);
         assert_eq!(rows.parts(10), [0..4, 4..6]);
@@ -195,6 +247,7 @@ mod tests {
             prompts: vec![vec![3, 3].into()],
             group: 1,
             responses: vec![long],
+            told: vec![],
         };
         assert_eq!(rows.select_part(5..6), part);
         assert_eq!(rows.select_prompts(0..0).parts(9), vec![0..0]);
@@ -206,6 +259,7 @@ mod tests {
             prompts: vec![vec![1].into(), vec![2].into()],
             group,
             responses: responses.iter().map(|r| r.to_vec()).collect(),
+            told: vec![],
         };
         let (one, two) = (rows(1, &[&[3], &[4]]), rows(2, &[&[5], &[], &[6], &[7, 8]]));
         let all = rows(3, &[&[3], &[5], &[], &[4], &[6], &[7, 8]]);

@@ -4,6 +4,7 @@ pub mod batch;
 pub mod chat;
 pub mod data;
 pub mod device;
+pub mod episode;
 pub mod eval;
 pub mod exec;
 pub mod expr;

@@ -66,7 +66,7 @@ pub fn result(reward: &Reward, scores: &[f64], axes: &[AxisId], shapes: &Shapes)
 }
 
 /// The elements of an argument as JSON, in storage order.
-fn cells(value: &Value, name: &str, elem: Elem) -> Result<Vec<Json>> {
+pub(crate) fn cells(value: &Value, name: &str, elem: Elem) -> Result<Vec<Json>> {
     Ok(match &value.data {
         Data::Num(t) => to_f64s(t)?
             .into_iter()

@@ -52,6 +52,7 @@ fn rows() -> Rows {
             vec![13, 14, 15, 16],
             vec![17],
         ],
+        told: vec![],
     }
 }
 

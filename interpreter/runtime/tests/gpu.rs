@@ -112,6 +112,7 @@ fn rows() -> Rows {
             vec![],
             ids(7, 5),
         ],
+        told: vec![],
     }
 }
 

@@ -30,6 +30,7 @@ fn arguments_are_broadcast_to_the_axes_of_the_result() {
         workers: Some(2),
         secrets: vec![],
         span: Span::default(),
+        turns: None,
     };
     let python = Python {
         executable: std::env::var_os("RLHF_PYTHON").map_or("python3".into(), PathBuf::from),

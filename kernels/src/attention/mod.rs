@@ -133,8 +133,7 @@ pub fn store(
         .collect();
     for_each(qkv.panels(), |p| {
         let mut row = vec![0f32; qkv.features()];
-        for r in p * LANES..p * LANES + qkv.live(p) {
-            let place = &places[r];
+        for (r, place) in places.iter().enumerate().skip(p * LANES).take(LANES) {
             row.iter_mut().zip(qkv.row(r)).for_each(|(to, x)| *to = x);
             let (q, kv) = row.split_at_mut(width);
             let (k, v) = kv.split_at_mut(kv_heads * dim);

@@ -44,7 +44,7 @@ proptest! {
         let rotary = Rotary::new(&frequencies, 40);
         let mut queries = random(&[count, (heads * dim) as i64]);
 
-        let slots = Slots::new(shape, done + 1, &capacities).map_err(TestCaseError::fail)?;
+        let slots = Slots::new(shape, done + later + 1, &capacities).map_err(TestCaseError::fail)?;
         let empty = Tensor::full([slots.len() as i64], 7.0, (kind, Device::Cpu));
         let (keys, values) = (empty.copy(), empty);
         let mut run = || {

@@ -100,6 +100,10 @@ functions! {
         Opening = "opening",
         /// A conversation of a system message and then the second operand: a user's text or a conversation.
         System,
+        /// A conversation and then the second operand: a user's text or messages.
+        Reply,
+        /// A user's text or a conversation, with an option of its template: the second operand, a JSON object.
+        Options,
     }
 }
 

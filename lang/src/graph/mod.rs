@@ -21,7 +21,9 @@ pub use format::DataFormat;
 pub(crate) use functions::Builtin;
 pub use functions::{Reduce, TextOp, Unary};
 pub use model::{Dtype, Init, Lora, Model, ModelKind, Optim, Per, Reward, RewardSource};
-pub use node::{Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train};
+pub use node::{
+    Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train, With,
+};
 pub use place::{Cluster, Placed, Setting, WrittenPlan};
 
 use crate::source::Span;
@@ -64,7 +66,7 @@ pub struct Graph {
     pub data: Vec<Data>,
     /// Models.
     pub models: Vec<Model>,
-    /// External rewards.
+    /// External rewards and environments.
     pub rewards: Vec<Reward>,
     /// Numbers carried from one iteration to the next.
     pub states: Vec<State>,
@@ -323,8 +325,7 @@ impl Graph {
 
     /// Whether the program changes a model: `train` one that is not frozen, `next` a frozen one.
     pub fn changes(&self, m: ModelId) -> bool {
-        let mut nodes = self.dag.order().map(|id| &self.dag.node(id).kind);
-        nodes.any(|kind| kind.changes() == Some(m))
+        self.kinds().any(|kind| kind.changes() == Some(m))
     }
 
     /// The kind of a model, of its origin for a frozen one.
@@ -350,6 +351,48 @@ impl Graph {
     /// A rollout.
     pub fn rollout(&self, r: RolloutId) -> &Rollout {
         &self.rollouts[r.0 as usize]
+    }
+
+    /// The `generate` or `answer` that made a rollout, behind selections of it.
+    pub fn maker(&self, rollout: RolloutId) -> Option<&NodeKind> {
+        match self.kinds().find(|kind| kind.rollout() == Some(rollout))? {
+            NodeKind::Select { from, .. } => self.maker(*from),
+            kind => Some(kind),
+        }
+    }
+
+    /// The environment that a rollout was played with.
+    pub fn environment(&self, rollout: RolloutId) -> Option<RewardId> {
+        match self.maker(rollout)? {
+            NodeKind::Generate { with, .. } => Some(with.as_ref()?.env),
+            _ => None,
+        }
+    }
+
+    /// Whether the program reads what the episodes of an environment earn.
+    pub fn reads_reward(&self, env: RewardId) -> bool {
+        let reading = self
+            .kinds()
+            .filter(|kind| kind.members().iter().any(|(member, _)| member.is_reward()));
+        reading
+            .filter_map(NodeKind::rollout)
+            .any(|rollout| self.environment(rollout) == Some(env))
+    }
+
+    /// The rollout whose tokens a prompt begins with.
+    pub fn continued(&self, prompt: ExprRef) -> Option<RolloutId> {
+        let expr = self.expr(prompt);
+        match expr.op {
+            Op::Value(value) => self
+                .kinds()
+                .find(|kind| kind.members().contains(&(Member::History, value)))?
+                .rollout(),
+            _ => self.continued(*expr.args.first()?),
+        }
+    }
+
+    fn kinds(&self) -> impl Iterator<Item = &NodeKind> {
+        self.dag.order().map(|id| &self.dag.node(id).kind)
     }
 
     /// A type as the language writes it: `float[B, G, T]`.

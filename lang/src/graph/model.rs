@@ -135,7 +135,7 @@ pub struct Optim {
     pub clip_norm: Option<f64>,
 }
 
-/// An external reward.
+/// An external reward, or an environment, which also answers the turns of a conversation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Reward {
     /// The name.
@@ -144,6 +144,9 @@ pub struct Reward {
     pub params: Vec<(String, Elem)>,
     /// `float`, `int` or `bool`.
     pub result: Elem,
+    /// Of an environment, the turns of an episode at most.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub turns: Option<usize>,
     /// How it is called.
     pub source: RewardSource,
     /// Seconds one call may take; `None` waits for ever.
@@ -171,7 +174,7 @@ pub enum RewardSource {
         /// The literal.
         span: Span,
     },
-    /// `http("url")`: one POST per batch, JSON in and out.
+    /// `http("url")`: one POST per batch, JSON in and out. Of an environment, `openenv("url")`.
     Http {
         /// Where.
         url: String,

@@ -51,6 +51,9 @@ pub enum NodeKind {
         sampling: Sampling,
         /// Weights up to so many versions old may sample.
         stale: usize,
+        /// Who answers its turns.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        with: Option<With>,
         /// What is made.
         rollout: RolloutId,
         /// The members in use.
@@ -126,7 +129,10 @@ impl NodeKind {
     pub fn exprs(&self) -> Vec<ExprRef> {
         match self {
             NodeKind::Load { .. } | NodeKind::Forward(_) => vec![],
-            NodeKind::Generate { prompt, .. } => vec![*prompt],
+            NodeKind::Generate { prompt, with, .. } => {
+                let args = with.iter().flat_map(|with| &with.args);
+                std::iter::once(prompt).chain(args).copied().collect()
+            }
             NodeKind::Answer { prompt, text, .. } => vec![*prompt, *text],
             NodeKind::Reward { args, .. } => args.clone(),
             NodeKind::Map { expr, .. } | NodeKind::Next { expr, .. } => vec![*expr],
@@ -176,6 +182,16 @@ impl NodeKind {
         }
     }
 
+    /// The members in use of the rollout that it makes.
+    pub fn members(&self) -> &[(Member, ValueId)] {
+        match self {
+            NodeKind::Generate { members, .. }
+            | NodeKind::Answer { members, .. }
+            | NodeKind::Select { members, .. } => members,
+            _ => &[],
+        }
+    }
+
     /// The rollout it makes, if it makes one.
     pub fn rollout(&self) -> Option<RolloutId> {
         match self {
@@ -185,6 +201,15 @@ impl NodeKind {
             _ => None,
         }
     }
+}
+
+/// `with: shop(goal)`
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct With {
+    /// The environment.
+    pub env: RewardId,
+    /// What each episode is reset with, over the axes of the prompts.
+    pub args: Vec<ExprRef>,
 }
 
 /// Which responses of a group are kept.
@@ -262,6 +287,25 @@ pub enum Member {
     Finished,
     /// Whether each token is one that the assistant says, in a response that is a conversation.
     Assistant,
+    /// What an episode earned.
+    Reward,
+    /// What each turn earned, on its last token.
+    TurnReward,
+    /// The turn of each token, from 0.
+    Turn,
+    /// The turns of an episode.
+    Turns,
+    /// The messages after the prompt.
+    Chat,
+    /// The whole conversation with its tokens, for a prompt that continues it. Programs write the rollout's name.
+    History,
+}
+
+impl Member {
+    /// Whether an environment gives it as a reward.
+    pub fn is_reward(self) -> bool {
+        matches!(self, Member::Reward | Member::TurnReward)
+    }
 }
 
 /// How tokens are drawn. Everything is constant by the time the graph exists.

@@ -48,6 +48,17 @@ impl Offers<'_> {
         if axes {
             self.operand_axes(call);
         }
+        if call.label.as_deref() == Some("with") {
+            let environments = document
+                .compiled
+                .facts
+                .rewards
+                .iter()
+                .filter(|r| r.turns.is_some());
+            for id in environments.filter_map(|r| document.names.item(&r.name)) {
+                self.def(id, 0);
+            }
+        }
         if call.front {
             for (i, (label, rest)) in takes.iter().enumerate() {
                 // An argument before the cursor is given by its position.

@@ -7,7 +7,7 @@ use crate::syntax::tokens::{Token, TokenKind, Tokens};
 
 /// Words that begin items.
 pub(super) const ITEMS: &[&str] = &[
-    "use", "param", "data", "model", "reward", "state", "fn", "step", "eval", "place",
+    "use", "param", "data", "model", "reward", "env", "state", "fn", "step", "eval", "place",
 ];
 
 /// Words that begin statements.
@@ -320,9 +320,10 @@ impl<'t> Reader<'_, 't> {
             "use" => Context::Module,
             "param" | "state" if last == ":" => Context::Type,
             "param" if last == "=" => Context::Choice,
-            "data" | "model" | "reward" if last == "=" => Context::Kind(match item {
+            "data" | "model" | "reward" | "env" if last == "=" => Context::Kind(match item {
                 "data" => "data",
                 "model" => "model",
+                "env" => "env",
                 _ => "reward",
             }),
             "fn" | "reward" if last == "->" => Context::Type,
@@ -332,7 +333,9 @@ impl<'t> Reader<'_, 't> {
             "eval" if self.before == head + 1 => Context::Words(&["every"]),
             "eval" if last != "every" && self.before > head + 2 => Context::Words(&["over"]),
             "place" => Context::Plan,
-            "param" | "data" | "model" | "fn" | "reward" | "state" if !self.after_equals(head) => {
+            "param" | "data" | "model" | "fn" | "reward" | "env" | "state"
+                if !self.after_equals(head) =>
+            {
                 Context::Nothing
             }
             _ => Context::Value(None),
@@ -434,7 +437,7 @@ impl<'t> Reader<'_, 't> {
             return Context::Value(None);
         };
         let outer = frames.len() < 2;
-        let signature = matches!(item, "fn" | "reward") && !self.after_equals(head);
+        let signature = matches!(item, "fn" | "reward" | "env") && !self.after_equals(head);
         if signature && frames.first().is_some_and(|f| f.mark == b'(') {
             return match (frame.mark, last) {
                 (b'[', _) => Context::TypeAxes,

@@ -118,15 +118,20 @@ impl<'d> Offers<'d> {
     }
 
     pub fn kinds(&mut self, item: &str) {
-        let (chapter, data) = match item {
-            "model" => (Chapter::Model, false),
-            _ => (Chapter::Source, item == "data"),
+        let chapter = if item == "model" {
+            Chapter::Model
+        } else {
+            Chapter::Source
         };
-        let of_data = |name: &str| !matches!(name, "python" | "http" | "command");
         for entry in reference::entries() {
             let fits = entry.chapter == chapter
-                && entry.name != "adamw"
-                && (chapter == Chapter::Model || of_data(entry.name) == data);
+                && match entry.name {
+                    "adamw" => false,
+                    "python" => item != "data",
+                    "http" | "command" => item == "reward",
+                    "openenv" => item == "env",
+                    _ => matches!(item, "data" | "model"),
+                };
             if fits {
                 self.entry(0, CompletionKind::Operator, entry);
             }
@@ -261,6 +266,11 @@ impl<'d> Offers<'d> {
                     .rollouts
                     .get(r.0 as usize)
                     .is_none_or(|r| !self.is_answer(&r.name));
+                if document.compiled.facts.episodes.contains(r) {
+                    for name in [".reward", ".turn_reward", ".turn", ".turns", ".chat"] {
+                        self.member(name);
+                    }
+                }
                 for name in [".text", ".logp", ".finished"] {
                     if sampled || name != ".logp" {
                         self.member(name);

@@ -61,7 +61,11 @@ impl Document {
             ItemKind::Param(p) => named(SymbolKind::Param, &p.name, slice(p.ty.span)),
             ItemKind::Model(m) => named(SymbolKind::Model, &m.name, slice(m.value.span)),
             ItemKind::State(s) => named(SymbolKind::State, &s.name, slice(s.ty.span)),
-            ItemKind::Reward(r) => named(SymbolKind::Reward, &r.name, slice(r.result.span)),
+            ItemKind::Reward(r) => named(
+                SymbolKind::Reward,
+                &r.name,
+                r.result.as_ref().map_or("env".into(), |ty| slice(ty.span)),
+            ),
             ItemKind::Fn(f) => {
                 let result = f.result.as_ref().map_or(String::new(), |r| slice(r.span));
                 named(SymbolKind::Function, &f.name, result)

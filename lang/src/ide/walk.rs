@@ -163,7 +163,9 @@ impl<'f> Walk<'f> {
                 for p in &r.params {
                     self.ty(&p.ty);
                 }
-                self.ty(&r.result);
+                if let Some(result) = &r.result {
+                    self.ty(result);
+                }
                 self.source(&r.source, Chapter::Source);
             }
             ItemKind::State(s) => {

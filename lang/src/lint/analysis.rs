@@ -283,8 +283,15 @@ impl<'g> Analysis<'g> {
             NodeKind::Reward { .. } => true,
             NodeKind::Forward(f) => f.outputs.contains(&(ForwardOutput::Score, v)),
             NodeKind::Map { expr, .. } => self.parts(*expr).into_iter().any(|e| self.reads_text(e)),
-            _ => false,
+            _ => self.member(v).is_some_and(|(_, member)| member.is_reward()),
         }
+    }
+
+    /// The rollout that a value is a member of, and which.
+    pub(super) fn member(&self, v: ValueId) -> Option<(RolloutId, Member)> {
+        let kind = &self.graph.dag.node(*self.makers.get(&v)?).kind;
+        let (member, _) = kind.members().iter().find(|(_, own)| *own == v)?;
+        Some((kind.rollout()?, *member))
     }
 
     fn reads_text(&self, e: ExprRef) -> bool {
@@ -515,15 +522,7 @@ fn made(kind: &NodeKind) -> Vec<ValueId> {
 /// The expressions that a node reads.
 fn node_reads(kind: &NodeKind) -> Vec<ExprRef> {
     match kind {
-        NodeKind::Reward { args, .. } => args.clone(),
-        NodeKind::Map { expr, .. } | NodeKind::Next { expr, .. } => vec![*expr],
-        NodeKind::Select { by, .. } => match by {
-            Selection::Pick { index, .. } => vec![*index],
-            Selection::Top { by, .. } => vec![*by],
-        },
-        NodeKind::Generate { prompt, .. } => vec![*prompt],
-        NodeKind::Answer { prompt, text, .. } => vec![*prompt, *text],
-        NodeKind::Blend { rate, .. } => vec![*rate],
-        NodeKind::Load { .. } | NodeKind::Forward(_) | NodeKind::Train(_) => vec![],
+        NodeKind::Train(_) => vec![],
+        other => other.exprs(),
     }
 }

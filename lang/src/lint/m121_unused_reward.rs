@@ -37,6 +37,11 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 .iter()
                 .find(|(o, _)| *o == ForwardOutput::Score)
                 .map(|(_, v)| *v),
+            NodeKind::Generate { members, .. } => {
+                // One of an episode's two rewards is enough.
+                let rewards = members.iter().filter(|(member, _)| member.is_reward());
+                rewards.map(|(_, v)| *v).max_by_key(|v| reached.contains(v))
+            }
             _ => None,
         };
         let Some(value) = value.filter(|v| !reached.contains(v)) else {

@@ -2,12 +2,14 @@
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
+use crate::graph::{Reward, RewardSource};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for reward in &analysis.graph.rewards {
         let (missing, then, fix, means) = match (reward.timeout, reward.otherwise) {
             (Some(_), Some(_)) => continue,
+            (Some(_), None) if names_tools(reward) => continue,
             (None, None) => (
                 "`timeout` and no `otherwise`",
                 "one call that hangs or fails stops the run",
@@ -38,4 +40,14 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         );
     }
     found
+}
+
+/// Whether an environment is named like functions rather than like a class. Their failures are told to the model.
+fn names_tools(env: &Reward) -> bool {
+    let RewardSource::Python { function, .. } = &env.source else {
+        return false;
+    };
+    let is_class =
+        function.starts_with(char::is_uppercase) && function.contains(char::is_lowercase);
+    env.turns.is_some() && !is_class
 }

@@ -23,7 +23,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 chat,
                 prompt,
                 ..
-            } => Some(Call {
+            } if analysis.graph.continued(*prompt).is_none() => Some(Call {
                 model: *model,
                 step: node.scope == Scope::Step,
                 chat: *chat,

@@ -37,6 +37,7 @@ mod m129_loose_clip;
 mod m130_baseline_across_prompts;
 mod m131_template_mismatch;
 mod m132_prompt_in_response;
+mod m133_reward_twice;
 mod p205_mesh_conflict;
 mod p206_no_such_gpu;
 mod p207_tp_across_nodes;
@@ -84,9 +85,12 @@ rules! {
     D313 d313_reward_never_positive: Outside,
     D314 d314_too_few_rows: Outside,
     D315 d315_no_checkpoint: Outside,
+    D316 d316_no_tools_in_template: Outside,
+    D317 d317_no_reply_in_template: Outside,
     D318 d318_end_inside_response: Outside,
     D319 d319_end_not_known: Outside,
     D320 d320_token_without_embedding: Outside,
+    D321 d321_unknown_template_option: Outside,
     E001 e001_syntax: Compiler,
     E010 e010_unknown_name: Compiler,
     E011 e011_duplicate_name: Compiler,
@@ -179,11 +183,14 @@ rules! {
     P217 p217_layout_mismatch: Plan(check),
     P218 p218_indivisible_experts: Outside,
     P219 p219_idle_setting: Plan(check),
+    M133 m133_reward_twice: Graph(check),
     R401 r401_not_finite: Outside,
     R402 r402_rank_lost: Outside,
     R403 r403_reward_failed: Outside,
     R404 r404_ratio_drift: Outside,
     R405 r405_nothing_learnt: Outside,
+    R406 r406_environment_failed: Outside,
+    R407 r407_unlike_games: Outside,
 }
 
 /// A diagnostic code with its explanation.

@@ -2,7 +2,7 @@
 
 use crate::ast::{Expr, Name};
 use crate::facts::{Facts, Occurrence, What};
-use crate::graph::{Builtin, Type};
+use crate::graph::{Builtin, RolloutId, Type};
 use crate::source::Span;
 
 use super::{Def, Sema, Val};
@@ -78,6 +78,10 @@ impl Sema<'_> {
             data: self.graph.data.clone(),
             rewards: self.graph.rewards.clone(),
             rollouts: self.graph.rollouts.clone(),
+            episodes: (0..self.origins.len() as u32)
+                .map(RolloutId)
+                .filter(|r| self.is_played(*r))
+                .collect(),
             ..std::mem::take(&mut self.facts)
         }
     }

@@ -2,11 +2,9 @@
 
 use crate::ast::{Expr, ExprKind, Name, UnaryOp};
 use crate::diag::Diagnostic;
-use crate::graph::{
-    Elem, ExprRef, Forward, ForwardOutput, Member, NodeKind, Op, RolloutId, Type, Unary,
-};
+use crate::graph::{Elem, ExprRef, Forward, ForwardOutput, NodeKind, Op, Type, Unary};
 
-use super::{DEPTH, Env, Sema, Val, describe, nearest};
+use super::{DEPTH, Env, Sema, Val, describe};
 
 impl Sema<'_> {
     /// An expression that must be a value.
@@ -15,7 +13,7 @@ impl Sema<'_> {
         self.as_expr(val, e)
     }
 
-    fn as_expr(&mut self, val: Val, e: &Expr) -> Option<ExprRef> {
+    pub(crate) fn as_expr(&mut self, val: Val, e: &Expr) -> Option<ExprRef> {
         let (what, help) = match val {
             Val::Expr(x) => return Some(x),
             Val::Poison => return None,
@@ -243,74 +241,5 @@ impl Sema<'_> {
             return Some(());
         }
         self.wrong_type(&format!("`{operator}`"), "a number", x, span)
-    }
-
-    /// `roll.text`, produced from now on.
-    pub(crate) fn member(
-        &mut self,
-        r: RolloutId,
-        name: &str,
-        span: crate::source::Span,
-    ) -> Option<ExprRef> {
-        let rollout = self.graph.rollout(r).clone();
-        let sampled = self.origins[r.0 as usize].temperature.is_some();
-        let fixed = [Some(rollout.rows), rollout.over, rollout.group];
-        let mut axes: Vec<_> = fixed.into_iter().flatten().collect();
-        let (member, elem) = match name {
-            "text" => (Member::Text, Elem::Text),
-            "finished" => (Member::Finished, Elem::Bool),
-            "assistant" if self.of_messages(r) => {
-                axes.push(rollout.tokens);
-                (Member::Assistant, Elem::Bool)
-            }
-            "assistant" => {
-                let message = format!("the responses of `{}` are no messages", rollout.name);
-                return self.fail(Diagnostic::error("E010", span, message).help(
-                    "`answer(messages)` of a chat tells the assistant's tokens from the others",
-                ));
-            }
-            "logp" if sampled => {
-                axes.push(rollout.tokens);
-                (Member::Logp, Elem::Float)
-            }
-            "logp" => {
-                return self.fail(
-                    Diagnostic::error(
-                        "E010",
-                        span,
-                        format!("`{}` was not sampled, so it has no `logp`", rollout.name),
-                    )
-                    .help(format!(
-                        "`logp(m, {})` scores it with a model",
-                        rollout.name
-                    )),
-                );
-            }
-            _ => {
-                let mut d =
-                    Diagnostic::error("E010", span, format!("a rollout has no member `{name}`"));
-                let members = ["text", "logp", "finished", "assistant"];
-                d = match nearest(name, members.into_iter()) {
-                    Some(near) => d
-                        .help(format!("a similar one: `{near}`"))
-                        .guess(format!("use `{near}`"), vec![(span, near.to_string())]),
-                    None => d.help("the members are `text`, `logp`, `finished` and `assistant`"),
-                };
-                return self.fail(d);
-            }
-        };
-        let ty = Type { elem, axes };
-        let node = self.origins[r.0 as usize].node;
-        let known = self.members(node).iter().find(|(m, _)| *m == member);
-        let value = match known {
-            Some((_, v)) => *v,
-            None => {
-                let at = self.nodes[node].span;
-                let v = self.value(&format!("{}.{name}", rollout.name), ty.clone(), at);
-                self.add_member(node, member, v);
-                v
-            }
-        };
-        Some(self.emit(Op::Value(value), vec![], ty, span))
     }
 }

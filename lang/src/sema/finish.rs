@@ -212,8 +212,14 @@ fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value: &impl Fn(&
     match kind {
         NodeKind::Load { columns, .. } => columns.iter_mut().for_each(|(_, v)| value(v)),
         NodeKind::Generate {
-            prompt, members, ..
+            prompt,
+            members,
+            with,
+            ..
         } => {
+            with.iter_mut()
+                .flat_map(|with| &mut with.args)
+                .for_each(expr);
             expr(prompt);
             members.iter_mut().for_each(|(_, v)| value(v));
         }

@@ -1,12 +1,12 @@
-//! Calls of external rewards.
+//! Calls of external rewards and of environments.
 
-use crate::ast::{Arg, Name};
+use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{Elem, ExprRef, Node, NodeKind, Op, RewardId, Type};
+use crate::graph::{AxisId, Elem, ExprRef, Node, NodeKind, Op, RewardId, Type, With};
 use crate::source::Span;
 
 use super::args::must;
-use super::{Env, Sema, describe};
+use super::{Def, Env, Sema, describe};
 
 impl Sema<'_> {
     pub(crate) fn reward_call(
@@ -32,6 +32,17 @@ impl Sema<'_> {
     ) -> Option<ExprRef> {
         let scope = self.in_body(span, &callee.text)?;
         self.used.insert(('r', r.0 as usize));
+        if self.graph.rewards[r.0 as usize].turns.is_some() {
+            let name = &callee.text;
+            let d = Diagnostic::error(
+                "E025",
+                span,
+                format!("`{name}` is an environment, which is played, not called"),
+            );
+            return self.fail(d.help(format!(
+                "`play = generate(…, with: {name}(…))[…]`, then `play.reward`"
+            )));
+        }
         if self.live.is_some() {
             return self.fail(
                 Diagnostic::error(
@@ -42,33 +53,7 @@ impl Sema<'_> {
                 .help("rewards are computed above `train`, once for all of its updates"),
             );
         }
-        let params = self.graph.rewards[r.0 as usize].params.clone();
-        let declared = self.graph.rewards[r.0 as usize].span;
-        let slots: Vec<_> = params.iter().map(|(n, _)| must(n)).collect();
-        let found = self.arguments("E034", callee, args, &slots)?;
-        let mut operands = vec![];
-        for ((param, wants), e) in params.iter().zip(found) {
-            let (x, at) = self.operand(e, env)?;
-            let is = self.elem(x);
-            let fits = is == *wants
-                // A text is a message of a chat.
-                || matches!((is, *wants), (Elem::Int, Elem::Float) | (Elem::Text, Elem::Chat));
-            if !fits {
-                let (text, is, wants) = (self.quote(at), describe(is), wants.name());
-                return self.fail(
-                    Diagnostic::error(
-                        "E034",
-                        at,
-                        format!(
-                            "`{param}` of `{}` takes `{wants}`, and {text} is {is}",
-                            callee.text
-                        ),
-                    )
-                    .label(declared, "declared here"),
-                );
-            }
-            operands.push((x, at));
-        }
+        let mut operands = self.declared_arguments(r, callee, args, env)?;
         let axes = self.join(&mut operands, span)?;
         if let Some(t) = axes.iter().copied().find(|a| self.is_ragged(*a)) {
             let t = self.axis_name(t).to_string();
@@ -102,5 +87,81 @@ impl Sema<'_> {
             span,
         });
         Some(self.emit(Op::Value(value), vec![], ty, span))
+    }
+
+    /// `with: shop(goal)`, and the axes of its arguments together with the prompt's.
+    pub(crate) fn with(
+        &mut self,
+        e: &Expr,
+        prompt: &mut (ExprRef, Span),
+        env: &mut Env,
+    ) -> Option<(With, Vec<AxisId>)> {
+        let help = "as in `with: game()`, after `env game() = python(\"game.py:Game\", turns: 4)`";
+        let message = format!(
+            "`with:` takes a call of an environment, and {} is not one",
+            self.quote(e.span)
+        );
+        let refusal = Diagnostic::error("E017", e.span, message).help(help);
+        if !matches!(e.kind, ExprKind::Call { .. } | ExprKind::Bad) {
+            return self.fail(refusal);
+        }
+        let (callee, args) = self.source_call(e)?;
+        self.note_callee(callee, 0);
+        let r = match self.item(&callee.text, 0) {
+            Some(Def::Reward(r)) if self.graph.rewards[r.0 as usize].turns.is_some() => r,
+            Some(Def::Poison) => return None,
+            Some(_) => return self.fail(refusal),
+            None => return self.unknown_function(callee, env),
+        };
+        self.used.insert(('r', r.0 as usize));
+        let mut operands = self.declared_arguments(r, callee, args, env)?;
+        operands.push(*prompt);
+        let axes = self.join(&mut operands, e.span)?;
+        self.axes_of_prompts(&axes, e.span)?;
+        *prompt = operands.pop()?;
+        Some((
+            With {
+                env: r,
+                args: operands.iter().map(|(x, _)| *x).collect(),
+            },
+            axes,
+        ))
+    }
+
+    fn declared_arguments(
+        &mut self,
+        r: RewardId,
+        callee: &Name,
+        args: &[Arg],
+        env: &mut Env,
+    ) -> Option<Vec<(ExprRef, Span)>> {
+        let params = self.graph.rewards[r.0 as usize].params.clone();
+        let declared = self.graph.rewards[r.0 as usize].span;
+        let slots: Vec<_> = params.iter().map(|(n, _)| must(n)).collect();
+        let found = self.arguments("E034", callee, args, &slots)?;
+        let mut operands = vec![];
+        for ((param, wants), e) in params.iter().zip(found) {
+            let (x, at) = self.operand(e, env)?;
+            let is = self.elem(x);
+            let fits = is == *wants
+                // A text is a message of a chat.
+                || matches!((is, *wants), (Elem::Int, Elem::Float) | (Elem::Text, Elem::Chat));
+            if !fits {
+                let (text, is, wants) = (self.quote(at), describe(is), wants.name());
+                return self.fail(
+                    Diagnostic::error(
+                        "E034",
+                        at,
+                        format!(
+                            "`{param}` of `{}` takes `{wants}`, and {text} is {is}",
+                            callee.text
+                        ),
+                    )
+                    .label(declared, "declared here"),
+                );
+            }
+            operands.push((x, at));
+        }
+        Some(operands)
     }
 }

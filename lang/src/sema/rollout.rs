@@ -3,8 +3,7 @@
 use crate::ast::{Arg, AxisBinder, AxisSize as Size, Expr, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisId, AxisSize, Elem, ExprRef, Member, ModelId, Node, NodeKind, Rollout, RolloutId, Sampling,
-    TextOp, ValueId,
+    AxisId, AxisSize, Elem, ExprRef, ModelId, Node, NodeKind, Rollout, RolloutId, Sampling, TextOp,
 };
 use crate::source::Span;
 
@@ -31,6 +30,7 @@ impl Sema<'_> {
             label("min_tokens"),
             label("stop"),
             label("stale"),
+            label("with"),
         ];
         let found = self.arguments("E016", callee, args, &slots)?;
         let scope = self.in_body(span, "generate")?;
@@ -68,7 +68,22 @@ impl Sema<'_> {
             Some(e) => self.whole(e, env, "stale", (0, ROWS))?,
             None => 0,
         };
-        let over = self.ty(prompt).axes.clone();
+        let mut asked = (prompt, found[1]?.span);
+        let (with, over) = match found[8] {
+            Some(_) if !chat => {
+                let d = Diagnostic::error(
+                    "E017",
+                    asked.1,
+                    "an environment answers in a chat, and this prompt is plain text",
+                );
+                return self.fail(d.help("put it into `chat(…)`"));
+            }
+            Some(e) => self
+                .with(e, &mut asked, env)
+                .map(|(with, over)| (Some(with), over))?,
+            None => (None, self.ty(prompt).axes.clone()),
+        };
+        let prompt = asked.0;
         let (rollout, max) = self.rollout(name, callee, axes, env, &over)?;
         self.origins.push(Origin {
             node: self.nodes.len(),
@@ -89,6 +104,7 @@ impl Sema<'_> {
                     stop,
                 },
                 stale,
+                with,
                 rollout,
                 members: vec![],
             },
@@ -219,6 +235,7 @@ impl Sema<'_> {
     fn prompt_argument(&mut self, e: &Expr, env: &mut Env) -> Option<(ExprRef, bool)> {
         let (x, chat) = match self.val(e, env)? {
             Val::Prompt(x) => (x, true),
+            Val::Rollout(r) => (self.history(r, e.span), true),
             Val::Expr(x) if self.elem(x) == Elem::Chat => (x, true),
             Val::Expr(x) if self.elem(x) == Elem::Text => (x, false),
             Val::Expr(x) => {
@@ -245,9 +262,12 @@ impl Sema<'_> {
 
     /// One for each row of the step, or for each of a fixed axis beside it, or one for all.
     fn over_rows(&mut self, x: ExprRef, at: Span) -> Option<()> {
-        let axes = self.ty(x).axes.clone();
+        self.axes_of_prompts(&self.ty(x).axes.clone(), at)
+    }
+
+    pub(crate) fn axes_of_prompts(&mut self, axes: &[AxisId], at: Span) -> Option<()> {
         let ragged = axes.iter().copied().find(|a| self.is_ragged(*a));
-        let shown = self.show_axes(&axes);
+        let shown = self.show_axes(axes);
         let what = self.quote(at);
         if let Some(t) = ragged {
             let t = self.axis_name(t).to_string();
@@ -404,30 +424,5 @@ impl Sema<'_> {
             _ => "one response axis with its limit",
         };
         self.fail(Diagnostic::error("E037", at, format!("`{name}` needs {needs}")).help(help))
-    }
-
-    /// Whether the responses are messages of the data.
-    pub(crate) fn of_messages(&self, r: RolloutId) -> bool {
-        let node = &self.nodes[self.origins[r.0 as usize].node];
-        matches!(&node.kind, NodeKind::Answer { text, .. } if self.elem(*text) == Elem::Chat)
-    }
-
-    /// The members in use of the node that makes a rollout.
-    pub(crate) fn members(&self, node: usize) -> &[(Member, ValueId)] {
-        match &self.nodes[node].kind {
-            NodeKind::Generate { members, .. }
-            | NodeKind::Answer { members, .. }
-            | NodeKind::Select { members, .. } => members,
-            _ => &[],
-        }
-    }
-
-    pub(crate) fn add_member(&mut self, node: usize, member: Member, value: ValueId) {
-        if let NodeKind::Generate { members, .. }
-        | NodeKind::Answer { members, .. }
-        | NodeKind::Select { members, .. } = &mut self.nodes[node].kind
-        {
-            members.push((member, value));
-        }
     }
 }

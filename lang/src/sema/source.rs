@@ -1,11 +1,11 @@
-//! Declarations of what comes from outside: data sets and rewards.
+//! Declarations of what comes from outside: data sets, rewards and environments.
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name, TypeKind};
 use crate::diag::Diagnostic;
 use crate::graph::{Column, Data, DataFormat, Elem, Reward, RewardSource};
 use crate::source::Span;
 
-use super::args::{WORKERS, label, must};
+use super::args::{TOKENS, WORKERS, label, must};
 use super::{Env, Sema, nearest};
 
 /// Where external rewards come from.
@@ -132,38 +132,38 @@ impl Sema<'_> {
                 return self.fail(Diagnostic::error(
                     "E034",
                     d.span,
-                    "a reward's arguments have no defaults",
+                    if r.result.is_some() {
+                        "a reward's arguments have no defaults"
+                    } else {
+                        "an environment's arguments have no defaults"
+                    },
                 ));
             }
             params.push((p.name.text.clone(), self.element(&p.ty)?));
         }
-        let result = self.element(&r.result)?;
-        if !matches!(result, Elem::Float | Elem::Int | Elem::Bool) {
-            let text = self.quote(r.result.span);
-            return self.fail(
-                Diagnostic::error(
-                    "E034",
-                    r.result.span,
-                    format!("a reward gives a number, not {text}"),
-                )
-                .help("`float`, `int` or `bool`"),
-            );
-        }
+        let is_env = r.result.is_none();
+        let result = r
+            .result
+            .as_ref()
+            .map_or(Some(Elem::Float), |ty| self.reward_type(ty))?;
         let (callee, args) = self.source_call(&r.source)?;
         let first = match callee.text.as_str() {
             "python" => "path",
+            "openenv" if is_env => "url",
+            _ if is_env => return self.no_source("environment", callee, &["python", "openenv"]),
             "http" => "url",
             "command" => "command",
             _ => return self.no_source("reward", callee, &REWARDS),
         };
         let secrets = if first == "url" { "token" } else { "env" };
-        let slots = [
+        let mut slots = vec![
             must(first),
             label("timeout"),
             label("otherwise"),
             label("workers"),
             label(secrets),
         ];
+        slots.extend(is_env.then(|| label("turns")));
         let found = self.arguments("E016", callee, args, &slots)?;
         let mut env = Env::of(0);
         let at = found[0]?;
@@ -185,10 +185,25 @@ impl Sema<'_> {
             Some(e) => self.variable_names(e, &mut env, secrets)?,
             None => vec![],
         };
+        let turns = match found.get(5) {
+            Some(Some(e)) => Some(self.whole(e, &mut env, "turns", (1, TOKENS))?),
+            Some(None) => {
+                let d = Diagnostic::error(
+                    "E016",
+                    callee.span,
+                    format!("`{}` needs `turns:`", r.name.text),
+                );
+                return self.fail(
+                    d.help("as in `turns: 4`: how often the model may write in one episode"),
+                );
+            }
+            None => None,
+        };
         Some(Reward {
             name: r.name.text.clone(),
             params,
             result,
+            turns,
             source,
             timeout,
             otherwise,
@@ -196,6 +211,22 @@ impl Sema<'_> {
             secrets,
             span: r.name.span,
         })
+    }
+
+    fn reward_type(&mut self, ty: &ast::Type) -> Option<Elem> {
+        let result = self.element(ty)?;
+        if !matches!(result, Elem::Float | Elem::Int | Elem::Bool) {
+            let text = self.quote(ty.span);
+            return self.fail(
+                Diagnostic::error(
+                    "E034",
+                    ty.span,
+                    format!("a reward gives a number, not {text}"),
+                )
+                .help("`float`, `int` or `bool`"),
+            );
+        }
+        Some(result)
     }
 
     /// `env: ["NAME", …]` or `token: "NAME"`. What is no name may be the secret itself, so the message does not repeat it.

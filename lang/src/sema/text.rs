@@ -5,8 +5,8 @@ use crate::diag::Diagnostic;
 use crate::graph::{Const, Elem, ExprRef, Op, TextOp, Type};
 use crate::source::Span;
 
-use super::args::{label, must};
-use super::{Env, Sema, Val, describe};
+use super::args::must;
+use super::{Env, Sema};
 
 impl Sema<'_> {
     /// `contains(x, part)` and its like.
@@ -111,43 +111,6 @@ impl Sema<'_> {
         Some(self.on_chat(TextOp::Opening, vec![x], span))
     }
 
-    /// `chat(question)`, `chat(question, system: "…")`
-    pub(crate) fn prompt(
-        &mut self,
-        span: Span,
-        callee: &Name,
-        args: &[Arg],
-        env: &mut Env,
-    ) -> Option<Val> {
-        let slots = [must("message"), label("system")];
-        let found = self.arguments("E016", callee, args, &slots)?;
-        let (x, at) = self.operand(found[0], env)?;
-        match (self.elem(x), found[1]) {
-            (Elem::Text | Elem::Chat, None) => Some(Val::Prompt(x)),
-            (Elem::Text | Elem::Chat, Some(system)) => {
-                let (s, place) = self.operand(Some(system), env)?;
-                if self.elem(s) != Elem::Text {
-                    return self.wrong_type("`system` of `chat`", "text", s, place);
-                }
-                let mut operands = vec![(s, place), (x, at)];
-                let axes = self.join(&mut operands, span)?;
-                let args = operands.iter().map(|(x, _)| *x).collect();
-                let elem = Elem::Chat;
-                let op = Op::OnText(TextOp::System);
-                Some(Val::Prompt(self.emit(op, args, Type { elem, axes }, span)))
-            }
-            (other, _) => {
-                let what = self.quote(at);
-                let is = describe(other);
-                self.fail(Diagnostic::error(
-                    "E017",
-                    at,
-                    format!("`chat` takes text or a chat, and {what} is {is}"),
-                ))
-            }
-        }
-    }
-
     /// An operation that makes a conversation over the axes of its first operand.
     pub(crate) fn on_chat(&mut self, op: TextOp, args: Vec<ExprRef>, span: Span) -> ExprRef {
         let ty = Type {
@@ -171,7 +134,7 @@ fn signature(op: TextOp) -> (Option<&'static str>, Elem) {
         TextOp::Words | TextOp::Chars => (None, Elem::Int),
         TextOp::Concat | TextOp::CommonPrefix | TextOp::RemovePrefix => (Some("b"), Elem::Text),
         TextOp::Opening => (None, Elem::Chat),
-        TextOp::System => (Some("message"), Elem::Chat),
+        TextOp::System | TextOp::Reply | TextOp::Options => (Some("message"), Elem::Chat),
     }
 }
 

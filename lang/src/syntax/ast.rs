@@ -152,15 +152,15 @@ pub struct Model {
     pub value: Expr,
 }
 
-/// `reward name(params) -> type = python(…)`
+/// `reward name(params) -> type = python(…)`, or `env name(params) = python(…)`
 #[derive(Clone, Debug)]
 pub struct Reward {
     /// The name.
     pub name: Name,
     /// Typed arguments.
     pub params: Vec<FnParam>,
-    /// What one call returns.
-    pub result: Type,
+    /// What one call returns; none for an environment.
+    pub result: Option<Type>,
     /// `python("file.py:fn", timeout: 10, otherwise: 0)`, `http(…)` or `command(…)`.
     pub source: Expr,
 }

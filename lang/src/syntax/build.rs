@@ -74,6 +74,7 @@ fn is_silent(rule: Rule) -> bool {
             | kw_from
             | kw_model
             | kw_reward
+            | kw_env
             | kw_state
             | kw_fn
             | kw_step

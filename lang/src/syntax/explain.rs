@@ -16,6 +16,7 @@ pub(crate) enum Piece {
     Data,
     Model,
     Reward,
+    Env,
     State,
     Fn,
     FnExpr,
@@ -42,6 +43,7 @@ impl Piece {
             Piece::Data => Rule::whole_data,
             Piece::Model => Rule::whole_model,
             Piece::Reward => Rule::whole_reward,
+            Piece::Env => Rule::whole_env,
             Piece::State => Rule::whole_state,
             Piece::Fn => Rule::whole_fn,
             Piece::FnExpr => Rule::whole_fn_expr,
@@ -68,6 +70,7 @@ impl Piece {
             Piece::Data => "`data`",
             Piece::Model => "`model`",
             Piece::Reward => "`reward`",
+            Piece::Env => "`env`",
             Piece::State => "`state`",
             Piece::Fn | Piece::FnExpr => "`fn`",
             Piece::Step => "`step`",
@@ -95,6 +98,7 @@ impl Piece {
             Piece::Reward => {
                 "as in `reward exact(response: text) -> float = python(\"score.py:exact\")`"
             }
+            Piece::Env => "as in `env game(word: text) = python(\"game.py:Game\", turns: 4)`",
             Piece::State => "as in `state beta: float = 0.1`",
             Piece::Fn | Piece::FnExpr => "as in `fn half(x: float[..]) -> float[..] = x / 2`",
             Piece::Step => "as in `step over d[B: 8], iterations: 60 { … }`",

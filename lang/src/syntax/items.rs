@@ -46,6 +46,7 @@ impl Reader<'_, '_> {
             "data" => self.line(Piece::Data, a, limit, data),
             "model" => self.line(Piece::Model, a, limit, model),
             "reward" => self.line(Piece::Reward, a, limit, reward),
+            "env" => self.line(Piece::Env, a, limit, environment),
             "state" => self.line(Piece::State, a, limit, state),
             "fn" => self.function(a, limit),
             "step" => self.block_item(Piece::Step, a, limit),
@@ -63,7 +64,9 @@ impl Reader<'_, '_> {
     /// An item that does not parse. What it was to name is known where a keyword and a name begin it:
     /// then only that name is without a meaning.
     fn unread(&self, a: usize, b: usize) -> ItemKind {
-        let names = ["param", "data", "model", "reward", "state", "fn", "def"];
+        let names = [
+            "param", "data", "model", "reward", "env", "state", "fn", "def",
+        ];
         let named = names.contains(&self.tokens.at(a)) && a + 1 < b && self.tokens.is_name(a + 1);
         ItemKind::Bad(named.then(|| Name {
             text: self.tokens.at(a + 1).to_string(),
@@ -328,7 +331,17 @@ fn reward(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
     Some(ItemKind::Reward(Reward {
         name: builder.name(parts.next()?),
         params: params(builder, parts.next()?),
-        result: builder.ty(parts.next()?),
+        result: Some(builder.ty(parts.next()?)),
+        source: builder.expr(parts.next()?),
+    }))
+}
+
+fn environment(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
+    let mut parts = children(pair);
+    Some(ItemKind::Reward(Reward {
+        name: builder.name(parts.next()?),
+        params: params(builder, parts.next()?),
+        result: None,
         source: builder.expr(parts.next()?),
     }))
 }

@@ -6,8 +6,8 @@
 use super::tokens::Tokens;
 
 /// Words that begin an item.
-pub(crate) const ITEMS: [&str; 10] = [
-    "use", "param", "data", "model", "reward", "state", "fn", "step", "eval", "place",
+pub(crate) const ITEMS: [&str; 11] = [
+    "use", "param", "data", "model", "reward", "env", "state", "fn", "step", "eval", "place",
 ];
 
 /// Words that begin a statement, beside `name = …`.

@@ -16,6 +16,7 @@ param a: int in 1.. = 3
 data d = jsonl("d.jsonl") { q: text from "Q" }
 model m = causal(base)
 reward f(x: text) -> float = python("f.py:f")
+env g() = openenv("http://localhost", turns: 2)
 state s: float = 0.1
 fn g(x: float) -> float {
   return if not true and false or x > 0 then 1 else 0

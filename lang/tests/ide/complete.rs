@@ -176,3 +176,45 @@ fn an_open_bracket_above_does_not_reach_the_next_statement() {
     assert!(labels(&offers).contains(&"ref"));
     assert!(labels(&offers).contains(&"exp"));
 }
+
+#[test]
+fn environments_are_offered_behind_with_and_episodes_have_their_members() {
+    let with = |line: &str| {
+        let program = PROGRAM.replace("  log reward", &format!("  {line}\n  log reward"));
+        format!("{program}\n/// Its rules.\nenv game() = python(\"g.py:Game\", turns: 2)\n")
+    };
+    assert_eq!(
+        first(&at_mark(&with(
+            "play = generate(policy, chat(question), with: §"
+        ))),
+        ["game"]
+    );
+    let play = "play = generate(anchor, chat(question), with: game())[U: ..8]";
+    let members = [
+        "chat",
+        "finished",
+        "logp",
+        "reward",
+        "text",
+        "turn",
+        "turn_reward",
+        "turns",
+    ];
+    assert_eq!(
+        labels(&at_mark(&with(&format!("{play}\n  x = play.§")))),
+        members
+    );
+    assert_eq!(labels(&at_mark("env game() = §")), ["openenv", "python"]);
+    for (line, told) in [
+        (play.replace("game", "ga§me"), "Its rules."),
+        (format!("{play}\n  x = play.tur§ns"), "How often"),
+    ] {
+        let (text, at) = marked(&with(&line));
+        assert!(
+            document(&text)
+                .hover(at)
+                .is_some_and(|hover| hover.doc.contains(told)),
+            "{line}"
+        );
+    }
+}

@@ -68,7 +68,8 @@ fn the_labels_of_every_call_are_those_of_its_signature() {
                 format!("z = {}(zzz: 1)[G: 4, S: ..8]", entry.name)
             }
             Chapter::Operator | Chapter::Verb if !entry.name.starts_with('.') => {
-                format!("z = {}(zzz: 1)", entry.name)
+                // Any other label of `chat` is an option of the template.
+                format!("z = {}(add_generation_prompt: 1)", entry.name)
             }
             _ => continue,
         };

@@ -45,7 +45,7 @@ pub fn messages(compiled: &Compiled) -> String {
 /// Items and statements in a small program around them.
 pub fn program(fragment: &str) -> String {
     let items = [
-        "use", "param", "data", "model", "reward", "fn", "state", "place", "eval",
+        "use", "param", "data", "model", "reward", "env", "fn", "state", "place", "eval",
     ];
     let is_comment = |l: &&str| l.starts_with("//");
     let first = fragment

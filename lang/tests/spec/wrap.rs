@@ -2,8 +2,8 @@
 
 /// A whole program, and how many of its lines come before the fragment.
 pub fn wrap(fragment: &str) -> (String, usize) {
-    const ITEMS: [&str; 9] = [
-        "use", "param", "data", "model", "reward", "fn", "state", "place", "eval",
+    const ITEMS: [&str; 10] = [
+        "use", "param", "data", "model", "reward", "env", "fn", "state", "place", "eval",
     ];
     let first = fragment
         .lines()

@@ -111,7 +111,7 @@ pub fn item(item: &Item) -> String {
             "(reward {}{} -> {} {})",
             r.name.text,
             join(&r.params, param),
-            ty(&r.result),
+            r.result.as_ref().map_or("turns".into(), ty),
             expr(&r.source)
         ),
         ItemKind::State(s) => format!("(state {} {} {})", s.name.text, ty(&s.ty), expr(&s.init)),

@@ -79,6 +79,7 @@ pub fn announce_scripts(graph: &Graph, folder: &Path) {
     let scripts = graph
         .rewards
         .iter()
+        .filter(|reward| reward.turns.is_none())
         .filter_map(|reward| match &reward.source {
             RewardSource::Python { file: script, .. }
             | RewardSource::Command {
@@ -143,6 +144,8 @@ impl Session {
             rewards.map(|r| rule::reward::check(r, folder)).collect();
         let resolved: Vec<bool> = unresolved.iter().map(Option::is_none).collect();
         found.extend(unresolved.into_iter().flatten());
+
+        found.extend(rule::environment::check(graph, folder));
 
         let mut findings = self.tokens(graph, &view, &mut content, &stamps, extent);
         if self.scripts == Scripts::Run {

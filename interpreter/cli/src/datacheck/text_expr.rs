@@ -44,6 +44,8 @@ pub enum Recipe {
     Opening(Box<Recipe>),
     /// A system message, and what follows it.
     Told(Box<Recipe>, Box<Recipe>),
+    /// Options of the template as a JSON object, and the conversation that has them.
+    Options(Box<Recipe>, Box<Recipe>),
 }
 
 /// What a recipe gives for a row.
@@ -53,6 +55,15 @@ pub enum Made {
     Text(String),
     /// A conversation.
     Chat(Conversation),
+}
+
+impl Made {
+    fn chat(self) -> Conversation {
+        match self {
+            Made::Text(text) => Conversation::user(text),
+            Made::Chat(chat) => chat,
+        }
+    }
 }
 
 /// Values that stand for a column or for an expression.
@@ -129,6 +140,7 @@ impl<'g> Names<'g> {
                     _ => Recipe::Join(left, right),
                 })
             }
+            Op::OnText(TextOp::Options) => Some(Recipe::Options(part(1)?, part(0)?)),
             Op::OnText(TextOp::Opening) => Some(Recipe::Opening(part(0)?)),
             Op::OnText(TextOp::Trim) => Some(Recipe::Trim(part(0)?)),
             Op::OnText(TextOp::Lower) => Some(Recipe::Lower(part(0)?)),
@@ -154,9 +166,11 @@ impl Recipe {
         match self {
             Recipe::Constant(_) => None,
             Recipe::Column { data, .. } => Some(*data),
-            Recipe::Join(a, b) | Recipe::Shared(a, b) | Recipe::Rest(a, b) | Recipe::Told(a, b) => {
-                a.data().or_else(|| b.data())
-            }
+            Recipe::Join(a, b)
+            | Recipe::Shared(a, b)
+            | Recipe::Rest(a, b)
+            | Recipe::Told(a, b)
+            | Recipe::Options(a, b) => a.data().or_else(|| b.data()),
             Recipe::Trim(a) | Recipe::Lower(a) | Recipe::Upper(a) | Recipe::Opening(a) => a.data(),
         }
     }
@@ -166,7 +180,7 @@ impl Recipe {
         match self {
             Recipe::Column { chat, .. } => *chat,
             Recipe::Shared(a, _) | Recipe::Rest(a, _) => a.is_chat(),
-            Recipe::Opening(_) | Recipe::Told(..) => true,
+            Recipe::Opening(_) | Recipe::Told(..) | Recipe::Options(..) => true,
             _ => false,
         }
     }
@@ -180,7 +194,8 @@ impl Recipe {
             | Recipe::Upper(a)
             | Recipe::Opening(a)
             | Recipe::Rest(a, _)
-            | Recipe::Told(_, a) => a.named(what),
+            | Recipe::Told(_, a)
+            | Recipe::Options(_, a) => a.named(what),
             Recipe::Constant(_) | Recipe::Join(..) | Recipe::Shared(..) => what.into(),
         }
     }
@@ -223,11 +238,11 @@ impl Recipe {
                 Made::Chat(a) => Made::Chat(a.with(prefix::opening(&a.messages))),
                 Made::Text(_) => return None,
             },
+            Recipe::Options(options, a) => {
+                Made::Chat(a.make(row)?.chat().with_options(&text(options)?))
+            }
             Recipe::Told(system, a) => {
-                let rest = match a.make(row)? {
-                    Made::Text(text) => Conversation::user(text),
-                    Made::Chat(chat) => chat,
-                };
+                let rest = a.make(row)?.chat();
                 let system = Message::new("system", text(system)?);
                 Made::Chat(rest.with([&[system], &rest.messages[..]].concat()))
             }
@@ -253,9 +268,11 @@ impl Recipe {
         match self {
             Recipe::Constant(_) => false,
             Recipe::Column { source, .. } => row.object.get(source).is_some_and(Json::is_null),
-            Recipe::Join(a, b) | Recipe::Shared(a, b) | Recipe::Rest(a, b) | Recipe::Told(a, b) => {
-                a.is_none(row) || b.is_none(row)
-            }
+            Recipe::Join(a, b)
+            | Recipe::Shared(a, b)
+            | Recipe::Rest(a, b)
+            | Recipe::Told(a, b)
+            | Recipe::Options(a, b) => a.is_none(row) || b.is_none(row),
             Recipe::Trim(a) | Recipe::Lower(a) | Recipe::Upper(a) | Recipe::Opening(a) => {
                 a.is_none(row)
             }
@@ -267,9 +284,11 @@ impl Recipe {
         match self {
             Recipe::Constant(_) => vec![],
             Recipe::Column { source, .. } => vec![source],
-            Recipe::Join(a, b) | Recipe::Shared(a, b) | Recipe::Rest(a, b) | Recipe::Told(a, b) => {
-                [a.columns(), b.columns()].concat()
-            }
+            Recipe::Join(a, b)
+            | Recipe::Shared(a, b)
+            | Recipe::Rest(a, b)
+            | Recipe::Told(a, b)
+            | Recipe::Options(a, b) => [a.columns(), b.columns()].concat(),
             Recipe::Trim(a) | Recipe::Lower(a) | Recipe::Upper(a) | Recipe::Opening(a) => {
                 a.columns()
             }

@@ -10,6 +10,7 @@ use rlhf_lang::source::Span;
 use serde::Serialize;
 
 use super::finding::Subject;
+use super::rule::turns::Demands;
 use super::text_expr::{Names, Recipe};
 use crate::hub;
 
@@ -32,6 +33,8 @@ pub struct Call {
     pub axis: String,
     /// Its limit.
     pub limit: usize,
+    /// What it needs of the template beside a prompt.
+    pub demands: Demands,
     /// Whether its tokens reach a loss.
     pub trained: bool,
     /// What it makes.
@@ -117,7 +120,7 @@ impl View {
             rewards: graph.rewards.iter().map(|r| r.span).collect(),
         };
         for id in graph.dag.order() {
-            view.call(graph, &names, &folders, id);
+            view.call(graph, &names, (folder, &folders), id);
         }
         view.forwards(graph, &folders);
         view.score(graph, &names);
@@ -142,7 +145,7 @@ impl View {
         &mut self,
         graph: &Graph,
         names: &Names,
-        folders: &[Option<PathBuf>],
+        (folder, folders): (&Path, &[Option<PathBuf>]),
         id: rlhf_lang::graph::NodeId,
     ) {
         let node = graph.dag.node(id);
@@ -184,6 +187,7 @@ impl View {
             response: text.and_then(|t| names.recipe(t)),
             axis: axis.name.clone(),
             limit,
+            demands: Demands::of(graph, prompt, rollout, folder),
             trained: trained(graph, rollout),
             rollout,
             scope: node.scope,
@@ -198,17 +202,24 @@ impl View {
 
     fn forwards(&mut self, graph: &Graph, folders: &[Option<PathBuf>]) {
         for id in graph.dag.order() {
-            let forwards = match &graph.dag.node(id).kind {
-                NodeKind::Forward(forward) => std::slice::from_ref(forward),
-                NodeKind::Train(train) => &train.forwards,
-                _ => continue,
+            let node = graph.dag.node(id);
+            let continued = match node.kind {
+                NodeKind::Generate { model, prompt, .. } => graph
+                    .continued(prompt)
+                    .map(|rollout| (model, rollout, node.span)),
+                _ => None,
             };
-            for forward in forwards {
-                let maker = |c: &Call| c.rollout == forward.rollout;
+            let forwards = node
+                .kind
+                .forwards()
+                .iter()
+                .map(|f| (f.model, f.rollout, f.span));
+            for (model, rollout, span) in forwards.chain(continued) {
+                let maker = |c: &Call| c.rollout == rollout;
                 let Some(call) = self.calls.iter().position(maker) else {
                     continue;
                 };
-                let Some(folder) = &folders[forward.model.0 as usize] else {
+                let Some(folder) = &folders[model.0 as usize] else {
                     continue;
                 };
                 if self.calls[call]
@@ -217,10 +228,10 @@ impl View {
                     .is_some_and(|f| f != folder)
                 {
                     self.readers.push(Reader {
-                        model: graph.model(forward.model).name.clone(),
+                        model: graph.model(model).name.clone(),
                         folder: folder.clone(),
                         call,
-                        span: forward.span,
+                        span,
                     });
                 }
             }

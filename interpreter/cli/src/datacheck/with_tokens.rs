@@ -17,7 +17,7 @@ use super::finding::{Finding, Subject};
 use super::rule::length::{Lengths, Pair};
 use super::rule::template::Template;
 use super::rule::tokenizer::Special;
-use super::rule::{length, tokenizer};
+use super::rule::{length, tokenizer, turns};
 use super::view::View;
 
 /// So many rows go to one processor at a time.
@@ -81,6 +81,7 @@ pub fn check(
     }
     for (case, of_case) in cases.iter().zip(seen.cases) {
         found.extend(of_case.template.found(case));
+        found.extend(turns::check(case));
         found.extend(of_case.lengths.found(case));
         found.extend(of_case.special.found(case));
         let here = Subject::Call(case.index);

@@ -1,48 +1,13 @@
 """Runs one function of the user's file for the interpreter: a JSON line for every request and for every answer.
 
 Arguments: the interpreter's process, the file, the function's name, the declared result (float, int or bool), and the names
-of the declared arguments. Standard input is a socket. `guard.py` and `calling.py` stand before this text.
+of the declared arguments. Standard input is a socket. `guard.py`, `user_code.py` and `calling.py` stand before this text.
 """
 
-import importlib.util
 import json
 import socket
 import traceback
 from collections.abc import Awaitable
-
-# The most that is said of an exception and of where it was raised, in characters.
-SAID, TRACED = 2_000, 20_000
-
-
-class Wrong(Exception):
-    """A result that is not what was declared, in a few words."""
-
-
-def failure(error: BaseException, path: str) -> dict[str, Any]:
-    """What is told of an exception: the line of the user's file, a few words, the traceback."""
-    if isinstance(error, Wrong):
-        return {"line": None, "what": str(error), "trace": ""}
-    tb = error.__traceback__
-    # The first frames are this driver's and the import system's.
-    while tb is not None and tb.tb_frame.f_code.co_filename != path:
-        tb = tb.tb_next
-    line = None
-    for frame in traceback.extract_tb(tb):
-        if frame.filename == path:
-            line = frame.lineno
-    if isinstance(error, SyntaxError) and error.filename == path:
-        line = error.lineno
-    said = str(error.msg if isinstance(error, SyntaxError) else error)[:SAID]
-    for hidden in os.environ.get("RLHF_HIDDEN", "").split():
-        if hidden in said:
-            said += f' (rewards see that secret only with `env: ["{hidden}"]`)'
-            break
-    if isinstance(error, ModuleNotFoundError):
-        said += f" (in {sys.executable}; RLHF_PYTHON names another Python)"
-    name = type(error).__name__
-    trace = "".join(traceback.format_exception(type(error), error, tb))
-    return {"line": line, "what": f"{name}: {said}" if said else name, "trace": trace[-TRACED:]}
-
 
 class Forked:
     """Children that the user's code forks and may forget. Each call could leave one, until the system has no room."""
@@ -193,17 +158,7 @@ class Worker:
 
 def load(path: str, name: str) -> Any:
     """What the user's file calls `name`; a list of its functions where it has none of that name."""
-    module_name = os.path.splitext(os.path.basename(path))[0]
-    if module_name in sys.stdlib_module_names:
-        # `numbers.py` is no reason for anybody to import it in place of Python's own.
-        module_name = f"reward_{module_name}"
-        sys.path.append(os.path.dirname(path))
-    else:
-        sys.path.insert(0, os.path.dirname(path))
-    spec = importlib.util.spec_from_file_location(module_name, path)
-    module = importlib.util.module_from_spec(spec)
-    sys.modules[module_name] = module
-    spec.loader.exec_module(module)
+    module = import_file(path)
     function = getattr(module, name, None)
     if inspect.isclass(function) and any("__call__" in vars(c) for c in function.__mro__):
         function = function()  # one whose objects are functions
@@ -215,11 +170,7 @@ def load(path: str, name: str) -> Any:
 def main() -> None:
     parent, path, name, kind = sys.argv[1:5]
     declared = sys.argv[5:]
-    # What the user's code prints goes to the log, and it reads nothing of ours.
-    line = socket.socket(fileno=os.dup(0))
-    nothing = os.open(os.devnull, os.O_RDONLY)
-    os.dup2(nothing, 0)
-    os.close(nothing)
+    line = take_line()
     guard(int(parent), line.fileno())
     sys.argv = [path]
     worker = Worker(line, path, kind)

@@ -5,6 +5,7 @@
 mod answer;
 mod command;
 pub mod environment;
+pub mod episodes;
 mod http;
 mod json_lines;
 mod log;

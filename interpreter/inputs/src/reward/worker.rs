@@ -15,6 +15,7 @@ use super::log::{Log, Tail};
 use super::process_guard::{GUARD, Guarded, how};
 use super::run_context::Given;
 
+pub(super) const USER_CODE: &str = include_str!("user_code.py");
 const CALLING: &str = include_str!("calling.py");
 const DRIVER: &str = include_str!("driver.py");
 
@@ -120,7 +121,7 @@ impl Worker {
         let err = out.try_clone().map_err(Unready::NoPython)?;
         let process = Guarded::start(
             Command::new(&target.python)
-                .args(["-u", "-c", &[GUARD, CALLING, DRIVER].concat()])
+                .args(["-u", "-c", &[GUARD, USER_CODE, CALLING, DRIVER].concat()])
                 .arg(std::process::id().to_string())
                 .arg(&target.file)
                 .args([&target.function, target.result])

@@ -220,18 +220,31 @@ impl Workload<'_> {
                 _ => None,
             });
         let least = least.unwrap_or(0.0);
+        // A prompt that continues a rollout holds all of it. A reply is taken to be as long as a prompt of the data,
+        // and all replies no longer than the limit of a response.
+        let earlier = graph
+            .maker(rollout)
+            .and_then(|maker| graph.continued(*maker.exprs().first()?));
+        let earlier = earlier
+            .map(|earlier| self.batch(earlier))
+            .unwrap_or_default();
+        let turns = graph
+            .environment(rollout)
+            .and_then(|env| graph.rewards[env.0 as usize].turns);
+        let replies = (turns.unwrap_or(1) - 1) as f64 * self.lengths.prompt;
         let rollout = graph.rollout(rollout);
         let size = |axis| self.size(axis);
         let limit = size(rollout.tokens);
         Batch {
             prompts: size(rollout.rows) * rollout.over.map_or(1.0, size),
             group: rollout.group.map_or(1.0, size),
-            prompt: self.lengths.prompt,
+            prompt: earlier.prompt + earlier.response + self.lengths.prompt,
             response: self
                 .lengths
                 .response
                 .unwrap_or(limit)
-                .clamp(least.min(limit), limit),
+                .clamp(least.min(limit), limit)
+                + replies.min(limit),
         }
     }
 

@@ -32,7 +32,11 @@ impl Context<'_> {
         let AxisSize::Ragged(max) = graph.axis(graph.rollout(*rollout).tokens).size else {
             return Err(Fault::new("a response axis is ragged"));
         };
-        let mut made = self.answers((*model, *prompt, *chat), *text, *rollout, pass)?;
+        if let Some(earlier) = graph.continued(*prompt) {
+            self.check_vocabulary(*model, earlier)?;
+        }
+        let asked = self.asked(*prompt, *chat, *rollout, pass)?;
+        let mut made = self.answers(*model, &asked, *text, *rollout, pass)?;
         let remarks = made.iter_mut().flat_map(|answer| answer.remarks.drain(..));
         for remark in remarks.collect::<Vec<_>>() {
             self.warn_once(Fault::from(Box::new(remark)).at(node.span));
@@ -59,6 +63,7 @@ impl Context<'_> {
             prompts,
             group: 1,
             responses: made.into_iter().map(|r| r.response).collect(),
+            told: vec![],
         };
         let logp = Tensor::zeros([rows.tokens() as i64], (Kind::Float, Device::Cpu));
         let drawn = Drawn {
@@ -67,6 +72,8 @@ impl Context<'_> {
             logp,
             finished,
             texts,
+            asked: asked.iter().map(Asked::chat).collect(),
+            episodes: vec![],
         };
         self.bind_rollout(drawn, members, pass)?;
         for (_, id) in members.iter().filter(|(m, _)| *m == Member::Assistant) {
@@ -80,13 +87,13 @@ impl Context<'_> {
     /// The prompts of a rollout with their responses, uncut.
     fn answers(
         &self,
-        (model, prompt, chat): (ModelId, ExprRef, bool),
+        model: ModelId,
+        asked: &[Asked],
         text: ExprRef,
         rollout: RolloutId,
         pass: &Pass,
     ) -> Result<Vec<Answer>> {
         let tokens = &self.tokens[model.0 as usize];
-        let asked = self.asked(prompt, chat, rollout, pass)?;
         let value = self.per_prompt(text, rollout, pass)?;
         let responses: Vec<Said> = match &value.data {
             Data::Chat(chats) => chats.iter().map(Said::from).collect(),

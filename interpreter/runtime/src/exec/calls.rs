@@ -79,21 +79,7 @@ impl Context<'_> {
                 pass.env.values.insert(*value, computed);
                 Ok(())
             }
-            NodeKind::Generate {
-                model,
-                prompt,
-                chat,
-                sampling,
-                rollout,
-                members,
-                // The program's copy of the weights is as old as it may be.
-                stale: _,
-            } => {
-                let prompts = self.encode_prompts(*model, *prompt, *chat, *rollout, pass)?;
-                self.check_room(node, &prompts, pass)?;
-                let drawn = self.generate((id, node), *model, prompts, sampling, *rollout, pass)?;
-                self.bind_rollout(drawn, members, pass)
-            }
+            NodeKind::Generate { .. } => self.generate(id, node, pass),
             NodeKind::Answer { .. } => self.answer(node, pass),
             NodeKind::Forward(forward) => self.forward(id, forward, pass),
             NodeKind::Reward { .. } => {

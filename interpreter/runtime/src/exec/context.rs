@@ -10,16 +10,16 @@ use std::time::Duration;
 use rlhf_checkpoint::files;
 use rlhf_comm::{Group, World};
 use rlhf_inputs::Tokens;
+use rlhf_inputs::reward::episodes::Environment;
 use rlhf_inputs::reward::{self, Pool, Python};
 use rlhf_inputs::rows::{self, Table};
 use rlhf_kernels::parallel;
 use rlhf_lang::diag::Level;
-use rlhf_lang::graph::{ExprRef, ModelId, ModelKind, NodeKind, Op, Reward, StateId};
+use rlhf_lang::graph::{ExprRef, ModelId, ModelKind, NodeKind, Op, Reward, RewardId, StateId};
 use rlhf_plan::job::{Event, Job};
 use rlhf_plan::program::{Instruction, RankProgram};
 use tch::Device;
 
-use super::Emit;
 use super::carried_state::first_states;
 use super::copies::Copies;
 use super::gpu_usage::GpuUsage;
@@ -32,6 +32,7 @@ use super::retention::Retention;
 use super::run_files::Record;
 use super::saving::{self, Pace};
 use super::schedule::{iterations, step_load};
+use super::{Emit, environments};
 use crate::device;
 use crate::fault::{Fault, Result};
 use crate::model::{Config, HeadKind};
@@ -78,6 +79,8 @@ pub struct Context<'a> {
     pub states: HashMap<StateId, Value>,
     /// Reward workers, as in the graph, of the rewards that this rank calls.
     pub rewards: Vec<Option<Pool>>,
+    /// The environments that this rank plays with.
+    pub environments: HashMap<RewardId, Environment>,
     /// Iterations by the program's schedule, which `iterations` and learning rates refer to.
     pub scheduled: usize,
     /// The last iteration of this run.
@@ -154,6 +157,7 @@ impl<'a> Context<'a> {
             called(index).then(|| std::thread::spawn(start))
         };
         let rewards: Vec<_> = graph.rewards.iter().enumerate().map(start).collect();
+        let environments = environments::start(job, world.rank(), &python)?;
         let scheduled = step_load(graph).map_or(0, |(table, batch)| {
             iterations(graph.schedule, tables[table].rows(), batch)
         });
@@ -193,6 +197,7 @@ impl<'a> Context<'a> {
             copies,
             states: first_states(graph),
             rewards: vec![],
+            environments,
             scheduled,
             last: scheduled.min(job.iterations.unwrap_or(usize::MAX)),
             said: vec![],
@@ -301,7 +306,12 @@ impl<'a> Context<'a> {
             };
             let count = self.tables[table].rows().min(CHECKED_ROWS);
             let pass = self.begin_over(table, (0..count).collect())?;
-            let prompts = self
+            // The arguments of an environment may give a prompt axes whose lengths only a run knows.
+            let declared = graph.rollout(*rollout);
+            if declared.over.is_some() || !graph.expr(*prompt).ty.axes.contains(&declared.rows) {
+                continue;
+            }
+            let (_, prompts) = self
                 .encode_prompts(*model, *prompt, *chat, *rollout, &pass)
                 .map_err(|f| f.at(node.span))?;
             self.check_room(node, &prompts, &pass)?;

@@ -15,7 +15,7 @@ use crate::fault::{Fault, Result};
 use crate::model::connected;
 
 /// Tensors of one parcel at most.
-const MOST: usize = 4;
+const MOST: usize = 5;
 
 /// Bytes that go before every parcel.
 #[cfg(test)]

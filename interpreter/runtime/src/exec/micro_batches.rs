@@ -228,6 +228,7 @@ mod tests {
             prompts: vec![vec![1, 2].into(); 8],
             group: 1,
             responses: vec![vec![3, 4]; 8],
+            told: vec![],
         };
         let layout = |pp, micro| Layout {
             pp,

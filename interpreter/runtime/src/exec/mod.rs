@@ -8,6 +8,7 @@ mod calls;
 mod carried_state;
 mod context;
 mod copies;
+mod environments;
 mod export;
 mod export_config;
 mod gpu_usage;
@@ -16,6 +17,7 @@ mod iteration_end;
 mod live_passes;
 mod loading;
 mod lost_ranks;
+mod members;
 mod messages;
 mod micro_batches;
 mod needed_rows;
@@ -90,6 +92,7 @@ pub fn run(job: &Job, party: Option<&Party>, emit: Emit, stop: &Arc<AtomicBool>)
     let stopped = context.interrupt.is_asked() && !context.is_complete(done);
     // With them ends what they have started, before anybody hears that the run is over.
     context.rewards.clear();
+    context.environments.clear();
     (context.emit)(Event::Done {
         iteration: done,
         stopped,

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use indexmap::IndexMap;
+use rlhf_inputs::Conversation;
 use rlhf_inputs::rows::Table;
 use rlhf_lang::graph::{
     AxisId, Forward, ForwardOutput, Graph, Metric, NodeId, RolloutId, StateId, Train, ValueId,
@@ -15,6 +16,7 @@ use super::outputs::Places;
 use super::rewards::{Ahead, Remarks};
 use crate::batch::Rows;
 use crate::data;
+use crate::episode::Episode;
 use crate::expr::{self, Env};
 use crate::fault::{Fault, Result};
 use crate::value::Value;
@@ -58,8 +60,12 @@ pub struct Drawn {
     pub logp: Tensor,
     /// Ended by EOS or a stop string, one a response.
     pub finished: Vec<bool>,
-    /// Decoded responses.
+    /// Decoded responses; of an episode, its last turn.
     pub texts: Vec<Arc<str>>,
+    /// The prompt of each response as messages.
+    pub asked: Vec<Conversation>,
+    /// One per response, where they were played with an environment.
+    pub episodes: Vec<Episode>,
 }
 
 impl Pass {
@@ -188,6 +194,16 @@ impl Drawn {
             logp: places.among_these(ForwardOutput::Logp, &self.logp)?,
             finished: responses.iter().map(|r| self.finished[*r]).collect(),
             texts: responses.iter().map(|r| self.texts[*r].clone()).collect(),
+            asked: responses
+                .iter()
+                .filter_map(|r| self.asked.get(*r))
+                .cloned()
+                .collect(),
+            episodes: responses
+                .iter()
+                .filter_map(|r| self.episodes.get(*r))
+                .cloned()
+                .collect(),
         })
     }
 }

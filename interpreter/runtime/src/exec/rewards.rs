@@ -331,7 +331,12 @@ fn scored(graph: &Graph, root: ExprRef) -> Option<RolloutId> {
                 | NodeKind::Select {
                     members, rollout, ..
                 },
-            ) if members.contains(&(Member::Text, value)) => return Some(*rollout),
+            ) if [Member::Text, Member::Chat]
+                .iter()
+                .any(|member| members.contains(&(*member, value))) =>
+            {
+                return Some(*rollout);
+            }
             _ => {}
         }
     }

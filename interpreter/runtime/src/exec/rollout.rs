@@ -7,8 +7,7 @@ use rlhf_inputs::{Conversation, Said};
 use rlhf_kernels::philox;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{
-    AxisSize, ExprRef, Forward, Graph, Member, ModelId, Node, NodeId, NodeKind, RolloutId,
-    Sampling, Scope, Selection, ValueId,
+    AxisSize, ExprRef, Forward, ModelId, Node, NodeId, NodeKind, RolloutId, Scope, Selection,
 };
 use rlhf_plan::job::Event;
 use rlhf_plan::layout::part;
@@ -18,14 +17,18 @@ use super::context::Context;
 use super::messages::Parcel;
 use super::pass::{Drawn, Pass, missing};
 use super::transfer::responses;
+use crate::episode::{Episode, Play, Setup, Shared};
 use crate::expr;
 use crate::fault::{Fault, Result};
 use crate::generate::{self, Ending, Request, SampleKey};
 use crate::model::Peers;
 use crate::value::{Data, Value, align};
 
+/// What a model is asked, and the same as tokens.
+pub type Prompts = (Vec<Asked>, Vec<Arc<[u32]>>);
+
 impl Context<'_> {
-    /// Token ids of an expression's texts or chats, one a prompt of the rollout.
+    /// An expression's texts or chats and their token ids, one per prompt of the rollout.
     pub fn encode_prompts(
         &self,
         model: ModelId,
@@ -33,7 +36,10 @@ impl Context<'_> {
         chat: bool,
         rollout: RolloutId,
         pass: &Pass,
-    ) -> Result<Vec<Arc<[u32]>>> {
+    ) -> Result<Prompts> {
+        if let Some(earlier) = self.job.graph.continued(prompt) {
+            self.check_vocabulary(model, earlier)?;
+        }
         let tokens = &self.tokens[model.0 as usize];
         let rows = pass.prompt_rows(&self.job.graph, rollout)?;
         let asked = self.asked(prompt, chat, rollout, pass)?;
@@ -43,7 +49,8 @@ impl Context<'_> {
                 .map_err(|d| in_row(d, rows.get(i).unwrap_or(&i) + 1))?
                 .into())
         });
-        encoded.collect()
+        let encoded = encoded.collect::<Result<_>>()?;
+        Ok((asked, encoded))
     }
 
     /// What a model is asked, for each prompt of a rollout.
@@ -132,16 +139,23 @@ impl Context<'_> {
     }
 
     /// Samples the responses to every prompt.
-    pub fn generate(
-        &mut self,
-        (id, node): (NodeId, &Node),
-        model: ModelId,
-        prompts: Vec<Arc<[u32]>>,
-        sampling: &Sampling,
-        rollout: RolloutId,
-        pass: &mut Pass,
-    ) -> Result<Drawn> {
+    pub fn generate(&mut self, id: NodeId, node: &Node, pass: &mut Pass) -> Result<()> {
         let graph = &self.job.graph;
+        // `stale` needs nothing here: the program's copy of the weights is as old as it may be.
+        let NodeKind::Generate {
+            model,
+            prompt,
+            chat,
+            ref sampling,
+            ref with,
+            rollout,
+            ..
+        } = node.kind
+        else {
+            return Err(Fault::new("a call that samples nothing"));
+        };
+        let (asked, prompts) = self.encode_prompts(model, prompt, chat, rollout, pass)?;
+        self.check_room(node, &prompts, pass)?;
         let declared = graph.rollout(rollout);
         let group = declared
             .group
@@ -166,7 +180,7 @@ impl Context<'_> {
         let own = part(prompts.len(), data.members().len(), data.place());
         let request = Request {
             prompts: &prompts[own.clone()],
-            rows: &rows[own],
+            rows: &rows[own.clone()],
             group,
             sampling: &draw,
             key: SampleKey {
@@ -176,6 +190,10 @@ impl Context<'_> {
             },
             max_rows: peers.layout.decode.unwrap_or(generate::MAX_ROWS),
         };
+        let starts = with
+            .as_ref()
+            .map(|with| self.starts((node, rollout), with, &asked, &rows, pass))
+            .transpose()?;
         let vocab = self.configs[model.0 as usize].vocab;
         let vacant = self.vacant.entry(model);
         let vacant = vacant
@@ -209,11 +227,44 @@ impl Context<'_> {
         } else {
             model
         };
-        let own = generate::generate(model, ending, &request, &mut poll)?;
-        let all = among_replicas(&own, &peers)?;
-        let drawn = Drawn::of(rollout, prompts, group, &all, &|ids| tokens.decode(ids))?;
+        let (generated, (episodes, warnings)) = match with.as_ref().zip(starts) {
+            None => (
+                generate::generate(model, ending, &request, &mut poll)?,
+                Default::default(),
+            ),
+            Some((with, mut starts)) => {
+                let setup = Setup {
+                    starts: starts.drain(own).collect(),
+                    group,
+                    tokens: &tokens,
+                    config: &model.config,
+                    is_scored: graph.reads_reward(with.env),
+                };
+                let is_first = peers.tensor.place() == 0 && peers.stages.place() == 0;
+                let env = self.environments.get_mut(&with.env).filter(|_| is_first);
+                let mut partner = Shared {
+                    play: env.map(|env| Play::new(env, setup)).transpose()?,
+                    peers: &peers,
+                    seats: graph.rewards[with.env.0 as usize].workers,
+                };
+                (
+                    generate::converse(model, ending, &request, &mut partner, &mut poll)?,
+                    partner.finish()?,
+                )
+            }
+        };
+        for warning in warnings {
+            let code = &warning.diagnostic.code;
+            // The environment says how often its failures are told.
+            if code == "R406" || !self.said.contains(code) {
+                self.said.push(code.clone());
+                self.tell(warning.at(node.span));
+            }
+        }
+        let all = among_replicas(&generated, &episodes, &peers)?;
+        let drawn = Drawn::of(rollout, (asked, prompts), group, &all, &tokens)?;
         pass.sampled_tokens += drawn.rows.tokens();
-        Ok(drawn)
+        self.bind_rollout(drawn, node.kind.members(), pass)
     }
 
     /// Some responses of a rollout as one of their own.
@@ -237,34 +288,31 @@ impl Context<'_> {
         whole.pick(rollout, &chosen, group)
     }
 
-    /// Gives a rollout's token axis its lengths, and its members their values.
-    pub fn bind_rollout(
-        &mut self,
-        drawn: Drawn,
-        members: &[(Member, ValueId)],
-        pass: &mut Pass,
-    ) -> Result<()> {
+    /// M120 unless the tokens of a rollout mean the same to a model.
+    pub(super) fn check_vocabulary(&self, model: ModelId, rollout: RolloutId) -> Result<()> {
         let graph = &self.job.graph;
-        let declared = graph.rollout(drawn.rollout);
-        let parents = graph.axis(declared.tokens).parents.clone();
-        pass.env
-            .shapes
-            .set_ragged(declared.tokens, parents, drawn.rows.offsets());
-        for (member, id) in members {
-            let axes = graph.value(*id).ty.axes.clone();
-            let value = match member {
-                Member::Text => {
-                    Value::from_text(axes, drawn.texts.iter().cloned().map(Some).collect())
-                }
-                Member::Logp => Value::num(axes, &drawn.logp),
-                Member::Finished => Value::from_bool(axes, &drawn.finished, &pass.env.shapes)?,
-                // Of conversations alone, which `answer` binds.
-                Member::Assistant => continue,
-            };
-            pass.env.values.insert(*id, value);
+        let Some(
+            &(NodeKind::Generate { model: maker, .. } | NodeKind::Answer { model: maker, .. }),
+        ) = graph.maker(rollout)
+        else {
+            return Ok(());
+        };
+        let (own, theirs) = (
+            &self.tokens[model.0 as usize],
+            &self.tokens[maker.0 as usize],
+        );
+        if Arc::ptr_eq(own, theirs) || own.same_vocabulary(theirs) {
+            return Ok(());
         }
-        pass.rollouts.insert(drawn.rollout, drawn);
-        Ok(())
+        let (name, maker, rollout) = (
+            &graph.model(model).name,
+            &graph.model(maker).name,
+            &graph.rollout(rollout).name,
+        );
+        let message = format!(
+            "`{name}` uses another tokenizer than `{maker}`, whose tokens `{rollout}` holds"
+        );
+        Err(Fault::code("M120", message).help("take both models from checkpoints of one family"))
     }
 
     /// Refuses responses that the scoring model cannot read: of another vocabulary, or too long.
@@ -272,38 +320,11 @@ impl Context<'_> {
         let graph = &self.job.graph;
         let index = forward.model.0 as usize;
         let (name, config) = (&graph.models[index].name, &self.configs[index]);
-        let made = source(graph, forward.rollout);
-        let maker = graph
-            .dag
-            .order()
-            .find_map(|id| match &graph.dag.node(id).kind {
-                NodeKind::Generate { model, rollout, .. }
-                | NodeKind::Answer { model, rollout, .. }
-                    if *rollout == made =>
-                {
-                    Some(*model)
-                }
-                _ => None,
-            });
-        if let Some(maker) = maker {
-            let (own, theirs) = (&self.tokens[index], &self.tokens[maker.0 as usize]);
-            if !Arc::ptr_eq(own, theirs) && !own.same_vocabulary(theirs) {
-                let maker = &graph.model(maker).name;
-                return Err(Fault::code(
-                    "M120",
-                    format!(
-                        "`{name}` uses another tokenizer than `{maker}`, whose tokens `{}` holds",
-                        graph.rollout(forward.rollout).name
-                    ),
-                )
-                .at(forward.span)
-                .help("take both models from checkpoints of one family"));
-            }
-        }
+        self.check_vocabulary(forward.model, forward.rollout)
+            .map_err(|fault| fault.at(forward.span))?;
         let rows = &drawn.rows;
-        let lengths = rows.responses.iter().enumerate();
-        let longest = lengths
-            .map(|(r, ids)| rows.prompts[r / rows.group].len() + ids.len())
+        let longest = (0..rows.responses.len())
+            .map(|r| rows.prompts[r / rows.group].len() + rows.length(r))
             .max();
         if let Some(length) = longest.filter(|l| *l > config.positions) {
             return Err(Fault::code(
@@ -317,7 +338,11 @@ impl Context<'_> {
             .help("lower the limit of the response axis, or leave out longer prompts"));
         }
         let prompts = rows.prompts.iter().flat_map(|p| p.iter());
-        let largest = prompts.chain(rows.responses.iter().flatten()).max();
+        let told = rows.told.iter().flatten().flat_map(|told| &told.tokens);
+        let largest = prompts
+            .chain(told)
+            .chain(rows.responses.iter().flatten())
+            .max();
         if let Some(token) = largest.filter(|t| **t as usize >= config.vocab) {
             return Err(Fault::new(format!(
                 "token {token} is outside `{name}`'s vocabulary of {}; its tokenizer does not fit its weights",
@@ -338,6 +363,14 @@ pub enum Asked {
 }
 
 impl Asked {
+    /// The same as messages.
+    pub fn chat(&self) -> Conversation {
+        match self {
+            Asked::Text(text) => Conversation::user(&**text),
+            Asked::Chat(chat) => chat.clone(),
+        }
+    }
+
     /// The same for a tokenizer.
     pub fn said(&self) -> Said<'_> {
         match self {
@@ -354,9 +387,13 @@ pub fn in_row(mut diagnostic: Box<Diagnostic>, row: usize) -> Fault {
 }
 
 /// The responses that all replicas have drawn, each to its part of the prompts.
-fn among_replicas(own: &generate::Generated, peers: &Peers) -> Result<Parcel> {
+fn among_replicas(
+    own: &generate::Generated,
+    episodes: &[Episode],
+    peers: &Peers,
+) -> Result<Parcel> {
     let logp = Tensor::f_from_slice(&own.logp)?;
-    let own = responses(&own.responses, &own.finished, logp)?;
+    let own = responses(&own.responses, &own.finished, logp, episodes)?;
     own.iter().map(|part| Ok(peers.joined(part)?)).collect()
 }
 
@@ -369,21 +406,8 @@ fn sample_keys(rows: &[usize], beside: usize) -> Vec<u64> {
     keys.map(|(i, row)| *row as u64 | place(i) << 32).collect()
 }
 
-/// The rollout that was sampled or read, behind selections of it.
-fn source(graph: &Graph, rollout: RolloutId) -> RolloutId {
-    let mut made = rollout;
-    for id in graph.dag.order().collect::<Vec<_>>().into_iter().rev() {
-        if let NodeKind::Select { from, rollout, .. } = &graph.dag.node(id).kind
-            && *rollout == made
-        {
-            made = *from;
-        }
-    }
-    made
-}
-
 /// Names the random numbers of a call: evaluations draw others than the step.
-fn stream(node: &Node) -> u64 {
+pub(super) fn stream(node: &Node) -> u64 {
     match node.scope {
         Scope::Step => philox::hash(&node.name),
         Scope::Eval(index) => philox::hash(&format!("eval {index} {}", node.name)),

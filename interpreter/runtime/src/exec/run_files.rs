@@ -5,12 +5,13 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use rlhf_inputs::untrusted;
+use rlhf_inputs::{Message, untrusted};
 use rlhf_plan::job::{MetricsLine, RESUME, Report};
 use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
+use crate::episode::End;
 use crate::fault::{Fault, Result};
 
 /// Samples of one iteration that are kept; the rest of a large batch is not written.
@@ -45,9 +46,20 @@ pub struct Sample<'a> {
     pub finished: bool,
     /// The program's reward, where it has one.
     pub reward: Option<f64>,
+    /// Of an episode.
+    #[serde(flatten)]
+    pub turns: Option<Turns<'a>>,
     /// What external rewards said of it, by their names.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub extra: BTreeMap<&'a str, &'a Map<String, Value>>,
+}
+
+/// What happened in an episode.
+#[derive(Serialize)]
+pub struct Turns<'a> {
+    pub messages: &'a [Message],
+    pub turn_rewards: &'a [f64],
+    pub end: End,
 }
 
 impl Record {

@@ -5,7 +5,7 @@ use rlhf_plan::needs;
 
 use super::context::Context;
 use super::pass::Pass;
-use super::run_files::{SAMPLES, Sample};
+use super::run_files::{SAMPLES, Sample, Turns};
 use crate::fault::Result;
 use crate::value::{Data, Value};
 
@@ -32,6 +32,7 @@ impl Context<'_> {
                     .shapes
                     .length(job.graph.rollout(*rollout).rows)?
                     .max(1);
+            let group = drawn.texts.len() / rows.len().max(1);
             let reward = needs::reward(&job.graph, *rollout);
             let rewards = reward.and_then(|value| pass.env.values.get(&value));
             let rewards = rewards.map(Value::numbers).transpose()?;
@@ -39,12 +40,16 @@ impl Context<'_> {
                 let Some(record) = &mut self.record else {
                     return Ok(());
                 };
+                let episode = drawn.episodes.get(r);
                 record.sample(&Sample {
                     iteration,
                     call: &node.name,
-                    row: rows[r / drawn.rows.group],
+                    row: rows[r / group],
                     sample: r % a_row.max(1),
-                    prompt: prompts[r / drawn.rows.group].clone(),
+                    prompt: episode.map_or_else(
+                        || prompts[r / group].clone(),
+                        |_| serde_json::json!(drawn.asked[r]),
+                    ),
                     response: text,
                     finished: drawn.finished[r],
                     reward: rewards
@@ -52,6 +57,11 @@ impl Context<'_> {
                         .and_then(|all| all.get(r))
                         .copied()
                         .filter(|x| x.is_finite()),
+                    turns: episode.map(|episode| Turns {
+                        messages: &episode.messages,
+                        turn_rewards: &episode.rewards,
+                        end: episode.end,
+                    }),
                     extra: pass.said_of(*rollout, r),
                 })?;
             }

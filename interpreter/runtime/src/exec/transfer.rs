@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use rlhf_inputs::Tokens;
 use rlhf_lang::graph::{ModelId, Node, NodeId, NodeKind, RolloutId, Scope};
 use rlhf_plan::program::CopyId;
 use tch::{Kind, Tensor};
@@ -12,7 +13,9 @@ use super::lost_ranks::guarded;
 use super::messages::{Parcel, Topic};
 use super::pass::{Drawn, Pass, missing};
 use super::rewards::Remarks;
+use super::rollout::Prompts;
 use crate::batch::Rows;
+use crate::episode::{End, Episode, packed, unpacked};
 use crate::fault::{Fault, Result};
 use crate::value::{Data, Value, storage};
 
@@ -100,7 +103,12 @@ impl Context<'_> {
                 let drawn = pass.rollouts.get(rollout);
                 let drawn = drawn.ok_or_else(|| missing(&self.job.graph, *rollout))?;
                 let logp = drawn.logp.shallow_clone();
-                responses(&drawn.rows.responses, &drawn.finished, logp)
+                responses(
+                    &drawn.rows.responses,
+                    &drawn.finished,
+                    logp,
+                    &drawn.episodes,
+                )
             }
             NodeKind::Forward(forward) => {
                 forward.outputs.iter().map(|(_, id)| number(id)).collect()
@@ -141,8 +149,7 @@ impl Context<'_> {
                 let group = graph.rollout(*rollout).group;
                 let group = group.map_or(Ok(1), |g| pass.env.shapes.length(g))?;
                 let tokens = self.tokens[model.0 as usize].clone();
-                let drawn =
-                    Drawn::of(*rollout, prompts, group, &parcel, &|ids| tokens.decode(ids))?;
+                let drawn = Drawn::of(*rollout, prompts, group, &parcel, &tokens)?;
                 pass.sampled_tokens += drawn.rows.tokens();
                 self.bind_rollout(drawn, members, pass)
             }
@@ -175,9 +182,14 @@ fn absent() -> Fault {
     Fault::new("a result is sent before it is there")
 }
 
-/// Responses on their way: their lengths with how each ended, i64 `[responses]`, their tokens, i64 `[tokens]`, and the
-/// log-probabilities of these.
-pub fn responses(tokens: &[Vec<u32>], finished: &[bool], logp: Tensor) -> Result<Parcel> {
+/// Responses on their way: their lengths with how each ended, i64 `[responses]`, their tokens, i64 `[tokens]`, the
+/// log-probabilities of these, and their episodes.
+pub fn responses(
+    tokens: &[Vec<u32>],
+    finished: &[bool],
+    logp: Tensor,
+    episodes: &[Episode],
+) -> Result<Parcel> {
     let lengths = tokens.iter().zip(finished);
     let lengths = lengths.map(|(own, finished)| 2 * own.len() as i64 + i64::from(*finished));
     let tokens = tokens.iter().flatten().map(|t| i64::from(*t));
@@ -185,6 +197,7 @@ pub fn responses(tokens: &[Vec<u32>], finished: &[bool], logp: Tensor) -> Result
         Tensor::f_from_slice(&lengths.collect::<Vec<_>>())?,
         Tensor::f_from_slice(&tokens.collect::<Vec<_>>())?,
         logp,
+        packed(episodes)?,
     ])
 }
 
@@ -192,12 +205,12 @@ impl Drawn {
     /// Reads what [`responses`] gives.
     pub fn of(
         rollout: RolloutId,
-        prompts: Vec<Arc<[u32]>>,
+        (asked, prompts): Prompts,
         group: usize,
         parcel: &Parcel,
-        decode: &dyn Fn(&[u32]) -> String,
+        tokenizer: &Tokens,
     ) -> Result<Drawn> {
-        let [lengths, tokens, logp] = &parcel[..] else {
+        let [lengths, tokens, logp, episodes] = &parcel[..] else {
             return Err(absent());
         };
         let lengths = Vec::<i64>::try_from(lengths)?;
@@ -209,16 +222,53 @@ impl Drawn {
             responses.push(own.iter().map(|t| *t as u32).collect());
             rest = after;
         }
+        let episodes: Vec<Episode> = unpacked(episodes)?;
+        let all: Vec<usize> = (0..responses.len()).collect();
+        let told = episodes
+            .iter()
+            .map(|episode| episode.told.clone())
+            .collect();
+        let mut rows = Rows {
+            prompts,
+            group,
+            responses,
+            told,
+        };
+        if !episodes.is_empty() {
+            // Each has its own prompt, which is shared again where a group's are alike.
+            let prompts = episodes
+                .iter()
+                .map(|episode| episode.prompt.as_slice().into())
+                .collect();
+            rows = Rows {
+                prompts,
+                group: 1,
+                ..rows
+            }
+            .select_responses(&all, group);
+        }
+        let last_turn =
+            |r: usize| &rows.responses[r][rows.told(r).last().map_or(0, |told| told.before)..];
+        let is_finished = |r: usize| {
+            episodes
+                .get(r)
+                .map_or(lengths[r] % 2 == 1, |episode| episode.end == End::Done)
+        };
+        let chat = |r: usize| match episodes.get(r) {
+            Some(episode) => asked[r / group].chat().extended(&episode.opening),
+            None => asked[r / group].chat(),
+        };
         Ok(Drawn {
             rollout,
-            texts: responses.iter().map(|r| Arc::from(decode(r))).collect(),
-            rows: Rows {
-                prompts,
-                group,
-                responses,
-            },
+            texts: all
+                .iter()
+                .map(|r| Arc::from(tokenizer.decode(last_turn(*r))))
+                .collect(),
             logp: logp.shallow_clone(),
-            finished: lengths.iter().map(|l| l % 2 == 1).collect(),
+            finished: all.iter().copied().map(is_finished).collect(),
+            asked: all.iter().copied().map(chat).collect(),
+            rows,
+            episodes,
         })
     }
 }

@@ -38,6 +38,18 @@ pub(super) fn apply(
             });
             whole.collect()
         }
+        TextOp::Reply => {
+            let pairs = operand(0)?.chats()?.iter().zip(spoken(operand(1)?)?);
+            pairs
+                .map(|(chat, reply)| chat.followed_by(&reply.messages))
+                .collect()
+        }
+        TextOp::Options => {
+            let pairs = spoken(operand(0)?)?.into_iter().zip(operand(1)?.texts()?);
+            pairs
+                .map(|(chat, options)| chat.with_options(options.as_deref().unwrap_or_default()))
+                .collect()
+        }
         _ => return Err(Fault::new("text is expected and a chat is found")),
     };
     Ok(Value {

@@ -267,7 +267,9 @@ impl<'a> Evaluation<'a> {
             Op::OnText(op) => {
                 let args = (0..expr.args.len()).map(arg).collect::<Result<Vec<_>>>()?;
                 let pattern = expr.args.get(1).map(|p| self.graph.expr(*p));
-                if args.iter().any(|a| matches!(a.data, Data::Chat(_))) || *op == TextOp::System {
+                if args.iter().any(|a| matches!(a.data, Data::Chat(_)))
+                    || matches!(op, TextOp::System | TextOp::Options)
+                {
                     conversations::apply(*op, &args, axes, shapes)
                 } else {
                     strings::apply(*op, &args, pattern, axes, shapes)

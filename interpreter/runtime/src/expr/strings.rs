@@ -93,7 +93,9 @@ pub(super) fn apply(
             });
             Ok(Value::from_text(axes.to_vec(), both.collect()))
         }
-        TextOp::Opening | TextOp::System => Err(Fault::new("a conversation is expected")),
+        TextOp::Opening | TextOp::System | TextOp::Reply | TextOp::Options => {
+            Err(Fault::new("a conversation is expected"))
+        }
     }
 }
 

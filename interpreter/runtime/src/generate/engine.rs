@@ -125,7 +125,7 @@ impl<'a, 'p> Engine<'a, 'p> {
         }
         let mut going = Ok(true);
         while matches!(going, Ok(true)) && self.progress.done < self.progress.rows {
-            self.admit()?;
+            self.admit();
             self.listen()?;
             self.start_entering()?;
             if self.launch()? && self.underway.len() < self.backend.limits().underway {
@@ -158,14 +158,14 @@ impl<'a, 'p> Engine<'a, 'p> {
     }
 
     /// Lets responses enter while there is room.
-    fn admit(&mut self) -> Result<()> {
+    fn admit(&mut self) {
         let request = self.call.request;
         let seats = self.partner.as_ref().and_then(|partner| partner.seats());
         let seats = seats.unwrap_or(request.at_a_time());
         while self.entered < self.progress.rows && self.open() < seats {
             let s = self.entered;
             if let Some(partner) = &mut self.partner {
-                partner.begin(s)?;
+                partner.begin(s);
             } else {
                 // Stragglers keep more prompts than whole groups would. Rows stay empty for them, so that the cache
                 // never outgrows what the plan has counted.
@@ -183,7 +183,6 @@ impl<'a, 'p> Engine<'a, 'p> {
             }
             self.entered += 1;
         }
-        Ok(())
     }
 
     fn enter(&mut self, s: usize, tokens: Arc<[u32]>) {
@@ -368,7 +367,8 @@ impl<'a, 'p> Engine<'a, 'p> {
             (self.call.grown)(&sequence.tokens);
             sequence.finished = self.call.ends_turn(sequence, draw.token);
             if sequence.finished || self.left(s) == 0 {
-                return self.end_turn(s);
+                self.end_turn(s);
+                return Ok(());
             }
         }
         self.ready.insert(s);
@@ -389,11 +389,10 @@ impl<'a, 'p> Engine<'a, 'p> {
         allowed.min(self.free_positions(s))
     }
 
-    fn end_turn(&mut self, s: usize) -> Result<()> {
+    fn end_turn(&mut self, s: usize) {
         let room = (self.left(s) > 0).then(|| self.free_positions(s) - 1);
         let Some(partner) = &mut self.partner else {
-            self.end(s);
-            return Ok(());
+            return self.end(s);
         };
         let sequence = &self.sequences[s];
         partner.answer(

@@ -11,10 +11,10 @@ pub trait Partner {
     fn seats(&self) -> Option<usize>;
 
     /// Opens the episode of a response.
-    fn begin(&mut self, response: usize) -> Result<()>;
+    fn begin(&mut self, response: usize);
 
     /// Takes a turn of the model.
-    fn answer(&mut self, response: usize, turn: Spoken) -> Result<()>;
+    fn answer(&mut self, response: usize, turn: Spoken);
 
     /// What has come since the last time, by response.
     fn heard(&mut self, pace: Pace) -> Result<Vec<(usize, Heard)>>;

@@ -48,7 +48,8 @@ impl Packed {
     /// Packs prompts with their responses. A prompt none of whose responses has a token is left out.
     pub fn rows(rows: &Rows) -> Packed {
         let mut packing = Packing::default();
-        for (prompt, responses) in rows.prompts.iter().zip(rows.responses.chunks(rows.group)) {
+        for (p, prompt) in rows.prompts.iter().enumerate() {
+            let responses: &Vec<_> = &rows.responses_of(&[p]).map(|r| rows.sequence(r)).collect();
             if responses.iter().any(|r| !r.is_empty()) {
                 packing.tree(prompt, responses);
             }
@@ -59,7 +60,8 @@ impl Packed {
     /// Packs prompts with their responses, every token an input, so that each response has a last state.
     pub fn whole(rows: &Rows) -> Packed {
         let mut packing = Packing::default();
-        for (prompt, responses) in rows.prompts.iter().zip(rows.responses.chunks(rows.group)) {
+        for (p, prompt) in rows.prompts.iter().enumerate() {
+            let responses: &Vec<_> = &rows.responses_of(&[p]).map(|r| rows.sequence(r)).collect();
             packing.whole_tree(prompt, responses);
         }
         packing.finish()
@@ -106,18 +108,15 @@ struct Packing {
 }
 
 impl Packing {
-    fn tree(&mut self, prompt: &[u32], responses: &[Vec<u32>]) {
-        let trunk = self.span(prompt, 0);
+    fn tree(&mut self, prompt: &[u32], responses: &[Vec<(u32, bool)>]) {
+        let trunk = self.span(prompt.iter().copied(), 0);
         let mut branches = Vec::new();
         for response in responses {
             let Some((_, inputs)) = response.split_last() else {
                 continue;
             };
-            let branch = self.span(inputs, trunk.len);
-            self.predicting.push(trunk.start + trunk.len - 1);
-            self.predicting
-                .extend(branch.start..branch.start + branch.len);
-            self.targets.extend(response.iter().map(|&t| i64::from(t)));
+            let branch = self.span(inputs.iter().map(|(token, _)| *token), trunk.len);
+            self.predict(trunk, branch, response);
             if branch.len > 0 {
                 branches.push(branch);
             }
@@ -125,30 +124,36 @@ impl Packing {
         self.trees.push(Tree { trunk, branches });
     }
 
-    fn whole_tree(&mut self, prompt: &[u32], responses: &[Vec<u32>]) {
-        let trunk = self.span(prompt, 0);
+    fn whole_tree(&mut self, prompt: &[u32], responses: &[Vec<(u32, bool)>]) {
+        let trunk = self.span(prompt.iter().copied(), 0);
         let mut branches = Vec::new();
         for response in responses {
-            let branch = self.span(response, trunk.len);
+            let branch = self.span(response.iter().map(|(token, _)| *token), trunk.len);
             let before = trunk.start + trunk.len - 1;
             if branch.len == 0 {
                 self.last.push(before);
                 continue;
             }
-            let end = branch.start + branch.len - 1;
-            self.predicting.push(before);
-            self.predicting.extend(branch.start..end);
-            self.targets.extend(response.iter().map(|&t| i64::from(t)));
-            self.last.push(end);
+            self.predict(trunk, branch, response);
+            self.last.push(branch.start + branch.len - 1);
             branches.push(branch);
         }
         self.trees.push(Tree { trunk, branches });
     }
 
-    fn span(&mut self, ids: &[u32], position: i64) -> PackedRange {
+    /// The tokens that the model wrote are targets, each of the line before it.
+    fn predict(&mut self, trunk: PackedRange, branch: PackedRange, response: &[(u32, bool)]) {
+        let before = std::iter::once(trunk.start + trunk.len - 1).chain(branch.start..);
+        for (line, (token, _)) in before.zip(response).filter(|(_, (_, is_own))| *is_own) {
+            self.predicting.push(line);
+            self.targets.push(i64::from(*token));
+        }
+    }
+
+    fn span(&mut self, ids: impl ExactSizeIterator<Item = u32>, position: i64) -> PackedRange {
         let start = self.ids.len() as i64;
         let len = ids.len() as i64;
-        self.ids.extend(ids.iter().map(|&t| i64::from(t)));
+        self.ids.extend(ids.map(i64::from));
         self.positions.extend(position..position + len);
         PackedRange { start, len }
     }
@@ -175,6 +180,7 @@ mod tests {
             prompts: vec![vec![5, 6].into(), vec![7].into()],
             group: 2,
             responses: vec![vec![1, 2, 3], vec![4], vec![], vec![8, 9]],
+            told: vec![],
         };
         let packed = Packed::rows(&rows);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
@@ -194,6 +200,7 @@ mod tests {
             prompts: vec![vec![5, 6].into(), vec![7].into()],
             group: 2,
             responses: vec![vec![1, 2], vec![], vec![], vec![8]],
+            told: vec![],
         };
         let packed = Packed::whole(&rows);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
@@ -209,6 +216,7 @@ mod tests {
             prompts: vec![vec![5, 6].into(), vec![7].into()],
             group: 1,
             responses: vec![vec![], vec![]],
+            told: vec![],
         };
         assert!(Packed::rows(&rows).is_empty());
     }

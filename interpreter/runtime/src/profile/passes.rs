@@ -70,6 +70,7 @@ fn rows(tokens: usize) -> (Batch, Rows) {
             .collect(),
         group: GROUP,
         responses: (0..prompts * GROUP).map(|r| ids(r).collect()).collect(),
+        told: vec![],
     };
     let batch = Batch {
         prompts: prompts as f64,

@@ -55,6 +55,7 @@ fn sampled_and_scored(
         prompts,
         group: 4,
         responses: generated.responses,
+        told: vec![],
     };
     let scored = flat(&scorer.score(&rows, 0.7, false).logp)?;
     assert_eq!(scored.len(), generated.logp.len());

@@ -6,6 +6,7 @@ mod endings;
 mod family_fixtures;
 mod greedy;
 mod ranks;
+mod turns;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -51,6 +51,7 @@ fn long_prompts_and_responses_are_packed_as_plain_sequences() -> Outcome {
             prompts: vec![ids(1, 30).into(), ids(2, 3).into()],
             group: 2,
             responses: vec![ids(3, 20), ids(4, 2), ids(5, 1), ids(6, 33)],
+            told: vec![],
         };
         let scored = f.model.score(&rows, 1.0, false).logp;
         let mut from = 0;
@@ -84,6 +85,7 @@ fn the_load_balancing_loss_and_its_gradient_equal_transformers() -> Outcome {
             prompts: vec![vec![*first].into()],
             group: 1,
             responses: vec![rest.to_vec()],
+            told: vec![],
         };
         let live = LivePass::forward(&f.model, &rows, 1.0, false);
         let balance = live.balance().ok_or("has experts")?;

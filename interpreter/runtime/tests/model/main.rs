@@ -60,6 +60,7 @@ fn expected(name: &str) -> Result<Expected, Box<dyn std::error::Error>> {
         prompts: prompts.into_iter().map(Arc::from).collect(),
         group: serde_json::from_value(json["group"].clone())?,
         responses: serde_json::from_value(json["responses"].clone())?,
+        told: vec![],
     };
     let tensors = Tensor::read_safetensors(dir.join("expected.safetensors"))?;
     Ok(Expected {

@@ -30,6 +30,7 @@ fn rows(prompts: &[usize], group: usize, responses: &[usize]) -> Rows {
         responses: (responses.iter().enumerate())
             .map(|(i, &len)| tokens(100 + i as u32, len))
             .collect(),
+        told: vec![],
     }
 }
 

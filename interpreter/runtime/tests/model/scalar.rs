@@ -101,6 +101,7 @@ fn long_rows_score_as_plain_sequences() -> Outcome {
         prompts: vec![Arc::from(ids(1, 20)), Arc::from(ids(2, 3))],
         group: 2,
         responses: vec![ids(3, 200), ids(4, 1), ids(5, 90), ids(6, 2)],
+        told: vec![],
     };
     let found = model.values(&rows, States::All);
     let offsets = rows.offsets();
@@ -111,6 +112,7 @@ fn long_rows_score_as_plain_sequences() -> Outcome {
                 prompts: vec![Arc::from([prompt, &response[..t]].concat())],
                 group: 1,
                 responses: vec![vec![]],
+                told: vec![],
             };
             let plain = model.values(&alone, States::After).after.double_value(&[0]);
             let packed = if t < response.len() {
@@ -133,6 +135,7 @@ fn rows_without_a_token_have_a_score_and_no_value() -> Outcome {
         prompts: vec![Arc::from([5, 6]), Arc::from([7])],
         group: 1,
         responses: vec![vec![], vec![]],
+        told: vec![],
     };
     let before = ScalarPass::forward(&model, &rows, States::Before);
     assert_eq!(before.values().before.size(), [0]);

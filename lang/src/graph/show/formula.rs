@@ -100,7 +100,9 @@ impl Writer<'_> {
             // The axis of the result says it already.
             Op::Restrict(_) => self.write(args[0], outer),
             Op::OnText(TextOp::Concat) => self.binary(Binary::Add, args[0], args[1], outer),
-            Op::OnText(TextOp::System) => self.call(Builtin::Chat, args, &[]),
+            Op::OnText(TextOp::System | TextOp::Reply | TextOp::Options) => {
+                self.call(Builtin::Chat, args, &[])
+            }
             Op::OnText(t) => self.call(Builtin::Text(*t), args, &[]),
         }
     }

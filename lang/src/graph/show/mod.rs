@@ -37,10 +37,14 @@ fn describe(graph: &Graph, id: NodeId) -> String {
             chat,
             sampling,
             stale,
+            with,
             ..
         } => {
             let mut text = format!("generate by {}", version(graph, *model, node.scope));
             text += &format!(", from {}", short(&prompt(graph, *from, *chat)));
+            if let Some(with) = with {
+                text += &format!(", with {}", graph.rewards[with.env.0 as usize].name);
+            }
             text += &format!(", temperature {}", sampling.temperature);
             if let Some(p) = sampling.top_p {
                 text += &format!(", top_p {p}");

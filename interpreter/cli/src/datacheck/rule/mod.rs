@@ -2,6 +2,7 @@
 
 pub mod checkpoint;
 pub mod columns;
+pub mod environment;
 pub mod length;
 pub mod overlap;
 mod python_names;
@@ -10,3 +11,4 @@ pub mod reward_trial;
 pub mod row_count;
 pub mod template;
 pub mod tokenizer;
+pub mod turns;

@@ -61,7 +61,7 @@ pub fn names(text: &str) -> Option<Vec<String>> {
     Some(names)
 }
 
-fn parse(text: &str) -> Option<Tree> {
+pub(super) fn parse(text: &str) -> Option<Tree> {
     let mut parser = Parser::new();
     parser
         .set_language(&tree_sitter_python::LANGUAGE.into())

@@ -37,7 +37,11 @@ pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
     }
     let shown = names.iter().map(String::as_str);
     let shown = shown.filter(|n| !n.starts_with('_'));
-    Some(reward::no_function(file, function, shown, *span))
+    let mut d = reward::no_function(file, function, shown, *span);
+    if reward.turns.is_some() {
+        d.message = format!("`{file}` has no class or function `{function}`");
+    }
+    Some(d)
 }
 
 /// A program that is not there; nothing of it is started.

@@ -1,0 +1,298 @@
+//! D312 of an environment: its methods and their arguments, read from the file without running it.
+//!
+//! What a base class, a decorator or an assignment may change is left to the run.
+
+use std::path::Path;
+
+use rlhf_inputs::files;
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{Graph, Reward, RewardId, RewardSource};
+use tree_sitter::Node;
+
+use super::python_names::parse;
+
+/// What a name in a file stands for.
+enum Definition {
+    /// A function, or a list.
+    Tools,
+    Class(Class),
+}
+
+struct Class {
+    methods: Vec<Method>,
+    /// Whether its text shows all its methods.
+    is_plain: bool,
+    /// Whether `reward` or `get_reward` occurs in the file.
+    names_reward: bool,
+}
+
+#[derive(Default)]
+struct Method {
+    name: String,
+    line: usize,
+    /// Arguments beside `self`, and those of them without a default.
+    takes: Vec<String>,
+    needs: Vec<String>,
+    /// Whether it has `*args` or `**kwargs`, or a decorator.
+    takes_any: bool,
+    /// How many values its `return`s have that are written as tuples.
+    returns: Vec<usize>,
+}
+
+pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
+    let mistake = |(index, env): (usize, &Reward)| {
+        let RewardSource::Python {
+            file,
+            function,
+            span,
+        } = &env.source
+        else {
+            return None;
+        };
+        let definition = definition(env, folder)?;
+        let unrewarded =
+            no_reward(&definition).filter(|_| graph.reads_reward(RewardId(index as u32)));
+        let (what, help) = mistake(&definition, env).or(unrewarded)?;
+        Some(
+            Diagnostic::error("D312", *span, format!("`{function}` of `{file}` {what}")).help(help),
+        )
+    };
+    graph
+        .rewards
+        .iter()
+        .enumerate()
+        .filter_map(mistake)
+        .collect()
+}
+
+/// Whether an environment is sure to have tools.
+pub fn has_tools(env: &Reward, folder: &Path) -> bool {
+    definition(env, folder).is_some_and(|definition| match definition {
+        Definition::Tools => true,
+        Definition::Class(class) => {
+            class.is_plain && class.method("step").is_none() && class.has_actions()
+        }
+    })
+}
+
+/// What is wrong with how it is called, and the way out.
+fn mistake(definition: &Definition, env: &Reward) -> Option<(String, String)> {
+    let declared: Vec<&String> = env.params.iter().map(|(name, _)| name).collect();
+    let Definition::Class(class) = definition else {
+        let what = format!("has no `reset` that could take `{}`", declared.first()?);
+        return Some((
+            what,
+            "the model gives a tool its arguments; a class gets those of the row".into(),
+        ));
+    };
+    let listed: String = declared.iter().map(|name| format!(", {name}")).collect();
+    let reset = format!(
+        "`def reset(self{listed}):` gets the arguments of `{}` by name, and may take a `seed`",
+        env.name
+    );
+    let step =
+        "`def step(self, text):` gets what the model wrote, and returns `reply, reward, done`"
+            .into();
+    if class.is_plain && class.method("reset").is_none() {
+        return Some(("has no `reset`".into(), reset));
+    }
+    if class.is_plain && !class.has_actions() {
+        return Some(("has no `step`, and no methods that are tools".into(), step));
+    }
+    if let Some(Method {
+        line,
+        takes,
+        needs,
+        takes_any,
+        ..
+    }) = class.method("step")
+        && (needs.len() > 1 || takes.is_empty() && !takes_any)
+    {
+        return Some((
+            format!("has a `step` of {} arguments in line {line}", needs.len()),
+            step,
+        ));
+    }
+    if let Some(Method {
+        line,
+        returns,
+        takes_any: false,
+        ..
+    }) = class.method("step")
+        && let Some(count) = returns.iter().find(|count| !(3..=5).contains(*count))
+    {
+        return Some((
+            format!("has a `step` that returns {count} values, in line {line}"),
+            step,
+        ));
+    }
+    let Method {
+        line,
+        takes,
+        needs,
+        takes_any,
+        ..
+    } = class.method("reset")?;
+    if let Some(name) = needs
+        .iter()
+        .find(|name| !declared.contains(name) && !["seed", "options"].contains(&name.as_str()))
+    {
+        return Some((
+            format!("has a `reset` that needs `{name}`, in line {line}"),
+            reset,
+        ));
+    }
+    let takes_all = *takes_any || takes.iter().any(|name| name == "options");
+    let name = declared
+        .iter()
+        .find(|name| !takes_all && !takes.contains(name))?;
+    Some((
+        format!("has a `reset` that takes no `{name}`, in line {line}"),
+        reset,
+    ))
+}
+
+fn no_reward(definition: &Definition) -> Option<(String, String)> {
+    let gives_none = match definition {
+        Definition::Tools => true,
+        Definition::Class(class) => {
+            class.is_plain && class.method("step").is_none() && !class.names_reward
+        }
+    };
+    let help = "a class gives one by `get_reward(self)` or an attribute `reward`; or score `.text` in the program";
+    gives_none.then(|| {
+        (
+            "gives no reward, and the program reads one".into(),
+            help.into(),
+        )
+    })
+}
+
+impl Class {
+    fn method(&self, name: &str) -> Option<&Method> {
+        self.methods.iter().rfind(|method| method.name == name)
+    }
+
+    fn gives_rewards(&self) -> bool {
+        self.method("get_reward").is_some()
+            || self
+                .method("step")
+                .is_some_and(|step| !step.returns.is_empty())
+    }
+
+    fn has_actions(&self) -> bool {
+        let mut names = self.methods.iter().map(|method| method.name.as_str());
+        names.any(|name| !name.starts_with('_') && !["reset", "get_reward"].contains(&name))
+    }
+}
+
+/// The last definition of an environment's name at the top of its file.
+fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
+    let (Some(_), RewardSource::Python { file, function, .. }) = (env.turns, &env.source) else {
+        return None;
+    };
+    let text = std::fs::read_to_string(files::find(folder, file)?).ok()?;
+    let tree = parse(&text).filter(|tree| !tree.root_node().has_error())?;
+    let mut statements = children(tree.root_node()).into_iter().map(inner);
+    let node = statements.rfind(|node| {
+        field(*node, "name", &text).or(field(*node, "left", &text)) == Some(function)
+    })?;
+    match node.kind() {
+        "class_definition" => {
+            let body = children(node.child_by_field_name("body")?);
+            let binds = |node: &Node| match inner(*node).kind() {
+                "assignment" => {
+                    matches!(field(inner(*node), "left", &text), Some("step" | "reset"))
+                }
+                kind => {
+                    !["function_definition", "string", "comment", "pass_statement"].contains(&kind)
+                }
+            };
+            Some(Definition::Class(Class {
+                methods: body
+                    .iter()
+                    .filter_map(|node| method(*node, &text))
+                    .collect(),
+                is_plain: node.child_by_field_name("superclasses").is_none()
+                    && node.parent()?.kind() == "module"
+                    && !body.iter().any(binds),
+                names_reward: text.contains("reward"),
+            }))
+        }
+        "function_definition" => Some(Definition::Tools),
+        _ => (node.child_by_field_name("right")?.kind() == "list").then_some(Definition::Tools),
+    }
+}
+
+fn method(statement: Node, text: &str) -> Option<Method> {
+    let node = inner(statement);
+    let parameters = children(node.child_by_field_name("parameters")?);
+    let mut method = Method {
+        name: field(node, "name", text)?.into(),
+        line: node.start_position().row + 1,
+        takes_any: node != statement,
+        ..Method::default()
+    };
+    for parameter in parameters
+        .iter()
+        .filter(|p| node == statement && p.kind() != "comment")
+        .skip(1)
+    {
+        match text[parameter.byte_range()]
+            .split([':', '='])
+            .next()?
+            .trim()
+        {
+            "*" | "/" => {}
+            name if name.starts_with('*') => method.takes_any = true,
+            name => {
+                method.takes.push(name.into());
+                method.needs.extend(
+                    parameter
+                        .child_by_field_name("value")
+                        .is_none()
+                        .then(|| name.into()),
+                );
+            }
+        }
+    }
+    let mut open = children(node);
+    while let Some(part) = open.pop() {
+        match (part.kind(), part.named_child(0)) {
+            ("function_definition", _) => {}
+            ("return_statement", Some(values))
+                if ["expression_list", "tuple"].contains(&values.kind()) =>
+            {
+                let kinds: Vec<&str> = children(values)
+                    .iter()
+                    .map(Node::kind)
+                    .filter(|kind| *kind != "comment")
+                    .collect();
+                method
+                    .returns
+                    .extend((!kinds.contains(&"list_splat")).then_some(kinds.len()));
+            }
+            _ => open.extend(children(part)),
+        }
+    }
+    Some(method)
+}
+
+/// A statement without its decorators; the expression that is a statement.
+fn inner(statement: Node) -> Node {
+    let expression = statement
+        .named_child(0)
+        .filter(|_| statement.kind() == "expression_statement");
+    statement
+        .child_by_field_name("definition")
+        .or(expression)
+        .unwrap_or(statement)
+}
+
+fn children(node: Node) -> Vec<Node> {
+    node.named_children(&mut node.walk()).collect()
+}
+
+fn field<'t>(node: Node, name: &str, text: &'t str) -> Option<&'t str> {
+    Some(&text[node.child_by_field_name(name)?.byte_range()])
+}

@@ -1,0 +1,19 @@
+"""Makes modules of the texts in the first argument, and runs `main` of the last one."""
+
+import sys
+
+# A file in the working directory must not stand in for one of Python's own modules.
+if sys.path[:1] == [""]:
+    del sys.path[0]
+
+import json
+from types import ModuleType
+
+sources = json.loads(sys.argv[1])
+for name, source in sources:
+    module = sys.modules[name] = ModuleType(name)
+    exec(compile(source, f"<rlhf {name}>", "exec"), vars(module))  # noqa: S102
+# The user's files may have the same names.
+for name, _ in sources:
+    del sys.modules[name]
+module.main(*sys.argv[2:])

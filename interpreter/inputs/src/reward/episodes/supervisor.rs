@@ -1,0 +1,192 @@
+//! The Python process that keeps the workers of an environment: `supervisor.py`.
+
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{Reward, RewardSource};
+use serde::Deserialize;
+use serde_json::{Value as Json, json};
+
+use crate::Result;
+use crate::files::{elsewhere, find};
+use crate::reward::answer::Failure;
+use crate::reward::json_lines::Line;
+use crate::reward::log::{Log, Tail};
+use crate::reward::process_guard::{GUARD, Guarded, how};
+use crate::reward::worker::USER_CODE;
+use crate::reward::{Python, START};
+
+/// Each after those that it imports.
+const MODULES: [(&str, &str); 7] = [
+    ("guard", GUARD),
+    ("user_code", USER_CODE),
+    ("tool_schema", include_str!("tool_schema.py")),
+    ("games", include_str!("games.py")),
+    ("openenv_client", include_str!("openenv_client.py")),
+    ("episode_worker", include_str!("episode_worker.py")),
+    ("supervisor", include_str!("supervisor.py")),
+];
+
+/// What the worker of a seat answers, to any request.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Answer {
+    pub seat: usize,
+    pub error: Option<Failure>,
+    pub tools: Vec<Json>,
+    pub has_state: bool,
+    pub said: Vec<String>,
+    pub reward: f64,
+    pub done: bool,
+    pub truncated: bool,
+}
+
+/// A running supervisor. Dropped, it ends with everything it has started.
+pub(super) struct Supervisor {
+    line: Line,
+    /// A thread reads them, so that the process never waits to write while this one does.
+    answers: Receiver<Answer>,
+    process: Guarded,
+    tail: Tail,
+}
+
+impl Supervisor {
+    /// Starts the process, and gives what its first worker says of the environment.
+    pub(super) fn start(
+        env: &Reward,
+        base: &Path,
+        python: &Python,
+    ) -> Result<(Supervisor, Answer)> {
+        let params: Vec<&String> = env.params.iter().map(|(name, _)| name).collect();
+        let mut target = json!({
+            "parent": std::process::id(), "file": "", "url": "", "params": params, "secrets": env.secrets,
+            "timeout": env.timeout, "start": python.start.as_secs_f64(),
+        });
+        let (code, span, help) = match &env.source {
+            RewardSource::Python {
+                file,
+                function,
+                span,
+            } => {
+                let missing = || {
+                    Diagnostic::error("D312", *span, format!("there is no file `{file}`"))
+                        .help(elsewhere(base, file))
+                };
+                let path = find(base, file)
+                    .and_then(|p| p.canonicalize().ok())
+                    .ok_or_else(missing)?;
+                (target["file"], target["name"]) = (json!(path.to_string_lossy()), json!(function));
+                (
+                    "D312",
+                    *span,
+                    "`rlhf doc env` says what an environment can be",
+                )
+            }
+            RewardSource::Http { url, span } | RewardSource::Command { command: url, span } => {
+                target["url"] = json!(url);
+                (
+                    "R406",
+                    *span,
+                    "start the server first; the Python of rewards needs the package `websockets`",
+                )
+            }
+        };
+        let unready = |failure: Failure| {
+            let message = format!("`{}` cannot start: {}", env.name, failure.said());
+            Box::new(
+                Diagnostic::error(code, span, message)
+                    .help(format!("{}\n{help}", failure.trace()).trim_start()),
+            )
+        };
+        let no_python = |e| {
+            unready(Failure::plain(format!(
+                "`{}`: {e}",
+                python.executable.display()
+            )))
+        };
+        let mut supervisor = Supervisor::spawn(env, &target, python).map_err(no_python)?;
+        supervisor.send(&json!({ "seat": 0, "do": "describe", "needs_state": false }));
+        match supervisor.receive(python.start) {
+            Ok(Some(Answer {
+                error: Some(failure),
+                ..
+            }))
+            | Err(failure) => Err(unready(failure)),
+            Ok(Some(answer)) => Ok((supervisor, answer)),
+            Ok(None) => Err(unready(Failure::plain(format!(
+                "no answer within {} s",
+                python.start.as_secs()
+            )))),
+        }
+    }
+
+    fn spawn(env: &Reward, target: &Json, python: &Python) -> std::io::Result<Supervisor> {
+        let (own, theirs) = UnixStream::pair()?;
+        let (printed, out) = std::io::pipe()?;
+        let process = Guarded::start(
+            Command::new(&python.executable)
+                .args(["-u", "-c", include_str!("boot.py")])
+                .args([json!(MODULES).to_string(), target.to_string()])
+                // The order of a set of texts is part of what follows from the seed.
+                .env(
+                    "PYTHONHASHSEED",
+                    std::env::var_os("PYTHONHASHSEED").unwrap_or("0".into()),
+                )
+                .stdin(Stdio::from(OwnedFd::from(theirs)))
+                .stdout(out.try_clone()?)
+                .stderr(out),
+            &env.secrets,
+        )?;
+        let (mut reader, (sender, answers)) = (Line::new(own.try_clone()?), channel());
+        std::thread::spawn(move || {
+            let mut answers =
+                std::iter::from_fn(|| serde_json::from_slice(&reader.receive(None).ok()?).ok());
+            answers.try_for_each(|answer| sender.send(answer).ok())
+        });
+        Ok(Supervisor {
+            line: Line::new(own),
+            answers,
+            process,
+            tail: Tail::follow(printed, Log::open(python.log.as_deref())),
+        })
+    }
+
+    /// A process that cannot be written to is ended, which [`Supervisor::receive`] then tells.
+    pub(super) fn send(&mut self, request: &Json) {
+        if self
+            .line
+            .send(request, Some(Instant::now() + START))
+            .is_err()
+        {
+            self.process.end();
+        }
+    }
+
+    /// An answer that comes within a time; a failure if the process is gone.
+    pub(super) fn receive(
+        &mut self,
+        within: Duration,
+    ) -> std::result::Result<Option<Answer>, Failure> {
+        match self.answers.recv_timeout(within) {
+            Ok(answer) => Ok(Some(answer)),
+            Err(RecvTimeoutError::Timeout) => Ok(None),
+            Err(RecvTimeoutError::Disconnected) => Err(Failure {
+                line: None,
+                what: format!("the process of its workers {}", how(self.process.end())),
+                trace: self.tail.last_words(),
+            }),
+        }
+    }
+}
+
+impl Drop for Supervisor {
+    fn drop(&mut self) {
+        self.line.hang_up();
+        self.process.wait(Duration::from_secs(1));
+    }
+}

@@ -1,0 +1,56 @@
+"""The JSON schema of a function, from its annotations and its docstring in Google's style.
+
+It equals that of transformers, which the user's Python need not have. What transformers refuses as missing is left out.
+"""
+
+import inspect
+import re
+import types
+import typing
+from collections.abc import Callable
+from typing import Any
+
+TYPES = {int: "integer", float: "number", str: "string", bool: "boolean", type(None): "null"}
+
+
+def of_function(function: Callable[..., Any]) -> dict[str, Any]:
+    description, *parts = re.split(r"^\s*(Args|Returns|Raises):\s*$", inspect.getdoc(function) or "", flags=re.MULTILINE)
+    sections = dict(zip(parts[::2], parts[1::2], strict=True))
+    entries = re.split(r"^\s*(\w+)(?: \(.*?\))?:", sections.get("Args", ""), flags=re.MULTILINE)
+    about = {name: " ".join(text.split()) for name, text in zip(entries[1::2], entries[2::2], strict=True)}
+    hints = typing.get_type_hints(function)
+    named = [p for p in inspect.signature(function).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+    properties = {p.name: of_type(hints.get(p.name, str)) | {"description": about.get(p.name, "")} for p in named}
+    parameters: dict[str, Any] = {"type": "object", "properties": properties}
+    if required := [p.name for p in named if p.default is p.empty]:
+        parameters["required"] = required
+    schema = tool(function.__name__, description.strip(), parameters)
+    if "return" in hints:
+        returns = {"description": sections["Returns"].strip()} if "Returns" in sections else {}
+        schema["function"]["return"] = of_type(hints["return"]) | returns
+    return schema
+
+
+def tool(name: str, description: str, parameters: dict[str, Any]) -> dict[str, Any]:
+    return {"type": "function", "function": {"name": name, "description": description, "parameters": parameters}}
+
+
+def of_type(hint: Any) -> dict[str, Any]:
+    origin, args = typing.get_origin(hint) or hint, typing.get_args(hint)
+    if origin in (typing.Union, types.UnionType):
+        some = [of_type(arg) for arg in args if arg is not type(None)]
+        nullable = {"nullable": True} if len(some) < len(args) else {}
+        if len(some) == 1:
+            return some[0] | nullable
+        if all(isinstance(one.get("type"), str) for one in some):
+            return {"type": sorted(one["type"] for one in some)} | nullable
+        return {"anyOf": some} | nullable
+    if origin is typing.Literal:
+        return of_type(type(args[0])) | {"enum": list(args)}
+    if origin is list:
+        return {"type": "array"} | ({"items": of_type(args[0])} if args else {})
+    if origin is tuple:
+        return {"type": "array"} | ({"prefixItems": [of_type(arg) for arg in args]} if args and ... not in args else {})
+    if origin is dict and args:
+        return {"type": "object", "additionalProperties": of_type(args[1])}
+    return {} if hint is Any else {"type": TYPES.get(origin, "object")}

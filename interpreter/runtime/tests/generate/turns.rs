@@ -1,0 +1,166 @@
+//! Responses that come and go: whenever a partner answers, the tokens are those that scoring finds likely.
+
+use rlhf_kernels::attention::PAGE;
+use rlhf_runtime::batch::{Rows, Told};
+use rlhf_runtime::generate::{Heard, Pace, Partner, Progress, Spoken, converse};
+
+use super::*;
+
+const GROUP: usize = 3;
+const ENDING: Ending = Ending {
+    eos: &[2, 3, 4, 5, 6, 7],
+    vacant: &[],
+    decode: &letters,
+};
+
+/// Replies twice by what was said, each time after some looks.
+struct Echo {
+    prompts: Vec<Arc<[u32]>>,
+    slowest: usize,
+    coming: Vec<(usize, usize, Heard)>,
+    told: Vec<Vec<Told>>,
+}
+
+impl Partner for Echo {
+    fn seats(&self) -> Option<usize> {
+        (self.slowest > 1).then_some(5)
+    }
+
+    fn begin(&mut self, r: usize) {
+        self.coming.push((
+            r * 7 % self.slowest,
+            r,
+            Heard::Prompt(self.prompts[r / GROUP].to_vec()),
+        ));
+    }
+
+    fn answer(&mut self, r: usize, turn: Spoken) {
+        let tokens: Vec<u32> = (0..turn.tokens[0] % 37).collect();
+        let mut heard = Heard::Over;
+        if self.told[r].len() < 2 && turn.room >= Some(tokens.len()) {
+            let before = self.told[r].last().map_or(0, |told| told.before) + turn.tokens.len();
+            heard = Heard::Reply(tokens.clone());
+            self.told[r].push(Told { before, tokens });
+        }
+        self.coming
+            .push(((r + turn.tokens.len()) % self.slowest, r, heard));
+    }
+
+    fn heard(&mut self, _: Pace) -> Result<Vec<(usize, Heard)>, Fault> {
+        let due = self.coming.extract_if(.., |(looks, ..)| *looks == 0);
+        let due = due.map(|(_, r, heard)| (r, heard)).collect();
+        self.coming.iter_mut().for_each(|(looks, ..)| *looks -= 1);
+        Ok(due)
+    }
+}
+
+fn within_pages(now: Progress) -> bool {
+    assert!(
+        now.cached.room <= now.cached.tokens + now.cached.sequences * (PAGE - 1),
+        "{now:?}"
+    );
+    true
+}
+
+fn play(model: &Model, max_rows: usize, slowest: usize) -> Result<(Rows, Vec<f32>), Fault> {
+    let prompts = prompts(&[&[5, 9, 31], &[17; 33], &[40]]);
+    let sampling = &Sampling {
+        max_tokens: 30,
+        ..Sampling::default()
+    };
+    let request = Request {
+        prompts: &prompts,
+        rows: &[0, 1, 7],
+        group: GROUP,
+        sampling,
+        key: KEY,
+        max_rows,
+    };
+    let mut echo = Echo {
+        prompts: prompts.clone(),
+        slowest,
+        coming: vec![],
+        told: vec![vec![]; 9],
+    };
+    let Generated {
+        responses, logp, ..
+    } = converse(model, ENDING, &request, &mut echo, &mut within_pages)?;
+    Ok((
+        Rows {
+            prompts,
+            group: GROUP,
+            responses,
+            told: echo.told,
+        },
+        logp,
+    ))
+}
+
+#[test]
+fn delays_and_batch_sizes_change_no_bit_and_scoring_agrees() -> Outcome {
+    for name in [
+        "qwen2",
+        "gemma3",
+        "smollm3",
+        "gpt2",
+        "mixtral",
+        "ministral3",
+    ] {
+        let model = load(name, Dtype::F32)?;
+        let (rows, logp) = play(&model, MAX_ROWS, 1)?;
+        assert!(rows.told.iter().any(|told| told.len() == 2), "{name}");
+        for (max_rows, slowest) in [(3, 1), (3, 9), (6, 4)] {
+            assert_eq!(
+                play(&model, max_rows, slowest)?,
+                (rows.clone(), logp.clone()),
+                "{name}"
+            );
+        }
+        assert_eq!(
+            play(&load(name, Dtype::F64)?, 6, 4)?.0,
+            rows,
+            "{name} without a cache"
+        );
+        let scored = Vec::<f32>::try_from(model.score(&rows, 1.0, false).logp)?;
+        assert_eq!(scored.len(), logp.len());
+        assert!(
+            scored.iter().zip(&logp).all(|(a, b)| (a - b).abs() < 1e-4),
+            "{name}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn a_response_enters_when_another_ends_and_takes_its_pages() -> Outcome {
+    let model = load("qwen2", Dtype::F32)?;
+    let (prompts, rows) = (prompts(&[&[5, 9][..]; 64]), Vec::from_iter(0..64));
+    let sampling = &Sampling {
+        max_tokens: 200,
+        ..Sampling::default()
+    };
+    let request = Request {
+        prompts: &prompts,
+        rows: &rows,
+        group: 4,
+        sampling,
+        key: KEY,
+        max_rows: 16,
+    };
+    let (mut looks, mut last) = (0, Progress::default());
+    let ending = Ending {
+        eos: &[2, 3],
+        ..ENDING
+    };
+    let generated = generate(&model, ending, &request, &mut |now| {
+        (looks, last) = (looks + 1, now);
+        within_pages(now)
+    })?;
+    let waves = generated
+        .responses
+        .chunks(16)
+        .filter_map(|wave| wave.iter().map(Vec::len).max());
+    assert!(2 * looks < waves.sum::<usize>(), "{looks}");
+    assert_eq!(last.cached, Default::default());
+    Ok(())
+}

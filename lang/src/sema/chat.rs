@@ -1,0 +1,119 @@
+//! `chat(…)`: prompts that go through a model's template.
+
+use crate::ast::{Arg, Expr, Name};
+use crate::diag::Diagnostic;
+use crate::graph::{Elem, ExprRef, Op, TextOp, Type};
+use crate::source::Span;
+
+use super::args::{label, may, must};
+use super::{Env, Sema, Val, describe, nearest};
+
+/// Labels that are no options of a template, nor are their misspellings: those of `chat`, and what the run gives a template.
+const TAKEN: [&str; 6] = [
+    "message",
+    "reply",
+    "system",
+    "messages",
+    "tools",
+    "add_generation_prompt",
+];
+
+impl Sema<'_> {
+    /// `chat(question, system: "…", enable_thinking: false)`, `chat(roll, text)`
+    pub(crate) fn prompt(
+        &mut self,
+        span: Span,
+        callee: &Name,
+        args: &[Arg],
+        env: &mut Env,
+    ) -> Option<Val> {
+        let labels = args
+            .iter()
+            .filter_map(|arg| Some(arg.label.as_ref()?.text.as_str()));
+        let options = labels
+            .filter(|name| !TAKEN.contains(name) && nearest(name, TAKEN.into_iter()).is_none());
+        let mut slots = vec![must("message"), may("reply"), label("system")];
+        slots.extend(options.map(label));
+        let found = self.arguments("E016", callee, args, &slots)?;
+        let first = found[0]?;
+        let mut chat = match (self.val(first, env)?, found[1], found[2]) {
+            (Val::Rollout(r), Some(reply), None) => {
+                let history = self.history(r, first.span);
+                let said = self.val(reply, env)?;
+                let said = self.spoken(said, reply)?;
+                self.joined(
+                    TextOp::Reply,
+                    [(history, first.span), (said, reply.span)],
+                    span,
+                )?
+            }
+            (Val::Rollout(_), ..) => {
+                let d = Diagnostic::error(
+                    "E016",
+                    span,
+                    "`chat` of a rollout takes the user's next message, and no `system:`",
+                );
+                return self.fail(d.help("as in `chat(roll, \"Are you sure?\")`; `chat(roll.text)` begins a new conversation"));
+            }
+            (Val::Poison, ..) => return None,
+            (_, Some(reply), _) => {
+                let d = Diagnostic::error(
+                    "E016",
+                    reply.span,
+                    "only a rollout is followed by a second message",
+                );
+                return self
+                    .fail(d.help("a system message has a label: `chat(question, system: \"…\")`"));
+            }
+            (said, None, None) => self.spoken(said, first)?,
+            (said, None, Some(system)) => {
+                let said = self.spoken(said, first)?;
+                let (s, place) = self.operand(Some(system), env)?;
+                if self.elem(s) != Elem::Text {
+                    return self.wrong_type("`system` of `chat`", "text", s, place);
+                }
+                self.joined(TextOp::System, [(s, place), (said, first.span)], span)?
+            }
+        };
+        for (slot, value) in slots.iter().zip(&found).skip(3) {
+            let value = self.constant_of((*value)?, env, slot.name)?;
+            let option = Op::Text(serde_json::json!({ slot.name: value }).to_string());
+            let option = self.emit(option, vec![], Type::scalar(Elem::Text), span);
+            chat = self.on_chat(TextOp::Options, vec![chat, option], span);
+        }
+        Some(Val::Prompt(chat))
+    }
+
+    /// A user's text, or messages.
+    fn spoken(&mut self, val: Val, e: &Expr) -> Option<ExprRef> {
+        let x = self.as_expr(val, e)?;
+        if matches!(self.elem(x), Elem::Text | Elem::Chat) {
+            return Some(x);
+        }
+        let (what, is) = (self.quote(e.span), describe(self.elem(x)));
+        self.fail(Diagnostic::error(
+            "E017",
+            e.span,
+            format!("`chat` takes text or a chat, and {what} is {is}"),
+        ))
+    }
+
+    fn joined(
+        &mut self,
+        op: TextOp,
+        mut operands: [(ExprRef, Span); 2],
+        span: Span,
+    ) -> Option<ExprRef> {
+        let axes = self.join(&mut operands, span)?;
+        let args = operands.map(|(x, _)| x).to_vec();
+        Some(self.emit(
+            Op::OnText(op),
+            args,
+            Type {
+                elem: Elem::Chat,
+                axes,
+            },
+            span,
+        ))
+    }
+}

@@ -1,0 +1,116 @@
+//! The members of rollouts. A node produces those that the program reads.
+
+use crate::diag::Diagnostic;
+use crate::graph::{Elem, ExprRef, Member, NodeKind, Op, RolloutId, Type};
+use crate::source::Span;
+
+use super::{Sema, nearest};
+
+const MEMBERS: [(&str, Member, Elem); 9] = [
+    ("text", Member::Text, Elem::Text),
+    ("logp", Member::Logp, Elem::Float),
+    ("finished", Member::Finished, Elem::Bool),
+    ("assistant", Member::Assistant, Elem::Bool),
+    ("reward", Member::Reward, Elem::Float),
+    ("turn_reward", Member::TurnReward, Elem::Float),
+    ("turn", Member::Turn, Elem::Int),
+    ("turns", Member::Turns, Elem::Int),
+    ("chat", Member::Chat, Elem::Chat),
+];
+
+impl Sema<'_> {
+    /// `roll.text`, produced from now on.
+    pub(crate) fn member(&mut self, r: RolloutId, name: &str, span: Span) -> Option<ExprRef> {
+        let Some(&(_, member, elem)) = MEMBERS.iter().find(|(own, ..)| *own == name) else {
+            let d = Diagnostic::error("E010", span, format!("a rollout has no member `{name}`"));
+            return self.fail(match nearest(name, MEMBERS.iter().map(|(name, ..)| *name)) {
+                Some(near) => d.help(format!("a similar one: `{near}`")).guess(format!("use `{near}`"), vec![(span, near.to_string())]),
+                None if self.is_played(r) => d.help("the members are `text`, `logp`, `finished`, `reward`, `turn_reward`, `turn`, `turns` and `chat`"),
+                None => d.help("the members are `text`, `logp`, `finished` and `assistant`"),
+            });
+        };
+        let rollout = self.graph.rollout(r).name.clone();
+        let (message, help) = match member {
+            Member::Assistant if !self.of_messages(r) => (
+                format!("the responses of `{rollout}` are no messages"),
+                "`answer(messages)` of a chat tells the assistant's tokens from the others".into(),
+            ),
+            Member::Logp if self.origins[r.0 as usize].temperature.is_none() => (
+                format!("`{rollout}` was not sampled, so it has no `logp`"),
+                format!("`logp(m, {rollout})` scores it with a model"),
+            ),
+            Member::Reward | Member::TurnReward | Member::Turn | Member::Turns | Member::Chat
+                if !self.is_played(r) =>
+            {
+                (
+                    format!("`{rollout}` has no environment, so it has no `{name}`"),
+                    "`generate(…, with: game(…))` plays with one".into(),
+                )
+            }
+            _ => return Some(self.produced(r, (member, elem), &format!("{rollout}.{name}"), span)),
+        };
+        self.fail(Diagnostic::error("E010", span, message).help(help))
+    }
+
+    /// A rollout as the beginning of a prompt.
+    pub(crate) fn history(&mut self, r: RolloutId, span: Span) -> ExprRef {
+        let name = self.graph.rollout(r).name.clone();
+        self.produced(r, (Member::History, Elem::Chat), &name, span)
+    }
+
+    /// Whether the responses are episodes with an environment.
+    pub(crate) fn is_played(&self, r: RolloutId) -> bool {
+        match &self.nodes[self.origins[r.0 as usize].node].kind {
+            NodeKind::Generate { with, .. } => with.is_some(),
+            NodeKind::Select { from, .. } => self.is_played(*from),
+            _ => false,
+        }
+    }
+
+    /// Whether the responses are messages of the data.
+    fn of_messages(&self, r: RolloutId) -> bool {
+        let node = &self.nodes[self.origins[r.0 as usize].node];
+        matches!(&node.kind, NodeKind::Answer { text, .. } if self.elem(*text) == Elem::Chat)
+    }
+
+    fn produced(
+        &mut self,
+        r: RolloutId,
+        (member, elem): (Member, Elem),
+        name: &str,
+        span: Span,
+    ) -> ExprRef {
+        let rollout = self.graph.rollout(r);
+        let per_token = matches!(
+            member,
+            Member::Logp | Member::Assistant | Member::Turn | Member::TurnReward
+        );
+        let axes = [
+            Some(rollout.rows),
+            rollout.over,
+            rollout.group,
+            per_token.then_some(rollout.tokens),
+        ];
+        let ty = Type {
+            elem,
+            axes: axes.into_iter().flatten().collect(),
+        };
+        let node = self.origins[r.0 as usize].node;
+        if let Some(&(_, value)) = self.nodes[node]
+            .kind
+            .members()
+            .iter()
+            .find(|(m, _)| *m == member)
+        {
+            return self.emit(Op::Value(value), vec![], ty, span);
+        }
+        let value = self.value(name, ty.clone(), self.nodes[node].span);
+        if let NodeKind::Generate { members, .. }
+        | NodeKind::Answer { members, .. }
+        | NodeKind::Select { members, .. } = &mut self.nodes[node].kind
+        {
+            members.push((member, value));
+        }
+        self.emit(Op::Value(value), vec![], ty, span)
+    }
+}

@@ -1,0 +1,169 @@
+//! Environments that are written wrongly, or go wrong.
+
+use super::*;
+
+#[test]
+fn an_episode_that_fails_gets_otherwise_and_leaves_the_others_alone() {
+    let scene = scene();
+    let once = |name: &str, options: &str| {
+        program(name, options).replace("iterations: 2", "iterations: 1")
+    };
+    let sound = samples(&scene, "sound", &once("Dice", ""));
+    for (name, why) in [
+        ("Raises", "KeyError: 'door'"),
+        ("Late", "no answer within 5 s"),
+        ("Prints", "no answer within 5 s"),
+        ("Dies", "died of signal 9"),
+        ("NotFinite", "gave the reward nan"),
+        ("Shapeless", "`step` returned 7"),
+    ] {
+        let ran = run(&scene, name, &once(name, "timeout: 5, otherwise: -1"));
+        assert!(
+            ran.code == 0
+                && ["R406", ", response ", ", turn ", why]
+                    .iter()
+                    .all(|part| ran.err.contains(part)),
+            "{}",
+            ran.err
+        );
+        for (sample, sound) in scene
+            .lines(&format!("{name}/samples.jsonl"))
+            .iter()
+            .zip(sound.chunks(1))
+        {
+            if said(sound, "assistant")
+                .iter()
+                .any(|text| text.starts_with('a'))
+            {
+                assert_eq!(
+                    (&sample["end"], &sample["reward"]),
+                    (&json!("failed"), &json!(-1.0))
+                );
+            } else {
+                assert_eq!(sample, &sound[0]);
+            }
+        }
+    }
+    for (name, code, told) in [
+        ("Raises", 1, "`otherwise: 0` would"),
+        ("Wordy", 0, "does not fit into the model's 2048"),
+        ("Unseeded", 0, "R407"),
+    ] {
+        let ran = run(&scene, &format!("bare-{name}"), &once(name, ""));
+        assert!(ran.code == code && ran.err.contains(told), "{}", ran.err);
+    }
+}
+
+#[test]
+fn a_reset_that_fails_leaves_an_empty_response_until_all_do() {
+    let scene = scene();
+    for (out, condition, code) in [("some", "int(answer) % 2", 0), ("all", "False", 1)] {
+        let class = format!(
+            "class Game:\n  def reset(self, answer): assert {condition}\n  def step(self, text): return '', 1, True\n"
+        );
+        scene.write("games.py", &class);
+        let ran = run(
+            &scene,
+            out,
+            &program("Game", "otherwise: 0").replace("B: 2", "B: 6"),
+        );
+        assert!(
+            ran.code == code && ran.err.contains("in `reset`: line 2"),
+            "{}",
+            ran.err
+        );
+    }
+    assert_eq!(metrics(&scene, "some")[0]["turns"], 4.0 / 6.0);
+}
+
+#[test]
+fn check_reads_a_class_without_running_it() {
+    let scene = scene();
+    scene.write("talk.rlhf", &program("Game", "timeout: 5, otherwise: 0"));
+    for (methods, told) in [
+        (&["reset(self, answer)"][..], "has no `step`"),
+        (&["step(self, text)"], "has no `reset`"),
+        (
+            &["reset(self, answer)", "step(self)"],
+            "`step` of 0 arguments in line 4",
+        ),
+        (
+            &["reset(self, answer)", "step(self, a: str, b, c=1)"],
+            "`step` of 2 arguments",
+        ),
+        (
+            &["reset(self, word: str)", "step(self, text)"],
+            "needs `word`",
+        ),
+        (
+            &["reset(self, seed=None)", "step(self, text)"],
+            "takes no `answer`",
+        ),
+        (
+            &["reset(self, answer)", "guess(self, word)"],
+            "gives no reward",
+        ),
+        (
+            &[
+                "reset(self, seed, **row)",
+                "step(self, text, /, loud=False)",
+            ],
+            "",
+        ),
+    ] {
+        let methods: String = methods
+            .iter()
+            .map(|method| format!("  def {method}: pass\n"))
+            .collect();
+        scene.write(
+            "games.py",
+            &format!("open('ran', 'w')\nclass Game:\n{methods}"),
+        );
+        let ran = scene.rlhf(&["check", "talk.rlhf"]);
+        let said = ran.out + &ran.err;
+        assert!(
+            said.contains(told) && (ran.code == 0) == told.is_empty(),
+            "{said}"
+        );
+    }
+    scene.write("talk.rlhf", &unscored(&program("Game", "")));
+    for (values, told) in [
+        ("text, 1", "returns 2 values"),
+        ("text, 1, True", "the program reads none"),
+    ] {
+        scene.write(
+            "games.py",
+            &format!(
+                "class Game:\n  def reset(self): pass\n  def step(self, text): return {values}\n"
+            ),
+        );
+        let ran = scene.rlhf(&["check", "talk.rlhf"]);
+        assert!((ran.out + &ran.err).contains(told), "{told}");
+    }
+    assert!(!scene.path("ran").exists());
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn a_run_outlives_its_supervisor_resumes_to_the_bit_and_leaves_no_process() {
+    let scene = scene();
+    let watched = program("Watched", "timeout: 60, otherwise: 0, workers: 2");
+    scene.write("end-supervisor", "");
+    let all = samples(&scene, "ended", &watched);
+    assert!(
+        (1..=2).contains(
+            &all.iter()
+                .filter(|sample| sample["end"] == "failed")
+                .count()
+        )
+    );
+    let expected = samples(&scene, "whole", &watched);
+    scene.train(&["talk.rlhf", "--out", "parts", "--iterations", "1"]);
+    scene.train(&["--resume", "parts"]);
+    assert_eq!(scene.lines("parts/samples.jsonl"), expected);
+    assert_eq!(metrics(&scene, "parts"), metrics(&scene, "whole"));
+    for pid in scene.read("pids").split_whitespace() {
+        let folder = std::fs::read_link(format!("/proc/{pid}/cwd")).ok();
+        assert_ne!(folder, scene.path(".").canonicalize().ok(), "{pid}");
+    }
+}
