@@ -1,4 +1,4 @@
-"""Writes the arithmetic task in the forms that the shipped programs read.
+"""Writes the arithmetic task in the forms that the shipped programs read, and the words of a game.
 
     make_sums.py            writes the files beside this script
     make_sums.py --check    tells whether they are what this script writes
@@ -7,6 +7,7 @@
     demos     prompt, completion            demonstrations: sft
     pairs     prompt, chosen, rejected      preferences: reward, dpo, …
     labels    prompt, completion, label     judgements of single responses: kto
+    words     words                         three words per game, other ones held out: guess
 
 `.held.jsonl` files are held out. Every sum of two addends from 0 to 20 is asked either in the files to
 train on or in the held-out ones, whichever way round: when 7 + 12 is held out, 12 + 7 is not trained on.
@@ -29,8 +30,10 @@ WORDY = (
     "Sure! The sum of {a} and {b} should be {c}, if I am not mistaken.",
     "That is a good question. I would say that it is {c}, more or less.",
 )
+WORDS = "cat dog fish bird horse cow red green blue black apple bread milk rice sun moon rain snow car boat book door".split()
+HELD_WORDS = "goat duck lion frog white pink lemon soup wind star train chair".split()
 
-Row = dict[str, str | bool]
+Row = dict[str, str | bool | list[str]]
 
 
 def main() -> int:
@@ -66,6 +69,8 @@ def files() -> dict[str, list[Row]]:
         "pairs": train_pairs,
         "pairs.held": held_pairs,
         "labels": labels(generator, train_pairs),
+        "words": [{"words": generator.sample(WORDS, 3)} for _ in range(2 * HELD)],
+        "words.held": [{"words": generator.sample(HELD_WORDS, 3)} for _ in range(HELD)],
     }
 
 

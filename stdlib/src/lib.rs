@@ -67,10 +67,28 @@ const ALGORITHMS: &[(&str, &str)] = &[
     ),
     ("best_of_n", include_str!("../../algorithms/best_of_n.rlhf")),
     ("distill", include_str!("../../algorithms/distill.rlhf")),
+    ("retry", include_str!("../../algorithms/retry.rlhf")),
+    ("guess", include_str!("../../algorithms/guess.rlhf")),
 ];
 
-/// The rows that the programs read, by the paths that they write.
+/// The rows and the environments that the programs read, by the paths that they write.
 const DATA: &[(&str, &str)] = &[
+    (
+        "envs/checker.py",
+        include_str!("../../algorithms/envs/checker.py"),
+    ),
+    (
+        "envs/secret.py",
+        include_str!("../../algorithms/envs/secret.py"),
+    ),
+    (
+        "data/words.jsonl",
+        include_str!("../../algorithms/data/words.jsonl"),
+    ),
+    (
+        "data/words.held.jsonl",
+        include_str!("../../algorithms/data/words.held.jsonl"),
+    ),
     (
         "data/demos.jsonl",
         include_str!("../../algorithms/data/demos.jsonl"),

@@ -1,7 +1,5 @@
 //! Every shipped program runs: two iterations and its evaluations on a tiny model.
 
-use std::path::Path;
-
 use rlhf_tests::{Checkpoint, Scene};
 use serde_json::Value;
 
@@ -19,18 +17,17 @@ fn scene() -> Scene {
     model.config["max_position_embeddings"] = 512.into();
     model.write(&scene.path("model"));
     model.with_scalar_head().write(&scene.path("judge"));
-    std::fs::create_dir(scene.path("data")).expect("a folder");
-    let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../algorithms/data");
-    for entry in std::fs::read_dir(data).expect("the shipped data") {
-        let path = entry.expect("an entry").path();
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if let Some(stem) = name.strip_suffix(".jsonl") {
-            let text = std::fs::read_to_string(&path).expect("rows are text");
-            // Evaluations read every row of their file.
-            let rows = if stem.ends_with(".held") { 4 } else { 40 };
-            let head: Vec<&str> = text.lines().take(rows).collect();
-            scene.write(&format!("data/{name}"), &(head.join("\n") + "\n"));
-        }
+    for (path, text) in rlhf_stdlib::data() {
+        // Evaluations read every row of their file.
+        let rows = if path.ends_with(".held.jsonl") {
+            4
+        } else {
+            usize::MAX
+        };
+        scene.write(
+            path,
+            &text.split_inclusive('\n').take(rows).collect::<String>(),
+        );
     }
     scene
 }
