@@ -50,9 +50,14 @@ pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
             return None;
         };
         let definition = definition(env, folder)?;
-        let unrewarded =
-            no_reward(&definition).filter(|_| graph.reads_reward(RewardId(index as u32)));
-        let (what, help) = mistake(&definition, env).or(unrewarded)?;
+        let is_read = graph.reads_reward(RewardId(index as u32));
+        let unrewarded = no_reward(&definition).filter(|_| is_read);
+        let Some((what, help)) = mistake(&definition, env).or(unrewarded) else {
+            let message = format!("`{}` gives rewards, and the program reads none", env.name);
+            let unread = Diagnostic::warning("M121", env.span, message)
+                .help("they are the member `.reward` of its rollout");
+            return matches!(&definition, Definition::Class(class) if !is_read && class.gives_rewards()).then_some(unread);
+        };
         Some(
             Diagnostic::error("D312", *span, format!("`{function}` of `{file}` {what}")).help(help),
         )
