@@ -61,6 +61,8 @@ functions! {
         Count = "count",
         /// The index, from 0, of the first largest element along one fixed axis.
         Argmax = "argmax",
+        /// What a share of the elements, the second operand, is at most; linear between two of them.
+        Quantile = "quantile",
     }
 
     /// Operations on text and on conversations. None in, none (or false) out.

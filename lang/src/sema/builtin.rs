@@ -137,12 +137,19 @@ impl Sema<'_> {
         if matches!(op, Reduce::Std | Reduce::Var) {
             slots.push(label("biased"));
         }
+        if op == Reduce::Quantile {
+            slots = vec![must("x"), must("axes"), must("q")];
+        }
         let found = self.arguments("E016", callee, args, &slots)?;
         let (x, at) = self.operand(found[0], env)?;
         let elem = self.reduced(op, name, x, at)?;
-        let biased = match found.get(2).copied().flatten() {
-            Some(e) => self.truth_of(e, env, "biased")?,
-            None => false,
+        let (biased, share) = match found.get(2).copied().flatten() {
+            Some(e) if op == Reduce::Quantile => {
+                let q = self.real(e, env, "q", (0.0, 1.0))?;
+                (false, Some(self.number(q, false, e.span)))
+            }
+            Some(e) => (self.truth_of(e, env, "biased")?, None),
+            None => (false, None),
         };
         let x = match found[1] {
             Some(e) => self.narrow_to_named(x, e, env),
@@ -182,7 +189,8 @@ impl Sema<'_> {
             });
         }
         let op = Op::Reduce { op, axes, biased };
-        Some(self.emit(op, vec![x], Type { elem, axes: kept }, span))
+        let args = [x].into_iter().chain(share).collect();
+        Some(self.emit(op, args, Type { elem, axes: kept }, span))
     }
 
     /// The element type of a reduction.

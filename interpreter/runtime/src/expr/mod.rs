@@ -242,7 +242,10 @@ impl<'a> Evaluation<'a> {
                 op,
                 axes: removed,
                 biased,
-            } => reduce::reduce(arg(0)?, *op, removed, *biased, axes, shapes),
+            } => {
+                let share = arg(1).map_or(Ok(0.0), Value::as_f64)?;
+                reduce::reduce(arg(0)?, *op, removed, (*biased, share), axes, shapes)
+            }
             Op::Shift { axis, by } => sequence::shift(arg(0)?, arg(1)?, *axis, *by, axes, shapes),
             Op::First(axis) => sequence::end(arg(0)?, *axis, sequence::End::First, axes, shapes),
             Op::Last(axis) => sequence::end(arg(0)?, *axis, sequence::End::Last, axes, shapes),

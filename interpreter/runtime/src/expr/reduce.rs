@@ -11,12 +11,12 @@ use crate::value::{
     Data, Shapes, Value, align, arange, dims, ragged_of, storage, to_f64s, to_i64s,
 };
 
-/// `value` without `removed`, over `axes`.
+/// `value` without `removed`, over `axes`. `share` is that of a quantile.
 pub(super) fn reduce(
     value: &Value,
     op: Reduce,
     removed: &[AxisId],
-    biased: bool,
+    (biased, share): (bool, f64),
     axes: &[AxisId],
     shapes: &Shapes,
 ) -> Result<Value> {
@@ -45,6 +45,7 @@ pub(super) fn reduce(
             let met = fold.sum(x)?.f_eq_tensor(&fold.counts)?;
             Data::Bool(met)
         }
+        Reduce::Quantile => Data::Num(fold.quantile(share)?),
         Reduce::Argmax => Data::Num(fold.argmax()?),
     };
     let sizes = storage(&fold.kept, shapes)?;
@@ -251,6 +252,31 @@ impl Fold {
         }
         let best: Vec<f64> = best.into_iter().map(|b| b.unwrap_or(0.0)).collect();
         Ok(Tensor::f_from_slice(&best)?.f_reshape(result.size())?)
+    }
+
+    /// The two elements around it share the gradient. None where one element is.
+    fn quantile(&self, share: f64) -> Result<Tensor> {
+        let numbers = to_f64s(&self.x)?;
+        let width = self.x.size().last().copied().unwrap_or(0) as usize;
+        let ids = self.segments.as_ref().map_or(Ok(vec![0; width]), to_i64s)?;
+        let result = |i: &usize| (i / width, ids[i % width]);
+        let mut order: Vec<usize> = (0..numbers.len()).collect();
+        order.sort_by(|a, b| {
+            result(a)
+                .cmp(&result(b))
+                .then(numbers[*a].total_cmp(&numbers[*b]))
+        });
+        let mut weights = vec![0.0; numbers.len()];
+        for sorted in order.chunk_by(|a, b| result(a) == result(b)) {
+            let at = share * (sorted.len() - 1) as f64;
+            weights[sorted[at.floor() as usize]] += 1.0 - at.fract();
+            weights[sorted[at.ceil() as usize]] += at.fract();
+        }
+        self.sum(
+            &self
+                .x
+                .f_mul(&Tensor::f_from_slice(&weights)?.f_reshape(self.x.size())?)?,
+        )
     }
 
     /// None is never the largest; with nothing but none the index is 0.

@@ -60,7 +60,8 @@ impl Writer<'_> {
                 if *biased {
                     extra.push("biased: true".into());
                 }
-                self.call(Builtin::Reduce(*op), args, &extra)
+                extra.extend(args.get(1).map(|share| self.write(*share, 0)));
+                self.call(Builtin::Reduce(*op), &args[..1], &extra)
             }
             Op::Shift { axis, by } => {
                 let fill = self.write(args[1], 0);
