@@ -2,10 +2,10 @@
 
 use crate::ast::{Arg, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{Const, Elem, ExprRef, Op, TextOp, Type};
+use crate::graph::{Binary, Const, Elem, ExprRef, Op, TextOp, Type};
 use crate::source::Span;
 
-use super::args::must;
+use super::args::{label, must};
 use super::{Env, Sema};
 
 impl Sema<'_> {
@@ -22,7 +22,10 @@ impl Sema<'_> {
         let (second, elem) = signature(op);
         let mut slots = vec![must("x")];
         slots.extend(second.map(must));
-        let found = self.arguments("E016", callee, args, &slots)?;
+        let may_be_none = matches!(op, TextOp::Number | TextOp::LastNumber | TextOp::Extract);
+        slots.extend(may_be_none.then(|| label("otherwise")));
+        let mut found = self.arguments("E016", callee, args, &slots)?;
+        let otherwise = found.pop_if(|_| may_be_none).flatten();
         let mut operands = vec![];
         for f in &found {
             let (x, at) = self.operand(*f, env)?;
@@ -55,7 +58,21 @@ impl Sema<'_> {
         }
         let axes = self.join(&mut operands, span)?;
         let args = operands.iter().map(|(x, _)| *x).collect();
-        Some(self.emit(Op::OnText(op), args, Type { elem, axes }, span))
+        let x = (
+            self.emit(Op::OnText(op), args, Type { elem, axes }, span),
+            span,
+        );
+        if otherwise.is_none() {
+            return Some(x.0);
+        }
+        let other = self.operand(otherwise, env)?;
+        let wants = super::describe(elem);
+        if super::describe(self.elem(other.0)) != wants {
+            return self.wrong_type("`otherwise`", wants, other.0, other.1);
+        }
+        // None alone differs from itself.
+        let is_there = self.pair(Binary::Eq, x, x, Elem::Bool, span)?;
+        self.select((is_there, span), x, other, span)
     }
 }
 

@@ -42,7 +42,7 @@ pub fn not_finite(graph: &Graph, train: &Train, env: &Env, loss: f64) -> Fault {
     let of = &graph.value(value).name;
     Fault::code("R401", format!("{subject}: `{of}` is none at {}", found.place))
         .at(span)
-        .help("`last_number` of a text without a number is none, and so is what is computed from it; a comparison with none is false, so `if … then … else …` gives a number")
+        .help("`last_number` of a text without a number is none, and so is what is computed from it; `last_number(…, otherwise: 0)` gives a number")
 }
 
 const CAUSES: &str = "a division by a standard deviation of 0, an `exp` of a large difference or a learning rate that is too high are the usual causes";
