@@ -234,7 +234,7 @@ impl Sema<'_> {
         }
     }
 
-    /// `policy`, or `lerp(anchor, policy, rate)`: where to and how far.
+    /// `policy`, `lerp(anchor, policy, rate)`, or an `if` of such: where to and how far.
     fn blend(
         &mut self,
         name: &Name,
@@ -244,6 +244,32 @@ impl Sema<'_> {
         let own = &name.text;
         match &value.kind {
             ExprKind::Paren(inner) => return self.blend(name, inner, env),
+            ExprKind::If {
+                cond,
+                then,
+                otherwise,
+            } => {
+                let holds = self.expr(cond, env)?;
+                self.one_number(holds, cond.span, &format!("`next {own}`"))?;
+                let (a, b) = (
+                    self.blend(name, then, env)?,
+                    self.blend(name, otherwise, env)?,
+                );
+                let stays = [a, b].map(|(m, ..)| self.graph.model(m).name == *own);
+                if a.0 != b.0 && stays == [false; 2] {
+                    return self.no_blend(own, value.span);
+                }
+                let zero = self.number(0.0, false, value.span);
+                let rate = |stays: bool, rate| (if stays { zero } else { rate }, value.span);
+                let rate = self.select(
+                    (holds, cond.span),
+                    rate(stays[0], a.2),
+                    rate(stays[1], b.2),
+                    value.span,
+                )?;
+                let (toward, at, _) = if stays[0] { b } else { a };
+                return Some((toward, at, rate));
+            }
             ExprKind::Name(n) => {
                 if let Val::Model(m) = self.resolve(n, value.span, env)? {
                     let rate = self.number(1.0, false, value.span);
