@@ -26,7 +26,7 @@ fn pool(
             span: Span::default(),
         },
         timeout: Some(20.0),
-        otherwise,
+        otherwise: otherwise.map(rlhf_lang::graph::Const::Float),
         workers: None,
         secrets: vec![],
         span: Span::default(),

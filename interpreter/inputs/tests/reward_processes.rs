@@ -30,7 +30,7 @@ impl Scene {
             result: Elem::Float,
             source,
             timeout: Some(timeout),
-            otherwise: Some(-1.0),
+            otherwise: Some(rlhf_lang::graph::Const::Float(-1.0)),
             workers: Some(2),
             secrets: vec![],
             span: Span::default(),

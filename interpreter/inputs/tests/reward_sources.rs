@@ -135,7 +135,7 @@ fn none_of_a_trl_function_is_a_failure_of_its_row_unless_otherwise_says_more() {
         ("R403", "`exact` failed on row 2: returned none, not float")
     );
     assert!(d.help.unwrap().contains("`otherwise: 0`"));
-    reward.otherwise = Some(0.0);
+    reward.otherwise = Some(rlhf_lang::graph::Const::Float(0.0));
     assert_eq!(scores(&reward, folder.path(), &ROWS), [1.0, 0.0, 1.0]);
 }
 

@@ -118,7 +118,7 @@ fn otherwise_takes_the_place_of_failures_and_they_are_counted() {
          \x20   if x == 'nan': return float('nan')\n\
          \x20   return 1\n",
     );
-    setup.reward.otherwise = Some(-0.5);
+    setup.reward.otherwise = Some(rlhf_lang::graph::Const::Float(-0.5));
     let pool = setup.pool().unwrap();
     let names = [
         "ok", "raise", "exit", "ok", "none", "text", "nan", "quit", "ok",
@@ -154,7 +154,7 @@ fn otherwise_takes_the_place_of_failures_and_they_are_counted() {
 #[test]
 fn a_reward_that_never_answers_ends_the_run_whatever_otherwise_says() {
     let mut setup = Setup::new("def score(x):\n    return 1 / len(x[5:])\n");
-    setup.reward.otherwise = Some(0.0);
+    setup.reward.otherwise = Some(rlhf_lang::graph::Const::Float(0.0));
     let pool = setup.pool().unwrap();
     assert!(
         pool.score(&calls(&["a"; 4]), &Setting::default(), &place)
@@ -257,7 +257,7 @@ fn a_hanging_call_ends_at_its_timeout() {
          \x20   return 1\n",
     );
     setup.reward.timeout = Some(0.5);
-    setup.reward.otherwise = Some(0.0);
+    setup.reward.otherwise = Some(rlhf_lang::graph::Const::Float(0.0));
     setup.reward.workers = Some(1);
     let pool = setup.pool().unwrap();
     let scored = pool

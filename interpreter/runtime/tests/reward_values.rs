@@ -47,7 +47,7 @@ fn arguments_are_broadcast_to_the_axes_of_the_result() {
     let pool = Pool::start(&reward, dir.path(), &python).unwrap();
     let calls = Calls::new(&reward, &[response, answer], &[b, g], &shapes, &[4, 9]).unwrap();
     let scored = calls.make(&pool, &Setting::default()).unwrap();
-    let value = result(&reward, &scored.values, &[b, g], &shapes).unwrap();
+    let value = result(&reward, &scored, &[b, g], &shapes).unwrap();
     assert_eq!(value.numbers().unwrap(), [1.0, 0.0, 1.0, 0.0]);
     assert_eq!(scored.warning, None);
 }

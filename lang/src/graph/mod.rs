@@ -127,7 +127,27 @@ pub enum Const {
     Text(String),
 }
 
+impl std::fmt::Display for Const {
+    fn fmt(&self, f: &mut std::fmt::Formatter) -> std::fmt::Result {
+        match self {
+            Const::Bool(v) => v.fmt(f),
+            Const::Int(v) => v.fmt(f),
+            Const::Float(v) => v.fmt(f),
+            Const::Text(v) => write!(f, "{v:?}"),
+        }
+    }
+}
+
 impl Const {
+    /// The number that it is.
+    pub fn number(&self) -> Option<f64> {
+        match self {
+            Const::Int(v) => Some(*v as f64),
+            Const::Float(v) => Some(*v),
+            _ => None,
+        }
+    }
+
     /// Its element type.
     pub fn elem(&self) -> Elem {
         match self {

@@ -152,7 +152,7 @@ pub struct Reward {
     /// Seconds one call may take; `None` waits for ever.
     pub timeout: Option<f64>,
     /// The result of a call that fails; `None` stops the run.
-    pub otherwise: Option<f64>,
+    pub otherwise: Option<super::Const>,
     /// Worker processes; `None` lets the machine decide.
     pub workers: Option<usize>,
     /// Variables of the environment that it gets although they hold secrets. Of `http`, the one with its bearer token.

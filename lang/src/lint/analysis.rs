@@ -280,7 +280,7 @@ impl<'g> Analysis<'g> {
             return false;
         };
         match &self.graph.dag.node(*id).kind {
-            NodeKind::Reward { .. } => true,
+            NodeKind::Reward { .. } => self.graph.value(v).ty.elem != Elem::Text,
             NodeKind::Forward(f) => f.outputs.contains(&(ForwardOutput::Score, v)),
             NodeKind::Map { expr, .. } => self.parts(*expr).into_iter().any(|e| self.reads_text(e)),
             _ => self.member(v).is_some_and(|(_, member)| member.is_reward()),

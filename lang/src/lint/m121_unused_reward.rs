@@ -31,7 +31,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             continue;
         }
         let value = match &node.kind {
-            NodeKind::Reward { value, .. } => Some(*value),
+            NodeKind::Reward { value, .. } => Some(*value).filter(|v| analysis.is_reward(*v)),
             NodeKind::Forward(f) => f
                 .outputs
                 .iter()

@@ -2,12 +2,12 @@
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
-use crate::graph::{Reward, RewardSource};
+use crate::graph::{Elem, Reward, RewardSource};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
     for reward in &analysis.graph.rewards {
-        let (missing, then, fix, means) = match (reward.timeout, reward.otherwise) {
+        let (missing, then, fix, means) = match (reward.timeout, &reward.otherwise) {
             (Some(_), Some(_)) => continue,
             (Some(_), None) if names_tools(reward) => continue,
             (None, None) => (
@@ -30,13 +30,17 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             ),
         };
         let name = &reward.name;
+        let mut help = format!("add `{fix}`: {means}");
+        if reward.result == Elem::Text {
+            help = help.replace(": 0", ": \"\"").replace("number", "text");
+        }
         found.push(
             Diagnostic::warning(
                 "M122",
                 reward.span,
                 format!("`{name}` has no {missing}; {then}"),
             )
-            .help(format!("add `{fix}`: {means}")),
+            .help(help),
         );
     }
     found

@@ -2,7 +2,7 @@
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name, TypeKind};
 use crate::diag::Diagnostic;
-use crate::graph::{Column, Data, DataFormat, Elem, Reward, RewardSource};
+use crate::graph::{Column, Const, Data, DataFormat, Elem, Reward, RewardSource};
 use crate::source::Span;
 
 use super::args::{TOKENS, WORKERS, label, must};
@@ -174,7 +174,15 @@ impl Sema<'_> {
             None => None,
         };
         let otherwise = match found[2] {
-            Some(e) => Some(self.real(e, &mut env, "otherwise", (f64::MIN, f64::MAX))?),
+            Some(e) if result == Elem::Text => {
+                Some(Const::Text(self.text_of(e, &mut env, "otherwise")?))
+            }
+            Some(e) => Some(Const::Float(self.real(
+                e,
+                &mut env,
+                "otherwise",
+                (f64::MIN, f64::MAX),
+            )?)),
             None => None,
         };
         let workers = match found[3] {
@@ -215,15 +223,15 @@ impl Sema<'_> {
 
     fn reward_type(&mut self, ty: &ast::Type) -> Option<Elem> {
         let result = self.element(ty)?;
-        if !matches!(result, Elem::Float | Elem::Int | Elem::Bool) {
+        if !matches!(result, Elem::Float | Elem::Int | Elem::Bool | Elem::Text) {
             let text = self.quote(ty.span);
             return self.fail(
                 Diagnostic::error(
                     "E034",
                     ty.span,
-                    format!("a reward gives a number, not {text}"),
+                    format!("a reward gives a number or text, not {text}"),
                 )
-                .help("`float`, `int` or `bool`"),
+                .help("`float`, `int`, `bool` or `text`"),
             );
         }
         Some(result)

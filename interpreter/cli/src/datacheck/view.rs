@@ -4,7 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_lang::graph::{
-    AxisSize, ExprRef, Graph, Member, ModelId, ModelKind, NodeKind, RewardId, RolloutId, Scope,
+    AxisSize, Elem, ExprRef, Graph, Member, ModelId, ModelKind, NodeKind, RewardId, RolloutId,
+    Scope,
 };
 use rlhf_lang::source::Span;
 use serde::Serialize;
@@ -243,6 +244,10 @@ impl View {
             let NodeKind::Reward { reward, args, .. } = &graph.dag.node(id).kind else {
                 continue;
             };
+            // What speaks has no score to hold against the answers of the data.
+            if graph.rewards[reward.0 as usize].result == Elem::Text {
+                continue;
+            }
             let args = args.iter().map(|arg| {
                 self.response(graph, *arg)
                     .map(|call| Argument::Response { call })

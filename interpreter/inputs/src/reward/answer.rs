@@ -47,19 +47,12 @@ impl Failure {
 pub(super) enum Outcome {
     /// A number; true and false are 1 and 0.
     Value(f64),
+    /// What a reward of type `text` says.
+    Text(String),
     /// The function leaves this response to other rewards, as TRL's may.
     None,
     /// There is none.
     Error(Failure),
-}
-
-impl From<Result<f64, Failure>> for Outcome {
-    fn from(result: Result<f64, Failure>) -> Outcome {
-        match result {
-            Ok(value) => Outcome::Value(value),
-            Err(failure) => Outcome::Error(failure),
-        }
-    }
 }
 
 /// The results of some calls in a row.
@@ -81,10 +74,16 @@ pub(super) struct Answer {
 
 impl Answer {
     /// The results of calls from `at` on, and nothing else.
-    pub(super) fn of(at: usize, results: impl IntoIterator<Item = Result<f64, Failure>>) -> Answer {
+    pub(super) fn of(
+        at: usize,
+        results: impl IntoIterator<Item = Result<Outcome, Failure>>,
+    ) -> Answer {
         Answer {
             at,
-            results: results.into_iter().map(Outcome::from).collect(),
+            results: results
+                .into_iter()
+                .map(|result| result.unwrap_or_else(Outcome::Error))
+                .collect(),
             ..Answer::default()
         }
     }

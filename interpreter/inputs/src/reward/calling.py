@@ -235,16 +235,18 @@ def shown(value: Any, longest: int = 60) -> str:
 
 
 def outcome(result: Any, kind: str) -> dict[str, Any]:
-    """A result as the declared type: `value`, or `error` with what is wrong."""
+    """A result as the declared type: `value` or `text`, or `error` with what is wrong."""
     x = result["score"] if isinstance(result, dict) and "score" in result else result
     if not isinstance(x, (bool, int, float, str, bytes)) and hasattr(x, "item"):
         x = x.item()  # a scalar of numpy or torch
+    if kind == "text" and isinstance(x, str):
+        return {"text": x.encode(errors="replace").decode()}
     right = {
         "bool": isinstance(x, bool),
         "int": isinstance(x, int),
         "float": isinstance(x, (int, float)) and math.isfinite(x),
     }
-    if right[kind]:
+    if right.get(kind):
         return {"value": float(x)}
     return {"error": {"line": None, "what": f"returned {shown(x)}, not {kind}", "trace": ""}}
 

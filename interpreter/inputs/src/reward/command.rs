@@ -7,14 +7,14 @@ use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::Reward;
+use rlhf_lang::graph::{Elem, Reward};
 use rlhf_lang::source::Span;
 use serde_json::Value as Json;
 
-use super::answer::{Answer, Failure};
+use super::answer::{Answer, Failure, Outcome};
 use super::log::{Log, Tail};
 use super::process_guard::{GUARD, Guarded, how};
-use super::{Python, brief, limit, number, object};
+use super::{Python, brief, limit, object, outcome};
 use crate::Result;
 use crate::files::{elsewhere, find};
 
@@ -215,7 +215,7 @@ struct Ran {
     how: String,
 }
 
-fn answer(reward: &Reward, line: &str) -> std::result::Result<f64, Failure> {
+fn answer(reward: &Reward, line: &str) -> std::result::Result<Outcome, Failure> {
     let word = line.trim();
     let value = match word {
         "" | "none" | "None" | "nan" | "NaN" => Json::Null,
@@ -223,9 +223,14 @@ fn answer(reward: &Reward, line: &str) -> std::result::Result<f64, Failure> {
             Ok(value) => value,
             Err(_) => {
                 let said = brief(&format!("{word:?}"));
-                return Err(Failure::plain(format!("wrote {said}, not a number")));
+                let wanted = if reward.result == Elem::Text {
+                    "a JSON string"
+                } else {
+                    "a number"
+                };
+                return Err(Failure::plain(format!("wrote {said}, not {wanted}")));
             }
         },
     };
-    number(reward, &value)
+    outcome(reward, &value)
 }

@@ -1,6 +1,6 @@
 """Runs one function of the user's file for the interpreter: a JSON line for every request and for every answer.
 
-Arguments: the interpreter's process, the file, the function's name, the declared result (float, int or bool), and the names
+Arguments: the interpreter's process, the file, the function's name, the declared result (float, int, bool or text), and the names
 of the declared arguments. Standard input is a socket. `guard.py`, `user_code.py` and `calling.py` stand before this text.
 """
 

@@ -12,7 +12,7 @@ use url::Url;
 
 use super::answer::{Answer, Failure};
 use super::environment::without_credentials;
-use super::{brief, is_over, number, object, receive};
+use super::{brief, is_over, object, outcome, receive};
 
 /// How often a request is made that the service did not answer in order.
 const TRIES: u32 = 3;
@@ -89,7 +89,7 @@ impl Service {
             left -= 1;
             match self.ask(&body, longest) {
                 Ok(values) if values.len() == calls.len() => {
-                    return Answer::of(0, values.iter().map(|v| number(reward, v)));
+                    return Answer::of(0, values.iter().map(|v| outcome(reward, v)));
                 }
                 Ok(values) => {
                     let (given, wanted) = (values.len(), calls.len());

@@ -20,7 +20,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Elem, Reward, RewardSource};
+use rlhf_lang::graph::{Const, Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
 use serde_json::{Map, Value as Json, json};
 
@@ -107,6 +107,8 @@ enum Source {
 pub struct Scored {
     /// In the order of the calls; booleans as 0 and 1. In a trial NaN for those that the reward leaves to others.
     pub values: Vec<f64>,
+    /// In their place, of a reward of type `text`.
+    pub texts: Vec<String>,
     /// What the reward tells beside them.
     pub told: Told,
     /// R403 when calls failed and `otherwise` took their place: the first, the second, the fourth, the eighth
@@ -187,8 +189,12 @@ impl Pool {
             return Err(failure(format!("`{name}` was given up with the run")));
         }
         answers.sort_by_key(|answer| answer.at);
-        let otherwise = self.reward.otherwise;
-        let mut values = vec![otherwise.unwrap_or(0.0); calls.len()];
+        let otherwise = self.reward.otherwise.as_ref();
+        let mut texts = vec![String::new(); calls.len()];
+        if let Some(Const::Text(text)) = otherwise {
+            texts.fill(text.clone());
+        }
+        let mut values = vec![otherwise.and_then(Const::number).unwrap_or(0.0); calls.len()];
         let (mut failures, mut left) = (vec![], 0);
         let results = answers.iter().flat_map(|a| {
             a.results
@@ -198,6 +204,7 @@ impl Pool {
         });
         for (i, result) in results {
             match result {
+                Outcome::Text(text) => texts[i].clone_from(text),
                 Outcome::Value(x) => values[i] = *x,
                 Outcome::None if self.is_lenient => (values[i], left) = (f64::NAN, left + 1),
                 Outcome::None if otherwise.is_some() => left += 1,
@@ -211,6 +218,7 @@ impl Pool {
         let warning = self.judge(&failures, left, calls.len())?;
         Ok(Scored {
             values,
+            texts,
             told: Told::of(&answers),
             warning,
         })
@@ -229,7 +237,7 @@ impl Pool {
             let times = self.troubled.fetch_add(1, Ordering::Relaxed) + 1;
             times.is_power_of_two()
         };
-        Ok(match (failures.first(), self.reward.otherwise) {
+        Ok(match (failures.first(), &self.reward.otherwise) {
             (Some((at, first)), None) => return Err(self.fatal(at, first)),
             (Some((at, first)), Some(_)) if failed >= HOPELESS && !answered => {
                 return Err(self.broken(at, first, failed));
@@ -258,7 +266,12 @@ impl Pool {
         let message = format!("`{}` failed on {at}: {}", self.reward.name, failure.said());
         Box::new(
             Diagnostic::error("R403", self.reward.span, message).help(format!(
-                "{help}`otherwise: 0` would give such a call a value and let the run continue"
+                "{help}`otherwise: {}` would give such a call a value and let the run continue",
+                if self.reward.result == Elem::Text {
+                    "\"\""
+                } else {
+                    "0"
+                }
             )),
         )
     }
@@ -285,7 +298,7 @@ impl Pool {
         at: &str,
         first: &Failure,
         (failed, calls): (usize, usize),
-        value: f64,
+        value: &Const,
     ) -> Diagnostic {
         let name = &self.reward.name;
         let message = format!(
@@ -301,23 +314,27 @@ impl Pool {
     }
 }
 
-/// A number, or true or false as 1 and 0, as the reward declares it; none and what is not finite are
+/// A text, a number, or true or false as 1 and 0, as the reward declares it; none and what is not finite are
 /// failures.
-fn number(reward: &Reward, value: &Json) -> std::result::Result<f64, Failure> {
+fn outcome(reward: &Reward, value: &Json) -> std::result::Result<Outcome, Failure> {
     let found = match (reward.result, value) {
+        (Elem::Text, Json::String(text)) => return Ok(Outcome::Text(text.clone())),
         (Elem::Bool, Json::Bool(b)) => Some(f64::from(*b)),
         (Elem::Int, Json::Number(n)) => n.as_f64().filter(|x| x.fract() == 0.0),
         (Elem::Float, Json::Number(n)) => n.as_f64(),
         (Elem::Float, Json::Bool(b)) => Some(f64::from(*b)),
         _ => None,
     };
-    found.filter(|x| x.is_finite()).ok_or_else(|| {
-        let shown = match value {
-            Json::Null => "none".to_string(),
-            other => brief(&other.to_string()),
-        };
-        Failure::plain(format!("returned {shown}, not {}", reward.result.name()))
-    })
+    found
+        .filter(|x| x.is_finite())
+        .map(Outcome::Value)
+        .ok_or_else(|| {
+            let shown = match value {
+                Json::Null => "none".to_string(),
+                other => brief(&other.to_string()),
+            };
+            Failure::plain(format!("returned {shown}, not {}", reward.result.name()))
+        })
 }
 
 /// At most 60 characters.

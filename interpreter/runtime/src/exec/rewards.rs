@@ -77,7 +77,7 @@ impl Context<'_> {
         let scored: Scored = made?;
         let reward = &self.job.graph.rewards[reward.0 as usize];
         let axes = &self.job.graph.value(*value).ty.axes;
-        let scores = reward::result(reward, &scored.values, axes, &pass.env.shapes)?;
+        let scores = reward::result(reward, &scored, axes, &pass.env.shapes)?;
         pass.env.values.insert(*value, scores);
         if !scored.told.is_empty() {
             let name = name(&self.job.graph, id);

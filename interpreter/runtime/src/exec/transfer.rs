@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use rlhf_inputs::Tokens;
-use rlhf_lang::graph::{ModelId, Node, NodeId, NodeKind, RolloutId, Scope};
+use rlhf_lang::graph::{Elem, ModelId, Node, NodeId, NodeKind, RolloutId, Scope};
 use rlhf_plan::program::CopyId;
 use tch::{Kind, Tensor};
 
@@ -95,6 +95,9 @@ impl Context<'_> {
             match &value.data {
                 Data::Num(numbers) => Ok(numbers.detach().contiguous().view(-1)),
                 Data::Bool(flags) => Ok(flags.to_kind(Kind::Int64).contiguous().view(-1)),
+                Data::Text(texts) => {
+                    packed(&texts.iter().map(Option::as_deref).collect::<Vec<_>>())
+                }
                 _ => Err(Fault::new("a result of this type is not sent")),
             }
         };
@@ -129,6 +132,13 @@ impl Context<'_> {
         let graph = &self.job.graph;
         let value = |id, flat: &Tensor, pass: &Pass| {
             let axes = graph.value(id).ty.axes.clone();
+            if graph.value(id).ty.elem == Elem::Text {
+                let texts = unpacked::<String>(flat)?.into_iter();
+                return Ok(Value::from_text(
+                    axes,
+                    texts.map(|text| Some(text.into())).collect(),
+                ));
+            }
             let sizes = storage(&axes, &pass.env.shapes)?;
             let shaped = flat.f_reshape(sizes)?;
             Ok::<_, Fault>(match flat.kind() {

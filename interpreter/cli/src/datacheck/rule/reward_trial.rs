@@ -332,7 +332,7 @@ fn failure(d: Diagnostic, place: Subject, name: &str, reward: &Reward) -> Trial 
         "R403" => {
             let message = format!("with `{name}` as the response, {}", d.message);
             let mut help = d.help.unwrap_or_default();
-            if let (Some(value), Some(advice)) = (reward.otherwise, help.rfind("`otherwise")) {
+            if let (Some(value), Some(advice)) = (&reward.otherwise, help.rfind("`otherwise")) {
                 help.truncate(advice);
                 help += &format!("in a run `otherwise: {value}` takes its place");
             }

@@ -167,6 +167,8 @@ impl Environment {
         let help = "`otherwise: 0` would give such an episode a reward and let the run continue";
         self.declared
             .otherwise
+            .as_ref()
+            .and_then(|value| value.number())
             .ok_or_else(|| Box::new(self.told(place, failed, help)))
     }
 
