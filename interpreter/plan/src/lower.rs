@@ -22,6 +22,8 @@ pub(crate) struct Lowering<'g> {
     placement: &'g Placement,
     copies: Copies,
     needs: Needs,
+    /// The condition by which all ranks decide whether to read another batch.
+    refill: Option<NodeId>,
     /// Neighbouring ranks that take part in the same calls and so need the same; rank 0 alone.
     sections: Vec<Range<usize>>,
     /// The step, then the evaluations.
@@ -44,6 +46,9 @@ impl<'g> Lowering<'g> {
             placement,
             copies: Copies::of(graph, placement),
             needs: Needs::of(graph),
+            refill: graph
+                .refill
+                .and_then(|refill| graph.node_of(refill.condition)),
             sections: vec![],
             parts: vec![],
         };
@@ -105,8 +110,8 @@ impl<'g> Lowering<'g> {
         for id in order.iter().rev() {
             let kind = &self.graph.dag.node(*id).kind;
             let takes_part = self.mesh(*id).is_some() && self.runs(*id, rank);
-            // States are the same everywhere.
-            if takes_part || matches!(kind, NodeKind::Next { .. }) {
+            // States are the same everywhere, and so is the place in the data.
+            if takes_part || self.refill == Some(*id) || matches!(kind, NodeKind::Next { .. }) {
                 needed[id.0 as usize] = true;
             }
             if needed[id.0 as usize] {
@@ -195,7 +200,14 @@ impl<'g> Lowering<'g> {
             if !needed[id.0 as usize] || !self.runs(*id, rank) {
                 continue;
             }
-            if self.mesh(*id).is_some() {
+            if self.refill == Some(*id) {
+                // The list is repeated up to here, so all that was sent is taken before.
+                let earlier = part.order.iter().take_while(|earlier| *earlier != id);
+                earlier
+                    .filter(|earlier| needed[earlier.0 as usize])
+                    .for_each(|earlier| list.get(*earlier));
+                list.call(*id);
+            } else if self.mesh(*id).is_some() {
                 list.call(*id);
                 self.sends(part, *id, rank, &mut list.instructions);
             } else if self

@@ -162,7 +162,13 @@ impl<'g> Makers<'g> {
             if let Some(rollout) = kind.rollout() {
                 makers.rollouts.insert(rollout, id);
                 let tokens = graph.rollout(rollout).tokens;
-                makers.tokens.entry(tokens).or_default().push(id);
+                let mut made = vec![tokens];
+                if let NodeKind::Select { from, .. } = kind {
+                    made.push(graph.rollout(rollout).rows);
+                    made.retain(|axis| !makers.axes_of(*from).contains(axis));
+                }
+                made.into_iter()
+                    .for_each(|axis| makers.tokens.entry(axis).or_default().push(id));
             }
         }
         for expr in &graph.exprs {

@@ -13,6 +13,8 @@ mod node;
 mod place;
 pub mod show;
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 pub use dag::{Dag, NodeId};
@@ -80,6 +82,9 @@ pub struct Graph {
     pub schedule: Schedule,
     /// Which rows come first.
     pub order: RowOrder,
+    /// The selection for which the step reads further batches.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refill: Option<Refill>,
     /// Nodes and edges of the step and of every eval.
     pub dag: Dag,
     /// What the step logs outside `train`.
@@ -90,6 +95,19 @@ pub struct Graph {
     pub place: Option<WrittenPlan>,
     /// Bodies of imported functions are inlined, but the fact is worth showing: `std.kl.k3`.
     pub imports: Vec<String>,
+}
+
+/// `rows D = B where …, limit: 8, rounds: 4`
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Refill {
+    /// `B`, which grows by a batch in every round.
+    pub rows: AxisId,
+    /// A boolean per row.
+    pub condition: ValueId,
+    /// For so many rows it is to hold.
+    pub limit: usize,
+    /// Batches per iteration at most.
+    pub rounds: usize,
 }
 
 /// A resolved param.
@@ -231,6 +249,9 @@ pub struct State {
     pub elem: Elem,
     /// Its value in the first iteration.
     pub init: Const,
+    /// The data set of which every row has its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub per: Option<DataId>,
     /// The declaration.
     pub span: Span,
 }
@@ -409,6 +430,65 @@ impl Graph {
                 .rollout(),
             _ => self.continued(*expr.args.first()?),
         }
+    }
+
+    /// The data sets that the step or an evaluation reads, each with the axis of its rows and its condition on them.
+    pub fn loads(&self, scope: Scope) -> impl Iterator<Item = (DataId, AxisId, Option<ExprRef>)> {
+        self.order(scope)
+            .into_iter()
+            .filter_map(|id| match self.dag.node(id).kind {
+                NodeKind::Load {
+                    data, axis, filter, ..
+                } => Some((data, axis, filter)),
+                _ => None,
+            })
+    }
+
+    /// The node that makes a value.
+    pub fn node_of(&self, value: ValueId) -> Option<NodeId> {
+        self.dag
+            .order()
+            .find(|id| self.dag.node(*id).kind.values().contains(&value))
+    }
+
+    /// Rows that a training reads in an iteration, at most; of a step with `rounds:`, in a round.
+    pub fn trained_rows(&self, train: &Train) -> Option<usize> {
+        let first = train
+            .forwards
+            .first()
+            .map(|f| self.origin(self.rollout(f.rollout).rows));
+        self.most(train.over.or(first)?)
+    }
+
+    /// How long an axis is at most.
+    pub fn most(&self, axis: AxisId) -> Option<usize> {
+        match self.axis(axis).size {
+            AxisSize::Fixed(n) | AxisSize::Ragged(n) | AxisSize::Subset(Some(n)) => Some(n),
+            AxisSize::Subset(None) => self.most(self.axis(axis).of?),
+            AxisSize::Rows(_) => None,
+        }
+    }
+
+    /// An expression and all that it is made of, operands first. Bound values stand for what they are bound to.
+    pub fn unfolded(&self, root: ExprRef) -> BTreeSet<ExprRef> {
+        let (mut parts, mut open) = (BTreeSet::new(), vec![root]);
+        while let Some(e) = open.pop() {
+            if parts.insert(e) {
+                open.extend(self.expr(e).args.iter().copied().chain(self.definition(e)));
+            }
+        }
+        parts
+    }
+
+    /// What a name is bound to, where that is a pure expression.
+    pub fn definition(&self, name: ExprRef) -> Option<ExprRef> {
+        let Op::Value(bound) = self.expr(name).op else {
+            return None;
+        };
+        self.kinds().find_map(|kind| match kind {
+            NodeKind::Map { expr, value } if *value == bound => Some(*expr),
+            _ => None,
+        })
     }
 
     fn kinds(&self) -> impl Iterator<Item = &NodeKind> {

@@ -38,6 +38,9 @@ pub enum NodeKind {
         axis: AxisId,
         /// Column index in the data set and the value it becomes; only the columns in use.
         columns: Vec<(usize, ValueId)>,
+        /// Rows for which this is false are passed over. It reads one row at a time.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        filter: Option<ExprRef>,
     },
     /// Samples responses.
     Generate {
@@ -109,7 +112,7 @@ pub enum NodeKind {
     Next {
         /// Which state.
         state: StateId,
-        /// A scalar.
+        /// A scalar, or one number for each of some rows.
         expr: ExprRef,
     },
     /// Moves a frozen model's weights towards another's: w + rate · (v - w). The other is read as the
@@ -128,7 +131,8 @@ impl NodeKind {
     /// Every expression it holds.
     pub fn exprs(&self) -> Vec<ExprRef> {
         match self {
-            NodeKind::Load { .. } | NodeKind::Forward(_) => vec![],
+            NodeKind::Load { filter, .. } => Vec::from_iter(*filter),
+            NodeKind::Forward(_) => vec![],
             NodeKind::Generate { prompt, with, .. } => {
                 let args = with.iter().flat_map(|with| &with.args);
                 std::iter::once(prompt).chain(args).copied().collect()
@@ -143,7 +147,10 @@ impl NodeKind {
             },
             NodeKind::Train(t) => {
                 let metrics = t.metrics.iter().map(|m| m.expr);
-                std::iter::once(t.loss).chain(metrics).collect()
+                std::iter::once(t.loss)
+                    .chain(metrics)
+                    .chain(t.condition)
+                    .collect()
             }
         }
     }
@@ -328,7 +335,13 @@ pub struct Sampling {
 pub struct Train {
     /// The model.
     pub model: ModelId,
-    /// Rows of the step's axis an update uses; `None`: all of them.
+    /// The rows that it is trained on; `None`: those of the step's first data set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub over: Option<AxisId>,
+    /// What chooses them, where `rows` does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<ExprRef>,
+    /// How many of them an update uses; `None`: all.
     pub minibatch: Option<usize>,
     /// Passes over the rollout.
     pub epochs: usize,

@@ -81,8 +81,8 @@ impl Document {
                 data
             }
             ItemKind::Step(s) => {
-                let mut step = named(SymbolKind::Step, &s.over, String::new());
-                step.name = format!("step over {}", s.over.text);
+                let mut step = named(SymbolKind::Step, &s.batches[0].over, String::new());
+                step.name = format!("step over {}", s.batches[0].over.text);
                 step.children = self.statements(&s.body);
                 step
             }

@@ -20,7 +20,7 @@ pub(super) struct Walk<'f> {
     /// Locals that can be read, innermost last.
     scope: Vec<DefId>,
     /// The data set of the body being read.
-    data: Option<DefId>,
+    data: Vec<DefId>,
     /// What the step binds, for the plan.
     step: Vec<DefId>,
     place: VersionRead,
@@ -37,7 +37,7 @@ impl<'f> Walk<'f> {
             names: Names::default(),
             items: HashMap::new(),
             scope: vec![],
-            data: None,
+            data: vec![],
             step: vec![],
             place: VersionRead::Items,
             index: 0,
@@ -138,7 +138,7 @@ impl<'f> Walk<'f> {
         self.index = index;
         self.end = item.span.hi;
         self.scope.clear();
-        self.data = None;
+        self.data.clear();
         self.place = VersionRead::Items;
         if !matches!(item.kind, ItemKind::Bad(_)) {
             self.word(item.span, Chapter::Item);
@@ -174,8 +174,11 @@ impl<'f> Walk<'f> {
             }
             ItemKind::Fn(f) => self.function(f, item.span),
             ItemKind::Step(s) => {
-                self.open(item.span, VersionRead::Step, &s.over);
-                self.binders(&s.axes, item.span.lo);
+                for batch in &s.batches {
+                    self.open(item.span, VersionRead::Step, &batch.over);
+                    self.binders(&batch.axes, item.span.lo);
+                    batch.filter.iter().for_each(|e| self.expr(e));
+                }
                 self.options(item.span, &s.options);
                 self.statements(&s.body);
                 self.step = self.scope.clone();
@@ -201,7 +204,7 @@ impl<'f> Walk<'f> {
         let data = data.filter(|d| self.names.def(*d).kind == DefKind::Data);
         self.reference(&over.text, over.span);
         self.place = place;
-        self.data = data;
+        self.data.extend(data);
         self.block(span);
     }
 
@@ -209,7 +212,7 @@ impl<'f> Walk<'f> {
         self.names.blocks.push(Block {
             span,
             place: self.place,
-            data: self.data,
+            data: self.data.last().copied(),
         });
     }
 
@@ -267,7 +270,8 @@ impl<'f> Walk<'f> {
             let known = known
                 .copied()
                 .find(|d| self.names.def(*d).name == name.text);
-            match known {
+            let is_state = self.place == VersionRead::Items;
+            match known.or_else(|| self.items.get(&name.text).copied().filter(|_| is_state)) {
                 Some(d) => self.mention(name.span, Target::Def(d)),
                 None => {
                     let from = self.file.items.get(self.index).map_or(0, |i| i.span.lo);
@@ -312,9 +316,15 @@ impl<'f> Walk<'f> {
                 }
                 StmtKind::Train {
                     model,
+                    over,
                     options,
                     body,
-                } => self.train(s.span, model, options, body),
+                } => {
+                    if let Some(over) = over {
+                        self.reference(&over.text, over.span);
+                    }
+                    self.train(s.span, model, options, body);
+                }
                 StmtKind::Minimize(e) => {
                     self.word(s.span, Chapter::Statement);
                     self.expr(e);
@@ -389,7 +399,15 @@ impl<'f> Walk<'f> {
                     self.binders(axes, e.span.hi);
                 }
                 ExprKind::Member { base, member } => {
-                    self.mention(member.span, Target::Word(Chapter::Verb));
+                    let data = match &base.kind {
+                        ExprKind::Name(name) => self.items.get(name),
+                        _ => None,
+                    };
+                    let column = data.and_then(|data| self.column(*data, &member.text));
+                    self.mention(
+                        member.span,
+                        column.map_or(Target::Word(Chapter::Verb), Target::Def),
+                    );
                     open.push(base);
                 }
                 ExprKind::Unary { operand: x, .. } | ExprKind::Paren(x) => open.push(x),
@@ -446,14 +464,18 @@ impl<'f> Walk<'f> {
         if let Some(local) = self.scope.iter().rev().find(named) {
             return Some(*local);
         }
-        if let Some(data) = self.data {
-            let item = self.names.def(data).item;
-            let column = |d: &Def| d.kind == DefKind::Column && d.item == item && d.name == name;
-            if let Some(at) = self.names.defs.iter().position(column) {
-                return Some(DefId(at));
-            }
-        }
-        self.items.get(name).copied()
+        let column = self
+            .data
+            .iter()
+            .rev()
+            .find_map(|data| self.column(*data, name));
+        column.or_else(|| self.items.get(name).copied())
+    }
+
+    fn column(&self, data: DefId, name: &str) -> Option<DefId> {
+        let item = self.names.def(data).item;
+        let column = |d: &Def| d.kind == DefKind::Column && d.item == item && d.name == name;
+        self.names.defs.iter().position(column).map(DefId)
     }
 
     fn reference(&mut self, name: &str, span: Span) {

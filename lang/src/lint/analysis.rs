@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::graph::{
-    AxisSize, Binary, Elem, ExprRef, Forward, ForwardOutput, Graph, Member, ModelId, NodeId,
-    NodeKind, Op, Reduce, RolloutId, Selection, Train, Unary, ValueId,
+    Binary, Elem, ExprRef, Forward, ForwardOutput, Graph, Member, ModelId, NodeId, NodeKind, Op,
+    Reduce, RolloutId, Selection, Train, Unary, ValueId,
 };
 use crate::source::{FileId, Sources, Span};
 
@@ -311,7 +311,7 @@ impl<'g> Analysis<'g> {
 
     /// Updates that one rollout serves in a `train`.
     pub(super) fn updates(&self, train: &Train) -> usize {
-        match (self.rows(train), train.minibatch) {
+        match (self.graph.trained_rows(train), train.minibatch) {
             (Some(batch), Some(n)) if n > 0 => train.epochs * (batch / n).max(1),
             _ => train.epochs,
         }
@@ -418,15 +418,6 @@ impl<'g> Analysis<'g> {
         found
     }
 
-    /// Rows of the step that a `train` reads.
-    pub(super) fn rows(&self, train: &Train) -> Option<usize> {
-        let rows = self.graph.rollout(train.forwards.first()?.rollout).rows;
-        match self.graph.axis(self.graph.origin(rows)).size {
-            AxisSize::Fixed(n) => Some(n),
-            _ => None,
-        }
-    }
-
     /// Whether a node waits for another, directly or through others.
     pub(super) fn precedes(&self, a: NodeId, b: NodeId) -> bool {
         let mut seen = BTreeSet::from([b]);
@@ -522,7 +513,7 @@ fn made(kind: &NodeKind) -> Vec<ValueId> {
 /// The expressions that a node reads.
 fn node_reads(kind: &NodeKind) -> Vec<ExprRef> {
     match kind {
-        NodeKind::Train(_) => vec![],
+        NodeKind::Train(_) | NodeKind::Load { .. } => vec![],
         other => other.exprs(),
     }
 }

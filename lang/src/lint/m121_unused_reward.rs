@@ -14,6 +14,7 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut reached: BTreeSet<ValueId> = BTreeSet::new();
     for (train, _) in analysis.trains() {
         reached.extend(analysis.origins(train.loss));
+        reached.extend(train.condition.iter().flat_map(|e| analysis.origins(*e)));
         // What chooses the responses that are trained on reaches the loss too.
         for f in &train.forwards {
             reached.extend(analysis.choosers(f.rollout));

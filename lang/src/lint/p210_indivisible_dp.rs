@@ -25,7 +25,11 @@ fn divides(analysis: &Analysis, call: &Placed) -> Option<Diagnostic> {
     let NodeKind::Train(train) = &node.kind else {
         return None;
     };
-    let rows = analysis.rows(train)?;
+    // How many rows `rows` leaves is not known.
+    if train.condition.is_some() && train.minibatch.is_none() {
+        return None;
+    }
+    let rows = analysis.graph.trained_rows(train)?;
     let minibatch = train.minibatch.unwrap_or(rows);
     if minibatch.is_multiple_of(call.dp) {
         return None;

@@ -97,6 +97,7 @@ impl Sema<'_> {
                 ragged = Some((a, *at));
             }
         }
+        self.of_one_data_set(&axes, span)?;
         if let Some((t, at)) = ragged {
             let parents = self.graph.axis(t).parents.clone();
             let stray = axes.iter().find(|a| **a != t && !parents.contains(a));

@@ -3,58 +3,29 @@
 use crate::ast::{self, AxisBinder, Expr, ExprKind, Name, Stmt, StmtKind};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisSize, Builtin, DataId, Eval, ExprRef, Metric, Node, NodeKind, Op, RowOrder, Schedule, Scope,
+    AxisSize, Builtin, Eval, ExprRef, Metric, Node, NodeKind, Op, RowOrder, Schedule, Scope,
 };
 use crate::source::Span;
 
 use super::args::{ROWS, label};
 use super::train::Gathered;
 use super::tree::{bound_names, is_bad, lose, mentions};
-use super::{Body, Def, Env, LocalKind, Sema, Val, nearest};
+use super::{Body, Def, Env, LocalKind, Sema, Val};
 
 impl Sema<'_> {
     pub(crate) fn step(&mut self, step: &ast::Step, span: Span) {
-        self.schedule(&step.options, step.over.span);
-        // `[batch]` is a size without its axis, which the body then misses.
-        let lone = |a: &&AxisBinder| a.size.is_none() && self.is_param(&a.name.text);
-        let unnamed = step.axes.first().filter(lone);
-        let size = match &step.axes[..] {
-            [
-                AxisBinder {
-                    size: Some(ast::AxisSize::Fixed(n)),
-                    ..
-                },
-            ] => self.whole(n, &mut Env::of(0), "batch", (1, ROWS)),
-            _ => {
-                let at = step.axes.first().map_or(step.over.span, |a| a.span);
-                let size = unnamed.map_or("8", |a| a.name.text.as_str());
-                self.fail(
-                    Diagnostic::error(
-                        "E037",
-                        at,
-                        "`step` takes its rows along one axis of fixed size",
-                    )
-                    .help(format!("as in `step over {}[B: {size}]`", step.over.text)),
-                )
+        self.schedule(&step.options, step.batches[0].over.span);
+        let mut env = self.open(Scope::Step, &step.body);
+        for batch in &step.batches {
+            if self.batch(batch, span, &mut env).is_none() {
+                self.body = None;
+                return;
             }
-        };
-        let Some(data) = self.data_set(&step.over) else {
-            return;
-        };
-        // A wrong size is reported; the body is still read.
-        let size = AxisSize::Fixed(size.unwrap_or(1));
-        let name = step.axes.first().map(|a| &a.name);
-        let name = name.filter(|_| unnamed.is_none());
-        let mut env = self.open(Scope::Step, data, name, size, span, &step.body);
-        env.lost_axes |= name.is_none();
+        }
         let mut metrics = vec![];
         self.statements(&step.body, &mut env, &mut metrics, None);
         self.graph.metrics = metrics;
         self.close(env);
-    }
-
-    fn is_param(&self, name: &str) -> bool {
-        matches!(self.item(name, 0), Some(Def::Param(_)))
     }
 
     pub(crate) fn evaluation(&mut self, eval: &ast::Eval, span: Span) {
@@ -85,7 +56,8 @@ impl Sema<'_> {
             }
         };
         let name = eval.axes.first().map(|a| &a.name);
-        let mut env = self.open(Scope::Eval(index), data, name, size, span, &eval.body);
+        let mut env = self.open(Scope::Eval(index), &eval.body);
+        self.load_rows(data, name, size, span, &mut env);
         let mut metrics = vec![];
         self.statements(&eval.body, &mut env, &mut metrics, None);
         self.graph.evals.push(Eval {
@@ -136,71 +108,16 @@ impl Sema<'_> {
         }
     }
 
-    fn data_set(&mut self, over: &Name) -> Option<DataId> {
-        if let Some((def, at)) = self.modules[0].names.get(&over.text).cloned() {
-            self.note_def(over.span, at, &def);
-        }
-        match self.modules[0].names.get(&over.text) {
-            Some((Def::Data(d), _)) => Some(*d),
-            Some((Def::Poison, _)) => None,
-            None if self.lost_items(0) => None,
-            other => {
-                let is = if other.is_some() {
-                    "is no data set"
-                } else {
-                    "is not declared"
-                };
-                let mut d = Diagnostic::error("E010", over.span, format!("`{}` {is}", over.text));
-                let names: Vec<String> = self.graph.data.iter().map(|d| d.name.clone()).collect();
-                d = match nearest(&over.text, names.iter().map(String::as_str)) {
-                    Some(near) => d
-                        .help(format!("a similar one: `{near}`"))
-                        .guess(format!("use `{near}`"), vec![(over.span, near.to_string())]),
-                    None if names.is_empty() => d.help("this program declares no `data`"),
-                    None => d.help(format!("the data sets are `{}`", names.join("`, `"))),
-                };
-                self.fail(d)
-            }
-        }
-    }
-
-    fn open(
-        &mut self,
-        scope: Scope,
-        data: DataId,
-        axis: Option<&Name>,
-        size: AxisSize,
-        span: Span,
-        body: &[Stmt],
-    ) -> Env {
-        let (name, at) = axis.map_or(("", span), |a| (a.text.as_str(), a.span));
-        let rows = self.new_axis(name, size, vec![], at);
-        let load = self.nodes.len();
-        self.nodes.push(Node {
-            name: self.graph.data[data.0 as usize].name.clone(),
-            scope,
-            kind: NodeKind::Load {
-                data,
-                axis: rows,
-                columns: vec![],
-            },
-            span: at,
-        });
+    fn open(&mut self, scope: Scope, body: &[Stmt]) -> Env {
         self.body = Some(Body {
             scope,
-            data,
-            rows,
-            load,
+            batches: vec![],
         });
-        let mut env = Env::of(0);
-        env.columns = true;
-        env.later = bound_names(body);
-        if let Some(a) = axis {
-            self.free_name(a, &mut env);
-            self.note_val(a.span, Some(a.span), &Val::Axis(rows));
-            env.push(a, Val::Axis(rows), LocalKind::Axis);
+        Env {
+            columns: true,
+            later: bound_names(body),
+            ..Env::of(0)
         }
-        env
     }
 
     fn close(&mut self, env: Env) {
@@ -218,10 +135,10 @@ impl Sema<'_> {
 
     /// E011 unless the name is free here.
     pub(crate) fn free_name(&mut self, name: &Name, env: &mut Env) -> bool {
-        let column = self.body.as_ref().and_then(|b| {
-            let data = &self.graph.data[b.data.0 as usize];
-            data.columns.iter().find(|c| c.name == name.text)
-        });
+        let column = self
+            .data_sets()
+            .flat_map(|data| &data.columns)
+            .find(|c| c.name == name.text);
         let local = env.find(&name.text).map(|l| (l.span, l.kind));
         if let (Some((first, LocalKind::Binding)), true) =
             (local, self.shadows(local.map(|(s, _)| s)))
@@ -329,11 +246,12 @@ impl Sema<'_> {
                 },
                 StmtKind::Train {
                     model,
+                    over,
                     options,
                     body,
                 } => match (&train, self.body.as_ref().map(|b| b.scope)) {
                     (None, Some(Scope::Step)) => {
-                        self.train(model, options, body, stmt.span, env);
+                        self.train((model, over.as_ref()), options, body, stmt.span, env);
                     }
                     _ => {
                         let place = self.place();

@@ -33,7 +33,7 @@ impl Sema<'_> {
         let key = fingerprint(&op, &args, ty.elem);
         let same = |e: &ExprRef| {
             let known = self.graph.expr(*e);
-            known.op == op && known.args == args && known.ty.elem == ty.elem
+            known.op == op && known.args == args && known.ty == ty
         };
         if let Some(known) = self
             .known

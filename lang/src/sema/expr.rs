@@ -75,6 +75,9 @@ impl Sema<'_> {
                 return self.call(e.span, callee, args, axes, env);
             }
             ExprKind::Member { base, member } => {
+                if let Some(batch) = self.named_batch(base, env) {
+                    return self.member_column(batch, member).map(Val::Expr);
+                }
                 return match self.val(base, env)? {
                     Val::Rollout(r) => {
                         let x = self.member(r, &member.text, member.span)?;

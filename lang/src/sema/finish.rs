@@ -64,8 +64,17 @@ fn live_nodes(nodes: &mut [Node], graph: &Graph) -> Vec<bool> {
     for m in graph.metrics.iter().chain(evals) {
         read(graph, m.expr, &mut reads);
     }
+    reads
+        .values
+        .extend(graph.refill.map(|refill| refill.condition));
     let mut kept = vec![false; nodes.len()];
     for (node, keep) in nodes.iter_mut().zip(&mut kept).rev() {
+        if let NodeKind::Load {
+            filter: Some(e), ..
+        } = node.kind
+        {
+            read(graph, e, &mut reads);
+        }
         let used = |v: &ValueId| reads.values.contains(v);
         *keep = match &mut node.kind {
             NodeKind::Load { columns, .. } => {
@@ -197,6 +206,10 @@ fn compact(mut nodes: Vec<Node>, graph: &mut Graph) -> Vec<Node> {
         renumber(&mut node.kind, &expr, &value);
     }
     let metrics = |list: &mut Vec<Metric>| list.iter_mut().for_each(|m| expr(&mut m.expr));
+    graph
+        .refill
+        .iter_mut()
+        .for_each(|refill| value(&mut refill.condition));
     metrics(&mut graph.metrics);
     graph.evals.iter_mut().for_each(|e| metrics(&mut e.metrics));
     for m in &mut graph.models {
@@ -210,7 +223,12 @@ fn compact(mut nodes: Vec<Node>, graph: &mut Graph) -> Vec<Node> {
 fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value: &impl Fn(&mut ValueId)) {
     let pass = |f: &mut Forward| f.outputs.iter_mut().for_each(|(_, v)| value(v));
     match kind {
-        NodeKind::Load { columns, .. } => columns.iter_mut().for_each(|(_, v)| value(v)),
+        NodeKind::Load {
+            columns, filter, ..
+        } => {
+            filter.iter_mut().for_each(expr);
+            columns.iter_mut().for_each(|(_, v)| value(v));
+        }
         NodeKind::Generate {
             prompt,
             members,
@@ -253,6 +271,7 @@ fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value: &impl Fn(&
         }
         NodeKind::Train(t) => {
             expr(&mut t.loss);
+            t.condition.iter_mut().for_each(expr);
             t.metrics.iter_mut().for_each(|m| expr(&mut m.expr));
             t.forwards.iter_mut().for_each(pass);
         }

@@ -55,7 +55,10 @@ impl Sema<'_> {
 
     /// Gives data, rewards and models their names, so that models may refer to each other.
     fn declare(&mut self, file: &ast::File) {
-        for item in &file.items {
+        let mut items: Vec<&ast::Item> = file.items.iter().collect();
+        // A state per row names its data set, wherever that stands.
+        items.sort_by_key(|item| matches!(&item.kind, ItemKind::State(s) if s.ty.axes.is_some()));
+        for item in items {
             match &item.kind {
                 ItemKind::Data(d) => {
                     let def = match self.data(d) {

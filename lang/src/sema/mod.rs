@@ -7,6 +7,7 @@
 
 mod args;
 mod axes;
+mod batches;
 mod body;
 mod builtin;
 mod call;
@@ -82,7 +83,14 @@ pub(crate) enum Val {
 pub(crate) struct Body {
     /// Step or which evaluation.
     pub scope: Scope,
-    /// Its data set.
+    /// What it reads; at least one.
+    pub batches: Vec<Batch>,
+}
+
+/// Rows of one data set.
+#[derive(Clone, Copy)]
+pub(crate) struct Batch {
+    /// The data set.
     pub data: DataId,
     /// Its row axis.
     pub rows: AxisId,
@@ -349,6 +357,7 @@ fn empty(name: &str) -> Graph {
         exprs: vec![],
         schedule: Schedule::Iterations(0),
         order: RowOrder::Shuffled,
+        refill: None,
         dag: Dag::default(),
         metrics: vec![],
         evals: vec![],

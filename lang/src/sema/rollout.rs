@@ -148,9 +148,9 @@ impl Sema<'_> {
             Some(second) => (prompt, self.response_text(prompt, first.span, second, env)?),
             None => self.conversation(prompt, first.span)?,
         };
-        let mut over = self.ty(prompt).axes.clone();
-        over.extend(self.ty(text).axes.clone());
-        let over = self.ordered(over);
+        let mut both = [(prompt, first.span), (text, span)];
+        let over = self.join(&mut both, span)?;
+        let [(prompt, _), (text, _)] = both;
         if axes.len() != 1 {
             return self.response_axis(callee, axes);
         }
@@ -210,7 +210,7 @@ impl Sema<'_> {
 
     /// A column with conversations beside another one.
     fn other_chat(&self, column: &str) -> Option<&str> {
-        let data = self.graph.data.get(self.body.as_ref()?.data.0 as usize)?;
+        let data = self.data_sets().next()?;
         let chats = data.columns.iter().filter(|c| c.elem == Elem::Chat);
         let names: Vec<&str> = chats.map(|c| c.name.as_str()).collect();
         let known = names.contains(&column);
@@ -373,11 +373,8 @@ impl Sema<'_> {
 
     /// The row axis of prompts, and the one beside it.
     fn prompt_axes(&mut self, prompts: &[AxisId]) -> Option<(AxisId, Option<AxisId>)> {
-        let rows = self.body.as_ref()?.rows;
-        let own = prompts
-            .iter()
-            .copied()
-            .find(|a| self.graph.origin(*a) == rows);
+        let rows = self.batches().first()?.rows;
+        let own = prompts.iter().copied().find(|a| self.is_rows(*a));
         let beside = prompts.iter().copied().find(|a| Some(*a) != own);
         Some((own.unwrap_or(rows), beside))
     }

@@ -2,7 +2,9 @@
 
 use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{AxisId, AxisSize, Elem, ExprRef, Op, Type};
+use crate::graph::{
+    AxisId, AxisSize, Binary, Elem, ExprRef, Forward, Node, NodeKind, Op, Refill, Scope, Type,
+};
 use crate::source::Span;
 
 use super::args::{ROWS, label};
@@ -47,13 +49,20 @@ impl Sema<'_> {
             text: "rows".into(),
             span: name.span,
         };
-        let found = self.arguments("E016", &callee, options, &[label("limit")])?;
+        let found = self.arguments("E016", &callee, options, &[label("limit"), label("rounds")])?;
+        let rounds = match found[1] {
+            Some(e) => self.whole(e, env, "rounds", (1, ROWS))?,
+            None => 1,
+        };
         let limit = match found[0] {
             Some(e) => Some(self.whole(e, env, "limit", (1, ROWS))?),
             None => None,
         };
-        if let (Some(n), Some(e), Some(size)) = (limit, found[0], self.fixed_size(parent))
-            && n > size
+        if let (Some(n), Some(e), Some(size)) = (
+            limit,
+            found[0],
+            self.fixed_size(parent).map(|size| size * rounds),
+        ) && n > size
         {
             let (p, introduced) = (
                 self.axis_name(parent).to_string(),
@@ -73,34 +82,121 @@ impl Sema<'_> {
         if self.elem(x) != Elem::Bool {
             return self.wrong_type("`where`", "a boolean", x, cond.span);
         }
-        let x = self.narrow_to(x, parent);
+        let x = if self.ty(x).axes.is_empty() {
+            self.repeated(x, parent, cond.span)
+        } else {
+            self.narrow_to(x, parent)
+        };
+        // Behind `top` the name of the rows stands for those that it chose.
+        let parent = self.axis_in(x, parent).unwrap_or(parent);
         let axes = self.ty(x).axes.clone();
         if axes != [parent] {
             let (shown, p) = (self.show_axes(&axes), self.axis_name(parent).to_string());
-            let is = if axes.is_empty() {
-                "is one boolean".to_string()
-            } else {
-                format!("has axes `{shown}`")
-            };
+
             return self.fail(
                 Diagnostic::error(
                     "E032",
                     cond.span,
-                    format!("`where` needs one boolean for each of `{p}`; this {is}"),
+                    format!("`where` needs one boolean for each of `{p}`; this has axes `{shown}`"),
                 )
                 .help(format!("as in `where std(r, G) > 0`: reduced to `[{p}]`")),
             );
         }
         let x = self.map(name, x, cond.span);
+        if let Some(e) = found[1] {
+            self.refill(x, limit, rounds, e.span)?;
+        }
         let axis = self.new_axis(&name.text, AxisSize::Subset(limit), vec![], name.span);
         self.graph.axes[axis.0 as usize].of = Some(parent);
         self.conditions.insert(axis, x);
         Some(axis)
     }
 
+    /// One boolean for each of some rows.
+    fn repeated(&mut self, x: ExprRef, rows: AxisId, span: Span) -> ExprRef {
+        let args = vec![x, self.condition(rows).unwrap_or(x)];
+        self.emit(
+            Op::Binary(Binary::And),
+            args,
+            Type {
+                elem: Elem::Bool,
+                axes: vec![rows],
+            },
+            span,
+        )
+    }
+
+    /// The condition of a part at its own rows: whoever reads it knows them.
+    pub(crate) fn condition(&mut self, part: AxisId) -> Option<ExprRef> {
+        let condition = *self.conditions.get(&part)?;
+        Some(self.narrow_to(condition, part))
+    }
+
+    /// `rounds:` runs all that stands above for one batch after another, and puts the results end to end.
+    fn refill(
+        &mut self,
+        condition: ExprRef,
+        limit: Option<usize>,
+        rounds: usize,
+        at: Span,
+    ) -> Option<()> {
+        let (rows, &Op::Value(condition)) =
+            (self.ty(condition).axes[0], &self.graph.expr(condition).op)
+        else {
+            return None;
+        };
+        let Some(limit) = limit else {
+            return self.fail(
+                Diagnostic::error("E016", at, "`rounds:` needs a `limit:` to fill")
+                    .help("as in `limit: 8, rounds: 4`"),
+            );
+        };
+        if self.body.as_ref()?.scope != Scope::Step
+            || self.graph.refill.is_some()
+            || self.graph.axis(rows).of.is_some()
+        {
+            let d = Diagnostic::error(
+                "E025",
+                at,
+                "only one `rows` of a step reads on, and it chooses among all rows",
+            );
+            return self.fail(d.help("leave out `rounds:` here; `and` joins two conditions"));
+        }
+        let is_per_row = |axes: &[AxisId]| axes.first() == Some(&rows);
+        let repeats = |node: &&Node| match &node.kind {
+            NodeKind::Generate { stale: 1.., .. } | NodeKind::Train(_) | NodeKind::Blend { .. } => {
+                false
+            }
+            NodeKind::Generate { rollout, .. } | NodeKind::Forward(Forward { rollout, .. }) => {
+                is_per_row(&[self.graph.rollout(*rollout).rows])
+            }
+            NodeKind::Reward { value, .. } => is_per_row(&self.graph.value(*value).ty.axes),
+            _ => true,
+        };
+        if let Some(node) = self.nodes.iter().find(|node| !repeats(node)) {
+            let d = Diagnostic::error(
+                "E025",
+                at,
+                format!("`rounds:` cannot repeat `{}` for further rows", node.name),
+            );
+            let help = format!(
+                "calls above it read all of `{}`, train nothing and are not `stale`; others go below",
+                self.axis_name(rows)
+            );
+            return self.fail(d.label(node.span, "stands above").help(help));
+        }
+        self.graph.refill = Some(Refill {
+            rows,
+            condition,
+            limit,
+            rounds,
+        });
+        Some(())
+    }
+
     /// The axis of rows, or a part of it.
-    fn row_axis(&mut self, of: &Name, env: &mut Env) -> Option<AxisId> {
-        let rows = self.body.as_ref()?.rows;
+    pub(crate) fn row_axis(&mut self, of: &Name, env: &mut Env) -> Option<AxisId> {
+        let rows = self.batches().first()?.rows;
         let local = env.find(&of.text).map(|l| {
             l.used = true;
             (l.val.clone(), l.span)
@@ -109,7 +205,7 @@ impl Sema<'_> {
             self.note_val(of.span, Some(*def), val);
         }
         match local.map(|(val, _)| val) {
-            Some(Val::Axis(a)) if self.graph.origin(a) == rows && !self.is_ragged(a) => Some(a),
+            Some(Val::Axis(a)) if self.is_rows(a) => Some(a),
             Some(Val::Poison) => None,
             None if self.is_lost(&of.text, env) => None,
             _ => {
@@ -139,13 +235,8 @@ impl Sema<'_> {
         parts.sort_unstable();
         parts.dedup();
         for part in parts {
-            let Some(of) = self.graph.axis(part).of else {
-                continue;
-            };
             for operand in operands.iter_mut() {
-                if self.ty(operand.0).axes.contains(&of) {
-                    operand.0 = self.restrict(operand.0, of, part);
-                }
+                operand.0 = self.narrow_to(operand.0, part);
             }
         }
     }
@@ -178,7 +269,7 @@ impl Sema<'_> {
         x
     }
 
-    fn narrow_to(&mut self, x: ExprRef, part: AxisId) -> ExprRef {
+    pub(crate) fn narrow_to(&mut self, x: ExprRef, part: AxisId) -> ExprRef {
         let AxisSize::Subset(_) = self.graph.axis(part).size else {
             return x;
         };

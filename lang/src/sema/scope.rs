@@ -2,7 +2,7 @@
 
 use crate::ast::{ItemKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{Builtin, Const, Elem, ExprRef, NodeKind, Op, Scope, Type};
+use crate::graph::{Builtin, Const, Elem, ExprRef, Op, Scope, Type};
 use crate::source::Span;
 
 use super::{Def, Sema, Val, nearest};
@@ -83,7 +83,7 @@ impl Sema<'_> {
             };
         }
         if env.columns
-            && let Some(column) = self.column(name)
+            && let Some(column) = self.column(name, span)
         {
             let def = self.graph.expr(column).span;
             self.note_val(span, Some(def), &Val::Expr(column));
@@ -128,13 +128,8 @@ impl Sema<'_> {
             Def::Model(m) => Some(Val::Model(*m)),
             Def::State(s) => {
                 self.used.insert(('s', s.0 as usize));
-                let elem = self.graph.states.get(s.0 as usize)?.elem;
-                Some(Val::Expr(self.emit(
-                    Op::State(*s),
-                    vec![],
-                    Type::scalar(elem),
-                    span,
-                )))
+                let ty = self.state_type(*s, span)?;
+                Some(Val::Expr(self.emit(Op::State(*s), vec![], ty, span)))
             }
             Def::Data(_) => self.fail(
                 Diagnostic::error("E017", span, format!("`{name}` is a data set, not a value"))
@@ -168,29 +163,6 @@ impl Sema<'_> {
         self.emit(op, vec![], Type::scalar(Elem::Int), span)
     }
 
-    /// A column of the body's data, loaded from now on.
-    fn column(&mut self, name: &str) -> Option<ExprRef> {
-        let body = self.body.as_ref()?;
-        let (data, rows, load) = (body.data, body.rows, body.load);
-        let columns = &self.graph.data.get(data.0 as usize)?.columns;
-        let index = columns.iter().position(|c| c.name == name)?;
-        if let Some(known) = self.columns.get(&(load, index)) {
-            return Some(*known);
-        }
-        let (elem, span) = (columns[index].elem, columns[index].span);
-        let ty = Type {
-            elem,
-            axes: vec![rows],
-        };
-        let value = self.value(name, ty.clone(), span);
-        if let NodeKind::Load { columns, .. } = &mut self.nodes[load].kind {
-            columns.push((index, value));
-        }
-        let e = self.emit(Op::Value(value), vec![], ty, span);
-        self.columns.insert((load, index), e);
-        Some(e)
-    }
-
     /// Whether an unknown name may come from text that did not parse, which has its message already.
     pub(crate) fn is_lost(&self, name: &str, env: &Env) -> bool {
         let axis = name.starts_with(char::is_uppercase);
@@ -206,8 +178,7 @@ impl Sema<'_> {
 
     /// The columns of the data that a body reads: `` `d { question: text, … }` ``.
     fn near_columns(&self, env: &Env) -> Option<String> {
-        let body = self.body.as_ref().filter(|_| env.module == 0)?;
-        let data = self.graph.data.get(body.data.0 as usize)?;
+        let data = self.data_sets().next().filter(|_| env.module == 0)?;
         Some(format!("`data {} = … {{ … }}`", data.name))
     }
 
@@ -276,13 +247,13 @@ impl Sema<'_> {
     /// A column that a built-in name may have been meant as.
     fn near_column(&self, name: &str, env: &Env) -> Option<String> {
         Builtin::named(name).filter(|_| env.columns)?;
-        let data = &self.graph.data[self.body.as_ref()?.data.0 as usize];
+        let data = self.data_sets().next()?;
         let names = data.columns.iter().map(|c| c.name.as_str());
         nearest(name, names).map(str::to_string)
     }
 
     fn column_list(&self, env: &Env) -> Option<String> {
-        let data = &self.graph.data[self.body.as_ref()?.data.0 as usize];
+        let data = self.data_sets().next()?;
         if !env.columns || data.columns.is_empty() {
             return None;
         }
@@ -300,10 +271,7 @@ impl Sema<'_> {
 
     fn names_in_scope(&self, env: &Env) -> Vec<String> {
         let mut names: Vec<String> = env.locals.iter().map(|l| l.name.clone()).collect();
-        if env.columns
-            && let Some(body) = &self.body
-        {
-            let data = &self.graph.data[body.data.0 as usize];
+        for data in self.data_sets().filter(|_| env.columns) {
             names.extend(data.columns.iter().map(|c| c.name.clone()));
         }
         for m in [env.module, 1] {

@@ -281,6 +281,19 @@ impl Sema<'_> {
                 format!("`{n}` has no axis `{s}`, and what selects its responses has"),
             ));
         }
+        if choice.axis == of.rows && (choice.into.is_none() || self.ty(choice.by).axes != [of.rows])
+        {
+            let d = Diagnostic::error(
+                "E036",
+                span,
+                "rows of a rollout are chosen by `top`, with one number per row",
+            );
+            return self.fail(d.help(format!(
+                "as in `top({}, {}, by: mean(r, G), k: 1)`",
+                of.name,
+                self.axis_name(of.rows)
+            )));
+        }
         let shown = match name {
             Some(n) => n.text.clone(),
             None => format!("{}({})", callee.text, of.name),
@@ -296,7 +309,7 @@ impl Sema<'_> {
         let rollout = RolloutId(self.graph.rollouts.len() as u32);
         self.graph.rollouts.push(Rollout {
             name: shown.clone(),
-            rows: of.rows,
+            rows: kept(Some(of.rows))?,
             over: kept(of.over),
             group: kept(of.group),
             tokens,

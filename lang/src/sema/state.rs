@@ -2,7 +2,7 @@
 
 use crate::ast::{self, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{Const, Elem, ModelId, ModelKind, Node, NodeKind, Scope, State, StateId};
+use crate::graph::{Const, Elem, ModelId, ModelKind, Node, NodeKind, Scope, State, StateId, Type};
 use crate::source::Span;
 
 use super::args::must;
@@ -11,7 +11,16 @@ use super::{Def, Env, Sema, Val};
 impl Sema<'_> {
     /// `state beta: float = 0.1`
     pub(crate) fn state(&mut self, s: &ast::State) -> Option<State> {
-        let elem = self.element(&s.ty)?;
+        let (elem, per) = match s.ty.axes.as_deref() {
+            Some([ast::AxisPattern::Name(data)]) => (
+                self.element(&ast::Type {
+                    axes: None,
+                    ..s.ty.clone()
+                })?,
+                Some(self.data_set(data)?),
+            ),
+            _ => (self.element(&s.ty)?, None),
+        };
         if !matches!(elem, Elem::Float | Elem::Int | Elem::Bool) {
             let text = self.quote(s.ty.span);
             return self.fail(
@@ -48,8 +57,32 @@ impl Sema<'_> {
             name: s.name.text.clone(),
             elem,
             init,
+            per,
             span: s.name.span,
         })
+    }
+
+    /// A state per row has the rows of its data set.
+    pub(crate) fn state_type(&mut self, s: StateId, span: Span) -> Option<Type> {
+        let State {
+            name, elem, per, ..
+        } = self.graph.states.get(s.0 as usize)?;
+        let Some(data) = *per else {
+            return Some(Type::scalar(*elem));
+        };
+        if let Some(batch) = self.batch_of(data) {
+            return Some(Type {
+                elem: *elem,
+                axes: vec![batch.rows],
+            });
+        }
+        let data = &self.graph.data[data.0 as usize].name;
+        let d = Diagnostic::error(
+            "E025",
+            span,
+            format!("`{name}` belongs to the rows of `{data}`, which are not read here"),
+        );
+        self.fail(d.help(format!("a step or an evaluation `over {data}` can read it")))
     }
 
     /// `next beta = …`, `next anchor = lerp(anchor, policy, 0.01)`
@@ -152,7 +185,26 @@ impl Sema<'_> {
                 .label(state.span, "declared here"),
             );
         }
-        self.one_number(x, value.span, &format!("`next {}`", name.text))?;
+        match (
+            &self.state_type(s, name.span)?.axes[..],
+            &self.ty(x).axes[..],
+        ) {
+            ([rows], [own]) if self.graph.origin(*own) == *rows => {}
+            ([_], []) => {}
+            ([rows], axes) => {
+                let message = format!(
+                    "`{}` has one value per row of `{}`; this has axes `{}`",
+                    name.text,
+                    self.axis_name(*rows),
+                    self.show_axes(axes)
+                );
+                return self.fail(
+                    Diagnostic::error("E032", value.span, message)
+                        .help("reduce the others, as in `mean(r, G)`"),
+                );
+            }
+            _ => self.one_number(x, value.span, &format!("`next {}`", name.text))?,
+        }
         self.nodes.push(Node {
             name: format!("next {}", name.text),
             scope: Scope::Step,

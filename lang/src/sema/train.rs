@@ -2,7 +2,9 @@
 
 use crate::ast::{self, Expr, Name, Stmt, StmtKind};
 use crate::diag::Diagnostic;
-use crate::graph::{ExprRef, Metric, ModelId, ModelKind, Node, NodeKind, Scope, Train};
+use crate::graph::{
+    AxisId, AxisSize, ExprRef, Forward, Metric, ModelId, ModelKind, Node, NodeKind, Scope, Train,
+};
 use crate::source::Span;
 
 use super::args::{ROWS, label};
@@ -32,7 +34,7 @@ impl Sema<'_> {
 
     pub(crate) fn train(
         &mut self,
-        name: &Name,
+        (name, over): (&Name, Option<&Name>),
         options: &[ast::Arg],
         body: &[Stmt],
         span: Span,
@@ -54,7 +56,11 @@ impl Sema<'_> {
         let slots = [label("minibatch"), label("epochs"), label("shuffle")];
         let found = self.arguments("E016", &callee, options, &slots)?;
         let minibatch = match found[0] {
-            Some(e) => Some(self.minibatch(e, env)?),
+            Some(e) => Some(self.whole(e, env, "minibatch", (1, ROWS))?),
+            None => None,
+        };
+        let over = match over {
+            Some(over) => Some(self.row_axis(over, env)?),
             None => None,
         };
         let epochs = match found[1] {
@@ -94,11 +100,18 @@ impl Sema<'_> {
                 );
             }
         };
+        let over = over.or_else(|| minibatch.and(self.counted_rows(&forwards)));
+        if let Some((n, e)) = minibatch.zip(found[0]) {
+            self.divides(n, over.unwrap_or(self.batches().first()?.rows), e)?;
+        }
+        let condition = over.and_then(|rows| self.condition(rows));
         self.nodes.push(Node {
             name: format!("train {}", name.text),
             scope: Scope::Step,
             kind: NodeKind::Train(Train {
                 model,
+                over,
+                condition,
                 minibatch,
                 epochs,
                 shuffle,
@@ -153,13 +166,33 @@ impl Sema<'_> {
         }
     }
 
-    /// M110: a minibatch divides the batch.
-    fn minibatch(&mut self, e: &Expr, env: &mut Env) -> Option<usize> {
-        let n = self.whole(e, env, "minibatch", (1, ROWS))?;
-        let rows = self.body.as_ref()?.rows;
-        let batch = self.fixed_size(rows)?;
-        if batch.is_multiple_of(n) {
-            return Some(n);
+    /// The rows that `minibatch:` counts without `over`, unless they are the first data set's: those that `top` chose for all
+    /// passes, else those of the first data set that a pass reads.
+    fn counted_rows(&self, forwards: &[Forward]) -> Option<AxisId> {
+        let rows: Vec<AxisId> = forwards
+            .iter()
+            .map(|f| self.graph.rollout(f.rollout).rows)
+            .collect();
+        let first = *rows.first()?;
+        let counted = if self.fixed_size(first).is_some() && rows.iter().all(|own| *own == first) {
+            first
+        } else {
+            rows.iter().map(|own| self.graph.origin(*own)).min()?
+        };
+        (counted != self.batches().first()?.rows).then_some(counted)
+    }
+
+    /// M110: a minibatch divides the batch. Of rows that `top` chose it may also divide those that it chose from.
+    fn divides(&mut self, n: usize, rows: AxisId, e: &Expr) -> Option<()> {
+        let (AxisSize::Fixed(batch) | AxisSize::Subset(Some(batch))) = self.graph.axis(rows).size
+        else {
+            return Some(());
+        };
+        let all = self
+            .fixed_size(rows)
+            .and(self.fixed_size(self.graph.origin(rows)));
+        if batch.is_multiple_of(n) || all.is_some_and(|all| all.is_multiple_of(n)) {
+            return Some(());
         }
         let near: Vec<String> = divisors(batch, n).iter().map(usize::to_string).collect();
         let at = self.graph.axis(rows).span;

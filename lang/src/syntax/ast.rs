@@ -205,14 +205,23 @@ pub struct FnParam {
 /// `step over d[B: n], options { body }`
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// The data set.
-    pub over: Name,
-    /// `[B: batch]`
-    pub axes: Vec<AxisBinder>,
+    /// What it reads; at least one.
+    pub batches: Vec<Batch>,
     /// `iterations: 60`, `epochs: 2`, …
     pub options: Vec<Arg>,
     /// Statements.
     pub body: Vec<Stmt>,
+}
+
+/// `d[B: 4] where level <= stage`
+#[derive(Clone, Debug)]
+pub struct Batch {
+    /// The data set.
+    pub over: Name,
+    /// `[B: batch]`
+    pub axes: Vec<AxisBinder>,
+    /// What a row must meet to be taken.
+    pub filter: Option<Expr>,
 }
 
 /// `eval every n over d { body }`
@@ -339,6 +348,8 @@ pub enum StmtKind {
     Train {
         /// The model.
         model: Name,
+        /// The rows that it is trained on.
+        over: Option<Name>,
         /// Options.
         options: Vec<Arg>,
         /// Statements.

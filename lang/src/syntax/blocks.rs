@@ -258,8 +258,14 @@ impl Reader<'_, '_> {
         }
         body.nodes.push(Node::Verbatim { a, b: i });
         let kind = match parts {
-            Some(StmtKind::Train { model, options, .. }) => StmtKind::Train {
+            Some(StmtKind::Train {
                 model,
+                over,
+                options,
+                ..
+            }) => StmtKind::Train {
+                model,
+                over,
                 options,
                 body: inner.statements,
             },
@@ -361,8 +367,14 @@ impl Reader<'_, '_> {
         let span = tokens.span(a, inner.end);
         body.returns.extend(inner.returns);
         let kind = match parts {
-            Some(StmtKind::Train { model, options, .. }) => StmtKind::Train {
+            Some(StmtKind::Train {
                 model,
+                over,
+                options,
+                ..
+            }) => StmtKind::Train {
+                model,
+                over,
                 options,
                 body: inner.statements,
             },
@@ -493,10 +505,16 @@ fn log(builder: &Builder, pair: Pair<'_, Rule>) -> Option<StmtKind> {
 
 /// A `train` whose body is read apart.
 fn train_head(builder: &Builder, pair: Pair<'_, Rule>) -> Option<StmtKind> {
-    let mut parts = children(pair).filter(|p| p.as_rule() != Rule::kw_train);
+    let mut parts = children(pair)
+        .filter(|p| p.as_rule() != Rule::kw_train)
+        .peekable();
     let model = builder.name(parts.next()?);
+    let over = parts
+        .next_if(|p| p.as_rule() == Rule::name)
+        .map(|p| builder.name(p));
     Some(StmtKind::Train {
         model,
+        over,
         options: parts.filter_map(|arg| builder.arg(arg)).collect(),
         body: vec![],
     })

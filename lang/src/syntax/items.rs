@@ -219,18 +219,24 @@ impl Reader<'_, '_> {
 /// A `step` or `eval` whose body is read apart.
 fn block_head(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
     let is_eval = pair.as_rule() == Rule::eval_head;
-    let (mut every, mut over, mut axes, mut options) = (None, None, vec![], vec![]);
+    let (mut every, mut batches, mut options) = (None, vec![], vec![]);
     for part in children(pair) {
         match part.as_rule() {
             Rule::expr => every = Some(builder.expr(part)),
-            Rule::name => over = Some(builder.name(part)),
-            Rule::axes => axes = builder.axes(part),
+            Rule::name => batches.push(Batch {
+                over: builder.name(part),
+                axes: vec![],
+                filter: None,
+            }),
+            Rule::value => batches.last_mut()?.filter = Some(builder.value(part)),
+            Rule::axes => batches.last_mut()?.axes = builder.axes(part),
             Rule::arg => options.extend(builder.arg(part)),
             _ => {}
         }
     }
-    let (over, body) = (over?, vec![]);
+    let body = vec![];
     Some(if is_eval {
+        let Batch { over, axes, .. } = batches.pop()?;
         ItemKind::Eval(Eval {
             every: every?,
             over,
@@ -239,8 +245,7 @@ fn block_head(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
         })
     } else {
         ItemKind::Step(Step {
-            over,
-            axes,
+            batches,
             options,
             body,
         })

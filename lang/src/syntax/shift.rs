@@ -75,7 +75,8 @@ fields! {
     State { name, ty, init }
     Fn { name, params, result, bindings, value }
     FnParam { name, ty, default }
-    Step { over, axes, options, body }
+    Step { batches, options, body }
+    Batch { over, axes, filter }
     Eval { every, over, axes, body }
     Place { program, cluster, calls }
     PlaceCall { span, name, devices, options }
@@ -169,10 +170,12 @@ impl Shift for StmtKind {
             }
             StmtKind::Train {
                 model,
+                over,
                 options,
                 body,
             } => {
                 model.shift(to);
+                over.shift(to);
                 options.shift(to);
                 body.shift(to);
             }

@@ -130,8 +130,8 @@ pub fn item(item: &Item) -> String {
         }
         ItemKind::Step(s) => format!(
             "(step {}{}{}{})",
-            s.over.text,
-            axes(&s.axes),
+            s.batches[0].over.text,
+            axes(&s.batches[0].axes),
             join(&s.options, arg),
             join(&s.body, stmt)
         ),
@@ -223,6 +223,7 @@ pub fn stmt(stmt: &Stmt) -> String {
             model,
             options,
             body,
+            ..
         } => format!(
             "(train {}{}{})",
             model.text,

@@ -348,6 +348,7 @@ fn looked_at_in_rows<'a>(
             data,
             axis,
             columns,
+            ..
         } => {
             let columns: Vec<usize> = columns.iter().map(|(column, _)| *column).collect();
             Some((node.scope, data, graph.axis(*axis).size, columns))

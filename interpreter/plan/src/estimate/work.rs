@@ -1,8 +1,7 @@
 //! How much every call of a program computes.
 
 use rlhf_lang::graph::{
-    AxisId, AxisSize, Dtype, ForwardOutput, Graph, ModelId, ModelKind, NodeId, NodeKind, RolloutId,
-    Train,
+    AxisId, Dtype, ForwardOutput, Graph, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Train,
 };
 
 use crate::layout::Layout;
@@ -249,12 +248,8 @@ impl Workload<'_> {
     }
 
     fn size(&self, axis: AxisId) -> f64 {
-        match self.graph.axis(axis).size {
-            AxisSize::Fixed(n) | AxisSize::Ragged(n) | AxisSize::Subset(Some(n)) => n as f64,
-            AxisSize::Subset(None) => self.graph.axis(axis).of.map_or(1.0, |of| self.size(of)),
-            // Only evaluations read all rows of a data set: more than are computed at a time.
-            AxisSize::Rows(_) => MANY,
-        }
+        // Only evaluations read all rows of a data set: more than are computed at a time.
+        self.graph.most(axis).map_or(MANY, |n| n as f64)
     }
 }
 

@@ -8,7 +8,7 @@ pub(crate) use place::like;
 
 use std::collections::BTreeMap;
 
-use rlhf_lang::graph::{AxisSize, Graph, ModelId, NodeId, NodeKind, Train};
+use rlhf_lang::graph::{Graph, ModelId, NodeId, NodeKind, Train};
 use serde::{Deserialize, Serialize};
 
 use crate::layout::{Layout, Mesh, Offload};
@@ -124,10 +124,5 @@ pub(crate) fn mesh(kind: &NodeKind, first: usize, layout: Layout) -> Mesh {
 
 /// Rows of an update, which replicas share equally; `None` where only the data says.
 pub(crate) fn update_rows(graph: &Graph, train: &Train) -> Option<usize> {
-    let rollout = train.forwards.first()?.rollout;
-    let rows = graph.axis(graph.origin(graph.rollout(rollout).rows));
-    match rows.size {
-        AxisSize::Fixed(n) => Some(train.minibatch.unwrap_or(n)),
-        _ => train.minibatch,
-    }
+    train.minibatch.or(graph.trained_rows(train))
 }

@@ -10,18 +10,18 @@ use rlhf_plan::estimate::memory::SCORING_TOKENS;
 use super::context::Context;
 use super::lost_ranks::guarded;
 use super::micro_batches::{Budget, Split};
-use super::pass::{Pass, missing};
+use super::pass::{Batches, Pass, missing};
 use super::{live_passes, outputs};
 use crate::expr::{self, Env};
 use crate::fault::Result;
 
 impl Context<'_> {
     /// A pass with nothing computed yet.
-    pub fn begin(&self, iteration: usize, rows: Vec<usize>) -> Pass {
+    pub fn begin(&self, iteration: usize, rows: Batches) -> Result<Pass> {
         let mut env = Env {
             iteration: iteration.max(1) as f64,
             iterations: self.scheduled as f64,
-            states: self.states.clone(),
+            states: self.states_at(&rows)?,
             ..Env::default()
         };
         for (index, axis) in self.job.graph.axes.iter().enumerate() {
@@ -29,10 +29,13 @@ impl Context<'_> {
                 env.shapes.set(AxisId(index as u32), n);
             }
         }
-        Pass {
+        for (axis, rows) in &rows {
+            env.shapes.set(*axis, rows.len());
+        }
+        Ok(Pass {
             iteration,
+            round: 0,
             rows,
-            axis: None,
             env,
             next: HashMap::new(),
             rollouts: HashMap::new(),
@@ -42,7 +45,7 @@ impl Context<'_> {
             late_metrics: IndexMap::new(),
             seconds: IndexMap::new(),
             sampled_tokens: 0,
-        }
+        })
     }
 
     /// Runs one node. Failures point at its statement.
@@ -73,6 +76,7 @@ impl Context<'_> {
                 data,
                 axis,
                 columns,
+                ..
             } => pass.load(&self.tables[data.0 as usize], *axis, columns),
             NodeKind::Map { expr, value } => {
                 let computed = tch::no_grad(|| expr::eval_kept(graph, *expr, &mut pass.env))?;

@@ -15,7 +15,9 @@ use rlhf_inputs::reward::{self, Pool, Python};
 use rlhf_inputs::rows::{self, Table};
 use rlhf_kernels::parallel;
 use rlhf_lang::diag::Level;
-use rlhf_lang::graph::{ExprRef, ModelId, ModelKind, NodeKind, Op, Reward, RewardId, StateId};
+use rlhf_lang::graph::{
+    AxisId, ExprRef, ModelId, ModelKind, NodeKind, Op, Reward, RewardId, StateId,
+};
 use rlhf_plan::job::{Event, Job};
 use rlhf_plan::program::{Instruction, RankProgram};
 use tch::Device;
@@ -31,7 +33,7 @@ use super::resume_state::Beginning;
 use super::retention::Retention;
 use super::run_files::Record;
 use super::saving::{self, Pace};
-use super::schedule::{iterations, step_load};
+use super::schedule::{Cursors, iterations, step_load};
 use super::{Emit, environments};
 use crate::device;
 use crate::fault::{Fault, Result};
@@ -77,6 +79,8 @@ pub struct Context<'a> {
     pub copies: Copies,
     /// What the next iteration begins with.
     pub states: HashMap<StateId, Value>,
+    /// Where it goes on in the data.
+    pub cursors: Cursors,
     /// Reward workers, as in the graph, of the rewards that this rank calls.
     pub rewards: Vec<Option<Pool>>,
     /// The environments that this rank plays with.
@@ -161,7 +165,7 @@ impl<'a> Context<'a> {
         let scheduled = step_load(graph).map_or(0, |(table, batch)| {
             iterations(graph.schedule, tables[table].rows(), batch)
         });
-        let beginning = Beginning::read(job.resume.as_deref())?;
+        let beginning = Beginning::read(job.resume.as_deref(), graph)?;
         let record = match world.rank() {
             0 => Some(Record::open(Path::new(&job.out))?),
             _ => None,
@@ -178,6 +182,8 @@ impl<'a> Context<'a> {
         let messages = Messages::new(world.apart("messages", &all)?, device);
         let ranks = world.group(&all)?;
         let mut context = Context {
+            states: first_states(graph, &tables),
+            cursors: beginning.cursors.clone(),
             job,
             emit,
             evaluated: beginning.evaluated.then_some(beginning.iteration),
@@ -195,7 +201,7 @@ impl<'a> Context<'a> {
             ranks,
             messages,
             copies,
-            states: first_states(graph),
+
             rewards: vec![],
             environments,
             scheduled,
@@ -208,7 +214,7 @@ impl<'a> Context<'a> {
             interrupt: Interrupt::new(stop, graph),
             begun: 0,
         };
-        context.step_rows(1)?;
+        context.check_batches()?;
         context.check_lengths()?;
         let graph = &job.graph;
         let shapes: Vec<Config> = (0..graph.models.len())
@@ -301,11 +307,17 @@ impl<'a> Context<'a> {
             else {
                 continue;
             };
-            let Some(table) = self.table_of(*prompt) else {
+            let rows = graph.origin(graph.rollout(*rollout).rows);
+            // A condition on rows may be there to leave out the long ones.
+            let takes_all = graph
+                .loads(node.scope)
+                .any(|(_, axis, filter)| axis == rows && filter.is_none());
+            let Some(table) = self.table_of(*prompt).filter(|_| takes_all) else {
                 continue;
             };
             let count = self.tables[table].rows().min(CHECKED_ROWS);
-            let pass = self.begin_over(table, (0..count).collect())?;
+            let mut pass = self.begin_over(0, rows, (0..count).collect())?;
+            pass.env.settle(graph)?;
             // The arguments of an environment may give a prompt axes whose lengths only a run knows.
             let declared = graph.rollout(*rollout);
             if declared.over.is_some() || !graph.expr(*prompt).ty.axes.contains(&declared.rows) {
@@ -344,21 +356,21 @@ impl<'a> Context<'a> {
     }
 
     /// A pass over rows of one data set, its columns loaded.
-    fn begin_over(&mut self, table: usize, rows: Vec<usize>) -> Result<Pass> {
+    pub fn begin_over(&self, iteration: usize, of: AxisId, rows: Vec<usize>) -> Result<Pass> {
         let graph = &self.job.graph;
-        let mut pass = self.begin(0, rows);
+        let mut pass = self.begin(iteration, [(of, rows)].into())?;
         for id in graph.dag.order() {
             if let NodeKind::Load {
                 data,
                 axis,
                 columns,
+                ..
             } = &graph.dag.node(id).kind
-                && data.0 as usize == table
+                && *axis == of
             {
-                pass.load(&self.tables[table], *axis, columns)?;
+                pass.load(&self.tables[data.0 as usize], of, columns)?;
             }
         }
-        pass.env.settle(graph)?;
         Ok(pass)
     }
 }

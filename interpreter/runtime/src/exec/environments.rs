@@ -78,7 +78,7 @@ impl Context<'_> {
                 "{} {iteration} {} {}",
                 keys[i],
                 self.job.seed,
-                stream(node)
+                stream(node, pass)
             )) >> 33) as u32,
             row: rows[i],
         };

@@ -20,6 +20,7 @@ mod lost_ranks;
 mod members;
 mod messages;
 mod micro_batches;
+mod minibatches;
 mod needed_rows;
 mod no_gradient;
 mod non_finite;
@@ -27,6 +28,7 @@ mod outputs;
 mod pass;
 mod ranks_agree;
 mod reallocation;
+mod refill;
 mod resume_state;
 mod retention;
 mod rewards;
@@ -157,18 +159,27 @@ impl Context<'_> {
         if let Some(gpu_usage) = &self.gpu_usage {
             gpu_usage.begin();
         }
-        let rows = self.step_rows(iteration)?;
-        let mut pass = self.begin(iteration, rows);
+        let mut cursors = self.cursors.clone();
+        let rows = self.step_rows(iteration, &mut cursors, |_| true)?;
+        let mut pass = self.begin(iteration, rows)?;
+        let done = self.refill(&mut pass, &mut cursors)?;
         let mut list = self.program.step.clone();
         let overlaps = self.program.overlaps;
         let rest = if overlaps {
-            list.split_off(self.program.reports(&self.job.graph, &self.job.placement))
+            list.split_off(
+                self.program
+                    .reports(&self.job.graph, &self.job.placement)
+                    .max(done.unwrap_or(0)),
+            )
         } else {
             vec![]
         };
-        let is_whole = self.run_list(&list, Scope::Step, &mut pass)?;
+        let is_whole = done.map_or(Ok(false), |done| {
+            self.run_list(&list[done..], Scope::Step, &mut pass)
+        })?;
         let mut told = None;
         if is_whole {
+            self.cursors = cursors;
             self.states.extend(pass.next.drain());
             told = overlaps.then(|| self.announce()).transpose()?;
         }
@@ -225,7 +236,7 @@ impl Context<'_> {
                 continue;
             }
             let start = Instant::now();
-            let mut pass = self.begin(iteration, self.eval_rows(index));
+            let mut pass = self.begin(iteration, self.eval_rows(index))?;
             let scope = Scope::Eval(index as u32);
             if !self.run_list(&self.program.evals[index].clone(), scope, &mut pass)? {
                 is_whole = false;

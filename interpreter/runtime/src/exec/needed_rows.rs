@@ -39,50 +39,35 @@ impl Reached {
 pub fn reached(graph: &Graph, train: &Train, env: &Env, drawn: &[Drawn]) -> Result<Vec<Reached>> {
     let metrics = train.metrics.iter().map(|m| m.expr);
     let roots: Vec<ExprRef> = std::iter::once(train.loss).chain(metrics).collect();
-    let read = parts_of(graph, train, env)
-        .map(|rows| demand(graph, &roots, rows, &env.shapes).map(|d| (rows, d)))
-        .transpose()?;
-    let of = |(forward, drawn): (&Forward, &Drawn)| match &read {
-        Some((rows, read)) => {
-            let axis = graph.rollout(forward.rollout).rows;
-            let positions = env.shapes.positions(axis, *rows)?;
-            let is_read = |row: &usize| is_read(forward, read, positions[*row]);
-            let own: Vec<usize> = (0..positions.len()).filter(is_read).collect();
-            part(&drawn.rows, &own, positions.len())
-        }
-        None => Ok(Reached {
-            rows: drawn.rows.clone(),
-            part: None,
-        }),
+    let of = |(forward, drawn): (&Forward, &Drawn)| {
+        let count = env.shapes.length(graph.rollout(forward.rollout).rows)?;
+        part(&drawn.rows, &rows_read(graph, &roots, forward, env)?, count)
     };
     train.forwards.iter().zip(drawn).map(of).collect()
 }
 
 /// Whether the loss reads no row of any live pass: all that it is over were left out.
 pub fn reads_nothing(graph: &Graph, train: &Train, env: &Env) -> Result<bool> {
-    let Some(rows) = parts_of(graph, train, env) else {
-        return Ok(false);
-    };
-    let read = demand(graph, &[train.loss], rows, &env.shapes)?;
-    let mut outputs = train.forwards.iter().flat_map(|f| &f.outputs);
-    Ok(!outputs.any(|(_, value)| read.get(value).is_some_and(|rows| rows.contains(&true))))
+    let is_unread =
+        |forward| rows_read(graph, &[train.loss], forward, env).map(|rows| rows.is_empty());
+    train
+        .forwards
+        .iter()
+        .try_fold(true, |all, forward| Ok(all && is_unread(forward)?))
 }
 
-/// The step's rows, where the program names parts of them.
-fn parts_of(graph: &Graph, train: &Train, env: &Env) -> Option<AxisId> {
-    let first = train.forwards.first()?;
-    let rows = graph.origin(graph.rollout(first.rollout).rows);
-    let is_part = |index: usize| {
-        let axis = AxisId(index as u32);
-        graph.origin(axis) == rows && env.shapes.part(axis).is_some()
-    };
-    (0..graph.axes.len()).any(is_part).then_some(rows)
-}
-
-fn is_read(forward: &Forward, read: &Demand, row: usize) -> bool {
-    let outputs = forward.outputs.iter();
-    let mut rows = outputs.filter_map(|(_, value)| read.get(value));
-    rows.any(|rows| rows.get(row) == Some(&true))
+/// The rows of a pass at which `roots` read one of its outputs.
+fn rows_read(graph: &Graph, roots: &[ExprRef], forward: &Forward, env: &Env) -> Result<Vec<usize>> {
+    let axis = graph.rollout(forward.rollout).rows;
+    let read = demand(graph, roots, graph.origin(axis), &env.shapes)?;
+    let positions = env.shapes.positions(axis, graph.origin(axis))?;
+    let outputs = forward
+        .outputs
+        .iter()
+        .filter_map(|(_, value)| read.get(value));
+    Ok((0..positions.len())
+        .filter(|row| outputs.clone().any(|rows| rows[positions[*row]]))
+        .collect())
 }
 
 /// The prompts of some of the rows, out of `count`.

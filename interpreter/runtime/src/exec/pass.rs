@@ -1,6 +1,6 @@
 //! What one iteration or one evaluation has computed so far.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use indexmap::IndexMap;
@@ -21,14 +21,17 @@ use crate::expr::{self, Env};
 use crate::fault::{Fault, Result};
 use crate::value::Value;
 
+/// Rows by their axis, in the order in which the program names the data sets.
+pub type Batches = BTreeMap<AxisId, Vec<usize>>;
+
 /// The values of one iteration or one evaluation.
 pub struct Pass {
     /// Iteration, from 1; 0 before the first.
     pub iteration: usize,
-    /// Rows of the data set.
-    pub rows: Vec<usize>,
-    /// The axis of these rows, once they are loaded.
-    pub axis: Option<AxisId>,
+    /// The round of a step with `rounds:`, from 0.
+    pub round: usize,
+    /// Rows of the data sets.
+    pub rows: Batches,
     /// What has been computed.
     pub env: Env,
     /// What the next iteration begins with, by state.
@@ -76,10 +79,8 @@ impl Pass {
         axis: AxisId,
         columns: &[(usize, ValueId)],
     ) -> Result<()> {
-        self.axis = Some(axis);
-        self.env.shapes.set(axis, self.rows.len());
         let taken: Vec<usize> = columns.iter().map(|(column, _)| *column).collect();
-        let values = data::values(table, &taken, axis, &self.rows)?;
+        let values = data::values(table, &taken, axis, &self.rows[&axis])?;
         let named = columns.iter().map(|(_, value)| *value);
         self.env.values.extend(named.zip(values));
         Ok(())
@@ -126,16 +127,29 @@ impl Pass {
         }
     }
 
+    /// The row of the data set at each place of an axis; none for an axis that is not one of rows.
+    pub fn data_rows(&self, graph: &Graph, axis: AxisId) -> Result<Vec<usize>> {
+        let origin = graph.origin(axis);
+        let Some(rows) = self.rows.get(&origin) else {
+            return Ok(vec![]);
+        };
+        Ok(self
+            .env
+            .shapes
+            .positions(axis, origin)?
+            .into_iter()
+            .map(|r| rows[r])
+            .collect())
+    }
+
     /// The row of the data set that each prompt of a rollout comes from.
     pub fn prompt_rows(&self, graph: &Graph, rollout: RolloutId) -> Result<Vec<usize>> {
         let declared = graph.rollout(rollout);
         let shapes = &self.env.shapes;
-        let origin = graph.origin(declared.rows);
+
         let beside = declared.over.map_or(Ok(1), |a| shapes.length(a))?;
-        let rows = shapes.positions(declared.rows, origin)?.into_iter();
-        Ok(rows
-            .flat_map(|r| std::iter::repeat_n(self.rows[r], beside))
-            .collect())
+        let rows = self.data_rows(graph, declared.rows)?.into_iter();
+        Ok(rows.flat_map(|r| std::iter::repeat_n(r, beside)).collect())
     }
 
     /// The part of everything that a minibatch needs: values, and rollouts in the order of the
@@ -145,13 +159,14 @@ impl Pass {
         &self,
         graph: &Graph,
         train: &Train,
-        rows: &[usize],
+        rows: &Batches,
     ) -> Result<(Env, Vec<Drawn>)> {
-        let Some(axis) = self.axis else {
-            return Ok((self.env.clone(), vec![]));
-        };
         let shapes = &self.env.shapes;
-        let left = shapes.within(axis, rows);
+        let (mut env, mut left) = (self.env.clone(), HashMap::new());
+        for (axis, rows) in rows {
+            env = env.restrict(*axis, rows)?;
+            left.extend(shapes.within(*axis, rows));
+        }
         let drawn = |forward: &Forward| {
             let whole = self
                 .rollouts
@@ -160,7 +175,9 @@ impl Pass {
             let axis = graph.rollout(forward.rollout).rows;
             // A row may have several prompts, which stay together.
             let each = whole.rows.prompts.len() / shapes.length(axis)?.max(1);
-            let own = left.get(&axis).map_or(rows, Vec::as_slice);
+            let own = left
+                .get(&axis)
+                .ok_or_else(|| missing(graph, forward.rollout))?;
             let prompts: Vec<usize> = own.iter().flat_map(|r| r * each..(r + 1) * each).collect();
             whole.select(&prompts)
         };
@@ -169,7 +186,7 @@ impl Pass {
             .iter()
             .map(drawn)
             .collect::<Result<Vec<_>>>()?;
-        Ok((self.env.restrict(axis, rows)?, parts))
+        Ok((env, parts))
     }
 }
 

@@ -31,7 +31,7 @@ pub fn agree(job: &Job, world: &dyn World) -> Result<()> {
         ("plan", digest(&job.placement)),
         (
             "state to resume from",
-            digest(&Beginning::read(job.resume.as_deref())?),
+            digest(&Beginning::read(job.resume.as_deref(), &job.graph)?),
         ),
         ("type of numbers", digest(&(job.dtype, job.exact))),
     ];

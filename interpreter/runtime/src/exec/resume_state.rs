@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use rlhf_inputs::rows::Table;
-use rlhf_lang::graph::{ModelId, StateId};
+use rlhf_lang::graph::{Graph, ModelId, StateId};
 use rlhf_plan::job::{JOB, RESUME};
 use rlhf_plan::program::CopyId;
 use serde::{Deserialize, Serialize};
@@ -17,12 +17,13 @@ use super::context::Context;
 use super::export;
 use super::lost_ranks::guarded;
 use super::messages::Topic;
+use super::schedule::{Cursors, step_load};
 use crate::fault::{Fault, Result};
 use crate::model::{AdamW, Buffer, Model, Part, optimizer_state};
 use crate::value::{Data, Value};
 
 /// Changes when an older reader would go wrong.
-const FORMAT_VERSION: u32 = 1;
+const FORMAT_VERSION: u32 = 2;
 /// The file with everything but tensors.
 const FACTS: &str = "state.json";
 
@@ -38,8 +39,11 @@ pub struct Beginning {
     updates: BTreeMap<String, i32>,
     /// Checksums of the data sets, in the order of the program.
     data: Vec<u32>,
-    /// States by name, as Rust writes numbers: reading gives the same bits.
+    /// States by name, as Rust writes numbers: reading gives the same bits. Those per row have spaces between.
     states: BTreeMap<String, String>,
+    /// Where the step goes on in its data. Since format 2.
+    #[serde(default)]
+    pub cursors: Cursors,
 }
 
 /// Something that is stored as a model of its own.
@@ -58,7 +62,7 @@ const LATE: &str = "late";
 
 impl Beginning {
     /// Reads where a run goes on; without a directory it is new.
-    pub fn read(dir: Option<&str>) -> Result<Beginning> {
+    pub fn read(dir: Option<&str>, graph: &Graph) -> Result<Beginning> {
         let Some(dir) = dir else {
             return Ok(Beginning::default());
         };
@@ -68,8 +72,15 @@ impl Beginning {
                 .help("every machine of the run needs the run directory")
         };
         let text = std::fs::read_to_string(&path).map_err(|e| unreadable(e.to_string()))?;
-        let read: Beginning = serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
-        if read.format_version != FORMAT_VERSION {
+        let mut read: Beginning =
+            serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
+        if read.format_version == 1 {
+            // Every iteration took one batch of one data set.
+            read.cursors.extend(
+                step_load(graph)
+                    .map(|(data, batch)| (graph.data[data].name.clone(), read.iteration * batch)),
+            );
+        } else if read.format_version != FORMAT_VERSION {
             return Err(unreadable("another version of rlhf wrote it".into()));
         }
         Ok(read)
@@ -109,8 +120,18 @@ impl Context<'_> {
         let graph = &self.job.graph;
         for (i, state) in graph.states.iter().enumerate() {
             let text = self.beginning.states.get(&state.name);
-            let value = text.and_then(|text| read_state(text));
-            let value = value.ok_or_else(|| lacking(dir, &state.name))?;
+            let rows = state
+                .per
+                .map(|data| self.tables[data.0 as usize].rows() as i64);
+            let value = text.and_then(|text| read_state(text, rows.as_slice()));
+            let value = value.ok_or_else(|| match rows {
+                Some(rows) => {
+                    Fault::new(format!("`{}` was not stored for {rows} rows", state.name))
+                        .at(state.span)
+                        .help("a state per row resumes with the rows that the run began with")
+                }
+                None => lacking(dir, &state.name),
+            })?;
             self.states.insert(StateId(i as u32), value);
         }
         for piece in self.pieces() {
@@ -230,6 +251,7 @@ impl Context<'_> {
             iteration,
             evaluated: self.evaluated == Some(iteration),
             updates,
+            cursors: self.cursors.clone(),
             data: self.tables.iter().map(Table::checksum).collect(),
             states: states.collect::<Result<_>>()?,
         })
@@ -332,17 +354,28 @@ impl Context<'_> {
 
 /// A state as text.
 fn written(value: &Value) -> Result<String> {
-    match &value.data {
-        Data::Bool(flag) => Ok((flag.int64_value(&[]) != 0).to_string()),
-        _ => Ok(format!("{:?}", value.as_f64()?)),
-    }
+    let word = |x: &f64| match value.data {
+        Data::Bool(_) => (*x != 0.0).to_string(),
+        _ => format!("{x:?}"),
+    };
+    Ok(value
+        .numbers()?
+        .iter()
+        .map(word)
+        .collect::<Vec<_>>()
+        .join(" "))
 }
 
-fn read_state(text: &str) -> Option<Value> {
-    match text.parse::<bool>() {
-        Ok(flag) => Some(Value::bool(vec![], &Tensor::from(flag))),
-        Err(_) => text.parse().ok().map(Value::scalar),
-    }
+fn read_state(text: &str, sizes: &[i64]) -> Option<Value> {
+    let flags: Option<Vec<bool>> = text.split(' ').map(|word| word.parse().ok()).collect();
+    let numbers: Option<Vec<f64>> = text.split(' ').map(|word| word.parse().ok()).collect();
+    Some(match flags {
+        Some(flags) => Value::bool(vec![], &Tensor::from_slice(&flags).f_reshape(sizes).ok()?),
+        None => Value::num(
+            vec![],
+            &Tensor::from_slice(&numbers?).f_reshape(sizes).ok()?,
+        ),
+    })
 }
 
 fn lacking(dir: &Path, name: &str) -> Fault {
@@ -357,14 +390,14 @@ mod tests {
     #[test]
     fn states_keep_every_bit() {
         for x in [0.1, 1.0 / 3.0, 5e-324, -1e300, 2.0] {
-            let value = read_state(&written(&Value::scalar(x)).expect("a number"));
+            let value = read_state(&written(&Value::scalar(x)).expect("a number"), &[]);
             let read = value.and_then(|v| v.as_f64().ok()).expect("a number");
             assert_eq!(read.to_bits(), f64::to_bits(x));
         }
         let flag = Value::bool(vec![], &Tensor::from(true));
         assert_eq!(written(&flag).expect("a flag"), "true");
         assert!(matches!(
-            read_state("false").expect("a flag").data,
+            read_state("false", &[]).expect("a flag").data,
             Data::Bool(_)
         ));
     }

@@ -125,10 +125,13 @@ impl Context<'_> {
             .collect::<Result<Vec<_>>>()?;
         let shapes = &pass.env.shapes;
         let about = About::of(graph, args, axes, shapes);
+        let rows = axes
+            .first()
+            .map_or(Ok(vec![]), |axis| pass.data_rows(graph, *axis))?;
         Ok(Ready {
             node: id,
             pool,
-            calls: Calls::new(pool.reward(), &values, axes, shapes, &pass.rows)?,
+            calls: Calls::new(pool.reward(), &values, axes, shapes, &rows)?,
             setting: self.setting(node, pool, about.as_ref(), pass)?,
             about,
         })
@@ -148,7 +151,7 @@ impl Context<'_> {
         pass: &Pass,
     ) -> Result<Setting> {
         let mut setting = Setting {
-            data_source: self.data_source(pass),
+            data_source: self.data_source(node),
             trainer_state: self.progress(node.scope, pass.iteration),
             ..Setting::default()
         };
@@ -169,20 +172,27 @@ impl Context<'_> {
             let group = group.map_or(Ok(1), |g| pass.env.shapes.length(g))?.max(1);
             let own = responses.iter().map(|r| prompts[r / group].clone());
             setting.prompts = own.collect();
+        } else if pool.asks(Part::Prompts) {
+            setting.prompts = responses
+                .iter()
+                .map(|r| serde_json::json!(drawn.asked[*r]))
+                .collect();
         }
         Ok(setting)
     }
 
-    fn data_source(&self, pass: &Pass) -> String {
+    fn data_source(&self, node: &Node) -> String {
         let graph = &self.job.graph;
+        let rows = node
+            .kind
+            .values()
+            .iter()
+            .find_map(|v| graph.value(*v).ty.axes.first())
+            .map(|axis| graph.origin(*axis));
         let found = graph
-            .dag
-            .order()
-            .find_map(|id| match &graph.dag.node(id).kind {
-                NodeKind::Load { data, axis, .. } if Some(*axis) == pass.axis => Some(*data),
-                _ => None,
-            });
-        found.map_or(String::new(), |data| {
+            .loads(node.scope)
+            .find(|(_, axis, _)| rows.is_none_or(|rows| rows == *axis));
+        found.map_or(String::new(), |(data, ..)| {
             graph.data[data.0 as usize].path.clone()
         })
     }
@@ -343,12 +353,12 @@ fn scored(graph: &Graph, root: ExprRef) -> Option<RolloutId> {
     None
 }
 
-/// What a rollout continues.
+/// What a rollout continues; a selection keeps that per response.
 fn prompt(graph: &Graph, rollout: RolloutId) -> Option<ExprRef> {
     let makes = |id: &NodeId| graph.dag.node(*id).kind.rollout() == Some(rollout);
     match &graph.dag.node(graph.dag.order().find(makes)?).kind {
         NodeKind::Generate { prompt, .. } | NodeKind::Answer { prompt, .. } => Some(*prompt),
-        NodeKind::Select { from, .. } => prompt(graph, *from),
+
         _ => None,
     }
 }

@@ -1,5 +1,6 @@
 //! Rollouts: prompts as tokens, sampled responses, texts of the data as responses.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -173,8 +174,8 @@ impl Context<'_> {
             stop: sampling.stop.clone(),
             ignore_eos: false,
         };
-        let beside = declared.over.map_or(Ok(1), |a| pass.env.shapes.length(a))?;
-        let rows = sample_keys(&pass.prompt_rows(graph, rollout)?, beside);
+
+        let rows = sample_keys(&pass.prompt_rows(graph, rollout)?);
         let peers = self.copies.model(id)?.peers.clone();
         let data = &peers.data;
         let own = part(prompts.len(), data.members().len(), data.place());
@@ -185,7 +186,7 @@ impl Context<'_> {
             sampling: &draw,
             key: SampleKey {
                 seed: self.job.seed,
-                call: stream(node),
+                call: stream(node, pass),
                 iteration: pass.iteration as u64,
             },
             max_rows: peers.layout.decode.unwrap_or(generate::MAX_ROWS),
@@ -398,17 +399,21 @@ fn among_replicas(
 }
 
 /// The numbers that tell the prompts of a call apart when it draws: the row of the data set, and above
-/// its 32 bits the place along the second axis of prompts, of length `beside`. With the call's name, the
+/// its 32 bits how many prompts of that row came before. With the call's name, the
 /// iteration, the seed, the sample and the position, no two tokens of a run share a random number.
-fn sample_keys(rows: &[usize], beside: usize) -> Vec<u64> {
-    let place = |i: usize| (i % beside.max(1)) as u64;
-    let keys = rows.iter().enumerate();
-    keys.map(|(i, row)| *row as u64 | place(i) << 32).collect()
+fn sample_keys(rows: &[usize]) -> Vec<u64> {
+    let mut before = HashMap::new();
+    rows.iter()
+        .map(|row| *row as u64 | *before.entry(row).and_modify(|n| *n += 1).or_insert(0u64) << 32)
+        .collect()
 }
 
-/// Names the random numbers of a call: evaluations draw others than the step.
-pub(super) fn stream(node: &Node) -> u64 {
+/// Names the random numbers of a call: evaluations and later rounds draw others than the step.
+pub(super) fn stream(node: &Node, pass: &Pass) -> u64 {
     match node.scope {
+        Scope::Step if pass.round > 0 => {
+            philox::hash(&format!("round {} {}", pass.round, node.name))
+        }
         Scope::Step => philox::hash(&node.name),
         Scope::Eval(index) => philox::hash(&format!("eval {index} {}", node.name)),
     }

@@ -5,7 +5,7 @@
 //! of the loss's gradient, so the cut cannot change a denominator.
 
 use rlhf_kernels::philox;
-use rlhf_lang::graph::{ForwardOutput, Graph, Node, NodeId, NodeKind, Scope, Train};
+use rlhf_lang::graph::{ExprRef, ForwardOutput, Graph, Node, NodeId, NodeKind, Op, Scope, Train};
 use rlhf_plan::estimate::memory::MICRO_TOKENS;
 use rlhf_plan::job::Event;
 use tch::{Kind, Tensor};
@@ -13,6 +13,7 @@ use tch::{Kind, Tensor};
 use super::context::Context;
 use super::live_passes::{self, SharedPass};
 use super::micro_batches::Budget;
+use super::minibatches;
 use super::needed_rows;
 use super::non_finite;
 use super::outputs;
@@ -210,25 +211,19 @@ impl Context<'_> {
                 drawn.ok_or_else(|| missing(graph, forward.rollout))?,
             )?;
         }
-        let prompts = pass.rows.len();
-        let size = train.minibatch.unwrap_or(prompts).clamp(1, prompts.max(1));
-        let total = train.epochs * prompts.div_ceil(size);
         let mut updates: Vec<Update> = vec![];
+        let mut skips = false;
         for epoch in 0..train.epochs {
-            let order = if train.shuffle && size < prompts {
-                data::permutation(
-                    &[
-                        self.job.seed,
-                        philox::hash(&node.name),
-                        pass.iteration as u64,
-                        epoch as u64,
-                    ],
-                    prompts,
-                )
-            } else {
-                (0..prompts).collect()
-            };
-            for minibatch in order.chunks(size) {
+            let key = [
+                self.job.seed,
+                philox::hash(&node.name),
+                pass.iteration as u64,
+                epoch as u64,
+            ];
+            let minibatches = minibatches::of_epoch(graph, train, pass, key)?;
+            let total = train.epochs * minibatches.len();
+            skips |= minibatches.is_empty();
+            for minibatch in &minibatches {
                 (self.emit)(Event::Progress {
                     iteration: pass.iteration,
                     call: node.name.clone(),
@@ -237,7 +232,7 @@ impl Context<'_> {
                 });
                 let (mut env, drawn) = pass.minibatch(graph, train, minibatch)?;
                 if needed_rows::reads_nothing(graph, train, &env)? {
-                    self.warn_once(nothing_left(graph, train).at(node.span));
+                    skips = true;
                     continue;
                 }
                 let held = self.copies.get_mut(self.copies.id(id)?)?;
@@ -269,6 +264,9 @@ impl Context<'_> {
                 updates.push(done);
             }
         }
+        if skips && !is_paused(graph, &pass.env) {
+            self.warn_once(nothing_left(graph, train).at(node.span));
+        }
         let mean = |of: &dyn Fn(&Update) -> f64| {
             let finite: Vec<f64> = updates.iter().map(of).filter(|x| x.is_finite()).collect();
             finite.iter().sum::<f64>() / finite.len() as f64
@@ -280,6 +278,17 @@ impl Context<'_> {
         pass.report_training(graph, train, &numbers);
         Ok(())
     }
+}
+
+/// Whether a selection is empty whose condition asks for the iteration, or for one number of a state: that is a schedule.
+fn is_paused(graph: &Graph, env: &Env) -> bool {
+    let is_clock = |e: ExprRef| {
+        matches!(graph.expr(e).op, Op::Iteration | Op::State(_)) && graph.expr(e).ty.axes.is_empty()
+    };
+    graph.exprs.iter().any(|expr| {
+        matches!(expr.op, Op::Restrict(part) if env.shapes.length(part).is_ok_and(|n| n == 0))
+            && graph.unfolded(expr.args[1]).into_iter().any(is_clock)
+    })
 }
 
 /// A loss over rows of which none are left has no gradient, and a step of an optimizer would still move

@@ -89,7 +89,7 @@ impl Context<'_> {
     }
 
     /// What a rank needs that did not run the node, but for the seconds it took.
-    fn parcel(&self, node: &Node, pass: &Pass) -> Result<Parcel> {
+    pub fn parcel(&self, node: &Node, pass: &Pass) -> Result<Parcel> {
         let number = |id| {
             let value: &Value = pass.env.values.get(id).ok_or_else(absent)?;
             match &value.data {
@@ -128,7 +128,8 @@ impl Context<'_> {
         }
     }
 
-    fn unpack(&mut self, node: &Node, parcel: Parcel, pass: &mut Pass) -> Result<()> {
+    /// Takes what [`Context::parcel`] gives.
+    pub fn unpack(&mut self, node: &Node, parcel: Parcel, pass: &mut Pass) -> Result<()> {
         let graph = &self.job.graph;
         let value = |id, flat: &Tensor, pass: &Pass| {
             let axes = graph.value(id).ty.axes.clone();

@@ -65,7 +65,12 @@ pub fn responses(
             picked(graph, axis, eval(graph, index, env)?, &env.shapes)?
         }
         Selection::Top { axis, by, into } => {
-            best(graph, (axis, into), &eval(graph, by, env)?, &env.shapes)?
+            let by = eval(graph, by, env)?;
+            if by.axes == [axis] {
+                env.shapes
+                    .set_part(into, axis, largest(graph, (axis, into), &by, &env.shapes)?);
+            }
+            best(graph, (axis, into), &by, &env.shapes)?
         }
     };
     let sizes = storage(of, &env.shapes)?;

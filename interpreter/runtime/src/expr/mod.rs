@@ -34,7 +34,7 @@ pub struct Env {
     pub shapes: Shapes,
     /// What the nodes before produced; numbers that require a gradient are leaves.
     pub values: HashMap<ValueId, Value>,
-    /// What the iteration before handed on: one number or boolean per state.
+    /// What the iteration before handed on: one number or boolean per state, or per row.
     pub states: HashMap<StateId, Value>,
     /// The current iteration, from 1.
     pub iteration: f64,
@@ -49,7 +49,7 @@ impl Env {
         Ok(Env {
             shapes,
             values,
-            states: self.states.clone(),
+            states: restrict(&self.shapes, &self.states, axis, rows)?.1,
             ..*self
         })
     }

@@ -23,13 +23,16 @@ use crate::graph::Elem;
 fn describe(graph: &Graph, id: NodeId) -> String {
     let node = graph.dag.node(id);
     match &node.kind {
-        NodeKind::Load { data, axis, .. } => {
+        NodeKind::Load {
+            data, axis, filter, ..
+        } => {
             let data = &graph.data[data.0 as usize];
             let size = match graph.axis(*axis).size {
                 super::AxisSize::Fixed(n) => count(n, "row"),
                 _ => "every row".into(),
             };
-            format!("load {size} of {}", data.path)
+            let filter = filter.map(|e| format!(" where {}", short(&formula(graph, e))));
+            format!("load {size} of {}{}", data.path, filter.unwrap_or_default())
         }
         NodeKind::Generate {
             model,
@@ -97,6 +100,9 @@ fn describe(graph: &Graph, id: NodeId) -> String {
         NodeKind::Map { .. } => "compute".into(),
         NodeKind::Train(t) => {
             let mut text = format!("make the next version of {}", graph.model(t.model).name);
+            if let Some(over) = t.over {
+                text += &format!(" over {}", graph.axis(over).name);
+            }
             if let Some(n) = t.minibatch {
                 text += &format!(", minibatch {n}");
             }

@@ -1,0 +1,267 @@
+//! The data sets that a step or an evaluation reads: their rows, their columns, and conditions on their rows.
+
+use crate::ast::{self, AxisBinder, Expr, ExprKind, Name};
+use crate::diag::Diagnostic;
+use crate::graph::{AxisId, AxisSize, Data, DataId, Elem, ExprRef, Node, NodeKind, Op, Type};
+use crate::source::Span;
+
+use super::args::ROWS;
+use super::{Batch, Def, Env, LocalKind, Sema, Val, nearest};
+
+impl Sema<'_> {
+    /// `d[B: 4] where level <= stage`. `None` where the body cannot be read.
+    pub(crate) fn batch(&mut self, batch: &ast::Batch, span: Span, env: &mut Env) -> Option<()> {
+        // `[batch]` is a size without its axis, which the body then misses.
+        let lone = |a: &&AxisBinder| a.size.is_none() && self.is_param(&a.name.text);
+        let unnamed = batch.axes.first().filter(lone);
+        let size = match &batch.axes[..] {
+            [
+                AxisBinder {
+                    size: Some(ast::AxisSize::Fixed(n)),
+                    ..
+                },
+            ] => self.whole(n, &mut Env::of(0), "batch", (1, ROWS)),
+            _ => {
+                let at = batch.axes.first().map_or(batch.over.span, |a| a.span);
+                let size = unnamed.map_or("8", |a| a.name.text.as_str());
+                self.fail(
+                    Diagnostic::error(
+                        "E037",
+                        at,
+                        "`step` takes its rows along one axis of fixed size",
+                    )
+                    .help(format!("as in `step over {}[B: {size}]`", batch.over.text)),
+                )
+            }
+        };
+        let data = self.data_set(&batch.over)?;
+        if self.batch_of(data).is_some() {
+            let d = Diagnostic::error(
+                "E011",
+                batch.over.span,
+                format!("this step reads `{}` twice", batch.over.text),
+            );
+            return self.fail(d.help("a second `data` may name the same file"));
+        }
+        // A wrong size is reported; the body is still read.
+        let size = AxisSize::Fixed(size.unwrap_or(1));
+        let name = batch
+            .axes
+            .first()
+            .map(|a| &a.name)
+            .filter(|_| unnamed.is_none());
+        env.lost_axes |= name.is_none();
+        let own = self.load_rows(data, name, size, span, env)?;
+        // A condition sees the columns of its own data set alone.
+        let all = std::mem::replace(&mut self.body.as_mut()?.batches, vec![own]);
+        let condition = batch.filter.as_ref().and_then(|e| self.filter(e, own, env));
+        self.body.as_mut()?.batches = all;
+        if let NodeKind::Load { filter, .. } = &mut self.nodes[own.load].kind {
+            *filter = condition;
+        }
+        Some(())
+    }
+
+    pub(crate) fn load_rows(
+        &mut self,
+        data: DataId,
+        axis: Option<&Name>,
+        size: AxisSize,
+        span: Span,
+        env: &mut Env,
+    ) -> Option<Batch> {
+        let (name, at) = axis.map_or(("", span), |a| (a.text.as_str(), a.span));
+        let rows = self.new_axis(name, size, vec![], at);
+        let batch = Batch {
+            data,
+            rows,
+            load: self.nodes.len(),
+        };
+        let body = self.body.as_mut()?;
+        body.batches.push(batch);
+        self.nodes.push(Node {
+            name: self.graph.data[data.0 as usize].name.clone(),
+            scope: body.scope,
+            kind: NodeKind::Load {
+                data,
+                axis: rows,
+                columns: vec![],
+                filter: None,
+            },
+            span: at,
+        });
+        if let Some(a) = axis {
+            self.free_name(a, env);
+            self.note_val(a.span, Some(a.span), &Val::Axis(rows));
+            env.push(a, Val::Axis(rows), LocalKind::Axis);
+        }
+        Some(batch)
+    }
+
+    pub(crate) fn data_set(&mut self, over: &Name) -> Option<DataId> {
+        if let Some((def, at)) = self.modules[0].names.get(&over.text).cloned() {
+            self.note_def(over.span, at, &def);
+        }
+        match self.modules[0].names.get(&over.text) {
+            Some((Def::Data(d), _)) => Some(*d),
+            Some((Def::Poison, _)) => None,
+            None if self.lost_items(0) => None,
+            other => {
+                let is = if other.is_some() {
+                    "is no data set"
+                } else {
+                    "is not declared"
+                };
+                let mut d = Diagnostic::error("E010", over.span, format!("`{}` {is}", over.text));
+                let names: Vec<String> = self.graph.data.iter().map(|d| d.name.clone()).collect();
+                d = match nearest(&over.text, names.iter().map(String::as_str)) {
+                    Some(near) => d
+                        .help(format!("a similar one: `{near}`"))
+                        .guess(format!("use `{near}`"), vec![(over.span, near.to_string())]),
+                    None if names.is_empty() => d.help("this program declares no `data`"),
+                    None => d.help(format!("the data sets are `{}`", names.join("`, `"))),
+                };
+                self.fail(d)
+            }
+        }
+    }
+
+    pub(crate) fn batches(&self) -> &[Batch] {
+        self.body.as_ref().map_or(&[], |body| &body.batches)
+    }
+
+    pub(crate) fn batch_of(&self, data: DataId) -> Option<Batch> {
+        self.batches()
+            .iter()
+            .copied()
+            .find(|batch| batch.data == data)
+    }
+
+    pub(crate) fn data_sets(&self) -> impl Iterator<Item = &Data> {
+        self.batches()
+            .iter()
+            .map(|batch| &self.graph.data[batch.data.0 as usize])
+    }
+
+    /// Whether an axis is the rows of a data set, or some of them.
+    pub(crate) fn is_rows(&self, axis: AxisId) -> bool {
+        self.batches()
+            .iter()
+            .any(|batch| batch.rows == self.graph.origin(axis))
+    }
+
+    /// E031 where rows of two data sets would meet.
+    pub(crate) fn of_one_data_set(&mut self, axes: &[AxisId], span: Span) -> Option<()> {
+        let is_met = |batch: &&Batch| axes.iter().any(|a| self.graph.origin(*a) == batch.rows);
+        let mut met = self
+            .batches()
+            .iter()
+            .filter(is_met)
+            .map(|batch| self.axis_name(batch.rows));
+        let (Some(a), Some(b)) = (met.next(), met.next()) else {
+            return Some(());
+        };
+        let d = Diagnostic::error(
+            "E031",
+            span,
+            format!("`{a}` and `{b}` are rows of different data sets"),
+        );
+        self.fail(d.help("a response meets the columns of its own data set; losses over two are reduced first, then added"))
+    }
+
+    /// The column that a bare name stands for.
+    pub(crate) fn column(&mut self, name: &str, span: Span) -> Option<ExprRef> {
+        let batches = self.batches().to_vec().into_iter();
+        let found: Vec<_> = batches
+            .filter_map(|batch| Some((batch.data, self.column_of(batch, name)?)))
+            .collect();
+        if let [(a, _), (b, _), ..] = found[..] {
+            let [a, b] = [a, b].map(|data| &self.graph.data[data.0 as usize].name);
+            let d = Diagnostic::error(
+                "E010",
+                span,
+                format!("both `{a}` and `{b}` have a column `{name}`"),
+            );
+            self.report(d.help(format!("write `{a}.{name}` or `{b}.{name}`")));
+        }
+        Some(found.first()?.1)
+    }
+
+    /// The batch that `maths` of `maths.question` names.
+    pub(crate) fn named_batch(&self, base: &Expr, env: &Env) -> Option<Batch> {
+        let ExprKind::Name(name) = &base.kind else {
+            return None;
+        };
+        match self.item(name, env.module)? {
+            Def::Data(data) if env.columns => self.batch_of(data),
+            _ => None,
+        }
+    }
+
+    /// `maths.question`
+    pub(crate) fn member_column(&mut self, batch: Batch, name: &Name) -> Option<ExprRef> {
+        if let Some(column) = self.column_of(batch, &name.text) {
+            self.note_val(
+                name.span,
+                Some(self.graph.expr(column).span),
+                &Val::Expr(column),
+            );
+            return Some(column);
+        }
+        let data = &self.graph.data[batch.data.0 as usize];
+        let names: Vec<&str> = data.columns.iter().map(|c| c.name.as_str()).collect();
+        let d = Diagnostic::error(
+            "E010",
+            name.span,
+            format!("`{}` has no column `{}`", data.name, name.text),
+        );
+        self.fail(d.help(format!("it has `{}`", names.join("`, `"))))
+    }
+
+    /// A column, loaded from now on.
+    fn column_of(&mut self, Batch { data, rows, load }: Batch, name: &str) -> Option<ExprRef> {
+        let columns = &self.graph.data.get(data.0 as usize)?.columns;
+        let index = columns.iter().position(|c| c.name == name)?;
+        if let Some(known) = self.columns.get(&(load, index)) {
+            return Some(*known);
+        }
+        let (elem, span) = (columns[index].elem, columns[index].span);
+        let ty = Type {
+            elem,
+            axes: vec![rows],
+        };
+        let value = self.value(name, ty.clone(), span);
+        if let NodeKind::Load { columns, .. } = &mut self.nodes[load].kind {
+            columns.push((index, value));
+        }
+        let e = self.emit(Op::Value(value), vec![], ty, span);
+        self.columns.insert((load, index), e);
+        Some(e)
+    }
+
+    fn filter(&mut self, e: &Expr, batch: Batch, env: &mut Env) -> Option<ExprRef> {
+        let first = self.graph.exprs.len();
+        let x = self.expr(e, env)?;
+        if self.elem(x) != Elem::Bool {
+            return self.wrong_type("`where`", "a boolean", x, e.span);
+        }
+        let compares_rows = self.graph.exprs[first..]
+            .iter()
+            .any(|part| matches!(part.op, Op::Reduce { .. } | Op::Pick(_) | Op::Top { .. }));
+        if compares_rows || self.nodes.len() > batch.load + 1 || self.ty(x).axes != [batch.rows] {
+            let d = Diagnostic::error(
+                "E025",
+                e.span,
+                "`where` of a step decides about one row by its columns and by states",
+            );
+            return self.fail(d.help(
+                "for rewards, other rows or the iteration alone: `rows D = B where …` in the body",
+            ));
+        }
+        Some(x)
+    }
+
+    fn is_param(&self, name: &str) -> bool {
+        matches!(self.item(name, 0), Some(Def::Param(_)))
+    }
+}
