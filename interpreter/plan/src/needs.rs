@@ -164,7 +164,8 @@ impl<'g> Makers<'g> {
                 let tokens = graph.rollout(rollout).tokens;
                 let mut made = vec![tokens];
                 if let NodeKind::Select { from, .. } = kind {
-                    made.push(graph.rollout(rollout).rows);
+                    let rows = graph.rollout(rollout).rows;
+                    made.extend([rows].into_iter().chain(graph.steps(rows)));
                     made.retain(|axis| !makers.axes_of(*from).contains(axis));
                 }
                 made.into_iter()

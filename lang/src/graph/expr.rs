@@ -146,6 +146,10 @@ pub enum Op {
     /// The rows of `x` where `args[1]` holds, in their order, along the axis of the subset; no more
     /// than its limit.
     Restrict(AxisId),
+    /// `x` over this ragged axis of steps as one row per step, or the other way round.
+    Regroup(AxisId),
+    /// `x`, which has an element per step, at each token; `args[1]` is the step of each.
+    AtSteps,
     /// Element-wise on text.
     OnText(TextOp),
 }

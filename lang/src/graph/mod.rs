@@ -204,6 +204,8 @@ pub enum AxisSize {
     Ragged(usize),
     /// The rows that `rows … where …` keeps, at most this many.
     Subset(Option<usize>),
+    /// One row for each element of this ragged axis of steps, in their order: what lets a step be a prompt.
+    Steps(AxisId),
 }
 
 /// A data set.
@@ -460,11 +462,26 @@ impl Graph {
         self.most(train.over.or(first)?)
     }
 
+    /// The ragged axis of steps whose elements are the rows along `axis`.
+    pub fn steps(&self, axis: AxisId) -> Option<AxisId> {
+        match self.axis(axis).size {
+            AxisSize::Steps(steps) => Some(steps),
+            _ => None,
+        }
+    }
+
     /// How long an axis is at most.
     pub fn most(&self, axis: AxisId) -> Option<usize> {
         match self.axis(axis).size {
             AxisSize::Fixed(n) | AxisSize::Ragged(n) | AxisSize::Subset(Some(n)) => Some(n),
             AxisSize::Subset(None) => self.most(self.axis(axis).of?),
+            AxisSize::Steps(steps) => self
+                .axis(steps)
+                .parents
+                .iter()
+                .try_fold(self.most(steps)?, |n, a| {
+                    Some(n.saturating_mul(self.most(*a)?))
+                }),
             AxisSize::Rows(_) => None,
         }
     }

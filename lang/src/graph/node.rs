@@ -77,7 +77,7 @@ pub enum NodeKind {
         /// The members in use.
         members: Vec<(Member, ValueId)>,
     },
-    /// Keeps some responses of each group.
+    /// Makes a rollout of the tokens of another.
     Select {
         /// Of which rollout.
         from: RolloutId,
@@ -141,10 +141,7 @@ impl NodeKind {
             NodeKind::Reward { args, .. } => args.clone(),
             NodeKind::Map { expr, .. } | NodeKind::Next { expr, .. } => vec![*expr],
             NodeKind::Blend { rate, .. } => vec![*rate],
-            NodeKind::Select { by, .. } => match by {
-                Selection::Pick { index, .. } => vec![*index],
-                Selection::Top { by, .. } => vec![*by],
-            },
+            &NodeKind::Select { mut by, .. } => vec![*by.operand()],
             NodeKind::Train(t) => {
                 let metrics = t.metrics.iter().map(|m| m.expr);
                 std::iter::once(t.loss)
@@ -219,7 +216,7 @@ pub struct With {
     pub args: Vec<ExprRef>,
 }
 
-/// Which responses of a group are kept.
+/// How a rollout is made of another.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Selection {
     /// The one at `index`; the axis is removed.
@@ -238,6 +235,33 @@ pub enum Selection {
         /// The axis of those that are kept.
         into: AxisId,
     },
+    /// All of them, behind other prompts.
+    Prompt {
+        /// Text or chat, over some of the axes of the responses.
+        prompt: ExprRef,
+        /// Through the chat template.
+        chat: bool,
+        /// Whose template.
+        model: ModelId,
+    },
+    /// Every step of every response, with all that stands before it as its prompt.
+    Steps {
+        /// The text with which a step ends.
+        separator: ExprRef,
+        /// The ragged axis of the steps.
+        axis: AxisId,
+    },
+}
+
+impl Selection {
+    /// The one expression that it reads.
+    pub(crate) fn operand(&mut self) -> &mut ExprRef {
+        let (Selection::Pick { index: e, .. }
+        | Selection::Top { by: e, .. }
+        | Selection::Prompt { prompt: e, .. }
+        | Selection::Steps { separator: e, .. }) = self;
+        e
+    }
 }
 
 /// A forward pass of a model over a rollout.
@@ -306,6 +330,10 @@ pub enum Member {
     Chat,
     /// The whole conversation with its tokens, for a prompt that continues it. Programs write the rollout's name.
     History,
+    /// Of steps: the text of the response before each.
+    Before,
+    /// Of steps: the step of each token of the whole responses, from 0.
+    Step,
 }
 
 impl Member {

@@ -157,6 +157,7 @@ impl Document {
             return format!("axis {name}");
         };
         match axis.size {
+            AxisSize::Steps(_) => "One row per step.".to_string(),
             AxisSize::Fixed(n) => format!("axis {name}: {n}"),
             AxisSize::Rows(d) => match facts.data.get(d.0 as usize) {
                 Some(data) => format!("axis {name}: every row of {}", data.name),

@@ -410,8 +410,8 @@ impl<'g> Analysis<'g> {
             } = &self.graph.dag.node(id).kind
                 && *rollout == r
             {
-                let (Selection::Pick { index: e, .. } | Selection::Top { by: e, .. }) = by;
-                found.extend(self.origins(*e));
+                let mut by = *by;
+                found.extend(self.origins(*by.operand()));
                 found.extend(self.choosers(*from));
             }
         }
@@ -491,7 +491,7 @@ impl<'g> Analysis<'g> {
 /// Operations after which a log-probability still counts as one.
 fn passes(op: &Op) -> bool {
     match op {
-        Op::Stop | Op::Clamp | Op::Restrict(_) => true,
+        Op::Stop | Op::Clamp | Op::Restrict(_) | Op::Regroup(_) => true,
         Op::Reduce { op, .. } => matches!(op, Reduce::Mean | Reduce::Sum),
         _ => false,
     }

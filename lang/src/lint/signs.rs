@@ -164,6 +164,8 @@ impl Walk<'_> {
                 | Op::Restrict(_)
                 | Op::Pick(_)
                 | Op::Top { .. }
+                | Op::Regroup(_)
+                | Op::AtSteps
                 | Op::First(_)
                 | Op::Last(_)
                 | Op::AtLast(_)

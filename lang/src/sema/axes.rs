@@ -73,6 +73,7 @@ impl Sema<'_> {
         span: Span,
     ) -> Option<Vec<AxisId>> {
         self.narrow(operands);
+        self.meet_steps(operands);
         let mut axes: Vec<AxisId> = vec![];
         let mut ragged: Option<(AxisId, Span)> = None;
         for (e, at) in operands.iter() {
@@ -279,7 +280,12 @@ impl Sema<'_> {
                 .of
                 .is_some_and(|of| self.axis_name(of) == name)
         });
-        if let Some(part) = part {
+        if axes.first().is_some_and(|a| self.graph.steps(*a).is_some()) {
+            d = d.help(format!(
+                "reduce over `{}` first: what is left has the axes of the steps",
+                self.show_axes(&axes[1..])
+            ));
+        } else if let Some(part) = part {
             d = d.help(format!(
                 "`{}` is the part of `{name}` that is left",
                 self.axis_name(*part)

@@ -406,6 +406,10 @@ impl Sema<'_> {
                         let val = self.generate(inner.span, callee, args, axes, env, name);
                         return val.or_else(|| lose(axes, env));
                     }
+                    (None, Some(Builtin::Split)) => {
+                        let val = self.split(inner.span, callee, args, axes, env, name);
+                        return val.or_else(|| lose(axes, env));
+                    }
                     (None, Some(Builtin::Answer)) => {
                         let val = self.answer(inner.span, callee, args, axes, env, name);
                         return val.or_else(|| lose(axes, env));

@@ -254,6 +254,9 @@ impl Sema<'_> {
                 ));
             }
             let i = self.index(axis, span);
+            if let Some(placed) = self.at_last_of_step((x, at), axis, span) {
+                return Some(placed);
+            }
             let mut operands = [(x, at), (i, span)];
             let axes = self.join(&mut operands, span)?;
             // Over a part of the rows the tokens are those of the part.
@@ -380,7 +383,11 @@ impl Sema<'_> {
         env: &mut Env,
         span: Span,
     ) -> Option<ExprRef> {
-        let tokens = self.graph.rollout(r).tokens;
+        let steps = self.graph.steps(self.graph.rollout(r).rows);
+        let is_named = |steps: &AxisId| matches!(&axis.kind, ExprKind::Name(name) if matches!(env.find(name).map(|l| &l.val), Some(Val::Axis(a)) if a == steps));
+        let tokens = steps
+            .filter(is_named)
+            .unwrap_or(self.graph.rollout(r).tokens);
         let index = self.index(tokens, at);
         let named = self.sequence_axis(axis, env, Some((index, at)), "len")?;
         let mut axes = self.ty(index).axes.clone();

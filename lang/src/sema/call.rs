@@ -28,7 +28,10 @@ impl Sema<'_> {
         };
         self.note_callee(callee, env.module);
         if let Some(first) = axes.first()
-            && !matches!(verb, Some(Builtin::Generate | Builtin::Answer))
+            && !matches!(
+                verb,
+                Some(Builtin::Generate | Builtin::Answer | Builtin::Split)
+            )
         {
             return self.fail(
                 Diagnostic::error("E037", first.span, format!("`{name}` introduces no axis"))
@@ -52,9 +55,10 @@ impl Sema<'_> {
             (None, Some(Builtin::Pass(output))) if self.live.is_some() => {
                 self.score(output, span, callee, args, env, None)
             }
-            (None, Some(Builtin::Generate | Builtin::Answer | Builtin::Pass(_))) => {
-                self.unnamed_call(span, name)
-            }
+            (
+                None,
+                Some(Builtin::Generate | Builtin::Answer | Builtin::Split | Builtin::Pass(_)),
+            ) => self.unnamed_call(span, name),
             (None, Some(b @ (Builtin::Pick | Builtin::Top))) => {
                 self.select_along(b, span, callee, args, env, None)
             }
@@ -74,7 +78,11 @@ impl Sema<'_> {
             Diagnostic::error(
                 "E020",
                 span,
-                format!("{what} is a model call and needs a name of its own"),
+                if name == "split" {
+                    format!("{what} needs a name of its own")
+                } else {
+                    format!("{what} is a model call and needs a name of its own")
+                },
             )
             .help("bind it on a line of its own in the body of `step` or `eval`: `name = …`"),
         )

@@ -13,6 +13,12 @@ use super::{Sema, VISITS};
 impl Sema<'_> {
     /// Adds an expression, or finds the equal one.
     pub(crate) fn emit(&mut self, op: Op, args: Vec<ExprRef>, ty: Type, span: Span) -> ExprRef {
+        let e = self.intern(op, args, ty, span);
+        self.by_response(e)
+    }
+
+    /// The same, with its axes as they are given.
+    pub(crate) fn intern(&mut self, op: Op, args: Vec<ExprRef>, ty: Type, span: Span) -> ExprRef {
         if !args.is_empty() && ty.axes.is_empty() {
             let constants: Option<Vec<Const>> = args.iter().map(|a| self.as_const(*a)).collect();
             if let Some(folded) = constants.and_then(|c| fold(&op, &c)) {
@@ -111,9 +117,10 @@ fn fingerprint(op: &Op, args: &[ExprRef], elem: Elem) -> u64 {
         | Op::Len(a)
         | Op::Index(a)
         | Op::Pick(a)
+        | Op::Regroup(a)
         | Op::Restrict(a) => a.hash(&mut hash),
         Op::OnText(t) => discriminant(t).hash(&mut hash),
-        Op::Iteration | Op::Iterations | Op::Select | Op::Clamp | Op::Stop => {}
+        Op::Iteration | Op::Iterations | Op::Select | Op::Clamp | Op::Stop | Op::AtSteps => {}
     }
     (args, elem).hash(&mut hash);
     hash.finish()

@@ -140,7 +140,7 @@ fn read(graph: &Graph, root: ExprRef, reads: &mut Reads) {
             Op::Value(v) => {
                 reads.values.insert(v);
             }
-            Op::Index(a) | Op::AtLast(a) => {
+            Op::Index(a) | Op::AtLast(a) | Op::Regroup(a) => {
                 reads.rollouts.extend(rollout_of(graph, a));
             }
             _ => {}
@@ -152,7 +152,11 @@ fn read(graph: &Graph, root: ExprRef, reads: &mut Reads) {
 fn rollout_of(graph: &Graph, axis: AxisId) -> Option<RolloutId> {
     let mut axis = axis;
     loop {
-        if let Some(at) = graph.rollouts.iter().position(|r| r.tokens == axis) {
+        if let Some(at) = graph
+            .rollouts
+            .iter()
+            .position(|r| r.tokens == axis || graph.steps(r.rows) == Some(axis))
+        {
             return Some(RolloutId(at as u32));
         }
         // The tokens of a part are those of the whole.
@@ -252,10 +256,7 @@ fn renumber(kind: &mut NodeKind, expr: &impl Fn(&mut ExprRef), value: &impl Fn(&
             members.iter_mut().for_each(|(_, v)| value(v));
         }
         NodeKind::Select { by, members, .. } => {
-            match by {
-                Selection::Pick { index, .. } => expr(index),
-                Selection::Top { by, .. } => expr(by),
-            }
+            expr(by.operand());
             members.iter_mut().for_each(|(_, v)| value(v));
         }
         NodeKind::Next { expr: e, .. } => expr(e),

@@ -6,7 +6,7 @@ use crate::source::Span;
 
 use super::{Sema, nearest};
 
-const MEMBERS: [(&str, Member, Elem); 9] = [
+const MEMBERS: [(&str, Member, Elem); 11] = [
     ("text", Member::Text, Elem::Text),
     ("logp", Member::Logp, Elem::Float),
     ("finished", Member::Finished, Elem::Bool),
@@ -16,6 +16,8 @@ const MEMBERS: [(&str, Member, Elem); 9] = [
     ("turn", Member::Turn, Elem::Int),
     ("turns", Member::Turns, Elem::Int),
     ("chat", Member::Chat, Elem::Chat),
+    ("before", Member::Before, Elem::Text),
+    ("step", Member::Step, Elem::Int),
 ];
 
 impl Sema<'_> {
@@ -31,6 +33,10 @@ impl Sema<'_> {
         };
         let rollout = self.graph.rollout(r).name.clone();
         let (message, help) = match member {
+            Member::Before | Member::Step if self.whole_of(r).is_none() => (
+                format!("`{rollout}` is not made of steps, so it has no `{name}`"),
+                format!("`steps = split({rollout}, \"\\n\")[S: ..8]` is"),
+            ),
             Member::Assistant if !self.of_messages(r) => (
                 format!("the responses of `{rollout}` are no messages"),
                 "`answer(messages)` of a chat tells the assistant's tokens from the others".into(),
@@ -80,10 +86,14 @@ impl Sema<'_> {
         name: &str,
         span: Span,
     ) -> ExprRef {
-        let rollout = self.graph.rollout(r);
+        let rollout = self.graph.rollout(
+            self.whole_of(r)
+                .filter(|_| member == Member::Step)
+                .unwrap_or(r),
+        );
         let per_token = matches!(
             member,
-            Member::Logp | Member::Assistant | Member::Turn | Member::TurnReward
+            Member::Step | Member::Logp | Member::Assistant | Member::Turn | Member::TurnReward
         );
         let axes = [
             Some(rollout.rows),

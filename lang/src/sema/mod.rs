@@ -34,6 +34,7 @@ mod scope;
 mod select;
 mod source;
 mod state;
+mod steps;
 mod text;
 mod train;
 mod tree;

@@ -160,7 +160,7 @@ impl Sema<'_> {
                     .label(declared, "declared here"),
                 );
             }
-            operands.push((x, at));
+            operands.push((self.by_step(x), at));
         }
         Some(operands)
     }

@@ -204,6 +204,7 @@ impl Sema<'_> {
             }
             _ => return self.wrong_type("`answer`", "text or a chat", text, at),
         }
+        let text = self.by_step(text);
         self.over_rows(text, at)?;
         Some(text)
     }
@@ -232,9 +233,10 @@ impl Sema<'_> {
         Some((prompt, rest))
     }
 
-    fn prompt_argument(&mut self, e: &Expr, env: &mut Env) -> Option<(ExprRef, bool)> {
+    pub(crate) fn prompt_argument(&mut self, e: &Expr, env: &mut Env) -> Option<(ExprRef, bool)> {
         let (x, chat) = match self.val(e, env)? {
             Val::Prompt(x) => (x, true),
+            Val::Poison => return None,
             Val::Rollout(r) => (self.history(r, e.span), true),
             Val::Expr(x) if self.elem(x) == Elem::Chat => (x, true),
             Val::Expr(x) if self.elem(x) == Elem::Text => (x, false),
@@ -256,6 +258,7 @@ impl Sema<'_> {
                 ));
             }
         };
+        let x = self.by_step(x);
         self.over_rows(x, e.span)?;
         Some((x, chat))
     }

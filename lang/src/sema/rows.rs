@@ -162,7 +162,11 @@ impl Sema<'_> {
             );
             return self.fail(d.help("leave out `rounds:` here; `and` joins two conditions"));
         }
-        let is_per_row = |axes: &[AxisId]| axes.first() == Some(&rows);
+        let is_per_row = |axes: &[AxisId]| {
+            axes.first().is_some_and(|a| {
+                *a == rows || self.graph.steps(*a).is_some() && self.graph.axis(*a).of == Some(rows)
+            })
+        };
         let repeats = |node: &&Node| match &node.kind {
             NodeKind::Generate { stale: 1.., .. } | NodeKind::Train(_) | NodeKind::Blend { .. } => {
                 false

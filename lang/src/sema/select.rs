@@ -1,10 +1,10 @@
-//! `pick` and `top`: some responses of a group.
+//! Rollouts and values that are made of others: `pick`, `top`, and the same responses behind another prompt.
 
 use crate::ast::{Arg, Expr, Name};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisId, AxisSize, Builtin, Const, Elem, ExprRef, Node, NodeKind, Op, Reduce, Rollout,
-    RolloutId, Selection, Type,
+    AxisId, AxisSize, Builtin, Const, Elem, ExprRef, ModelId, Node, NodeKind, Op, Reduce, Rollout,
+    RolloutId, Scope, Selection, Type,
 };
 use crate::source::Span;
 
@@ -85,6 +85,7 @@ impl Sema<'_> {
         if b != Builtin::Top {
             let (by, at) = self.operand(found[2], env)?;
             self.need_number(name, by, at)?;
+            let by = self.beside_steps(by, of.0);
             self.outside(by, at, axis, name)?;
             self.is_index(by, at, axis, size)?;
             return Some(Choice {
@@ -306,19 +307,13 @@ impl Sema<'_> {
                 a
             }
         };
-        let rollout = RolloutId(self.graph.rollouts.len() as u32);
-        self.graph.rollouts.push(Rollout {
-            name: shown.clone(),
+        let rollout = Rollout {
+            name: shown,
             rows: kept(Some(of.rows))?,
             over: kept(of.over),
             group: kept(of.group),
             tokens,
-        });
-        let origin = Origin {
-            node: self.nodes.len(),
-            temperature: self.origins[r.0 as usize].temperature,
         };
-        self.origins.push(origin);
         let by = match choice.into {
             Some(into) => Selection::Top {
                 axis: choice.axis,
@@ -330,17 +325,80 @@ impl Sema<'_> {
                 index: choice.by,
             },
         };
+        Some(self.derived_rollout(r, by, rollout, scope, span))
+    }
+
+    /// `prompt:` of a pass: the tokens of `from` behind other prompts, over the same axes.
+    pub(crate) fn with_prompt(
+        &mut self,
+        from: RolloutId,
+        model: ModelId,
+        e: &Expr,
+        env: &mut Env,
+    ) -> Option<RolloutId> {
+        let (prompt, chat) = self.prompt_argument(e, env)?;
+        let of = self.graph.rollout(from).clone();
+        let tokens = self.index(of.tokens, e.span);
+        let prompt = self.narrow_to(prompt, of.rows);
+        let prompt = self.beside_steps(prompt, tokens);
+        if let Some(stray) = self
+            .ty(prompt)
+            .axes
+            .iter()
+            .find(|a| !self.ty(tokens).axes.contains(a))
+        {
+            let d = Diagnostic::error(
+                "E030",
+                e.span,
+                format!(
+                    "this prompt has the axis `{}`, which `{}` has not",
+                    self.axis_name(*stray),
+                    of.name
+                ),
+            );
+            return self.fail(d.help("a response has one prompt: `pick` chooses among several"));
+        }
+        let wanted = Selection::Prompt {
+            prompt,
+            chat,
+            model,
+        };
+        let known = self.nodes.iter().find(|node| matches!(node.kind, NodeKind::Select { from: of, by, .. } if (of, by) == (from, wanted)));
+        if let Some(node) = known {
+            return node.kind.rollout();
+        }
+        let rollout = Rollout {
+            name: format!("prompt({})", of.name),
+            ..of
+        };
+        Some(self.derived_rollout(from, wanted, rollout, self.body.as_ref()?.scope, e.span))
+    }
+
+    pub(crate) fn derived_rollout(
+        &mut self,
+        from: RolloutId,
+        by: Selection,
+        made: Rollout,
+        scope: Scope,
+        span: Span,
+    ) -> RolloutId {
+        let rollout = RolloutId(self.graph.rollouts.len() as u32);
+        self.origins.push(Origin {
+            node: self.nodes.len(),
+            temperature: self.origins[from.0 as usize].temperature,
+        });
         self.nodes.push(Node {
-            name: shown,
+            name: made.name.clone(),
             scope,
             kind: NodeKind::Select {
-                from: r,
+                from,
                 by,
                 rollout,
                 members: vec![],
             },
             span,
         });
-        Some(rollout)
+        self.graph.rollouts.push(made);
+        rollout
     }
 }

@@ -210,7 +210,9 @@ impl Sema<'_> {
         if distribution {
             slots.push(label("temperature"));
         }
-        let found = self.arguments("E016", callee, args, &slots)?;
+        slots.push(label("prompt"));
+        let mut found = self.arguments("E016", callee, args, &slots)?;
+        let prompt = found.pop()?;
         let scope = self.in_body(span, &callee.text)?;
         let model = self.model_argument(found[0]?, &callee.text, env)?;
         self.gives(model, output, &callee.text, found[0]?.span)?;
@@ -229,6 +231,7 @@ impl Sema<'_> {
                 );
             }
         };
+        let rollout = prompt.map_or(Some(rollout), |e| self.with_prompt(rollout, model, e, env))?;
         let sampled_at = self.origins[rollout.0 as usize].temperature;
         let temperature = match found.get(2).copied().flatten() {
             Some(e) => self.real(e, env, "temperature", (1e-6, 100.0))?,

@@ -24,6 +24,22 @@ impl Context<'_> {
             graph.axis(tokens).parents.clone(),
             drawn.rows.offsets(),
         );
+        // Of what `split` made: the steps of its response that stand before each.
+        let is_split = graph
+            .rollouts
+            .iter()
+            .find(|r| r.rows == graph.rollout(drawn.rollout).rows)
+            .is_some_and(|first| first.tokens == tokens);
+        let steps = graph
+            .steps(graph.rollout(drawn.rollout).rows)
+            .filter(|_| is_split)
+            .and_then(|axis| shapes.ragged(axis));
+        let earlier = || {
+            steps
+                .iter()
+                .flat_map(|steps| steps.offsets.windows(2))
+                .flat_map(|own| (own[0]..own[1]).map(|step| own[0]..step))
+        };
         for (member, id) in members {
             let axes = || graph.value(*id).ty.axes.clone();
             let numbers = |numbers: Vec<f64>| Value::from_f64(axes(), &numbers, shapes);
@@ -57,6 +73,22 @@ impl Context<'_> {
                         .map(|episode| Conversation::new(episode.messages.clone()))
                         .collect(),
                 ),
+                Member::Before => Value::from_text(
+                    axes(),
+                    earlier()
+                        .map(|steps| Some(drawn.texts[steps].concat().into()))
+                        .collect(),
+                ),
+                Member::Step => numbers(
+                    earlier()
+                        .flat_map(|steps| {
+                            vec![steps.len() as f64; drawn.rows.responses[steps.end].len()]
+                        })
+                        .collect(),
+                )?,
+                Member::History if steps.is_some() => {
+                    chats(earlier().map(|steps| drawn.history_before(steps)).collect())
+                }
                 Member::History => {
                     chats((0..drawn.texts.len()).map(|r| drawn.history(r)).collect())
                 }
@@ -69,6 +101,14 @@ impl Context<'_> {
 }
 
 impl Drawn {
+    /// The conversation up to the step that follows some.
+    fn history_before(&self, steps: std::ops::Range<usize>) -> Conversation {
+        let said = Message::new("assistant", self.texts[steps.clone()].concat());
+        self.asked[steps.end]
+            .followed_by(&[said])
+            .of_tokens(self.rows.prompts[steps.end].clone())
+    }
+
     /// The conversation up to the last token of a response.
     fn history(&self, r: usize) -> Conversation {
         let own = [Message::new("assistant", &*self.texts[r])];

@@ -8,6 +8,7 @@ mod calls;
 mod carried_state;
 mod context;
 mod copies;
+mod derived_rollouts;
 mod environments;
 mod export;
 mod export_config;

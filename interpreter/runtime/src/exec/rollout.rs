@@ -63,28 +63,7 @@ impl Context<'_> {
         pass: &Pass,
     ) -> Result<Vec<Asked>> {
         let value = self.per_prompt(prompt, rollout, pass)?;
-        let rows = pass.prompt_rows(&self.job.graph, rollout)?;
-        match &value.data {
-            Data::Chat(chats) => Ok(chats.iter().cloned().map(Asked::Chat).collect()),
-            Data::Text(texts) => {
-                let asked = texts.iter().enumerate().map(|(i, text)| {
-                    let text = text.clone().ok_or_else(|| {
-                        let row = rows.get(i).unwrap_or(&i) + 1;
-                        Fault::new(format!("the prompt of row {row} is none"))
-                    })?;
-                    Ok(if chat {
-                        Asked::Chat(Conversation::user(&*text))
-                    } else {
-                        Asked::Text(text)
-                    })
-                });
-                asked.collect()
-            }
-            other => Err(Fault::new(format!(
-                "a prompt is text or chat; this is {}",
-                other.kind()
-            ))),
-        }
+        Asked::all(&value, chat, &pass.prompt_rows(&self.job.graph, rollout)?)
     }
 
     /// The elements of an expression for the prompts of a rollout: over its rows and the axis beside
@@ -268,27 +247,6 @@ impl Context<'_> {
         self.bind_rollout(drawn, node.kind.members(), pass)
     }
 
-    /// Some responses of a rollout as one of their own.
-    pub fn select(
-        &mut self,
-        from: RolloutId,
-        by: &Selection,
-        rollout: RolloutId,
-        pass: &mut Pass,
-    ) -> Result<Drawn> {
-        let graph = &self.job.graph;
-        let parents = |r: RolloutId| graph.axis(graph.rollout(r).tokens).parents.as_slice();
-        let (of, axes) = (parents(from), parents(rollout));
-        let chosen = tch::no_grad(|| expr::responses(graph, by, of, axes, &mut pass.env))?;
-        let group = graph.rollout(rollout).group;
-        let group = group.map_or(Ok(1), |g| pass.env.shapes.length(g))?;
-        let whole = pass
-            .rollouts
-            .get(&from)
-            .ok_or_else(|| missing(graph, from))?;
-        whole.pick(rollout, &chosen, group)
-    }
-
     /// M120 unless the tokens of a rollout mean the same to a model.
     pub(super) fn check_vocabulary(&self, model: ModelId, rollout: RolloutId) -> Result<()> {
         let graph = &self.job.graph;
@@ -356,6 +314,7 @@ impl Context<'_> {
 }
 
 /// What a model is asked.
+#[derive(PartialEq)]
 pub enum Asked {
     /// A text that it goes on with.
     Text(Arc<str>),
@@ -364,6 +323,31 @@ pub enum Asked {
 }
 
 impl Asked {
+    /// The elements of a value, which belong to these rows of the data.
+    pub fn all(value: &Value, chat: bool, rows: &[usize]) -> Result<Vec<Asked>> {
+        match &value.data {
+            Data::Chat(chats) => Ok(chats.iter().cloned().map(Asked::Chat).collect()),
+            Data::Text(texts) => {
+                let asked = texts.iter().enumerate().map(|(i, text)| {
+                    let text = text.clone().ok_or_else(|| {
+                        let row = rows.get(i).unwrap_or(&i) + 1;
+                        Fault::new(format!("the prompt of row {row} is none"))
+                    })?;
+                    Ok(if chat {
+                        Asked::Chat(Conversation::user(&*text))
+                    } else {
+                        Asked::Text(text)
+                    })
+                });
+                asked.collect()
+            }
+            other => Err(Fault::new(format!(
+                "a prompt is text or chat; this is {}",
+                other.kind()
+            ))),
+        }
+    }
+
     /// The same as messages.
     pub fn chat(&self) -> Conversation {
         match self {

@@ -61,6 +61,9 @@ pub fn responses(
     env: &mut Env,
 ) -> Result<Vec<usize>> {
     let choice = match *by {
+        Selection::Prompt { .. } | Selection::Steps { .. } => {
+            return Err(Fault::new("not a choice of responses"));
+        }
         Selection::Pick { axis, index } => {
             picked(graph, axis, eval(graph, index, env)?, &env.shapes)?
         }

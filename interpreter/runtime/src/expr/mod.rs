@@ -12,6 +12,7 @@ mod guard;
 mod numbers;
 mod reduce;
 mod sequence;
+mod steps;
 mod strings;
 
 use std::collections::HashMap;
@@ -256,6 +257,8 @@ impl<'a> Evaluation<'a> {
             Op::PrefixSum(axis) => {
                 sequence::running_sum(arg(0)?, arg(1)?, *axis, sequence::End::First, axes, shapes)
             }
+            Op::Regroup(steps) => steps::regroup(arg(0)?, *steps, axes, shapes),
+            Op::AtSteps => steps::at_tokens(arg(0)?, arg(1)?, shapes),
             Op::Len(axis) => sequence::len(*axis, axes, shapes),
             Op::Index(axis) => sequence::index(*axis, axes, shapes),
             Op::State(state) => self.env.states.get(state).cloned().ok_or_else(|| {

@@ -21,7 +21,7 @@ pub struct Shapes {
 pub struct Part {
     /// The axis it is a part of.
     pub of: AxisId,
-    /// The positions that were kept along it.
+    /// The positions that were kept along it. Steps have their row once each.
     pub kept: Vec<usize>,
 }
 
@@ -108,9 +108,16 @@ impl Shapes {
         parts.sort_unstable_by_key(|(axis, _)| **axis);
         for (axis, part) in parts {
             if let Some(rows) = found.get(&part.of) {
-                let at: HashMap<usize, usize> =
-                    part.kept.iter().enumerate().map(|(i, r)| (*r, i)).collect();
-                let own = rows.iter().filter_map(|r| at.get(r).copied()).collect();
+                let mut at: HashMap<usize, Vec<usize>> = HashMap::new();
+                for (i, row) in part.kept.iter().enumerate() {
+                    at.entry(*row).or_default().push(i);
+                }
+                let own = rows
+                    .iter()
+                    .filter_map(|r| at.get(r))
+                    .flatten()
+                    .copied()
+                    .collect();
                 found.insert(*axis, own);
             }
         }

@@ -99,7 +99,7 @@ impl Writer<'_> {
                 self.call(Builtin::Top, &args[..1], &extra)
             }
             // The axis of the result says it already.
-            Op::Restrict(_) => self.write(args[0], outer),
+            Op::Restrict(_) | Op::Regroup(_) | Op::AtSteps => self.write(args[0], outer),
             Op::OnText(TextOp::Concat) => self.binary(Binary::Add, args[0], args[1], outer),
             Op::OnText(TextOp::System | TextOp::Reply | TextOp::Options) => {
                 self.call(Builtin::Chat, args, &[])

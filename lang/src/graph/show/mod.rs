@@ -80,6 +80,12 @@ fn describe(graph: &Graph, id: NodeId) -> String {
         NodeKind::Select { from, by, .. } => {
             let from = &graph.rollout(*from).name;
             match by {
+                Selection::Prompt {
+                    prompt: e, chat, ..
+                } => format!("put {from} behind {}", short(&prompt(graph, *e, *chat))),
+                Selection::Steps { separator, .. } => {
+                    format!("split {from} after {}", short(&formula(graph, *separator)))
+                }
                 Selection::Pick { .. } => format!("pick one response of {from}"),
                 Selection::Top { into, .. } => match graph.axis(*into).size {
                     super::AxisSize::Fixed(k) => format!("keep the top {k} responses of {from}"),

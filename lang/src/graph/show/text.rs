@@ -108,6 +108,7 @@ fn axes(graph: &Graph) -> Vec<String> {
     }));
     let line = |a: &crate::graph::Axis| {
         let size = match a.size {
+            AxisSize::Steps(_) => "a row per step".to_string(),
             AxisSize::Fixed(n) => n.to_string(),
             AxisSize::Rows(d) => format!("every row of {}", graph.data[d.0 as usize].name),
             AxisSize::Ragged(n) => {

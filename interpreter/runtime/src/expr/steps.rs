@@ -1,0 +1,40 @@
+//! Values per step between their two forms, and at the tokens of their steps.
+
+use rlhf_lang::graph::AxisId;
+use tch::{Kind, Tensor};
+
+use crate::fault::{Fault, Result};
+use crate::value::{Shapes, Value, align, ragged_of};
+
+/// Both forms are stored alike.
+pub(super) fn regroup(x: &Value, steps: AxisId, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
+    let parents = &shapes.ragged(steps).ok_or_else(unknown)?.parents;
+    let data = if axes.contains(&steps) {
+        x.data.clone()
+    } else {
+        align(x, &[&parents[..], &[steps]].concat(), shapes)?.data
+    };
+    Ok(Value {
+        axes: axes.to_vec(),
+        data,
+    })
+}
+
+/// `x` `[.., S]` at `step` `[.., T]`.
+pub(super) fn at_tokens(x: &Value, step: &Value, shapes: &Shapes) -> Result<Value> {
+    let ((_, steps), (_, tokens)) = ragged_of(&x.axes, shapes)
+        .zip(ragged_of(&step.axes, shapes))
+        .ok_or_else(unknown)?;
+    let first: Vec<i64> = steps.offsets.iter().map(|at| *at as i64).collect();
+    let first = Tensor::f_from_slice(&first)?.f_index_select(0, &tokens.row_of()?)?;
+    Ok(Value {
+        axes: step.axes.clone(),
+        data: x
+            .data
+            .take(&first.f_add(&step.tensor()?.f_to_kind(Kind::Int64)?)?)?,
+    })
+}
+
+fn unknown() -> Fault {
+    Fault::new("steps are read before they are split")
+}

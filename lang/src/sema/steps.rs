@@ -1,0 +1,235 @@
+//! `split`: the steps of a response as an axis.
+//!
+//! A value has at most one ragged axis, and what is sampled from a step has its own. So steps have two forms with the
+//! same elements in the same order: ragged, `[B, G, S]`, and one row per step, `[B·G·S]`. A value is ragged unless it has
+//! an axis beside its steps, or goes to a call.
+
+use crate::ast::{Arg, AxisBinder, AxisSize as Size, Name};
+use crate::diag::Diagnostic;
+use crate::graph::{
+    AxisId, AxisSize, Binary, Const, Elem, ExprRef, NodeKind, Op, Rollout, RolloutId, Selection,
+    Type,
+};
+use crate::source::Span;
+
+use super::args::{GROUP, must};
+use super::{Env, LocalKind, Sema, Val};
+
+const EXAMPLE: &str = "as in `steps = split(roll, \"\\n\")[S: ..8]`";
+
+impl Sema<'_> {
+    /// `split(roll, "\n")[S: ..8]`
+    pub(crate) fn split(
+        &mut self,
+        span: Span,
+        callee: &Name,
+        args: &[Arg],
+        axes: &[AxisBinder],
+        env: &mut Env,
+        name: &Name,
+    ) -> Option<Val> {
+        let found = self.arguments("E016", callee, args, &[must("rollout"), must("separator")])?;
+        let scope = self.in_body(span, "split")?;
+        let Val::Rollout(from) = self.val(found[0]?, env)? else {
+            let message = format!(
+                "`split` takes a rollout, and {} is not one",
+                self.quote(found[0]?.span)
+            );
+            return self.fail(Diagnostic::error("E017", found[0]?.span, message).help(EXAMPLE));
+        };
+        let whole = self.graph.rollout(from).clone();
+        if self.is_played(from) || self.graph.steps(whole.rows).is_some() {
+            let d = Diagnostic::error(
+                "E017",
+                found[0]?.span,
+                format!("`{}` has turns or steps already", whole.name),
+            );
+            return self.fail(d.help(
+                "`split` takes responses of one turn; `.turn` tells those of an episode apart",
+            ));
+        }
+        let separator = self.text_of(found[1]?, env, "separator")?;
+        if separator.is_empty() {
+            return self.bad_option(found[1]?, "separator", "one character or more");
+        }
+        let separator = self.constant(&Const::Text(separator), found[1]?.span);
+        let [
+            AxisBinder {
+                name: named,
+                size: Some(Size::Ragged(most)),
+                span: at,
+            },
+        ] = axes
+        else {
+            return self.fail(
+                Diagnostic::error(
+                    "E037",
+                    span,
+                    "`split` needs one axis with the most steps of a response",
+                )
+                .help(EXAMPLE),
+            );
+        };
+        let most = self.whole(most, env, &named.text, (1, GROUP))?;
+        self.free_name(named, env).then_some(())?;
+        let of = self.graph.axis(whole.tokens).clone();
+        let axis = self.new_axis(&named.text, AxisSize::Ragged(most), of.parents.clone(), *at);
+        self.note_val(named.span, Some(named.span), &Val::Axis(axis));
+        env.push(named, Val::Axis(axis), LocalKind::Axis);
+        let product: Vec<&str> = of
+            .parents
+            .iter()
+            .chain([&axis])
+            .map(|a| self.axis_name(*a))
+            .collect();
+        let rows = self.new_axis(&product.join("·"), AxisSize::Steps(axis), vec![], *at);
+        let tokens = self.new_axis(&of.name, of.size, vec![rows], of.span);
+        self.graph.axes[rows.0 as usize].of = Some(whole.rows);
+        self.graph.axes[tokens.0 as usize].of = Some(whole.tokens);
+        let made = Rollout {
+            name: name.text.clone(),
+            rows,
+            over: None,
+            group: None,
+            tokens,
+        };
+        Some(Val::Rollout(self.derived_rollout(
+            from,
+            Selection::Steps { separator, axis },
+            made,
+            scope,
+            span,
+        )))
+    }
+
+    /// The rollout whose steps these are.
+    pub(crate) fn whole_of(&self, steps: RolloutId) -> Option<RolloutId> {
+        match self.nodes[self.origins[steps.0 as usize].node].kind {
+            NodeKind::Select {
+                from,
+                by: Selection::Steps { .. },
+                ..
+            } => Some(from),
+            _ => None,
+        }
+    }
+
+    /// The ragged form of what has one row per step and no other axis.
+    pub(crate) fn by_response(&mut self, x: ExprRef) -> ExprRef {
+        let [rows] = self.ty(x).axes[..] else {
+            return x;
+        };
+        let Some(steps) = self.graph.steps(rows) else {
+            return x;
+        };
+        self.regrouped(
+            x,
+            steps,
+            [&self.graph.axis(steps).parents[..], &[steps]].concat(),
+        )
+    }
+
+    /// One row per step, of what has steps.
+    pub(crate) fn by_step(&mut self, x: ExprRef) -> ExprRef {
+        self.steps_of(x)
+            .map_or(x, |steps| self.at_rows(x, self.graph.rollout(steps).rows))
+    }
+
+    /// One row per step, if `other` has that.
+    pub(crate) fn beside_steps(&mut self, x: ExprRef, other: ExprRef) -> ExprRef {
+        self.ty(other)
+            .axes
+            .first()
+            .copied()
+            .map_or(x, |rows| self.at_rows(x, rows))
+    }
+
+    /// Brings operands to the finest of their forms: a row per step, or the tokens that the steps are made of.
+    pub(crate) fn meet_steps(&mut self, operands: &mut [(ExprRef, Span)]) {
+        for i in 0..operands.len() {
+            let other = operands[i].0;
+            for (x, at) in operands.iter_mut() {
+                *x = self.beside_steps(*x, other);
+                let tokens = self.ty(other).axes.last().copied();
+                if let Some(step) = tokens.and_then(|tokens| self.step_of_tokens(*x, tokens, *at)) {
+                    let ty = Type {
+                        elem: self.elem(*x),
+                        ..self.ty(step).clone()
+                    };
+                    *x = self.emit(Op::AtSteps, vec![*x, step], ty, *at);
+                }
+            }
+        }
+    }
+
+    /// A number per step on the step's last token; `None` where `x` has no steps of these tokens.
+    pub(crate) fn at_last_of_step(
+        &mut self,
+        x: (ExprRef, Span),
+        tokens: AxisId,
+        span: Span,
+    ) -> Option<ExprRef> {
+        let step = self.step_of_tokens(x.0, tokens, span)?;
+        let (ty, [beyond, zero]) = (
+            self.ty(step).clone(),
+            [-1.0, 0.0].map(|n| self.number(n, true, span)),
+        );
+        let next = self.emit(
+            Op::Shift {
+                axis: *ty.axes.last()?,
+                by: -1,
+            },
+            vec![step, beyond],
+            ty,
+            span,
+        );
+        let ends = self.pair(Binary::Ne, (step, span), (next, span), Elem::Bool, span)?;
+        self.select((ends, span), x, (zero, span), span)
+    }
+
+    /// The step of each token, at the rows of `x`, if `x` has an element per step of these tokens.
+    fn step_of_tokens(&mut self, x: ExprRef, tokens: AxisId, span: Span) -> Option<ExprRef> {
+        let steps = self
+            .steps_of(x)
+            .filter(|steps| self.same_axis(self.graph.rollout(*steps).tokens, tokens))?;
+        let step = self.member(steps, "step", span)?;
+        let step = self.narrow_to(step, self.ty(x).axes[0]);
+        (self.ty(step).axes.split_last()?.1 == self.ty(x).axes.split_last()?.1).then_some(step)
+    }
+
+    /// The `split` whose ragged axis a value has.
+    fn steps_of(&self, x: ExprRef) -> Option<RolloutId> {
+        let last = self.graph.origin(*self.ty(x).axes.last()?);
+        let found = self
+            .graph
+            .rollouts
+            .iter()
+            .position(|r| self.graph.steps(r.rows) == Some(last));
+        Some(RolloutId(found? as u32))
+    }
+
+    fn at_rows(&mut self, x: ExprRef, rows: AxisId) -> ExprRef {
+        let Some(steps) = self.graph.steps(rows) else {
+            return x;
+        };
+        let parents = self.graph.axis(steps).parents.clone();
+        let x = self.narrow_to(x, parents[0]);
+        let own = &self.ty(x).axes;
+        if own.is_empty() || !own.iter().all(|a| *a == steps || parents.contains(a)) {
+            return x;
+        }
+        self.regrouped(x, steps, vec![rows])
+    }
+
+    fn regrouped(&mut self, x: ExprRef, steps: AxisId, axes: Vec<AxisId>) -> ExprRef {
+        self.intern(
+            Op::Regroup(steps),
+            vec![x],
+            Type {
+                elem: self.elem(x),
+                axes,
+            },
+            self.graph.expr(x).span,
+        )
+    }
+}
