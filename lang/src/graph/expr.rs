@@ -150,6 +150,13 @@ pub enum Op {
     Regroup(AxisId),
     /// `x`, which has an element per step, at each token; `args[1]` is the step of each.
     AtSteps,
+    /// The log-probability of every token of the vocabulary, of which `x` is the `Distribution` of a pass. Only element-wise
+    /// operations and `Likeliest` stand between it and an `OverVocabulary`, which computes them for a few tokens at a time.
+    Vocabulary(AxisId),
+    /// `x` at the tokens of the vocabulary at which `args[1]` is largest: as many as the axis has.
+    Likeliest(AxisId),
+    /// Removes the vocabulary: a sum, a mean, the least or the largest.
+    OverVocabulary(Reduce, AxisId),
     /// Element-wise on text.
     OnText(TextOp),
 }

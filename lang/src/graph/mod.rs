@@ -206,6 +206,8 @@ pub enum AxisSize {
     Subset(Option<usize>),
     /// One row for each element of this ragged axis of steps, in their order: what lets a step be a prompt.
     Steps(AxisId),
+    /// The tokens that could stand at a place: all, or so many likeliest. No type has this axis: see [`Op::Vocabulary`].
+    Vocabulary(Option<usize>),
 }
 
 /// A data set.
@@ -482,6 +484,7 @@ impl Graph {
                 .try_fold(self.most(steps)?, |n, a| {
                     Some(n.saturating_mul(self.most(*a)?))
                 }),
+            AxisSize::Vocabulary(most) => most,
             AxisSize::Rows(_) => None,
         }
     }

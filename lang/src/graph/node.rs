@@ -292,13 +292,15 @@ pub enum ForwardOutput {
     End,
     /// The score of each response.
     Score,
+    /// The next-token distribution at each response token, kept as the hidden state that it follows from.
+    Distribution,
 }
 
 impl ForwardOutput {
     /// The verb or member that asks for it.
     pub fn name(self) -> &'static str {
         match self {
-            ForwardOutput::Logp => "logp",
+            ForwardOutput::Logp | ForwardOutput::Distribution => "logp",
             ForwardOutput::Entropy => "entropy",
             ForwardOutput::Value => "value",
             ForwardOutput::End => "end",

@@ -157,7 +157,11 @@ impl Document {
             return format!("axis {name}");
         };
         match axis.size {
-            AxisSize::Steps(_) => "One row per step.".to_string(),
+            AxisSize::Vocabulary(most) => most
+                .map_or(format!("axis {name}: the vocabulary"), |k| {
+                    format!("axis {name}: the {k} likeliest tokens")
+                }),
+            AxisSize::Steps(_) => format!("axis {name}: a row per step"),
             AxisSize::Fixed(n) => format!("axis {name}: {n}"),
             AxisSize::Rows(d) => match facts.data.get(d.0 as usize) {
                 Some(data) => format!("axis {name}: every row of {}", data.name),

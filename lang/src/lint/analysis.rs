@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::graph::{
     Binary, Elem, ExprRef, Forward, ForwardOutput, Graph, Member, ModelId, NodeId, NodeKind, Op,
-    Reduce, RolloutId, Selection, Train, Unary, ValueId,
+    Reduce, RolloutId, Train, Unary, ValueId,
 };
 use crate::source::{FileId, Sources, Span};
 

@@ -3,7 +3,8 @@
 use crate::ast::{self, AxisBinder, Expr, ExprKind, Name, Stmt, StmtKind};
 use crate::diag::Diagnostic;
 use crate::graph::{
-    AxisSize, Builtin, Eval, ExprRef, Metric, Node, NodeKind, Op, RowOrder, Schedule, Scope,
+    AxisSize, Builtin, Eval, ExprRef, ForwardOutput, Metric, Node, NodeKind, Op, RowOrder,
+    Schedule, Scope,
 };
 use crate::source::Span;
 
@@ -417,6 +418,11 @@ impl Sema<'_> {
                     (None, Some(Builtin::Pass(output))) if axes.is_empty() => {
                         return self.score(output, inner.span, callee, args, env, Some(name));
                     }
+                    (None, Some(Builtin::Pass(ForwardOutput::Logp))) => {
+                        let val =
+                            self.distribution(inner.span, callee, args, axes, env, Some(name));
+                        return val.or_else(|| lose(axes, env));
+                    }
                     (None, Some(b @ (Builtin::Pick | Builtin::Top))) if axes.is_empty() => {
                         self.select_along(b, inner.span, callee, args, env, Some(name))?
                     }
@@ -431,7 +437,11 @@ impl Sema<'_> {
             _ => self.val(value, env)?,
         };
         match val {
-            Val::Expr(x) if self.live.is_none() && self.is_computed(x) => {
+            Val::Expr(x)
+                if self.live.is_none()
+                    && self.vocabulary.axis(x).is_none()
+                    && self.is_computed(x) =>
+            {
                 Some(Val::Expr(self.map(name, x, value.span)))
             }
             Val::Model(_) | Val::Axis(_) | Val::Axes(_) => self.second_name(name, val, value.span),

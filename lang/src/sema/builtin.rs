@@ -163,7 +163,14 @@ impl Sema<'_> {
             }
             None => all.clone(),
         };
-        let axes = self.ordered(axes);
+        let mut axes = self.ordered(axes);
+        let x = match self.vocabulary.axis(x) {
+            Some(v) if found[1].is_none() || axes.contains(&v) => {
+                axes.retain(|a| *a != v);
+                self.over_vocabulary(op, x, elem, span)?
+            }
+            _ => x,
+        };
         let kept: Vec<AxisId> = all.into_iter().filter(|a| !axes.contains(a)).collect();
         self.keeps_parents(&axes, &kept, at, span)?;
         if op == Reduce::Argmax {

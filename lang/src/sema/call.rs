@@ -2,7 +2,7 @@
 
 use crate::ast::{Arg, AxisBinder, AxisPattern, Expr, Fn, Name, TypeKind};
 use crate::diag::Diagnostic;
-use crate::graph::{AxisId, Builtin, Elem, ExprRef};
+use crate::graph::{AxisId, Builtin, Elem, ExprRef, ForwardOutput};
 use crate::source::Span;
 
 use super::args::{may, must};
@@ -30,12 +30,17 @@ impl Sema<'_> {
         if let Some(first) = axes.first()
             && !matches!(
                 verb,
-                Some(Builtin::Generate | Builtin::Answer | Builtin::Split)
+                Some(
+                    Builtin::Generate
+                        | Builtin::Answer
+                        | Builtin::Split
+                        | Builtin::Pass(ForwardOutput::Logp)
+                )
             )
         {
             return self.fail(
                 Diagnostic::error("E037", first.span, format!("`{name}` introduces no axis"))
-                    .help("`generate` and `answer` do"),
+                    .help("`generate`, `answer`, `split` and `logp` do"),
             );
         }
         match (item, verb) {
@@ -52,6 +57,9 @@ impl Sema<'_> {
                 format!("`{name}` is not a function"),
             )),
             (None, Some(Builtin::Chat)) => self.prompt(span, callee, args, env),
+            (None, Some(Builtin::Pass(_))) if self.live.is_some() && !axes.is_empty() => {
+                self.distribution(span, callee, args, axes, env, None)
+            }
             (None, Some(Builtin::Pass(output))) if self.live.is_some() => {
                 self.score(output, span, callee, args, env, None)
             }

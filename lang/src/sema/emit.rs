@@ -51,6 +51,7 @@ impl Sema<'_> {
         let e = ExprRef(self.graph.exprs.len() as u32);
         self.graph.exprs.push(Expr { op, args, ty, span });
         self.known.entry(key).or_default().push(e);
+        self.follow_vocabulary(e);
         e
     }
 
@@ -117,6 +118,9 @@ fn fingerprint(op: &Op, args: &[ExprRef], elem: Elem) -> u64 {
         | Op::Len(a)
         | Op::Index(a)
         | Op::Pick(a)
+        | Op::Vocabulary(a)
+        | Op::Likeliest(a)
+        | Op::OverVocabulary(_, a)
         | Op::Regroup(a)
         | Op::Restrict(a) => a.hash(&mut hash),
         Op::OnText(t) => discriminant(t).hash(&mut hash),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::graph::{
     AxisId, Edge, ExprRef, Forward, Graph, Metric, ModelId, Node, NodeId, NodeKind, Op, RolloutId,
-    Scope, Selection, ValueId,
+    Scope, ValueId,
 };
 
 use super::Sema;

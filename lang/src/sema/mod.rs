@@ -40,6 +40,7 @@ mod train;
 mod tree;
 mod unused;
 mod verb;
+mod vocabulary;
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -157,6 +158,8 @@ pub(crate) struct Sema<'a> {
     pub conditions: HashMap<AxisId, ExprRef>,
     /// Axes of selections, by the axis selected from and the selection.
     pub derived: HashMap<(AxisId, String), AxisId>,
+    /// What ranges over the vocabulary.
+    pub vocabulary: vocabulary::Table,
     /// How each rollout came to be.
     pub origins: Vec<Origin>,
     /// Values of columns by node and column.
@@ -206,6 +209,7 @@ impl<'a> Sema<'a> {
             nexts: vec![],
             conditions: HashMap::new(),
             derived: HashMap::new(),
+            vocabulary: vocabulary::Table::default(),
             origins: vec![],
             columns: HashMap::new(),
             stack: vec![],

@@ -308,6 +308,9 @@ impl Sema<'_> {
             elem: ty.elem,
             axes: self.ordered(axes),
         };
+        if self.vocabulary.axis(x).is_some() {
+            return self.narrowed_below(x, part, ty);
+        }
         let span = self.graph.expr(x).span;
         self.emit(Op::Restrict(part), vec![x, condition], ty, span)
     }
@@ -340,7 +343,11 @@ impl Sema<'_> {
     /// The axis of `x` that a name stands for: itself, or the selection of it that `x` has.
     pub(crate) fn axis_in(&self, x: ExprRef, a: AxisId) -> Option<AxisId> {
         let axes = &self.ty(x).axes;
-        let found = axes.iter().copied().find(|b| *b == a);
+        let found = axes
+            .iter()
+            .copied()
+            .chain(self.vocabulary.axis(x))
+            .find(|b| *b == a);
         found.or_else(|| axes.iter().copied().find(|b| self.same_axis(*b, a)))
     }
 

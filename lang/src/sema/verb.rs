@@ -72,7 +72,7 @@ impl Sema<'_> {
     /// E033 unless a model has the head that an output needs.
     fn gives(&mut self, m: ModelId, output: ForwardOutput, verb: &str, at: Span) -> Option<()> {
         let per = match output {
-            ForwardOutput::Logp | ForwardOutput::Entropy => {
+            ForwardOutput::Logp | ForwardOutput::Entropy | ForwardOutput::Distribution => {
                 return self.reads_tokens(m, verb, at);
             }
             ForwardOutput::Value | ForwardOutput::End => Per::Token,
@@ -205,7 +205,10 @@ impl Sema<'_> {
         env: &mut Env,
         name: Option<&Name>,
     ) -> Option<Val> {
-        let distribution = matches!(output, ForwardOutput::Logp | ForwardOutput::Entropy);
+        let distribution = matches!(
+            output,
+            ForwardOutput::Logp | ForwardOutput::Entropy | ForwardOutput::Distribution
+        );
         let mut slots = vec![must("model"), must("rollout")];
         if distribution {
             slots.push(label("temperature"));

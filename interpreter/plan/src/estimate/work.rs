@@ -264,7 +264,12 @@ pub fn dtype(graph: &Graph, model: ModelId, otherwise: Dtype) -> Dtype {
 }
 
 fn head(mut outputs: impl Iterator<Item = ForwardOutput>) -> Head {
-    if outputs.any(|o| matches!(o, ForwardOutput::Logp | ForwardOutput::Entropy)) {
+    if outputs.any(|o| {
+        matches!(
+            o,
+            ForwardOutput::Logp | ForwardOutput::Entropy | ForwardOutput::Distribution
+        )
+    }) {
         Head::Vocabulary
     } else {
         Head::Scalar

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use indexmap::IndexMap;
-use rlhf_lang::graph::{AxisId, AxisSize, Forward, Node, NodeId, NodeKind};
+use rlhf_lang::graph::{AxisId, AxisSize, Forward, ForwardOutput, Node, NodeId, NodeKind};
 use rlhf_plan::estimate::memory::SCORING_TOKENS;
 
 use super::context::Context;
@@ -12,7 +12,7 @@ use super::lost_ranks::guarded;
 use super::micro_batches::{Budget, Split};
 use super::pass::{Batches, Pass, missing};
 use super::{live_passes, outputs};
-use crate::expr::{self, Env};
+use crate::expr::{self, Distributions, Env};
 use crate::fault::Result;
 
 impl Context<'_> {
@@ -119,7 +119,23 @@ impl Context<'_> {
         let split = Split::new(&drawn.rows, &model.peers, budget)?;
         let numbers = live_passes::score(&split, model, forward)?;
         for (output, id) in &forward.outputs {
-            if let Some(numbers) = numbers.get(*output) {
+            let Some(numbers) = numbers.get(*output) else {
+                continue;
+            };
+            if *output == ForwardOutput::Distribution {
+                // The head is read later, when the model may have changed or left its device.
+                let stays = !graph.changes(forward.model) && model.peers.layout.offload.is_none();
+                let head = if stays {
+                    model.whole_head()
+                } else {
+                    model.whole_head().copy()
+                };
+                pass.env.insert_distributions(
+                    graph,
+                    *id,
+                    Distributions::new(numbers, &head, &model.config, forward),
+                )?;
+            } else {
                 let value = outputs::value(graph, *id, numbers, &pass.env.shapes)?;
                 pass.env.values.insert(*id, value);
             }

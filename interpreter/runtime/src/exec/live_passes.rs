@@ -93,7 +93,7 @@ pub fn score(split: &Split, model: &Model, forward: &Forward) -> Result<Numbers>
             Round::Along { rows } => drop(outputs::score(model, rows, forward)),
         }
     }
-    gathered(split, model, Numbers::joined(&parts, forward)?)
+    gathered(split, model, Numbers::joined(&parts, model, forward)?)
 }
 
 /// What all replicas have computed, each its part.
@@ -155,11 +155,11 @@ impl<'a> SharedPass<'a> {
             Some(Round::Along { rows }) => {
                 // Kept for the way back, on which its slopes are 0.
                 self.open = Some(Live::forward(model, rows, self.forward));
-                outputs::none(self.forward)
+                outputs::none(model, self.forward)
             }
             _ => {
                 let live = Live::forward(model, self.split.own(), self.forward);
-                let numbers = live.numbers();
+                let numbers = live.numbers(model, self.forward);
                 self.open = Some(live);
                 numbers
             }

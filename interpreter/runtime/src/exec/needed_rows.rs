@@ -1,12 +1,12 @@
 //! The rows that a training pass has to read: what the loss and the metrics drop is not computed.
 
-use rlhf_lang::graph::{AxisId, ExprRef, Forward, ForwardOutput, Graph, Train};
+use rlhf_lang::graph::{ExprRef, Forward, ForwardOutput, Graph, Train};
 use tch::Tensor;
 
 use super::outputs::Places;
 use super::pass::Drawn;
 use crate::batch::Rows;
-use crate::expr::{Demand, Env, demand};
+use crate::expr::{Env, demand};
 use crate::fault::Result;
 
 /// The part of a rollout that a pass reads, and where its numbers lie among those of all.

@@ -38,8 +38,8 @@ impl Numbers {
     }
 
     /// The numbers of several parts of a pass, one after another.
-    pub fn joined(parts: &[Numbers], forward: &Forward) -> Result<Numbers> {
-        none(forward).map(|output, none| {
+    pub fn joined(parts: &[Numbers], model: &Model, forward: &Forward) -> Result<Numbers> {
+        none(model, forward).map(|output, none| {
             let of = parts.iter().filter_map(|part| part.get(output));
             let of: Vec<&Tensor> = of.collect();
             if of.is_empty() {
@@ -48,6 +48,13 @@ impl Numbers {
                 Ok(Tensor::f_cat(&of, 0)?)
             }
         })
+    }
+
+    /// These and hidden states `[tokens, hidden]`, if the pass is asked for distributions.
+    fn with_states(mut self, forward: &Forward, states: impl FnOnce() -> Tensor) -> Numbers {
+        self.0
+            .extend(distribution(forward).map(|_| (ForwardOutput::Distribution, states())));
+        self
     }
 
     fn of_values(values: &Values, outputs: &[ForwardOutput]) -> Numbers {
@@ -75,11 +82,23 @@ pub fn value(graph: &Graph, id: ValueId, numbers: &Tensor, shapes: &Shapes) -> R
     Ok(Value::num(axes, &numbers.f_reshape(sizes)?))
 }
 
+/// The value of a pass that stands for its distributions, if it is asked for them.
+pub fn distribution(forward: &Forward) -> Option<ValueId> {
+    Some(
+        forward
+            .outputs
+            .iter()
+            .find(|(output, _)| *output == ForwardOutput::Distribution)?
+            .1,
+    )
+}
+
 /// The numbers of a pass over no rows.
-pub fn none(forward: &Forward) -> Numbers {
+pub fn none(model: &Model, forward: &Forward) -> Numbers {
     let empty = || Tensor::zeros([0], (Kind::Float, Device::Cpu));
     match Head::of(forward) {
-        Head::Language { entropy } => Numbers::of_scores(empty(), entropy.then(empty)),
+        Head::Language { entropy } => Numbers::of_scores(empty(), entropy.then(empty))
+            .with_states(forward, || model.states(None, 0)),
         Head::Scalar(_) => Numbers(outputs(forward).into_iter().map(|o| (o, empty())).collect()),
     }
 }
@@ -87,7 +106,10 @@ pub fn none(forward: &Forward) -> Numbers {
 /// Whether an output has a number for each response token rather than one a response.
 pub fn per_token(output: ForwardOutput) -> bool {
     match output {
-        ForwardOutput::Logp | ForwardOutput::Entropy | ForwardOutput::Value => true,
+        ForwardOutput::Logp
+        | ForwardOutput::Entropy
+        | ForwardOutput::Value
+        | ForwardOutput::Distribution => true,
         ForwardOutput::End | ForwardOutput::Score => false,
     }
 }
@@ -95,6 +117,10 @@ pub fn per_token(output: ForwardOutput) -> bool {
 /// Runs the pass, keeping nothing for a gradient.
 pub fn score(model: &Model, rows: &Rows, forward: &Forward) -> Numbers {
     match Head::of(forward) {
+        Head::Language { entropy } if distribution(forward).is_some() => {
+            let (scores, states) = model.score_with_states(rows, forward.temperature, entropy);
+            Numbers::of_scores(scores.logp, scores.entropy).with_states(forward, || states)
+        }
         Head::Language { entropy } => {
             let scores = model.score(rows, forward.temperature, entropy);
             Numbers::of_scores(scores.logp, scores.entropy)
@@ -146,9 +172,10 @@ impl Live {
     }
 
     /// Its numbers.
-    pub fn numbers(&self) -> Numbers {
+    pub fn numbers(&self, model: &Model, forward: &Forward) -> Numbers {
         match self {
-            Live::Language(pass) => Numbers::of_scores(pass.logp(), pass.entropy()),
+            Live::Language(pass) => Numbers::of_scores(pass.logp(), pass.entropy())
+                .with_states(forward, || pass.states(model)),
             Live::Scalar(pass, outputs) => Numbers::of_values(&pass.values(), outputs),
         }
     }
@@ -160,7 +187,8 @@ impl Live {
             Live::Language(pass) => {
                 let d_logp = slope(ForwardOutput::Logp).unwrap_or_else(|| pass.logp().zeros_like());
                 let d_entropy = slope(ForwardOutput::Entropy);
-                pass.backward(model, &d_logp, d_entropy.as_ref());
+                pass.through_states(slope(ForwardOutput::Distribution))
+                    .backward(model, &d_logp, d_entropy.as_ref());
             }
             Live::Scalar(pass, outputs) => {
                 let mut grads = pass.values();
@@ -247,8 +275,16 @@ impl Places {
         } else {
             (&self.responses, self.all_responses)
         };
-        let zeros = Tensor::f_zeros([count], (Kind::Double, numbers.device()))?;
-        Ok(zeros.f_index_copy(0, at, &numbers.f_to_kind(Kind::Double)?)?)
+        let kind = if output == ForwardOutput::Distribution {
+            numbers.kind()
+        } else {
+            Kind::Double
+        };
+        let zeros = Tensor::f_zeros(
+            [&[count], &numbers.size()[1..]].concat(),
+            (kind, numbers.device()),
+        )?;
+        Ok(zeros.f_index_copy(0, at, &numbers.f_to_kind(kind)?)?)
     }
 
     /// These responses' part of numbers of all.

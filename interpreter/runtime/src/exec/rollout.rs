@@ -8,7 +8,7 @@ use rlhf_inputs::{Conversation, Said};
 use rlhf_kernels::philox;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{
-    AxisSize, ExprRef, Forward, ModelId, Node, NodeId, NodeKind, RolloutId, Scope, Selection,
+    AxisSize, ExprRef, Forward, ModelId, Node, NodeId, NodeKind, RolloutId, Scope,
 };
 use rlhf_plan::job::Event;
 use rlhf_plan::layout::part;
@@ -16,7 +16,7 @@ use tch::Tensor;
 
 use super::context::Context;
 use super::messages::Parcel;
-use super::pass::{Drawn, Pass, missing};
+use super::pass::{Drawn, Pass};
 use super::transfer::responses;
 use crate::episode::{Episode, Play, Setup, Shared};
 use crate::expr;

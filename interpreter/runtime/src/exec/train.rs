@@ -4,6 +4,8 @@
 //! responses, which are small. Only the model's passes are cut into micro-batches; each gets its slice
 //! of the loss's gradient, so the cut cannot change a denominator.
 
+use std::rc::Rc;
+
 use rlhf_kernels::philox;
 use rlhf_lang::graph::{ExprRef, ForwardOutput, Graph, Node, NodeId, NodeKind, Op, Scope, Train};
 use rlhf_plan::estimate::memory::MICRO_TOKENS;
@@ -18,8 +20,7 @@ use super::needed_rows;
 use super::non_finite;
 use super::outputs;
 use super::pass::{Drawn, Pass, missing};
-use crate::data;
-use crate::expr::{self, Env};
+use crate::expr::{self, Distributions, Env, Tape};
 use crate::fault::{Fault, Result};
 use crate::model::{AdamW, Model};
 
@@ -103,6 +104,14 @@ pub fn measure(
     numbers.sort_by_key(|(index, _)| *index);
     let mut leaves: Vec<(usize, ForwardOutput, Tensor)> = vec![];
     let mut ratio = None;
+    let reads_vocabulary = train
+        .forwards
+        .iter()
+        .any(|f| outputs::distribution(f).is_some());
+    let head = reads_vocabulary.then(|| model.whole_head());
+    let tape = Rc::new(Tape::new(model.peers.all.clone()));
+    env.tape = Some(tape.clone());
+    let mut d_states = vec![];
     for (index, numbers) in numbers {
         let forward = &train.forwards[index];
         let rows = &reached[index].rows;
@@ -121,6 +130,17 @@ pub fn measure(
             let Some(numbers) = numbers.get(*output) else {
                 continue;
             };
+            if let (ForwardOutput::Distribution, Some(head)) = (output, &head) {
+                let states = reached[index].among_all(*output, numbers)?;
+                let slope = states.zeros_like();
+                let of = Distributions {
+                    slope: Some(slope.shallow_clone()),
+                    ..Distributions::new(&states, head, &model.config, forward)
+                };
+                env.insert_distributions(graph, *value, of)?;
+                d_states.push((index, slope));
+                continue;
+            }
             let leaf = reached[index]
                 .among_all(*output, &numbers.detach())?
                 .to_kind(Kind::Double)
@@ -144,8 +164,21 @@ pub fn measure(
         return Err(non_finite::not_finite(graph, train, env, total));
     }
 
+    let loss = if reads_vocabulary {
+        model.add_head_gradient(|d_head| tape.backward(graph, loss, Some(d_head)))?
+    } else {
+        tape.backward(graph, loss, None)?
+    };
     let gradients = gradients(&loss, &leaves);
     let mut slopes = vec![];
+    for (index, slope) in d_states {
+        tape.sum(&slope);
+        slopes.push((
+            index,
+            ForwardOutput::Distribution,
+            reached[index].of(ForwardOutput::Distribution, &slope)?,
+        ));
+    }
     for ((index, output, _), gradient) in leaves.iter().zip(&gradients) {
         let slope = reached[*index].of(*output, gradient)?;
         slopes.push((*index, *output, slope));

@@ -11,11 +11,13 @@ use tch::{Kind, Tensor};
 use super::context::Context;
 use super::lost_ranks::guarded;
 use super::messages::{Parcel, Topic};
+use super::outputs;
 use super::pass::{Drawn, Pass, missing};
 use super::rewards::Remarks;
 use super::rollout::Prompts;
 use crate::batch::Rows;
 use crate::episode::{End, Episode, packed, unpacked};
+use crate::expr::Distributions;
 use crate::fault::{Fault, Result};
 use crate::value::{Data, Value, storage};
 
@@ -91,6 +93,9 @@ impl Context<'_> {
     /// What a rank needs that did not run the node, but for the seconds it took.
     pub fn parcel(&self, node: &Node, pass: &Pass) -> Result<Parcel> {
         let number = |id| {
+            if let Some(of) = pass.env.distributions.get(id) {
+                return Ok(of.states.reshape(-1));
+            }
             let value: &Value = pass.env.values.get(id).ok_or_else(absent)?;
             match &value.data {
                 Data::Num(numbers) => Ok(numbers.detach().contiguous().view(-1)),
@@ -114,7 +119,22 @@ impl Context<'_> {
                 )
             }
             NodeKind::Forward(forward) => {
-                forward.outputs.iter().map(|(_, id)| number(id)).collect()
+                let head =
+                    outputs::distribution(forward).and_then(|id| pass.env.distributions.get(&id));
+                // Later rounds have the head of the first.
+                let head = head.map(|of| {
+                    Ok(if pass.round == 0 {
+                        of.head.reshape(-1)
+                    } else {
+                        of.head.narrow(0, 0, 0).flatten(0, 1)
+                    })
+                });
+                forward
+                    .outputs
+                    .iter()
+                    .map(|(_, id)| number(id))
+                    .chain(head)
+                    .collect()
             }
             NodeKind::Reward { value, .. } => Ok(vec![number(value)?]),
             NodeKind::Train(train) => {
@@ -166,6 +186,17 @@ impl Context<'_> {
             }
             NodeKind::Forward(forward) => {
                 for ((_, id), numbers) in forward.outputs.iter().zip(&parcel) {
+                    if outputs::distribution(forward) == Some(*id) {
+                        let config = &self.configs[forward.model.0 as usize];
+                        let of = Distributions::new(
+                            numbers,
+                            parcel.last().ok_or_else(absent)?,
+                            config,
+                            forward,
+                        );
+                        pass.env.insert_distributions(graph, *id, of)?;
+                        continue;
+                    }
                     let value = value(*id, numbers, pass)?;
                     pass.env.values.insert(*id, value);
                 }

@@ -14,8 +14,10 @@ mod reduce;
 mod sequence;
 mod steps;
 mod strings;
+mod vocabulary;
 
 use std::collections::HashMap;
+use std::rc::Rc;
 
 use rlhf_lang::graph::{AxisId, ExprRef, Graph, Op, Reduce, StateId, TextOp, Unary, ValueId};
 use tch::Tensor;
@@ -27,6 +29,7 @@ pub use choose::responses;
 pub use demand::{Demand, demand};
 pub use finite::{NonFinite, first_non_finite, require_finite};
 pub use numbers::{last_number, parse_number};
+pub use vocabulary::{Distributions, Tape};
 
 /// What an expression is evaluated over.
 #[derive(Clone, Debug, Default)]
@@ -37,6 +40,10 @@ pub struct Env {
     pub values: HashMap<ValueId, Value>,
     /// What the iteration before handed on: one number or boolean per state, or per row.
     pub states: HashMap<StateId, Value>,
+    /// What the values stand for that passes over the whole vocabulary gave.
+    pub distributions: HashMap<ValueId, Rc<Distributions>>,
+    /// In an update: the reductions over the vocabulary so far.
+    pub tape: Option<Rc<Tape>>,
     /// The current iteration, from 1.
     pub iteration: f64,
     /// Iterations of the run.
@@ -51,6 +58,8 @@ impl Env {
             shapes,
             values,
             states: restrict(&self.shapes, &self.states, axis, rows)?.1,
+            distributions: self.distributions.clone(),
+            tape: None,
             ..*self
         })
     }
@@ -170,7 +179,18 @@ impl<'a> Evaluation<'a> {
             if self.needed[i] {
                 let e = ExprRef(i as u32);
                 self.live[i] = self.is_live(e);
-                let value = match self.graph.expr(e).op {
+                let expr = self.graph.expr(e);
+                let value = match expr.op {
+                    Op::OverVocabulary(..) => self.over_vocabulary(e),
+                    // What has the vocabulary is computed by the reduction over it.
+                    Op::Vocabulary(_) => continue,
+                    _ if expr
+                        .args
+                        .iter()
+                        .any(|arg| self.memo[arg.0 as usize].is_none()) =>
+                    {
+                        continue;
+                    }
                     Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => self.chosen(e),
                     _ => self.one(e),
                 };
@@ -195,6 +215,7 @@ impl<'a> Evaluation<'a> {
                 Some(Data::Num(t)) => t.requires_grad(),
                 _ => false,
             },
+            Op::Vocabulary(_) => self.distributions(e).is_some_and(|of| of.slope.is_some()),
             Op::Stop | Op::Len(_) | Op::Index(_) | Op::OnText(_) => false,
             Op::Unary(Unary::Not) => false,
             Op::Binary(op) if elementwise::gives_bool(*op) => false,
@@ -266,6 +287,9 @@ impl<'a> Evaluation<'a> {
                 let name = name.map_or("a state", |s| s.name.as_str());
                 Fault::new(format!("`{name}` has no value outside a run"))
             }),
+            Op::Vocabulary(_) | Op::Likeliest(_) | Op::OverVocabulary(..) => {
+                Err(Fault::new("the vocabulary is never held whole"))
+            }
             // They make axes: `Evaluation::run`.
             Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => {
                 Err(Fault::new("a selection is evaluated by itself"))

@@ -19,6 +19,39 @@ impl Model {
     /// Log-probability of each response token at `temperature` (0 reads as 1), in the order of the
     /// rows, and the entropy of each distribution if wanted. Keeps nothing for a gradient.
     pub fn score(&self, rows: &Rows, temperature: f64, want_entropy: bool) -> Scores {
+        self.score_shown(rows, temperature, want_entropy, &mut |_, _| {})
+    }
+
+    /// The same, with the hidden state that predicts each token: see [`LivePass::states`].
+    pub fn score_with_states(
+        &self,
+        rows: &Rows,
+        temperature: f64,
+        want_entropy: bool,
+    ) -> (Scores, Tensor) {
+        let mut states = vec![self.states(None, 0)];
+        let scores = self.score_shown(rows, temperature, want_entropy, &mut |hidden, lines| {
+            states.push(self.states(hidden, lines))
+        });
+        (scores, Tensor::cat(&states, 0))
+    }
+
+    /// Hidden states as they leave a pass; without any, so many lines of zeros.
+    pub fn states(&self, hidden: Option<&Tensor>, lines: i64) -> Tensor {
+        let kind = wide(self.flat.kind());
+        hidden.map_or_else(
+            || Tensor::zeros([lines, self.config.hidden as i64], (kind, Device::Cpu)),
+            |hidden| hidden.to_device(Device::Cpu).to_kind(kind),
+        )
+    }
+
+    fn score_shown(
+        &self,
+        rows: &Rows,
+        temperature: f64,
+        want_entropy: bool,
+        show: &mut dyn FnMut(Option<&Tensor>, i64),
+    ) -> Scores {
         let head = head(self, temperature);
         let mut parts = Vec::new();
         for range in rows.parts(LINES) {
@@ -26,7 +59,9 @@ impl Model {
             if packed.is_empty() {
                 continue;
             }
-            parts.push(match self.hidden(&packed, &packed.predicting) {
+            let hidden = self.hidden(&packed, &packed.predicting);
+            show(hidden.as_ref(), packed.targets.size()[0]);
+            parts.push(match hidden {
                 Some(hidden) => head.forward(&hidden, &packed.targets, want_entropy),
                 None => Scores::none(self, packed.targets.size()[0], want_entropy),
             });
@@ -173,6 +208,7 @@ pub struct LivePass {
     targets: Tensor,
     trunk: Trunk,
     scores: Scores,
+    d_states: Option<Tensor>,
 }
 
 impl LivePass {
@@ -191,6 +227,7 @@ impl LivePass {
             targets,
             trunk,
             scores,
+            d_states: None,
         }
     }
 
@@ -203,6 +240,16 @@ impl LivePass {
     /// Log-probability of each response token, f32 at least, `[tokens]`.
     pub fn logp(&self) -> Tensor {
         self.scores.logp.to_device(Device::Cpu)
+    }
+
+    /// The hidden state that predicts each token, on the host, f32 at least, `[tokens, hidden]`; zeros but on the last stage.
+    pub fn states(&self, model: &Model) -> Tensor {
+        model.states(self.trunk.hidden(model).as_ref(), self.trunk.lines())
+    }
+
+    /// This pass with the loss's gradient with respect to [`LivePass::states`], if it has one.
+    pub fn through_states(self, d_states: Option<Tensor>) -> Self {
+        LivePass { d_states, ..self }
     }
 
     /// How unevenly the router of a mixture of experts spreads the packed tokens, a prompt's counted
@@ -236,7 +283,17 @@ impl LivePass {
             let head = head(model, self.temperature);
             let (d_entropy, d_weight) = (d_entropy.as_ref(), &mut grads.ends().head);
             let (targets, scores) = (&self.targets, &self.scores);
-            head.backward(&hidden, targets, scores, &d_logp, d_entropy, d_weight)
+            let mut through_head =
+                || head.backward(&hidden, targets, scores, &d_logp, d_entropy, d_weight);
+            match self
+                .d_states
+                .as_ref()
+                .map(|d| there(d).to_kind(hidden.kind()))
+            {
+                None => through_head(),
+                Some(d) if d_entropy.is_none() && d_logp.any().int64_value(&[]) == 0 => d,
+                Some(d) => through_head() + d,
+            }
         });
         self.trunk.backward(model, &mut grads, d_hidden);
     }

@@ -34,6 +34,7 @@ mod tensor_parallel;
 mod tensor_slice;
 mod weight_average;
 pub mod weights;
+mod whole_head;
 mod zero;
 
 use std::any::Any;
@@ -49,7 +50,7 @@ use adapters::Adapters;
 use offload::OffloadBuffer;
 use zero::Shares;
 
-pub(crate) use ops::{logits_into, logits_kind};
+pub(crate) use ops::{linear_backward, logits, logits_into, logits_kind};
 pub use rlhf_checkpoint::{Config, HeadKind, architecture, config, names};
 
 pub use adamw::AdamW;

@@ -39,6 +39,7 @@ impl Build {
         ];
         Build {
             graph: Graph {
+                refill: None,
                 name: "test".into(),
                 doc: String::new(),
                 params: vec![],

@@ -84,6 +84,8 @@ impl Writer<'_> {
                 let extra = [self.axis(*a), format!("decay: {decay}")];
                 self.call(function, &args[..1], &extra)
             }
+            Op::Vocabulary(_) | Op::Likeliest(_) => self.write(args[0], outer),
+            Op::OverVocabulary(op, a) => self.call(Builtin::Reduce(*op), args, &[self.axis(*a)]),
             Op::Len(a) => self.call(Builtin::Len, args, &[self.axis(*a)]),
             Op::Index(a) => format!("index({})", self.axis(*a)),
             Op::Pick(a) => {

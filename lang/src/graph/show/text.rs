@@ -108,6 +108,9 @@ fn axes(graph: &Graph) -> Vec<String> {
     }));
     let line = |a: &crate::graph::Axis| {
         let size = match a.size {
+            AxisSize::Vocabulary(most) => most.map_or("the vocabulary".into(), |k| {
+                format!("the {k} likeliest tokens")
+            }),
             AxisSize::Steps(_) => "a row per step".to_string(),
             AxisSize::Fixed(n) => n.to_string(),
             AxisSize::Rows(d) => format!("every row of {}", graph.data[d.0 as usize].name),

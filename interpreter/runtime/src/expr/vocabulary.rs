@@ -1,0 +1,411 @@
+//! Reductions over the vocabulary, for a few tokens at a time.
+//!
+//! A pass leaves hidden states and its head. A reduction makes the logits of one chunk of tokens, computes all that is
+//! written between them and itself, and keeps one number per token. That number is a leaf of the loss; once its gradient is
+//! known, each chunk is computed again and differentiated. The ranks of an update share the tokens.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use rlhf_comm::{Combine, Group};
+use rlhf_lang::graph::{AxisId, ExprRef, Forward, Graph, Op, Reduce, ValueId};
+use rlhf_plan::layout::part;
+use tch::{Device, Kind, Tensor};
+
+use super::{Env, Evaluation, elementwise};
+use crate::fault::{Fault, Result};
+use crate::model::{Config, connected, linear_backward, logits};
+use crate::value::{Data, Shapes, Value, align, arange, numel};
+
+/// Logits of a chunk: an eighth of the head's own, since a formula and its gradient hold about a dozen of that size.
+const LOGITS: i64 = 1 << 21;
+/// A GPU needs more lines to be busy.
+const LOGITS_ON_GPU: i64 = 1 << 24;
+/// The axes within a chunk: its tokens and the vocabulary.
+const AXES: [AxisId; 2] = [AxisId(0), AxisId(1)];
+
+/// The next-token distributions of a pass.
+#[derive(Debug)]
+pub struct Distributions {
+    /// `[tokens, hidden]`, on the host, f32 at least.
+    pub states: Tensor,
+    /// `[vocabulary, hidden]`
+    pub head: Tensor,
+    /// The bound c of logits x, which become c · tanh(x / c).
+    pub cap: Option<f64>,
+    pub temperature: f64,
+    /// Of a live pass: where this rank's share of the gradient of `states` is added.
+    pub slope: Option<Tensor>,
+}
+
+impl Distributions {
+    /// Without a gradient. The tensors may be flat.
+    pub fn new(states: &Tensor, head: &Tensor, config: &Config, forward: &Forward) -> Self {
+        let lines = |flat: &Tensor| {
+            flat.reshape([(flat.numel() / config.hidden) as i64, config.hidden as i64])
+        };
+        Distributions {
+            states: lines(states),
+            head: lines(head),
+            cap: config.logit_cap,
+            temperature: forward.temperature,
+            slope: None,
+        }
+    }
+
+    fn hidden(&self, lines: &Tensor) -> Tensor {
+        self.states
+            .index_select(0, lines)
+            .to_kind(self.head.kind())
+            .to_device(self.head.device())
+    }
+
+    fn logp(&self, logits: &Tensor) -> Tensor {
+        let bounded = self
+            .cap
+            .map_or(logits.shallow_clone(), |cap| (logits / cap).tanh() * cap);
+        let scaled = if self.temperature == 1.0 {
+            bounded
+        } else {
+            bounded / self.temperature
+        };
+        scaled.log_softmax(1, None)
+    }
+}
+
+impl Env {
+    /// The value holds each token's line of the hidden states, so selections and minibatches treat it like any other.
+    pub fn insert_distributions(
+        &mut self,
+        graph: &Graph,
+        id: ValueId,
+        of: Distributions,
+    ) -> Result<()> {
+        self.values.insert(
+            id,
+            Value::num(
+                graph.value(id).ty.axes.clone(),
+                &arange(of.states.size()[0] as usize)?,
+            ),
+        );
+        self.distributions.insert(id, Rc::new(of));
+        Ok(())
+    }
+}
+
+/// The reductions of one update, which all its ranks evaluate in the same order.
+#[derive(Debug)]
+pub struct Tape {
+    ranks: Arc<dyn Group>,
+    reductions: RefCell<BTreeMap<ExprRef, Reduction>>,
+}
+
+impl Tape {
+    pub fn new(ranks: Arc<dyn Group>) -> Tape {
+        Tape {
+            ranks,
+            reductions: RefCell::default(),
+        }
+    }
+
+    /// Adds this rank's share to the gradients of hidden states and of the head. Gives what has the gradient of `loss` with
+    /// respect to all other leaves, also through the reductions.
+    pub fn backward(
+        &self,
+        graph: &Graph,
+        mut loss: Tensor,
+        d_head: Option<&Tensor>,
+    ) -> Result<Tensor> {
+        // A later one may read an earlier one.
+        for reduction in self
+            .reductions
+            .borrow()
+            .values()
+            .rev()
+            .filter(|r| r.result.requires_grad())
+        {
+            // One that only a metric reads is then a part of the loss, too.
+            let with = &loss + reduction.result.sum(None) * 0.0;
+            let slope =
+                Tensor::f_run_backward(&[with], &[&reduction.result], true, false)?.remove(0);
+            if slope.any().int64_value(&[]) == 0 {
+                continue;
+            }
+            for (operand, slope) in reduction.backward(graph, &slope, d_head)? {
+                self.sum(&slope);
+                loss = &loss + (operand * slope).sum(None);
+            }
+        }
+        Ok(loss)
+    }
+
+    /// Adds up the shares of all ranks.
+    pub fn sum(&self, numbers: &Tensor) {
+        if self.ranks.members().len() > 1 && numbers.numel() > 0 {
+            connected(self.ranks.all_reduce(numbers, Combine::Sum));
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Reduction {
+    /// What has the vocabulary, operands first, and last the reduction itself.
+    parts: BTreeSet<ExprRef>,
+    /// The passes that it reads, with the line of each token.
+    sources: BTreeMap<ExprRef, (Rc<Distributions>, Tensor)>,
+    /// What else it reads, `[tokens]`.
+    operands: BTreeMap<ExprRef, Tensor>,
+    /// The tokens that this rank computes.
+    own: std::ops::Range<usize>,
+    /// f64 `[tokens]`
+    result: Tensor,
+}
+
+impl Evaluation<'_> {
+    pub(super) fn over_vocabulary(&self, root: ExprRef) -> Result<Value> {
+        let (axes, tape) = (&self.graph.expr(root).ty.axes, self.env.tape.as_ref());
+        if let Some(tape) = tape
+            && let Some(known) = tape.reductions.borrow().get(&root)
+        {
+            return Ok(Value::num(axes.clone(), &known.result));
+        }
+        let reduction = self.reduction(root)?;
+        for (start, len) in reduction.chunks() {
+            let numbers =
+                tch::no_grad(|| reduction.of_chunk(self.graph, &reduction.leaves(start, len)))?;
+            reduction.result.narrow(0, start, len).copy_(&numbers);
+        }
+        let result = reduction.result.shallow_clone();
+        if let Some(tape) = tape {
+            tape.sum(&result);
+            tape.reductions.borrow_mut().insert(root, reduction);
+        }
+        Ok(Value::num(
+            axes.clone(),
+            &result.set_requires_grad(self.live[root.0 as usize]),
+        ))
+    }
+
+    /// The pass below an `Op::Vocabulary`.
+    pub(super) fn distributions(&self, e: ExprRef) -> Option<&Rc<Distributions>> {
+        let expr = self.graph.expr(e);
+        match expr.op {
+            Op::Value(id) => self.env.distributions.get(&id),
+            _ => self.distributions(*expr.args.first()?),
+        }
+    }
+
+    fn reduction(&self, root: ExprRef) -> Result<Reduction> {
+        let axes = &self.graph.expr(root).ty.axes;
+        let tokens = numel(axes, &self.shapes)?;
+        let mut found = Reduction {
+            parts: BTreeSet::new(),
+            sources: BTreeMap::new(),
+            operands: BTreeMap::new(),
+            own: self.env.tape.as_ref().map_or(0..tokens, |tape| {
+                part(tokens, tape.ranks.members().len(), tape.ranks.place())
+            }),
+            result: Tensor::zeros([tokens as i64], (Kind::Double, Device::Cpu)),
+        };
+        let mut open = vec![root];
+        while let Some(e) = open.pop() {
+            let expr = self.graph.expr(e);
+            if let Some(value) = &self.memo[e.0 as usize] {
+                let value = align(value, axes, &self.shapes)?;
+                found.operands.insert(
+                    e,
+                    value
+                        .flags()
+                        .map(Tensor::shallow_clone)
+                        .or_else(|_| value.tensor())?,
+                );
+            } else if let (Op::Vocabulary(_), Some(of)) = (&expr.op, self.distributions(e)) {
+                found.sources.insert(
+                    e,
+                    (
+                        of.clone(),
+                        self.value(expr.args[0]).tensor()?.to_kind(Kind::Int64),
+                    ),
+                );
+            } else if found.parts.insert(e) {
+                open.extend(&expr.args);
+            }
+        }
+        Ok(found)
+    }
+}
+
+impl Reduction {
+    /// The pass with the shortest head. Models of one tokenizer differ only in rows that no token has, which are left out.
+    fn shortest(&self) -> &Distributions {
+        self.sources
+            .values()
+            .map(|(of, _)| of)
+            .min_by_key(|of| of.head.size()[0])
+            .expect("the vocabulary comes from a pass")
+    }
+
+    fn width(&self) -> i64 {
+        self.shortest().head.size()[0]
+    }
+
+    /// Starts and lengths.
+    fn chunks(&self) -> impl Iterator<Item = (i64, i64)> {
+        let most = if self.shortest().head.device() == Device::Cpu {
+            LOGITS
+        } else {
+            LOGITS_ON_GPU
+        };
+        let lines = (most / self.width()).max(1) as usize;
+        self.own
+            .clone()
+            .step_by(lines)
+            .map(move |start| (start as i64, lines.min(self.own.end - start) as i64))
+    }
+
+    /// Logits `[len, vocabulary]` and operands `[len]` of a chunk.
+    fn leaves(&self, start: i64, len: i64) -> BTreeMap<ExprRef, Tensor> {
+        let (kind, device) = (self.shortest().states.kind(), self.shortest().head.device());
+        let sources = self.sources.iter().map(|(e, (of, lines))| {
+            let logits = logits(
+                &of.hidden(&lines.narrow(0, start, len)),
+                &of.head.narrow(0, 0, self.width()),
+            );
+            (
+                *e,
+                logits.to_kind(kind).set_requires_grad(of.slope.is_some()),
+            )
+        });
+        let operands = self.operands.iter().map(|(e, all)| {
+            let own = all.detach().narrow(0, start, len).to_device(device);
+            (
+                *e,
+                if own.kind() == Kind::Bool {
+                    own
+                } else {
+                    own.to_kind(kind).set_requires_grad(all.requires_grad())
+                },
+            )
+        });
+        sources.chain(operands).collect()
+    }
+
+    /// `[len]`
+    fn of_chunk(&self, graph: &Graph, leaves: &BTreeMap<ExprRef, Tensor>) -> Result<Tensor> {
+        let wide = |numbers| Value {
+            axes: AXES.into(),
+            data: Data::Num(numbers),
+        };
+        let (mut values, mut shapes) = (BTreeMap::new(), Shapes::new());
+        shapes.set(AXES[1], self.width() as usize);
+        for (e, leaf) in leaves {
+            shapes.set(AXES[0], leaf.size()[0] as usize);
+            let data = if leaf.kind() == Kind::Bool {
+                Data::Bool
+            } else {
+                Data::Num
+            };
+            values.insert(
+                *e,
+                match self.sources.get(e) {
+                    Some((of, _)) => wide(of.logp(leaf)),
+                    None => Value {
+                        axes: vec![AXES[0]],
+                        data: data(leaf.shallow_clone()),
+                    },
+                },
+            );
+        }
+        for e in &self.parts {
+            let expr = graph.expr(*e);
+            let args: Vec<&Value> = expr.args.iter().map(|arg| &values[arg]).collect();
+            let value = match expr.op {
+                Op::OverVocabulary(op, _) => {
+                    let x = args[0].tensor()?;
+                    return Ok(match op {
+                        Reduce::Max => x.amax(1, false),
+                        Reduce::Min => x.amin(1, false),
+                        Reduce::Mean => x.mean_dim(1, false, None),
+                        _ => x.sum_dim_intlist(1, false, None),
+                    });
+                }
+                Op::Likeliest(axis) => {
+                    let k = graph.most(axis).unwrap_or(1).min(self.width() as usize);
+                    shapes.set(AXES[1], k);
+                    wide(args[0].tensor()?.gather(
+                        1,
+                        &args[1].tensor()?.topk(k as i64, 1, true, true).1,
+                        false,
+                    ))
+                }
+                Op::Stop => wide(args[0].tensor()?.detach()),
+                _ => elementwise::apply(&expr.op, &args, &AXES, &shapes)?,
+            };
+            values.insert(*e, value);
+            values.retain(|done, _| {
+                self.parts
+                    .range(*e..)
+                    .skip(1)
+                    .any(|later| graph.expr(*later).args.contains(done))
+            });
+        }
+        Err(Fault::new("the vocabulary is not reduced"))
+    }
+
+    /// Gives each live operand with this rank's share of its gradient.
+    fn backward(
+        &self,
+        graph: &Graph,
+        slope: &Tensor,
+        d_head: Option<&Tensor>,
+    ) -> Result<Vec<(&Tensor, Tensor)>> {
+        let live = self.operands.iter().filter(|(_, all)| all.requires_grad());
+        let operands: BTreeMap<_, _> = live
+            .map(|(e, all)| (e, (all, slope.zeros_like())))
+            .collect();
+        for (start, len) in self.chunks() {
+            let leaves = self.leaves(start, len);
+            let numbers = self.of_chunk(graph, &leaves)?;
+            if !numbers.requires_grad() {
+                break;
+            }
+            (slope.narrow(0, start, len).to_device(numbers.device()) * numbers)
+                .sum(None)
+                .f_backward()?;
+            for (e, gradient) in leaves
+                .iter()
+                .map(|(e, leaf)| (e, leaf.grad()))
+                .filter(|(_, gradient)| gradient.defined())
+            {
+                if let Some((_, all)) = operands.get(e) {
+                    all.narrow(0, start, len).copy_(&gradient);
+                }
+                if let (Some((of, lines)), Some(d_head)) = (self.sources.get(e), d_head)
+                    && let Some(d_states) = &of.slope
+                {
+                    let (lines, d_logits) = (
+                        lines.narrow(0, start, len),
+                        gradient.to_kind(of.head.kind()),
+                    );
+                    let d_hidden = d_logits
+                        .mm(&of.head.narrow(0, 0, self.width()))
+                        .to_device(Device::Cpu);
+                    let _ = d_states.shallow_clone().index_add_(
+                        0,
+                        &lines,
+                        &d_hidden.to_kind(d_states.kind()),
+                    );
+                    linear_backward(
+                        &of.hidden(&lines),
+                        &d_logits,
+                        &mut d_head.narrow(0, 0, self.width()),
+                        None,
+                    );
+                }
+            }
+        }
+        Ok(operands.into_values().collect())
+    }
+}

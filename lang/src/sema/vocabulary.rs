@@ -1,0 +1,192 @@
+//! `logp(m, roll)[V]`: the vocabulary as an axis.
+//!
+//! Nothing that has it is ever stored, so it is no axis of a type. A table follows it from a pass, through element-wise
+//! operations, to the reduction that removes it.
+
+use std::collections::HashMap;
+
+use crate::ast::{Arg, AxisBinder, AxisSize as Size, Name};
+use crate::diag::Diagnostic;
+use crate::graph::{AxisId, AxisSize, Builtin, Elem, ExprRef, ForwardOutput, Op, Reduce, Type};
+use crate::source::Span;
+
+use super::args::GROUP;
+use super::{Env, LocalKind, Sema, Val};
+
+#[derive(Default)]
+pub(crate) struct Table {
+    axes: HashMap<ExprRef, AxisId>,
+    /// The distribution whose likeliest tokens an axis has.
+    leaders: HashMap<AxisId, ExprRef>,
+    narrowed: HashMap<(ExprRef, AxisId), ExprRef>,
+}
+
+impl Table {
+    pub fn axis(&self, x: ExprRef) -> Option<AxisId> {
+        self.axes.get(&x).copied()
+    }
+}
+
+impl Sema<'_> {
+    /// `logp(m, roll)[V]`, `logp(m, roll)[V: 64]`
+    pub(crate) fn distribution(
+        &mut self,
+        span: Span,
+        callee: &Name,
+        args: &[Arg],
+        axes: &[AxisBinder],
+        env: &mut Env,
+        name: Option<&Name>,
+    ) -> Option<Val> {
+        let Val::Expr(states) =
+            self.score(ForwardOutput::Distribution, span, callee, args, env, name)?
+        else {
+            return None;
+        };
+        let axis = self.vocabulary_axis(axes, env)?;
+        let all = self.emit(
+            Op::Vocabulary(axis),
+            vec![states],
+            self.ty(states).clone(),
+            span,
+        );
+        if self.graph.most(axis).is_none() {
+            return Some(Val::Expr(all));
+        }
+        let leader = *self.vocabulary.leaders.entry(axis).or_insert(all);
+        let axes = self.join(
+            &mut [(all, span), (leader, self.graph.expr(leader).span)],
+            span,
+        )?;
+        Some(Val::Expr(self.emit(
+            Op::Likeliest(axis),
+            vec![all, leader],
+            Type {
+                elem: Elem::Float,
+                axes,
+            },
+            span,
+        )))
+    }
+
+    pub(crate) fn over_vocabulary(
+        &mut self,
+        op: Reduce,
+        x: ExprRef,
+        elem: Elem,
+        span: Span,
+    ) -> Option<ExprRef> {
+        if !matches!(op, Reduce::Sum | Reduce::Mean | Reduce::Min | Reduce::Max) {
+            let d = Diagnostic::error(
+                "E036",
+                span,
+                format!(
+                    "`{}` does not reduce the vocabulary",
+                    Builtin::Reduce(op).name()
+                ),
+            );
+            return self.fail(d.help("`sum`, `mean`, `min` and `max` do"));
+        }
+        Some(self.emit(
+            Op::OverVocabulary(op, self.vocabulary.axis(x)?),
+            vec![x],
+            Type {
+                elem,
+                ..self.ty(x).clone()
+            },
+            span,
+        ))
+    }
+
+    /// Notes whether a new expression has the vocabulary, and reports one that would need it whole.
+    pub(crate) fn follow_vocabulary(&mut self, e: ExprRef) {
+        let expr = self.graph.expr(e);
+        let mut met = expr
+            .args
+            .iter()
+            .filter_map(|arg| self.vocabulary.axis(*arg));
+        let axis = match (&expr.op, met.next()) {
+            (Op::Vocabulary(axis), _) => *axis,
+            (Op::OverVocabulary(..), _) | (_, None) => return,
+            (_, Some(axis)) => axis,
+        };
+        let v = self.axis_name(axis);
+        let is_elementwise = matches!(
+            expr.op,
+            Op::Vocabulary(_)
+                | Op::Likeliest(_)
+                | Op::Unary(_)
+                | Op::Binary(_)
+                | Op::Select
+                | Op::Clamp
+                | Op::Stop
+        );
+        if let Some(other) = met.find(|other| *other != axis) {
+            let d = Diagnostic::error(
+                "E031",
+                expr.span,
+                format!(
+                    "`{v}` and `{}` are two axes of the vocabulary",
+                    self.axis_name(other)
+                ),
+            );
+            self.report(d.help(format!(
+                "`[{v}]` behind both calls gives them the same tokens"
+            )));
+        } else if !is_elementwise || !matches!(expr.ty.elem, Elem::Float | Elem::Int | Elem::Bool) {
+            let d = Diagnostic::error(
+                "E036",
+                expr.span,
+                format!("the vocabulary `{v}` is still there, and it is never held whole"),
+            );
+            return self.report(d.help(format!(
+                "reduce over it first, as in `sum(exp(p) * (p - q), {v})`"
+            )));
+        }
+        self.vocabulary.axes.insert(e, axis);
+    }
+
+    /// A part of the rows of what has the vocabulary: the same operation on that part of its operands.
+    pub(crate) fn narrowed_below(&mut self, x: ExprRef, part: AxisId, ty: Type) -> ExprRef {
+        if let Some(known) = self.vocabulary.narrowed.get(&(x, part)) {
+            return *known;
+        }
+        let expr = self.graph.expr(x).clone();
+        let args = expr
+            .args
+            .iter()
+            .map(|arg| self.narrow_to(*arg, part))
+            .collect();
+        let narrowed = self.emit(expr.op, args, ty, expr.span);
+        self.vocabulary.narrowed.insert((x, part), narrowed);
+        narrowed
+    }
+
+    fn vocabulary_axis(&mut self, binders: &[AxisBinder], env: &mut Env) -> Option<AxisId> {
+        let AxisBinder { name, size, span } = binders.first()?;
+        let known = env.find(&name.text).map(|local| local.val.clone());
+        let most = match (binders.len(), size, known) {
+            (_, _, Some(Val::Poison)) => return None,
+            (1, None, Some(Val::Axis(axis)))
+                if matches!(self.graph.axis(axis).size, AxisSize::Vocabulary(_)) =>
+            {
+                return Some(axis);
+            }
+            (1, None, None) => None,
+            (1, Some(Size::Fixed(k)), None) => Some(self.whole(k, env, &name.text, (1, GROUP))?),
+            _ => {
+                let d = Diagnostic::error(
+                    "E037",
+                    *span,
+                    "the bracket of `logp` names one axis, for the vocabulary",
+                );
+                return self.fail(d.help("`[V]` has all tokens and `[V: 64]` the likeliest; later calls write `[V]`. For a response's own tokens, leave it out"));
+            }
+        };
+        self.free_name(name, env).then_some(())?;
+        let axis = self.new_axis(&name.text, AxisSize::Vocabulary(most), vec![], *span);
+        self.note_val(name.span, Some(name.span), &Val::Axis(axis));
+        env.push(name, Val::Axis(axis), LocalKind::Axis);
+        Some(axis)
+    }
+}
