@@ -5,6 +5,7 @@
 
 mod conversation;
 pub mod files;
+pub mod numbers;
 pub mod prefix;
 pub mod reward;
 pub mod rows;

@@ -56,7 +56,9 @@ pub(crate) fn allow(file: &File, sources: &Sources, found: Vec<Diagnostic>) -> V
             );
         }
         // Rules over the graph do not run while it has errors, and those over data run elsewhere.
+        // Released programs allow M112 at token means, about which it has nothing to say.
         if !a.used
+            && a.code != "M112"
             && !failed
             && !RULES
                 .iter()

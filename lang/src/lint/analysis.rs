@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::graph::{
-    Binary, Elem, ExprRef, Forward, ForwardOutput, Graph, Member, ModelId, NodeId, NodeKind, Op,
-    Reduce, RolloutId, Train, Unary, ValueId,
+    Binary, Elem, ExprRef, Forward, ForwardOutput, Graph, Member, ModelId, Node, NodeId, NodeKind,
+    Op, Reduce, RolloutId, Train, Unary, ValueId,
 };
 use crate::source::{FileId, Sources, Span};
 
@@ -385,6 +385,49 @@ impl<'g> Analysis<'g> {
             logp && self.samplers.get(&f.rollout) == Some(&train.model)
         };
         train.forwards.iter().find(samples).filter(|_| rewarded)
+    }
+
+    /// The prompt of every call that has one.
+    pub(super) fn prompts(&self) -> impl Iterator<Item = (&'g Node, ExprRef)> + use<'g> {
+        let graph = self.graph;
+        graph
+            .dag
+            .order()
+            .map(|id| graph.dag.node(id))
+            .filter_map(|node| match node.kind {
+                NodeKind::Generate { prompt, .. }
+                | NodeKind::Answer { prompt, .. }
+                | NodeKind::Select {
+                    by: Selection::Prompt { prompt, .. },
+                    ..
+                } => Some((node, prompt)),
+                _ => None,
+            })
+    }
+
+    /// What a name stands for.
+    pub(super) fn bound(&self, e: ExprRef) -> ExprRef {
+        self.graph
+            .definition(e)
+            .map_or(e, |definition| self.bound(definition))
+    }
+
+    /// The columns and the results of calls that an expression is computed from.
+    pub(super) fn leaves(&self, root: ExprRef) -> BTreeSet<ValueId> {
+        self.graph
+            .unfolded(root)
+            .into_iter()
+            .filter_map(|e| match self.graph.expr(e).op {
+                Op::Value(v) if self.definition(v).is_none() => Some(v),
+                _ => None,
+            })
+            .collect()
+    }
+
+    pub(super) fn is_column(&self, v: ValueId) -> bool {
+        self.makers
+            .get(&v)
+            .is_some_and(|id| matches!(self.graph.dag.node(*id).kind, NodeKind::Load { .. }))
     }
 
     /// The lines of the program's plan.

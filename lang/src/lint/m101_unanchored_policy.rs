@@ -1,7 +1,7 @@
-//! M101: a policy gradient without anything that holds the policy near where it was sampled.
+//! M101: a policy gradient without anything that holds the policy near where it began.
 
 use super::analysis::Analysis;
-use crate::diag::Diagnostic;
+use crate::diag::{Diagnostic, Level};
 use crate::graph::Op;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -23,23 +23,22 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let decided = analysis
             .parts(train.loss)
             .into_iter()
-            .any(|e| matches!(analysis.graph.expr(e).op, Op::Stop));
+            .any(|e| matches!(analysis.graph.expr(e).op, Op::Stop | Op::OverVocabulary(..)));
         if others || decided || analysis.is_clipped(train) {
             continue;
         }
         let name = analysis.model_name(train.model);
         let roll = &analysis.graph.rollout(pass.rollout).name;
-        found.push(
-            Diagnostic::warning(
-                "M101",
-                analysis.named(span, name),
-                format!("nothing holds `{name}` near where it was sampled: no clipping, no KL, no reference"),
-            )
-            .label(pass.span, format!("the loss weighs `{roll}` by a reward"))
-            .help(format!(
-                "`clipped(exp(lp - {roll}.logp), adv)` of std.ppo limits the change of an update; `k3(lp, ref)` of std.kl with `model ref = frozen({name})` holds it to the start"
-            )),
+        let message = format!("nothing holds `{name}` near where it began: no KL, no reference");
+        let d = Diagnostic::warning("M101", analysis.named(span, name), message)
+            .label(pass.span, format!("the loss weighs `{roll}` by a reward"));
+        let help = format!(
+            "that is usual with verifiable rewards; else `k3(lp, ref)` of std.kl with `model anchor = frozen({name})`. A clip acts only from a rollout's second update on"
         );
+        found.push(Diagnostic {
+            level: Level::Hint,
+            ..d.help(help)
+        });
     }
     found
 }

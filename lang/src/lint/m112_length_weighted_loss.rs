@@ -1,9 +1,9 @@
-//! M112: a mean over all tokens of sampled responses weighs long responses more.
+//! M112: one term of a loss weighs tokens equally, another responses.
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
 use crate::diag::Level;
-use crate::graph::{AxisSize, Op, Reduce};
+use crate::graph::{AxisSize, ExprRef, Op, Reduce};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
@@ -14,6 +14,14 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             continue;
         };
         let roll = graph.rollout(pass.rollout);
+        let is_per_response = |e: &ExprRef| {
+            live[e.0 as usize]
+                && analysis.log_ratio(*e).is_none()
+                && matches!(&graph.expr(*e).op, Op::Reduce { op: Reduce::Mean, axes, .. } if axes[..] == [roll.tokens])
+        };
+        let Some(other) = analysis.parts(train.loss).into_iter().find(is_per_response) else {
+            continue;
+        };
         for e in analysis.parts(train.loss) {
             let Op::Reduce {
                 op: Reduce::Mean,
@@ -46,7 +54,8 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                     long / short
                 ),
             )
-            .help(format!("`mean(mean(x, {t}), …)` weighs responses equally; the token mean is DAPO's choice"));
+            .label(analysis.home(other), "this term weighs responses equally")
+            .help(format!("reduce both alike: over `[{all}]` at once, or over `{t}` first"));
             d.level = Level::Hint;
             found.push(d);
             break;

@@ -3,12 +3,14 @@
 use super::analysis::Analysis;
 use super::signs::{Sign, Signs};
 use crate::diag::Diagnostic;
-use crate::graph::{Binary, ExprRef, Op};
+use crate::graph::{Binary, ExprRef, NodeKind, Op, Selection, Train};
+use crate::source::Span;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let mut found = vec![];
-    for (train, _) in analysis.trains() {
+    for (train, span) in analysis.trains() {
         let signs = Signs::new(analysis, train);
+        found.extend(unlearnt(analysis, train, &signs, span));
         // A weight that is the negative of an advantage belongs in a loss with a plus.
         let rewarded = signs.weights.iter().any(|(e, sign)| {
             let value = match analysis.graph.expr(*e).op {
@@ -34,6 +36,50 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         );
     }
     found
+}
+
+/// A loss that lowers the likelihood of demonstrations, or of responses that were chosen, and prefers nothing to them.
+fn unlearnt(
+    analysis: &Analysis,
+    train: &Train,
+    signs: &Signs,
+    statement: Span,
+) -> Option<Diagnostic> {
+    let graph = analysis.graph;
+    let is_example = |rollout| {
+        graph
+            .dag
+            .order()
+            .map(|id| &graph.dag.node(id).kind)
+            .any(|kind| {
+                kind.rollout() == Some(rollout)
+                    && matches!(
+                        kind,
+                        NodeKind::Answer { .. }
+                            | NodeKind::Select {
+                                by: Selection::Pick { .. } | Selection::Top { .. },
+                                ..
+                            }
+                    )
+            })
+    };
+    let is_live = |e: &ExprRef| signs.is_live(*e) && matches!(graph.expr(*e).op, Op::Value(_));
+    let mut examples = signs
+        .loss
+        .iter()
+        .filter(|(e, _)| is_live(e))
+        .filter_map(|(e, sign)| Some((analysis.logp(*e)?.rollout, *sign)))
+        .filter(|(rollout, _)| is_example(*rollout));
+    let (Some((rollout, Sign::Plus)), None) = (examples.next(), examples.next()) else {
+        return None;
+    };
+    let name = &graph.rollout(rollout).name;
+    let d = Diagnostic::warning(
+        "M125",
+        analysis.loss_place(train, statement),
+        format!("this loss grows with the likelihood of `{name}`, so minimizing it unlearns them"),
+    );
+    Some(d.help("a likelihood to raise is subtracted: `minimize -mean(logp(…))`"))
 }
 
 /// A live ratio over the sampler, with its limits, times a constant that a reward goes into.

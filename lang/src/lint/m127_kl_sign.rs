@@ -76,7 +76,7 @@ fn rewarded(analysis: &Analysis, train: &Train, e: ExprRef, to: &str, help: Stri
 }
 
 /// The two sides of a log-ratio or of an estimator made of one.
-fn distance(
+pub(super) fn distance(
     analysis: &Analysis,
     e: ExprRef,
 ) -> Option<(super::analysis::Logp, super::analysis::Logp)> {

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::analysis::Analysis;
 use super::signs::{Sign, Signs};
+use super::slopes::{TOKENS, slope};
 use crate::diag::Diagnostic;
 use crate::graph::{
     Binary, ExprRef, ForwardOutput, NodeKind, Op, Reduce, RolloutId, TextOp, Train,
@@ -13,9 +14,17 @@ use crate::source::Span;
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let trains = analysis.trains();
     trains
-        .filter_map(|(train, span)| of(analysis, train, span))
+        .filter_map(|(train, span)| {
+            of(analysis, train, span).or_else(|| references(analysis, train, span))
+        })
         .collect()
 }
+
+/// What data sets call the two sides.
+const CHOSEN: &str = "chosen preferred accepted winner better good positive";
+const REJECTED: &str = "rejected dispreferred loser worse bad negative";
+/// Slopes below this are rounding.
+const FLAT: f64 = 1e-7;
 
 /// A response of the data that a loss reads through the model it trains.
 struct Side {
@@ -35,7 +44,9 @@ fn of(analysis: &Analysis, train: &Train, span: Span) -> Option<Diagnostic> {
         let mut found = signs.loss.iter().filter(move |(_, s)| **s == sign);
         found.find_map(|(e, _)| side(analysis, train, *e))
     };
-    let (raised, lowered) = (side(Sign::Minus)?, side(Sign::Plus)?);
+    let (raised, lowered) = side(Sign::Minus)
+        .zip(side(Sign::Plus))
+        .or_else(|| by_slopes(analysis, train))?;
     if raised.output != lowered.output {
         return None;
     }
@@ -43,6 +54,55 @@ fn of(analysis: &Analysis, train: &Train, span: Span) -> Option<Diagnostic> {
         .or_else(|| same(analysis, &raised, &lowered))
         .or_else(|| templates(analysis, &raised, &lowered))
         .or_else(|| lengths(analysis, train, &raised, &lowered))
+}
+
+/// The raised and the lowered side where signs do not tell. With an added likelihood both may rise: then the raised one is
+/// the rejected, which no preference raises.
+fn by_slopes(analysis: &Analysis, train: &Train) -> Option<(Side, Side)> {
+    let sides = analysis.parts(train.loss).into_iter().filter_map(|e| {
+        Some((
+            side(analysis, train, e)?,
+            slope(analysis, train.loss, *analysis.values_in(e).first()?)?,
+        ))
+    });
+    let mut sides: [(Side, f64); 2] = sides.collect::<Vec<_>>().try_into().ok()?;
+    let is_rejected =
+        |side: &Side| column(analysis, side.text).is_some_and(|name| is_named(name, REJECTED));
+    sides.sort_by_key(|(side, slope)| (*slope > -FLAT, !is_rejected(side)));
+    let [(raised, up), (lowered, down)] = sides;
+    (up < -FLAT && (down > FLAT || is_rejected(&raised))).then_some((raised, lowered))
+}
+
+/// A reference is subtracted from the policy's number for the same response, and is reduced as that is.
+fn references(analysis: &Analysis, train: &Train, statement: Span) -> Option<Diagnostic> {
+    if train.forwards.len() < 2 {
+        return None;
+    }
+    let live = Analysis::live_values(train);
+    let logps = analysis
+        .leaves(train.loss)
+        .into_iter()
+        .filter_map(|v| Some((analysis.logps.get(&v)?, slope(analysis, train.loss, v)?)));
+    let (own, fixed): (Vec<_>, Vec<_>) = logps
+        .filter(|(_, slope)| slope.abs() > FLAT)
+        .partition(|(logp, _)| live.contains(&logp.value));
+    fixed.iter().find_map(|(reference, slope)| {
+let (_, own) = own.iter().find(|(logp, _)| logp.rollout == reference.rollout)?;
+let (name, ratio) = (analysis.value_name(reference.value), -slope / own);
+let (message, help) = if ratio < 0.0 && *own > 0.0 {
+(format!("`{name}` is on the wrong side: it is not subtracted from its own response"), "the margin is `(win - ref_win) - (lose - ref_lose)`")
+} else if (ratio.ln().abs() - TOKENS.ln()).abs() < 1e-3 {
+let (theirs, ours) = if ratio > 1.0 { ("sum", "mean") } else { ("mean", "sum") };
+(format!("`{name}` counts by the {theirs} over its tokens, the trained model by their {ours}"), "subtract first, then reduce: `mean(lp - ref, T)`")
+} else { return None; };
+Some(Diagnostic::warning("M128", analysis.loss_place(train, statement), message).help(help))
+})
+}
+
+fn is_named(column: &str, words: &str) -> bool {
+    column
+        .split('_')
+        .any(|part| words.split(' ').any(|word| word == part))
 }
 
 fn side(analysis: &Analysis, train: &Train, at: ExprRef) -> Option<Side> {
@@ -103,10 +163,13 @@ fn swapped(
         column(analysis, raised.text)?,
         column(analysis, lowered.text)?,
     );
-    if columns != ("rejected", "chosen") {
+    if !is_named(columns.0, REJECTED) || !is_named(columns.1, CHOSEN) {
         return None;
     }
-    let message = "this loss raises `rejected` and lowers `chosen`";
+    let message = format!(
+        "this loss raises `{}` and lowers `{}`",
+        columns.0, columns.1
+    );
     // Where the two meet, and which of them comes first there.
     let meet = analysis.parts(train.loss).into_iter().find_map(|e| {
         let expr = analysis.graph.expr(e);

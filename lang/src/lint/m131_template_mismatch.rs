@@ -2,7 +2,7 @@
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
-use crate::graph::{ExprRef, ModelId, NodeKind, Scope};
+use crate::graph::{Elem, ExprRef, ModelId, Node, NodeKind, Op, Scope, TextOp};
 use crate::source::Span;
 
 /// A `generate`.
@@ -43,6 +43,66 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         Some((call, other))
     });
     lone.map(|(call, other)| told(analysis, call, other))
+        .chain(systems(analysis))
+        .collect()
+}
+
+/// An evaluation that differs from all prompts of the step in having a `system:` message.
+fn systems(analysis: &Analysis) -> Vec<Diagnostic> {
+    let graph = analysis.graph;
+    let calls = analysis.prompts().filter_map(|(node, prompt)| {
+        let (NodeKind::Generate {
+            model, chat: true, ..
+        }
+        | NodeKind::Answer {
+            model, chat: true, ..
+        }) = node.kind
+        else {
+            return None;
+        };
+        // A judge's prompt is another matter, and a chat of the data may have its own system message.
+        let is_question = analysis
+            .leaves(prompt)
+            .iter()
+            .all(|v| analysis.is_column(*v) && graph.value(*v).ty.elem != Elem::Chat);
+        is_question.then(|| {
+            (
+                node,
+                model,
+                graph
+                    .unfolded(prompt)
+                    .iter()
+                    .any(|e| graph.expr(*e).op == Op::OnText(TextOp::System)),
+            )
+        })
+    });
+    let (step, evals): (Vec<_>, Vec<_>) = calls.partition(|(node, ..)| node.scope == Scope::Step);
+    evals
+        .iter()
+        .filter_map(|&(node, model, has)| {
+            let like = |calls: &[(&Node, ModelId, bool)], has: bool| {
+                calls
+                    .iter()
+                    .find(|call| (call.1, call.2) == (model, has))
+                    .map(|call| call.0.span)
+            };
+            let trained =
+                like(&step, !has).filter(|_| like(&step, has).or(like(&evals, !has)).is_none())?;
+            let (here, there) = if has {
+                ("with", "without")
+            } else {
+                ("without", "with")
+            };
+            let message = format!(
+                "`{}` is evaluated {here} a `system:` message and trained {there} one",
+                analysis.model_name(model)
+            );
+            Some(
+                Diagnostic::warning("M131", node.span, message)
+                    .label(trained, "in training")
+                    .help("give both the same, from a `param`"),
+            )
+        })
         .collect()
 }
 

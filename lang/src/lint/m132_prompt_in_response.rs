@@ -11,13 +11,13 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         let NodeKind::Answer { prompt, text, .. } = &node.kind else {
             continue;
         };
-        let beginning = analysis.graph.expr(bound(analysis, *prompt));
+        let beginning = analysis.graph.expr(analysis.bound(*prompt));
         let begins = matches!(
             beginning.op,
             Op::OnText(TextOp::CommonPrefix | TextOp::Opening)
         );
-        let whole = bound(analysis, *text);
-        if !begins || !beginning.args.iter().any(|a| bound(analysis, *a) == whole) {
+        let whole = analysis.bound(*text);
+        if !begins || !beginning.args.iter().any(|a| analysis.bound(*a) == whole) {
             continue;
         }
         let name = |e: ExprRef| match analysis.graph.expr(e).op {
@@ -38,13 +38,4 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
         );
     }
     found
-}
-
-/// What a name stands for.
-fn bound(analysis: &Analysis, e: ExprRef) -> ExprRef {
-    let definition = match analysis.graph.expr(e).op {
-        Op::Value(v) => analysis.definition(v),
-        _ => None,
-    };
-    definition.map_or(e, |d| bound(analysis, d))
 }

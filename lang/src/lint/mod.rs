@@ -38,6 +38,12 @@ mod m130_baseline_across_prompts;
 mod m131_template_mismatch;
 mod m132_prompt_in_response;
 mod m133_reward_twice;
+mod m134_none_in_loss;
+mod m135_literal_braces;
+mod m136_match_with_marks;
+mod m137_answer_in_prompt;
+mod m138_equal_responses;
+mod m139_kl_twice;
 mod p205_mesh_conflict;
 mod p206_no_such_gpu;
 mod p207_tp_across_nodes;
@@ -46,6 +52,7 @@ mod p214_unknown_call;
 mod p217_layout_mismatch;
 mod p219_idle_setting;
 mod signs;
+mod slopes;
 
 pub(crate) use allow::allow;
 pub use allow::allowed;
@@ -91,6 +98,7 @@ rules! {
     D319 d319_end_not_known: Outside,
     D320 d320_token_without_embedding: Outside,
     D321 d321_unknown_template_option: Outside,
+    D322 d322_column_gives_none: Outside,
     E001 e001_syntax: Compiler,
     E010 e010_unknown_name: Compiler,
     E011 e011_duplicate_name: Compiler,
@@ -165,6 +173,12 @@ rules! {
     M131 m131_template_mismatch: Graph(check),
     M132 m132_prompt_in_response: Graph(check),
     M133 m133_reward_twice: Graph(check),
+    M134 m134_none_in_loss: Graph(check),
+    M135 m135_literal_braces: Graph(check),
+    M136 m136_match_with_marks: Graph(check),
+    M137 m137_answer_in_prompt: Graph(check),
+    M138 m138_equal_responses: Graph(check),
+    M139 m139_kl_twice: Graph(check),
     P201 p201_out_of_memory: Outside,
     P202 p202_heads_not_divisible: Outside,
     P203 p203_kv_heads_replicated: Outside,
@@ -256,6 +270,13 @@ pub(crate) fn check(graph: &Graph, sources: &Sources) -> Vec<Diagnostic> {
     if found.iter().any(broken) {
         found.retain(|d| !matches!(d.code.as_str(), "M101" | "M111" | "M112" | "M113"));
     }
+    // The cause of a biased ratio is told once.
+    let biased: Vec<_> = found
+        .iter()
+        .filter(|d| d.code == "M104")
+        .map(Diagnostic::span)
+        .collect();
+    found.retain(|d| d.code != "M138" || !biased.contains(&d.span()));
     // An objective with the wrong sign is clipped on the wrong side too.
     if found.iter().any(|d| d.code == "M125") {
         found.retain(|d| d.code != "M129");

@@ -216,7 +216,10 @@ impl Walk<'_> {
 
     /// Whether `b` is made of `a`, as a mean of it is.
     fn is_baseline(&self, b: ExprRef, a: ExprRef) -> bool {
-        !self.live[a.0 as usize] && !self.live[b.0 as usize] && self.within(b, a, 5)
+        self.ranges[a.0 as usize].known.is_none()
+            && !self.live[a.0 as usize]
+            && !self.live[b.0 as usize]
+            && self.within(b, a, 5)
     }
 
     fn within(&self, whole: ExprRef, part: ExprRef, depth: usize) -> bool {

@@ -363,6 +363,7 @@ fn looked_at_in_rows<'a>(
         data.collect::<Vec<_>>(),
         loads.collect::<Vec<_>>(),
         calls.collect::<Vec<_>>(),
+        rule::nones::readings(graph),
     )
 }
 

@@ -8,6 +8,7 @@ use rlhf_lang::source::Sources;
 
 use super::data_cache::Content;
 use super::rule::columns::{Nulls, Problems};
+use super::rule::nones::Nones;
 use super::rule::overlap::Overlap;
 use super::rule::row_count;
 use super::view::View;
@@ -25,11 +26,13 @@ pub fn check(
     for (index, data) in graph.data.iter().enumerate() {
         let mut problems = Problems::new(data);
         let mut nulls = Nulls::new(graph, view, index);
+        let mut nones = Nones::new(graph, index);
         let mut count = 0;
         let read = content.each(index, "reading", &mut |rows| {
             count += rows.len();
             problems.see(rows);
             nulls.see(rows);
+            nones.see(rows);
             overlap.see(index, rows);
             ControlFlow::Continue(())
         });
@@ -42,6 +45,7 @@ pub fn check(
             Some(Ok(complete)) => {
                 found.extend(problems.found());
                 found.extend(row_count::check(graph, index, data, (count, complete)));
+                found.extend(nones.found(graph, &data.path));
                 lacking.extend(nulls.found());
                 overlap.read(index, complete);
             }

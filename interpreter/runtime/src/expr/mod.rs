@@ -9,7 +9,6 @@ mod demand;
 mod elementwise;
 mod finite;
 mod guard;
-mod numbers;
 mod reduce;
 mod sequence;
 mod steps;
@@ -28,7 +27,7 @@ use crate::value::{Data, Shapes, Value, align, restrict};
 pub use choose::responses;
 pub use demand::{Demand, demand};
 pub use finite::{NonFinite, first_non_finite, require_finite};
-pub use numbers::{last_number, parse_number};
+pub use rlhf_inputs::numbers::{last_number, parse_number};
 pub use vocabulary::{Distributions, Tape};
 
 /// What an expression is evaluated over.

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use regex::Regex;
+use rlhf_inputs::numbers::{last_number, parse_number};
 use rlhf_inputs::prefix;
 use rlhf_lang::graph::{AxisId, Expr, Op, TextOp};
 
-use super::numbers::{last_number, parse_number};
 use crate::fault::{Fault, Result};
 use crate::value::{Shapes, Value, align};
 

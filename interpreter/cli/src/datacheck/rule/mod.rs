@@ -4,6 +4,7 @@ pub mod checkpoint;
 pub mod columns;
 pub mod environment;
 pub mod length;
+pub mod nones;
 pub mod overlap;
 mod python_names;
 pub mod reward;

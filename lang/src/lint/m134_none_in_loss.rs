@@ -1,0 +1,116 @@
+//! M134: what a model may not have written reaches a loss, a state or a prompt.
+
+use std::collections::BTreeSet;
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::{Elem, ExprRef, NodeKind, Op, Reduce, TextOp};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let graph = analysis.graph;
+    let causes = causes(analysis);
+    let mut reached: Vec<(ExprRef, Option<ExprRef>, &str)> = analysis
+        .trains()
+        .map(|(train, _)| (train.loss, train.condition, "the loss"))
+        .collect();
+    reached.extend(
+        analysis
+            .prompts()
+            .map(|(_, prompt)| (prompt, None, "a prompt")),
+    );
+    for id in graph.dag.order() {
+        if let NodeKind::Next { expr, .. } = graph.dag.node(id).kind {
+            reached.push((expr, None, "a state"));
+        }
+    }
+    let (mut found, mut told) = (vec![], BTreeSet::new());
+    for (root, condition, what) in reached {
+        for cause in &causes[root.0 as usize] {
+            if condition.is_some_and(|condition| graph.unfolded(condition).contains(cause))
+                || !told.insert(*cause)
+            {
+                continue;
+            }
+            let (lacks, value) = if graph.expr(*cause).ty.elem == Elem::Text {
+                ("match", "\"\"")
+            } else {
+                ("number", "0")
+            };
+            let message =
+                format!("without a {lacks} this is none, which reaches {what} and ends the run");
+            found.push(
+                Diagnostic::warning("M134", analysis.home(*cause), message).help(format!(
+                    "say what it is then, as a last argument: `otherwise: {value}`"
+                )),
+            );
+        }
+    }
+    found
+}
+
+/// For every expression, the readings of generated text by which it may be none.
+fn causes(analysis: &Analysis) -> Vec<BTreeSet<ExprRef>> {
+    let graph = analysis.graph;
+    let mut causes: Vec<BTreeSet<ExprRef>> = vec![];
+    for (e, expr) in (0..).map(ExprRef).zip(&graph.exprs) {
+        let of = |args: &[ExprRef]| -> BTreeSet<ExprRef> {
+            args.iter()
+                .filter_map(|arg| causes.get(arg.0 as usize))
+                .flatten()
+                .copied()
+                .collect()
+        };
+        // A condition that looks at it is taken to be its guard.
+        let unless_asked = |condition: ExprRef| {
+            let mut own = of(&expr.args);
+            own.retain(|cause| {
+                !graph.unfolded(condition).contains(cause)
+                    && !guards_text(analysis, condition, *cause)
+            });
+            own
+        };
+        causes.push(match expr.op {
+            _ if expr.ty.elem == Elem::Bool => BTreeSet::new(),
+            Op::OnText(TextOp::Number | TextOp::LastNumber | TextOp::Extract)
+                if may_fail(analysis, e) =>
+            {
+                [e].into()
+            }
+            Op::Value(v) => of(analysis.definition(v).as_slice()),
+            Op::Select => unless_asked(expr.args[0]),
+            Op::Restrict(_) => unless_asked(expr.args[1]),
+            Op::Top { .. } => of(&expr.args[..1]),
+            Op::Len(_)
+            | Op::Reduce {
+                op: Reduce::Count | Reduce::Argmax,
+                ..
+            }
+            | Op::OnText(TextOp::Reply) => BTreeSet::new(),
+            _ => of(&expr.args),
+        });
+    }
+    causes
+}
+
+fn may_fail(analysis: &Analysis, e: ExprRef) -> bool {
+    let pattern = analysis
+        .graph
+        .expr(e)
+        .args
+        .get(1)
+        .map(|p| &analysis.graph.expr(*p).op);
+    let always_matches = || matches!(pattern, Some(Op::Text(p)) if regex::Regex::new(p).is_ok_and(|regex| regex.is_match("")));
+    // Columns are tried on the rows: D322.
+    analysis.leaves(e).iter().any(|v| !analysis.is_column(*v)) && !always_matches()
+}
+
+/// `if matches(t, "[0-9]") then last_number(t) else 0`
+fn guards_text(analysis: &Analysis, condition: ExprRef, cause: ExprRef) -> bool {
+    let read = analysis.graph.unfolded(cause);
+    analysis
+        .graph
+        .unfolded(condition)
+        .into_iter()
+        .map(|e| analysis.graph.expr(e))
+        .any(|e| e.op == Op::OnText(TextOp::Matches) && read.contains(&e.args[0]))
+}

@@ -1,0 +1,52 @@
+//! M135: `{question}` in a prompt, where the column was meant.
+
+use std::collections::BTreeSet;
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::Op;
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let graph = analysis.graph;
+    let is_name = |word: &str| {
+        let base = word.split('.').next().unwrap_or(word);
+        let columns = graph.data.iter().flat_map(|data| {
+            data.columns
+                .iter()
+                .flat_map(|c| [&c.name, &c.source])
+                .chain([&data.name])
+        });
+        columns
+            .chain(graph.rollouts.iter().map(|r| &r.name))
+            .chain(graph.params.iter().map(|p| &p.name))
+            .chain(graph.values.iter().map(|v| &v.name))
+            .any(|name| name == base)
+    };
+    let parts: BTreeSet<_> = analysis
+        .prompts()
+        .flat_map(|(node, _)| node.kind.exprs())
+        .flat_map(|e| graph.unfolded(e))
+        .collect();
+    parts
+        .into_iter()
+        .filter_map(|e| {
+            let Op::Text(text) = &graph.expr(e).op else {
+                return None;
+            };
+            let name = text.match_indices('{').find_map(|(at, _)| {
+                // `\boxed{answer}` is LaTeX.
+                let is_argument = text[..at]
+                    .trim_end_matches(char::is_alphabetic)
+                    .ends_with('\\');
+                Some(text[at + 1..].split_once('}')?.0.trim())
+                    .filter(|word| !is_argument && is_name(word))
+            })?;
+            let d = Diagnostic::warning(
+                "M135",
+                analysis.home(e),
+                format!("`{{{name}}}` is not filled in: every prompt has these very characters"),
+            );
+            Some(d.help(format!("texts are joined by `+`: `\"…\" + {name} + \"…\"`")))
+        })
+        .collect()
+}

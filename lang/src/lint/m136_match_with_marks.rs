@@ -1,0 +1,93 @@
+//! M136: `extract` gives the marks around an answer too, so that it is never a number or never equal.
+
+use regex_syntax::hir::{Hir, HirKind};
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::{Binary, ExprRef, Op, TextOp};
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    let mut found = vec![];
+    for expr in &analysis.graph.exprs {
+        let is_number = expr.op == Op::OnText(TextOp::Number);
+        if !is_number && expr.op != Op::Binary(Binary::Eq) {
+            continue;
+        }
+        let patterns: Vec<ExprRef> = expr
+            .args
+            .iter()
+            .filter_map(|arg| pattern(analysis, *arg))
+            .collect();
+        let [pattern] = patterns[..] else {
+            continue;
+        };
+        let Op::Text(text) = &analysis.graph.expr(pattern).op else {
+            continue;
+        };
+        let Ok(regex) = regex_syntax::parse(text) else {
+            continue;
+        };
+        let always = literals(first_group(&regex).unwrap_or(&regex));
+        let is_mark = |c: char| "<>#:=".contains(c) || c.is_ascii_alphabetic() && !"eE".contains(c);
+        let meets_column = || {
+            expr.args
+                .iter()
+                .any(|arg| analysis.leaves(*arg).iter().any(|v| analysis.is_column(*v)))
+        };
+        let then = match is_number {
+            true if always.contains(is_mark) => "it is never a number",
+            false
+                if ["</", "\\boxed", "####", ": "]
+                    .iter()
+                    .any(|mark| always.contains(mark))
+                    && meets_column() =>
+            {
+                "it equals no bare answer"
+            }
+            _ => continue,
+        };
+        let d = Diagnostic::warning(
+            "M136",
+            analysis.home(pattern),
+            format!("what this extracts has its marks in it, so {then}"),
+        );
+        found.push(d.help("`extract` gives the first group, or else the whole match: put `(…)` around what is wanted"));
+    }
+    found.dedup();
+    found
+}
+
+/// The regular expression by which a text was extracted.
+fn pattern(analysis: &Analysis, text: ExprRef) -> Option<ExprRef> {
+    let expr = analysis.graph.expr(analysis.bound(text));
+    match expr.op {
+        Op::OnText(TextOp::Extract) => Some(expr.args[1]),
+        Op::OnText(TextOp::Trim | TextOp::Lower | TextOp::Upper) => pattern(analysis, expr.args[0]),
+        Op::Select => pattern(analysis, expr.args[1]),
+        _ => None,
+    }
+}
+
+fn first_group(regex: &Hir) -> Option<&Hir> {
+    match regex.kind() {
+        HirKind::Capture(group) => Some(&group.sub),
+        other => other.subs().iter().find_map(first_group),
+    }
+}
+
+/// The characters that every match has; of alternatives that all have some, those of the first.
+fn literals(regex: &Hir) -> String {
+    match regex.kind() {
+        HirKind::Literal(bytes) => String::from_utf8_lossy(&bytes.0).into(),
+        HirKind::Repetition(repeated) if repeated.min == 0 => String::new(),
+        HirKind::Alternation(all)
+            if all
+                .iter()
+                .all(|one| literals(one).contains(char::is_alphabetic)) =>
+        {
+            literals(&all[0])
+        }
+        HirKind::Alternation(_) => String::new(),
+        other => other.subs().iter().map(literals).collect(),
+    }
+}

@@ -1,0 +1,39 @@
+//! M138: a group of responses that are drawn without chance.
+
+use super::analysis::Analysis;
+use crate::diag::Diagnostic;
+use crate::graph::NodeKind;
+
+pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
+    analysis
+        .prompts()
+        .filter_map(|(node, _)| {
+            let NodeKind::Generate {
+                rollout,
+                sampling,
+                with: None,
+                ..
+            } = &node.kind
+            else {
+                return None;
+            };
+            let size = analysis
+                .graph
+                .most(analysis.graph.rollout(*rollout).group?)
+                .filter(|size| *size > 1)?;
+            let cause = match (sampling.temperature, sampling.top_k) {
+                (0.0, _) => "temperature: 0",
+                (_, Some(1)) => "top_k: 1",
+                _ => return None,
+            };
+            let d = Diagnostic::warning(
+                "M138",
+                node.span,
+                format!("with `{cause}` the {size} responses to a prompt are one and the same"),
+            );
+            Some(d.help(
+                "leave it out to get responses that differ, or draw one, without the group's axis",
+            ))
+        })
+        .collect()
+}

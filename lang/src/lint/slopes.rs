@@ -1,0 +1,98 @@
+//! How a loss moves with a model's numbers at one point: where training begins, with all responses alike. That decides what
+//! signs cannot, as where a log-probability enters a loss twice, once each way.
+
+use std::collections::BTreeMap;
+
+use super::analysis::Analysis;
+use crate::graph::{AxisSize, Binary, ExprRef, Op, Reduce, Unary, ValueId};
+
+/// Tokens of every response; no weight that people choose.
+pub(super) const TOKENS: f64 = 7.3;
+/// Every log-probability and score.
+const LOGP: f64 = -0.1;
+const STEP: f64 = 1e-5;
+
+/// The derivative of `loss` with respect to all elements of a value together; `None` where it depends on the data.
+pub(super) fn slope(analysis: &Analysis, loss: ExprRef, of: ValueId) -> Option<f64> {
+    let parts = analysis.graph.unfolded(loss);
+    let at = |moved: f64| {
+        let mut known: BTreeMap<ExprRef, f64> = BTreeMap::new();
+        for e in &parts {
+            let number = if analysis.graph.expr(*e).op == Op::Value(of) {
+                Some(LOGP + moved)
+            } else {
+                number(analysis, *e, &known)
+            };
+            known.extend(number.map(|number| (*e, number)));
+        }
+        known.get(&loss).copied()
+    };
+    Some((at(STEP)? - at(-STEP)?) / (2.0 * STEP)).filter(|slope| slope.is_finite())
+}
+
+fn number(analysis: &Analysis, e: ExprRef, known: &BTreeMap<ExprRef, f64>) -> Option<f64> {
+    let graph = analysis.graph;
+    let arg = |i: usize| known.get(&graph.expr(e).args[i]).copied();
+    Some(match &graph.expr(e).op {
+        Op::Number(x) => *x,
+        Op::Bool(holds) => f64::from(*holds),
+        Op::State(s) => graph.states[s.0 as usize].init.number()?,
+        Op::Len(_) => TOKENS,
+        Op::Value(v) => match analysis.definition(*v) {
+            Some(bound) => *known.get(&bound)?,
+            None if analysis.logps.contains_key(v) || !analysis.makers.contains_key(v) => LOGP,
+            None if matches!(
+                analysis.member(*v),
+                Some((_, crate::graph::Member::Assistant))
+            ) =>
+            {
+                1.0
+            }
+            None => return None,
+        },
+        Op::Restrict(_)
+        | Op::Reduce {
+            op: Reduce::Mean, ..
+        } => arg(0)?,
+        Op::Reduce {
+            op: Reduce::Sum,
+            axes,
+            ..
+        } if matches!(graph.axis(*axes.last()?).size, AxisSize::Ragged(_)) => arg(0)? * TOKENS,
+        Op::Reduce {
+            op: Reduce::Sum, ..
+        } => arg(0)?,
+        Op::Select => arg(if arg(0)? == 0.0 { 2 } else { 1 })?,
+        Op::Clamp => arg(0)?.max(arg(1)?).min(arg(2)?),
+        Op::Unary(op) => {
+            let x = arg(0)?;
+            match op {
+                Unary::Neg => -x,
+                Unary::Exp => x.exp(),
+                Unary::Expm1 => x.exp_m1(),
+                Unary::Log => x.ln(),
+                Unary::Log1p => x.ln_1p(),
+                Unary::Relu => x.max(0.0),
+                Unary::Tanh => x.tanh(),
+                Unary::Sigmoid => 1.0 / (1.0 + (-x).exp()),
+                Unary::LogSigmoid => -(-x).exp().ln_1p(),
+                Unary::Softplus => x.exp().ln_1p(),
+                _ => return None,
+            }
+        }
+        Op::Binary(op) => {
+            let (x, y) = (arg(0)?, arg(1)?);
+            match op {
+                Binary::Add => x + y,
+                Binary::Sub => x - y,
+                Binary::Mul => x * y,
+                Binary::Div => x / y,
+                Binary::Pow => x.powf(y),
+                Binary::Min => x.min(y),
+                Binary::Max => x.max(y),
+                _ => return None,
+            }
+        }
+        _ => return None,
+    })
+}
