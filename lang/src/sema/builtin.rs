@@ -416,7 +416,7 @@ impl Sema<'_> {
 }
 
 /// Whether an argument is written as axes.
-fn names_axes(e: &Expr, env: &mut Env) -> bool {
+pub(super) fn names_axes(e: &Expr, env: &mut Env) -> bool {
     match &e.kind {
         ExprKind::List(_) => true,
         ExprKind::Paren(inner) => names_axes(inner, env),

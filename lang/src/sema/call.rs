@@ -125,6 +125,17 @@ impl Sema<'_> {
             .find(|m| rlhf_stdlib::module(m).is_some_and(|t| t.contains(&format!("fn {name}("))))
         {
             d = d.help(format!("import it: `use {module} {{ {name} }}`"));
+        } else if matches!(
+            name,
+            "kl" | "kl_div"
+                | "kl_divergence"
+                | "jsd"
+                | "logits"
+                | "softmax"
+                | "log_softmax"
+                | "probs"
+        ) {
+            d = d.help("`logp(m, roll)[V]` has the whole vocabulary, for `full_kl(p, q, V)` of std.kl; `k3(lp, ref)` needs the sampled tokens alone");
         } else if let Some(near) = nearest(name, names.iter().map(String::as_str)) {
             d = d
                 .help(format!("a similar name is in scope: `{near}`"))

@@ -131,6 +131,23 @@ impl Sema<'_> {
                     e.span,
                 )?
             }
+            ExprKind::List(entries)
+                if !entries.iter().all(|x| {
+                    matches!(&x.kind, ExprKind::Name(n) if n.starts_with(char::is_uppercase))
+                        || super::builtin::names_axes(x, env)
+                }) =>
+            {
+                let d = Diagnostic::error("E017", e.span, "one value is expected here, not a list");
+                return self.fail(d.help(match self.body {
+                    Some(_) => {
+                        "texts are joined by `+`; a conversation goes on with `chat(roll, text)`"
+                    }
+                    None if self.bare => "an input has the elements of a value, as in `x[G]=[1,2]`",
+                    None => {
+                        "a `data` has one path; a step reads several: `step over a[B: 7], b[C: 3]`"
+                    }
+                }));
+            }
             ExprKind::List(_) => {
                 return self
                     .axes_argument(e, env, None, "taken over")

@@ -25,6 +25,14 @@ impl Sema<'_> {
     pub(crate) fn member(&mut self, r: RolloutId, name: &str, span: Span) -> Option<ExprRef> {
         let Some(&(_, member, elem)) = MEMBERS.iter().find(|(own, ..)| *own == name) else {
             let d = Diagnostic::error("E010", span, format!("a rollout has no member `{name}`"));
+            if matches!(name, "length" | "lengths" | "len" | "size" | "num_tokens") {
+                let rollout = self.graph.rollout(r);
+                return self.fail(d.help(format!(
+                    "`len({}, {})` counts the tokens of each response",
+                    rollout.name,
+                    self.axis_name(rollout.tokens)
+                )));
+            }
             return self.fail(match nearest(name, MEMBERS.iter().map(|(name, ..)| *name)) {
                 Some(near) => d.help(format!("a similar one: `{near}`")).guess(format!("use `{near}`"), vec![(span, near.to_string())]),
                 None if self.is_played(r) => d.help("the members are `text`, `logp`, `finished`, `reward`, `turn_reward`, `turn`, `turns` and `chat`"),

@@ -384,6 +384,10 @@ fn shape(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
             error(here, "values are not indexed with brackets")
                 .help("`pick(x, G, index)` selects; a bracket after a call names axes, as in `[G: 8, T: ..64]`"),
         ),
+":" if inside.is_some_and(|o| tokens.at(o) == "[" && !tokens.ends_value(o - 1)) => Some(
+            error(here, "the parts of a list have no labels")
+                .help("a conversation is `chat(question, system: \"…\")`, and goes on with `chat(roll, text)`"),
+        ),
         "(" if at >= 2 && tokens.at(at - 2) == "." => Some(
             error(here, format!("`.{}` is a member, not a function", shown(tokens, at - 1)))
                 .help("functions take the value as an argument, as in `mean(x, T)`"),
@@ -448,7 +452,7 @@ pub(crate) fn foreign_opening(tokens: &Tokens, a: usize) -> Option<Diagnostic> {
         ),
         "if" => (
             "`if` is not a statement".to_string(),
-            "it gives a value, as in `x = if c then a else b`",
+            "it gives a value: `x = if c then a else b`; to train only at times: `rows D = B where c`, then `train m over D { … }`",
         ),
         "assert" => (
             "there is no `assert`".to_string(),

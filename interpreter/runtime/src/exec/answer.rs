@@ -47,11 +47,12 @@ impl Context<'_> {
         let finished: Vec<bool> = made.iter().map(|r| r.response.len() <= max).collect();
         let cut = finished.iter().filter(|whole| !**whole).count();
         if cut > 0 {
+            let longest = made.iter().map(|r| r.response.len()).max().unwrap_or(0);
             let message = format!(
                 "{cut} of {} texts are longer than {max} tokens and were cut",
                 made.len()
             );
-            self.warn_once(Fault::code("D303", message).at(graph.expr(*text).span));
+            self.warn_once(Fault::code("D303", message).at(node.span).help(format!("the longest has {longest} with its end token; a cut text teaches a model not to end")));
         }
         for answer in &mut made {
             answer.response.truncate(max);
