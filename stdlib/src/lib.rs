@@ -141,3 +141,8 @@ pub fn algorithms() -> &'static [(&'static str, &'static str)] {
 pub fn data() -> &'static [(&'static str, &'static str)] {
     DATA
 }
+
+/// The source of a Python module of rewards that `python("std.maths:equal")` names.
+pub fn python(path: &str) -> Option<&'static str> {
+    (path == "std.maths").then_some(include_str!("../std/maths.py"))
+}

@@ -57,10 +57,12 @@ impl Workers {
             return Err(failure("this reward is not in Python"));
         };
         let found = find(base, file).and_then(|p| p.canonicalize().ok());
-        let path = found.ok_or_else(|| {
-            let message = format!("there is no file `{file}`");
-            Diagnostic::error("D312", *span, message).help(elsewhere(base, file))
-        })?;
+        let path = found
+            .or(rlhf_stdlib::python(file).map(|_| file.into()))
+            .ok_or_else(|| {
+                let message = format!("there is no file `{file}`");
+                Diagnostic::error("D312", *span, message).help(elsewhere(base, file))
+            })?;
         let target = Target {
             python: python.executable.clone(),
             file: path,

@@ -12,6 +12,9 @@ from typing import Any
 # The most that is said of an exception and of where it was raised, in characters.
 SAID, TRACED = 2_000, 20_000
 
+# The source of a module of the library, which has no file; set by who starts this.
+SHIPPED = ""
+
 
 class Wrong(Exception):
     """A result that is not what was declared, in a few words."""
@@ -44,6 +47,10 @@ def failure(error: BaseException, path: str) -> dict[str, Any]:
 
 
 def import_file(path: str) -> ModuleType:
+    if SHIPPED:
+        module = ModuleType(path)
+        exec(compile(SHIPPED, path, "exec"), module.__dict__)
+        return module
     module_name = os.path.splitext(os.path.basename(path))[0]
     if module_name in sys.stdlib_module_names:
         # `numbers.py` is no reason for anybody to import it in place of Python's own.

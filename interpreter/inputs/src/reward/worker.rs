@@ -119,9 +119,26 @@ impl Worker {
         let (own, theirs) = UnixStream::pair().map_err(Unready::NoPython)?;
         let (printed, out) = std::io::pipe().map_err(Unready::NoPython)?;
         let err = out.try_clone().map_err(Unready::NoPython)?;
+        // A JSON string is one of Python's.
+        let shipped = target
+            .file
+            .to_str()
+            .and_then(rlhf_stdlib::python)
+            .map(|source| format!("SHIPPED = {}\n", serde_json::json!(source)));
         let process = Guarded::start(
             Command::new(&target.python)
-                .args(["-u", "-c", &[GUARD, USER_CODE, CALLING, DRIVER].concat()])
+                .args([
+                    "-u",
+                    "-c",
+                    &[
+                        GUARD,
+                        USER_CODE,
+                        &shipped.unwrap_or_default(),
+                        CALLING,
+                        DRIVER,
+                    ]
+                    .concat(),
+                ])
                 .arg(std::process::id().to_string())
                 .arg(&target.file)
                 .args([&target.function, target.result])

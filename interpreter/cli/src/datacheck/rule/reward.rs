@@ -19,6 +19,9 @@ pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
     else {
         return program(reward, folder);
     };
+    if rlhf_stdlib::python(file).is_some() && reward.turns.is_none() {
+        return None;
+    }
     let Some(path) = files::find(folder, file) else {
         let message = format!("there is no file `{file}`");
         let d = Diagnostic::error("D312", *span, message);
