@@ -43,7 +43,7 @@ def main():
         run = options.source / name
         if not complete(run):
             program = ROOT / f"algorithms/{name}.rlhf"
-            subprocess.run([ROOT / "rlhf", "run", program, "--out", run], check=True)
+            subprocess.run([ROOT / "rlhf", "run", program, *(["rounds=1"] if name == "dapo" else []), "--out", run], check=True)
         shutil.copyfile(run / "curves.svg", ROOT / f"docs/curves/{name}.svg")
         rows.append(row(name, run))
     print("| program | reward, first 5 | last 10 | rise | held out, before | after | minutes |\n|---|---|---|---|---|---|---|")

@@ -67,6 +67,11 @@ const ALGORITHMS: &[(&str, &str)] = &[
     ),
     ("best_of_n", include_str!("../../algorithms/best_of_n.rlhf")),
     ("distill", include_str!("../../algorithms/distill.rlhf")),
+("opsd", include_str!("../../algorithms/opsd.rlhf")),
+("gdpo", include_str!("../../algorithms/gdpo.rlhf")),
+("dppo", include_str!("../../algorithms/dppo.rlhf")),
+("vineppo", include_str!("../../algorithms/vineppo.rlhf")),
+("gsm8k", include_str!("../../algorithms/gsm8k.rlhf")),
     ("retry", include_str!("../../algorithms/retry.rlhf")),
     ("guess", include_str!("../../algorithms/guess.rlhf")),
 ];

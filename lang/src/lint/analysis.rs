@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::graph::{
+use crate::graph::{Selection, 
     Binary, Elem, ExprRef, Forward, ForwardOutput, Graph, Member, ModelId, Node, NodeId, NodeKind,
     Op, Reduce, RolloutId, Train, Unary, ValueId,
 };

@@ -211,10 +211,10 @@ const VARIATIONS: &[Variation] = &[
         "distill",
         &[
             (
-                "minimize -reverse * follow",
-                "minimize mean(mean(k2(lp, ref), T)) - reverse * follow",
+                "else full_kl(q, p, V)",
+                "else full_jsd(q, p, V)",
             ),
-            ("{ k1 }", "{ k1, k2 }"),
+            ("{ full_kl }", "{ full_jsd, full_kl }"),
         ],
     ),
     (
