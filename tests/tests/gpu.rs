@@ -240,3 +240,22 @@ fn gpus_compute_in_bf16_unless_a_run_or_a_plan_began_otherwise() {
     scene.train(&["grpo.rlhf", "--out", "begun", "--iterations", "1"]);
     assert!(!plan_line(&["--out", "begun", "--continue"]).contains("bf16"));
 }
+
+#[test]
+fn the_vocabulary_is_reduced_on_gpus_as_on_the_processor() {
+    let scene = Scene::new();
+    scene.write(
+        "grpo.rlhf",
+        &include_str!("../methods/distill.rlhf").replace("./model\"", "./model\", dtype: f32"),
+    );
+    scene.write(
+        "apart.rlhf",
+        &APART
+            .replace("ref on", "q on")
+            .replace("(0, 2) { tp: 2,", "(0, 1) {"),
+    );
+    scene.train(&["grpo.rlhf", "--out", "cpu"]);
+    let ran = on_gpus(&scene, "2", &[], &["--plan", "apart.rlhf", "--out", "gpus"]);
+    assert_eq!(ran.code, 0, "{}", ran.err);
+    same(&scene, "gpus", "cpu");
+}

@@ -347,9 +347,19 @@ def odd(t):
 
 /// Version 0.1.0 wrote the sample after two of four iterations, and had these losses when it ran without a break.
 #[test]
-fn a_run_of_format_1_resumes() {
+fn a_run_of_format_2_resumes_where_it_was_in_its_data() {
+    let steps = resumed("run-format-2");
+    let sums: Vec<_> = steps
+        .iter()
+        .map(|step| ["n", "seen"].map(|key| step["metrics"][key].as_f64().expect("a number")))
+        .collect();
+    assert_eq!(sums, [[15.0, 0.0], [28.0, 2.0], [27.0, 4.0]]);
+}
+
+/// The iterations of a stored run that went on to its end.
+fn resumed(name: &str) -> Vec<Value> {
     let scene = Scene::new();
-    let stored = concat!(env!("CARGO_MANIFEST_DIR"), "/stored/run-format-1");
+    let stored = &format!("{}/stored/{name}", env!("CARGO_MANIFEST_DIR"));
     let mut copy = std::process::Command::new("cp");
     copy.args(["-R", stored]).arg(scene.path("run"));
     assert!(copy.status().expect("cp starts").success());
@@ -357,7 +367,12 @@ fn a_run_of_format_1_resumes() {
     let folder = scene.path(".").display().to_string();
     scene.write(job, &scene.read(job).replace("FOLDER", &folder));
     scene.train(&["--resume", "run"]);
-    let steps = scene.metrics("run", "step");
+    scene.metrics("run", "step")
+}
+
+#[test]
+fn a_run_of_format_1_resumes() {
+    let steps = resumed("run-format-1");
     assert_eq!(steps.len(), 4);
     for (step, expected) in steps[2..].iter().zip([1.482_449_8, 0.660_676_06]) {
         let loss = step["metrics"]["policy.loss"].as_f64().expect("a loss");

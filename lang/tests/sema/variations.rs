@@ -71,6 +71,7 @@ const VARIATIONS: &[Variation] = &[
                 "opo(r - beta * sum(k1(roll.logp, ref), T), len(roll, T), G)",
             ),
             ("group_relative", "opo"),
+            ("beta * k3(lp, ref) - ", "-"),
             ("{ k3 }", "{ k1, k3 }"),
         ],
     ),
@@ -210,10 +211,7 @@ const VARIATIONS: &[Variation] = &[
     (
         "distill",
         &[
-            (
-                "else full_kl(q, p, V)",
-                "else full_jsd(q, p, V)",
-            ),
+            ("else full_kl(q, p, V)", "else full_jsd(q, p, V)"),
             ("{ full_kl }", "{ full_jsd, full_kl }"),
         ],
     ),

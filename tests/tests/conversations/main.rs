@@ -47,8 +47,8 @@ fn scene() -> Scene {
         .iter()
         .chain(&[257, 258, 259])
         .for_each(|token| head[token * width] = 8.0);
-    // Whole calls are the likeliest.
-    head[258 * width] += 0.15;
+    // Whole calls are likely enough to come twice in an episode.
+    head[258 * width] += 0.3;
     model.config["max_position_embeddings"] = 2048.into();
     model.write(&scene.path("model"));
     for (id, text) in [(258, CALL), (259, BROKEN)] {

@@ -1,0 +1,171 @@
+//! Which rows a step reads and trains on, and values per row and per step, against numbers worked out by hand.
+
+use rlhf_tests::Scene;
+
+/// The answers of `sums` are 2, 5, 5, 7, 6 and 19, those of `held` 3 and 16.
+const ITEMS: &str = r#"
+data sums = jsonl("sums.jsonl") { question: text, answer: text, n: int from "answer" }
+data held = jsonl("held.jsonl") { m: int from "answer" }
+model policy = causal("./model", optim: adamw(1e-5))
+"#;
+
+fn logs(scene: &Scene, program: &str, expected: &[(&str, &[f64])]) {
+    scene.write("mine.rlhf", &format!("{ITEMS}{program}"));
+    scene.train(&["mine.rlhf", "--out", "run"]);
+    has(scene, expected);
+}
+
+fn has(scene: &Scene, expected: &[(&str, &[f64])]) {
+    for (name, expected) in expected {
+        let lines = scene.metrics("run", "step");
+        let found: Vec<f64> = lines
+            .iter()
+            .filter_map(|line| line["metrics"][name].as_f64())
+            .map(|x| (x * 1e4).round() / 1e4)
+            .collect();
+        assert_eq!(&found, expected, "{name}");
+    }
+}
+
+#[test]
+fn rounds_read_on_until_the_limit_and_the_next_iteration_goes_on_from_there() {
+    let program = "step over sums[B: 2], iterations: 3, shuffle: false {
+      gold = answer(question, answer)[T: ..8]
+      old = logp(policy, gold)[V]
+      rows D = B where n > 5, limit: 2, rounds: 2
+      train policy over D {
+        minimize -mean(logp(policy, gold))
+        log kept: sum(n), off: max(abs(logp(policy, gold)[V] - old))
+      }
+      log read: sum(n)
+    }";
+    logs(
+        &Scene::new(),
+        program,
+        &[
+            ("read", &[19.0, 25.0, 19.0]),
+            ("kept", &[7.0, 25.0, 7.0]),
+            ("D.rounds", &[2.0, 1.0, 2.0]),
+            ("off", &[0.0; 3]),
+        ],
+    );
+}
+
+#[test]
+fn a_condition_passes_over_rows_and_reads_their_states() {
+    let program = "state seen: int[sums] = 0
+    step over sums[B: 2] where n != 5 and seen < 1, held[C: 1], iterations: 4, shuffle: false {
+      next seen = if n > 2 then 1 else 0
+      log n: sum(n), m: sum(held.m)
+    }";
+    logs(
+        &Scene::new(),
+        program,
+        &[
+            ("n", &[9.0, 25.0, 4.0, 4.0]),
+            ("m", &[3.0, 16.0, 3.0, 16.0]),
+        ],
+    );
+}
+
+#[test]
+fn top_chooses_rows_of_a_rollout_and_minibatches_count_them() {
+    let program = "step over sums[B: 6], held[C: 2], iterations: 1 {
+      gold = answer(question, answer)[T: ..8]
+      hard = top(gold, B, by: n, k: 4)
+      size = len(hard, T)
+      rows D = B where size > 2
+      train policy, minibatch: 2 {
+        minimize -mean(logp(policy, hard))
+        log squared: count(size) ^ 2, others: count(m)
+      }
+      log long: sum(size, D), third: quantile(n, B, 0.7), mark: mean(number(question, otherwise: n))
+    }";
+    logs(
+        &Scene::new(),
+        program,
+        &[
+            ("squared", &[4.0]),
+            ("others", &[1.0]),
+            ("long", &[3.0]),
+            ("third", &[6.5]),
+            ("mark", &[7.3333]),
+        ],
+    );
+}
+
+#[test]
+fn steps_have_the_tokens_of_their_response_and_go_on_from_before_them() {
+    let program = r#"step over sums[B: 2], iterations: 1 {
+      gold = answer(question, "a\nbcd\nef\ng")[T: ..16]
+      steps = split(gold, "\n")[S: ..3]
+      whole = logp(policy, gold)
+      each = logp(policy, steps)
+      best = generate(policy, question, temperature: 0)[U: ..8]
+      parts = split(best, "�")[P: ..3]
+      on = generate(policy, parts, temperature: 0)[W: ..1]
+      log off: max(abs(suffix_sum(sum(each, T), S) - suffix_sum(whole, T)) * (steps.step - shift(steps.step, T)))
+      log ends: sum(at_last(chars(steps.text), T) * index(T)), before: sum(chars(steps.before))
+      log again: max(abs(first(on.logp, W) - first(parts.logp, U))), parts: max(len(parts, P))
+      log middle: mean(quantile(index(T), T, 0.25))
+    }"#;
+    logs(
+        &Scene::new(),
+        program,
+        &[
+            ("off", &[0.0]),
+            ("ends", &[2.0 * (2.0 + 4.0 * 5.0 + 4.0 * 10.0)]),
+            ("before", &[16.0]),
+            ("again", &[0.0]),
+            ("parts", &[3.0]),
+            ("middle", &[2.5]),
+        ],
+    );
+}
+
+#[test]
+fn a_reward_speaks_and_its_otherwise_stands_in() {
+    let scene = Scene::new();
+    scene.write(
+        "say.py",
+        "def say(n):\n    return 'é' * n if n > 2 else 0\n",
+    );
+    let program = r#"reward say(n: int) -> text = python("say.py:say", timeout: 60, otherwise: "?")
+    step over sums[B: 2], iterations: 1, shuffle: false { log letters: sum(chars(say(n))) }"#;
+    logs(&scene, program, &[("letters", &[6.0])]);
+}
+
+#[test]
+fn mathematical_answers_are_equal_however_they_are_written() {
+    let scene = Scene::new();
+    let said = [
+        "0.5",
+        r"50\%",
+        r"So it is $\frac{2}{4}$.",
+        r"\boxed{1/2}",
+        "The answer is 0.5.",
+        "12",
+        r"\frac13",
+        "no idea",
+    ];
+    scene.write(
+        "said.jsonl",
+        &said
+            .map(|t| format!("{}\n", serde_json::json!({"t": t, "answer": r"\frac12"})))
+            .concat(),
+    );
+    scene.write("mine.rlhf", r#"data said = jsonl("said.jsonl") { t: text, answer: text }
+    reward equal(t: text, answer: text) -> bool = python("std.maths:equal", timeout: 60, otherwise: 0)
+    step over said[B: 1], epochs: 1, shuffle: false { log equal: sum(equal(t, answer)) }"#);
+    let python = std::env::var("RLHF_TOOLS_PYTHON").expect("./test sets it");
+    let ran = scene
+        .command(&["run", "mine.rlhf", "--out", "run"])
+        .env("RLHF_PYTHON", python)
+        .output()
+        .unwrap();
+    assert!(ran.status.success(), "{ran:?}");
+    has(
+        &scene,
+        &[("equal", &[1.0, 1.0, 1.0, 1.0, 1.0, 0.0, 0.0, 0.0])],
+    );
+}
