@@ -70,7 +70,7 @@ fn a_condition_passes_over_rows_and_reads_their_states() {
 
 #[test]
 fn top_chooses_rows_of_a_rollout_and_minibatches_count_them() {
-    let program = "step over sums[B: 6], held[C: 2], iterations: 1 {
+    let program = "step over sums[B: 6], held[C: 1], iterations: 1 {
       gold = answer(question, answer)[T: ..8]
       hard = top(gold, B, by: n, k: 4)
       size = len(hard, T)

@@ -28,9 +28,14 @@ pub fn of_epoch(graph: &Graph, train: &Train, pass: &Pass, key: [u64; 4]) -> Res
         |chunk: &[usize]| Batches::from([(counted, chunk.iter().map(|i| positions[*i]).collect())]);
     let mut updates: Vec<Batches> = order(positions.len()).chunks(size).map(own).collect();
     for (axis, rows) in pass.rows.iter().filter(|(axis, _)| **axis != counted) {
-        let order = order(rows.len());
+        // An update without any would count their mean as 0.
+        let order: Vec<usize> = order(rows.len())
+            .into_iter()
+            .cycle()
+            .take(count.max(rows.len()))
+            .collect();
         for (i, update) in updates.iter_mut().enumerate() {
-            update.insert(*axis, order[part(rows.len(), count, i)].to_vec());
+            update.insert(*axis, order[part(order.len(), count, i)].to_vec());
         }
     }
     Ok(updates)

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use rlhf_inputs::reward::{Part, Pool, Progress, Scored, Setting, Told};
 use rlhf_lang::graph::{
-    AxisId, ExprRef, Graph, Member, Node, NodeId, NodeKind, Op, RewardId, RolloutId, Scope,
+    AxisId, Elem, ExprRef, Graph, Member, Node, NodeId, NodeKind, Op, RewardId, RolloutId, Scope,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
@@ -74,11 +74,17 @@ impl Context<'_> {
         else {
             return Err(Fault::new("a reward that was not called"));
         };
-        let scored: Scored = made?;
+        let mut scored: Scored = made?;
         let reward = &self.job.graph.rewards[reward.0 as usize];
         let axes = &self.job.graph.value(*value).ty.axes;
         let scores = reward::result(reward, &scored, axes, &pass.env.shapes)?;
         pass.env.values.insert(*value, scores);
+        if reward.result == Elem::Text {
+            scored.told.extra.resize(scored.texts.len(), Map::new());
+            for (said, text) in scored.told.extra.iter_mut().zip(&scored.texts) {
+                said.insert("text".into(), text.as_str().into());
+            }
+        }
         if !scored.told.is_empty() {
             let name = name(&self.job.graph, id);
             pass.hear(id, Remarks::of(name, scored.told, about));

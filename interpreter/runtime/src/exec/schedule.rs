@@ -137,7 +137,7 @@ impl Context<'_> {
         );
         let fault = Fault::code("D314", message).at(graph.expr(filter).span);
         if taken.is_empty() {
-            return Err(fault.help("widen the condition, or add rows that meet it"));
+            return Err(fault.help("resuming would end here too; a new run with a wider condition can begin with the saved model"));
         }
         self.warn_once(fault.help("they are repeated to fill it"));
         Ok((taken.into_iter().cycle().take(batch).collect(), read))
