@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::graph::{Selection, 
+use crate::graph::{
     Binary, Elem, ExprRef, Forward, ForwardOutput, Graph, Member, ModelId, Node, NodeId, NodeKind,
-    Op, Reduce, RolloutId, Train, Unary, ValueId,
+    Op, Reduce, RolloutId, Selection, Train, Unary, ValueId,
 };
 use crate::source::{FileId, Sources, Span};
 

@@ -53,11 +53,21 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 .into_iter()
                 .find_map(|p| over_tokens(analysis, p, rows))
             {
-                Some(tokens) => format!(
-                    "over `{axis}` it may be added and scaled; `mean(x, {tokens})` is a number for each response, \
+                Some(tokens)
+                    if !matches!(
+                        expr.op,
+                        Op::Reduce {
+                            op: Reduce::Quantile,
+                            ..
+                        }
+                    ) =>
+                {
+                    format!(
+                        "over `{axis}` it may be added and scaled; `mean(x, {tokens})` is a number for each response, \
                      which may go through anything"
-                ),
-                None => format!(
+                    )
+                }
+                _ => format!(
                     "a live sum or mean over `{axis}` may be added and scaled; anything else is computed above `train`"
                 ),
             };

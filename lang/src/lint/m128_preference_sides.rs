@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::analysis::Analysis;
 use super::signs::{Sign, Signs};
-use super::slopes::{TOKENS, slope};
+use super::slopes::{FAR, NEAR, TOKENS, slope};
 use crate::diag::Diagnostic;
 use crate::graph::{
     Binary, ExprRef, ForwardOutput, NodeKind, Op, Reduce, RolloutId, TextOp, Train,
@@ -60,10 +60,10 @@ fn of(analysis: &Analysis, train: &Train, span: Span) -> Option<Diagnostic> {
 /// the rejected, which no preference raises.
 fn by_slopes(analysis: &Analysis, train: &Train) -> Option<(Side, Side)> {
     let sides = analysis.parts(train.loss).into_iter().filter_map(|e| {
-        Some((
-            side(analysis, train, e)?,
-            slope(analysis, train.loss, *analysis.values_in(e).first()?)?,
-        ))
+        let (side, value) = (side(analysis, train, e)?, *analysis.values_in(e).first()?);
+        let near = slope(analysis, train.loss, value, NEAR)?;
+        let is_trend = slope(analysis, train.loss, value, FAR).is_none_or(|far| far * near >= 0.0);
+        Some((side, if is_trend { near } else { 0.0 }))
     });
     let mut sides: [(Side, f64); 2] = sides.collect::<Vec<_>>().try_into().ok()?;
     let is_rejected =
@@ -79,17 +79,21 @@ fn references(analysis: &Analysis, train: &Train, statement: Span) -> Option<Dia
         return None;
     }
     let live = Analysis::live_values(train);
-    let logps = analysis
-        .leaves(train.loss)
-        .into_iter()
-        .filter_map(|v| Some((analysis.logps.get(&v)?, slope(analysis, train.loss, v)?)));
+    let logps = analysis.leaves(train.loss).into_iter().filter_map(|v| {
+        Some((
+            analysis.logps.get(&v)?,
+            slope(analysis, train.loss, v, NEAR)?,
+        ))
+    });
     let (own, fixed): (Vec<_>, Vec<_>) = logps
-        .filter(|(_, slope)| slope.abs() > FLAT)
+        .filter(|(logp, slope)| slope.abs() > FLAT || !live.contains(&logp.value))
         .partition(|(logp, _)| live.contains(&logp.value));
     fixed.iter().find_map(|(reference, slope)| {
 let (_, own) = own.iter().find(|(logp, _)| logp.rollout == reference.rollout)?;
 let (name, ratio) = (analysis.value_name(reference.value), -slope / own);
-let (message, help) = if ratio < 0.0 && *own > 0.0 {
+let (message, help) = if slope.abs() < FLAT && fixed.len() == 1 {
+(format!("`{name}` cancels out: it stands for the references of both responses"), "each response has its own: `(win - ref_win) - (lose - ref_lose)`")
+} else if *slope > FLAT && *own > 0.0 {
 (format!("`{name}` is on the wrong side: it is not subtracted from its own response"), "the margin is `(win - ref_win) - (lose - ref_lose)`")
 } else if (ratio.ln().abs() - TOKENS.ln()).abs() < 1e-3 {
 let (theirs, ours) = if ratio > 1.0 { ("sum", "mean") } else { ("mean", "sum") };

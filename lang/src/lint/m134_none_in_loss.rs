@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
-use crate::graph::{Elem, ExprRef, NodeKind, Op, Reduce, TextOp};
+use crate::graph::{Elem, ExprRef, NodeKind, Op, Reduce, TextOp, Unary};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
@@ -77,7 +77,20 @@ fn causes(analysis: &Analysis) -> Vec<BTreeSet<ExprRef>> {
                 [e].into()
             }
             Op::Value(v) => of(analysis.definition(v).as_slice()),
-            Op::Select => unless_asked(expr.args[0]),
+            Op::Select => {
+                // A comparison with none is false, so none takes the `else`.
+                let is_negated = graph.unfolded(expr.args[0]).iter().any(|e| {
+                    matches!(
+                        graph.expr(*e).op,
+                        Op::Unary(Unary::Not)
+                            | Op::Reduce {
+                                op: Reduce::Count,
+                                ..
+                            }
+                    )
+                });
+                &unless_asked(expr.args[0]) | &of(if is_negated { &[] } else { &expr.args[2..] })
+            }
             Op::Restrict(_) => unless_asked(expr.args[1]),
             Op::Top { .. } => of(&expr.args[..1]),
             Op::Len(_)
@@ -100,6 +113,15 @@ fn may_fail(analysis: &Analysis, e: ExprRef) -> bool {
         .get(1)
         .map(|p| &analysis.graph.expr(*p).op);
     let always_matches = || matches!(pattern, Some(Op::Text(p)) if regex::Regex::new(p).is_ok_and(|regex| regex.is_match("")));
+    // `number(extract(t, "([0-9]+)", otherwise: "0"))`
+    let text = analysis
+        .graph
+        .expr(analysis.bound(analysis.graph.expr(e).args[0]));
+    if text.op == Op::Select
+        && matches!(&analysis.graph.expr(text.args[2]).op, Op::Text(t) if t.parse::<f64>().is_ok())
+    {
+        return false;
+    }
     // Columns are tried on the rows: D322.
     analysis.leaves(e).iter().any(|v| !analysis.is_column(*v)) && !always_matches()
 }

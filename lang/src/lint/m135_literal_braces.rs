@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::analysis::Analysis;
 use crate::diag::Diagnostic;
-use crate::graph::Op;
+use crate::graph::{NodeKind, Op};
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     let graph = analysis.graph;
@@ -22,6 +22,13 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
             .chain(graph.values.iter().map(|v| &v.name))
             .any(|name| name == base)
     };
+    // Beside a question that is filled in, `{answer}` shows the model a form to follow.
+    let shows_form = analysis.prompts().all(|(node, prompt)| {
+        let read = analysis.leaves(prompt);
+        matches!(node.kind, NodeKind::Generate { .. })
+            && !read.is_empty()
+            && read.iter().all(|v| analysis.is_column(*v))
+    });
     let parts: BTreeSet<_> = analysis
         .prompts()
         .flat_map(|(node, _)| node.kind.exprs())
@@ -38,8 +45,9 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
                 let is_argument = text[..at]
                     .trim_end_matches(char::is_alphabetic)
                     .ends_with('\\');
-                Some(text[at + 1..].split_once('}')?.0.trim())
-                    .filter(|word| !is_argument && is_name(word))
+                Some(text[at + 1..].split_once('}')?.0.trim()).filter(|word| {
+                    !is_argument && is_name(word) && !(*word == "answer" && shows_form)
+                })
             })?;
             let d = Diagnostic::warning(
                 "M135",

@@ -44,6 +44,7 @@ mod m136_match_with_marks;
 mod m137_answer_in_prompt;
 mod m138_equal_responses;
 mod m139_kl_twice;
+mod m140_malformed_kl;
 mod p205_mesh_conflict;
 mod p206_no_such_gpu;
 mod p207_tp_across_nodes;
@@ -179,6 +180,7 @@ rules! {
     M137 m137_answer_in_prompt: Graph(check),
     M138 m138_equal_responses: Graph(check),
     M139 m139_kl_twice: Graph(check),
+    M140 m140_malformed_kl: Graph(check),
     P201 p201_out_of_memory: Outside,
     P202 p202_heads_not_divisible: Outside,
     P203 p203_kv_heads_replicated: Outside,

@@ -10,10 +10,12 @@ use crate::graph::{AxisSize, Binary, ExprRef, Op, Reduce, Unary, ValueId};
 pub(super) const TOKENS: f64 = 7.3;
 /// Every log-probability and score.
 const LOGP: f64 = -0.1;
-const STEP: f64 = 1e-5;
+/// How far a value is moved: for the derivative, and for the trend beyond a local dip such as DiscoPOP has.
+pub(super) const NEAR: f64 = 1e-5;
+pub(super) const FAR: f64 = 5.0;
 
-/// The derivative of `loss` with respect to all elements of a value together; `None` where it depends on the data.
-pub(super) fn slope(analysis: &Analysis, loss: ExprRef, of: ValueId) -> Option<f64> {
+/// The slope of `loss` with respect to all elements of a value together; `None` where it depends on the data.
+pub(super) fn slope(analysis: &Analysis, loss: ExprRef, of: ValueId, step: f64) -> Option<f64> {
     let parts = analysis.graph.unfolded(loss);
     let at = |moved: f64| {
         let mut known: BTreeMap<ExprRef, f64> = BTreeMap::new();
@@ -27,7 +29,7 @@ pub(super) fn slope(analysis: &Analysis, loss: ExprRef, of: ValueId) -> Option<f
         }
         known.get(&loss).copied()
     };
-    Some((at(STEP)? - at(-STEP)?) / (2.0 * STEP)).filter(|slope| slope.is_finite())
+    Some((at(step)? - at(-step)?) / (2.0 * step)).filter(|slope| slope.is_finite())
 }
 
 fn number(analysis: &Analysis, e: ExprRef, known: &BTreeMap<ExprRef, f64>) -> Option<f64> {

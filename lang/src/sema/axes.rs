@@ -124,7 +124,7 @@ impl Sema<'_> {
                 span,
                 format!("{what} and cannot be combined element by element"),
             )
-            .help("reduce each first"),
+            .help(match self.graph.steps(a).or(self.graph.steps(b)) { Some(_) => "of what goes on from steps, reduce the tokens and the group first: a number per step is left", None => "reduce each first" }),
         )
     }
 

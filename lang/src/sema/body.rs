@@ -485,7 +485,7 @@ impl Sema<'_> {
     }
 
     /// Neither a value that exists nor a constant of the run.
-    fn is_computed(&self, x: ExprRef) -> bool {
+    pub(crate) fn is_computed(&self, x: ExprRef) -> bool {
         let mut open = vec![x];
         let mut seen = std::collections::BTreeSet::new();
         while let Some(e) = open.pop() {

@@ -36,6 +36,7 @@ impl Sema<'_> {
             return self.fail(match nearest(name, MEMBERS.iter().map(|(name, ..)| *name)) {
                 Some(near) => d.help(format!("a similar one: `{near}`")).guess(format!("use `{near}`"), vec![(span, near.to_string())]),
                 None if self.is_played(r) => d.help("the members are `text`, `logp`, `finished`, `reward`, `turn_reward`, `turn`, `turns` and `chat`"),
+                None if self.whole_of(r).is_some() => d.help("the members are `text`, `before`, `step`, `logp` and `finished`"),
                 None => d.help("the members are `text`, `logp`, `finished` and `assistant`"),
             });
         };

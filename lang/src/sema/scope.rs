@@ -224,6 +224,10 @@ impl Sema<'_> {
                 d = d
                     .help(format!("a similar name is in scope: `{near}`"))
                     .guess(format!("use `{near}`"), vec![(span, near.to_string())]);
+            } else if name == "V" && env.columns {
+                d = d.help(
+                    "the vocabulary is an axis below a line such as `q = logp(teacher, roll)[V]`",
+                );
             } else if let Some(columns) = self.column_list(env) {
                 d = d.help(columns);
             }

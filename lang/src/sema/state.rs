@@ -190,7 +190,7 @@ impl Sema<'_> {
             &self.ty(x).axes[..],
         ) {
             ([rows], [own]) if self.graph.origin(*own) == *rows => {}
-            ([_], []) => {}
+            ([_], []) if !self.is_computed(x) => {}
             ([rows], axes) => {
                 let message = format!(
                     "`{}` has one value per row of `{}`; this has axes `{}`",
@@ -200,7 +200,7 @@ impl Sema<'_> {
                 );
                 return self.fail(
                     Diagnostic::error("E032", value.span, message)
-                        .help("reduce the others, as in `mean(r, G)`"),
+                        .help("keep the rows and reduce the others, as in `mean(r, G)`"),
                 );
             }
             _ => self.one_number(x, value.span, &format!("`next {}`", name.text))?,

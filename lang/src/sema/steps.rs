@@ -48,6 +48,9 @@ impl Sema<'_> {
                 "`split` takes responses of one turn; `.turn` tells those of an episode apart",
             ));
         }
+        if let crate::ast::ExprKind::List(_) = found[1]?.kind {
+            return self.bad_option(found[1]?, "separator", "one text");
+        }
         let separator = self.text_of(found[1]?, env, "separator")?;
         if separator.is_empty() {
             return self.bad_option(found[1]?, "separator", "one character or more");

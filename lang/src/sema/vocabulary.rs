@@ -178,7 +178,7 @@ impl Sema<'_> {
                 let d = Diagnostic::error(
                     "E037",
                     *span,
-                    "the bracket of `logp` names one axis, for the vocabulary",
+                    "the bracket of `logp` names the vocabulary, with a size at most the first time",
                 );
                 return self.fail(d.help("`[V]` has all tokens and `[V: 64]` the likeliest; later calls write `[V]`. For a response's own tokens, leave it out"));
             }

@@ -302,6 +302,12 @@ fn comma(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         let point = Span::new(tokens.file, end, end);
         (title.to_string(), vec![(point, mark.to_string())])
     };
+    if piece == Piece::Step && tokens.at(at - 1) == "where" && tokens.at(at - 2) == "," {
+        let here = tokens.span(at - 2, at - 1);
+        return Some(
+            error(here, "no `,` goes before `where`").fix("remove it", vec![(here, String::new())]),
+        );
+    }
     let colon = || {
         let (title, edits) = insert("add a colon", ":");
         let message = format!("expected `:` after `{}`", shown(tokens, at - 1));

@@ -129,7 +129,8 @@ fn cannot_continue(tokens: &Tokens, first: usize, i: usize) -> bool {
         && (closer || (tokens.begins_value(i) && word != "{"))
         && tokens.ends_value(i - 1)
         && !lone_keyword
-        && !joins(word)
+        // A plan may place a call that is named like such a word.
+&& (!joins(word) || tokens.at(i + 1) == "on")
         && !joins(tokens.at(i - 1))
 }
 

@@ -312,3 +312,51 @@ fn broken_text_is_one_message() {
     assert!(broken("model policy =", "model policy").starts_with("E001"));
     assert!(broken("param base:", "param base").starts_with("E001"));
 }
+
+#[test]
+fn the_slope_of_a_preference_loss_tells_its_sides_and_references() {
+    let program = r#"use std.dpo { dpo, margin }
+data d = jsonl("d.jsonl") { question: text, chosen: text, rejected: text }
+model policy = causal("model", optim: adamw(lr: 1e-5))
+model anchor = frozen(policy)
+step over d[B: 4], epochs: 1 {
+  win  = answer(chat(question), chosen)[W: ..32]
+  lose = answer(chat(question), rejected)[L: ..32]
+  ref_win  = logp(anchor, win)
+  ref_lose = logp(anchor, lose)
+  train policy {
+    w = sum(logp(policy, win), W)
+    l = sum(logp(policy, lose), L)
+    minimize mean(LOSS)
+  }
+}
+"#;
+    for (loss, told) in [
+        (
+            "dpo(margin(l, w, sum(ref_lose, L), sum(ref_win, W)), smooth: 0.1) - w",
+            "raises `rejected`",
+        ),
+        (
+            "dpo(margin(w, l, sum(ref_lose, L), sum(ref_win, W)))",
+            "wrong side",
+        ),
+        (
+            "dpo(margin(w, l, sum(ref_win, W), sum(ref_win, W)))",
+            "cancels out",
+        ),
+        (
+            "dpo(margin(w, l, mean(ref_win, W), mean(ref_lose, L)))",
+            "by the mean",
+        ),
+        (
+            "dpo(margin(w, l, sum(ref_win, W), sum(ref_lose, L)), smooth: 0.1) - w",
+            "",
+        ),
+    ] {
+        let said = crate::messages(&crate::check(&program.replace("LOSS", loss), &[]));
+        assert!(
+            said.contains(told) && said.contains("M128") != told.is_empty(),
+            "{loss}: {said}"
+        );
+    }
+}

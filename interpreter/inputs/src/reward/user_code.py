@@ -49,7 +49,7 @@ def failure(error: BaseException, path: str) -> dict[str, Any]:
 def import_file(path: str) -> ModuleType:
     if SHIPPED:
         module = ModuleType(path)
-        exec(compile(SHIPPED, path, "exec"), module.__dict__)
+        exec(compile(SHIPPED, path, "exec"), module.__dict__)  # noqa: S102 - the library's own source
         return module
     module_name = os.path.splitext(os.path.basename(path))[0]
     if module_name in sys.stdlib_module_names:

@@ -5,7 +5,7 @@ use rlhf_inputs::numbers::{last_number, parse_number};
 use rlhf_inputs::rows::{self, Row};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::show::formula;
-use rlhf_lang::graph::{ExprRef, Graph, Op, TextOp};
+use rlhf_lang::graph::{Binary, ExprRef, Graph, Op, TextOp};
 use serde::Serialize;
 
 use crate::datacheck::text_expr::{Names, Recipe};
@@ -17,7 +17,7 @@ const SHOWN: usize = 40;
 #[derive(Serialize)]
 pub struct Reading {
     text: Recipe,
-    /// What is done to it in turn, with the regular expression of an `extract`.
+    /// What is done to it in turn, with the regular expression of an `extract`. Nothing where a response is compared with it whole.
     steps: Vec<(TextOp, Option<String>)>,
     /// Whether the program provides for rows where it is none.
     is_guarded: bool,
@@ -59,6 +59,25 @@ pub fn readings(graph: &Graph) -> Vec<Reading> {
             .any(|outer| graph.unfolded(outer.expr).contains(&expr))
         {
             found.extend(Reading::of(graph, &names, expr));
+        }
+    }
+    for expr in graph.exprs.iter().filter(|e| {
+        matches!(
+            e.op,
+            Op::Binary(Binary::Eq) | Op::OnText(TextOp::Contains | TextOp::EndsWith)
+        )
+    }) {
+        let recipes = expr
+            .args
+            .iter()
+            .filter_map(|arg| Some((*arg, names.recipe(*arg)?)));
+        if let Ok([(expr, text)]) = <[_; 1]>::try_from(recipes.collect::<Vec<_>>()) {
+            found.push(Reading {
+                text,
+                steps: vec![],
+                is_guarded: true,
+                expr,
+            });
         }
     }
     found
@@ -150,9 +169,10 @@ impl Nones {
 let ((place, text), e) = (trial.first?, trial.reading.expr);
 let cut = text.char_indices().rev().nth(SHOWN).map_or(0, |(at, _)| at);
 let way_out = match &trial.reading.steps[..] {
-[(TextOp::Number, _)] if last_number(&text).is_some() => "`last_number(…)` reads the last number of a text, and `std.maths:equal` compares formulas",
+[] | [(TextOp::Number, _)] if last_number(&text).is_some() => "`last_number(…)` reads the last number of a text, and `std.maths:equal` compares formulas",
 _ => "a comparison with none is false, so no response to such a row is right" };
-let message = format!("`{}` is none in {} of {}", formula(graph, e), trial.nones, rows::count(self.rows));
+let is = if trial.regexes.is_empty() { "is compared whole, and has working before its number" } else { "is none" };
+let message = format!("`{}` {is} in {} of {}", formula(graph, e), trial.nones, rows::count(self.rows));
 Some(Diagnostic::warning("D322", graph.expr(e).span, message).help(format!("{place} of `{path}` ends in {:?}; {way_out}", &text[cut..])))
 }).collect();
         found.dedup();
@@ -162,6 +182,14 @@ Some(Diagnostic::warning("D322", graph.expr(e).span, message).help(format!("{pla
 
 impl Trial {
     fn result(&self, text: &str) -> Option<String> {
+        if self.regexes.is_empty()
+            && text
+                .lines()
+                .last()
+                .is_some_and(|line| line.contains("#### "))
+        {
+            return None;
+        }
         self.reading.steps.iter().zip(&self.regexes).try_fold(
             text.to_string(),
             |text, ((op, _), regex)| match op {
