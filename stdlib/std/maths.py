@@ -13,9 +13,9 @@ def equal(response: str | None, answer: str) -> bool:
     return bool(verify(gold, formula(response or "")))
 
 
-def formula(text: str) -> list:
+def formula(text: str) -> list[object]:
     """Math-Verify looks for LaTeX only between its delimiters, which a bare answer such as `\\frac12` lacks."""
     text = text.rpartition("####")[2].strip() if "####" in text.rstrip().rpartition("\n")[2] else text.strip()
     has_words = any(len(word) > 2 and word.strip(".,:").isalpha() for word in text.split())
     is_bare = not has_words and not any(mark in text for mark in ("$", "\n", "\\boxed", "\\(", "\\["))
-    return parse(f"${text}$" if is_bare else text)
+    return list(parse(f"${text}$" if is_bare else text))
