@@ -52,7 +52,7 @@ pub fn shipped() -> Vec<Compiled> {
     all.map(|(name, text)| program(name, text)).collect()
 }
 
-/// Those that sample in the step, with weights from before the latest training.
+/// Those that sample in the step, with weights from before the latest training. A batch that is refilled cannot be.
 pub fn late() -> Vec<Compiled> {
     let all = rlhf_stdlib::algorithms().iter();
     let late = all.map(|(name, text)| {
@@ -61,7 +61,7 @@ pub fn late() -> Vec<Compiled> {
             text.replace("temperature: 1)", "temperature: 1, stale: 1)"),
         )
     });
-    let changed = late.filter(|(_, text)| text.contains("stale"));
+    let changed = late.filter(|(_, text)| text.contains("stale") && !text.contains("rounds:"));
     changed.map(|(name, text)| program(name, &text)).collect()
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use proptest::prelude::*;
-use rlhf_lang::graph::{Graph, NodeKind};
+use rlhf_lang::graph::{Graph, NodeKind, Scope};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
@@ -50,8 +50,15 @@ fn written(graph: &Graph, machines: usize, lines: &[Line]) -> String {
         if !there {
             continue;
         }
-        // Every shipped program updates on an even number of rows.
-        let dp = if *trains { (dp % 2) + 1 } else { *dp };
+        // Replicas divide the rows of an update.
+        let is_even = graph
+            .loads(Scope::Step)
+            .all(|(_, rows, _)| graph.most(rows).is_some_and(|n| n % 2 == 0));
+        let dp = if *trains {
+            1 + dp % 2 * usize::from(is_even)
+        } else {
+            *dp
+        };
         let count = dp * tp * pp;
         let first = first % (ranks + 1 - count.min(ranks));
         let settings = [
