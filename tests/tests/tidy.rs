@@ -13,7 +13,7 @@ const IMPORTS: [(&str, &[&str]); 11] = [
     ("rlhf-checkpoint", &[]),
     ("rlhf-kernels", &["rlhf-checkpoint"]),
     ("rlhf-comm", &[]),
-    ("rlhf-inputs", &["rlhf-lang"]),
+    ("rlhf-inputs", &["rlhf-lang", "rlhf-stdlib"]),
     ("rlhf-plan", &["rlhf-lang", "rlhf-checkpoint"]),
     ("rlhf-reports", &["rlhf-lang", "rlhf-plan"]),
     (
