@@ -29,9 +29,12 @@ fn scene() -> Scene {
             &text.split_inclusive('\n').take(rows).collect::<String>(),
         );
     }
-for (split, rows) in [("train", "sums.jsonl"), ("test", "held.jsonl")] {
-scene.write(&format!("openai/gsm8k/main/{split}.jsonl"), &scene.read(rows));
-}
+    for (split, rows) in [("train", "sums.jsonl"), ("test", "held.jsonl")] {
+        scene.write(
+            &format!("openai/gsm8k/main/{split}.jsonl"),
+            &scene.read(rows),
+        );
+    }
     scene
 }
 
@@ -48,8 +51,10 @@ fn every_shipped_program_runs_and_logs_numbers() {
         let given: Vec<String> = given.collect();
         let mut args = vec![file.as_str(), "--iterations", "2", "--out", name];
         args.extend(given.iter().map(String::as_str));
-        if *name == "gsm8k" { args.extend(["batch=1", "limit=8"]); }
-scene.train(&args);
+        if *name == "gsm8k" {
+            args.extend(["batch=1", "limit=8"]);
+        }
+        scene.train(&args);
         let steps = scene.metrics(name, "step");
         assert_eq!(steps.len(), 2, "{name}");
         for line in &steps {
