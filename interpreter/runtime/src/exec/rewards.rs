@@ -8,7 +8,6 @@ use rlhf_lang::graph::{
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
-use tch::Tensor;
 
 use super::context::Context;
 use super::pass::Pass;
@@ -263,27 +262,6 @@ impl Remarks {
             metrics: told.metrics,
         }
     }
-
-    /// On the way to another rank: the length in bytes, and the bytes of the JSON text by eights, i64.
-    pub fn packed(&self) -> Result<Tensor> {
-        let text = serde_json::to_vec(self).map_err(|e| Fault::new(e.to_string()))?;
-        let eights = text.chunks(8).map(|chunk| {
-            let mut eight = [0; 8];
-            eight[..chunk.len()].copy_from_slice(chunk);
-            i64::from_le_bytes(eight)
-        });
-        let numbers: Vec<i64> = std::iter::once(text.len() as i64).chain(eights).collect();
-        Ok(Tensor::f_from_slice(&numbers)?)
-    }
-
-    /// Reads what [`Remarks::packed`] gives.
-    pub fn unpacked(packed: &Tensor) -> Result<Remarks> {
-        let numbers = Vec::<i64>::try_from(packed)?;
-        let (length, eights) = numbers.split_first().unwrap_or((&0, &[]));
-        let text: Vec<u8> = eights.iter().flat_map(|n| n.to_le_bytes()).collect();
-        let text = text.get(..*length as usize).unwrap_or_default();
-        serde_json::from_slice(text).map_err(|e| Fault::new(e.to_string()))
-    }
 }
 
 impl About {
@@ -329,13 +307,7 @@ fn scored(graph: &Graph, root: ExprRef) -> Option<RolloutId> {
         let expr = graph.expr(e);
         open.extend(expr.args.iter().rev());
         let Op::Value(value) = expr.op else { continue };
-        let makes = |id: &NodeId| graph.dag.node(*id).kind.values().contains(&value);
-        match graph
-            .dag
-            .order()
-            .find(makes)
-            .map(|id| &graph.dag.node(id).kind)
-        {
+        match graph.node_of(value).map(|id| &graph.dag.node(id).kind) {
             Some(NodeKind::Map { expr, .. }) => open.push(*expr),
             Some(
                 NodeKind::Generate {

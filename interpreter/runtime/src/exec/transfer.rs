@@ -27,7 +27,7 @@ impl Context<'_> {
         let node = self.job.graph.dag.node(id);
         let mut parcel = self.parcel(node, pass).map_err(|f| f.at(node.span))?;
         if let Some(remarks) = pass.remarks.get(&id) {
-            parcel.push(remarks.packed()?);
+            parcel.push(packed(&[remarks])?);
         }
         let seconds = pass.seconds.get(&node.name).copied().unwrap_or_default();
         parcel.push(Tensor::from_slice(&[seconds]));
@@ -45,7 +45,7 @@ impl Context<'_> {
                 .insert(node.name.clone(), seconds.double_value(&[0]));
             if let (NodeKind::Reward { .. }, 2..) = (&node.kind, parcel.len()) {
                 let remarks = parcel.pop().ok_or_else(absent)?;
-                pass.hear(id, Remarks::unpacked(&remarks)?);
+                pass.hear(id, unpacked::<Remarks>(&remarks)?.pop().ok_or_else(absent)?);
             }
             self.unpack(node, parcel, pass)?;
             tch::no_grad(|| pass.env.settle(&self.job.graph))
