@@ -89,18 +89,18 @@ fn references(analysis: &Analysis, train: &Train, statement: Span) -> Option<Dia
         .filter(|(logp, slope)| slope.abs() > FLAT || !live.contains(&logp.value))
         .partition(|(logp, _)| live.contains(&logp.value));
     fixed.iter().find_map(|(reference, slope)| {
-let (_, own) = own.iter().find(|(logp, _)| logp.rollout == reference.rollout)?;
-let (name, ratio) = (analysis.value_name(reference.value), -slope / own);
-let (message, help) = if slope.abs() < FLAT && fixed.len() == 1 {
-(format!("`{name}` cancels out: it stands for the references of both responses"), "each response has its own: `(win - ref_win) - (lose - ref_lose)`")
-} else if *slope > FLAT && *own > 0.0 {
-(format!("`{name}` is on the wrong side: it is not subtracted from its own response"), "the margin is `(win - ref_win) - (lose - ref_lose)`")
-} else if (ratio.ln().abs() - TOKENS.ln()).abs() < 1e-3 {
-let (theirs, ours) = if ratio > 1.0 { ("sum", "mean") } else { ("mean", "sum") };
-(format!("`{name}` counts by the {theirs} over its tokens, the trained model by their {ours}"), "subtract first, then reduce: `mean(lp - ref, T)`")
-} else { return None; };
-Some(Diagnostic::warning("M128", analysis.loss_place(train, statement), message).help(help))
-})
+        let (_, own) = own.iter().find(|(logp, _)| logp.rollout == reference.rollout)?;
+        let (name, ratio) = (analysis.value_name(reference.value), -slope / own);
+        let (message, help) = if slope.abs() < FLAT && fixed.len() == 1 {
+            (format!("`{name}` cancels out: it stands for the references of both responses"), "each response has its own: `(win - ref_win) - (lose - ref_lose)`")
+        } else if *slope > FLAT && *own > 0.0 {
+            (format!("`{name}` is on the wrong side: it is not subtracted from its own response"), "the margin is `(win - ref_win) - (lose - ref_lose)`")
+        } else if (ratio.ln().abs() - TOKENS.ln()).abs() < 1e-3 {
+            let (theirs, ours) = if ratio > 1.0 { ("sum", "mean") } else { ("mean", "sum") };
+            (format!("`{name}` counts by the {theirs} over its tokens, the trained model by their {ours}"), "subtract first, then reduce: `mean(lp - ref, T)`")
+        } else { return None; };
+        Some(Diagnostic::warning("M128", analysis.loss_place(train, statement), message).help(help))
+    })
 }
 
 fn is_named(column: &str, words: &str) -> bool {

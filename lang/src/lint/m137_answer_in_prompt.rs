@@ -10,19 +10,19 @@ use crate::graph::{
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     analysis.prompts().filter_map(|(node, prompt)| {
-let NodeKind::Generate { rollout, .. } = node.kind else { return None; };
-let shown = shown(analysis, prompt);
-let is_answer = |v: &&ValueId| {
-let is_named = ANSWERS.contains(&analysis.value_name(**v));
-// Where a prompt is one column, repeating some of it may be the task.
-(is_named || shown.len() > 1) && is_compared(analysis, rollout, **v) || is_named && is_scored(analysis, rollout, **v)
-};
-let answer = analysis.value_name(*shown.iter().find(is_answer)?);
-// What is sampled with a hint and learnt without it is meant so.
-if analysis.prompts().any(|(other, _)| matches!(other.kind, NodeKind::Select { from, by: Selection::Prompt { .. }, .. } if from == rollout)) { return None; }
-let message = format!("the prompt holds `{answer}`, by which `{}` is judged: copying is rewarded", node.name);
-Some(Diagnostic::warning("M137", analysis.word(node.span, answer).unwrap_or(node.span), message).help("leave it out; a teacher alone sees a hint through `logp(teacher, roll, prompt: …)`"))
-}).collect()
+        let NodeKind::Generate { rollout, .. } = node.kind else { return None; };
+        let shown = shown(analysis, prompt);
+        let is_answer = |v: &&ValueId| {
+            let is_named = ANSWERS.contains(&analysis.value_name(**v));
+            // Where a prompt is one column, repeating some of it may be the task.
+            (is_named || shown.len() > 1) && is_compared(analysis, rollout, **v) || is_named && is_scored(analysis, rollout, **v)
+        };
+        let answer = analysis.value_name(*shown.iter().find(is_answer)?);
+        // What is sampled with a hint and learnt without it is meant so.
+        if analysis.prompts().any(|(other, _)| matches!(other.kind, NodeKind::Select { from, by: Selection::Prompt { .. }, .. } if from == rollout)) { return None; }
+        let message = format!("the prompt holds `{answer}`, by which `{}` is judged: copying is rewarded", node.name);
+        Some(Diagnostic::warning("M137", analysis.word(node.span, answer).unwrap_or(node.span), message).help("leave it out; a teacher alone sees a hint through `logp(teacher, roll, prompt: …)`"))
+    }).collect()
 }
 
 /// What data sets call the right answer.

@@ -166,15 +166,15 @@ impl Nones {
             trial.nones == self.rows || !trial.reading.is_guarded && trial.nones * 10 >= self.rows
         };
         let mut found: Vec<_> = self.trials.into_iter().rev().filter(often).filter_map(|trial| {
-let ((place, text), e) = (trial.first?, trial.reading.expr);
-let cut = text.char_indices().rev().nth(SHOWN).map_or(0, |(at, _)| at);
-let way_out = match &trial.reading.steps[..] {
-[] | [(TextOp::Number, _)] if last_number(&text).is_some() => "`last_number(…)` reads the last number of a text, and `std.maths:equal` compares formulas",
-_ => "a comparison with none is false, so no response to such a row is right" };
-let is = if trial.regexes.is_empty() { "is compared whole, and has working before its number" } else { "is none" };
-let message = format!("`{}` {is} in {} of {}", formula(graph, e), trial.nones, rows::count(self.rows));
-Some(Diagnostic::warning("D322", graph.expr(e).span, message).help(format!("{place} of `{path}` ends in {:?}; {way_out}", &text[cut..])))
-}).collect();
+            let ((place, text), e) = (trial.first?, trial.reading.expr);
+            let cut = text.char_indices().rev().nth(SHOWN).map_or(0, |(at, _)| at);
+            let way_out = match &trial.reading.steps[..] {
+                [] | [(TextOp::Number, _)] if last_number(&text).is_some() => "`last_number(…)` reads the last number of a text, and `std.maths:equal` compares formulas",
+                _ => "a comparison with none is false, so no response to such a row is right" };
+            let is = if trial.regexes.is_empty() { "is compared whole, and has working before its number" } else { "is none" };
+            let message = format!("`{}` {is} in {} of {}", formula(graph, e), trial.nones, rows::count(self.rows));
+            Some(Diagnostic::warning("D322", graph.expr(e).span, message).help(format!("{place} of `{path}` ends in {:?}; {way_out}", &text[cut..])))
+        }).collect();
         found.dedup();
         found
     }
