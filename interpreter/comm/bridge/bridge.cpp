@@ -225,12 +225,13 @@ bool rlhf_comm_broadcast(
     Group* group,
     const at::Tensor* tensor,
     int32_t from,
+    Message** out,
     char* why) {
   return guarded(why, [&] {
     std::vector<at::Tensor> tensors{*tensor};
     c10d::BroadcastOptions options;
     options.rootRank = from;
-    group->inner->broadcast(tensors, options)->wait();
+    *out = new Message{group->inner, group->inner->broadcast(tensors, options)};
   });
 }
 

@@ -65,6 +65,7 @@ impl Drop for Letter {
 }
 
 impl Joined {
+    /// Never held during a wait: the member that is waited for may need what another thread sends.
     fn connected(&self) -> MutexGuard<'_, Connected> {
         self.connected
             .lock()
@@ -208,10 +209,11 @@ impl Group for Joined {
     fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()> {
         check::contiguous(tensor)?;
         check::member(from, &self.members)?;
-        match tensor.numel() {
-            0 => Ok(()),
-            _ => self.connected().broadcast(tensor, from),
+        if tensor.numel() == 0 {
+            return Ok(());
         }
+        let message = self.connected().broadcast(tensor, from)?;
+        message.wait(LONGEST)
     }
 
     fn all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<()> {

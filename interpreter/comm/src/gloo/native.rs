@@ -90,6 +90,7 @@ unsafe extern "C" {
         group: *mut CGroup,
         tensor: *const C_tensor,
         from: i32,
+        out: *mut *mut CMessage,
         why: *mut c_char,
     ) -> bool;
     fn rlhf_comm_send(
@@ -284,15 +285,20 @@ impl Connected {
         Ok(Connected(out))
     }
 
-    pub(super) fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()> {
-        // SAFETY: the group is open and the tensor alive; the call returns when it is written.
-        call(|why| unsafe { rlhf_comm_broadcast(self.0, tensor.as_ptr(), from as i32, why) })
+    /// Begins a broadcast, which fails by itself when the group's patience ends.
+    pub(super) fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<Message> {
+        let mut out = null_mut();
+        // SAFETY: the group is open; what goes on after the call holds its own reference to the tensor.
+        call(|why| unsafe {
+            rlhf_comm_broadcast(self.0, tensor.as_ptr(), from as i32, &mut out, why)
+        })?;
+        Ok(Message(out))
     }
 
     /// Begins to send. Messages of one tag arrive in order.
     pub(super) fn send(&self, tensor: &Tensor, to: usize, tag: i32) -> Result<Message> {
         let mut out = null_mut();
-        // SAFETY: as above; what goes on after the call holds its own reference to the tensor.
+        // SAFETY: as above.
         call(|why| unsafe {
             rlhf_comm_send(self.0, tensor.as_ptr(), to as i32, tag, &mut out, why)
         })?;

@@ -245,3 +245,28 @@ fn threads_begin_to_use_their_groups_at_the_same_moment() -> Result<()> {
     })?;
     Ok(())
 }
+
+/// The thread that carries a GPU's messages asks for invitations while its rank may be in a broadcast.
+#[test]
+fn a_waiting_broadcast_lets_other_threads_use_the_group() -> Result<()> {
+    run(2, PATIENCE, |world| {
+        let Membership::Joined(group) = world.connect("both", &[0, 1])? else {
+            panic!("both ranks are members");
+        };
+        for round in 1..=50i64 {
+            let tensor = Tensor::from(0i64);
+            if world.rank() == 0 {
+                group.receive(&tensor, 1)?;
+                group.broadcast(&tensor, 0)?;
+            } else {
+                thread::scope(|scope| {
+                    scope.spawn(|| group.send(&Tensor::from(round), 0).map(drop));
+                    group.broadcast(&tensor, 0)
+                })?;
+            }
+            assert_eq!(tensor.int64_value(&[]), round);
+        }
+        Ok(())
+    })?;
+    Ok(())
+}
