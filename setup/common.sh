@@ -55,7 +55,7 @@ require() { # cargo | cxx | python …
         case "$need" in
             cargo)
                 command -v cargo >/dev/null && continue
-                say "missing: cargo (Rust 1.88 or newer)"
+                say "missing: cargo (Rust 1.89 or newer)"
                 say "  curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh" ;;
             cxx)
                 command -v "${CXX:-c++}" >/dev/null && continue

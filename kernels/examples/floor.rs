@@ -18,10 +18,7 @@ const INNER: i64 = 1536;
 const VOCABULARY: i64 = 49_152;
 
 fn linear(weight: &Tensor) -> Result<Linear<'_>, String> {
-    Ok(Linear {
-        weight: Matrix::of(weight)?,
-        bias: None,
-    })
+    Ok(Linear::new(Matrix::of(weight)?, None))
 }
 
 fn time(best: &mut f64, work: impl FnOnce()) {

@@ -11,6 +11,9 @@ const ROUND: f32 = 12_582_912.0;
 /// Below this the result is 0 (it would be subnormal).
 const UNDERFLOW: f32 = -87.33;
 
+/// 2 √(2/π).
+const GELU_RISE: f32 = 1.595_769;
+
 /// e^x for x ≤ 88, within two units in the last place; 0 below −87.33.
 #[inline(always)]
 pub(crate) fn exp<const FMA: bool>(x: f32) -> f32 {
@@ -36,6 +39,34 @@ pub(crate) fn exp<const FMA: bool>(x: f32) -> f32 {
     if x < UNDERFLOW { 0.0 } else { y }
 }
 
+/// Σ term(a, b) over two slices of one length, in an order that vectorises.
+#[inline(always)]
+pub(crate) fn sum_of(a: &[f32], b: &[f32], term: impl Fn(f32, f32) -> f32) -> f32 {
+    let ((a, a_rest), (b, b_rest)) = (a.as_chunks::<16>(), b.as_chunks::<16>());
+    let mut sums = [0f32; 16];
+    for (a, b) in a.iter().zip(b) {
+        for lane in 0..16 {
+            sums[lane] += term(a[lane], b[lane]);
+        }
+    }
+    let rest: f32 = a_rest.iter().zip(b_rest).map(|(a, b)| term(*a, *b)).sum();
+    sums.iter().sum::<f32>() + rest
+}
+
+/// The largest number that is not NaN.
+#[inline(always)]
+pub(crate) fn largest(x: &[f32]) -> f32 {
+    let larger = |top: f32, x: &f32| if *x > top { *x } else { top };
+    let (whole, rest) = x.as_chunks::<16>();
+    let mut tops = [f32::NEG_INFINITY; 16];
+    for x in whole {
+        for lane in 0..16 {
+            tops[lane] = larger(tops[lane], &x[lane]);
+        }
+    }
+    tops.iter().chain(rest).fold(f32::NEG_INFINITY, larger)
+}
+
 /// x · σ(x).
 #[inline(always)]
 pub(crate) fn silu<const FMA: bool>(x: f32) -> f32 {
@@ -47,11 +78,36 @@ pub(crate) fn silu<const FMA: bool>(x: f32) -> f32 {
 /// x · Φ(x) with Φ by the hyperbolic tangent: ½ (1 + tanh u) is σ(2u).
 #[inline(always)]
 pub(crate) fn gelu_tanh<const FMA: bool>(x: f32) -> f32 {
-    // 2 √(2/π).
-    const SLOPE: f32 = 1.595_769;
-    let u = SLOPE * (x + 0.044_715 * x * x * x);
+    let u = GELU_RISE * (x + 0.044_715 * x * x * x);
     let bounded = u.clamp(-80.0, 80.0);
     x / (1.0 + exp::<FMA>(-bounded))
+}
+
+/// The derivative of [`silu`].
+#[inline(always)]
+pub(crate) fn silu_slope<const FMA: bool>(x: f32) -> f32 {
+    sigmoid_times_slope::<FMA>(x, x, 1.0)
+}
+
+/// The derivative of [`gelu_tanh`].
+#[inline(always)]
+pub(crate) fn gelu_tanh_slope<const FMA: bool>(x: f32) -> f32 {
+    let u = GELU_RISE * (x + 0.044_715 * x * x * x);
+    sigmoid_times_slope::<FMA>(x, u, GELU_RISE * (1.0 + 3.0 * 0.044_715 * x * x))
+}
+
+/// The derivative of x · σ(u), given that of u.
+#[inline(always)]
+fn sigmoid_times_slope<const FMA: bool>(x: f32, u: f32, d_u: f32) -> f32 {
+    let sigmoid = 1.0 / (1.0 + exp::<FMA>(-u.clamp(-80.0, 80.0)));
+    sigmoid * (1.0 + x * (1.0 - sigmoid) * d_u)
+}
+
+/// The derivative of [`gelu`]: Φ(x) + x · φ(x).
+#[inline(always)]
+pub(crate) fn gelu_slope<const FMA: bool>(x: f32) -> f32 {
+    0.5 * (1.0 + libm::erff(x * std::f32::consts::FRAC_1_SQRT_2))
+        + x * GELU_RISE / 4.0 * exp::<FMA>(-0.5 * x * x)
 }
 
 /// x · Φ(x).

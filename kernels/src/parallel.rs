@@ -14,11 +14,40 @@ pub fn set_threads(threads: usize) -> Result<(), String> {
 
 /// Runs `work(0)` to `work(items - 1)`, in any order, on the pool.
 pub fn for_each(items: usize, work: impl Fn(usize) + Sync) {
+    // Behind a reference, rayon's machinery is compiled once for all kernels.
+    each(items, &work);
+}
+
+fn each(items: usize, work: &(dyn Fn(usize) + Sync)) {
     match items {
         0 => {}
         1 => work(0),
-        _ => (0..items).into_par_iter().with_max_len(1).for_each(&work),
+        _ => (0..items).into_par_iter().with_max_len(1).for_each(work),
     }
+}
+
+/// Numbers in a piece of element-wise work: some ten microseconds of it.
+pub(crate) const PIECE: usize = 1 << 15;
+
+/// Lines of this width in a piece.
+pub(crate) fn lines_per_piece(width: usize) -> usize {
+    PIECE.div_ceil(width)
+}
+
+/// Runs `work` on the number and the elements of each line of `out`, on the pool.
+pub(crate) fn for_each_line<T: Send>(
+    out: &mut [T],
+    width: usize,
+    work: impl Fn(usize, &mut [T]) + Sync,
+) {
+    let (lines, each) = (out.len() / width, lines_per_piece(width));
+    let out = Shared::new(out);
+    for_each(lines.div_ceil(each), |piece| {
+        for line in piece * each..lines.min((piece + 1) * each) {
+            // SAFETY: a line is in one piece.
+            work(line, unsafe { out.slice(line * width, width) });
+        }
+    });
 }
 
 /// Runs `work` on a thread of the pool, so that the kernels it calls start without waking one first.
@@ -59,6 +88,12 @@ impl<'a, T> Shared<'a, T> {
         assert!(at + len <= self.len, "range outside the shared slice");
         // SAFETY: in bounds by the assertion, exclusive by the caller's promise.
         unsafe { std::slice::from_raw_parts_mut(self.start.add(at), len) }
+    }
+
+    /// Where element `at` is, for writing a rectangle.
+    #[inline(always)]
+    pub(crate) fn pointer(&self, at: usize) -> *mut T {
+        self.start.wrapping_add(at)
     }
 
     /// Writes element `at`.

@@ -10,6 +10,8 @@ pub enum Elements<'a> {
     F32(&'a [f32]),
     /// The upper half of single precision.
     Bf16(&'a [bf16]),
+    /// Four bits.
+    Nf4(crate::nf4::Rows<'a>),
 }
 
 /// A row-major weight matrix `[rows, columns]`; for a linear layer, `[out, in]`.
@@ -29,6 +31,7 @@ impl<'a> Elements<'a> {
         match self {
             Elements::F32(x) => x.len(),
             Elements::Bf16(x) => x.len(),
+            Elements::Nf4(x) => x.len(),
         }
     }
 
@@ -41,6 +44,7 @@ impl<'a> Elements<'a> {
     pub fn to_f32(&self) -> Vec<f32> {
         match self {
             Elements::F32(x) => x.to_vec(),
+            Elements::Nf4(x) => x.to_f32(),
             Elements::Bf16(x) => x.iter().map(|x| x.to_f32()).collect(),
         }
     }
@@ -98,6 +102,7 @@ impl<'a> Matrix<'a> {
             elements: match self.elements {
                 Elements::F32(x) => Elements::F32(&x[span]),
                 Elements::Bf16(x) => Elements::Bf16(&x[span]),
+                Elements::Nf4(x) => Elements::Nf4(x.part(first, count)),
             },
             rows: count,
             columns: self.columns,
@@ -106,15 +111,7 @@ impl<'a> Matrix<'a> {
 
     /// Row `r` in f32.
     pub fn row(&self, r: usize) -> impl Iterator<Item = f32> + 'a {
-        let span = r * self.columns..(r + 1) * self.columns;
-        let (single, half) = match self.elements {
-            Elements::F32(x) => (&x[span], &[][..]),
-            Elements::Bf16(x) => (&[][..], &x[span]),
-        };
-        single
-            .iter()
-            .copied()
-            .chain(half.iter().map(|x: &bf16| x.to_f32()))
+        self.part(r, 1).elements.to_f32().into_iter()
     }
 }
 

@@ -1,5 +1,7 @@
 //! Activations on a GPU.
 
+use rlhf_checkpoint::config::Gate;
+
 use super::Activation;
 use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
 
@@ -8,6 +10,7 @@ const THREADS: u32 = 256;
 const BLOCK: usize = 4 * THREADS as usize;
 
 const TIMES: Kernel = sources::ACTIVATION.kernel("activation_times", THREADS);
+const BACKWARD: Kernel = sources::ACTIVATION.kernel("activation_backward", THREADS);
 const APPLY: Kernel = sources::ACTIVATION.kernel("activation_apply", THREADS);
 
 #[derive(Clone, Copy)]
@@ -25,6 +28,17 @@ struct ApplyArguments {
     x: Floats,
     count: i64,
     activation: u64,
+}
+
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct BackwardArguments {
+    x: Floats,
+    d_x: Floats,
+    out: Floats,
+    width: i64,
+    activation: u64,
+    halves: i64,
 }
 
 /// `out = f(gate) · up`: `x` is `[rows, 2 · width]`, where a row's gates come first, and `out` `[rows, width]`.
@@ -64,6 +78,31 @@ pub fn apply(machine: &impl Machine, activation: Activation, x: Out<Real>) -> Re
     };
     // SAFETY: the struct mirrors the kernel's, and the sizes fit.
     unsafe { launch(machine, &APPLY, [x.len().div_ceil(BLOCK), 1, 1], &arguments) }
+}
+
+/// Writes the gradient of [`times`] or [`apply`]. `out` holds the gradient of their result, and then that result.
+pub(super) fn backward(
+    machine: &impl Machine,
+    gate: Gate,
+    width: usize,
+    x: Span<Real>,
+    d_x: Out<Real>,
+    out: Out<Real>,
+) -> Result<(), String> {
+    let halves = if matches!(gate, Gate::Gated(_)) { 2 } else { 1 };
+    x.holds(halves * out.len(), "inputs")?;
+    d_x.holds(x.len(), "places for slopes")?;
+    let arguments = BackwardArguments {
+        x: x.floats(),
+        d_x: d_x.floats(),
+        out: out.floats(),
+        width: width as i64,
+        activation: number(gate.activation()),
+        halves: halves as i64,
+    };
+    let blocks = [out.len() / width, width.div_ceil(BLOCK), 1];
+    // SAFETY: the struct mirrors the kernel's, and the sizes fit.
+    unsafe { launch(machine, &BACKWARD, blocks, &arguments) }
 }
 
 /// `enum Activation` of the kernels.

@@ -1,6 +1,7 @@
 //! What stands between the matrices of a feed-forward layer: `f(g) · u` with a gate, `f(x)` without.
 
 pub mod gpu;
+mod lines;
 
 pub use rlhf_checkpoint::Activation;
 

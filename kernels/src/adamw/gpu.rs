@@ -1,7 +1,7 @@
 //! AdamW on a GPU.
 
-use super::AdamW;
-use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
+use super::{AdamW, Rates};
+use crate::cuda::{Floats, Kernel, Machine, Moment, Out, Real, Span, launch, sources};
 
 const THREADS: u32 = 256;
 /// Numbers that a block takes at once.
@@ -31,9 +31,9 @@ pub struct State<'a> {
     /// The same weights as the model computes with, where it does in fewer bits.
     pub rounded: Option<Out<'a, Real>>,
     /// The moving average of gradients.
-    pub first: Out<'a, f32>,
+    pub first: Out<'a, Moment>,
     /// The moving average of their squares.
-    pub second: Out<'a, f32>,
+    pub second: Out<'a, Moment>,
 }
 
 #[derive(Clone, Copy)]
@@ -64,12 +64,8 @@ struct StepArguments {
     count: i64,
     squares: u64,
     max_norm: f64,
-    keep: f32,
-    rate1: f32,
-    rate2: f32,
-    lr: f32,
-    spread: f32,
-    eps: f32,
+    bytes: u64,
+    rates: Rates,
 }
 
 /// The sum of a gradient's squares into `sum`, `[1]`: ranks with other parts of it add theirs. `parts`, [`PARTS`]
@@ -118,6 +114,7 @@ impl AdamW {
         state.weights.holds(len, "weights")?;
         state.first.holds(len, "first moments")?;
         state.second.holds(len, "second moments")?;
+        assert_eq!(state.first.kind(), state.second.kind());
         if let Some(rounded) = &state.rounded {
             rounded.holds(len, "rounded weights")?;
         }
@@ -130,12 +127,8 @@ impl AdamW {
             count: len as i64,
             squares: squares.start(),
             max_norm: self.max_norm.unwrap_or(f64::INFINITY),
-            keep: (1.0 - self.lr * self.weight_decay) as f32,
-            rate1: (1.0 - self.betas.0) as f32,
-            rate2: (1.0 - self.betas.1) as f32,
-            lr: (self.lr / (1.0 - self.betas.0.powi(count))) as f32,
-            spread: (1.0 / (1.0 - self.betas.1.powi(count)).sqrt()) as f32,
-            eps: self.eps as f32,
+            bytes: u64::from(state.first.kind() == tch::Kind::Uint8),
+            rates: self.rates(count),
         };
         let blocks = len.div_ceil(BLOCK);
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.

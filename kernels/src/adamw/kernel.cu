@@ -22,17 +22,42 @@ struct Total {
 
 struct Step {
     Floats gradient, rounded;
-    float *weights, *first, *second;
+    float *weights;
+    void *first, *second;
     i64 count;
     // Of the whole gradient: the sum of its squares.
     const double *squares;
     // Infinite if nothing is clipped.
     double max_norm;
+    // 1 where each moment is a byte.
+    u64 bytes;
     // What is left of a weight, and the rates at which moments follow.
     float keep, rate1, rate2;
     // lr / (1 - beta1^t), 1 / sqrt(1 - beta2^t).
     float lr, spread, eps;
+    u32 dither[2];
 };
+
+// Moments in a byte each: operation by operation those of `bytes.rs`.
+constexpr u32 RATIO_LEAST = (127 - 11) << 23, RATIO_STEP = 1 << 20;
+constexpr u32 SECOND_LEAST = (127 - 70) << 23, SECOND_STEP = (1 << 23) / 3;
+
+DEVICE float second_of(u8 code) { return float_of(SECOND_LEAST + code * SECOND_STEP); }
+
+DEVICE float first_of(u8 code, float second) {
+    const u32 size = code & 127;
+    return size ? float_of(u32(code & 128) << 24 | (RATIO_LEAST + size * RATIO_STEP)) * sqrtf(second) : 0.0f;
+}
+
+DEVICE u32 level(float x, u32 lowest, u32 step, u32 dither) {
+    return (most(bits_of(x) & 0x7fffffff, lowest) - lowest + dither) / step;
+}
+
+DEVICE void encode(float first, float second, const u32 *dither, u8 &of_first, u8 &of_second) {
+    of_second = least(level(second, SECOND_LEAST, SECOND_STEP, dither[1]), 255u);
+    const float ratio = first / sqrtf(second_of(of_second));
+    of_first = least(level(ratio, RATIO_LEAST, RATIO_STEP, dither[0]), 127u) | (bits_of(ratio) >> 24 & 128);
+}
 
 }  // namespace adamw
 
@@ -63,15 +88,29 @@ KERNEL(adamw_step, adamw::THREADS, adamw::Step) {
     if (count <= 0) return;
     const Floats weights = {a.weights, F32}, first = {a.first, F32}, second = {a.second, F32};
     const Four g = a.gradient.get_four(at, count);
-    Four w = weights.get_four(at, count), m = first.get_four(at, count), v = second.get_four(at, count);
+    u8 *of_first = static_cast<u8 *>(a.first) + at, *of_second = static_cast<u8 *>(a.second) + at;
+    Four w = weights.get_four(at, count), m = {}, v = {};
+    if (a.bytes) {
+        for (int i = 0; i < 4 && i < count; i++) {
+            v.x[i] = adamw::second_of(of_second[i]);
+            m.x[i] = adamw::first_of(of_first[i], v.x[i]);
+        }
+    } else {
+        m = first.get_four(at, count);
+        v = second.get_four(at, count);
+    }
     for (int i = 0; i < 4; i++) {
         const float slope = g.x[i] * scale;
         m.x[i] = between(m.x[i], slope, a.rate1);
         v.x[i] = between(v.x[i], slope * slope, a.rate2);
         w.x[i] = w.x[i] * a.keep - a.lr * (m.x[i] / (sqrtf(v.x[i]) * a.spread + a.eps));
     }
-    first.set_four(at, count, m);
-    second.set_four(at, count, v);
+    if (a.bytes) {
+        for (int i = 0; i < 4 && i < count; i++) adamw::encode(m.x[i], v.x[i], a.dither, of_first[i], of_second[i]);
+    } else {
+        first.set_four(at, count, m);
+        second.set_four(at, count, v);
+    }
     weights.set_four(at, count, w);
     if (a.rounded.start) a.rounded.set_four(at, count, w);
 }

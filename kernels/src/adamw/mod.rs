@@ -1,6 +1,10 @@
 //! AdamW (Loshchilov and Hutter, 2019, arXiv:1711.05101) over flat buffers, with clipping by the gradient's norm.
 
+pub mod bytes;
 pub mod gpu;
+mod tensors;
+
+pub use tensors::Buffers;
 
 /// How weights follow their gradient. Weight decay is decoupled and applies to all of them.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -28,6 +32,19 @@ pub struct State<'a> {
     pub second: &'a mut [f32],
 }
 
+/// The numbers of one step as the fused kernels take them; the end of `struct Step` of `kernel.cu`.
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct Rates {
+    keep: f32,
+    rate1: f32,
+    rate2: f32,
+    lr: f32,
+    spread: f32,
+    eps: f32,
+    dither: bytes::Dither,
+}
+
 impl AdamW {
     /// Step number `count`, from 1 on. `norm` is the L2 norm of the whole gradient, of which `gradient` may be a part;
     /// one that is not finite updates nothing.
@@ -37,9 +54,7 @@ impl AdamW {
         if !norm.is_finite() {
             return;
         }
-        let scale = self
-            .max_norm
-            .map_or(1.0, |max| (max / (norm + 1e-6)).min(1.0));
+        let scale = self.clipping(norm);
         let (beta1, beta2) = self.betas;
         let (bias1, bias2) = (1.0 - beta1.powi(count), 1.0 - beta2.powi(count));
         let moments = state.first.iter_mut().zip(state.second);
@@ -50,6 +65,24 @@ impl AdamW {
             let change = first / bias1 / ((second / bias2).sqrt() + self.eps);
             *w = (f64::from(*w) * (1.0 - self.lr * self.weight_decay) - self.lr * change) as f32;
             (*m, *v) = (first as f32, second as f32);
+        }
+    }
+
+    /// The factor of a gradient of this norm.
+    fn clipping(&self, norm: f64) -> f64 {
+        self.max_norm
+            .map_or(1.0, |max| (max / (norm + 1e-6)).min(1.0))
+    }
+
+    fn rates(&self, count: i32) -> Rates {
+        Rates {
+            keep: (1.0 - self.lr * self.weight_decay) as f32,
+            rate1: (1.0 - self.betas.0) as f32,
+            rate2: (1.0 - self.betas.1) as f32,
+            lr: (self.lr / (1.0 - self.betas.0.powi(count))) as f32,
+            spread: (1.0 / (1.0 - self.betas.1.powi(count)).sqrt()) as f32,
+            eps: self.eps as f32,
+            dither: bytes::Dither::of_step(count),
         }
     }
 }

@@ -70,6 +70,19 @@ impl Cache {
             .resize_with(self.table.count(), || vec![Lanes::ZERO; lanes]);
     }
 
+    /// Gives the empty slot `to` the keys and values of the first positions of `from`.
+    pub fn copy(&mut self, from: usize, to: usize, positions: usize) {
+        self.reserve(to, positions);
+        for position in (0..positions).step_by(PAGE) {
+            let pages = [from, to].map(|slot| self.table.page(slot, position));
+            let [from, to] = self
+                .pages
+                .get_disjoint_mut(pages)
+                .expect("slots share no page");
+            to.copy_from_slice(from);
+        }
+    }
+
     /// Leaves the pages of a slot to others.
     pub fn release(&mut self, slot: usize) {
         self.table.release(slot);

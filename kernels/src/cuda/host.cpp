@@ -166,6 +166,7 @@ extern "C" int rlhf_kernels_run(const char *name, const unsigned *grid, unsigned
 #include "../attention/kernel.cu"
 #include "../activation/kernel.cu"
 #include "../logp/kernel.cu"
+#include "../nf4/kernel.cu"
 #include "../norm/kernel.cu"
 #include "../rotary/kernel.cu"
 #include "../sample/kernel.cu"

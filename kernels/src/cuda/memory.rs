@@ -34,6 +34,10 @@ pub enum Real {}
 #[derive(Clone, Copy, Debug)]
 pub enum Moved {}
 
+/// A moment of AdamW: f32, or a byte.
+#[derive(Clone, Copy, Debug)]
+pub enum Moment {}
+
 macro_rules! elements {
     ($($type:ty: $($kind:ident)*;)*) => {
         $(impl Element for $type { const KINDS: &'static [Kind] = &[$(Kind::$kind),*]; })*
@@ -42,6 +46,8 @@ macro_rules! elements {
 elements! {
     Real: Float BFloat16 Half;
     Moved: Float BFloat16 Half Double;
+    Moment: Float Uint8;
+    u8: Uint8;
     f32: Float;
     f64: Double;
     i64: Int64;

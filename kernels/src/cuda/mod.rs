@@ -30,7 +30,7 @@ pub use driver::{uuids, why_no_gpu};
 pub use gpu::{Gpu, gpu};
 pub use graph::Graph;
 pub use libtorch::libtorch;
-pub use memory::{Element, Moved, Out, Real, Span};
+pub use memory::{Element, Moment, Moved, Out, Real, Span};
 pub(crate) use memory::{Floats, Numbers, Step, number};
 pub use pinned::Pinned;
 use sources::SOURCES;

@@ -15,6 +15,7 @@ sources! {
     ADAMW "adamw/kernel.cu",
     ATTENTION "attention/kernel.cu",
     LOGP "logp/kernel.cu",
+    NF4 "nf4/kernel.cu",
     NORM "norm/kernel.cu",
     ROTARY "rotary/kernel.cu",
     SAMPLE "sample/kernel.cu",

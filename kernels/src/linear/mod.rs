@@ -1,6 +1,6 @@
 //! Linear layers over panels of rows: `y = x Wᵀ`, alone, added to what is there, gated, or as logits by row.
 //!
-//! Weights are read where the model keeps them, `[out, in]` in f32 or bf16, and multiplied in f32. An output is one
+//! Weights are read where the model keeps them, `[out, in]` in f32, bf16 or NF4, and multiplied in f32. An output is one
 //! sum in the order of the inputs, so it is the same number whatever rows are computed with it.
 
 #[cfg(target_arch = "x86_64")]
@@ -31,6 +31,9 @@ fn block(x: &Panels, p: usize, w: &Matrix, first: usize, out: &mut [Lanes]) {
         let first = first + i * size;
         match w.elements {
             Elements::F32(w) => tile::compute(x.panel(p), w, first, half, out),
+            Elements::Nf4(w) => {
+                tile::compute(x.panel(p), &w.part(first, out.len()).to_f32(), 0, half, out)
+            }
             Elements::Bf16(w) => tile::compute(x.panel(p), w, first, half, out),
         }
     }
@@ -65,12 +68,72 @@ fn check(x: &Panels, w: &Matrix) {
 }
 
 /// One weight of [`project`] with its bias `[out]`, if it has one.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Linear<'a> {
     /// `[out, in]`.
     pub weight: Matrix<'a>,
     /// `[out]`.
     pub bias: Option<&'a [f32]>,
+    /// What is added to some of its outputs.
+    pub adapters: Vec<LowRank<'a>>,
+}
+
+/// `x Aᵀ Bᵀ`, added to the outputs of a layer from `first` on.
+#[derive(Clone, Copy, Debug)]
+pub struct LowRank<'a> {
+    /// The output of B's first row.
+    pub first: usize,
+    /// `[rank, in]`.
+    pub a: Matrix<'a>,
+    /// `[outputs, rank]`.
+    pub b: Matrix<'a>,
+}
+
+impl<'a> Linear<'a> {
+    /// A layer without adapters.
+    pub fn new(weight: Matrix<'a>, bias: Option<&'a [f32]>) -> Self {
+        Linear {
+            weight,
+            bias,
+            adapters: vec![],
+        }
+    }
+
+    /// What computes a [`block`] of its outputs for `x`, given the panel and the first feature.
+    fn outputs(&self, x: &Panels) -> impl Fn(usize, usize, &mut [Lanes]) + Sync {
+        let narrowed = |adapter: &LowRank| {
+            let mut y = Panels::new(adapter.a.rows);
+            project(x, &[Linear::new(adapter.a, None)], &mut y);
+            y
+        };
+        let narrowed: Vec<Panels> = self.adapters.iter().map(narrowed).collect();
+        move |p, first, out| {
+            block(x, p, &self.weight, first, out);
+            add_bias(self.bias, first, out);
+            for (adapter, x) in self.adapters.iter().zip(&narrowed) {
+                if let Some(part) = adapter.within(first, out.len()) {
+                    let sums = &mut [Lanes::ZERO; HALF][..part.b.rows];
+                    block(x, p, &part.b, 0, sums);
+                    add(&mut out[part.first..], sums);
+                }
+            }
+        }
+    }
+}
+
+impl LowRank<'_> {
+    /// Its part of `count` outputs, which are counted from `first` on.
+    pub fn within(&self, first: usize, count: usize) -> Option<Self> {
+        let (from, to) = (
+            first.max(self.first),
+            (first + count).min(self.first + self.b.rows),
+        );
+        (from < to).then(|| LowRank {
+            first: from - first,
+            a: self.a,
+            b: self.b.part(from - self.first, to - from),
+        })
+    }
 }
 
 /// `y = [x W₀ᵀ + b₀, x W₁ᵀ + b₁, …]`: the outputs of several layers side by side.
@@ -88,12 +151,11 @@ pub fn project(x: &Panels, layers: &[Linear], y: &mut Panels) {
         "the output's features"
     );
     for layer in layers {
-        let w = &layer.weight;
+        let (w, outputs) = (&layer.weight, layer.outputs(x));
         for_each_block(x.panels(), w.rows, |p, first, len| {
             // SAFETY: panel, layer and block of features are one item's alone.
             let out = unsafe { out.slice(p * features + at + first, len) };
-            block(x, p, w, first, out);
-            add_bias(layer.bias, first, out);
+            outputs(p, first, out);
         });
         at += w.rows;
     }
@@ -105,17 +167,13 @@ pub fn accumulate(x: &Panels, layer: &Linear, y: &mut Panels) {
     check(x, w);
     assert_eq!((y.rows(), y.features()), (x.rows(), w.rows), "the output");
     let out = Shared::new(y.data_mut());
+    let outputs = layer.outputs(x);
     for_each_block(x.panels(), w.rows, |p, first, len| {
         let mut sums = [Lanes::ZERO; HALF];
-        block(x, p, w, first, &mut sums[..len]);
-        add_bias(layer.bias, first, &mut sums[..len]);
+        outputs(p, first, &mut sums[..len]);
         // SAFETY: panel and block of features are one item's alone.
         let out = unsafe { out.slice(p * w.rows + first, len) };
-        for (out, sum) in out.iter_mut().zip(&sums) {
-            for (o, s) in out.0.iter_mut().zip(sum.0) {
-                *o += s;
-            }
-        }
+        add(out, &sums);
     });
 }
 
@@ -126,11 +184,11 @@ pub fn activated(x: &Panels, activation: Activation, layer: &Linear, y: &mut Pan
     y.resize(x.rows());
     assert_eq!(w.rows, y.features(), "the output's features");
     let out = Shared::new(y.data_mut());
+    let outputs = layer.outputs(x);
     for_each_block(x.panels(), w.rows, |p, first, len| {
         // SAFETY: panel and block of features are one item's alone.
         let out = unsafe { out.slice(p * w.rows + first, len) };
-        block(x, p, w, first, out);
-        add_bias(layer.bias, first, out);
+        outputs(p, first, out);
         activation::apply(activation, out);
     });
 }
@@ -147,15 +205,14 @@ pub fn gated(x: &Panels, activation: Activation, gate: &Linear, up: &Linear, y: 
         "the output's features"
     );
     let out = Shared::new(y.data_mut());
+    let (gate, up) = (gate.outputs(x), up.outputs(x));
     for_each_block(x.panels(), features, |p, first, len| {
         let mut ups = [Lanes::ZERO; HALF];
         let ups = &mut ups[..len];
         // SAFETY: panel and block of features are one item's alone.
         let out = unsafe { out.slice(p * features + first, len) };
-        block(x, p, &gate.weight, first, out);
-        add_bias(gate.bias, first, out);
-        block(x, p, &up.weight, first, ups);
-        add_bias(up.bias, first, ups);
+        gate(p, first, out);
+        up(p, first, ups);
         activation::times(activation, out, ups);
     });
 }
@@ -178,6 +235,14 @@ pub fn logits(x: &Panels, w: &Matrix, y: &mut [f32]) {
             }
         }
     });
+}
+
+fn add(out: &mut [Lanes], sums: &[Lanes]) {
+    for (out, sum) in out.iter_mut().zip(sums) {
+        for (o, s) in out.0.iter_mut().zip(sum.0) {
+            *o += s;
+        }
+    }
 }
 
 fn add_bias(bias: Option<&[f32]>, first: usize, out: &mut [Lanes]) {

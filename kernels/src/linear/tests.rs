@@ -20,10 +20,7 @@ fn flat(x: &Tensor) -> Vec<f32> {
 }
 
 fn linear(w: &Tensor) -> Linear<'_> {
-    Linear {
-        weight: Matrix::of(w).expect("a contiguous CPU matrix"),
-        bias: None,
-    }
+    Linear::new(Matrix::of(w).expect("a contiguous CPU matrix"), None)
 }
 
 fn assert_close(ours: &[f32], theirs: &Tensor) {

@@ -13,7 +13,7 @@ pub(crate) const FULL: usize = 6;
 pub(crate) const HALF: usize = 12;
 
 /// A weight element as it is stored.
-pub(crate) trait Element: Copy {
+pub(crate) trait Element: Copy + Sync {
     /// Its value.
     fn value(self) -> f32;
     /// The element at `w` in every lane.

@@ -1,6 +1,9 @@
 //! Log-probabilities of tokens and entropies of their distributions, from logits of which one sees a part at a time.
 
+mod distributions;
 pub mod gpu;
+
+pub use distributions::Distributions;
 
 /// What is done with a logit x before the softmax.
 #[derive(Clone, Copy, Debug, PartialEq)]

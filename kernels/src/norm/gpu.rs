@@ -2,12 +2,16 @@
 
 pub use rlhf_checkpoint::NormKind;
 
+use rlhf_checkpoint::config;
+use tch::Tensor;
+
 use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
 
 const THREADS: u32 = 256;
 
 const RMS: Kernel = sources::NORM.kernel("norm_rms", THREADS);
 const LAYER: Kernel = sources::NORM.kernel("norm_layer", THREADS);
+const BACKWARD: Kernel = sources::NORM.kernel("norm_backward", THREADS);
 
 /// A norm with its weights.
 #[derive(Clone, Copy, Debug)]
@@ -37,7 +41,72 @@ struct Arguments {
     more: u64,
 }
 
-impl Norm<'_> {
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct BackwardArguments {
+    x: Floats,
+    d_y: Floats,
+    d_x: Floats,
+    weight: Floats,
+    parts: u64,
+    rows: i64,
+    width: i64,
+    offset: f32,
+    eps: f32,
+    centred: u64,
+}
+
+impl<'a> Norm<'a> {
+    /// A model's norm with these weights.
+    pub fn of(
+        rule: &config::Norm,
+        weight: &'a Tensor,
+        bias: Option<&'a Tensor>,
+    ) -> Result<Self, String> {
+        Ok(Norm {
+            kind: rule.kind,
+            weight: Span::of(weight)?,
+            bias: bias.map(Span::of).transpose()?,
+            offset: rule.offset as f32,
+            eps: rule.eps as f32,
+        })
+    }
+
+    /// Adds the gradient to `d_x`, and those of weight and bias to `parts`, `[blocks, 2, width]`.
+    pub(super) fn backward(
+        &self,
+        machine: &impl Machine,
+        x: Span<Real>,
+        d_y: Span<Real>,
+        d_x: Out<Real>,
+        parts: Out<f32>,
+    ) -> Result<(), String> {
+        let width = self.weight.len();
+        d_y.holds(x.len(), "slopes")?;
+        d_x.holds(x.len(), "places for slopes")?;
+        let arguments = BackwardArguments {
+            x: x.floats(),
+            d_y: d_y.floats(),
+            d_x: d_x.floats(),
+            weight: self.weight.floats(),
+            parts: parts.start(),
+            rows: (x.len() / width) as i64,
+            width: width as i64,
+            offset: self.offset,
+            eps: self.eps,
+            centred: u64::from(self.kind == NormKind::Layer),
+        };
+        // SAFETY: the struct mirrors the kernel's, and the sizes fit.
+        unsafe {
+            launch(
+                machine,
+                &BACKWARD,
+                [parts.len() / (2 * width), 1, 1],
+                &arguments,
+            )
+        }
+    }
+
     /// `y = norm(x)` for rows of `width` numbers.
     pub fn write(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>) -> Result<(), String> {
         self.run(machine, x, y, 0)

@@ -18,6 +18,17 @@ struct Norm {
     u64 more;
 };
 
+struct Backward {
+    // [rows, width]
+    Floats x, d_y, d_x;
+    Floats weight;
+    // [blocks, 2, width]: each block's sums for weight and bias.
+    float *parts;
+    i64 rows, width;
+    float offset, eps;
+    u64 centred;
+};
+
 template <bool CENTRED> DEVICE void norm(const Norm &a) {
     const Floats x = a.x.from(blockIdx.x * a.width), y = a.y.from(blockIdx.x * a.width);
     const auto each_four = [&](auto work) {
@@ -49,3 +60,29 @@ template <bool CENTRED> DEVICE void norm(const Norm &a) {
 KERNEL(norm_rms, norms::THREADS, norms::Norm) { norms::norm<false>(a); }
 
 KERNEL(norm_layer, norms::THREADS, norms::Norm) { norms::norm<true>(a); }
+
+// A block takes several rows, and a thread the same columns of each, so no sum needs an atomic operation.
+KERNEL(norm_backward, norms::THREADS, norms::Backward) {
+    using norms::THREADS;
+    float *d_weight = a.parts + 2 * blockIdx.x * a.width, *d_bias = d_weight + a.width;
+    const auto mean_of = [&](auto term) {
+        float sum = 0;
+        for (i64 at = threadIdx.x; at < a.width; at += THREADS) sum += term(at);
+        return across_block<THREADS>(sum, 0.0f, Sum()) / a.width;
+    };
+    for (i64 row = blockIdx.x; row < a.rows; row += gridDim.x) {
+        const Floats x = a.x.from(row * a.width), d_y = a.d_y.from(row * a.width), d_x = a.d_x.from(row * a.width);
+        const float mean = a.centred ? mean_of([&](i64 at) { return x.get(at); }) : 0;
+        const auto centred = [&](i64 at) { return x.get(at) - mean; };
+        const auto pulled = [&](i64 at) { return d_y.get(at) * (a.weight.get(at) + a.offset); };
+        const float scale = 1 / sqrtf(mean_of([&](i64 at) { return centred(at) * centred(at); }) + a.eps);
+        const float along = mean_of([&](i64 at) { return pulled(at) * centred(at); }) * scale;
+        const float centre = a.centred ? mean_of(pulled) : 0;
+        for (i64 at = threadIdx.x; at < a.width; at += THREADS) {
+            const float normed = centred(at) * scale, slope = d_y.get(at);
+            d_x.set(at, d_x.get(at) + (pulled(at) - centre - normed * along) * scale);
+            d_weight[at] += slope * normed;
+            d_bias[at] += slope;
+        }
+    }
+}

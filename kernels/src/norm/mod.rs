@@ -4,6 +4,7 @@ pub mod gpu;
 #[cfg(test)]
 mod gpu_tests;
 mod layer;
+mod lines;
 mod rms;
 
 pub use layer::layer_norm;

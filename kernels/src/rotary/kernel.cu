@@ -70,6 +70,14 @@ DEVICE void turn(const Store &a, const Norm &norm, i64 position, const Floats &f
     }
 }
 
+struct Lines {
+    // [lines, pitch]
+    Floats x;
+    // [lines, half]
+    const float *cos, *sin;
+    i64 pitch, heads, width, half;
+};
+
 }  // namespace rotary
 
 // Blocks along the second axis share the heads of a row.
@@ -92,5 +100,18 @@ KERNEL(rotary_store, rotary::THREADS, rotary::Store) {
         turn(a, a.key_norm, place.position + step, from, to);
     } else {
         copy(from, a.cached.values().from(first + (head - a.heads - a.kv_heads) * place.head), a.dim);
+    }
+}
+
+// The rotation alone and in place, for training. A block has a line.
+KERNEL(rotary_lines, rotary::THREADS, rotary::Lines) {
+    for (i64 h = threadIdx.x / WARP; h < a.heads; h += rotary::WARPS) {
+        const Floats head = a.x.from(blockIdx.x * a.pitch + h * a.width);
+        for (i64 i = threadIdx.x % WARP; i < a.half; i += WARP) {
+            const float c = a.cos[blockIdx.x * a.half + i], s = a.sin[blockIdx.x * a.half + i];
+            const float first = head.get(i), second = head.get(i + a.half);
+            head.set(i, first * c - second * s);
+            head.set(i + a.half, second * c + first * s);
+        }
     }
 }

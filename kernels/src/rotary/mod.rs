@@ -2,6 +2,7 @@
 //! element `i + dim/2`, as Hugging Face checkpoints store them. What comes after stays.
 
 pub mod gpu;
+mod lines;
 
 /// Cosines and sines of the first positions of a model.
 #[derive(Clone, Debug)]
@@ -45,11 +46,15 @@ impl Rotary {
         let half = self.half;
         let at = position * 2 * half;
         let (cos, sin) = self.table[at..at + 2 * half].split_at(half);
-        for head in heads.chunks_exact_mut(width) {
-            let (first, second) = head[..2 * half].split_at_mut(half);
-            for (((a, b), c), s) in first.iter_mut().zip(second).zip(cos).zip(sin) {
-                (*a, *b) = (*a * c - *b * s, *b * c + *a * s);
-            }
+        turn(heads, width, cos, sin);
+    }
+}
+
+fn turn(heads: &mut [f32], width: usize, cos: &[f32], sin: &[f32]) {
+    for head in heads.chunks_exact_mut(width) {
+        let (first, second) = head.split_at_mut(cos.len());
+        for (((a, b), c), s) in first.iter_mut().zip(second).zip(cos).zip(sin) {
+            (*a, *b) = (*a * c - *b * s, *b * c + *a * s);
         }
     }
 }

@@ -88,6 +88,7 @@ impl<'m> Affine<'m> {
         Linear {
             weight: self.weight.part(first, count),
             bias: self.bias.as_ref().map(|b| &b[first..first + count]),
+            adapters: vec![],
         }
     }
 }

@@ -1,0 +1,191 @@
+//! Gates on the lines of a tensor, with their gradients. A line has its gates first, then what they are multiplied with.
+
+use rlhf_checkpoint::config::Gate;
+use tch::Tensor;
+
+use super::{Activation, gpu};
+use crate::Variant;
+use crate::cuda::{Out, Span};
+use crate::math::{gelu, gelu_slope, gelu_tanh, gelu_tanh_slope, silu, silu_slope};
+use crate::parallel::{Shared, for_each_line};
+use crate::simd::dispatch;
+use crate::slices::{Widened, update};
+
+impl Variant {
+    /// `f(gate) · up`, or `f(x)`: `[lines, width]`.
+    pub fn gate(&self, gate: Gate, wide: &Tensor) -> Result<Tensor, String> {
+        let (f, pitch) = (gate.activation(), wide.size()[1] as usize);
+        let width = if matches!(gate, Gate::Gated(_)) {
+            pitch / 2
+        } else {
+            pitch
+        };
+        let mut out = Tensor::empty([wide.size()[0], width as i64], (wide.kind(), wide.device()));
+        match (self, gate) {
+            (Variant::Reference, _) => out = reference(gate, wide),
+            (Variant::Gpu(machine), Gate::Gated(_)) => {
+                gpu::times(machine, f, width, Span::of(wide)?, Out::of(&mut out)?)?
+            }
+            (Variant::Gpu(machine), Gate::Plain(_)) => {
+                out.copy_(wide);
+                gpu::apply(machine, f, Out::of(&mut out)?)?;
+            }
+            (Variant::Processor, _) => {
+                let wide = &*Widened::of(wide);
+                update(&mut out, |out| {
+                    for_each_line(out, width, |line, out| {
+                        forward(f, &wide[line * pitch..][..pitch], out)
+                    })
+                });
+            }
+        }
+        Ok(out)
+    }
+
+    /// The gradient of [`Variant::gate`], and its output once more, in the memory of that output's gradient.
+    pub fn gate_backward(
+        &self,
+        gate: Gate,
+        wide: &Tensor,
+        d_out: Tensor,
+    ) -> Result<(Tensor, Tensor), String> {
+        let (f, pitch, width) = (
+            gate.activation(),
+            wide.size()[1] as usize,
+            d_out.size()[1] as usize,
+        );
+        let (mut d_wide, mut out) = (wide.empty_like(), d_out);
+        match self {
+            Variant::Reference => tch::with_grad(|| {
+                let wide = wide.detach().set_requires_grad(true);
+                let y = reference(gate, &wide);
+                (&y * &out).sum(None).backward();
+                (d_wide, out) = (wide.grad(), y.detach());
+            }),
+            Variant::Gpu(machine) => gpu::backward(
+                machine,
+                gate,
+                width,
+                Span::of(wide)?,
+                Out::of(&mut d_wide)?,
+                Out::of(&mut out)?,
+            )?,
+            Variant::Processor => {
+                let wide = &*Widened::of(wide);
+                update(&mut out, |out| {
+                    update(&mut d_wide, |d_wide| {
+                        let out = Shared::new(out);
+                        for_each_line(d_wide, pitch, |line, d_wide| {
+                            // SAFETY: a line is one thread's.
+                            let out = unsafe { out.slice(line * width, width) };
+                            backward(f, &wide[line * pitch..][..pitch], d_wide, out);
+                        });
+                    })
+                });
+            }
+        }
+        Ok((d_wide, out))
+    }
+}
+
+fn reference(gate: Gate, wide: &Tensor) -> Tensor {
+    let f = |x: &Tensor| match gate.activation() {
+        Activation::Silu => x.silu(),
+        Activation::Gelu => x.gelu("none"),
+        Activation::GeluTanh => x.gelu("tanh"),
+    };
+    match gate {
+        Gate::Plain(_) => f(wide),
+        Gate::Gated(_) => {
+            let halves = wide.chunk(2, 1);
+            f(&halves[0]) * &halves[1]
+        }
+    }
+}
+
+dispatch! { fn forward(f: Activation, line: &[f32], out: &mut [f32]) = forward_body }
+
+#[inline(always)]
+fn forward_body<const FMA: bool>(f: Activation, wide: &[f32], out: &mut [f32]) {
+    let (x, up) = wide.split_at(out.len());
+    match f {
+        Activation::Silu => {
+            for (y, x) in out.iter_mut().zip(x) {
+                *y = silu::<FMA>(*x);
+            }
+        }
+        Activation::Gelu => {
+            for (y, x) in out.iter_mut().zip(x) {
+                *y = gelu(*x);
+            }
+        }
+        Activation::GeluTanh => {
+            for (y, x) in out.iter_mut().zip(x) {
+                *y = gelu_tanh::<FMA>(*x);
+            }
+        }
+    }
+    out.iter_mut().zip(up).for_each(|(y, up)| *y *= up);
+}
+
+dispatch! { fn backward(f: Activation, line: &[f32], d_wide: &mut [f32], out: &mut [f32]) = backward_body }
+
+#[inline(always)]
+fn backward_body<const FMA: bool>(
+    f: Activation,
+    wide: &[f32],
+    d_wide: &mut [f32],
+    out: &mut [f32],
+) {
+    let ((x, up), (d_x, d_up)) = (wide.split_at(out.len()), d_wide.split_at_mut(out.len()));
+    d_up.copy_from_slice(&out[..up.len()]);
+    let all = d_x.iter_mut().zip(out.iter_mut()).zip(x);
+    match f {
+        Activation::Silu => {
+            for ((d, y), x) in all {
+                (*d, *y) = (*y * silu_slope::<FMA>(*x), silu::<FMA>(*x));
+            }
+        }
+        Activation::Gelu => {
+            for ((d, y), x) in all {
+                (*d, *y) = (*y * gelu_slope::<FMA>(*x), gelu(*x));
+            }
+        }
+        Activation::GeluTanh => {
+            for ((d, y), x) in all {
+                (*d, *y) = (*y * gelu_tanh_slope::<FMA>(*x), gelu_tanh::<FMA>(*x));
+            }
+        }
+    }
+    for (((d_x, d_up), y), up) in d_x.iter_mut().zip(d_up).zip(out).zip(up) {
+        (*d_x, *d_up, *y) = (*d_x * up, *d_up * *y, *y * up);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::variant::trials::{all, assert_near, numbers};
+
+    #[test]
+    fn fused_gates_and_gradients_are_those_of_libtorch() -> Result<(), String> {
+        for f in [Activation::Silu, Activation::Gelu, Activation::GeluTanh] {
+            for (gate, width) in [(Gate::Gated(f), 1031), (Gate::Plain(f), 2062)] {
+                for spread in [2.0, 128.0] {
+                    let (wide, d_out) =
+                        (numbers(1, &[20, 2062]) * spread, numbers(2, &[20, width]));
+                    let (d_wide, out) =
+                        Variant::Reference.gate_backward(gate, &wide, d_out.copy())?;
+                    for (variant, kind, error) in &all()[1..] {
+                        let wide = wide.to_kind(*kind);
+                        assert_near(&variant.gate(gate, &wide)?, &out, *error);
+                        let ours = variant.gate_backward(gate, &wide, d_out.to_kind(*kind))?;
+                        assert_near(&ours.0, &d_wide, *error);
+                        assert_near(&ours.1, &out, *error);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,94 @@
+//! AdamW's moments in a byte each.
+//!
+//! No scale is shared by neighbours, which differ from layout to layout. The second moment has three levels per octave from
+//! 2⁻⁷⁰ to 2¹⁵. The first is kept over the root of the second, with a sign and eight levels per octave from 2⁻¹¹ to 2⁵. A step
+//! changes a moment by less than a level, so rounding is dithered, by the step's number alone.
+
+use tch::{Device, Tensor};
+
+use crate::slices::{Widened, slice, slice_mut};
+
+// The bits of a positive f32 grow with its logarithm, and within an octave in proportion to it.
+const RATIO_LEAST: u32 = (127 - 11) << 23;
+const RATIO_STEP: u32 = 1 << 20;
+const SECOND_LEAST: u32 = (127 - 70) << 23;
+const SECOND_STEP: u32 = (1 << 23) / 3;
+
+/// Both moments in f32 on the host.
+pub fn decoded(codes: [&Tensor; 2]) -> [Tensor; 2] {
+    let codes = codes.map(|codes| codes.to_device(Device::Cpu));
+    mapped([slice(&codes[0]), slice(&codes[1])], decode)
+}
+
+/// The nearest codes, on the host: those that [`decoded`] moments came from.
+pub fn encoded(moments: [&Tensor; 2]) -> [Tensor; 2] {
+    let [first, second] = moments.map(|moment| Widened::of(&moment.to_device(Device::Cpu)));
+    mapped([&first, &second], |moments| {
+        encode(moments, Dither([RATIO_STEP / 2, SECOND_STEP / 2]))
+    })
+}
+
+fn mapped<A: Copy, B: tch::kind::Element + Copy>(
+    [a, b]: [&[A]; 2],
+    map: impl Fn([A; 2]) -> [B; 2],
+) -> [Tensor; 2] {
+    let [mut first, mut second] =
+        [(); 2].map(|()| Tensor::empty([a.len() as i64], (B::KIND, Device::Cpu)));
+    for ((x, y), (a, b)) in slice_mut(&mut first)
+        .iter_mut()
+        .zip(slice_mut(&mut second))
+        .zip(a.iter().zip(b))
+    {
+        [*x, *y] = map([*a, *b]);
+    }
+    [first, second]
+}
+
+/// What is added to the bits of each moment before it is rounded down.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub(super) struct Dither([u32; 2]);
+
+impl Dither {
+    /// Multiples of √2 and of the golden ratio cover a level evenly after any number of steps.
+    pub(super) fn of_step(count: i32) -> Dither {
+        let part =
+            |ratio: f64, step: u32| ((f64::from(count) * ratio).fract() * f64::from(step)) as u32;
+        Dither([
+            part(2f64.sqrt(), RATIO_STEP),
+            part((5f64.sqrt() + 1.0) / 2.0, SECOND_STEP),
+        ])
+    }
+}
+
+#[inline(always)]
+pub(super) fn decode([first, second]: [u8; 2]) -> [f32; 2] {
+    let (sign, size, second) = (
+        u32::from(first & 128) << 24,
+        u32::from(first & 127),
+        second_of(second),
+    );
+    let ratio = if size == 0 {
+        0.0
+    } else {
+        f32::from_bits(sign | (RATIO_LEAST + size * RATIO_STEP))
+    };
+    [ratio * second.sqrt(), second]
+}
+
+#[inline(always)]
+pub(super) fn encode([first, second]: [f32; 2], Dither(dither): Dither) -> [u8; 2] {
+    let level = |x: f32, least: u32, step: u32, dither: u32| {
+        x.abs().to_bits().saturating_sub(least).wrapping_add(dither) / step
+    };
+    let second = level(second, SECOND_LEAST, SECOND_STEP, dither[1]).min(255) as u8;
+    let ratio = first / second_of(second).sqrt();
+    let first =
+        level(ratio, RATIO_LEAST, RATIO_STEP, dither[0]).min(127) | ((ratio.to_bits() >> 24) & 128);
+    [first as u8, second]
+}
+
+#[inline(always)]
+fn second_of(code: u8) -> f32 {
+    f32::from_bits(SECOND_LEAST + u32::from(code) * SECOND_STEP)
+}

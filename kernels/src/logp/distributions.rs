@@ -1,0 +1,291 @@
+//! The distributions of many lines over tensors of logits, on either device.
+
+use tch::{Kind, Tensor};
+
+use super::Logits;
+use super::gpu::{Chunk, Sums, Turn};
+use crate::Variant;
+use crate::cuda::{Out, Span};
+use crate::math::{exp, largest, sum_of};
+use crate::parallel::{Shared, for_each, for_each_line, lines_per_piece};
+use crate::simd::dispatch;
+use crate::slices::{Widened, slice, slice_mut, update};
+
+/// Terms that are added in f32 before their sum goes on in f64.
+const TERMS: usize = 512;
+
+/// What is known of each line's distribution: enough to go back without a sum over the vocabulary.
+#[derive(Debug)]
+pub struct Distributions {
+    temperature: f64,
+    /// `[lines]`.
+    targets: Tensor,
+    /// The largest z, a logit over the temperature; f64 `[lines]`.
+    tops: Tensor,
+    /// Σ e^(z − top), Σ (z − top) · e^(z − top), and the target's z; f64 `[3, lines]`.
+    sums: Tensor,
+}
+
+impl Distributions {
+    /// Before any logit was seen.
+    pub fn new(targets: &Tensor, temperature: f64) -> Distributions {
+        let (lines, like) = (targets.size()[0], (Kind::Double, targets.device()));
+        Distributions {
+            temperature,
+            targets: targets.contiguous(),
+            tops: Tensor::full([lines], f64::NEG_INFINITY, like),
+            sums: Tensor::zeros([3, lines], like),
+        }
+    }
+
+    /// Takes in the logits `[lines, tokens]` of the tokens from `first` on.
+    pub fn fold(&mut self, logits: &Tensor, first: i64) -> Result<(), String> {
+        if let Variant::Gpu(machine) = Variant::of(logits)? {
+            return self
+                .on_gpu(|mut sums| sums.fold(&machine, &self.chunk(logits, first)?, Turn::Later));
+        }
+        let (width, scale) = (logits.size()[1] as usize, (1.0 / self.temperature) as f32);
+        let (logits, targets) = (&*Widened::of(logits), slice::<i64>(&self.targets));
+        let (tops, sums) = (
+            Shared::new(slice_mut::<f64>(&mut self.tops)),
+            Shared::new(slice_mut::<f64>(&mut self.sums)),
+        );
+        let (lines, each) = (targets.len(), lines_per_piece(width));
+        for_each(lines.div_ceil(each), |piece| {
+            for line in piece * each..lines.min((piece + 1) * each) {
+                // SAFETY: a line is in one piece.
+                let (top, [sum, mean, chosen]) = unsafe {
+                    (
+                        &mut tops.slice(line, 1)[0],
+                        [0, 1, 2].map(|i| &mut sums.slice(i * lines + line, 1)[0]),
+                    )
+                };
+                let logits = &logits[line * width..][..width];
+                fold(logits, scale, [top, sum, mean]);
+                *chosen += logits
+                    .get((targets[line] - first) as usize)
+                    .map_or(0.0, |x| f64::from(x * scale));
+            }
+        });
+        Ok(())
+    }
+
+    /// Takes in what other ranks have seen of their tokens. The two functions combine a tensor among all, in place.
+    pub fn join(
+        &mut self,
+        maximum: impl FnOnce(&Tensor),
+        sum: impl FnOnce(&Tensor),
+    ) -> Result<(), String> {
+        let tops = self.tops.copy();
+        maximum(&tops);
+        if let Variant::Gpu(machine) = Variant::of(&self.targets)? {
+            self.on_gpu(|mut sums| sums.rescale(&machine, Span::of(&tops)?))?;
+        } else {
+            let (sums, means) = slice_mut::<f64>(&mut self.sums).split_at_mut(tops.numel());
+            for ((sum, mean), apart) in sums.iter_mut().zip(means).zip(slice(&(&self.tops - &tops)))
+            {
+                rescale(sum, mean, *apart);
+            }
+            self.tops = tops;
+        }
+        sum(&self.sums);
+        Ok(())
+    }
+
+    /// The log-probability of each target and the entropy of each line, f32 `[lines]`.
+    pub fn scores(&self) -> Result<[Tensor; 2], String> {
+        if let Variant::Gpu(machine) = Variant::of(&self.targets)? {
+            let [mut logp, mut entropy] = [(); 2]
+                .map(|()| Tensor::empty(self.tops.size(), (Kind::Float, self.tops.device())));
+            self.on_gpu(|sums| {
+                sums.scores(&machine, Out::of(&mut logp)?, Some(Out::of(&mut entropy)?))
+            })?;
+            return Ok([logp, entropy]);
+        }
+        let [sum, mean, chosen] = [0, 1, 2].map(|i| self.sums.get(i));
+        Ok([chosen - &self.tops - sum.log(), sum.log() - mean / sum]
+            .map(|x| x.to_kind(Kind::Float)))
+    }
+
+    /// Those of some lines.
+    pub fn select(&self, lines: &Tensor) -> Distributions {
+        let [targets, tops, sums] =
+            [&self.targets, &self.tops, &self.sums].map(|t| t.index_select(-1, lines));
+        Distributions {
+            targets,
+            tops,
+            sums,
+            ..*self
+        }
+    }
+
+    /// [`Logits::gradient`] of logits that were folded, in the type `kind`; the slopes are f32 `[lines]`.
+    pub fn gradient(
+        &self,
+        logits: &Tensor,
+        first: i64,
+        d_logp: &Tensor,
+        d_entropy: Option<&Tensor>,
+        kind: Kind,
+    ) -> Result<Tensor, String> {
+        let mut d_logits = Tensor::empty(logits.size(), (kind, logits.device()));
+        if let Variant::Gpu(machine) = Variant::of(logits)? {
+            let (chunk, d_entropy) = (
+                self.chunk(logits, first)?,
+                d_entropy.map(Span::of).transpose()?,
+            );
+            self.on_gpu(|sums| {
+                sums.gradient(
+                    &machine,
+                    &chunk,
+                    Span::of(d_logp)?,
+                    d_entropy,
+                    Out::of(&mut d_logits)?,
+                )
+            })?;
+            return Ok(d_logits);
+        }
+        let (width, scale) = (logits.size()[1] as usize, (1.0 / self.temperature) as f32);
+        let (logits, targets) = (&*Widened::of(logits), slice::<i64>(&self.targets));
+        let (tops, sums) = (slice::<f64>(&self.tops), slice::<f64>(&self.sums));
+        let (d_logp, d_entropy) = (slice::<f32>(d_logp), d_entropy.map(slice::<f32>));
+        update(&mut d_logits, |out| {
+            for_each_line(out, width, |i, out| {
+                let norm = sums[i].ln();
+                let line = Line {
+                    scale,
+                    top: tops[i] as f32,
+                    norm: norm as f32,
+                    entropy: (norm - sums[tops.len() + i] / sums[i]) as f32,
+                    d_logp: d_logp[i],
+                    d_entropy: d_entropy.map_or(0.0, |d| d[i]),
+                };
+                slopes(&logits[i * width..][..width], line, out);
+                if let Some(chosen) = out.get_mut((targets[i] - first) as usize) {
+                    *chosen += d_logp[i] * scale;
+                }
+            })
+        });
+        Ok(d_logits)
+    }
+
+    fn on_gpu(&self, launch: impl FnOnce(Sums) -> Result<(), String>) -> Result<(), String> {
+        launch(Sums {
+            tops: Out::of(&mut self.tops.shallow_clone())?,
+            sums: Out::of(&mut self.sums.shallow_clone())?,
+        })
+    }
+
+    fn chunk<'a>(&'a self, logits: &'a Tensor, first: i64) -> Result<Chunk<'a>, String> {
+        Ok(Chunk {
+            logits: Span::of(logits)?,
+            width: logits.size()[1] as usize,
+            first: first as usize,
+            targets: Span::of(&self.targets)?,
+            rule: Logits {
+                cap: None,
+                temperature: self.temperature,
+            },
+        })
+    }
+}
+
+/// Makes sums relative to a top that is higher by `-apart`.
+fn rescale(sum: &mut f64, mean: &mut f64, apart: f64) {
+    if *sum != 0.0 {
+        (*sum, *mean) = (apart.exp() * *sum, apart.exp() * (*mean + apart * *sum));
+    }
+}
+
+dispatch! { fn fold(logits: &[f32], scale: f32, known: [&mut f64; 3]) = fold_body }
+
+#[inline(always)]
+fn fold_body<const FMA: bool>(logits: &[f32], scale: f32, [top, sum, mean]: [&mut f64; 3]) {
+    let next = (largest(logits) * scale).max(*top as f32);
+    rescale(sum, mean, *top - f64::from(next));
+    *top = next.into();
+    let mut weights = [0f32; TERMS];
+    for logits in logits.chunks(TERMS) {
+        let weights = &mut weights[..logits.len()];
+        for (weight, x) in weights.iter_mut().zip(logits) {
+            *weight = exp::<FMA>(x * scale - next);
+        }
+        *sum += f64::from(sum_of(weights, logits, |weight, _| weight));
+        *mean += f64::from(sum_of(weights, logits, |weight, x| {
+            weight * (x * scale - next)
+        }));
+    }
+}
+
+/// What the gradient needs of a line beside its logits.
+struct Line {
+    scale: f32,
+    top: f32,
+    norm: f32,
+    entropy: f32,
+    d_logp: f32,
+    d_entropy: f32,
+}
+
+/// A logarithm below which a probability counts as 0: products of subnormal slopes are many times slower on some processors.
+const NEGLIGIBLE: f32 = -50.0;
+
+dispatch! { fn slopes(logits: &[f32], line: Line, out: &mut [f32]) = slopes_body }
+
+#[inline(always)]
+fn slopes_body<const FMA: bool>(logits: &[f32], line: Line, out: &mut [f32]) {
+    for (out, x) in out.iter_mut().zip(logits) {
+        let logp = x * line.scale - line.top - line.norm;
+        let p = if logp < NEGLIGIBLE {
+            0.0
+        } else {
+            exp::<FMA>(logp)
+        };
+        *out = -p * (line.d_logp + (logp + line.entropy) * line.d_entropy) * line.scale;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::variant::trials::{assert_near, numbers};
+
+    #[test]
+    fn chunks_on_the_processor_give_the_plain_scores_and_gradients() -> Result<(), String> {
+        let logits = (numbers(1, &[3, 1500]) * 20.0).to_kind(Kind::Float);
+        let (targets, chunks) = ([0i64, 700, 1499], [(0, 3), (3, 1100), (1103, 397)]);
+        let mut known = Distributions::new(&Tensor::from_slice(&targets), 0.7);
+        for (first, width) in chunks {
+            known.fold(&logits.narrow(1, first, width), first)?;
+        }
+        let [logp, entropy] = known.scores()?;
+        let rule = Logits {
+            cap: None,
+            temperature: 0.7,
+        };
+        for (line, target) in (0..).zip(targets) {
+            let row = logits.narrow(0, line, 1);
+            let score = rule.score(slice(&row), target as usize);
+            assert_near(&logp.get(line), &score.logp.into(), 1e-5);
+            assert_near(&entropy.get(line), &score.entropy.into(), 1e-5);
+            let [d_logp, d_entropy] = [0.5f32, -2.0].map(|d| Tensor::from_slice(&[d]));
+            let own = known.select(&Tensor::from_slice(&[line]));
+            let parts = chunks.iter().map(|&(first, width)| {
+                own.gradient(
+                    &row.narrow(1, first, width),
+                    first,
+                    &d_logp,
+                    Some(&d_entropy),
+                    Kind::Float,
+                )
+            });
+            let ours = Tensor::cat(&parts.collect::<Result<Vec<_>, _>>()?, 1).get(0);
+            assert_near(
+                &ours,
+                &Tensor::from_slice(&rule.gradient(slice(&row), target as usize, 0.5, -2.0)),
+                1e-5,
+            );
+        }
+        Ok(())
+    }
+}

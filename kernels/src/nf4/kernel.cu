@@ -1,0 +1,31 @@
+// Weights from four bits, as `mod.rs` lays them out. A block of threads has a row.
+#include "../cuda/device.h"
+
+namespace nf4 {
+
+constexpr int THREADS = 256, BLOCK = 64, BYTES = 4 + BLOCK / 2;
+
+struct Expand {
+    // [rows, columns]
+    Floats out;
+    // [rows, pitch]
+    const u8 *blocks;
+    i64 pitch, skipped, columns;
+    float levels[16];
+};
+
+}  // namespace nf4
+
+KERNEL(nf4_expand, nf4::THREADS, nf4::Expand) {
+    using namespace nf4;
+    // Threads of a warp look up different levels, which the memory of arguments would serve one after another.
+    __shared__ float levels[16];
+    if (threadIdx.x < 16) levels[threadIdx.x] = a.levels[threadIdx.x];
+    __syncthreads();
+    for (i64 column = threadIdx.x; column < a.columns; column += THREADS) {
+        const u64 at = a.skipped + column;
+        const u8 *block = a.blocks + blockIdx.x * a.pitch + at / BLOCK * BYTES;
+        const u32 level = block[4 + at % BLOCK / 2] >> (at % 2 * 4) & 15;
+        a.out.set(blockIdx.x * a.columns + column, levels[level] * *reinterpret_cast<const float *>(block));
+    }
+}

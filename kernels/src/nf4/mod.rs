@@ -1,0 +1,261 @@
+//! Weights in four bits: NormalFloat (Dettmers et al., 2023, arXiv:2305.14314).
+//!
+//! A block of 64 neighbours in a row has its largest magnitude as its scale, and each weight the nearest of sixteen levels.
+//! Blocks are those of the whole matrix, so a rank's part of it has the same numbers.
+
+use std::ops::Range;
+
+use tch::{Device, Kind, Tensor};
+
+use crate::Variant;
+use crate::cuda::{Floats, Kernel, Out, Real, Span, launch, sources};
+use crate::parallel::for_each_line;
+use crate::slices::{Widened, slice, slice_mut, update};
+use crate::storage::{Elements, Matrix};
+
+/// Weights that share a scale.
+const BLOCK: usize = 64;
+/// Bytes of a block: its scale in f32, then two weights per byte, the first in the lower bits.
+const BYTES: usize = 4 + BLOCK / 2;
+
+/// Quantiles of the normal distribution, scaled to ±1, with an exact 0.
+const LEVELS: [f32; 16] = [
+    -1.0,
+    -0.696_192_8,
+    -0.525_073_05,
+    -0.394_917_5,
+    -0.284_441_38,
+    -0.184_773_43,
+    -0.091_050_036,
+    0.0,
+    0.079_580_3,
+    0.160_930_2,
+    0.246_112_3,
+    0.337_915_24,
+    0.440_709_83,
+    0.562_617,
+    0.722_956_84,
+    1.0,
+];
+
+const EXPAND: Kernel = sources::NF4.kernel("nf4_expand", 256);
+
+/// Some columns of a matrix in four bits.
+#[derive(Debug)]
+pub struct Nf4 {
+    /// The blocks that the columns lie in, `[rows, blocks · BYTES]`.
+    blocks: Tensor,
+    /// Among those of the whole matrix.
+    columns: Range<usize>,
+}
+
+/// Rows of an [`Nf4`] on the processor.
+#[derive(Clone, Copy, Debug)]
+pub struct Rows<'a> {
+    blocks: &'a [[u8; BYTES]],
+    /// Weights of the first block that come before the columns.
+    skipped: usize,
+    columns: usize,
+}
+
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct Arguments {
+    out: Floats,
+    blocks: u64,
+    pitch: i64,
+    skipped: i64,
+    columns: i64,
+    levels: [f32; 16],
+}
+
+impl Nf4 {
+    /// Room for these columns of so many rows.
+    pub fn blank(rows: i64, columns: Range<usize>, device: Device) -> Nf4 {
+        let blocks = columns.end.div_ceil(BLOCK) - columns.start / BLOCK;
+        Nf4 {
+            blocks: Tensor::empty([rows, (blocks * BYTES) as i64], (Kind::Uint8, device)),
+            columns,
+        }
+    }
+
+    /// Rows and columns.
+    pub fn size(&self) -> [i64; 2] {
+        [self.blocks.size()[0], self.columns.len() as i64]
+    }
+
+    /// Where it is.
+    pub fn device(&self) -> Device {
+        self.blocks.device()
+    }
+
+    /// Some of its rows, in the same memory.
+    pub fn narrow(&self, first: i64, count: i64) -> Nf4 {
+        Nf4 {
+            blocks: self.blocks.narrow(0, first, count),
+            columns: self.columns.clone(),
+        }
+    }
+
+    /// Takes its numbers from rows on the host that have all columns.
+    pub fn fill(&mut self, whole: &Tensor) {
+        let (width, before) = (whole.size()[1] as usize, self.columns.start / BLOCK);
+        let whole = &*Widened::of(whole);
+        let borders: [f32; 15] = std::array::from_fn(|i| (LEVELS[i] + LEVELS[i + 1]) / 2.0);
+        let mut host = Tensor::zeros(self.blocks.size(), (Kind::Uint8, Device::Cpu));
+        for_each_line(
+            slice_mut::<u8>(&mut host),
+            self.blocks.size()[1] as usize,
+            |row, out| {
+                let blocks = whole[row * width..][..width].chunks(BLOCK).skip(before);
+                for (out, weights) in out.chunks_exact_mut(BYTES).zip(blocks) {
+                    // By the total order, so that NaN is not lost.
+                    let scale = weights
+                        .iter()
+                        .map(|w| w.abs())
+                        .max_by(f32::total_cmp)
+                        .unwrap_or(0.0);
+                    out[..4].copy_from_slice(&scale.to_le_bytes());
+                    for (i, weight) in weights.iter().enumerate() {
+                        let level = borders
+                            .iter()
+                            .filter(|border| weight / scale > **border)
+                            .count();
+                        out[4 + i / 2] |= (level as u8) << (4 * (i % 2));
+                    }
+                }
+            },
+        );
+        self.blocks.copy_(&host);
+    }
+
+    /// As the kernels of decoding read it on the processor.
+    pub fn matrix(&self) -> Matrix<'_> {
+        let [rows, columns] = self.size().map(|n| n as usize);
+        Matrix {
+            elements: Elements::Nf4(rows_of(&self.blocks, &self.columns)),
+            rows,
+            columns,
+        }
+    }
+}
+
+impl Variant {
+    /// Writes the weights into `out`, `[rows, columns]`.
+    pub fn expand(&self, weights: &Nf4, out: &mut Tensor) -> Result<(), String> {
+        let [rows, columns] = weights.size();
+        assert_eq!(out.size(), [rows, columns]);
+        if let Variant::Gpu(machine) = self {
+            let arguments = Arguments {
+                out: Out::<Real>::of(out)?.floats(),
+                blocks: Span::<u8>::of(&weights.blocks)?.start(),
+                pitch: weights.blocks.size()[1],
+                skipped: (weights.columns.start % BLOCK) as i64,
+                columns,
+                levels: LEVELS,
+            };
+            // SAFETY: the struct mirrors the kernel's, and the sizes fit.
+            return unsafe { launch(machine, &EXPAND, [rows as usize, 1, 1], &arguments) };
+        }
+        let (blocks, mut host) = (
+            weights.blocks.to_device(Device::Cpu),
+            out.to_device(Device::Cpu),
+        );
+        let rows = rows_of(&blocks, &weights.columns);
+        update(&mut host, |out| {
+            for_each_line(out, rows.columns, |row, out| rows.part(row, 1).expand(out))
+        });
+        out.copy_(&host);
+        Ok(())
+    }
+}
+
+fn rows_of<'a>(blocks: &'a Tensor, columns: &Range<usize>) -> Rows<'a> {
+    Rows {
+        blocks: slice(blocks).as_chunks().0,
+        skipped: columns.start % BLOCK,
+        columns: columns.len(),
+    }
+}
+
+impl Rows<'_> {
+    /// Weights in all.
+    pub(crate) fn len(&self) -> usize {
+        self.blocks.len() / self.pitch() * self.columns
+    }
+
+    pub(crate) fn part(self, first: usize, count: usize) -> Self {
+        Rows {
+            blocks: &self.blocks[first * self.pitch()..][..count * self.pitch()],
+            ..self
+        }
+    }
+
+    pub(crate) fn to_f32(self) -> Vec<f32> {
+        let mut all = vec![0.0; self.len()];
+        self.expand(&mut all);
+        all
+    }
+
+    fn expand(&self, out: &mut [f32]) {
+        let mut row = vec![[0f32; 2]; self.pitch() * BLOCK / 2];
+        for (out, blocks) in out
+            .chunks_exact_mut(self.columns)
+            .zip(self.blocks.chunks_exact(self.pitch()))
+        {
+            for (pairs, [a, b, c, d, codes @ ..]) in row.chunks_exact_mut(BLOCK / 2).zip(blocks) {
+                let levels = LEVELS.map(|level| level * f32::from_le_bytes([*a, *b, *c, *d]));
+                for (pair, code) in pairs.iter_mut().zip(codes) {
+                    *pair = [
+                        levels[usize::from(code & 15)],
+                        levels[usize::from(code >> 4)],
+                    ];
+                }
+            }
+            out.copy_from_slice(&row.as_flattened()[self.skipped..][..self.columns]);
+        }
+    }
+
+    /// Blocks per row.
+    fn pitch(&self) -> usize {
+        (self.skipped + self.columns).div_ceil(BLOCK)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::variant::trials::{all, assert_near, numbers};
+
+    #[test]
+    fn any_columns_have_the_nearest_normal_quantiles_of_their_blocks() -> Result<(), String> {
+        let last = 1.0 - (1.0 / 30.0 + 1.0 / 32.0) / 2.0;
+        let side =
+            |count| Tensor::linspace(0.5, last, count, tch::kind::DOUBLE_CPU).special_ndtri();
+        let levels = Tensor::cat(&[-side(8), side(9)], 0) / side(9).max();
+        let whole = numbers(1, &[5, 300]);
+        let rounded = |block: &Tensor| {
+            let scale = block.abs().amax(1, true);
+            levels.take(
+                &((block / &scale).unsqueeze(2) - &levels)
+                    .abs()
+                    .argmin(2, false),
+            ) * scale
+        };
+        let expected = Tensor::cat(
+            &whole.split(64, 1).iter().map(rounded).collect::<Vec<_>>(),
+            1,
+        );
+        for columns in [0..300, 64..128, 75..226] {
+            let expected = expected.narrow(1, columns.start as i64, columns.len() as i64);
+            let mut weights = Nf4::blank(5, columns, Device::Cpu);
+            weights.fill(&whole);
+            for (variant, kind, error) in all() {
+                let mut ours = Tensor::zeros(weights.size(), (kind, Device::Cpu));
+                variant.expand(&weights, &mut ours)?;
+                assert_near(&ours, &expected, error.max(1e-6));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,109 @@
+//! The inner loop of a product: a tile of the result stays in registers while two packed panels pass by.
+
+use tch::Kind;
+
+use crate::simd::{BASELINE_FMA, madd};
+
+/// `to[r][c] = from[r][c] + Σ_k a[k][r] · b[k][c]`, summed in the order of `k`; a null `from` stands for zeros.
+///
+/// # Safety
+/// `from` and `to` point at `R` rows of `C` numbers, `pitch` apart, and the processor has the tile's instructions.
+pub(super) type Tile<const R: usize, const C: usize> =
+    unsafe fn(a: &[[f32; R]], b: &[[f32; C]], from: *const f32, to: *mut f32, pitch: usize);
+
+/// A [`Tile`] for any processor.
+pub(super) unsafe fn plain<const R: usize, const C: usize>(
+    a: &[[f32; R]],
+    b: &[[f32; C]],
+    from: *const f32,
+    to: *mut f32,
+    pitch: usize,
+) {
+    let mut sums = [[0f32; C]; R];
+    for (a, b) in a.iter().zip(b) {
+        for (sums, a) in sums.iter_mut().zip(a) {
+            for (sum, b) in sums.iter_mut().zip(b) {
+                *sum = madd::<BASELINE_FMA>(*a, *b, *sum);
+            }
+        }
+    }
+    for (r, sums) in sums.iter().enumerate() {
+        // SAFETY: the caller's promise.
+        unsafe { store(sums, from, to, r * pitch) };
+    }
+}
+
+/// Writes a row of a [`Tile`].
+///
+/// # Safety
+/// `from`, unless null, and `to` have as many numbers from `first` on.
+#[inline(always)]
+pub(super) unsafe fn store(sums: &[f32], from: *const f32, to: *mut f32, first: usize) {
+    for (at, sum) in (first..first + sums.len()).zip(sums) {
+        // SAFETY: the caller's promise.
+        unsafe {
+            *to.add(at) = if from.is_null() {
+                *sum
+            } else {
+                *from.add(at) + sum
+            }
+        };
+    }
+}
+
+/// A [`Tile`] that is two vectors wide.
+macro_rules! vector_tile {
+    ($name:ident, $features:literal, $rows:literal, $lanes:literal, $spread:ident, $load:ident, $store:ident, $add:ident, $madd:ident) => {
+        #[cfg(target_arch = "x86_64")]
+        #[target_feature(enable = $features)]
+        pub(super) unsafe fn $name(
+            a: &[[f32; $rows]],
+            b: &[[f32; 2 * $lanes]],
+            from: *const f32,
+            to: *mut f32,
+            pitch: usize,
+        ) {
+            use std::arch::x86_64::*;
+            let mut sums = [[$spread(0.0); 2]; $rows];
+            // SAFETY: a step of `b` is two vectors; the rest is the caller's promise.
+            unsafe {
+                for r in 0..$rows {
+                    _mm_prefetch::<_MM_HINT_T0>(to.add(pitch.wrapping_mul(r)).cast());
+                }
+                for (a, b) in a.iter().zip(b) {
+                    let b = [$load(b.as_ptr()), $load(b.as_ptr().add($lanes))];
+                    for r in 0..$rows {
+                        let a = $spread(a[r]);
+                        sums[r] = [$madd(a, b[0], sums[r][0]), $madd(a, b[1], sums[r][1])];
+                    }
+                }
+                for r in 0..$rows {
+                    for half in 0..2 {
+                        let at = pitch.wrapping_mul(r).wrapping_add(half * $lanes);
+                        let mut sum = sums[r][half];
+                        if !from.is_null() {
+                            sum = $add($load(from.add(at)), sum);
+                        }
+                        $store(to.add(at), sum);
+                    }
+                }
+            }
+        }
+    };
+}
+
+vector_tile! { avx2, "avx2,fma", 6, 8, _mm256_set1_ps, _mm256_loadu_ps, _mm256_storeu_ps, _mm256_add_ps, _mm256_fmadd_ps }
+vector_tile! { avx512, "avx512f", 12, 16, _mm512_set1_ps, _mm512_loadu_ps, _mm512_storeu_ps, _mm512_add_ps, _mm512_fmadd_ps }
+
+/// Whether large products of this type are better ours. Instructions for bf16 are reached through libtorch.
+#[cfg(target_arch = "x86_64")]
+pub(super) fn beats_library(kind: Kind) -> bool {
+    crate::simd::avx2()
+        && (kind == Kind::Float
+            || kind == Kind::BFloat16 && !is_x86_feature_detected!("avx512bf16"))
+}
+
+#[cfg(not(target_arch = "x86_64"))]
+pub(super) fn beats_library(_: Kind) -> bool {
+    false
+}

@@ -1,0 +1,71 @@
+//! Against masked attention over all lines, differentiated by libtorch in f64.
+
+use tch::Kind;
+
+use super::*;
+use crate::variant::trials::{assert_near, numbers};
+
+#[test]
+fn branches_attend_as_under_a_mask() {
+    let branch = |before: &[(usize, usize)], lines| Branch {
+        before: before.iter().map(|(from, to)| *from..*to).collect(),
+        lines,
+    };
+    let branches = [
+        branch(&[], 0..40),
+        branch(&[(0, 40)], 40..110),
+        branch(&[(0, 40), (40, 45)], 110..111),
+        branch(&[(0, 3)], 111..118),
+        branch(&[], 118..120),
+    ];
+    let shape = Shape {
+        layers: 1,
+        heads: 6,
+        kv_heads: 2,
+        dim: 10,
+    };
+    for (cap, window) in [(None, None), (Some(2.0), None), (None, Some(7))] {
+        let mut mask = vec![f64::NEG_INFINITY; 120 * 120];
+        for branch in &branches {
+            for line in branch.lines.clone() {
+                let seen: Vec<usize> = branch.seen().filter(|key| *key <= line).collect();
+                for key in seen.iter().rev().take(window.unwrap_or(120)) {
+                    mask[line * 120 + key] = 0.0;
+                }
+            }
+        }
+        let (qkv, d_out) = (
+            numbers(1, &[120, 100]).set_requires_grad(true),
+            numbers(2, &[120, 60]),
+        );
+        let heads = |which: [i64; 6]| {
+            qkv.view([120, 10, 10])
+                .transpose(0, 1)
+                .index_select(0, &Tensor::from_slice(&which))
+        };
+        let mut scores =
+            heads([0, 1, 2, 3, 4, 5]).bmm(&heads([6, 6, 6, 7, 7, 7]).transpose(1, 2)) * 0.25;
+        if let Some(cap) = cap.map(f64::from) {
+            scores = (scores / cap).tanh() * cap;
+        }
+        let probabilities = (scores + Tensor::from_slice(&mask).view([120, 120])).softmax(-1, None);
+        let out = probabilities
+            .bmm(&heads([8, 8, 8, 9, 9, 9]))
+            .transpose(0, 1)
+            .reshape([120, 60]);
+        (&out * &d_out).sum(None).backward();
+
+        let ours = TreeAttention::new(
+            shape,
+            Scores {
+                scale: 0.25,
+                cap,
+                window,
+            },
+            &branches,
+        );
+        let single = qkv.detach().to_kind(Kind::Float);
+        assert_near(&ours.forward(&single), &out, 2e-6);
+        assert_near(&ours.backward(&single, &d_out), &qkv.grad(), 2e-6);
+    }
+}

@@ -1,0 +1,85 @@
+//! Which implementation computes an operator of training.
+
+use std::ffi::c_void;
+
+use tch::{Device, Kind, Tensor};
+
+use crate::cuda::{Kernel, Machine, gpu};
+
+/// The operators are its methods, each in its own folder. All compute in f32 at least, whatever the tensors hold.
+pub enum Variant {
+    /// The formula, by single operators of libtorch. It serves f64.
+    Reference,
+    /// One walk through memory, in pieces that go to whichever thread is free.
+    Processor,
+    /// A CUDA kernel.
+    Gpu(Box<dyn Machine>),
+}
+
+impl Variant {
+    /// The fastest for tensors like this one.
+    pub fn of(tensor: &Tensor) -> Result<Variant, String> {
+        Ok(match (tensor.kind(), tensor.device()) {
+            (Kind::Double, _) => Variant::Reference,
+            (_, Device::Cuda(ordinal)) => Variant::Gpu(Box::new(gpu(ordinal)?)),
+            _ => Variant::Processor,
+        })
+    }
+}
+
+impl Machine for Box<dyn Machine> {
+    unsafe fn run(
+        &self,
+        kernel: &Kernel,
+        blocks: [u32; 3],
+        arguments: *const c_void,
+        size: usize,
+    ) -> Result<(), String> {
+        // SAFETY: the caller's promise.
+        unsafe { (**self).run(kernel, blocks, arguments, size) }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod trials {
+    use super::*;
+    use crate::cuda::host::Host;
+
+    /// Every variant with every type that it serves, and the error that the type allows.
+    pub(crate) fn all() -> [(Variant, Kind, f64); 5] {
+        [
+            (Variant::Reference, Kind::Double, 1e-12),
+            (Variant::Processor, Kind::Float, 1e-5),
+            (Variant::Processor, Kind::BFloat16, 1e-2),
+            (Variant::Gpu(Box::new(Host)), Kind::Float, 1e-5),
+            (Variant::Gpu(Box::new(Host)), Kind::BFloat16, 1e-2),
+        ]
+    }
+
+    /// Scattered numbers within ±2 that every type holds exactly, in f64.
+    pub(crate) fn numbers(seed: u32, shape: &[i64]) -> Tensor {
+        let places = Tensor::arange(shape.iter().product::<i64>(), tch::kind::DOUBLE_CPU);
+        let scattered =
+            ((places * 12.9898 + f64::from(seed) + 0.5).sin() * 43758.5453).frac() * 2.0;
+        scattered
+            .to_kind(Kind::BFloat16)
+            .to_kind(Kind::Double)
+            .view(shape)
+    }
+
+    /// `error` is relative to the largest number.
+    #[track_caller]
+    pub(crate) fn assert_near(ours: &Tensor, expected: &Tensor, error: f64) {
+        assert_eq!(ours.size(), expected.size());
+        if ours.numel() > 0 {
+            let largest = |t: &Tensor| t.abs().max().double_value(&[]);
+            let off = largest(&(ours.to_kind(Kind::Double) - expected));
+            assert!(
+                off <= error * largest(expected),
+                "{off} in {:?} {:?}",
+                ours.kind(),
+                ours.size()
+            );
+        }
+    }
+}
