@@ -3,6 +3,7 @@
 //! What ranks exchange is between the pieces of work for the compute threads, never inside: a thread that waited for
 //! another rank would keep others from their work.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use rlhf_comm::{Combine, Group};
@@ -96,6 +97,36 @@ impl<'m> Decoder<'m> {
         Ok(())
     }
 
+    /// Computes once what all prompts begin with, as a system message, and gives each a copy. Says how many tokens that is.
+    fn prefill_common(&mut self, prompts: &[(usize, Arc<[u32]>)]) -> Result<usize> {
+        let [(slot, first), others @ ..] = prompts else {
+            return Ok(0);
+        };
+        // A prompt's last token is its own: a draw follows it.
+        let alike = |other: &[u32]| {
+            first[..first.len() - 1]
+                .iter()
+                .zip(&other[..other.len() - 1])
+                .take_while(|(a, b)| a == b)
+                .count()
+        };
+        let common = others
+            .iter()
+            .map(|(_, other)| alike(other))
+            .min()
+            .unwrap_or(0);
+        for (tokens, places) in first[..common]
+            .chunks(PREFILL)
+            .zip(prompt_places(*slot, 0..common).chunks(PREFILL))
+        {
+            self.forward(tokens, places)?;
+        }
+        for (other, _) in others {
+            self.cache.copy(*slot, *other, common);
+        }
+        Ok(common)
+    }
+
     /// The draws that follow lines of `hidden`; none but on the last stage.
     fn draw(&mut self, hidden: &Panels, draws: &[Next]) -> Result<Vec<Drawn>> {
         let mut drawn = Vec::with_capacity(draws.len());
@@ -133,6 +164,19 @@ impl<'m> Decoder<'m> {
     }
 }
 
+fn prompt_places(slot: usize, positions: Range<usize>) -> Vec<TokenSlot> {
+    positions
+        .map(|position| TokenSlot {
+            position,
+            context: None,
+            own: Prefix {
+                slot,
+                len: position + 1,
+            },
+        })
+        .collect()
+}
+
 impl Backend for Decoder<'_> {
     fn limits(&self) -> Limits {
         Limits {
@@ -144,16 +188,10 @@ impl Backend for Decoder<'_> {
 
     fn prefill(&mut self, prompts: &[(usize, Arc<[u32]>)], draws: &[Next]) -> Result<Vec<Drawn>> {
         let (mut tokens, mut places, mut ends) = (vec![], vec![], vec![]);
+        let common = self.prefill_common(prompts)?;
         for (slot, prompt) in prompts {
-            tokens.extend_from_slice(prompt);
-            places.extend((0..prompt.len()).map(|position| TokenSlot {
-                position,
-                context: None,
-                own: Prefix {
-                    slot: *slot,
-                    len: position + 1,
-                },
-            }));
+            tokens.extend_from_slice(&prompt[common..]);
+            places.extend(prompt_places(*slot, common..prompt.len()));
             ends.push(tokens.len() - 1);
         }
         // Each stage has some to compute while the others are at theirs.
