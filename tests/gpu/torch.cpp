@@ -379,7 +379,16 @@ Tensor &wide_product(const Tensor &a, const Tensor &b, at::ScalarType type, Tens
     return out.copy_(a.to(type).mm(b.to(type)));
 }
 
-TORCH_LIBRARY_IMPL(aten, CPU, library) { library.impl("mm.dtype_out", wide_product); }
+Tensor &wide_sum(const Tensor &start, const Tensor &a, const Tensor &b, at::ScalarType type, const at::Scalar &beta,
+    const at::Scalar &alpha, Tensor &out) {
+    Tensor product = out.new_empty(out.sizes());
+    return out.copy_(start.mul(beta).add(wide_product(a, b, type, product), alpha));
+}
+
+TORCH_LIBRARY_IMPL(aten, CPU, library) {
+    library.impl("mm.dtype_out", wide_product);
+    library.impl("addmm.dtype_out", wide_sum);
+}
 
 TORCH_LIBRARY_IMPL(aten, CUDA, library) {
     std::set<std::string> done = {"aten::empty.memory_format", "aten::empty_strided", "aten::as_strided", "aten::view",

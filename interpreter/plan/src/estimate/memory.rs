@@ -31,8 +31,10 @@ impl Memory {
     }
 }
 
-/// Logits of a head chunk, lines times vocabulary: no more are held at once, but for one line.
+/// Logits of a head chunk, lines times vocabulary; one line at least.
 pub const HEAD_LOGITS: u64 = 1 << 24;
+/// Logits that training keeps for the way back, unless it recomputes.
+pub const KEPT_LOGITS: u64 = 1 << 27;
 /// Tokens of one packed pass of training, unless one response with its prompt has more.
 pub const MICRO_TOKENS: usize = 2048;
 /// The same of scoring.
@@ -291,14 +293,14 @@ fn pass(
     layout: &Layout,
     width: u64,
 ) -> u64 {
-    let copies = match kind {
-        Pass::Scoring => 3,
-        Pass::Training => 5,
-    };
     let vocab = shape.vocab.div_ceil(layout.tp as u64);
     let lines = (HEAD_LOGITS / vocab.max(1)).max(1).min(tokens);
+    let kept = match (kind, layout.recompute) {
+        (Pass::Training, false) => product(&[tokens, vocab]).min(KEPT_LOGITS),
+        _ => 0,
+    };
     let logits = match head {
-        Head::Vocabulary => product(&[lines, vocab, F32, copies]),
+        Head::Vocabulary => product(&[lines, vocab, F32, 3]).saturating_add(kept * F32),
         Head::Scalar => 0,
     };
     product(&[body(shape, tokens, kind, layout), width]).saturating_add(logits)

@@ -133,7 +133,9 @@ pub fn score(model: &Model, rows: &Rows, forward: &Forward) -> Numbers {
 pub fn count(model: &Model, rows: &Rows, forward: &Forward, spread: &mut Spread) {
     match Head::of(forward) {
         Head::Language { .. } => model.count(rows, Packed::rows, spread),
-        Head::Scalar(states) => model.count(rows, |rows| states.packed(rows), spread),
+        Head::Scalar(states) => {
+            model.count(rows, |rows, sharing| states.packed(rows, sharing), spread)
+        }
     }
 }
 

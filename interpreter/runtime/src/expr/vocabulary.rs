@@ -16,7 +16,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::{Env, Evaluation, elementwise};
 use crate::fault::{Fault, Result};
-use crate::model::{Config, connected, linear_backward, logits};
+use crate::model::{Config, connected, linear_backward, logits, times};
 use crate::value::{Data, Shapes, Value, align, arange, numel};
 
 /// Logits of a chunk: an eighth of the head's own, since a formula and its gradient hold about a dozen of that size.
@@ -389,8 +389,7 @@ impl Reduction {
                         lines.narrow(0, start, len),
                         gradient.to_kind(of.head.kind()),
                     );
-                    let d_hidden = d_logits
-                        .mm(&of.head.narrow(0, 0, self.width()))
+                    let d_hidden = times(&d_logits, &of.head.narrow(0, 0, self.width()))
                         .to_device(Device::Cpu);
                     let _ = d_states.shallow_clone().index_add_(
                         0,

@@ -1,12 +1,10 @@
 //! AdamW (Loshchilov and Hutter, 2019, arXiv:1711.05101) over a model's flat buffer, or its adapters'.
 
-use rlhf_kernels::adamw::AdamW as Rule;
-use rlhf_kernels::adamw::gpu::State;
-use rlhf_kernels::cuda::{Out, Span, gpu};
-use tch::{Device, Kind, Tensor};
+use rlhf_kernels::adamw::{AdamW as Rule, Buffers};
+use tch::{Device, Tensor};
 
 use super::offload::OffloadBuffer;
-use super::ops::{ended, sweep, wide};
+use super::ops::{ended, variant, wide};
 use super::{Model, gradients};
 
 /// Moments in f32, and f32 master weights where the model's own are narrower.
@@ -98,86 +96,33 @@ impl AdamW {
         };
         let norm = model.norm(&gradient);
         if norm.is_finite() {
-            let scale = max_norm.map_or(1.0, |max| (max / (norm + 1e-6)).min(1.0));
             self.steps += 1;
-            let trained = model.trained();
-            let squares = Tensor::from_slice(&[norm * norm]).to_device(trained.device());
+            let rule = Rule {
+                lr,
+                betas: self.betas,
+                eps: self.eps,
+                weight_decay: self.weight_decay,
+                max_norm,
+            };
             let mut at = 0;
             for span in model.updated() {
-                if let Device::Cuda(ordinal) = trained.device()
-                    && gradient.kind() == Kind::Float
-                {
-                    let rule = Rule {
-                        lr,
-                        betas: self.betas,
-                        eps: self.eps,
-                        weight_decay: self.weight_decay,
-                        max_norm,
-                    };
-                    let trained = trained.narrow(0, span.weights, span.len);
-                    let gradient = gradient.narrow(0, span.gradient, span.len);
-                    ended(self.update_on_gpu(ordinal, &rule, &squares, &gradient, trained, at));
-                    at += span.len;
-                    continue;
-                }
-                for (start, len) in sweep(&trained.narrow(0, span.weights, span.len)) {
-                    let own = |t: &Tensor| t.narrow(0, at + start, len);
-                    let trained = trained.narrow(0, span.weights + start, len);
-                    let grad = gradient.narrow(0, span.gradient + start, len) * scale;
-                    let mut weights = self.master.as_ref().map_or(trained.shallow_clone(), own);
-                    self.update(at + start, len, &mut weights, &grad, lr);
-                    if self.master.is_some() {
-                        trained.shallow_clone().copy_(&weights);
-                    }
-                }
+                let own = |t: &Tensor| t.narrow(0, at, span.len);
+                let trained = model.trained().narrow(0, span.weights, span.len);
+                let (weights, rounded) = match &self.master {
+                    Some(master) => (own(master), Some(trained)),
+                    None => (trained, None),
+                };
+                let mut buffers = Buffers {
+                    weights,
+                    rounded,
+                    moments: [&self.first, &self.second].map(own),
+                };
+                let gradient = gradient.narrow(0, span.gradient, span.len);
+                ended(variant(&gradient).adamw(&rule, self.steps, norm, &gradient, &mut buffers));
                 at += span.len;
             }
         }
         model.follow();
         norm
-    }
-
-    /// All of an update in one kernel, which reads and writes every number once.
-    fn update_on_gpu(
-        &mut self,
-        ordinal: usize,
-        rule: &Rule,
-        squares: &Tensor,
-        gradient: &Tensor,
-        mut trained: Tensor,
-        at: i64,
-    ) -> Result<(), String> {
-        let own = |t: &Tensor| t.narrow(0, at, gradient.size()[0]);
-        let (mut first, mut second) = (own(&self.first), own(&self.second));
-        let mut master = self.master.as_ref().map(own);
-        let (weights, rounded) = match &mut master {
-            Some(master) => (Out::of(master)?, Some(Out::of(&mut trained)?)),
-            None => (Out::of(&mut trained)?, None),
-        };
-        let state = State {
-            weights,
-            rounded,
-            first: Out::of(&mut first)?,
-            second: Out::of(&mut second)?,
-        };
-        let (squares, gradient) = (Span::of(squares)?, Span::of(gradient)?);
-        rule.step_on_gpu(&gpu(ordinal)?, self.steps, squares, gradient, state)
-    }
-
-    fn update(&mut self, start: i64, len: i64, weights: &mut Tensor, grad: &Tensor, lr: f64) {
-        let (beta1, beta2) = self.betas;
-        let mut first = self.first.narrow(0, start, len);
-        let mut second = self.second.narrow(0, start, len);
-        let bias1 = 1.0 - beta1.powi(self.steps);
-        let bias2 = 1.0 - beta2.powi(self.steps);
-        if self.weight_decay != 0.0 {
-            let _ = weights.g_mul_scalar_(1.0 - lr * self.weight_decay);
-        }
-        let _ = first.lerp_(grad, 1.0 - beta1);
-        let _ = second.lerp_(&grad.square(), 1.0 - beta2);
-        let mut spread = second.sqrt();
-        let _ = spread.g_div_scalar_(bias2.sqrt()).g_add_scalar_(self.eps);
-        let mut change = first / spread;
-        let _ = weights.g_sub_(&change.g_mul_scalar_(lr / bias1));
     }
 }

@@ -1,16 +1,19 @@
-//! Tree attention over packed lines: a prompt attends to itself, a response to its prompt and itself.
+//! Tree attention over packed lines: by a kernel on the processor, by FlashAttention on a GPU, and here by single operators
+//! of libtorch for what neither serves.
 //!
 //! Queries are gathered into [`Block`]s of equal length, each with the keys it may see; query heads
 //! that share a key head become further queries of it, so keys are never repeated. Padding exists only
 //! here, where responses of unlike length share a block.
 
+use rlhf_kernels::attention::{Scores, Shape};
 use rlhf_kernels::flash;
+use rlhf_kernels::tree_attention::{Branch, TreeAttention};
 use tch::{Device, Kind, Tensor};
 
 use super::config::Config;
 use super::flash::Flash;
 use super::ops::wide;
-use super::pack::{PackedRange, Tree};
+use super::{Model, Sharing};
 
 /// Most queries of one block along the sequence: bounds the scores of a long response.
 const QUERIES: i64 = 256;
@@ -48,6 +51,7 @@ pub struct Attention {
 enum Way {
     Blocks(Vec<Block>),
     Flash(Flash),
+    Kernel(TreeAttention),
 }
 
 /// What is kept for the backward pass.
@@ -57,6 +61,7 @@ pub enum Kept {
     Blocks(Vec<Option<Tensor>>),
     /// What FlashAttention wants back.
     Flash(flash::Kept),
+    Nothing,
 }
 
 /// `count` query ranges of `queries` lines, each seeing `keys` lines.
@@ -75,6 +80,13 @@ struct Block {
     mask: Tensor,
 }
 
+/// Neighbouring packed lines.
+#[derive(Clone, Copy, Debug)]
+struct PackedRange {
+    start: i64,
+    len: i64,
+}
+
 #[derive(Debug)]
 struct Padding {
     padded: Tensor,
@@ -84,11 +96,11 @@ struct Padding {
 }
 
 impl Attention {
-    /// Plans the attention of these trees in layers with this window.
+    /// Plans the attention of these branches in layers with this window.
     pub fn new(
         config: &Config,
         window: Option<usize>,
-        trees: &[Tree],
+        branches: &[Branch],
         (kind, device): (Kind, Device),
     ) -> Attention {
         let heads = Heads {
@@ -99,16 +111,40 @@ impl Attention {
             cap: config.attention_cap,
             window: window.map_or(i64::MAX, |w| w as i64),
         };
-        if heads.cap.is_none() && flash::serves(device, kind, config.head_dim) {
-            let flash = Flash::new(config, window, trees, device);
+        if has_flash(config, kind, device) {
+            let flash = Flash::new(config, window, branches, device);
             let way = Way::Flash(flash);
             return Attention { heads, way };
         }
-        let none = PackedRange { start: 0, len: 0 };
+        if device == Device::Cpu && kind != Kind::Double {
+            let shape = Shape {
+                layers: config.layers,
+                heads: config.heads,
+                kv_heads: config.kv_heads,
+                dim: config.head_dim,
+            };
+            let rule = Scores {
+                scale: heads.scale as f32,
+                cap: heads.cap.map(|cap| cap as f32),
+                window,
+            };
+            let way = Way::Kernel(TreeAttention::new(shape, rule, branches));
+            return Attention { heads, way };
+        }
         let mut blocks = Vec::new();
-        for tree in trees {
-            plan(&mut blocks, heads, none, std::slice::from_ref(&tree.trunk));
-            plan(&mut blocks, heads, tree.trunk, &tree.branches);
+        for siblings in branches.chunk_by(|a, b| a.before == b.before) {
+            let before: Vec<i64> = siblings[0]
+                .before
+                .iter()
+                .cloned()
+                .flatten()
+                .map(|line| line as i64)
+                .collect();
+            let spans = siblings.iter().map(|Branch { lines, .. }| PackedRange {
+                start: lines.start as i64,
+                len: lines.len() as i64,
+            });
+            plan(&mut blocks, heads, &before, &spans.collect::<Vec<_>>());
         }
         let blocks = blocks.into_iter().map(|block| block.on(device));
         let way = Way::Blocks(blocks.collect());
@@ -121,6 +157,7 @@ impl Attention {
         match &self.way {
             Way::Blocks(blocks) => self.run(blocks, qkv, |_, _| ()),
             Way::Flash(flash) => flash.forward(qkv).0,
+            Way::Kernel(kernel) => kernel.forward(qkv),
         }
     }
 
@@ -128,6 +165,7 @@ impl Attention {
     pub fn forward_kept(&self, qkv: &Tensor) -> (Tensor, Kept) {
         let blocks = match &self.way {
             Way::Blocks(blocks) => blocks,
+            Way::Kernel(kernel) => return (kernel.forward(qkv), Kept::Nothing),
             Way::Flash(flash) => {
                 let (out, kept) = flash.forward(qkv);
                 return (out, Kept::Flash(kept));
@@ -160,6 +198,7 @@ impl Attention {
         let (blocks, kept) = match (&self.way, kept) {
             (Way::Blocks(blocks), Kept::Blocks(kept)) => (blocks, kept),
             (Way::Flash(flash), Kept::Flash(kept)) => return flash.backward(qkv, kept, grad),
+            (Way::Kernel(kernel), _) => return kernel.backward(qkv, grad),
             _ => unreachable!("what was kept is of the same attention"),
         };
         let heads = self.heads;
@@ -195,6 +234,24 @@ impl Attention {
     }
 }
 
+impl Model {
+    /// What the sequences of its passes share. The balance of experts counts every response's tokens, and a GPU without
+    /// FlashAttention needs few and large blocks.
+    pub fn sharing(&self) -> Sharing {
+        let takes_branches = self.device() == Device::Cpu
+            || has_flash(&self.config, self.flat.kind(), self.device());
+        if takes_branches && self.config.routing.is_none() {
+            Sharing::Beginnings
+        } else {
+            Sharing::Prompts
+        }
+    }
+}
+
+fn has_flash(config: &Config, kind: Kind, device: Device) -> bool {
+    config.attention_cap.is_none() && flash::serves(device, kind, config.head_dim)
+}
+
 impl Heads {
     fn query_width(self) -> i64 {
         self.keys * self.share * self.width
@@ -206,7 +263,7 @@ fn like(tensor: &Tensor) -> (Kind, Device) {
 }
 
 /// Adds the blocks of spans that each see `before` and themselves.
-fn plan(blocks: &mut Vec<Block>, heads: Heads, before: PackedRange, spans: &[PackedRange]) {
+fn plan(blocks: &mut Vec<Block>, heads: Heads, before: &[i64], spans: &[PackedRange]) {
     let mut short: Vec<PackedRange> = Vec::new();
     for &span in spans {
         match span.len {
@@ -221,7 +278,7 @@ fn plan(blocks: &mut Vec<Block>, heads: Heads, before: PackedRange, spans: &[Pac
     short.sort_by_key(|s| std::cmp::Reverse(s.len));
     while let Some(first) = short.first() {
         let longest = first.len;
-        let scores = heads.keys * heads.share * longest * (before.len + longest);
+        let scores = heads.keys * heads.share * longest * (before.len() as i64 + longest);
         let room = (SCORES / scores).max(1) as usize;
         // Unlike lengths share a block while at most a quarter of it is padding.
         let alike = short
@@ -236,17 +293,11 @@ fn plan(blocks: &mut Vec<Block>, heads: Heads, before: PackedRange, spans: &[Pac
 
 impl Block {
     /// Queries `at..at + queries` of each span, seeing `before` and the span up to themselves.
-    fn new(
-        heads: Heads,
-        before: PackedRange,
-        spans: &[PackedRange],
-        at: i64,
-        queries: i64,
-    ) -> Block {
+    fn new(heads: Heads, before: &[i64], spans: &[PackedRange], at: i64, queries: i64) -> Block {
         let mut from = Vec::new();
         let mut to = Vec::new();
         // Keys that the window hides even from the first query.
-        let unseen = (before.len + at + 1 - heads.window).max(0);
+        let unseen = (before.len() as i64 + at + 1 - heads.window).max(0);
         let (mut padded, mut real, mut lines) = (Vec::new(), Vec::new(), Vec::new());
         for span in spans {
             let line = |i: i64| if i < span.len { span.start + i } else { 0 };
@@ -262,10 +313,10 @@ impl Block {
             }
             // Padding among the keys comes after every real query, where the mask hides it.
             let own = (0..at + queries).map(line);
-            let seen = (before.start..before.start + before.len).chain(own);
+            let seen = before.iter().copied().chain(own);
             to.extend(seen.skip(unseen as usize));
         }
-        let keys = before.len + at + queries - unseen;
+        let keys = before.len() as i64 + at + queries - unseen;
         let hidden = Tensor::full(
             [queries, keys],
             f64::NEG_INFINITY,

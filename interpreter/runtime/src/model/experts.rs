@@ -9,10 +9,9 @@ use std::ops::Range;
 use tch::{Device, Kind, Tensor};
 
 use super::Model;
-use super::activation::Passes as _;
 use super::config::{Gate, Routing};
 use super::groups::Peers;
-use super::ops::{linear, linear_backward, wide};
+use super::ops::{ended, linear, linear_backward, times, variant, wide};
 use super::tensor_parallel::Crossing;
 use super::weights::Experts;
 
@@ -79,7 +78,7 @@ impl Mixture<'_> {
         let wide = per_expert(&gathered, &here.counts, &weights.wide, |rows, matrix| {
             linear(rows, matrix, None)
         });
-        let inner = self.gate.forward(&wide);
+        let inner = ended(variant(x).gate(self.gate, &wide));
         let out = per_expert(&inner, &here.counts, &weights.down, |rows, matrix| {
             linear(rows, matrix, None)
         });
@@ -127,23 +126,13 @@ impl Mixture<'_> {
             .view(-1)
             .index_select(0, &routed.here.order)
             .unsqueeze(1);
-        let pulled = per_expert(
-            &d_out,
-            &routed.here.counts,
-            &weights.down,
-            |rows, matrix| rows.mm(matrix),
-        );
+        let pulled = per_expert(&d_out, &routed.here.counts, &weights.down, times);
         let d_inner = (&pulled * &share).to_kind(x.kind());
-        let (d_wide, inner) = self.gate.backward(&routed.wide, d_inner);
+        let (d_wide, inner) = ended(variant(x).gate_backward(self.gate, &routed.wide, d_inner));
         let d_out = (d_out * &share).to_kind(x.kind());
         add_products(&inner, &d_out, &routed.here.counts, &mut grads.down);
         add_products(&gathered, &d_wide, &routed.here.counts, &mut grads.wide);
-        let d_copies = per_expert(
-            &d_wide,
-            &routed.here.counts,
-            &weights.wide,
-            |rows, matrix| rows.mm(matrix),
-        );
+        let d_copies = per_expert(&d_wide, &routed.here.counts, &weights.wide, times);
         let mut d_x = Tensor::zeros(x.size(), (x.kind(), x.device()));
         let _ = d_x.index_add_(0, &routed.here.token, &d_copies);
 

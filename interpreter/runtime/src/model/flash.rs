@@ -1,12 +1,11 @@
-//! Tree attention by FlashAttention: every prompt and every response is a sequence of queries, and a response's keys are
-//! those of its prompt, then its own.
+//! Tree attention by FlashAttention: every branch is a sequence of queries, whose keys are those before it, then its own.
 
 use rlhf_kernels::flash::{self, Sequences};
-use tch::{Device, Tensor};
+use rlhf_kernels::tree_attention::Branch;
+use tch::{Device, Kind, Tensor};
 
 use super::config::Config;
 use super::ops::ended;
-use super::pack::Tree;
 
 /// The attention of one packed batch on a GPU.
 #[derive(Debug)]
@@ -20,24 +19,19 @@ pub(super) struct Flash {
 }
 
 impl Flash {
-    /// Plans the attention of these trees in layers with this window. In the packed order queries already lie sequence
+    /// Plans the attention of these branches in layers with this window. In the packed order queries already lie sequence
     /// after sequence.
     pub(super) fn new(
         config: &Config,
         window: Option<usize>,
-        trees: &[Tree],
+        branches: &[Branch],
         device: Device,
     ) -> Flash {
         let (mut lengths, mut keys) = (vec![], vec![]);
-        for tree in trees {
-            let trunk = tree.trunk.start..tree.trunk.start + tree.trunk.len;
-            lengths.push((tree.trunk.len, tree.trunk.len));
-            keys.extend(trunk.clone());
-            for branch in &tree.branches {
-                lengths.push((branch.len, tree.trunk.len + branch.len));
-                keys.extend(trunk.clone());
-                keys.extend(branch.start..branch.start + branch.len);
-            }
+        for branch in branches {
+            let own = branch.lines.len() as i64;
+            lengths.push((own, branch.position() as i64 + own));
+            keys.extend(branch.seen().map(|line| line as i64));
         }
         Flash {
             sequences: Sequences::new(&lengths, config.query_scale, window, device),
@@ -68,7 +62,12 @@ impl Flash {
         let lines = |t: Tensor| t.reshape([-1, self.kv_heads * self.width]);
         let pair = Tensor::cat(&[lines(d_k), lines(d_v)], 1);
         let mut d_kv = d_qkv.narrow(1, queries, pair.size()[1]);
-        let _ = d_kv.index_add_(0, &self.keys, &pair);
+        // Hundreds of branches may add to one line, which bf16 would not sum.
+        d_kv.copy_(&d_kv.to_kind(Kind::Float).index_add_(
+            0,
+            &self.keys,
+            &pair.to_kind(Kind::Float),
+        ));
         d_qkv
     }
 

@@ -4,12 +4,10 @@
 use std::sync::Arc;
 
 use rlhf_comm::Combine;
-use rlhf_kernels::adamw::gpu::{Begin, PARTS, squares};
-use rlhf_kernels::cuda::{self, Out, gpu};
-use tch::{Device, Kind, Tensor};
+use tch::Tensor;
 
 use super::groups::{Peers, connected, scattered};
-use super::ops::{ended, sweep, wide};
+use super::ops::{ended, variant, wide};
 use super::parameter_map::ParameterMap;
 use super::tensor_slice::Held;
 use super::weights::{Layer, Parameter, Slot, Weights};
@@ -208,29 +206,7 @@ pub(super) struct UpdateRange {
 
 /// The sum of squares, its pieces added in f64.
 fn square(numbers: &Tensor) -> f64 {
-    if let (Device::Cuda(ordinal), Kind::Float) = (numbers.device(), numbers.kind()) {
-        return ended(square_on_gpu(numbers, ordinal));
-    }
-    sweep(numbers)
-        .map(|(start, len)| numbers.narrow(0, start, len))
-        .map(|piece| piece.norm().double_value(&[]).powi(2))
-        .sum()
-}
-
-/// The same on a GPU, in one pass.
-fn square_on_gpu(numbers: &Tensor, ordinal: usize) -> Result<f64, String> {
-    let room = |len: usize| Tensor::zeros([len as i64], (Kind::Double, numbers.device()));
-    let (mut parts, mut sum) = (room(PARTS), room(1));
-    let scratch = Out::of(&mut parts)?;
-    let from = cuda::Span::of(numbers)?;
-    squares(
-        &gpu(ordinal)?,
-        from,
-        Begin::Anew,
-        scratch,
-        Out::of(&mut sum)?,
-    )?;
-    Ok(sum.double_value(&[0]))
+    ended(variant(numbers).squares(numbers))
 }
 
 /// Gradients of which each tensor-parallel rank has a part.

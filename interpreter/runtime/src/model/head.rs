@@ -1,13 +1,13 @@
-//! The head in chunks: log-probability and entropy of each token, and their gradients, without ever
-//! holding `[tokens, vocabulary]` whole.
+//! The head in chunks: log-probability and entropy of each token, and their gradients. What the kernels do not serve, f64 and
+//! bounded logits, goes through single operators here.
 
-mod gpu;
+mod fused;
 
 use rlhf_comm::{Combine, Group};
 use tch::{Device, Kind, Tensor};
 
 use super::groups::connected;
-use super::ops::{ended, wide};
+use super::ops::{ended, times, wide};
 
 /// Logits of one chunk: enough lines to keep the matrix products busy.
 const LOGITS: i64 = 1 << 24;
@@ -25,6 +25,8 @@ pub struct Head<'m> {
     pub cap: Option<f64>,
     /// Positive.
     pub temperature: f64,
+    /// Logits that may be kept for the way back.
+    pub kept: i64,
 }
 
 /// Per token, f32 at least, `[tokens]`.
@@ -34,15 +36,15 @@ pub struct Scores {
     pub logp: Tensor,
     /// Entropy of each distribution in nats, where asked for.
     pub entropy: Option<Tensor>,
-    /// For the way back on a GPU.
-    pub(super) known: Option<gpu::Distributions>,
+    /// For the way back through the kernels.
+    pub(super) known: Option<fused::Known>,
 }
 
 impl Head<'_> {
     /// Scores `targets` `[tokens]` under the hidden states that predict them `[tokens, hidden]`.
     pub fn forward(&self, hidden: &Tensor, targets: &Tensor, want_entropy: bool) -> Scores {
-        if let Some(gpu) = self.gpu(hidden) {
-            return ended(self.forward_on_gpu(gpu, hidden, targets, want_entropy));
+        if self.is_fused(hidden) {
+            return ended(self.forward_fused(hidden, targets, want_entropy));
         }
         let mut logps = Vec::new();
         let mut entropies = Vec::new();
@@ -107,17 +109,15 @@ impl Head<'_> {
         &self,
         hidden: &Tensor,
         targets: &Tensor,
-        scores: &Scores,
+        scores: Scores,
         d_logp: &Tensor,
         d_entropy: Option<&Tensor>,
         d_weight: &mut Tensor,
     ) -> Tensor {
         let entropy = scores.entropy.as_ref().zip(d_entropy);
-        if let Some(known) = &scores.known {
+        if let Some(known) = scores.known {
             let d_entropy = entropy.map(|(_, d_entropy)| d_entropy);
-            return ended(
-                self.backward_on_gpu(hidden, targets, known, d_logp, d_entropy, d_weight),
-            );
+            return ended(self.backward_fused(hidden, known, d_logp, d_entropy, d_weight));
         }
         let d_hidden = Tensor::empty(hidden.size(), (hidden.kind(), hidden.device()));
         let mut scratch = Scratch::new(self, hidden);
@@ -143,7 +143,9 @@ impl Head<'_> {
                 let _ = d_logits.g_mul_(slope);
             }
             let d_logits = d_logits.to_kind(hidden.kind());
-            let _ = d_logits.mm_out(&d_hidden.narrow(0, start, len), self.weight);
+            d_hidden
+                .narrow(0, start, len)
+                .copy_(&times(&d_logits, self.weight));
             super::ops::linear_backward(&lines, &d_logits, d_weight, None);
         }
         self.sum(d_hidden)
@@ -161,11 +163,10 @@ fn among(numbers: Tensor, here: &Option<Tensor>) -> Tensor {
     }
 }
 
-/// Two chunk-sized buffers, used by every chunk.
+/// A chunk-sized buffer, used by every chunk.
 struct Scratch {
     tokens: i64,
     lines: i64,
-    logits: Tensor,
     normalized: Tensor,
     /// The slope of the bound at the last chunk's logits.
     slope: Option<Tensor>,
@@ -180,7 +181,7 @@ impl Scratch {
         Scratch {
             tokens,
             lines,
-            logits: buffer(super::ops::logits_kind(hidden.kind(), hidden.device())),
+
             normalized: buffer(wide(hidden.kind())),
             slope: None,
         }
@@ -218,8 +219,7 @@ impl Scratch {
 
     /// Logits over temperature, f32 at least.
     fn logits(&mut self, head: &Head, hidden: &Tensor) -> Tensor {
-        let out = self.logits.narrow(0, 0, hidden.size()[0]);
-        let logits = super::ops::logits_into(&out, hidden, head.weight);
+        let logits = super::ops::logits(hidden, head.weight);
         let mut logits = logits.to_kind(wide(hidden.kind()));
         if let Some(cap) = head.cap {
             let mut bent = logits.g_div_scalar_(cap).tanh_();

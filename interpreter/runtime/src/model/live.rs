@@ -1,5 +1,6 @@
 //! Scoring rows, and the live pass through which gradients reach a model.
 
+use rlhf_plan::estimate::memory::KEPT_LOGITS;
 use tch::{Device, Kind, Tensor};
 
 use super::Model;
@@ -7,9 +8,9 @@ use super::body::{Body, Tape};
 use super::experts::Spread;
 use super::gradients::Gradients;
 use super::head::{Head, Scores};
-use super::norm::{Moments, Passes as _};
+use super::norm::Passes as _;
 use super::ops::wide;
-use super::pack::Packed;
+use super::pack::{Packed, Sharing};
 use crate::batch::Rows;
 
 /// Packed lines that one forward pass of [`Model::score`] takes at most, where responses allow it.
@@ -55,24 +56,26 @@ impl Model {
         let head = head(self, temperature);
         let mut parts = Vec::new();
         for range in rows.parts(LINES) {
-            let packed = Packed::rows(&rows.select_part(range)).on(self.device());
+            let packed = Packed::rows(&rows.select_part(range), self.sharing()).on(self.device());
             if packed.is_empty() {
                 continue;
             }
             let hidden = self.hidden(&packed, &packed.predicting);
             show(hidden.as_ref(), packed.targets.size()[0]);
-            parts.push(match hidden {
-                Some(hidden) => head.forward(&hidden, &packed.targets, want_entropy),
-                None => Scores::none(self, packed.targets.size()[0], want_entropy),
+            let scores = packed.scores(self, &head, hidden, want_entropy);
+            parts.push(Scores {
+                logp: packed.per_token(&scores.logp),
+                entropy: scores.entropy.map(|entropy| packed.per_token(&entropy)),
+                known: None,
             });
         }
         Scores::joined(parts, want_entropy, self.flat.kind())
     }
 
     /// Counts in `spread` where the tokens of all rows, packed by `pack`, go among experts.
-    pub fn count(&self, rows: &Rows, pack: impl Fn(&Rows) -> Packed, spread: &mut Spread) {
+    pub fn count(&self, rows: &Rows, pack: impl Fn(&Rows, Sharing) -> Packed, spread: &mut Spread) {
         for range in rows.portions(LINES) {
-            let packed = pack(&rows.select_prompts(range)).on(self.device());
+            let packed = pack(&rows.select_prompts(range), self.sharing()).on(self.device());
             if !packed.is_empty() {
                 let body = Body::new(self, &packed);
                 let _ = body.forward_counted(self, spread);
@@ -91,7 +94,7 @@ impl Model {
     /// Logits of the token after each sequence, of the tokens that are here, `[rows, tokens]`; none but on the
     /// last stage.
     pub fn last_logits(&self, rows: &Rows) -> Option<Tensor> {
-        let packed = Packed::whole(rows).on(self.device());
+        let packed = Packed::whole(rows, self.sharing()).on(self.device());
         let stream = Body::new(self, &packed).forward(self);
         let last = self.cut.is_last();
         last.then(|| self.logits(&stream.index_select(0, &packed.last)))
@@ -105,7 +108,7 @@ impl Model {
 
     /// Logits that follow lines of the residual stream, of the tokens that are here.
     pub fn logits(&self, stream: &Tensor) -> Tensor {
-        let (hidden, _) = self.last_norm(stream);
+        let hidden = self.last_norm(stream);
         let logits = super::ops::logits(&hidden, &self.weights.head);
         let logits = logits.to_kind(wide(logits.kind()));
         match self.config.logit_cap {
@@ -116,13 +119,40 @@ impl Model {
 
     /// Hidden states of some packed lines, `[lines, hidden]`; none but on the last stage.
     pub(super) fn hidden(&self, packed: &Packed, lines: &Tensor) -> Option<Tensor> {
-        let stream = Body::new(self, packed).forward(self);
+        let stream = Body::reading(self, packed, lines).forward(self);
         let last = self.cut.is_last();
-        last.then(|| self.last_norm(&stream.index_select(0, lines)).0)
+        last.then(|| self.last_norm(&stream.index_select(0, lines)))
     }
 
-    fn last_norm(&self, stream: &Tensor) -> (Tensor, Moments) {
+    fn last_norm(&self, stream: &Tensor) -> Tensor {
         self.config.norm.forward(stream, &self.weights.norm)
+    }
+}
+
+impl Packed {
+    /// Scores of the distinct tokens, given the hidden states of all.
+    fn scores(
+        &self,
+        model: &Model,
+        head: &Head,
+        hidden: Option<Tensor>,
+        want_entropy: bool,
+    ) -> Scores {
+        match hidden {
+            Some(hidden) => {
+                head.forward(&self.once(&hidden), &self.once(&self.targets), want_entropy)
+            }
+            None => Scores::none(model, self.distinct.size()[0], want_entropy),
+        }
+    }
+
+    fn once(&self, per_token: &Tensor) -> Tensor {
+        per_token.index_select(0, &self.distinct)
+    }
+
+    /// Numbers of the distinct tokens for all, on the host.
+    fn per_token(&self, distinct: &Tensor) -> Tensor {
+        distinct.index_select(0, &self.alike).to_device(Device::Cpu)
     }
 }
 
@@ -132,6 +162,7 @@ fn head(model: &Model, temperature: f64) -> Head<'_> {
         first: model.cut.vocabulary(&model.config).start as i64,
         group: &*model.peers.tensor,
         cap: model.config.logit_cap,
+        kept: 0,
         temperature: if temperature == 0.0 { 1.0 } else { temperature },
     }
 }
@@ -152,7 +183,7 @@ pub(super) struct Trunk {
 impl Trunk {
     /// Runs the body over the packed rows and keeps what its backward pass needs.
     pub(super) fn forward(model: &Model, packed: Packed, lines: Tensor) -> Trunk {
-        let body = Body::new(model, &packed);
+        let body = Body::reading(model, &packed, &lines);
         let (stream, tape) = body.forward_taped(model);
         let last = model.cut.is_last();
         let stream = last.then(|| stream.index_select(0, &lines));
@@ -174,22 +205,22 @@ impl Trunk {
     /// Hidden states at the lines, `[lines, hidden]`; none but on the last stage.
     pub(super) fn hidden(&self, model: &Model) -> Option<Tensor> {
         let stream = self.stream.as_ref()?;
-        Some(model.last_norm(stream).0)
+        Some(model.last_norm(stream))
     }
 
     /// Adds the gradients of the last norm and of everything below it to `grads`, given that of
     /// [`Trunk::hidden`] where there is one.
     pub(super) fn backward(self, model: &Model, grads: &mut Gradients, d_hidden: Option<Tensor>) {
         let d_stream = self.stream.zip(d_hidden).map(|(stream, d_hidden)| {
-            let (_, moments) = model.last_norm(&stream);
             let mut d_chosen = stream.zeros_like();
             let (rule, weights) = (&model.config.norm, &model.weights.norm);
             let d_norm = &mut grads.ends().norm;
-            rule.backward(&stream, &moments, weights, d_hidden, &mut d_chosen, d_norm);
+            rule.backward(&stream, weights, &d_hidden, &mut d_chosen, d_norm);
             let shape = [self.packed.len(), model.config.hidden as i64];
-            let mut d_stream = Tensor::zeros(shape, (stream.kind(), stream.device()));
-            let _ = d_stream.index_add_(0, &self.lines, &d_chosen);
-            d_stream
+            let kind = wide(stream.kind());
+            Tensor::zeros(shape, (kind, stream.device()))
+                .index_add_(0, &self.lines, &d_chosen.to_kind(kind))
+                .to_kind(stream.kind())
         });
         self.body
             .backward(model, grads, self.tape, d_stream, self.whole);
@@ -198,15 +229,14 @@ impl Trunk {
 
 /// A forward pass whose numbers can be differentiated in two stages.
 ///
-/// The body runs once and keeps its activations. The head gives per-token numbers in chunks and keeps
-/// only them. The loss is someone else's expression over those numbers; its gradient with respect to
-/// them comes back through [`LivePass::backward`], which computes each chunk's logits again and adds
-/// to [`Model::gradient`]. Rows cut into several passes give the gradient of the whole.
+/// The body runs once and keeps its activations, the head the logits that fit. The loss is someone else's expression over
+/// the numbers per token; its gradient with respect to them comes back through [`LivePass::backward`], which adds to
+/// [`Model::gradient`]. Rows cut into several passes give the gradient of the whole.
 #[derive(Debug)]
 pub struct LivePass {
     temperature: f64,
-    targets: Tensor,
     trunk: Trunk,
+    /// Of the distinct tokens.
     scores: Scores,
     d_states: Option<Tensor>,
 }
@@ -214,17 +244,23 @@ pub struct LivePass {
 impl LivePass {
     /// Runs the model over the rows. `temperature` 0 reads as 1.
     pub fn forward(model: &Model, rows: &Rows, temperature: f64, want_entropy: bool) -> Self {
-        let packed = Packed::rows(rows).on(model.device());
-        let targets = packed.targets.shallow_clone();
+        let packed = Packed::rows(rows, model.sharing()).on(model.device());
         let lines = packed.predicting.shallow_clone();
         let trunk = Trunk::forward(model, packed, lines);
-        let scores = match trunk.hidden(model) {
-            Some(hidden) => head(model, temperature).forward(&hidden, &targets, want_entropy),
-            None => Scores::none(model, targets.size()[0], want_entropy),
+        let kept = if model.peers.layout.recompute {
+            0
+        } else {
+            KEPT_LOGITS as i64
         };
+        let head = Head {
+            kept,
+            ..head(model, temperature)
+        };
+        let scores = trunk
+            .packed
+            .scores(model, &head, trunk.hidden(model), want_entropy);
         LivePass {
             temperature,
-            targets,
             trunk,
             scores,
             d_states: None,
@@ -239,7 +275,7 @@ impl LivePass {
 
     /// Log-probability of each response token, f32 at least, `[tokens]`.
     pub fn logp(&self) -> Tensor {
-        self.scores.logp.to_device(Device::Cpu)
+        self.trunk.packed.per_token(&self.scores.logp)
     }
 
     /// The hidden state that predicts each token, on the host, f32 at least, `[tokens, hidden]`; zeros but on the last stage.
@@ -263,7 +299,7 @@ impl LivePass {
     /// Entropy at each response token, f32 `[tokens]`, where asked for.
     pub fn entropy(&self) -> Option<Tensor> {
         let entropy = self.scores.entropy.as_ref();
-        entropy.map(|entropy| entropy.to_device(Device::Cpu))
+        entropy.map(|entropy| self.trunk.packed.per_token(entropy))
     }
 
     /// Adds to the gradient of `model`, which must be as it was in the forward pass, given the loss's
@@ -275,25 +311,37 @@ impl LivePass {
         }
         let mut grads = model.gradients();
         let model: &Model = model;
-        let kind = wide(model.flat.kind());
+        let is_flat = [Some(d_logp), d_entropy, self.d_states.as_ref()]
+            .iter()
+            .flatten()
+            .all(|d| d.any().int64_value(&[]) == 0);
+        if model.peers.is_alone() && model.config.balance().is_none() && is_flat {
+            return;
+        }
+        let (kind, packed) = (wide(model.flat.kind()), &self.trunk.packed);
         let there = |slope: &Tensor| slope.to_kind(kind).to_device(model.device());
-        let d_logp = there(d_logp);
-        let d_entropy = d_entropy.map(there);
+        let summed = |slope: &Tensor| {
+            self.scores
+                .logp
+                .zeros_like()
+                .index_add_(0, &packed.alike, &there(slope))
+        };
+        let (d_logp, d_entropy) = (summed(d_logp), d_entropy.map(summed));
         let d_hidden = self.trunk.hidden(model).map(|hidden| {
-            let head = head(model, self.temperature);
-            let (d_entropy, d_weight) = (d_entropy.as_ref(), &mut grads.ends().head);
-            let (targets, scores) = (&self.targets, &self.scores);
-            let mut through_head =
-                || head.backward(&hidden, targets, scores, &d_logp, d_entropy, d_weight);
-            match self
+            let (head, d_weight) = (head(model, self.temperature), &mut grads.ends().head);
+            let (states, targets) = (packed.once(&hidden), packed.once(&packed.targets));
+            let through_head = head.backward(
+                &states,
+                &targets,
+                self.scores,
+                &d_logp,
+                d_entropy.as_ref(),
+                d_weight,
+            );
+            let direct = self
                 .d_states
-                .as_ref()
-                .map(|d| there(d).to_kind(hidden.kind()))
-            {
-                None => through_head(),
-                Some(d) if d_entropy.is_none() && d_logp.any().int64_value(&[]) == 0 => d,
-                Some(d) => through_head() + d,
-            }
+                .map_or_else(|| hidden.zeros_like(), |d| there(&d).to_kind(hidden.kind()));
+            direct.index_add(0, &packed.distinct, &through_head)
         });
         self.trunk.backward(model, &mut grads, d_hidden);
     }

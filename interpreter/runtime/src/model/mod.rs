@@ -4,7 +4,6 @@
 //! grouped-query attention within a window or without, gated or plain MLP or a mixture of experts. Each
 //! family of checkpoints is an entry of a table of `rlhf-checkpoint`.
 
-mod activation;
 mod adamw;
 mod adapters;
 mod attention;
@@ -50,7 +49,7 @@ use adapters::Adapters;
 use offload::OffloadBuffer;
 use zero::Shares;
 
-pub(crate) use ops::{linear_backward, logits, logits_into, logits_kind};
+pub(crate) use ops::{linear_backward, logits, logits_into, logits_kind, times};
 pub use rlhf_checkpoint::{Config, HeadKind, architecture, config, names};
 
 pub use adamw::AdamW;
@@ -60,7 +59,7 @@ pub use head::Scores;
 pub use live::LivePass;
 pub use load::Checkpoint;
 pub(crate) use ops::embed_scale;
-pub use pack::Packed;
+pub use pack::{Packed, Sharing};
 pub use parameter_map::{ParameterMap, parameter_count};
 pub use random::Draws;
 pub use scalar::{ScalarPass, States, Values};

@@ -5,7 +5,8 @@
 
 use rlhf_checkpoint::Config;
 use rlhf_checkpoint::rope::Rope;
-use rlhf_kernels::cuda;
+use rlhf_kernels::Variant;
+use rlhf_kernels::product::{add_product, gives_wide_sums, product};
 use tch::{Device, Kind, Tensor};
 
 /// What embeddings in this type are multiplied by, rounded to the type as transformers does.
@@ -53,139 +54,53 @@ pub fn sweep(flat: &Tensor) -> impl Iterator<Item = (i64, i64)> + use<> {
         .map(move |start| (start, piece.min(len - start)))
 }
 
-/// The inverse root mean square of each line, f32 `[lines, 1]`.
-pub fn inverse_rms(x: &Tensor, eps: f64) -> Tensor {
-    let width = x.size()[1] as f64;
-    let length = x.linalg_norm(2.0, [-1i64].as_slice(), true, wide(x.kind()));
-    let mut square = length.square() / width;
-    square.g_add_scalar_(eps).rsqrt_()
+/// What computes operators on tensors like this one.
+pub fn variant(tensor: &Tensor) -> Variant {
+    ended(Variant::of(tensor))
 }
 
-/// `x · inverse · weight`, in f32 inside and in `x`'s type outside.
-pub fn rms_norm(x: &Tensor, inverse: &Tensor, weight: &Tensor) -> Tensor {
-    let kind = wide(x.kind());
-    let mut scaled = x.to_kind(kind) * inverse;
-    scaled.g_mul_(&weight.to_kind(kind)).to_kind(x.kind())
-}
-
-/// Adds the gradient of [`rms_norm`] to `d_x` and to `d_weight` (f32), given that of its output.
-///
-/// With r the inverse, w the weight and n the width:
-/// dw = Σ_lines r · (grad · x) and dx = r · (grad · w) − x · r³/n · Σ_width (grad · w · x).
-pub fn rms_norm_backward(
-    x: &Tensor,
-    inverse: &Tensor,
-    weight: &Tensor,
-    grad: Tensor,
-    d_x: &mut Tensor,
-    d_weight: &mut Tensor,
-) {
-    let width = x.size()[1] as f64;
-    let kind = wide(x.kind());
-    let x = x.to_kind(kind);
-    let weight = weight.to_kind(kind);
-    let mut grad = grad.to_kind(kind);
-    let product = &grad * &x;
-    *d_weight += product.tr().mv(&inverse.squeeze_dim(1));
-    let along = product.mv(&weight).unsqueeze(1);
-    let pull = along * inverse.pow_tensor_scalar(3) / -width;
-    let _ = grad.g_mul_(&weight);
-    match d_x.kind() {
-        Kind::Float | Kind::Double => {
-            let _ = d_x.addcmul_(&grad, inverse);
-            let _ = d_x.addcmul_(&x, &pull);
-        }
-        kind => *d_x += (grad.g_mul_(inverse).addcmul_(&x, &pull)).to_kind(kind),
-    }
-}
-
-/// Turns the first `heads` heads of each line of `x` `[lines, ≥ heads · width]` by the angles, in place:
-/// of each head as many elements as there are angles for, two an angle.
-pub fn rotate(x: &mut Tensor, heads: i64, width: i64, cos: &Tensor, sin: &Tensor) {
-    let half = cos.size()[1];
-    let lines = x.size()[0];
-    let turned = x.narrow(1, 0, heads * width).view([lines, heads, width]);
-    let (mut first, mut second) = (turned.narrow(2, 0, half), turned.narrow(2, half, half));
-    let (cos, sin) = (cos.unsqueeze(1), sin.unsqueeze(1));
-    if x.kind() == Kind::Float {
-        let mut kept = first.copy();
-        let _ = first.g_mul_(&cos).addcmul_(&second, &-&sin);
-        let _ = second.g_mul_(&cos).g_add_(&kept.g_mul_(&sin));
-    } else {
-        let kept = &first * &sin;
-        let moved = &second * &sin;
-        first.copy_(&(&first * &cos - moved));
-        second.copy_(&(&second * &cos + kept));
-    }
-}
-
-/// `silu(gate) · up` from both side by side, `[lines, 2 · width]` to `[lines, width]`.
-pub fn gated(gate_up: &Tensor) -> Tensor {
-    let (gate, up) = halves(gate_up);
-    gate.silu().g_mul_(&up)
-}
-
-/// The gradient of [`gated`], and its output once more.
-pub fn gated_backward(gate_up: &Tensor, grad: Tensor) -> (Tensor, Tensor) {
-    let (gate, up) = halves(gate_up);
-    let mut grad = grad;
-    let mut silu = gate.silu();
-    let d_gate_up = Tensor::empty(gate_up.size(), (gate_up.kind(), gate_up.device()));
-    let (d_gate, d_up) = halves(&d_gate_up);
-    let _ = grad.mul_out(&d_up, &silu);
-    let _ = gate.silu_backward_grad_input(&d_gate, &grad.g_mul_(&up));
-    (d_gate_up, silu.g_mul_(&up))
-}
-
-/// Gate and up of lines with both side by side.
-pub fn halves(x: &Tensor) -> (Tensor, Tensor) {
-    let width = x.size()[1] / 2;
-    (x.narrow(1, 0, width), x.narrow(1, width, width))
+/// `a · b`.
+pub fn times(a: &Tensor, b: &Tensor) -> Tensor {
+    product(a, b, a.kind())
 }
 
 /// `x · weightᵀ + bias`.
 pub fn linear(x: &Tensor, weight: &Tensor, bias: Option<&Tensor>) -> Tensor {
-    x.linear(weight, bias)
+    biased(times(x, &weight.tr()), bias)
+}
+
+pub fn biased(mut y: Tensor, bias: Option<&Tensor>) -> Tensor {
+    if let Some(bias) = bias {
+        y += bias;
+    }
+    y
 }
 
 /// The type in which a device gives logits of these hidden states. In bf16 one of 16 to 32 would be off by up to 0.06, which
 /// shows in importance ratios; GPUs from the A100 on write the f32 sums that they have anyway.
 pub fn logits_kind(kind: Kind, device: Device) -> Kind {
-    match device {
-        Device::Cuda(ordinal)
-            if ended(cuda::gpu(ordinal).and_then(|gpu| gpu.capability())) >= (8, 0) =>
-        {
-            wide(kind)
-        }
-        _ => kind,
+    if device == Device::Cpu || gives_wide_sums(device) {
+        wide(kind)
+    } else {
+        kind
     }
 }
 
 /// `hidden · weightᵀ` in [`logits_kind`].
 pub fn logits(hidden: &Tensor, weight: &Tensor) -> Tensor {
-    let kind = logits_kind(hidden.kind(), hidden.device());
-    let out = Tensor::empty(
-        [hidden.size()[0], weight.size()[0]],
-        (kind, hidden.device()),
-    );
-    logits_into(&out, hidden, weight)
+    product(
+        hidden,
+        &weight.tr(),
+        logits_kind(hidden.kind(), hidden.device()),
+    )
 }
 
-/// The same into `out`, which it gives back.
+/// The same on a GPU into `out`, which it gives back.
 pub fn logits_into(out: &Tensor, hidden: &Tensor, weight: &Tensor) -> Tensor {
     if out.kind() == hidden.kind() {
         hidden.mm_out(out, &weight.tr())
     } else {
         hidden.mm_dtype_out(out, &weight.tr(), out.kind())
-    }
-}
-
-/// Adds `a · b` to `sum`, whose type may be wider.
-pub fn add_product(sum: &mut Tensor, a: &Tensor, b: &Tensor) {
-    if b.kind() == sum.kind() {
-        drop(sum.addmm_(a, b))
-    } else {
-        *sum += a.mm(b)
     }
 }
 

@@ -1,12 +1,24 @@
-//! Packing rows without padding: each prompt once, then its responses, one token a line of every matrix.
+//! Packing rows without padding, one token per line of every matrix.
 //!
-//! A group is a tree: the prompt is the trunk and each response a branch. A branch sees the trunk and
-//! itself. The last token of a response predicts nothing that is asked for, so it is a target and no
-//! input, unless the state after it is wanted.
+//! Sequences are the branches of a tree: what several begin with is computed once. The last token of a response predicts
+//! nothing that is asked for, so it is a target and no input, unless the state after it is wanted.
 
+use std::collections::HashMap;
+
+use rlhf_kernels::tree_attention::Branch;
 use tch::{Device, Tensor};
 
 use crate::batch::Rows;
+
+/// What sequences have in common.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Sharing {
+    /// The responses of a group have their prompt. Lines are in the order of the rows.
+    #[default]
+    Prompts,
+    /// Any tokens that they begin with: a system message, the first words of responses.
+    Beginnings,
+}
 
 /// Rows laid out for the decoder.
 #[derive(Debug)]
@@ -23,46 +35,46 @@ pub struct Packed {
     /// none. Only in [`Packed::whole`], else empty.
     pub last: Tensor,
     /// Who attends to whom.
-    pub trees: Vec<Tree>,
-}
-
-/// A prompt and its responses in the packed order.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Tree {
-    /// The prompt.
-    pub trunk: PackedRange,
-    /// Inputs of the responses; those of fewer than two tokens have none.
-    pub branches: Vec<PackedRange>,
-}
-
-/// Neighbouring packed lines.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PackedRange {
-    /// The first.
-    pub start: i64,
-    /// How many.
-    pub len: i64,
+    pub branches: Vec<Branch>,
+    /// The first of the response tokens with each line and target, `[distinct]`.
+    pub distinct: Tensor,
+    /// Which of those each response token is, `[tokens]`.
+    pub alike: Tensor,
 }
 
 impl Packed {
     /// Packs prompts with their responses. A prompt none of whose responses has a token is left out.
-    pub fn rows(rows: &Rows) -> Packed {
-        let mut packing = Packing::default();
+    pub fn rows(rows: &Rows, sharing: Sharing) -> Packed {
+        let mut packing = Packing {
+            sharing,
+            ..Packing::default()
+        };
         for (p, prompt) in rows.prompts.iter().enumerate() {
-            let responses: &Vec<_> = &rows.responses_of(&[p]).map(|r| rows.sequence(r)).collect();
-            if responses.iter().any(|r| !r.is_empty()) {
-                packing.tree(prompt, responses);
+            let mut end = None;
+            for response in rows
+                .responses_of(&[p])
+                .map(|r| rows.sequence(r))
+                .filter(|r| !r.is_empty())
+            {
+                let end = *end.get_or_insert_with(|| packing.prompt(prompt));
+                packing.response(end, &response, response.len() - 1);
             }
         }
         packing.finish()
     }
 
     /// Packs prompts with their responses, every token an input, so that each response has a last state.
-    pub fn whole(rows: &Rows) -> Packed {
-        let mut packing = Packing::default();
+    pub fn whole(rows: &Rows, sharing: Sharing) -> Packed {
+        let mut packing = Packing {
+            sharing,
+            ..Packing::default()
+        };
         for (p, prompt) in rows.prompts.iter().enumerate() {
-            let responses: &Vec<_> = &rows.responses_of(&[p]).map(|r| rows.sequence(r)).collect();
-            packing.whole_tree(prompt, responses);
+            let end = packing.prompt(prompt);
+            for response in rows.responses_of(&[p]).map(|r| rows.sequence(r)) {
+                let last = packing.response(end, &response, response.len());
+                packing.last.push(last as i64);
+            }
         }
         packing.finish()
     }
@@ -70,7 +82,7 @@ impl Packed {
     /// Packs one sequence, of which every token is an input and none a target.
     pub fn sequence(ids: &[u32]) -> Packed {
         let mut packing = Packing::default();
-        packing.tree(ids, &[]);
+        packing.prompt(ids);
         packing.finish()
     }
 
@@ -82,6 +94,8 @@ impl Packed {
             predicting: there(self.predicting),
             targets: there(self.targets),
             last: there(self.last),
+            distinct: there(self.distinct),
+            alike: there(self.alike),
             ..self
         }
     }
@@ -104,68 +118,85 @@ struct Packing {
     predicting: Vec<i64>,
     targets: Vec<i64>,
     last: Vec<i64>,
-    trees: Vec<Tree>,
+    branches: Vec<Branch>,
+    sharing: Sharing,
+    /// The line of a token after a line, or at the beginning.
+    next: HashMap<(Option<usize>, u32), usize>,
 }
 
 impl Packing {
-    fn tree(&mut self, prompt: &[u32], responses: &[Vec<(u32, bool)>]) {
-        let trunk = self.span(prompt.iter().copied(), 0);
-        let mut branches = Vec::new();
-        for response in responses {
-            let Some((_, inputs)) = response.split_last() else {
-                continue;
-            };
-            let branch = self.span(inputs.iter().map(|(token, _)| *token), trunk.len);
-            self.predict(trunk, branch, response);
-            if branch.len > 0 {
-                branches.push(branch);
-            }
-        }
-        self.trees.push(Tree { trunk, branches });
+    /// Gives the line of its last token.
+    fn prompt(&mut self, ids: &[u32]) -> usize {
+        self.lines(None, ids.iter().copied())[ids.len() - 1]
     }
 
-    fn whole_tree(&mut self, prompt: &[u32], responses: &[Vec<(u32, bool)>]) {
-        let trunk = self.span(prompt.iter().copied(), 0);
-        let mut branches = Vec::new();
-        for response in responses {
-            let branch = self.span(response.iter().map(|(token, _)| *token), trunk.len);
-            let before = trunk.start + trunk.len - 1;
-            if branch.len == 0 {
-                self.last.push(before);
-                continue;
-            }
-            self.predict(trunk, branch, response);
-            self.last.push(branch.start + branch.len - 1);
-            branches.push(branch);
-        }
-        self.trees.push(Tree { trunk, branches });
-    }
-
-    /// The tokens that the model wrote are targets, each of the line before it.
-    fn predict(&mut self, trunk: PackedRange, branch: PackedRange, response: &[(u32, bool)]) {
-        let before = std::iter::once(trunk.start + trunk.len - 1).chain(branch.start..);
-        for (line, (token, _)) in before.zip(response).filter(|(_, (_, is_own))| *is_own) {
-            self.predicting.push(line);
+    /// So many of its tokens are inputs; gives the last line. Those that the model wrote are targets of the line before.
+    fn response(&mut self, after: usize, response: &[(u32, bool)], inputs: usize) -> usize {
+        let mut lines = vec![after];
+        lines.extend(self.lines(
+            Some(after),
+            response[..inputs].iter().map(|(token, _)| *token),
+        ));
+        for (line, (token, _)) in lines
+            .iter()
+            .zip(response)
+            .filter(|(_, (_, is_own))| *is_own)
+        {
+            self.predicting.push(*line as i64);
             self.targets.push(i64::from(*token));
         }
+        lines[inputs]
     }
 
-    fn span(&mut self, ids: impl ExactSizeIterator<Item = u32>, position: i64) -> PackedRange {
-        let start = self.ids.len() as i64;
-        let len = ids.len() as i64;
-        self.ids.extend(ids.map(i64::from));
-        self.positions.extend(position..position + len);
-        PackedRange { start, len }
+    /// The lines of tokens that follow a line: those that there are, then a new branch.
+    fn lines(&mut self, mut after: Option<usize>, ids: impl Iterator<Item = u32>) -> Vec<usize> {
+        let (mut ids, mut lines) = (ids.peekable(), vec![]);
+        while let Some(&line) = ids.peek().and_then(|id| self.next.get(&(after, *id))) {
+            ids.next();
+            lines.push(*after.insert(line));
+        }
+        let mut branch = Branch {
+            before: vec![],
+            lines: self.ids.len()..self.ids.len(),
+        };
+        if let Some(after) = after {
+            let parent = &self.branches[self
+                .branches
+                .partition_point(|branch| branch.lines.end <= after)];
+            branch.before.clone_from(&parent.before);
+            branch.before.push(parent.lines.start..after + 1);
+        }
+        for (position, id) in (branch.position() as i64..).zip(ids) {
+            if self.sharing == Sharing::Beginnings {
+                self.next.insert((after, id), branch.lines.end);
+            }
+            self.ids.push(id.into());
+            self.positions.push(position);
+            lines.push(*after.insert(branch.lines.end));
+            branch.lines.end += 1;
+        }
+        self.branches
+            .extend((!branch.lines.is_empty()).then_some(branch));
+        lines
     }
 
     fn finish(self) -> Packed {
+        let (mut known, mut distinct, mut alike) = (HashMap::new(), vec![], vec![]);
+        for (token, pair) in (0i64..).zip(self.predicting.iter().zip(&self.targets)) {
+            alike.push(*known.entry(pair).or_insert_with(|| {
+                distinct.push(token);
+                distinct.len() as i64 - 1
+            }));
+        }
         Packed {
             ids: Tensor::from_slice(&self.ids),
             positions: self.positions,
             predicting: Tensor::from_slice(&self.predicting),
             targets: Tensor::from_slice(&self.targets),
             last: Tensor::from_slice(&self.last),
-            trees: self.trees,
+            branches: self.branches,
+            distinct: Tensor::from_slice(&distinct),
+            alike: Tensor::from_slice(&alike),
         }
     }
 }
@@ -182,7 +213,7 @@ mod tests {
             responses: vec![vec![1, 2, 3], vec![4], vec![], vec![8, 9]],
             told: vec![],
         };
-        let packed = Packed::rows(&rows);
+        let packed = Packed::rows(&rows, Sharing::Prompts);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
         assert_eq!(packed.positions, [0, 1, 2, 3, 0, 1]);
         assert_eq!(
@@ -190,7 +221,26 @@ mod tests {
             [1, 2, 3, 1, 4, 5]
         );
         assert_eq!(Vec::<i64>::try_from(&packed.targets)?, [1, 2, 3, 4, 8, 9]);
-        assert_eq!(packed.trees[0].branches, [PackedRange { start: 2, len: 2 }]);
+        assert!(packed.branches[1].seen().eq(0..4));
+        Ok(())
+    }
+
+    #[test]
+    fn what_sequences_begin_with_is_packed_once() -> Result<(), tch::TchError> {
+        let rows = Rows {
+            prompts: vec![vec![5, 6].into(), vec![5, 7].into()],
+            group: 2,
+            responses: vec![vec![1, 2, 3], vec![1, 4, 3], vec![8, 9], vec![8, 9]],
+            told: vec![],
+        };
+        let packed = Packed::rows(&rows, Sharing::Beginnings);
+        assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 4, 7, 8]);
+        assert_eq!(packed.positions, [0, 1, 2, 3, 3, 1, 2]);
+        assert_eq!(
+            Vec::<i64>::try_from(&packed.alike)?,
+            [0, 1, 2, 0, 3, 4, 5, 6, 5, 6]
+        );
+        assert!(packed.branches[2].seen().eq([0, 1, 2, 4]));
         Ok(())
     }
 
@@ -202,7 +252,7 @@ mod tests {
             responses: vec![vec![1, 2], vec![], vec![], vec![8]],
             told: vec![],
         };
-        let packed = Packed::whole(&rows);
+        let packed = Packed::whole(&rows, Sharing::Prompts);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
         assert_eq!(packed.positions, [0, 1, 2, 3, 0, 1]);
         assert_eq!(Vec::<i64>::try_from(&packed.predicting)?, [1, 2, 4]);
@@ -218,6 +268,6 @@ mod tests {
             responses: vec![vec![], vec![]],
             told: vec![],
         };
-        assert!(Packed::rows(&rows).is_empty());
+        assert!(Packed::rows(&rows, Sharing::Prompts).is_empty());
     }
 }

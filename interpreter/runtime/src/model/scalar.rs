@@ -6,7 +6,7 @@ use super::experts::Spread;
 use super::head::joined;
 use super::live::{LINES, Trunk};
 use super::ops::wide;
-use super::pack::Packed;
+use super::pack::{Packed, Sharing};
 use super::{HeadKind, Model};
 use crate::batch::Rows;
 
@@ -33,10 +33,10 @@ pub struct Values {
 
 impl States {
     /// The rows packed so that these states are there.
-    pub fn packed(self, rows: &Rows) -> Packed {
+    pub fn packed(self, rows: &Rows, sharing: Sharing) -> Packed {
         match self {
-            States::Before => Packed::rows(rows),
-            States::After | States::All => Packed::whole(rows),
+            States::Before => Packed::rows(rows, sharing),
+            States::After | States::All => Packed::whole(rows, sharing),
         }
     }
 
@@ -71,7 +71,7 @@ impl Model {
         let (mut before, mut after) = (Vec::new(), Vec::new());
         for range in rows.parts(LINES) {
             let part = rows.select_part(range);
-            let packed = states.packed(&part).on(self.device());
+            let packed = states.packed(&part, self.sharing()).on(self.device());
             if packed.is_empty() {
                 continue;
             }
@@ -115,7 +115,7 @@ pub struct ScalarPass {
 impl ScalarPass {
     /// Runs the model over the rows.
     pub fn forward(model: &Model, rows: &Rows, states: States) -> Self {
-        let packed = states.packed(rows).on(model.device());
+        let packed = states.packed(rows, model.sharing()).on(model.device());
         let trunk = (!packed.is_empty()).then(|| {
             let lines = states.lines(&packed);
             Trunk::forward(model, packed, lines)

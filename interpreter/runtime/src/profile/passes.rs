@@ -63,7 +63,8 @@ pub fn measure(subject: &Subject, turns: &Turns) -> Result<Vec<Point>> {
 fn rows(tokens: usize) -> (Batch, Rows) {
     let prompts = tokens.div_ceil(TREE);
     let part = (tokens / prompts / (GROUP + 1)).max(2);
-    let ids = |seed: usize| (0..part).map(move |i| ((seed + 3 * i) % 7) as u32);
+    // No two begin alike, so every token is computed.
+    let ids = |seed: usize| (0..part).map(move |i| ((seed + 3 * i) % 11) as u32);
     let rows = Rows {
         prompts: (0..prompts)
             .map(|p| ids(p).collect::<Arc<[u32]>>())

@@ -153,3 +153,47 @@ fn the_gradient_is_the_slope_of_the_scores() -> Outcome {
     assert!((slope / expected - 1.0).abs() < 1e-2, "{slope} {expected}");
     Ok(())
 }
+
+#[test]
+fn sequences_that_begin_alike_score_and_train_as_they_do_alone() -> Outcome {
+    // Of two tokens, so that they part everywhere, and some never.
+    let binary = |seed: u32| -> Vec<u32> {
+        tokens(seed, 1 + seed as usize % 7)
+            .iter()
+            .map(|t| t % 2)
+            .collect()
+    };
+    let rows = Rows {
+        prompts: (0..9).map(|p| binary(p).into()).collect(),
+        group: 6,
+        responses: (0..54).map(binary).collect(),
+        told: vec![],
+    };
+    // Half of the tokens have no slope, and some responses none at all.
+    let (slopes, offsets) = (
+        Tensor::arange(rows.tokens() as i64, tch::kind::FLOAT_CPU)
+            .sin()
+            .relu(),
+        rows.offsets(),
+    );
+    for name in ["llama-tied-gqa", "mistral-window", "gemma2", "gpt-neox"] {
+        let (mut together, mut alone) = (fixture(name)?.model, fixture(name)?.model);
+        let live = LivePass::forward(&together, &rows, TEMPERATURE, false);
+        assert!(apart(&live.logp(), &plain(&alone, &rows)) < 2e-4, "{name}");
+        live.backward(&mut together, &slopes, None);
+        for r in 0..54 {
+            let own = slopes.slice(0, offsets[r] as i64, offsets[r + 1] as i64, 1);
+            // As the difference of two in which every token has one.
+            for part in [&own + 1.0, -own.ones_like()] {
+                LivePass::forward(&alone, &rows.select_part(r..r + 1), TEMPERATURE, false)
+                    .backward(&mut alone, &part, None);
+            }
+        }
+        let (ours, expected) = together
+            .gradient()
+            .zip(alone.gradient())
+            .ok_or("gradients")?;
+        assert!(relative(ours, expected) < 1e-4, "{name}");
+    }
+    Ok(())
+}

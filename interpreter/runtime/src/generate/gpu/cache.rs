@@ -7,7 +7,7 @@ use tch::Tensor;
 
 use super::network::Network;
 use crate::batch::Rows;
-use crate::model::{Model, Packed};
+use crate::model::{Model, Packed, Sharing};
 
 /// Tokens of prompts that are computed at a time, where prompts allow it.
 const LINES: usize = 8192;
@@ -31,7 +31,7 @@ impl Network<'_> {
         let rows = Rows::unanswered(prompts.iter().map(|(_, tokens)| tokens.clone()).collect());
         for range in rows.portions(LINES) {
             let part = rows.select_prompts(range.clone());
-            let packed = Packed::whole(&part).on(model.device());
+            let packed = Packed::whole(&part, Sharing::Prompts).on(model.device());
             let places = self.places(&prompts[range]);
             let places = Tensor::from_slice(&places).to_device(model.device());
             let stream = model.shown(&packed, &mut |layer, qkv| self.put(layer, qkv, &places));

@@ -330,14 +330,11 @@ impl Network<'_> {
         &self,
         weights: &'w NormWeights<Tensor>,
     ) -> std::result::Result<Norm<'w>, String> {
-        let rule = &self.model.config.norm;
-        Ok(Norm {
-            kind: rule.kind,
-            weight: Span::of(&weights.weight)?,
-            bias: weights.bias.as_ref().map(Span::of).transpose()?,
-            offset: rule.offset as f32,
-            eps: rule.eps as f32,
-        })
+        Norm::of(
+            &self.model.config.norm,
+            &weights.weight,
+            weights.bias.as_ref(),
+        )
     }
 }
 
