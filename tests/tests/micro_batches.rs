@@ -9,6 +9,7 @@ use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::graph::{
     AxisId, Elem, ForwardOutput, Graph, Member, NodeKind, RolloutId, Scope, Train, ValueId,
 };
+use rlhf_plan::coupling::Coupling;
 use rlhf_runtime::batch::Rows;
 use rlhf_runtime::exec::{Drawn, Update, measure};
 use rlhf_runtime::expr::{self, Env};
@@ -42,6 +43,8 @@ fn shapes() -> Vec<(&'static str, &'static str, String)> {
         ("constant", "", ratio("minimize -mean(sum(ratio * adv, T) / 16, [B, G])")),
         ("sequence", "", ratio("minimize -mean(exp(mean(lp - roll.logp, T)) * adv)")),
         ("group", "", ratio("minimize mean(log(mean(exp(mean(lp - ref, T)), G)))")),
+        ("odds", "", ratio("minimize mean(suffix_sum(lp - log(1 - exp(lp)), T))")),
+        ("weighted", "", ratio("minimize mean(lp * stop(mean(ratio, [G, T])))")),
         ("entropy", "", ratio("minimize -mean(mean(ratio * adv, T)) - 0.01 * mean(entropy(policy, roll))")),
         ("part", "rows D = B where x > 0", ratio("minimize -mean(mean(ratio * adv, T), [D, G])")),
         (
@@ -314,6 +317,26 @@ fn holds(draw: &Draw, budget: usize) {
             let worst = apart(&of_cut, &gradient);
             assert!(worst <= 1e-5, "{name}: gradients differ by {worst:e}");
         }
+    }
+}
+
+#[test]
+fn only_what_is_not_a_sum_couples_responses() {
+    for (name, above, inside) in shapes() {
+        let graph = graph(above, &inside);
+        let found = graph
+            .dag
+            .order()
+            .find_map(|id| match &graph.dag.node(id).kind {
+                NodeKind::Train(train) => Some(Coupling::of(&graph, train)),
+                _ => None,
+            });
+        let expected = match name {
+            "group" | "weighted" | "pairs" => Coupling::Row,
+
+            _ => Coupling::Response,
+        };
+        assert_eq!(found, Some(expected), "{name}");
     }
 }
 

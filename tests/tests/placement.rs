@@ -264,6 +264,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         iterations: None,
         device: DeviceType::Cpu,
         counted: vec![],
+        pass_tokens: rlhf_plan::job::pass_tokens(),
         threads: 1,
         dtype: Dtype::F32,
         python: "python3".into(),

@@ -128,17 +128,21 @@ impl Expected {
 }
 
 /// What a plan is expected to do.
+/// `pass_tokens` chooses the size of its micro-batches, which is given back too.
 pub fn forecast(
     graph: &Graph,
     shapes: &[ModelShape],
     folder: &Path,
     placement: &Placement,
     cluster: &Cluster,
-) -> Forecast {
+    pass_tokens: impl FnOnce(&Calls) -> usize,
+) -> (Forecast, usize) {
     // A run does not wait for a trial of its rewards.
     let expected = Expected::of(graph, folder, Scripts::LeaveOut);
     let calls = calls(graph, shapes, &expected, cluster);
-    Forecast::new(&calls, placement)
+    let (mut costs, tokens) = (calls.costs, pass_tokens(&calls));
+    costs.workload.cuts.training = tokens as f64;
+    (Forecast::new(&Calls::new(costs), placement), tokens)
 }
 
 /// The fastest plan for these devices.
@@ -193,7 +197,7 @@ pub fn calls<'g>(
         dtype: dtypes::planned(cluster),
         lengths: expected.lengths,
         rewards: &expected.rewards,
-        cuts: Cuts::OWN,
+        cuts: Cuts::of(graph),
     };
     Calls::new(Costs { workload, cluster })
 }

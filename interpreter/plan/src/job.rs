@@ -59,6 +59,9 @@ pub struct Job {
     /// Bytes that the plan counts on, by rank: what a rank says that runs out of memory.
     #[serde(default)]
     pub counted: Vec<u64>,
+    /// Tokens of a micro-batch in training. Ranks take the least that any was told.
+    #[serde(default = "pass_tokens")]
+    pub pass_tokens: usize,
     /// Threads of libtorch and of the kernels.
     pub threads: usize,
     /// Parameter type of models that do not say.
@@ -108,6 +111,11 @@ pub const RESUME: &str = "resume-state";
 
 /// The file with what the ranks of a run are told: in the run directory, and in [`RESUME`] as it was when that was kept.
 pub const JOB: &str = "job.json";
+
+/// What runs had that do not say.
+pub fn pass_tokens() -> usize {
+    crate::estimate::memory::MICRO_TOKENS
+}
 
 /// Long enough for any call that others wait for.
 pub fn patience() -> f64 {

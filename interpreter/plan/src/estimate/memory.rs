@@ -35,7 +35,7 @@ impl Memory {
 pub const HEAD_LOGITS: u64 = 1 << 24;
 /// Logits that training keeps for the way back, unless it recomputes.
 pub const KEPT_LOGITS: u64 = 1 << 27;
-/// Tokens of one packed pass of training, unless one response with its prompt has more.
+/// Tokens of one packed pass of training that plans count on, unless one response with its prompt has more.
 pub const MICRO_TOKENS: usize = 2048;
 /// The same of scoring.
 pub const SCORING_TOKENS: u64 = 4096;

@@ -8,6 +8,7 @@ pub mod forecast;
 pub mod machine;
 pub mod memory;
 mod overlap;
+mod pass_size;
 pub mod profile;
 mod reallocation_cost;
 pub mod search;

@@ -4,6 +4,7 @@ use rlhf_lang::graph::{
     AxisId, Dtype, ForwardOutput, Graph, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Train,
 };
 
+use crate::coupling::Coupling;
 use crate::layout::Layout;
 use crate::shape::ModelShape;
 
@@ -54,6 +55,15 @@ impl Cuts {
         decoding: crate::estimate::memory::DECODING_ROWS as f64,
         looks: 1.0,
     };
+
+    /// The same for a program, most of whose losses need no look ahead.
+    pub fn of(graph: &Graph) -> Cuts {
+        let looks = |id| matches!(&graph.dag.node(id).kind, NodeKind::Train(train) if Coupling::of(graph, train) == Coupling::All);
+        Cuts {
+            looks: graph.dag.order().any(looks).into(),
+            ..Cuts::OWN
+        }
+    }
 }
 
 /// Prompts with their responses. A prompt is computed once for all of them.

@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use rlhf_checkpoint::files;
-use rlhf_comm::{Group, World};
+use rlhf_comm::{Combine, Group, World};
 use rlhf_inputs::Tokens;
 use rlhf_inputs::reward::episodes::Environment;
 use rlhf_inputs::reward::{self, Pool, Python};
@@ -20,7 +20,7 @@ use rlhf_lang::graph::{
 };
 use rlhf_plan::job::{Event, Job};
 use rlhf_plan::program::{Instruction, RankProgram};
-use tch::Device;
+use tch::{Device, Tensor};
 
 use super::carried_state::first_states;
 use super::copies::Copies;
@@ -87,6 +87,8 @@ pub struct Context<'a> {
     pub environments: HashMap<RewardId, Environment>,
     /// Iterations by the program's schedule, which `iterations` and learning rates refer to.
     pub scheduled: usize,
+    /// Tokens of a micro-batch in training, on which all ranks agree.
+    pub pass_tokens: usize,
     /// The last iteration of this run.
     pub last: usize,
     /// Warnings that were said: their codes, or their words.
@@ -181,7 +183,10 @@ impl<'a> Context<'a> {
         let all: Vec<usize> = (0..world.size()).collect();
         let messages = Messages::new(world.apart("messages", &all)?, device);
         let ranks = world.group(&all)?;
+        let negated = Tensor::from_slice(&[-(job.pass_tokens as i64)]);
+        ranks.all_reduce(&negated, Combine::Max)?;
         let mut context = Context {
+            pass_tokens: -negated.int64_value(&[0]) as usize,
             states: first_states(graph, &tables),
             cursors: beginning.cursors.clone(),
             job,

@@ -20,6 +20,8 @@ pub struct SharedPass<'a> {
     /// What of them this replica computes.
     split: Split,
     open: Option<Live>,
+    /// The numbers of the micro-batches that had slopes of their own.
+    seen: Vec<Numbers>,
 }
 
 /// A forward pass of the program, by its index, and where its numbers lie among those of the tree.
@@ -31,8 +33,16 @@ struct Branch {
 /// The numbers of the program's forward passes, each with its index.
 pub type Found = Vec<(usize, Numbers)>;
 
-/// What the loss's gradient is with respect to an output of a forward pass, where it has one.
-pub type Slope<'s> = dyn Fn(usize, ForwardOutput) -> Option<Tensor> + 's;
+/// The loss's gradient with respect to outputs of forward passes, each with its index.
+pub type Slopes = Vec<(usize, ForwardOutput, Tensor)>;
+
+/// Where the slopes of a micro-batch come from.
+pub enum Source<'s> {
+    /// They are known for the whole minibatch.
+    Known(&'s Slopes),
+    /// From the loss of its own numbers, with zeros for all others.
+    Own(&'s mut dyn FnMut(Found) -> Result<Slopes>),
+}
 
 /// The passes of a block over what each forward pass reads.
 pub fn passes<'a>(
@@ -56,9 +66,18 @@ pub fn passes<'a>(
     alike.into_iter().map(pass).collect()
 }
 
+/// Adds the gradient of all passes to that of `model`.
+pub fn backward(passes: &mut [SharedPass], model: &mut Model, mut source: Source) -> Result<()> {
+    let whole = whole(passes, model);
+    for pass in passes {
+        pass.backward(model, &mut source, whole.as_ref())?;
+    }
+    Ok(())
+}
+
 /// Where the tokens of all passes go, if the loss has a part that looks at all of them: the balance of
 /// a mixture of experts. A pass that is the only one needs no other.
-pub fn whole(passes: &[SharedPass], model: &Model) -> Option<Spread> {
+fn whole(passes: &[SharedPass], model: &Model) -> Option<Spread> {
     model.config.balance()?;
     let routing = model.config.routing.as_ref()?;
     if let [only] = passes
@@ -136,12 +155,35 @@ impl<'a> SharedPass<'a> {
             split: Split::new(&rows, peers, budget)?,
             branches,
             open: None,
+            seen: vec![],
         })
     }
 
     /// Whether one micro-batch holds it all.
     pub fn is_single(&self) -> bool {
         self.split.is_single()
+    }
+
+    /// See [`Split::has_whole_groups`].
+    pub fn has_whole_groups(&self) -> bool {
+        self.split.has_whole_groups
+    }
+
+    /// What stands for its numbers until they are computed.
+    pub fn zeros(&self, model: &Model) -> Result<Found> {
+        self.among_zeros(
+            &outputs::none(model, self.forward),
+            &Places::of(self.split.own(), 0..0)?,
+        )
+    }
+
+    /// Its numbers, after [`backward`] with [`Source::Own`].
+    pub fn seen(&self, model: &Model) -> Result<Found> {
+        self.by_branch(gathered(
+            &self.split,
+            model,
+            Numbers::joined(&self.seen, model, self.forward)?,
+        )?)
     }
 
     /// Runs the pass, keeping nothing for a gradient.
@@ -177,69 +219,89 @@ impl<'a> SharedPass<'a> {
             .collect()
     }
 
-    /// Adds to the gradient of `model`, given the slopes of every forward pass and the [`whole`].
-    pub fn backward(self, model: &mut Model, slope: &Slope, whole: Option<&Spread>) -> Result<()> {
-        let mut slopes = vec![];
-        for output in outputs::outputs(self.forward) {
-            if let Some(d) = self.slope(output, slope)? {
-                slopes.push((output, d));
-            }
-        }
-        let mut own = vec![];
-        for (output, all) in &slopes {
-            own.push((*output, self.split.among_own(*output, all)?));
-        }
-        let offsets = self.split.own().offsets();
-        // The slopes of a micro-batch: none of one that only goes along.
-        let slice = |round: &Round, output: ForwardOutput| {
-            let Round::Own { first, end, .. } = round else {
-                return None;
-            };
-            let (from, to) = if outputs::per_token(output) {
-                (offsets[*first], offsets[*end])
-            } else {
-                (*first, *end)
-            };
-            let of = own.iter().find(|(o, _)| *o == output)?;
-            Some(of.1.narrow(0, from as i64, (to - from) as i64))
-        };
-        let rounds = self.split.rounds();
-        if let Some(live) = self.open {
-            let slope = |output| slice(rounds.last()?, output);
-            live.part_of(whole).backward(model, slope);
-            return Ok(());
-        }
-        let stages = &model.peers.stages;
+    /// Numbers of some of this replica's responses among those of all rows.
+    fn among_zeros(&self, numbers: &Numbers, places: &Places) -> Result<Found> {
+        self.by_branch(numbers.map(|output, own| {
+            self.split
+                .among_all(output, &places.among_all(output, own)?)
+        })?)
+    }
+
+    fn backward(
+        &mut self,
+        model: &mut Model,
+        source: &mut Source,
+        whole: Option<&Spread>,
+    ) -> Result<()> {
+        let (rounds, stages) = (self.split.rounds(), &model.peers.stages);
         let order = micro_batches::one_forward_one_backward(
             stages.place(),
             stages.members().len(),
             rounds.len(),
         );
-        let mut lives: Vec<Option<Live>> = rounds.iter().map(|_| None).collect();
+        let mut own = match source {
+            Source::Known(slopes) => self.own_slopes(slopes)?,
+            Source::Own(_) => vec![],
+        };
+        let mut lives: Vec<Option<Live>> = rounds.iter().map(|_| self.open.take()).collect();
         for turn in order {
-            match turn {
-                Turn::Forward(i) => {
-                    let (Round::Own { rows, .. } | Round::Along { rows }) = &rounds[i];
-                    lives[i] = Some(Live::forward(model, rows, self.forward).part_of(whole));
+            let (Turn::Forward(i) | Turn::Backward(i)) = turn;
+            let (Round::Own { rows, .. } | Round::Along { rows }) = &rounds[i];
+            let live = lives[i]
+                .take()
+                .unwrap_or_else(|| Live::forward(model, rows, self.forward));
+            if turn == Turn::Forward(i) {
+                lives[i] = Some(live);
+                continue;
+            }
+            // One that only goes along has no slopes.
+            let mut slopes = vec![];
+            if let Round::Own { first, end, .. } = rounds[i] {
+                let places = Places::of(self.split.own(), first..end)?;
+                if let Source::Own(differentiate) = source {
+                    let numbers = live.numbers(model, self.forward);
+                    own = self.own_slopes(&differentiate(self.among_zeros(&numbers, &places)?)?)?;
+                    self.seen.push(numbers);
                 }
-                Turn::Backward(i) => {
-                    if let Some(live) = lives[i].take() {
-                        live.backward(model, |output| slice(&rounds[i], output));
-                    }
+                for (output, all) in &own {
+                    slopes.push((*output, places.among_these(*output, all)?));
                 }
             }
+            live.part_of(whole).backward(model, |output| {
+                Some(slopes.iter().find(|(o, _)| *o == output)?.1.shallow_clone())
+            });
         }
         Ok(())
     }
 
+    /// The slopes of this replica's rows, by output.
+    fn own_slopes(&self, slopes: &Slopes) -> Result<Vec<(ForwardOutput, Tensor)>> {
+        let mut own = vec![];
+        for output in outputs::outputs(self.forward) {
+            if let Some(all) = self.slope(output, slopes)? {
+                own.push((output, self.split.among_own(output, &all)?));
+            }
+        }
+        Ok(own)
+    }
+
     /// The slopes of one output in the order of the tree; none where the loss has none.
-    fn slope(&self, output: ForwardOutput, of: &Slope) -> Result<Option<Tensor>> {
+    fn slope(&self, output: ForwardOutput, slopes: &Slopes) -> Result<Option<Tensor>> {
+        let of = |index| {
+            Some(
+                slopes
+                    .iter()
+                    .find(|(i, o, _)| (*i, *o) == (index, output))?
+                    .2
+                    .shallow_clone(),
+            )
+        };
         if let [one] = &self.branches[..] {
-            return Ok(of(one.index, output));
+            return Ok(of(one.index));
         }
         let mut all: Option<Tensor> = None;
         for branch in &self.branches {
-            let Some(d) = of(branch.index, output) else {
+            let Some(d) = of(branch.index) else {
                 continue;
             };
             let own = branch.places.among_all(output, &d)?;

@@ -44,6 +44,8 @@ pub struct Split {
     rounds: Vec<Round>,
     /// Micro-batches of the replica that has most.
     most: usize,
+    /// Whether a prompt and all its responses are in one micro-batch, on every replica.
+    pub has_whole_groups: bool,
 }
 
 impl Split {
@@ -51,6 +53,7 @@ impl Split {
     pub fn new(all: &Rows, peers: &Peers, budget: Budget) -> Result<Split> {
         let replicas = peers.data.members().len();
         let layout = &peers.layout;
+        let ends_group = |cut: &Range<usize>| cut.end.is_multiple_of(all.group);
         if replicas == 1 {
             let cuts = cuts(all, layout, budget);
             return Ok(Split {
@@ -58,6 +61,7 @@ impl Split {
                 places: None,
                 rounds: own_rounds(all, &cuts).collect(),
                 most: cuts.len(),
+                has_whole_groups: cuts.iter().all(ends_group),
             });
         }
         let shares = balanced(&all.lengths(), replicas);
@@ -84,6 +88,7 @@ impl Split {
             rows,
             rounds,
             most,
+            has_whole_groups: all_cuts.iter().flatten().all(ends_group),
         })
     }
 

@@ -17,6 +17,7 @@ mod interrupt;
 mod iteration_end;
 mod live_passes;
 mod loading;
+mod loss;
 mod lost_ranks;
 mod members;
 mod messages;
@@ -57,8 +58,9 @@ use iteration_end::Ended;
 use pass::Pass;
 
 pub use interrupt::call_of;
+pub use loss::measure;
 pub use pass::Drawn;
-pub use train::{Step, Update, measure, update};
+pub use train::{Step, Update, update};
 
 /// Where events go.
 pub type Emit<'a> = &'a mut dyn FnMut(Event);

@@ -29,11 +29,11 @@ impl Numbers {
 
     /// Each output's numbers as something else.
     pub fn map(
-        self,
+        &self,
         mut f: impl FnMut(ForwardOutput, &Tensor) -> Result<Tensor>,
     ) -> Result<Numbers> {
-        let each = self.0.into_iter();
-        let each = each.map(|(output, numbers)| Ok((output, f(output, &numbers)?)));
+        let each = self.0.iter();
+        let each = each.map(|(output, numbers)| Ok((*output, f(*output, numbers)?)));
         Ok(Numbers(each.collect::<Result<_>>()?))
     }
 

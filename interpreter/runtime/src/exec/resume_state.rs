@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_inputs::rows::Table;
 use rlhf_lang::graph::{Graph, ModelId, StateId};
-use rlhf_plan::job::{JOB, RESUME};
+use rlhf_plan::job::{JOB, Job, RESUME};
 use rlhf_plan::program::CopyId;
 use serde::{Deserialize, Serialize};
 use tch::Tensor;
@@ -98,7 +98,13 @@ impl Context<'_> {
             Some(record) => record.checkpoint(RESUME, |dir| {
                 gathered = true;
                 self.gather(Some(dir))?;
-                export::write_json(&dir.join(JOB), self.job)?;
+                export::write_json(
+                    &dir.join(JOB),
+                    &Job {
+                        pass_tokens: self.pass_tokens,
+                        ..self.job.clone()
+                    },
+                )?;
                 export::write_json(&dir.join(FACTS), &facts)
             }),
             None => Ok(PathBuf::new()),

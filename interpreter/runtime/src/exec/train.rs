@@ -1,26 +1,15 @@
-//! Training: minibatches, micro-batches, one global denominator.
-//!
-//! A loss is evaluated on the whole minibatch at once: its leaves are the live numbers of tokens and
-//! responses, which are small. Only the model's passes are cut into micro-batches; each gets its slice
-//! of the loss's gradient, so the cut cannot change a denominator.
-
-use std::rc::Rc;
+//! Training: the updates of a `train` block, minibatch after minibatch.
 
 use rlhf_kernels::philox;
-use rlhf_lang::graph::{ExprRef, ForwardOutput, Graph, Node, NodeId, NodeKind, Op, Scope, Train};
-use rlhf_plan::estimate::memory::MICRO_TOKENS;
+use rlhf_lang::graph::{ExprRef, Graph, Node, NodeId, Op, Train};
 use rlhf_plan::job::Event;
-use tch::{Kind, Tensor};
 
 use super::context::Context;
-use super::live_passes::{self, SharedPass};
-use super::micro_batches::Budget;
+use super::loss::measure;
 use super::minibatches;
 use super::needed_rows;
-use super::non_finite;
-use super::outputs;
 use super::pass::{Drawn, Pass, missing};
-use crate::expr::{self, Distributions, Env, Tape};
+use crate::expr::{self, Env};
 use crate::fault::{Fault, Result};
 use crate::model::{AdamW, Model};
 
@@ -75,147 +64,6 @@ pub fn update(
         grad_norm,
         ..measured
     })
-}
-
-/// The loss, the metrics and, added to the model's own, the gradient of [`update`], whose norm is not
-/// known yet.
-pub fn measure(
-    graph: &Graph,
-    train: &Train,
-    env: &mut Env,
-    drawn: &[Drawn],
-    model: &mut Model,
-    micro_tokens: usize,
-) -> Result<Update> {
-    let reached = needed_rows::reached(graph, train, env, drawn)?;
-    let budget = Budget::of(model, micro_tokens);
-    let mut passes = live_passes::passes(&train.forwards, &reached, &model.peers, budget)?;
-    // With one micro-batch the pass that scores is the pass that is differentiated.
-    let single = passes.iter().all(SharedPass::is_single);
-    let mut numbers = vec![];
-    for pass in &mut passes {
-        numbers.extend(if single {
-            pass.open(model)?
-        } else {
-            pass.score(model)?
-        });
-    }
-    // The first forward pass of the program that can gives the ratio.
-    numbers.sort_by_key(|(index, _)| *index);
-    let mut leaves: Vec<(usize, ForwardOutput, Tensor)> = vec![];
-    let mut ratio = None;
-    let reads_vocabulary = train
-        .forwards
-        .iter()
-        .any(|f| outputs::distribution(f).is_some());
-    let head = reads_vocabulary.then(|| model.whole_head());
-    let tape = Rc::new(Tape::new(model.peers.all.clone()));
-    env.tape = Some(tape.clone());
-    let mut d_states = vec![];
-    for (index, numbers) in numbers {
-        let forward = &train.forwards[index];
-        let rows = &reached[index].rows;
-        if let Some(logp) = numbers.get(ForwardOutput::Logp)
-            && ratio.is_none()
-            && drawn[index].own(graph, train.model, forward.temperature)
-            && rows.tokens() > 0
-        {
-            let sampled = reached[index].of(ForwardOutput::Logp, &drawn[index].logp)?;
-            let drift = (logp.to_kind(Kind::Double) - sampled.to_kind(Kind::Double))
-                .exp()
-                .mean(None);
-            ratio = Some(drift.double_value(&[]));
-        }
-        for (output, value) in &forward.outputs {
-            let Some(numbers) = numbers.get(*output) else {
-                continue;
-            };
-            if let (ForwardOutput::Distribution, Some(head)) = (output, &head) {
-                let states = reached[index].among_all(*output, numbers)?;
-                let slope = states.zeros_like();
-                let of = Distributions {
-                    slope: Some(slope.shallow_clone()),
-                    ..Distributions::new(&states, head, &model.config, forward)
-                };
-                env.insert_distributions(graph, *value, of)?;
-                d_states.push((index, slope));
-                continue;
-            }
-            let leaf = reached[index]
-                .among_all(*output, &numbers.detach())?
-                .to_kind(Kind::Double)
-                .set_requires_grad(true);
-            let shaped = outputs::value(graph, *value, &leaf, &env.shapes)?;
-            env.values.insert(*value, shaped);
-            leaves.push((index, *output, leaf));
-        }
-    }
-
-    let loss = expr::eval(graph, train.loss, env)?.tensor()?;
-    let metrics = tch::no_grad(|| {
-        train
-            .metrics
-            .iter()
-            .map(|m| expr::eval(graph, m.expr, env)?.as_f64())
-            .collect::<Result<Vec<f64>>>()
-    })?;
-    let total = loss.double_value(&[]);
-    if !total.is_finite() {
-        return Err(non_finite::not_finite(graph, train, env, total));
-    }
-
-    let loss = if reads_vocabulary {
-        model.add_head_gradient(|d_head| tape.backward(graph, loss, Some(d_head)))?
-    } else {
-        tape.backward(graph, loss, None)?
-    };
-    let gradients = gradients(&loss, &leaves);
-    let mut slopes = vec![];
-    for (index, slope) in d_states {
-        tape.sum(&slope);
-        slopes.push((
-            index,
-            ForwardOutput::Distribution,
-            reached[index].of(ForwardOutput::Distribution, &slope)?,
-        ));
-    }
-    for ((index, output, _), gradient) in leaves.iter().zip(&gradients) {
-        let slope = reached[*index].of(*output, gradient)?;
-        slopes.push((*index, *output, slope));
-    }
-    let slope = |index, output| {
-        let mut found = slopes.iter();
-        let found = found.find(|(i, o, _)| (*i, *o) == (index, output));
-        found.map(|(_, _, slope)| slope.shallow_clone())
-    };
-    let whole = live_passes::whole(&passes, model);
-    for pass in passes {
-        pass.backward(model, &slope, whole.as_ref())?;
-    }
-    Ok(Update {
-        loss: total,
-        grad_norm: f64::NAN,
-        metrics,
-        ratio,
-    })
-}
-
-/// d loss / d leaf for every leaf; zero for one the loss does not reach.
-fn gradients(loss: &Tensor, leaves: &[(usize, ForwardOutput, Tensor)]) -> Vec<Tensor> {
-    if loss.requires_grad() {
-        loss.backward();
-    }
-    leaves
-        .iter()
-        .map(|(_, _, leaf)| {
-            let grad = leaf.grad();
-            if grad.defined() {
-                grad
-            } else {
-                leaf.zeros_like()
-            }
-        })
-        .collect()
 }
 
 impl Context<'_> {
@@ -284,7 +132,7 @@ impl Context<'_> {
                     &drawn,
                     &mut held.model,
                     step,
-                    MICRO_TOKENS,
+                    self.pass_tokens,
                 )
                 .map_err(|f| at_iteration(f, pass.iteration).at(node.span))?;
                 if updates.is_empty()
@@ -350,29 +198,4 @@ fn ratio_drift(train: &Train, ratio: f64) -> Fault {
 fn at_iteration(mut fault: Fault, iteration: usize) -> Fault {
     fault.diagnostic.message = format!("iteration {iteration}: {}", fault.diagnostic.message);
     fault
-}
-
-impl Drawn {
-    /// Whether these responses were sampled in the step by `model` as it is, at `temperature`: then the first
-    /// update's importance ratios are 1.
-    fn own(&self, graph: &Graph, model: rlhf_lang::graph::ModelId, temperature: f64) -> bool {
-        graph.dag.order().any(|id| {
-            let node = graph.dag.node(id);
-            match &node.kind {
-                NodeKind::Generate {
-                    model: sampler,
-                    sampling,
-                    rollout,
-                    stale: 0,
-                    ..
-                } => {
-                    node.scope == Scope::Step
-                        && *rollout == self.rollout
-                        && *sampler == model
-                        && sampling.temperature == temperature
-                }
-                _ => false,
-            }
-        })
-    }
 }

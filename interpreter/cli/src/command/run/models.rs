@@ -105,8 +105,7 @@ pub fn plan(
             let each = here.map(|rank| needed(forecast, &(rank..rank + 1)));
             let count = each.len();
             let most = each.max_by_key(Memory::total).unwrap_or_default();
-            let gpus = gpus::all();
-            (most, gpus.iter().take(count).map(|gpu| gpu.free).min())
+            (most, free(on.device, count))
         }
     };
     if let Some(available) = available.filter(|a| need.total() > *a) {
@@ -128,6 +127,14 @@ pub fn plan(
         line += &format!(" of {}", number::bytes(available));
     }
     Ok(line)
+}
+
+/// Bytes that each of so many ranks of this machine can take, where the system says.
+pub fn free(device: DeviceType, ranks: usize) -> Option<u64> {
+    match device {
+        DeviceType::Cpu => Some(machine::available_memory()? / ranks as u64),
+        DeviceType::Cuda => gpus::all().iter().take(ranks).map(|gpu| gpu.free).min(),
+    }
 }
 
 /// What ranks hold together.

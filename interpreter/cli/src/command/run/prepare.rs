@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use rlhf_lang::diag::Level;
 use rlhf_lang::display::number;
 use rlhf_plan::estimate::forecast::{Basis, Forecast, Held};
-use rlhf_plan::job::{JOB, Job, RESUME};
+use rlhf_plan::estimate::simulate::Calls;
+use rlhf_plan::job::{DeviceType, JOB, Job, RESUME};
 use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
 use rlhf_plan::shape::ModelShape;
@@ -59,7 +60,7 @@ pub(super) fn start(
     let share = Share::new(launched, Some(placement.ranks))?;
     let each = machine::threads(share.count, share.beside);
     bearable(&share)?;
-    // Sums of other numbers of threads differ in their last bits.
+    // Sums of other numbers of threads or micro-batches differ in their last bits.
     let same = earlier.as_ref().filter(|_| args.plan == Plan::default());
     let threads = match args.threads {
         Some(threads) => threads.into(),
@@ -74,7 +75,12 @@ pub(super) fn start(
         ranks,
         *device,
     )?;
-    let forecast = planning::forecast(graph, &shapes, &program.folder, placement, &cluster);
+    let size = |calls: &Calls| match same.filter(|_| *device == DeviceType::Cpu) {
+        Some(earlier) => earlier.job.pass_tokens,
+        None => calls.pass_tokens(placement, models::free(*device, share.beside).unwrap_or(0)),
+    };
+    let (forecast, pass_tokens) =
+        planning::forecast(graph, &shapes, &program.folder, placement, &cluster, size);
     let here = share.first..share.first + share.count;
     let on = models::On {
         device: *device,
@@ -108,6 +114,7 @@ pub(super) fn start(
         counted: (0..ranks)
             .map(|rank| forecast.of(rank).map_or(0, Held::total))
             .collect(),
+        pass_tokens,
         threads,
         dtype,
         python: python::for_rewards(graph, &program.folder),
