@@ -1,8 +1,10 @@
 //! AdamW's moments in a byte each.
 //!
-//! No scale is shared by neighbours, which differ from layout to layout. The second moment has three levels per octave from
-//! 2⁻⁷⁰ to 2¹⁵. The first is kept over the root of the second, with a sign and eight levels per octave from 2⁻¹¹ to 2⁵. A step
-//! changes a moment by less than a level, so rounding is dithered, by the step's number alone.
+//! No scale is shared by neighbours, which differ from layout to layout. The second moment has nine of the sixteen bits: six
+//! levels per octave from 2⁻⁷⁰ to 2¹⁵. The first is kept over the root of the second, with a sign and four levels per octave from
+//! 2⁻¹¹ to 2⁵. A step changes a moment by less than a level, so rounding is dithered, by the step's number alone.
+//!
+//! The second moment remembers that noise for a thousand steps, and its root divides: with eight bits steps would be 5 % too long.
 
 use tch::{Device, Tensor};
 
@@ -10,9 +12,9 @@ use crate::slices::{Widened, slice, slice_mut};
 
 // The bits of a positive f32 grow with its logarithm, and within an octave in proportion to it.
 const RATIO_LEAST: u32 = (127 - 11) << 23;
-const RATIO_STEP: u32 = 1 << 20;
+const RATIO_STEP: u32 = 1 << 21;
 const SECOND_LEAST: u32 = (127 - 70) << 23;
-const SECOND_STEP: u32 = (1 << 23) / 3;
+const SECOND_STEP: u32 = (1 << 23) / 6;
 
 /// Both moments in f32 on the host.
 pub fn decoded(codes: [&Tensor; 2]) -> [Tensor; 2] {
@@ -61,13 +63,12 @@ impl Dither {
     }
 }
 
+/// The first byte has the sign, the lowest bit of the second moment's level, and the ratio's level.
 #[inline(always)]
-pub(super) fn decode([first, second]: [u8; 2]) -> [f32; 2] {
-    let (sign, size, second) = (
-        u32::from(first & 128) << 24,
-        u32::from(first & 127),
-        second_of(second),
-    );
+pub(super) fn decode(codes: [u8; 2]) -> [f32; 2] {
+    let [first, second] = codes.map(u32::from);
+    let (sign, size) = ((first & 128) << 24, first & 63);
+    let second = second_of(second << 1 | first >> 6 & 1);
     let ratio = if size == 0 {
         0.0
     } else {
@@ -81,14 +82,14 @@ pub(super) fn encode([first, second]: [f32; 2], Dither(dither): Dither) -> [u8; 
     let level = |x: f32, least: u32, step: u32, dither: u32| {
         x.abs().to_bits().saturating_sub(least).wrapping_add(dither) / step
     };
-    let second = level(second, SECOND_LEAST, SECOND_STEP, dither[1]).min(255) as u8;
+    let second = level(second, SECOND_LEAST, SECOND_STEP, dither[1]).min(511);
     let ratio = first / second_of(second).sqrt();
-    let first =
-        level(ratio, RATIO_LEAST, RATIO_STEP, dither[0]).min(127) | ((ratio.to_bits() >> 24) & 128);
-    [first as u8, second]
+    let size = level(ratio, RATIO_LEAST, RATIO_STEP, dither[0]).min(63);
+    let first = ratio.to_bits() >> 24 & 128 | (second & 1) << 6 | size;
+    [first as u8, (second >> 1) as u8]
 }
 
 #[inline(always)]
-fn second_of(code: u8) -> f32 {
-    f32::from_bits(SECOND_LEAST + u32::from(code) * SECOND_STEP)
+fn second_of(level: u32) -> f32 {
+    f32::from_bits(SECOND_LEAST + level * SECOND_STEP)
 }

@@ -39,13 +39,13 @@ struct Step {
 };
 
 // Moments in a byte each: operation by operation those of `bytes.rs`.
-constexpr u32 RATIO_LEAST = (127 - 11) << 23, RATIO_STEP = 1 << 20;
-constexpr u32 SECOND_LEAST = (127 - 70) << 23, SECOND_STEP = (1 << 23) / 3;
+constexpr u32 RATIO_LEAST = (127 - 11) << 23, RATIO_STEP = 1 << 21;
+constexpr u32 SECOND_LEAST = (127 - 70) << 23, SECOND_STEP = (1 << 23) / 6;
 
-DEVICE float second_of(u8 code) { return float_of(SECOND_LEAST + code * SECOND_STEP); }
+DEVICE float second_of(u32 level) { return float_of(SECOND_LEAST + level * SECOND_STEP); }
 
 DEVICE float first_of(u8 code, float second) {
-    const u32 size = code & 127;
+    const u32 size = code & 63;
     return size ? float_of(u32(code & 128) << 24 | (RATIO_LEAST + size * RATIO_STEP)) * sqrtf(second) : 0.0f;
 }
 
@@ -54,9 +54,11 @@ DEVICE u32 level(float x, u32 lowest, u32 step, u32 dither) {
 }
 
 DEVICE void encode(float first, float second, const u32 *dither, u8 &of_first, u8 &of_second) {
-    of_second = least(level(second, SECOND_LEAST, SECOND_STEP, dither[1]), 255u);
-    const float ratio = first / sqrtf(second_of(of_second));
-    of_first = least(level(ratio, RATIO_LEAST, RATIO_STEP, dither[0]), 127u) | (bits_of(ratio) >> 24 & 128);
+    const u32 spread = least(level(second, SECOND_LEAST, SECOND_STEP, dither[1]), 511u);
+    const float ratio = first / sqrtf(second_of(spread));
+    const u32 size = least(level(ratio, RATIO_LEAST, RATIO_STEP, dither[0]), 63u);
+    of_first = (bits_of(ratio) >> 24 & 128) | (spread & 1) << 6 | size;
+    of_second = spread >> 1;
 }
 
 }  // namespace adamw
@@ -91,8 +93,10 @@ KERNEL(adamw_step, adamw::THREADS, adamw::Step) {
     u8 *of_first = static_cast<u8 *>(a.first) + at, *of_second = static_cast<u8 *>(a.second) + at;
     Four w = weights.get_four(at, count), m = {}, v = {};
     if (a.bytes) {
-        for (int i = 0; i < 4 && i < count; i++) {
-            v.x[i] = adamw::second_of(of_second[i]);
+        // A bound that is not known would put the arrays into memory.
+        for (int i = 0; i < 4; i++) {
+            if (i >= count) continue;
+            v.x[i] = adamw::second_of(of_second[i] << 1 | (of_first[i] >> 6 & 1));
             m.x[i] = adamw::first_of(of_first[i], v.x[i]);
         }
     } else {
@@ -106,7 +110,8 @@ KERNEL(adamw_step, adamw::THREADS, adamw::Step) {
         w.x[i] = w.x[i] * a.keep - a.lr * (m.x[i] / (sqrtf(v.x[i]) * a.spread + a.eps));
     }
     if (a.bytes) {
-        for (int i = 0; i < 4 && i < count; i++) adamw::encode(m.x[i], v.x[i], a.dither, of_first[i], of_second[i]);
+        for (int i = 0; i < 4; i++)
+            if (i < count) adamw::encode(m.x[i], v.x[i], a.dither, of_first[i], of_second[i]);
     } else {
         first.set_four(at, count, m);
         second.set_four(at, count, v);

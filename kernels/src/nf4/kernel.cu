@@ -20,7 +20,8 @@ KERNEL(nf4_expand, nf4::THREADS, nf4::Expand) {
     using namespace nf4;
     // Threads of a warp look up different levels, which the memory of arguments would serve one after another.
     __shared__ float levels[16];
-    if (threadIdx.x < 16) levels[threadIdx.x] = a.levels[threadIdx.x];
+    UNROLL for (int i = 0; i < 16; i++)
+        if (threadIdx.x == 0) levels[i] = a.levels[i];
     __syncthreads();
     for (i64 column = threadIdx.x; column < a.columns; column += THREADS) {
         const u64 at = a.skipped + column;
