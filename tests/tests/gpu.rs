@@ -116,6 +116,28 @@ fn gpus_draw_the_responses_of_the_processor_and_learn_the_same() {
 }
 
 #[test]
+fn adapters_on_four_bits_with_moments_in_eight_are_those_of_the_processor() {
+    let scene = scene();
+    scene.write(
+        "grpo.rlhf",
+        &GRPO.replace(
+            "optim: adamw(",
+            "lora: {rank: 2, bits: 4}, optim: adamw(bits: 8, ",
+        ),
+    );
+    scene.write("apart.rlhf", APART);
+    scene.train(&["grpo.rlhf", "--out", "cpu"]);
+    for words in [
+        ["--layout", "t2", "--out", "t2"],
+        ["--plan", "apart.rlhf", "--out", "apart"],
+    ] {
+        let ran = on_gpus(&scene, "2", &[], &words);
+        assert_eq!(ran.code, 0, "{words:?}: {}{}", ran.out, ran.err);
+        same(&scene, words[3], "cpu");
+    }
+}
+
+#[test]
 fn a_gpu_without_room_says_what_the_plan_had_counted_on() {
     let scene = scene();
     let ran = on_gpus(

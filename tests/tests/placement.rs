@@ -1,6 +1,8 @@
 //! A plan can change the time of a run and never its numbers: four algorithms on many plans, each rank a process,
 //! computed in f64 so that nothing but the order of sums differs.
 
+#[path = "placement/adapters.rs"]
+mod adapters;
 #[path = "placement/late.rs"]
 mod late;
 
@@ -327,6 +329,8 @@ fn run(scene: &Scene, mut job: Job, out: &str) -> Left {
             ));
         }
     }
+    // Their order within a line is that in which they reach rank 0.
+    metrics.sort_by(|a, b| a.0.cmp(&b.0));
     let samples = if Path::new(&path(&format!("{out}/samples.jsonl"))).is_file() {
         scene.lines(&format!("{out}/samples.jsonl"))
     } else {

@@ -103,10 +103,61 @@ fn so_it_is_on_several_ranks_with_shared_optimizers() {
 
 #[test]
 fn adapters_go_on_with_their_moments() {
-    let adapted = ALL
-        .replace("dtype: bf16, ", "dtype: bf16, lora: { rank: 2 }, ")
-        .replace("  next anchor = lerp(anchor, policy, 0.3)\n", "");
-    goes_on(&adapted, &[], &["policy", "critic"]);
+    let adapted = ALL.replace("dtype: bf16, ", "dtype: bf16, lora: { rank: 2 }, ");
+    goes_on(&adapted, &[], &["policy", "critic", "anchor"]);
+}
+
+#[test]
+fn a_base_in_four_bits_and_moments_in_eight_go_on_among_ranks() {
+    let small = ALL
+        .replace("dtype: bf16, ", "dtype: bf16, lora: { rank: 2, bits: 4 }, ")
+        .replace("100)", "100, bits: 8)")
+        .replace("1e-2)", "1e-2, bits: 8)");
+    goes_on(
+        &small,
+        &["--layout", "d2t2z1"],
+        &["policy", "critic", "anchor"],
+    );
+}
+
+/// Format 1 has them as a merged model, which is the checkpoint of the iteration before.
+#[test]
+fn late_adapters_of_format_1_are_read() {
+    let scene = Scene::new();
+    scene.write(
+        "all.rlhf",
+        &ALL.replace("dtype: bf16, ", "dtype: f32, lora: { rank: 2 }, "),
+    );
+    for (run, iterations) in [("before", "2"), ("cut", "3"), ("whole", "5")] {
+        scene.train(&[
+            "all.rlhf",
+            "--seed",
+            "7",
+            "--out",
+            run,
+            "--iterations",
+            iterations,
+        ]);
+    }
+    let state = |name: &str| format!("cut/resume-state/{name}");
+    std::fs::remove_file(scene.path(&state("policy/late-adapters.safetensors")))
+        .expect("it was kept");
+    std::fs::rename(
+        scene.path("before/policy"),
+        scene.path(&state("policy/late")),
+    )
+    .expect("a checkpoint");
+    let mut facts: Value = serde_json::from_str(&scene.read(&state("state.json"))).expect("JSON");
+    facts["format_version"] = 1.into();
+    scene.write(&state("state.json"), &facts.to_string());
+    scene.train(&["--resume", "cut"]);
+    let [whole, cut] = ["whole", "cut"].map(|run| scene.metrics(run, "step"));
+    assert_eq!(cut.len(), 5);
+    for (whole, cut) in whole.iter().zip(&cut) {
+        let [whole, cut] =
+            [whole, cut].map(|step| step["metrics"]["away"].as_f64().expect("a number"));
+        assert!((whole - cut).abs() < 1e-5, "{whole} {cut}");
+    }
 }
 
 #[test]

@@ -130,12 +130,15 @@ fn critic() -> Model {
 
 fn adapted() -> Model {
     let lora = Lora {
+        base: Default::default(),
         rank: 2,
         alpha: 2.0,
         targets: vec![],
     };
     let mut model = critic();
-    model.adapt(&lora, &DRAWS).expect("layers to adapt");
+    model
+        .adapt(&model.config.clone(), &lora, &DRAWS)
+        .expect("layers to adapt");
     model
 }
 

@@ -201,9 +201,6 @@ pub fn check(
         }
         _ => None,
     });
-    for d in found.iter_mut().filter(|d| d.code == "E090") {
-        d.level = Level::Warning;
-    }
     datacheck::silence(found, sources)
 }
 

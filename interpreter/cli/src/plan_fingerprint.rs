@@ -79,7 +79,8 @@ fn marks(graph: &Graph) -> Vec<(String, String)> {
             (origin.kind.checkpoint(), workload.dtype(id), &model.lora)
         });
         let text = format!("{:?} {model:?}", workload.of(id)?);
-        let digest = Sha256::digest(text.as_bytes());
+        // Plans from before there was a choice keep their marks.
+        let digest = Sha256::digest(text.replace(", base: Full", ""));
         let hex: String = digest[..4]
             .iter()
             .map(|byte| format!("{byte:02x}"))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use rlhf_lang::graph::{Graph, ModelId, ModelKind, Node, NodeId, NodeKind, Scope};
+use rlhf_lang::graph::{Base, Graph, ModelId, Node, NodeId, NodeKind, Scope};
 use serde::{Deserialize, Serialize};
 
 use crate::layout::{Layout, Mesh, Offload};
@@ -170,14 +170,13 @@ pub(crate) fn samples_late(graph: &Graph, node: &Node) -> bool {
     }
 }
 
-/// How a model is held for a call. Adapters are small and their base is frozen, so every replica has all of an
-/// adapted model, and of the frozen copy that its base serves as.
+/// How a model is held for a call. Every rank has all adapters, which are small. So of an adapted model, and of the frozen
+/// copy that its base serves as, replicas can share the base alone, and one in four bits they do not.
 pub(crate) fn held(graph: &Graph, model: ModelId, mut layout: Layout) -> Layout {
-    let origin = match graph.model(model).kind {
-        ModelKind::Frozen(origin) => origin,
-        _ => model,
-    };
-    if graph.model(origin).lora.is_some() {
+    if graph
+        .lora(model)
+        .is_some_and(|lora| layout.zero < 3 || lora.base == Base::Nf4)
+    {
         layout.zero = 0;
     }
     layout

@@ -74,18 +74,16 @@ pub struct Linear<'a> {
     pub weight: Matrix<'a>,
     /// `[out]`.
     pub bias: Option<&'a [f32]>,
-    /// What is added to some of its outputs.
-    pub adapters: Vec<LowRank<'a>>,
+    /// What adapters add.
+    pub low_rank: Option<LowRank<'a>>,
 }
 
-/// `x Aᵀ Bᵀ`, added to the outputs of a layer from `first` on.
+/// `x Aᵀ Bᵀ`.
 #[derive(Clone, Copy, Debug)]
 pub struct LowRank<'a> {
-    /// The output of B's first row.
-    pub first: usize,
     /// `[rank, in]`.
     pub a: Matrix<'a>,
-    /// `[outputs, rank]`.
+    /// `[out, rank]`.
     pub b: Matrix<'a>,
 }
 
@@ -95,44 +93,26 @@ impl<'a> Linear<'a> {
         Linear {
             weight,
             bias,
-            adapters: vec![],
+            low_rank: None,
         }
     }
 
     /// What computes a [`block`] of its outputs for `x`, given the panel and the first feature.
     fn outputs(&self, x: &Panels) -> impl Fn(usize, usize, &mut [Lanes]) + Sync {
-        let narrowed = |adapter: &LowRank| {
-            let mut y = Panels::new(adapter.a.rows);
-            project(x, &[Linear::new(adapter.a, None)], &mut y);
-            y
-        };
-        let narrowed: Vec<Panels> = self.adapters.iter().map(narrowed).collect();
+        let term = self.low_rank.map(|LowRank { a, b }| {
+            let mut narrowed = Panels::new(a.rows);
+            project(x, &[Linear::new(a, None)], &mut narrowed);
+            (narrowed, b)
+        });
         move |p, first, out| {
             block(x, p, &self.weight, first, out);
             add_bias(self.bias, first, out);
-            for (adapter, x) in self.adapters.iter().zip(&narrowed) {
-                if let Some(part) = adapter.within(first, out.len()) {
-                    let sums = &mut [Lanes::ZERO; HALF][..part.b.rows];
-                    block(x, p, &part.b, 0, sums);
-                    add(&mut out[part.first..], sums);
-                }
+            if let Some((narrowed, b)) = &term {
+                let sums = &mut [Lanes::ZERO; HALF][..out.len()];
+                block(narrowed, p, b, first, sums);
+                add(out, sums);
             }
         }
-    }
-}
-
-impl LowRank<'_> {
-    /// Its part of `count` outputs, which are counted from `first` on.
-    pub fn within(&self, first: usize, count: usize) -> Option<Self> {
-        let (from, to) = (
-            first.max(self.first),
-            (first + count).min(self.first + self.b.rows),
-        );
-        (from < to).then(|| LowRank {
-            first: from - first,
-            a: self.a,
-            b: self.b.part(from - self.first, to - from),
-        })
     }
 }
 

@@ -22,7 +22,9 @@ pub use expr::{Binary, Elem, Expr, ExprRef, Op, Type};
 pub use format::DataFormat;
 pub(crate) use functions::Builtin;
 pub use functions::{Reduce, TextOp, Unary};
-pub use model::{Dtype, Init, Lora, Model, ModelKind, Optim, Per, Reward, RewardSource};
+pub use model::{
+    Base, Dtype, Init, Lora, Model, ModelKind, Moments, Optim, Per, Reward, RewardSource,
+};
 pub use node::{
     Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train, With,
 };

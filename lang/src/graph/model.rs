@@ -24,6 +24,16 @@ pub struct Model {
     pub span: Span,
 }
 
+impl super::Graph {
+    /// The adapters of a model, or of the one whose frozen copy it is.
+    pub fn lora(&self, id: ModelId) -> Option<&Lora> {
+        match self.model(id).kind {
+            ModelKind::Frozen(origin) => self.lora(origin),
+            _ => self.model(id).lora.as_ref(),
+        }
+    }
+}
+
 /// What a model is.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ModelKind {
@@ -98,6 +108,31 @@ pub struct Lora {
     pub alpha: f64,
     /// Names of the adapted projections; empty adapts every linear layer of the body.
     pub targets: Vec<String>,
+    /// How the frozen matrices of the layers are held.
+    #[serde(default)]
+    pub base: Base,
+}
+
+/// How the matrices of a model's layers are held.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Base {
+    /// In the model's type.
+    #[default]
+    Full,
+    /// In four bits: NormalFloat (Dettmers et al., 2023, arXiv:2305.14314).
+    Nf4,
+}
+
+/// How an optimizer holds its moments.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Moments {
+    /// In f32.
+    #[default]
+    Full,
+    /// In a byte each.
+    Bytes,
 }
 
 /// Parameter types.
@@ -133,6 +168,9 @@ pub struct Optim {
     pub weight_decay: f64,
     /// Largest global gradient norm; `None` does not clip.
     pub clip_norm: Option<f64>,
+    /// How the moments are held.
+    #[serde(default)]
+    pub moments: Moments,
 }
 
 /// An external reward, or an environment, which also answers the turns of a conversation.

@@ -128,7 +128,6 @@ rules! {
     E037 e037_axis_bracket: Compiler,
     E040 e040_import: Compiler,
     E041 e041_bad_regex: Compiler,
-    E090 e090_not_run_yet: Outside,
     L001 l001_unused_binding: Compiler,
     L002 l002_unused_param: Compiler,
     L003 l003_unused_model: Compiler,

@@ -276,6 +276,22 @@ impl Sema<'_> {
         self.bad_option(e, what, "a whole number")
     }
 
+    /// What a `bits:` option chooses among `known`; without one the default.
+    pub(crate) fn bits<T: Copy + Default>(
+        &mut self,
+        e: Option<&Expr>,
+        known: [(usize, T); 2],
+    ) -> Option<T> {
+        let Some(e) = e else {
+            return Some(T::default());
+        };
+        let given = self.constant_of(e, &mut Env::of(0), "bits")?.number();
+        match known.iter().find(|(bits, _)| given == Some(*bits as f64)) {
+            Some((_, chosen)) => Some(*chosen),
+            None => self.bad_option(e, "bits", &format!("{} or {}", known[0].0, known[1].0)),
+        }
+    }
+
     /// A constant text.
     pub(crate) fn text_of(&mut self, e: &Expr, env: &mut Env, what: &str) -> Option<String> {
         match self.constant_of(e, env, what)? {

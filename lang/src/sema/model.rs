@@ -2,7 +2,7 @@
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
-use crate::graph::{Dtype, Init, Lora, Model, ModelId, ModelKind, Per};
+use crate::graph::{Base, Dtype, Init, Lora, Model, ModelId, ModelKind, Per};
 use crate::source::Span;
 
 use super::args::{label, may, must};
@@ -185,7 +185,12 @@ impl Sema<'_> {
             text: "lora".into(),
             span: e.span,
         };
-        let slots = [label("rank"), label("alpha"), label("targets")];
+        let slots = [
+            label("rank"),
+            label("alpha"),
+            label("targets"),
+            label("bits"),
+        ];
         let found = self.arguments("E016", &callee, args, &slots)?;
         let mut env = Env::of(0);
         let Some(rank) = found[0] else {
@@ -213,6 +218,7 @@ impl Sema<'_> {
             rank,
             alpha,
             targets,
+            base: self.bits(found[3], [(4, Base::Nf4), (16, Base::Full)])?,
         })
     }
 

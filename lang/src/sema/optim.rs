@@ -2,7 +2,7 @@
 
 use crate::ast::{Expr, ExprKind};
 use crate::diag::Diagnostic;
-use crate::graph::{Const, ExprRef, Optim};
+use crate::graph::{Const, ExprRef, Moments, Optim};
 
 use super::args::{label, must};
 use super::{Env, Sema};
@@ -36,6 +36,7 @@ impl Sema<'_> {
             label("eps"),
             label("weight_decay"),
             label("clip"),
+            label("bits"),
         ];
         let found = self.arguments("E016", callee, args, &slots)?;
         let lr_at = found[0]?;
@@ -68,6 +69,7 @@ impl Sema<'_> {
             eps,
             weight_decay,
             clip_norm: (clip > 0.0).then_some(clip),
+            moments: self.bits(found[7], [(8, Moments::Bytes), (32, Moments::Full)])?,
         })
     }
 

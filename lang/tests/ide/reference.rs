@@ -50,11 +50,7 @@ fn every_example_of_the_reference_is_in_order() {
     for entry in entries().iter().filter(|e| !e.example.is_empty()) {
         let text = program(entry);
         let compiled = check(&text);
-        // The language has some things that the interpreter refuses by one message of its own.
-        let wrong = compiled
-            .diagnostics
-            .iter()
-            .any(|d| d.level == Level::Error && d.code != "E090");
+        let wrong = compiled.diagnostics.iter().any(|d| d.level == Level::Error);
         assert!(!wrong, "{}:\n{text}\n{}", entry.name, messages(&compiled));
     }
 }
@@ -84,10 +80,7 @@ fn the_labels_of_every_call_are_those_of_its_signature() {
             .filter_map(|d| d.help.as_deref()?.strip_prefix("it takes `("))
             .find_map(|h| h.strip_suffix(")`"));
         let Some(takes) = takes else {
-            let refused = compiled
-                .diagnostics
-                .iter()
-                .any(|d| matches!(d.code.as_str(), "E090" | "E025"));
+            let refused = compiled.diagnostics.iter().any(|d| d.code == "E025");
             assert!(refused, "{}: {}", entry.name, messages(&compiled));
             continue;
         };

@@ -89,23 +89,10 @@ fn iterations_that_overlap_give_the_same_numbers() {
     check("apart", APART, &APART_PLANS);
 }
 
-/// Adapters are trained in f32. Every rank of these plans computes a call as one rank alone does, to the last bit.
 #[test]
-fn late_weights_come_with_their_adapters_merged() {
-    let scene = Scene::new();
-    let adapted = APART.replace("optim:", "lora: {rank: 2, alpha: 4}, optim:");
-    let graph = graph("adapted", &adapted);
-    let run = |placement: &Placement, out: &str| {
-        let mut job = job(&scene, &graph, placement);
-        job.exact = false;
-        run(&scene, job, out)
-    };
-    let alone = run(&Placement::single(&graph), "alone");
-    for (i, plan) in APART_PLANS[..2].iter().enumerate() {
-        let found = run(&placement(&graph, plan), &format!("plan{i}"));
-        assert_eq!(found.samples, alone.samples, "{plan:?}");
-        assert_eq!(found.metrics, alone.metrics, "{plan:?}");
-    }
+fn late_adapters_give_the_same_numbers_on_every_plan() {
+    let adapted = LATE.replace("optim:", "lora: {rank: 2, alpha: 4}, optim:");
+    check("adapted", &adapted, &LATE_PLANS[2..]);
 }
 
 #[test]

@@ -26,8 +26,8 @@ const TEMPLATE: &str = "{%- for message in messages -%}\
      {%- if add_generation_prompt -%}{{- '<|start|>assistant\\n' -}}{%- endif -%}";
 
 /// Codes beside those of data that need a checkpoint's files or a plan's placement.
-const ELSEWHERE: [&str; 11] = [
-    "E090", "M119", "M120", "P202", "P203", "P204", "P208", "P209", "P211", "P213", "P218",
+const ELSEWHERE: [&str; 10] = [
+    "M119", "M120", "P202", "P203", "P204", "P208", "P209", "P211", "P213", "P218",
 ];
 
 /// A folder with `model/`, a small tokenizer and a chat template; `base/`, the same without a template;

@@ -74,16 +74,18 @@ pub fn too_small(graph: &Graph, least: &Forecast) -> Diagnostic {
         number::bytes(held.total()),
         number::bytes(least.device_memory)
     );
-    let adapted = graph.models.iter().any(|model| model.lora.is_some());
+    let adapted = graph
+        .models
+        .iter()
+        .flat_map(|model| &model.lora)
+        .any(|lora| lora.base == rlhf_lang::graph::Base::Full);
     let is_wide = |model: &Model| match model.dtype {
         Some(dtype) => dtype == Dtype::F32,
         None => model.kind.checkpoint().is_some() && least.cluster.ends_with(DeviceSpec::HOST),
     };
     let help = match (adapted, trained) {
         (_, Some(_)) if graph.models.iter().any(is_wide) => "`dtype: bf16` needs less",
-        (true, _) => {
-            "each device has whole a model that adapters are trained on, with its gradient"
-        }
+        (true, _) => "`bits: 4` in `lora:`, or more devices, need less on each",
         (_, Some(_)) => "more devices or a smaller checkpoint need less on each",
         _ => "more devices, a smaller checkpoint or shorter responses need less on each",
     };

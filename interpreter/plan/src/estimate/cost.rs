@@ -37,16 +37,27 @@ struct Seen<'c> {
     shape: &'c ModelShape,
     dtype: Dtype,
     mesh: Mesh,
+    /// Numbers of its adapters, where only those are trained.
+    adapters: Option<f64>,
 }
 
 impl Costs<'_> {
     /// Seconds that a call of a model takes on a mesh.
     pub fn seconds(&self, work: Work, model: ModelId, mesh: &Mesh) -> f64 {
+        let (graph, shape) = (self.workload.graph, &self.workload.shapes[model.0 as usize]);
         let seen = Seen {
             costs: self,
-            shape: &self.workload.shapes[model.0 as usize],
+            shape,
+            adapters: graph
+                .model(model)
+                .lora
+                .as_ref()
+                .map(|lora| super::memory::adapters(shape, lora) as f64),
             dtype: self.workload.dtype(model),
-            mesh: *mesh,
+            mesh: Mesh {
+                layout: crate::copies::held(graph, model, mesh.layout),
+                ..*mesh
+            },
         };
         let dp = mesh.layout.dp;
         match work {
@@ -296,10 +307,12 @@ impl Seen<'_> {
         let count = self.micro(&batch, cuts.training);
         let each = batch.part(count);
         let forward = self.layer(Op::Forward, Pass::of(&each));
-        let backward = self.layer(Op::Backward, Pass::of(&each));
+        // Half of the way back is for the gradients of weights.
+        let back = if self.adapters.is_some() { 0.5 } else { 1.0 };
+        let backward = back * self.layer(Op::Backward, Pass::of(&each));
         let again = if layout.recompute { forward } else { 0.0 };
-        let heads =
-            self.head(Op::Head, &each, Some(head)) + self.head(Op::HeadBackward, &each, Some(head));
+        let heads = self.head(Op::Head, &each, Some(head))
+            + back * self.head(Op::HeadBackward, &each, Some(head));
         let handover = 2.0 * self.handover(each.tokens());
         let mut seconds = self.pipeline(count, forward + again + backward, heads, handover);
         if count > 1.0 {
@@ -308,14 +321,27 @@ impl Seen<'_> {
         }
         let held = self.shape.parameters() as f64 / (self.tp() * layout.pp as f64);
         let dp = layout.dp as f64;
-        let updated = if layout.zero > 0 { held / dp } else { held };
+        let (updated, summing) = match self.adapters {
+            Some(all) => (
+                all,
+                all_reduce(
+                    4.0 * all,
+                    layout.ranks() as f64,
+                    self.link(&self.mesh.ranks()),
+                ),
+            ),
+            // Replicas that share the optimizer send each other half as much, and then the weights.
+            None => (
+                if layout.zero > 0 { held / dp } else { held },
+                all_reduce(4.0 * held, dp, self.link(&self.replicas())),
+            ),
+        };
         let optimizer = Pass {
             tokens: updated,
             pairs: 0.0,
         };
-        // Gradients are f32. Replicas that share the optimizer send each other half as much, and then the weights.
         seconds
-            + all_reduce(4.0 * held, dp, self.link(&self.replicas()))
+            + summing
             + self.gathering(2.0 * count)
             + self.corrected(Op::Optimizer, optimizer, 1.0)
     }

@@ -3,7 +3,7 @@
 //! Static: weights, gradients, master weights and Adam's moments of every copy on it. Dynamic: the largest call.
 //! Estimates, meant to be slightly high.
 
-use rlhf_lang::graph::{Dtype, Lora, ModelId, ModelKind};
+use rlhf_lang::graph::{Base, Dtype, Lora, ModelId, ModelKind, Moments};
 
 use crate::estimate::work::{Batch, Cuts, Head, Work, Workload};
 use crate::layout::Layout;
@@ -45,6 +45,9 @@ pub const DECODING_ROWS: u64 = 256;
 /// Bytes of a number in f32: gradients, moments and logits are, whatever the parameters are.
 const F32: u64 = 4;
 
+/// Bytes of 64 weights in four bits, with their scale.
+const NF4_BLOCK: u64 = 36;
+
 /// Parameters of a model of this kind on a decoder of this shape. A scalar head is one row; biases are
 /// left out.
 pub fn parameters(kind: &ModelKind, shape: &ModelShape) -> u64 {
@@ -61,9 +64,7 @@ pub fn parameters(kind: &ModelKind, shape: &ModelShape) -> u64 {
     }
 }
 
-/// What a device holds of a model from beginning to end, in a layout.
-///
-/// `trained` says whether this copy is the one that training or `next` changes.
+/// What a device holds of a copy of a model from beginning to end, in a layout.
 pub(crate) fn held(workload: &Workload, id: ModelId, layout: &Layout, role: Role) -> Memory {
     let graph = workload.graph;
     let shape = &workload.shapes[id.0 as usize];
@@ -71,27 +72,35 @@ pub(crate) fn held(workload: &Workload, id: ModelId, layout: &Layout, role: Role
     let dtype = workload.dtype(id);
     let layout = &crate::copies::held(graph, id, *layout);
     let count = share(parameters(graph.head(id), shape), shape, layout);
-    let trained = match (role, &declared.optim, &declared.lora) {
-        (Role::Follows, ..) => Trained::Followed,
-        (Role::Trained, Some(_), Some(lora)) => Trained::Adapters(adapters(shape, lora)),
-        (Role::Trained, Some(_), None) => Trained::Whole,
+    let trained = match (role, &declared.optim) {
+        (Role::Follows, _) => Trained::Followed,
+        (Role::Trained, Some(optim)) => Trained::By(optim.moments),
         _ => Trained::Not,
     };
-    if let ModelKind::Frozen(of) = declared.kind
-        && role == Role::Read
-        && graph.model(of).lora.is_some()
-        && dtype == workload.dtype(of)
-    {
-        // The base of an adapted model serves its frozen copy.
-        return Memory::default();
+    let ends = tables(shape).div_ceil(layout.tp as u64).min(count);
+    if let Some(lora) = graph.lora(id).filter(|_| has_frozen_base(workload, id)) {
+        let layers = match lora.base {
+            Base::Nf4 => (count - ends).div_ceil(64).saturating_mul(NF4_BLOCK),
+            Base::Full => resident(count - ends, dtype, Trained::Not).weights,
+        };
+        let replicas = if layout.zero == 3 { layout.dp } else { 1 };
+        let base = resident(ends, dtype, Trained::Not)
+            .weights
+            .saturating_add(layers.div_ceil(replicas as u64));
+        let own = declared
+            .lora
+            .as_ref()
+            .map(|lora| adapted(adapters(shape, lora), dtype, trained, layout))
+            .unwrap_or_default();
+        let borrowed = if role == Role::Borrows { 0 } else { base };
+        return Memory {
+            weights: own.weights.saturating_add(borrowed),
+            ..own
+        };
     }
     let all = resident(count, dtype, trained);
     // Replicas share the layers, and the optimizer's part of the tables; the tables themselves each has whole.
-    let ends = resident(
-        tables(shape).div_ceil(layout.tp as u64).min(count),
-        dtype,
-        trained,
-    );
+    let ends = resident(ends, dtype, trained);
     let shared = |bytes: u64, whole: u64, from: u8| {
         if layout.zero >= from {
             whole + (bytes - whole).div_ceil(layout.dp as u64)
@@ -107,11 +116,41 @@ pub(crate) fn held(workload: &Workload, id: ModelId, layout: &Layout, role: Role
     }
 }
 
+/// Whether a model's weights are the base of an adapted one, its own or its origin's. That never leaves its device.
+pub(crate) fn has_frozen_base(workload: &Workload, id: ModelId) -> bool {
+    let graph = workload.graph;
+    match graph.model(id).kind {
+        ModelKind::Frozen(origin) => {
+            !graph.changes(id)
+                && workload.dtype(id) == workload.dtype(origin)
+                && has_frozen_base(workload, origin)
+        }
+        _ => graph.model(id).lora.is_some(),
+    }
+}
+
+/// So many numbers of adapters: all of them in f32, and this device's part as passes read it, padded to half as many again.
+fn adapted(numbers: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
+    let all = resident(numbers, Dtype::F32, trained);
+    let part = resident(
+        (numbers.saturating_mul(3) / 2).div_ceil(layout.pp as u64),
+        dtype,
+        trained,
+    );
+    Memory {
+        weights: all.weights.saturating_add(part.weights),
+        gradients: all.gradients.saturating_add(part.gradients),
+        ..all
+    }
+}
+
 /// What happens to a copy of a model's weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     /// Calls read it.
     Read,
+    /// Calls read it, and its frozen base is that of another copy.
+    Borrows,
     /// An optimizer changes it.
     Trained,
     /// It moves towards another model.
@@ -166,7 +205,7 @@ pub(crate) fn needed(
         Work::Reward(_) => 0,
         Work::Generate(batch) => {
             let caches = decoding(shape, &batch.own(layout.dp), cuts, layout, width);
-            match layout.zero {
+            match crate::copies::held(workload.graph, model, *layout).zero {
                 // Replicas that share the weights bring them together for as long as they decode.
                 3 => caches + weight * share(shape.parameters(), shape, layout),
                 _ => caches,
@@ -185,20 +224,27 @@ pub(crate) fn needed(
 
 /// Numbers in the adapters of a model: rank · (in + out) for each adapted layer. A target by a name of
 /// another family's counts as every layer.
-fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
+pub(crate) fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
     let (queries, keys) = (
         shape.heads.saturating_mul(shape.head_dim),
         shape.kv_heads.saturating_mul(shape.head_dim),
     );
-    let (hidden, wide) = (shape.hidden, shape.intermediate);
+    // Each expert has adapters of its own.
+    let mlps = shape.experts.max(1);
+    let hidden = shape.hidden;
+    let wide = match shape.experts {
+        0 => shape.intermediate,
+        _ => shape.mlps / product(&[3, shape.layers, hidden]).max(1),
+    };
+    let narrow = hidden.saturating_mul(mlps);
     let layers = [
         ("q_proj", hidden, queries),
         ("k_proj", hidden, keys),
         ("v_proj", hidden, keys),
         ("o_proj", queries, hidden),
-        ("gate_proj", hidden, wide),
-        ("up_proj", hidden, wide),
-        ("down_proj", wide, hidden),
+        ("gate_proj", narrow, wide),
+        ("up_proj", narrow, wide),
+        ("down_proj", wide, narrow),
     ];
     let known = |target: &String| layers.iter().any(|(name, ..)| target.ends_with(name));
     let all = lora.targets.is_empty() || !lora.targets.iter().all(known);
@@ -217,9 +263,8 @@ enum Trained {
     Not,
     /// All weights, by `next` rather than by an optimizer.
     Followed,
-    Whole,
-    /// So many numbers of adapters.
-    Adapters(u64),
+    /// All weights, by an optimizer.
+    By(Moments),
 }
 
 /// What a pass keeps.
@@ -238,23 +283,23 @@ fn resident(parameters: u64, dtype: Dtype, trained: Trained) -> Memory {
         // The optimizer works on a copy in f32, and so does an average.
         Dtype::Bf16 => (2, F32),
     };
-    let moments = 2 * F32;
+
     let weights = parameters.saturating_mul(weight);
     let gradient = parameters.saturating_mul(F32);
     let (weights, gradients, optimizer) = match trained {
         Trained::Not => (weights, 0, 0),
         Trained::Followed => (weights, 0, parameters.saturating_mul(master)),
-        Trained::Whole => (
-            weights,
-            gradient,
-            parameters.saturating_mul(moments + master),
-        ),
-        // Base and merged weights; the adapters with their gradient, in f32.
-        Trained::Adapters(numbers) => (
-            weights.saturating_mul(2),
-            gradient.saturating_add(numbers.saturating_mul(F32)),
-            numbers.saturating_mul(moments + F32),
-        ),
+        Trained::By(moments) => {
+            let each = match moments {
+                Moments::Full => F32,
+                Moments::Bytes => 1,
+            };
+            (
+                weights,
+                gradient,
+                parameters.saturating_mul(2 * each + master),
+            )
+        }
     };
     Memory {
         weights,
@@ -366,9 +411,9 @@ mod tests {
 
     #[test]
     fn gradients_and_moments_are_f32_whatever_the_parameters_are() {
-        let f32 = resident(10, Dtype::F32, Trained::Whole);
+        let f32 = resident(10, Dtype::F32, Trained::By(Moments::Full));
         assert_eq!((f32.weights, f32.gradients, f32.optimizer), (40, 40, 80));
-        let bf16 = resident(10, Dtype::Bf16, Trained::Whole);
+        let bf16 = resident(10, Dtype::Bf16, Trained::By(Moments::Full));
         assert_eq!(
             (bf16.weights, bf16.gradients, bf16.optimizer),
             (20, 40, 120)
@@ -386,6 +431,7 @@ mod tests {
             rank: 2,
             alpha: 4.0,
             targets: targets.iter().map(|t| t.to_string()).collect(),
+            base: Base::Full,
         };
         // Widths 8 → 8, 8 → 4 twice, 8 → 8, 8 → 16 twice, 16 → 8, in each of three layers.
         let all = 3 * 2 * (16 + 12 + 12 + 16 + 24 + 24 + 24);
@@ -396,10 +442,15 @@ mod tests {
             some
         );
         assert_eq!(adapters(&SMALL, &lora(&["c_attn"])), all);
-        let held = resident(1000, Dtype::Bf16, Trained::Adapters(10));
+        let held = adapted(
+            10,
+            Dtype::Bf16,
+            Trained::By(Moments::Bytes),
+            &Layout::default(),
+        );
         assert_eq!(
             (held.weights, held.gradients, held.optimizer),
-            (4000, 4040, 120)
+            (40 + 30, 40 + 60, 20)
         );
     }
 
@@ -468,17 +519,17 @@ mod tests {
             ),
             u64::MAX
         );
-        let memory = resident(huge.parameters(), Dtype::F32, Trained::Whole);
+        let memory = resident(huge.parameters(), Dtype::F32, Trained::By(Moments::Full));
         assert_eq!(memory.total(), u64::MAX);
     }
 
     #[test]
-    fn a_pass_holds_its_layers_and_one_chunk_of_logits() {
+    fn a_pass_holds_its_layers_a_chunk_of_logits_and_those_that_it_keeps() {
         let of = |shape, kind| pass(shape, 10, Head::Vocabulary, kind, &Layout::default(), 4);
         let layer = 2 * 8 + 2 * 8 + 2 * 4 + 2 * 16;
         let scoring = 10 * layer * 4 * 4 + 10 * 100 * 4 * 3;
         assert_eq!(of(&SMALL, Pass::Scoring), scoring);
-        let training = 10 * layer * 3 * 4 + 10 * 100 * 4 * 5;
+        let training = 10 * layer * 3 * 4 + 10 * 100 * 4 * (3 + 1);
         assert_eq!(of(&SMALL, Pass::Training), training);
         let wide = ModelShape {
             vocab: HEAD_LOGITS,

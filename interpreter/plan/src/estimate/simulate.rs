@@ -304,7 +304,20 @@ impl Times for Calls<'_> {
     }
 
     fn moving(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
-        reallocation_cost::seconds(from, to, self.bytes(model), self.costs.cluster)
+        let Costs { workload, cluster } = &self.costs;
+        let Some(lora) = &workload.graph.model(model).lora else {
+            return reallocation_cost::seconds(from, to, self.bytes(model), cluster);
+        };
+        // Only adapters move, and every rank has all of them.
+        let whole = |mesh: &Mesh| Mesh {
+            layout: crate::layout::Layout {
+                dp: mesh.layout.ranks(),
+                ..Default::default()
+            },
+            ..*mesh
+        };
+        let numbers = memory::adapters(&workload.shapes[model.0 as usize], lora);
+        reallocation_cost::seconds(&whole(from), &whole(to), 4.0 * numbers as f64, cluster)
     }
 }
 

@@ -19,7 +19,7 @@ impl Placement {
                 continue;
             };
             let call = Call::of(graph, graph.dag.node(id), mesh.layout);
-            let mut problems = vec![call.replicas(graph), call.adapters(graph)];
+            let mut problems = vec![call.replicas(graph)];
             if let Some(shape) = shapes.get(model.0 as usize) {
                 let name = &graph.model(model).name;
                 problems.extend([
@@ -76,29 +76,6 @@ impl<'g> Call<'g> {
         let message = format!("`dp: {dp}` does not divide a minibatch of {rows}");
         let legal = divisors(rows as u64, |d| d <= 4 * dp as u64);
         Some(Diagnostic::error("P210", self.at("dp"), message).help(format!("these do: {legal}")))
-    }
-
-    /// E090: a rank holds adapters whole.
-    fn adapters(&self, graph: &Graph) -> Option<Diagnostic> {
-        let NodeKind::Train(train) = &self.node.kind else {
-            return None;
-        };
-        let setting = match self.layout {
-            Layout { tp: 2.., .. } => format!("tp: {}", self.layout.tp),
-            Layout { pp: 2.., .. } => format!("pp: {}", self.layout.pp),
-            _ => return None,
-        };
-        let model = graph.model(train.model);
-        model.lora.as_ref()?;
-        let message = format!(
-            "`lora` is not trained with `{setting}` yet: `{}` splits the adapted matrices",
-            self.node.name
-        );
-        let d = Diagnostic::error("E090", self.at(&setting[..2]), message);
-        Some(
-            d.label(model.span, "trained through adapters")
-                .help("`dp` shares the rows of an update, and adapters need little memory"),
-        )
     }
 
     /// P202 and P203.

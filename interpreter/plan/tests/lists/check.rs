@@ -82,13 +82,12 @@ fn layouts_are_held_against_heads_layers_experts_and_rows() {
 }
 
 #[test]
-fn adapters_are_trained_with_replicas_alone() {
+fn adapters_are_trained_in_any_layout() {
     let lora = SUMS.replace("optim:", "lora: {rank: 4, alpha: 8}, optim:");
     let sums = program("sums", &lora);
     let said = |layout| said(&sums, layout, shape(4, 4, 4, 0));
-    assert_eq!(said("d2"), Vec::<String>::new());
-    for layout in ["t2", "p2"] {
-        assert!(said(layout)[0].starts_with("Error E090: `lora` is not trained with"));
+    for layout in ["d2", "t2", "p2", "d2z3"] {
+        assert_eq!(said(layout), Vec::<String>::new());
     }
 }
 

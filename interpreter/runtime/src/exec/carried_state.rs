@@ -115,13 +115,7 @@ impl Context<'_> {
                 .help("0 keeps the model, 1 takes the other's weights"));
         }
         if rate > 0.0 {
-            let source = self.copies.get(self.copies.toward(id)?)?;
-            let weights = source.exact();
-            let moved = self.copies.get_mut(self.copies.id(id)?)?;
-            let Some(average) = moved.average.as_mut() else {
-                return Err(Fault::new("an average without a model that moves"));
-            };
-            tch::no_grad(|| average.step(&moved.model, &weights, rate));
+            tch::no_grad(|| self.copies.blend(id, rate))?;
         }
         Ok(())
     }

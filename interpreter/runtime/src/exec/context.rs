@@ -179,7 +179,7 @@ impl<'a> Context<'a> {
         let tokens = tokenizers(job)?;
         let configs = configs(job)?;
         let dtypes = dtypes(job, &program);
-        let copies = Copies::connect(&program, &*world, dtypes, machines, device)?;
+        let copies = Copies::connect(graph, &program, &*world, dtypes, machines, device)?;
         let all: Vec<usize> = (0..world.size()).collect();
         let messages = Messages::new(world.apart("messages", &all)?, device);
         let ranks = world.group(&all)?;

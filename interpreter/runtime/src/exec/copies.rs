@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
 use rlhf_comm::World;
-use rlhf_lang::graph::{ModelId, NodeId};
+use rlhf_lang::graph::{Graph, Lora, ModelId, NodeId};
 use rlhf_plan::layout::{Mesh, Offload};
 use rlhf_plan::program::{CopyId, Instruction, RankProgram};
 use tch::{Device, Tensor};
@@ -12,7 +12,7 @@ use tch::{Device, Tensor};
 use super::messages::{Messages, Topic};
 use super::reallocation::Route;
 use crate::fault::{Fault, Result};
-use crate::model::{AdamW, Average, Buffer, Config, Dtype, Model, Part};
+use crate::model::{AdamW, AdapterMap, Average, Buffer, Config, Dtype, Model, Part};
 use crate::rendezvous::Machines;
 
 /// What this rank has of a copy.
@@ -24,6 +24,8 @@ pub struct Held {
     pub optimizer: Option<AdamW>,
     /// The average behind it, where it follows another model.
     pub average: Option<Average>,
+    /// What calls read until its adapters next follow the trained ones: a state of format 1 has late weights merged.
+    pub interim: Option<Model>,
 }
 
 /// All copies of the run.
@@ -37,6 +39,8 @@ pub struct Copies {
     ages: Vec<usize>,
     /// The type of each copy's weights.
     dtypes: Vec<Dtype>,
+    /// The name and the adapters of each model that is trained through some. Only they move between its copies.
+    adapted: HashMap<ModelId, (String, Lora)>,
     /// How weights get from a copy to another, or to a checkpoint.
     routes: HashMap<(CopyId, Option<CopyId>, Buffer), Route>,
     machines: Machines,
@@ -49,6 +53,7 @@ pub struct Copies {
 impl Copies {
     /// Connects the ranks of every copy. Nothing is loaded yet.
     pub fn connect(
+        graph: &Graph,
         program: &RankProgram,
         world: &dyn World,
         dtypes: Vec<Dtype>,
@@ -58,7 +63,14 @@ impl Copies {
         let parts = program.copies.iter();
         let parts = parts.map(|copy| Part::of(world, &copy.mesh, device));
         let parts = parts.collect::<rlhf_comm::Result<Vec<_>>>()?;
+        let models = (0..)
+            .map(ModelId)
+            .zip(&graph.models)
+            .filter(|(id, _)| graph.changes(*id));
+        let adapted =
+            models.filter_map(|(id, model)| Some((id, (model.name.clone(), model.lora.clone()?))));
         Ok(Copies {
+            adapted: adapted.collect(),
             program: program.clone(),
             held: parts.iter().map(|_| None).collect(),
             ages: vec![0; parts.len()],
@@ -120,21 +132,36 @@ impl Copies {
 
     /// The weights that a call reads.
     pub fn model(&self, node: NodeId) -> Result<&Model> {
-        Ok(&self.get(self.id(node)?)?.model)
+        let held = self.get(self.id(node)?)?;
+        Ok(held.interim.as_ref().unwrap_or(&held.model))
     }
 
-    /// Any copy of a model on this rank that lies in a mesh.
+    /// Any copy of a model in its own type on this rank that lies in a mesh, before anything is trained.
     pub fn lying(&self, model: ModelId, mesh: &Mesh) -> Option<&Model> {
         let copies = self.program.copies.iter().zip(&self.held);
-        let own = copies.filter(|(c, _)| c.model == model && !c.exact && !c.late);
+        let own = copies
+            .filter(|(c, _)| c.model == model && (!c.exact || self.adapted.contains_key(&model)));
         let mut alike = own.filter(|(c, _)| c.mesh.lies_like(mesh));
         alike.find_map(|(_, held)| Some(&held.as_ref()?.model))
     }
 
     /// The copy that a blend moves towards.
-    pub fn toward(&self, node: NodeId) -> Result<CopyId> {
+    fn toward(&self, node: NodeId) -> Result<CopyId> {
         let found = self.program.toward.get(&node.0).copied();
         found.ok_or_else(|| Fault::new("an average without a model to follow"))
+    }
+
+    /// Moves the average of a blend towards what it follows.
+    pub fn blend(&mut self, node: NodeId, rate: f64) -> Result<()> {
+        let (moved, toward) = (self.id(node)?, self.toward(node)?);
+        let average = self.get_mut(moved)?.average.take();
+        let mut average =
+            average.ok_or_else(|| Fault::new("an average without a model that moves"))?;
+        for (at, piece) in self.get(toward)?.exact() {
+            average.step_from(at, &self.get(moved)?.model, &piece, rate);
+        }
+        self.get_mut(moved)?.average = Some(average);
+        Ok(())
     }
 
     /// Whether a copy has the weights of the end of an iteration.
@@ -156,6 +183,13 @@ impl Copies {
         let buffer = self.buffer(from, to);
         self.moved += self.carry((from, Some(to)), buffer, config, taken, messages)?;
         self.ages[target] = iteration;
+        if let Some(held) = self.held[target]
+            .as_mut()
+            .filter(|held| held.model.adapters().is_some())
+        {
+            held.model.follow();
+            held.interim = None;
+        }
         Ok(())
     }
 
@@ -247,8 +281,11 @@ impl Copies {
         messages: &mut Messages,
     ) -> Result<u64> {
         let held = self.held[from.0 as usize].as_ref();
-        let sent = held.map(|held| held.numbers(buffer));
-        // A checkpoint is written by the host.
+        // A checkpoint is written by the host, with adapters merged.
+        let sent = held.map(|held| match to {
+            None if !held.model.is_plain() => held.model.merged(held.model.dtype(), Device::Cpu),
+            _ => held.numbers(buffer),
+        });
         let on = to.map_or(Device::Cpu, |_| self.device);
         let route = self.route((from, to, buffer), config)?;
         route.carry(
@@ -269,12 +306,14 @@ impl Copies {
             Entry::Vacant(unknown) => {
                 let source = &self.program.copy(from).mesh;
                 let target = to.map_or(Mesh::default(), |to| self.program.copy(to).mesh);
-                unknown.insert(Route::new(
-                    config,
-                    (source, buffer),
-                    &target,
-                    &self.machines,
-                )?)
+                let adapted = to.and(self.adapted.get(&self.program.copy(from).model));
+                unknown.insert(match adapted {
+                    Some((name, lora)) => {
+                        let count = AdapterMap::new(config, lora, name)?.count;
+                        Route::whole(count as u64, source, &target, &self.machines)?
+                    }
+                    None => Route::new(config, (source, buffer), &target, &self.machines)?,
+                })
             }
         })
     }
@@ -319,21 +358,32 @@ impl Copies {
 }
 
 impl Held {
-    /// The weights as exactly as they are known, in the order of [`Model::flat`]. All replicas take part.
-    pub fn exact(&self) -> Tensor {
+    /// The weights as exactly as they are known, in pieces, each with its place in a plain [`Model::flat`]. All replicas take part.
+    fn exact(&self) -> Box<dyn Iterator<Item = (i64, Tensor)> + '_> {
+        if !self.model.is_plain() {
+            return Box::new(self.model.merged_pieces());
+        }
         let master = self.optimizer.as_ref().and_then(|o| o.master());
-        master.map_or(self.model.flat().shallow_clone(), |m| self.model.exact(m))
+        let all = master.map_or(self.model.flat().shallow_clone(), |m| self.model.exact(m));
+        Box::new(std::iter::once((0, all)))
     }
 
+    /// One of its buffers; the weights of an adapted model are its adapters.
     fn numbers(&self, buffer: Buffer) -> Tensor {
         let optimizer = self.optimizer.as_ref();
         let found = match buffer {
             Buffer::Weights => None,
-            Buffer::Master => optimizer.and_then(|o| o.master()),
-            Buffer::First => optimizer.map(|o| o.moments()[0]),
-            Buffer::Second => optimizer.map(|o| o.moments()[1]),
-            Buffer::Average => self.average.as_ref().and_then(|a| a.exact()),
+            Buffer::Master => optimizer
+                .and_then(|o| o.master())
+                .map(Tensor::shallow_clone),
+            Buffer::First => optimizer.map(AdamW::moments).map(|[first, _]| first),
+            Buffer::Second => optimizer.map(AdamW::moments).map(|[_, second]| second),
+            Buffer::Average => self
+                .average
+                .as_ref()
+                .and_then(|a| a.exact())
+                .map(Tensor::shallow_clone),
         };
-        found.unwrap_or(self.model.flat()).shallow_clone()
+        found.unwrap_or_else(|| self.model.trained().shallow_clone())
     }
 }

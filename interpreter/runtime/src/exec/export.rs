@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use super::export_config::{Entries, describe, stopping};
 use crate::fault::{Fault, Result};
-use crate::model::{Checkpoint, HeadKind, Model};
+use crate::model::{Adapters, Checkpoint, HeadKind, Model};
 
 /// Where the files beside a model's weights come from: the checkpoint that it started from.
 #[derive(Clone, Copy, Debug)]
@@ -48,8 +48,13 @@ pub fn write(dir: &Path, model: &Model, source: Source) -> Result<()> {
 }
 
 /// Writes a model's adapters as PEFT loads them, into an empty directory; `base` names their checkpoint.
-pub fn write_adapter(dir: &Path, model: &Model, base: &str, source: Source) -> Result<()> {
-    model.save_adapters(dir, base)?;
+pub fn write_adapter(
+    dir: &Path,
+    (model, adapters): (&Model, &Adapters),
+    base: &str,
+    source: Source,
+) -> Result<()> {
+    adapters.save(dir, base)?;
     source.write_text(dir, model, &object(&source.dir.join("config.json"))?)?;
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use rlhf_lang::graph::{self, Dtype, Graph, Init, ModelId, ModelKind, NodeKind};
 use rlhf_plan::job::{Event, Job};
-use rlhf_plan::program::{Copy, CopyId, RankProgram};
+use rlhf_plan::program::{CopyId, RankProgram};
 
 use super::context::Context;
 use super::copies::Held;
@@ -16,7 +16,10 @@ pub fn dtypes(job: &Job, program: &RankProgram) -> Vec<model::Dtype> {
     let copies = program.copies.iter();
     copies
         .map(|copy| match (of_model(job, copy.model), copy.exact) {
-            (model::Dtype::Bf16, true) => model::Dtype::F32,
+            // Adapters are exact whatever their base is.
+            (model::Dtype::Bf16, true) if job.graph.model(copy.model).lora.is_none() => {
+                model::Dtype::F32
+            }
             (dtype, _) => dtype,
         })
         .collect()
@@ -88,9 +91,10 @@ impl Context<'_> {
             let held = Held {
                 optimizer: optim.map(|optim| {
                     let betas = (optim.beta1, optim.beta2);
-                    AdamW::new(&model, betas, optim.eps, optim.weight_decay)
+                    AdamW::with_moments(&model, betas, optim.eps, optim.weight_decay, optim.moments)
                 }),
                 average: follows.then(|| Average::new(&model)),
+                interim: None,
                 model,
             };
             self.copies.put(id, held);
@@ -106,8 +110,23 @@ impl Context<'_> {
         let graph = &self.job.graph;
         let copy = *self.program.copy(id);
         let dtype = self.copies.dtype(id);
-        let ModelKind::Frozen(origin) = graph.model(copy.model).kind else {
-            return self.read(copy, dtype, part);
+        let declared = graph.model(copy.model);
+        let ModelKind::Frozen(origin) = declared.kind else {
+            let Some(lora) = declared.lora.as_ref().filter(|_| graph.changes(copy.model)) else {
+                return self.read(copy.model, dtype, part);
+            };
+            let mut model = match self.copies.lying(copy.model, &copy.mesh) {
+                Some(other) => other.anchor(dtype).with_peers(&part.peers),
+                None => self.read(copy.model, dtype, part)?,
+            };
+            let draws = Draws {
+                seed: self.job.seed,
+                model: &declared.name,
+            };
+            model
+                .adapt(&self.shape(copy.model), lora, &draws)
+                .map_err(|f| f.at(declared.span))?;
+            return Ok(model);
         };
         let here = |mut model: Model| {
             // The origin may be on the host.
@@ -119,15 +138,20 @@ impl Context<'_> {
             Some(origin) => here(origin.anchor(dtype)),
             // The origin lies otherwise: its checkpoint is read once more.
             None => {
-                let model = origin;
-                self.read(Copy { model, ..copy }, dtype, part)
+                let read = self.read(origin, of_model(self.job, origin), part)?;
+                let serves =
+                    read.dtype() == dtype && (read.is_plain() || !graph.changes(copy.model));
+                Ok(if serves {
+                    read
+                } else {
+                    read.snapshot_in(dtype)
+                })
             }
         }
     }
 
-    /// Reads or draws a part of a model as it is declared.
-    fn read(&mut self, copy: Copy, dtype: model::Dtype, part: &Part) -> Result<Model> {
-        let id = copy.model;
+    /// Reads or draws a part of a model as it is declared, without adapters.
+    fn read(&mut self, id: ModelId, dtype: model::Dtype, part: &Part) -> Result<Model> {
         let index = id.0 as usize;
         let declared = self.job.graph.model(id);
         let (checkpoint, head, span) = match &declared.kind {
@@ -135,10 +159,7 @@ impl Context<'_> {
             ModelKind::Scalar {
                 checkpoint, span, ..
             } => (checkpoint, HeadKind::Scalar, *span),
-            ModelKind::Frozen(origin) => {
-                let model = *origin;
-                return self.read(Copy { model, ..copy }, dtype, part);
-            }
+            ModelKind::Frozen(origin) => return self.read(*origin, dtype, part),
         };
         let draws = Draws {
             seed: self.job.seed,
@@ -163,6 +184,15 @@ impl Context<'_> {
                 .at(span)
                 .help("the merged checkpoint beside it can be adapted again"));
         }
+        let base = declared
+            .lora
+            .as_ref()
+            .map(|lora| lora.base)
+            .unwrap_or_default();
+        let part = &Part {
+            base,
+            ..part.clone()
+        };
         let model = match declared.init {
             Init::Random => Model::draw_part(dir, head, dtype, &draws, part),
             Init::Checkpoint => {
@@ -177,12 +207,7 @@ impl Context<'_> {
                 }
             }
         };
-        let mut model = model.map_err(|f| f.at(span))?;
-        // Late weights come merged, and nothing trains them.
-        let adapted = trained && !copy.late;
-        if let Some(lora) = declared.lora.as_ref().filter(|_| adapted) {
-            model.adapt(lora, &draws).map_err(|f| f.at(declared.span))?;
-        }
+        let model = model.map_err(|f| f.at(span))?;
         let read = self.configs[index].head == HeadKind::Scalar || adapter.is_some();
         if head == HeadKind::Scalar && !read && !trained && !is_origin(&self.job.graph, index) {
             let name = &declared.name;

@@ -148,9 +148,7 @@ impl Loss<'_> {
         let loss = self.value()?;
         let update = self.update(&loss, numbers)?;
         let loss = match head {
-            Some(_) => {
-                model.add_head_gradient(|d_head| tape.backward(graph, loss, Some(d_head)))?
-            }
+            Some(_) => model.add_head_gradient(|d_head| tape.backward(graph, loss, d_head))?,
             None => tape.backward(graph, loss, None)?,
         };
         let mut slopes = self.slopes(&loss, leaves)?;

@@ -14,12 +14,14 @@ use serde::{Deserialize, Serialize};
 use tch::Tensor;
 
 use super::context::Context;
+use super::copies::Held;
 use super::export;
 use super::lost_ranks::guarded;
 use super::messages::Topic;
 use super::schedule::{Cursors, step_load};
 use crate::fault::{Fault, Result};
-use crate::model::{AdamW, Buffer, Model, Part, optimizer_state};
+use crate::model::optimizer_state::{self, ADAPTERS, LATE_ADAPTERS};
+use crate::model::{Buffer, Model, Part};
 use crate::value::{Data, Value};
 
 /// Changes when an older reader would go wrong.
@@ -90,6 +92,10 @@ impl Beginning {
 impl Context<'_> {
     /// Keeps what the run needs to go on after an iteration. All ranks take part; rank 0 writes.
     pub fn keep(&mut self, iteration: usize) -> Result<()> {
+        if self.beginning.format_version == 1 && iteration == self.beginning.iteration {
+            // It is kept already, and its late weights cannot be told as adapters.
+            return Ok(());
+        }
         let facts = self.facts(iteration)?;
         // What is sent has to be taken, whatever becomes of the files.
         let mut gathered = false;
@@ -175,9 +181,19 @@ impl Context<'_> {
             copy.late && copy.model == piece.model
         });
         let own: Vec<(CopyId, Part)> = own.map(|(id, part)| (id, part.clone())).collect();
+        let declared = self.job.graph.model(piece.model);
         for (id, part) in own {
-            let stored = self.stored(dir, piece, id, &part)?;
-            self.copies.get_mut(id)?.model.copy_from(&stored);
+            if declared.lora.is_none() {
+                let stored = self.stored(dir, piece, id, &part)?;
+                self.copies.get_mut(id)?.model.copy_from(&stored);
+            } else if self.beginning.format_version == 1 {
+                let mut merged = self.stored(dir, piece, id, &part)?;
+                merged.place(part.device, true);
+                self.copies.get_mut(id)?.interim = Some(merged);
+            } else {
+                let path = dir.join(&declared.name).join(LATE_ADAPTERS);
+                optimizer_state::restore_adapted(&path, &mut self.copies.get_mut(id)?.model, None)?;
+            }
         }
         Ok(())
     }
@@ -185,12 +201,15 @@ impl Context<'_> {
     fn take_changed(&mut self, dir: &Path, model: ModelId, copy: CopyId) -> Result<()> {
         let name = &self.job.graph.model(model).name;
         let updates = self.beginning.updates.get(name).copied();
-        if self.copies.get(copy)?.model.is_adapted() {
+        if self.copies.get(copy)?.model.adapters().is_some() {
             let held = self.copies.get_mut(copy)?;
             let optimizer = held.optimizer.as_mut();
-            let (optimizer, updates) = optimizer.zip(updates).ok_or_else(|| lacking(dir, name))?;
-            let dir = dir.join(name);
-            return optimizer_state::restore_adapted(&dir, &mut held.model, optimizer, updates);
+            let optimizer = optimizer.zip(updates).ok_or_else(|| lacking(dir, name))?;
+            return optimizer_state::restore_adapted(
+                &dir.join(name).join(ADAPTERS),
+                &mut held.model,
+                Some(optimizer),
+            );
         }
         let parts = self.copies.parts().find(|(id, _)| *id == copy);
         let Some((_, part)) = parts.map(|(id, part)| (id, part.clone())) else {
@@ -236,8 +255,11 @@ impl Context<'_> {
         let graph = &self.job.graph;
         let mut updates = BTreeMap::new();
         for (model, copy) in self.changed() {
-            let steps = |_: &Model, optimizer: &AdamW| {
-                vec![Tensor::from_slice(&[i64::from(optimizer.steps())])]
+            let steps = |held: &Held| {
+                held.optimizer
+                    .iter()
+                    .map(|optimizer| Tensor::from_slice(&[i64::from(optimizer.steps())]))
+                    .collect()
             };
             let steps = self.of_first(copy, steps)?;
             if let Some(steps) = steps.iter().flatten().next() {
@@ -309,7 +331,23 @@ impl Context<'_> {
                 failure = guarded(|| write(dir)).err();
             }
         };
-        for piece in self.pieces() {
+        let is_adapted = |model: ModelId| self.job.graph.model(model).lora.is_some();
+        let (late, pieces): (Vec<Piece>, Vec<Piece>) = self
+            .pieces()
+            .into_iter()
+            .partition(|piece| is_adapted(piece.model));
+        let trained = self
+            .changed()
+            .into_iter()
+            .filter(|(model, _)| is_adapted(*model))
+            .map(|(model, copy)| (model, copy, ADAPTERS));
+        let adapters: Vec<_> = trained
+            .chain(
+                late.iter()
+                    .map(|piece| (piece.model, piece.copy, LATE_ADAPTERS)),
+            )
+            .collect();
+        for piece in pieces {
             let name = self.job.graph.model(piece.model).name.clone();
             let shape = self.shape(piece.model);
             let from = (piece.copy, piece.buffer);
@@ -320,23 +358,22 @@ impl Context<'_> {
                 });
             }
         }
-        for (model, copy) in self.changed() {
-            if self.job.graph.model(model).lora.is_none() {
-                continue;
-            }
+        for (model, copy, file) in adapters {
             let name = &self.job.graph.model(model).name;
-            if let Some(state) = guarded(|| self.of_first(copy, optimizer_state::adapted))? {
-                write(&|dir| optimizer_state::write_adapted(&dir.join(name), &state));
+            let state =
+                |held: &Held| optimizer_state::adapted(&held.model, held.optimizer.as_ref());
+            if let Some(state) = guarded(|| self.of_first(copy, state))? {
+                write(&|dir| optimizer_state::write_adapted(&dir.join(name), file, &state));
             }
         }
         failure.map_or(Ok(()), Err)
     }
 
-    /// What the first rank of a trained copy has, on rank 0: it is the same on all ranks of the copy.
-    fn of_first(
+    /// What the first rank of a copy has, on rank 0: it is the same on all ranks of the copy.
+    pub(super) fn of_first(
         &mut self,
         copy: CopyId,
-        state: impl Fn(&Model, &AdamW) -> Vec<Tensor>,
+        state: impl Fn(&Held) -> Vec<Tensor>,
     ) -> Result<Option<Vec<Tensor>>> {
         let (own, first) = (self.world.rank(), self.program.copy(copy).mesh.first);
         if own != first {
@@ -345,9 +382,7 @@ impl Context<'_> {
                 _ => Ok(None),
             };
         }
-        let held = self.copies.get(copy)?;
-        let optimizer = held.optimizer.as_ref();
-        let state = optimizer.map_or(vec![], |optimizer| state(&held.model, optimizer));
+        let state = state(self.copies.get(copy)?);
         if own == 0 {
             return Ok(Some(state));
         }

@@ -13,7 +13,7 @@ use super::export;
 use super::lost_ranks::guarded;
 use super::run_files::Record;
 use crate::fault::Result;
-use crate::model::{Buffer, Model};
+use crate::model::{AdapterMap, Adapters, Buffer, Model};
 
 /// The least time between two checkpoints that no evaluation asks for.
 pub const APART: Duration = Duration::from_secs(60);
@@ -89,8 +89,19 @@ impl Context<'_> {
             }
             let shape = self.shape(model);
             let from = (copy, Buffer::Weights);
-            if let Some(all) = self.copies.whole(from, &shape, &mut self.messages)? {
-                written.push(self.write(iteration, model, copy, Some(all)));
+            let all = self.copies.whole(from, &shape, &mut self.messages)?;
+            let declared = self.job.graph.model(model);
+            let mut adapters = None;
+            if let Some(lora) = &declared.lora
+                && let Some(numbers) =
+                    self.of_first(copy, |held| vec![held.model.trained().shallow_clone()])?
+            {
+                adapters = Some(
+                    AdapterMap::new(&shape, lora, &declared.name)?.over(numbers[0].shallow_clone()),
+                );
+            }
+            if let Some(all) = all {
+                written.push(self.write(iteration, model, copy, Some((all, adapters))));
             }
         }
         let models = written.into_iter().collect::<Result<Vec<_>>>()?.concat();
@@ -175,18 +186,21 @@ impl Context<'_> {
         changed
     }
 
-    /// Writes a model that is here, or `all` of one; gives its directories.
+    /// Writes a model that is here, or `all` of one, merged, with its adapters; gives its directories.
     fn write(
         &mut self,
         iteration: usize,
         id: ModelId,
         copy: CopyId,
-        all: Option<Model>,
+        all: Option<(Model, Option<Adapters>)>,
     ) -> Result<Vec<PathBuf>> {
         let model = self.job.graph.model(id);
-        let weights = match &all {
-            Some(all) => all,
-            None => &self.copies.get(copy)?.model,
+        let (weights, adapters) = match &all {
+            Some((all, adapters)) => (all, adapters.as_ref()),
+            None => {
+                let here = &self.copies.get(copy)?.model;
+                (here, here.adapters())
+            }
         };
         export::check_finite(&model.name, weights)?;
         let Some(record) = &self.record else {
@@ -199,7 +213,7 @@ impl Context<'_> {
         };
         let write = |dir: &Path| export::write(dir, weights, source);
         let mut saved = vec![record.checkpoint(&model.name, write)?];
-        if let (true, Some(checkpoint)) = (weights.is_adapted(), model.kind.checkpoint()) {
+        if let (Some(adapters), Some(checkpoint)) = (adapters, model.kind.checkpoint()) {
             // A hub id means the same everywhere; a path does only when it is absolute.
             let local = files::find(Path::new(&self.job.base), checkpoint);
             let base = if local.is_some() || checkpoint.starts_with('~') {
@@ -207,7 +221,7 @@ impl Context<'_> {
             } else {
                 checkpoint
             };
-            let write = |dir: &Path| export::write_adapter(dir, weights, base, source);
+            let write = |dir: &Path| export::write_adapter(dir, (weights, adapters), base, source);
             let name = format!("{}-adapter", model.name);
             saved.push(record.checkpoint(&name, write)?);
         }

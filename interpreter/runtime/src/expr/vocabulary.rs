@@ -382,7 +382,7 @@ impl Reduction {
                 if let Some((_, all)) = operands.get(e) {
                     all.narrow(0, start, len).copy_(&gradient);
                 }
-                if let (Some((of, lines)), Some(d_head)) = (self.sources.get(e), d_head)
+                if let Some((of, lines)) = self.sources.get(e)
                     && let Some(d_states) = &of.slope
                 {
                     let (lines, d_logits) = (
@@ -396,12 +396,13 @@ impl Reduction {
                         &lines,
                         &d_hidden.to_kind(d_states.kind()),
                     );
-                    linear_backward(
-                        &of.hidden(&lines),
-                        &d_logits,
-                        &mut d_head.narrow(0, 0, self.width()),
-                        None,
-                    );
+                    if let Some(d_head) = d_head {
+                        linear_backward(
+                            &of.hidden(&lines),
+                            &d_logits,
+                            &mut d_head.narrow(0, 0, self.width()),
+                        );
+                    }
                 }
             }
         }

@@ -11,6 +11,7 @@ use super::weights::Affine;
 use crate::fault::Result;
 use crate::model::Cut;
 use crate::model::config::{Config, Gate, Routing};
+use crate::model::projection::Projection;
 use crate::model::weights::Mlp;
 
 /// An MLP's weights, and its activations of one step.
@@ -41,7 +42,11 @@ pub(super) struct Experts<'m> {
 }
 
 impl<'m> FeedForward<'m> {
-    pub(super) fn new(config: &Config, cut: &Cut, weights: &'m Mlp<Tensor>) -> Result<Self> {
+    pub(super) fn new(
+        config: &Config,
+        cut: &Cut,
+        weights: &'m Mlp<Tensor, Projection>,
+    ) -> Result<Self> {
         let activation = config.gate.activation();
         Ok(match (weights, &config.routing) {
             (Mlp::Experts(experts), Some(routing)) => FeedForward::Experts(Box::new(Experts {

@@ -13,6 +13,7 @@ use super::feed_forward::FeedForward;
 use super::weights::{Affine, Norm};
 use crate::fault::Result;
 use crate::model::config::{Branches, Config};
+use crate::model::projection::Projection;
 use crate::model::{Cut, Layer, Model};
 
 /// The weights of the layers here as the kernels read them, and the activations of one step.
@@ -220,7 +221,7 @@ fn layer<'m>(
     config: &Config,
     cut: &Cut,
     index: usize,
-    weights: &'m Layer<Tensor>,
+    weights: &'m Layer<Tensor, Projection>,
 ) -> Result<Weights<'m>> {
     let norm = |weights| Norm::new(config, weights);
     Ok(Weights {

@@ -1,7 +1,7 @@
 //! A model's weights as the kernels read them: matrices in place, vectors in f32.
 
 use rlhf_checkpoint::NormKind;
-use rlhf_kernels::linear::Linear;
+use rlhf_kernels::linear::{Linear, LowRank};
 use rlhf_kernels::norm::layer_norm;
 use rlhf_kernels::norm::rms_norm;
 use rlhf_kernels::panel::Panels;
@@ -11,6 +11,7 @@ use tch::Tensor;
 use crate::fault::{Fault, Result};
 use crate::model::Cut;
 use crate::model::config::Config;
+use crate::model::projection::{self, Projection};
 use crate::model::weights::NormWeights;
 
 /// A norm with its weights.
@@ -51,20 +52,29 @@ impl Norm {
 /// A linear layer.
 pub(super) struct Affine<'m> {
     weight: Matrix<'m>,
+    /// A and B of its adapters.
+    term: Option<[Matrix<'m>; 2]>,
     bias: Option<Vec<f32>>,
 }
 
 impl<'m> Affine<'m> {
-    pub(super) fn new(weight: &'m Tensor, bias: &Option<Tensor>) -> Result<Affine<'m>> {
+    pub(super) fn new(weight: &'m Projection, bias: &Option<Tensor>) -> Result<Affine<'m>> {
         Ok(Affine {
-            weight: matrix(weight)?,
+            weight: match &weight.matrix {
+                projection::Matrix::Dense(dense) => matrix(dense)?,
+                projection::Matrix::Nf4(weights, _) => weights.matrix(),
+            },
+            term: match &weight.term {
+                Some(term) => Some([matrix(&term.a)?, matrix(&term.b)?]),
+                None => None,
+            },
             bias: bias.as_ref().map(vector).transpose()?,
         })
     }
 
     /// A layer whose outputs are added up among ranks with parts of its inputs: the first rank adds the bias.
     pub(super) fn summed(
-        weight: &'m Tensor,
+        weight: &'m Projection,
         bias: &Option<Tensor>,
         cut: &Cut,
     ) -> Result<Affine<'m>> {
@@ -83,12 +93,19 @@ impl<'m> Affine<'m> {
         self.part(0, self.weight.rows)
     }
 
-    /// `count` output features from `first` on.
+    /// `count` output features from `first` on, which are of one expert where several are stacked.
     pub(super) fn part(&self, first: usize, count: usize) -> Linear<'_> {
+        let low_rank = self.term.map(|[a, b]| {
+            let expert = first * (a.rows / b.columns) / b.rows;
+            LowRank {
+                a: a.part(expert * b.columns, b.columns),
+                b: b.part(first, count),
+            }
+        });
         Linear {
             weight: self.weight.part(first, count),
             bias: self.bias.as_ref().map(|b| &b[first..first + count]),
-            adapters: vec![],
+            low_rank,
         }
     }
 }

@@ -1,13 +1,14 @@
 //! AdamW (Loshchilov and Hutter, 2019, arXiv:1711.05101) over a model's flat buffer, or its adapters'.
 
-use rlhf_kernels::adamw::{AdamW as Rule, Buffers};
-use tch::{Device, Tensor};
+use rlhf_kernels::adamw::{AdamW as Rule, Buffers, bytes};
+use rlhf_lang::graph::Moments;
+use tch::{Device, Kind, Tensor};
 
 use super::offload::OffloadBuffer;
 use super::ops::{ended, variant, wide};
 use super::{Model, gradients};
 
-/// Moments in f32, and f32 master weights where the model's own are narrower.
+/// Moments in f32 or in bytes, and f32 master weights where the model's own are narrower.
 ///
 /// Weight decay is decoupled and applies to every parameter, norms and biases included.
 #[derive(Debug)]
@@ -26,10 +27,25 @@ pub struct AdamW {
 impl AdamW {
     /// A fresh optimizer for what this rank updates of a model.
     pub fn new(model: &Model, betas: (f64, f64), eps: f64, weight_decay: f64) -> Self {
+        AdamW::with_moments(model, betas, eps, weight_decay, Moments::Full)
+    }
+
+    /// The same with moments held so. Beside weights in f64, by which plans are compared, they are f64.
+    pub fn with_moments(
+        model: &Model,
+        betas: (f64, f64),
+        eps: f64,
+        weight_decay: f64,
+        moments: Moments,
+    ) -> Self {
         let (trained, kind) = (model.trained(), wide(model.trained().kind()));
         let spans = model.updated();
         let len = spans.iter().map(|s| s.len).sum::<i64>();
-        let zeros = || Tensor::zeros([len], (kind, trained.device()));
+        let held = match (moments, kind) {
+            (Moments::Bytes, Kind::Float) => Kind::Uint8,
+            _ => kind,
+        };
+        let zeros = || Tensor::zeros([len], (held, trained.device()));
         let own = |s: &gradients::UpdateRange| trained.narrow(0, s.weights, s.len).to_kind(kind);
         AdamW {
             betas,
@@ -50,9 +66,13 @@ impl AdamW {
         self.master.as_ref()
     }
 
-    /// Both moments, in the order of what this rank updates.
-    pub fn moments(&self) -> [&Tensor; 2] {
-        [&self.first, &self.second]
+    /// Both moments in f32 at least, in the order of what this rank updates. Those in bytes come to the host.
+    pub fn moments(&self) -> [Tensor; 2] {
+        let both = [&self.first, &self.second];
+        match self.first.kind() {
+            Kind::Uint8 => bytes::decoded(both),
+            _ => both.map(Tensor::shallow_clone),
+        }
     }
 
     /// How many updates it has made.
@@ -61,10 +81,14 @@ impl AdamW {
     }
 
     /// Goes on after so many updates with the moments and exact weights of then, in the order of what this rank updates.
-    pub fn resume(&mut self, steps: i32, [first, second]: [&Tensor; 2], exact: Option<&Tensor>) {
+    pub fn resume(&mut self, steps: i32, moments: [&Tensor; 2], exact: Option<&Tensor>) {
         self.steps = steps;
-        self.first.copy_(first);
-        self.second.copy_(second);
+        let [first, second] = match self.first.kind() {
+            Kind::Uint8 => bytes::encoded(moments),
+            _ => moments.map(Tensor::shallow_clone),
+        };
+        self.first.copy_(&first);
+        self.second.copy_(&second);
         if let (Some(master), Some(exact)) = (&mut self.master, exact) {
             master.copy_(exact);
         }
@@ -90,8 +114,7 @@ impl AdamW {
     ///
     /// A gradient that is not finite updates nothing, which the returned norm shows.
     pub fn step(&mut self, model: &mut Model, lr: f64, max_norm: Option<f64>) -> f64 {
-        model.settle_gradient();
-        let Some(gradient) = model.trained_gradient() else {
+        let Some(gradient) = model.settled_gradient() else {
             return 0.0;
         };
         let norm = model.norm(&gradient);

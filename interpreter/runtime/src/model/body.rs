@@ -15,7 +15,7 @@ use super::groups::{Peers, connected};
 use super::ops::{angles, embed_scale, wide};
 use super::pack::Packed;
 use super::tensor_parallel::Crossing;
-use super::weights::Weights;
+
 use layer::Activations;
 
 /// What does not change from layer to layer, and the attention of each kind of layer.
@@ -199,30 +199,40 @@ impl Body {
                 Step::Kept(kept) => *kept,
                 Step::Again(input) => self.layer_taped(i, layer, input).1,
             };
-            self.layer_backward(i, layer, grads.layer(i), &kept, slope.as_ref(), &mut grad);
+            self.layer_backward(
+                i,
+                layer,
+                &mut grads.layer(i),
+                &kept,
+                slope.as_ref(),
+                &mut grad,
+            );
             grads.finish(i);
         }
         if model.cut.is_first() {
-            self.embedding_backward(model, grads.ends(), grad)
+            self.embedding_backward(model, grads, grad)
         } else {
             self.to_stage(&grad, -1)
         }
     }
 
-    fn embedding_backward(&self, model: &Model, grads: &mut Weights<Tensor>, grad: Tensor) {
+    fn embedding_backward(&self, model: &Model, grads: &mut Gradients, grad: Tensor) {
+        let Some((d_embed, d_positions)) = grads.tables() else {
+            return;
+        };
         let mut grad = self.crossing.enter(&grad);
         if let Some(scale) = embed_scale(&self.config, model.weights.embed.kind()) {
             let _ = grad.g_mul_scalar_(scale);
         }
         let grad = grad.to_kind(wide(grad.kind()));
         let _ = match &self.ids {
-            Entering::All(ids) => grads.embed.index_add_(0, ids, &grad),
+            Entering::All(ids) => d_embed.index_add_(0, ids, &grad),
             Entering::Some { lines, rows } => {
                 let own = grad.index_select(0, lines);
-                grads.embed.index_add_(0, rows, &own)
+                d_embed.index_add_(0, rows, &own)
             }
         };
-        if let (Some(table), Some(places)) = (&mut grads.positions, &self.places) {
+        if let (Some(table), Some(places)) = (d_positions, &self.places) {
             let _ = table.index_add_(0, places, &grad);
         }
     }

@@ -11,7 +11,8 @@ use tch::{Device, Kind, Tensor};
 use super::Model;
 use super::config::{Gate, Routing};
 use super::groups::Peers;
-use super::ops::{ended, linear, linear_backward, times, variant, wide};
+use super::ops::{ended, variant, wide};
+use super::projection::{Projection, Sink};
 use super::tensor_parallel::Crossing;
 use super::weights::Experts;
 
@@ -60,8 +61,8 @@ pub(super) struct Mixture<'c> {
 
 impl Mixture<'_> {
     /// The experts' output for `x` `[tokens, hidden]`.
-    pub(super) fn forward(&self, x: &Tensor, weights: &Experts<Tensor>) -> (Tensor, Routed) {
-        let logits = linear(x, &weights.router, None);
+    pub(super) fn forward(&self, x: &Tensor, weights: &Experts<Projection>) -> (Tensor, Routed) {
+        let logits = weights.router.apply(x, None);
         let kind = wide(x.kind());
         let probabilities = logits.softmax(-1, kind);
         let (values, chosen) = probabilities.topk(self.routing.chosen as i64, -1, true, true);
@@ -76,11 +77,11 @@ impl Mixture<'_> {
         let here = self.here(&order, &counts);
         let gathered = x.index_select(0, &here.token);
         let wide = per_expert(&gathered, &here.counts, &weights.wide, |rows, matrix| {
-            linear(rows, matrix, None)
+            matrix.apply(rows, None)
         });
         let inner = ended(variant(x).gate(self.gate, &wide));
         let out = per_expert(&inner, &here.counts, &weights.down, |rows, matrix| {
-            linear(rows, matrix, None)
+            matrix.apply(rows, None)
         });
         let share = shares.view(-1).index_select(0, &here.order).unsqueeze(1);
         let mut sum = Tensor::zeros(x.size(), (x.kind(), x.device()));
@@ -115,8 +116,8 @@ impl Mixture<'_> {
         &self,
         x: &Tensor,
         routed: &Routed,
-        weights: &Experts<Tensor>,
-        grads: &mut Experts<Tensor>,
+        weights: &Experts<Projection>,
+        grads: &mut Experts<Sink>,
         grad: &Tensor,
     ) -> Tensor {
         let gathered = x.index_select(0, &routed.here.token);
@@ -126,13 +127,35 @@ impl Mixture<'_> {
             .view(-1)
             .index_select(0, &routed.here.order)
             .unsqueeze(1);
-        let pulled = per_expert(&d_out, &routed.here.counts, &weights.down, times);
+        let pulled = per_expert(
+            &d_out,
+            &routed.here.counts,
+            &weights.down,
+            |rows, matrix| matrix.pull(rows),
+        );
         let d_inner = (&pulled * &share).to_kind(x.kind());
         let (d_wide, inner) = ended(variant(x).gate_backward(self.gate, &routed.wide, d_inner));
         let d_out = (d_out * &share).to_kind(x.kind());
-        add_products(&inner, &d_out, &routed.here.counts, &mut grads.down);
-        add_products(&gathered, &d_wide, &routed.here.counts, &mut grads.wide);
-        let d_copies = per_expert(&d_wide, &routed.here.counts, &weights.wide, times);
+        add_products(
+            &inner,
+            &d_out,
+            &routed.here.counts,
+            &weights.down,
+            &grads.down,
+        );
+        add_products(
+            &gathered,
+            &d_wide,
+            &routed.here.counts,
+            &weights.wide,
+            &grads.wide,
+        );
+        let d_copies = per_expert(
+            &d_wide,
+            &routed.here.counts,
+            &weights.wide,
+            |rows, matrix| matrix.pull(rows),
+        );
         let mut d_x = Tensor::zeros(x.size(), (x.kind(), x.device()));
         let _ = d_x.index_add_(0, &routed.here.token, &d_copies);
 
@@ -161,16 +184,18 @@ impl Mixture<'_> {
             kind,
         )
         .to_kind(x.kind());
-        linear_backward(x, &d_logits, &mut grads.router, None);
+        weights
+            .router
+            .add_gradient(x, &d_logits, &mut grads.router, None);
         // The router's part is whole on every rank, so it is added to the sum of the others.
-        let d_router = self.crossing.share(&d_logits.mm(&weights.router));
+        let d_router = self.crossing.share(&weights.router.pull(&d_logits));
         self.crossing.leave(d_x) + d_router
     }
 }
 
 impl Model {
     /// What the experts of a layer give for `x` `[lines, hidden]`, of those that are here or of their parts.
-    pub fn expert_output(&self, weights: &Experts<Tensor>, x: &Tensor) -> Tensor {
+    pub fn expert_output(&self, weights: &Experts<Projection>, x: &Tensor) -> Tensor {
         // Only a layer of a model with a mixture has experts.
         let routing = self.config.routing.as_ref();
         let routing = routing.expect("a layer with experts");
@@ -259,12 +284,6 @@ fn counts(chosen: &Tensor, experts: usize) -> Vec<i64> {
         .collect()
 }
 
-/// The part of a stacked matrix `[experts · rows, columns]` that is expert `e`'s.
-fn expert(stacked: &Tensor, experts: usize, e: usize) -> Tensor {
-    let rows = stacked.size()[0] / experts as i64;
-    stacked.narrow(0, e as i64 * rows, rows)
-}
-
 /// `(expert, first copy, copies)` of the experts that have any.
 fn used(counts: &[i64]) -> impl Iterator<Item = (usize, i64, i64)> {
     let mut first = 0;
@@ -279,12 +298,12 @@ fn used(counts: &[i64]) -> impl Iterator<Item = (usize, i64, i64)> {
 fn per_expert(
     copies: &Tensor,
     counts: &[i64],
-    stacked: &Tensor,
-    product: impl Fn(&Tensor, &Tensor) -> Tensor,
+    stacked: &Projection,
+    product: impl Fn(&Tensor, &Projection) -> Tensor,
 ) -> Tensor {
     let parts: Vec<Tensor> = used(counts)
         .map(|(e, from, count)| {
-            let matrix = expert(stacked, counts.len(), e);
+            let matrix = stacked.expert(e, counts.len());
             product(&copies.narrow(0, from, count), &matrix)
         })
         .collect();
@@ -292,7 +311,7 @@ fn per_expert(
         Tensor::zeros(
             [
                 0,
-                product(copies, &expert(stacked, counts.len(), 0)).size()[1],
+                product(copies, &stacked.expert(0, counts.len())).size()[1],
             ],
             (copies.kind(), copies.device()),
         )
@@ -301,10 +320,12 @@ fn per_expert(
     }
 }
 
-fn add_products(x: &Tensor, grad: &Tensor, counts: &[i64], d_stacked: &mut Tensor) {
+fn add_products(x: &Tensor, grad: &Tensor, counts: &[i64], stacked: &Projection, d_stacked: &Sink) {
     for (e, from, count) in used(counts) {
         let part = |t: &Tensor| t.narrow(0, from, count);
-        let mut d_matrix = expert(d_stacked, counts.len(), e);
-        linear_backward(&part(x), &part(grad), &mut d_matrix, None);
+        let mut d_matrix = d_stacked.expert(e, counts.len());
+        stacked
+            .expert(e, counts.len())
+            .add_gradient(&part(x), &part(grad), &mut d_matrix, None);
     }
 }

@@ -1,55 +1,84 @@
 //! Gradients of a part of a model: where a backward pass adds them, and what ranks owe each other before they
 //! are of use.
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use rlhf_comm::Combine;
 use tch::Tensor;
 
+use super::adapted::Adapted;
 use super::groups::{Peers, connected, scattered};
 use super::ops::{ended, variant, wide};
 use super::parameter_map::ParameterMap;
+use super::projection::Sink;
 use super::tensor_slice::Held;
-use super::weights::{Layer, Parameter, Slot, Weights};
+use super::weights::{Layer, NormWeights, Parameter, Slot, Weights};
 use super::zero::{Shares, Storage, length};
 use super::{HeadKind, Model};
 
 /// Where a backward pass adds gradients.
 #[derive(Debug)]
 pub(super) struct Gradients {
-    /// Views of the buffer; of one in which layers are shared, the ends alone.
-    weights: Weights<Tensor>,
+    /// Those of the ends. Of a model with adapters they are for nobody, and tables have no rows.
+    ends: Weights<Tensor>,
+    adapted: Option<Rc<Adapted>>,
     buffer: Tensor,
     storage: Storage,
     shares: Shares,
     peers: Peers,
     layout: Arc<ParameterMap>,
     /// The gradients of the layer that is being computed, where layers are shared.
-    open: Option<(Tensor, Layer<Tensor>)>,
+    open: Option<Tensor>,
 }
 
 impl Gradients {
-    /// Those of the ends.
-    pub(super) fn ends(&mut self) -> &mut Weights<Tensor> {
-        &mut self.weights
+    /// Those of the embedding and of learned positions, where they are trained.
+    pub(super) fn tables(&mut self) -> Option<(&mut Tensor, Option<&mut Tensor>)> {
+        let tables = (&mut self.ends.embed, self.ends.positions.as_mut());
+        self.adapted.is_none().then_some(tables)
+    }
+
+    /// Those of the last norm.
+    pub(super) fn norm(&mut self) -> &mut NormWeights<Tensor> {
+        &mut self.ends.norm
+    }
+
+    /// That of the head, where it is trained.
+    pub(super) fn head(&self) -> Option<Tensor> {
+        match &self.adapted {
+            Some(adapted) => Some(adapted.head.as_ref()?.view(&self.buffer)),
+            None => Some(self.ends.head.shallow_clone()),
+        }
     }
 
     /// Those of a layer, until it is finished.
-    pub(super) fn layer(&mut self, index: usize) -> &mut Layer<Tensor> {
-        if self.storage == Storage::Whole {
-            return &mut self.weights.layers[index];
+    pub(super) fn layer(&mut self, index: usize) -> Layer<Tensor, Sink> {
+        let (slots, like) = (
+            &self.layout.weights.layers[index],
+            (self.buffer.kind(), self.buffer.device()),
+        );
+        if let Some(adapted) = &self.adapted {
+            let unread = |slot: &Slot| Tensor::zeros(&slot.shape[..], like);
+            return slots.map(&unread, &|slot, _| {
+                Sink::Term(adapted.term(slot, &self.buffer))
+            });
         }
         let layer = self.shares.layer(index);
-        let like = (self.buffer.kind(), self.buffer.device());
-        let whole = Tensor::zeros([length(layer)], like);
-        let view = |slot: &Slot| slot.back(layer.start).view(&whole);
-        let views = self.layout.weights.layers[index].map(&view);
-        &mut self.open.insert((whole, views)).1
+        let (buffer, start) = match self.storage {
+            Storage::Whole => (&self.buffer, 0),
+            Storage::Shared => (
+                &*self.open.insert(Tensor::zeros([length(layer)], like)),
+                layer.start,
+            ),
+        };
+        let view = |slot: &Slot| slot.back(start).view(buffer);
+        slots.map(&view, &|slot, _| Sink::Matrix(view(slot)))
     }
 
     /// Adds this replica's part of a layer's gradients to what it has.
     pub(super) fn finish(&mut self, index: usize) {
-        let Some((whole, _)) = self.open.take() else {
+        let Some(whole) = self.open.take() else {
             return;
         };
         let layer = self.shares.layer(index);
@@ -68,12 +97,23 @@ impl Model {
     pub(super) fn gradients(&mut self) -> Gradients {
         let storage = self.shares.gradients();
         let like = (wide(self.flat.kind()), self.flat.device());
-        let len = self.shares.len(storage);
+        let len = self
+            .adapted
+            .as_ref()
+            .map_or(self.shares.len(storage), |adapted| {
+                adapted.working.size()[0]
+            });
         let buffer = self
             .gradient
             .get_or_insert_with(|| Tensor::zeros([len], like));
+        let end = |slot: &Slot| match (&self.adapted, &slot.shape[..]) {
+            (None, _) => self.shares.end_slot(slot, storage).view(buffer),
+            (Some(_), [width]) => Tensor::zeros([*width], like),
+            (Some(_), _) => Tensor::zeros([0], like),
+        };
         Gradients {
-            weights: self.shares.views(&self.layout, buffer, storage),
+            ends: self.layout.weights.ends(end),
+            adapted: self.adapted.clone(),
             buffer: buffer.shallow_clone(),
             storage,
             shares: self.shares.clone(),
@@ -83,17 +123,23 @@ impl Model {
         }
     }
 
-    /// Makes the gradients that this rank updates by those of all rows and all parts of the model: after the
-    /// last backward pass, on every rank of the mesh.
-    pub(super) fn settle_gradient(&mut self) {
-        if self.peers.is_alone() {
-            return;
+    /// The gradient of [`Model::trained`], of which what this rank updates is that of all rows and all parts of the model:
+    /// after the last backward pass, on every rank of the mesh. None where there was no pass.
+    pub(super) fn settled_gradient(&mut self) -> Option<Tensor> {
+        if !self.peers.is_alone() {
+            // A rank without rows takes part with zeros.
+            drop(self.gradients());
         }
-        // A rank without rows takes part with zeros.
-        drop(self.gradients());
-        let Some(gradient) = &self.gradient else {
-            return;
-        };
+        let gradient = self.gradient.as_ref()?;
+        match &self.adapted {
+            Some(adapted) => return Some(self.adapters_gradient(adapted, gradient)),
+            None if self.peers.is_alone() => {}
+            None => self.settle_among_ranks(gradient),
+        }
+        Some(gradient.shallow_clone())
+    }
+
+    fn settle_among_ranks(&self, gradient: &Tensor) {
         let (shares, data) = (&self.shares, &*self.peers.data);
         let storage = shares.gradients();
         let parameters = self.layout.parameters.iter();
@@ -138,7 +184,7 @@ impl Model {
 
     /// What this rank updates of [`Model::trained`].
     pub(super) fn updated(&self) -> Vec<UpdateRange> {
-        if self.adapters.is_some() {
+        if self.adapted.is_some() {
             return vec![UpdateRange {
                 weights: 0,
                 gradient: 0,
@@ -160,8 +206,8 @@ impl Model {
 
     /// The L2 norm of the settled gradient of [`Model::trained`] over all parts of the model.
     pub(super) fn norm(&self, gradient: &Tensor) -> f64 {
-        match self.adapters {
-            // Every replica has all of them.
+        match self.adapted {
+            // Every rank has all of them.
             Some(_) => square(gradient).sqrt(),
             None => self.squared_norm(gradient).sqrt(),
         }

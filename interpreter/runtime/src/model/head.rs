@@ -100,7 +100,7 @@ impl Head<'_> {
         own - all
     }
 
-    /// Adds the gradient of the weight to `d_weight` (f32) and returns that of `hidden`, given those
+    /// Adds the gradient of the weight to `d_weight` (f32), where it is trained, and returns that of `hidden`, given those
     /// of `scores`, which [`Head::forward`] gave. `d_entropy` counts only where entropy was asked for.
     ///
     /// With p the distribution, H its entropy and z the logits over temperature:
@@ -112,7 +112,7 @@ impl Head<'_> {
         scores: Scores,
         d_logp: &Tensor,
         d_entropy: Option<&Tensor>,
-        d_weight: &mut Tensor,
+        mut d_weight: Option<Tensor>,
     ) -> Tensor {
         let entropy = scores.entropy.as_ref().zip(d_entropy);
         if let Some(known) = scores.known {
@@ -146,7 +146,9 @@ impl Head<'_> {
             d_hidden
                 .narrow(0, start, len)
                 .copy_(&times(&d_logits, self.weight));
-            super::ops::linear_backward(&lines, &d_logits, d_weight, None);
+            if let Some(d_weight) = &mut d_weight {
+                super::ops::linear_backward(&lines, &d_logits, d_weight);
+            }
         }
         self.sum(d_hidden)
     }

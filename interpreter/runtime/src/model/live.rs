@@ -214,7 +214,7 @@ impl Trunk {
         let d_stream = self.stream.zip(d_hidden).map(|(stream, d_hidden)| {
             let mut d_chosen = stream.zeros_like();
             let (rule, weights) = (&model.config.norm, &model.weights.norm);
-            let d_norm = &mut grads.ends().norm;
+            let d_norm = grads.norm();
             rule.backward(&stream, weights, &d_hidden, &mut d_chosen, d_norm);
             let shape = [self.packed.len(), model.config.hidden as i64];
             let kind = wide(stream.kind());
@@ -328,7 +328,7 @@ impl LivePass {
         };
         let (d_logp, d_entropy) = (summed(d_logp), d_entropy.map(summed));
         let d_hidden = self.trunk.hidden(model).map(|hidden| {
-            let (head, d_weight) = (head(model, self.temperature), &mut grads.ends().head);
+            let (head, d_weight) = (head(model, self.temperature), grads.head());
             let (states, targets) = (packed.once(&hidden), packed.once(&packed.targets));
             let through_head = head.backward(
                 &states,

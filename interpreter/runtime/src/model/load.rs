@@ -10,7 +10,7 @@ use super::architecture::{SCALAR_HEAD, classification};
 use super::config::Config;
 use super::parameter_map::ParameterMap;
 use super::peft::Changes;
-use super::save::write_file;
+use super::save::{Bytes, write_tensors};
 use super::shard::Cut;
 use super::tensor_file::Shard;
 use super::tensor_order::Order as _;
@@ -132,13 +132,13 @@ impl Checkpoint {
                 }
                 None => composite::module_name(self.config.within, &parameter.name),
             };
-            (name, parameter.stored(&model.flat))
+            (name, model.stored(parameter))
         });
         let mut tensors: Vec<_> = trained.collect();
         for Home { file, name } in &self.others {
-            tensors.push((name.clone(), self.files[*file].whole(name)?));
+            tensors.push((name.clone(), Bytes::of(self.files[*file].whole(name)?)));
         }
-        write_file(dir, files::WEIGHTS, tensors)
+        write_tensors(dir, files::WEIGHTS, tensors)
     }
 
     fn model(&self, dtype: Dtype, part: &Part) -> Result<Model> {

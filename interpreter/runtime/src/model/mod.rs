@@ -5,11 +5,13 @@
 //! family of checkpoints is an entry of a table of `rlhf-checkpoint`.
 
 mod adamw;
+mod adapted;
 mod adapters;
 mod attention;
 mod body;
 mod experts;
 mod flash;
+mod four_bits;
 mod gradients;
 mod groups;
 mod head;
@@ -22,6 +24,7 @@ pub mod optimizer_state;
 mod pack;
 mod parameter_map;
 mod peft;
+pub mod projection;
 mod random;
 mod save;
 mod scalar;
@@ -38,21 +41,27 @@ mod zero;
 
 use std::any::Any;
 use std::path::Path;
+use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rlhf_comm::World;
+use rlhf_lang::graph::Base;
 use rlhf_plan::layout::Mesh;
 use tch::{Device, Kind, Tensor};
 
 use crate::fault::{Fault, Result};
-use adapters::Adapters;
+use adapted::Adapted;
+use four_bits::FourBits;
 use offload::OffloadBuffer;
-use zero::Shares;
+use projection::{Matrix, Projection};
+use weights::Slot;
+use zero::{Shares, Storage};
 
 pub(crate) use ops::{linear_backward, logits, logits_into, logits_kind, times};
 pub use rlhf_checkpoint::{Config, HeadKind, architecture, config, names};
 
 pub use adamw::AdamW;
+pub use adapters::{AdapterMap, Adapters};
 pub use experts::Spread;
 pub use groups::{Lost, Peers, connected};
 pub use head::Scores;
@@ -129,6 +138,8 @@ pub struct Part {
     pub peers: Peers,
     /// Where its numbers are.
     pub device: Device,
+    /// How the matrices of its layers are held.
+    pub base: Base,
 }
 
 impl Part {
@@ -138,6 +149,7 @@ impl Part {
             cut: Cut::WHOLE,
             peers: Peers::alone(),
             device: Device::Cpu,
+            base: Base::Full,
         }
     }
 
@@ -150,6 +162,7 @@ impl Part {
             cut: Cut::at(mesh, seat),
             peers,
             device,
+            base: Base::Full,
         }))
     }
 }
@@ -161,8 +174,8 @@ pub struct Model {
     pub decoding: Arc<DecodingCache>,
     /// The shape of what is here.
     pub config: Config,
-    /// Views of the parameters in [`Model::flat`].
-    pub weights: Weights<Tensor>,
+    /// Views of the parameters; without layers where replicas share them.
+    pub weights: Weights<Tensor, Projection>,
     /// Which part of the whole this is.
     pub cut: Cut,
     /// The ranks that have the others.
@@ -171,7 +184,9 @@ pub struct Model {
     shares: Shares,
     flat: Tensor,
     gradient: Option<Tensor>,
-    adapters: Option<Adapters>,
+    adapted: Option<Rc<Adapted>>,
+    /// The layers, where they are not in `flat`.
+    four_bits: Option<Rc<FourBits>>,
     /// Whether the numbers are those of another model too.
     lent: bool,
     offload_buffer: OffloadBuffer,
@@ -215,14 +230,19 @@ impl Model {
         let layout = ParameterMap::new(whole, &part.cut);
         let (data, zero) = (&part.peers.data, part.peers.layout.zero);
         let shares = Shares::new(&layout, data.place(), data.members().len(), zero);
-        let len = shares.len(shares.weights());
+        let len = match part.base {
+            Base::Full => shares.len(shares.weights()),
+            Base::Nf4 => shares.ends().iter().map(zero::length).sum(),
+        };
         let flat = Tensor::f_empty([len], (dtype.kind(), part.device)).map_err(|_| {
             let bytes = len as u64 * dtype.bytes() as u64;
             Fault::new(format!("no memory for {} MB of weights", bytes >> 20))
         })?;
-        Ok(Model {
+        let four_bits = (part.base == Base::Nf4)
+            .then(|| Rc::new(FourBits::blank(&layout, (dtype.kind(), part.device))));
+        let model = Model {
             decoding: Arc::default(),
-            weights: shares.views(&layout, &flat, shares.weights()),
+            weights: layout.weights.ends(|_| Tensor::new()),
             config: part.cut.of(whole),
             cut: part.cut,
             peers: part.peers.clone(),
@@ -230,23 +250,25 @@ impl Model {
             shares,
             flat,
             gradient: None,
-            adapters: None,
+            adapted: None,
+            four_bits,
             lent: false,
             offload_buffer: OffloadBuffer::default(),
             dtype,
-        })
+        };
+        Ok(model.viewed())
     }
 
-    /// The same part of the same model over other numbers.
+    /// The same part of a plain model of the same shape over other numbers.
     pub fn over(&self, flat: Tensor, dtype: Dtype) -> Model {
-        self.with(self.shares.clone(), flat, dtype)
+        self.with(self.shares.clone(), flat, dtype).viewed()
     }
 
-    /// The same with another share of its layers.
+    /// The same with another share of its layers, and without views yet.
     fn with(&self, shares: Shares, flat: Tensor, dtype: Dtype) -> Model {
         Model {
             decoding: Arc::default(),
-            weights: shares.views(&self.layout, &flat, shares.weights()),
+            weights: self.layout.weights.ends(|_| Tensor::new()),
             config: self.config.clone(),
             cut: self.cut,
             peers: self.peers.clone(),
@@ -254,34 +276,86 @@ impl Model {
             shares,
             flat,
             gradient: None,
-            adapters: None,
+            adapted: None,
+            four_bits: None,
             lent: false,
             offload_buffer: OffloadBuffer::default(),
             dtype,
         }
     }
 
-    /// The parameters as they were loaded, frozen, for a model that nothing trains: those of an adapted
-    /// model are shared, in another case they are copied.
-    pub fn anchor(&self, dtype: Dtype) -> Model {
-        match &self.adapters {
-            Some(adapters) if dtype == self.dtype => Model {
-                lent: true,
-                ..self.over(adapters.base().shallow_clone(), dtype)
-            },
-            _ => self.snapshot_in(dtype),
+    fn viewed(mut self) -> Model {
+        self.view();
+        self
+    }
+
+    /// How [`Model::flat`] lies.
+    fn storage(&self) -> Storage {
+        match self.four_bits {
+            Some(_) => Storage::Shared,
+            None => self.shares.weights(),
         }
     }
 
-    /// A copy of the parameters as they are now, in a type of its own.
-    pub fn snapshot_in(&self, dtype: Dtype) -> Model {
-        // `to_kind` copies nothing where the type is the same.
-        let flat = if dtype == self.dtype {
-            self.flat.copy()
-        } else {
-            self.flat.to_kind(dtype.kind())
+    /// Makes [`Model::weights`] views of where the numbers are now.
+    fn view(&mut self) {
+        let end = |slot: &Slot| self.shares.end_slot(slot, self.storage()).view(&self.flat);
+        let mut weights = self.layout.weights.ends(end);
+        if !self.is_shared() {
+            weights
+                .layers
+                .extend((0..self.config.layers).map(|i| self.layer_in(i, &self.flat, 0)));
+        }
+        if let Some(adapted) = &self.adapted
+            && let Some(head) = &adapted.head
+        {
+            weights.head = head.view(&adapted.working);
+        }
+        self.weights = weights;
+    }
+
+    /// A layer in a buffer that begins with element `start` of the layout, unless it is held in four bits.
+    fn layer_in(&self, index: usize, buffer: &Tensor, start: i64) -> Layer<Tensor, Projection> {
+        let held = |slot: &Slot| match &self.four_bits {
+            Some(layers) => layers.at(slot),
+            None => Matrix::Dense(slot.back(start).view(buffer)),
         };
-        self.over(flat, dtype)
+        let projection = |slot: &Slot, _| Projection {
+            matrix: held(slot),
+            term: self
+                .adapted
+                .as_ref()
+                .and_then(|adapted| adapted.term(slot, &adapted.working)),
+        };
+        self.layout.weights.layers[index].map(&|slot| held(slot).dense(), &projection)
+    }
+
+    /// The parameters as they were loaded, frozen, for a model that nothing trains: the base of an adapted
+    /// model is shared, in another case they are copied.
+    pub fn anchor(&self, dtype: Dtype) -> Model {
+        if self.is_plain() || dtype != self.dtype {
+            return self.snapshot_in(dtype);
+        }
+        let base = self.with(self.shares.clone(), self.flat.shallow_clone(), dtype);
+        Model {
+            lent: true,
+            four_bits: self.four_bits.clone(),
+            ..base
+        }
+        .viewed()
+    }
+
+    /// The same among ranks that hold it alike, and share their work in another way.
+    pub fn with_peers(self, peers: &Peers) -> Model {
+        Model {
+            peers: peers.clone(),
+            ..self
+        }
+    }
+
+    /// A plain copy of the parameters as they are now, in a type of its own.
+    pub fn snapshot_in(&self, dtype: Dtype) -> Model {
+        self.over(self.merged(dtype, self.device()), dtype)
     }
 
     /// A deep copy of the parameters as they are now.
@@ -290,40 +364,28 @@ impl Model {
     }
 
     /// All parameters, one after another in the order of [`Model::layout`]; where replicas share layers, those
-    /// that are not in one and the own part of each.
+    /// that are not in one and the own part of each. Adapters and layers in four bits are not among them.
     pub fn flat(&self) -> &Tensor {
         &self.flat
     }
 
-    /// The gradient added up since the last optimizer step, f32 at least, in the order of [`Model::flat`]; none
-    /// before the first backward pass.
+    /// The gradient added up since the last optimizer step, f32 at least, in the order of [`Model::flat`] unless it has
+    /// adapters; none before the first backward pass.
     pub fn gradient(&self) -> Option<&Tensor> {
         self.gradient.as_ref()
     }
 
-    /// What an optimizer changes: all parameters, or the f32 numbers of the adapters.
-    fn trained(&self) -> &Tensor {
-        match &self.adapters {
-            Some(adapters) => adapters.numbers(),
-            None => &self.flat,
-        }
-    }
-
-    /// The gradient of [`Model::trained`], where there is one.
-    fn trained_gradient(&self) -> Option<Tensor> {
-        let gradient = self.gradient.as_ref()?;
-        Some(match &self.adapters {
-            Some(adapters) => adapters.gradient(gradient),
-            None => gradient.shallow_clone(),
-        })
+    /// What an optimizer changes: all parameters, or the numbers of the adapters.
+    pub fn trained(&self) -> &Tensor {
+        self.adapters().map_or(&self.flat, Adapters::numbers)
     }
 
     /// Follows a change of [`Model::trained`], and begins a new gradient.
-    fn follow(&mut self) {
-        if let Some(adapters) = &self.adapters {
-            adapters.merge(&self.flat);
+    pub fn follow(&mut self) {
+        match &self.adapted {
+            Some(adapted) => adapted.refresh(),
+            None => self.share_updates(),
         }
-        self.share_updates();
         if let Some(gradient) = &mut self.gradient {
             let _ = gradient.zero_();
         }
@@ -334,21 +396,19 @@ impl Model {
     /// A gradient goes, as it is zero between calls. A model with adapters and the frozen one that shares its base stay
     /// where they are: moved, each would have a base of its own.
     pub fn place(&mut self, device: Device, changed: bool) {
-        if self.device() == device || self.lent || self.adapters.is_some() {
+        if self.device() == device || self.lent || !self.is_plain() {
             return;
         }
         self.gradient = None;
         self.decoding.replace(None);
         self.offload_buffer.place(&mut self.flat, device, changed);
-        self.weights = self
-            .shares
-            .views(&self.layout, &self.flat, self.shares.weights());
+        self.view();
     }
 
-    /// Whether every parameter is a finite number.
+    /// Whether all that is trained are finite numbers.
     pub fn is_finite(&self) -> bool {
         // One pass that needs no memory: NaN is the least and the largest wherever it is.
-        let (least, largest) = self.flat.aminmax(None, false);
+        let (least, largest) = self.trained().aminmax(None, false);
         [least, largest]
             .iter()
             .all(|x| x.double_value(&[]).is_finite())

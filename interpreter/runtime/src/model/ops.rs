@@ -64,11 +64,6 @@ pub fn times(a: &Tensor, b: &Tensor) -> Tensor {
     product(a, b, a.kind())
 }
 
-/// `x · weightᵀ + bias`.
-pub fn linear(x: &Tensor, weight: &Tensor, bias: Option<&Tensor>) -> Tensor {
-    biased(times(x, &weight.tr()), bias)
-}
-
 pub fn biased(mut y: Tensor, bias: Option<&Tensor>) -> Tensor {
     if let Some(bias) = bias {
         y += bias;
@@ -104,15 +99,7 @@ pub fn logits_into(out: &Tensor, hidden: &Tensor, weight: &Tensor) -> Tensor {
     }
 }
 
-/// Adds the gradients of [`linear`] to `d_weight` and `d_bias` (both f32).
-pub fn linear_backward(
-    x: &Tensor,
-    grad: &Tensor,
-    d_weight: &mut Tensor,
-    d_bias: Option<&mut Tensor>,
-) {
+/// Adds to `d_weight` (f32) its gradient in `x · weightᵀ`, given that of the product.
+pub fn linear_backward(x: &Tensor, grad: &Tensor, d_weight: &mut Tensor) {
     add_product(d_weight, &grad.tr(), x);
-    if let Some(d_bias) = d_bias {
-        *d_bias += grad.sum_dim_intlist([0i64].as_slice(), false, wide(grad.kind()));
-    }
 }

@@ -12,7 +12,9 @@ use super::{AdamW, Config, Dtype, Model, Part};
 use crate::fault::{Fault, Result};
 
 /// The file with a model's adapters and their moments.
-const ADAPTERS: &str = "adapters.safetensors";
+pub const ADAPTERS: &str = "adapters.safetensors";
+/// The file with the adapters that a rollout with `stale` reads next.
+pub const LATE_ADAPTERS: &str = "late-adapters.safetensors";
 const NUMBERS: [&str; 3] = ["numbers", "first", "second"];
 
 impl Model {
@@ -36,43 +38,44 @@ impl Model {
     }
 }
 
-/// The adapters of a model and their moments.
-pub fn adapted(model: &Model, optimizer: &AdamW) -> Vec<Tensor> {
-    let [first, second] = optimizer.moments();
-    [model.trained(), first, second]
-        .map(Tensor::shallow_clone)
-        .into()
+/// The adapters of a model, and their moments where it is trained.
+pub fn adapted(model: &Model, optimizer: Option<&AdamW>) -> Vec<Tensor> {
+    let moments = optimizer.into_iter().flat_map(AdamW::moments);
+    std::iter::once(model.trained().shallow_clone())
+        .chain(moments)
+        .collect()
 }
 
-/// Writes what [`adapted`] gives.
-pub fn write_adapted(dir: &Path, state: &[Tensor]) -> Result<()> {
+/// Writes what [`adapted`] gives into a file of `dir`.
+pub fn write_adapted(dir: &Path, file: &str, state: &[Tensor]) -> Result<()> {
     let named = NUMBERS
         .map(str::to_string)
         .into_iter()
         .zip(state.iter().map(Tensor::shallow_clone));
-    save::write_file(dir, ADAPTERS, named.collect())
+    save::write_file(dir, file, named.collect())
 }
 
-/// Goes on with what [`write_adapted`] wrote.
+/// Goes on with what [`write_adapted`] wrote; an optimizer after so many updates.
 pub fn restore_adapted(
-    dir: &Path,
+    path: &Path,
     model: &mut Model,
-    optimizer: &mut AdamW,
-    steps: i32,
+    optimizer: Option<(&mut AdamW, i32)>,
 ) -> Result<()> {
-    let file = Shard::open(&dir.join(ADAPTERS))?;
+    let file = Shard::open(path)?;
     let shape = model.trained().size();
     let read = |name: &str| {
         let is_there = file.names().iter().any(|n| n == name);
         if is_there {
             file.read(name, &shape)
         } else {
-            Err(Fault::new(format!("`{}` has no `{name}`", dir.display())))
+            Err(Fault::new(format!("`{}` has no `{name}`", path.display())))
         }
     };
     let [numbers, first, second] = NUMBERS.map(read);
     model.trained().shallow_clone().copy_(&numbers?);
-    optimizer.resume(steps, [&first?, &second?], None);
+    if let Some((optimizer, steps)) = optimizer {
+        optimizer.resume(steps, [&first?, &second?], None);
+    }
     model.follow();
     Ok(())
 }

@@ -125,6 +125,12 @@ impl ParameterMap {
         found
     }
 
+    /// The stored tensors that a slot joins.
+    pub(super) fn within(&self, slot: &Slot) -> &[Parameter] {
+        let before = |offset| self.parameters.partition_point(|p| p.slot.offset < offset);
+        &self.parameters[before(slot.offset)..before(slot.offset + slot.len())]
+    }
+
     /// Elements of the buffer.
     pub fn len(&self) -> i64 {
         self.parameters.iter().map(|p| p.slot.len()).sum()
@@ -376,6 +382,7 @@ fn experts(
         router,
         wide,
         down: downs,
+        count,
     }
 }
 

@@ -9,27 +9,60 @@ use safetensors::tensor::{Dtype as Stored, View, serialize_to_file};
 use tch::{Kind, Tensor};
 
 use super::Model;
+use super::tensor_order::Order as _;
 use super::weights::Parameter;
 use crate::fault::{Fault, Result};
 
 impl Model {
-    /// Writes `model.safetensors` into `dir`, in the model's type; a tied head is not stored twice.
+    /// Writes `model.safetensors` into `dir`, in the model's type; a tied head is not stored twice, and adapters
+    /// are merged.
     ///
     /// The file is complete or absent: it is written beside its place, synced, and renamed over what
     /// was there, which survives any failure.
     pub fn save(&self, dir: &Path) -> Result<()> {
-        let view = |p: &Parameter| (p.name.clone(), p.stored(&self.flat));
-        let tensors = self.layout.parameters.iter().map(view).collect();
-        write_file(dir, "model.safetensors", tensors)
+        let parameters = self.layout.parameters.iter();
+        write_tensors(
+            dir,
+            "model.safetensors",
+            parameters
+                .map(|p| (p.name.clone(), self.stored(p)))
+                .collect(),
+        )
+    }
+
+    /// A parameter of a whole model as a file holds it.
+    pub(super) fn stored<'m>(&'m self, parameter: &'m Parameter) -> Bytes<'m> {
+        let kind = self.flat.kind();
+        Bytes::made(
+            kind,
+            &parameter.form.shape(&parameter.slot.shape),
+            move || {
+                let (_, numbers) = self
+                    .merged_piece(parameter)
+                    .expect("a whole model has every parameter");
+                parameter
+                    .form
+                    .stored(&numbers.to_kind(kind).view(&parameter.slot.shape[..]))
+            },
+        )
     }
 }
 
 /// Writes tensors as a safetensors file, complete or not at all.
 pub(super) fn write_file(dir: &Path, name: &str, tensors: Vec<(String, Tensor)>) -> Result<()> {
+    write_tensors(
+        dir,
+        name,
+        tensors
+            .into_iter()
+            .map(|(name, tensor)| (name, Bytes::of(tensor)))
+            .collect(),
+    )
+}
+
+/// The same with tensors that are made one at a time.
+pub(super) fn write_tensors(dir: &Path, name: &str, tensors: Vec<(String, Bytes)>) -> Result<()> {
     replace(dir, name, |path| {
-        let tensors = tensors
-            .iter()
-            .map(|(name, tensor)| (name, Bytes::of(tensor)));
         let format = HashMap::from([("format".to_string(), "pt".to_string())]);
         serialize_to_file(tensors, Some(format), path).map_err(|e| match e {
             safetensors::SafeTensorError::IoError(e) => e,
@@ -71,24 +104,31 @@ fn unwritable(path: &Path, error: std::io::Error) -> Fault {
     }
 }
 
-struct Bytes<'t> {
-    tensor: &'t Tensor,
+/// A tensor of a file, which is made when it is written.
+pub(super) struct Bytes<'t> {
+    make: Box<dyn Fn() -> Tensor + 't>,
     stored: Stored,
     shape: Vec<usize>,
 }
 
 impl<'t> Bytes<'t> {
-    fn of(tensor: &'t Tensor) -> Self {
+    pub(super) fn of(tensor: Tensor) -> Self {
+        Bytes::made(tensor.kind(), &tensor.size(), move || {
+            tensor.shallow_clone()
+        })
+    }
+
+    fn made(kind: Kind, shape: &[i64], make: impl Fn() -> Tensor + 't) -> Self {
         Bytes {
-            tensor,
-            stored: match tensor.kind() {
+            make: Box::new(make),
+            stored: match kind {
                 Kind::BFloat16 => Stored::BF16,
                 Kind::Half => Stored::F16,
                 Kind::Int64 => Stored::I64,
                 Kind::Double => Stored::F64,
                 _ => Stored::F32,
             },
-            shape: tensor.size().iter().map(|&d| d as usize).collect(),
+            shape: shape.iter().map(|&d| d as usize).collect(),
         }
     }
 }
@@ -104,11 +144,12 @@ impl View for Bytes<'_> {
 
     fn data(&self) -> Cow<'_, [u8]> {
         let mut bytes = vec![0; self.data_len()];
-        self.tensor.copy_data_u8(&mut bytes, self.tensor.numel());
+        let tensor = (self.make)();
+        tensor.copy_data_u8(&mut bytes, tensor.numel());
         bytes.into()
     }
 
     fn data_len(&self) -> usize {
-        self.tensor.numel() * self.stored.bitsize() / 8
+        self.shape.iter().product::<usize>() * self.stored.bitsize() / 8
     }
 }

@@ -164,7 +164,9 @@ impl ScalarPass {
         let model: &Model = model;
         let d_hidden = trunk.hidden(model).map(|hidden| {
             let pull = hidden.to_kind(kind).tr().mv(&d_number);
-            gradients.ends().head += pull.unsqueeze(0);
+            if let Some(mut d_head) = gradients.head() {
+                d_head += pull.unsqueeze(0);
+            }
             let weight = model.weights.head.to_kind(kind);
             (d_number.unsqueeze(1) * weight).to_kind(hidden.kind())
         });

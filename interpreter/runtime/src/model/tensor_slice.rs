@@ -80,13 +80,18 @@ impl Extent {
         }
     }
 
-    /// What is here of the whole tensor.
-    pub fn of(&self, whole: &Tensor) -> Tensor {
+    /// The rows that are here, with all their columns.
+    pub fn rows_of(&self, whole: &Tensor) -> Tensor {
         let rows = |r: &Rows| whole.narrow(0, r.range.start, r.range.end - r.range.start);
-        let rows = match &self.rows[..] {
+        match &self.rows[..] {
             [one] => rows(one),
             several => Tensor::cat(&several.iter().map(rows).collect::<Vec<_>>(), 0),
-        };
+        }
+    }
+
+    /// What is here of the whole tensor.
+    pub fn of(&self, whole: &Tensor) -> Tensor {
+        let rows = self.rows_of(whole);
         match self.whole.len() {
             1 => rows,
             _ => rows.narrow(1, self.columns.start, self.columns.end - self.columns.start),

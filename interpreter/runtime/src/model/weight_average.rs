@@ -49,11 +49,20 @@ impl Average {
     /// Moves every weight w of `model` to w + rate · (v - w), where v is its namesake in `toward`: a
     /// buffer in the order of [`Model::flat`], of any type. In place and in pieces; on a GPU by one kernel.
     pub fn step(&mut self, model: &Model, toward: &Tensor, rate: f64) {
-        let exact = self.exact.as_ref().unwrap_or(model.flat());
+        self.step_from(0, model, toward, rate);
+    }
+
+    /// The same for the weights from element `at` on, as many as `toward` has.
+    pub fn step_from(&mut self, at: i64, model: &Model, toward: &Tensor, rate: f64) {
+        let own = |all: &Tensor| all.narrow(0, at, toward.size()[0]);
+        let (exact, flat) = (
+            &own(self.exact.as_ref().unwrap_or(model.flat())),
+            &own(model.flat()),
+        );
         if exact.kind() == Kind::Float
             && let Device::Cuda(ordinal) = exact.device()
         {
-            let rounded = self.exact.as_ref().map(|_| model.flat().shallow_clone());
+            let rounded = self.exact.as_ref().map(|_| flat.shallow_clone());
             let toward = toward.to_device(exact.device());
             ended(blend(
                 ordinal,
@@ -66,12 +75,12 @@ impl Average {
         }
         for (start, len) in sweep(toward) {
             let piece = |t: &Tensor| t.narrow(0, start, len);
-            let mut weights = piece(self.exact.as_ref().unwrap_or(model.flat()));
+            let mut weights = piece(exact);
             // The exact weights may have stayed with an optimizer on the host.
             let toward = piece(toward).to_device(weights.device());
             let _ = weights.lerp_(&toward.to_kind(weights.kind()), rate);
             if self.exact.is_some() {
-                piece(model.flat()).copy_(&weights);
+                piece(flat).copy_(&weights);
             }
         }
     }

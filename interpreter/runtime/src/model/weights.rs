@@ -8,17 +8,19 @@ use tch::Tensor;
 
 use super::names::Form;
 use super::tensor_order::Order as _;
+
 use super::tensor_slice::Extent;
 
-/// A parameter's place: `T` is a [`Slot`] in a layout and a view of a buffer in a model.
+/// A parameter's place: `T` is a [`Slot`] in a layout and a view of a buffer in a model. `M` is the same for the matrices of
+/// layers, which may have adapters.
 #[derive(Debug)]
-pub struct Weights<T> {
+pub struct Weights<T, M = T> {
     /// Token embedding, `[vocab, hidden]`.
     pub embed: T,
     /// Learned positions, `[positions, hidden]`.
     pub positions: Option<T>,
     /// The decoder layers.
-    pub layers: Vec<Layer<T>>,
+    pub layers: Vec<Layer<T, M>>,
     /// Last norm.
     pub norm: NormWeights<T>,
     /// Head, `[vocab, hidden]`, the embedding itself where tied; `[1, hidden]` of a scalar model.
@@ -36,17 +38,17 @@ pub struct NormWeights<T> {
 
 /// The parameters of one decoder layer. Projections are `[out, in]`, biases `[out]`.
 #[derive(Debug)]
-pub struct Layer<T> {
+pub struct Layer<T, M = T> {
     /// Norm before attention.
     pub input_norm: NormWeights<T>,
     /// Queries, keys and values as one matrix, `[(heads + 2 · kv_heads) · head_dim, hidden]`.
-    pub qkv: T,
+    pub qkv: M,
     /// Their biases as one vector.
     pub qkv_bias: Option<T>,
     /// Norms of each head's query and key, `[head_dim]`.
     pub qk_norm: Option<[NormWeights<T>; 2]>,
     /// Output projection of attention, `[hidden, heads · head_dim]`.
-    pub o: T,
+    pub o: M,
     /// Bias of the output projection.
     pub o_bias: Option<T>,
     /// Norm of attention's output.
@@ -54,43 +56,45 @@ pub struct Layer<T> {
     /// Norm before the MLP.
     pub post_norm: NormWeights<T>,
     /// The MLP.
-    pub mlp: Mlp<T>,
+    pub mlp: Mlp<T, M>,
     /// Norm of the MLP's output.
     pub mlp_norm: Option<NormWeights<T>>,
 }
 
 /// One MLP or a mixture of them.
 #[derive(Debug)]
-pub enum Mlp<T> {
+pub enum Mlp<T, M = T> {
     /// One.
-    Dense(Dense<T>),
+    Dense(Dense<T, M>),
     /// A mixture.
-    Experts(Experts<T>),
+    Experts(Experts<M>),
 }
 
 /// An MLP.
 #[derive(Debug)]
-pub struct Dense<T> {
+pub struct Dense<T, M = T> {
     /// Gate and up as one matrix, `[2 · intermediate, hidden]`; without a gate
     /// `[intermediate, hidden]`.
-    pub wide: T,
+    pub wide: M,
     /// Its bias.
     pub wide_bias: Option<T>,
     /// Down projection, `[hidden, intermediate]`.
-    pub down: T,
+    pub down: M,
     /// Its bias.
     pub down_bias: Option<T>,
 }
 
 /// A mixture of gated MLPs without biases, each matrix stacked expert after expert.
 #[derive(Debug)]
-pub struct Experts<T> {
+pub struct Experts<M> {
     /// Router, `[experts, hidden]`.
-    pub router: T,
+    pub router: M,
     /// Gate and up of each expert, `[experts · 2 · width, hidden]`.
-    pub wide: T,
+    pub wide: M,
     /// Down projections, `[experts · hidden, width]`.
-    pub down: T,
+    pub down: M,
+    /// How many are stacked.
+    pub count: i64,
 }
 
 /// A tensor's place in the buffer.
@@ -128,6 +132,20 @@ impl Slot {
     }
 }
 
+/// Gives out neighbouring places, from this element on.
+pub(super) struct Cursor(pub(super) i64);
+
+impl Cursor {
+    pub(super) fn slot(&mut self, shape: &[i64]) -> Slot {
+        let slot = Slot {
+            offset: self.0,
+            shape: shape.to_vec(),
+        };
+        self.0 += slot.len();
+        slot
+    }
+}
+
 /// One stored tensor of a checkpoint, or the part of it that is here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Parameter {
@@ -149,17 +167,8 @@ impl Parameter {
 }
 
 impl Weights<Slot> {
-    /// Views of a flat buffer, sharing its storage.
-    pub fn views(&self, flat: &Tensor) -> Weights<Tensor> {
-        let view = |slot: &Slot| slot.view(flat);
-        Weights {
-            layers: self.layers.iter().map(|l| l.map(&view)).collect(),
-            ..self.ends(view)
-        }
-    }
-
     /// What is not in a layer.
-    pub(super) fn ends(&self, view: impl Fn(&Slot) -> Tensor) -> Weights<Tensor> {
+    pub(super) fn ends<M>(&self, view: impl Fn(&Slot) -> Tensor) -> Weights<Tensor, M> {
         Weights {
             embed: view(&self.embed),
             positions: self.positions.as_ref().map(&view),
@@ -171,7 +180,7 @@ impl Weights<Slot> {
 }
 
 impl<T> NormWeights<T> {
-    fn map<U>(&self, f: &impl Fn(&T) -> U) -> NormWeights<U> {
+    pub(super) fn map<'a, U>(&'a self, f: &impl Fn(&'a T) -> U) -> NormWeights<U> {
         NormWeights {
             weight: f(&self.weight),
             bias: self.bias.as_ref().map(f),
@@ -179,28 +188,42 @@ impl<T> NormWeights<T> {
     }
 }
 
-impl<T> Layer<T> {
-    pub(super) fn map<U>(&self, f: &impl Fn(&T) -> U) -> Layer<U> {
+impl Layer<Slot> {
+    /// Its vectors and matrices.
+    pub(super) fn slots(&self) -> Vec<&Slot> {
+        let found = std::cell::RefCell::new(vec![]);
+        let add = |slot| found.borrow_mut().push(slot);
+        self.map(&add, &|slot, _| add(slot));
+        found.into_inner()
+    }
+
+    /// `matrix` is also told how many experts' matrices are stacked in a slot.
+    pub(super) fn map<'a, U, N>(
+        &'a self,
+        f: &impl Fn(&'a Slot) -> U,
+        matrix: &impl Fn(&'a Slot, i64) -> N,
+    ) -> Layer<U, N> {
         Layer {
             input_norm: self.input_norm.map(f),
-            qkv: f(&self.qkv),
+            qkv: matrix(&self.qkv, 1),
             qkv_bias: self.qkv_bias.as_ref().map(f),
             qk_norm: self.qk_norm.as_ref().map(|[q, k]| [q.map(f), k.map(f)]),
-            o: f(&self.o),
+            o: matrix(&self.o, 1),
             o_bias: self.o_bias.as_ref().map(f),
             attention_norm: self.attention_norm.as_ref().map(|n| n.map(f)),
             post_norm: self.post_norm.map(f),
             mlp: match &self.mlp {
                 Mlp::Dense(dense) => Mlp::Dense(Dense {
-                    wide: f(&dense.wide),
+                    wide: matrix(&dense.wide, 1),
                     wide_bias: dense.wide_bias.as_ref().map(f),
-                    down: f(&dense.down),
+                    down: matrix(&dense.down, 1),
                     down_bias: dense.down_bias.as_ref().map(f),
                 }),
                 Mlp::Experts(experts) => Mlp::Experts(Experts {
-                    router: f(&experts.router),
-                    wide: f(&experts.wide),
-                    down: f(&experts.down),
+                    router: matrix(&experts.router, 1),
+                    wide: matrix(&experts.wide, experts.count),
+                    down: matrix(&experts.down, experts.count),
+                    count: experts.count,
                 }),
             },
             mlp_norm: self.mlp_norm.as_ref().map(|n| n.map(f)),

@@ -20,17 +20,19 @@ impl Model {
         whole.to_kind(self.flat.kind())
     }
 
-    /// Lets `add` add this rank's share of the gradient of [`Model::whole_head`].
-    pub fn add_head_gradient<T>(&mut self, add: impl FnOnce(&Tensor) -> T) -> T {
-        let mut gradients = self.gradients();
+    /// Lets `add` add this rank's share of the gradient of [`Model::whole_head`], where that is trained.
+    pub fn add_head_gradient<T>(&mut self, add: impl FnOnce(Option<&Tensor>) -> T) -> T {
+        let Some(mut d_head) = self.gradients().head() else {
+            return add(None);
+        };
         if self.has_whole_head() {
-            return add(&gradients.ends().head);
+            return add(Some(&d_head));
         }
         let whole = self.head_of_zeros();
-        let result = add(&whole);
+        let result = add(Some(&whole));
         self.sum_within_replica(&whole);
         if self.cut.is_last() {
-            gradients.ends().head += self.own_tokens(&whole);
+            d_head += self.own_tokens(&whole);
         }
         result
     }

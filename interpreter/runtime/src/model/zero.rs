@@ -12,7 +12,8 @@ use tch::Tensor;
 use super::Model;
 use super::groups::{gathered, own_rows};
 use super::parameter_map::ParameterMap;
-use super::weights::{Layer, Parameter, Slot, Weights};
+use super::projection::Projection;
+use super::weights::{Layer, Parameter, Slot};
 
 /// How a buffer of a model's numbers lies on one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,15 +38,15 @@ pub(super) struct Shares {
 #[derive(Debug)]
 pub(super) enum Lent<'m> {
     /// They lie in the model's buffer.
-    Here(&'m Layer<Tensor>),
+    Here(&'m Layer<Tensor, Projection>),
     /// Gathered from all replicas.
-    Gathered(Box<Layer<Tensor>>),
+    Gathered(Box<Layer<Tensor, Projection>>),
 }
 
 impl Deref for Lent<'_> {
-    type Target = Layer<Tensor>;
+    type Target = Layer<Tensor, Projection>;
 
-    fn deref(&self) -> &Layer<Tensor> {
+    fn deref(&self) -> &Layer<Tensor, Projection> {
         match self {
             Lent::Here(layer) => layer,
             Lent::Gathered(layer) => layer,
@@ -195,36 +196,16 @@ impl Shares {
         ends.chain(layers).filter(|(_, len)| *len > 0).collect()
     }
 
-    /// Views of a buffer by the decoder's names; of a shared one without layers.
-    pub(super) fn views(
-        &self,
-        layout: &ParameterMap,
-        buffer: &Tensor,
-        storage: Storage,
-    ) -> Weights<Tensor> {
-        match storage {
-            Storage::Whole => layout.weights.views(buffer),
-            Storage::Shared => {
-                let view = |slot: &Slot| self.end_slot(slot, storage).view(buffer);
-                layout.weights.ends(view)
-            }
-        }
-    }
-
-    /// Writes a parameter, given in this rank's extent, to where it lies in the weights' buffer.
-    pub(super) fn put(&self, parameter: &Parameter, value: &Tensor, buffer: &Tensor) {
-        let (slot, storage) = (&parameter.slot, self.weights());
+    /// Which elements of a slot are in the weights' buffer, and where they begin there.
+    pub(super) fn piece(&self, slot: &Slot) -> Option<(Range<i64>, i64)> {
+        let storage = self.weights();
         let (Storage::Shared, Some(i)) = (storage, self.layer_of(slot)) else {
-            return self.end_slot(slot, storage).view(buffer).copy_(value);
+            return Some((0..slot.len(), self.end_at(slot.offset, storage)));
         };
         let (layer, own) = (&self.layers[i], self.own(length(&self.layers[i])));
         let first = slot.offset - layer.start;
         let (from, to) = (first.max(own.start), (first + slot.len()).min(own.end));
-        if from < to {
-            let part = value.reshape([-1]).narrow(0, from - first, to - from);
-            let at = self.at(i) + from - own.start;
-            buffer.narrow(0, at, to - from).copy_(&part);
-        }
+        (from < to).then(|| (from - first..to - first, self.at(i) + from - own.start))
     }
 
     /// All numbers of a layer, from the parts in a shared buffer.
@@ -242,20 +223,20 @@ pub(super) fn length(range: &Range<i64>) -> i64 {
 impl Model {
     /// The weights of a layer of this part.
     pub(super) fn layer(&self, index: usize) -> Lent<'_> {
-        match self.shares.weights() {
-            Storage::Whole => Lent::Here(&self.weights.layers[index]),
-            Storage::Shared => {
-                let layer = &self.shares.layers[index];
-                let whole = self.shares.gathered(index, &self.flat, &*self.peers.data);
-                let view = |slot: &Slot| slot.back(layer.start).view(&whole);
-                Lent::Gathered(Box::new(self.layout.weights.layers[index].map(&view)))
-            }
+        if !self.is_shared() {
+            return Lent::Here(&self.weights.layers[index]);
         }
+        let whole = self.shares.gathered(index, &self.flat, &*self.peers.data);
+        Lent::Gathered(Box::new(self.layer_in(
+            index,
+            &whole,
+            self.shares.layers[index].start,
+        )))
     }
 
     /// Whether replicas have a part of each layer only.
     pub fn is_shared(&self) -> bool {
-        self.shares.weights() == Storage::Shared
+        self.shares.weights() == Storage::Shared && self.four_bits.is_none()
     }
 
     /// The same part of the model with all of its layers, for a call that reads them again and again.
@@ -274,8 +255,10 @@ impl Model {
         shares.zero = 0;
         Model {
             decoding: self.decoding.clone(),
+            adapted: self.adapted.clone(),
             ..self.with(shares, flat, self.dtype)
         }
+        .viewed()
     }
 
     /// What one of several replicas holds of this whole model when they share its layers.
@@ -289,8 +272,21 @@ impl Model {
 
     /// Fills what is here of a parameter, given the whole tensor.
     pub(super) fn put(&self, parameter: &Parameter, whole: &Tensor) {
-        let value = parameter.extent.of(whole);
-        self.shares.put(parameter, &value, &self.flat);
+        let (slot, value) = (&parameter.slot, || parameter.extent.of(whole));
+        match (&self.four_bits, self.shares.layer_of(slot)) {
+            (Some(layers), Some(_)) => layers.put(parameter, whole),
+            (None, Some(_)) if self.is_shared() => {
+                if let Some((own, at)) = self.shares.piece(slot) {
+                    let part = value().reshape([-1]).narrow(0, own.start, length(&own));
+                    self.flat.narrow(0, at, length(&own)).copy_(&part);
+                }
+            }
+            _ => self
+                .shares
+                .end_slot(slot, self.storage())
+                .view(&self.flat)
+                .copy_(&value()),
+        }
     }
 
     /// Exact weights in the order of [`Model::flat`], given those of what this replica updates: the others have

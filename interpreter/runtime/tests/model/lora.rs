@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use rlhf_lang::graph::Lora;
+use rlhf_lang::graph::{Base, Lora};
 use rlhf_runtime::fault::Fault;
 use rlhf_runtime::model::{
     AdamW, Checkpoint, Draws, Dtype, LivePass, Model, Part, ScalarPass, States, Values,
@@ -23,19 +23,28 @@ fn lora(targets: &[&str]) -> Lora {
         rank: 4,
         alpha: 6.0,
         targets: targets.iter().map(|t| t.to_string()).collect(),
+        base: Base::Full,
     }
 }
 
 fn language(dtype: Dtype) -> Result<Model, Box<dyn std::error::Error>> {
     let mut model = Model::load(&folder("llama-tied-gqa"), dtype)?;
-    model.adapt(&lora(&[]), &DRAWS)?;
+    model.adapt(&model.config.clone(), &lora(&[]), &DRAWS)?;
     Ok(model)
 }
 
 fn classifier(dtype: Dtype) -> Result<Model, Box<dyn std::error::Error>> {
     let mut model = Model::load_scalar(&folder("llama-classifier"), dtype, &DRAWS)?;
-    model.adapt(&lora(&["q_proj", "mlp.down_proj"]), &DRAWS)?;
+    model.adapt(
+        &model.config.clone(),
+        &lora(&["q_proj", "mlp.down_proj"]),
+        &DRAWS,
+    )?;
     Ok(model)
+}
+
+fn merged(model: &Model) -> Tensor {
+    model.merged(model.dtype(), model.device())
 }
 
 fn adamw(model: &Model) -> AdamW {
@@ -70,7 +79,10 @@ fn classifier_steps(model: &mut Model) -> Result<Vec<f64>, Box<dyn std::error::E
 /// The tensors of the saved adapter.
 fn saved(model: &Model) -> Result<HashMap<String, Tensor>, Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
-    model.save_adapters(dir.path(), "org/base")?;
+    model
+        .adapters()
+        .ok_or("adapters")?
+        .save(dir.path(), "org/base")?;
     let tensors = Tensor::read_safetensors(dir.path().join("adapter_model.safetensors"))?;
     Ok(tensors.into_iter().collect())
 }
@@ -117,7 +129,7 @@ fn three_clipped_steps_of_a_classifier_train_its_head_whole() -> Outcome {
 fn before_the_first_step_an_adapted_model_is_its_base() -> Outcome {
     for dtype in [Dtype::F32, Dtype::Bf16] {
         let plain = Model::load(&folder("llama-tied-gqa"), dtype)?;
-        assert!(language(dtype)?.flat().equal(plain.flat()));
+        assert!(merged(&language(dtype)?).equal(plain.flat()));
     }
     Ok(())
 }
@@ -135,7 +147,7 @@ fn a_step_moves_the_targets_alone_and_never_the_base() -> Outcome {
                 .iter()
                 .any(|t| name.ends_with(t));
             let (now, then) = (
-                parameter.slot.view(model.flat()),
+                parameter.slot.view(&merged(&model)),
                 parameter.slot.view(plain.flat()),
             );
             assert_eq!(!now.equal(&then), moves, "{}", parameter.name);
@@ -153,7 +165,7 @@ fn a_frozen_copy_shares_the_base_and_one_of_another_type_does_not() -> Outcome {
         anchor.flat().data_ptr(),
         model.anchor(Dtype::F32).flat().data_ptr()
     );
-    assert_ne!(anchor.flat().data_ptr(), model.flat().data_ptr());
+    assert_eq!(anchor.flat().data_ptr(), model.flat().data_ptr());
     let half = model.anchor(Dtype::Bf16);
     assert_eq!(
         (half.dtype(), half.flat().kind()),
@@ -185,10 +197,61 @@ fn merged_weights_are_base_and_adapters_rounded_once() -> Outcome {
                 }
                 _ => base,
             };
-            let off = apart(&parameter.slot.view(model.flat()), &expected);
+            let off = apart(&parameter.slot.view(&merged(&model)), &expected);
             assert!(off <= tolerance, "{} {off}", parameter.name);
         }
         assert_eq!(adapted, 2 * 7);
+    }
+    Ok(())
+}
+
+#[test]
+fn only_adapters_have_gradients() -> Outcome {
+    let mut model = language(Dtype::F32)?;
+    language_steps(&mut model)?;
+    let gradient = model.gradient().ok_or("a gradient")?;
+    // Those of joined modules are padded.
+    assert!(gradient.numel() < 2 * model.trained().numel());
+    Ok(())
+}
+
+#[test]
+fn a_base_in_four_bits_trains_as_its_rounded_weights_do_in_full() -> Outcome {
+    for name in ["llama-tied-gqa", "gpt2", "gpt-neox", "phi3", "qwen3-moe"] {
+        let part = Part {
+            base: Base::Nf4,
+            ..Part::whole()
+        };
+        let mut small = Model::load_part(&folder(name), Dtype::F32, &part)?;
+        let mut full = small.snapshot();
+        let off = relative(full.flat(), Model::load(&folder(name), Dtype::F32)?.flat());
+        assert!((0.01..0.1).contains(&off), "{name}: {off}");
+        let Expected {
+            rows,
+            tensors,
+            sequence,
+            ..
+        } = expected(name)?;
+        for model in [&mut small, &mut full] {
+            model.adapt(&model.config.clone(), &lora(&[]), &DRAWS)?;
+            let mut adamw = adamw(model);
+            for _ in 0..2 {
+                LivePass::forward(model, &rows, 1.0, false).backward(
+                    model,
+                    &tensors["weight"],
+                    None,
+                );
+                adamw.step(model, 1e-2, Some(1.0));
+            }
+        }
+        assert!(small.trained().equal(full.trained()), "{name}");
+        let logits = small.forward_logits(&sequence);
+        let off = apart(&small.snapshot().forward_logits(&sequence), &logits);
+        assert!(off < 2e-4, "{name}: {off}");
+        assert!(
+            apart(&small.anchor(Dtype::F32).forward_logits(&sequence), &logits) > 0.01,
+            "{name}"
+        );
     }
     Ok(())
 }
@@ -215,7 +278,10 @@ fn bf16_trains_adapters_in_f32() -> Outcome {
 fn the_configuration_says_what_peft_needs() -> Outcome {
     let dir = tempfile::tempdir()?;
     let read = |model: &Model| -> Result<serde_json::Value, Box<dyn std::error::Error>> {
-        model.save_adapters(dir.path(), "org/base")?;
+        model
+            .adapters()
+            .ok_or("adapters")?
+            .save(dir.path(), "org/base")?;
         let text = std::fs::read_to_string(dir.path().join("adapter_config.json"))?;
         Ok(serde_json::from_str(&text)?)
     };
@@ -243,7 +309,7 @@ fn a_target_that_no_layer_has_is_named_with_those_there_are() -> Outcome {
     let mut model = Model::load(&folder("llama-tied-gqa"), Dtype::F32)?;
     for target in ["c_attn", "_proj", "embed_tokens"] {
         let fault = model
-            .adapt(&lora(&["q_proj", target]), &DRAWS)
+            .adapt(&model.config.clone(), &lora(&["q_proj", target]), &DRAWS)
             .err()
             .ok_or("no such layer")?;
         assert_eq!(
@@ -257,7 +323,7 @@ fn a_target_that_no_layer_has_is_named_with_those_there_are() -> Outcome {
             )
         );
     }
-    assert!(!model.is_adapted());
+    assert!(model.is_plain());
     Ok(())
 }
 
@@ -271,17 +337,23 @@ fn a_saved_adapter_on_its_base_is_the_merged_model() -> Outcome {
     for dtype in [Dtype::F32, Dtype::Bf16] {
         let mut model = language(dtype)?;
         language_steps(&mut model)?;
-        model.save_adapters(dir.path(), "base")?;
+        model
+            .adapters()
+            .ok_or("adapters")?
+            .save(dir.path(), "base")?;
         let again = with_adapter("llama-tied-gqa", dir.path())?.language(dtype, &Part::whole())?;
-        assert!(again.flat().equal(model.flat()));
+        assert!(again.flat().equal(&merged(&model)));
     }
     // The head of a classifier comes from the adapter too.
     let mut model = classifier(Dtype::F32)?;
     classifier_steps(&mut model)?;
-    model.save_adapters(dir.path(), "base")?;
+    model
+        .adapters()
+        .ok_or("adapters")?
+        .save(dir.path(), "base")?;
     let again = with_adapter("llama-classifier", dir.path())?;
     let again = again.scalar(Dtype::F32, &DRAWS, &Part::whole())?;
-    assert!(again.flat().equal(model.flat()));
+    assert!(again.flat().equal(&merged(&model)));
     Ok(())
 }
 
@@ -289,7 +361,10 @@ fn a_saved_adapter_on_its_base_is_the_merged_model() -> Outcome {
 fn an_adapter_of_another_kind_or_model_is_refused() -> Outcome {
     let dir = tempfile::tempdir()?;
     let model = language(Dtype::F32)?;
-    model.save_adapters(dir.path(), "base")?;
+    model
+        .adapters()
+        .ok_or("adapters")?
+        .save(dir.path(), "base")?;
     let path = dir.path().join("adapter_config.json");
     let sound = std::fs::read_to_string(&path)?;
     let refused = |from: &str, to: &str| -> Result<String, Box<dyn std::error::Error>> {

@@ -86,6 +86,9 @@ fn models(graph: &Graph) -> Vec<String> {
         }
         if let Some(l) = &m.lora {
             text += &format!(", lora rank {} alpha {}", l.rank, l.alpha);
+            if l.base == crate::graph::Base::Nf4 {
+                text += " on 4 bits";
+            }
         }
         if let Some(o) = &m.optim {
             text += &format!(", adamw, lr {}", formula(graph, o.lr));

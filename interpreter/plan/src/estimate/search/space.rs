@@ -39,7 +39,7 @@ pub fn options(calls: &Calls, call: &Call) -> Vec<Mesh> {
             }
             for pp in divisors(count / tp).filter(|pp| *pp as u64 <= shape.layers) {
                 let dp = count / tp / pp;
-                if !replicas(dp) || (adapted && call.trains() && tp * pp > 1) {
+                if !replicas(dp) {
                     continue;
                 }
                 let layout = Layout {
@@ -47,7 +47,7 @@ pub fn options(calls: &Calls, call: &Call) -> Vec<Mesh> {
                     tp,
                     pp,
                     sp: tp > 1 && !matches!(call.work, Work::Generate(_)),
-                    // Every replica has all of an adapted model.
+                    // Every rank updates all adapters.
                     zero: u8::from(call.trains() && dp > 1 && !adapted),
                     ..Layout::default()
                 };

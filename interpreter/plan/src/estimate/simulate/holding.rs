@@ -179,7 +179,9 @@ impl Calls<'_> {
         if offload.is_some() {
             away.optimizer = std::mem::take(&mut memory.optimizer);
         }
-        if offload == Some(Offload::Host) {
+        if offload == Some(Offload::Host)
+            && !memory::has_frozen_base(&self.costs.workload, copy.model)
+        {
             away.weights = std::mem::take(&mut memory.weights);
         }
         Weights {
@@ -236,6 +238,34 @@ impl Calls<'_> {
             if let Some(first) = copies.iter_mut().find(|c| c.model == *model && !c.late) {
                 first.role = Role::Follows;
             }
+        }
+        let workload = &self.costs.workload;
+        // Copies that lie alike have one frozen base, which is counted with the trained one, or else with the first.
+        let base = |copy: &Held| {
+            let layout = crate::copies::held(workload.graph, copy.model, copy.mesh.layout);
+            let origin = workload.graph.head(copy.model);
+            memory::has_frozen_base(workload, copy.model).then_some((
+                origin,
+                Mesh {
+                    layout,
+                    ..copy.mesh
+                },
+            ))
+        };
+        let mut order: Vec<usize> = (0..copies.len()).collect();
+        order.sort_by_key(|i| copies[*i].role != Role::Trained);
+        let mut bases: Vec<(_, Mesh)> = vec![];
+        for i in order {
+            let Some((origin, mesh)) = base(&copies[i]) else {
+                continue;
+            };
+            if bases
+                .iter()
+                .any(|(known, lies)| std::ptr::eq(*known, origin) && lies.lies_like(&mesh))
+            {
+                copies[i].role = Role::Borrows;
+            }
+            bases.push((origin, mesh));
         }
         copies
     }

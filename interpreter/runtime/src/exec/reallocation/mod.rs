@@ -2,7 +2,7 @@
 
 use rlhf_kernels::tiles::{self, Tile};
 use rlhf_plan::layout::Mesh;
-use rlhf_plan::reallocate::{self, Moves, Piece};
+use rlhf_plan::reallocate::{self, Holding, Moves, Piece};
 use tch::{Device, Kind, Tensor};
 
 use super::messages::{Messages, Topic};
@@ -25,8 +25,31 @@ impl Route {
         let matrices = Matrices::new(config);
         let sources = matrices.held(from, buffer);
         let targets = matrices.held(to, Buffer::Weights);
-        let machine_of = |rank| machines.of(rank);
-        let moves = reallocate::moves(&sources, &targets, &machine_of);
+        Route::between(&sources, &targets, machines)
+    }
+
+    /// For a buffer of `len` numbers that every rank of both meshes has whole.
+    pub fn whole(len: u64, from: &Mesh, to: &Mesh, machines: &Machines) -> Result<Route> {
+        let all = reallocate::Tile {
+            matrix: 0,
+            rows: 0..1,
+            columns: 0..len,
+            at: 0,
+            pitch: len,
+        };
+        let [sources, targets] = [from, to].map(|mesh| {
+            mesh.ranks()
+                .map(|rank| Holding {
+                    rank,
+                    tiles: vec![all.clone()],
+                })
+                .collect::<Vec<_>>()
+        });
+        Route::between(&sources, &targets, machines)
+    }
+
+    fn between(sources: &[Holding], targets: &[Holding], machines: &Machines) -> Result<Route> {
+        let moves = reallocate::moves(sources, targets, &|rank| machines.of(rank));
         // Every copy is whole over its mesh, so this is a fault of ours.
         Ok(Route(moves.map_err(|gap| Fault::new(gap.to_string()))?))
     }

@@ -19,6 +19,7 @@ use crate::fault::Result;
 use crate::generate::backend::Step;
 use crate::generate::draws::Drawn;
 use crate::model::config::{Branches, Gate};
+use crate::model::projection::{Projection, Term};
 use crate::model::weights::{Mlp, NormWeights};
 use crate::model::{Layer, Model, embed_scale, logits_into};
 
@@ -158,6 +159,7 @@ impl Network<'_> {
                     &buffers.normed,
                     &dense.wide,
                     dense.wide_bias.as_ref(),
+                    &buffers.narrowed,
                     &mut buffers.wide,
                 );
                 launched(self.activate(buffers))?;
@@ -180,7 +182,7 @@ impl Network<'_> {
     fn attend(
         &self,
         index: usize,
-        layer: &Layer<Tensor>,
+        layer: &Layer<Tensor, Projection>,
         recording: &mut Recording,
     ) -> std::result::Result<(), String> {
         let config = &self.model.config;
@@ -188,7 +190,13 @@ impl Network<'_> {
         let step = Span::of(&recording.step)?;
         let b = &mut recording.buffers;
         self.norm(&layer.input_norm, &b.x, &mut b.normed)?;
-        project(&b.normed, &layer.qkv, layer.qkv_bias.as_ref(), &mut b.qkv);
+        project(
+            &b.normed,
+            &layer.qkv,
+            layer.qkv_bias.as_ref(),
+            &b.narrowed,
+            &mut b.qkv,
+        );
         let norms = match &layer.qk_norm {
             Some([queries, keys]) => Some(Norms {
                 queries: Span::of(&queries.weight)?,
@@ -253,17 +261,18 @@ impl Network<'_> {
         &self,
         b: &mut Buffers,
         inner: &Tensor,
-        (weight, bias): (&Tensor, Option<&Tensor>),
+        (weight, bias): (&Projection, Option<&Tensor>),
         norm: Option<&NormWeights<Tensor>>,
     ) -> Result<()> {
         if norm.is_none() && self.model.peers.tensor.members().len() == 1 {
-            let _ = b.x.addmm_(inner, &weight.tr());
+            let _ = b.x.addmm_(inner, &weight.matrix.dense().tr());
+            add_term(inner, weight, &b.narrowed, &mut b.x);
             if let Some(bias) = bias {
                 let _ = b.x.g_add_(bias);
             }
             return Ok(());
         }
-        let _ = inner.mm_out(&b.branch, &weight.tr());
+        project(inner, weight, None, &b.narrowed, &mut b.branch);
         self.model
             .peers
             .tensor
@@ -339,10 +348,29 @@ impl Network<'_> {
 }
 
 /// `out = x · weightᵀ + bias`.
-fn project(x: &Tensor, weight: &Tensor, bias: Option<&Tensor>, out: &mut Tensor) {
-    let _ = x.mm_out(out, &weight.tr());
+fn project(
+    x: &Tensor,
+    weight: &Projection,
+    bias: Option<&Tensor>,
+    room: &Tensor,
+    out: &mut Tensor,
+) {
+    let _ = x.mm_out(out, &weight.matrix.dense().tr());
+    add_term(x, weight, room, out);
     if let Some(bias) = bias {
         let _ = out.g_add_(bias);
+    }
+}
+
+/// Adds what the adapters of a projection give. A recorded step allocates nothing, so `x Aᵀ` goes into `room`.
+fn add_term(x: &Tensor, weight: &Projection, room: &Tensor, out: &mut Tensor) {
+    if let Some(Term { a, b }) = &weight.term {
+        let (rows, ranks) = (x.size()[0], a.size()[0]);
+        let narrowed = x.mm_out(
+            &room.narrow(0, 0, rows * ranks).view([rows, ranks]),
+            &a.tr(),
+        );
+        let _ = out.addmm_(&narrowed, &b.tr());
     }
 }
 

@@ -39,6 +39,8 @@ pub(super) struct Buffers {
     pub(super) branch: Tensor,
     pub(super) wide: Tensor,
     pub(super) inner: Tensor,
+    /// Room for what the A of adapters give, flat.
+    pub(super) narrowed: Tensor,
     /// Of the tokens that are here.
     pub(super) logits: Tensor,
     /// The same in f32 within their bound, where there is one.
@@ -144,6 +146,7 @@ impl Buffers {
                 Gate::Plain(_) => inner,
             }),
             inner: buffer(inner),
+            narrowed: room(&[rows * model.widest_term()], kind, device),
             logits: room(
                 &[rows, vocabulary as i64],
                 logits_kind(kind, device),

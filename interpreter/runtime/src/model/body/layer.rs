@@ -1,6 +1,5 @@
 //! One layer of the decoder, forward and backward.
 
-use rlhf_kernels::product::product_onto;
 use tch::Tensor;
 
 use super::Body;
@@ -8,7 +7,8 @@ use crate::model::attention::{Attention, Kept};
 use crate::model::config::Branches;
 use crate::model::experts::{Mixture, Routed, Spread};
 use crate::model::norm::{self, Passes as _, Unnormed};
-use crate::model::ops::{biased, ended, linear, linear_backward, times, variant};
+use crate::model::ops::{biased, ended, variant};
+use crate::model::projection::{Projection, Sink};
 use crate::model::weights::{Layer, Mlp, NormWeights};
 
 /// A branch's output before the norm that follows it.
@@ -53,7 +53,7 @@ impl Body {
     pub(super) fn layer(
         &self,
         index: usize,
-        layer: &Layer<Tensor>,
+        layer: &Layer<Tensor, Projection>,
         x: &Tensor,
         spread: &mut Spread,
         show: &mut dyn FnMut(&Tensor),
@@ -70,7 +70,7 @@ impl Body {
     pub(super) fn layer_taped(
         &self,
         index: usize,
-        layer: &Layer<Tensor>,
+        layer: &Layer<Tensor, Projection>,
         input: Tensor,
     ) -> (Tensor, Activations) {
         let (qkv, unnormed) = self.projected(index, layer, &input);
@@ -95,8 +95,8 @@ impl Body {
     pub(super) fn layer_backward(
         &self,
         index: usize,
-        layer: &Layer<Tensor>,
-        grads: &mut Layer<Tensor>,
+        layer: &Layer<Tensor, Projection>,
+        grads: &mut Layer<Tensor, Sink>,
         kept: &Activations,
         slope: Option<&Tensor>,
         grad: &mut Tensor,
@@ -146,14 +146,12 @@ impl Body {
     fn projected(
         &self,
         index: usize,
-        layer: &Layer<Tensor>,
+        layer: &Layer<Tensor, Projection>,
         x: &Tensor,
     ) -> (Tensor, Option<Unnormed>) {
-        let mut qkv = linear(
-            &self.normed(x, &layer.input_norm),
-            &layer.qkv,
-            layer.qkv_bias.as_ref(),
-        );
+        let mut qkv = layer
+            .qkv
+            .apply(&self.normed(x, &layer.input_norm), layer.qkv_bias.as_ref());
         let unnormed = layer
             .qk_norm
             .as_ref()
@@ -165,7 +163,7 @@ impl Body {
     /// The residual stream after attention.
     fn after_attention(
         &self,
-        layer: &Layer<Tensor>,
+        layer: &Layer<Tensor, Projection>,
         attended: &Tensor,
         x: &Tensor,
     ) -> (Tensor, Branch) {
@@ -181,15 +179,15 @@ impl Body {
     fn joined(
         &self,
         x: &Tensor,
-        (weight, bias): (&Tensor, Option<&Tensor>),
+        (weight, bias): (&Projection, Option<&Tensor>),
         norm: Option<&NormWeights<Tensor>>,
         stream: &Tensor,
     ) -> (Tensor, Branch) {
         if self.crossing.is_alone() && norm.is_none() {
-            return (biased(product_onto(stream, x, &weight.tr()), bias), None);
+            return (biased(weight.onto(stream, x), bias), None);
         }
         self.added(
-            biased(self.crossing.leave(linear(x, weight, None)), bias),
+            biased(self.crossing.leave(weight.apply(x, None)), bias),
             norm,
             stream,
         )
@@ -243,7 +241,7 @@ impl Body {
     fn mlp(
         &self,
         index: usize,
-        layer: &Layer<Tensor>,
+        layer: &Layer<Tensor, Projection>,
         x: &Tensor,
         middle: &Tensor,
     ) -> (Tensor, Branch, Widened) {
@@ -251,7 +249,7 @@ impl Body {
         let (norm, stream) = (layer.mlp_norm.as_ref(), &self.read_of(index, middle));
         let ((output, branch), widened) = match &layer.mlp {
             Mlp::Dense(dense) => {
-                let wide = linear(&normed, &dense.wide, dense.wide_bias.as_ref());
+                let wide = dense.wide.apply(&normed, dense.wide_bias.as_ref());
                 let inner = ended(variant(x).gate(self.config.gate, &wide));
                 let down = (&dense.down, dense.down_bias.as_ref());
                 (
@@ -301,8 +299,8 @@ impl Body {
     /// The gradient of the norm of `x`, which the MLP reads, given that of the layer's output.
     fn mlp_backward(
         &self,
-        layer: &Layer<Tensor>,
-        grads: &mut Layer<Tensor>,
+        layer: &Layer<Tensor, Projection>,
+        grads: &mut Layer<Tensor, Sink>,
         (x, kept): (&Tensor, &Activations),
         grad: &Tensor,
         slope: Option<&Tensor>,
@@ -318,21 +316,21 @@ impl Body {
                 let (d_wide, inner) = ended(variant(x).gate_backward(
                     self.config.gate,
                     wide,
-                    times(&d_out, &dense.down),
+                    dense.down.pull(&d_out),
                 ));
-                linear_backward(
+                dense.down.add_gradient(
                     &inner,
                     &d_out,
                     &mut d_dense.down,
                     d_dense.down_bias.as_mut(),
                 );
-                linear_backward(
+                dense.wide.add_gradient(
                     &normed,
                     &d_wide,
                     &mut d_dense.wide,
                     d_dense.wide_bias.as_mut(),
                 );
-                self.crossing.leave(times(&d_wide, &dense.wide))
+                self.crossing.leave(dense.wide.pull(&d_wide))
             }
             (Mlp::Experts(experts), Mlp::Experts(d_experts), Widened::Experts(routed)) => self
                 .mixture(slope)
@@ -346,8 +344,8 @@ impl Body {
     fn attention_backward(
         &self,
         index: usize,
-        layer: &Layer<Tensor>,
-        grads: &mut Layer<Tensor>,
+        layer: &Layer<Tensor, Projection>,
+        grads: &mut Layer<Tensor, Sink>,
         kept: &Activations,
         grad: &mut Tensor,
     ) {
@@ -356,10 +354,12 @@ impl Body {
             .as_ref()
             .zip(grads.attention_norm.as_mut());
         let d_out = self.d_branch(norm, &kept.attention_out, grad);
-        linear_backward(&kept.attended, &d_out, &mut grads.o, grads.o_bias.as_mut());
+        layer
+            .o
+            .add_gradient(&kept.attended, &d_out, &mut grads.o, grads.o_bias.as_mut());
         let mut d_qkv =
             self.attention(index)
-                .backward(&kept.qkv, &kept.kept, &times(&d_out, &layer.o));
+                .backward(&kept.qkv, &kept.kept, &layer.o.pull(&d_out));
         self.rotate(index, &mut d_qkv, -1.0);
         if let (Some(weights), Some(d_weights), Some(unnormed)) =
             (&layer.qk_norm, &mut grads.qk_norm, &kept.unnormed)
@@ -367,8 +367,10 @@ impl Body {
             norm::qk_backward(&self.config, weights, unnormed, &mut d_qkv, d_weights);
         }
         let normed = self.normed(&kept.input, &layer.input_norm);
-        linear_backward(&normed, &d_qkv, &mut grads.qkv, grads.qkv_bias.as_mut());
-        let d_normed = self.crossing.leave(times(&d_qkv, &layer.qkv));
+        layer
+            .qkv
+            .add_gradient(&normed, &d_qkv, &mut grads.qkv, grads.qkv_bias.as_mut());
+        let d_normed = self.crossing.leave(layer.qkv.pull(&d_qkv));
         self.config.norm.backward(
             &kept.input,
             &layer.input_norm,

@@ -68,7 +68,7 @@ impl Head<'_> {
         known: Known,
         d_logp: &Tensor,
         d_entropy: Option<&Tensor>,
-        d_weight: &mut Tensor,
+        d_weight: Option<Tensor>,
     ) -> Result<Tensor, String> {
         let (lines, kind) = (hidden.size()[0], hidden.kind());
         let sloped = d_logp
@@ -101,12 +101,9 @@ impl Head<'_> {
                 kind,
             )?;
             add_product(&mut d_states, &d_logits, &weight);
-            linear_backward(
-                &states,
-                &d_logits,
-                &mut d_weight.narrow(0, start, width),
-                None,
-            );
+            if let Some(d_weight) = &d_weight {
+                linear_backward(&states, &d_logits, &mut d_weight.narrow(0, start, width));
+            }
         }
         Ok(hidden
             .zeros_like()

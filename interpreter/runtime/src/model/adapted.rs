@@ -1,0 +1,320 @@
+//! A part of a model with adapters: the terms that its passes add to the frozen base, the way of their gradients to the
+//! adapters, and the weights that both are together.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use rlhf_comm::Combine;
+use rlhf_lang::graph::Lora;
+use tch::{Device, Kind, Tensor};
+
+use super::adapters::{AdapterMap, Adapters, Target};
+use super::ops::wide;
+use super::parameter_map::ParameterMap;
+use super::projection::Term;
+use super::tensor_slice::Held;
+use super::weights::{Cursor, Parameter, Slot};
+use super::zero::{Storage, length};
+use super::{Config, Draws, Dtype, Model, connected};
+use crate::fault::Result;
+
+/// Adapters, and what a part of the model computes with of them.
+#[derive(Debug)]
+pub(super) struct Adapted {
+    pub(super) adapters: Adapters,
+    /// The terms of this part, then the head of a scalar model, in the model's type. A gradient has the same order.
+    pub(super) working: Tensor,
+    /// A and B of each projection's term there, by the projection's offset.
+    terms: HashMap<i64, [Slot; 2]>,
+    pub(super) head: Option<Slot>,
+    links: Vec<Link>,
+    /// Which target a parameter is, by its name.
+    targets: HashMap<String, usize>,
+}
+
+/// A rectangle of the adapters, and where it lies among what is computed with.
+#[derive(Debug)]
+struct Link {
+    numbers: Rectangle,
+    working: Rectangle,
+    scale: f64,
+    /// Of ranks with equal gradients only one counts.
+    counted: bool,
+}
+
+#[derive(Debug)]
+struct Rectangle {
+    of: Slot,
+    /// The first row and column.
+    corner: [i64; 2],
+    size: [i64; 2],
+}
+
+impl Rectangle {
+    fn view(&self, flat: &Tensor) -> Tensor {
+        self.of
+            .view(flat)
+            .narrow(0, self.corner[0], self.size[0])
+            .narrow(1, self.corner[1], self.size[1])
+    }
+}
+
+impl Link {
+    /// `size` rows and columns from a corner of each of two matrices.
+    fn new(
+        numbers: (&Slot, [i64; 2]),
+        working: (&Slot, [i64; 2]),
+        size: [i64; 2],
+        scale: f64,
+        of: &Parameter,
+    ) -> Link {
+        let rectangle = |(of, corner): (&Slot, _)| Rectangle {
+            of: of.clone(),
+            corner,
+            size,
+        };
+        let rows = &of.extent.rows[0];
+        Link {
+            numbers: rectangle(numbers),
+            working: rectangle(working),
+            scale,
+            counted: rows.held != Held::Alike || rows.counted,
+        }
+    }
+}
+
+impl Adapted {
+    fn new(adapters: Adapters, layout: &ParameterMap, kind: Kind) -> Adapted {
+        let map = &adapters.map;
+        let targets: HashMap<String, usize> = map
+            .targets
+            .iter()
+            .map(|target| target.weight.clone())
+            .zip(0..)
+            .collect();
+        let matrices = RefCell::new(vec![]);
+        for layer in &layout.weights.layers {
+            layer.map(&|_| (), &|slot, stacked| {
+                matrices.borrow_mut().push((slot, stacked))
+            });
+        }
+        let (mut cursor, mut terms, mut links) = (Cursor(0), HashMap::new(), vec![]);
+        for (slot, stacked) in matrices.into_inner() {
+            let row = |p: &Parameter| (p.slot.offset - slot.offset) / slot.shape[1];
+            let mut experts = vec![vec![]; stacked as usize];
+            for parameter in layout.within(slot) {
+                if let Some(target) = targets.get(&parameter.name) {
+                    experts[(row(parameter) * stacked / slot.shape[0]) as usize]
+                        .push((parameter, &map.targets[*target]));
+                }
+            }
+            let ranks = map.rank * experts.iter().map(Vec::len).max().unwrap_or(0) as i64;
+            if ranks == 0 {
+                continue;
+            }
+            let term = [[stacked * ranks, slot.shape[1]], [slot.shape[0], ranks]]
+                .map(|shape| cursor.slot(&shape));
+            for (e, modules) in (0..).zip(experts) {
+                for (i, (parameter, target)) in (0..).zip(modules) {
+                    links.extend(module_links(
+                        map,
+                        (parameter, target),
+                        &term,
+                        e * ranks + i * map.rank,
+                        [row(parameter), i * map.rank],
+                    ));
+                }
+            }
+            terms.insert(slot.offset, term);
+        }
+        let head = map
+            .head
+            .as_ref()
+            .zip(scalar_head(layout))
+            .map(|(numbers, parameter)| {
+                let working = cursor.slot(&numbers.shape);
+                links.push(Link::new(
+                    (numbers, [0, 0]),
+                    (&working, [0, 0]),
+                    [1, numbers.shape[1]],
+                    1.0,
+                    parameter,
+                ));
+                working
+            });
+        Adapted {
+            working: Tensor::zeros([cursor.0], (kind, adapters.numbers.device())),
+            adapters,
+            terms,
+            head,
+            links,
+            targets,
+        }
+    }
+
+    /// The term of the projection at a slot, in a buffer of the order of [`Adapted::working`].
+    pub(super) fn term(&self, slot: &Slot, buffer: &Tensor) -> Option<Term> {
+        let [a, b] = self.terms.get(&slot.offset)?;
+        Some(Term {
+            a: a.view(buffer),
+            b: b.view(buffer),
+        })
+    }
+
+    /// Follows a change of the adapters, in place: recorded steps of decoding stay valid.
+    pub(super) fn refresh(&self) {
+        for link in &self.links {
+            link.working
+                .view(&self.working)
+                .copy_(&(link.numbers.view(&self.adapters.numbers) * link.scale));
+        }
+    }
+}
+
+/// The links of one module, whose A begins at a row of the term's and whose B at a corner of it.
+fn module_links(
+    map: &AdapterMap,
+    (parameter, target): (&Parameter, &Target),
+    [a, b]: &[Slot; 2],
+    first: i64,
+    mut corner: [i64; 2],
+) -> Vec<Link> {
+    let columns = &parameter.extent.columns;
+    let mut links = vec![Link::new(
+        (&target.a, [0, columns.start]),
+        (a, [first, 0]),
+        [map.rank, length(columns)],
+        1.0,
+        parameter,
+    )];
+    for rows in &parameter.extent.rows {
+        let count = length(&rows.range);
+        links.push(Link::new(
+            (&target.b, [rows.range.start, 0]),
+            (b, corner),
+            [count, map.rank],
+            map.scale(),
+            parameter,
+        ));
+        corner[0] += count;
+    }
+    links
+}
+
+/// The head of a scalar model, where this part has it.
+fn scalar_head(layout: &ParameterMap) -> Option<&Parameter> {
+    layout.within(&layout.weights.head).first()
+}
+
+impl Model {
+    /// Puts new adapters on this part of a model of shape `whole`; see [`AdapterMap::new`]. From here on only they are
+    /// trained. All ranks of the mesh take part.
+    pub fn adapt(&mut self, whole: &Config, lora: &Lora, draws: &Draws) -> Result<()> {
+        let map = AdapterMap::new(whole, lora, draws.model)?;
+        let numbers = Tensor::zeros([map.count], (wide(self.flat.kind()), self.device()));
+        if let Some(head) = &map.head {
+            let mut head = head.view(&numbers);
+            if self.cut.is_last() {
+                head.copy_(&self.weights.head);
+            }
+            connected(self.peers.stages.all_reduce(&head, Combine::Sum));
+        }
+        let adapters = map.over(numbers);
+        adapters.draw(draws);
+        let adapted = Adapted::new(adapters, &self.layout, self.flat.kind());
+        adapted.refresh();
+        self.adapted = Some(Rc::new(adapted));
+        self.view();
+        Ok(())
+    }
+
+    /// Those of the whole model, where it has any.
+    pub fn adapters(&self) -> Option<&Adapters> {
+        Some(&self.adapted.as_ref()?.adapters)
+    }
+
+    /// The most columns that the B of a term has.
+    pub fn widest_term(&self) -> i64 {
+        let terms = self
+            .adapted
+            .iter()
+            .flat_map(|adapted| adapted.terms.values());
+        terms.map(|[_, b]| b.shape[1]).max().unwrap_or(0)
+    }
+
+    /// Whether [`Model::flat`] has the weights that it computes with: there are no adapters, and nothing is in four bits.
+    pub fn is_plain(&self) -> bool {
+        self.adapted.is_none() && self.four_bits.is_none()
+    }
+
+    /// The gradient of the adapters over all rows and all parts, given that of this rank's terms. All ranks of the mesh take part.
+    pub(super) fn adapters_gradient(&self, adapted: &Adapted, own: &Tensor) -> Tensor {
+        let all = adapted.adapters.numbers.zeros_like();
+        for link in adapted.links.iter().filter(|link| link.counted) {
+            link.numbers
+                .view(&all)
+                .copy_(&(link.working.view(own) * link.scale));
+        }
+        connected(self.peers.all.all_reduce(&all, Combine::Sum));
+        all
+    }
+
+    /// What a plain model in this layout would have of a parameter, with its adapter merged and not yet rounded: where it
+    /// would begin in [`Model::flat`], and its numbers. In four bits they are valid until the next are asked for.
+    pub(super) fn merged_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
+        let (own, at) = self.shares.piece(&parameter.slot)?;
+        let piece = |all: Tensor| all.reshape([-1]).narrow(0, own.start, length(&own));
+        let base = match &self.four_bits {
+            Some(layers) if self.shares.layer_of(&parameter.slot).is_some() => {
+                piece(layers.at(&parameter.slot).dense())
+            }
+            Some(_) => piece(
+                self.shares
+                    .end_slot(&parameter.slot, Storage::Shared)
+                    .view(&self.flat),
+            ),
+            None => self.flat.narrow(0, at, length(&own)),
+        };
+        let Some(adapted) = &self.adapted else {
+            return Some((at, base));
+        };
+        let Adapters { map, numbers } = &adapted.adapters;
+        let merged = match (adapted.targets.get(&parameter.name), &map.head) {
+            (Some(target), _) => {
+                let (target, extent) = (&map.targets[*target], &parameter.extent);
+                let a =
+                    target
+                        .a
+                        .view(numbers)
+                        .narrow(1, extent.columns.start, length(&extent.columns));
+                piece(extent.rows_of(&target.b.view(numbers)).mm(&a)) * map.scale() + base
+            }
+            (None, Some(head)) if scalar_head(&self.layout) == Some(parameter) => {
+                piece(head.view(numbers))
+            }
+            _ => base,
+        };
+        Some((at, merged))
+    }
+
+    /// All such pieces, one at a time.
+    pub fn merged_pieces(&self) -> impl Iterator<Item = (i64, Tensor)> {
+        self.layout
+            .parameters
+            .iter()
+            .filter_map(|parameter| self.merged_piece(parameter))
+    }
+
+    /// A new [`Model::flat`] of a plain model that computes the same.
+    pub fn merged(&self, dtype: Dtype, device: Device) -> Tensor {
+        let flat = Tensor::empty(
+            [self.shares.len(self.shares.weights())],
+            (dtype.kind(), device),
+        );
+        for (at, piece) in self.merged_pieces() {
+            flat.narrow(0, at, piece.size()[0]).copy_(&piece);
+        }
+        flat
+    }
+}

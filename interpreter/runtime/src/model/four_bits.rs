@@ -1,0 +1,56 @@
+//! Layers whose matrices are held in four bits. Norms, biases and routers keep the model's type.
+
+use std::collections::BTreeMap;
+
+use rlhf_kernels::nf4::Nf4;
+use tch::{Device, Kind, Tensor};
+
+use super::parameter_map::ParameterMap;
+use super::projection::Matrix;
+use super::tensor_slice::Held;
+use super::weights::{Parameter, Slot};
+
+/// What the layers of a part hold, by where it would begin in a flat buffer.
+#[derive(Debug)]
+pub(super) struct FourBits(BTreeMap<i64, Matrix>);
+
+impl FourBits {
+    /// Layers whose parameters have no values yet.
+    pub(super) fn blank(layout: &ParameterMap, like: (Kind, Device)) -> FourBits {
+        let slots = || layout.weights.layers.iter().flat_map(|layer| layer.slots());
+        let room = Tensor::empty([slots().map(Slot::len).max().unwrap_or(0)], like);
+        let blank = |slot: &Slot| {
+            let extent = &layout.within(slot)[0].extent;
+            let held = if slot.shape.len() == 1 || extent.rows[0].held == Held::Alike {
+                Matrix::Dense(Tensor::empty(&slot.shape[..], like))
+            } else {
+                let columns = extent.columns.start as usize..extent.columns.end as usize;
+                Matrix::Nf4(
+                    Nf4::blank(slot.shape[0], columns, like.1),
+                    room.shallow_clone(),
+                )
+            };
+            (slot.offset, held)
+        };
+        FourBits(slots().map(blank).collect())
+    }
+
+    /// What lies at a slot of a layer, or at that of one of its parameters.
+    pub(super) fn at(&self, slot: &Slot) -> Matrix {
+        let (start, held) = self
+            .0
+            .range(..=slot.offset)
+            .next_back()
+            .expect("a slot of a layer");
+        let columns = slot.shape.get(1).unwrap_or(&1);
+        held.narrow((slot.offset - start) / columns, slot.shape[0])
+    }
+
+    /// Fills what is here of a parameter, given the whole tensor.
+    pub(super) fn put(&self, parameter: &Parameter, whole: &Tensor) {
+        match self.at(&parameter.slot) {
+            Matrix::Dense(mut own) => own.copy_(&parameter.extent.of(whole)),
+            Matrix::Nf4(mut own, _) => own.fill(&parameter.extent.rows_of(whole)),
+        }
+    }
+}
