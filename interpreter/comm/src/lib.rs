@@ -114,6 +114,16 @@ pub trait Group: std::fmt::Debug {
     /// [`Group::all_gather`].
     fn reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<()>;
 
+    /// Begins a [`Group::all_gather`] that goes on while this rank computes. Until it was waited for, neither tensor is touched.
+    fn begin_all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<Pending> {
+        self.all_gather(part, whole).map(|()| Pending::done())
+    }
+
+    /// The same for [`Group::reduce_scatter`].
+    fn begin_reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<Pending> {
+        self.reduce_scatter(whole, part).map(|()| Pending::done())
+    }
+
     /// Begins to send a tensor to the member at `to`. Messages between two members arrive in order.
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending>;
 
@@ -140,6 +150,27 @@ impl Sending {
     /// Waits until the tensor may be written again.
     pub fn wait(self) -> Result<()> {
         (self.0)()
+    }
+}
+
+/// A collective that has begun.
+#[must_use = "its result is there only after `wait`"]
+pub struct Pending(Box<dyn FnOnce() -> Result<()>>);
+
+impl Pending {
+    fn done() -> Pending {
+        Pending(Box::new(|| Ok(())))
+    }
+
+    /// Returns as the collective itself would have.
+    pub fn wait(self) -> Result<()> {
+        (self.0)()
+    }
+}
+
+impl fmt::Debug for Pending {
+    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        f.write_str("Pending")
     }
 }
 

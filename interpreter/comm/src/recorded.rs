@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tch::Tensor;
 
-use crate::{Combine, Group, Result, Sending, World};
+use crate::{Combine, Group, Pending, Result, Sending, World};
 
 /// The operations of a [`Group`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -165,6 +165,16 @@ impl Group for Listened {
     fn reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<()> {
         self.hear(Collective::ReduceScatter, whole, None);
         self.group.reduce_scatter(whole, part)
+    }
+
+    fn begin_all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<Pending> {
+        self.hear(Collective::AllGather, whole, None);
+        self.group.begin_all_gather(part, whole)
+    }
+
+    fn begin_reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<Pending> {
+        self.hear(Collective::ReduceScatter, whole, None);
+        self.group.begin_reduce_scatter(whole, part)
     }
 
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending> {

@@ -13,7 +13,7 @@ use super::LONGEST;
 use super::native::{Connected, Message};
 use super::underway::Underway;
 use crate::alone::copy;
-use crate::{Broken, Combine, Group, Result, Sending, check};
+use crate::{Broken, Combine, Group, Pending, Result, Sending, check};
 
 /// Tags keep the messages of callers apart from those of collectives.
 const MESSAGE: i32 = 0;
@@ -102,22 +102,20 @@ impl Joined {
             let from = (self.place + size - step) % size;
             let tensor = take(from);
             if tensor.numel() > 0 {
-                messages.push((from, group.receive(&tensor, from, PART)?));
+                messages.push((self.members[from], group.receive(&tensor, from, PART)?));
             }
         }
         for step in 1..size {
             let to = (self.place + step) % size;
             let tensor = give(to);
             if tensor.numel() > 0 {
-                messages.push((to, group.send(&tensor, to, PART)?));
+                messages.push((self.members[to], group.send(&tensor, to, PART)?));
             }
         }
-        Ok(Exchange(messages))
-    }
-
-    fn finish(&self, exchange: &Exchange) -> Result<()> {
-        let mut messages = exchange.0.iter();
-        messages.try_for_each(|(with, message)| self.wait(message, *with))
+        Ok(Exchange {
+            messages,
+            patience: self.patience,
+        })
     }
 
     /// Waits for a message to or from the member at `with`, and names it where it fails.
@@ -150,19 +148,37 @@ impl Joined {
                 next = Some((cut(result, piece, PIECE), all, exchange));
             }
             if let Some((result, all, exchange)) = std::mem::replace(&mut ahead, next) {
-                self.finish(&exchange)?;
-                for block in 0..result.numel().div_ceil(CACHED) {
-                    let parts = all.iter().map(|tensor| cut(tensor, block, CACHED));
-                    copy(&combine(parts, how), &cut(&result, block, CACHED));
-                }
+                exchange.finish()?;
+                combine_into(&result, &all, how);
             }
         }
         Ok(())
     }
 }
 
-/// Messages with the places of those they go to or come from.
-struct Exchange(Vec<(usize, Message)>);
+/// Messages with the ranks that they go to or come from.
+struct Exchange {
+    messages: Vec<(usize, Message)>,
+    patience: Duration,
+}
+
+impl Exchange {
+    fn finish(self) -> Result<()> {
+        let mut messages = self.messages.iter();
+        messages.try_for_each(|(rank, message)| {
+            message
+                .wait(self.patience)
+                .map_err(|error| error.about(*rank))
+        })
+    }
+}
+
+fn combine_into(result: &Tensor, all: &[Tensor], how: Combine) {
+    for block in 0..result.numel().div_ceil(CACHED) {
+        let parts = all.iter().map(|tensor| cut(tensor, block, CACHED));
+        copy(&combine(parts, how), &cut(result, block, CACHED));
+    }
+}
 
 /// Block `number` of a flat tensor in blocks of `len`; the last may be shorter, and those after it are empty.
 fn cut(flat: &Tensor, number: usize, len: usize) -> Tensor {
@@ -203,7 +219,7 @@ impl Group for Joined {
         // Each member combines one share and gives it to the others.
         let share = |place: usize| cut(&flat, place, flat.numel().div_ceil(size));
         self.reduce(share, &share(self.place), how)?;
-        self.finish(&self.exchange(|_| share(self.place), share)?)
+        self.exchange(|_| share(self.place), share)?.finish()
     }
 
     fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()> {
@@ -217,11 +233,30 @@ impl Group for Joined {
     }
 
     fn all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<()> {
+        self.begin_all_gather(part, whole)?.wait()
+    }
+
+    fn begin_all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<Pending> {
         check::parts(part, whole, self.members.len())?;
         let (part, whole) = (part.detach().view(-1), whole.detach().view(-1));
         let of = |place: usize| cut(&whole, place, part.numel());
         copy(&part, &of(self.place));
-        self.finish(&self.exchange(|_| part.shallow_clone(), of)?)
+        let exchange = self.exchange(|_| part.shallow_clone(), of)?;
+        Ok(Pending(Box::new(|| exchange.finish())))
+    }
+
+    fn begin_reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<Pending> {
+        check::parts(part, whole, self.members.len())?;
+        let (whole, part) = (whole.detach().view(-1), part.detach().view(-1));
+        let of = |place: usize| cut(&whole, place, part.numel());
+        let mut all: Vec<Tensor> = self.members.iter().map(|_| part.empty_like()).collect();
+        all[self.place] = of(self.place);
+        let exchange = self.exchange(of, |from| all[from].shallow_clone())?;
+        Ok(Pending(Box::new(move || {
+            exchange
+                .finish()
+                .map(|()| combine_into(&part, &all, Combine::Sum))
+        })))
     }
 
     fn reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<()> {

@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use cudarc::driver::CudaStream;
 use tch::Tensor;
 
 use super::communicator::Communicator;
@@ -12,7 +13,7 @@ use super::line::{self, Incoming, Line, Outgoing};
 use super::native::{Id, Operation};
 use super::watch::Watch;
 use crate::gloo::Joined;
-use crate::{Broken, Combine, Group, Result, Sending, check};
+use crate::{Broken, Combine, Group, Pending, Result, Sending, check};
 
 /// A group of several members that this rank is in.
 #[derive(Debug)]
@@ -21,6 +22,8 @@ pub(super) struct Mixed {
     watch: Arc<Watch>,
     /// Of all members; none before the first call with a tensor on a GPU.
     all: Mutex<Option<Communicator>>,
+    /// The stream of collectives that go on beside computation.
+    aside: OnceLock<Arc<CudaStream>>,
     /// By the other one's place.
     outgoing: Mutex<HashMap<usize, Outgoing>>,
     incoming: Mutex<HashMap<usize, Incoming>>,
@@ -35,6 +38,7 @@ impl Mixed {
             gloo: Arc::new(gloo),
             watch,
             all: Mutex::default(),
+            aside: OnceLock::new(),
             outgoing: Mutex::default(),
             incoming: Mutex::default(),
         }
@@ -75,18 +79,45 @@ impl Mixed {
     /// Queues an operation of all members on the current stream: libtorch gives the memory of tensors to nobody else before
     /// that has passed what is queued now.
     fn queue(&self, operation: Operation) -> Result<()> {
-        let stream = self.watch.gpu().stream()?;
+        self.queue_on(operation, &*self.watch.gpu().stream()?)
+    }
+
+    /// Queues it on a stream of its own, after all that is on the current one. `tensors` are kept until the current one waits
+    /// for it, so libtorch gives their memory to nobody before.
+    fn begin(&self, operation: Operation, tensors: [&Tensor; 2]) -> Result<Pending> {
+        let gpu = self.watch.gpu().clone();
+        let aside = match self.aside.get() {
+            Some(aside) => aside,
+            None => {
+                let made = gpu.aside()?;
+                self.aside.get_or_init(|| made)
+            }
+        };
+        aside.wait(&gpu.stream()?.record_event(None)?)?;
+        self.queue_on(operation, aside)?;
+        let (over, kept) = (
+            aside.record_event(None)?,
+            tensors.map(Tensor::shallow_clone),
+        );
+        Ok(Pending(Box::new(move || {
+            gpu.stream()?.wait(&over)?;
+            drop(kept);
+            Ok(())
+        })))
+    }
+
+    fn queue_on(&self, operation: Operation, stream: &CudaStream) -> Result<()> {
         let mut all = lock(&self.all);
         let all = match &mut *all {
             Some(all) => all,
-            None if captures(&stream)? => {
+            None if captures(stream)? => {
                 return Err(Broken::because(
                     "a group's first operation on GPUs cannot be part of a CUDA graph",
                 ));
             }
             none => none.insert(self.meet()?),
         };
-        all.queue(operation, &stream)
+        all.queue(operation, stream)
     }
 
     fn line(&self, other: usize) -> Line {
@@ -150,6 +181,22 @@ impl Group for Mixed {
             return Ok(());
         }
         self.queue(Operation::ReduceScatter { whole, part })
+    }
+
+    fn begin_all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<Pending> {
+        if !self.are_on_gpu(part, whole)? || part.numel() == 0 {
+            return self.gloo.begin_all_gather(part, whole);
+        }
+        check::parts(part, whole, self.members().len())?;
+        self.begin(Operation::AllGather { part, whole }, [part, whole])
+    }
+
+    fn begin_reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<Pending> {
+        if !self.are_on_gpu(part, whole)? || part.numel() == 0 {
+            return self.gloo.begin_reduce_scatter(whole, part);
+        }
+        check::parts(part, whole, self.members().len())?;
+        self.begin(Operation::ReduceScatter { whole, part }, [part, whole])
     }
 
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending> {

@@ -69,9 +69,12 @@ pub fn passes<'a>(
 /// Adds the gradient of all passes to that of `model`.
 pub fn backward(passes: &mut [SharedPass], model: &mut Model, mut source: Source) -> Result<()> {
     let whole = whole(passes, model);
-    for pass in passes {
-        pass.backward(model, &mut source, whole.as_ref())?;
+    let count = passes.len();
+    for (i, pass) in passes.iter_mut().enumerate() {
+        pass.backward(model, &mut source, whole.as_ref(), count - 1 - i)?;
     }
+    // A replica without a last pass meets the others here, before anything else is exchanged.
+    model.last_backward(|_| ());
     Ok(())
 }
 
@@ -227,11 +230,13 @@ impl<'a> SharedPass<'a> {
         })?)
     }
 
+    /// `later` passes of the update come after this one.
     fn backward(
         &mut self,
         model: &mut Model,
         source: &mut Source,
         whole: Option<&Spread>,
+        later: usize,
     ) -> Result<()> {
         let (rounds, stages) = (self.split.rounds(), &model.peers.stages);
         let order = micro_batches::one_forward_one_backward(
@@ -267,9 +272,16 @@ impl<'a> SharedPass<'a> {
                     slopes.push((*output, places.among_these(*output, all)?));
                 }
             }
-            live.part_of(whole).backward(model, |output| {
-                Some(slopes.iter().find(|(o, _)| *o == output)?.1.shallow_clone())
-            });
+            let backward = |model: &mut Model| {
+                live.part_of(whole).backward(model, |output| {
+                    Some(slopes.iter().find(|(o, _)| *o == output)?.1.shallow_clone())
+                })
+            };
+            if later == 0 && i + 1 == rounds.len() {
+                model.last_backward(backward)
+            } else {
+                backward(model)
+            }
         }
         Ok(())
     }

@@ -150,8 +150,8 @@ impl Body {
         show: &mut dyn FnMut(usize, &Tensor),
     ) -> Tensor {
         let mut x = self.entered(model);
-        for i in 0..self.config.layers {
-            x = self.layer(i, &model.layer(i), &x, spread, &mut |qkv| show(i, qkv));
+        for (i, layer) in model.layers(0..self.config.layers) {
+            x = self.layer(i, &layer, &x, spread, &mut |qkv| show(i, qkv));
         }
         self.left(x)
     }
@@ -161,8 +161,8 @@ impl Body {
         let mut x = self.entered(model);
         let mut steps = Vec::with_capacity(self.config.layers);
         let mut spread = Spread::default();
-        for i in 0..self.config.layers {
-            let (output, kept) = self.layer_taped(i, &model.layer(i), x);
+        for (i, layer) in model.layers(0..self.config.layers) {
+            let (output, kept) = self.layer_taped(i, &layer, x);
             kept.widened.count(&mut spread);
             steps.push(if self.peers.layout.recompute {
                 Step::Again(kept.input)
@@ -193,8 +193,9 @@ impl Body {
             let slope = whole.unwrap_or(tape.spread).slope();
             slope.map(|slope| (slope * weight).to_device(model.device()))
         });
-        for (i, step) in tape.steps.into_iter().enumerate().rev() {
-            let layer = &*model.layer(i);
+        let layers = model.layers((0..self.config.layers).rev());
+        for ((i, layer), step) in layers.zip(tape.steps.into_iter().rev()) {
+            let layer = &*layer;
             let kept = match step {
                 Step::Kept(kept) => *kept,
                 Step::Again(input) => self.layer_taped(i, layer, input).1,
@@ -214,6 +215,7 @@ impl Body {
         } else {
             self.to_stage(&grad, -1)
         }
+        grads.wait();
     }
 
     fn embedding_backward(&self, model: &Model, grads: &mut Gradients, grad: Tensor) {

@@ -8,14 +8,30 @@ use rlhf_comm::Combine;
 use tch::Tensor;
 
 use super::adapted::Adapted;
-use super::groups::{Peers, connected, scattered};
+use super::groups::{Peers, connected};
 use super::ops::{ended, variant, wide};
 use super::parameter_map::ParameterMap;
 use super::projection::Sink;
+use super::replica_sums::{Destination, ReplicaSums};
 use super::tensor_slice::Held;
 use super::weights::{Layer, NormWeights, Parameter, Slot, Weights};
 use super::zero::{Shares, Storage, length};
 use super::{HeadKind, Model};
+
+/// Numbers of the ends that replicas which update everything send at a time.
+const BUCKET: i64 = 1 << 25;
+
+/// How far the gradients of layers are that every replica has whole.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// More passes may add to them.
+    #[default]
+    Open,
+    /// The next pass is the last.
+    Last,
+    /// They are summed over the ranks.
+    Settled,
+}
 
 /// Where a backward pass adds gradients.
 #[derive(Debug)]
@@ -30,6 +46,9 @@ pub(super) struct Gradients {
     layout: Arc<ParameterMap>,
     /// The gradients of the layer that is being computed, where layers are shared.
     open: Option<Tensor>,
+    /// Whether whole layers are settled as they are finished.
+    is_last: bool,
+    sums: ReplicaSums,
 }
 
 impl Gradients {
@@ -76,19 +95,55 @@ impl Gradients {
         slots.map(&view, &|slot, _| Sink::Matrix(view(slot)))
     }
 
-    /// Adds this replica's part of a layer's gradients to what it has.
+    /// Begins to sum a layer's gradients over the ranks, unless later passes add to them here. Layers come last first.
     pub(super) fn finish(&mut self, index: usize) {
-        let Some(whole) = self.open.take() else {
-            return;
+        let layer = self.shares.layer(index).clone();
+        let whole = match self.open.take() {
+            Some(whole) => whole,
+            None if self.is_last => self.buffer.narrow(0, layer.start, length(&layer)),
+            None => return,
         };
-        let layer = self.shares.layer(index);
-        let parameters = self.layout.parameters.iter();
-        let inside = parameters.filter(|p| layer.contains(&p.slot.offset));
-        let placed = inside.map(|p| (p, p.slot.back(layer.start).view(&whole)));
-        settle(placed, &self.peers);
-        let part = scattered(&*self.peers.data, &whole);
-        let mut own = self.buffer.narrow(0, self.shares.at(index), part.size()[0]);
-        own += part;
+        let inside = self
+            .layout
+            .parameters
+            .iter()
+            .filter(|p| layer.contains(&p.slot.offset));
+        settle(
+            inside.map(|p| (p, p.slot.back(layer.start).view(&whole))),
+            &self.peers,
+        );
+        match self.storage {
+            Storage::Whole => self.sum_in_place(whole),
+            Storage::Shared => {
+                let own = self.buffer.narrow(
+                    0,
+                    self.shares.at(index),
+                    length(&self.shares.own(length(&layer))),
+                );
+                self.sums.send(&whole, Destination::Added(own));
+            }
+        }
+    }
+
+    /// Waits for what is still on its way.
+    pub(super) fn wait(&mut self) {
+        self.sums.finish();
+    }
+
+    /// Makes what this replica updates of a bucket the sum over all.
+    fn sum_in_place(&mut self, bucket: Tensor) {
+        if self.shares.zero() > 0 {
+            let own = self.shares.own(bucket.size()[0]);
+            self.sums.send(
+                &bucket,
+                Destination::Own(bucket.narrow(0, own.start, length(&own))),
+            );
+        } else if self.shares.count() > 1 && bucket.numel() > 0 {
+            for piece in bucket.split(BUCKET, 0) {
+                self.sums
+                    .send(&piece, Destination::Whole(piece.shallow_clone()));
+            }
+        }
     }
 }
 
@@ -120,6 +175,37 @@ impl Model {
             peers: self.peers.clone(),
             layout: self.layout.clone(),
             open: None,
+            is_last: false,
+            sums: ReplicaSums::new(self.peers.data.clone(), self.flat.kind()),
+        }
+    }
+
+    /// The same for a pass that goes back through all layers.
+    pub(super) fn pass_gradients(&mut self) -> Gradients {
+        let is_last = self.progress == Progress::Last;
+        if is_last {
+            self.progress = Progress::Settled;
+        }
+        Gradients {
+            is_last,
+            ..self.gradients()
+        }
+    }
+
+    /// Runs the last backward pass of an update, during which ranks sum the gradients of each layer that is done. Every rank
+    /// of the mesh calls this once, also one that has no pass.
+    pub fn last_backward(&mut self, pass: impl FnOnce(&mut Model)) {
+        let has_whole_layers = self.adapted.is_none() && self.shares.gradients() == Storage::Whole;
+        if has_whole_layers && !self.peers.is_alone() && self.progress == Progress::Open {
+            self.progress = Progress::Last;
+        }
+        pass(self);
+        if self.progress == Progress::Last {
+            let mut gradients = self.pass_gradients();
+            (0..self.config.layers)
+                .rev()
+                .for_each(|layer| gradients.finish(layer));
+            gradients.wait();
         }
     }
 
@@ -127,40 +213,41 @@ impl Model {
     /// after the last backward pass, on every rank of the mesh. None where there was no pass.
     pub(super) fn settled_gradient(&mut self) -> Option<Tensor> {
         if !self.peers.is_alone() {
+            self.last_backward(|_| ());
+            self.progress = Progress::Open;
             // A rank without rows takes part with zeros.
-            drop(self.gradients());
-        }
-        let gradient = self.gradient.as_ref()?;
-        match &self.adapted {
-            Some(adapted) => return Some(self.adapters_gradient(adapted, gradient)),
-            None if self.peers.is_alone() => {}
-            None => self.settle_among_ranks(gradient),
-        }
-        Some(gradient.shallow_clone())
-    }
-
-    fn settle_among_ranks(&self, gradient: &Tensor) {
-        let (shares, data) = (&self.shares, &*self.peers.data);
-        let storage = shares.gradients();
-        let parameters = self.layout.parameters.iter();
-        // Those of shared layers were settled as they came.
-        let open =
-            parameters.filter(|p| storage == Storage::Whole || shares.layer_of(&p.slot).is_none());
-        let placed = open.map(|p| (p, shares.end_slot(&p.slot, storage).view(gradient)));
-        settle(placed, &self.peers);
-        self.join_tied(gradient, storage);
-        match shares.zero() {
-            _ if shares.count() == 1 => {}
-            0 => connected(data.all_reduce(gradient, Combine::Sum)),
-            _ => {
-                for (start, len) in shares.buckets(storage) {
-                    let whole = gradient.narrow(0, start, len);
-                    let own = shares.own(len);
-                    let part = scattered(data, &whole);
-                    whole.narrow(0, own.start, length(&own)).copy_(&part);
-                }
+            let gradients = self.gradients();
+            if self.adapted.is_none() {
+                self.settle_ends(gradients);
             }
         }
+        let gradient = self.gradient.as_ref()?;
+        Some(match &self.adapted {
+            Some(adapted) => self.adapters_gradient(adapted, gradient),
+            None => gradient.shallow_clone(),
+        })
+    }
+
+    fn settle_ends(&self, mut gradients: Gradients) {
+        let (shares, storage, buffer) = (
+            &self.shares,
+            gradients.storage,
+            gradients.buffer.shallow_clone(),
+        );
+        let ends = self
+            .layout
+            .parameters
+            .iter()
+            .filter(|p| shares.layer_of(&p.slot).is_none());
+        settle(
+            ends.map(|p| (p, shares.end_slot(&p.slot, storage).view(&buffer))),
+            &self.peers,
+        );
+        self.join_tied(&buffer, storage);
+        for (start, len) in shares.end_buckets(storage) {
+            gradients.sum_in_place(buffer.narrow(0, start, len));
+        }
+        gradients.wait();
     }
 
     /// Adds the gradients of an embedding and of a head that are one matrix on two stages.

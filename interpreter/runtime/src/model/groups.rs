@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use rlhf_comm::alone::Alone;
-use rlhf_comm::{Broken, Combine, Group, World};
+use rlhf_comm::{Broken, Combine, Group, Pending, World};
 use rlhf_plan::layout::{Layout, Mesh};
 use tch::{Device, Kind, Tensor};
 
@@ -145,23 +145,72 @@ pub(super) fn own_rows(len: i64, place: i64, count: i64) -> Range<i64> {
     (place * part).min(len)..((place + 1) * part).min(len)
 }
 
+/// Rows that are on their way while this rank computes.
+#[derive(Debug)]
+pub(super) struct Coming(Pending, Tensor);
+
+impl Coming {
+    pub(super) fn wait(self) -> Tensor {
+        connected(self.0.wait());
+        self.1
+    }
+}
+
 /// All `len` rows, given every member's own.
 pub(super) fn gathered(group: &dyn Group, own: &Tensor, len: i64) -> Tensor {
-    let count = group.members().len() as i64;
-    let part = largest(len, count);
-    let whole = Tensor::empty(shape(own, count * part), (own.kind(), own.device()));
-    connected(group.all_gather(&padded(own, part), &whole));
-    whole.narrow(0, 0, len)
+    let ((), whole) = gather_by(group, own, len, Group::all_gather);
+    whole
+}
+
+/// The same beside computation.
+pub(super) fn gathering(group: &dyn Group, own: &Tensor, len: i64) -> Coming {
+    let (pending, whole) = gather_by(group, own, len, Group::begin_all_gather);
+    Coming(pending, whole)
 }
 
 /// The member's own rows of the sum of what all have.
 pub(super) fn scattered(group: &dyn Group, whole: &Tensor) -> Tensor {
+    let ((), own) = scatter_by(group, whole, Group::reduce_scatter);
+    own
+}
+
+/// The same beside computation.
+pub(super) fn scattering(group: &dyn Group, whole: &Tensor) -> Coming {
+    let (pending, own) = scatter_by(group, whole, Group::begin_reduce_scatter);
+    Coming(pending, own)
+}
+
+/// A collective from one tensor into another.
+type Collective<G, T> = fn(&G, &Tensor, &Tensor) -> rlhf_comm::Result<T>;
+
+fn gather_by<G: Group + ?Sized, T>(
+    group: &G,
+    own: &Tensor,
+    len: i64,
+    gather: Collective<G, T>,
+) -> (T, Tensor) {
+    let count = group.members().len() as i64;
+    let part = largest(len, count);
+    let whole = Tensor::empty(shape(own, count * part), (own.kind(), own.device()));
+    (
+        connected(gather(group, &padded(own, part), &whole)),
+        whole.narrow(0, 0, len),
+    )
+}
+
+fn scatter_by<G: Group + ?Sized, T>(
+    group: &G,
+    whole: &Tensor,
+    scatter: Collective<G, T>,
+) -> (T, Tensor) {
     let (len, count) = (whole.size()[0], group.members().len() as i64);
     let part = largest(len, count);
     let sum = Tensor::empty(shape(whole, part), (whole.kind(), whole.device()));
-    connected(group.reduce_scatter(&padded(whole, count * part), &sum));
     let own = own_rows(len, group.place() as i64, count);
-    sum.narrow(0, 0, own.end - own.start)
+    (
+        connected(scatter(group, &padded(whole, count * part), &sum)),
+        sum.narrow(0, 0, own.end - own.start),
+    )
 }
 
 /// Rows of the largest part.

@@ -309,7 +309,7 @@ impl LivePass {
         if self.trunk.packed.is_empty() {
             return;
         }
-        let mut grads = model.gradients();
+        let mut grads = model.pass_gradients();
         let model: &Model = model;
         let is_flat = [Some(d_logp), d_entropy, self.d_states.as_ref()]
             .iter()

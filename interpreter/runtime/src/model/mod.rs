@@ -26,6 +26,7 @@ mod parameter_map;
 mod peft;
 pub mod projection;
 mod random;
+mod replica_sums;
 mod save;
 mod scalar;
 mod shard;
@@ -184,6 +185,8 @@ pub struct Model {
     shares: Shares,
     flat: Tensor,
     gradient: Option<Tensor>,
+    /// How far the gradients of its layers are.
+    progress: gradients::Progress,
     adapted: Option<Rc<Adapted>>,
     /// The layers, where they are not in `flat`.
     four_bits: Option<Rc<FourBits>>,
@@ -250,6 +253,7 @@ impl Model {
             shares,
             flat,
             gradient: None,
+            progress: Default::default(),
             adapted: None,
             four_bits,
             lent: false,
@@ -276,6 +280,7 @@ impl Model {
             shares,
             flat,
             gradient: None,
+            progress: Default::default(),
             adapted: None,
             four_bits: None,
             lent: false,

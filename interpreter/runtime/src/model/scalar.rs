@@ -160,7 +160,7 @@ impl ScalarPass {
         let d_number = Tensor::cat(&parts, 0)
             .to_kind(kind)
             .to_device(model.device());
-        let mut gradients = model.gradients();
+        let mut gradients = model.pass_gradients();
         let model: &Model = model;
         let d_hidden = trunk.hidden(model).map(|hidden| {
             let pull = hidden.to_kind(kind).tr().mv(&d_number);

@@ -10,7 +10,7 @@ use rlhf_comm::Group;
 use tch::Tensor;
 
 use super::Model;
-use super::groups::{gathered, own_rows};
+use super::groups::{Coming, gathered, gathering, own_rows};
 use super::parameter_map::ParameterMap;
 use super::projection::Projection;
 use super::weights::{Layer, Parameter, Slot};
@@ -187,13 +187,20 @@ impl Shares {
         self.zero
     }
 
-    /// Where everything of the ends and, in a whole buffer, of the layers begins, and how long it is.
-    pub(super) fn buckets(&self, storage: Storage) -> Vec<(i64, i64)> {
-        let ends = self.ends().into_iter();
-        let ends = ends.map(|end| (self.end_at(end.start, storage), length(&end)));
+    /// Where the ends begin in a buffer, and how long they are.
+    pub(super) fn end_buckets(&self, storage: Storage) -> Vec<(i64, i64)> {
+        let ends = self.ends().into_iter().filter(|end| !end.is_empty());
+        ends.map(|end| (self.end_at(end.start, storage), length(&end)))
+            .collect()
+    }
+
+    /// The same, and in a whole buffer the layers too.
+    fn buckets(&self, storage: Storage) -> Vec<(i64, i64)> {
         let layers = self.layers.iter().filter(|_| storage == Storage::Whole);
-        let layers = layers.map(|l| (l.start, length(l)));
-        ends.chain(layers).filter(|(_, len)| *len > 0).collect()
+        self.end_buckets(storage)
+            .into_iter()
+            .chain(layers.map(|l| (l.start, length(l))))
+            .collect()
     }
 
     /// Which elements of a slot are in the weights' buffer, and where they begin there.
@@ -209,11 +216,18 @@ impl Shares {
     }
 
     /// All numbers of a layer, from the parts in a shared buffer.
-    fn gathered(&self, layer: usize, buffer: &Tensor, data: &dyn Group) -> Tensor {
+    fn gathering(&self, layer: usize, buffer: &Tensor, data: &dyn Group) -> Coming {
         let len = length(&self.layers[layer]);
         let own = buffer.narrow(0, self.at(layer), length(&self.own(len)));
-        gathered(data, &own, len)
+        gathering(data, &own, len)
     }
+}
+
+/// The same items, each given when the next one has been made.
+fn one_ahead<T>(items: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
+    let mut items = items.fuse();
+    let mut ahead = items.next();
+    std::iter::from_fn(move || std::mem::replace(&mut ahead, items.next()))
 }
 
 pub(super) fn length(range: &Range<i64>) -> i64 {
@@ -221,17 +235,29 @@ pub(super) fn length(range: &Range<i64>) -> i64 {
 }
 
 impl Model {
-    /// The weights of a layer of this part.
-    pub(super) fn layer(&self, index: usize) -> Lent<'_> {
-        if !self.is_shared() {
-            return Lent::Here(&self.weights.layers[index]);
-        }
-        let whole = self.shares.gathered(index, &self.flat, &*self.peers.data);
-        Lent::Gathered(Box::new(self.layer_in(
-            index,
-            &whole,
-            self.shares.layers[index].start,
-        )))
+    /// The weights of layers of this part, each with its number. Where replicas share them, the next is on its way while one is used.
+    pub(super) fn layers(
+        &self,
+        order: impl Iterator<Item = usize>,
+    ) -> impl Iterator<Item = (usize, Lent<'_>)> {
+        let begun = order.map(|i| {
+            (
+                i,
+                self.is_shared()
+                    .then(|| self.shares.gathering(i, &self.flat, &*self.peers.data)),
+            )
+        });
+        one_ahead(begun).map(|(i, coming)| match coming {
+            None => (i, Lent::Here(&self.weights.layers[i])),
+            Some(coming) => (
+                i,
+                Lent::Gathered(Box::new(self.layer_in(
+                    i,
+                    &coming.wait(),
+                    self.shares.layers[i].start,
+                ))),
+            ),
+        })
     }
 
     /// Whether replicas have a part of each layer only.
@@ -243,7 +269,10 @@ impl Model {
     pub fn gathered(&self) -> Model {
         let flat = Tensor::empty([self.layout.len()], (self.flat.kind(), self.flat.device()));
         for (i, layer) in self.layout.layers.iter().enumerate() {
-            let whole = self.shares.gathered(i, &self.flat, &*self.peers.data);
+            let whole = self
+                .shares
+                .gathering(i, &self.flat, &*self.peers.data)
+                .wait();
             flat.narrow(0, layer.start, length(layer)).copy_(&whole);
         }
         for end in self.shares.ends() {
@@ -320,11 +349,18 @@ impl Model {
             return;
         }
         let data = &*self.peers.data;
-        for (start, len) in shares.buckets(shares.weights()) {
-            let mut whole = self.flat.narrow(0, start, len);
-            let own = shares.own(len);
-            let part = whole.narrow(0, own.start, length(&own));
-            whole.copy_(&gathered(data, &part, len));
+        let begun = shares
+            .buckets(shares.weights())
+            .into_iter()
+            .map(|(start, len)| {
+                let (whole, own) = (self.flat.narrow(0, start, len), shares.own(len));
+                (
+                    gathering(data, &whole.narrow(0, own.start, length(&own)), len),
+                    whole,
+                )
+            });
+        for (coming, mut whole) in one_ahead(begun) {
+            whole.copy_(&coming.wait());
         }
     }
 }
