@@ -24,7 +24,11 @@ unsafe fn tile<E: Element, const N: usize, const V: usize>(
         let end = a.add(LANES * (inputs - 1));
         // Three rows from a pointer are three address modes; twelve pointers would not fit the registers.
         let mut rows: [*const E; 4] = std::array::from_fn(|i| w.wrapping_add(3 * i * inputs));
+        // The next tile's weights follow these. They come from memory while this one is computed.
+        let mut ahead = w.wrapping_add(N * inputs);
         while a < end {
+            _mm_prefetch::<_MM_HINT_T1>(ahead.cast());
+            ahead = ahead.wrapping_add(N);
             let values: [__m256; V] = std::array::from_fn(|v| _mm256_load_ps(a.add(8 * v)));
             for (n, sum) in sums.iter_mut().enumerate() {
                 let weight = E::spread(rows[n / 3].add(n % 3 * inputs));

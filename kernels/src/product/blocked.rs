@@ -196,6 +196,8 @@ impl<'a, E: Element> Factor<'a, E> {
                 &self.elements[(lines.start + n).min(lines.end - 1) * self.across..][terms.clone()]
             };
             let rows: [&[E]; N] = std::array::from_fn(row);
+            rows.iter()
+                .for_each(|row| prefetch(row.as_ptr().wrapping_add(N * self.across), row.len()));
             for (k, step) in panel.iter_mut().enumerate() {
                 for (to, row) in step.iter_mut().zip(rows) {
                     // SAFETY: a row has as many terms as the panel has steps.
@@ -213,7 +215,9 @@ impl<'a, E: Element> Factor<'a, E> {
     ) {
         let depth = terms.len();
         for (k, term) in terms.clone().enumerate() {
-            let (whole, rest) = self.elements[term * self.along..][lines.clone()].as_chunks::<N>();
+            let row = &self.elements[term * self.along..][lines.clone()];
+            prefetch(row.as_ptr().wrapping_add(AHEAD * self.along), row.len());
+            let (whole, rest) = row.as_chunks::<N>();
             for (panel, step) in whole.iter().enumerate() {
                 room[panel * depth + k] = step.map(E::value);
             }
@@ -285,6 +289,21 @@ impl<const R: usize, const C: usize> Sums<'_, R, C> {
             }
         }
     }
+}
+
+/// Rows by which memory is asked before it is packed.
+const AHEAD: usize = 4;
+
+/// Asks for elements that are packed soon: rows are too short for the processor to guess them.
+#[inline(always)]
+fn prefetch<E>(start: *const E, len: usize) {
+    #[cfg(target_arch = "x86_64")]
+    for line in (0..len * size_of::<E>()).step_by(64) {
+        use std::arch::x86_64::{_MM_HINT_T1, _mm_prefetch};
+        // SAFETY: any address may be asked for.
+        unsafe { _mm_prefetch::<_MM_HINT_T1>(start.cast::<i8>().wrapping_add(line)) };
+    }
+    let _ = (start, len);
 }
 
 fn piece(lines: &Range<usize>, i: usize) -> Range<usize> {
