@@ -30,6 +30,24 @@ pub fn processor() -> String {
     name.unwrap_or(std::env::consts::ARCH).into()
 }
 
+/// The vector instructions that products use here, which the kernels choose in the same way.
+#[cfg(target_arch = "x86_64")]
+pub fn instructions() -> Option<&'static str> {
+    if is_x86_feature_detected!("avx512bf16") {
+        Some("AVX-512 and bf16")
+    } else if is_x86_feature_detected!("avx512f") {
+        Some("AVX-512")
+    } else {
+        (is_x86_feature_detected!("avx2") && is_x86_feature_detected!("fma")).then_some("AVX2")
+    }
+}
+
+/// Products are libtorch's here.
+#[cfg(not(target_arch = "x86_64"))]
+pub fn instructions() -> Option<&'static str> {
+    None
+}
+
 /// Threads of each rank: one per core. What this process may use is shared by the ranks that it starts, the cores
 /// by all ranks `beside` them on this machine: a launcher may or may not have bound each process to its own.
 pub fn threads(ranks: usize, beside: usize) -> usize {

@@ -118,6 +118,9 @@ pub fn plan(
         (DeviceType::Cuda, 1) => "plan  one rank on a GPU".to_string(),
         (DeviceType::Cuda, n) => format!("plan  {n} ranks, a GPU each"),
     };
+    if let (DeviceType::Cpu, Some(instructions)) = (on.device, machine::instructions()) {
+        line += &format!(", {instructions}");
+    }
     line += &format!(" · {}", models(graph, shapes, on.dtype));
     if let Some(rollout) = responses(graph) {
         line += &format!(" · {rollout}");
