@@ -1,14 +1,9 @@
-"""Times one GRPO step of `rlhf` and of TRL on the same job, and prints both beside each other.
+"""Times a training step of `rlhf` and of TRL on the same job, and prints both beside each other.
 
-    bench/run [--only trl|rlhf] [--steps N] [--device cuda] [--smoke]
-
-The job: SmolLM2-135M, 4 prompts x 8 responses x 32 tokens (forced), f32 (bf16 on a GPU), two threads. A step's seconds
-are the time between the lines that two consecutive steps print, so they hold everything a step costs; the
-first step of each run pays for warming up and is dropped. Generation is what each side reports for
-it; training is the rest of the step: the reference's log-probabilities, the update, and what is
-between. Peak memory is the largest resident set of any process of the run.
-
---smoke runs one step of `rlhf` alone on a tiny random model and checks that its report can be read.
+The jobs are in jobs.py: SmolLM2-135M in f32 (bf16 on a GPU) on two threads. A step's seconds are the time between the lines
+that two consecutive steps print, so they hold everything a step costs; the first step of each run pays for warming up and is
+dropped. Generation is what each side reports for it; training is the rest of the step. Peak memory is the largest resident set
+of any process of the run. The matrix peak is the best large product of libtorch or NumPy in the same run.
 """
 
 import argparse
@@ -19,13 +14,24 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from statistics import mean
+from typing import Any
+
+from jobs import JOBS, THREADS, arithmetic, rows
 
 ROOT = Path(__file__).resolve().parent.parent
-PROGRAM = ROOT / "bench" / "grpo_bench.rlhf"
-THREADS, TOKENS = 2, 32
+DISTURBANCE = """
+import time
+while True:
+    end = time.monotonic() + 0.5
+    while time.monotonic() < end: pass
+    time.sleep(0.5)
+"""
 
 
 @dataclass
@@ -33,6 +39,7 @@ class Run:
     steps: list[float]
     generation: list[float]
     peak_gb: float
+    first_loss: float
 
     def row(self) -> tuple[float, float, float, float]:
         step, generation = mean(self.steps), mean(self.generation)
@@ -40,83 +47,147 @@ class Run:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="bench/run", description="Times a GRPO step of rlhf and of TRL.")
+    parser = argparse.ArgumentParser(prog="bench/run", description="Times a training step of rlhf and of TRL.")
+    parser.add_argument("--job", choices=JOBS, default="grpo", help="what is trained")
     parser.add_argument("--only", choices=["trl", "rlhf"], help="time one side")
     parser.add_argument("--steps", type=int, default=3, help="steps to run; the first is dropped")
     parser.add_argument("--device", choices=["cpu", "cuda"], default="cpu", help="where both sides compute")
-    parser.add_argument("--smoke", action="store_true", help="one step of rlhf on a tiny random model")
+    parser.add_argument(
+        "--disturbed", action="store_true", help="also time rlhf beside a process that computes half of the time"
+    )
+    parser.add_argument("--smoke", action="store_true", help="every job of rlhf on a tiny random model")
     options = parser.parse_args()
     if options.steps < 2:
         parser.error("--steps: at least 2, since the first is dropped")
+    os.environ["OMP_NUM_THREADS"] = str(THREADS)
 
-    model = Path(os.environ["RLHF_SMOLLM2"])
+    job, model = options.job, Path(os.environ["RLHF_SMOLLM2"])
     if options.smoke:
         return smoke(model)
     runs = {}
     if options.only != "rlhf":
-        runs["TRL"] = measure([os.environ["RLHF_BENCH_PYTHON"], "bench/trl_step.py", model, options.steps, options.device])
+        runs["TRL"] = measure(
+            job, [os.environ["RLHF_BENCH_PYTHON"], "bench/trl_step.py", job, model, options.steps, options.device]
+        )
     if options.only != "trl":
-        runs["rlhf"] = with_output(lambda out: measure(rlhf(model, options.steps, out, options.device)))
-    print(f"{'seconds per step':16}{'step':>8}{'generation':>12}{'training':>10}{'peak GB':>9}")
-    for name, run in runs.items():
-        print("{:16}{:8.2f}{:12.2f}{:10.2f}{:9.2f}".format(name, *run.row()))
-    if len(runs) == 2:
-        ratios = [trl / own for trl, own in zip(runs["TRL"].row(), runs["rlhf"].row())]
-        print("{:16}{:8.2f}{:12.2f}{:10.2f}{:9.2f}".format("TRL / rlhf", *ratios))
+        runs["rlhf"] = rlhf(job, model, options.steps, options.device)
+    if options.disturbed:
+        with disturbance():
+            runs["disturbed"] = rlhf(job, model, options.steps, options.device)
+    losses = [run.first_loss for run in runs.values()]
+    if job != "grpo" and options.device == "cpu" and max(losses) - min(losses) > 1e-3:
+        sys.exit(f"the first losses are {losses}: the sides do not train on the same tokens")
+    show(runs, arithmetic(job, model), matrix_peak() if options.device == "cpu" else None)
     return 0
 
 
-def rlhf(model: Path, steps: int, out: Path, device: str = "cpu") -> list:
-    return [os.environ.get("RLHF", ROOT / "rlhf"), "run", PROGRAM, f"base={model}", "--iterations", steps, "--seed", 0,
-            "--threads", THREADS, "--device", device, "--json", "--out", out]
+def show(runs: dict[str, Run], operations: float, peak: float | None) -> None:
+    print(
+        f"{'seconds per step':18}{'step':>8}{'generation':>12}{'training':>10}{'peak GB':>9}"
+        + ("  of the peak" if peak else "")
+    )
+    columns = "{:18}{:8.2f}{:12.2f}{:10.2f}{:9.2f}"
+    for name, run in runs.items():
+        print(columns.format(name, *run.row()) + (f"{100 * operations / peak / run.row()[0]:11.0f} %" if peak else ""))
+    for name, run in runs.items():
+        if name != "rlhf" and "rlhf" in runs:
+            ratios = [theirs / own if own else 0 for theirs, own in zip(run.row(), runs["rlhf"].row(), strict=True)]
+            print(columns.format(f"{name} / rlhf", *ratios))
+    print(
+        f"a step is {operations / 1e12:.2f} TFLOP" + (f"; the matrix peak is {peak / 1e9:.0f} GFLOP/s" if peak else "")
+    )
 
 
-def measure(command: list) -> Run:
+def matrix_peak() -> float:
+    import torch
+
+    size = 3072
+    square = torch.randn(size, size)
+
+    def speed(product: Callable[[], object]) -> float:
+        start = time.perf_counter()
+        product()
+        return 2 * size**3 / (time.perf_counter() - start)
+
+    array = square.numpy()
+    return max(speed(product) for product in (lambda: square @ square, lambda: array @ array) for _ in range(6))
+
+
+@contextmanager
+def disturbance() -> Iterator[None]:
+    with subprocess.Popen([sys.executable, "-c", DISTURBANCE]) as process:
+        try:
+            yield
+        finally:
+            process.kill()
+
+
+def rlhf(job: str, model: Path, steps: int, device: str = "cpu") -> Run:
+    with tempfile.TemporaryDirectory(prefix="rlhf-bench-") as folder:
+        file = Path(folder) / "rows.jsonl"
+        file.write_text("".join(json.dumps(row) + "\n" for row in rows(job, model)))
+        return measure(
+            job,
+            [
+                os.environ.get("RLHF", ROOT / "rlhf"),
+                "run",
+                ROOT / "bench" / f"{job}_bench.rlhf",
+                f"base={model}",
+                f"file={file}",
+                "--iterations",
+                steps,
+                "--seed",
+                0,
+                "--threads",
+                THREADS,
+                "--device",
+                device,
+                "--json",
+                "--out",
+                Path(folder) / "run",
+            ],
+        )
+
+
+def measure(job: str, command: list[object]) -> Run:
     """Runs a command and times its steps by the lines it prints."""
-    print("running", Path(command[0]).name, Path(str(command[1])).name, file=sys.stderr, flush=True)
-    lines, child = [], subprocess.Popen([str(part) for part in command], cwd=ROOT, stdout=subprocess.PIPE,
-                                        text=True, env={**os.environ, "OMP_NUM_THREADS": str(THREADS)})
-    for text in child.stdout:
-        line = parsed(text)
-        if line is not None:
-            lines.append((time.perf_counter(), line))
+    words = [str(word) for word in command]
+    print("running", Path(words[0]).name, Path(words[1]).name, file=sys.stderr, flush=True)
+    child = subprocess.Popen(words, cwd=ROOT, stdout=subprocess.PIPE, text=True)
+    lines = [(time.perf_counter(), line) for text in child.stdout or [] if (line := parsed(text))]
     # Unlike wait(), wait4 tells the memory of the process and of those it waited for.
     _, status, usage = os.wait4(child.pid, 0)
     if status != 0:
         sys.exit(f"the run ended with status {os.waitstatus_to_exitcode(status)}")
     for _, line in lines:
-        length = line.get("length", line.get("metrics", {}).get("length"))
-        if length != TOKENS:
-            sys.exit(f"responses of {length} tokens where {TOKENS} were forced: the figures would not compare")
+        if (length := line["metrics"]["length"]) != JOBS[job].tokens:
+            sys.exit(
+                f"responses of {length} tokens where the job has {JOBS[job].tokens}: the figures would not compare"
+            )
     scale = 1 if sys.platform == "darwin" else 1024
     return Run(
-        steps=[after - before for (before, _), (after, _) in zip(lines, lines[1:])],
-        generation=[line["seconds"]["roll"] for _, line in lines[1:]],
+        steps=[after - before for (before, _), (after, _) in pairwise(lines)],
+        generation=[line["seconds"].get("roll", 0) for _, line in lines[1:]],
         peak_gb=usage.ru_maxrss * scale / 1e9,
+        first_loss=lines[0][1]["metrics"]["policy.loss"],
     )
 
 
-def parsed(text: str) -> dict | None:
+def parsed(text: str) -> dict[str, Any] | None:
     """A step's line; None for anything else that is printed."""
     try:
         line = json.loads(text)
     except ValueError:
         return None
-    return line if isinstance(line, dict) and "roll" in (line.get("seconds") or {}) else None
-
-
-def with_output(body):
-    """Gives `body` a directory for a run's checkpoint and records, and removes it afterwards."""
-    with tempfile.TemporaryDirectory(prefix="rlhf-bench-") as parent:
-        return body(Path(parent) / "run")
+    return line if isinstance(line, dict) and line.get("event") == "iteration" else None
 
 
 def smoke(tokenizer_from: Path) -> int:
     with tempfile.TemporaryDirectory(prefix="rlhf-bench-") as parent:
         model = Path(parent) / "tiny"
         write_tiny_model(model, tokenizer_from)
-        run = measure(rlhf(model, 2, Path(parent) / "run"))
-    print(f"bench smoke: a step on a tiny model took {run.steps[0]:.2f} s")
+        for job in JOBS:
+            print(f"bench smoke: a {job} step on a tiny model took {rlhf(job, model, 2).steps[0]:.2f} s")
     return 0
 
 
@@ -130,16 +201,31 @@ def write_tiny_model(into: Path, tokenizer_from: Path) -> None:
         shutil.copy(tokenizer_from / name, into)
     config = json.loads((tokenizer_from / "config.json").read_text())
     hidden, inner, heads, kv_heads, layers = 32, 64, 4, 2, 2
-    config |= {"hidden_size": hidden, "intermediate_size": inner, "num_hidden_layers": layers,
-               "num_attention_heads": heads, "num_key_value_heads": kv_heads, "head_dim": hidden // heads}
+    config |= {
+        "hidden_size": hidden,
+        "intermediate_size": inner,
+        "num_hidden_layers": layers,
+        "num_attention_heads": heads,
+        "num_key_value_heads": kv_heads,
+        "head_dim": hidden // heads,
+    }
     (into / "config.json").write_text(json.dumps(config))
 
     narrow = hidden // heads * kv_heads
-    shapes = {"self_attn.q_proj": (hidden, hidden), "self_attn.k_proj": (narrow, hidden),
-              "self_attn.v_proj": (narrow, hidden), "self_attn.o_proj": (hidden, hidden),
-              "mlp.gate_proj": (inner, hidden), "mlp.up_proj": (inner, hidden), "mlp.down_proj": (hidden, inner)}
+    shapes = {
+        "self_attn.q_proj": (hidden, hidden),
+        "self_attn.k_proj": (narrow, hidden),
+        "self_attn.v_proj": (narrow, hidden),
+        "self_attn.o_proj": (hidden, hidden),
+        "mlp.gate_proj": (inner, hidden),
+        "mlp.up_proj": (inner, hidden),
+        "mlp.down_proj": (hidden, inner),
+    }
     generator = np.random.default_rng(0)
-    normal = lambda shape: generator.normal(0, 0.1, shape).astype(np.float32)  # noqa: E731
+
+    def normal(shape: tuple[int, int]) -> Any:
+        return generator.normal(0, 0.1, shape).astype(np.float32)
+
     ones = np.ones(hidden, np.float32)
     tensors = {"model.embed_tokens.weight": normal((config["vocab_size"], hidden)), "model.norm.weight": ones}
     for layer in range(layers):

@@ -1,88 +1,129 @@
-"""The job of grpo_bench.rlhf on TRL: one JSON line per step, {"iteration", "seconds": {"roll"}, "length", …}.
+"""A job of bench/run on TRL. Each step prints a line like those of `rlhf run --json`.
 
-    trl_step.py MODEL STEPS cpu|cuda
+trl_step.py grpo|sft|dpo MODEL STEPS cpu|cuda
 """
 
 import json
-import os
 import re
 import sys
 import tempfile
 import time
 from pathlib import Path
+from typing import Any
 
-THREADS = 2
-os.environ["OMP_NUM_THREADS"] = str(THREADS)
-
-import torch  # noqa: E402  the thread count is read when torch starts
-from datasets import Dataset  # noqa: E402
-from transformers import TrainerCallback  # noqa: E402
-from trl import GRPOConfig, GRPOTrainer  # noqa: E402
-
-PROMPTS, RESPONSES, TOKENS = 4, 8, 32
-SUMS = Path(__file__).parent.parent / "algorithms" / "data" / "sums.jsonl"
+import torch
+from datasets import Dataset
+from jobs import JOBS, THREADS, rows, templated
+from transformers import TrainerCallback
+from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTrainer
 
 
-class Timed(GRPOTrainer):
+class Report(TrainerCallback):  # type: ignore[misc]
+    """Prints a step's line when the step has ended."""
+
     generating = 0.0
+    length = 0.0
 
-    def _generate_single_turn(self, *args, **kwargs):
+    def on_log(self, *_: Any, logs: dict[str, float], **__: Any) -> None:
+        if "loss" in logs:
+            metrics = {"length": logs.get("completions/mean_length", self.length), "policy.loss": logs["loss"]}
+            print(
+                json.dumps({"event": "iteration", "seconds": {"roll": self.generating}, "metrics": metrics}), flush=True
+            )
+            self.generating = 0.0
+
+
+REPORT = Report()
+
+
+class Timed(GRPOTrainer):  # type: ignore[misc]
+    def _generate_single_turn(self, *args: Any, **kwargs: Any) -> Any:
         start = time.perf_counter()
         result = super()._generate_single_turn(*args, **kwargs)
-        self.generating += time.perf_counter() - start
+        REPORT.generating += time.perf_counter() - start
         return result
 
 
-class Report(TrainerCallback):
-    """Prints a step's line when the step has ended."""
-
-    trainer: Timed
-
-    def on_log(self, args, state, control, logs=None, **kwargs):
-        if "reward" in logs:
-            line = {
-                "iteration": state.global_step,
-                "seconds": {"roll": self.trainer.generating},
-                "length": logs["completions/mean_length"],
-                "reward": logs["reward"],
-            }
-            print(json.dumps(line), flush=True)
-            self.trainer.generating = 0.0
+def reward(completions: list[Any], answer: list[str], **_: Any) -> list[float]:
+    return [float(last_number(c[0]["content"]) == float(a)) for c, a in zip(completions, answer, strict=True)]
 
 
-def reward(completions, answer, **_):
-    return [float(last_number(c[0]["content"]) == float(a)) for c, a in zip(completions, answer)]
-
-
-def last_number(text):
+def last_number(text: str) -> float | None:
     found = re.findall(r"-?\d+(?:\.\d+)?", text)
     return float(found[-1]) if found else None
 
 
-def main(model: str, steps: int, device: str, output: str) -> None:
-    torch.set_num_threads(THREADS)
-    rows = [json.loads(line) for line in SUMS.read_text().splitlines()[: PROMPTS * steps]]
-    data = Dataset.from_list([
-        {"prompt": [{"role": "user", "content": row["question"]}], "answer": row["answer"]} for row in rows
-    ])
+def grpo(model: Path, settings: dict[str, Any]) -> Any:
+    job = JOBS["grpo"]
+    data = [
+        {"prompt": [{"role": "user", "content": row["question"]}], "answer": row["answer"]}
+        for row in rows("grpo", model)
+    ]
     config = GRPOConfig(
-        output_dir=output,
-        model_init_kwargs={"dtype": "float32"},
-        use_cpu=device == "cpu", bf16=device == "cuda", activation_checkpointing=False,
-        per_device_train_batch_size=PROMPTS * RESPONSES, num_generations=RESPONSES,
-        max_completion_length=TOKENS, generation_kwargs={"min_new_tokens": TOKENS},
-        temperature=1.0, top_p=1.0, top_k=0,
-        beta=0.04, epsilon=0.2, loss_type="grpo", scale_rewards="group",
-        learning_rate=1e-5, lr_scheduler_type="constant", max_grad_norm=1.0,
-        max_steps=steps, logging_steps=1, save_strategy="no", report_to="none",
-        disable_tqdm=True, seed=0,
+        per_device_train_batch_size=job.prompts * job.responses,
+        num_generations=job.responses,
+        max_completion_length=job.tokens,
+        generation_kwargs={"min_new_tokens": job.tokens},
+        temperature=1.0,
+        top_p=1.0,
+        top_k=0,
+        beta=0.04,
+        epsilon=0.2,
+        loss_type="grpo",
+        scale_rewards="group",
+        learning_rate=1e-5,
+        **settings,
     )
-    report = Report()
-    trainer = Timed(model=model, reward_funcs=reward, args=config, train_dataset=data, callbacks=[report])
-    report.trainer = trainer
-    trainer.train()
+    return Timed(model=str(model), reward_funcs=reward, args=config, train_dataset=Dataset.from_list(data))
+
+
+def sft(model: Path, settings: dict[str, Any]) -> Any:
+    frame = templated("{}", model)
+    data = [{"prompt": frame.format(row["question"]), "completion": row["chosen"]} for row in rows("sft", model)]
+    config = SFTConfig(per_device_train_batch_size=len(data), learning_rate=1e-6, **settings)
+    trainer = SFTTrainer(model=str(model), args=config, train_dataset=Dataset.from_list(data))
+    batch = trainer.data_collator(list(trainer.train_dataset))
+    REPORT.length = int((batch["labels"] >= 0).sum()) / len(data)
+    return trainer
+
+
+def dpo(model: Path, settings: dict[str, Any]) -> Any:
+    frame = templated("{}", model)
+    data = [
+        {"prompt": frame.format(row["question"]), "chosen": row["chosen"], "rejected": row["rejected"]}
+        for row in rows("dpo", model)
+    ]
+    config = DPOConfig(per_device_train_batch_size=len(data), beta=0.1, learning_rate=1e-6, **settings)
+    trainer = DPOTrainer(model=str(model), args=config, train_dataset=Dataset.from_list(data))
+    batch = trainer.data_collator(list(trainer.train_dataset))
+    REPORT.length = int(batch["completion_mask"].sum()) / (2 * len(data))
+    return trainer
+
+
+def main(job: str, model: str, steps: str, device: str) -> None:
+    torch.set_num_threads(THREADS)
+    with tempfile.TemporaryDirectory(prefix="rlhf-bench-") as output:
+        settings = {
+            "output_dir": output,
+            "model_init_kwargs": {"dtype": "float32"},
+            "use_cpu": device == "cpu",
+            "bf16": device == "cuda",
+            "activation_checkpointing": False,
+            "lr_scheduler_type": "constant",
+            "max_grad_norm": 1.0,
+            "max_steps": int(steps),
+            "seed": 0,
+            "logging_steps": 1,
+            "save_strategy": "no",
+            "report_to": "none",
+            "disable_tqdm": True,
+        }
+        trainer = {"grpo": grpo, "sft": sft, "dpo": dpo}[job](Path(model), settings)
+        if trainer.model.is_activation_checkpointing:
+            sys.exit("TRL would compute activations twice: the figures would not compare")
+        trainer.add_callback(REPORT)
+        trainer.train()
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory(prefix="rlhf-bench-") as output:
-        main(sys.argv[1], int(sys.argv[2]), sys.argv[3], output)
+    main(*sys.argv[1:])
