@@ -2,6 +2,7 @@
 
 #include "device.h"
 
+#include <algorithm>
 #include <cstdint>
 #include <cstdlib>
 #include <map>
@@ -29,7 +30,7 @@ struct Block {
 struct Book {
     std::mutex lock;
     std::map<uintptr_t, Block> blocks;
-    std::vector<size_t> used = std::vector<size_t>(count());
+    std::vector<size_t> used = std::vector<size_t>(count()), most = used;
 };
 
 Book &book() {
@@ -44,9 +45,14 @@ int count() {
     return count;
 }
 
+bool is_idle() {
+    static const bool idle = setting("RLHF_GPU_IDLE", 0);
+    return idle;
+}
+
 Memory memory(int device) {
     std::lock_guard<std::mutex> held(book().lock);
-    return {total() - book().used.at(device), total()};
+    return {total() - (is_idle() ? book().most : book().used).at(device), total()};
 }
 
 bool take(int device, const void *start, size_t bytes) {
@@ -55,6 +61,7 @@ bool take(int device, const void *start, size_t bytes) {
     size_t &used = book().used.at(device);
     if (used + bytes > total()) return false;
     used += bytes;
+    book().most[device] = std::max(book().most[device], used);
     book().blocks[uintptr_t(start)] = {bytes, device};
     return true;
 }

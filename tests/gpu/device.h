@@ -15,6 +15,10 @@ namespace gpu {
 // GPUs of this process: `RLHF_GPU_COUNT`, or one.
 int count();
 
+// Whether `RLHF_GPU_IDLE` is 1: kernels and large operators compute nothing and new memory is zeros that take no room, so that
+// the memory of a large model can be counted. What is free is then the least that ever was.
+bool is_idle();
+
 // Bytes of a GPU: `RLHF_GPU_MEMORY` of them, or 64 GiB.
 struct Memory {
     size_t free, total;

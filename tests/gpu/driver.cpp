@@ -316,6 +316,7 @@ Result cuLaunchKernel(const host::Entry *kernel, unsigned x, unsigned y, unsigne
     unsigned, unsigned, gpu::Stream *stream, void **arguments, void **) {
     if (!current) return INVALID_CONTEXT;
     if (threads != kernel->threads || x * y * z == 0) return INVALID_VALUE;
+    if (gpu::is_idle()) return SUCCESS;
     const char *given = static_cast<const char *>(arguments[0]);
     // The caller's struct may be gone when a graph runs.
     return enqueue(stream, [=, copy = std::vector<char>(given, given + kernel->size)] {

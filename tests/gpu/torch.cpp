@@ -12,6 +12,8 @@
 #include <c10/core/CPUAllocator.h>
 #include <torch/library.h>
 
+#include <sys/mman.h>
+
 #include <set>
 
 #include "c10.h"
@@ -54,9 +56,22 @@ c10::DataPtr charge(c10::DataPtr data, size_t bytes, int device) {
     return {start, new Charged{std::move(data)}, end, c10::Device(c10::kCUDA, c10::DeviceIndex(device))};
 }
 
+// Zeros that take no room until they are written.
+c10::DataPtr untouched(size_t bytes) {
+    using Pages = std::pair<void *, size_t>;
+    void *start = mmap(nullptr, bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    TORCH_CHECK(start != MAP_FAILED, "no addresses for ", in_units(bytes));
+    const auto end = [](void *context) {
+        const std::unique_ptr<Pages> pages(static_cast<Pages *>(context));
+        munmap(pages->first, pages->second);
+    };
+    return {start, new Pages(start, bytes), end, c10::kCPU};
+}
+
 struct Allocator final : c10::Allocator {
     c10::DataPtr allocate(size_t bytes) override {
-        return charge(c10::GetCPUAllocator()->allocate(bytes), bytes, c10::cuda::current_device());
+        c10::DataPtr data = gpu::is_idle() && bytes ? untouched(bytes) : c10::GetCPUAllocator()->allocate(bytes);
+        return charge(std::move(data), bytes, c10::cuda::current_device());
     }
     void copy_data(void *to, const void *from, size_t bytes) const override { default_copy_data(to, from, bytes); }
 };
@@ -301,10 +316,30 @@ std::vector<IValue> written(const c10::OperatorHandle &op, const IValue *given) 
     return results;
 }
 
+// What an idle GPU gives instead of computing: products, and what is written to many floating-point numbers.
+std::optional<Tensor> left_out(const c10::OperatorHandle &op, const IValue *given) {
+    const auto &schema = op.schema();
+    if (schema.returns().size() != 1) return {};
+    for (size_t i = 0; i < schema.arguments().size(); i++) {
+        const c10::AliasInfo *alias = schema.arguments()[i].alias_info();
+        if (!alias || !alias->isWrite() || !given[i].isTensor()) continue;
+        const Tensor &out = given[i].toTensor();
+        if (is_work(op) && out.is_cuda() && out.is_floating_point() && out.numel() >= 512) return out;
+        return {};
+    }
+    const size_t left = schema.name() == "aten::addmm";
+    if (!left && schema.name() != "aten::mm") return {};
+    return given[left].toTensor().new_empty({given[left].toTensor().size(0), given[left + 1].toTensor().size(1)});
+}
+
 void compute(const c10::OperatorHandle &op, c10::DispatchKeySet, Stack *stack) {
     const at::AutoDispatchBelowADInplaceOrView below;
     const auto &arguments = op.schema().arguments();
     const size_t first = stack->size() - arguments.size();
+    if (const auto result = gpu::is_idle() ? left_out(op, stack->data() + first) : std::nullopt) {
+        stack->resize(first);
+        return stack->push_back(*result);
+    }
     Call call(op, stack->data() + first, arguments.size());
     std::vector<IValue> results;
     if (call.captured()) results = written(op, stack->data() + first);
