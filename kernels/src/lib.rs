@@ -10,6 +10,7 @@ pub mod activation;
 pub mod adamw;
 pub mod attention;
 pub mod cuda;
+pub mod delta;
 pub mod flash;
 pub mod linear;
 pub mod logp;

@@ -56,6 +56,12 @@ impl Panels {
             .resize(rows.div_ceil(LANES) * self.features, Lanes::ZERO);
     }
 
+    /// Makes its rows so wide; their values are unspecified but finite.
+    pub fn widen(&mut self, features: usize) {
+        self.features = features;
+        self.resize(self.rows);
+    }
+
     /// Makes this hold `rows` rows of zeros.
     pub fn clear(&mut self, rows: usize) {
         self.resize(rows);

@@ -16,12 +16,14 @@ from transformers import AutoConfig, AutoModel, PretrainedConfig
 FAMILIES = [
     "llama", "mistral", "qwen2", "qwen3", "gemma", "gemma2", "phi3", "gpt2", "gpt_neox", "mixtral", "qwen3_moe",
     "gemma3_text", "smollm3", "ministral3", "gemma3", "qwen2_5_vl", "qwen3_vl", "seed_oss",
+    "qwen3_5_text", "qwen3_5_moe_text", "qwen3_5", "qwen3_5_moe", "olmo2", "olmo3",
 ]
 SLIDING = {"use_sliding_window": True}
 # Keys that change what others are when they are absent.
 MORE: list[dict[str, Any]] = [
     {"model_type": "qwen2", "max_window_layers": 30} | SLIDING,
     {"model_type": "qwen3"} | SLIDING,
+    {"model_type": "glm4_moe", "head_dim": 128},
     {"model_type": "qwen3_moe"} | SLIDING,
     {"model_type": "mistral", "sliding_window": None},
     {"model_type": "gpt2", "hidden_size": 96, "num_attention_heads": 4, "num_hidden_layers": 3},

@@ -65,6 +65,16 @@ MINISTRAL3 = GROUPED | dict(
 )
 TOWER = dict(hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=2, image_size=4, patch_size=2)
 QWEN_TOWER = dict(hidden_size=8, intermediate_size=8, depth=1, num_heads=2, out_hidden_size=16, patch_size=2)
+# Narrow heads often read nearly 0. With the usual epsilon their norms magnify rounding: transformers in bf16 is 60 % off.
+QWEN3_5 = GROUPED | dict(
+    num_hidden_layers=4, initializer_range=0.1, head_dim=8, linear_key_head_dim=8, linear_value_head_dim=6,
+    linear_num_key_heads=2, linear_num_value_heads=4, rms_norm_eps=1e-3,
+    rope_parameters=dict(rope_type="default", rope_theta=10000.0, partial_rotary_factor=0.25, mrope_section=[1, 0, 0]),
+)
+MOE = dict(num_experts_per_tok=2, moe_intermediate_size=12)
+QWEN3_5_MOE = QWEN3_5 | MOE | dict(
+    num_hidden_layers=2, layer_types=["linear_attention", "full_attention"], num_experts=4, shared_expert_intermediate_size=10
+)
 of_type = AutoConfig.for_model
 CONFIGS = {
     "llama-yarn": LlamaConfig(**GROUPED | dict(num_hidden_layers=1, head_dim=8), rope_parameters=YARN),
@@ -135,7 +145,20 @@ CONFIGS = {
         vision_config=QWEN_TOWER | dict(num_position_embeddings=4, spatial_merge_size=1, deepstack_visual_indexes=[0]),
         tie_word_embeddings=True,
     ),
+    "qwen3-5": of_type("qwen3_5_text", **QWEN3_5),
+    "qwen3-5-moe": of_type("qwen3_5_moe_text", **QWEN3_5_MOE),
+    "qwen3-5-moe-vision": of_type(
+        "qwen3_5_moe", text_config=QWEN3_5_MOE, vision_config=QWEN_TOWER | dict(num_position_embeddings=4, spatial_merge_size=1)
+    ),
+    "glm4-moe": of_type(
+        "glm4_moe", **GROUPED | MOE | dict(num_experts_per_tok=3), head_dim=8, n_routed_experts=8, n_group=4, topk_group=2,
+        routed_scaling_factor=1.5, use_qk_norm=True, attention_bias=True,
+    ),
+    "olmo2": of_type("olmo2", **GROUPED),
+    "olmo3": of_type("olmo3", **GROUPED | dict(num_hidden_layers=4), sliding_window=7, rope_scaling=YARN),
 }
+# Published checkpoints of these have the matrices of all experts stacked.
+STACKED = ["qwen3-5-moe-vision"]
 GROUP = 3
 TEMPERATURE = 0.7
 
@@ -183,7 +206,7 @@ def balance(model, sequence):
     out = model(torch.tensor([sequence[:-1]]), output_router_logits=True)
     config = model.config
     routers = tuple(logits for logits in out.router_logits if logits is not None)
-    return load_balancing_loss_func(routers, config.num_local_experts, config.num_experts_per_tok)
+    return load_balancing_loss_func(routers, routers[0].shape[-1], config.num_experts_per_tok)
 
 
 def make(name, config, root):
@@ -196,11 +219,18 @@ def make(name, config, root):
                 parameter.add_(0.2 * torch.randn(parameter.shape, generator=generator))
             elif parameter.abs().max() == 0:
                 parameter.copy_(torch.randn(parameter.shape, generator=generator))
+        for rate_name, rate in model.named_parameters():
+            # Those of a new model forget a token at once, so that a wrong state would hardly show.
+            if rate_name.endswith("A_log"):
+                rate.uniform_(-3, 0, generator=generator)
+        for buffer_name, buffer in model.named_buffers():
+            if buffer_name.endswith("e_score_correction_bias"):
+                buffer.copy_(0.2 * torch.randn(buffer.shape, generator=generator))
     folder = root / name
     folder.mkdir(parents=True, exist_ok=True)
     for old in folder.iterdir():
         old.unlink()
-    model.save_pretrained(folder)
+    model.save_pretrained(folder, save_original_format=name not in STACKED)
     (folder / "generation_config.json").unlink(missing_ok=True)
 
     sequence = draw(40, generator)
@@ -218,7 +248,7 @@ def make(name, config, root):
     out |= dict(weight=weight, weight_entropy=weight_entropy)
     ((weight * logp).sum() + (weight_entropy * entropy).sum()).backward()
     out |= {f"grad.{n}": g for n, g in gradients(model).items()}
-    if hasattr(config, "num_experts_per_tok"):
+    if hasattr(config, "router_aux_loss_coef"):
         model.zero_grad()
         loss = balance(model, sequence)
         out["balance"] = loss.detach().reshape(1)

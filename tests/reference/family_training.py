@@ -111,7 +111,8 @@ def compare(rlhf, fixture, folder):
     before, after = (load_file(of / "model.safetensors") for of in (fixture, out / "policy"))
     assert before.keys() == after.keys()
     assert all(torch.equal(before[name], after[name]) for name in before if is_vision(name))
-    if any(map(is_vision, before)):
+    # transformers has no classifier of Qwen3.5 with experts.
+    if any(map(is_vision, before)) and "moe" not in fixture.name:
         out = run(rlhf, folder, "scalar", SCALAR)
         score = load(out / "judge", AutoModelForSequenceClassification)(torch.tensor([[*PROMPT[1:], *ANSWER, END]])).logits
         gaps.append(lines(out / "metrics.jsonl")[-1]["metrics"]["s"] - score.item())

@@ -45,6 +45,14 @@ const GEMMA3: Composite = Composite {
     saved: Saved::Whole,
 };
 
+const QWEN3_5: Composite = Composite {
+    architecture: "Qwen3_5ForConditionalGeneration",
+    model_type: "qwen3_5",
+    family: "qwen3_5_text",
+    others: &["visual", "mtp"],
+    ..GEMMA3
+};
+
 /// Every class that loads.
 pub static COMPOSITES: &[Composite] = &[
     GEMMA3,
@@ -79,6 +87,13 @@ pub static COMPOSITES: &[Composite] = &[
         defaults: "{}",
         others: &["mtp_layers"],
         saved: Saved::Decoder,
+    },
+    QWEN3_5,
+    Composite {
+        architecture: "Qwen3_5MoeForConditionalGeneration",
+        model_type: "qwen3_5_moe",
+        family: "qwen3_5_moe_text",
+        ..QWEN3_5
     },
 ];
 

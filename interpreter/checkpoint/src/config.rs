@@ -7,14 +7,16 @@ use serde_json::Value;
 
 use crate::architecture::{self, HeadKind};
 use crate::composite::Composite;
+use crate::delta::{self, Delta, DeltaLayers};
 use crate::family::{
-    EmbedScale, Encoding, ExpertFields, Family, Heads, Otherwise, QueryScale, Residual, Width,
-    Windows,
+    EmbedScale, Encoding, Family, Heads, Otherwise, QkNorm, QueryScale, Residual, Width, Windows,
 };
 use crate::fields::{Fields, short};
 use crate::files;
-use crate::names::MlpNames;
+use crate::names::{Ahead, MlpNames, QkvNames};
 use crate::rope::{self, Rope, Ropes};
+use crate::routing;
+pub use crate::routing::Routing;
 use crate::{Activation, Error, NormKind, Result};
 
 /// The shape of a decoder.
@@ -42,6 +44,12 @@ pub struct Config {
     pub positions: usize,
     /// Every norm.
     pub norm: Norm,
+    /// What the norms of queries and keys go over, where there are any.
+    pub qk_norm: Option<QkNorm>,
+    /// The layers that have a state in the place of attention.
+    pub delta: Option<DeltaLayers>,
+    /// Layers behind the last one that a checkpoint may hold, and that are not computed.
+    pub ahead: usize,
     /// How positions enter.
     pub encoding: Positions,
     /// What the two branches of a layer read.
@@ -130,24 +138,6 @@ pub enum Branches {
     Parallel,
 }
 
-/// A mixture of experts.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Routing {
-    /// Experts of a layer.
-    pub experts: usize,
-    /// Experts that a token goes through.
-    pub chosen: usize,
-    /// Width of an expert.
-    pub width: usize,
-    /// Whether the chosen probabilities are divided by their sum.
-    pub normalised: bool,
-    /// Whether each layer has experts.
-    pub layers: Vec<bool>,
-    /// Weight of the load-balancing loss in training: `router_aux_loss_coef` where
-    /// `output_router_logits` is true, else 0.
-    pub balance: f64,
-}
-
 impl Config {
     /// The same shape with another number of layers, whose kinds follow each other as here.
     pub fn with_layers(&self, layers: usize) -> Config {
@@ -156,8 +146,8 @@ impl Config {
 
     /// The shape of some layers; behind the last one the kinds begin again.
     pub fn of_layers(&self, layers: Range<usize>) -> Config {
-        fn keep<T: Copy>(all: &mut Vec<T>, layers: &Range<usize>) {
-            *all = layers.clone().map(|i| all[i % all.len()]).collect();
+        fn keep<T: Clone>(all: &mut Vec<T>, layers: &Range<usize>) {
+            *all = layers.clone().map(|i| all[i % all.len()].clone()).collect();
         }
         let mut config = self.clone();
         config.layers = layers.len();
@@ -167,6 +157,10 @@ impl Config {
         }
         if let Some(routing) = &mut config.routing {
             keep(&mut routing.layers, &layers);
+            keep(&mut routing.biases, &layers);
+        }
+        if let Some(delta) = &mut config.delta {
+            keep(&mut delta.layers, &layers);
         }
         config
     }
@@ -249,9 +243,20 @@ impl Config {
             Width::Own(size) => fields.size(size)?,
             Width::FourTimes(key) => fields.count(key)?.unwrap_or(4 * hidden),
         };
+        let eps = fields.number(family.eps.0)?.unwrap_or(family.eps.1);
+        let has_qk_norm = family.names.qk_norm.is_some() && fields.flag(family.qk_norm.0)?;
         Ok(Config {
             family,
             within: None,
+            qk_norm: has_qk_norm.then_some(family.qk_norm.1),
+            delta: match family.names.delta {
+                Some(_) => Some(delta::read(&fields, layers, eps)?),
+                None => None,
+            },
+            ahead: match family.names.ahead {
+                Ahead::Behind(key) => fields.number(key)?.unwrap_or(1.0) as usize,
+                _ => 0,
+            },
             vocab: fields.size(&sizes.vocab)?,
             hidden,
             intermediate,
@@ -262,7 +267,7 @@ impl Config {
             positions,
             norm: Norm {
                 kind: family.norm,
-                eps: fields.number(family.eps.0)?.unwrap_or(family.eps.1),
+                eps,
                 offset: family.norm_offset,
             },
             encoding,
@@ -283,7 +288,7 @@ impl Config {
                 _ => Gate::Gated(activation),
             },
             routing: match &family.experts {
-                Some(experts) => routing(experts, &fields, layers, intermediate)?,
+                Some(experts) => routing::read(experts, &fields, layers, intermediate)?,
                 None => None,
             },
             tied: fields.is("tie_word_embeddings", family.tied)?,
@@ -298,6 +303,68 @@ impl Config {
     /// Columns of the fused query, key and value projection.
     pub fn qkv_width(&self) -> usize {
         (self.heads + 2 * self.kv_heads) * self.head_dim
+    }
+
+    /// Columns of the gates of attention's heads; 0 without any.
+    pub fn gates_width(&self) -> usize {
+        match self.family.names.qkv {
+            QkvNames::Gated(_) => self.heads * self.head_dim,
+            _ => 0,
+        }
+    }
+
+    /// The sizes of layer `index`, where it is a gated delta layer.
+    pub fn delta(&self, index: usize) -> Option<&Delta> {
+        self.delta
+            .as_ref()
+            .filter(|delta| delta.layers[index])
+            .map(|delta| &delta.shape)
+    }
+
+    /// How many layers have attention.
+    pub fn attention_layers(&self) -> usize {
+        (0..self.layers)
+            .filter(|i| self.delta(*i).is_none())
+            .count()
+    }
+
+    /// The place of a layer among those with attention, or among the others.
+    pub fn among_its_kind(&self, index: usize) -> usize {
+        (0..index)
+            .filter(|i| self.delta(*i).is_some() == self.delta(index).is_some())
+            .count()
+    }
+
+    /// Whether a tensor, by its name in the family, is of a layer that predicts ahead.
+    pub fn is_ahead(&self, tensor: &str) -> bool {
+        let names = self.family.names;
+        let number = || {
+            tensor
+                .strip_prefix(names.layer)?
+                .split('.')
+                .next()?
+                .parse::<usize>()
+                .ok()?
+                .checked_sub(self.layers)
+        };
+        matches!(names.ahead, Ahead::Under(start) if tensor.starts_with(start))
+            || number().is_some_and(|n| n < self.ahead)
+    }
+
+    /// The biases by which routers choose, each with its layer and its name in a checkpoint.
+    pub fn choice_biases(&self) -> Vec<(usize, String)> {
+        let names = self.family.names;
+        let name = |i| {
+            Some((
+                i,
+                format!(
+                    "{}{i}.{}",
+                    names.layer,
+                    self.experts(i).and(names.experts.as_ref())?.choice_bias?
+                ),
+            ))
+        };
+        (0..self.layers).filter_map(name).collect()
     }
 
     /// The mixture of experts of layer `index`, where it has one.
@@ -407,7 +474,7 @@ fn windows(family: &Family, fields: &Fields, layers: usize) -> Result<Vec<Option
     };
     let slides: Vec<bool> = match (family.windows, fields.list("layer_types")?) {
         (Windows::Never | Windows::All | Windows::AllIfUsed, _) => vec![true; layers],
-        (_, Some(types)) => layer_types(types, layers)?,
+        (_, Some(types)) => layer_types(types, layers, "sliding_attention")?,
         (Windows::FromLayer, None) => {
             let first = fields.number("max_window_layers")?.unwrap_or(28.0) as usize;
             (0..layers).map(|i| i >= first).collect()
@@ -425,8 +492,8 @@ fn windows(family: &Family, fields: &Fields, layers: usize) -> Result<Vec<Option
     Ok(slides.into_iter().map(|s| s.then_some(width)).collect())
 }
 
-/// Whether each layer's attention slides, from `layer_types`.
-fn layer_types(types: &[Value], layers: usize) -> Result<Vec<bool>> {
+/// Whether each layer is of the `other` kind than full attention, from `layer_types`.
+pub(crate) fn layer_types(types: &[Value], layers: usize, other: &str) -> Result<Vec<bool>> {
     if types.len() != layers {
         return Err(Error::new(format!(
             "`layer_types` lists {} layers; the model has {layers}",
@@ -437,56 +504,11 @@ fn layer_types(types: &[Value], layers: usize) -> Result<Vec<bool>> {
         .iter()
         .map(|kind| match kind.as_str() {
             Some("full_attention") => Ok(false),
-            Some("sliding_attention") => Ok(true),
+            Some(kind) if kind == other => Ok(true),
             _ => {
                 let message = format!("`layer_types`: {} is not supported", short(kind));
-                Err(Error::new(message).help("supported: full_attention, sliding_attention"))
+                Err(Error::new(message).help(format!("supported: full_attention, {other}")))
             }
         })
         .collect()
-}
-
-/// The mixture of experts; none where a family that may have one says that there are 0.
-fn routing(
-    family: &ExpertFields,
-    fields: &Fields,
-    layers: usize,
-    intermediate: usize,
-) -> Result<Option<Routing>> {
-    let key = fields.first(family.experts.names);
-    if key.and_then(|key| fields.get(key)) == Some(&Value::from(0)) {
-        return Ok(None);
-    }
-    let experts = fields.size(&family.experts)?;
-    let chosen = fields
-        .count("num_experts_per_tok")?
-        .unwrap_or(family.chosen);
-    if chosen > experts {
-        return Err(Error::new(format!(
-            "`num_experts_per_tok` is {chosen}; a layer has {experts} experts"
-        )));
-    }
-    let step = fields.count("decoder_sparse_step")?.unwrap_or(1);
-    let dense: Vec<u64> = match fields.list("mlp_only_layers")? {
-        Some(list) => list.iter().filter_map(Value::as_u64).collect(),
-        None => Vec::new(),
-    };
-    let balance = if fields.is("output_router_logits", Otherwise::No)? {
-        fields.number("router_aux_loss_coef")?.unwrap_or(0.001)
-    } else {
-        0.0
-    };
-    Ok(Some(Routing {
-        experts,
-        chosen,
-        width: match &family.width {
-            Some(size) => fields.size(size)?,
-            None => intermediate,
-        },
-        normalised: fields.flag(family.normalised)?,
-        layers: (0..layers)
-            .map(|i| (i + 1) % step == 0 && !dense.contains(&(i as u64)))
-            .collect(),
-        balance,
-    }))
 }

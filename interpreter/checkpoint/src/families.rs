@@ -4,12 +4,12 @@
 //! leave out what equals them: `tests/reference/config_defaults.py` writes them down for the tests.
 
 use crate::family::{
-    Bias, EmbedScale, Encoding, ExpertFields, Family, Heads, Otherwise, QueryScale, Residual,
-    Scaling, Size, Sizes, Width, Windows,
+    Bias, EmbedScale, Encoding, ExpertFields, Family, Heads, Otherwise, QkNorm, QueryScale,
+    Residual, Router, Scaling, SharedExpert, Size, Sizes, Width, Windows,
 };
 use crate::names::{
-    GEMMA2_NAMES, GEMMA3_NAMES, GPT_NEOX_NAMES, GPT2_NAMES, LLAMA_NAMES, MIXTRAL_NAMES, PHI3_NAMES,
-    QWEN3_MOE_NAMES, QWEN3_NAMES,
+    GEMMA2_NAMES, GEMMA3_NAMES, GLM4_MOE_NAMES, GPT_NEOX_NAMES, GPT2_NAMES, LLAMA_NAMES,
+    MIXTRAL_NAMES, OLMO_NAMES, PHI3_NAMES, QWEN3_5_NAMES, QWEN3_MOE_NAMES, QWEN3_NAMES,
 };
 use crate::{Activation, NormKind};
 
@@ -38,6 +38,7 @@ const LLAMA: Family = Family {
     windows: Windows::Never,
     window: None,
     norm: NormKind::Rms,
+    qk_norm: (Bias::Always, QkNorm::Head),
     eps: ("rms_norm_eps", 1e-6),
     norm_offset: 0.0,
     encoding: Encoding::Rotary,
@@ -252,6 +253,8 @@ const MIXTRAL: Family = Family {
         chosen: 2,
         width: None,
         normalised: Bias::Always,
+        router: Router::Softmax,
+        shared: SharedExpert::Absent,
     }),
     off: &[
         "quantization_config",
@@ -281,6 +284,8 @@ const QWEN3_MOE: Family = Family {
         chosen: 8,
         width: Some(size(&["moe_intermediate_size"], 768)),
         normalised: Bias::Config("norm_topk_prob", Otherwise::No),
+        router: Router::Softmax,
+        shared: SharedExpert::Absent,
     }),
     names: &QWEN3_MOE_NAMES,
     ..QWEN3
@@ -367,8 +372,130 @@ const SEED_OSS: Family = Family {
     ..LLAMA
 };
 
+const QWEN3_5: Family = Family {
+    architecture: "Qwen3_5ForCausalLM",
+    model_type: "qwen3_5_text",
+    sizes: Sizes {
+        vocab: size(&["vocab_size"], 248_320),
+        intermediate: Width::Own(size(&["intermediate_size"], 12_288)),
+        heads: size(&["num_attention_heads"], 16),
+        ..QWEN3.sizes
+    },
+    heads: Heads::Grouped {
+        shared: Some(4),
+        width: Some(256),
+    },
+    qkv_bias: Bias::Never,
+    o_bias: Bias::Never,
+    windows: Windows::Never,
+    norm_offset: 1.0,
+    encoding: Encoding::PartRotary("partial_rotary_factor", 0.25),
+    off: &["quantization_config", "attention_bias"],
+    names: &QWEN3_5_NAMES,
+    ..QWEN3
+};
+
+const QWEN3_5_MOE: Family = Family {
+    architecture: "Qwen3_5MoeForCausalLM",
+    model_type: "qwen3_5_moe_text",
+    sizes: Sizes {
+        hidden: size(&["hidden_size"], 2048),
+        // No layer has such an MLP.
+        intermediate: Width::FourTimes("intermediate_size"),
+        layers: size(&["num_hidden_layers"], 40),
+        ..QWEN3_5.sizes
+    },
+    heads: Heads::Grouped {
+        shared: Some(2),
+        width: Some(256),
+    },
+    experts: Some(ExpertFields {
+        experts: size(&["num_experts"], 256),
+        chosen: 8,
+        width: Some(size(&["moe_intermediate_size"], 512)),
+        normalised: Bias::Always,
+        router: Router::Softmax,
+        shared: SharedExpert::Wide(size(&["shared_expert_intermediate_size"], 512)),
+    }),
+    ..QWEN3_5
+};
+
+const GLM4_MOE: Family = Family {
+    architecture: "Glm4MoeForCausalLM",
+    model_type: "glm4_moe",
+    sizes: Sizes {
+        vocab: size(&["vocab_size"], 151_552),
+        intermediate: Width::Own(size(&["intermediate_size"], 10_944)),
+        layers: size(&["num_hidden_layers"], 46),
+        heads: size(&["num_attention_heads"], 96),
+        positions: size(&["max_position_embeddings"], 131_072),
+        ..LLAMA.sizes
+    },
+    heads: Heads::Grouped {
+        shared: Some(8),
+        width: None,
+    },
+    o_bias: Bias::Never,
+    mlp_bias: Bias::Never,
+    qk_norm: (Bias::Config("use_qk_norm", Otherwise::No), QkNorm::Head),
+    eps: ("rms_norm_eps", 1e-5),
+    encoding: Encoding::PartRotary("partial_rotary_factor", 0.5),
+    experts: Some(ExpertFields {
+        experts: size(&["n_routed_experts", "num_local_experts"], 128),
+        chosen: 8,
+        width: Some(size(&["moe_intermediate_size"], 1408)),
+        normalised: Bias::Config("norm_topk_prob", Otherwise::Yes),
+        router: Router::Sigmoid,
+        shared: SharedExpert::Count(size(&["n_shared_experts"], 1)),
+    }),
+    names: &GLM4_MOE_NAMES,
+    ..LLAMA
+};
+
+const OLMO2: Family = Family {
+    architecture: "Olmo2ForCausalLM",
+    model_type: "olmo2",
+    sizes: Sizes {
+        vocab: size(&["vocab_size"], 50_304),
+        ..LLAMA.sizes
+    },
+    mlp_bias: Bias::Never,
+    qk_norm: (Bias::Always, QkNorm::Whole),
+    eps: ("rms_norm_eps", 1e-5),
+    names: &OLMO_NAMES,
+    ..LLAMA
+};
+
+const OLMO3: Family = Family {
+    architecture: "Olmo3ForCausalLM",
+    model_type: "olmo3",
+    windows: Windows::AllButEvery(4),
+    window: Some(4096),
+    encoding: Encoding::RotaryByWindow(500_000.0),
+    theta: 500_000.0,
+    ..OLMO2
+};
+
 /// Every family that loads.
 pub static FAMILIES: &[Family] = &[
-    LLAMA, MISTRAL, QWEN2, QWEN3, GEMMA, GEMMA2, PHI3, GPT2, GPT_NEOX, MIXTRAL, QWEN3_MOE, GEMMA3,
-    SMOLLM3, MINISTRAL3, SEED_OSS,
+    LLAMA,
+    MISTRAL,
+    QWEN2,
+    QWEN3,
+    GEMMA,
+    GEMMA2,
+    PHI3,
+    GPT2,
+    GPT_NEOX,
+    MIXTRAL,
+    QWEN3_MOE,
+    GEMMA3,
+    SMOLLM3,
+    MINISTRAL3,
+    SEED_OSS,
+    QWEN3_5,
+    QWEN3_5_MOE,
+    GLM4_MOE,
+    OLMO2,
+    OLMO3,
 ];

@@ -162,6 +162,39 @@ pub struct ExpertFields {
     pub width: Option<Size>,
     /// Whether the chosen probabilities are made to sum to 1.
     pub normalised: Bias,
+    /// How experts are chosen.
+    pub router: Router,
+    /// The expert that every token goes through.
+    pub shared: SharedExpert,
+}
+
+/// How a router's logits become scores.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Router {
+    /// By a softmax.
+    Softmax,
+    /// By sigmoids, with `n_group`, `topk_group`, `routed_scaling_factor` and `first_k_dense_replace` as in DeepSeek-V3.
+    Sigmoid,
+}
+
+/// The width of the expert that every token goes through.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SharedExpert {
+    /// There is none.
+    Absent,
+    /// A size of its own.
+    Wide(Size),
+    /// That of so many other experts.
+    Count(Size),
+}
+
+/// What norms of queries and keys go over, where the family has names for them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QkNorm {
+    /// Each head by itself.
+    Head,
+    /// All heads at once.
+    Whole,
 }
 
 /// A family of checkpoints: one entry of the table.
@@ -187,6 +220,8 @@ pub struct Family {
     pub window: Option<usize>,
     /// Which norm.
     pub norm: NormKind,
+    /// Whether queries and keys have the norms that [`Names`] has names for, and what those go over.
+    pub qk_norm: (Bias, QkNorm),
     /// Field of the norms' ε, and what it is where `config.json` has none.
     pub eps: (&'static str, f64),
     /// Added to the weights of norms.

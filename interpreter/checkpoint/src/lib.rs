@@ -9,6 +9,7 @@ pub mod adapter;
 pub mod architecture;
 pub mod composite;
 pub mod config;
+pub mod delta;
 mod error;
 pub mod families;
 pub mod family;
@@ -16,6 +17,7 @@ mod fields;
 pub mod files;
 pub mod names;
 pub mod rope;
+pub mod routing;
 
 pub use architecture::HeadKind;
 pub use config::Config;

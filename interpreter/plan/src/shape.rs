@@ -2,6 +2,7 @@
 
 use rlhf_checkpoint::architecture::is_named;
 use rlhf_checkpoint::config::Positions;
+use rlhf_checkpoint::family::QkNorm;
 use rlhf_checkpoint::names::MlpNames;
 use rlhf_checkpoint::{Config, NormKind};
 use serde::{Deserialize, Serialize};
@@ -38,6 +39,68 @@ pub struct ModelShape {
     pub positions: u64,
     /// The output head is the embedding.
     pub tied: bool,
+    /// What stands in the place of attention, where that is more than its heads tell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mixers: Option<Mixers>,
+}
+
+/// Gated delta layers among those with attention, or attention with norms over all heads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mixers {
+    /// Parameters of all of them, and of all attention.
+    pub parameters: u64,
+    /// Layers that cache keys and values.
+    pub attention_layers: u64,
+    /// Numbers in f32 that decoding keeps of a sequence, whatever its length.
+    pub state: u64,
+    /// Numbers that a layer keeps of a token for the way back, on average.
+    pub kept: u64,
+    /// Numbers in f32 that the way back through one layer makes of a token.
+    pub transient: u64,
+    /// Parts that each is cut into at most; tensor-parallel ranks divide this.
+    pub parts: u64,
+}
+
+impl Mixers {
+    /// `vectors` are the parameters of one attention's norms and biases.
+    fn of(config: &Config, vectors: u64) -> Option<Mixers> {
+        let [hidden, layers, attention_layers] =
+            [config.hidden, config.layers, config.attention_layers()].map(|n| n as u64);
+        let times = u64::saturating_mul;
+        let columns = (config.qkv_width() as u64)
+            .saturating_add((config.gates_width() + config.heads * config.head_dim) as u64);
+        let attention = Mixers {
+            parameters: times(
+                attention_layers,
+                times(hidden, columns).saturating_add(vectors),
+            ),
+            attention_layers,
+            state: 0,
+            kept: columns,
+            transient: 0,
+            parts: 1,
+        };
+        let Some(delta) = config.delta.as_ref().map(|delta| delta.shape) else {
+            return (config.qk_norm == Some(QkNorm::Whole)).then_some(attention);
+        };
+        let (count, own) = (
+            layers - attention_layers,
+            (delta.width() + delta.values()) as u64,
+        );
+        let vectors = (delta.channels() * delta.taps + 2 * delta.heads + delta.value_dim) as u64;
+        // Pieces have 64 tokens, some matrices of them by them, and a state with its gradient.
+        let of_head = 10 * (64 + delta.key_dim + delta.value_dim) + 4 * delta.state() / 64;
+        Some(Mixers {
+            parameters: attention
+                .parameters
+                .saturating_add(times(count, hidden * own + vectors)),
+            state: count * (delta.heads * delta.state()) as u64,
+            kept: times(attention_layers, columns).saturating_add(count * own) / layers.max(1),
+            transient: (delta.heads * of_head + 6 * delta.channels()) as u64,
+            parts: delta.key_heads as u64,
+            ..attention
+        })
+    }
 }
 
 /// Weights that no model has. What is computed of fewer fits in 64 bits.
@@ -57,6 +120,9 @@ impl ModelShape {
         ];
         sizes.iter().all(|size| (1..1 << 24).contains(size))
             && self.experts < 1 << 24
+            && self
+                .mixers
+                .is_none_or(|mixers| mixers.attention_layers <= self.layers)
             && self.parameters() < MOST
     }
 
@@ -84,14 +150,25 @@ impl ModelShape {
             NormKind::Layer => 2 * hidden,
         };
         let is = |there: bool, parameters: u64| if there { parameters } else { 0 };
-        let vectors = [
-            norm,
-            norm,
-            is(names.attention_norm.is_some(), norm),
-            is(names.mlp_norm.is_some(), norm),
-            is(names.qk_norm.is_some(), 2 * head_dim),
+        let norms = [
+            names.input_norm,
+            names.post_norm,
+            names.attention_norm,
+            names.mlp_norm,
+        ];
+        let of_attention = sum(&[
+            match config.qk_norm {
+                None => 0,
+                Some(QkNorm::Head) => 2 * head_dim,
+                Some(QkNorm::Whole) => times((config.heads + config.kv_heads) as u64, head_dim),
+            },
             is(config.qkv_bias, config.qkv_width() as u64),
             is(config.o_bias, hidden),
+        ]);
+        let mixers = Mixers::of(config, of_attention);
+        let vectors = [
+            norm * norms.iter().flatten().count() as u64,
+            is(mixers.is_none(), of_attention),
         ];
         let width = config.intermediate as u64;
         let wide = match names.mlp {
@@ -105,10 +182,18 @@ impl ModelShape {
             Some(routing) => {
                 let (count, width) = (routing.experts as u64, routing.width as u64);
                 let sparse = routing.layers.iter().filter(|sparse| **sparse).count() as u64;
-                let layer = times(hidden, times(3 * width + 1, count));
+                let shared = routing.shared as u64;
+                let gate = names
+                    .experts
+                    .as_ref()
+                    .is_some_and(|names| names.shared_gate.is_some());
+                let layer = times(
+                    hidden,
+                    sum(&[times(3 * width + 1, count), times(3, shared), gate.into()]),
+                );
                 (
                     times(sparse, layer).saturating_add(times(layers - sparse, dense)),
-                    times(width, routing.chosen as u64),
+                    times(width, routing.chosen as u64).saturating_add(shared),
                     count,
                 )
             }
@@ -131,6 +216,7 @@ impl ModelShape {
             vocab: config.vocab as u64,
             positions,
             tied: config.tied,
+            mixers,
         };
         match shape.parameters() {
             ..MOST => Ok(shape),
@@ -140,7 +226,22 @@ impl ModelShape {
 
     /// Whether so many ranks can share the attention of a layer.
     pub fn shares_heads(&self, ranks: u64) -> bool {
-        self.heads.is_multiple_of(ranks) && shares(self.kv_heads, ranks)
+        self.heads.is_multiple_of(ranks)
+            && shares(self.kv_heads, ranks)
+            && self
+                .mixers
+                .is_none_or(|mixers| mixers.parts.is_multiple_of(ranks))
+    }
+
+    /// Layers that cache keys and values.
+    pub fn attention_layers(&self) -> u64 {
+        self.mixers
+            .map_or(self.layers, |mixers| mixers.attention_layers)
+    }
+
+    /// Numbers in f32 that decoding keeps of a sequence beside its keys and values.
+    pub fn state(&self) -> u64 {
+        self.mixers.map_or(0, |mixers| mixers.state)
     }
 
     /// Parameters of a layer that a token goes through.
@@ -160,7 +261,12 @@ impl ModelShape {
     }
 
     fn attention(&self) -> f64 {
-        (2 * (self.heads + self.kv_heads)) as f64 * (self.hidden * self.head_dim) as f64
+        match self.mixers {
+            Some(mixers) => mixers.parameters as f64 / self.layers as f64,
+            None => {
+                (2 * (self.heads + self.kv_heads)) as f64 * (self.hidden * self.head_dim) as f64
+            }
+        }
     }
 
     /// Parameters. Sizes that no model has saturate.
@@ -169,7 +275,11 @@ impl ModelShape {
         let heads = times(2, self.heads).saturating_add(times(2, self.kv_heads));
         let attention = times(times(self.hidden, self.head_dim), heads);
         let tables = if self.tied { 1 } else { 2 };
-        times(self.layers, attention.saturating_add(self.vectors))
+        times(self.layers, self.vectors)
+            .saturating_add(
+                self.mixers
+                    .map_or(times(self.layers, attention), |mixers| mixers.parameters),
+            )
             .saturating_add(self.mlps)
             .saturating_add(self.last_norm)
             .saturating_add(self.places)

@@ -37,7 +37,7 @@ fn has_gpus(test: &str, count: &str) -> bool {
 }
 
 /// One checkpoint for each way in which decoders differ.
-const MODELS: [&str; 11] = [
+const MODELS: [&str; 14] = [
     "llama-untied-biases",
     "qwen2",
     "qwen3",
@@ -48,6 +48,9 @@ const MODELS: [&str; 11] = [
     "phi3",
     "gpt2",
     "gpt-neox",
+    "qwen3-5",
+    "glm4-moe",
+    "olmo2",
     "mixtral",
 ];
 

@@ -165,6 +165,7 @@ extern "C" int rlhf_kernels_run(const char *name, const unsigned *grid, unsigned
 #include "../adamw/kernel.cu"
 #include "../attention/kernel.cu"
 #include "../activation/kernel.cu"
+#include "../delta/kernel.cu"
 #include "../logp/kernel.cu"
 #include "../nf4/kernel.cu"
 #include "../norm/kernel.cu"

@@ -14,6 +14,7 @@ sources! {
     ACTIVATION "activation/kernel.cu",
     ADAMW "adamw/kernel.cu",
     ATTENTION "attention/kernel.cu",
+    DELTA "delta/kernel.cu",
     LOGP "logp/kernel.cu",
     NF4 "nf4/kernel.cu",
     NORM "norm/kernel.cu",

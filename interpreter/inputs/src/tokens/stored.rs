@@ -146,7 +146,8 @@ impl Class {
             }
             ("GPT2Tokenizer", _) | ("", "gpt2") => TokenizerClass::Gpt2,
             ("GPTNeoXTokenizer", _) | ("", "gpt_neox") => TokenizerClass::GptNeoX,
-            ("Qwen2Tokenizer", _)
+            ("Qwen2Tokenizer" | "Qwen3_5Tokenizer", _)
+            | ("", "qwen3_5" | "qwen3_5_text" | "qwen3_5_moe" | "qwen3_5_moe_text")
             | ("", "qwen2" | "qwen3" | "qwen3_moe" | "qwen2_5_vl" | "qwen3_vl") => {
                 TokenizerClass::Qwen2
             }

@@ -158,14 +158,16 @@ impl Seen<'_> {
             Op::Forward | Op::Prefill | Op::Decode => {
                 let product = 2.0 * tokens * shape.active() / tp / self.flops();
                 let reading = shape.read(tokens) * self.width() / tp / bandwidth;
-                let attention = match op {
-                    // Keys and values of all earlier tokens are read for one new one.
-                    Op::Decode => {
-                        let shared = tp.min(shape.kv_heads as f64);
-                        pairs * 2.0 * kv * self.width() / shared / bandwidth
-                    }
-                    _ => 4.0 * pairs * heads / tp / (self.flops() * ATTENTION),
-                };
+                let attending = shape.attention_layers() as f64 / shape.layers as f64;
+                let attention = attending
+                    * match op {
+                        // Keys and values of all earlier tokens are read for one new one.
+                        Op::Decode => {
+                            let shared = tp.min(shape.kv_heads as f64);
+                            pairs * 2.0 * kv * self.width() / shared / bandwidth
+                        }
+                        _ => 4.0 * pairs * heads / tp / (self.flops() * ATTENTION),
+                    };
                 let stream = if self.layout().sp {
                     STREAM * hidden / tp
                 } else {
@@ -173,7 +175,13 @@ impl Seen<'_> {
                 };
                 let inner = (3.0 * shape.intermediate as f64 + 4.0 * (heads + kv)) / tp;
                 let rest = tokens * (stream + inner) * self.width() / bandwidth;
-                product.max(reading) + attention + rest
+                // A step of decoding reads and writes every state.
+                let states = if op == Op::Decode {
+                    tokens * 8.0 * shape.state() as f64 / shape.layers as f64 / tp / bandwidth
+                } else {
+                    0.0
+                };
+                product.max(reading) + attention + states + rest
             }
             Op::Backward => 2.0 * self.raw(shape, Op::Forward, pass, tp),
             Op::Head | Op::Sample => {

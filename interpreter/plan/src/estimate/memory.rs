@@ -309,23 +309,26 @@ fn resident(parameters: u64, dtype: Dtype, trained: Trained) -> Memory {
     }
 }
 
-/// Cached keys and values, and one token's logits, of the responses decoded at once.
+/// Cached keys and values, states, and one token's logits, of the responses decoded at once.
 fn decoding(shape: &ModelShape, batch: &Batch, cuts: &Cuts, layout: &Layout, width: u64) -> u64 {
     let together = batch.together(layout, cuts);
     let logits = shape.vocab.div_ceil(layout.tp as u64);
     let tokens = together.tokens() as u64;
-    product(&[tokens, cached(shape, layout, width)]).saturating_add(product(&[
-        together.responses() as u64,
-        logits,
-        2,
+    let sequences = (together.prompts + together.responses()) as u64;
+    let states = product(&[
+        sequences,
+        shape.state().div_ceil((layout.tp * layout.pp) as u64),
         F32,
-    ]))
+    ]);
+    product(&[tokens, cached(shape, layout, width)])
+        .saturating_add(states)
+        .saturating_add(product(&[together.responses() as u64, logits, 2, F32]))
 }
 
 /// Bytes of one token's keys and values in all layers of a device.
 pub(crate) fn cached(shape: &ModelShape, layout: &Layout, width: u64) -> u64 {
     let heads = shape.kv_heads.div_ceil(layout.tp as u64);
-    let layers = shape.layers.div_ceil(layout.pp as u64);
+    let layers = shape.attention_layers().div_ceil(layout.pp as u64);
     product(&[2, layers, heads, shape.head_dim, width])
 }
 
@@ -344,11 +347,19 @@ fn pass(
         (Pass::Training, false) => product(&[tokens, vocab]).min(KEPT_LOGITS),
         _ => 0,
     };
+    let transient = product(&[
+        tokens,
+        shape
+            .mixers
+            .map_or(0, |mixers| mixers.transient)
+            .div_ceil(layout.tp as u64),
+        F32,
+    ]);
     let logits = match head {
         Head::Vocabulary => product(&[lines, vocab, F32, 3]).saturating_add(kept * F32),
         Head::Scalar => 0,
     };
-    product(&[body(shape, tokens, kind, layout), width]).saturating_add(logits)
+    product(&[body(shape, tokens, kind, layout), width]).saturating_add(logits.max(transient))
 }
 
 /// Numbers that its layers keep.
@@ -357,9 +368,13 @@ fn body(shape: &ModelShape, tokens: u64, kind: Pass, layout: &Layout) -> u64 {
     // Kept for the way back in a layer: what its two norms read, queries, keys and values, attention's output, gate and
     // up. The rest is computed again.
     let stream = product(&[2, shape.hidden]);
+    let attention = product(&[
+        2,
+        shape.heads.saturating_add(shape.kv_heads),
+        shape.head_dim,
+    ]);
     let inner = [
-        product(&[2, shape.heads, shape.head_dim]),
-        product(&[2, shape.kv_heads, shape.head_dim]),
+        shape.mixers.map_or(attention, |mixers| mixers.kept),
         product(&[2, shape.intermediate]),
     ]
     .into_iter()
@@ -407,6 +422,7 @@ mod tests {
         vocab: 100,
         positions: 64,
         tied: true,
+        mixers: None,
     };
 
     #[test]
@@ -498,6 +514,28 @@ mod tests {
         assert_eq!(of(1000.0, 1.0), bytes(256, 256));
         assert_eq!(of(1000.0, 100.0), bytes(2, 200));
         assert_eq!(of(2.0, 300.0), bytes(1, 300));
+    }
+
+    #[test]
+    fn gated_delta_layers_keep_a_state_per_sequence_and_no_cache() {
+        let published = serde_json::json!({ "model_type": "qwen3_5_text" });
+        let shape = ModelShape::from_config(&published).expect("its defaults");
+        let of = |response| {
+            decoding(
+                &shape,
+                &Batch {
+                    response,
+                    ..batch(1.0, 8.0)
+                },
+                &Cuts::OWN,
+                &Layout::default(),
+                2,
+            )
+        };
+        // Of 32 layers 8 have four heads of 256; 24 have 32 states of 128 × 128, and three inputs of 384 channels for each.
+        let (token, state) = (8 * 2 * 4 * 256 * 2, 24 * 32 * (128 * 128 + 3 * 384) * 4);
+        assert_eq!(of(0.0), 10 * token + 9 * state + 8 * 248_320 * 2 * 4);
+        assert_eq!(of(100.0) - of(0.0), 800 * token);
     }
 
     #[test]

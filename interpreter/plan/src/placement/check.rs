@@ -88,13 +88,23 @@ impl<'g> Call<'g> {
             d.help(format!("{legal} can; `pp` splits a model further"))
         };
         if !heads.is_multiple_of(tp) {
-            let legal = divisors(heads, |d| shares(kv_heads, d));
+            let legal = divisors(heads, |d| shape.shares_heads(d));
             return Some(cannot(&format!("the {heads} attention heads"), legal));
         }
         if !shares(kv_heads, tp) {
-            let legal = divisors(heads, |d| shares(kv_heads, d));
+            let legal = divisors(heads, |d| shape.shares_heads(d));
             let what = format!("the {kv_heads} key and value heads");
             return Some(cannot(&what, legal));
+        }
+        if let Some(mixers) = shape
+            .mixers
+            .filter(|mixers| !mixers.parts.is_multiple_of(tp))
+        {
+            let what = match mixers.state {
+                0 => "the norms over all heads".to_string(),
+                _ => format!("the {} key heads of the gated delta layers", mixers.parts),
+            };
+            return Some(cannot(&what, divisors(heads, |d| shape.shares_heads(d))));
         }
         (tp > kv_heads).then(|| {
             let copies = tp / kv_heads;

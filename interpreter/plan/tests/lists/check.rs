@@ -22,6 +22,7 @@ fn shape(heads: u64, kv_heads: u64, layers: u64, experts: u64) -> ModelShape {
         vocab: 100,
         positions: 64,
         tied: true,
+        mixers: None,
     }
 }
 
@@ -78,6 +79,32 @@ fn layouts_are_held_against_heads_layers_experts_and_rows() {
     assert_eq!(
         said(&sums, "d3", qwen),
         ["Error P210: `dp: 3` does not divide a minibatch of 8"]
+    );
+}
+
+#[test]
+fn a_cut_that_a_kind_of_layer_cannot_have_is_refused_with_the_reason() {
+    let sums = program("sums", SUMS);
+    let said = |config| {
+        said(
+            &sums,
+            "t2",
+            ModelShape::from_config(&config).expect("a shape"),
+        )
+    };
+    let olmo = said(serde_json::json!({ "model_type": "olmo2" }));
+    assert!(
+        olmo[0].starts_with("Error P202: `tp: 2` cannot split the norms over all heads"),
+        "{olmo:?}"
+    );
+    let odd = said(serde_json::json!({ "model_type": "qwen3_5_text", "linear_num_key_heads": 1 }));
+    assert!(
+        odd[0].contains("the 1 key heads of the gated delta layers"),
+        "{odd:?}"
+    );
+    assert_eq!(
+        said(serde_json::json!({ "model_type": "qwen3_5_text" })),
+        Vec::<String>::new()
     );
 }
 

@@ -4,6 +4,7 @@ use rlhf_inputs::Padding;
 use serde_json::{Map, Value, json};
 
 use crate::model::architecture::classification;
+use crate::model::names::Ahead;
 use crate::model::{Config, Dtype, HeadKind, Model};
 
 /// A JSON object.
@@ -26,6 +27,10 @@ pub fn describe(entries: &mut Entries, model: &Model, padding: Option<&Padding>)
         }
     };
     update(entries);
+    if let Ahead::Behind(key) = model.config.family.names.ahead {
+        // They are not saved.
+        entries.insert(key.into(), 0.into());
+    }
     if let Some(Value::Object(decoder)) = entries.get_mut("text_config") {
         update(decoder);
     }

@@ -16,6 +16,7 @@ use rlhf_kernels::sample::{self, Request, Rule};
 use super::backend::{Backend, Limits, Next, Step, on_host};
 use super::draws::{Apart, Drawn};
 use super::ends::{Entry, Exit};
+use super::mixer::{self, Past};
 use super::network::Network;
 use crate::fault::Result;
 use crate::model::Model;
@@ -31,7 +32,7 @@ pub(super) struct Decoder<'m> {
     entry: Option<Entry<'m>>,
     network: Network<'m>,
     exit: Option<Exit<'m>>,
-    cache: Cache,
+    past: Past,
     rule: Rule,
     stream: Stream,
     logits: Vec<f32>,
@@ -47,7 +48,10 @@ impl<'m> Decoder<'m> {
         Ok(Decoder {
             model,
             entry: Entry::new(model)?,
-            cache: Cache::new(network.shape(), []),
+            past: Past {
+                cache: Cache::new(mixer::shape(&model.config), []),
+                states: mixer::states(model),
+            },
             network,
             exit: Exit::new(model)?,
             rule: request.rule(),
@@ -60,9 +64,10 @@ impl<'m> Decoder<'m> {
 
     /// Runs the layers here on one token for each place. The last stage has their hidden states after it.
     fn forward(&mut self, tokens: &[u32], places: &[TokenSlot]) -> Result<()> {
-        let (network, entry, cache) = (&mut self.network, &self.entry, &mut self.cache);
+        let (network, entry, past) = (&mut self.network, &self.entry, &mut self.past);
+        mixer::begin(&mut past.states, places);
         for place in places {
-            cache.reserve(place.own.slot, place.own.len);
+            past.cache.reserve(place.own.slot, place.own.len);
             network.reach(&self.model.config, place.position);
         }
         let place = self.stages.place();
@@ -75,7 +80,7 @@ impl<'m> Decoder<'m> {
                     network.x.resize(tokens.len());
                     entry.embed(tokens, places, &mut network.x);
                 }
-                network.forward(cache, places);
+                network.forward(past, places);
             });
         } else {
             match entry {
@@ -88,7 +93,7 @@ impl<'m> Decoder<'m> {
                     network.x.copy_tensor(&sum);
                 }
             }
-            network.forward_apart(cache, places, self.tensor)?;
+            network.forward_apart(past, places, self.tensor)?;
         }
         if self.exit.is_none() {
             // Dropped, the message goes on: this stage has other rows to work on.
@@ -122,7 +127,10 @@ impl<'m> Decoder<'m> {
             self.forward(tokens, places)?;
         }
         for (other, _) in others {
-            self.cache.copy(*slot, *other, common);
+            self.past.cache.copy(*slot, *other, common);
+            if let Some(states) = self.past.states.as_mut().filter(|_| common > 0) {
+                states.begin(*other, Some(*slot));
+            }
         }
         Ok(common)
     }
@@ -216,10 +224,13 @@ impl Backend for Decoder<'_> {
     }
 
     fn release(&mut self, slot: usize) {
-        self.cache.release(slot);
+        self.past.cache.release(slot);
+        if let Some(states) = &mut self.past.states {
+            states.release(slot);
+        }
     }
 
     fn held(&self) -> usize {
-        self.cache.table().held()
+        self.past.cache.table().held()
     }
 }

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use rlhf_checkpoint::routing::Scoring;
 use rlhf_kernels::activation::Activation;
 use rlhf_kernels::linear::{accumulate, activated, gated, project};
 use rlhf_kernels::panel::Panels;
@@ -39,18 +40,51 @@ pub(super) struct Experts<'m> {
     logits: Panels,
     inner: Panels,
     out: Panels,
+    /// What is added to the scores to choose by.
+    biases: Vec<f32>,
+    /// The expert of every row, and the gate of its output.
+    shared: Option<(Dense<'m>, Option<Affine<'m>>)>,
 }
 
 impl<'m> FeedForward<'m> {
     pub(super) fn new(
         config: &Config,
         cut: &Cut,
+        layer: usize,
         weights: &'m Mlp<Tensor, Projection>,
     ) -> Result<Self> {
         let activation = config.gate.activation();
         Ok(match (weights, &config.routing) {
             (Mlp::Experts(experts), Some(routing)) => FeedForward::Experts(Box::new(Experts {
-                routing: routing.clone(),
+                routing: Routing {
+                    biases: vec![],
+                    ..routing.clone()
+                },
+                biases: routing.biases[layer].clone(),
+                shared: match &experts.shared {
+                    Some(shared) => {
+                        let (wide, down) = (
+                            Affine::new(&shared.wide, &None)?,
+                            Affine::new(&shared.down, &None)?,
+                        );
+                        let gate = shared
+                            .gate
+                            .as_ref()
+                            .map(|gate| Affine::new(gate, &None))
+                            .transpose()?;
+                        Some((
+                            Dense {
+                                gate: config.gate,
+                                activation,
+                                wide,
+                                down,
+                                inner: Panels::new(routing.shared),
+                            },
+                            gate,
+                        ))
+                    }
+                    None => None,
+                },
                 own: cut.experts(routing),
                 activation,
                 router: Affine::new(&experts.router, &None)?,
@@ -103,7 +137,7 @@ impl Experts<'_> {
         let mut sent = vec![Vec::new(); self.routing.experts];
         for r in 0..x.rows() {
             let logits: Vec<f32> = self.logits.row(r).collect();
-            for (expert, share) in chosen(&self.routing, &logits) {
+            for (expert, share) in chosen(&self.routing, &self.biases, &logits) {
                 sent[expert].push((r, share));
             }
         }
@@ -121,21 +155,68 @@ impl Experts<'_> {
                 sum.add_row(r, &self.out, i, share);
             }
         }
+        match &mut self.shared {
+            None => {}
+            Some((shared, None)) => shared.add(x, sum),
+            Some((shared, Some(gate))) => {
+                let mut logits = Panels::new(1);
+                project(x, &[gate.linear()], &mut logits);
+                self.out.clear(x.rows());
+                shared.add(x, &mut self.out);
+                for (r, logit) in logits.to_rows().into_iter().enumerate() {
+                    sum.add_row(r, &self.out, r, sigmoid(logit));
+                }
+            }
+        }
     }
 }
 
 /// The experts of a row with their shares.
-fn chosen(routing: &Routing, logits: &[f32]) -> Vec<(usize, f32)> {
-    let top = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
-    let weights: Vec<f32> = logits.iter().map(|l| (l - top).exp()).collect();
-    let all: f32 = weights.iter().sum();
-    let mut order: Vec<usize> = (0..logits.len()).collect();
-    order.sort_by(|&a, &b| weights[b].total_cmp(&weights[a]));
-    order.truncate(routing.chosen);
+fn chosen(routing: &Routing, biases: &[f32], logits: &[f32]) -> Vec<(usize, f32)> {
+    let (weights, all, order) = match routing.scoring {
+        Scoring::Softmax => {
+            let top = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
+            let weights: Vec<f32> = logits.iter().map(|l| (l - top).exp()).collect();
+            let (all, order) = (weights.iter().sum(), best(&weights, routing.chosen));
+            (weights, all, order)
+        }
+        Scoring::Sigmoid { groups, kept } => {
+            let weights: Vec<f32> = logits.iter().copied().map(sigmoid).collect();
+            let mut biased = weights.clone();
+            biased
+                .iter_mut()
+                .zip(biases)
+                .for_each(|(score, bias)| *score += bias);
+            let each = biased.len() / groups;
+            let merits: Vec<f32> = biased
+                .chunks(each)
+                .map(|group| best(group, 2).iter().map(|e| group[*e]).sum())
+                .collect();
+            for group in &best(&merits, groups)[kept..] {
+                biased[group * each..][..each].fill(f32::NEG_INFINITY);
+            }
+            (weights, 1.0, best(&biased, routing.chosen))
+        }
+    };
     let among: f32 = if routing.normalised {
-        order.iter().map(|&e| weights[e]).sum()
+        order.iter().map(|&e| weights[e]).sum::<f32>() + 1e-20
     } else {
         all
     };
-    order.iter().map(|&e| (e, weights[e] / among)).collect()
+    order
+        .iter()
+        .map(|&e| (e, weights[e] / among * routing.factor as f32))
+        .collect()
+}
+
+/// The places of the largest scores, the largest first.
+fn best(scores: &[f32], count: usize) -> Vec<usize> {
+    let mut order: Vec<usize> = (0..scores.len()).collect();
+    order.sort_by(|&a, &b| scores[b].total_cmp(&scores[a]));
+    order.truncate(count);
+    order
+}
+
+fn sigmoid(x: f32) -> f32 {
+    1.0 / (1.0 + (-x).exp())
 }

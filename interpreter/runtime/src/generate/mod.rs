@@ -11,6 +11,7 @@ mod ends;
 mod engine;
 mod feed_forward;
 mod gpu;
+mod mixer;
 mod network;
 mod partner;
 mod uncached;

@@ -1,16 +1,17 @@
 //! The layers of a decoder without gradients, on panels of rows: what prefill and every decoding step run.
 
 use rlhf_comm::{Combine, Group};
-use rlhf_kernels::attention::{Cache, Scores, Shape, TokenSlot, attend, store};
+use rlhf_kernels::attention::TokenSlot;
 use rlhf_kernels::linear::{accumulate, project};
-use rlhf_kernels::norm::rms_norm_heads;
+
 use rlhf_kernels::panel::Panels;
 use rlhf_kernels::parallel;
 use rlhf_kernels::rotary::Rotary;
 use tch::Tensor;
 
 use super::feed_forward::FeedForward;
-use super::weights::{Affine, Norm};
+use super::mixer::{Mixer, Past, Room};
+use super::weights::{Affine, Norm, normed};
 use crate::fault::Result;
 use crate::model::config::{Branches, Config};
 use crate::model::projection::Projection;
@@ -22,28 +23,22 @@ pub(super) struct Network<'m> {
     rotaries: Vec<Rotary>,
     /// Positions that they have angles for.
     positions: usize,
-    shape: Shape,
     branches: Branches,
     /// The residual stream.
     pub(super) x: Panels,
     normed: Panels,
-    qkv: Panels,
-    queries: Vec<f32>,
-    attended: Panels,
+    room: Room,
     /// A branch's output, where a norm follows it or other ranks have parts of it.
     branch: Panels,
 }
 
 struct Weights<'m> {
-    input_norm: Norm,
+    input_norm: Option<Norm>,
     qkv: Affine<'m>,
-    qk_norm: Option<[Norm; 2]>,
-    /// Which of the rotaries.
-    rope: Option<usize>,
-    scores: Scores,
+    mixer: Mixer,
     o: Affine<'m>,
     attention_norm: Option<Norm>,
-    post_norm: Norm,
+    post_norm: Option<Norm>,
     mlp: FeedForward<'m>,
     mlp_norm: Option<Norm>,
 }
@@ -59,12 +54,6 @@ impl<'m> Network<'m> {
     pub(super) fn new(model: &'m Model) -> Result<Self> {
         let config = &model.config;
         let weights = &model.weights;
-        let shape = Shape {
-            layers: config.layers,
-            heads: config.heads,
-            kv_heads: config.kv_heads,
-            dim: config.head_dim,
-        };
         let layers = weights.layers.iter().enumerate();
         let layers = layers
             .map(|(i, weights)| layer(config, &model.cut, i, weights))
@@ -73,13 +62,10 @@ impl<'m> Network<'m> {
             layers,
             rotaries: vec![],
             positions: 0,
-            shape,
             branches: config.branches,
             x: Panels::new(config.hidden),
             normed: Panels::new(config.hidden),
-            qkv: Panels::new(config.qkv_width()),
-            queries: Vec::new(),
-            attended: Panels::new(config.heads * config.head_dim),
+            room: Room::new(config),
             branch: Panels::new(config.hidden),
         })
     }
@@ -92,11 +78,6 @@ impl<'m> Network<'m> {
         }
     }
 
-    /// The sizes of its key-value cache.
-    pub(super) fn shape(&self) -> Shape {
-        self.shape
-    }
-
     /// Takes over the stream of `rows` rows from the stage before this one.
     pub(super) fn receive(&mut self, stages: &dyn Group, rows: usize) -> Result<()> {
         let stream = Panels::room(rows, self.x.features());
@@ -107,20 +88,20 @@ impl<'m> Network<'m> {
     }
 
     /// Runs all layers on the stream, which has a row for each place.
-    pub(super) fn forward(&mut self, cache: &mut Cache, places: &[TokenSlot]) {
+    pub(super) fn forward(&mut self, past: &mut Past, places: &[TokenSlot]) {
         for i in 0..self.layers.len() {
-            self.attend(i, cache, places);
+            self.attend(i, past, places);
             let layer = &mut self.layers[i];
             match &layer.attention_norm {
-                None => accumulate(&self.attended, &layer.o.linear(), &mut self.x),
+                None => accumulate(&self.room.mixed, &layer.o.linear(), &mut self.x),
                 Some(norm) => {
-                    project(&self.attended, &[layer.o.linear()], &mut self.branch);
+                    project(&self.room.mixed, &[layer.o.linear()], &mut self.branch);
                     norm.apply(&self.branch, &mut self.normed);
                     self.x.add(&self.normed);
                 }
             }
             if self.branches == Branches::Sequential {
-                layer.post_norm.apply(&self.x, &mut self.normed);
+                normed(&layer.post_norm, &self.x, &mut self.normed);
             }
             match &layer.mlp_norm {
                 None => layer.mlp.add(&self.normed, &mut self.x),
@@ -137,16 +118,16 @@ impl<'m> Network<'m> {
     /// The same where the ranks of `tensor` have parts of every layer: each adds up what its part gives.
     pub(super) fn forward_apart(
         &mut self,
-        cache: &mut Cache,
+        past: &mut Past,
         places: &[TokenSlot],
         tensor: &dyn Group,
     ) -> Result<()> {
         for i in 0..self.layers.len() {
             parallel::run(|| {
-                self.attend(i, cache, places);
+                self.attend(i, past, places);
                 let layer = &mut self.layers[i];
                 self.branch.clear(places.len());
-                accumulate(&self.attended, &layer.o.linear(), &mut self.branch);
+                accumulate(&self.room.mixed, &layer.o.linear(), &mut self.branch);
                 // One sum serves both branches; no family has norms after parallel ones.
                 if self.branches == Branches::Parallel {
                     layer.mlp.add(&self.normed, &mut self.branch);
@@ -158,7 +139,7 @@ impl<'m> Network<'m> {
             }
             parallel::run(|| {
                 let layer = &mut self.layers[i];
-                layer.post_norm.apply(&self.x, &mut self.normed);
+                normed(&layer.post_norm, &self.x, &mut self.normed);
                 self.branch.clear(places.len());
                 layer.mlp.add(&self.normed, &mut self.branch);
             });
@@ -187,23 +168,22 @@ impl<'m> Network<'m> {
         Ok(())
     }
 
-    /// What the heads of layer `i` give for the stream, in `attended`. Where both branches read the layer's input,
+    /// What the heads of layer `i` give for the stream, in the room. Where both branches read the layer's input,
     /// the MLP's is in `normed` then.
-    fn attend(&mut self, i: usize, cache: &mut Cache, places: &[TokenSlot]) {
-        let (layer, shape) = (&self.layers[i], self.shape);
-        layer.input_norm.apply(&self.x, &mut self.normed);
-        project(&self.normed, &[layer.qkv.linear()], &mut self.qkv);
-        if let Some([q, k]) = &layer.qk_norm {
-            let keys = shape.heads * shape.dim;
-            rms_norm_heads(&mut self.qkv, 0, shape.heads, &q.weight, q.eps);
-            rms_norm_heads(&mut self.qkv, keys, shape.kv_heads, &k.weight, k.eps);
-        }
-        let rotary = layer.rope.map(|kind| &self.rotaries[kind]);
-        store(cache, i, &self.qkv, places, rotary, &mut self.queries);
-        let (queries, attended) = (&self.queries, &mut self.attended);
-        attend(cache, i, queries, places, &layer.scores, attended);
+    fn attend(&mut self, i: usize, past: &mut Past, places: &[TokenSlot]) {
+        let layer = &self.layers[i];
+        normed(&layer.input_norm, &self.x, &mut self.normed);
+        self.room.projected.widen(layer.qkv.rows());
+        project(
+            &self.normed,
+            &[layer.qkv.linear()],
+            &mut self.room.projected,
+        );
+        layer
+            .mixer
+            .mix(past, places, &self.rotaries, &mut self.room);
         if self.branches == Branches::Parallel {
-            layer.post_norm.apply(&self.x, &mut self.normed);
+            normed(&layer.post_norm, &self.x, &mut self.normed);
         }
     }
 }
@@ -225,22 +205,13 @@ fn layer<'m>(
 ) -> Result<Weights<'m>> {
     let norm = |weights| Norm::new(config, weights);
     Ok(Weights {
-        input_norm: norm(&weights.input_norm)?,
+        input_norm: weights.input_norm.as_ref().map(norm).transpose()?,
         qkv: Affine::new(&weights.qkv, &weights.qkv_bias)?,
-        qk_norm: match &weights.qk_norm {
-            Some([q, k]) => Some([norm(q)?, norm(k)?]),
-            None => None,
-        },
-        rope: config.rope_of(index),
-        scores: Scores {
-            scale: config.query_scale as f32,
-            cap: config.attention_cap.map(|cap| cap as f32),
-            window: config.windows[index],
-        },
+        mixer: Mixer::new(config, index, weights)?,
         o: Affine::summed(&weights.o, &weights.o_bias, cut)?,
         attention_norm: weights.attention_norm.as_ref().map(norm).transpose()?,
-        post_norm: norm(&weights.post_norm)?,
-        mlp: FeedForward::new(config, cut, &weights.mlp)?,
+        post_norm: weights.post_norm.as_ref().map(norm).transpose()?,
+        mlp: FeedForward::new(config, cut, index, &weights.mlp)?,
         mlp_norm: weights.mlp_norm.as_ref().map(norm).transpose()?,
     })
 }

@@ -49,6 +49,14 @@ impl Norm {
     }
 }
 
+/// What a branch reads of the stream.
+pub(super) fn normed(norm: &Option<Norm>, x: &Panels, y: &mut Panels) {
+    match norm {
+        Some(norm) => norm.apply(x, y),
+        None => y.clone_from(x),
+    }
+}
+
 /// A linear layer.
 pub(super) struct Affine<'m> {
     weight: Matrix<'m>,
@@ -114,7 +122,7 @@ pub(super) fn matrix(tensor: &Tensor) -> Result<Matrix<'_>> {
     Matrix::of(tensor).map_err(unreadable)
 }
 
-fn vector(tensor: &Tensor) -> Result<Vec<f32>> {
+pub(super) fn vector(tensor: &Tensor) -> Result<Vec<f32>> {
     Ok(Elements::of(tensor).map_err(unreadable)?.to_f32())
 }
 

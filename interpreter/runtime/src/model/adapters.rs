@@ -179,7 +179,9 @@ impl AdapterMap {
 /// The linear layers of the body by module, with their weights.
 fn linears<'l>(config: &Config, layout: &'l ParameterMap) -> Vec<(&'l str, &'l Parameter)> {
     let linear = |p: &'l Parameter| {
-        let inside = p.name.starts_with(config.family.names.layer) && p.slot.shape.len() == 2;
+        let inside = p.name.starts_with(config.family.names.layer)
+            && p.slot.shape.len() == 2
+            && p.form != Form::Taps;
         let module = p.name.strip_suffix(".weight").filter(|_| inside)?;
         Some((module, p))
     };

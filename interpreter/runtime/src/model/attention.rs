@@ -235,12 +235,12 @@ impl Attention {
 }
 
 impl Model {
-    /// What the sequences of its passes share. The balance of experts counts every response's tokens, and a GPU without
-    /// FlashAttention needs few and large blocks.
+    /// What the sequences of its passes share. The balance of experts counts every response's tokens, a gated delta
+    /// layer hands its state on only where a branch ends, and a GPU without FlashAttention needs few and large blocks.
     pub fn sharing(&self) -> Sharing {
         let takes_branches = self.device() == Device::Cpu
             || has_flash(&self.config, self.flat.kind(), self.device());
-        if takes_branches && self.config.routing.is_none() {
+        if takes_branches && self.config.routing.is_none() && self.config.delta.is_none() {
             Sharing::Beginnings
         } else {
             Sharing::Prompts

@@ -1,9 +1,11 @@
 //! The decoder's body: packed tokens to hidden states, and gradients of hidden states to gradients of weights.
 
 mod layer;
+mod mixer;
 
 use std::ops::Range;
 
+use rlhf_kernels::delta::Pieces;
 use tch::{Kind, Tensor};
 
 use super::Model;
@@ -37,6 +39,8 @@ pub struct Body {
     attentions: Vec<Attention>,
     /// Which of them each layer has.
     attention_of: Vec<usize>,
+    /// The same of gated delta layers.
+    pieces: Option<Pieces>,
     /// The lines that the last MLP is computed for, where nobody reads the others.
     read: Option<Tensor>,
 }
@@ -111,6 +115,10 @@ impl Body {
             turns,
             attentions: widths.iter().map(attention).collect(),
             attention_of,
+            pieces: config
+                .delta
+                .as_ref()
+                .map(|delta| Pieces::new(delta.shape, &packed.branches, model.device())),
             read: None,
         }
     }

@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 
+use rlhf_checkpoint::routing::Scoring;
 use tch::{Device, Kind, Tensor};
 
 use super::Model;
@@ -14,12 +15,15 @@ use super::groups::Peers;
 use super::ops::{ended, variant, wide};
 use super::projection::{Projection, Sink};
 use super::tensor_parallel::Crossing;
-use super::weights::Experts;
+use super::weights::{Experts, SharedExpert};
+
+/// Added to the sum of the chosen scores, all of which may be 0 where they are sigmoids.
+const LEAST_SUM: f64 = 1e-20;
 
 /// Where the tokens of one layer went; a copy is a token at one of its experts.
 #[derive(Debug)]
 pub(super) struct Routed {
-    /// The router's distribution, f32 `[tokens, experts]`.
+    /// The router's scores, f32 `[tokens, experts]`.
     probabilities: Tensor,
     /// Experts of each token, `[tokens, chosen]`.
     chosen: Tensor,
@@ -33,6 +37,8 @@ pub(super) struct Routed {
     here: Here,
     /// Their widened lines.
     wide: Tensor,
+    /// Those of the shared expert, and what its output is multiplied by.
+    shared: Option<(Tensor, Option<Tensor>)>,
 }
 
 /// Copies whose experts are here, sorted by expert.
@@ -50,6 +56,8 @@ struct Here {
 #[derive(Clone, Debug)]
 pub(super) struct Mixture<'c> {
     pub(super) routing: &'c Routing,
+    /// Which of the layers here it is.
+    pub(super) layer: usize,
     pub(super) gate: Gate,
     /// To the ranks that have the other experts, or other parts of them.
     pub(super) crossing: &'c Crossing,
@@ -62,15 +70,14 @@ pub(super) struct Mixture<'c> {
 impl Mixture<'_> {
     /// The experts' output for `x` `[tokens, hidden]`.
     pub(super) fn forward(&self, x: &Tensor, weights: &Experts<Projection>) -> (Tensor, Routed) {
-        let logits = weights.router.apply(x, None);
         let kind = wide(x.kind());
-        let probabilities = logits.softmax(-1, kind);
-        let (values, chosen) = probabilities.topk(self.routing.chosen as i64, -1, true, true);
+        let (probabilities, chosen) = self.choose(x, &weights.router);
+        let values = probabilities.gather(1, &chosen, false);
         let shares = if self.routing.normalised {
-            &values / values.sum_dim_intlist([-1i64].as_slice(), true, kind)
+            &values / (values.sum_dim_intlist(-1, true, kind) + LEAST_SUM)
         } else {
             values.shallow_clone()
-        };
+        } * self.routing.factor;
         let flat = chosen.view(-1);
         let order = flat.argsort_stable(true, 0, false);
         let counts = counts(&flat, self.routing.experts);
@@ -86,7 +93,12 @@ impl Mixture<'_> {
         let share = shares.view(-1).index_select(0, &here.order).unsqueeze(1);
         let mut sum = Tensor::zeros(x.size(), (x.kind(), x.device()));
         let _ = sum.index_add_(0, &here.token, &(out * share).to_kind(x.kind()));
+        let shared = weights
+            .shared
+            .as_ref()
+            .map(|weights| self.add_shared(x, weights, &mut sum));
         let routed = Routed {
+            shared,
             probabilities,
             chosen,
             values,
@@ -96,6 +108,80 @@ impl Mixture<'_> {
             wide,
         };
         (sum, routed)
+    }
+
+    /// The scores of all experts, and those of each token.
+    fn choose(&self, x: &Tensor, router: &Projection) -> (Tensor, Tensor) {
+        let best = |scores: &Tensor, count: usize| scores.topk(count as i64, -1, true, true);
+        let Scoring::Sigmoid { groups, kept } = self.routing.scoring else {
+            let scores = router.apply(x, None).softmax(-1, wide(x.kind()));
+            let (_, chosen) = best(&scores, self.routing.chosen);
+            return (scores, chosen);
+        };
+        let scores = router.apply_wide(x).sigmoid();
+        let biased = match &self.routing.biases[self.layer][..] {
+            [] => scores.shallow_clone(),
+            biases => &scores + Tensor::from_slice(biases).to_device(x.device()),
+        };
+        let grouped = biased.unflatten(1, [groups as i64, -1]);
+        let merits = best(&grouped, 2)
+            .0
+            .sum_dim_intlist(-1, false, scores.kind());
+        let barred =
+            merits
+                .full_like(f64::NEG_INFINITY)
+                .scatter_value(1, &best(&merits, kept).1, 0.0);
+        let (_, chosen) = best(
+            &(grouped + barred.unsqueeze(2)).flatten(1, 2),
+            self.routing.chosen,
+        );
+        (scores, chosen)
+    }
+
+    /// Adds what the shared expert gives, or this rank's part of it.
+    fn add_shared(
+        &self,
+        x: &Tensor,
+        weights: &SharedExpert<Projection>,
+        sum: &mut Tensor,
+    ) -> (Tensor, Option<Tensor>) {
+        let wide = weights.wide.apply(x, None);
+        let out = weights
+            .down
+            .apply(&ended(variant(x).gate(self.gate, &wide)), None);
+        let share = weights
+            .gate
+            .as_ref()
+            .map(|gate| gate.apply(x, None).sigmoid());
+        *sum += shared_by(&out, &share);
+        (wide, share)
+    }
+
+    /// This rank's part of the gradient of `x` through the shared expert.
+    fn shared_backward(
+        &self,
+        x: &Tensor,
+        (widened, share): &(Tensor, Option<Tensor>),
+        weights: &SharedExpert<Projection>,
+        grads: &mut SharedExpert<Sink>,
+        grad: &Tensor,
+    ) -> Tensor {
+        let pulled = weights.down.pull(grad);
+        // The kernel may write over the gradient that it is given.
+        let (d_wide, inner) =
+            ended(variant(x).gate_backward(self.gate, widened, shared_by(&pulled, share).copy()));
+        weights
+            .down
+            .add_gradient(&inner, &shared_by(grad, share), &mut grads.down, None);
+        weights.wide.add_gradient(x, &d_wide, &mut grads.wide, None);
+        let mut d_x = weights.wide.pull(&d_wide);
+        if let (Some(gate), Some(d_gate), Some(share)) = (&weights.gate, &mut grads.gate, share) {
+            let d_share = (pulled * inner).sum_dim_intlist(1, true, wide(x.kind()));
+            let d_logit = (d_share * (share - share.square())).to_kind(x.kind());
+            gate.add_gradient(x, &d_logit, d_gate, None);
+            d_x += gate.pull(&d_logit);
+        }
+        d_x
     }
 
     fn here(&self, order: &Tensor, counts: &[i64]) -> Here {
@@ -111,7 +197,7 @@ impl Mixture<'_> {
 
     /// Adds to `grads` and returns the gradient of `x`, given that of the output, both for all lines.
     ///
-    /// With v the chosen probabilities, s their sum and w = v/s: dv = (dw − Σ dw·w) / s.
+    /// With v the chosen probabilities, s their sum and w = f·v/s: dv = (f·dw − Σ dw·w) / s.
     pub(super) fn backward(
         &self,
         x: &Tensor,
@@ -158,6 +244,11 @@ impl Mixture<'_> {
         );
         let mut d_x = Tensor::zeros(x.size(), (x.kind(), x.device()));
         let _ = d_x.index_add_(0, &routed.here.token, &d_copies);
+        if let (Some(kept), Some(weights), Some(grads)) =
+            (&routed.shared, &weights.shared, &mut grads.shared)
+        {
+            d_x += self.shared_backward(x, kept, weights, grads, grad);
+        }
 
         let kind = wide(x.kind());
         let along = pulled.to_kind(kind) * inner.to_kind(kind);
@@ -166,23 +257,24 @@ impl Mixture<'_> {
         let _ = d_shares.index_copy_(0, &routed.here.order, &d_share);
         let d_shares = self.crossing.sum(d_shares).view_as(&routed.shares);
         let d_values = if !self.routing.normalised {
-            d_shares
+            d_shares * self.routing.factor
         } else {
             let sum = |t: &Tensor| t.sum_dim_intlist([-1i64].as_slice(), true, kind);
             let along = sum(&(&d_shares * &routed.shares));
-            (d_shares - along) / sum(&routed.values)
+            (d_shares * self.routing.factor - along) / (sum(&routed.values) + LEAST_SUM)
         };
         let mut d_probabilities = routed.probabilities.zeros_like();
         let _ = d_probabilities.scatter_add_(1, &routed.chosen, &d_values);
         if let Some(slope) = self.slope {
             d_probabilities += slope;
         }
-        let d_logits = Tensor::internal_softmax_backward_data(
-            &d_probabilities,
-            &routed.probabilities,
-            -1,
-            kind,
-        )
+        let scores = &routed.probabilities;
+        let d_logits = match self.routing.scoring {
+            Scoring::Softmax => {
+                Tensor::internal_softmax_backward_data(&d_probabilities, scores, -1, kind)
+            }
+            Scoring::Sigmoid { .. } => d_probabilities * scores * (1.0 - scores),
+        }
         .to_kind(x.kind());
         weights
             .router
@@ -195,12 +287,13 @@ impl Mixture<'_> {
 
 impl Model {
     /// What the experts of a layer give for `x` `[lines, hidden]`, of those that are here or of their parts.
-    pub fn expert_output(&self, weights: &Experts<Projection>, x: &Tensor) -> Tensor {
+    pub fn expert_output(&self, layer: usize, weights: &Experts<Projection>, x: &Tensor) -> Tensor {
         // Only a layer of a model with a mixture has experts.
         let routing = self.config.routing.as_ref();
         let routing = routing.expect("a layer with experts");
         let mixture = Mixture {
             routing,
+            layer,
             gate: self.config.gate,
             crossing: &Crossing::new(&self.peers, x.size()[0]),
             own: self.cut.experts(routing),
@@ -274,6 +367,12 @@ impl Spread {
         let terms = self.slopes().into_iter().zip(&self.given);
         (self.lines > 0.0).then(|| terms.map(|(slope, given)| slope * given).sum())
     }
+}
+
+fn shared_by(lines: &Tensor, share: &Option<Tensor>) -> Tensor {
+    share
+        .as_ref()
+        .map_or_else(|| lines.shallow_clone(), |share| lines * share)
 }
 
 fn counts(chosen: &Tensor, experts: usize) -> Vec<i64> {

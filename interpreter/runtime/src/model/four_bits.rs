@@ -1,10 +1,11 @@
-//! Layers whose matrices are held in four bits. Norms, biases and routers keep the model's type.
+//! Layers whose matrices are held in four bits. Norms, biases, convolutions and routers keep the model's type.
 
 use std::collections::BTreeMap;
 
 use rlhf_kernels::nf4::Nf4;
 use tch::{Device, Kind, Tensor};
 
+use super::names::Form;
 use super::parameter_map::ParameterMap;
 use super::projection::Matrix;
 use super::tensor_slice::Held;
@@ -20,8 +21,9 @@ impl FourBits {
         let slots = || layout.weights.layers.iter().flat_map(|layer| layer.slots());
         let room = Tensor::empty([slots().map(Slot::len).max().unwrap_or(0)], like);
         let blank = |slot: &Slot| {
-            let extent = &layout.within(slot)[0].extent;
-            let held = if slot.shape.len() == 1 || extent.rows[0].held == Held::Alike {
+            let Parameter { extent, form, .. } = &layout.within(slot)[0];
+            let routes = matches!(extent.rows[0].held, Held::Alike | Held::Summed);
+            let held = if slot.shape.len() == 1 || *form == Form::Taps || routes {
                 Matrix::Dense(Tensor::empty(&slot.shape[..], like))
             } else {
                 let columns = extent.columns.start as usize..extent.columns.end as usize;

@@ -32,6 +32,8 @@ const WRAPPERS: [&str; 6] = [
 /// The beginning of what TRL saves beside a language model: its value head.
 const VALUE_HEAD: &str = "v_head.";
 
+const INCOMPLETE: &str = "copy or download the checkpoint again, or save it again whole";
+
 /// The files of a checkpoint, with the adapter that stands on it.
 pub struct Checkpoint {
     /// The shape of its model, whose head is tied if there is but one matrix, whatever config.json says.
@@ -52,7 +54,12 @@ pub struct Checkpoint {
 struct Home {
     file: usize,
     name: String,
+    /// Where experts are stacked, which matrix of the tensor it is, and how many each expert has there.
+    block: Option<(usize, i64)>,
 }
+
+/// What transformers calls the stacked matrices of all experts, with the projections that each expert has there.
+const STACKED: [(&str, &[usize]); 2] = [("gate_up_proj", &[0, 1]), ("down_proj", &[2])];
 
 impl Checkpoint {
     /// Finds the tensors in the files of `dir`, and what an adapter changes.
@@ -64,6 +71,7 @@ impl Checkpoint {
         let twins = config.tied;
         let mut checkpoint = Checkpoint::of(dir, config, twins)?;
         checkpoint.settle_head()?;
+        checkpoint.read_choice_biases()?;
         if let Some(adapter) = adapter {
             let changes = Changes::open(adapter, &checkpoint.config)?;
             // What changes one of two tied matrices leaves the other as it is.
@@ -121,21 +129,43 @@ impl Checkpoint {
 
     /// Writes this checkpoint's weights into `dir` with `model` as its decoder, under the names that they have here.
     pub fn save_with(&self, model: &Model, dir: &Path) -> Result<()> {
-        let trained = model.layout.parameters.iter().map(|parameter| {
-            let name = match self.home.get(&parameter.name) {
-                Some(home) => {
-                    let parts = home
-                        .name
-                        .split('.')
-                        .filter(|part| *part == composite::DECODER || !WRAPPERS.contains(part));
-                    parts.collect::<Vec<_>>().join(".")
-                }
-                None => composite::module_name(self.config.within, &parameter.name),
-            };
-            (name, model.stored(parameter))
-        });
-        let mut tensors: Vec<_> = trained.collect();
-        for Home { file, name } in &self.others {
+        let stored_name = |name: &str| match self.home.get(name) {
+            Some(home) => {
+                let parts = home
+                    .name
+                    .split('.')
+                    .filter(|part| *part == composite::DECODER || !WRAPPERS.contains(part));
+                parts.collect::<Vec<_>>().join(".")
+            }
+            None => composite::module_name(self.config.within, name),
+        };
+        let mut tensors: Vec<_> = model
+            .choice_biases()
+            .map(|(name, biases)| (stored_name(&name), biases))
+            .collect();
+        let mut stacks: BTreeMap<String, (Vec<i64>, Vec<Bytes>)> = BTreeMap::new();
+        for parameter in &model.layout.parameters {
+            let (name, numbers) = (stored_name(&parameter.name), model.stored(parameter));
+            match self
+                .home
+                .get(&parameter.name)
+                .filter(|home| home.block.is_some())
+            {
+                // Experts lie in the model as they do in a stack.
+                Some(home) => stacks
+                    .entry(name)
+                    .or_insert((self.shape(parameter, home), vec![]))
+                    .1
+                    .push(numbers),
+                None => tensors.push((name, numbers)),
+            }
+        }
+        tensors.extend(
+            stacks.into_iter().map(|(name, (shape, parts))| {
+                (name, Bytes::joined(model.flat.kind(), &shape, parts))
+            }),
+        );
+        for Home { file, name, .. } in &self.others {
             tensors.push((name.clone(), Bytes::of(self.files[*file].whole(name)?)));
         }
         write_tensors(dir, files::WEIGHTS, tensors)
@@ -167,9 +197,72 @@ impl Checkpoint {
 
     /// A parameter in the decoder's order.
     fn read(&self, parameter: &Parameter, home: &Home) -> Result<Tensor> {
-        let shape = parameter.form.shape(&parameter.extent.whole);
-        let stored = self.files[home.file].read(&home.name, &shape)?;
-        Ok(parameter.form.read(&stored))
+        let (file, shape) = (&self.files[home.file], self.shape(parameter, home));
+        match home.block {
+            Some((index, _)) => file.read_block(&home.name, &shape, index, &parameter.extent.whole),
+            None => Ok(parameter.form.read(&file.read(&home.name, &shape)?)),
+        }
+    }
+
+    /// The shape of the tensor that holds a parameter.
+    fn shape(&self, parameter: &Parameter, home: &Home) -> Vec<i64> {
+        match (
+            home.block,
+            &self.config.routing,
+            &parameter.extent.whole[..],
+        ) {
+            (Some((_, each)), Some(routing), &[rows, columns]) => {
+                vec![routing.experts as i64, each * rows, columns]
+            }
+            (.., shape) => parameter.form.shape(shape),
+        }
+    }
+
+    fn read_choice_biases(&mut self) -> Result<()> {
+        let named = self.config.choice_biases();
+        let Some(routing) = &mut self.config.routing else {
+            return Ok(());
+        };
+        for (layer, name) in named {
+            let home = self.home.get(&name).ok_or_else(|| {
+                Fault::new(format!("`{}` has no tensor `{name}`", self.dir.display()))
+                    .help(INCOMPLETE)
+            })?;
+            let biases = self.files[home.file].read(&home.name, &[routing.experts as i64])?;
+            routing.biases[layer] = biases.to_kind(tch::Kind::Float).try_into()?;
+        }
+        Ok(())
+    }
+
+    /// What a tensor holds, each with the name that it would have by itself: itself, or the matrices of all experts.
+    fn contents(&self, file: usize, name: &str) -> Vec<(String, Home)> {
+        let home = |block| Home {
+            file,
+            name: name.into(),
+            block,
+        };
+        let stacked = || {
+            let (names, routing) = self
+                .config
+                .family
+                .names
+                .experts
+                .as_ref()
+                .zip(self.config.routing.as_ref())?;
+            let (start, own) = STACKED
+                .iter()
+                .find_map(|(end, own)| Some((name.strip_suffix(end)?, *own)))?;
+            let all = (0..routing.experts).flat_map(|e| {
+                own.iter()
+                    .map(move |p| format!("{start}{e}.{}.weight", names.projections[*p]))
+            });
+            Some(
+                all.zip(0..)
+                    .map(|(name, i)| (name, home(Some((i, own.len() as i64)))))
+                    .collect(),
+            )
+        };
+        stacked().unwrap_or_else(|| vec![(name.into(), home(None))])
     }
 
     /// The tensor that a parameter is.
@@ -193,7 +286,15 @@ impl Checkpoint {
         let parameters = layout.parameters.iter().map(|p| p.name.clone());
         // A head that is not needed may be stored.
         let spare = format!("{}.weight", names.head);
-        let known: HashSet<String> = parameters.chain([spare]).collect();
+        let known: HashSet<String> = parameters
+            .chain([spare])
+            .chain(
+                self.config
+                    .choice_biases()
+                    .into_iter()
+                    .map(|(_, name)| name),
+            )
+            .collect();
         let mut unknown = vec![];
         for file in 0..self.files.len() {
             for name in self.files[file].names() {
@@ -202,20 +303,27 @@ impl Checkpoint {
                     .within
                     .is_some_and(|class| class.is_other(&name))
                 {
-                    self.others.push(Home { file, name });
+                    self.others.push(Home {
+                        file,
+                        name,
+                        block: None,
+                    });
                     continue;
                 }
-                let Some(full) = full_name(&name, names.body, |name| known.contains(name)) else {
-                    let ignored = names.ignored.iter().any(|end| name.ends_with(end));
-                    if !ignored && !name.starts_with(VALUE_HEAD) {
-                        unknown.push(name);
+                for (own, home) in self.contents(file, &name) {
+                    let Some(full) = full_name(&own, names.body, |name| known.contains(name))
+                    else {
+                        let ignored = names.ignored.iter().any(|end| name.ends_with(end))
+                            || self.config.is_ahead(&name);
+                        if !ignored && !name.starts_with(VALUE_HEAD) {
+                            unknown.push(name);
+                        }
+                        break;
+                    };
+                    match self.home.get(&full) {
+                        Some(first) => self.expect_same(&full, first, &home)?,
+                        None => drop(self.home.insert(full, home)),
                     }
-                    continue;
-                };
-                let home = Home { file, name };
-                match self.home.get(&full) {
-                    Some(first) => self.expect_same(&full, first, &home)?,
-                    None => drop(self.home.insert(full, home)),
                 }
             }
         }
@@ -282,8 +390,7 @@ impl Checkpoint {
             let is_replaced = self.changes.as_ref().is_some_and(|c| c.replaces(name));
             match self.home(name) {
                 Some(home) => {
-                    let shape = parameter.form.shape(&parameter.extent.whole);
-                    self.files[home.file].expect(&home.name, &shape)?;
+                    self.files[home.file].expect(&home.name, &self.shape(parameter, home))?;
                 }
                 None if is_replaced || drawn == Some(name) => {}
                 None => missing.push(name),
@@ -299,7 +406,7 @@ impl Checkpoint {
                 "`tie_word_embeddings: true` in config.json says that the head is the embedding",
             )
         } else {
-            fault.help("copy or download the checkpoint again, or save it again whole")
+            fault.help(INCOMPLETE)
         })
     }
 }

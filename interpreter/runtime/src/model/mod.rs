@@ -69,6 +69,7 @@ pub use head::Scores;
 pub use live::LivePass;
 pub use load::Checkpoint;
 pub(crate) use ops::embed_scale;
+pub(crate) use ops::gated_parts;
 pub use pack::{Packed, Sharing};
 pub use parameter_map::{ParameterMap, parameter_count};
 pub use random::Draws;
@@ -230,6 +231,18 @@ impl Model {
 
     /// A part of a model of this shape whose parameters have no values yet.
     pub fn blank(whole: &Config, dtype: Dtype, part: &Part) -> Result<Model> {
+        let parts = rlhf_plan::shape::ModelShape::of(whole)
+            .ok()
+            .and_then(|shape| shape.mixers);
+        if parts.is_some_and(|mixers| !mixers.parts.is_multiple_of(part.cut.tp.count as u64)) {
+            return Err(Fault::code(
+                "P202",
+                format!(
+                    "`tp: {}` cannot split the layers of {}",
+                    part.cut.tp.count, whole.family.architecture
+                ),
+            ));
+        }
         let layout = ParameterMap::new(whole, &part.cut);
         let (data, zero) = (&part.peers.data, part.peers.layout.zero);
         let shares = Shares::new(&layout, data.place(), data.members().len(), zero);

@@ -45,7 +45,7 @@ impl Passes for Norm {
     }
 }
 
-/// Queries and keys before their norms, one line per head.
+/// Queries and keys before their norms, one line per use of a norm.
 #[derive(Debug)]
 pub(super) struct Unnormed([Tensor; 2]);
 
@@ -58,7 +58,7 @@ pub(super) fn qk_forward(
     let parts = queries_and_keys(config, qkv);
     let norm = |part: &Tensor, weights: &NormWeights<Tensor>| {
         // A copy, since the part is overwritten.
-        let lines = part.reshape([-1, config.head_dim as i64]).copy();
+        let lines = part.reshape([-1, weights.weight.size()[0]]).copy();
         let normed = config.norm.forward(&lines, weights);
         part.shallow_clone()
             .copy_(&normed.view(part.size().as_slice()));
@@ -79,7 +79,7 @@ pub(super) fn qk_backward(
     let parts = queries_and_keys(config, d_qkv);
     for (i, part) in parts.iter().enumerate() {
         let lines = &unnormed.0[i];
-        let grad = part.reshape([-1, config.head_dim as i64]).copy();
+        let grad = part.reshape_as(lines).copy();
         let mut d_lines = grad.zeros_like();
         let (own, d_own) = (&weights[i], &mut d_weights[i]);
         let rule = &config.norm;

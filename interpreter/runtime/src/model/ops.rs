@@ -15,6 +15,19 @@ pub(crate) fn embed_scale(config: &Config, dtype: Kind) -> Option<f64> {
     Some(scale.double_value(&[]))
 }
 
+/// Views of a projection whose heads have gates: queries and gates, both `[lines, heads, width]`, then keys and values.
+pub(crate) fn gated_parts(config: &Config, projected: &Tensor) -> [Tensor; 3] {
+    let (both, all) = (2 * config.gates_width() as i64, projected.size()[1]);
+    let heads = projected
+        .narrow(1, 0, both)
+        .unflatten(1, [-1, 2, config.head_dim as i64]);
+    [
+        heads.select(2, 0),
+        heads.select(2, 1),
+        projected.narrow(1, both, all - both),
+    ]
+}
+
 /// Cosines and sines of rotary positions, both f32 `[tokens, width / 2]`.
 pub(super) fn angles(rope: &Rope, positions: &[i64]) -> (Tensor, Tensor) {
     let frequencies = Tensor::from_slice(&rope.frequencies());

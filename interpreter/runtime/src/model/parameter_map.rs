@@ -3,14 +3,19 @@
 use std::ops::Range;
 
 use rlhf_checkpoint::NormKind;
+use rlhf_checkpoint::delta::Delta;
+use rlhf_checkpoint::family::QkNorm;
+use rlhf_kernels::delta;
 
 use super::HeadKind;
 use super::architecture::SCALAR_HEAD;
 use super::config::{Config, Routing};
-use super::names::{ExpertNames, Form, MlpNames, QkvNames};
+use super::names::{DeltaNames, ExpertNames, Form, MlpNames, QkvNames};
 use super::shard::Cut;
 use super::tensor_slice::{Extent, Held, Rows};
-use super::weights::{Dense, Experts, Layer, Mlp, NormWeights, Parameter, Slot, Weights};
+use super::weights::{
+    Dense, Experts, Layer, Mlp, NormWeights, Parameter, SharedExpert, Slot, Weights,
+};
 
 /// The places of all parameters of a model, or of those that a rank holds.
 #[derive(Debug)]
@@ -158,42 +163,38 @@ fn span(things: Range<usize>, width: usize) -> Range<i64> {
 }
 
 fn layer(at: &mut Cursor, index: usize) -> Layer<Slot> {
-    let (whole, cut) = (at.whole, at.cut);
+    let whole = at.whole;
     let names = whole.family.names;
     let hidden = whole.hidden as i64;
     let name = |part: &str| format!("{}{index}.{part}", names.layer);
-    let input_norm = at.norm(&name(names.input_norm), hidden, Held::Stream);
-    let (qkv, qkv_bias) = projections(at, &name);
-    let width = whole.head_dim as i64;
-    let qk_norm = names
-        .qk_norm
-        .map(|parts| parts.map(|part| at.norm(&name(part), width, Held::Summed)));
-    let queries = span(cut.heads(whole), whole.head_dim);
-    let shape = [hidden, (whole.heads * whole.head_dim) as i64];
-    let o = at.matrix(
-        &name(names.o),
-        Extent::columns(&shape, queries),
-        names.matrices,
-    );
-    let o_bias = whole
-        .o_bias
-        .then(|| at.bias(&name(names.o), hidden, Held::Alike));
-    let attention_norm = names
-        .attention_norm
-        .map(|part| at.norm(&name(part), hidden, Held::Stream));
-    let post_norm = at.norm(&name(names.post_norm), hidden, Held::Stream);
+    let norm = |at: &mut Cursor, part: Option<&str>| {
+        part.map(|part| at.norm(&name(part), hidden, Held::Stream))
+    };
+    let input_norm = norm(at, names.input_norm);
+    let Mixer {
+        qkv,
+        qkv_bias,
+        qk_norm,
+        delta,
+        o,
+        o_bias,
+    } = match (whole.delta(index), &names.delta) {
+        (Some(shape), Some(parts)) => gated_delta(at, shape, parts, &name),
+        _ => attention(at, &name),
+    };
+    let attention_norm = norm(at, names.attention_norm);
+    let post_norm = norm(at, names.post_norm);
     let mlp = match (whole.experts(index), &names.experts) {
         (Some(routing), Some(parts)) => Mlp::Experts(experts(at, routing, parts, &name)),
         _ => Mlp::Dense(dense(at, &name)),
     };
-    let mlp_norm = names
-        .mlp_norm
-        .map(|part| at.norm(&name(part), hidden, Held::Stream));
+    let mlp_norm = norm(at, names.mlp_norm);
     Layer {
         input_norm,
         qkv,
         qkv_bias,
         qk_norm,
+        delta,
         o,
         o_bias,
         attention_norm,
@@ -203,13 +204,115 @@ fn layer(at: &mut Cursor, index: usize) -> Layer<Slot> {
     }
 }
 
+/// The fields of a [`Layer`] by which tokens see each other.
+struct Mixer {
+    qkv: Slot,
+    qkv_bias: Option<Slot>,
+    qk_norm: Option<[NormWeights<Slot>; 2]>,
+    delta: Option<delta::Weights<Slot>>,
+    o: Slot,
+    o_bias: Option<Slot>,
+}
+
+fn attention(at: &mut Cursor, name: &impl Fn(&str) -> String) -> Mixer {
+    let (whole, cut) = (at.whole, at.cut);
+    let (names, hidden) = (whole.family.names, whole.hidden as i64);
+    let (qkv, qkv_bias) = projections(at, name);
+    let qk_norm = names.qk_norm.zip(whole.qk_norm).map(|([q, k], over)| {
+        [(q, whole.heads), (k, whole.kv_heads)].map(|(part, heads)| {
+            let heads = if over == QkNorm::Whole { heads } else { 1 };
+            at.norm(&name(part), (heads * whole.head_dim) as i64, Held::Summed)
+        })
+    });
+    let shape = [hidden, (whole.heads * whole.head_dim) as i64];
+    let own = Extent::columns(&shape, span(cut.heads(whole), whole.head_dim));
+    Mixer {
+        qkv,
+        qkv_bias,
+        qk_norm,
+        delta: None,
+        o: at.matrix(&name(names.o), own, names.matrices),
+        o_bias: whole
+            .o_bias
+            .then(|| at.bias(&name(names.o), hidden, Held::Alike)),
+    }
+}
+
+fn gated_delta(
+    at: &mut Cursor,
+    shape: &Delta,
+    names: &DeltaNames,
+    name: &impl Fn(&str) -> String,
+) -> Mixer {
+    let (hidden, own_heads) = (at.whole.hidden as i64, at.cut.width(shape.heads));
+    let [keys, values, heads] = [shape.keys(), shape.values(), shape.heads].map(|n| n as i64);
+    let own_keys = span(at.cut.width(shape.key_heads), shape.key_dim);
+    let (own_values, own_heads) = (span(own_heads.clone(), shape.value_dim), span(own_heads, 1));
+    let channels = |columns: i64| {
+        let rows = |(own, before): (&Range<i64>, i64)| Rows {
+            range: own.start + before..own.end + before,
+            held: Held::Apart,
+            counted: true,
+        };
+        Extent {
+            whole: vec![2 * keys + values, columns],
+            rows: [(&own_keys, 0), (&own_keys, keys), (&own_values, 2 * keys)]
+                .map(rows)
+                .into(),
+            columns: 0..columns,
+        }
+    };
+    let strength = Extent::rows(&[heads, hidden], own_heads.clone());
+    let inputs = [
+        channels(hidden),
+        Extent::rows(&[values, hidden], own_values.clone()),
+        strength.clone(),
+        strength,
+    ];
+    let inputs: Vec<Slot> = names
+        .inputs
+        .iter()
+        .zip(inputs)
+        .map(|(part, extent)| at.matrix(&name(part), extent, Form::Plain))
+        .collect();
+    let delta = delta::Weights {
+        taps: at.matrix(&name(names.taps), channels(shape.taps as i64), Form::Taps),
+        log_rate: at.push(
+            name(names.log_rate),
+            Extent::rows(&[heads], own_heads.clone()),
+            Form::Plain,
+        ),
+        bias: at.push(
+            name(names.bias),
+            Extent::rows(&[heads], own_heads),
+            Form::Plain,
+        ),
+        norm: at
+            .norm(&name(names.norm), shape.value_dim as i64, Held::Summed)
+            .weight,
+    };
+    Mixer {
+        qkv: rows(&inputs[0], inputs.iter().map(|slot| slot.shape[0]).sum()),
+        qkv_bias: None,
+        qk_norm: None,
+        delta: Some(delta),
+        o: at.matrix(
+            &name(names.out),
+            Extent::columns(&[hidden, values], own_values),
+            Form::Plain,
+        ),
+        o_bias: None,
+    }
+}
+
 /// The query, key and value projections as one, and their biases as one.
 fn projections(at: &mut Cursor, name: &impl Fn(&str) -> String) -> (Slot, Option<Slot>) {
     let (whole, cut) = (at.whole, at.cut);
     let names = whole.family.names;
     let hidden = whole.hidden as i64;
+    let query_rows = whole.head_dim + whole.gates_width() / whole.heads;
     let (heads, keys) = (
-        span(0..whole.heads, whole.head_dim),
+        span(0..whole.heads, query_rows),
         span(0..whole.kv_heads, whole.head_dim),
     );
     let twins = cut.twins(whole);
@@ -218,7 +321,7 @@ fn projections(at: &mut Cursor, name: &impl Fn(&str) -> String) -> (Slot, Option
         n => Held::Twins(n),
     };
     let queries = Rows {
-        range: span(cut.heads(whole), whole.head_dim),
+        range: span(cut.heads(whole), query_rows),
         held: Held::Apart,
         counted: true,
     };
@@ -227,7 +330,7 @@ fn projections(at: &mut Cursor, name: &impl Fn(&str) -> String) -> (Slot, Option
         held,
         counted: cut.tp.index % twins == 0,
     };
-    let all = at.own.qkv_width() as i64;
+    let all = (at.own.qkv_width() + at.own.gates_width()) as i64;
     let extent = |rows: Vec<Rows>, count: i64, columns: i64| Extent {
         whole: match columns {
             1 => vec![count],
@@ -237,7 +340,7 @@ fn projections(at: &mut Cursor, name: &impl Fn(&str) -> String) -> (Slot, Option
         columns: 0..columns,
     };
     match names.qkv {
-        QkvNames::Separate(parts) => {
+        QkvNames::Separate(parts) | QkvNames::Gated(parts) => {
             let parts = [
                 (name(parts[0]), &queries, heads.end),
                 (name(parts[1]), &own_keys, keys.end),
@@ -378,11 +481,49 @@ fn experts(
         let extent = Extent::columns(&[hidden, all], part.clone());
         at.matrix(&of(e, down), extent, Form::Plain);
     }
+    let shared = names.shared.map(|start| {
+        shared_expert(
+            at,
+            routing.shared,
+            names,
+            &|part| name(&format!("{start}{part}")),
+            names.shared_gate.map(name),
+        )
+    });
     Experts {
         router,
         wide,
         down: downs,
         count,
+        shared,
+    }
+}
+
+fn shared_expert(
+    at: &mut Cursor,
+    width: usize,
+    names: &ExpertNames,
+    name: &impl Fn(&str) -> String,
+    gate: Option<String>,
+) -> SharedExpert<Slot> {
+    let (hidden, own) = (at.whole.hidden as i64, span(at.cut.width(width), 1));
+    let [wide, _] = [0, 1].map(|i| {
+        at.matrix(
+            &name(names.projections[i]),
+            Extent::rows(&[width as i64, hidden], own.clone()),
+            Form::Plain,
+        )
+    });
+    // Each rank's part of the output gives a part of the gate's gradient.
+    let everywhere = Extent::whole(&[1, hidden], Held::Summed, at.cut.tp.index == 0);
+    SharedExpert {
+        wide: rows(&wide, 2 * wide.shape[0]),
+        down: at.matrix(
+            &name(names.projections[2]),
+            Extent::columns(&[hidden, width as i64], own),
+            Form::Plain,
+        ),
+        gate: gate.map(|name| at.matrix(&name, everywhere, Form::Plain)),
     }
 }
 

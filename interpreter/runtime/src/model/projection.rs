@@ -48,6 +48,12 @@ impl Projection {
         biased(self.with_term(x, times(x, &self.matrix.dense().tr())), bias)
     }
 
+    /// `x · selfᵀ` in f32 at least, from factors of that type: for a small matrix whose results are compared.
+    pub(super) fn apply_wide(&self, x: &Tensor) -> Tensor {
+        let widened = |t: &Tensor| t.to_kind(wide(x.kind()));
+        self.with_term(x, times(&widened(x), &widened(&self.matrix.dense()).tr()))
+    }
+
     /// `start + x · selfᵀ`.
     pub(super) fn onto(&self, start: &Tensor, x: &Tensor) -> Tensor {
         self.with_term(x, product_onto(start, x, &self.matrix.dense().tr()))

@@ -8,6 +8,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::Model;
 use super::architecture::SCALAR_HEAD;
+use super::names::DeltaNames;
 use super::weights::Parameter;
 
 /// The random numbers from which a model's new weights are made.
@@ -55,7 +56,7 @@ impl Draws<'_> {
 }
 
 /// Draws all parameters as transformers starts a model: matrices normal with the configuration's
-/// `initializer_range`, norms the identity, biases 0.
+/// `initializer_range`, norms the identity, biases 0; rates of forgetting uniform up to 16, with biases of 1.
 pub(super) fn fill(model: &Model, draws: &Draws) {
     for parameter in &model.layout.parameters {
         let vector = |x: f64| {
@@ -65,7 +66,21 @@ pub(super) fn fill(model: &Model, draws: &Draws) {
                 &Tensor::full(shape, x, (Kind::Float, Device::Cpu)),
             );
         };
+        let is = |part: fn(&DeltaNames) -> &str| {
+            model
+                .config
+                .family
+                .names
+                .delta
+                .as_ref()
+                .is_some_and(|names| parameter.name.contains(part(names)))
+        };
         match parameter.extent.whole.len() {
+            1 if is(|names| names.log_rate) => {
+                let rates = draws.uniform(&parameter.name, &parameter.extent.whole, 7.995) + 8.005;
+                model.put(parameter, &rates.log());
+            }
+            1 if is(|names| names.bias) || is(|names| names.norm) => vector(1.0),
             1 if parameter.name.ends_with(".bias") => vector(0.0),
             1 => vector(1.0 - model.config.norm.offset),
             _ => normal(model, parameter, draws),

@@ -21,13 +21,25 @@ impl Model {
     /// was there, which survives any failure.
     pub fn save(&self, dir: &Path) -> Result<()> {
         let parameters = self.layout.parameters.iter();
+        let tensors = parameters.map(|p| (p.name.clone(), self.stored(p)));
         write_tensors(
             dir,
             "model.safetensors",
-            parameters
-                .map(|p| (p.name.clone(), self.stored(p)))
-                .collect(),
+            tensors.chain(self.choice_biases()).collect(),
         )
+    }
+
+    /// What a file holds beside the parameters of a whole model.
+    pub(super) fn choice_biases(&self) -> impl Iterator<Item = (String, Bytes<'_>)> {
+        self.config
+            .choice_biases()
+            .into_iter()
+            .filter_map(|(layer, name)| {
+                let routing = self.config.routing.as_ref()?;
+                let mut biases = routing.biases[layer].clone();
+                biases.resize(routing.experts, 0.0);
+                Some((name, Bytes::of(Tensor::from_slice(&biases))))
+            })
     }
 
     /// A parameter of a whole model as a file holds it.
@@ -115,6 +127,16 @@ impl<'t> Bytes<'t> {
     pub(super) fn of(tensor: Tensor) -> Self {
         Bytes::made(tensor.kind(), &tensor.size(), move || {
             tensor.shallow_clone()
+        })
+    }
+
+    /// Tensors of one type, one after another in one of this shape.
+    pub(super) fn joined(kind: Kind, shape: &[i64], parts: Vec<Bytes<'t>>) -> Self {
+        Bytes::made(kind, shape, move || {
+            Tensor::cat(
+                &parts.iter().map(|part| (part.make)()).collect::<Vec<_>>(),
+                0,
+            )
         })
     }
 

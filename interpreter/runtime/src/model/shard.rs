@@ -88,7 +88,7 @@ impl Cut {
         (self.tp.count / whole.kv_heads).max(1)
     }
 
-    /// The part of an MLP's width.
+    /// The part of an MLP's width, or of a gated delta layer's heads.
     pub(super) fn width(&self, width: usize) -> Range<usize> {
         self.tp.of(width)
     }
@@ -120,6 +120,11 @@ impl Cut {
         own.intermediate = self.width(whole.intermediate).len();
         if let (Some(own), Some(whole)) = (&mut own.routing, &whole.routing) {
             own.width = self.expert_width(whole).len();
+            own.shared = self.width(whole.shared).len();
+        }
+        if let Some(delta) = &mut own.delta {
+            delta.shape.key_heads = self.width(delta.shape.key_heads).len();
+            delta.shape.heads = self.width(delta.shape.heads).len();
         }
         own
     }

@@ -155,6 +155,23 @@ impl Shard {
         }
     }
 
+    /// One of the matrices of this shape that follow each other in a tensor of the shape `all`.
+    pub(super) fn read_block(
+        &self,
+        name: &str,
+        all: &[i64],
+        index: usize,
+        shape: &[i64],
+    ) -> Result<Tensor> {
+        let kind = self.expect(name, all)?;
+        let mut bytes = vec![0; shape.iter().product::<i64>() as usize * kind.elt_size_in_bytes()];
+        self.bytes(
+            self.tensors[name].data_offsets.0 + index * bytes.len(),
+            &mut bytes,
+        )?;
+        Ok(Tensor::f_from_data_size(&bytes, shape, kind)?)
+    }
+
     fn read_as(&self, name: &str, shape: &[i64], kind: Kind) -> Result<Tensor> {
         let (from, to) = self.tensors[name].data_offsets;
         // tch copies as much as the shape says, however many bytes it is given.

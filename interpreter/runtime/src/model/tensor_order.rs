@@ -17,6 +17,7 @@ impl Order for Form {
         match self {
             Form::Transposed if stored.dim() == 2 => stored.tr(),
             Form::Interleaved(heads) => regrouped(stored, [heads, 3]),
+            Form::Taps => stored.squeeze_dim(1),
             _ => stored.shallow_clone(),
         }
     }
@@ -25,6 +26,7 @@ impl Order for Form {
         match self {
             Form::Transposed if tensor.dim() == 2 => tensor.tr().contiguous(),
             Form::Interleaved(heads) => regrouped(tensor, [3, heads]),
+            Form::Taps => tensor.unsqueeze(1),
             _ => tensor.shallow_clone(),
         }
     }
@@ -46,7 +48,12 @@ mod tests {
     #[test]
     fn every_form_comes_back_as_it_was() {
         let matrix = Tensor::arange(12 * 5, (Kind::Float, tch::Device::Cpu)).view([12, 5]);
-        for form in [Form::Plain, Form::Transposed, Form::Interleaved(2)] {
+        for form in [
+            Form::Plain,
+            Form::Transposed,
+            Form::Interleaved(2),
+            Form::Taps,
+        ] {
             let stored = form.stored(&matrix);
             assert_eq!(stored.size(), form.shape(&[12, 5]));
             assert!(form.read(&stored).equal(&matrix), "{form:?}");

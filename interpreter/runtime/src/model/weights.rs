@@ -4,6 +4,7 @@
 //! neighbours, so are gate and up, and so are the experts of a layer, so that one matrix product computes them
 //! together.
 
+use rlhf_kernels::delta;
 use tch::Tensor;
 
 use super::names::Form;
@@ -40,13 +41,16 @@ pub struct NormWeights<T> {
 #[derive(Debug)]
 pub struct Layer<T, M = T> {
     /// Norm before attention.
-    pub input_norm: NormWeights<T>,
-    /// Queries, keys and values as one matrix, `[(heads + 2 · kv_heads) · head_dim, hidden]`.
+    pub input_norm: Option<NormWeights<T>>,
+    /// Queries, keys and values as one matrix, `[(heads + 2 · kv_heads) · head_dim, hidden]`, with a gate behind each
+    /// query where heads have one; or all inputs of a gated delta layer.
     pub qkv: M,
     /// Their biases as one vector.
     pub qkv_bias: Option<T>,
-    /// Norms of each head's query and key, `[head_dim]`.
+    /// Norms of queries and of keys: of each head, or of all at once.
     pub qk_norm: Option<[NormWeights<T>; 2]>,
+    /// What a gated delta layer has in the place of attention.
+    pub delta: Option<delta::Weights<T>>,
     /// Output projection of attention, `[hidden, heads · head_dim]`.
     pub o: M,
     /// Bias of the output projection.
@@ -54,7 +58,7 @@ pub struct Layer<T, M = T> {
     /// Norm of attention's output.
     pub attention_norm: Option<NormWeights<T>>,
     /// Norm before the MLP.
-    pub post_norm: NormWeights<T>,
+    pub post_norm: Option<NormWeights<T>>,
     /// The MLP.
     pub mlp: Mlp<T, M>,
     /// Norm of the MLP's output.
@@ -95,6 +99,19 @@ pub struct Experts<M> {
     pub down: M,
     /// How many are stacked.
     pub count: i64,
+    /// The expert that every token goes through.
+    pub shared: Option<SharedExpert<M>>,
+}
+
+/// A gated MLP without biases beside a mixture.
+#[derive(Debug)]
+pub struct SharedExpert<M> {
+    /// Gate and up, `[2 · width, hidden]`.
+    pub wide: M,
+    /// `[hidden, width]`.
+    pub down: M,
+    /// `[1, hidden]`; its sigmoid multiplies the output.
+    pub gate: Option<M>,
 }
 
 /// A tensor's place in the buffer.
@@ -204,14 +221,15 @@ impl Layer<Slot> {
         matrix: &impl Fn(&'a Slot, i64) -> N,
     ) -> Layer<U, N> {
         Layer {
-            input_norm: self.input_norm.map(f),
+            input_norm: self.input_norm.as_ref().map(|n| n.map(f)),
+            delta: self.delta.as_ref().map(|delta| delta.map(f)),
             qkv: matrix(&self.qkv, 1),
             qkv_bias: self.qkv_bias.as_ref().map(f),
             qk_norm: self.qk_norm.as_ref().map(|[q, k]| [q.map(f), k.map(f)]),
             o: matrix(&self.o, 1),
             o_bias: self.o_bias.as_ref().map(f),
             attention_norm: self.attention_norm.as_ref().map(|n| n.map(f)),
-            post_norm: self.post_norm.map(f),
+            post_norm: self.post_norm.as_ref().map(|n| n.map(f)),
             mlp: match &self.mlp {
                 Mlp::Dense(dense) => Mlp::Dense(Dense {
                     wide: matrix(&dense.wide, 1),
@@ -224,6 +242,11 @@ impl Layer<Slot> {
                     wide: matrix(&experts.wide, experts.count),
                     down: matrix(&experts.down, experts.count),
                     count: experts.count,
+                    shared: experts.shared.as_ref().map(|shared| SharedExpert {
+                        wide: matrix(&shared.wide, 1),
+                        down: matrix(&shared.down, 1),
+                        gate: shared.gate.as_ref().map(|gate| matrix(gate, 1)),
+                    }),
                 }),
             },
             mlp_norm: self.mlp_norm.as_ref().map(|n| n.map(f)),

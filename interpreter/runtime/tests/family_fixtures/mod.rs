@@ -23,4 +23,10 @@ pub const FAMILIES: &[&str] = &[
     "qwen2-5-vl",
     "qwen3-vl",
     "seed-oss",
+    "qwen3-5",
+    "qwen3-5-moe",
+    "qwen3-5-moe-vision",
+    "glm4-moe",
+    "olmo2",
+    "olmo3",
 ];

@@ -14,7 +14,7 @@ use super::*;
 const LAYOUTS: [&str; 5] = ["t2", "t4e2", "p2", "p3", "t2p2"];
 
 /// A checkpoint of every family, and of every way in which a layer can be made.
-const CUT: [&str; 15] = [
+const CUT: [&str; 18] = [
     "llama-tied-gqa",
     "llama-untied-biases",
     "qwen2",
@@ -30,6 +30,9 @@ const CUT: [&str; 15] = [
     "gpt-neox-sequential",
     "mixtral",
     "qwen3-moe",
+    "qwen3-5",
+    "qwen3-5-moe",
+    "glm4-moe",
 ];
 
 /// One thread of libtorch a rank: those of a team spin for each other, which takes the time that other ranks need.
@@ -159,11 +162,19 @@ fn every_cut_of_every_family_draws_the_tokens_of_the_whole_model() -> Outcome {
         }
     }
     for layout in LAYOUTS {
-        let ranks = on_ranks(layout.parse()?, |part| {
+        let cut: Layout = layout.parse()?;
+        // Their gated delta layers have two key heads.
+        let names =
+            CUT.map(|name| Some(name).filter(|_| cut.tp <= 2 || !name.starts_with("qwen3-5")));
+        let ranks = on_ranks(cut, |part| {
             let mut drawn = Vec::new();
-            for name in CUT {
+            for name in names {
+                let Some(name) = name else {
+                    drawn.extend(samplings().iter().map(|_| None));
+                    continue;
+                };
                 let model = load_part(name, Dtype::F32, part);
-                drawn.extend(samplings().iter().map(|(_, s)| draw(&model, s)));
+                drawn.extend(samplings().iter().map(|(_, s)| Some(draw(&model, s))));
             }
             drawn
         });
@@ -171,7 +182,9 @@ fn every_cut_of_every_family_draws_the_tokens_of_the_whole_model() -> Outcome {
         for (rank, drawn) in ranks.into_iter().enumerate() {
             for (i, (drawn, whole)) in drawn.into_iter().zip(&whole).enumerate() {
                 let (name, way) = (CUT[i / ways.len()], ways[i % ways.len()].0);
-                let difference = difference(&drawn?, whole);
+                let difference = drawn
+                    .transpose()?
+                    .and_then(|drawn| difference(&drawn, whole));
                 wrong.extend(
                     difference.map(|d| format!("{layout} rank {rank}, {name}, {way}: {d}")),
                 );

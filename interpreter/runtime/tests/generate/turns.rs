@@ -105,6 +105,7 @@ fn delays_and_batch_sizes_change_no_bit_and_scoring_agrees() -> Outcome {
         "gpt2",
         "mixtral",
         "ministral3",
+        "qwen3-5",
     ] {
         let model = load(name, Dtype::F32)?;
         let (rows, logp) = play(&model, MAX_ROWS, 1)?;

@@ -217,7 +217,14 @@ fn only_adapters_have_gradients() -> Outcome {
 
 #[test]
 fn a_base_in_four_bits_trains_as_its_rounded_weights_do_in_full() -> Outcome {
-    for name in ["llama-tied-gqa", "gpt2", "gpt-neox", "phi3", "qwen3-moe"] {
+    for name in [
+        "llama-tied-gqa",
+        "gpt2",
+        "gpt-neox",
+        "phi3",
+        "qwen3-moe",
+        "qwen3-5-moe",
+    ] {
         let part = Part {
             base: Base::Nf4,
             ..Part::whole()

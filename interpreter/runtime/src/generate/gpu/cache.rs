@@ -1,50 +1,87 @@
-//! Keys and values on a GPU, and how prompts get there.
+//! Keys, values and states on a GPU, and how prompts get there.
 
 use std::sync::Arc;
 
 use rlhf_kernels::attention::Shape;
+use rlhf_kernels::delta::Runs;
 use tch::Tensor;
 
 use super::network::Network;
+use super::{launched, room};
 use crate::batch::Rows;
-use crate::model::{Model, Packed, Sharing};
+use crate::fault::Result;
+use crate::generate::mixer::shape;
+use crate::model::{Packed, Sharing};
 
 /// Tokens of prompts that are computed at a time, where prompts allow it.
 const LINES: usize = 8192;
 
-/// The sizes of a model's attention.
-pub(super) fn shape(model: &Model) -> Shape {
-    let config = &model.config;
-    Shape {
-        layers: config.layers,
-        heads: config.heads,
-        kv_heads: config.kv_heads,
-        dim: config.head_dim,
-    }
-}
-
 impl Network<'_> {
     /// Computes prompts, each into its slot. Gives the stream after each one's last token, `[prompts, hidden]`, on the last
     /// stage.
-    pub(super) fn fill(&self, prompts: &[(usize, Arc<[u32]>)]) -> Option<Tensor> {
+    pub(super) fn fill(&self, prompts: &[(usize, Arc<[u32]>)]) -> Result<Option<Tensor>> {
         let (model, mut last) = (self.model, vec![]);
         let rows = Rows::unanswered(prompts.iter().map(|(_, tokens)| tokens.clone()).collect());
         for range in rows.portions(LINES) {
             let part = rows.select_prompts(range.clone());
             let packed = Packed::whole(&part, Sharing::Prompts).on(model.device());
-            let places = self.places(&prompts[range]);
+            let places = self.places(&prompts[range.clone()]);
             let places = Tensor::from_slice(&places).to_device(model.device());
-            let stream = model.shown(&packed, &mut |layer, qkv| self.put(layer, qkv, &places));
+            let mut taken = vec![];
+            let stream = model.shown(&packed, &mut |layer, projected| match model
+                .config
+                .delta(layer)
+            {
+                Some(_) => taken.push(self.take_in(layer, projected, &prompts[range.clone()])),
+                None => self.put(model.config.among_its_kind(layer), projected, &places),
+            });
+            taken.into_iter().collect::<Result<()>>()?;
             if model.cut.is_last() {
                 last.push(stream.index_select(0, &packed.last));
             }
         }
-        model.cut.is_last().then(|| Tensor::cat(&last, 0))
+        Ok(model.cut.is_last().then(|| Tensor::cat(&last, 0)))
+    }
+
+    /// Takes prompts into the states of a gated delta layer, given its projection.
+    fn take_in(
+        &self,
+        layer: usize,
+        projected: &Tensor,
+        prompts: &[(usize, Arc<[u32]>)],
+    ) -> Result<()> {
+        let config = &self.model.config;
+        let (Some(states), Some(shape), Some(weights)) = (
+            self.states,
+            config.delta(layer),
+            &self.model.weights.layers[layer].delta,
+        ) else {
+            return Ok(());
+        };
+        let slots: Vec<usize> = prompts
+            .iter()
+            .flat_map(|(slot, prompt)| vec![*slot; prompt.len()])
+            .collect();
+        let mut runs = Runs::idle(slots.len(), projected.device());
+        states.fill(&mut runs, &slots);
+        let mut unread = room(
+            &[slots.len() as i64, shape.values() as i64],
+            projected.kind(),
+            projected.device(),
+        );
+        launched(states.advance_on_gpu(
+            &self.gpu,
+            config.among_its_kind(layer),
+            weights,
+            &runs,
+            projected,
+            &mut unread,
+        ))
     }
 
     /// Lines of `[…, dim]` for the key-value heads of each token.
     fn places(&self, prompts: &[(usize, Arc<[u32]>)]) -> Vec<i64> {
-        let Shape { kv_heads, dim, .. } = shape(self.model);
+        let Shape { kv_heads, dim, .. } = shape(&self.model.config);
         let mut places = vec![];
         for (slot, prompt) in prompts {
             for position in 0..prompt.len() {
@@ -62,7 +99,7 @@ impl Network<'_> {
             kv_heads,
             dim,
             ..
-        } = shape(self.model);
+        } = shape(&self.model.config);
         let dim = dim as i64;
         let (queries, own) = (heads as i64 * dim, kv_heads as i64 * dim);
         let [keys, values] = self.layers.tensors(layer);

@@ -13,12 +13,13 @@ use std::sync::Arc;
 
 use rlhf_kernels::attention::gpu::{LARGEST_PAGE, Slots};
 use rlhf_kernels::cuda::{self, Gpu};
+use rlhf_kernels::delta::States;
 use rlhf_kernels::sample::gpu::drawn;
 use tch::{Device, Kind, Tensor};
 
-use super::Request;
 use super::backend::{Backend, Limits, Next, Step};
 use super::draws::Drawn;
+use super::{Request, mixer};
 use crate::fault::{Fault, Result};
 use crate::model::Model;
 use network::{Network, Round};
@@ -45,13 +46,19 @@ pub(super) struct Decoder<'a> {
     turns: Turns,
     gpu: Gpu,
     slots: Slots,
+    states: Option<States>,
     recorded: RecordedSteps,
 }
 
 /// Whether the kernels are made for the model's heads.
 pub(super) fn serves(model: &Model) -> bool {
     let dim = model.config.head_dim;
-    dim <= 256 && dim.is_multiple_of(4)
+    let widest = model
+        .config
+        .delta
+        .as_ref()
+        .map(|delta| delta.shape.key_dim.max(delta.shape.value_dim));
+    dim <= 256 && dim.is_multiple_of(4) && widest <= Some(States::WIDEST)
 }
 
 /// What a kernel's launcher refuses is a fault of ours, unless the device is full.
@@ -76,7 +83,8 @@ impl<'a> Decoder<'a> {
             request,
             turns,
             gpu: launched(cuda::gpu(ordinal))?,
-            slots: launched(Slots::new(cache::shape(model), page, &[]))?,
+            slots: launched(Slots::new(mixer::shape(&model.config), page, &[]))?,
+            states: mixer::states(model),
             recorded: RecordedSteps::take(model, positions)?,
         })
     }
@@ -109,6 +117,7 @@ impl<'a> Decoder<'a> {
             angles: &self.recorded.angles,
             layers: &self.recorded.layers,
             slots: &self.slots,
+            states: self.states.as_ref(),
         };
         (network, &mut self.recorded.recordings)
     }
@@ -122,6 +131,8 @@ impl Backend for Decoder<'_> {
                 Turns::Several => self.request.at_a_time().max(READING_ROWS),
             },
             repeats: match self.model.peers.stages.members().len() {
+                // A state cannot take back what was drawn behind the end of a turn.
+                1 if self.states.is_some() && self.turns == Turns::Several => 1,
                 1 => ROUND,
                 // The first stage has to be told what the last one drew.
                 _ => 1,
@@ -133,6 +144,9 @@ impl Backend for Decoder<'_> {
     fn prefill(&mut self, prompts: &[(usize, Arc<[u32]>)], draws: &[Next]) -> Result<Vec<Drawn>> {
         for (slot, prompt) in prompts {
             self.slots.pages.reserve(*slot, prompt.len());
+            if let Some(states) = &mut self.states {
+                states.begin(*slot, None);
+            }
         }
         self.allocate()?;
         // Products of another size round differently, and which prompts come together depends on a partner's pace.
@@ -144,10 +158,10 @@ impl Backend for Decoder<'_> {
         let (model, (network, _)) = (self.model, self.network());
         let hidden = prompts
             .chunks(together)
-            .filter_map(|prompts| network.fill(prompts));
+            .filter_map(|prompts| network.fill(prompts).transpose());
         let logits: Vec<Tensor> = hidden
-            .map(|hidden| model.whole_logits(model.logits(&hidden)))
-            .collect();
+            .map(|hidden| Ok(model.whole_logits(model.logits(&hidden?))))
+            .collect::<Result<_>>()?;
         match &logits[..] {
             [] => Ok(vec![]),
             [all] => network.draw(all, draws),
@@ -162,6 +176,7 @@ impl Backend for Decoder<'_> {
                 .reserve(place.own.slot, place.own.len + step.repeats - 1);
         }
         self.allocate()?;
+        mixer::begin(&mut self.states, &step.places);
         let rows = match self.turns {
             Turns::One => enough(self.limits().tokens, step.tokens.len()),
             // One size, for the same reason as in `prefill`.
@@ -177,6 +192,9 @@ impl Backend for Decoder<'_> {
 
     fn release(&mut self, slot: usize) {
         self.slots.pages.release(slot);
+        if let Some(states) = &mut self.states {
+            states.release(slot);
+        }
     }
 
     fn held(&self) -> usize {

@@ -4,10 +4,12 @@
 //! head, which are nearly all of its work, are recorded once and launched again; what differs between calls stays outside:
 //! how tokens are drawn, and what other stages have to be told.
 
+use rlhf_checkpoint::family::QkNorm;
 use rlhf_comm::Combine;
 use rlhf_kernels::activation::gpu as activation;
 use rlhf_kernels::attention::gpu::{Layers, Slots};
 use rlhf_kernels::cuda::{Gpu, Out, Real, Span};
+use rlhf_kernels::delta::States;
 use rlhf_kernels::norm::gpu::Norm;
 use rlhf_kernels::rotary::gpu::{Angles, Heads, Norms, Stored};
 use rlhf_kernels::sample::gpu::{History, Logits, Request, Requests};
@@ -21,7 +23,7 @@ use crate::generate::draws::Drawn;
 use crate::model::config::{Branches, Gate};
 use crate::model::projection::{Projection, Term};
 use crate::model::weights::{Mlp, NormWeights};
-use crate::model::{Layer, Model, embed_scale, logits_into};
+use crate::model::{Layer, Model, embed_scale, gated_parts, logits_into};
 
 /// A model's part of decoding.
 pub(super) struct Network<'m> {
@@ -33,6 +35,7 @@ pub(super) struct Network<'m> {
     /// Keys and values.
     pub(super) layers: &'m Layers,
     pub(super) slots: &'m Slots,
+    pub(super) states: Option<&'m States>,
 }
 
 /// Responses that are decoded together for some steps.
@@ -131,7 +134,7 @@ impl Network<'_> {
             bent,
             ..
         } = &mut step.buffers;
-        launched(self.norm(&model.weights.norm, x, normed))?;
+        launched(self.norm(Some(&model.weights.norm), x, normed))?;
         let _ = logits_into(logits, normed, &model.weights.head);
         if let (Some(cap), Some(bent)) = (model.config.logit_cap, bent) {
             bent.copy_(logits);
@@ -143,15 +146,20 @@ impl Network<'_> {
     fn layer(&self, index: usize, step: &mut Recording) -> Result<()> {
         let config = &self.model.config;
         let layer = &self.model.weights.layers[index];
-        launched(self.attend(index, layer, step))?;
+        let Buffers { x, normed, .. } = &mut step.buffers;
+        launched(self.norm(layer.input_norm.as_ref(), x, normed))?;
+        let attended = launched(self.mix(index, layer, step))?;
         let buffers = &mut step.buffers;
+        if config.branches == Branches::Parallel {
+            launched(self.norm(layer.post_norm.as_ref(), &buffers.x, &mut buffers.normed))?;
+        }
         let norm = layer.attention_norm.as_ref();
-        let attended = buffers.attended.shallow_clone();
+
         let o = (&layer.o, layer.o_bias.as_ref());
         self.join(buffers, &attended, o, norm)?;
         if config.branches == Branches::Sequential {
             let Buffers { x, normed, .. } = &mut *buffers;
-            launched(self.norm(&layer.post_norm, x, normed))?;
+            launched(self.norm(layer.post_norm.as_ref(), x, normed))?;
         }
         match &layer.mlp {
             Mlp::Dense(dense) => {
@@ -168,7 +176,7 @@ impl Network<'_> {
                 self.join(buffers, &inner, down, layer.mlp_norm.as_ref())
             }
             Mlp::Experts(experts) => {
-                let out = self.model.expert_output(experts, &buffers.normed);
+                let out = self.model.expert_output(index, experts, &buffers.normed);
                 buffers.branch.copy_(&out);
                 let tensor = &self.model.peers.tensor;
                 tensor.all_reduce(&buffers.branch, Combine::Sum)?;
@@ -177,8 +185,74 @@ impl Network<'_> {
         }
     }
 
-    /// What the heads give for the stream, in `attended`. Where both branches read the layer's input, the MLP's is in
-    /// `normed` then.
+    /// The input of a layer's output projection, given `normed`.
+    fn mix(
+        &self,
+        index: usize,
+        layer: &Layer<Tensor, Projection>,
+        recording: &mut Recording,
+    ) -> std::result::Result<Tensor, String> {
+        let (config, b) = (&self.model.config, &mut recording.buffers);
+        let project = |out: &mut Tensor| {
+            project(
+                &b.normed,
+                &layer.qkv,
+                layer.qkv_bias.as_ref(),
+                &b.narrowed,
+                out,
+            )
+        };
+        if let (Some(weights), Some(states)) = (&layer.delta, self.states) {
+            let [projected, out] = &mut b.delta;
+            project(projected);
+            states.advance_on_gpu(
+                &self.gpu,
+                config.among_its_kind(index),
+                weights,
+                &recording.runs,
+                projected,
+                out,
+            )?;
+            return Ok(out.shallow_clone());
+        }
+        let attended = b.attended.shallow_clone();
+        if config.gates_width() == 0 {
+            project(&mut b.qkv);
+            return self.attend(index, layer, recording).map(|()| attended);
+        }
+        project(&mut b.gated);
+        let [queries, mut gates, rest] = gated_parts(config, &b.gated);
+        let (width, heads) = (config.gates_width() as i64, [-1, config.head_dim as i64]);
+        b.qkv
+            .narrow(1, 0, width)
+            .unflatten(1, heads)
+            .copy_(&queries);
+        b.qkv.narrow(1, width, rest.size()[1]).copy_(&rest);
+        self.attend(index, layer, recording)?;
+        let _ = attended.unflatten(1, heads).g_mul_(&gates.sigmoid_());
+        Ok(attended)
+    }
+
+    /// Norms all queries of `qkv` at once, and all keys, by way of buffers that are free until attention.
+    fn norm_whole(
+        &self,
+        norms: &[NormWeights<Tensor>; 2],
+        b: &Buffers,
+    ) -> std::result::Result<(), String> {
+        let mut first = 0;
+        for norm in norms {
+            let (rows, width) = (b.qkv.size()[0], norm.weight.size()[0]);
+            let [mut lines, mut normed] = [&b.queries, &b.attended]
+                .map(|free| free.view(-1).narrow(0, 0, rows * width).view([rows, width]));
+            lines.copy_(&b.qkv.narrow(1, first, width));
+            self.norm(Some(norm), &lines, &mut normed)?;
+            b.qkv.narrow(1, first, width).copy_(&normed);
+            first += width;
+        }
+        Ok(())
+    }
+
+    /// What the heads give for `qkv`, in `attended`.
     fn attend(
         &self,
         index: usize,
@@ -189,15 +263,10 @@ impl Network<'_> {
         let reads = &recording.reads[recording.reads_of[index]];
         let step = Span::of(&recording.step)?;
         let b = &mut recording.buffers;
-        self.norm(&layer.input_norm, &b.x, &mut b.normed)?;
-        project(
-            &b.normed,
-            &layer.qkv,
-            layer.qkv_bias.as_ref(),
-            &b.narrowed,
-            &mut b.qkv,
-        );
         let norms = match &layer.qk_norm {
+            Some(norms) if config.qk_norm == Some(QkNorm::Whole) => {
+                self.norm_whole(norms, b).map(|()| None)?
+            }
             Some([queries, keys]) => Some(Norms {
                 queries: Span::of(&queries.weight)?,
                 keys: Span::of(&keys.weight)?,
@@ -218,7 +287,7 @@ impl Network<'_> {
             norms,
             angles,
         };
-        let cached = self.layers.layer(index);
+        let cached = self.layers.layer(config.among_its_kind(index));
         let stored = Stored {
             queries: Out::of(&mut b.queries)?,
             layer: cached,
@@ -233,11 +302,7 @@ impl Network<'_> {
             scratch,
             queries,
             Out::of(&mut b.attended)?,
-        )?;
-        match config.branches {
-            Branches::Sequential => Ok(()),
-            Branches::Parallel => self.norm(&layer.post_norm, &b.x, &mut b.normed),
-        }
+        )
     }
 
     /// `activation(gate) · up`, or the activation alone, from `wide` to `inner`.
@@ -325,12 +390,17 @@ impl Network<'_> {
         Ok(())
     }
 
+    /// Without weights a copy.
     fn norm(
         &self,
-        weights: &NormWeights<Tensor>,
+        weights: Option<&NormWeights<Tensor>>,
         x: &Tensor,
         y: &mut Tensor,
     ) -> std::result::Result<(), String> {
+        let Some(weights) = weights else {
+            y.copy_(x);
+            return Ok(());
+        };
         self.kernel(weights)?
             .write(&self.gpu, Span::of(x)?, Out::of(y)?)
     }
@@ -392,6 +462,10 @@ impl<'r> Round<'r> {
         step: &Step,
     ) -> Result<Round<'r>> {
         recording.begin(network.slots, &step.places, step.repeats)?;
+        if let Some(states) = network.states {
+            let slots: Vec<usize> = step.places.iter().map(|place| place.own.slot).collect();
+            states.fill(&mut recording.runs, &slots);
+        }
         let (device, rows) = (network.model.device(), recording.rows());
         let of_rows = |mut numbers: Vec<i64>| {
             numbers.resize(rows, 0);

@@ -77,7 +77,11 @@ impl RecordedSteps {
             positions,
             angles,
             needed: 0,
-            layers: launched(Layers::new(config.layers, model.flat().kind(), device))?,
+            layers: launched(Layers::new(
+                config.attention_layers(),
+                model.flat().kind(),
+                device,
+            ))?,
             recordings: Recordings::default(),
         })
     }

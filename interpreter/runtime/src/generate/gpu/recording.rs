@@ -6,11 +6,12 @@ use rlhf_kernels::cuda::{Gpu, Graph};
 use rlhf_kernels::rotary::gpu::Writes;
 use tch::{Kind, Tensor};
 
-use super::cache::shape;
 use super::{launched, room};
 use crate::fault::Result;
+use crate::generate::mixer::shape;
 use crate::model::config::Gate;
 use crate::model::{Model, logits_kind};
+use rlhf_kernels::delta::Runs;
 
 /// The step. Rows that no response has are idle.
 #[derive(Debug)]
@@ -22,6 +23,8 @@ pub(super) struct Recording {
     /// One for each width of window, and which of them each layer has.
     pub(super) reads: Vec<Reads>,
     pub(super) reads_of: Vec<usize>,
+    /// Where the states of its rows are.
+    pub(super) runs: Runs,
     pub(super) buffers: Buffers,
     /// One for each length of sequences, by the blocks that read them.
     graphs: Vec<(Vec<usize>, Graph)>,
@@ -34,6 +37,10 @@ pub(super) struct Buffers {
     pub(super) x: Tensor,
     pub(super) normed: Tensor,
     pub(super) qkv: Tensor,
+    /// The same with the gates of heads.
+    pub(super) gated: Tensor,
+    /// The projection of a gated delta layer, and its output.
+    pub(super) delta: [Tensor; 2],
     pub(super) queries: Tensor,
     pub(super) attended: Tensor,
     pub(super) branch: Tensor,
@@ -67,14 +74,15 @@ impl Recording {
                 cap: config.attention_cap.map(|cap| cap as f32),
                 window: *window,
             };
-            launched(Reads::idle(shape(model), &rule, rows, device))
+            launched(Reads::idle(shape(config), &rule, rows, device))
         };
         Ok(Recording {
             rows,
             step: Tensor::zeros([1], (Kind::Int64, device)),
-            writes: launched(Writes::idle(shape(model), rows, device))?,
+            writes: launched(Writes::idle(shape(config), rows, device))?,
             reads: widths.iter().map(reads).collect::<Result<_>>()?,
             reads_of,
+            runs: Runs::idle(rows, device),
             buffers: Buffers::new(model, rows as i64),
             graphs: vec![],
         })
@@ -132,12 +140,22 @@ impl Buffers {
         let (config, device, kind) = (&model.config, model.device(), model.flat().kind());
         let buffer = |width: usize| room(&[rows, width as i64], kind, device);
         let heads = config.heads * config.head_dim;
-        let inner = config.intermediate;
+        let has_dense = (0..config.layers).any(|layer| config.experts(layer).is_none());
+        let inner = if has_dense { config.intermediate } else { 0 };
         let vocabulary = model.cut.vocabulary(config).len();
         Buffers {
             x: buffer(config.hidden),
             normed: buffer(config.hidden),
             qkv: buffer(config.qkv_width()),
+            gated: buffer(match config.gates_width() {
+                0 => 0,
+                gates => config.qkv_width() + gates,
+            }),
+            delta: config
+                .delta
+                .as_ref()
+                .map_or([0; 2], |delta| [delta.shape.width(), delta.shape.values()])
+                .map(buffer),
             queries: buffer(heads),
             attended: buffer(heads),
             branch: buffer(config.hidden),

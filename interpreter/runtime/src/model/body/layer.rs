@@ -3,10 +3,10 @@
 use tch::Tensor;
 
 use super::Body;
-use crate::model::attention::{Attention, Kept};
+use super::mixer::Mixed;
 use crate::model::config::Branches;
 use crate::model::experts::{Mixture, Routed, Spread};
-use crate::model::norm::{self, Passes as _, Unnormed};
+use crate::model::norm::Passes as _;
 use crate::model::ops::{biased, ended, variant};
 use crate::model::projection::{Projection, Sink};
 use crate::model::weights::{Layer, Mlp, NormWeights};
@@ -19,10 +19,7 @@ type Branch = Option<Tensor>;
 pub(super) struct Activations {
     /// Residual stream before attention.
     pub(super) input: Tensor,
-    /// Projections with positions applied.
-    qkv: Tensor,
-    unnormed: Option<Unnormed>,
-    kept: Kept,
+    mixed: Mixed,
     attended: Tensor,
     attention_out: Branch,
     /// Residual stream after attention.
@@ -58,9 +55,8 @@ impl Body {
         spread: &mut Spread,
         show: &mut dyn FnMut(&Tensor),
     ) -> Tensor {
-        let (qkv, _) = self.projected(index, layer, x);
-        show(&qkv);
-        let (middle, _) = self.after_attention(layer, &self.attention(index).forward(&qkv), x);
+        let attended = self.mix(index, layer, self.projected(layer, x), show);
+        let (middle, _) = self.after_attention(layer, &attended, x);
         let (output, _, widened) = self.mlp(index, layer, x, &middle);
         widened.count(spread);
         output
@@ -73,15 +69,12 @@ impl Body {
         layer: &Layer<Tensor, Projection>,
         input: Tensor,
     ) -> (Tensor, Activations) {
-        let (qkv, unnormed) = self.projected(index, layer, &input);
-        let (attended, kept) = self.attention(index).forward_kept(&qkv);
+        let (attended, mixed) = self.mix_taped(index, layer, self.projected(layer, &input));
         let (middle, attention_out) = self.after_attention(layer, &attended, &input);
         let (output, mlp_out, widened) = self.mlp(index, layer, &input, &middle);
         let activations = Activations {
             input,
-            qkv,
-            unnormed,
-            kept,
+            mixed,
             attended,
             attention_out,
             middle,
@@ -102,18 +95,23 @@ impl Body {
         grad: &mut Tensor,
     ) {
         let x = self.mlp_input(index, &kept.input, &kept.middle);
-        let d_normed =
-            self.mlp_backward(layer, grads, (&x, kept), &self.read_of(index, grad), slope);
+        let d_normed = self.mlp_backward(
+            index,
+            layer,
+            grads,
+            (&x, kept),
+            &self.read_of(index, grad),
+            slope,
+        );
         if self.config.branches == Branches::Parallel {
             self.attention_backward(index, layer, grads, kept, grad);
         }
         let mut d_x = self.read_of(index, grad);
-        self.config.norm.backward(
+        self.normed_backward(
             &x,
-            &layer.post_norm,
+            layer.post_norm.as_ref().zip(grads.post_norm.as_mut()),
             &d_normed,
             &mut d_x,
-            &mut grads.post_norm,
         );
         *grad = self.with_read(index, grad, d_x);
         if self.config.branches == Branches::Sequential {
@@ -121,43 +119,35 @@ impl Body {
         }
     }
 
-    fn attention(&self, layer: usize) -> &Attention {
-        &self.attentions[self.attention_of[layer]]
-    }
-
-    /// Turns queries and keys by their positions; with `direction` −1 back, which is the transpose.
-    fn rotate(&self, layer: usize, qkv: &mut Tensor, direction: f64) {
-        if let Some((cos, sin)) = self.config.rope_of(layer).map(|kind| &self.turns[kind]) {
-            let heads = [
-                self.config.heads + self.config.kv_heads,
-                self.config.head_dim,
-            ]
-            .map(|n| n as i64);
-            ended(variant(qkv).rotate(qkv, heads, cos, &(sin * direction)));
+    /// What a branch reads of the stream.
+    fn normed(&self, x: &Tensor, weights: &Option<NormWeights<Tensor>>) -> Tensor {
+        match weights {
+            Some(weights) => self.crossing.enter(&self.config.norm.forward(x, weights)),
+            None => self.crossing.enter(x),
         }
     }
 
-    /// What a branch reads of the stream.
-    fn normed(&self, x: &Tensor, weights: &NormWeights<Tensor>) -> Tensor {
-        self.crossing.enter(&self.config.norm.forward(x, weights))
+    /// Adds to `d_x`, given the gradient of this rank's lines of [`Body::normed`].
+    fn normed_backward(
+        &self,
+        x: &Tensor,
+        norm: Option<(&NormWeights<Tensor>, &mut NormWeights<Tensor>)>,
+        d_normed: &Tensor,
+        d_x: &mut Tensor,
+    ) {
+        match norm {
+            Some((weights, d_weights)) => self
+                .config
+                .norm
+                .backward(x, weights, d_normed, d_x, d_weights),
+            None => *d_x += d_normed,
+        }
     }
 
-    /// Queries, keys and values of the layer with positions applied, and what their gradients need.
-    fn projected(
-        &self,
-        index: usize,
-        layer: &Layer<Tensor, Projection>,
-        x: &Tensor,
-    ) -> (Tensor, Option<Unnormed>) {
-        let mut qkv = layer
+    fn projected(&self, layer: &Layer<Tensor, Projection>, x: &Tensor) -> Tensor {
+        layer
             .qkv
-            .apply(&self.normed(x, &layer.input_norm), layer.qkv_bias.as_ref());
-        let unnormed = layer
-            .qk_norm
-            .as_ref()
-            .map(|weights| norm::qk_forward(&self.config, weights, &mut qkv));
-        self.rotate(index, &mut qkv, 1.0);
-        (qkv, unnormed)
+            .apply(&self.normed(x, &layer.input_norm), layer.qkv_bias.as_ref())
     }
 
     /// The residual stream after attention.
@@ -258,7 +248,7 @@ impl Body {
                 )
             }
             Mlp::Experts(experts) => {
-                let (out, routed) = self.mixture(None).forward(&normed, experts);
+                let (out, routed) = self.mixture(index, None).forward(&normed, experts);
                 (
                     self.added(self.crossing.leave(out), norm, stream),
                     Widened::Experts(routed),
@@ -268,10 +258,11 @@ impl Body {
         (self.with_read(index, middle, output), branch, widened)
     }
 
-    fn mixture<'a>(&'a self, slope: Option<&'a Tensor>) -> Mixture<'a> {
+    fn mixture<'a>(&'a self, layer: usize, slope: Option<&'a Tensor>) -> Mixture<'a> {
         Mixture {
             // Only a layer of a model with a mixture has experts.
             routing: self.config.routing.as_ref().expect("a layer with experts"),
+            layer,
             gate: self.config.gate,
             crossing: &self.crossing,
             own: self.experts.clone(),
@@ -299,6 +290,7 @@ impl Body {
     /// The gradient of the norm of `x`, which the MLP reads, given that of the layer's output.
     fn mlp_backward(
         &self,
+        index: usize,
         layer: &Layer<Tensor, Projection>,
         grads: &mut Layer<Tensor, Sink>,
         (x, kept): (&Tensor, &Activations),
@@ -333,7 +325,7 @@ impl Body {
                 self.crossing.leave(dense.wide.pull(&d_wide))
             }
             (Mlp::Experts(experts), Mlp::Experts(d_experts), Widened::Experts(routed)) => self
-                .mixture(slope)
+                .mixture(index, slope)
                 .backward(&normed, routed, experts, d_experts, &d_out),
             _ => unreachable!("weights, gradients and tape are of one layer"),
         }
@@ -357,26 +349,23 @@ impl Body {
         layer
             .o
             .add_gradient(&kept.attended, &d_out, &mut grads.o, grads.o_bias.as_mut());
-        let mut d_qkv =
-            self.attention(index)
-                .backward(&kept.qkv, &kept.kept, &layer.o.pull(&d_out));
-        self.rotate(index, &mut d_qkv, -1.0);
-        if let (Some(weights), Some(d_weights), Some(unnormed)) =
-            (&layer.qk_norm, &mut grads.qk_norm, &kept.unnormed)
-        {
-            norm::qk_backward(&self.config, weights, unnormed, &mut d_qkv, d_weights);
-        }
+        let d_qkv = self.mix_backward(
+            index,
+            layer,
+            grads,
+            (&kept.attended, &kept.mixed),
+            layer.o.pull(&d_out),
+        );
         let normed = self.normed(&kept.input, &layer.input_norm);
         layer
             .qkv
             .add_gradient(&normed, &d_qkv, &mut grads.qkv, grads.qkv_bias.as_mut());
         let d_normed = self.crossing.leave(layer.qkv.pull(&d_qkv));
-        self.config.norm.backward(
+        self.normed_backward(
             &kept.input,
-            &layer.input_norm,
+            layer.input_norm.as_ref().zip(grads.input_norm.as_mut()),
             &d_normed,
             grad,
-            &mut grads.input_norm,
         );
     }
 }

@@ -1,0 +1,80 @@
+// The gated delta rule token by token, as in `states.rs`. A block has a head of a sequence, a thread some columns of its state.
+#include "../cuda/device.h"
+
+namespace delta {
+
+constexpr int THREADS = 128, WIDEST = 256;
+
+struct Advance {
+    // [rows, width] and [rows, heads, value_dim]
+    Floats projected, out;
+    Floats factors, log_rate, bias, norm;
+    // [rows, 2]: the address of the states, and the rows from this one on that are theirs.
+    const i64 *runs;
+    // Heads of earlier layers.
+    i64 before;
+    i64 key_heads, heads, key_dim, value_dim, taps;
+    float unit_eps, eps;
+};
+
+DEVICE float sigmoid(float x) { return 1 / (1 + exponential(least(-x, 88.0f))); }
+
+}  // namespace delta
+
+KERNEL(delta_advance, delta::THREADS, delta::Advance) {
+    using namespace delta;
+    __shared__ float mixed[3 * WIDEST];
+    const i64 head = blockIdx.y, count = a.runs[2 * blockIdx.x + 1], dk = a.key_dim, dv = a.value_dim;
+    const i64 keys = a.key_heads * dk, values = a.heads * dv, channels = 2 * keys + values;
+    if (count == 0)
+        for (i64 j = threadIdx.x; j < dv; j += THREADS) a.out.set(blockIdx.x * values + head * dv + j, 0);
+    if (count <= 0) return;
+    const i64 each = dk * dv + (a.taps - 1) * (2 * dk + dv), query = head / (a.heads / a.key_heads) * dk;
+    float *state = reinterpret_cast<float *>(a.runs[2 * blockIdx.x]) + (a.before + head) * each;
+    const float *q = mixed, *k = mixed + dk;
+    float *v = mixed + 2 * dk;
+    const auto squares = [&](const float *x, i64 len) {
+        float sum = 0;
+        for (i64 i = threadIdx.x; i < len; i += THREADS) sum += x[i] * x[i];
+        return across_block<THREADS>(sum, 0.0f, Sum());
+    };
+    for (i64 row = blockIdx.x; row < blockIdx.x + count; row++) {
+        const Floats x = a.projected.from(row * (channels + values + 2 * a.heads));
+        for (i64 own = threadIdx.x; own < 2 * dk + dv; own += THREADS) {
+            const i64 channel = own < 2 * dk ? own / dk * keys + query + own % dk : 2 * keys + head * dv + own - 2 * dk;
+            float *earlier = state + dk * dv + own * (a.taps - 1);
+            float later = x.get(channel), sum = later * a.factors.get((channel + 1) * a.taps - 1);
+            for (i64 tap = a.taps - 2; tap >= 0; tap--) {
+                const float held = earlier[tap];
+                sum += held * a.factors.get(channel * a.taps + tap);
+                earlier[tap] = later;
+                later = held;
+            }
+            mixed[own] = sum * sigmoid(sum);
+        }
+        __syncthreads();
+        const float of_q = 1 / sqrtf((squares(q, dk) + a.unit_eps) * dk), of_k = 1 / sqrtf(squares(k, dk) + a.unit_eps);
+        const float beta = sigmoid(x.get(channels + values + head));
+        const float strength = x.get(channels + values + a.heads + head) + a.bias.get(head);
+        const float softplus = most(strength, 0.0f) + log1pf(exponential(-fabsf(strength)));
+        const float decay = exponential(-exponential(a.log_rate.get(head)) * softplus);
+        for (i64 j = threadIdx.x; j < dv; j += THREADS) {
+            float known = 0, read = 0;
+            for (i64 i = 0; i < dk; i++) known = fmaf(state[i * dv + j], k[i], known);
+            const float written = beta * (v[j] - decay * known * of_k) * of_k;
+            for (i64 i = 0; i < dk; i++) {
+                const float s = fmaf(k[i], written, decay * state[i * dv + j]);
+                state[i * dv + j] = s;
+                read = fmaf(s, q[i], read);
+            }
+            v[j] = read * of_q;
+        }
+        // Each thread reads only the columns that it wrote.
+        const float shrink = 1 / sqrtf(squares(v, dv) / dv + a.eps);
+        for (i64 j = threadIdx.x; j < dv; j += THREADS) {
+            const float gate = x.get(channels + head * dv + j);
+            a.out.set(row * values + head * dv + j, v[j] * shrink * a.norm.get(j) * gate * sigmoid(gate));
+        }
+        __syncthreads();
+    }
+}

@@ -1,0 +1,178 @@
+//! The recurrence in pieces (Yang et al., 2024, section 3.3), with its gradient.
+//!
+//! Within a piece, γ are the sums of the logarithms of decay, D_ij = exp(γ_i − γ_j), and S is the state before it. What its tokens
+//! write is U = (I + A)⁻¹ β (V − e^γ K S), where A is the part of β K Kᵀ ⊙ D below the diagonal.
+
+use tch::Tensor;
+
+/// The order in which pieces get their states.
+#[derive(Debug)]
+pub(super) struct Order {
+    /// The piece before each, counted from 1; 0 for one that begins a sequence.
+    pub(super) from: Tensor,
+    /// First pieces and counts of those that only need earlier rounds.
+    pub(super) rounds: Vec<(i64, i64)>,
+}
+
+/// What enters the recurrence, or its gradients: `[pieces, heads, tokens, width]`. All is 0 where a piece has no token.
+#[derive(Debug)]
+pub(super) struct Inputs {
+    pub(super) q: Tensor,
+    pub(super) k: Tensor,
+    pub(super) v: Tensor,
+    /// Of width 1.
+    pub(super) beta: Tensor,
+    /// Logarithms of decay, of width 1.
+    pub(super) decay: Tensor,
+}
+
+/// The recurrence with what it has computed.
+pub(super) struct Scan {
+    inputs: Inputs,
+    /// D.
+    between: Tensor,
+    /// What is left at each token of the state before the piece, and at its end of what each token wrote.
+    since: Tensor,
+    until: Tensor,
+    /// K Kᵀ ⊙ D below the diagonal, and Q Kᵀ ⊙ D.
+    overlaps: Tensor,
+    attention: Tensor,
+    inverse: Tensor,
+    /// S and U.
+    before: Tensor,
+    written: Tensor,
+}
+
+fn t(matrices: &Tensor) -> Tensor {
+    matrices.transpose(-2, -1)
+}
+
+/// Sums along the last axis, which stays.
+pub(super) fn sums(x: &Tensor) -> Tensor {
+    x.sum_dim_intlist(-1, true, x.kind())
+}
+
+/// Of the last token of each piece.
+fn last(x: &Tensor) -> Tensor {
+    x.narrow(2, x.size()[2] - 1, 1)
+}
+
+impl Scan {
+    pub(super) fn new(order: &Order, inputs: Inputs) -> Scan {
+        let Inputs {
+            q,
+            k,
+            v,
+            beta,
+            decay,
+        } = &inputs;
+        let gamma = decay.cumsum(2, decay.kind());
+        let between = (&gamma - t(&gamma)).tril(0).exp().tril(0);
+        let (since, until) = (gamma.exp(), (last(&gamma) - &gamma).exp());
+        let overlaps = (k.matmul(&t(k)) * &between).tril(-1);
+        let identity = Tensor::eye(k.size()[2], (k.kind(), k.device())).expand_as(&overlaps);
+        let inverse = (&overlaps * beta).linalg_solve_triangular(&identity, false, true, true);
+        let (states, written, left) = (zero_states(&inputs), v.empty_like(), k * &until);
+        for &(first, count) in &order.rounds {
+            let own = |all: &Tensor| all.narrow(0, first, count);
+            let state = states.index_select(0, &own(&order.from));
+            let new =
+                own(&inverse).matmul(&((own(v) - own(k).matmul(&state) * own(&since)) * own(beta)));
+            states
+                .narrow(0, first + 1, count)
+                .copy_(&(state * last(&own(&since)) + t(&own(&left)).matmul(&new)));
+            own(&written).copy_(&new);
+        }
+        Scan {
+            attention: q.matmul(&t(k)) * &between,
+            before: states.index_select(0, &order.from),
+            inputs,
+            between,
+            since,
+            until,
+            overlaps,
+            inverse,
+            written,
+        }
+    }
+
+    /// `[pieces, heads, tokens, value_dim]`.
+    pub(super) fn output(&self) -> Tensor {
+        self.inputs.q.matmul(&self.before) * &self.since + self.attention.matmul(&self.written)
+    }
+
+    /// The gradients of the inputs, given that of the output.
+    pub(super) fn backward(self, order: &Order, d_out: &Tensor) -> Inputs {
+        let Inputs { q, k, v, beta, .. } = &self.inputs;
+        let (left, d_read) = (k * &self.until, d_out * &self.since);
+        let (d_after, d_wanted) = self.states_backward(order, &left, d_out, &d_read);
+        let (d_attention, d_system) = (
+            d_out.matmul(&t(&self.written)),
+            -d_wanted.matmul(&t(&self.written)).tril(-1),
+        );
+        let (d_v, known) = (&d_wanted * beta, k.matmul(&self.before));
+        let (d_known, d_left) = (-&d_v * &self.since, self.written.matmul(&t(&d_after)));
+        let (d_qk, d_kk) = (
+            &d_attention * &self.between,
+            &d_system * beta * &self.between,
+        );
+        let of_beta = d_system * &self.overlaps;
+        // What would only cancel is left out, the diagonal and the last token's `until`: its rounding would drown a strong decay.
+        let of_between = (d_attention * &self.attention).tril(-1) + &of_beta * beta;
+        let of_until = sums(&(&d_left * left));
+        let _ = last(&of_until).zero_();
+        let d_gamma = sums(&of_between) - sums(&t(&of_between))
+            + sums(&(&d_read * q.matmul(&self.before) + &d_known * &known))
+            - &of_until;
+        // Every token of a piece has a part in its last γ.
+        let d_last =
+            sums(&t(&of_until)) + sums(&t(&sums(&(d_after * &self.before)))) * last(&self.since);
+        Inputs {
+            q: d_qk.matmul(k) + d_read.matmul(&t(&self.before)),
+            k: t(&d_qk).matmul(q)
+                + (&d_kk + t(&d_kk)).matmul(k)
+                + d_known.matmul(&t(&self.before))
+                + d_left * &self.until,
+            v: d_v,
+            beta: sums(&(d_wanted * (v - known * &self.since))) + sums(&of_beta),
+            decay: d_gamma.flip(2).cumsum(2, q.kind()).flip(2) + d_last,
+        }
+    }
+
+    /// The gradients of the state after each piece and of β (V − e^γ K S), from the last round to the first.
+    fn states_backward(
+        &self,
+        order: &Order,
+        left: &Tensor,
+        d_out: &Tensor,
+        d_read: &Tensor,
+    ) -> (Tensor, Tensor) {
+        let Inputs { q, k, beta, .. } = &self.inputs;
+        let (mut d_states, d_wanted) = (zero_states(&self.inputs), d_out.empty_like());
+        let (d_written, d_before, erasing) = (
+            t(&self.attention).matmul(d_out),
+            t(q).matmul(d_read),
+            k * beta * &self.since,
+        );
+        for &(first, count) in order.rounds.iter().rev() {
+            let own = |all: &Tensor| all.narrow(0, first, count);
+            let d_after = d_states.narrow(0, first + 1, count);
+            let d_own =
+                t(&own(&self.inverse)).matmul(&(own(&d_written) + own(left).matmul(&d_after)));
+            let d_state = d_after * last(&own(&self.since)) + own(&d_before)
+                - t(&own(&erasing)).matmul(&d_own);
+            let _ = d_states.index_add_(0, &own(&order.from), &d_state);
+            own(&d_wanted).copy_(&d_own);
+        }
+        (d_states.narrow(0, 1, k.size()[0]), d_wanted)
+    }
+}
+
+/// The state before all sequences, then one after each piece.
+fn zero_states(Inputs { k, v, .. }: &Inputs) -> Tensor {
+    let size = k.size();
+    Tensor::zeros(
+        [size[0] + 1, size[1], size[3], v.size()[3]],
+        (k.kind(), k.device()),
+    )
+}

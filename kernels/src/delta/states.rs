@@ -1,0 +1,279 @@
+//! Decoding: the states of sequences, and the recurrence token by token on processors and GPUs.
+//!
+//! Each head has its own copy of the convolution's last inputs, so heads share nothing that changes.
+
+use std::collections::HashMap;
+
+use rlhf_checkpoint::delta::Delta;
+use tch::{Device, Kind, Tensor};
+
+use super::{UNIT_EPS, Weights};
+use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
+use crate::math::{silu, sum_of};
+use crate::panel::{LANES, Panels};
+use crate::parallel::{Shared, for_each};
+use crate::simd::{dispatch, madd};
+use crate::slices::slice_mut;
+
+const ADVANCE: Kernel = sources::DELTA.kernel("delta_advance", 128);
+
+/// What all gated delta layers of a model keep of each sequence ("slot"), in f32.
+#[derive(Debug)]
+pub struct States {
+    shape: Delta,
+    layers: usize,
+    device: Device,
+    /// `[layers, heads, state]`.
+    of_slot: HashMap<usize, Tensor>,
+}
+
+/// On a GPU, for each row of a step: where its sequence's state is, and how many rows from it on are of that sequence. That
+/// is −1 for all but the first of them, and 0 for an idle row.
+#[derive(Debug)]
+pub struct Runs(Tensor);
+
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct Arguments {
+    projected: Floats,
+    out: Floats,
+    weights: [Floats; 4],
+    runs: u64,
+    before: i64,
+    sizes: [i64; 5],
+    eps: [f32; 2],
+}
+
+impl Runs {
+    /// So many idle rows.
+    pub fn idle(rows: usize, device: Device) -> Runs {
+        Runs(Tensor::zeros([rows as i64, 2], (Kind::Int64, device)))
+    }
+}
+
+impl States {
+    /// The widest key and value that a GPU takes.
+    pub const WIDEST: usize = 256;
+
+    /// For so many layers; no slot has one yet.
+    pub fn new(shape: Delta, layers: usize, device: Device) -> States {
+        States {
+            shape,
+            layers,
+            device,
+            of_slot: HashMap::new(),
+        }
+    }
+
+    /// Begins a sequence in a slot, as a copy of another or from nothing.
+    pub fn begin(&mut self, slot: usize, after: Option<usize>) {
+        let size = [self.layers, self.shape.heads, self.shape.state()].map(|n| n as i64);
+        let state = match after {
+            Some(other) => self.of_slot[&other].copy(),
+            None => Tensor::zeros(size, (Kind::Float, self.device)),
+        };
+        self.of_slot.insert(slot, state);
+    }
+
+    /// Frees the state of a slot.
+    pub fn release(&mut self, slot: usize) {
+        self.of_slot.remove(&slot);
+    }
+
+    /// Takes the next token of `slots[r]` from row `r` of a layer's projection, on the processor. Rows of a slot are neighbours.
+    pub fn advance(
+        &mut self,
+        layer: usize,
+        weights: &Weights<Vec<f32>>,
+        slots: &[usize],
+        projected: &Panels,
+        out: &mut Panels,
+    ) {
+        let shape = self.shape;
+        assert_eq!(
+            (projected.rows(), projected.features()),
+            (slots.len(), shape.width())
+        );
+        out.widen(shape.values());
+        out.resize(slots.len());
+        let out = Shared::new(out.floats_mut());
+        let mut states: Vec<_> = runs(slots)
+            .map(|rows| (self.of_slot[&slots[rows.start]].get(layer as i64), rows))
+            .collect();
+        let runs: Vec<_> = states
+            .iter_mut()
+            .map(|(state, rows)| (Shared::new(slice_mut::<f32>(state)), rows.clone()))
+            .collect();
+        // Threads begin at different heads, whose outputs are in different lines of the cache.
+        for_each(shape.heads * runs.len(), |item| {
+            let (head, (state, rows)) = (item / runs.len(), &runs[item % runs.len()]);
+            // SAFETY: a head of a sequence is one item's alone.
+            let state = unsafe { state.slice(head * shape.state(), shape.state()) };
+            for row in rows.clone() {
+                let read = one_token(&shape, weights, head, projected, row, state);
+                for (feature, x) in (head * shape.value_dim..).zip(read) {
+                    // SAFETY: so is its output.
+                    unsafe { out.write(Panels::index(shape.values(), row, feature), x) };
+                }
+            }
+        });
+    }
+
+    /// Gives the first rows their slots, for launches until one of these is released.
+    pub fn fill(&self, table: &mut Runs, slots: &[usize]) {
+        let mut numbers = vec![[0; 2]; table.0.size()[0] as usize];
+        for rows in runs(slots) {
+            numbers[rows.clone()].fill([0, -1]);
+            numbers[rows.start] = [
+                self.of_slot[&slots[rows.start]].data_ptr() as i64,
+                rows.len() as i64,
+            ];
+        }
+        table
+            .0
+            .copy_(&Tensor::from_slice(numbers.as_flattened()).view([-1, 2]));
+    }
+
+    /// [`States::advance`] on a GPU, from `[rows, width]` to `[rows, values]`. It allocates nothing.
+    pub fn advance_on_gpu(
+        &self,
+        machine: &impl Machine,
+        layer: usize,
+        weights: &Weights<Tensor>,
+        table: &Runs,
+        projected: &Tensor,
+        out: &mut Tensor,
+    ) -> Result<(), String> {
+        let (shape, rows) = (&self.shape, table.0.size()[0] as usize);
+        if layer >= self.layers || shape.key_dim.max(shape.value_dim) > States::WIDEST {
+            return Err(format!("layer {layer} of {shape:?} is not for this kernel"));
+        }
+        let floats = |tensor: &Tensor, len: usize| {
+            let span = Span::<Real>::of(tensor)?;
+            span.holds(len, "numbers of a gated delta layer")
+                .map(|()| span.floats())
+        };
+        let out = Out::<Real>::of(out)?;
+        out.holds(rows * shape.values(), "outputs")?;
+        let arguments = Arguments {
+            projected: floats(projected, rows * shape.width())?,
+            out: out.floats(),
+            weights: [
+                floats(&weights.taps, shape.channels() * shape.taps)?,
+                floats(&weights.log_rate, shape.heads)?,
+                floats(&weights.bias, shape.heads)?,
+                floats(&weights.norm, shape.value_dim)?,
+            ],
+            runs: Span::<i64>::of(&table.0)?.start(),
+            before: (layer * shape.heads) as i64,
+            sizes: [
+                shape.key_heads,
+                shape.heads,
+                shape.key_dim,
+                shape.value_dim,
+                shape.taps,
+            ]
+            .map(|n| n as i64),
+            eps: [UNIT_EPS as f32, shape.eps as f32],
+        };
+        // SAFETY: the struct mirrors the kernel's, the sizes fit, and the table has states that are not released.
+        unsafe { launch(machine, &ADVANCE, [rows, shape.heads, 1], &arguments) }
+    }
+}
+
+/// The rows of each slot.
+fn runs(slots: &[usize]) -> impl Iterator<Item = std::ops::Range<usize>> {
+    slots.chunk_by(|a, b| a == b).scan(0, |end, run| {
+        Some(std::mem::replace(end, *end + run.len())..*end)
+    })
+}
+
+dispatch! {
+    /// The output of a head for a row, whose token its state takes in.
+    fn one_token(shape: &Delta, weights: &Weights<Vec<f32>>, head: usize, projected: &Panels, row: usize, state: &mut [f32]) -> Vec<f32> = body
+}
+
+#[inline(always)]
+fn body<const FMA: bool>(
+    shape: &Delta,
+    weights: &Weights<Vec<f32>>,
+    head: usize,
+    projected: &Panels,
+    row: usize,
+    state: &mut [f32],
+) -> Vec<f32> {
+    let (
+        &Delta {
+            key_dim,
+            value_dim,
+            taps,
+            ..
+        },
+        panel,
+    ) = (shape, projected.panel(row / LANES));
+    let input = |feature: usize| panel[feature].0[row % LANES];
+    let (state, history) = state.split_at_mut(key_dim * value_dim);
+    let (query, value) = (
+        head / (shape.heads / shape.key_heads) * key_dim,
+        head * value_dim,
+    );
+    let channels = [
+        (query, key_dim),
+        (shape.keys() + query, key_dim),
+        (2 * shape.keys() + value, value_dim),
+    ];
+    let mut mixed = vec![0.0; 2 * key_dim + value_dim];
+    for (own, channel) in channels
+        .into_iter()
+        .flat_map(|(first, count)| first..first + count)
+        .enumerate()
+    {
+        let (factors, earlier) = (
+            &weights.taps[channel * taps..][..taps],
+            &mut history[own * (taps - 1)..][..taps - 1],
+        );
+        let mut later = input(channel);
+        mixed[own] = later * factors[taps - 1];
+        for (x, factor) in earlier.iter_mut().zip(factors).rev() {
+            mixed[own] += *x * factor;
+            std::mem::swap(x, &mut later);
+        }
+    }
+    mixed.iter_mut().for_each(|x| *x = silu::<FMA>(*x));
+    let (pair, v) = mixed.split_at_mut(2 * key_dim);
+    for unit in pair.chunks_exact_mut(key_dim) {
+        let shrink = (sum_of(unit, unit, |x, _| x * x) + UNIT_EPS as f32)
+            .sqrt()
+            .recip();
+        unit.iter_mut().for_each(|x| *x *= shrink);
+    }
+    let (q, k) = pair.split_at(key_dim);
+    let strengths = shape.channels() + shape.values() + head;
+    let beta = 1.0 / (1.0 + (-input(strengths)).exp());
+    let strength = input(strengths + shape.heads) + weights.bias[head];
+    let decay = (-weights.log_rate[head].exp()
+        * (strength.max(0.0) + (-strength.abs()).exp().ln_1p()))
+    .exp();
+
+    let mut read = vec![0.0; value_dim];
+    for (line, k) in state.chunks_exact(value_dim).zip(k) {
+        read.iter_mut()
+            .zip(line)
+            .for_each(|(sum, s)| *sum = madd::<FMA>(*s, *k, *sum));
+    }
+    for (v, known) in v.iter_mut().zip(&mut read) {
+        *v = beta * (*v - decay * std::mem::take(known));
+    }
+    for ((line, k), q) in state.chunks_exact_mut(value_dim).zip(k).zip(q) {
+        for ((s, new), sum) in line.iter_mut().zip(&*v).zip(&mut read) {
+            *s = madd::<FMA>(*k, *new, decay * *s);
+            *sum = madd::<FMA>(*s, *q, *sum);
+        }
+    }
+    let mean = sum_of(&read, &read, |x, _| x * x) / (key_dim * value_dim) as f32;
+    let shrink = ((mean + shape.eps as f32) * key_dim as f32).sqrt().recip();
+    for (j, x) in read.iter_mut().enumerate() {
+        *x *= shrink * weights.norm[j] * silu::<FMA>(input(shape.channels() + value + j));
+    }
+    read
+}

@@ -1,0 +1,201 @@
+//! Pieces, the processor and the CUDA text against the recurrence as README.md writes it.
+
+use rlhf_checkpoint::delta::Delta;
+use tch::{Device, Kind, Tensor};
+
+use super::*;
+use crate::cuda::host::Host;
+use crate::panel::Panels;
+use crate::tree_attention::Branch;
+use crate::variant::trials::{assert_near, numbers};
+
+const SHAPE: Delta = Delta {
+    key_heads: 2,
+    heads: 4,
+    key_dim: 5,
+    value_dim: 3,
+    taps: 4,
+    eps: 1e-3,
+};
+
+fn weights(shape: &Delta) -> Weights<Tensor> {
+    let drawn =
+        |seed, size: &[usize]| numbers(seed, &size.iter().map(|n| *n as i64).collect::<Vec<_>>());
+    Weights {
+        taps: drawn(1, &[shape.channels(), shape.taps]),
+        log_rate: drawn(2, &[shape.heads]) - 2.0,
+        bias: drawn(3, &[shape.heads]),
+        norm: drawn(4, &[shape.value_dim]),
+    }
+}
+
+/// One sequence, token after token.
+fn plain(shape: &Delta, projected: &Tensor, w: &Weights<Tensor>) -> Tensor {
+    let [heads, keys, values, taps] =
+        [shape.heads, shape.keys(), shape.values(), shape.taps].map(|n| n as i64);
+    let (lines, key_dim) = (projected.size()[0], shape.key_dim as i64);
+    let parts = projected.split_with_sizes([2 * keys + values, values, heads, heads], 1);
+    let convolved = parts[0].tr().unsqueeze(0).conv1d(
+        &w.taps.unsqueeze(1),
+        None::<Tensor>,
+        1,
+        taps - 1,
+        1,
+        2 * keys + values,
+    );
+    let mixed = convolved
+        .get(0)
+        .tr()
+        .narrow(0, 0, lines)
+        .silu()
+        .split_with_sizes([keys, keys, values], 1);
+    let unit = |x: Tensor| {
+        let x =
+            x.reshape([-1, key_dim, 1])
+                .repeat_interleave_self_int(heads * key_dim / keys, 0, None);
+        &x / (x.square().sum_dim_intlist(1, true, None) + 1e-6).sqrt()
+    };
+    let mut state = Tensor::zeros([heads, key_dim, values / heads], tch::kind::DOUBLE_CPU);
+    let token = |t: i64| {
+        let (q, k, v) = (
+            unit(mixed[0].get(t)),
+            unit(mixed[1].get(t)),
+            mixed[2].get(t).reshape([heads, 1, -1]),
+        );
+        state = &state
+            * (-w.log_rate.exp() * (parts[3].get(t) + &w.bias).softplus())
+                .exp()
+                .view([-1, 1, 1]);
+        state = &state
+            + k.matmul(&((v - k.mt().matmul(&state)) * parts[2].get(t).sigmoid().view([-1, 1, 1])));
+        let read = q.mt().matmul(&state) / (key_dim as f64).sqrt();
+        let normed = &read / (read.square().mean_dim(2, true, None) + shape.eps).sqrt();
+        (normed * &w.norm).view(-1) * parts[1].get(t).silu()
+    };
+    Tensor::stack(&(0..lines).map(token).collect::<Vec<_>>(), 0)
+}
+
+/// A prompt of two pieces with a long and a short response, and one shorter than the convolution with a response.
+fn branches() -> Vec<Branch> {
+    let branch = |before: std::ops::Range<usize>, lines| Branch {
+        before: Vec::from_iter((!before.is_empty()).then_some(before)),
+        lines,
+    };
+    vec![
+        branch(0..0, 0..70),
+        branch(0..70, 70..200),
+        branch(0..70, 200..202),
+        branch(0..0, 202..203),
+        branch(202..203, 203..208),
+    ]
+}
+
+fn plain_tree(shape: &Delta, projected: &Tensor, weights: &Weights<Tensor>) -> Tensor {
+    let own = |branch: &Branch| {
+        let seen: Vec<i64> = branch.seen().map(|line| line as i64).collect();
+        let all = plain(
+            shape,
+            &projected.index_select(0, &Tensor::from_slice(&seen)),
+            weights,
+        );
+        all.narrow(0, branch.position() as i64, branch.lines.len() as i64)
+    };
+    Tensor::cat(&branches().iter().map(own).collect::<Vec<_>>(), 0)
+}
+
+#[test]
+fn pieces_equal_the_recurrence_forward_and_backward_from_shared_prompts() {
+    let leaf = |x: &Tensor| x.copy().set_requires_grad(true);
+    let (projected, weights) = (numbers(0, &[208, SHAPE.width() as i64]), weights(&SHAPE));
+    let (input, leaves) = (leaf(&projected), weights.map(leaf));
+    let expected = plain_tree(&SHAPE, &input, &leaves);
+    let d_out = numbers(5, &expected.size());
+    (&expected * &d_out).sum(None).backward();
+    let pieces = Pieces::new(SHAPE, &branches(), Device::Cpu);
+    for (kind, error) in [(Kind::Double, 1e-11), (Kind::Float, 1e-4)] {
+        let (projected, weights) = (projected.to_kind(kind), weights.map(|w| w.to_kind(kind)));
+        assert_near(
+            &pieces.forward(&projected, &weights),
+            &expected.detach(),
+            error,
+        );
+        let mut d = weights.map(Tensor::zeros_like);
+        assert_near(
+            &pieces.backward(&projected, &weights, &d_out.to_kind(kind), &mut d),
+            &input.grad(),
+            error,
+        );
+        for (ours, theirs) in [
+            (d.taps, &leaves.taps),
+            (d.log_rate, &leaves.log_rate),
+            (d.bias, &leaves.bias),
+            (d.norm, &leaves.norm),
+        ] {
+            assert_near(&ours, &theirs.grad(), error);
+        }
+    }
+}
+
+#[test]
+fn decoding_equals_the_recurrence_on_both_devices() -> Result<(), Box<dyn std::error::Error>> {
+    for shape in [
+        SHAPE,
+        Delta {
+            key_heads: 1,
+            heads: 1,
+            key_dim: 130,
+            value_dim: 140,
+            ..SHAPE
+        },
+    ] {
+        let (projected, weights) = (numbers(0, &[208, shape.width() as i64]), weights(&shape));
+        let expected = plain_tree(&shape, &projected, &weights);
+        let (projected, weights) = (
+            projected.to_kind(Kind::Float),
+            weights.map(|w| w.to_kind(Kind::Float)),
+        );
+        let floats = |x: &Tensor| crate::slices::slice::<f32>(x).to_vec();
+        let [mut host, mut gpu] = [(); 2].map(|()| States::new(shape, 2, Device::Cpu));
+        // Slots, what they begin with, and their lines.
+        for step in [
+            &[(0, None, 0..70), (3, None, 202..203)][..],
+            &[
+                (1, Some(0), 70..80),
+                (2, Some(0), 200..202),
+                (4, Some(3), 203..208),
+            ],
+        ] {
+            for (slot, after, _) in step {
+                host.begin(*slot, *after);
+                gpu.begin(*slot, *after);
+            }
+            let (slots, lines): (Vec<usize>, Vec<i64>) = step
+                .iter()
+                .flat_map(|(slot, _, lines)| lines.clone().map(|line| (*slot, line)))
+                .unzip();
+            let [input, expected] =
+                [&projected, &expected].map(|all| all.index_select(0, &Tensor::from_slice(&lines)));
+            let mut out = Panels::new(0);
+            host.advance(
+                1,
+                &weights.map(floats),
+                &slots,
+                &Panels::from_rows(&floats(&input), shape.width()),
+                &mut out,
+            );
+            assert_near(
+                &Tensor::from_slice(&out.to_rows()).view_as(&expected),
+                &expected,
+                1e-4,
+            );
+            let (mut table, mut out) = (
+                Runs::idle(slots.len(), Device::Cpu),
+                expected.zeros_like().to_kind(Kind::Float),
+            );
+            gpu.fill(&mut table, &slots);
+            gpu.advance_on_gpu(&Host, 1, &weights, &table, &input, &mut out)?;
+            assert_near(&out, &expected, 1e-4);
+        }
+    }
+    Ok(())
+}
