@@ -17,7 +17,7 @@ use crate::model::weights::Mlp;
 
 /// An MLP's weights, and its activations of one step.
 pub(super) enum FeedForward<'m> {
-    Dense(Dense<'m>),
+    Dense(Box<Dense<'m>>),
     Experts(Box<Experts<'m>>),
 }
 
@@ -94,13 +94,13 @@ impl<'m> FeedForward<'m> {
                 inner: Panels::new(routing.width),
                 out: Panels::new(config.hidden),
             })),
-            (Mlp::Dense(dense), _) => FeedForward::Dense(Dense {
+            (Mlp::Dense(dense), _) => FeedForward::Dense(Box::new(Dense {
                 gate: config.gate,
                 activation,
                 wide: Affine::new(&dense.wide, &dense.wide_bias)?,
                 down: Affine::summed(&dense.down, &dense.down_bias, cut)?,
                 inner: Panels::new(config.intermediate),
-            }),
+            })),
             // A layer has experts only where the model has a routing.
             (Mlp::Experts(_), None) => unreachable!("experts without a routing"),
         })
