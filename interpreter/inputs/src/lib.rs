@@ -4,11 +4,13 @@
 //! Nothing here needs libtorch, so `rlhf check` and the ranks read the same files in the same way.
 
 mod conversation;
+pub mod engine;
 pub mod files;
 pub mod numbers;
 pub mod prefix;
 pub mod reward;
 pub mod rows;
+mod service;
 pub mod tokens;
 pub mod untrusted;
 

@@ -44,7 +44,15 @@ fn command(words: &str) -> Reward {
 
 fn http(url: String) -> Reward {
     let span = Span::default();
-    reward(&TEXTS, RewardSource::Http { url, span })
+    reward(
+        &TEXTS,
+        RewardSource::Http {
+            url,
+            span,
+            headers: vec![],
+            judge: None,
+        },
+    )
 }
 
 fn start(reward: &Reward, folder: &Path) -> rlhf_inputs::Result<Pool> {

@@ -23,10 +23,12 @@ pub use format::DataFormat;
 pub(crate) use functions::Builtin;
 pub use functions::{Reduce, TextOp, Unary};
 pub use model::{
-    Base, Dtype, Init, Lora, Model, ModelKind, Moments, Optim, Per, Reward, RewardSource,
+    Base, Dtype, Init, Judge, Lora, Model, ModelKind, Moments, Optim, Per, Reward, RewardSource,
+    header_variables,
 };
 pub use node::{
-    Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection, Train, With,
+    Engine, EngineKind, Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection,
+    Train, With,
 };
 pub use place::{Cluster, Placed, Setting, WrittenPlan};
 

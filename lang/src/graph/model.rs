@@ -1,8 +1,12 @@
 //! What comes from outside besides data: models, how they are trained, and external rewards.
 
+use std::ops::Range;
+use std::sync::LazyLock;
+
+use regex::Regex;
 use serde::{Deserialize, Serialize};
 
-use super::{Elem, ExprRef, ModelId};
+use super::{Elem, ExprRef, ModelId, NodeKind};
 use crate::source::Span;
 
 /// A model.
@@ -25,6 +29,32 @@ pub struct Model {
 }
 
 impl super::Graph {
+    /// The variables of the environment that the program names: for rewards, headers and engines.
+    pub fn secrets(&self) -> Vec<&str> {
+        let mut names = vec![];
+        for reward in &self.rewards {
+            names.extend(reward.secrets.iter().map(String::as_str));
+            if let RewardSource::Http { headers, .. } = &reward.source {
+                names.extend(
+                    headers
+                        .iter()
+                        .flat_map(|(_, value)| header_variables(value))
+                        .map(|(_, name)| name),
+                );
+            }
+        }
+        for id in self.dag.order() {
+            if let NodeKind::Generate {
+                engine: Some(engine),
+                ..
+            } = &self.dag.node(id).kind
+            {
+                names.extend(engine.token.as_deref());
+            }
+        }
+        names
+    }
+
     /// The adapters of a model, or of the one whose frozen copy it is.
     pub fn lora(&self, id: ModelId) -> Option<&Lora> {
         match self.model(id).kind {
@@ -218,6 +248,12 @@ pub enum RewardSource {
         url: String,
         /// The literal.
         span: Span,
+        /// Names and values; `$NAME` in a value stands for a variable of the environment.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        headers: Vec<(String, String)>,
+        /// Of `grade(…)`, whose requests are chat completions.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        judge: Option<Judge>,
     },
     /// `command("words")`: one JSON object per line in, one number per line out.
     Command {
@@ -226,4 +262,26 @@ pub enum RewardSource {
         /// The literal.
         span: Span,
     },
+}
+
+/// A language model behind an API that grades responses.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Judge {
+    /// As the service calls it.
+    pub model: String,
+    /// `{name}` stands for an argument of the reward.
+    pub prompt: String,
+    /// The result is the first group of its last match in the answer.
+    pub pattern: Option<String>,
+    /// `None` leaves it to the service: some models refuse any other.
+    pub temperature: Option<f64>,
+}
+
+/// Where a header's value has `$NAME` or `${NAME}`, and the name.
+pub fn header_variables(value: &str) -> impl Iterator<Item = (Range<usize>, &str)> {
+    static VARIABLE: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"\$\{(\w+)\}|\$(\w+)").expect("it is written here"));
+    VARIABLE
+        .find_iter(value)
+        .map(|found| (found.range(), found.as_str().trim_matches(['$', '{', '}'])))
 }

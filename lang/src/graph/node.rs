@@ -57,6 +57,9 @@ pub enum NodeKind {
         /// Who answers its turns.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         with: Option<With>,
+        /// Who samples, if not the ranks.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        engine: Option<Box<Engine>>,
         /// What is made.
         rollout: RolloutId,
         /// The members in use.
@@ -214,6 +217,31 @@ pub struct With {
     pub env: RewardId,
     /// What each episode is reset with, over the axes of the prompts.
     pub args: Vec<ExprRef>,
+}
+
+/// `engine: vllm(server)`
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Engine {
+    /// Whose routes it has.
+    pub kind: EngineKind,
+    /// Where it listens.
+    pub url: String,
+    /// Seconds that one request may take.
+    pub timeout: f64,
+    /// Requests at a time.
+    pub workers: usize,
+    /// The variable of the environment with its bearer token.
+    pub token: Option<String>,
+    /// The call that names it.
+    pub span: Span,
+}
+
+/// The servers that can sample.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EngineKind {
+    Vllm,
+    Sglang,
 }
 
 /// How a rollout is made of another.

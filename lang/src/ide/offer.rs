@@ -126,9 +126,9 @@ impl<'d> Offers<'d> {
         for entry in reference::entries() {
             let fits = entry.chapter == chapter
                 && match entry.name {
-                    "adamw" => false,
+                    "adamw" | "vllm" | "sglang" => false,
                     "python" => item != "data",
-                    "http" | "command" => item == "reward",
+                    "http" | "grade" | "command" => item == "reward",
                     "openenv" => item == "env",
                     _ => matches!(item, "data" | "model"),
                 };

@@ -206,6 +206,7 @@ rules! {
     R405 r405_nothing_learnt: Outside,
     R406 r406_environment_failed: Outside,
     R407 r407_unlike_games: Outside,
+    R408 r408_engine_failed: Outside,
 }
 
 /// A diagnostic code with its explanation.

@@ -32,6 +32,7 @@ mod rollout;
 mod rows;
 mod scope;
 mod select;
+mod services;
 mod source;
 mod state;
 mod steps;

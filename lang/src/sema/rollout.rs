@@ -31,6 +31,7 @@ impl Sema<'_> {
             label("stop"),
             label("stale"),
             label("with"),
+            label("engine"),
         ];
         let found = self.arguments("E016", callee, args, &slots)?;
         let scope = self.in_body(span, "generate")?;
@@ -67,6 +68,10 @@ impl Sema<'_> {
         let stale = match found[7] {
             Some(e) => self.whole(e, env, "stale", (0, ROWS))?,
             None => 0,
+        };
+        let engine = match found[9] {
+            Some(e) => Some(Box::new(self.engine(e, env)?)),
+            None => None,
         };
         let mut asked = (prompt, found[1]?.span);
         let (with, over) = match found[8] {
@@ -105,6 +110,7 @@ impl Sema<'_> {
                 },
                 stale,
                 with,
+                engine,
                 rollout,
                 members: vec![],
             },

@@ -9,7 +9,7 @@ use super::args::{TOKENS, WORKERS, label, must};
 use super::{Env, Sema, nearest};
 
 /// Where external rewards come from.
-const REWARDS: [&str; 3] = ["python", "http", "command"];
+const REWARDS: [&str; 4] = ["python", "http", "grade", "command"];
 
 impl Sema<'_> {
     /// `jsonl("data/sums.jsonl") { question: text }`
@@ -152,6 +152,7 @@ impl Sema<'_> {
             "openenv" if is_env => "url",
             _ if is_env => return self.no_source("environment", callee, &["python", "openenv"]),
             "http" => "url",
+            "grade" => return self.grade(r, (params, result), callee, args),
             "command" => "command",
             _ => return self.no_source("reward", callee, &REWARDS),
         };
@@ -164,16 +165,50 @@ impl Sema<'_> {
             label(secrets),
         ];
         slots.extend(is_env.then(|| label("turns")));
+        slots.extend((callee.text == "http").then(|| label("headers")));
         let found = self.arguments("E016", callee, args, &slots)?;
-        let mut env = Env::of(0);
-        let at = found[0]?;
+        let (at, mut env) = (found[0]?, Env::of(0));
         let text = self.text_of(at, &mut env, first)?;
-        let source = self.reward_source(first, text, at.span)?;
-        let timeout = match found[1] {
+        let source = match first {
+            "url" => self.web_source(
+                (text, at.span),
+                found.get(5).copied().flatten().filter(|_| !is_env),
+                None,
+            )?,
+            _ => self.local_source(first, text, at.span)?,
+        };
+        let mut reward = self.reward_of(r, (params, result), source, secrets, &found[1..5])?;
+        if is_env {
+            let Some(e) = found[5] else {
+                let d = Diagnostic::error(
+                    "E016",
+                    callee.span,
+                    format!("`{}` needs `turns:`", r.name.text),
+                );
+                return self.fail(
+                    d.help("as in `turns: 4`: how often the model may write in one episode"),
+                );
+            };
+            reward.turns = Some(self.whole(e, &mut env, "turns", (1, TOKENS))?);
+        }
+        Some(reward)
+    }
+
+    /// A reward with the options that all have: `timeout`, `otherwise`, `workers`, and that which names its `secrets`.
+    pub(super) fn reward_of(
+        &mut self,
+        r: &ast::Reward,
+        (params, result): (Vec<(String, Elem)>, Elem),
+        source: RewardSource,
+        secrets: &str,
+        found: &[Option<&Expr>],
+    ) -> Option<Reward> {
+        let mut env = Env::of(0);
+        let timeout = match found[0] {
             Some(e) => Some(self.real(e, &mut env, "timeout", (1e-3, 1e9))?),
             None => None,
         };
-        let otherwise = match found[2] {
+        let otherwise = match found[1] {
             Some(e) if result == Elem::Text => {
                 Some(Const::Text(self.text_of(e, &mut env, "otherwise")?))
             }
@@ -185,33 +220,19 @@ impl Sema<'_> {
             )?)),
             None => None,
         };
-        let workers = match found[3] {
+        let workers = match found[2] {
             Some(e) => Some(self.whole(e, &mut env, "workers", (1, WORKERS))?),
             None => None,
         };
-        let secrets = match found[4] {
+        let secrets = match found[3] {
             Some(e) => self.variable_names(e, &mut env, secrets)?,
             None => vec![],
-        };
-        let turns = match found.get(5) {
-            Some(Some(e)) => Some(self.whole(e, &mut env, "turns", (1, TOKENS))?),
-            Some(None) => {
-                let d = Diagnostic::error(
-                    "E016",
-                    callee.span,
-                    format!("`{}` needs `turns:`", r.name.text),
-                );
-                return self.fail(
-                    d.help("as in `turns: 4`: how often the model may write in one episode"),
-                );
-            }
-            None => None,
         };
         Some(Reward {
             name: r.name.text.clone(),
             params,
             result,
-            turns,
+            turns: None,
             source,
             timeout,
             otherwise,
@@ -238,7 +259,12 @@ impl Sema<'_> {
     }
 
     /// `env: ["NAME", …]` or `token: "NAME"`. What is no name may be the secret itself, so the message does not repeat it.
-    fn variable_names(&mut self, e: &ast::Expr, env: &mut Env, what: &str) -> Option<Vec<String>> {
+    pub(super) fn variable_names(
+        &mut self,
+        e: &ast::Expr,
+        env: &mut Env,
+        what: &str,
+    ) -> Option<Vec<String>> {
         let names = match what {
             "token" => vec![self.text_of(e, env, what)?],
             _ => self.texts_of(e, env, what)?,
@@ -260,28 +286,19 @@ impl Sema<'_> {
         }
     }
 
-    fn reward_source(&mut self, first: &str, text: String, span: Span) -> Option<RewardSource> {
+    fn local_source(&mut self, first: &str, text: String, span: Span) -> Option<RewardSource> {
         if first == "command" {
             return Some(RewardSource::Command {
                 command: text,
                 span,
             });
         }
-        if first == "path" {
-            let (file, function) = self.python_path(&text, span)?;
-            return Some(RewardSource::Python {
-                file,
-                function,
-                span,
-            });
-        }
-        if !(text.starts_with("http://") || text.starts_with("https://")) {
-            return self.fail(
-                Diagnostic::error("E034", span, format!("`{text}` is no web address"))
-                    .help("as in `http(\"http://localhost:8000/score\")`"),
-            );
-        }
-        Some(RewardSource::Http { url: text, span })
+        let (file, function) = self.python_path(&text, span)?;
+        Some(RewardSource::Python {
+            file,
+            function,
+            span,
+        })
     }
 
     fn python_path(&mut self, path: &str, span: Span) -> Option<(String, String)> {

@@ -6,8 +6,10 @@ mod answer;
 mod command;
 pub mod environment;
 pub mod episodes;
+mod grade;
 mod http;
 mod json_lines;
+mod kept;
 mod log;
 mod process_guard;
 mod python;
@@ -25,8 +27,10 @@ use rlhf_lang::source::Span;
 use serde_json::{Map, Value as Json, json};
 
 use crate::files::alike;
+use crate::service::{Access, Service};
 use crate::{Result, failure};
 use answer::{Failure, Outcome};
+use kept::Kept;
 
 pub use answer::Told;
 pub use run_context::{Part, Progress, Setting};
@@ -63,12 +67,12 @@ pub fn give_up() {
     OVER.store(true, Ordering::Relaxed);
 }
 
-fn is_over() -> bool {
+pub(crate) fn is_over() -> bool {
     OVER.load(Ordering::Relaxed)
 }
 
 /// What comes before a time; nothing where the sender is gone.
-fn receive<T>(from: &Receiver<T>, until: Option<Instant>) -> Option<T> {
+pub(crate) fn receive<T>(from: &Receiver<T>, until: Option<Instant>) -> Option<T> {
     loop {
         let left = until.map(|until| until.saturating_duration_since(Instant::now()));
         match from.recv_timeout(left.unwrap_or(PULSE).min(PULSE)) {
@@ -86,6 +90,8 @@ fn receive<T>(from: &Receiver<T>, until: Option<Instant>) -> Option<T> {
 pub struct Pool {
     reward: Reward,
     source: Source,
+    /// What a service has answered.
+    kept: Kept,
     /// Whether a call was ever answered.
     answered: AtomicBool,
     /// Calls that failed.
@@ -99,7 +105,8 @@ pub struct Pool {
 enum Source {
     Python(python::Workers),
     Command(command::RewardCommand),
-    Http(http::Service),
+    Http(Service),
+    Grade(grade::Grader),
 }
 
 /// Results of a batch of calls.
@@ -129,17 +136,56 @@ impl Pool {
             RewardSource::Command { command, span } => {
                 Source::Command(command::RewardCommand::find(command, *span, base, python)?)
             }
-            RewardSource::Http { url, .. } => Source::Http(http::Service::new(url, reward)?),
+            RewardSource::Http {
+                url,
+                headers,
+                judge,
+                ..
+            } => {
+                let access = Access {
+                    url,
+                    headers,
+                    token: reward.secrets.first(),
+                    timeout: reward.timeout,
+                    tries: http::TRIES,
+                };
+                match judge {
+                    None => Source::Http(http::connect(reward, &access)?),
+                    Some(judge) => {
+                        let access = Access {
+                            timeout: reward.timeout.or(Some(grade::TIMEOUT)),
+                            tries: grade::TRIES,
+                            ..access
+                        };
+                        Source::Grade(grade::Grader::new(&http::connect(reward, &access)?, judge)?)
+                    }
+                }
+            }
         };
         let reward = reward.clone();
         Ok(Pool {
             reward,
             source,
+            kept: Kept::default(),
             answered: AtomicBool::new(false),
             failed: AtomicUsize::new(0),
             troubled: AtomicUsize::new(0),
             is_lenient: false,
         })
+    }
+
+    /// The same where what a service answers is kept in `folder`, and what it answered in earlier starts is taken from there.
+    pub fn keeping(mut self, folder: &Path, rank: usize) -> Result<Pool> {
+        if matches!(self.source, Source::Http(_) | Source::Grade(_)) {
+            let kept = Kept::open(folder, &self.reward.name, rank);
+            self.kept = kept.map_err(|e| {
+                failure(format!(
+                    "answers cannot be kept in `{}`: {e}",
+                    folder.display()
+                ))
+            })?;
+        }
+        Ok(self)
     }
 
     /// The same for finding mistakes: the first call that fails ends all, whatever `otherwise` says.
@@ -182,7 +228,14 @@ impl Pool {
         let mut answers = match &self.source {
             Source::Python(workers) => workers.score(&self.reward, calls, setting)?,
             Source::Command(program) => program.score(&self.reward, calls),
-            Source::Http(service) => vec![service.score(&self.reward, calls)],
+            Source::Http(service) => vec![http::score(
+                service,
+                &self.kept,
+                &self.reward,
+                calls,
+                &setting.trainer_state,
+            )],
+            Source::Grade(grader) => vec![grader.score(&self.kept, &self.reward, calls)],
         };
         if is_over() {
             let name = &self.reward.name;

@@ -10,7 +10,7 @@ use tch::Tensor;
 use crate::batch::Told;
 use crate::fault::{Fault, Result};
 pub(crate) use play::{Play, Setup, Start};
-pub(crate) use shared::Shared;
+pub(crate) use shared::{Shared, broadcast};
 
 /// What is known of an episode beside the tokens that the model wrote.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -35,7 +35,8 @@ impl Shared<'_> {
     }
 }
 
-fn broadcast<T: Serialize + for<'d> Deserialize<'d>>(
+/// What the first member of a group has, on all of them.
+pub(crate) fn broadcast<T: Serialize + for<'d> Deserialize<'d>>(
     group: &dyn Group,
     own: Vec<T>,
 ) -> Result<Vec<T>> {

@@ -24,6 +24,7 @@ use tch::{Device, Tensor};
 
 use super::carried_state::first_states;
 use super::copies::Copies;
+use super::engines::{self, Served};
 use super::gpu_usage::GpuUsage;
 use super::interrupt::Interrupt;
 use super::loading::{configs, dtypes};
@@ -85,6 +86,8 @@ pub struct Context<'a> {
     pub rewards: Vec<Option<Pool>>,
     /// The environments that this rank plays with.
     pub environments: HashMap<RewardId, Environment>,
+    /// The servers that sample for this rank, by their addresses.
+    pub engines: HashMap<String, Served>,
     /// Iterations by the program's schedule, which `iterations` and learning rates refer to.
     pub scheduled: usize,
     /// Tokens of a micro-batch in training, on which all ranks agree.
@@ -121,6 +124,7 @@ impl<'a> Context<'a> {
             device,
             mut machines,
         } = meeting;
+        engines::check_leaders(job)?;
         let mut placement = job.placement.clone();
         match machines.block() {
             // One machine can rehearse the routes of a plan for several.
@@ -159,7 +163,8 @@ impl<'a> Context<'a> {
         // They import their files while models load.
         let start = |(index, reward): (usize, &Reward)| {
             let (reward, base, python) = (reward.clone(), base.to_path_buf(), python.clone());
-            let start = move || Pool::start(&reward, &base, &python);
+            let (answers, rank) = (Path::new(&job.out).join("answers"), world.rank());
+            let start = move || Pool::start(&reward, &base, &python)?.keeping(&answers, rank);
             called(index).then(|| std::thread::spawn(start))
         };
         let rewards: Vec<_> = graph.rewards.iter().enumerate().map(start).collect();
@@ -209,6 +214,7 @@ impl<'a> Context<'a> {
 
             rewards: vec![],
             environments,
+            engines: HashMap::new(),
             scheduled,
             last: scheduled.min(job.iterations.unwrap_or(usize::MAX)),
             said: vec![],

@@ -28,6 +28,23 @@ pub struct Held {
     pub interim: Option<Model>,
 }
 
+/// Where weights are carried.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Target {
+    Copy(CopyId),
+    /// The host of a rank, which writes them.
+    Host(usize),
+}
+
+impl Target {
+    fn copy(self) -> Option<CopyId> {
+        match self {
+            Target::Copy(copy) => Some(copy),
+            Target::Host(_) => None,
+        }
+    }
+}
+
 /// All copies of the run.
 #[derive(Debug)]
 pub struct Copies {
@@ -42,7 +59,7 @@ pub struct Copies {
     /// The name and the adapters of each model that is trained through some. Only they move between its copies.
     adapted: HashMap<ModelId, (String, Lora)>,
     /// How weights get from a copy to another, or to a checkpoint.
-    routes: HashMap<(CopyId, Option<CopyId>, Buffer), Route>,
+    routes: HashMap<(CopyId, Target, Buffer), Route>,
     machines: Machines,
     /// Where this rank computes.
     device: Device,
@@ -181,7 +198,7 @@ impl Copies {
         let taken = self.held[target].as_ref();
         let taken = taken.map(|held| held.numbers(Buffer::Weights));
         let buffer = self.buffer(from, to);
-        self.moved += self.carry((from, Some(to)), buffer, config, taken, messages)?;
+        self.moved += self.carry((from, Target::Copy(to)), buffer, config, taken, messages)?;
         self.ages[target] = iteration;
         if let Some(held) = self.held[target]
             .as_mut()
@@ -225,13 +242,17 @@ impl Copies {
 
     /// Whether rank 0 has all of a copy's buffer: the copy lies there, and what is cut at all is cut among replicas.
     pub fn is_whole_on_rank_0(&self, id: CopyId, buffer: Buffer) -> bool {
-        let Mesh { first, layout } = self.program.copy(id).mesh;
+        self.program.copy(id).mesh.first == 0 && self.is_uncut(id, buffer)
+    }
+
+    fn is_uncut(&self, id: CopyId, buffer: Buffer) -> bool {
+        let layout = self.program.copy(id).mesh.layout;
         // From which stage of ZeRO on replicas share it.
         let shared = match buffer {
             Buffer::Weights => 3,
             _ => 1,
         };
-        first == 0 && layout.tp * layout.pp == 1 && layout.zero < shared
+        layout.tp * layout.pp == 1 && layout.zero < shared
     }
 
     /// All numbers of a copy's buffer on rank 0, for a checkpoint; none on other ranks.
@@ -249,6 +270,36 @@ impl Copies {
             let numbers = |held: &Held| held.numbers(buffer).to_device(Device::Cpu);
             return Ok(held.map(|held| held.model.over(numbers(held), dtype)));
         }
+        self.on_host(0, (id, buffer), config, messages)
+    }
+
+    /// The weights that a call reads, on the first rank of its mesh; none on other ranks, and where [`Copies::model`] is whole.
+    pub fn joined(
+        &mut self,
+        node: NodeId,
+        config: &Config,
+        messages: &mut Messages,
+    ) -> Result<Option<Model>> {
+        let id = self.id(node)?;
+        if self.is_uncut(id, Buffer::Weights) {
+            return Ok(None);
+        }
+        self.on_host(
+            self.program.copy(id).mesh.first,
+            (id, Buffer::Weights),
+            config,
+            messages,
+        )
+    }
+
+    fn on_host(
+        &mut self,
+        rank: usize,
+        (id, buffer): (CopyId, Buffer),
+        config: &Config,
+        messages: &mut Messages,
+    ) -> Result<Option<Model>> {
+        let (first, dtype) = (self.program.rank == rank, self.dtype_of(id, buffer));
         if !first && self.held[id.0 as usize].is_none() {
             return Ok(None);
         }
@@ -258,7 +309,7 @@ impl Copies {
             None
         };
         let taken = all.as_ref().map(|all| all.flat().shallow_clone());
-        self.carry((id, None), buffer, config, taken, messages)?;
+        self.carry((id, Target::Host(rank)), buffer, config, taken, messages)?;
         Ok(all)
     }
 
@@ -271,23 +322,23 @@ impl Copies {
         }
     }
 
-    /// Moves a copy's weights to where another lies or, without one, to rank 0. Gives the bytes that this rank sent.
+    /// Moves a copy's weights to where another lies, or to a rank. Gives the bytes that this rank sent.
     fn carry(
         &mut self,
-        (from, to): (CopyId, Option<CopyId>),
+        (from, target): (CopyId, Target),
         buffer: Buffer,
         config: &Config,
         taken: Option<Tensor>,
         messages: &mut Messages,
     ) -> Result<u64> {
-        let held = self.held[from.0 as usize].as_ref();
+        let (held, to) = (self.held[from.0 as usize].as_ref(), target.copy());
         // A checkpoint is written by the host, with adapters merged.
         let sent = held.map(|held| match to {
             None if !held.model.is_plain() => held.model.merged(held.model.dtype(), Device::Cpu),
             _ => held.numbers(buffer),
         });
         let on = to.map_or(Device::Cpu, |_| self.device);
-        let route = self.route((from, to, buffer), config)?;
+        let route = self.route((from, target, buffer), config)?;
         route.carry(
             Topic::Weights(to.unwrap_or(from)),
             (sent, taken),
@@ -298,15 +349,23 @@ impl Copies {
 
     fn route(
         &mut self,
-        (from, to, buffer): (CopyId, Option<CopyId>, Buffer),
+        (from, to, buffer): (CopyId, Target, Buffer),
         config: &Config,
     ) -> Result<&Route> {
         Ok(match self.routes.entry((from, to, buffer)) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => {
                 let source = &self.program.copy(from).mesh;
-                let target = to.map_or(Mesh::default(), |to| self.program.copy(to).mesh);
-                let adapted = to.and(self.adapted.get(&self.program.copy(from).model));
+                let target = match to {
+                    Target::Copy(to) => self.program.copy(to).mesh,
+                    Target::Host(first) => Mesh {
+                        first,
+                        ..Mesh::default()
+                    },
+                };
+                let adapted = to
+                    .copy()
+                    .and(self.adapted.get(&self.program.copy(from).model));
                 unknown.insert(match adapted {
                     Some((name, lora)) => {
                         let count = AdapterMap::new(config, lora, name)?.count;
@@ -339,7 +398,7 @@ impl Copies {
         for (from, to) in moves.collect::<Vec<_>>() {
             let (config, on) = (shape(self.program.copy(to).model), self.device);
             let buffer = self.buffer(from, to);
-            let route = self.route((from, Some(to), buffer), &config)?;
+            let route = self.route((from, Target::Copy(to), buffer), &config)?;
             route.greet(Topic::Weights(to), on, messages)?;
         }
         Ok(())

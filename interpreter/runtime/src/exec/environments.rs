@@ -26,10 +26,12 @@ pub(super) fn start(
     for id in job.graph.dag.order() {
         if let NodeKind::Generate {
             with: Some(With { env, .. }),
+            engine,
             ..
         } = &job.graph.dag.node(id).kind
             && let Some(seat) = job.placement.mesh(id).and_then(|mesh| mesh.seat(rank))
             && (seat.tp, seat.pp) == (0, 0)
+            && (engine.is_none() || seat.dp == 0)
             && !started.contains_key(env)
         {
             let declared = &job.graph.rewards[env.0 as usize];

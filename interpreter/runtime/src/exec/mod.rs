@@ -9,6 +9,7 @@ mod carried_state;
 mod context;
 mod copies;
 mod derived_rollouts;
+mod engines;
 mod environments;
 mod export;
 mod export_config;
@@ -98,6 +99,7 @@ pub fn run(job: &Job, party: Option<&Party>, emit: Emit, stop: &Arc<AtomicBool>)
     // With them ends what they have started, before anybody hears that the run is over.
     context.rewards.clear();
     context.environments.clear();
+    context.engines.clear();
     (context.emit)(Event::Done {
         iteration: done,
         stopped,

@@ -1,6 +1,8 @@
 //! Rollouts: prompts as tokens, sampled responses, texts of the data as responses.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -14,14 +16,16 @@ use rlhf_plan::job::Event;
 use rlhf_plan::layout::part;
 use tch::Tensor;
 
-use super::context::Context;
+use super::context::{Context, text_folder};
+use super::engines::{self, Served};
+use super::export;
 use super::messages::Parcel;
 use super::pass::{Drawn, Pass};
 use super::transfer::responses;
-use crate::episode::{Episode, Play, Setup, Shared};
+use crate::episode::{Episode, Play, Setup, Shared, broadcast};
 use crate::expr;
 use crate::fault::{Fault, Result};
-use crate::generate::{self, Ending, Request, SampleKey};
+use crate::generate::{self, Ending, External, Partner, Request, SampleKey};
 use crate::model::Peers;
 use crate::value::{Data, Value, align};
 
@@ -121,13 +125,15 @@ impl Context<'_> {
     /// Samples the responses to every prompt.
     pub fn generate(&mut self, id: NodeId, node: &Node, pass: &mut Pass) -> Result<()> {
         let graph = &self.job.graph;
-        // `stale` needs nothing here: the program's copy of the weights is as old as it may be.
+        // With `stale` the program's copy of the weights is as old as it may be.
         let NodeKind::Generate {
             model,
             prompt,
             chat,
             ref sampling,
+            stale,
             ref with,
+            ref engine,
             rollout,
             ..
         } = node.kind
@@ -155,9 +161,25 @@ impl Context<'_> {
         };
 
         let rows = sample_keys(&pass.prompt_rows(graph, rollout)?);
-        let peers = self.copies.model(id)?.peers.clone();
-        let data = &peers.data;
-        let own = part(prompts.len(), data.members().len(), data.place());
+        let mesh = self.copies.model(id)?.peers.clone();
+        // The first rank alone talks to an engine.
+        let peers = if engine.is_some() {
+            Peers::alone()
+        } else {
+            mesh.clone()
+        };
+        let is_idle = engine.is_some() && mesh.all.place() > 0;
+        let joined = match engine {
+            Some(_) => self
+                .copies
+                .joined(id, &self.shape(model), &mut self.messages)?,
+            None => None,
+        };
+        let own = part(
+            prompts.len(),
+            peers.data.members().len(),
+            peers.data.place(),
+        );
         let request = Request {
             prompts: &prompts[own.clone()],
             rows: &rows[own.clone()],
@@ -168,7 +190,11 @@ impl Context<'_> {
                 call: stream(node, pass),
                 iteration: pass.iteration as u64,
             },
-            max_rows: peers.layout.decode.unwrap_or(generate::MAX_ROWS),
+            max_rows: engine
+                .as_ref()
+                .map(|engine| engine.workers)
+                .or(peers.layout.decode)
+                .unwrap_or(generate::MAX_ROWS),
         };
         let starts = with
             .as_ref()
@@ -199,40 +225,71 @@ impl Context<'_> {
             }
             true
         };
-        let model = self.copies.model(id)?;
-        let gathered;
-        let model = if model.is_shared() {
-            gathered = model.gathered();
-            &gathered
-        } else {
-            model
-        };
-        let (generated, (episodes, warnings)) = match with.as_ref().zip(starts) {
-            None => (
-                generate::generate(model, ending, &request, &mut poll)?,
-                Default::default(),
-            ),
-            Some((with, mut starts)) => {
-                let setup = Setup {
-                    starts: starts.drain(own).collect(),
-                    group,
+        let here = self.copies.model(id)?;
+        let joined =
+            joined.or_else(|| (here.is_shared() && engine.is_none()).then(|| here.gathered()));
+        let weights = joined.as_ref().unwrap_or(here);
+        let mut partner = None;
+        if let Some((with, mut starts)) = with.as_ref().zip(starts).filter(|_| !is_idle) {
+            let setup = Setup {
+                starts: starts.drain(own).collect(),
+                group,
+                tokens: &tokens,
+                config: &weights.config,
+                is_scored: graph.reads_reward(with.env),
+            };
+            let is_first = peers.tensor.place() == 0 && peers.stages.place() == 0;
+            let env = self.environments.get_mut(&with.env).filter(|_| is_first);
+            partner = Some(Shared {
+                play: env.map(|env| Play::new(env, setup)).transpose()?,
+                peers: &peers,
+                seats: graph.rewards[with.env.0 as usize].workers,
+            });
+        }
+        let generated = match (
+            engine,
+            partner.as_mut().map(|partner| partner as &mut dyn Partner),
+        ) {
+            (None, None) => generate::generate(weights, ending, &request, &mut poll)?,
+            (None, Some(partner)) => {
+                generate::converse(weights, ending, &request, partner, &mut poll)?
+            }
+            (Some(_), _) if is_idle || prompts.is_empty() => generate::Generated::default(),
+            (Some(engine), partner) => {
+                let served = match self.engines.entry(engine.url.clone()) {
+                    Entry::Occupied(known) => known.into_mut(),
+                    Entry::Vacant(new) => new.insert(Served::new(
+                        engine,
+                        Path::new(&self.job.out),
+                        &format!("{name}-{}", id.0),
+                        &prompts[0],
+                    )?),
+                };
+                let source = export::Source {
+                    dir: Path::new(&self.job.checkpoints[model.0 as usize]),
+                    text: text_folder(self.job, model),
                     tokens: &tokens,
-                    config: &model.config,
-                    is_scored: graph.reads_reward(with.env),
                 };
-                let is_first = peers.tensor.place() == 0 && peers.stages.place() == 0;
-                let env = self.environments.get_mut(&with.env).filter(|_| is_first);
-                let mut partner = Shared {
-                    play: env.map(|env| Play::new(env, setup)).transpose()?,
-                    peers: &peers,
-                    seats: graph.rewards[with.env.0 as usize].workers,
+                let version = &engines::version(self.job, node, (model, stale), iteration);
+                served.serve(weights, version, source)?;
+                let external = External {
+                    server: &served.server,
+                    version,
+                    model: weights,
+                    ending,
+                    request: &request,
                 };
-                (
-                    generate::converse(model, ending, &request, &mut partner, &mut poll)?,
-                    partner.finish()?,
-                )
+                let generated = external.generate(partner, &mut poll)?;
+                served.verify(weights)?;
+                generated
             }
         };
+        let (episodes, warnings) = partner.map(Shared::finish).transpose()?.unwrap_or_default();
+        let mut drawn = vec![(generated, episodes)];
+        if engine.is_some() {
+            drawn = broadcast(&*mesh.all, drawn)?;
+        }
+        let (generated, episodes) = drawn.pop().unwrap_or_default();
         for warning in warnings {
             let code = &warning.diagnostic.code;
             // The environment says how often its failures are told.

@@ -16,9 +16,6 @@ use super::{Cached, Ending, Generated, Progress, Request, data_row};
 use crate::fault::{Fault, Result};
 use crate::model::Model;
 
-/// Tokens decoded beyond a stop string's bytes when looking for it: a token's text can depend on its neighbours.
-const MARGIN: usize = 8;
-
 /// What stays the same during a call.
 #[derive(Clone, Copy)]
 pub(super) struct Call<'a> {
@@ -365,7 +362,11 @@ impl<'a, 'p> Engine<'a, 'p> {
             sequence.logp.push(draw.logp);
             self.progress.tokens += 1;
             (self.call.grown)(&sequence.tokens);
-            sequence.finished = self.call.ends_turn(sequence, draw.token);
+            sequence.finished = self.call.ending.ends_turn(
+                self.call.request.sampling,
+                &sequence.tokens,
+                sequence.turn,
+            );
             if sequence.finished || self.left(s) == 0 {
                 self.end_turn(s);
                 return Ok(());
@@ -456,24 +457,6 @@ impl<'a> Call<'a> {
             },
             until: u32::MAX,
         }
-    }
-
-    fn ends_turn(&self, sequence: &Sequence, last: u32) -> bool {
-        let sampling = self.request.sampling;
-        let is_end = !sampling.ignore_eos && self.ending.eos.contains(&last);
-        is_end
-            || sequence.tokens.len() >= sampling.min_tokens
-                && self.stops(&sequence.tokens[sequence.turn..])
-    }
-
-    /// Whether a stop string is in the text of the last tokens, which hold at least its length in bytes.
-    fn stops(&self, tokens: &[u32]) -> bool {
-        let stops = &self.request.sampling.stop;
-        let Some(longest) = stops.iter().map(String::len).max() else {
-            return false;
-        };
-        let text = (self.ending.decode)(&tokens[tokens.len().saturating_sub(longest + MARGIN)..]);
-        stops.iter().any(|stop| text.contains(stop.as_str()))
     }
 
     fn explain(&self, fault: SampleError, s: usize, sequence: &Sequence) -> Fault {

@@ -9,6 +9,7 @@ mod decoder;
 mod draws;
 mod ends;
 mod engine;
+mod external;
 mod feed_forward;
 mod gpu;
 mod mixer;
@@ -21,12 +22,14 @@ use std::sync::Arc;
 
 use rlhf_kernels::philox::Stream;
 use rlhf_kernels::sample::Rule;
+use serde::{Deserialize, Serialize};
 use tch::Device;
 
 use crate::fault::{Fault, Result};
 use crate::model::{Dtype, Model};
 use decoder::Decoder;
 use engine::{Call, Engine};
+pub use external::External;
 pub use partner::{Heard, Pace, Partner, Spoken};
 use uncached::Uncached;
 
@@ -86,6 +89,27 @@ pub struct Ending<'a> {
     pub decode: &'a (dyn Fn(&[u32]) -> String + Sync),
 }
 
+/// Tokens decoded beyond a stop string's bytes when looking for it: a token's text can depend on its neighbours.
+const MARGIN: usize = 8;
+
+impl Ending<'_> {
+    /// Whether the last of a response's tokens ends the turn that began at `turn`.
+    fn ends_turn(&self, sampling: &Sampling, tokens: &[u32], turn: usize) -> bool {
+        let is_end =
+            !sampling.ignore_eos && tokens.last().is_some_and(|last| self.eos.contains(last));
+        is_end || tokens.len() >= sampling.min_tokens && self.stops(&sampling.stop, &tokens[turn..])
+    }
+
+    /// Whether a stop string is in the text of the last tokens, which hold at least its length in bytes.
+    fn stops(&self, stops: &[String], tokens: &[u32]) -> bool {
+        let Some(longest) = stops.iter().map(String::len).max() else {
+            return false;
+        };
+        let text = (self.decode)(&tokens[tokens.len().saturating_sub(longest + MARGIN)..]);
+        stops.iter().any(|stop| text.contains(stop.as_str()))
+    }
+}
+
 /// The prompts of one call.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
@@ -142,7 +166,7 @@ pub const RESIZE: &str = "the tokenizer has more tokens than the embedding has r
 pub const MAX_ROWS: usize = 256;
 
 /// Responses and their log-probabilities.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Generated {
     /// Tokens, `prompts · group` responses; the samples of a prompt are neighbours.
     pub responses: Vec<Vec<u32>>,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use rlhf_inputs::reward::environment::is_secret;
+use rlhf_lang::graph::Graph;
 
 use crate::args::Run;
 use crate::resume;
@@ -47,23 +48,19 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// With the secrets that the run's rewards name.
+    /// With the secrets that the run's program names.
     pub fn of(run: &Run) -> Environment {
         // A container may have a program that this machine has not.
         let graph = resume::program(run)
             .ok()
             .and_then(|(program, overrides)| program.compile(&overrides).graph);
-        let named: Vec<&String> = graph
-            .iter()
-            .flat_map(|graph| &graph.rewards)
-            .flat_map(|reward| &reward.secrets)
-            .collect();
+        let named = graph.as_ref().map(Graph::secrets).unwrap_or_default();
         let all = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
         let mut environment = Environment::default();
         for (name, value) in all.filter(|(_, value)| !value.is_empty()) {
-            if named.contains(&&name) || is_needed(&name) && is_secret(&name, &value) {
+            if named.contains(&name.as_str()) || is_needed(&name) && is_secret(&name, &value) {
                 environment.secrets.push(name);
             } else if is_needed(&name) {
                 environment.settings.insert(name, value);

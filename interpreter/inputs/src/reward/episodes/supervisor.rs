@@ -87,7 +87,7 @@ impl Supervisor {
                     "`rlhf doc env` says what an environment can be",
                 )
             }
-            RewardSource::Http { url, span } | RewardSource::Command { command: url, span } => {
+            RewardSource::Http { url, span, .. } | RewardSource::Command { command: url, span } => {
                 target["url"] = json!(url);
                 (
                     "R406",

@@ -1,0 +1,209 @@
+//! Sampling by a server: every turn of every response is one request.
+
+use std::sync::mpsc::{Sender, channel};
+use std::time::Duration;
+
+use rlhf_inputs::engine::{Ask, Server, Written};
+use rlhf_kernels::philox;
+
+use super::{Ending, Generated, Heard, Pace, Partner, Progress, Request, Spoken, check};
+use crate::fault::Result;
+use crate::model::Model;
+
+/// How long answers are waited for before the partner is asked again.
+const PULSE: Duration = Duration::from_millis(10);
+
+/// A server that has the weights of `model`.
+#[derive(Clone, Copy)]
+pub struct External<'a> {
+    pub server: &'a Server,
+    /// What it calls them.
+    pub version: &'a str,
+    pub model: &'a Model,
+    pub ending: Ending<'a>,
+    pub request: &'a Request<'a>,
+}
+
+/// A response so far.
+#[derive(Clone, Default)]
+struct Sequence {
+    /// The prompt and all that followed it.
+    context: Vec<u32>,
+    tokens: Vec<u32>,
+    logp: Vec<f32>,
+    finished: bool,
+}
+
+type Answers = Sender<(usize, rlhf_inputs::Result<Written>)>;
+
+impl External<'_> {
+    /// What [`super::generate`] gives, or with a partner [`super::converse`].
+    pub fn generate(
+        &self,
+        mut partner: Option<&mut dyn Partner>,
+        poll: &mut dyn FnMut(Progress) -> bool,
+    ) -> Result<Generated> {
+        let request = self.request;
+        check(self.model, request)?;
+        let mut progress = Progress {
+            rows: request.prompts.len() * request.group,
+            ..Progress::default()
+        };
+        let mut sequences = vec![Sequence::default(); progress.rows];
+        let seats = partner
+            .as_ref()
+            .and_then(|partner| partner.seats())
+            .unwrap_or(usize::MAX)
+            .min(request.max_rows);
+        let (answers, arrived) = channel();
+        let (mut entered, mut underway) = (0, 0);
+        while progress.done < progress.rows && poll(progress) {
+            let mut news = vec![];
+            while entered < progress.rows.min(progress.done + seats) {
+                match &mut partner {
+                    Some(partner) => partner.begin(entered),
+                    None => news.push((
+                        entered,
+                        Heard::Prompt(request.prompts[entered / request.group].to_vec()),
+                    )),
+                }
+                entered += 1;
+            }
+            if let Some(partner) = &mut partner {
+                news.extend(partner.heard(if underway == 0 {
+                    Pace::Idle
+                } else {
+                    Pace::Busy
+                })?);
+            }
+            for (s, heard) in news {
+                match heard {
+                    Heard::Prompt(tokens) | Heard::Reply(tokens) => {
+                        sequences[s].context.extend(tokens);
+                        self.send(s, &sequences[s], &answers);
+                        underway += 1;
+                    }
+                    Heard::Over => progress.done += 1,
+                }
+            }
+            let first = (underway > 0)
+                .then(|| arrived.recv_timeout(PULSE).ok())
+                .flatten();
+            for (s, written) in first.into_iter().chain(arrived.try_iter()) {
+                underway -= 1;
+                let (turn, sequence) = (sequences[s].tokens.len(), &mut sequences[s]);
+                self.extend(sequence, written?)?;
+                progress.tokens += sequence.tokens.len() - turn;
+                let room = (self.left(sequence) > 0).then(|| self.free_positions(sequence) - 1);
+                match &mut partner {
+                    Some(partner) => partner.answer(
+                        s,
+                        Spoken {
+                            tokens: &sequence.tokens[turn..],
+                            finished: sequence.finished,
+                            room,
+                        },
+                    ),
+                    None => progress.done += 1,
+                }
+            }
+        }
+        Ok(Generated {
+            logp: sequences
+                .iter()
+                .flat_map(|s| s.logp.iter().copied())
+                .collect(),
+            finished: sequences.iter().map(|s| s.finished).collect(),
+            responses: sequences.into_iter().map(|s| s.tokens).collect(),
+            complete: progress.done == progress.rows,
+        })
+    }
+
+    fn free_positions(&self, sequence: &Sequence) -> usize {
+        self.model
+            .config
+            .positions
+            .saturating_sub(sequence.context.len())
+    }
+
+    fn left(&self, sequence: &Sequence) -> usize {
+        (self.request.sampling.max_tokens - sequence.tokens.len())
+            .min(self.free_positions(sequence))
+    }
+
+    /// Asks for the next turn of response `s`, without waiting for it.
+    fn send(&self, s: usize, sequence: &Sequence, answers: &Answers) {
+        let Request {
+            rows,
+            group,
+            sampling,
+            key,
+            ..
+        } = *self.request;
+        let (drawn, max_tokens) = (sequence.tokens.len(), self.left(sequence));
+        let place = format!(
+            "{} {} {} {} {} {drawn}",
+            key.seed,
+            key.call,
+            key.iteration,
+            rows[s / group],
+            s % group
+        );
+        let ask = Ask {
+            prompt: sequence.context.clone(),
+            max_tokens,
+            min_tokens: sampling.min_tokens.saturating_sub(drawn).min(max_tokens),
+            temperature: sampling.temperature,
+            top_p: sampling.top_p,
+            top_k: sampling.top_k,
+            stop: sampling.stop.clone(),
+            eos: self.ending.eos.to_vec(),
+            // 31 bits, which every generator takes.
+            seed: (philox::hash(&place) >> 33) as u32,
+        };
+        let (server, version, answers) = (
+            self.server.clone(),
+            self.version.to_string(),
+            answers.clone(),
+        );
+        // After a failure nobody waits for the others.
+        std::thread::spawn(move || drop(answers.send((s, server.sample(&ask, &version)))));
+    }
+
+    /// Adds a turn, which ends where it would if it were sampled here.
+    fn extend(&self, sequence: &mut Sequence, written: Written) -> Result<()> {
+        let (turn, vocab) = (sequence.tokens.len(), self.model.config.vocab);
+        let help = "start it with the checkpoint that the program names, so that it has the same tokenizer";
+        for (token, logp) in written.tokens.into_iter().zip(written.logp) {
+            if token as usize >= vocab {
+                return Err(self
+                    .server
+                    .fault(
+                        &format!("wrote token {token}, and the model has {vocab}"),
+                        help,
+                    )
+                    .into());
+            }
+            sequence.context.push(token);
+            sequence.tokens.push(token);
+            sequence.logp.push(logp);
+            sequence.finished =
+                self.ending
+                    .ends_turn(self.request.sampling, &sequence.tokens, turn);
+            if sequence.finished || self.left(sequence) == 0 {
+                return Ok(());
+            }
+        }
+        let does = format!(
+            "stopped after {} tokens, with neither an end token nor a stop string",
+            sequence.tokens.len() - turn
+        );
+        Err(self
+            .server
+            .fault(
+                &does,
+                &format!("it may have aborted the request or have a shorter context; else {help}"),
+            )
+            .into())
+    }
+}

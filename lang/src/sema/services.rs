@@ -1,0 +1,169 @@
+//! Servers that a program names: rewards and judges behind web addresses, and engines that sample.
+
+use crate::ast::{self, Arg, Expr, ExprKind, Name};
+use crate::diag::Diagnostic;
+use crate::graph::{Elem, Engine, EngineKind, Judge, Reward, RewardSource, header_variables};
+use crate::source::Span;
+
+use super::args::{WORKERS, label, must};
+use super::{Env, Sema};
+
+/// A header with one of these in its name carries a secret.
+const SECRET_HEADERS: [&str; 5] = ["auth", "key", "token", "secret", "cookie"];
+
+impl Sema<'_> {
+    /// `vllm(server, timeout: 600)`
+    pub(super) fn engine(&mut self, e: &Expr, env: &mut Env) -> Option<Engine> {
+        let kind = match &e.kind {
+            ExprKind::Call { callee, .. } if callee.text == "vllm" => EngineKind::Vllm,
+            ExprKind::Call { callee, .. } if callee.text == "sglang" => EngineKind::Sglang,
+            ExprKind::Bad => return None,
+            _ => return self.bad_option(e, "engine", "`vllm(server)` or `sglang(server)`"),
+        };
+        let (callee, args) = self.source_call(e)?;
+        let slots = [
+            must("url"),
+            label("timeout"),
+            label("workers"),
+            label("token"),
+        ];
+        let found = self.arguments("E016", callee, args, &slots)?;
+        let url = self.text_of(found[0]?, env, "url")?;
+        self.web_address(&url, found[0]?.span, "E018")?;
+        Some(Engine {
+            kind,
+            url,
+            timeout: found[1].map_or(Some(600.0), |e| self.real(e, env, "timeout", (1e-3, 1e9)))?,
+            workers: found[2].map_or(Some(256), |e| self.whole(e, env, "workers", (1, WORKERS)))?,
+            token: match found[3] {
+                Some(e) => self.variable_names(e, env, "token")?.pop(),
+                None => None,
+            },
+            span: e.span,
+        })
+    }
+
+    /// `grade("model", "… {response} …", url: "https://host/v1", token: "NAME")`
+    pub(super) fn grade(
+        &mut self,
+        r: &ast::Reward,
+        (params, result): (Vec<(String, Elem)>, Elem),
+        callee: &Name,
+        args: &[Arg],
+    ) -> Option<Reward> {
+        let options = [
+            "timeout",
+            "otherwise",
+            "workers",
+            "token",
+            "headers",
+            "pattern",
+            "temperature",
+        ];
+        let slots: Vec<_> = ["model", "prompt", "url"]
+            .map(must)
+            .into_iter()
+            .chain(options.map(label))
+            .collect();
+        let found = self.arguments("E016", callee, args, &slots)?;
+        let env = &mut Env::of(0);
+        let judge = Judge {
+            model: self.text_of(found[0]?, env, "model")?,
+            prompt: self.text_of(found[1]?, env, "prompt")?,
+            pattern: match found[8] {
+                Some(e) => Some(self.score_pattern(e, env)?),
+                None => None,
+            },
+            temperature: match found[9] {
+                Some(e) => Some(self.real(e, env, "temperature", (0.0, 2.0))?),
+                None => None,
+            },
+        };
+        if let Some((unseen, _)) = params
+            .iter()
+            .find(|(name, _)| !judge.prompt.contains(&format!("{{{name}}}")))
+        {
+            let d = Diagnostic::error(
+                "E034",
+                found[1]?.span,
+                format!("the judge never sees `{unseen}`"),
+            );
+            return self.fail(d.help(format!(
+                "write `{{{unseen}}}` where it belongs in the prompt"
+            )));
+        }
+        let url = self.text_of(found[2]?, env, "url")?;
+        let source = self.web_source((url, found[2]?.span), found[7], Some(judge))?;
+        self.reward_of(r, (params, result), source, "token", &found[3..7])
+    }
+
+    fn score_pattern(&mut self, e: &Expr, env: &mut Env) -> Option<String> {
+        let pattern = self.text_of(e, env, "pattern")?;
+        let wrong = match regex::Regex::new(&pattern) {
+            Ok(regex) if regex.captures_len() > 1 => return Some(pattern),
+            Ok(_) => "has no group",
+            Err(_) => "is no regular expression",
+        };
+        let d = Diagnostic::error("E041", e.span, format!("`pattern` {wrong}"));
+        self.fail(d.help("its first group is the result, as in `\"Total: ([0-9]+)\"`"))
+    }
+
+    pub(super) fn web_source(
+        &mut self,
+        (url, span): (String, Span),
+        headers: Option<&Expr>,
+        judge: Option<Judge>,
+    ) -> Option<RewardSource> {
+        self.web_address(&url, span, "E034")?;
+        let headers = match headers {
+            Some(e) => self.headers(e)?,
+            None => vec![],
+        };
+        Some(RewardSource::Http {
+            url,
+            span,
+            headers,
+            judge,
+        })
+    }
+
+    fn web_address(&mut self, text: &str, span: Span, code: &str) -> Option<()> {
+        if text.starts_with("http://") || text.starts_with("https://") {
+            return Some(());
+        }
+        let d = Diagnostic::error(code, span, format!("`{text}` is no web address"));
+        self.fail(
+            d.help("one begins with `http://` or `https://`, as in `\"http://localhost:8000\"`"),
+        )
+    }
+
+    /// `["X-Api-Key: $JUDGE_KEY"]`. No message repeats a value.
+    fn headers(&mut self, e: &Expr) -> Option<Vec<(String, String)>> {
+        let help = "as in `headers: [\"X-Api-Key: $JUDGE_KEY\"]`, where `$JUDGE_KEY` is a variable of the environment";
+        let mut headers = vec![];
+        for (i, line) in self
+            .texts_of(e, &mut Env::of(0), "headers")?
+            .iter()
+            .enumerate()
+        {
+            let (name, value) = line.split_once(':').unwrap_or_default();
+            let is_name = !name.is_empty()
+                && name
+                    .chars()
+                    .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+            let is_secret = SECRET_HEADERS
+                .iter()
+                .any(|word| name.to_lowercase().contains(word));
+            let wrong = if !is_name || !value.chars().all(|c| c == ' ' || c.is_ascii_graphic()) {
+                format!("header {} is not `Name: value` in one line of ASCII", i + 1)
+            } else if is_secret && header_variables(value).next().is_none() {
+                format!("the value of `{name}` would be stored with every run")
+            } else {
+                headers.push((name.into(), value.trim().into()));
+                continue;
+            };
+            return self.fail(Diagnostic::error("E018", e.span, wrong).help(help));
+        }
+        Some(headers)
+    }
+}
