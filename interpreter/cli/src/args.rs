@@ -37,6 +37,10 @@ pub enum Command {
     Report(Report),
     /// Talk to the model that a run has trained
     Chat(Chat),
+    /// Rate a run's model with lm-evaluation-harness, for its report
+    Benchmark(Benchmark),
+    /// Upload a run's model to the Hugging Face hub
+    Push(Push),
     /// Train on the machines of a cluster
     #[command(subcommand)]
     Launch(Launch),
@@ -198,6 +202,47 @@ pub struct Report {
     pub output: Option<PathBuf>,
 }
 
+/// `rlhf benchmark`
+#[derive(Debug, Args)]
+pub struct Benchmark {
+    /// A run's directory, such as runs/grpo-1, or a checkpoint's within it
+    #[arg(value_name = "RUN|CHECKPOINT")]
+    pub model: PathBuf,
+    /// Tasks of the harness, several with commas
+    #[arg(long, required = true, value_name = "TASK")]
+    pub tasks: String,
+    /// Where to compute
+    #[arg(long, value_enum, value_name = "DEVICE", default_value_t = DeviceArg::Cpu)]
+    pub device: DeviceArg,
+    /// Options for the harness, such as --limit 100 --apply_chat_template
+    #[arg(last = true, value_name = "OPTION")]
+    pub options: Vec<String>,
+}
+
+/// `rlhf push`
+#[derive(Debug, Args)]
+pub struct Push {
+    /// A run's directory, such as runs/grpo-1, or a checkpoint's within it
+    #[arg(value_name = "RUN|CHECKPOINT")]
+    pub model: PathBuf,
+    /// The repository; a new one is private
+    #[arg(value_name = "OWNER/NAME", value_parser = repository)]
+    pub to: String,
+}
+
+fn repository(text: &str) -> Result<String, String> {
+    let is_part = |part: &str| {
+        part.starts_with(|c: char| c.is_ascii_alphanumeric())
+            && part
+                .chars()
+                .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+    };
+    match text.split_once('/') {
+        Some((owner, name)) if is_part(owner) && is_part(name) => Ok(text.into()),
+        _ => Err("it is not OWNER/NAME".into()),
+    }
+}
+
 /// `rlhf chat`
 #[derive(Debug, Args)]
 pub struct Chat {
@@ -306,6 +351,12 @@ pub struct Run {
     /// lowest; `max:NAME` and `min:NAME` say which
     #[arg(long, value_name = "METRIC")]
     pub keep_best: Option<String>,
+    /// Upload the trained model to the Hugging Face hub at the end; a new repository is private
+    #[arg(long, value_name = "OWNER/NAME", value_parser = repository)]
+    pub push: Option<String>,
+    /// Upload it whenever it is saved, beside the training
+    #[arg(long, requires = "push")]
+    pub push_every_save: bool,
     /// Threads per rank [default: one per core, shared by the ranks of a machine]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub threads: Option<u16>,

@@ -15,6 +15,7 @@ mod hub;
 mod launch;
 mod machine;
 mod manifest;
+mod model_card;
 mod outcome;
 mod outfile;
 mod output;
@@ -23,6 +24,7 @@ mod plan_fingerprint;
 mod planning;
 mod profiles;
 mod program;
+mod push;
 mod python;
 mod report;
 mod resume;
@@ -31,6 +33,7 @@ mod shell;
 mod shipped_data;
 mod terminal;
 mod track;
+mod trained;
 mod watch;
 
 use std::process::ExitCode;
@@ -62,6 +65,8 @@ fn command() -> u8 {
         Command::Plan(args) => (Format::Human, command::plan::plan(args)),
         Command::Report(args) => (Format::Human, command::report::report(args)),
         Command::Chat(args) => (Format::Human, command::chat::chat(args)),
+        Command::Benchmark(args) => (Format::Human, command::benchmark::benchmark(args)),
+        Command::Push(args) => (Format::Human, command::push::push(args)),
         Command::Run(args) => (Format::Human, command::run::run(args)),
         Command::Launch(args) => (Format::Human, command::launch::launch(args)),
         Command::Profile(args) => (Format::Human, command::profile::profile(args)),

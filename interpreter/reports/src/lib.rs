@@ -20,6 +20,7 @@ mod responses;
 mod run;
 mod samples;
 mod scale;
+mod scores;
 mod text;
 mod timeline;
 
@@ -30,5 +31,6 @@ pub use plan::{PlanPage, plan_page};
 pub use report::report_page;
 pub use run::Run;
 pub use samples::{Sample, Samples};
+pub use scores::Score;
 pub use text::timeline;
 pub use timeline::svg;

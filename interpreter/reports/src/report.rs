@@ -10,6 +10,7 @@ use crate::measured::{Typical, typical};
 use crate::metrics::{Series, series};
 use crate::responses::responses;
 use crate::run::Run;
+use crate::scores::scores;
 use crate::{calls, curve, timeline};
 
 /// More evaluations than this are no landmarks.
@@ -22,6 +23,7 @@ pub fn report_page(run: &Run) -> String {
     let body = [
         head(run, typical.as_ref()),
         curves(run),
+        scores(&run.scores),
         responses(&run.samples),
         typical.as_ref().map_or_else(String::new, times),
         run.forecast

@@ -4,6 +4,7 @@ use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::job::{MetricsLine, Report};
 
 use crate::samples::{Sample, Samples};
+use crate::scores::Score;
 
 /// What a run left, and what was expected of it.
 #[derive(Clone, Debug, Default)]
@@ -14,6 +15,8 @@ pub struct Run {
     pub steps: Vec<Report>,
     /// The numbers of every evaluation.
     pub evals: Vec<Report>,
+    /// What was measured of its models afterwards.
+    pub scores: Vec<Score>,
     /// The responses worth reading.
     pub samples: Samples,
     /// The iteration after which it went on last, perhaps under another plan; 0 for a run that never ended early.

@@ -1,5 +1,6 @@
 //! One module per verb.
 
+pub mod benchmark;
 pub mod chat;
 pub mod check;
 pub mod doc;
@@ -12,6 +13,7 @@ pub mod lsp;
 pub mod new;
 pub mod plan;
 pub mod profile;
+pub mod push;
 pub mod report;
 pub mod run;
 

@@ -13,8 +13,8 @@ use crate::manifest::{Manifest, RunOutcome};
 use crate::outcome::{Outcome, Stop};
 use crate::outfile;
 use crate::output;
-use crate::resume;
 use crate::rundir;
+use crate::trained;
 
 /// Writes the page of a run, or one that compares several.
 pub fn report(args: &Report) -> Outcome<u8> {
@@ -57,7 +57,11 @@ fn read(run: &Path) -> Outcome<Run> {
         .ok()
         .and_then(|text| serde_json::from_str(&text).ok())
         .filter(Forecast::is_sound);
-    read.graph = graph(run).unwrap_or_default();
+    read.graph = trained::graph(run)
+        .as_ref()
+        .map(rlhf_lang::graph::show::svg)
+        .unwrap_or_default();
+    read.scores = trained::scores(run);
     if let Ok(manifest) = Manifest::read(run) {
         read.settings = settings(&manifest);
         read.since = manifest.resumed.last().map_or(0, |r| r.after_iteration);
@@ -67,7 +71,7 @@ fn read(run: &Path) -> Outcome<Run> {
 }
 
 /// What decides the numbers of a run. Texts go by their name and the beginning of their digest.
-fn settings(manifest: &Manifest) -> Vec<(String, String)> {
+pub fn settings(manifest: &Manifest) -> Vec<(String, String)> {
     let text = |value: Value| {
         value
             .as_str()
@@ -104,12 +108,4 @@ fn end(outcome: Option<RunOutcome>) -> Option<String> {
         None if !outcome.completed => Some(format!("It was stopped after iteration {after}.")),
         None => None,
     }
-}
-
-/// The graph that ran. It is compiled anew: a stored one could point anywhere.
-fn graph(run: &Path) -> Option<String> {
-    let (program, overrides) = resume::stored_program(run).ok()?;
-    Some(rlhf_lang::graph::show::svg(
-        &program.compile(&overrides).graph?,
-    ))
 }

@@ -11,6 +11,7 @@ use rlhf_lang::source::Span;
 use rlhf_plan::job::{Event, Job};
 use rlhf_reports::{Run, curves_svg};
 
+use super::publish::{self, Pushing};
 use crate::disk;
 use crate::events::{Inbox, Message};
 use crate::launch::{Cause, Launcher, Ranks, Share, Verb};
@@ -42,6 +43,8 @@ pub struct Start {
     pub manifest: Option<Manifest>,
     /// Tells others that the run is under way.
     pub lock: Option<File>,
+    /// Where its model goes.
+    pub pushing: Option<Pushing>,
 }
 
 /// How a run ended.
@@ -80,6 +83,7 @@ impl Start {
             mut terminal,
             manifest,
             lock: _lock,
+            pushing,
         } = self;
         let out = Path::new(&job.out);
         let start = Instant::now();
@@ -97,7 +101,14 @@ impl Start {
             &[]
         };
         let trackers = Trackers::start(tracked, &job);
-        let mut interrupts = listen(&mut ranks, &share, &mut terminal, &trackers, inbox, decide)?;
+        let mut interrupts = listen(
+            &mut ranks,
+            &share,
+            &mut terminal,
+            (&trackers, pushing.as_ref()),
+            inbox,
+            decide,
+        )?;
         terminal.close();
         let seconds = start.elapsed().as_secs_f64();
         let good = ranks.good() && terminal.history.failure.is_none();
@@ -121,6 +132,7 @@ impl Start {
         }
         if let Some(mut manifest) = manifest {
             record(out, &terminal, &mut manifest, good, seconds);
+            publish::cards(out, &terminal);
         }
         if good || !terminal.history.steps.is_empty() {
             for line in summary::lines(&terminal.history, out, seconds) {
@@ -129,9 +141,13 @@ impl Start {
         }
         // What follows in `a && b` was to have the whole of `a`, though the model is saved.
         let cut = good && interrupts > 0 && terminal.history.stopped;
+        let is_due = good && interrupts == 0 && !terminal.history.stopped;
+        let is_pushed = pushing
+            .filter(|_| is_due)
+            .is_none_or(|pushing| pushing.finish(out, &mut terminal));
         let code = match (good, interrupts) {
             _ if cut => INTERRUPTED,
-            (true, _) => 0,
+            (true, _) => u8::from(!is_pushed),
             (false, 2..) => INTERRUPTED,
             (false, _) => 1,
         };
@@ -150,7 +166,7 @@ fn listen(
     ranks: &mut Ranks,
     share: &Share,
     terminal: &mut Terminal,
-    trackers: &Trackers,
+    (trackers, pushing): (&Trackers, Option<&Pushing>),
     inbox: &mut Inbox,
     decide: Decide,
 ) -> Outcome<usize> {
@@ -168,6 +184,9 @@ fn listen(
         match message {
             Some(Message::Event(rank, event)) => {
                 ranks.hear(rank, &event);
+                if let Some(pushing) = pushing {
+                    pushing.hear(&event, terminal);
+                }
                 if shown(&event, rank, share, &mut warned) {
                     terminal.event(*event);
                 }

@@ -6,6 +6,7 @@ mod help;
 mod keep;
 mod models;
 mod prepare;
+mod publish;
 mod restart;
 
 use std::collections::BTreeSet;

@@ -13,6 +13,7 @@ use rlhf_plan::shape::ModelShape;
 use serde::Serialize;
 
 use super::follow::Start;
+use super::publish::Pushing;
 use super::{Checked, continuation, keep, models, show};
 use crate::args::{Plan, Run};
 use crate::cluster;
@@ -89,6 +90,11 @@ pub(super) fn start(
     };
     let plan = models::plan(graph, &shapes, &forecast, here, on)?;
 
+    let pushing = if first {
+        Pushing::asked(args, graph)?
+    } else {
+        None
+    };
     let out = directory(args, launched, checked)?;
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.into());
     let text = |path: PathBuf| path.display().to_string();
@@ -145,6 +151,7 @@ pub(super) fn start(
         terminal,
         manifest,
         lock,
+        pushing,
     })
 }
 

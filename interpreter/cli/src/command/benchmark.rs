@@ -1,0 +1,152 @@
+//! `rlhf benchmark`
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use rlhf_checkpoint::files;
+use rlhf_inputs::untrusted;
+use rlhf_reports::Score;
+use serde_json::{Value, json};
+
+use crate::args::{Benchmark, DeviceArg, Report};
+use crate::outcome::{Outcome, Stop};
+use crate::trained::{self, Trained};
+use crate::{disk, python};
+
+/// `python -m lm_eval`, but that the working directory is not searched for packages. 127 where it is missing.
+const HARNESS: &str = "import importlib.util, runpy, sys
+sys.path[:] = [path for path in sys.path if path]
+importlib.util.find_spec('lm_eval') or sys.exit(127)
+runpy.run_module('lm_eval', run_name='__main__')";
+
+/// Hands a model to lm-evaluation-harness, keeps its table in the run's directory, and writes the report.
+pub fn benchmark(args: &Benchmark) -> Outcome<u8> {
+    let model = Trained::find(&args.model)?;
+    if !model.folder().join(files::CONFIG).is_file() {
+        return Err(Stop::usage(
+            format!("`{}` holds adapters alone", args.model.display()),
+            "name the run, which has the merged model",
+        ));
+    }
+    let unwritable = |e| {
+        Stop::failed(
+            format!("`{}` cannot be written: {e}", model.run.display()),
+            "the results are kept in the run's directory",
+        )
+    };
+    let all = model.run.join("benchmarks");
+    untrusted::folder(&all).map_err(unwritable)?;
+    let out = tempfile::Builder::new()
+        .prefix("lm-eval-")
+        .tempdir_in(all)
+        .map_err(unwritable)?;
+    rate(args, &model, out.path())?;
+    let new = read(&out.keep(), &model.label()).ok_or_else(|| {
+        Stop::failed(
+            "lm-evaluation-harness wrote no results",
+            "leave `--output_path` and `--predict_only` out of its options",
+        )
+    })?;
+    let mut scores = trained::scores(&model.run);
+    scores.retain(|old| {
+        !new.iter()
+            .any(|new| (&new.model, &new.task, new.shots) == (&old.model, &old.task, old.shots))
+    });
+    scores.extend(new);
+    disk::put(
+        &model.run.join(trained::SCORES),
+        format!("{:#}\n", json!(scores)).as_bytes(),
+    )
+    .map_err(unwritable)?;
+    crate::model_card::write(&model, &model.folder()).map_err(unwritable)?;
+    super::report::report(&Report {
+        runs: vec![model.run],
+        output: None,
+    })
+}
+
+fn rate(args: &Benchmark, model: &Trained, out: &Path) -> Outcome<()> {
+    let python = python::with_package("lm_eval");
+    let device = match args.device {
+        DeviceArg::Cpu => "cpu",
+        DeviceArg::Cuda => "cuda",
+    };
+    let mut command = Command::new(&python);
+    command.args([
+        "-c",
+        HARNESS,
+        "--model",
+        "hf",
+        "--tasks",
+        &args.tasks,
+        "--device",
+        device,
+    ]);
+    // As JSON a path may have commas.
+    command.args([
+        "--model_args",
+        &json!({ "pretrained": model.folder().to_string_lossy() }).to_string(),
+    ]);
+    command
+        .arg("--output_path")
+        .arg(out)
+        .args(&args.options)
+        .stdin(Stdio::null());
+    match command.status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) if status.code() == Some(127) => Err(Stop::failed(
+            format!("`{python}` has no lm-evaluation-harness"),
+            "`pip install 'lm_eval[hf]'`; RLHF_PYTHON names another Python",
+        )),
+        Ok(status) => Err(Stop::failed(
+            format!("lm-evaluation-harness failed ({status})"),
+            "its own message is above",
+        )),
+        Err(e) => Err(Stop::failed(
+            format!("`{python}` cannot be started: {e}"),
+            "RLHF_PYTHON names another Python",
+        )),
+    }
+}
+
+/// The table in `out/MODEL/results_DATE.json`, whose entries are called `METRIC,FILTER` and `METRIC_stderr,FILTER`.
+fn read(out: &Path, model: &str) -> Option<Vec<Score>> {
+    let mut files = std::fs::read_dir(out)
+        .ok()?
+        .flatten()
+        .flat_map(|folder| std::fs::read_dir(folder.path()))
+        .flatten()
+        .flatten();
+    let file = files.find(|file| file.file_name().to_string_lossy().starts_with("results_"))?;
+    // Python writes what is no number as a bare word.
+    let text = regex::Regex::new(r"(?m): (NaN|-?Infinity)(,?)$")
+        .ok()?
+        .replace_all(&untrusted::read(&file.path()).ok()?, ": null$2")
+        .into_owned();
+    let all: Value = serde_json::from_str(&text).ok()?;
+    let mut scores = vec![];
+    for (task, results) in all["results"].as_object()? {
+        for (key, value) in results.as_object()? {
+            let (Some((metric, filter)), Some(value)) = (key.split_once(','), value.as_f64())
+            else {
+                continue;
+            };
+            if !metric.ends_with("_stderr") {
+                scores.push(Score {
+                    model: model.into(),
+                    task: task.clone(),
+                    metric: if filter == "none" {
+                        metric.into()
+                    } else {
+                        format!("{metric} ({filter})")
+                    },
+                    shots: all["n-shot"][task].as_u64(),
+                    samples: all["n-samples"][task]["effective"].as_u64(),
+                    value,
+                    error: results[format!("{metric}_stderr,{filter}")].as_f64(),
+                });
+            }
+        }
+    }
+    (!scores.is_empty()).then_some(scores)
+}

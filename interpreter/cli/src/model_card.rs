@@ -1,0 +1,233 @@
+//! The `README.md` beside a model's weights, as the hub reads it: where they come from, and what was measured.
+
+use std::io;
+use std::path::Path;
+
+use regex::{Captures, Regex};
+use rlhf_inputs::reward::environment::without_credentials;
+use rlhf_inputs::{files, untrusted};
+use rlhf_lang::display::number;
+use rlhf_lang::graph::{DataFormat, Graph, ModelKind};
+use rlhf_plan::job::Report;
+use rlhf_reports::{Run, Score};
+use serde_json::json;
+
+use crate::command::report::settings;
+use crate::disk;
+use crate::manifest::Manifest;
+use crate::resume;
+use crate::trained::{self, Trained};
+
+pub const FILE: &str = "README.md";
+
+/// The last line of a card. One without it is the user's own.
+const MARK: &str = "<!-- Written by rlhf. Remove this line to keep your changes. -->\n";
+
+/// Writes the card of a model into `folder`.
+pub fn write(model: &Trained, folder: &Path) -> io::Result<()> {
+    let path = folder.join(FILE);
+    if untrusted::read(&path).is_ok_and(|there| !there.contains(MARK.trim_end())) {
+        return Ok(());
+    }
+    let manifest = Manifest::read(&model.run)?;
+    let unreadable = || io::Error::other("the run's program does not compile");
+    let (program, overrides) = resume::stored_program(&model.run).map_err(|_| unreadable())?;
+    let graph = program.compile(&overrides).graph.ok_or_else(unreadable)?;
+    let metrics = untrusted::read(&model.run.join("metrics.jsonl")).unwrap_or_default();
+    let run = Run::read("", metrics.lines(), [""; 0]);
+    let scores: Vec<Score> = trained::scores(&model.run)
+        .into_iter()
+        .filter(|score| score.model == model.label())
+        .collect();
+    let rows = |pairs: Vec<(String, String)>| pairs.into_iter().map(|(a, b)| vec![a, b]).collect();
+    let data = graph
+        .data
+        .iter()
+        .map(|data| (data.name.clone(), without_credentials(&data.path)));
+    let card = [
+        metadata(model, &graph, &program.folder),
+        format!(
+            "# {}\n\nTrained with rlhf by the program below.\n",
+            code(&model.label())
+        ),
+        table("Training", &compared(&run.steps, model.iteration)),
+        table("Evaluations", &compared(&run.evals, model.iteration)),
+        table(
+            "Benchmarks",
+            &Table(
+                Score::COLUMNS.map(String::from).into(),
+                scores.iter().map(Score::cells).collect(),
+            ),
+        ),
+        table(
+            "Data",
+            &Table(vec!["name".into(), "source".into()], rows(data.collect())),
+        ),
+        table(
+            "Settings",
+            &Table(
+                vec!["name".into(), "value".into()],
+                rows(settings(&manifest)),
+            ),
+        ),
+        format!("\n## Program\n\n{}\n{MARK}", fenced(&program.text)),
+    ];
+    disk::put(&path, card.concat().as_bytes())
+}
+
+/// YAML, of which JSON's values are a part. The hub refuses a base model or a data set that is a path.
+fn metadata(model: &Trained, graph: &Graph, folder: &Path) -> String {
+    let on_hub = |name: &str| {
+        let id = name.split('@').next().unwrap_or(name);
+        let is_id =
+            id.matches('/').count() < 2 && id.starts_with(|c: char| c.is_ascii_alphanumeric());
+        (is_id && files::find(folder, name).is_none()).then(|| id.to_string())
+    };
+    let name = model.name.file_name().unwrap_or_default().to_string_lossy();
+    let own = name.strip_suffix("-adapter").unwrap_or(&name);
+    let kind = (0..)
+        .zip(&graph.models)
+        .find(|(_, m)| m.name == own)
+        .map(|(id, _)| graph.head(rlhf_lang::graph::ModelId(id)));
+    let mut sets: Vec<String> = graph
+        .data
+        .iter()
+        .filter(|data| data.format == DataFormat::Hf)
+        .filter_map(|data| on_hub(&data.path))
+        .collect();
+    sets.sort();
+    sets.dedup();
+    let entries = [
+        (
+            "library_name",
+            json!(if own == name { "transformers" } else { "peft" }),
+        ),
+        (
+            "pipeline_tag",
+            json!(if matches!(kind, Some(ModelKind::Scalar { .. })) {
+                "text-classification"
+            } else {
+                "text-generation"
+            }),
+        ),
+        (
+            "base_model",
+            json!(kind.and_then(ModelKind::checkpoint).and_then(on_hub)),
+        ),
+        ("datasets", json!((!sets.is_empty()).then_some(sets))),
+        ("tags", json!(["rlhf"])),
+    ];
+    let lines: String = entries
+        .iter()
+        .filter(|(_, value)| !value.is_null())
+        .map(|(key, value)| format!("{key}: {value}\n"))
+        .collect();
+    format!("---\n{lines}---\n\n")
+}
+
+/// Heads and rows.
+struct Table(Vec<String>, Vec<Vec<String>>);
+
+/// Each metric at the beginning, and last before the model was saved.
+fn compared(reports: &[Report], until: Option<usize>) -> Table {
+    let mut before = reports
+        .iter()
+        .filter(|report| until.is_none_or(|n| report.iteration <= n));
+    let ends: Vec<&Report> = before
+        .next()
+        .into_iter()
+        .chain(before.next_back())
+        .collect();
+    let heads = ends
+        .iter()
+        .map(|report| format!("iteration {}", report.iteration));
+    let row = |name: &String| {
+        let values = ends.iter().map(|report| {
+            report
+                .metrics
+                .get(name)
+                .copied()
+                .flatten()
+                .map(number::metric)
+                .unwrap_or_default()
+        });
+        std::iter::once(name.clone()).chain(values).collect()
+    };
+    let names = ends
+        .last()
+        .into_iter()
+        .flat_map(|report| report.metrics.keys());
+    Table(
+        std::iter::once("metric".into()).chain(heads).collect(),
+        names.map(row).collect(),
+    )
+}
+
+fn table(title: &str, Table(heads, rows): &Table) -> String {
+    if rows.is_empty() {
+        return String::new();
+    }
+    let line = |cells: Vec<String>| format!("| {} |\n", cells.join(" | "));
+    let body: String = rows
+        .iter()
+        .map(|row| {
+            line(
+                row.iter()
+                    .map(|cell| code(cell).replace('|', "\\|"))
+                    .collect(),
+            )
+        })
+        .collect();
+    format!(
+        "\n## {title}\n\n{}{}|\n{body}",
+        line(heads.clone()),
+        "|---".repeat(heads.len())
+    )
+}
+
+/// More backticks than a text has in a row.
+fn ticks(text: &str, least: usize) -> String {
+    "`".repeat(
+        text.split(|c| c != '`')
+            .map(|run| run.len() + 1)
+            .fold(least, usize::max),
+    )
+}
+
+/// Text that stays text, in one line.
+fn code(text: &str) -> String {
+    let (text, ticks) = (text.replace(['\n', '\r'], " "), ticks(text, 1));
+    match ticks.len() {
+        _ if text.is_empty() => text,
+        1 => format!("`{text}`"),
+        _ => format!("{ticks} {text} {ticks}"),
+    }
+}
+
+/// A program without the keys in its addresses.
+fn fenced(program: &str) -> String {
+    let addresses = Regex::new(r#"https?://[^\s"]+"#).expect("it is written here");
+    let text = addresses.replace_all(program.trim_end(), |found: &Captures| {
+        without_credentials(&found[0])
+    });
+    let fence = ticks(&text, 3);
+    format!("{fence}\n{text}\n{fence}\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_cannot_leave_its_cell_or_its_block() {
+        let drawn = table(
+            "T",
+            &Table(vec!["a".into()], vec![vec!["x | `y`\n<b>".into()]]),
+        );
+        assert!(drawn.ends_with("| `` x \\| `y` <b> `` |\n"), "{drawn}");
+        assert_eq!(
+            fenced("a = \"```\" + \"http://me:pw@host/x?key=1\"\n"),
+            "````\na = \"```\" + \"http://host/x\"\n````\n"
+        );
+    }
+}

@@ -1,0 +1,72 @@
+"""Makes a repository on the Hugging Face hub and, given a folder and a message, uploads that folder.
+
+The last line on standard output is the repository's address or, with exit code 1, what went wrong.
+"""
+
+import os
+import sys
+import time
+
+# The working directory is the user's, and may have files with the names of packages.
+sys.path[:] = [path for path in sys.path if path]
+
+TRIES = 3
+
+
+def send(repository: str, upload: list[str], seconds: float) -> str:
+    import huggingface_hub as hub
+
+    # The library waits for ever.
+    hub.get_session().timeout = seconds
+    api = hub.HfApi()
+    if upload:
+        api.upload_folder(repo_id=repository, folder_path=upload[0], commit_message=upload[1])
+    else:
+        api.create_repo(repository, private=True, exist_ok=True)
+        if hasattr(api, "auth_check") and "write" in api.auth_check.__annotations__:
+            api.auth_check(repository, write=True)
+    return f"{api.endpoint}/{repository}"
+
+
+def explain(error: Exception, seconds: float) -> tuple[str, bool]:
+    """A sentence, and whether another try may help."""
+    status = getattr(getattr(error, "response", None), "status_code", None)
+    kind = type(error).__name__
+    if status in (401, 403):
+        return f"the hub refuses the token (status {status}); it needs the right to write there", False
+    if status is not None and status >= 300:
+        said = getattr(error, "server_message", None) or ""
+        return f"the hub answered with status {status} {said}", status == 429 or status >= 500
+    if "Timeout" in kind:
+        return f"the hub was silent for {seconds:g} s, which RLHF_PUSH_TIMEOUT sets", True
+    if isinstance(error, (ValueError, KeyError, TypeError)):
+        return f"the hub's answer is of no use ({kind}: {error})", True
+    return f"{kind}: {error}", True
+
+
+def main() -> int:
+    try:
+        from huggingface_hub import get_token
+    except ImportError:
+        print(f"{sys.executable} has no huggingface_hub; `pip install huggingface_hub`")
+        return 1
+    token = get_token()
+    if not token:
+        print("there is no token; `hf auth login`, or set HF_TOKEN")
+        return 1
+    seconds = float(os.environ.get("RLHF_PUSH_TIMEOUT") or 300)
+    for attempt in range(1, TRIES + 1):
+        try:
+            print(send(sys.argv[1], sys.argv[2:], seconds))
+            return 0
+        except Exception as error:  # noqa: BLE001 - a traceback could show the token
+            sentence, again = explain(error, seconds)
+        if not again or attempt == TRIES:
+            break
+        time.sleep(attempt)
+    times = f" ({attempt} times)" if attempt > 1 else ""
+    print(" ".join(sentence.replace(token, "…").split())[:300] + times)
+    return 1
+
+
+sys.exit(main())
