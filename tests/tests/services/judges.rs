@@ -1,0 +1,186 @@
+//! `grade(…)` and `http(…, headers: …)`
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+
+use rlhf_tests::Scene;
+use serde_json::json;
+
+use crate::server::{Reply, serve};
+use crate::{SECRET, assert_says, curve, rlhf, run};
+
+const PROGRAM: &str = r#"
+data sums = jsonl("sums.jsonl") { question: text, answer: text }
+model policy = causal("./model", optim: adamw(1e-3))
+reward judged(asked: text, said: text) -> float = SOURCE
+step over sums[B: 2], iterations: 4 {
+  roll = generate(policy, question)[G: 4, T: ..4]
+  r    = judged(question, roll.text)
+  train policy { minimize -mean(logp(policy, roll) * (r - mean(r, G))) }
+  log reward: mean(r)
+}
+"#;
+
+fn grade(url: &str, options: &str) -> String {
+    format!(
+        r#"grade("wise", "Is {{said}} right for {{asked}}? {{\"score\": N}}", "{url}/v1", token: "KEY"{options})"#
+    )
+}
+
+fn completion(text: &str) -> Reply {
+    Reply::Json(
+        json!({ "choices": [{ "message": { "role": "assistant", "content": text }, "finish_reason": "stop" }] }),
+    )
+}
+
+/// Runs two iterations, then all as if the run were killed before its next save, then the last two again.
+fn repeats_without_asking(source: &str, asked: &Mutex<Vec<String>>) {
+    let scene = Scene::new();
+    scene.write("p.rlhf", &PROGRAM.replace("SOURCE", source));
+    assert_says(
+        &run(&scene, &["p.rlhf", "--out", "run", "--iterations", "2"]),
+        0,
+        &[],
+    );
+    let copied = std::process::Command::new("cp")
+        .arg("-R")
+        .args(["run", "killed"].map(|name| scene.path(name)))
+        .status();
+    assert!(copied.unwrap().success());
+    assert_says(&run(&scene, &["--resume", "run"]), 0, &[]);
+    let first = asked.lock().unwrap().clone();
+    assert_eq!(BTreeSet::from_iter(&first).len(), first.len());
+    scene.write(
+        "killed/answers/judged.0.jsonl",
+        &(scene.read("run/answers/judged.0.jsonl") + "{\"key\": \"ha"),
+    );
+    assert_says(
+        &run(&scene, &["--resume", "killed", "--ranks", "2"]),
+        0,
+        &[],
+    );
+    assert_eq!(*asked.lock().unwrap(), first);
+    let rewards = curve(&scene, "run", "reward");
+    assert!(
+        rewards.windows(2).all(|pair| pair[0] < pair[1]),
+        "later answers are higher: {rewards:?}"
+    );
+    assert_eq!(curve(&scene, "killed", "reward"), rewards);
+    assert_says(&rlhf(&scene, &["report", "run"], &[]), 0, &[]);
+}
+
+#[test]
+fn a_judge_is_asked_a_few_prompts_at_a_time_and_none_twice() {
+    let (asked, open, most) = (
+        Arc::new(Mutex::new(vec![])),
+        AtomicUsize::new(0),
+        Arc::new(AtomicUsize::new(0)),
+    );
+    let (seen, peak) = (asked.clone(), most.clone());
+    let url = serve(move |request| {
+        peak.fetch_max(open.fetch_add(1, SeqCst) + 1, SeqCst);
+        std::thread::sleep(std::time::Duration::from_millis(20));
+        open.fetch_sub(1, SeqCst);
+        let body = request.json();
+        let prompt = body["messages"][0]["content"].as_str().unwrap();
+        assert!(
+            request.path == "/v1/chat/completions"
+                && body["model"] == "wise"
+                && prompt.ends_with("=? {\"score\": N}")
+        );
+        assert_eq!(request.headers["authorization"], format!("Bearer {SECRET}"));
+        let mut seen = seen.lock().unwrap();
+        seen.push(prompt.to_string());
+        completion(&format!(
+            "With {SECRET} I count 2 faults. Score: {}",
+            seen.len()
+        ))
+    });
+    repeats_without_asking(&grade(&url, ", workers: 3"), &asked);
+    assert!((1..=3).contains(&most.load(SeqCst)));
+}
+
+#[test]
+fn a_service_gets_its_headers_and_no_batch_twice() {
+    let asked = Arc::new(Mutex::new(vec![]));
+    let seen = asked.clone();
+    let url = serve(move |request| {
+        assert_eq!(
+            (&request.headers["x-api-key"], &*request.headers["x-team"]),
+            (&format!("v1 {SECRET}"), "rl")
+        );
+        let mut seen = seen.lock().unwrap();
+        seen.push(request.json().to_string());
+        Reply::Json((0..8).map(|i| 8 * seen.len() + i).collect())
+    });
+    repeats_without_asking(
+        &format!(r#"http("{url}", headers: ["X-Api-Key: v1 $KEY", "X-Team: rl"])"#),
+        &asked,
+    );
+}
+
+#[test]
+fn a_judge_that_fails_ends_the_run_with_a_sentence_after_a_bounded_number_of_requests() {
+    let refusal = |status, header| {
+        Reply::Raw(
+            status,
+            header,
+            json!({ "error": { "message": format!("no {SECRET}") } }).to_string(),
+        )
+    };
+    let cut =
+        json!({ "choices": [{ "message": { "content": "Score: 1" }, "finish_reason": "length" }] });
+    let cases = [
+        (refusal(401, ""), "status 401: no …", 1),
+        (
+            refusal(429, "retry-after: 0\r\n"),
+            "status 429: no … (5 times)",
+            5,
+        ),
+        (
+            refusal(429, "retry-after: 3600\r\n"),
+            "it asks to wait 3600 s",
+            1,
+        ),
+        (refusal(500, ""), "status 500: no … (5 times)", 5),
+        (
+            Reply::Raw(200, "", "{\"choices\": [".into()),
+            "broke off",
+            5,
+        ),
+        (Reply::Raw(200, "", "<html>".into()), "no JSON", 1),
+        (Reply::Json(json!({ "id": 1 })), "no chat completion", 1),
+        (Reply::Json(cut), "was cut off", 8),
+        (completion("6 or 7"), "holds no clear float: `6 or 7`", 8),
+        (Reply::Silence, "did not answer in time (5 times)", 5),
+    ];
+    std::thread::scope(|scope| {
+        for (reply, says, requests) in cases {
+            scope.spawn(move || {
+                let (scene, count) = (Scene::new(), Arc::new(AtomicUsize::new(0)));
+                let (counted, timeout) = (
+                    count.clone(),
+                    if matches!(reply, Reply::Silence) {
+                        0.2
+                    } else {
+                        300.0
+                    },
+                );
+                let url = serve(move |_| {
+                    counted.fetch_add(1, SeqCst);
+                    reply.clone()
+                });
+                scene.write(
+                    "p.rlhf",
+                    &PROGRAM.replace(
+                        "SOURCE",
+                        &grade(&url, &format!(", workers: 1, timeout: {timeout}")),
+                    ),
+                );
+                assert_says(&run(&scene, &["p.rlhf"]), 1, &["R403", says]);
+                assert!(count.load(SeqCst) <= requests, "{says}");
+            });
+        }
+    });
+}
