@@ -8,14 +8,16 @@ use super::{check, messages};
 /// A program around an example: items before the step, statements and expressions in its body.
 fn program(entry: &Entry) -> String {
     let example = &entry.example;
+    let binds = example.split_whitespace().nth(1) == Some("=");
     let item = matches!(
         entry.chapter,
         Chapter::Item | Chapter::Model | Chapter::Source
-    ) || example.starts_with("fn ");
+    ) && !binds
+        || example.starts_with("fn ");
     let statement = ["train", "log ", "next", "rows"]
         .iter()
         .any(|w| example.starts_with(w))
-        || example.split_whitespace().nth(1) == Some("=");
+        || binds;
     let (items, body) = match (item, statement) {
         (true, _) => (example.clone(), String::new()),
         (_, true) => (String::new(), example.replace('\n', "\n  ")),
