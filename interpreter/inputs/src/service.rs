@@ -232,9 +232,10 @@ impl Service {
                 if cause.is_some_and(|e| e.kind() == ErrorKind::TimedOut) {
                     return Err(self.late());
                 }
-                let reason = error
-                    .message()
-                    .map_or_else(|| error.kind().to_string(), String::from);
+                let reason = cause
+                    .map(ToString::to_string)
+                    .or(error.message().map(String::from))
+                    .unwrap_or_else(|| error.kind().to_string());
                 return Err(Refused::again(format!(
                     "{} did not answer: {}",
                     self.shown(),
@@ -291,7 +292,7 @@ impl Refused {
 
     /// Whether another request would fare no better.
     pub fn is_general(&self) -> bool {
-        self.again.is_some() || matches!(self.status, Some(401..=404))
+        self.again.is_some() || self.status == Some(403)
     }
 }
 

@@ -94,7 +94,9 @@ impl Sema<'_> {
         }
         let url = self.text_of(found[2]?, env, "url")?;
         let source = self.web_source((url, found[2]?.span), found[7], Some(judge))?;
-        self.reward_of(r, (params, result), source, "token", &found[3..7])
+        let mut reward = self.reward_of(r, (params, result), source, "token", &found[3..7])?;
+        reward.timeout.get_or_insert(300.0);
+        Some(reward)
     }
 
     fn score_pattern(&mut self, e: &Expr, env: &mut Env) -> Option<String> {

@@ -184,3 +184,22 @@ fn a_judge_that_fails_ends_the_run_with_a_sentence_after_a_bounded_number_of_req
         }
     });
 }
+
+#[test]
+fn a_refused_key_ends_the_run_before_any_update_whatever_otherwise_says() {
+    let scene = Scene::new();
+    let url = serve(|_| Reply::Raw(401, "", String::new()));
+    scene.write(
+        "p.rlhf",
+        &PROGRAM
+            .replace("SOURCE", &grade(&url, ", otherwise: 0"))
+            .replace("G: 4", "G: 2"),
+    );
+    let ran = run(&scene, &["p.rlhf", "--out", "run"]);
+    assert_says(&ran, 1, &["cannot be asked", "`token:` names"]);
+    assert!(
+        !ran.err.contains("M122") && !scene.path("run/policy").exists(),
+        "{}",
+        ran.err
+    );
+}

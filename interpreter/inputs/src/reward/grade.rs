@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{LazyLock, OnceLock};
 
 use regex::{Captures, Regex};
+use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Elem, Judge, Reward};
 use serde_json::{Value as Json, json};
 
@@ -15,8 +16,6 @@ use crate::failure;
 use crate::service::{Refused, Service};
 
 pub(super) const TRIES: u32 = 5;
-/// Seconds of a request, unless the program says otherwise.
-pub(super) const TIMEOUT: f64 = 300.0;
 const WORKERS: usize = 8;
 /// Bytes of an answer, its reasoning included.
 const LONGEST: u64 = 1 << 22;
@@ -27,9 +26,17 @@ const MARK: &str =
 const NUMBER: &str = r"(-?(?:[0-9]+(?:\.[0-9]+)?|\.[0-9]+))";
 const TRUTH: &str = r"(yes|no|true|false|correct|incorrect)\b";
 
-static MARKED_NUMBER: LazyLock<Regex> = LazyLock::new(|| regex(&format!("{MARK}{NUMBER}")));
-static ANY_NUMBER: LazyLock<Regex> =
-    LazyLock::new(|| regex(&format!(r"{NUMBER}(?:\s*(?:/|out of)\s*[0-9]+)?")));
+/// With what would make it one end of a range, or the beginning of a number with a comma.
+static MARKED_NUMBER: LazyLock<Regex> = LazyLock::new(|| {
+    regex(&format!(
+        r"{MARK}({NUMBER}(?:(?:,|\s*(?:-|–|to|or)\s*)[0-9])?)"
+    ))
+});
+static BARE_NUMBER: LazyLock<Regex> = LazyLock::new(|| {
+    regex(&format!(
+        r"^[*`]*{NUMBER}(?:\s*(?:/|out of)\s*[0-9]+)?[*`.]*$"
+    ))
+});
 static MARKED_TRUTH: LazyLock<Regex> = LazyLock::new(|| regex(&format!("{MARK}{TRUTH}")));
 static FIRST_TRUTH: LazyLock<Regex> =
     LazyLock::new(|| regex(&format!(r"(?i)^\W*{TRUTH}[*_ ]*(?:[.,:;!\n]|$)")));
@@ -56,7 +63,13 @@ impl Grader {
         })
     }
 
-    pub(super) fn score(&self, kept: &Kept, reward: &Reward, calls: &[Vec<Json>]) -> Answer {
+    /// R403 for a key or an address that is wrong, whatever `otherwise` says.
+    pub(super) fn score(
+        &self,
+        kept: &Kept,
+        reward: &Reward,
+        calls: &[Vec<Json>],
+    ) -> crate::Result<Answer> {
         let bodies: Vec<Json> = calls
             .iter()
             .map(|call| self.request(reward, call))
@@ -68,6 +81,15 @@ impl Grader {
             .filter(|(key, _)| kept.get(key).is_none())
             .collect();
         let refused = self.ask_all(kept, reward, &Vec::from_iter(open));
+        if let Some((refused, help)) = refused
+            .values()
+            .find_map(|refused| Some((refused, advice(refused)?)))
+        {
+            let message = format!("`{}` cannot be asked: {}", reward.name, refused.what);
+            return Err(Box::new(
+                Diagnostic::error("R403", reward.span, message).help(help),
+            ));
+        }
         let result = |key: &String| match kept.get(key) {
             Some(Json::Object(unread)) => Err(unread
                 .get("unread")
@@ -75,13 +97,16 @@ impl Grader {
                 .unwrap_or_default()
                 .into()),
             Some(value) => Ok(value),
-            None => Err(refused.get(key).cloned().unwrap_or_default()),
+            None => Err(refused
+                .get(key)
+                .map(|refused| refused.what.clone())
+                .unwrap_or_default()),
         };
-        Answer::of(
+        Ok(Answer::of(
             0,
             keys.iter()
                 .map(|key| outcome(reward, &result(key).map_err(Failure::plain)?)),
-        )
+        ))
     }
 
     /// Keeps what is answered, and says why the others were not. A service that is down, or a run that is lost anyway, ends the
@@ -91,36 +116,36 @@ impl Grader {
         kept: &Kept,
         reward: &Reward,
         open: &[(&String, &Json)],
-    ) -> HashMap<String, String> {
+    ) -> HashMap<String, Refused> {
         let (next, in_a_row, given_up) = (
             AtomicUsize::new(0),
             AtomicUsize::new(0),
-            OnceLock::<String>::new(),
+            OnceLock::<Refused>::new(),
         );
         let work = || {
             let mut refusals = vec![];
             while let Some((key, body)) = open.get(next.fetch_add(1, Ordering::Relaxed)) {
-                let what = match given_up
+                let refused = match given_up
                     .get()
                     .map_or_else(|| Ok(self.ask(reward.result, body)), Err)
                 {
                     Ok(Ok((value, answer))) => {
                         in_a_row.store(0, Ordering::Relaxed);
-                        kept.write(key, &value, Some(&answer));
+                        kept.write(json!({ "key": key, "value": value, "prompt": body["messages"][0]["content"], "answer": answer }));
                         kept.remember(key, value);
                         continue;
                     }
                     Ok(Err(refused)) => {
                         let is_down = refused.is_general()
                             && in_a_row.fetch_add(1, Ordering::Relaxed) + 1 >= HOPELESS;
-                        if is_down || reward.otherwise.is_none() {
-                            given_up.get_or_init(|| refused.what.clone());
+                        if is_down || reward.otherwise.is_none() || advice(&refused).is_some() {
+                            given_up.get_or_init(|| refused.clone());
                         }
-                        refused.what
+                        refused
                     }
-                    Err(what) => what.clone(),
+                    Err(earlier) => earlier.clone(),
                 };
-                refusals.push(((*key).clone(), what));
+                refusals.push(((*key).clone(), refused));
             }
             refusals
         };
@@ -170,6 +195,19 @@ impl Grader {
     }
 }
 
+/// What helps against a refusal that every request would get.
+fn advice(refused: &Refused) -> Option<&'static str> {
+    match refused.status? {
+        401 | 402 => Some(
+            "`token:` names the environment variable with the key; see that key and its account",
+        ),
+        404 => Some(
+            "see the model's name, and that the address is the API's base, which mostly ends with `/v1`",
+        ),
+        _ => None,
+    }
+}
+
 /// An argument as the judge reads it.
 fn written(argument: &Json) -> String {
     match argument {
@@ -210,16 +248,10 @@ fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Option<Json> {
             )
         }
         _ => {
-            let all: Vec<&str> = groups(&ANY_NUMBER, answer).collect();
-            let only = all.first().copied().filter(|_| all.len() == 1);
-            Some(
-                groups(&MARKED_NUMBER, answer)
-                    .last()
-                    .or(only)?
-                    .parse::<f64>()
-                    .ok()?
-                    .into(),
-            )
+            let number = groups(&MARKED_NUMBER, answer)
+                .last()
+                .or_else(|| groups(&BARE_NUMBER, answer).next())?;
+            Some(number.parse::<f64>().ok()?.into())
         }
     }
 }
@@ -235,10 +267,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_score_is_marked_or_the_only_number() {
+    fn a_score_is_marked_or_the_whole_answer() {
         for (answer, score) in [
             ("7", Some(7.0)),
-            ("I give it 8/10.", Some(8.0)),
+            ("**8/10**.", Some(8.0)),
+            ("I cannot rate this. Step 1 is missing.", None),
+            ("Score: 7-8", None),
+            ("Score: 7,5", None),
+            ("Score: 7 or 8", None),
             ("3 out of 5", Some(3.0)),
             ("Step 2 is wrong. Rating: [[4]]", Some(4.0)),
             ("**Score:** -0.5, as 3 of 4 claims fail", Some(-0.5)),

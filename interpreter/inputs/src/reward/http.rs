@@ -46,7 +46,7 @@ pub(super) fn score(
     let values = match kept.get(&key) {
         Some(Json::Array(values)) if values.len() == calls.len() => Ok(values),
         _ => ask(service, &body, calls.len())
-            .inspect(|values| kept.write(&key, &json!(values), None)),
+            .inspect(|values| kept.write(json!({ "key": key, "value": values }))),
     };
     match values {
         Ok(values) => Answer::of(0, values.iter().map(|v| outcome(reward, v))),

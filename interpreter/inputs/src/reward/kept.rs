@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use serde::Deserialize;
-use serde_json::{Value as Json, json};
+use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
 
 use crate::untrusted;
@@ -85,13 +85,10 @@ impl Kept {
             .insert(key.into(), value);
     }
 
-    /// Keeps one for later starts, with the `answer` that it was read from.
-    pub(super) fn write(&self, key: &str, value: &Json, answer: Option<&str>) {
+    /// Keeps one for later starts. They read its `key` and `value`; the rest is for people.
+    pub(super) fn write(&self, line: Json) {
         if let Some(file) = &self.file {
-            let line = format!(
-                "{}\n",
-                json!({ "key": key, "value": value, "answer": answer })
-            );
+            let line = format!("{line}\n");
             // On a full disk a resumed run asks again, which is better than ending this one.
             let _ = file
                 .lock()

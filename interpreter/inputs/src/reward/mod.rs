@@ -153,7 +153,6 @@ impl Pool {
                     None => Source::Http(http::connect(reward, &access)?),
                     Some(judge) => {
                         let access = Access {
-                            timeout: reward.timeout.or(Some(grade::TIMEOUT)),
                             tries: grade::TRIES,
                             ..access
                         };
@@ -235,7 +234,7 @@ impl Pool {
                 calls,
                 &setting.trainer_state,
             )],
-            Source::Grade(grader) => vec![grader.score(&self.kept, &self.reward, calls)],
+            Source::Grade(grader) => vec![grader.score(&self.kept, &self.reward, calls)?],
         };
         if is_over() {
             let name = &self.reward.name;
