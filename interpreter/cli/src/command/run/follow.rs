@@ -83,7 +83,7 @@ impl Start {
             mut terminal,
             manifest,
             lock: _lock,
-            pushing,
+            mut pushing,
         } = self;
         let out = Path::new(&job.out);
         let start = Instant::now();
@@ -141,6 +141,9 @@ impl Start {
         }
         // What follows in `a && b` was to have the whole of `a`, though the model is saved.
         let cut = good && interrupts > 0 && terminal.history.stopped;
+        if let Some(pushing) = pushing.as_mut().filter(|_| interrupts < 2) {
+            pushing.wait(&terminal);
+        }
         let is_due = good && interrupts == 0 && !terminal.history.stopped;
         let is_pushed = pushing
             .filter(|_| is_due)

@@ -59,11 +59,22 @@ impl Pushing {
         }
     }
 
+    /// Waits for the uploads of saves.
+    pub fn wait(&mut self, terminal: &Terminal) {
+        if let Some(uploads) = self.uploads.take() {
+            terminal.notice("waiting for the upload of the last save\n");
+            uploads
+                .finish()
+                .iter()
+                .for_each(|line| terminal.problem(&format!("{line}\n")));
+        }
+    }
+
     /// Uploads the last save of a run that has ended in good order. Gives whether the hub has it.
     pub fn finish(self, out: &Path, terminal: &mut Terminal) -> bool {
         let model = saved(out, &self.model, terminal.history.saved);
         terminal.problem(&format!("pushing {} to {}\n", model.label(), self.to));
-        self.uploads.map(Uploads::finish);
+
         match self.repository.push(&model) {
             Ok(line) => terminal.problem(&format!("{line}\n")),
             Err(why) => {
