@@ -193,7 +193,10 @@ fn json<T: DeserializeOwned>(dir: &Path, name: impl AsRef<Path>) -> Outcome<T> {
 fn nothing(dir: &Path) -> Stop {
     Stop::usage(
         format!("`{}` has nothing left to resume", dir.display()),
-        "if it ended before it was saved, its command with `--continue` starts it again; if it has done all its iterations, \
-         a new run can begin with its model, as in `base=runs/grpo-1/policy`",
+        format!(
+            "if it ended before it was saved, its command with `--continue --out {0}` starts it again; if it has done all its \
+             iterations, a new run can begin with its model, as in `base={0}/policy`",
+            dir.display()
+        ),
     )
 }
