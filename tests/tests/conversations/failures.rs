@@ -55,6 +55,18 @@ fn an_episode_that_fails_gets_otherwise_and_leaves_the_others_alone() {
 }
 
 #[test]
+fn a_limit_that_leaves_no_second_turn_is_told_once() {
+    let short = program("Dice", "timeout: 60, otherwise: 0").replace("T: ..24", "T: ..1");
+    let ran = run(&scene(), "short", &short);
+    assert_eq!(
+        (ran.code, ran.err.matches("had a second turn").count()),
+        (0, 1),
+        "{}",
+        ran.err
+    );
+}
+
+#[test]
 fn a_reset_that_fails_leaves_an_empty_response_until_all_do() {
     let scene = scene();
     for (out, condition, code) in [("some", "int(answer) % 2", 0), ("all", "False", 1)] {

@@ -168,6 +168,17 @@ impl<'a> Play<'a> {
                 "such episodes end unfinished; no reply is cut, so shorten it in the environment",
             ));
         }
+        let is_cut_at_once =
+            |episode: &Episode| episode.end == End::Tokens && episode.told.is_empty();
+        if self.env.declared.turns > Some(1)
+            && !self.episodes.is_empty()
+            && self.episodes.iter().all(is_cut_at_once)
+        {
+            let message = format!(
+                "no episode with `{name}` had a second turn: each used up its tokens in the first"
+            );
+            warnings.push(Fault::new(message).help("the limit of the response axis is for all turns together; raise it, or end turns with `stop:`"));
+        }
         for (start, group) in self
             .setup
             .starts
