@@ -1,14 +1,17 @@
 //! The servers that sample for a run: how each version of the weights gets there, and whether they sample with it.
 
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::path::{Path, PathBuf};
 
 use rlhf_inputs::engine::{Ask, Server, Written};
-use rlhf_lang::graph::{Engine, EngineKind, ModelId, Node, NodeKind, Scope};
+use rlhf_lang::graph::{Engine, EngineKind, ModelId, Node, NodeId, NodeKind, Scope};
 use rlhf_plan::job::Job;
 
 use super::export;
 use crate::batch::Rows;
 use crate::fault::{Fault, Result};
+use crate::generate::{Ending, External, Generated, Partner, Progress, Request};
 use crate::model::Model;
 use crate::value::to_f64s;
 
@@ -23,12 +26,12 @@ const CHANGED: f64 = 1e-3;
 
 /// A server with what it was given.
 pub struct Served {
-    pub server: Server,
+    server: Server,
     kind: EngineKind,
     /// Where the versions are written. It goes with this value.
     folder: PathBuf,
     /// The weights that it has loaded.
-    pub version: String,
+    version: String,
     /// The same for all probes.
     prompt: Vec<u32>,
     /// Of the first version, which a restarted server has again, and of the latest two.
@@ -88,19 +91,29 @@ pub(super) fn version(
 }
 
 impl Served {
-    /// `name` is that of its first call, and `prompt` one that the model may get.
-    pub(super) fn new(engine: &Engine, out: &Path, name: &str, prompt: &[u32]) -> Result<Served> {
-        let folder = std::path::absolute(out.join(format!("engine-{name}")))?;
+    /// The one with an engine's address. A new one is named after its first `call`, and probed with `prompt`.
+    pub(super) fn among<'s>(
+        all: &'s mut HashMap<String, Served>,
+        engine: &Engine,
+        out: &Path,
+        call: NodeId,
+        prompt: &[u32],
+    ) -> Result<&'s mut Served> {
+        let new = match all.entry(engine.url.clone()) {
+            Entry::Occupied(known) => return Ok(known.into_mut()),
+            Entry::Vacant(new) => new,
+        };
+        let folder = std::path::absolute(out.join(format!("engine-{}", call.0)))?;
         // What a killed run has left.
         let _ = std::fs::remove_dir_all(&folder);
-        Ok(Served {
+        Ok(new.insert(Served {
             server: Server::new(engine)?,
             kind: engine.kind,
             folder,
             version: String::new(),
             prompt: prompt[..prompt.len().min(TOKENS)].to_vec(),
             probes: vec![],
-        })
+        }))
     }
 
     /// Makes sure that the server samples with `model`, which is whole.
@@ -128,8 +141,29 @@ impl Served {
         self.verify(model)
     }
 
+    /// The responses of the server, if it still has `model` after them.
+    pub(super) fn generate(
+        &mut self,
+        model: &Model,
+        ending: Ending,
+        request: &Request,
+        partner: Option<&mut dyn Partner>,
+        poll: &mut dyn FnMut(Progress) -> bool,
+    ) -> Result<Generated> {
+        let external = External {
+            server: &self.server,
+            version: &self.version,
+            model,
+            ending,
+            request,
+        };
+        let generated = external.generate(partner, poll)?;
+        self.verify(model)?;
+        Ok(generated)
+    }
+
     /// R408 unless a response of the server has the log-probabilities that `model` gives it.
-    pub(super) fn verify(&mut self, model: &Model) -> Result<()> {
+    fn verify(&mut self, model: &Model) -> Result<()> {
         let ask = Ask {
             prompt: self.prompt.clone(),
             max_tokens: TOKENS

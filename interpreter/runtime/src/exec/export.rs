@@ -7,8 +7,11 @@ use std::path::Path;
 use rlhf_checkpoint::composite::Saved;
 use rlhf_checkpoint::files;
 use rlhf_inputs::{Padding, Tokens};
+use rlhf_lang::graph::ModelId;
+use rlhf_plan::job::Job;
 use serde::Serialize;
 
+use super::context::text_folder;
 use super::export_config::{Entries, describe, stopping};
 use crate::fault::{Fault, Result};
 use crate::model::{Adapters, Checkpoint, HeadKind, Model};
@@ -59,7 +62,16 @@ pub fn write_adapter(
     Ok(())
 }
 
-impl Source<'_> {
+impl<'a> Source<'a> {
+    /// That of a model of a run.
+    pub fn of(job: &'a Job, model: ModelId, tokens: &'a Tokens) -> Self {
+        Source {
+            dir: Path::new(&job.checkpoints[model.0 as usize]),
+            text: text_folder(job, model),
+            tokens,
+        }
+    }
+
     /// Writes the tokenizer and what else concerns text. What remains of a checkpoint is about the source: its
     /// description, its licence, the files of other tools.
     ///

@@ -1,7 +1,7 @@
 //! Rollouts: prompts as tokens, sampled responses, texts of the data as responses.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,7 +16,7 @@ use rlhf_plan::job::Event;
 use rlhf_plan::layout::part;
 use tch::Tensor;
 
-use super::context::{Context, text_folder};
+use super::context::Context;
 use super::engines::{self, Served};
 use super::export;
 use super::messages::Parcel;
@@ -25,7 +25,7 @@ use super::transfer::responses;
 use crate::episode::{Episode, Play, Setup, Shared, broadcast};
 use crate::expr;
 use crate::fault::{Fault, Result};
-use crate::generate::{self, Ending, External, Partner, Request, SampleKey};
+use crate::generate::{self, Ending, Partner, Request, SampleKey};
 use crate::model::Peers;
 use crate::value::{Data, Value, align};
 
@@ -256,32 +256,20 @@ impl Context<'_> {
             }
             (Some(_), _) if is_idle || prompts.is_empty() => generate::Generated::default(),
             (Some(engine), partner) => {
-                let served = match self.engines.entry(engine.url.clone()) {
-                    Entry::Occupied(known) => known.into_mut(),
-                    Entry::Vacant(new) => new.insert(Served::new(
-                        engine,
-                        Path::new(&self.job.out),
-                        &format!("{name}-{}", id.0),
-                        &prompts[0],
-                    )?),
-                };
-                let source = export::Source {
-                    dir: Path::new(&self.job.checkpoints[model.0 as usize]),
-                    text: text_folder(self.job, model),
-                    tokens: &tokens,
-                };
-                let version = &engines::version(self.job, node, (model, stale), iteration);
-                served.serve(weights, version, source)?;
-                let external = External {
-                    server: &served.server,
-                    version,
-                    model: weights,
-                    ending,
-                    request: &request,
-                };
-                let generated = external.generate(partner, &mut poll)?;
-                served.verify(weights)?;
-                generated
+                let version = engines::version(self.job, node, (model, stale), iteration);
+                let served = Served::among(
+                    &mut self.engines,
+                    engine,
+                    Path::new(&self.job.out),
+                    id,
+                    &prompts[0],
+                )?;
+                served.serve(
+                    weights,
+                    &version,
+                    export::Source::of(self.job, model, &tokens),
+                )?;
+                served.generate(weights, ending, &request, partner, &mut poll)?
             }
         };
         let (episodes, warnings) = partner.map(Shared::finish).transpose()?.unwrap_or_default();

@@ -8,7 +8,7 @@ use rlhf_lang::graph::ModelId;
 use rlhf_plan::job::Event;
 use rlhf_plan::program::CopyId;
 
-use super::context::{Context, text_folder};
+use super::context::Context;
 use super::export;
 use super::lost_ranks::guarded;
 use super::run_files::Record;
@@ -206,11 +206,7 @@ impl Context<'_> {
         let Some(record) = &self.record else {
             return Ok(vec![]);
         };
-        let source = export::Source {
-            dir: Path::new(&self.job.checkpoints[id.0 as usize]),
-            text: text_folder(self.job, id),
-            tokens: &self.tokens[id.0 as usize],
-        };
+        let source = export::Source::of(self.job, id, &self.tokens[id.0 as usize]);
         let write = |dir: &Path| export::write(dir, weights, source);
         let mut saved = vec![record.checkpoint(&model.name, write)?];
         if let (Some(adapters), Some(checkpoint)) = (adapters, model.kind.checkpoint()) {
