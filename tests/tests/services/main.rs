@@ -64,6 +64,13 @@ fn assert_no_secret(path: &Path) {
     }
 }
 
+/// Servers look while a request with the secret waits for them, so a failure leaves it unanswered.
+fn assert_no_secret_in_command_lines() {
+    for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
+        assert_no_secret(&process.path().join("cmdline"));
+    }
+}
+
 #[track_caller]
 fn assert_says(ran: &Ran, code: i32, words: &[&str]) {
     assert!(

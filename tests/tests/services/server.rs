@@ -62,6 +62,9 @@ fn exchange(mut stream: &TcpStream, answer: &dyn Fn(&Request) -> Reply) -> Optio
             .map_or(Some(0), |n| n.parse().ok())?
     ];
     reader.read_exact(&mut body).ok()?;
+    if headers.contains_key("authorization") {
+        crate::assert_no_secret_in_command_lines();
+    }
     let path = head.first()?.split(' ').nth(1)?.into();
     let (status, more, body) = match answer(&Request {
         path,
