@@ -23,8 +23,9 @@ import tempfile
 from pathlib import Path
 from statistics import median
 
-from compare import PROGRAM, ROOT, write_tiny_model
+from compare import ROOT, write_tiny_model
 
+PROGRAM = ROOT / "bench" / "grpo_bench.rlhf"
 PLAN = """place grpo_bench on cluster(nodes: 1, gpus: 2) {
   roll         on gpus(0, 1) {}
   ref          on gpus(0, 1) {}
