@@ -14,6 +14,7 @@ use serde_json::json;
 
 use crate::command::report::settings;
 use crate::disk;
+use crate::hub::{Name, RepoKind};
 use crate::manifest::Manifest;
 use crate::resume;
 use crate::trained::{self, Trained};
@@ -77,11 +78,9 @@ pub fn write(model: &Trained, folder: &Path) -> io::Result<()> {
 
 /// YAML, of which JSON's values are a part. The hub refuses a base model or a data set that is a path.
 fn metadata(model: &Trained, graph: &Graph, folder: &Path) -> String {
-    let on_hub = |name: &str| {
-        let id = name.split('@').next().unwrap_or(name);
-        let is_id =
-            id.matches('/').count() < 2 && id.starts_with(|c: char| c.is_ascii_alphanumeric());
-        (is_id && files::find(folder, name).is_none()).then(|| id.to_string())
+    let on_hub = |name: &str, kind: RepoKind| {
+        let parsed = Name::parse(name, kind).filter(|_| files::find(folder, name).is_none());
+        parsed.map(|name| name.id)
     };
     let name = model.name.file_name().unwrap_or_default().to_string_lossy();
     let own = name.strip_suffix("-adapter").unwrap_or(&name);
@@ -93,7 +92,7 @@ fn metadata(model: &Trained, graph: &Graph, folder: &Path) -> String {
         .data
         .iter()
         .filter(|data| data.format == DataFormat::Hf)
-        .filter_map(|data| on_hub(&data.path))
+        .filter_map(|data| on_hub(&data.path, RepoKind::Dataset))
         .collect();
     sets.sort();
     sets.dedup();
@@ -112,7 +111,10 @@ fn metadata(model: &Trained, graph: &Graph, folder: &Path) -> String {
         ),
         (
             "base_model",
-            json!(kind.and_then(ModelKind::checkpoint).and_then(on_hub)),
+            json!(
+                kind.and_then(ModelKind::checkpoint)
+                    .and_then(|name| on_hub(name, RepoKind::Model))
+            ),
         ),
         ("datasets", json!((!sets.is_empty()).then_some(sets))),
         ("tags", json!(["rlhf"])),

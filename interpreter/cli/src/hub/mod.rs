@@ -24,7 +24,7 @@ use rlhf_lang::source::Span;
 
 use crate::program;
 use cache::{CachedRepo, Snapshot};
-use name::{Name, RepoKind};
+pub use name::{Name, RepoKind};
 use settings::Settings;
 
 pub use dataset::{dataset, local_dataset};
