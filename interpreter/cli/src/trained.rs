@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use rlhf_checkpoint::files;
 use rlhf_inputs::untrusted;
 use rlhf_lang::graph::Graph;
+use rlhf_plan::job::{KEPT, SCORE};
 use rlhf_reports::Score;
 
 use crate::manifest::{self, Manifest};
@@ -77,10 +78,9 @@ impl Trained {
 }
 
 fn kept_iteration(run: &Path, kept: &str) -> Option<usize> {
-    kept.strip_prefix("checkpoint-")?.parse().ok().or_else(|| {
+    kept.strip_prefix(KEPT)?.parse().ok().or_else(|| {
         let score: serde_json::Value =
-            serde_json::from_str(&untrusted::read(&run.join(kept).join("score.json")).ok()?)
-                .ok()?;
+            serde_json::from_str(&untrusted::read(&run.join(kept).join(SCORE)).ok()?).ok()?;
         score["iteration"].as_u64()?.try_into().ok()
     })
 }

@@ -104,6 +104,10 @@ pub enum Criterion {
 
 /// The folder in a run directory with the models that were evaluated best.
 pub const BEST: &str = "checkpoint-best";
+/// In [`BEST`]: its value and its iteration.
+pub const SCORE: &str = "score.json";
+/// What the names of kept checkpoints begin with. No model's name has a hyphen.
+pub const KEPT: &str = "checkpoint-";
 
 /// The folder in a run directory with all that the run needs to go on; a run that has done all iterations has none. No
 /// model can have this name.

@@ -6,17 +6,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use rlhf_inputs::untrusted;
-use rlhf_plan::job::{BEST, Criterion, Job, Keep, Report};
+use rlhf_plan::job::{BEST, Criterion, Job, KEPT, Keep, Report, SCORE};
 use serde::{Deserialize, Serialize};
 
 use super::export::write_json;
 use super::run_files::Record;
 use crate::fault::Result;
-
-/// What the names of kept checkpoints begin with. No model's name has a hyphen.
-const PREFIX: &str = "checkpoint-";
-/// The file in [`BEST`] that says why it is the best.
-const SCORE: &str = "score.json";
 
 /// Decides which saves of a run stay.
 pub struct Retention {
@@ -93,7 +88,7 @@ impl Retention {
             self.best = Some(score);
         }
         if self.keep.last > 0 {
-            record.checkpoint(&format!("{PREFIX}{iteration}"), fill)?;
+            record.checkpoint(&format!("{KEPT}{iteration}"), fill)?;
             self.prune(iteration)?;
         }
         Ok(())
@@ -105,7 +100,7 @@ impl Retention {
             let number: usize = entry
                 .file_name()
                 .to_str()?
-                .strip_prefix(PREFIX)?
+                .strip_prefix(KEPT)?
                 .parse()
                 .ok()?;
             (number <= iteration).then(|| (number, entry.path()))
