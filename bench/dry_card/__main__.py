@@ -1,0 +1,120 @@
+"""The command line of `bench/dry`."""
+
+import argparse
+import json
+import sys
+import tempfile
+from dataclasses import asdict, replace
+from functools import partial
+from pathlib import Path
+
+from . import checks, data, report
+from .cards import CARDS
+from .jobs import JOBS, Job
+from .models import shape_names
+from .run import run
+
+USAGE = """bench/dry PROGRAM [name=value…] --model [PARAM=]MODEL… [options] [-- flags of rlhf run]
+       bench/dry --job NAME [name=value…] [options] [-- flags of rlhf run]
+       bench/dry --all [options]"""
+
+DESCRIPTION = """Runs a program at real model sizes on the dry card, a GPU that only counts. It shows launches, host syncs,
+bytes copied, the host's longest gap and peak memory. It shows no numbers of the model and no GPU time."""
+
+
+def main() -> int:
+    own, flags = split_flags(sys.argv[1:])
+    parser = make_parser()
+    options = parser.parse_intermixed_args(own)
+    jobs = {name: customised(job, options, flags) for name, job in chosen_jobs(parser, options).items()}
+    results = {}
+    for name, job in jobs.items():
+        print(report.heading(name, job), flush=True)
+        with tempfile.TemporaryDirectory(prefix="rlhf-dry-") as temporary:
+            folder = (options.keep / name if options.keep else Path(temporary)).resolve()
+            try:
+                folder.mkdir(parents=True, exist_ok=not options.keep)
+                outcome = run(job, folder)
+            except (OSError, ValueError) as error:
+                parser.exit(2, f"bench/dry: {error}\n")
+        failures = checks.illegal(outcome) + (checks.unmet(job, outcome) if options.check else [])
+        print(report.text(outcome, failures), flush=True)
+        results[name] = {**asdict(outcome), "failures": failures}
+    if options.json:
+        options.json.write_text(json.dumps(results, indent=1) + "\n")
+    failed = [name for name, result in results.items() if result["failures"]]
+    if len(jobs) > 1:
+        print(f"{len(jobs) - len(failed)} of {len(jobs)} jobs passed" + (f"; failed: {', '.join(failed)}" if failed else ""))
+    return 1 if failed else 0
+
+
+def make_parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(
+        prog="bench/dry",
+        usage=USAGE,
+        description=DESCRIPTION,
+        epilog="jobs:\n" + "\n".join(f"  {name:<16}{job.summary}" for name, job in JOBS.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("words", nargs="*", help=argparse.SUPPRESS)
+    add("--job", action="append", choices=JOBS, metavar="NAME", default=[], help="a job of the list below; repeatable")
+    add("--all", action="store_true", help="all jobs")
+    add("--check", action="store_true", help="also fail unless all iterations finish, backward passes run, and the "
+        f"memory forecast is within {checks.TOLERANCE:.0%}% of the allocator's peak")
+    add("--model", action="append", metavar="[PARAM=]MODEL", default=[], help="the checkpoint for a param (`base`): a "
+        f"directory with a config.json and a tokenizer, or one of {', '.join(shape_names())}; repeatable")
+    add("--layers", type=positive, metavar="N", help="keep only the first N layers of each model")
+    add("--card", choices=CARDS, help="the GPU (h100)")
+    add("--gpus", type=positive, metavar="N", help="GPUs and ranks (1)")
+    add("--iterations", type=positive, metavar="N", help=f"iterations ({Job.iterations})")
+    add("--mean-length", type=positive, metavar="N", help=f"mean tokens of a response before truncation ({Job.mean_length})")
+    add("--gsm8k", type=Path, metavar="DIR", help="GSM8K's real train.jsonl and test.jsonl, for the job gsm8k")
+    add("--json", type=Path, metavar="FILE", help="write all counts of all ranks there")
+    add("--keep", type=Path, metavar="DIR", help="keep models, data, logs and the run directory in DIR/NAME")
+    return parser
+
+
+def positive(text: str) -> int:
+    if int(text) < 1:
+        raise argparse.ArgumentTypeError("must be at least 1")
+    return int(text)
+
+
+def split_flags(arguments: list[str]) -> tuple[list[str], list[str]]:
+    """The arguments before `--`, and those after it."""
+    end = arguments.index("--") if "--" in arguments else len(arguments)
+    return arguments[:end], arguments[end + 1 :]
+
+
+def chosen_jobs(parser: argparse.ArgumentParser, options: argparse.Namespace) -> dict[str, Job]:
+    programs = [word for word in options.words if "=" not in word]
+    names = list(JOBS) if options.all else options.job
+    if len(programs) + bool(names) != 1:
+        parser.error("name one program, or jobs by --job or --all")
+    if options.gsm8k and "gsm8k" not in names:
+        parser.error("--gsm8k is for the job gsm8k")
+    jobs = {name: JOBS[name] for name in names}
+    if options.gsm8k:
+        jobs["gsm8k"] = replace(jobs["gsm8k"], data=partial(data.real_gsm8k, options.gsm8k), answers=Job.answers)
+    if programs and not options.model:
+        parser.error("a program needs --model")
+    return jobs or {Path(programs[0]).stem: Job(programs[0], models={})}
+
+
+def customised(job: Job, options: argparse.Namespace, flags: list[str]) -> Job:
+    """The job with what the command line changes."""
+    models = dict(model.split("=", 1) if "=" in model else ("base", model) for model in options.model)
+    params = dict(word.split("=", 1) for word in options.words if "=" in word)
+    settings = {name: getattr(options, name) for name in ("layers", "card", "gpus", "iterations", "mean_length")}
+    return replace(
+        job,
+        models=job.models | models,
+        params=job.params | params,
+        flags=tuple(flags) or job.flags,
+        **{name: value for name, value in settings.items() if value is not None},
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(main())

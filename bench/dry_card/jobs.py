@@ -1,0 +1,113 @@
+"""The named jobs: runs of real size that must finish with no flag tuned by hand."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+from . import data
+
+PROGRAMS = Path(__file__).parent / "programs"
+ALGORITHMS = Path(__file__).parents[2] / "algorithms"
+
+
+@dataclass(frozen=True)
+class Job:
+    """One `rlhf run` on the dry card."""
+
+    program: str | Path
+    models: dict[str, str]
+    """Shape or directory, by param."""
+    summary: str = ""
+    params: dict[str, str] = field(default_factory=dict)
+    flags: tuple[str, ...] = ()
+    """Further flags of `rlhf run`."""
+    data: Callable[[Path], None] | None = None
+    """Writes the data into a folder, in which a copy of the program then runs."""
+    layers: int | None = None
+    card: str = "h100"
+    gpus: int = 1
+    iterations: int = 2
+    mean_length: int = 256
+    """Mean tokens of a response before it is truncated at the program's limit."""
+    answers: tuple[int, ...] = tuple(range(1, 21))
+    """A response ends in one of these numbers, so that some responses to a question with such an answer are right."""
+    trains: bool = True
+
+
+made_up = partial(Job, data=data.questions, answers=data.ANSWERS)
+
+DAPO = {"batch": "32", "limit": "4096", "margin": "1024"}
+ZERO_3 = ("--layout", "d4z3")
+
+JOBS = {
+    "grpo": made_up(
+        PROGRAMS / "grpo.rlhf",
+        {"base": "Qwen3-1.7B"},
+        "Qwen3-1.7B, GRPO, 128 × 8 responses of up to 16,384 tokens",
+        mean_length=2000,
+    ),
+    "lora": made_up(
+        PROGRAMS / "lora.rlhf",
+        {"base": "Qwen3-8B"},
+        "Qwen3-8B with LoRA, GRPO, 32 × 8 responses of up to 8,192 tokens",
+        mean_length=3000,
+    ),
+    "distill": made_up(
+        PROGRAMS / "distill.rlhf",
+        {"base": "Qwen3-8B", "teacher_at": "Qwen3-8B"},
+        "Qwen3-8B, distillation, 16 × 4 responses of up to 4,096 tokens, ZeRO-3",
+        flags=ZERO_3,
+        gpus=4,
+        mean_length=600,
+    ),
+    "dpo": Job(
+        PROGRAMS / "dpo.rlhf",
+        {"base": "Qwen3-8B"},
+        "Qwen3-8B, DPO, 64 pairs of up to 4,096 tokens a response, ZeRO-3",
+        flags=ZERO_3,
+        data=data.pairs,
+        gpus=4,
+    ),
+    "dapo-moe": made_up(
+        ALGORITHMS / "dapo.rlhf",
+        {"base": "Qwen3-30B-A3B"},
+        "4 layers of Qwen3-30B-A3B, the shipped dapo, 32 × 8 responses of up to 4,096 tokens",
+        params=DAPO,
+        layers=4,
+        gpus=2,
+        mean_length=600,
+    ),
+    "dapo-deltanet": made_up(
+        ALGORITHMS / "dapo.rlhf",
+        {"base": "Qwen3.5-9B"},
+        "4 layers of Qwen3.5-9B, the shipped dapo, 32 × 8 responses of up to 4,096 tokens",
+        params=DAPO,
+        layers=4,
+        gpus=2,
+        mean_length=600,
+    ),
+    "gsm8k": made_up(
+        ALGORITHMS / "gsm8k.rlhf",
+        {"base": "Qwen2.5-0.5B-Instruct"},
+        "Qwen2.5-0.5B-Instruct, the shipped gsm8k with its defaults",
+        data=data.gsm8k,
+        card="4090",
+        mean_length=300,
+    ),
+    "shared-prompts": made_up(
+        PROGRAMS / "grpo.rlhf",
+        {"base": "Qwen3-1.7B"},
+        "Qwen3-1.7B, GRPO, 8 prompts of 4,096 tokens with 64 responses of up to 16 tokens each",
+        params={"batch": "8", "group": "64", "limit": "16"},
+        data=data.long_questions,
+        mean_length=12,
+    ),
+    "sampling": made_up(
+        PROGRAMS / "sampling.rlhf",
+        {"base": "Qwen3-8B"},
+        "Qwen3-8B, sampling only, 32 × 8 responses of up to 4,096 tokens",
+        mean_length=1500,
+        trains=False,
+    ),
+}

@@ -1,0 +1,124 @@
+// See card.h.
+#include "card.h"
+
+#include <cuda.h>
+#include <sys/mman.h>
+
+#include <atomic>
+#include <cstdint>
+#include <cstdlib>
+
+namespace dry {
+
+std::string setting(const char *name) {
+    const char *text = std::getenv(name);
+    return text ? text : "";
+}
+
+long setting(const char *name, long fallback) {
+    const std::string text = setting(name);
+    return text.empty() ? fallback : std::stol(text);
+}
+
+void *new_handle() {
+    // libtorch takes a stream with an odd address for one of its own.
+    constexpr uintptr_t STRIDE = 16;
+    static std::atomic<uintptr_t> next = 1 << 20;
+    return reinterpret_cast<void *>(next += STRIDE);
+}
+
+namespace card {
+namespace {
+
+constexpr size_t MIB = 1 << 20;
+// Memory of the CUDA context, which is outside libtorch's allocator.
+constexpr size_t CONTEXT_BYTES = 500 * MIB;
+
+std::atomic<size_t> taken = CONTEXT_BYTES;
+std::atomic<int> allocating_gpu = -1;
+
+// Limits that differ between compute capabilities.
+struct Architecture {
+    int multiprocessors, threads_per_multiprocessor, shared_bytes_per_block;
+};
+
+Architecture architecture() {
+    switch (capability()) {
+        case 80: return {108, 2048, 163 << 10};
+        case 90: return {132, 2048, 227 << 10};
+        case 120: return {170, 1536, 99 << 10};
+        default: return {128, 1536, 99 << 10};
+    }
+}
+
+}  // namespace
+
+int count() { return setting("RLHF_DRY_GPUS", 1); }
+
+int capability() {
+    static const int value = setting("RLHF_DRY_CAPABILITY", 90);
+    return value;
+}
+
+int attribute(int which) {
+    switch (which) {
+        case CU_DEVICE_ATTRIBUTE_MAX_THREADS_PER_BLOCK:
+        case CU_DEVICE_ATTRIBUTE_MAX_BLOCK_DIM_X:
+        case CU_DEVICE_ATTRIBUTE_MAX_BLOCK_DIM_Y: return 1024;
+        case CU_DEVICE_ATTRIBUTE_MAX_BLOCK_DIM_Z: return 64;
+        case CU_DEVICE_ATTRIBUTE_MAX_GRID_DIM_X: return INT32_MAX;
+        case CU_DEVICE_ATTRIBUTE_MAX_GRID_DIM_Y:
+        case CU_DEVICE_ATTRIBUTE_MAX_GRID_DIM_Z: return 65535;
+        case CU_DEVICE_ATTRIBUTE_WARP_SIZE:
+        case CU_DEVICE_ATTRIBUTE_MAX_BLOCKS_PER_MULTIPROCESSOR: return 32;
+        case CU_DEVICE_ATTRIBUTE_MAX_REGISTERS_PER_BLOCK:
+        case CU_DEVICE_ATTRIBUTE_MAX_REGISTERS_PER_MULTIPROCESSOR: return 65536;
+        case CU_DEVICE_ATTRIBUTE_MULTIPROCESSOR_COUNT: return architecture().multiprocessors;
+        case CU_DEVICE_ATTRIBUTE_MAX_THREADS_PER_MULTIPROCESSOR: return architecture().threads_per_multiprocessor;
+        case CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_BLOCK: return 48 << 10;
+        case CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_BLOCK_OPTIN: return architecture().shared_bytes_per_block;
+        case CU_DEVICE_ATTRIBUTE_MAX_SHARED_MEMORY_PER_MULTIPROCESSOR: return architecture().shared_bytes_per_block + 1024;
+        case CU_DEVICE_ATTRIBUTE_L2_CACHE_SIZE: return 50 * MIB;
+        case CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR: return capability() / 10;
+        case CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR: return capability() % 10;
+        case CU_DEVICE_ATTRIBUTE_UNIFIED_ADDRESSING:
+        case CU_DEVICE_ATTRIBUTE_VIRTUAL_MEMORY_MANAGEMENT_SUPPORTED: return 1;
+        default: return 0;
+    }
+}
+
+int &current() {
+    static thread_local int ordinal = 0;
+    return ordinal;
+}
+
+int in_use() { return allocating_gpu; }
+
+size_t total_bytes() {
+    static const size_t value = setting("RLHF_DRY_FREE_MIB", 81008) * MIB;
+    return value;
+}
+
+size_t free_bytes() { return total_bytes() - taken; }
+
+bool take(size_t bytes) {
+    allocating_gpu = current();
+    size_t before = taken;
+    do {
+        if (bytes > total_bytes() - before) return false;
+    } while (!taken.compare_exchange_weak(before, before + bytes));
+    return true;
+}
+
+void give_back(size_t bytes) { taken -= bytes; }
+
+void *reserve_addresses(size_t bytes) {
+    // A page is more than the 512 bytes to which libtorch aligns its blocks.
+    void *start = mmap(nullptr, bytes, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    return start == MAP_FAILED ? nullptr : start;
+}
+
+void release_addresses(void *start, size_t bytes) { munmap(start, bytes); }
+
+}  // namespace card
+}  // namespace dry

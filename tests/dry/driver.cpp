@@ -1,0 +1,154 @@
+// CUDA's driver API (libcuda), through which the project launches its own kernels and graphs, and libtorch's allocator
+// maps expandable segments. cuda.h renames some of these functions to their `_v2`.
+#include <cuda.h>
+
+#include <cstring>
+
+#include "card.h"
+#include "draws.h"
+#include "stream.h"
+
+using namespace dry;
+
+namespace {
+
+template <class T, class Value> CUresult answer(T *out, Value value) {
+    *out = T(value);
+    return CUDA_SUCCESS;
+}
+
+// A context is its GPU's ordinal plus one, so that none is null.
+CUcontext context_of(int ordinal) { return reinterpret_cast<CUcontext>(intptr_t(ordinal) + 1); }
+int ordinal_of(CUcontext context) { return reinterpret_cast<intptr_t>(context) - 1; }
+
+template <class Handle> stream::Graph *graph_of(Handle handle) { return reinterpret_cast<stream::Graph *>(handle); }
+
+}  // namespace
+
+extern "C" {
+
+// Devices and contexts.
+
+CUresult cuDriverGetVersion(int *version) { return answer(version, card::CUDA_13); }
+CUresult cuGetErrorName(CUresult, const char **name) { return answer(name, "DRY_CARD_ERROR"); }
+CUresult cuGetErrorString(CUresult, const char **text) { return answer(text, "refused by the dry card"); }
+// NVIDIA's own libraries ask for undocumented functions this way, and do without them.
+CUresult cuGetExportTable(const void **, const CUuuid *) { return CUDA_ERROR_NOT_FOUND; }
+
+CUresult cuDeviceGetCount(int *count) { return answer(count, card::count()); }
+CUresult cuDeviceGet(CUdevice *device, int ordinal) { return answer(device, ordinal); }
+CUresult cuDeviceGetAttribute(int *value, CUdevice_attribute which, CUdevice) { return answer(value, card::attribute(which)); }
+
+CUresult cuDeviceGetUuid(CUuuid *uuid, CUdevice device) {
+    std::memset(uuid->bytes, device + 1, sizeof uuid->bytes);
+    return CUDA_SUCCESS;
+}
+
+CUresult cuDevicePrimaryCtxRetain(CUcontext *context, CUdevice device) { return answer(context, context_of(device)); }
+
+CUresult cuDevicePrimaryCtxGetState(CUdevice, unsigned *flags, int *is_active) {
+    *flags = 0;
+    return answer(is_active, 1);
+}
+
+CUresult cuCtxGetCurrent(CUcontext *context) { return answer(context, context_of(card::current())); }
+
+CUresult cuCtxSetCurrent(CUcontext context) {
+    if (context) card::current() = ordinal_of(context);
+    return CUDA_SUCCESS;
+}
+
+// Memory. The handle of a physical allocation is its size.
+
+CUresult cuMemGetInfo(size_t *free, size_t *total) {
+    // The runtime asks after each iteration, so this sees a peak that comes after the last range.
+    log::sample_memory();
+    *free = card::free_bytes();
+    return answer(total, card::total_bytes());
+}
+
+CUresult cuMemAddressReserve(CUdeviceptr *start, size_t bytes, size_t, CUdeviceptr, unsigned long long) {
+    *start = CUdeviceptr(card::reserve_addresses(bytes));
+    return *start ? CUDA_SUCCESS : CUDA_ERROR_OUT_OF_MEMORY;
+}
+
+CUresult cuMemAddressFree(CUdeviceptr start, size_t bytes) {
+    card::release_addresses(reinterpret_cast<void *>(start), bytes);
+    return CUDA_SUCCESS;
+}
+
+CUresult cuMemCreate(CUmemGenericAllocationHandle *handle, size_t bytes, const CUmemAllocationProp *, unsigned long long) {
+    return card::take(bytes) ? answer(handle, bytes) : CUDA_ERROR_OUT_OF_MEMORY;
+}
+
+CUresult cuMemRelease(CUmemGenericAllocationHandle handle) {
+    card::give_back(handle);
+    return CUDA_SUCCESS;
+}
+
+// Kernels. The handle of a function is its name.
+
+CUresult cuModuleLoadData(CUmodule *module, const void *) { return answer(module, new_handle()); }
+CUresult cuModuleGetFunction(CUfunction *function, CUmodule, const char *name) { return answer(function, strdup(name)); }
+
+CUresult cuLaunchKernel(CUfunction function, unsigned grid_x, unsigned grid_y, unsigned grid_z, unsigned block_x,
+                        unsigned block_y, unsigned block_z, unsigned shared_bytes, CUstream stream, void **arguments, void **) {
+    const char *name = reinterpret_cast<const char *>(function);
+    if (std::strcmp(name, draws::KERNEL_NAME) == 0) draws::observe_launch(arguments[0], grid_x);
+    stream::launch(stream, {name, {grid_x, grid_y, grid_z}, {block_x, block_y, block_z}, shared_bytes});
+    return CUDA_SUCCESS;
+}
+
+// Streams and events.
+
+CUresult cuStreamCreate(CUstream *stream, unsigned) { return answer(stream, new_handle()); }
+CUresult cuEventCreate(CUevent *event, unsigned) { return answer(event, new_handle()); }
+
+CUresult cuStreamSynchronize(CUstream stream) {
+    stream::synchronize(stream);
+    return CUDA_SUCCESS;
+}
+
+CUresult cuEventSynchronize(CUevent) { return cuStreamSynchronize(nullptr); }
+
+CUresult cuCtxSynchronize() {
+    stream::synchronize_device();
+    return CUDA_SUCCESS;
+}
+
+// Graphs.
+
+CUresult cuStreamBeginCapture(CUstream stream, CUstreamCaptureMode) {
+    stream::begin_capture(stream);
+    return CUDA_SUCCESS;
+}
+
+CUresult cuStreamEndCapture(CUstream stream, CUgraph *graph) {
+    *graph = reinterpret_cast<CUgraph>(stream::end_capture(stream));
+    return *graph ? CUDA_SUCCESS : CUDA_ERROR_ILLEGAL_STATE;
+}
+
+CUresult cuStreamIsCapturing(CUstream stream, CUstreamCaptureStatus *status) {
+    return answer(status, stream::is_capturing(stream) ? CU_STREAM_CAPTURE_STATUS_ACTIVE : CU_STREAM_CAPTURE_STATUS_NONE);
+}
+
+CUresult cuGraphInstantiateWithFlags(CUgraphExec *executable, CUgraph graph, unsigned long long) {
+    return answer(executable, stream::clone(graph_of(graph)));
+}
+
+CUresult cuGraphLaunch(CUgraphExec executable, CUstream) {
+    stream::launch(graph_of(executable));
+    return CUDA_SUCCESS;
+}
+
+CUresult cuGraphDestroy(CUgraph graph) {
+    stream::destroy(graph_of(graph));
+    return CUDA_SUCCESS;
+}
+
+CUresult cuGraphExecDestroy(CUgraphExec executable) {
+    stream::destroy(graph_of(executable));
+    return CUDA_SUCCESS;
+}
+
+}  // extern "C"

@@ -1,0 +1,98 @@
+// NCCL: nothing is sent and nobody waits. Each call is logged, so that the ranks' sequences can be compared after the run.
+#include <unistd.h>
+
+#include <atomic>
+#include <cstdint>
+#include <initializer_list>
+#include <string>
+
+#include "stream.h"
+
+using namespace dry;
+
+// `ncclUniqueId`.
+struct UniqueId {
+    uint64_t words[16];
+};
+
+struct Communicator {
+    std::string name;
+    int size, rank;
+};
+
+namespace {
+
+constexpr int SUCCESS = 0;
+
+enum Operation { ALL_REDUCE, REDUCE_SCATTER, ALL_GATHER, BROADCAST, MESSAGE };
+
+uint64_t signature(Operation operation, std::initializer_list<uint64_t> arguments) {
+    uint64_t hash = operation;
+    for (const uint64_t argument : arguments) hash = mix(hash, argument);
+    return hash;
+}
+
+int collective(const Communicator *communicator, stream::Stream stream, uint64_t signature) {
+    stream::queue(stream, 0, log::Exchange{"collectives of " + communicator->name, communicator->size, signature});
+    return SUCCESS;
+}
+
+int message(const Communicator *communicator, stream::Stream stream, int from, int to, size_t count, unsigned type) {
+    const std::string channel =
+        "messages from member " + std::to_string(from) + " to " + std::to_string(to) + " of " + communicator->name;
+    stream::queue(stream, 0, log::Exchange{channel, 2, signature(MESSAGE, {count, type})});
+    return SUCCESS;
+}
+
+}  // namespace
+
+extern "C" {
+
+int ncclGetUniqueId(UniqueId *id) {
+    static std::atomic<uint64_t> made = 0;
+    *id = {{uint64_t(getpid()), made++}};
+    return SUCCESS;
+}
+
+int ncclCommInitRankConfig(Communicator **communicator, int size, UniqueId id, int rank, const void *) {
+    const std::string name = "communicator " + std::to_string(id.words[0]) + "." + std::to_string(id.words[1]);
+    *communicator = new Communicator{name, size, rank};
+    return SUCCESS;
+}
+
+int ncclCommGetAsyncError(Communicator *, int *error) {
+    *error = SUCCESS;
+    return SUCCESS;
+}
+
+const char *ncclGetErrorString(int) { return "refused by the dry card"; }
+const char *ncclGetLastError(Communicator *) { return ""; }
+
+int ncclAllReduce(const void *, void *, size_t count, unsigned type, unsigned reduction, Communicator *communicator,
+                  stream::Stream stream) {
+    return collective(communicator, stream, signature(ALL_REDUCE, {count, type, reduction}));
+}
+
+int ncclReduceScatter(const void *, void *, size_t count, unsigned type, unsigned reduction, Communicator *communicator,
+                      stream::Stream stream) {
+    return collective(communicator, stream, signature(REDUCE_SCATTER, {count, type, reduction}));
+}
+
+int ncclAllGather(const void *, void *, size_t count, unsigned type, Communicator *communicator, stream::Stream stream) {
+    return collective(communicator, stream, signature(ALL_GATHER, {count, type}));
+}
+
+int ncclBroadcast(const void *, void *, size_t count, unsigned type, unsigned root, Communicator *communicator,
+                  stream::Stream stream) {
+    return collective(communicator, stream, signature(BROADCAST, {count, type, root}));
+}
+
+int ncclSend(const void *, size_t count, unsigned type, int to, Communicator *communicator, stream::Stream stream) {
+    return message(communicator, stream, communicator->rank, to, count, type);
+}
+
+int ncclRecv(void *, size_t count, unsigned type, int from, Communicator *communicator, stream::Stream stream) {
+    return message(communicator, stream, from, communicator->rank, count, type);
+}
+
+}  // extern "C"
