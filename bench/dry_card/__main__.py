@@ -109,6 +109,7 @@ def customised(job: Job, options: argparse.Namespace, flags: list[str]) -> Job:
     settings = {name: getattr(options, name) for name in ("layers", "card", "gpus", "iterations", "mean_length")}
     return replace(
         job,
+        summary="" if models or params or flags or options.layers else job.summary,
         models=job.models | models,
         params=job.params | params,
         flags=tuple(flags) or job.flags,

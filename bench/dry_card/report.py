@@ -19,12 +19,13 @@ def heading(name: str, job: Job) -> str:
     return (
         f"== {name}{': ' + job.summary if job.summary else ''}\n"
         f"{job.gpus} × {card.name} (capability {card.capability / 10}, {size(card.free_mib << 20)} free); "
-        f"sampled responses have {job.mean_length:,} tokens on average before truncation.\n{DISCLAIMER}"
+        f"mean length of sampled responses {job.mean_length:,} before truncation.\n{DISCLAIMER}"
     )
 
 
 def text(outcome: Outcome, failures: list[str]) -> str:
-    parts = [outcome.output.rstrip()] if outcome.exit_code != 0 else []
+    # The metrics of a run that succeeds are made up, so only its first line, the plan, is worth showing.
+    parts = [outcome.output.rstrip() if outcome.exit_code != 0 else outcome.output.partition("\n")[0]]
     # Ranks with the same ranges do about the same work, so the first stands for them.
     by_ranges = {ranges_of(rank): rank for rank in reversed(outcome.ranks)}
     parts += [range_table(rank) for rank in sorted(by_ranges.values(), key=lambda rank: rank.gpu)]
