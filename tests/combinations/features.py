@@ -1,0 +1,195 @@
+"""The tables from which a seed draws its features."""
+
+import random
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+# Feature values by name. An absent feature has its simplest form.
+Features = dict[str, Any]
+# The values that a scenario allows, by feature.
+Scenario = dict[str, Any]
+
+
+class Family(NamedTuple):
+    """The limits that a fixture of the runtime's tests sets on a plan."""
+
+    max_tp: int
+    layers: int
+    experts: int = 0
+
+
+class Feature(NamedTuple):
+    """The probability that a seed has the feature, and its values. Repeating a value makes it more likely."""
+
+    probability: float
+    values: Sequence[Any] = (True,)
+
+
+FAMILIES = {
+    "llama-tied-gqa": Family(max_tp=4, layers=2),
+    "qwen3": Family(max_tp=4, layers=2),
+    "gemma2": Family(max_tp=4, layers=3),
+    "gemma3": Family(max_tp=4, layers=2),
+    "gemma3-vision": Family(max_tp=2, layers=2),
+    "gpt-neox": Family(max_tp=4, layers=2),
+    "gpt2": Family(max_tp=4, layers=2),
+    "phi3": Family(max_tp=2, layers=2),
+    "olmo3": Family(max_tp=1, layers=4),
+    "mixtral": Family(max_tp=4, layers=2, experts=4),
+    "glm4-moe": Family(max_tp=4, layers=2, experts=8),
+    "qwen3-moe": Family(max_tp=2, layers=2, experts=5),
+    "qwen3-5": Family(max_tp=2, layers=4),
+    "qwen3-5-moe": Family(max_tp=2, layers=2, experts=4),
+}
+DEFAULT_FAMILY = "llama-tied-gqa"
+BALANCE_LOSS_FAMILIES = ["mixtral", "qwen3-moe", "qwen3-5-moe"]
+DELTA_FAMILIES = ["qwen3-5", "qwen3-5-moe"]
+# GPT-2 learns its positions, and the fixture has 128.
+LONG_CONTEXT_FAMILIES = [name for name in FAMILIES if name != "gpt2"]
+
+FEATURES = {
+    # Models and optimizers.
+    "family": Feature(1, list(FAMILIES)),
+    "balance_loss": Feature(0.6),
+    "lora": Feature(0.3, ["plain", "plain", "4-bit"]),
+    "bf16": Feature(0.08),
+    "adam_8bit": Feature(0.1),
+    "weight_decay": Feature(0.3),
+    "reference": Feature(0.5, ["frozen", "ema", "ema", "periodic"]),
+    "teacher": Feature(0.2, ["qwen3", "qwen3-5", "mixtral", "gemma3"]),
+    "vocabulary": Feature(0.35, ["full", "top-k"]),
+    "teacher_prompt": Feature(0.25),
+    "critic": Feature(0.25, ["full", "lora", "target"]),
+    "reward_model": Feature(0.2, ["frozen", "trained"]),
+    # Data and row selection.
+    "raw_prompts": Feature(0.15),
+    "long_prompts": Feature(0.2),
+    "second_data_set": Feature(0.25, ["answers", "sampled"]),
+    "filter": Feature(0.25, ["column", "few", "state"]),
+    "selection": Feature(0.5, ["variance", "limit", "rounds", "rounds", "all-but-one", "one", "sometimes-empty"]),
+    "train_over_selection": Feature(0.6),
+    "row_state": Feature(0.2),
+    "state": Feature(0.3),
+    # Sampling and rewards.
+    "temperature": Feature(0.3, [0.8]),
+    "stop": Feature(0.25),
+    "stale": Feature(0.25),
+    "environment": Feature(0.2, ["Game", "FailingGame"]),
+    "python_reward": Feature(0.15),
+    "steps": Feature(0.25, ["rule", "rollouts", "reward-model", "logp"]),
+    "continuation": Feature(0.2, ["turn", "tokens"]),
+    # The loss.
+    "mean_per_response": Feature(0.5),
+    "coupling": Feature(0.5, ["response", "group", "pair", "batch-pick", "batch-top"]),
+    "best_of_group": Feature(0.2, ["top", "pick"]),
+    "entropy": Feature(0.25),
+    "minibatch": Feature(0.4, [2]),
+    "epochs": Feature(0.15, [2]),
+    # The plan. `micro` is that of training and of scoring the second data set; plans.py has the other settings.
+    "ranks": Feature(0.7, [2] * 12 + [3, 4]),
+    "placement": Feature(1, ["per-call", "per-call", "shared", "layout"]),
+    "data_parallel": Feature(0.2),
+    "zero": Feature(0.85, [1, 2, 2, 3, 3]),
+    "micro": Feature(0.35, [1, 2]),
+    # The runs.
+    "small_sizes": Feature(0.72),
+    "cuda": Feature(0.04),
+    "keep": Feature(0.2, ["last", "best"]),
+    "interruption": Feature(0.33, ["iterations", "iterations", "SIGINT", "SIGTERM", "SIGKILL"]),
+    "interrupt_late": Feature(0.3),
+    "continue_flag": Feature(0.4),
+    "resume_on_one_rank": Feature(0.35),
+}
+
+# Combinations that independent draws meet too rarely. Seed `s` takes scenario `s % SCENARIO_PERIOD` if there is one, and
+# draws the features named here from these values. None is an absent feature.
+SCENARIO_PERIOD = 16
+TWO_REPLICAS: Scenario = {"ranks": [2], "data_parallel": [True]}
+# Adapters are not sharded, so LoRA would turn ZeRO-2 off.
+SHARDED = TWO_REPLICAS | {"lora": [None]}
+UNEVEN_SCORING = SHARDED | {"zero": [3], "micro": [2], "placement": ["shared", "layout"]}
+FAILED_RESET = SHARDED | {"environment": ["FailingGame"], "micro": [1], "filter": [None], "selection": [None]}
+# A filter repeats rows, and the other couplings read rows outside the selection.
+EXACT_SELECTION: Scenario = {"filter": [None], "coupling": [None, None, "response", "group", "pair"]}
+BALANCE_LOSS: Scenario = {"family": BALANCE_LOSS_FAMILIES, "balance_loss": [True], "bf16": [None]}
+BALANCE_FILLER = SHARDED | EXACT_SELECTION | BALANCE_LOSS | {"zero": [2, 3]}
+DELTA_LAYERS = EXACT_SELECTION | {"family": DELTA_FAMILIES, "micro": [None]}
+EMPTY_SELECTION: Scenario = {"selection": ["sometimes-empty"], "train_over_selection": [None]}
+SMALL_PASSES: Scenario = {"small_sizes": [True], "micro": [None], "balance_loss": [None]}
+SCENARIOS: list[Scenario] = [
+    # ZeRO-3 replicas whose micro-batches lie on both sides of the token budget of scoring, small and default.
+    UNEVEN_SCORING | {"small_sizes": [True], "second_data_set": ["answers"]},
+    UNEVEN_SCORING | {"small_sizes": [None], "second_data_set": ["long"], "family": LONG_CONTEXT_FAMILIES},
+    # A micro-batch without response tokens on one replica.
+    FAILED_RESET | {"zero": [2]},
+    FAILED_RESET | {"zero": [3]},
+    # A filler pass in a model with a balance loss.
+    BALANCE_FILLER | {"selection": ["one"]},
+    BALANCE_FILLER | {"selection": ["all-but-one"], "micro": [1]},
+    # Gated delta layers without tokens: a replica without rows, and an empty selection beside a second data set.
+    DELTA_LAYERS | TWO_REPLICAS | {"selection": ["one"], "zero": [None, 1]},
+    DELTA_LAYERS | EMPTY_SELECTION | {"ranks": [None], "second_data_set": ["answers", "sampled"]},
+    # A filler pass where a group exceeds the token budget. Under small sizes the runtime refuses such a pass.
+    SHARDED | EXACT_SELECTION | SMALL_PASSES | {"zero": [2, 3], "selection": ["one", "all-but-one"]},
+]
+
+
+def draw_features(seed: int) -> Features:
+    """Each feature has its own random stream, so a new line in the table leaves the others of every seed unchanged."""
+    features = {}
+    for name, feature in FEATURES.items():
+        rng = random.Random(f"{seed} {name}")
+        if name in scenario(seed):
+            features[name] = rng.choice(scenario(seed)[name])
+        elif rng.random() < feature.probability:
+            features[name] = rng.choice(feature.values)
+    return consistent({name: value for name, value in features.items() if value is not None})
+
+
+def scenario(seed: int) -> Scenario:
+    index = seed % SCENARIO_PERIOD
+    return SCENARIOS[index] if index < len(SCENARIOS) else {}
+
+
+def consistent(drawn: Features) -> Features:
+    """Features with what they need, and without those that the language forbids or that would have no effect."""
+    features = {"family": DEFAULT_FAMILY, **drawn}
+    get = features.get
+
+    def drop(*names: str) -> None:
+        for name in names:
+            features.pop(name, None)
+
+    if get("second_data_set") == "long":
+        drop("cuda")
+    if get("cuda"):
+        # The stand-in GPU is compared in f32, and is too slow for the features that multiply the tokens.
+        drop("bf16", "long_prompts", "steps", "continuation", "epochs")
+    if get("selection") == "rounds":
+        drop("stale")
+    if not get("selection"):
+        drop("train_over_selection")
+    if get("environment"):
+        drop("steps", "raw_prompts")
+    if get("raw_prompts") and get("continuation") == "turn":
+        features["continuation"] = "tokens"
+    if get("filter") == "state":
+        features["row_state"] = True
+    if get("steps") == "reward-model":
+        features.setdefault("reward_model", "frozen")
+    if not (get("reference") or get("teacher")):
+        drop("vocabulary", "teacher_prompt")
+    if get("family") not in LONG_CONTEXT_FAMILIES:
+        drop("long_prompts")
+    if get("family") not in BALANCE_LOSS_FAMILIES:
+        drop("balance_loss")
+    if get("ranks", 1) == 1:
+        drop("data_parallel", "zero")
+    if get("ranks", 1) > 2:
+        # The number of replicas must divide the rows of an update.
+        drop("minibatch")
+        if get("selection") == "limit":
+            drop("train_over_selection")
+    if not get("interruption"):
+        drop("interrupt_late", "continue_flag", "resume_on_one_rank")
+    return features

@@ -1,0 +1,85 @@
+"""The files of a case: its program, data, reward code and tiny checkpoints."""
+
+import json
+import shutil
+from pathlib import Path
+
+from cases import Case
+from features import Features
+from program import Program
+
+HERE = Path(__file__).resolve().parent
+FIXTURES = HERE.parents[1] / "interpreter/runtime/tests/fixtures"
+PROGRAM = "program.rlhf"
+
+# Large, so that a wrong share of the balance loss shows in the gradient norm.
+BALANCE_COEFFICIENT = 1.0
+SPECIAL_TOKENS = ["<|a|>", "<|im_start|>", "<|im_end|>", "<|b|>", "<|c|>"]
+# Four of the 48 tokens end a response, so that lengths differ.
+EOS_TOKEN_IDS = [2, 0, 3, 4]
+# Letters that the data lack end in a full stop, at which responses are split into steps.
+TOKENS = [c + "." if c in "dfgjkmpq" else c for c in "abcdefghijklmnopqrstuvwxyz0123456789\u0120\u010a+=?!."]
+CHAT_TEMPLATE = (
+    "{% for m in messages %}{{ '<|im_start|>' + m.role[0] + ' ' + m.content + '<|im_end|>' }}{% endfor %}"
+    "{% if add_generation_prompt %}{{ '<|im_start|>a ' }}{% endif %}"
+)
+# Tokens of demonstrations. A batch has three, so one of two replicas gets two, which exceed the token budget of a
+# scoring pass together: the default of 4,096, or the small one.
+LONG_DEMO_LENGTHS = [2150, 2100, 2050]
+SHORT_DEMO_LENGTHS = [19, 14, 6, 23, 1]
+
+
+def write_case(case: Case, folder: Path) -> None:
+    (folder / PROGRAM).write_text(case.text())
+    shutil.copy(HERE / "user_code.py", folder)
+    for family in {call.family for call in Program(case.features).calls.values() if call.family}:
+        write_checkpoint(FIXTURES / family, folder / family, case.features)
+    for name, rows in data_sets(case.features).items():
+        (folder / f"{name}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def data_sets(features: Features) -> dict[str, list[dict[str, str]]]:
+    def suffix(row: int) -> str:
+        # Long prompts exceed a KV page and a chunk of a gated delta layer at the default sizes.
+        return " is one?" * (2 * row + 3) if features.get("long_prompts") else "?" * (row % 5)
+
+    lengths = LONG_DEMO_LENGTHS if features.get("second_data_set") == "long" else SHORT_DEMO_LENGTHS
+    words = ["one ", "three ", "eleven ", "six ", "no "]
+    return {
+        "sums": [{"question": f"{i}+{i * i}={suffix(i)}", "answer": str(i + i * i)} for i in range(11)],
+        "held_out": [{"question": f"{i}+1 is", "answer": str(i + 1)} for i in (7, 30, 512)],
+        "demos": [{"question": word[0], "shown": (word * length)[:length]} for word, length in zip(words, lengths)],
+    }
+
+
+def write_checkpoint(fixture: Path, folder: Path, features: Features) -> None:
+    """Copies a fixture and adds a character-level tokenizer."""
+    folder.mkdir()
+    shutil.copy(fixture / "model.safetensors", folder)
+    config = json.loads((fixture / "config.json").read_text())
+    for section in (config, config.get("text_config", {})):
+        if "max_position_embeddings" in section:
+            section["max_position_embeddings"] = 4096
+        if features.get("balance_loss") and "router_aux_loss_coef" in section:
+            section |= {"output_router_logits": True, "router_aux_loss_coef": BALANCE_COEFFICIENT}
+    flags = {"single_word": False, "lstrip": False, "rstrip": False, "normalized": False, "special": True}
+    byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": False}
+    vocabulary = {token: i for i, token in enumerate(SPECIAL_TOKENS + TOKENS)}
+    files = {
+        "config.json": config,
+        "tokenizer.json": {
+            "version": "1.0",
+            "added_tokens": [{"id": i, "content": token, **flags} for i, token in enumerate(SPECIAL_TOKENS)],
+            "pre_tokenizer": byte_level,
+            "decoder": byte_level,
+            "model": {"type": "BPE", "vocab": vocabulary, "merges": []},
+        },
+        "tokenizer_config.json": {
+            "tokenizer_class": "PreTrainedTokenizerFast",
+            "eos_token": "<|im_end|>",
+            "chat_template": CHAT_TEMPLATE,
+        },
+        "generation_config.json": {"eos_token_id": EOS_TOKEN_IDS},
+    }
+    for name, content in files.items():
+        (folder / name).write_text(json.dumps(content))

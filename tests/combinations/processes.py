@@ -1,0 +1,80 @@
+"""Commands that run under a hang limit and leave no process behind."""
+
+import contextlib
+import os
+import signal
+import subprocess
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+from failure import Cancelled, Failure, Property
+
+HANG_LIMIT_SECONDS = 600
+
+# Set to end all commands, in every thread.
+cancelled = threading.Event()
+
+
+class Interruption(NamedTuple):
+    signal: signal.Signals
+    is_due: Callable[[], bool]
+
+
+class Completed(NamedTuple):
+    code: int
+    output: str
+
+
+def run_command(
+    command: list[str], log: Path, environment: dict[str, str], interruption: Interruption | None = None
+) -> Completed:
+    """Runs in the folder of `log`, and returns when the command, its ranks and their workers have all ended."""
+    deadline = time.monotonic() + HANG_LIMIT_SECONDS
+
+    def pause(seconds: float, problem: str) -> None:
+        if cancelled.wait(seconds):
+            raise Cancelled
+        if time.monotonic() > deadline:
+            raise Failure(Property.RUNS, f"`rlhf {' '.join(command[1:])}` {problem}")
+
+    with log.open("w") as output:
+        # Ranks and workers have process groups of their own, but stay in this session.
+        process = subprocess.Popen(
+            command,
+            cwd=log.parent,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+        )
+    try:
+        while process.poll() is None:
+            if interruption and interruption.is_due():
+                process.send_signal(interruption.signal)
+                interruption = None
+            pause(0.003 if interruption else 0.02, "hangs")
+        while session_members(process.pid):
+            pause(0.05, "leaves a process running")
+    finally:
+        while members := session_members(process.pid):
+            for pid in members:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+        process.kill()
+        process.wait()
+    return Completed(process.returncode, log.read_text(errors="replace"))
+
+
+def session_members(session: int) -> list[int]:
+    """The processes of a session, except zombies."""
+    members = []
+    for entry in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            pid = int(entry.name)
+            if os.getsid(pid) == session and (entry / "stat").read_text().rpartition(") ")[2][:1] != "Z":
+                members.append(pid)
+    return members

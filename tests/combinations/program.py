@@ -1,0 +1,311 @@
+"""The text of the program that has a set of features, without its plan."""
+
+from enum import Enum
+from typing import NamedTuple
+
+from features import Features
+
+ITERATIONS = 3
+EVAL_EVERY = 2
+LIBRARY = {"ppo": ["clipped"], "kl": ["k3", "full_kl", "renormalised"], "advantage": ["gae"]}
+LORA = {"plain": "lora: { rank: 4, alpha: 16 }", "4-bit": "lora: { rank: 4, alpha: 16, bits: 4 }"}
+
+
+class CallKind(Enum):
+    GENERATE = "generate"
+    FORWARD = "forward"
+    TRAIN = "train"
+    REWARD = "reward"
+
+
+class Call(NamedTuple):
+    """A call that a plan can place. A reward has no model family."""
+
+    kind: CallKind
+    family: str | None
+
+
+class Program:
+    """A GRPO-like program. Each `add_` method contributes the lines of a few features."""
+
+    def __init__(self, features: Features) -> None:
+        self.get = features.get
+        self.family: str = features["family"]
+        self.batch_size = 3 if self.get("ranks") == 3 else 4
+        self.question = "sums.question" if self.get("second_data_set") else "question"
+        self.loss_rows = "D" if self.get("selection") and not self.get("train_over_selection") else "B"
+        self.kl_weight = "beta" if self.get("state") else "0.1"
+
+        self.calls: dict[str, Call] = {}
+        self.items: list[str] = []
+        self.batches = [f"sums[B: {self.batch_size}]"]
+        self.before_training: list[str] = []
+        self.advantage_terms = ["r - mean(r, G) + 0.1"]
+        self.training = ["lp = logp(policy, roll)"]
+        self.loss_terms = ["-" + self.average("clipped(exp(lp - roll.logp), adv, 0.5)")]
+        self.after_training: list[str] = []
+        self.metrics = ["reward: mean(r)", "length: mean(len(roll, T))", "asked: mean(number(answer))"]
+
+        self.add_policy_and_data()
+        self.add_rollout_and_reward()
+        self.add_selection()
+        self.add_reward_model()
+        self.add_states()
+        self.add_critic()
+        self.add_steps()
+        self.add_reference()
+        self.add_teacher()
+        self.add_policy_terms()
+        self.add_coupling()
+        self.add_continuation()
+        self.add_second_data_set()
+
+    def text(self) -> str:
+        header = "train policy over D" if self.get("train_over_selection") else "train policy"
+        header += "".join(f", {name}: {self.get(name)}" for name in ("minibatch", "epochs") if self.get(name))
+        training = [*self.training, "minimize " + " + ".join(self.loss_terms), "log live: " + self.average("lp")]
+        step = [
+            *self.before_training,
+            "adv = " + " + ".join(self.advantage_terms),
+            *block(header, training),
+            *self.after_training,
+            "log " + ", ".join(self.metrics),
+        ]
+        evaluation = [
+            f"greedy = generate(policy, {self.prompt('question')}, temperature: 0{self.with_environment()})[T: ..3]",
+            "greedy_logp = logp(policy, greedy)",
+            "log confidence: mean(greedy_logp)",
+        ]
+        lines = [
+            *self.items,
+            "",
+            *block(f"step over {', '.join(self.batches)}, iterations: {ITERATIONS}", step),
+            "",
+            *block(f"eval every {EVAL_EVERY} over held_out", evaluation),
+        ]
+        body = "".join(line + "\n" for line in lines)
+        used = {module: [name for name in names if name + "(" in body] for module, names in LIBRARY.items()}
+        return "".join(f"use std.{module} {{ {', '.join(names)} }}\n" for module, names in used.items() if names) + body
+
+    def add_policy_and_data(self) -> None:
+        self.items += [
+            'data sums = jsonl("sums.jsonl") { question: text, answer: text }',
+            'data held_out = jsonl("held_out.jsonl") { question: text, answer: text }',
+        ]
+        self.trained_model("policy", "causal", LORA.get(self.get("lora", "")))
+        conditions = {
+            "column": f"chars({self.question}) % 5 < 1 + iteration",
+            "few": "number(answer) < 4 + iteration",
+            "state": "seen < 0.4",
+        }
+        if self.get("filter"):
+            self.batches[0] += " where " + conditions[self.get("filter", "")]
+
+    def add_rollout_and_reward(self) -> None:
+        options = f", temperature: {self.get('temperature')}" if self.get("temperature") else ""
+        options += ", stale: 1" if self.get("stale") else ""
+        options += ', stop: ["e", "7"], min_tokens: 2' if self.get("stop") else ""
+        options += self.with_environment()
+        max_tokens = 12 if self.get("environment") else 9
+        self.generate("roll", f"generate(policy, {self.prompt(self.question)}{options})[G: 3, T: ..{max_tokens}]")
+        rewards = ['(if matches(roll.text, "[a-c]") then 1 else 0)']
+        if environment := self.get("environment"):
+            limits = "turns: 3, timeout: 100, otherwise: -1, workers: 3"
+            self.items.append(f'env game(answer: text) = python("user_code.py:{environment}", {limits})')
+            rewards.append("roll.reward")
+            self.metrics.append("turns: mean(roll.turns)")
+        if self.get("python_reward"):
+            script = 'python("user_code.py:grade", timeout: 100, workers: 1)'
+            self.items.append(f"reward grade(t: text, a: text) -> float = {script}")
+            self.before_training.append("graded = grade(roll.text, answer)")
+            self.calls["graded"] = Call(CallKind.REWARD, None)
+            rewards.append("graded")
+        self.before_training.append("r = " + " + ".join(rewards))
+
+    def add_selection(self) -> None:
+        conditions = {
+            "variance": "std(r, G) > 0",
+            "limit": "std(r, G) > 0, limit: 2",
+            "rounds": f"max(r, G) > min(r, G) and max(len(roll, T), G) % 2 == 1, limit: {self.batch_size}, rounds: 3",
+            "all-but-one": "number(answer) < max(number(answer), B)",
+            "one": "number(answer) == max(number(answer), B)",
+            "sometimes-empty": "iteration != 2",
+        }
+        if self.get("selection"):
+            self.before_training.append("rows D = B where " + conditions[self.get("selection", "")])
+
+    def add_reward_model(self) -> None:
+        if not self.get("reward_model"):
+            return
+        if self.get("reward_model") == "trained":
+            self.trained_model("judge", "scalar", "per: response")
+            self.after_training.append("train judge { minimize mean((score(judge, roll) - r) ^ 2) }")
+        else:
+            self.model("judge", "scalar", self.family, "per: response")
+        self.forward("judged", "score(judge, roll)")
+        self.advantage_terms.append("0.1 * judged")
+        self.metrics.append("score: mean(judged)")
+
+    def add_states(self) -> None:
+        if self.get("row_state"):
+            self.items.append("state seen: float[sums] = 0")
+            self.advantage_terms.append("0.1 * seen")
+            self.after_training.append("next seen = seen + 0.3 + 0.1 * mean(r, G)")
+            self.metrics.append("seen: mean(seen)")
+        if self.get("state"):
+            self.items.append("state beta: float = 0.1")
+            self.loss_terms.append("beta * " + self.average("lp ^ 2 / 10"))
+            self.after_training.append("next beta = 0.8 * beta + 0.02 * mean(r) - 0.002 * mean(roll.logp)")
+            self.metrics.append("beta: beta")
+
+    def add_critic(self) -> None:
+        critic = self.get("critic")
+        if not critic:
+            return
+        self.trained_model("critic", "scalar", "per: token", LORA["plain"] if critic == "lora" else None)
+        self.after_training.append("train critic { minimize mean((value(critic, roll) - gain - v) ^ 2) }")
+        if critic == "target":
+            self.items.append("model target = frozen(critic)")
+            self.after_training.append("next target = lerp(target, critic, 0.5)")
+        self.forward("v", "value(target, roll)" if critic == "target" else "value(critic, roll)")
+        token_rewards = "roll.turn_reward" if self.get("environment") else "at_last(r, T)"
+        self.before_training.append(f"gain = gae({token_rewards}, v, 1, 0.9, if roll.finished then 0 else v.end)")
+        self.advantage_terms.append("0.2 * gain")
+        self.metrics.append("value: mean(v)")
+
+    def add_steps(self) -> None:
+        if not self.get("steps"):
+            return
+        self.before_training.append('steps = split(roll, ".")[S: ..3]')
+        match self.get("steps"):
+            case "rule":
+                self.before_training.append("step_value = chars(steps.text)")
+            case "rollouts":
+                self.generate("branches", "generate(policy, steps)[K: 2, U: ..3]")
+                self.before_training.append("step_value = mean(chars(steps.before + branches.text), K)")
+            case "reward-model":
+                self.forward("step_value", "score(judge, steps)")
+            case "logp":
+                self.forward("step_logp", "logp(policy, steps)")
+                self.before_training.append("step_value = sum(step_logp, T)")
+        self.advantage_terms.append("0.05 * suffix_sum(at_last(step_value, T), T)")
+        self.metrics.append("steps: mean(len(steps, S))")
+
+    def add_reference(self) -> None:
+        if not self.get("reference"):
+            return
+        self.items.append("model anchor = frozen(policy)")
+        self.forward("ref", "logp(anchor, roll)")
+        self.loss_terms.append(f"{self.kl_weight} * " + self.average("k3(lp, ref)"))
+        self.metrics.append("ref: mean(ref)")
+        updates = {"ema": "lerp(anchor, policy, 0.3)", "periodic": "if iteration % 2 == 0 then policy else anchor"}
+        if update := updates.get(self.get("reference", "")):
+            self.after_training.append("next anchor = " + update)
+
+    def add_teacher(self) -> None:
+        """Distillation from a teacher, or else from the reference model."""
+        teacher, vocabulary, has_prompt = self.get("teacher"), self.get("vocabulary", ""), self.get("teacher_prompt")
+        if not (teacher or vocabulary or has_prompt):
+            return
+        if teacher:
+            self.model("teacher", "causal", teacher)
+        prompt = ", prompt: " + self.prompt(f'{self.question} + " is " + answer') if has_prompt else ""
+        axis = {"full": "[V]", "top-k": "[V: 8]"}.get(vocabulary, "")
+        self.before_training.append(f"q = logp({'teacher' if teacher else 'anchor'}, roll{prompt}){axis}")
+        # Otherwise `q` and `ref` are one call.
+        if teacher or has_prompt:
+            self.calls["q"] = Call(CallKind.FORWARD, teacher or self.family)
+        if vocabulary:
+            self.training.append("p = logp(policy, roll)[V]")
+            self.loss_terms.append("0.3 * " + self.average("full_kl(renormalised(p, V), renormalised(q, V), V)"))
+        else:
+            self.loss_terms.append("0.02 * " + self.average("(lp - q) ^ 2"))
+
+    def add_policy_terms(self) -> None:
+        if self.get("entropy"):
+            self.loss_terms.append("-0.05 * " + self.average("entropy(policy, roll)"))
+        choices = {"top": "top(roll, G, by: r, k: 2)", "pick": "pick(roll, G, argmax(r, G))"}
+        if choice := choices.get(self.get("best_of_group", "")):
+            self.before_training.append("best = " + choice)
+            self.loss_terms.append("-0.2 * mean(logp(policy, best))")
+
+    def add_coupling(self) -> None:
+        """A term whose gradient at a token depends on its response, its row or the whole minibatch."""
+        coupling, rows = self.get("coupling"), self.loss_rows
+        if not coupling:
+            return
+        if coupling == "pair":
+            self.before_training += ["win = pick(roll, G, argmax(r, G))", "lose = pick(roll, G, argmax(-r, G))"]
+            self.training.append("margin = 0.1 * (sum(logp(policy, win), T) - 0.5 * sum(logp(policy, lose), T))")
+        else:
+            self.training.append("total = 0.1 * sum(lp, T)")
+        terms = {
+            "response": f"-mean(log_sigmoid(total + r), [{rows}, G])",
+            "group": f"-mean(log_sigmoid(total - mean(total, G)), [{rows}, G])",
+            "pair": f"-mean(log_sigmoid(margin), {rows})",
+            # E024 refuses a nonlinear function of a reduction over rows, so these two couple rows by choosing one.
+            "batch-pick": f"-mean(log_sigmoid(total - pick(total, B, argmax(mean(r, G), B))), [{rows}, G])",
+            "batch-top": "-mean(log_sigmoid(top(mean(total, G), B, by: mean(total, G), k: 1)))",
+        }
+        self.loss_terms.append(terms[coupling])
+
+    def add_continuation(self) -> None:
+        if not self.get("continuation"):
+            return
+        prompt = 'chat(roll, "sure?")' if self.get("continuation") == "turn" else "roll"
+        self.generate("again", f"generate(policy, {prompt})[A: ..3]")
+        gain = "exp(logp(policy, again) - again.logp) * (chars(again.text) - 3)"
+        self.loss_terms.append("-" + self.average(gain, tokens="A"))
+        self.metrics.append("again: mean(again.logp)")
+
+    def add_second_data_set(self) -> None:
+        kind = self.get("second_data_set")
+        if not kind:
+            return
+        self.items.append('data demos = jsonl("demos.jsonl") { question: text, shown: text }')
+        self.batches.append(f"demos[C: {2 if kind == 'sampled' else 3}]")
+        prompt = self.prompt("demos.question")
+        if kind == "sampled":
+            self.generate("demo", f"generate(policy, {prompt})[W: ..3]")
+        else:
+            self.before_training.append(f"demo = answer({prompt}, shown)[W: ..{2400 if kind == 'long' else 24}]")
+            self.forward("demo_logp", "logp(policy, demo)")
+            self.metrics.append("demo_logp: mean(demo_logp)")
+        self.loss_terms.append("-0.2 * mean(logp(policy, demo))")
+
+    def model(self, name: str, head: str, family: str, *options: str | None) -> None:
+        # A GPU computes in bf16 unless the model says otherwise.
+        dtype = "dtype: bf16" if self.get("bf16") else "dtype: f32" if self.get("cuda") else None
+        arguments = ", ".join(filter(None, [f'"./{family}"', *options, dtype]))
+        self.items.append(f"model {name} = {head}({arguments})")
+
+    def trained_model(self, name: str, head: str, *options: str | None) -> None:
+        # A large eps keeps Adam from making a full step of a gradient that is only rounding error.
+        adamw = "lr: linear(2e-3, 2), eps: 1e-3"
+        adamw += ", weight_decay: 0.1, clip: 0.3" if self.get("weight_decay") else ""
+        adamw += ", bits: 8" if self.get("adam_8bit") else ""
+        self.model(name, head, self.family, *options, f"optim: adamw({adamw})")
+        self.calls[f"train {name}"] = Call(CallKind.TRAIN, self.family)
+
+    def generate(self, name: str, expression: str) -> None:
+        self.before_training.append(f"{name} = {expression}")
+        self.calls[name] = Call(CallKind.GENERATE, self.family)
+
+    def forward(self, name: str, expression: str) -> None:
+        self.before_training.append(f"{name} = {expression}")
+        self.calls[name] = Call(CallKind.FORWARD, self.family)
+
+    def prompt(self, text: str) -> str:
+        return text if self.get("raw_prompts") else f"chat({text})"
+
+    def with_environment(self) -> str:
+        return ", with: game(answer)" if self.get("environment") else ""
+
+    def average(self, per_token: str, tokens: str = "T") -> str:
+        if self.get("mean_per_response"):
+            return f"mean(mean({per_token}, {tokens}), [{self.loss_rows}, G])"
+        return f"mean({per_token}, [{self.loss_rows}, G, {tokens}])"
+
+
+def block(header: str, lines: list[str]) -> list[str]:
+    return [header + " {", *("  " + line for line in lines), "}"]

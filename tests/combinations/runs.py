@@ -1,0 +1,120 @@
+"""The runs of one case: planned, on one rank for reference, and interrupted."""
+
+import os
+import re
+import signal
+import sys
+from pathlib import Path
+
+from cases import Case
+from compare import assert_close, assert_identical
+from failure import Failure, Property, Refused
+from files import PROGRAM, write_case
+from plans import layout_flags
+from processes import Completed, Interruption, run_command
+
+# The time that a rank waits for another, which bounds the cost of a collective mismatch.
+PATIENCE_SECONDS = 90
+INTERRUPTED_CODE = 130
+ONE_RANK = ["--layout", "d1"]
+KEEP_FLAGS = {"last": ["--keep", "2"], "best": ["--keep-best", "max:confidence"]}
+
+
+class CaseRuns:
+    """The commands of a case, in its folder. Each appends its command line to `commands.sh`."""
+
+    def __init__(self, rlhf: Path, case: Case, folder: Path) -> None:
+        self.rlhf, self.case, self.folder = rlhf, case, folder
+        self.get = case.features.get
+        self.notes: list[str] = []
+        self.on_gpu = bool(self.get("cuda") and os.environ.get("RLHF_CUDA"))
+        self.program = [PROGRAM, "--seed", str(case.seed), *KEEP_FLAGS.get(self.get("keep", ""), [])]
+        self.device = ["--device", "cuda"] if self.on_gpu else []
+        self.plan = layout_flags(case.plan)
+        self.variables = {"RLHF_TEST_SIZES": "small"} if self.get("small_sizes") else {}
+        self.variables |= {"RLHF_GPU_COUNT": str(self.get("ranks", 1))} if self.on_gpu else {}
+
+    def check(self) -> list[str]:
+        """Raises `Failure` or `Refused`, or returns notes on what could not be tested."""
+        write_case(self.case, self.folder)
+        if self.get("cuda") and not self.on_gpu:
+            self.notes.append("on the CPU, since RLHF_CUDA is not set")
+        self.run_planned()
+        self.run_to_end("reference", [*self.program, "--out", "reference", *ONE_RANK], {}, Property.RUNS)
+        self.notes += assert_close(self.case.features, self.folder, "planned")
+        if self.get("interruption"):
+            self.run_interrupted()
+            self.resume()
+        return list(dict.fromkeys(self.notes))
+
+    def run_planned(self) -> None:
+        flags = [*self.program, *self.device, *self.plan, "--out", "planned"]
+        try:
+            self.run_to_end("planned", flags, self.variables, Property.RUNS)
+        except Failure:
+            if not (self.folder / "planned" / "job.json").exists():
+                checked = self.command("check", ["check", PROGRAM, "--format", "concise"], self.variables)
+                if checked.code == 1:
+                    raise Refused(first_error(checked.output)) from None
+            raise
+
+    def run_interrupted(self) -> None:
+        iterations = 2 if self.get("interrupt_late") else 1
+        flags = [*self.program, *self.device, *self.plan, "--out", "resumed"]
+        flags += ["--continue"] if self.get("continue_flag") else []
+        if self.get("interruption") == "iterations":
+            self.run_to_end("interrupted", [*flags, "--iterations", str(iterations)], self.variables, Property.RUNS)
+            return
+        metrics = self.folder / "resumed" / "metrics.jsonl"
+        interruption = Interruption(
+            signal.Signals[self.get("interruption", "")],
+            is_due=lambda: metrics.exists() and metrics.read_bytes().count(b'"kind":"step"') >= iterations,
+        )
+        code, output = self.command("interrupted", run_arguments(flags), self.variables, interruption)
+        expected = -signal.SIGKILL if interruption.signal is signal.SIGKILL else INTERRUPTED_CODE
+        if code == 0:
+            self.notes.append("the run ended before the signal")
+        elif code != expected:
+            raise Failure(Property.RESUMES, f"{interruption.signal.name} gives exit code {code}: {first_error(output)}")
+
+    def resume(self) -> None:
+        # After a signal the run may have saved nothing or be complete, and only `--continue` accepts both.
+        if self.get("interruption") == "iterations" and not self.get("continue_flag"):
+            flags = ["--resume", "resumed"]
+        else:
+            flags = [*self.program, *self.device, "--out", "resumed", "--continue"]
+            flags += [] if self.get("resume_on_one_rank") else self.plan
+        flags += ONE_RANK if self.get("resume_on_one_rank") else []
+        self.run_to_end("resumed", flags, self.variables, Property.RESUMES)
+        if self.get("resume_on_one_rank") or self.on_gpu:
+            self.notes += assert_close(self.case.features, self.folder, "resumed")
+        else:
+            assert_identical(self.folder / "planned", self.folder / "resumed")
+
+    def run_to_end(self, name: str, flags: list[str], variables: dict[str, str], tested: Property) -> None:
+        code, output = self.command(name, run_arguments(flags), variables)
+        if code != 0:
+            raise Failure(tested, f"the {name} run exits with {code}: {first_error(output)}")
+
+    def command(
+        self, name: str, arguments: list[str], variables: dict[str, str], interruption: Interruption | None = None
+    ) -> Completed:
+        command = [str(self.rlhf), *arguments]
+        with (self.folder / "commands.sh").open("a") as script:
+            print(*(f"{variable}={value}" for variable, value in variables.items()), *command, file=script)
+        inherited = {variable: value for variable, value in os.environ.items() if variable != "RLHF_TEST_SIZES"}
+        environment = {"RLHF_PYTHON": sys.executable} | inherited | variables
+        completed = run_command(command, self.folder / f"{name}.log", environment, interruption)
+        if panic := re.search(r"^.*(panicked|bug in rlhf).*$", completed.output, re.MULTILINE):
+            raise Failure(Property.RUNS, f"the {name} run panics: {first_error(completed.output)} {panic[0].strip()}")
+        return completed
+
+
+def run_arguments(flags: list[str]) -> list[str]:
+    return ["run", *flags, "--threads", "1", "--patience", str(PATIENCE_SECONDS)]
+
+
+def first_error(output: str) -> str:
+    """The first line that reports an error, or else the last line."""
+    lines = [line.strip() for line in output.splitlines() if line.strip()] or [""]
+    return next((line for line in lines if re.search(r"^×|error[\[:]|panic|bug in", line)), lines[-1])[:300]
