@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import signal
 import sys
 import tempfile
 from dataclasses import asdict, replace
@@ -23,6 +24,8 @@ bytes copied, the host's longest gap and peak memory. It shows no numbers of the
 
 
 def main() -> int:
+    # Exiting by an exception stops the run and removes its temporary directory.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     own, flags = split_flags(sys.argv[1:])
     parser = make_parser()
     options = parser.parse_intermixed_args(own)

@@ -37,7 +37,6 @@ class Job:
 
 made_up = partial(Job, data=data.questions, answers=data.ANSWERS)
 
-DAPO = {"batch": "32", "limit": "4096", "margin": "1024"}
 ZERO_3 = ("--layout", "d4z3")
 
 JOBS = {
@@ -45,6 +44,7 @@ JOBS = {
         PROGRAMS / "grpo.rlhf",
         {"base": "Qwen3-1.7B"},
         "Qwen3-1.7B, GRPO, 128 × 8 responses of up to 16,384 tokens",
+        # 256 running responses would then hold up to about 59 GB of keys and values, more than the KV pool has.
         mean_length=2000,
     ),
     "lora": made_up(
@@ -72,17 +72,18 @@ JOBS = {
     "dapo-moe": made_up(
         ALGORITHMS / "dapo.rlhf",
         {"base": "Qwen3-30B-A3B"},
-        "4 layers of Qwen3-30B-A3B, the shipped dapo, 32 × 8 responses of up to 4,096 tokens",
-        params=DAPO,
+        "4 layers of Qwen3-30B-A3B, the shipped dapo, 32 × 8 responses of up to 1,024 tokens",
+        # Shorter than the next job's responses: a MoE decode step is not a CUDA graph, so the host launches every kernel.
+        params={"batch": "32", "limit": "1024", "margin": "256"},
         layers=4,
         gpus=2,
-        mean_length=600,
+        mean_length=250,
     ),
     "dapo-deltanet": made_up(
         ALGORITHMS / "dapo.rlhf",
         {"base": "Qwen3.5-9B"},
         "4 layers of Qwen3.5-9B, the shipped dapo, 32 × 8 responses of up to 4,096 tokens",
-        params=DAPO,
+        params={"batch": "32", "limit": "4096", "margin": "1024"},
         layers=4,
         gpus=2,
         mean_length=600,

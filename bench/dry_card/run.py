@@ -70,7 +70,9 @@ def run(job: Job, folder: Path) -> Outcome:
         command, env=variables, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False
     )
     seconds = time.monotonic() - start
-    return Outcome(process.returncode, process.stdout, seconds, read_sampled_tokens(out), read_logs(logs), read_forecasts(out))
+    return Outcome(
+        process.returncode, process.stdout, seconds, read_sampled_tokens(out), read_logs(logs), read_forecasts(out)
+    )
 
 
 def environment(job: Job, build: Path, logs: Path) -> dict[str, str]:
