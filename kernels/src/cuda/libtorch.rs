@@ -9,6 +9,7 @@ use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW, Symbol};
 /// To be called before libtorch is asked for GPUs in any other way: it looks for that part only once.
 pub fn libtorch() -> Result<usize, String> {
     Libtorch::open()?;
+    super::nvtx::enable();
     Ok(usize::try_from(tch::Cuda::device_count()).unwrap_or(0))
 }
 

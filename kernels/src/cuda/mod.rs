@@ -20,6 +20,7 @@ pub(crate) mod host;
 mod libtorch;
 mod memory;
 mod nvrtc;
+pub mod nvtx;
 mod pinned;
 pub(crate) mod sources;
 
