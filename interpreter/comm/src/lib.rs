@@ -136,6 +136,11 @@ pub trait Group: std::fmt::Debug {
         messages.try_for_each(|(tensor, from)| self.receive(tensor, *from))
     }
 
+    /// Whether all members have issued the same collectives, of the same sizes, so far. It is a collective itself.
+    fn agrees_on_collectives(&self) -> Result<bool> {
+        Ok(true)
+    }
+
     /// Waits for the results of all calls so far, and fails if one of them did. Before that a failure on a GPU is not
     /// known, and its numbers are not to be kept.
     fn settle(&self) -> Result<()> {

@@ -9,7 +9,7 @@ use tch::Tensor;
 use crate::{Combine, Group, Pending, Result, Sending, World};
 
 /// The operations of a [`Group`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Collective {
     /// [`Group::all_reduce`].
     AllReduce,
@@ -192,6 +192,10 @@ impl Group for Listened {
             self.hear(Collective::Receive, tensor, Some(*from));
         }
         self.group.receive_all(messages)
+    }
+
+    fn agrees_on_collectives(&self) -> Result<bool> {
+        self.group.agrees_on_collectives()
     }
 
     fn settle(&self) -> Result<()> {

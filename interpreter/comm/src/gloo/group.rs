@@ -11,14 +11,21 @@ use tch::{Kind, Tensor};
 
 use super::LONGEST;
 use super::native::{Connected, Message};
+use super::sequence::Sequence;
 use super::underway::Underway;
 use crate::alone::copy;
+use crate::recorded::Collective;
 use crate::{Broken, Combine, Group, Pending, Result, Sending, check};
 
 /// Tags keep the messages of callers apart from those of collectives.
 const MESSAGE: i32 = 0;
-const PART: i32 = 1;
-const INVITATION: i32 = 2;
+const INVITATION: i32 = 1;
+const FIRST_PART: i32 = 2;
+
+/// The tag of a part of a collective. It follows from the size, so that parts of different sizes never meet: gloo would abort.
+fn part_tag(part: &Tensor) -> i32 {
+    FIRST_PART + (part.numel() * part.kind().elt_size_in_bytes() % (1 << 30)) as i32
+}
 
 /// Elements up to which an [`Group::all_reduce`] sends all to all: more than is needed among three and more members,
 /// but one round is faster than two.
@@ -39,6 +46,7 @@ pub(crate) struct Joined {
     pub(super) patience: Duration,
     pub(super) connected: Mutex<Connected>,
     pub(super) underway: Arc<Underway>,
+    pub(crate) sequence: Arc<Sequence>,
 }
 
 /// A message that goes on when it is dropped.
@@ -102,14 +110,20 @@ impl Joined {
             let from = (self.place + size - step) % size;
             let tensor = take(from);
             if tensor.numel() > 0 {
-                messages.push((self.members[from], group.receive(&tensor, from, PART)?));
+                messages.push((
+                    self.members[from],
+                    group.receive(&tensor, from, part_tag(&tensor))?,
+                ));
             }
         }
         for step in 1..size {
             let to = (self.place + step) % size;
             let tensor = give(to);
             if tensor.numel() > 0 {
-                messages.push((self.members[to], group.send(&tensor, to, PART)?));
+                messages.push((
+                    self.members[to],
+                    group.send(&tensor, to, part_tag(&tensor))?,
+                ));
             }
         }
         Ok(Exchange {
@@ -211,6 +225,7 @@ impl Group for Joined {
 
     fn all_reduce(&self, tensor: &Tensor, how: Combine) -> Result<()> {
         check::contiguous(tensor)?;
+        self.sequence.issue(Collective::AllReduce, tensor);
         let flat = tensor.detach().view(-1);
         let size = self.members.len();
         if flat.numel() <= SMALL {
@@ -225,6 +240,7 @@ impl Group for Joined {
     fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()> {
         check::contiguous(tensor)?;
         check::member(from, &self.members)?;
+        self.sequence.issue(Collective::Broadcast, tensor);
         if tensor.numel() == 0 {
             return Ok(());
         }
@@ -238,6 +254,7 @@ impl Group for Joined {
 
     fn begin_all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<Pending> {
         check::parts(part, whole, self.members.len())?;
+        self.sequence.issue(Collective::AllGather, whole);
         let (part, whole) = (part.detach().view(-1), whole.detach().view(-1));
         let of = |place: usize| cut(&whole, place, part.numel());
         copy(&part, &of(self.place));
@@ -247,6 +264,7 @@ impl Group for Joined {
 
     fn begin_reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<Pending> {
         check::parts(part, whole, self.members.len())?;
+        self.sequence.issue(Collective::ReduceScatter, whole);
         let (whole, part) = (whole.detach().view(-1), part.detach().view(-1));
         let of = |place: usize| cut(&whole, place, part.numel());
         let mut all: Vec<Tensor> = self.members.iter().map(|_| part.empty_like()).collect();
@@ -261,9 +279,18 @@ impl Group for Joined {
 
     fn reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<()> {
         check::parts(part, whole, self.members.len())?;
+        self.sequence.issue(Collective::ReduceScatter, whole);
         let (whole, part) = (whole.detach().view(-1), part.detach().view(-1));
         let of = |place: usize| cut(&whole, place, part.numel());
         self.reduce(of, &part, Combine::Sum)
+    }
+
+    fn agrees_on_collectives(&self) -> Result<bool> {
+        let own = (self.sequence.end_call() >> 1) as i64;
+        // The largest hash, and the opposite of the smallest.
+        let both = Tensor::from_slice(&[own, -own]);
+        self.reduce(|_| both.shallow_clone(), &both, Combine::Max)?;
+        Ok(both.int64_value(&[0]) == own && both.int64_value(&[1]) == -own)
     }
 
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending> {

@@ -3,8 +3,8 @@
 //! Rank 0 keeps a store of texts at the meeting point. Through it the ranks learn each other's addresses, and each
 //! says where it is ([`World::note`]); tensors go from rank to rank.
 //!
-//! All ranks must agree about the size of what they exchange: gloo ends the process of a rank that gets more than it
-//! waits for.
+//! All ranks must agree about the size of a message or a broadcast: gloo ends the process of a rank that gets more than it
+//! waits for. Other collectives that differ wait, until [`Gloo::watch`] names them.
 //!
 //! Two variables of the environment count, as they do for PyTorch: `GLOO_SOCKET_IFNAME` names the network interfaces
 //! to use, and `TORCHELASTIC_USE_AGENT_STORE`, set by torchrun, says that the launcher keeps the store.
@@ -13,6 +13,7 @@ mod address;
 mod group;
 mod native;
 mod ports;
+mod sequence;
 #[cfg(test)]
 mod tests;
 mod underway;
@@ -33,6 +34,7 @@ pub use address::{is_silent, meeting_point};
 pub(crate) use group::Joined;
 use group::Outside;
 use native::{Connected, Store, Transport};
+use sequence::{Sequence, Sequences};
 
 /// The longest wait: milliseconds that still fit where libtorch counts them.
 const LONGEST: Duration = Duration::from_secs(20 * 24 * 3600);
@@ -65,6 +67,7 @@ pub struct Gloo {
     patience: Duration,
     device: Transport,
     groups: Known,
+    sequences: Arc<Sequences>,
     store: Store,
 }
 
@@ -124,12 +127,26 @@ impl Gloo {
             patience,
             device: device?,
             groups: Known::default(),
+            sequences: Arc::default(),
             store,
         };
         if all.iter().any(|address| !address.is_loopback()) {
             ports::probe(&gloo, interfaces.is_none().then_some(own))?;
         }
         Ok(gloo)
+    }
+
+    /// Starts a watchdog thread. If this rank and another member of a group have issued different collectives, so that they would
+    /// wait for each other, it calls `report` with both operations in words.
+    pub fn watch(&self, report: impl FnOnce(String) + Send + 'static) {
+        let (rank, meet, sequences) = (
+            self.rank,
+            self.meet.clone(),
+            Arc::downgrade(&self.sequences),
+        );
+        thread::spawn(move || {
+            sequence::watch(rank, &sequences, || another_connection(&meet)).map(report)
+        });
     }
 
     /// What every rank says under a name, by rank; each name serves once. It goes through the store and opens no connection.
@@ -164,7 +181,10 @@ impl Gloo {
                 message: format!("the ranks {members:?} did not connect: {error}"),
                 ..error
             })?;
+        let sequence = Arc::new(Sequence::new(&prefix, &members, place));
+        sequence::lock(&self.sequences).push(sequence.clone());
         Ok(Membership::Joined(Joined {
+            sequence,
             place,
             members,
             patience: self.patience,
@@ -202,9 +222,7 @@ impl World for Gloo {
         let (tell, told) = channel();
         let (meet, ranks) = (self.meet.clone(), self.ranks);
         thread::spawn(move || {
-            let notes = Point::of(&meet).and_then(|point| {
-                point.knock(ANSWER).map_err(Broken::because)?;
-                let store = Store::connect(point.host, point.port, ANSWER)?;
+            let notes = another_connection(&meet).and_then(|store| {
                 let notes = (0..ranks).map(|rank| store.get(&said(rank)));
                 notes.collect::<Result<Vec<_>>>()
             });
@@ -248,6 +266,13 @@ impl Drop for Gloo {
             }
         }
     }
+}
+
+/// A connection to the store for another thread, which answers while the rank's own one is busy.
+fn another_connection(meet: &str) -> Result<Store> {
+    let point = Point::of(meet)?;
+    point.knock(ANSWER).map_err(Broken::because)?;
+    Store::connect(point.host, point.port, ANSWER)
 }
 
 /// Keys of the store. Those of an earlier attempt may still be there when a launcher starts a run again.

@@ -270,3 +270,76 @@ fn a_waiting_broadcast_lets_other_threads_use_the_group() -> Result<()> {
     })?;
     Ok(())
 }
+
+#[test]
+fn members_find_out_whether_they_issued_the_same_collectives() -> Result<()> {
+    let verdicts = run(3, PATIENCE, |world| {
+        let group = world.group(&everyone(world))?;
+        group.all_reduce(&numbers(0, 4, Kind::Float), Combine::Sum)?;
+        let first = group.agrees_on_collectives()?;
+        // Messages of the same size pair up, so both complete.
+        let (part, whole) = (numbers(0, 2, Kind::Float), numbers(0, 6, Kind::Float));
+        match world.rank() {
+            1 => group.reduce_scatter(&whole, &part)?,
+            _ => group.all_gather(&part, &whole)?,
+        }
+        Ok([first, group.agrees_on_collectives()?])
+    })?;
+    assert_eq!(verdicts, [[true, false]; 3]);
+    Ok(())
+}
+
+#[test]
+fn the_watchdog_names_collectives_that_would_wait_for_each_other() -> Result<()> {
+    let reports = run(2, PATIENCE, |world| {
+        let group = world.group(&everyone(world))?;
+        let (report, reported) = std::sync::mpsc::channel();
+        world.watch(move |detail| drop(report.send(detail)));
+        let gather = |size: usize| {
+            let (part, whole) = (
+                numbers(0, size, Kind::Float),
+                numbers(0, 2 * size, Kind::Float),
+            );
+            group.begin_all_gather(&part, &whole)
+        };
+        gather(3)?.wait()?;
+        let own = gather(5 + world.rank())?;
+        let detail = reported.recv_timeout(PATIENCE);
+        // Both have looked before either goes on. Then what the other one waits for lets both go.
+        world.gather("reported", "")?;
+        gather(6 - world.rank())?.wait()?;
+        own.wait()?;
+        Ok(detail)
+    })?;
+    let expected = "rank 1 is at AllGather of 48 bytes, where rank 0 had AllGather of 40 bytes";
+    assert_eq!(reports[0].as_deref(), Ok(expected));
+    Ok(())
+}
+
+#[test]
+fn the_watchdog_names_ranks_that_wait_in_different_groups() -> Result<()> {
+    let reports = run(2, PATIENCE, |world| {
+        let groups = [
+            world.apart("first", &[0, 1])?,
+            world.apart("second", &[0, 1])?,
+        ];
+        let (report, reported) = std::sync::mpsc::channel();
+        world.watch(move |detail| drop(report.send(detail)));
+        let gather = |group: usize| {
+            groups[group].begin_all_gather(
+                &numbers(0, 1 + group, Kind::Float),
+                &numbers(0, 2 + 2 * group, Kind::Float),
+            )
+        };
+        let own = gather(world.rank())?;
+        let detail = reported.recv_timeout(PATIENCE);
+        // Both have looked before either goes on.
+        world.gather("reported", "")?;
+        gather(1 - world.rank())?.wait()?;
+        own.wait()?;
+        Ok(detail)
+    })?;
+    let expected = "rank 1 is at AllGather of 16 bytes, where rank 0 had AllGather of 8 bytes in another group";
+    assert_eq!(reports[0].as_deref(), Ok(expected));
+    Ok(())
+}

@@ -13,6 +13,7 @@ use super::line::{self, Incoming, Line, Outgoing};
 use super::native::{Id, Operation};
 use super::watch::Watch;
 use crate::gloo::Joined;
+use crate::recorded::Collective;
 use crate::{Broken, Combine, Group, Pending, Result, Sending, check};
 
 /// A group of several members that this rank is in.
@@ -117,6 +118,17 @@ impl Mixed {
             }
             none => none.insert(self.meet()?),
         };
+        // Ranks may capture a CUDA graph at different times, and one that replays it issues nothing here.
+        if !captures(stream)? {
+            let (kind, whole) = match operation {
+                Operation::AllReduce(tensor, _) => (Collective::AllReduce, tensor),
+                Operation::Broadcast { tensor, .. } => (Collective::Broadcast, tensor),
+                Operation::AllGather { whole, .. } => (Collective::AllGather, whole),
+                Operation::ReduceScatter { whole, .. } => (Collective::ReduceScatter, whole),
+                _ => return all.queue(operation, stream),
+            };
+            self.gloo.sequence.issue(kind, whole);
+        }
         all.queue(operation, stream)
     }
 
@@ -248,6 +260,10 @@ impl Group for Mixed {
             }
         }
         line::receive(&some)
+    }
+
+    fn agrees_on_collectives(&self) -> Result<bool> {
+        self.gloo.agrees_on_collectives()
     }
 
     fn settle(&self) -> Result<()> {

@@ -1,0 +1,232 @@
+//! The sequence of collectives that a rank has issued in a group, as a running hash.
+//!
+//! Members compare hashes when a call ends. One that issued a collective which the others never will does not get that far, so a
+//! watchdog thread also compares them, through the store, whenever this rank has issued nothing for a few seconds.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread;
+use std::time::Duration;
+
+use tch::Tensor;
+
+use super::native::Store;
+use crate::Result;
+use crate::recorded::Collective;
+
+/// Entries that a sequence remembers: more than a GPU's queue lets the host run ahead.
+const REMEMBERED: usize = 1 << 14;
+/// The pause of the watchdog between two looks.
+const TICK: Duration = Duration::from_secs(1);
+/// The watchdog compares after 2, 4, 8… silent ticks, and then at this interval.
+const LONGEST_INTERVAL: u64 = 64;
+
+/// One step of a sequence.
+#[derive(Clone, Copy, Debug, Hash)]
+enum Operation {
+    /// A collective, with the bytes of its whole tensor.
+    Collective(Collective, usize),
+    EndOfCall,
+}
+
+impl fmt::Display for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        match self {
+            Operation::Collective(kind, bytes) => write!(f, "{kind:?} of {bytes} bytes"),
+            Operation::EndOfCall => f.write_str("the end of the call"),
+        }
+    }
+}
+
+/// This rank's collectives in one group.
+#[derive(Debug)]
+pub(crate) struct Sequence {
+    /// The same on all members.
+    group: u64,
+    /// The members before and after this rank, in a ring. If all neighbours agree, all members do.
+    neighbours: [usize; 2],
+    entries: Mutex<Entries>,
+}
+
+#[derive(Debug, Default)]
+struct Entries {
+    count: u64,
+    /// The latest operations, each with the hash of all up to it.
+    latest: VecDeque<(u64, Operation)>,
+}
+
+/// The sequences of all groups of a rank.
+pub(super) type Sequences = Mutex<Vec<Arc<Sequence>>>;
+
+impl Sequence {
+    /// An empty sequence for the member at `place` of the group with this name.
+    pub(super) fn new(name: &str, members: &[usize], place: usize) -> Sequence {
+        let size = members.len();
+        Sequence {
+            group: hash(name),
+            neighbours: [size - 1, 1].map(|by| members[(place + by) % size]),
+            entries: Mutex::default(),
+        }
+    }
+
+    /// Adds a collective over `whole`.
+    pub(crate) fn issue(&self, kind: Collective, whole: &Tensor) {
+        self.push(Operation::Collective(
+            kind,
+            whole.numel() * whole.kind().elt_size_in_bytes(),
+        ));
+    }
+
+    /// Adds the end of a call, and gives the hash of everything so far.
+    pub(super) fn end_call(&self) -> u64 {
+        self.push(Operation::EndOfCall)
+    }
+
+    fn push(&self, operation: Operation) -> u64 {
+        let mut entries = lock(&self.entries);
+        let all = hash((entries.latest.back().map(|(all, _)| *all), operation));
+        if entries.latest.len() == REMEMBERED {
+            entries.latest.pop_front();
+        }
+        entries.latest.push_back((all, operation));
+        entries.count += 1;
+        all
+    }
+
+    /// Its state as one line: the group, the count, the hash, the last operation.
+    fn line(&self) -> String {
+        let entries = lock(&self.entries);
+        let (all, last) = entries
+            .latest
+            .back()
+            .copied()
+            .unwrap_or((0, Operation::EndOfCall));
+        format!("{} {} {all} {last}\n", self.group, entries.count)
+    }
+
+    /// This rank's operation at the count of another member's state, if the two sequences differ up to there. A member that is
+    /// ahead is compared by its own watchdog.
+    fn contradiction(&self, theirs: &State) -> Option<Operation> {
+        let entries = lock(&self.entries);
+        let behind = usize::try_from(entries.count.checked_sub(theirs.count)?).ok()?;
+        let (own, operation) = entries.latest.iter().nth_back(behind)?;
+        (theirs.group == self.group && *own != theirs.hash).then_some(*operation)
+    }
+}
+
+/// A [`Sequence::line`] that was read back.
+struct State<'l> {
+    group: u64,
+    count: u64,
+    hash: u64,
+    last: &'l str,
+}
+
+fn states(lines: &str) -> Vec<State<'_>> {
+    let state = |line| {
+        let mut fields = str::splitn(line, 4, ' ');
+        let mut number = || fields.next()?.parse::<u64>().ok();
+        Some(State {
+            group: number()?,
+            count: number()?,
+            hash: number()?,
+            last: fields.next()?,
+        })
+    };
+    lines.lines().filter_map(state).collect()
+}
+
+/// Their operation and ours, where two ranks cannot both go on: they differ within a group, or each is ahead in another one.
+fn mismatch(
+    sequences: &[Arc<Sequence>],
+    own: &[State],
+    theirs: &[State],
+) -> Option<(String, String)> {
+    let within = theirs.iter().find_map(|state| {
+        let operation = sequences
+            .iter()
+            .find_map(|sequence| sequence.contradiction(state))?;
+        Some((state.last.into(), operation.to_string()))
+    });
+    let shared = own
+        .iter()
+        .filter_map(|own| Some((own, theirs.iter().find(|state| state.group == own.group)?)));
+    within.or_else(|| {
+        let (ahead, _) = shared
+            .clone()
+            .find(|(own, theirs)| own.count > theirs.count)?;
+        let (_, other) = shared
+            .clone()
+            .find(|(own, theirs)| own.count < theirs.count)?;
+        Some((
+            other.last.into(),
+            format!("{} in another group", ahead.last),
+        ))
+    })
+}
+
+/// Watches a rank's sequences as long as they exist. Gives the first mismatch with a neighbour in words, and none once the rank
+/// has left.
+pub(super) fn watch(
+    rank: usize,
+    sequences: &Weak<Sequences>,
+    connect: impl Fn() -> Result<Store>,
+) -> Option<String> {
+    let (mut store, mut last, mut silent) = (None, String::new(), 0u64);
+    loop {
+        thread::sleep(TICK);
+        let all = lock(&*sequences.upgrade()?).clone();
+        let lines: String = all.iter().map(|sequence| sequence.line()).collect();
+        silent = if lines == last { silent + 1 } else { 0 };
+        last = lines;
+        if silent < 2 || !(silent.is_power_of_two() || silent.is_multiple_of(LONGEST_INTERVAL)) {
+            continue;
+        }
+        // After a failure of the store the next look connects anew.
+        let Ok(connected) = store.take().map_or_else(&connect, Ok) else {
+            continue;
+        };
+        match compare(rank, &all, &last, &connected) {
+            Ok(None) => store = Some(connected),
+            Ok(found) => return found,
+            Err(_) => {}
+        }
+    }
+}
+
+/// Publishes this rank's `lines`, and compares them with the latest of its neighbours.
+fn compare(
+    rank: usize,
+    sequences: &[Arc<Sequence>],
+    lines: &str,
+    store: &Store,
+) -> Result<Option<String>> {
+    let key = |rank: usize| format!("{}/collectives/{rank}", super::attempt());
+    store.set(&key(rank), lines)?;
+    let neighbours: BTreeSet<usize> = sequences
+        .iter()
+        .flat_map(|sequence| sequence.neighbours)
+        .collect();
+    for other in neighbours {
+        let theirs = store.get(&key(other))?.unwrap_or_default();
+        if let Some((theirs, own)) = mismatch(sequences, &states(lines), &states(&theirs)) {
+            return Ok(Some(format!(
+                "rank {other} is at {theirs}, where rank {rank} had {own}"
+            )));
+        }
+    }
+    Ok(None)
+}
+
+fn hash(value: impl Hash) -> u64 {
+    // Without random keys, so that all ranks compute the same.
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
