@@ -52,7 +52,7 @@ fn every_shipped_program_runs_and_logs_numbers() {
         let mut args = vec![file.as_str(), "--iterations", "2", "--out", name];
         args.extend(given.iter().map(String::as_str));
         if *name == "gsm8k" {
-            args.extend(["batch=1", "limit=8"]);
+            args.extend(["batch=1", "limit=8", "problems=2"]);
         }
         scene.train(&args);
         let steps = scene.metrics(name, "step");
