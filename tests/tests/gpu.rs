@@ -90,6 +90,27 @@ fn same(scene: &Scene, run: &str, reference: &str) {
 }
 
 #[test]
+fn a_small_kv_pool_and_small_passes_change_no_response() {
+    let scene = Scene::new();
+    let uneven = r#"temperature: 1, stop: ["a", "e", "i", "o", "u", "n", "r", "s", "t", "l"])[G: 4, T: ..40]"#;
+    scene.write(
+        "grpo.rlhf",
+        &GRPO.replace("temperature: 1)[G: 2, T: ..5]", uneven),
+    );
+    scene.train(&["grpo.rlhf", "--out", "cpu"]);
+    for (gpus, layout) in [("1", "d1"), ("2", "p2")] {
+        let ran = on_gpus(
+            &scene,
+            gpus,
+            &[("RLHF_TEST_SIZES", "small")],
+            &["--layout", layout, "--out", layout],
+        );
+        assert_eq!(ran.code, 0, "{layout}: {}{}", ran.out, ran.err);
+        same(&scene, layout, "cpu");
+    }
+}
+
+#[test]
 fn gpus_draw_the_responses_of_the_processor_and_learn_the_same() {
     let scene = scene();
     scene.train(&["grpo.rlhf", "--out", "cpu"]);

@@ -269,10 +269,10 @@ fn after(update: usize) -> PathBuf {
 #[test]
 fn before_the_first_update_every_importance_ratio_is_one() {
     let prepared = Prepared::new();
-    let ratio = prepared.run(usize::MAX).0[0]
-        .ratio
+    let drift = prepared.run(usize::MAX).0[0]
+        .drift
         .expect("the rollout is the policy's own");
-    assert!((ratio - 1.0).abs() < 1e-3, "mean ratio {ratio}");
+    assert!(drift.mean < 1e-3 && drift.outside == 0.0, "{drift:?}");
 }
 
 #[test]

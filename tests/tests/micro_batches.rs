@@ -62,6 +62,14 @@ fn shapes() -> Vec<(&'static str, &'static str, String)> {
             "i = argmax(s, G)",
             ratio("minimize -mean(mean(pick(lp, G, i), T)) - mean(top(ratio * adv, G, by: s, k: 2))"),
         ),
+        ("whole-batch constants", "", ratio("minimize mean(exp(lp * std(s)) * (s - mean(s)) + x * ratio / sum(len(roll, T)) / (1 + len(lp, T)))")),
+        ("shared term", "", ratio("minimize mean(ratio) + mean(sum(ratio, T) ^ 2) - 3 * sum(lp)")),
+        ("untaken overflow", "", ratio("minimize mean(if index(T) < 100 then lp else exp(-1000 * lp))")),
+        ("untaken overflow above", "", ratio("minimize mean(if x < 100 then mean(lp, [G, T]) else exp(-1000 * mean(lp, T)))")),
+        ("two passes", "", ratio("minimize mean(ratio * adv) + mean(logp(policy, roll, temperature: 2) ^ 2)")),
+        ("live choice", "", ratio("minimize -mean(pick(lp, G, argmax(sum(lp, T), G)))")),
+        ("live choice of totals", "", ratio("total = sum(lp, T)\n minimize -mean(pick(total, G, argmax(total, G)))")),
+        ("fixed choice", "two = top(roll, G, by: mean(s, B), k: 2)", "minimize mean(logp(policy, two) ^ 2)".into()),
         (
             "pairs",
             "win = answer(question, answer)[W: ..12]\n lose = answer(question, other)[L: ..12]\n rw = logp(anchor, win)\n rl = logp(anchor, lose)",
@@ -332,11 +340,45 @@ fn only_what_is_not_a_sum_couples_responses() {
                 _ => None,
             });
         let expected = match name {
-            "group" | "weighted" | "pairs" => Coupling::Row,
-
+            "group" | "weighted" | "pairs" | "live choice of totals" => Coupling::Row,
+            "live choice" => Coupling::All,
             _ => Coupling::Response,
         };
         assert_eq!(found, Some(expected), "{name}");
+    }
+}
+
+#[test]
+fn the_loss_of_a_micro_batch_costs_that_micro_batch() {
+    let (own, anchor) = (load(7), load(8));
+    let draw = Draw {
+        prompts: vec![vec![1, 2]; ROWS],
+        responses: (0..3 * ROWS as u32)
+            .map(|r| vec![r; 1 + r as usize % 7])
+            .collect(),
+        x: vec![1.0; ROWS],
+    };
+    let tokens: usize = draw.responses.iter().map(Vec::len).sum();
+    let chosen = |name: &str| {
+        [
+            "tokens",
+            "responses",
+            "sequence",
+            "group",
+            "whole-batch constants",
+        ]
+        .contains(&name)
+    };
+    for (name, above, inside) in shapes().into_iter().filter(|(name, ..)| chosen(name)) {
+        let prepared = Prepared::new(graph(above, &inside), &draw, &own, &anchor);
+        // One response, about one group, and everything in a micro-batch.
+        for budget in [1, 20, usize::MAX] {
+            assert_eq!(
+                prepared.whole(budget).0.differentiated,
+                tokens,
+                "{name} in passes of {budget}"
+            );
+        }
     }
 }
 

@@ -5,6 +5,8 @@
 mod adapters;
 #[path = "placement/late.rs"]
 mod late;
+#[path = "placement/uneven.rs"]
+mod uneven;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -267,6 +269,8 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         device: DeviceType::Cpu,
         counted: vec![],
         pass_tokens: rlhf_plan::job::pass_tokens(),
+        kv_caches: Default::default(),
+        no_save: false,
         threads: 1,
         dtype: Dtype::F32,
         python: "python3".into(),
@@ -277,7 +281,16 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
     }
 }
 
-fn run(scene: &Scene, mut job: Job, out: &str) -> Left {
+/// Variables of the ranks' environment.
+type Settings = &'static [(&'static str, &'static str)];
+
+const SMALL_SIZES: Settings = &[("RLHF_TEST_SIZES", "small")];
+
+fn run(scene: &Scene, job: Job, out: &str) -> Left {
+    run_with(scene, job, out, &[])
+}
+
+fn run_with(scene: &Scene, mut job: Job, out: &str, settings: Settings) -> Left {
     let path = |name: &str| scene.path(name).display().to_string();
     std::fs::create_dir_all(path(out)).expect("a folder");
     job.out = path(out);
@@ -302,6 +315,7 @@ fn run(scene: &Scene, mut job: Job, out: &str) -> Left {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         child
+            .envs(settings.iter().copied())
             .env("OMP_NUM_THREADS", "1")
             .env("OMP_WAIT_POLICY", "PASSIVE")
             .spawn()
@@ -375,6 +389,10 @@ impl Alone {
         Checkpoint::new(5)
             .with_experts(4)
             .write(&scene.path("mixture"));
+        let mut balanced = Checkpoint::new(6).with_experts(4);
+        balanced.config["output_router_logits"] = true.into();
+        balanced.config["router_aux_loss_coef"] = 0.1.into();
+        balanced.write(&scene.path("balanced"));
         let graph = graph(name, text);
         let left = run(
             &scene,
@@ -388,11 +406,16 @@ impl Alone {
 
     /// Runs the program on a plan and compares everything it leaves.
     fn holds(&self, placement: &Placement, plan: &str) {
+        self.holds_with(placement, plan, &[]);
+    }
+
+    fn holds_with(&self, placement: &Placement, plan: &str, settings: Settings) {
         let (found, alone) = (
-            run(
+            run_with(
                 &self.scene,
                 job(&self.scene, &self.graph, placement),
                 "planned",
+                settings,
             ),
             &self.left,
         );
@@ -413,8 +436,14 @@ impl Alone {
 
 fn check(name: &str, text: &str, plans: &[Plan]) {
     let alone = Alone::new(name, text);
-    for plan in plans {
-        alone.holds(&placement(&alone.graph, plan), &format!("{name} {plan:?}"));
+    for (i, plan) in plans.iter().enumerate() {
+        // Every other plan crosses the size thresholds too.
+        let settings = [SMALL_SIZES, &[]][i % 2];
+        alone.holds_with(
+            &placement(&alone.graph, plan),
+            &format!("{name} {plan:?} {settings:?}"),
+            settings,
+        );
     }
 }
 

@@ -158,7 +158,7 @@ fn the_loss_is_that_of_transformers_numbers() {
     close(updates[0].loss, expected);
     close(updates[0].metrics[0], mean(before));
     close(updates[0].metrics[1], mean(after));
-    assert!(updates[0].ratio.is_none());
+    assert!(updates[0].drift.is_none());
     assert!(updates[1].loss < updates[0].loss);
 }
 

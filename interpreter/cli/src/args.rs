@@ -344,6 +344,9 @@ pub struct Run {
     /// Send metrics, params and samples to experiment trackers, several with commas; `none` ends those of a resumed run
     #[arg(long, value_name = "TRACKER", value_delimiter = ',', value_parser = trackers())]
     pub track: Vec<String>,
+    /// Write metrics and samples, but no model and no resume state: for measurements
+    #[arg(long, conflicts_with_all = ["keep", "keep_best", "push", "resume"])]
+    pub no_save: bool,
     /// Keep the last N saves too, as checkpoint-<iteration>
     #[arg(long, value_name = "N")]
     pub keep: Option<usize>,

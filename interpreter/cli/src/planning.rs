@@ -1,5 +1,6 @@
 //! What planning needs to know of a program, found on this machine.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use rlhf_lang::diag::Diagnostic;
@@ -11,6 +12,7 @@ use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::search::{Budget, search};
 use rlhf_plan::estimate::simulate::Calls;
 use rlhf_plan::estimate::work::{Batch, Cuts, Lengths, Work, Workload};
+use rlhf_plan::kv_cache::CacheSize;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
@@ -127,22 +129,41 @@ impl Expected {
     }
 }
 
-/// What a plan is expected to do.
-/// `pass_tokens` chooses the size of its micro-batches, which is given back too.
-pub fn forecast(
+/// The sizes that a run chooses from the free memory, and the forecast with them.
+pub struct Sizing {
+    pub forecast: Forecast,
+    /// Tokens of a micro-batch in training.
+    pub pass_tokens: usize,
+    /// Capacity of the KV cache of each `generate` call, by node.
+    pub kv_caches: BTreeMap<u32, CacheSize>,
+}
+
+/// What a plan is expected to do with `free` bytes on each device, where the system says how many there are.
+/// `pass_tokens` chooses the size of its micro-batches.
+pub fn sizing(
     graph: &Graph,
     shapes: &[ModelShape],
     folder: &Path,
     placement: &Placement,
-    cluster: &Cluster,
+    (cluster, free): (&Cluster, Option<u64>),
     pass_tokens: impl FnOnce(&Calls) -> usize,
-) -> (Forecast, usize) {
+) -> Sizing {
     // A run does not wait for a trial of its rewards.
     let expected = Expected::of(graph, folder, Scripts::LeaveOut);
-    let calls = calls(graph, shapes, &expected, cluster);
-    let (mut costs, tokens) = (calls.costs, pass_tokens(&calls));
-    costs.workload.cuts.training = tokens as f64;
-    (Forecast::new(&Calls::new(costs), placement), tokens)
+    let mut available = cluster.clone();
+    available.device.memory = free.unwrap_or(cluster.device.memory);
+    let calls = calls(graph, shapes, &expected, &available);
+    let (mut costs, pass_tokens) = (calls.costs, pass_tokens(&calls));
+    costs.workload.cuts.training = pass_tokens as f64;
+    let calls = Calls::new(costs);
+    Sizing {
+        forecast: Forecast {
+            device_memory: cluster.device.memory,
+            ..Forecast::new(&calls, placement)
+        },
+        pass_tokens,
+        kv_caches: calls.memory_of(placement).caches,
+    }
 }
 
 /// The fastest plan for these devices.

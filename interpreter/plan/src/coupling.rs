@@ -3,9 +3,11 @@
 //! A micro-batch that holds all of those can be differentiated before the others are computed. Sums and means couple nothing:
 //! their denominators follow from lengths.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
-use rlhf_lang::graph::{AxisId, Binary, Expr, ExprRef, Graph, Op, Reduce, RolloutId, Train, Unary};
+use rlhf_lang::graph::{
+    AxisId, AxisSize, Binary, Expr, ExprRef, Graph, Op, Reduce, RolloutId, Train, Unary,
+};
 
 /// From few to many.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -26,17 +28,48 @@ struct Reach {
     pass: (usize, RolloutId),
 }
 
+/// A loss as a weighted sum of local terms. The weights do not depend on live numbers, so they are computed once per minibatch,
+/// and each micro-batch evaluates the terms on its own rows.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Terms {
+    /// The largest subexpressions that stay within the loss's coupling, each with a forward pass that it reads.
+    pub terms: Vec<(ExprRef, usize)>,
+    /// The operands within the terms that no live number enters. They may read the whole minibatch, as `mean(r)` does.
+    pub constants: Vec<ExprRef>,
+    /// Whether an `if` encloses terms. An element with weight 0 may then be in an untaken branch, and not finite.
+    pub has_branches: bool,
+}
+
 impl Coupling {
     /// The widest reach of any operation in the loss that is not affine in live numbers.
     pub fn of(graph: &Graph, train: &Train) -> Coupling {
-        let mut walk = Walk {
-            graph,
-            train,
-            known: HashMap::new(),
-            widest: Coupling::Response,
-        };
-        walk.reach(train.loss);
-        walk.widest
+        Walk::of_loss(graph, train).widest
+    }
+}
+
+impl Terms {
+    /// The terms of a training's loss.
+    pub fn of(graph: &Graph, train: &Train) -> Terms {
+        let mut walk = Walk::of_loss(graph, train);
+        let mut found = Terms::default();
+        // Each expression with whether it lies within a term.
+        let (mut open, mut seen) = (vec![(train.loss, false)], BTreeSet::new());
+        while let Some((e, is_within)) = open.pop() {
+            if !seen.insert((e.0, is_within)) {
+                continue;
+            }
+            let Some(reach) = walk.reach(e) else {
+                found.constants.extend(is_within.then_some(e));
+                continue;
+            };
+            let (expr, is_local) = (graph.expr(e), reach.over <= walk.widest);
+            found
+                .terms
+                .extend((is_local && !is_within).then_some((e, reach.pass.0)));
+            found.has_branches |= !is_local && expr.op == Op::Select;
+            open.extend(expr.args.iter().map(|arg| (*arg, is_local)));
+        }
+        found
     }
 }
 
@@ -47,7 +80,18 @@ struct Walk<'g> {
     widest: Coupling,
 }
 
-impl Walk<'_> {
+impl<'g> Walk<'g> {
+    fn of_loss(graph: &'g Graph, train: &'g Train) -> Walk<'g> {
+        let mut walk = Walk {
+            graph,
+            train,
+            known: HashMap::new(),
+            widest: Coupling::Response,
+        };
+        walk.reach(train.loss);
+        walk
+    }
+
     /// None of what is known before the passes.
     fn reach(&mut self, e: ExprRef) -> Option<Reach> {
         if !self.known.contains_key(&e) {
@@ -59,7 +103,11 @@ impl Walk<'_> {
 
     fn of(&mut self, expr: &Expr) -> Option<Reach> {
         let args: Vec<Option<Reach>> = match expr.op {
-            Op::Len(_) | Op::Index(_) => return None,
+            Op::Len(_) | Op::Index(_) => {
+                // Lengths are constants, unless a selection below depends on live numbers, which widens the coupling.
+                expr.args.iter().for_each(|arg| _ = self.reach(*arg));
+                return None;
+            }
             Op::Value(value) => {
                 let forwards = &self.train.forwards;
                 let pass = forwards
@@ -84,10 +132,23 @@ impl Walk<'_> {
             }
         })?;
         reach.over = reach.over.max(self.mixed(&expr.op, reach.pass.1));
+        if self.has_live_lengths(expr, &args) {
+            reach.over = Coupling::All;
+        }
         if !is_affine(&expr.op, &args) {
             self.widest = self.widest.max(reach.over);
         }
         Some(reach)
+    }
+
+    /// Whether live numbers choose which responses a selection keeps. Their lengths then enter the denominators of all rows.
+    fn has_live_lengths(&self, expr: &Expr, args: &[Option<Reach>]) -> bool {
+        let is_ragged = |axis: &AxisId| matches!(self.graph.axis(*axis).size, AxisSize::Ragged(_));
+        match expr.op {
+            Op::Pick(_) | Op::Top { .. } => args[1].is_some() && expr.ty.axes.iter().any(is_ragged),
+            Op::Restrict(_) => args[1].is_some(),
+            _ => false,
+        }
     }
 
     /// How far apart the elements are that an operation brings together.
@@ -116,7 +177,7 @@ impl Walk<'_> {
     }
 }
 
-/// Whether its slopes are the same whatever the live operands are.
+/// Whether its derivatives are the same whatever the live operands are.
 fn is_affine(op: &Op, args: &[Option<Reach>]) -> bool {
     match op {
         Op::Unary(Unary::Neg)

@@ -10,12 +10,15 @@
 //! others have a few seconds to end. Of the others only errors count, and [`Event::Progress`], which tells
 //! where they were. When the input of a rank of several ends, its starter is gone: it ends within seconds.
 
+use std::collections::BTreeMap;
+
 use indexmap::IndexMap;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Dtype, Graph};
 use serde::{Deserialize, Serialize};
 
 use crate::estimate::machine::Shared;
+use crate::kv_cache::CacheSize;
 use crate::placement::Placement;
 
 /// What ranks compute on.
@@ -62,6 +65,10 @@ pub struct Job {
     /// Tokens of a micro-batch in training. Ranks take the least that any was told.
     #[serde(default = "pass_tokens")]
     pub pass_tokens: usize,
+    /// Capacity of the KV cache of each `generate` call, by node; unlimited where none is given. Ranks take the least that any
+    /// was told.
+    #[serde(default)]
+    pub kv_caches: BTreeMap<u32, CacheSize>,
     /// Threads of libtorch and of the kernels.
     pub threads: usize,
     /// Parameter type of models that do not say.
@@ -75,6 +82,9 @@ pub struct Job {
     /// of sums differs.
     #[serde(default)]
     pub exact: bool,
+    /// Whether the run writes neither models nor a resume state.
+    #[serde(default)]
+    pub no_save: bool,
     /// Which checkpoints stay beside the newest.
     #[serde(default)]
     pub keep: Keep,

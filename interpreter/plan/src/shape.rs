@@ -42,6 +42,22 @@ pub struct ModelShape {
     /// What stands in the place of attention, where that is more than its heads tell.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mixers: Option<Mixers>,
+    /// Details that decide the memory of a pass. Profiles do not store them.
+    #[serde(skip)]
+    pub passes: PassShape,
+}
+
+/// Properties of a model that change the memory of its passes, but not the time of an operation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PassShape {
+    /// Whether training adds an MoE balance loss, which keeps groups whole.
+    pub has_balance_loss: bool,
+    /// Experts per token; 0 for a dense model.
+    pub chosen_experts: u64,
+    /// Inputs of QK norms that a layer keeps per token for the backward pass, on average.
+    pub qk_norm_inputs: u64,
+    /// Branch outputs that a layer keeps for the norms after them: 0 to 2.
+    pub branch_norms: u64,
 }
 
 /// Gated delta layers among those with attention, or attention with norms over all heads.
@@ -217,10 +233,33 @@ impl ModelShape {
             positions,
             tied: config.tied,
             mixers,
+            passes: PassShape {
+                has_balance_loss: config.balance().is_some(),
+                chosen_experts: config
+                    .routing
+                    .as_ref()
+                    .map_or(0, |routing| routing.chosen as u64),
+                qk_norm_inputs: is(
+                    config.qk_norm.is_some(),
+                    times(
+                        times((config.heads + config.kv_heads) as u64, head_dim),
+                        config.attention_layers() as u64,
+                    ) / layers.max(1),
+                ),
+                branch_norms: norms[2..].iter().flatten().count() as u64,
+            },
         };
         match shape.parameters() {
             ..MOST => Ok(shape),
             _ => Err("its sizes make a model of more weights than any machine holds".into()),
+        }
+    }
+
+    /// The shape as a profile stores it.
+    pub fn stored(&self) -> ModelShape {
+        ModelShape {
+            passes: PassShape::default(),
+            ..*self
         }
     }
 

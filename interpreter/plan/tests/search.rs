@@ -11,6 +11,7 @@ use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::search::{Budget, Found, search};
 use rlhf_plan::estimate::simulate::{Calls, Times, length};
 use rlhf_plan::estimate::work::{Cuts, Lengths, Workload};
+use rlhf_plan::kv_cache::CacheSize;
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
@@ -237,12 +238,77 @@ fn late_weights_let_devices_sample_while_others_train() {
 fn late_weights_are_a_copy_more() {
     let weights = |graph: &Graph| {
         with(graph, shape(16, 2048), &cluster("1:h100-80g"), |calls| {
-            let shares = calls.memory(&[Mesh::default(); 3]);
+            let shares = calls.memory(&[Mesh::default(); 3]).shares;
             shares[0].memory.weights
         })
     };
     // The policy and its anchor, and the policy as it was.
     assert_eq!(2 * weights(&late(GRPO)), 3 * weights(&graph(GRPO)));
+}
+
+/// The forecast on one H100 and the KV cache of `roll`, for responses of at most `limit` tokens.
+fn sampling(shape: ModelShape, limit: usize, layout: &str) -> (Forecast, CacheSize) {
+    let graph = graph(&format!(
+        r#"data d = jsonl("d.jsonl") {{ question: text }}
+        model policy = causal("m", optim: adamw(1e-6))
+        step over d[B: 64], iterations: 1 {{
+          roll = generate(policy, question)[G: 8, T: ..{limit}]
+          train policy {{ minimize -mean(logp(policy, roll)) }}
+        }}"#
+    ));
+    let placement = Placement::symmetric(&graph, layout.parse().expect("a layout"));
+    with(&graph, shape, &cluster("1:h100-80g"), |calls| {
+        let cache = calls
+            .memory_of(&placement)
+            .caches
+            .pop_first()
+            .expect("one call samples")
+            .1;
+        (Forecast::new(calls, &placement), cache)
+    })
+}
+
+#[test]
+fn the_kv_cache_takes_what_is_free_and_no_more_than_its_responses_need() {
+    let peak = |limit, layout| {
+        sampling(shape(16, 2048), limit, layout)
+            .0
+            .peak()
+            .expect("a device")
+            .total()
+    };
+    // Keys and values in bf16, of 16 layers with four heads of 128.
+    let token = 2 * 2 * 16 * 4 * 128;
+    assert_eq!(peak(4096, "d1") - peak(3072, "d1"), 256 * 1024 * token);
+    assert_eq!(peak(4096, "g128") - peak(3072, "g128"), 128 * 1024 * token);
+    // 256 responses at this limit would take 137 GB.
+    assert!((72e9..80e9).contains(&(peak(16384, "d1") as f64)));
+}
+
+#[test]
+fn a_full_kv_cache_makes_sampling_slower_and_is_no_error() {
+    let (forecast, cache) = sampling(shape(16, 2048), 16384, "d1");
+    let running = cache.tokens / (16384 + 256 / 8);
+    assert!((64..128).contains(&running), "{running}");
+    let capped = sampling(shape(16, 2048), 16384, &format!("g{running}")).0;
+    assert_eq!(forecast.seconds, capped.seconds);
+}
+
+#[test]
+fn only_a_balance_loss_keeps_the_groups_of_an_moe_whole() {
+    let activations = |balance: bool| {
+        let config = serde_json::json!({
+            "model_type": "qwen3_moe", "num_hidden_layers": 8, "output_router_logits": balance,
+        });
+        let shape = ModelShape::from_config(&config).expect("its defaults");
+        sampling(shape, 8192, "g1")
+            .0
+            .peak()
+            .expect("a device")
+            .activations as f64
+    };
+    let ratio = activations(true) / activations(false);
+    assert!((6.0..8.0).contains(&ratio), "{ratio}");
 }
 
 #[test]
@@ -371,7 +437,7 @@ proptest! {
         let peak = |size: usize| {
             with(&graph, shape(16, 2048), &cluster, |calls| {
                 let own = vec![Mesh { first: 0, layout: layout(size) }; 6];
-                let shares = calls.memory(&own);
+                let shares = calls.memory(&own).shares;
                 shares.iter().map(|s| s.memory.total()).max().unwrap_or(0)
             })
         };

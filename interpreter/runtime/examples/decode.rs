@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rlhf_comm::gloo::{Gloo, Party, meeting_point};
 use rlhf_plan::layout::{Layout, Mesh};
-use rlhf_runtime::generate::{Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
+use rlhf_runtime::generate::{CacheSize, Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
 use rlhf_runtime::model::{Dtype, Model, Part};
 use tch::Device;
 
@@ -86,6 +86,7 @@ fn measure(arguments: &[String], part: &Part) -> Outcome {
             iteration: 0,
         },
         max_rows: MAX_ROWS,
+        cache: CacheSize::UNLIMITED,
     };
     let ending = Ending {
         eos: &[],

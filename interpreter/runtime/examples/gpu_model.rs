@@ -11,7 +11,7 @@ use std::time::Instant;
 use rlhf_plan::job;
 use rlhf_runtime::batch::Rows;
 use rlhf_runtime::device::{first, settle};
-use rlhf_runtime::generate::{Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
+use rlhf_runtime::generate::{CacheSize, Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
 use rlhf_runtime::model::{AdamW, Draws, Dtype, HeadKind, LivePass, Model, Part};
 use tch::{Device, Kind, Tensor};
 
@@ -110,6 +110,7 @@ fn decode(model: &Model, rows: usize, sampling: &Sampling) -> Outcome<(Vec<Vec<u
             iteration: 0,
         },
         max_rows: MAX_ROWS,
+        cache: CacheSize::UNLIMITED,
     };
     let ending = Ending {
         eos: &[],

@@ -1,7 +1,8 @@
 //! Continuous batching beside waves, on responses with a long tail: `bench/run --long-tail`.
 //!
 //! 64 prompts have 8 responses each, of 20 to 60 tokens and one in sixteen of 400; 64 are decoded at a time. A wave is a call
-//! of its own, which takes no new response until its last one has ended.
+//! of its own, which takes no new response until its last one has ended. A third run has a KV cache of a quarter of the
+//! tokens that 64 responses at the limit would take.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Range;
@@ -9,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use rlhf_runtime::generate::{Ending, Request, SampleKey, Sampling, generate};
+use rlhf_runtime::generate::{CacheSize, Ending, Request, SampleKey, Sampling, generate};
 use rlhf_runtime::model::{Dtype, Model};
 
 const PROMPTS: usize = 64;
@@ -41,8 +42,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         vacant: &[],
         decode: &|tokens| stop.repeat(usize::from(is_over(tokens))),
     };
-    let (mut room, mut unused) = (0, 0);
-    let mut sample = |part: Range<usize>| {
+    let (mut room, mut unused, mut recomputed) = (0, 0, 0);
+    let mut sample = |part: Range<usize>, cache: CacheSize| {
         let request = Request {
             prompts: &prompts[part.clone()],
             rows: &rows[part],
@@ -54,8 +55,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 iteration: 0,
             },
             max_rows: TOGETHER,
+            cache,
         };
         generate(&model, ending, &request, &mut |now| {
+            recomputed = now.recomputed;
             room = room.max(now.cached.room);
             unused = unused
                 .max((now.cached.room - now.cached.tokens).div_ceil(now.cached.sequences.max(1)));
@@ -65,13 +68,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let start = Instant::now();
     let mut in_waves = vec![];
     for first in (0..PROMPTS).step_by(TOGETHER / GROUP) {
-        in_waves.extend(sample(first..first + TOGETHER / GROUP)?.responses);
+        in_waves.extend(sample(first..first + TOGETHER / GROUP, CacheSize::UNLIMITED)?.responses);
     }
     let waves = start.elapsed().as_secs_f64();
-    let responses = sample(0..PROMPTS)?.responses;
+    let responses = sample(0..PROMPTS, CacheSize::UNLIMITED)?.responses;
     let continuous = start.elapsed().as_secs_f64() - waves;
-    if responses != in_waves {
-        return Err("the two ways drew different tokens".into());
+    let quarter = CacheSize {
+        tokens: (TOGETHER * LONGEST + TOGETHER / GROUP * prompts[0].len()) / 4,
+        ..CacheSize::UNLIMITED
+    };
+    let in_quarter = sample(0..PROMPTS, quarter)?.responses;
+    let bounded = start.elapsed().as_secs_f64() - waves - continuous;
+    if responses != in_waves || responses != in_quarter {
+        return Err("the three ways drew different tokens".into());
     }
     let mut lengths: Vec<usize> = responses.iter().map(Vec::len).collect();
     lengths.sort_unstable();
@@ -86,5 +95,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         waves / continuous
     );
     println!("cache: at most {room} positions, at most {unused} unused per sequence");
+    let sampled: usize = lengths.iter().sum();
+    println!(
+        "a cache of {} positions: {bounded:.0} s, the same {sampled} tokens, {recomputed} computed again ({:.1} %)",
+        quarter.tokens,
+        100.0 * recomputed as f64 / sampled as f64
+    );
     Ok(())
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use rlhf_runtime::generate::{Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
+use rlhf_runtime::generate::{CacheSize, Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
 use rlhf_runtime::model::{Config, Dtype, Model};
 use serde_json::{Value, json};
 use tch::Device;
@@ -76,6 +76,7 @@ fn step(model: &Model, prompts: usize, group: usize) -> Outcome<f64> {
             iteration: 0,
         },
         max_rows: MAX_ROWS,
+        cache: CacheSize::UNLIMITED,
     };
     let ending = Ending {
         eos: &[],

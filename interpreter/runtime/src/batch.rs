@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use rlhf_plan::micro_batch::Lengths;
 use serde::{Deserialize, Serialize};
 
 /// `prompts.len() × group` responses; response `r` answers prompt `r / group`.
@@ -67,20 +68,6 @@ impl Rows {
     pub fn length(&self, response: usize) -> usize {
         let told = self.told(response).iter().map(|told| told.tokens.len());
         self.responses[response].len() + told.sum::<usize>()
-    }
-
-    /// Tokens of each prompt with its responses and what was told in them.
-    pub fn lengths(&self) -> Vec<usize> {
-        let own = |p: usize| {
-            self.responses_of(&[p])
-                .map(|r| self.length(r))
-                .sum::<usize>()
-        };
-        self.prompts
-            .iter()
-            .enumerate()
-            .map(|(p, prompt)| prompt.len() + own(p))
-            .collect()
     }
 
     /// Where each response starts in a flat per-token tensor, and the end: `rows + 1` numbers.
@@ -176,45 +163,23 @@ impl Rows {
             each.flat_map(|(part, first)| (first..first + part.group).map(move |r| (part, r)));
         Rows::gathered(prompts, group, responses)
     }
+}
 
-    /// Ranges of prompts that each hold at most `budget` tokens, prompts and responses together, and at
-    /// least one prompt. One range, perhaps empty, where everything fits.
-    pub fn portions(&self, budget: usize) -> Vec<Range<usize>> {
-        let mut ranges = Vec::new();
-        let (mut start, mut held) = (0, 0);
-        for (i, more) in self.lengths().into_iter().enumerate() {
-            if i > start && held + more > budget {
-                ranges.push(start..i);
-                (start, held) = (i, 0);
-            }
-            held += more;
-        }
-        ranges.push(start..self.prompts.len());
-        ranges
+impl Lengths for Rows {
+    fn prompts(&self) -> usize {
+        self.prompts.len()
     }
 
-    /// Ranges of responses that each hold at most `budget` tokens with their prompts, and at least one response. Only a
-    /// group that has more tokens alone is cut; its parts each have the prompt.
-    pub fn parts(&self, budget: usize) -> Vec<Range<usize>> {
-        let mut parts = vec![];
-        for prompts in self.portions(budget) {
-            let all = prompts.start * self.group..prompts.end * self.group;
-            let mut start = all.start;
-            if prompts.len() == 1 {
-                let prompt = self.prompts[prompts.start].len();
-                let mut held = prompt;
-                for i in all.clone() {
-                    let more = self.length(i);
-                    if i > start && held + more > budget {
-                        parts.push(start..i);
-                        (start, held) = (i, prompt);
-                    }
-                    held += more;
-                }
-            }
-            parts.push(start..all.end);
-        }
-        parts
+    fn group(&self) -> usize {
+        self.group
+    }
+
+    fn prompt(&self, prompt: usize) -> usize {
+        self.prompts[prompt].len()
+    }
+
+    fn response(&self, response: usize) -> usize {
+        self.length(response)
     }
 }
 
@@ -223,7 +188,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_group_that_is_too_long_alone_is_cut() {
+    fn a_part_of_a_group_has_its_prompt() {
         let long = vec![0; 4];
         let rows = Rows {
             prompts: vec![vec![1].into(), vec![2].into(), vec![3, 3].into()],
@@ -238,10 +203,6 @@ mod tests {
             ],
             told: vec![],
         };
-        assert_eq!(rows.parts(100), vec![0..6]);
-        assert_eq!(rows.parts(10), [0..4, 4..6]);
-        assert_eq!(rows.parts(9), [0..4, 4..5, 5..6]);
-        assert_eq!(rows.parts(1), [0..1, 1..2, 2..3, 3..4, 4..5, 5..6]);
         assert_eq!(rows.select_part(0..4), rows.select_prompts(0..2));
         let part = Rows {
             prompts: vec![vec![3, 3].into()],
@@ -250,7 +211,6 @@ mod tests {
             told: vec![],
         };
         assert_eq!(rows.select_part(5..6), part);
-        assert_eq!(rows.select_prompts(0..0).parts(9), vec![0..0]);
     }
 
     #[test]

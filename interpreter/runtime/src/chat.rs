@@ -11,7 +11,7 @@ use rlhf_plan::job::{ChatJob, Event};
 
 use crate::device;
 use crate::fault::{Fault, Result};
-use crate::generate::{self, Ending, Request, SampleKey, Sampling};
+use crate::generate::{self, CacheSize, Ending, Request, SampleKey, Sampling};
 use crate::model::{Checkpoint, Model, Part};
 
 /// Answers every line until there is none left or `stop` is raised. A conversation that cannot be answered gets a diagnostic
@@ -107,6 +107,7 @@ impl Chat<'_> {
                 iteration: turn,
             },
             max_rows: 1,
+            cache: CacheSize::UNLIMITED,
         };
         let ending = Ending {
             eos: tokens.eos(),

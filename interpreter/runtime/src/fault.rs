@@ -38,6 +38,12 @@ impl Fault {
         is_full.then(|| Self::code("R402", format!("out of memory: {line}")))
     }
 
+    /// R402 for ranks that are out of step; `detail` says where.
+    pub fn mismatch(detail: &str) -> Self {
+        Self::code("R402", format!("ranks issued different collectives: {detail}"))
+            .help("this is a bug in rlhf; please report it with the program and the plan. Another layout for this call may avoid it")
+    }
+
     /// Points at a place, unless the failure points at one already.
     pub fn at(mut self, span: Span) -> Self {
         if self.diagnostic.labels.is_empty() {

@@ -3,7 +3,7 @@
 //! Started by `rlhf`, not by people. Events go to standard output, one JSON object per line; `stop` or the
 //! end of standard input asks for an orderly end. One rank of several is told its [`Party`] behind the job.
 
-use std::io::{BufRead, Write};
+use std::io::BufRead;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,6 +17,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::chat;
 use crate::eval::{self, EvalRequest};
+use crate::events::emit;
 use crate::exec;
 use crate::fault::{Fault, Result};
 use crate::profile;
@@ -109,14 +110,6 @@ fn evaluate(job: EvalJob) -> Result<()> {
         grad,
     });
     Ok(())
-}
-
-/// Writes one event. A closed pipe means that nobody listens; the stop flag will say so too.
-fn emit(event: Event) {
-    if let Ok(line) = serde_json::to_string(&event) {
-        let mut out = std::io::stdout().lock();
-        let _ = writeln!(out, "{line}").and_then(|()| out.flush());
-    }
 }
 
 /// A flag that is raised when the starter says `stop` or goes away. A rank of several that cannot end in

@@ -16,8 +16,8 @@ use rlhf_plan::job::{self, Event, Party};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tch::Device;
 
-use crate::device;
 use crate::fault::{Fault, Result};
+use crate::{device, events};
 
 /// After so long without any answer from the meeting point, the user is told.
 const SILENCE: Duration = Duration::from_secs(20);
@@ -109,6 +109,7 @@ pub fn meet(
         meet,
         patience,
     })?;
+    gloo.watch(|detail| events::abort(Fault::mismatch(&detail)));
     let machine = machine_name();
     let machines = Machines::named(&gloo.gather("machine", &digest(&machine))?);
     if kind == job::DeviceType::Cpu {

@@ -19,7 +19,9 @@ use rlhf_plan::job;
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_runtime::batch::Rows;
 use rlhf_runtime::device::first;
-use rlhf_runtime::generate::{Ending, Generated, MAX_ROWS, Request, SampleKey, Sampling, generate};
+use rlhf_runtime::generate::{
+    CacheSize, Ending, Generated, MAX_ROWS, Request, SampleKey, Sampling, generate,
+};
 use rlhf_runtime::model::{AdamW, Draws, Dtype, HeadKind, LivePass, Model, Part};
 use tch::{Device, Kind, Tensor};
 
@@ -272,6 +274,7 @@ fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime:
             iteration: 2,
         },
         max_rows: MAX_ROWS,
+        cache: CacheSize::UNLIMITED,
     };
     let ending = Ending {
         eos: &[2, 7],

@@ -125,7 +125,12 @@ impl Slots {
 
     /// Elements of a layer's keys.
     pub fn len(&self) -> usize {
-        self.pages.count() * self.shape.kv_heads * self.pages.size() * self.shape.dim
+        self.elements(self.pages.count())
+    }
+
+    /// Elements of a layer's keys in so many pages.
+    pub fn elements(&self, pages: usize) -> usize {
+        pages * self.shape.kv_heads * self.pages.size() * self.shape.dim
     }
 
     /// Whether there is no room at all.

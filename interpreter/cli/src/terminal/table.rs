@@ -13,7 +13,7 @@ pub struct Table {
 }
 
 /// What every trained model reports beside the program's own metrics.
-const GENERIC: [&str; 3] = [".loss", ".grad_norm", ".lr"];
+const GENERIC: [&str; 4] = [".loss", ".grad_norm", ".lr", ".drift"];
 
 /// Narrower columns make the eye jump.
 const NARROWEST: usize = 7;

@@ -10,7 +10,7 @@ use rlhf_lang::source::Span;
 use crate::estimate::cluster::DeviceSpec;
 use crate::estimate::forecast::{Activity, Forecast, Held};
 use crate::estimate::memory;
-use crate::estimate::search::{Budget, Found, Savings, search};
+use crate::estimate::search::{Budget, Found, search};
 use crate::estimate::simulate::{Call, Calls, Times};
 use crate::estimate::work::Work;
 use crate::layout::{Layout, Mesh, Offload};
@@ -134,48 +134,59 @@ impl<'a> Advice<'a> {
             return vec![];
         };
         let name = &held.largest;
-        let found = self.cache(held).unwrap_or_else(|| {
-            let message = format!(
-                "`{name}` needs {} on {}, which {} {}",
-                number::bytes(held.total()),
-                devices(&(held.first..held.first + held.count)),
-                if held.count == 1 { "has" } else { "have" },
-                number::bytes(memory)
-            );
-            let mut help = parts(held);
-            if let Some(name) = self.left_out(held) {
-                help += &format!("; `{name}` has no line, so every device has its whole model");
-            }
-            help += &match self.smaller(name).or_else(|| self.found()) {
-                Some(way) => format!("; {way}"),
-                None => "; no plan that was tried fits on these devices".into(),
-            };
-            Diagnostic::error("P201", self.at(name, "on"), message).help(help)
-        });
+        let mut calls = self.calls.all().iter();
+        let found = calls
+            .find_map(|call| self.cache(call, held))
+            .unwrap_or_else(|| {
+                let message = format!(
+                    "`{name}` needs {} on {}, which {} {}",
+                    number::bytes(held.total()),
+                    devices(&(held.first..held.first + held.count)),
+                    if held.count == 1 { "has" } else { "have" },
+                    number::bytes(memory)
+                );
+                let mut help = parts(held);
+                if let Some(name) = self.left_out(held) {
+                    help += &format!("; `{name}` has no line, so every device has its whole model");
+                }
+                help += &match self.smaller(name).or_else(|| self.found()) {
+                    Some(way) => format!("; {way}"),
+                    None => "; no plan that was tried fits on these devices".into(),
+                };
+                Diagnostic::error("P201", self.at(name, "on"), message).help(help)
+            });
         vec![found]
     }
 
     /// P211: not even one response has room for its keys and values.
-    fn cache(&self, held: &Held) -> Option<Diagnostic> {
-        let (at, mesh) = self.mesh(&held.largest)?;
-        let Work::Generate(batch) = self.calls.all()[at].work else {
+    fn cache(&self, call: &Call, held: &Held) -> Option<Diagnostic> {
+        let mesh = self
+            .placement
+            .mesh(call.node)
+            .filter(|mesh| mesh.ranks().contains(&held.first))?;
+        let (Work::Generate(batch), Some(model)) = (call.longest, call.model) else {
             return None;
         };
-        let model = self.calls.all()[at].model?;
+        let name = &self.graph.dag.node(call.node).name;
         let shape = &self.calls.costs.workload.shapes[model.0 as usize];
         let tokens = batch.prompt + batch.response;
-        let width = self.calls.width(&self.calls.all()[at]);
+        let width = self.calls.width(call);
         let each = tokens * memory::cached(shape, &mesh.layout, width) as f64;
         let resident = held.total() - held.activations;
         // Where the weights alone are too large, they are what to speak of.
-        let room = self.forecast.device_memory.checked_sub(resident)? as f64;
+        let room = self.forecast.device_memory.checked_sub(resident)?;
+        let freed = if self.calls.costs.cluster.device.is_host() {
+            0
+        } else {
+            held.gradients
+        };
+        let room = (room + freed) as f64;
         (room < each).then(|| {
             let message = format!(
-                "the cache of `{}` holds {:.1} responses of {tokens:.0} tokens",
-                held.largest,
+                "the cache of `{name}` holds {:.1} responses of {tokens:.0} tokens",
                 (10.0 * room / each).floor() / 10.0
             );
-            Diagnostic::error("P211", self.at(&held.largest, "on"), message).help(format!(
+            Diagnostic::error("P211", self.at(name, "on"), message).help(format!(
                 "one takes {} on each device, and {} are free beside the weights; `tp` or `pp` divides it",
                 number::bytes(each as u64),
                 number::bytes(room as u64)
@@ -206,18 +217,6 @@ impl<'a> Advice<'a> {
         };
         let replicas = own.dp > 1;
         let ways = match self.calls.all()[at].work {
-            Work::Generate(batch) => {
-                let cuts = &self.calls.costs.workload.cuts;
-                let mut fewer: Vec<usize> = (1..=Savings::DECODING)
-                    .map(|times| batch.fewer(&own, cuts, times))
-                    .collect();
-                fewer.dedup();
-                let decode = |n: usize| {
-                    let decode = Some(n);
-                    (format!("`decode: {n}`"), Layout { decode, ..own })
-                };
-                fewer.into_iter().map(decode).collect()
-            }
             Work::Train(..) => {
                 let mut ways = vec![
                     ("`recompute: true`", recompute),
@@ -244,8 +243,7 @@ impl<'a> Advice<'a> {
                     ..recompute
                 };
                 ways.push(("`offload: optimizer, recompute: true`", away));
-                let named = ways.into_iter().map(|(way, layout)| (way.into(), layout));
-                named.collect()
+                ways
             }
             _ => vec![],
         };

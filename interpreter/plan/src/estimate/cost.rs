@@ -10,7 +10,7 @@ use rlhf_lang::graph::{Dtype, ModelId};
 
 use crate::estimate::cluster::{Basis, Cluster, Link};
 use crate::estimate::profile::Op;
-use crate::estimate::work::{Batch, Head, Work, Workload};
+use crate::estimate::work::{Batch, Head, MicroBatches, Work, Workload};
 use crate::layout::{Layout, Mesh, part};
 use crate::shape::ModelShape;
 
@@ -75,7 +75,7 @@ impl Costs<'_> {
         let profile = self.cluster.device.profile.iter();
         if profile
             .flat_map(|p| &p.points)
-            .any(|point| (point.shape, point.dtype) == (*shape, dtype))
+            .any(|point| (point.shape.stored(), point.dtype) == (shape.stored(), dtype))
         {
             Basis::Measured
         } else {
@@ -248,17 +248,6 @@ impl Seen<'_> {
         all + (batches - 1.0) * slowest
     }
 
-    /// How many micro-batches a replica's rows make.
-    fn micro(&self, batch: &Batch, budget: f64) -> f64 {
-        let all = batch.tokens();
-        let count = match (self.layout().micro, self.layout().pp) {
-            (Some(each), _) => batch.prompts / each as f64,
-            (None, 1) => all / budget,
-            (None, pp) => (all / budget).max(2.0 * pp as f64),
-        };
-        count.ceil().clamp(1.0, batch.prompts.max(1.0))
-    }
-
     fn generate(&self, batch: Batch) -> f64 {
         let (cuts, layout) = (&self.costs.workload.cuts, self.layout());
         let together = batch.together(layout, cuts);
@@ -269,7 +258,8 @@ impl Seen<'_> {
             group: 0.0,
             ..batch
         };
-        let prefill = self.passes(Op::Prefill, &prompts, cuts.scoring, None);
+        let prompts = prompts.micro_batches(cuts.of_scoring(&batch, layout), layout.pp);
+        let prefill = self.passes(Op::Prefill, &prompts, None);
 
         let lots = (layout.pp as f64).min(live);
         let context = batch.prompt + batch.response / 2.0;
@@ -286,14 +276,14 @@ impl Seen<'_> {
     }
 
     fn score(&self, batch: Batch, head: Head) -> f64 {
-        let budget = self.costs.workload.cuts.scoring;
-        self.gathering(1.0) + self.passes(Op::Forward, &batch, budget, Some(head))
+        let (cuts, layout) = (&self.costs.workload.cuts, self.layout());
+        let micro = batch.micro_batches(cuts.of_scoring(&batch, layout), layout.pp);
+        self.gathering(micro.count) + self.passes(Op::Forward, &micro, Some(head))
     }
 
     /// Forward passes over rows in micro-batches.
-    fn passes(&self, op: Op, batch: &Batch, budget: f64, head: Option<Head>) -> f64 {
-        let count = self.micro(batch, budget);
-        let each = batch.part(count);
+    fn passes(&self, op: Op, micro: &MicroBatches, head: Option<Head>) -> f64 {
+        let (count, each) = (micro.count, micro.mean);
         let layer = self.layer(op, Pass::of(&each));
         let head = self.head(Op::Head, &each, head);
         self.pipeline(count, layer, head, self.handover(each.tokens()))
@@ -312,8 +302,8 @@ impl Seen<'_> {
 
     fn update(&self, batch: Batch, head: Head) -> f64 {
         let (cuts, layout) = (&self.costs.workload.cuts, self.layout());
-        let count = self.micro(&batch, cuts.training);
-        let each = batch.part(count);
+        let micro = batch.micro_batches(cuts.of_training(self.shape, layout), layout.pp);
+        let (count, each) = (micro.count, micro.mean);
         let forward = self.layer(Op::Forward, Pass::of(&each));
         // Half of the way back is for the gradients of weights.
         let back = if self.adapters.is_some() { 0.5 } else { 1.0 };
@@ -324,7 +314,7 @@ impl Seen<'_> {
         let handover = 2.0 * self.handover(each.tokens());
         let mut seconds = self.pipeline(count, forward + again + backward, heads, handover);
         if count > 1.0 {
-            let look = self.passes(Op::Forward, &batch, cuts.training, Some(head));
+            let look = self.passes(Op::Forward, &micro, Some(head));
             seconds += cuts.looks * look;
         }
         let held = self.shape.parameters() as f64 / (self.tp() * layout.pp as f64);

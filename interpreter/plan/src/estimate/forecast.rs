@@ -142,7 +142,8 @@ impl Forecast {
         let (workload, cluster) = (&calls.costs.workload, calls.costs.cluster);
         let graph = workload.graph;
         let meshes = calls.meshes(placement);
-        let tasks = calls.run(&meshes, calls);
+        let occupancy = calls.memory_of(placement);
+        let tasks = calls.run(&occupancy.effective, calls);
         let seconds = simulate::length(&tasks);
         let name = |call: usize| graph.dag.node(calls.all()[call].node).name.clone();
         let mut spans: Vec<Interval> = tasks
@@ -179,7 +180,7 @@ impl Forecast {
             .map(|t| (t.end - t.start) * t.devices.len() as f64)
             .sum();
         let mut memory: Vec<Held> = vec![];
-        for share in calls.memory_of(placement) {
+        for share in occupancy.shares {
             let held = Held {
                 first: share.devices.start,
                 count: share.devices.len(),

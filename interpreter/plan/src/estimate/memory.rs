@@ -5,8 +5,9 @@
 
 use rlhf_lang::graph::{Base, Dtype, Lora, ModelId, ModelKind, Moments};
 
-use crate::estimate::work::{Batch, Cuts, Head, Work, Workload};
+use crate::estimate::work::{Batch, Head, Work, Workload};
 use crate::layout::Layout;
+use crate::micro_batch::Budget;
 use crate::shape::ModelShape;
 
 /// Bytes by purpose.
@@ -39,11 +40,15 @@ pub const KEPT_LOGITS: u64 = 1 << 27;
 pub const MICRO_TOKENS: usize = 2048;
 /// The same of scoring.
 pub const SCORING_TOKENS: u64 = 4096;
-/// Responses decoded at once; a group is never cut.
+/// Tokens of prompts in one prefill pass on a CPU.
+pub const CPU_PREFILL_TOKENS: usize = 512;
+/// Tokens of prompts in one prefill pass on a GPU, unless one prompt has more.
+pub const GPU_PREFILL_TOKENS: usize = 8192;
+/// Responses decoded at once at most, unless the call sets `decode`.
 pub const DECODING_ROWS: u64 = 256;
 
 /// Bytes of a number in f32: gradients, moments and logits are, whatever the parameters are.
-const F32: u64 = 4;
+pub(super) const F32: u64 = 4;
 
 /// Bytes of 64 weights in four bits, with their scale.
 const NF4_BLOCK: u64 = 36;
@@ -176,7 +181,7 @@ fn tables(shape: &ModelShape) -> u64 {
     table.saturating_mul(if shape.tied { 1 } else { 2 })
 }
 
-/// What a call of a model needs beside the weights, in a layout. A number that it keeps has `width` bytes.
+/// Bytes that the passes of a call need beside the weights, in a layout. An activation has `width` bytes.
 pub(crate) fn needed(
     workload: &Workload,
     model: ModelId,
@@ -185,41 +190,69 @@ pub(crate) fn needed(
     width: u64,
 ) -> u64 {
     let (shape, cuts) = (&workload.shapes[model.0 as usize], &workload.cuts);
-    let micro = |batch: &Batch, budget: f64| {
-        let least = match shape.experts {
-            0 => batch.prompt + batch.response,
-            // The balance of experts counts a prompt once, so its responses stay together.
-            _ => batch.part(batch.prompts).tokens(),
-        };
-        // Fewer rows than a micro-batch may have are one.
-        let each = layout
-            .micro
-            .map(|m| batch.part((batch.prompts / m as f64).max(1.0)));
-        each.map_or(batch.tokens().min(budget.max(least)), |b| b.tokens()) as u64
+    let (batch, head, kind, budget) = match work {
+        Work::Reward(_) | Work::Generate(_) => return 0,
+        Work::Score(batch, head) => (batch, head, Pass::Scoring, cuts.of_scoring(&batch, layout)),
+        Work::Train(batch, head, _) => {
+            (batch, head, Pass::Training, cuts.of_training(shape, layout))
+        }
     };
-    let weight = match workload.dtype(model) {
+    let tokens = largest_pass(&batch.own(layout.dp), budget, layout.pp);
+    pass(shape, tokens, head, kind, layout, width)
+        .saturating_add(in_flight(workload, model, kind, layout))
+}
+
+/// Tokens of the largest micro-batch. Responses shorter than `batch` has them fill the budget more tightly.
+fn largest_pass(batch: &Batch, budget: Budget, stages: usize) -> u64 {
+    let first = batch.micro_batches(budget, stages).first.tokens();
+    match budget.prompts {
+        Some(_) => first as u64,
+        None => first.max(batch.tokens().min(budget.tokens as f64)) as u64,
+    }
+}
+
+/// Bytes of a weight.
+fn weight_width(workload: &Workload, model: ModelId) -> u64 {
+    match workload.dtype(model) {
         Dtype::F32 => F32,
         Dtype::Bf16 => 2,
-    };
-    match work {
-        Work::Reward(_) => 0,
-        Work::Generate(batch) => {
-            let caches = decoding(shape, &batch.own(layout.dp), cuts, layout, width);
-            match crate::copies::held(workload.graph, model, *layout).zero {
-                // Replicas that share the weights bring them together for as long as they decode.
-                3 => caches + weight * share(shape.parameters(), shape, layout),
-                _ => caches,
-            }
-        }
-        Work::Score(batch, head) => {
-            let tokens = micro(&batch.own(layout.dp), cuts.scoring);
-            pass(shape, tokens, head, Pass::Scoring, layout, width)
-        }
-        Work::Train(batch, head, _) => {
-            let tokens = micro(&batch.own(layout.dp), cuts.training);
-            pass(shape, tokens, head, Pass::Training, layout, width)
-        }
     }
+}
+
+/// Bytes of the layers that replicas exchange during a pass: two gathered ones under ZeRO-3, and the gradient of one in f32 with
+/// two being reduced from ZeRO-2 on.
+fn in_flight(workload: &Workload, model: ModelId, kind: Pass, layout: &Layout) -> u64 {
+    let shape = &workload.shapes[model.0 as usize];
+    let layer = (shape.parameters().saturating_sub(tables(shape)) / shape.layers.max(1))
+        .div_ceil(layout.tp as u64);
+    let (zero, weight) = (
+        crate::copies::held(workload.graph, model, *layout).zero,
+        weight_width(workload, model),
+    );
+    let weights = if zero == 3 { 2 * weight } else { 0 };
+    let gradients = match (kind, zero) {
+        _ if has_frozen_base(workload, model) => 0,
+        (Pass::Scoring, _) => 0,
+        (Pass::Training, 0 | 1) => 2 * weight,
+        (Pass::Training, _) => F32 + 2 * weight,
+    };
+    product(&[u64::from(layout.dp > 1), layer, weights + gradients])
+}
+
+/// Bytes of the weights that replicas gather under ZeRO-3 for as long as they decode.
+pub(super) fn gathered(workload: &Workload, model: ModelId, layout: &Layout) -> u64 {
+    let shape = &workload.shapes[model.0 as usize];
+    let is_sharded = layout.dp > 1 && crate::copies::held(workload.graph, model, *layout).zero == 3;
+    product(&[
+        is_sharded.into(),
+        weight_width(workload, model),
+        share(shape.parameters(), shape, layout),
+    ])
+}
+
+/// Activations of a prefill pass over `tokens`.
+pub(super) fn prefill(shape: &ModelShape, tokens: u64, layout: &Layout, width: u64) -> u64 {
+    pass(shape, tokens, Head::Scalar, Pass::Scoring, layout, width)
 }
 
 /// Numbers in the adapters of a model: rank · (in + out) for each adapted layer. A target by a name of
@@ -309,22 +342,6 @@ fn resident(parameters: u64, dtype: Dtype, trained: Trained) -> Memory {
     }
 }
 
-/// Cached keys and values, states, and one token's logits, of the responses decoded at once.
-fn decoding(shape: &ModelShape, batch: &Batch, cuts: &Cuts, layout: &Layout, width: u64) -> u64 {
-    let together = batch.together(layout, cuts);
-    let logits = shape.vocab.div_ceil(layout.tp as u64);
-    let tokens = together.tokens() as u64;
-    let sequences = (together.prompts + together.responses()) as u64;
-    let states = product(&[
-        sequences,
-        shape.state().div_ceil((layout.tp * layout.pp) as u64),
-        F32,
-    ]);
-    product(&[tokens, cached(shape, layout, width)])
-        .saturating_add(states)
-        .saturating_add(product(&[together.responses() as u64, logits, 2, F32]))
-}
-
 /// Bytes of one token's keys and values in all layers of a device.
 pub(crate) fn cached(shape: &ModelShape, layout: &Layout, width: u64) -> u64 {
     let heads = shape.kv_heads.div_ceil(layout.tp as u64);
@@ -347,27 +364,60 @@ fn pass(
         (Pass::Training, false) => product(&[tokens, vocab]).min(KEPT_LOGITS),
         _ => 0,
     };
-    let transient = product(&[
-        tokens,
-        shape
-            .mixers
-            .map_or(0, |mixers| mixers.transient)
-            .div_ceil(layout.tp as u64),
-        F32,
-    ]);
     let logits = match head {
         Head::Vocabulary => product(&[lines, vocab, F32, 3]).saturating_add(kept * F32),
         Head::Scalar => 0,
     };
+    // The head's buffers are free again when the backward pass reaches the layers.
+    let transient = product(&[tokens, transient(shape, kind, layout, width)]);
     product(&[body(shape, tokens, kind, layout), width]).saturating_add(logits.max(transient))
 }
 
-/// Numbers that its layers keep.
+/// Bytes per token of the temporary tensors in one layer: of its mixer or its MLP, whichever has more.
+fn transient(shape: &ModelShape, kind: Pass, layout: &Layout, width: u64) -> u64 {
+    let (queries, keys) = (
+        product(&[shape.heads, shape.head_dim]),
+        product(&[shape.kv_heads, shape.head_dim]),
+    );
+    // Every expert of a token gets a copy of it, and the outputs are weighted in f32.
+    let copies = product(&[shape.passes.chosen_experts, shape.hidden]);
+    let delta = product(&[shape.mixers.map_or(0, |mixers| mixers.transient), F32]);
+    let sum = |terms: &[[u64; 2]]| {
+        terms
+            .iter()
+            .map(|term| product(term))
+            .fold(0, u64::saturating_add)
+    };
+    let tp = layout.tp as u64;
+    let (attention, mlp, experts, delta) = match kind {
+        Pass::Scoring => (
+            sum(&[[queries, width], [keys, 5 * width]]),
+            sum(&[[shape.intermediate, width]]),
+            sum(&[[copies, 3 * width + F32]]),
+            delta / 2,
+        ),
+        // FlashAttention sums the gradient of the queries in f32, and has those of keys and values per query head.
+        Pass::Training => (
+            sum(&[[queries, 6 * width + F32], [keys, 8 * width]]),
+            sum(&[[shape.intermediate, 4 * width]]),
+            sum(&[[copies, 4 * width]]),
+            delta,
+        ),
+    };
+    let stream = sum(&[[shape.hidden, 4 * width]]);
+    let largest = attention
+        .max(delta)
+        .div_ceil(tp)
+        .max(mlp.div_ceil(tp).saturating_add(experts));
+    largest.saturating_add(stream)
+}
+
+/// Activations that the layers keep.
 fn body(shape: &ModelShape, tokens: u64, kind: Pass, layout: &Layout) -> u64 {
     let (tp, pp) = (layout.tp as u64, layout.pp as u64);
-    // Kept for the way back in a layer: what its two norms read, queries, keys and values, attention's output, gate and
-    // up. The rest is computed again.
-    let stream = product(&[2, shape.hidden]);
+    // A layer keeps for the backward pass: the inputs of its norms, queries, keys and values, attention's output, gate and up.
+    // The rest is computed again.
+    let stream = product(&[2 + shape.passes.branch_norms, shape.hidden]);
     let attention = product(&[
         2,
         shape.heads.saturating_add(shape.kv_heads),
@@ -375,6 +425,7 @@ fn body(shape: &ModelShape, tokens: u64, kind: Pass, layout: &Layout) -> u64 {
     ]);
     let inner = [
         shape.mixers.map_or(attention, |mixers| mixers.kept),
+        shape.passes.qk_norm_inputs,
         product(&[2, shape.intermediate]),
     ]
     .into_iter()
@@ -389,8 +440,7 @@ fn body(shape: &ModelShape, tokens: u64, kind: Pass, layout: &Layout) -> u64 {
     // The first stage keeps as many micro-batches as there are stages, of its own layers each.
     let kept = product(&[shape.layers.div_ceil(pp), pp]);
     let numbers = match (kind, layout.recompute) {
-        // One layer's, what is computed of them and what the next one reads.
-        (Pass::Scoring, _) => layer.saturating_mul(4),
+        (Pass::Scoring, _) => layer,
         (Pass::Training, false) => layer.saturating_mul(kept),
         // The input of every layer, and all of one.
         (Pass::Training, true) => layer.saturating_add(product(&[kept, shape.hidden])),
@@ -398,13 +448,14 @@ fn body(shape: &ModelShape, tokens: u64, kind: Pass, layout: &Layout) -> u64 {
     product(&[tokens, numbers])
 }
 
-fn product(factors: &[u64]) -> u64 {
+pub(super) fn product(factors: &[u64]) -> u64 {
     factors.iter().copied().fold(1, u64::saturating_mul)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::shape::PassShape;
     use rlhf_lang::graph::Per;
 
     const SMALL: ModelShape = ModelShape {
@@ -423,6 +474,12 @@ mod tests {
         positions: 64,
         tied: true,
         mixers: None,
+        passes: PassShape {
+            has_balance_loss: false,
+            chosen_experts: 0,
+            qk_norm_inputs: 0,
+            branch_norms: 0,
+        },
     };
 
     #[test]
@@ -486,58 +543,6 @@ mod tests {
         assert_eq!(parameters(&kind, &untied), body + 100 * 8 + 8);
     }
 
-    fn batch(prompts: f64, group: f64) -> Batch {
-        Batch {
-            prompts,
-            group,
-            prompt: 10.0,
-            response: 5.0,
-        }
-    }
-
-    #[test]
-    fn whole_groups_are_decoded_up_to_the_limit() {
-        // Keys and values of three layers with one head of four, and two lines of logits a response.
-        let bytes = |prompts: u64, responses: u64| {
-            (10 * prompts + 5 * responses) * 2 * 3 * 4 * 4 + responses * 100 * 2 * 4
-        };
-        let of = |prompts, group| {
-            decoding(
-                &SMALL,
-                &batch(prompts, group),
-                &Cuts::OWN,
-                &Layout::default(),
-                4,
-            )
-        };
-        assert_eq!(of(8.0, 8.0), bytes(8, 64));
-        assert_eq!(of(1000.0, 1.0), bytes(256, 256));
-        assert_eq!(of(1000.0, 100.0), bytes(2, 200));
-        assert_eq!(of(2.0, 300.0), bytes(1, 300));
-    }
-
-    #[test]
-    fn gated_delta_layers_keep_a_state_per_sequence_and_no_cache() {
-        let published = serde_json::json!({ "model_type": "qwen3_5_text" });
-        let shape = ModelShape::from_config(&published).expect("its defaults");
-        let of = |response| {
-            decoding(
-                &shape,
-                &Batch {
-                    response,
-                    ..batch(1.0, 8.0)
-                },
-                &Cuts::OWN,
-                &Layout::default(),
-                2,
-            )
-        };
-        // Of 32 layers 8 have four heads of 256; 24 have 32 states of 128 × 128, and three inputs of 384 channels for each.
-        let (token, state) = (8 * 2 * 4 * 256 * 2, 24 * 32 * (128 * 128 + 3 * 384) * 4);
-        assert_eq!(of(0.0), 10 * token + 9 * state + 8 * 248_320 * 2 * 4);
-        assert_eq!(of(100.0) - of(0.0), 800 * token);
-    }
-
     #[test]
     fn what_no_machine_has_saturates() {
         let huge = ModelShape {
@@ -565,7 +570,7 @@ mod tests {
     fn a_pass_holds_its_layers_a_chunk_of_logits_and_those_that_it_keeps() {
         let of = |shape, kind| pass(shape, 10, Head::Vocabulary, kind, &Layout::default(), 4);
         let layer = 2 * 8 + 2 * 8 + 2 * 4 + 2 * 16;
-        let scoring = 10 * layer * 4 * 4 + 10 * 100 * 4 * 3;
+        let scoring = 10 * layer * 4 + 10 * 100 * 4 * 3;
         assert_eq!(of(&SMALL, Pass::Scoring), scoring);
         let training = 10 * layer * 3 * 4 + 10 * 100 * 4 * (3 + 1);
         assert_eq!(of(&SMALL, Pass::Training), training);
@@ -573,7 +578,7 @@ mod tests {
             vocab: HEAD_LOGITS,
             ..SMALL
         };
-        let logits = of(&wide, Pass::Scoring) - 10 * layer * 4 * 4;
+        let logits = of(&wide, Pass::Scoring) - 10 * layer * 4;
         assert_eq!(logits, HEAD_LOGITS * 4 * 3, "one line at a time");
     }
 }

@@ -4,6 +4,7 @@
 pub mod advice;
 pub mod cluster;
 pub mod cost;
+mod decoding;
 pub mod forecast;
 pub mod machine;
 pub mod memory;

@@ -17,6 +17,7 @@ impl Calls<'_> {
         let device = &self.costs.cluster.device;
         let resident = self
             .memory_of(placement)
+            .shares
             .iter()
             .map(|share| share.memory.total() - share.memory.activations)
             .max();
@@ -30,7 +31,8 @@ impl Calls<'_> {
                 .iter()
                 .zip(self.meshes(placement))
                 .all(|(call, mesh)| {
-                    let (Work::Train(batch, head, updates), Some(model)) = (call.work, call.model)
+                    let (Work::Train(batch, head, updates), Some(model)) =
+                        (call.longest, call.model)
                     else {
                         return true;
                     };

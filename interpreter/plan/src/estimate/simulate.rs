@@ -20,8 +20,8 @@ use crate::estimate::work::Work;
 use crate::layout::{Mesh, Offload};
 use crate::needs::Needs;
 use crate::placement::Placement;
-pub use holding::Share;
 use holding::{Eval, evals};
+pub use holding::{Occupancy, Share};
 
 /// What a plan places of a program's step, in the order in which ranks run it.
 #[derive(Debug)]
@@ -45,6 +45,8 @@ pub struct Call {
     pub model: Option<ModelId>,
     /// What it computes.
     pub work: Work,
+    /// Its work with every response at its limit, which decides its memory.
+    pub longest: Work,
     /// The calls whose results it needs, through whatever is computed between them.
     pub needs: Vec<usize>,
     /// Whether it samples with the weights from before the latest training, which are a copy of their own.
@@ -88,6 +90,7 @@ impl<'w> Calls<'w> {
                         node: id,
                         model: workload.model(id),
                         work,
+                        longest: workload.longest(id).unwrap_or(work),
                         needs: earlier,
                         late: samples_late(graph, graph.dag.node(id)),
                     });

@@ -6,6 +6,7 @@ use rlhf_lang::graph::{
 
 use crate::coupling::Coupling;
 use crate::layout::Layout;
+use crate::micro_batch::{self, Budget};
 use crate::shape::ModelShape;
 
 /// A program with the sizes that planning needs.
@@ -48,6 +49,19 @@ pub struct Cuts {
 }
 
 impl Cuts {
+    /// The budget of a training micro-batch.
+    pub(crate) fn of_training(&self, shape: &ModelShape, layout: &Layout) -> Budget {
+        Budget {
+            whole_groups: shape.passes.has_balance_loss,
+            ..Budget::of(layout, self.training as usize)
+        }
+    }
+
+    /// The budget of a micro-batch without a gradient.
+    pub(crate) fn of_scoring(&self, batch: &Batch, layout: &Layout) -> Budget {
+        Budget::of_scoring(layout, self.scoring as usize, batch.prompt.ceil() as usize)
+    }
+
     /// Those of the interpreter.
     pub const OWN: Cuts = Cuts {
         training: crate::estimate::memory::MICRO_TOKENS as f64,
@@ -103,34 +117,77 @@ impl Batch {
         Batch { prompts, ..*self }
     }
 
-    /// What a replica with these prompts decodes at a time: whole groups.
+    /// The rows that a replica with these prompts decodes at a time, if memory allows.
     pub fn together(&self, layout: &Layout, cuts: &Cuts) -> Batch {
         let most = layout.decode.map_or(cuts.decoding, |n| n as f64);
-        let groups = (most / self.group.max(1.0)).floor().max(1.0);
         Batch {
-            prompts: self.prompts.min(groups),
+            prompts: self.prompts.min(most / self.group.max(1.0)),
             ..*self
         }
     }
 
-    /// A value of `decode` with which fewer responses are decoded together, halved so many times.
-    pub fn fewer(&self, layout: &Layout, cuts: &Cuts, times: usize) -> usize {
-        let now = self.own(layout.dp).together(layout, cuts).responses();
-        (now as usize >> times).max(1)
+    /// A replica's rows as the runtime cuts them.
+    pub(crate) fn micro_batches(&self, budget: Budget, stages: usize) -> MicroBatches {
+        let group = micro_batch::Lengths::group(self) as f64;
+        let first = micro_batch::cut(self, budget, stages).next();
+        let first = first.map_or(group, |range| range.len() as f64);
+        // All rows are alike, so the first micro-batch tells the others.
+        let (prompts, parts) = ((first / group).ceil(), (group / first).ceil());
+        let runs = (self.prompts / prompts).ceil().max(1.0);
+        MicroBatches {
+            count: runs * parts,
+            mean: Batch {
+                prompts: self.prompts / runs,
+                group: self.group / parts,
+                ..*self
+            },
+            first: Batch {
+                prompts: prompts.min(self.prompts),
+                group: self.group.min(first),
+                ..*self
+            },
+        }
     }
 
     /// Responses.
     pub fn responses(&self) -> f64 {
         self.prompts * self.group
     }
+}
 
-    /// One of so many equal parts.
-    pub fn part(&self, parts: f64) -> Batch {
-        Batch {
-            prompts: self.prompts / parts,
-            ..*self
-        }
+impl micro_batch::Lengths for Batch {
+    fn prompts(&self) -> usize {
+        self.prompts.ceil() as usize
     }
+
+    fn group(&self) -> usize {
+        self.group.max(1.0) as usize
+    }
+
+    fn prompt(&self, _: usize) -> usize {
+        self.prompt.ceil() as usize
+    }
+
+    fn response(&self, _: usize) -> usize {
+        self.response.ceil() as usize
+    }
+
+    fn row(&self, _: usize) -> usize {
+        (self.prompt.ceil() + self.group * self.response.ceil()) as usize
+    }
+
+    fn total(&self) -> usize {
+        self.row(0).saturating_mul(self.prompts())
+    }
+}
+
+/// The micro-batches of rows that are all alike.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MicroBatches {
+    pub count: f64,
+    pub mean: Batch,
+    /// The first, which is the largest.
+    pub first: Batch,
 }
 
 /// Rows of a data set that is read whole.
@@ -177,6 +234,31 @@ impl Workload<'_> {
             }
             _ => return None,
         })
+    }
+
+    /// A node's work with every response at its limit, which is what memory has to hold.
+    pub fn longest(&self, id: NodeId) -> Option<Work> {
+        let mut workload = *self;
+        workload.lengths.response = None;
+        let (work, kind) = (workload.of(id)?, &self.graph.dag.node(id).kind);
+        let (Work::Train(batch, head, updates), NodeKind::Train(train)) = (work, kind) else {
+            return Some(work);
+        };
+        // The rollouts of a block, such as `win` and `lose`, are members of one group, which the runtime can cut.
+        let batches = train
+            .forwards
+            .iter()
+            .map(|forward| workload.batch(forward.rollout));
+        let group = Batch {
+            group: batches.clone().map(|batch| batch.group).sum(),
+            prompt: batches
+                .clone()
+                .map(|batch| batch.prompt)
+                .fold(0.0, f64::max),
+            response: batches.map(|batch| batch.response).fold(0.0, f64::max),
+            ..batch
+        };
+        Some(Work::Train(group, head, updates))
     }
 
     /// The model that a node reads or changes.

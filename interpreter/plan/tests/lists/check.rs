@@ -23,6 +23,7 @@ fn shape(heads: u64, kv_heads: u64, layers: u64, experts: u64) -> ModelShape {
         positions: 64,
         tied: true,
         mixers: None,
+        passes: Default::default(),
     }
 }
 

@@ -4,16 +4,17 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use indexmap::IndexMap;
+use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{AxisId, AxisSize, Forward, ForwardOutput, Node, NodeId, NodeKind};
-use rlhf_plan::estimate::memory::SCORING_TOKENS;
+use rlhf_plan::layout::Layout;
 
 use super::context::Context;
 use super::lost_ranks::guarded;
-use super::micro_batches::{Budget, Split};
+use super::micro_batches::{Batching, Split};
 use super::pass::{Batches, Pass, missing};
 use super::{live_passes, outputs};
 use crate::expr::{self, Distributions, Env};
-use crate::fault::Result;
+use crate::fault::{Fault, Result};
 
 impl Context<'_> {
     /// A pass with nothing computed yet.
@@ -56,8 +57,10 @@ impl Context<'_> {
         if !matches!(node.kind, NodeKind::Load { .. } | NodeKind::Map { .. }) {
             self.begin_instruction(&node.name, pass.iteration)?;
         }
+        let _range = nvtx::range(&format!("call {}", node.name));
         guarded(|| {
             self.dispatch(id, node, pass)?;
+            self.compare_collectives(id, node)?;
             self.settle()?;
             tch::no_grad(|| pass.env.settle(&job.graph))
         })
@@ -67,6 +70,32 @@ impl Context<'_> {
                 .insert(node.name.clone(), start.elapsed().as_secs_f64());
         }
         Ok(())
+    }
+
+    /// The layout that the plan gives a call. Its copy of the weights may have the `micro` and `decode` of another call.
+    pub fn layout(&self, id: NodeId) -> Layout {
+        self.job
+            .placement
+            .mesh(id)
+            .map(|mesh| mesh.layout)
+            .unwrap_or_default()
+    }
+
+    /// Fails unless the ranks that ran a model's call together have issued the same collectives.
+    fn compare_collectives(&self, id: NodeId, node: &Node) -> Result<()> {
+        if !matches!(
+            node.kind,
+            NodeKind::Generate { .. } | NodeKind::Forward(_) | NodeKind::Train(_)
+        ) {
+            return Ok(());
+        }
+        match self.copies.model(id)?.peers.out_of_step()? {
+            Some(ranks) => Err(Fault::mismatch(&format!(
+                "in `{}`, among ranks {ranks:?}",
+                node.name
+            ))),
+            None => Ok(()),
+        }
     }
 
     fn dispatch(&mut self, id: NodeId, node: &Node, pass: &mut Pass) -> Result<()> {
@@ -115,8 +144,8 @@ impl Context<'_> {
             .ok_or_else(|| missing(graph, forward.rollout))?;
         self.check_readable(forward, drawn)?;
         let model = self.copies.model(id)?;
-        let budget = Budget::of(model, SCORING_TOKENS as usize);
-        let split = Split::new(&drawn.rows, &model.peers, budget)?;
+        let batching = Batching::scoring(model, &self.layout(id), &drawn.rows);
+        let split = Split::new(&drawn.rows, forward, &model.peers, batching)?;
         let numbers = live_passes::score(&split, model, forward)?;
         for (output, id) in &forward.outputs {
             let Some(numbers) = numbers.get(*output) else {

@@ -1,6 +1,6 @@
 //! What lives as long as the run: data, tokenizers, models, optimizers, reward workers.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use rlhf_checkpoint::files;
-use rlhf_comm::{Combine, Group, World};
+use rlhf_comm::{Group, World};
 use rlhf_inputs::Tokens;
 use rlhf_inputs::reward::episodes::Environment;
 use rlhf_inputs::reward::{self, Pool, Python};
@@ -19,8 +19,9 @@ use rlhf_lang::graph::{
     AxisId, ExprRef, ModelId, ModelKind, NodeKind, Op, Reward, RewardId, StateId,
 };
 use rlhf_plan::job::{Event, Job};
+use rlhf_plan::kv_cache::CacheSize;
 use rlhf_plan::program::{Instruction, RankProgram};
-use tch::{Device, Tensor};
+use tch::Device;
 
 use super::carried_state::first_states;
 use super::copies::Copies;
@@ -35,7 +36,7 @@ use super::retention::Retention;
 use super::run_files::Record;
 use super::saving::{self, Pace};
 use super::schedule::{Cursors, iterations, step_load};
-use super::{Emit, environments};
+use super::{Emit, environments, ranks_agree};
 use crate::device;
 use crate::fault::{Fault, Result};
 use crate::model::{Config, HeadKind};
@@ -92,6 +93,8 @@ pub struct Context<'a> {
     pub scheduled: usize,
     /// Tokens of a micro-batch in training, on which all ranks agree.
     pub pass_tokens: usize,
+    /// Capacity of the KV cache of each `generate` call, by node, on which all ranks agree.
+    pub kv_caches: BTreeMap<u32, CacheSize>,
     /// The last iteration of this run.
     pub last: usize,
     /// Warnings that were said: their codes, or their words.
@@ -188,10 +191,10 @@ impl<'a> Context<'a> {
         let all: Vec<usize> = (0..world.size()).collect();
         let messages = Messages::new(world.apart("messages", &all)?, device);
         let ranks = world.group(&all)?;
-        let negated = Tensor::from_slice(&[-(job.pass_tokens as i64)]);
-        ranks.all_reduce(&negated, Combine::Max)?;
+        let (pass_tokens, kv_caches) = ranks_agree::sizes(job, &*ranks)?;
         let mut context = Context {
-            pass_tokens: -negated.int64_value(&[0]) as usize,
+            pass_tokens,
+            kv_caches,
             states: first_states(graph, &tables),
             cursors: beginning.cursors.clone(),
             job,

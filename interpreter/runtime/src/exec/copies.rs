@@ -100,6 +100,16 @@ impl Copies {
         })
     }
 
+    /// Frees the gradients on this rank's GPU, which are zeros between updates, so that a KV cache can have their memory.
+    pub fn free_gradients(&mut self) {
+        if self.device != Device::Cpu {
+            self.held
+                .iter_mut()
+                .flatten()
+                .for_each(|held| held.model.free_gradient());
+        }
+    }
+
     /// Bytes of weights that this rank gave to others since the last question.
     pub fn take_moved(&mut self) -> u64 {
         std::mem::take(&mut self.moved)

@@ -2,10 +2,13 @@
 //! asked for the same, are one pass: `win` and `lose` of a pair are branches of one tree, as the
 //! responses of a group are.
 
+use std::ops::Range;
+
+use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{Forward, ForwardOutput};
 use tch::Tensor;
 
-use super::micro_batches::{self, Budget, Round, Split, Turn};
+use super::micro_batches::{self, Batching, MicroBatch, Span, Split, Turn};
 use super::needed_rows::Reached;
 use super::outputs::{self, Live, Numbers, Places};
 use crate::batch::Rows;
@@ -17,10 +20,10 @@ pub struct SharedPass<'a> {
     /// The first of them; the others ask for the same outputs.
     forward: &'a Forward,
     branches: Vec<Branch>,
-    /// What of them this replica computes.
+    /// This replica's part of them.
     split: Split,
     open: Option<Live>,
-    /// The numbers of the micro-batches that had slopes of their own.
+    /// The numbers of the micro-batches that were differentiated on their own.
     seen: Vec<Numbers>,
 }
 
@@ -28,28 +31,42 @@ pub struct SharedPass<'a> {
 struct Branch {
     index: usize,
     places: Places,
+    /// Its responses within each group of the tree.
+    members: Range<usize>,
 }
 
 /// The numbers of the program's forward passes, each with its index.
-pub type Found = Vec<(usize, Numbers)>;
+pub type ForwardOutputs = Vec<(usize, Numbers)>;
 
 /// The loss's gradient with respect to outputs of forward passes, each with its index.
-pub type Slopes = Vec<(usize, ForwardOutput, Tensor)>;
+pub type OutputGradients = Vec<(usize, ForwardOutput, Tensor)>;
 
-/// Where the slopes of a micro-batch come from.
-pub enum Source<'s> {
-    /// They are known for the whole minibatch.
-    Known(&'s Slopes),
-    /// From the loss of its own numbers, with zeros for all others.
-    Own(&'s mut dyn FnMut(Found) -> Result<Slopes>),
+/// The numbers that one micro-batch computed of one forward pass.
+pub struct Piece {
+    /// The index of the forward pass.
+    pub forward: usize,
+    /// The responses, among those that the pass reads; ascending and never empty.
+    pub responses: Vec<usize>,
+    pub numbers: Numbers,
 }
+
+/// Where the gradient of a micro-batch's outputs comes from.
+pub enum Source<'s> {
+    /// It is known for the whole minibatch.
+    Known(&'s OutputGradients),
+    /// It follows from the micro-batch's own numbers, and has their shapes.
+    Own(&'s mut dyn FnMut(&[Piece]) -> Result<OutputGradients>),
+}
+
+/// Gradients by output, over the responses of a tree.
+type ByOutput = Vec<(ForwardOutput, Tensor)>;
 
 /// The passes of a block over what each forward pass reads.
 pub fn passes<'a>(
     forwards: &'a [Forward],
     reached: &[Reached],
     peers: &Peers,
-    budget: Budget,
+    batching: Batching,
 ) -> Result<Vec<SharedPass<'a>>> {
     let mut alike: Vec<Vec<usize>> = vec![];
     for (index, forward) in forwards.iter().enumerate() {
@@ -62,7 +79,7 @@ pub fn passes<'a>(
             None => alike.push(vec![index]),
         }
     }
-    let pass = |of: Vec<usize>| SharedPass::new(&forwards[of[0]], &of, reached, peers, budget);
+    let pass = |of: Vec<usize>| SharedPass::new(&forwards[of[0]], &of, reached, peers, batching);
     alike.into_iter().map(pass).collect()
 }
 
@@ -78,8 +95,7 @@ pub fn backward(passes: &mut [SharedPass], model: &mut Model, mut source: Source
     Ok(())
 }
 
-/// Where the tokens of all passes go, if the loss has a part that looks at all of them: the balance of
-/// a mixture of experts. A pass that is the only one needs no other.
+/// The routing of all passes' tokens, where the MoE balance loss needs it. A pass that is the only one needs no other.
 fn whole(passes: &[SharedPass], model: &Model) -> Option<Spread> {
     model.config.balance()?;
     let routing = model.config.routing.as_ref()?;
@@ -91,12 +107,11 @@ fn whole(passes: &[SharedPass], model: &Model) -> Option<Spread> {
     }
     let mut spread = Spread::default();
     for pass in passes {
-        for round in pass.split.rounds() {
-            match round {
-                Round::Own { rows, .. } => outputs::count(model, rows, pass.forward, &mut spread),
-                Round::Along { rows } => {
-                    outputs::count(model, rows, pass.forward, &mut Spread::default());
-                }
+        for MicroBatch { rows, span } in pass.split.micro_batches() {
+            let _range = nvtx::range("scoring pass");
+            match span {
+                Some(_) => outputs::count(model, rows, pass.forward, &mut spread),
+                None => outputs::count(model, rows, pass.forward, &mut Spread::default()),
             }
         }
     }
@@ -105,24 +120,20 @@ fn whole(passes: &[SharedPass], model: &Model) -> Option<Spread> {
 
 /// Numbers of all rows of a pass, of which each replica computes its part. Keeps nothing for a gradient.
 pub fn score(split: &Split, model: &Model, forward: &Forward) -> Result<Numbers> {
-    if model.peers.is_alone() {
-        return Ok(outputs::score(model, split.own(), forward));
-    }
     let mut parts = vec![];
-    for round in split.rounds() {
-        match round {
-            Round::Own { rows, .. } => parts.push(outputs::score(model, rows, forward)),
-            Round::Along { rows } => drop(outputs::score(model, rows, forward)),
-        }
+    for MicroBatch { rows, span } in split.micro_batches() {
+        let _range = nvtx::range("scoring pass");
+        let numbers = outputs::score(model, rows, forward);
+        parts.extend(span.is_some().then_some(numbers));
     }
-    gathered(split, model, Numbers::joined(&parts, model, forward)?)
+    gathered(split, model, forward, &parts)
 }
 
-/// What all replicas have computed, each its part.
-fn gathered(split: &Split, model: &Model, own: Numbers) -> Result<Numbers> {
-    own.map(|output, numbers| {
-        // A copy, since the pass may still read its own.
-        let all = split.among_all(output, numbers)?.copy();
+/// The numbers of all replicas, given those of this one's micro-batches.
+fn gathered(split: &Split, model: &Model, forward: &Forward, parts: &[Numbers]) -> Result<Numbers> {
+    // Joining copies them, so a pass may still read its own.
+    Numbers::joined(parts, model, forward)?.map(|output, numbers| {
+        let all = split.among_all(output, numbers)?;
         model.peers.among_rows(&all);
         Ok(all)
     })
@@ -134,7 +145,7 @@ impl<'a> SharedPass<'a> {
         of: &[usize],
         reached: &[Reached],
         peers: &Peers,
-        budget: Budget,
+        batching: Batching,
     ) -> Result<SharedPass<'a>> {
         let parts: Vec<&Rows> = of.iter().map(|i| &reached[*i].rows).collect();
         let rows = match parts[..] {
@@ -150,12 +161,13 @@ impl<'a> SharedPass<'a> {
             branches.push(Branch {
                 index: *index,
                 places: Places::of(&rows, own)?,
+                members: before..before + part.group,
             });
             before += part.group;
         }
         Ok(SharedPass {
             forward,
-            split: Split::new(&rows, peers, budget)?,
+            split: Split::new(&rows, forward, peers, batching)?,
             branches,
             open: None,
             seen: vec![],
@@ -172,47 +184,27 @@ impl<'a> SharedPass<'a> {
         self.split.has_whole_groups
     }
 
-    /// What stands for its numbers until they are computed.
-    pub fn zeros(&self, model: &Model) -> Result<Found> {
-        self.among_zeros(
-            &outputs::none(model, self.forward),
-            &Places::of(self.split.own(), 0..0)?,
-        )
-    }
-
     /// Its numbers, after [`backward`] with [`Source::Own`].
-    pub fn seen(&self, model: &Model) -> Result<Found> {
-        self.by_branch(gathered(
-            &self.split,
-            model,
-            Numbers::joined(&self.seen, model, self.forward)?,
-        )?)
+    pub fn seen(&self, model: &Model) -> Result<ForwardOutputs> {
+        self.by_branch(gathered(&self.split, model, self.forward, &self.seen)?)
     }
 
     /// Runs the pass, keeping nothing for a gradient.
-    pub fn score(&self, model: &Model) -> Result<Found> {
+    pub fn score(&self, model: &Model) -> Result<ForwardOutputs> {
         self.by_branch(score(&self.split, model, self.forward)?)
     }
 
-    /// Runs the pass in one piece, so that [`SharedPass::backward`] need not run it again.
-    pub fn open(&mut self, model: &Model) -> Result<Found> {
-        let numbers = match self.split.rounds().last() {
-            Some(Round::Along { rows }) => {
-                // Kept for the way back, on which its slopes are 0.
-                self.open = Some(Live::forward(model, rows, self.forward));
-                outputs::none(model, self.forward)
-            }
-            _ => {
-                let live = Live::forward(model, self.split.own(), self.forward);
-                let numbers = live.numbers(model, self.forward);
-                self.open = Some(live);
-                numbers
-            }
-        };
-        self.by_branch(gathered(&self.split, model, numbers)?)
+    /// Runs the pass's only micro-batch, so that [`SharedPass::backward`] need not run it again.
+    pub fn open(&mut self, model: &Model) -> Result<ForwardOutputs> {
+        let mut parts = vec![];
+        if let Some(MicroBatch { rows, span }) = self.split.micro_batches().first() {
+            let live = self.open.insert(Live::forward(model, rows, self.forward));
+            parts.extend(span.is_some().then(|| live.numbers(model, self.forward)));
+        }
+        self.by_branch(gathered(&self.split, model, self.forward, &parts)?)
     }
 
-    fn by_branch(&self, numbers: Numbers) -> Result<Found> {
+    fn by_branch(&self, numbers: Numbers) -> Result<ForwardOutputs> {
         if let [one] = &self.branches[..] {
             return Ok(vec![(one.index, numbers)]);
         }
@@ -220,14 +212,6 @@ impl<'a> SharedPass<'a> {
         branches
             .map(|b| Ok((b.index, numbers.select(&b.places)?)))
             .collect()
-    }
-
-    /// Numbers of some of this replica's responses among those of all rows.
-    fn among_zeros(&self, numbers: &Numbers, places: &Places) -> Result<Found> {
-        self.by_branch(numbers.map(|output, own| {
-            self.split
-                .among_all(output, &places.among_all(output, own)?)
-        })?)
     }
 
     /// `later` passes of the update come after this one.
@@ -238,20 +222,23 @@ impl<'a> SharedPass<'a> {
         whole: Option<&Spread>,
         later: usize,
     ) -> Result<()> {
-        let (rounds, stages) = (self.split.rounds(), &model.peers.stages);
+        let (batches, stages) = (self.split.micro_batches(), &model.peers.stages);
         let order = micro_batches::one_forward_one_backward(
             stages.place(),
             stages.members().len(),
-            rounds.len(),
+            batches.len(),
         );
-        let mut own = match source {
-            Source::Known(slopes) => self.own_slopes(slopes)?,
-            Source::Own(_) => vec![],
-        };
-        let mut lives: Vec<Option<Live>> = rounds.iter().map(|_| self.open.take()).collect();
+        let mut known = vec![];
+        if let Source::Known(gradients) = source {
+            let branches: Vec<_> = self.branches.iter().map(|b| (b.index, &b.places)).collect();
+            for (output, all) in self.over_tree(gradients, &branches)? {
+                known.push((output, self.split.among_own(output, &all)?));
+            }
+        }
+        let mut lives: Vec<Option<Live>> = batches.iter().map(|_| self.open.take()).collect();
         for turn in order {
             let (Turn::Forward(i) | Turn::Backward(i)) = turn;
-            let (Round::Own { rows, .. } | Round::Along { rows }) = &rounds[i];
+            let MicroBatch { rows, span } = &batches[i];
             let live = lives[i]
                 .take()
                 .unwrap_or_else(|| Live::forward(model, rows, self.forward));
@@ -259,25 +246,34 @@ impl<'a> SharedPass<'a> {
                 lives[i] = Some(live);
                 continue;
             }
-            // One that only goes along has no slopes.
-            let mut slopes = vec![];
-            if let Round::Own { first, end, .. } = rounds[i] {
-                let places = Places::of(self.split.own(), first..end)?;
-                if let Source::Own(differentiate) = source {
+            let (live, gradients) = match (span, &mut *source) {
+                // A filler has no part in the program's loss, nor in the balance loss.
+                (None, _) => (live.part_of(Some(&Spread::default())), vec![]),
+                (Some(span), Source::Known(_)) => {
+                    let own = known
+                        .iter()
+                        .map(|(output, all)| Ok((*output, span.of(*output, all)?)));
+                    (live.part_of(whole), own.collect::<Result<_>>()?)
+                }
+                (Some(span), Source::Own(differentiate)) => {
                     let numbers = live.numbers(model, self.forward);
-                    own = self.own_slopes(&differentiate(self.among_zeros(&numbers, &places)?)?)?;
+                    let gradients = self.differentiate(rows, span, &numbers, differentiate)?;
                     self.seen.push(numbers);
+                    (live.part_of(whole), gradients)
                 }
-                for (output, all) in &own {
-                    slopes.push((*output, places.among_these(*output, all)?));
-                }
-            }
+            };
             let backward = |model: &mut Model| {
-                live.part_of(whole).backward(model, |output| {
-                    Some(slopes.iter().find(|(o, _)| *o == output)?.1.shallow_clone())
+                live.backward(model, |output| {
+                    Some(
+                        gradients
+                            .iter()
+                            .find(|(o, _)| *o == output)?
+                            .1
+                            .shallow_clone(),
+                    )
                 })
             };
-            if later == 0 && i + 1 == rounds.len() {
+            if later == 0 && i + 1 == batches.len() {
                 model.last_backward(backward)
             } else {
                 backward(model)
@@ -286,41 +282,62 @@ impl<'a> SharedPass<'a> {
         Ok(())
     }
 
-    /// The slopes of this replica's rows, by output.
-    fn own_slopes(&self, slopes: &Slopes) -> Result<Vec<(ForwardOutput, Tensor)>> {
-        let mut own = vec![];
-        for output in outputs::outputs(self.forward) {
-            if let Some(all) = self.slope(output, slopes)? {
-                own.push((output, self.split.among_own(output, &all)?));
+    /// The gradient of a micro-batch's `numbers`, from the loss of its branches' pieces.
+    fn differentiate(
+        &self,
+        rows: &Rows,
+        span: &Span,
+        numbers: &Numbers,
+        differentiate: &mut dyn FnMut(&[Piece]) -> Result<OutputGradients>,
+    ) -> Result<ByOutput> {
+        let _range = nvtx::range("loss");
+        let (mut pieces, mut places) = (vec![], vec![]);
+        for Branch { index, members, .. } in &self.branches {
+            let located = span
+                .responses
+                .clone()
+                .map(|r| self.split.locate(r))
+                .enumerate();
+            let (here, responses): (Vec<usize>, Vec<usize>) = located
+                .filter(|(_, (_, member))| members.contains(member))
+                .map(|(here, (prompt, member))| {
+                    (here, prompt * members.len() + member - members.start)
+                })
+                .unzip();
+            if responses.is_empty() {
+                continue;
             }
+            let own = Places::of(rows, here.into_iter())?;
+            pieces.push(Piece {
+                forward: *index,
+                responses,
+                numbers: numbers.select(&own)?,
+            });
+            places.push((*index, own));
         }
-        Ok(own)
+        let branches: Vec<_> = places.iter().map(|(index, own)| (*index, own)).collect();
+        self.over_tree(&differentiate(&pieces)?, &branches)
     }
 
-    /// The slopes of one output in the order of the tree; none where the loss has none.
-    fn slope(&self, output: ForwardOutput, slopes: &Slopes) -> Result<Option<Tensor>> {
-        let of = |index| {
-            Some(
-                slopes
-                    .iter()
-                    .find(|(i, o, _)| (*i, *o) == (index, output))?
-                    .2
-                    .shallow_clone(),
-            )
-        };
-        if let [one] = &self.branches[..] {
-            return Ok(of(one.index));
-        }
-        let mut all: Option<Tensor> = None;
-        for branch in &self.branches {
-            let Some(d) = of(branch.index) else {
+    /// The gradients of these branches, each with its places, in the order of the tree. An output without any is left out.
+    fn over_tree(
+        &self,
+        gradients: &OutputGradients,
+        branches: &[(usize, &Places)],
+    ) -> Result<ByOutput> {
+        let mut all: ByOutput = vec![];
+        for (index, output, gradient) in gradients {
+            let Some((_, places)) = branches.iter().find(|(branch, _)| branch == index) else {
                 continue;
             };
-            let own = branch.places.among_all(output, &d)?;
-            all = Some(match all {
-                Some(others) => others + own,
-                None => own,
-            });
+            let own = match self.branches.len() {
+                1 => gradient.shallow_clone(),
+                _ => places.among_all(*output, gradient)?,
+            };
+            match all.iter_mut().find(|(known, _)| known == output) {
+                Some((_, sum)) => *sum += own,
+                None => all.push((*output, own)),
+            }
         }
         Ok(all)
     }

@@ -1,17 +1,20 @@
 //! The loss of a minibatch and its gradient.
 //!
-//! A loss is always evaluated on the whole minibatch: its leaves are the live numbers of tokens and responses, which are
-//! small. Only the model's passes are cut into micro-batches; each gets its slice of the loss's gradient, so the cut cannot
-//! change a denominator. Where a slice depends on other micro-batches, all are scored first.
+//! The leaves of a loss are the live numbers of tokens and responses, which are small. Its value and its metrics are evaluated
+//! once, on the whole minibatch, so the cut into micro-batches cannot change a denominator. Each micro-batch gets its slice of the
+//! gradient: from its own numbers where that is possible, and otherwise after all are scored.
 
 use std::rc::Rc;
 
-use rlhf_lang::graph::{ForwardOutput, Graph, NodeKind, Scope, Train};
+use rlhf_kernels::cuda::nvtx;
+use rlhf_lang::graph::{ForwardOutput, Graph, Train};
 use rlhf_plan::coupling::Coupling;
 use tch::{Kind, Tensor};
 
-use super::live_passes::{self, Found, SharedPass, Slopes, Source};
-use super::micro_batches::Budget;
+use super::drift::{Drift, OwnSamples};
+use super::live_passes::{self, ForwardOutputs, OutputGradients, SharedPass, Source};
+use super::local_loss::LocalLoss;
+use super::micro_batches::Batching;
 use super::needed_rows::{self, Reached};
 use super::pass::Drawn;
 use super::train::Update;
@@ -34,7 +37,7 @@ pub fn measure(
         &train.forwards,
         &reached,
         &model.peers,
-        Budget::of(model, micro_tokens),
+        Batching::training(model, micro_tokens),
     )?;
     let mut loss = Loss {
         graph,
@@ -55,8 +58,8 @@ pub fn measure(
             pass.score(model)?
         });
     }
-    let (update, slopes) = loss.at_once(&numbers, model)?;
-    live_passes::backward(&mut passes, model, Source::Known(&slopes))?;
+    let (update, gradients) = loss.at_once(&numbers, model)?;
+    live_passes::backward(&mut passes, model, Source::Known(&gradients))?;
     Ok(update)
 }
 
@@ -73,7 +76,7 @@ struct Loss<'a> {
 type Leaves = Vec<(usize, ForwardOutput, Tensor)>;
 
 impl Loss<'_> {
-    /// Whether the slopes of each micro-batch follow from its own numbers.
+    /// Whether the gradients of each micro-batch follow from its own numbers.
     fn is_separable(&self, passes: &[SharedPass]) -> bool {
         let rows = |pass: usize| self.graph.rollout(self.train.forwards[pass].rollout).rows;
         let has_prompt_per_row = |pass: usize| {
@@ -106,24 +109,33 @@ impl Loss<'_> {
 
     /// Computes every micro-batch once, and the loss itself when all are done.
     fn by_micro_batch(&mut self, passes: &mut [SharedPass], model: &mut Model) -> Result<Update> {
-        for pass in passes.iter() {
-            self.bind(&pass.zeros(model)?)?;
-        }
-        let mut differentiate = |numbers: Found| {
-            let leaves = self.bind(&numbers)?;
-            self.slopes(&self.value()?, leaves)
-        };
-        live_passes::backward(passes, model, Source::Own(&mut differentiate))?;
+        let mut local =
+            LocalLoss::new(self.graph, self.train, self.env, self.drawn, &self.reached)?;
+        live_passes::backward(
+            passes,
+            model,
+            Source::Own(&mut |pieces| local.gradients(pieces)),
+        )?;
+        let differentiated = local.evaluated;
         let mut numbers = vec![];
         for pass in passes {
             numbers.extend(pass.seen(model)?);
         }
         self.bind(&numbers)?;
-        self.update(&self.value()?, &numbers)
+        let update = self.update(&tch::no_grad(|| self.value())?, &numbers)?;
+        Ok(Update {
+            differentiated,
+            ..update
+        })
     }
 
-    /// The loss and its slopes, given the numbers of the whole minibatch.
-    fn at_once(&mut self, numbers: &Found, model: &mut Model) -> Result<(Update, Slopes)> {
+    /// The loss and its gradients, given the numbers of the whole minibatch.
+    fn at_once(
+        &mut self,
+        numbers: &ForwardOutputs,
+        model: &mut Model,
+    ) -> Result<(Update, OutputGradients)> {
+        let _range = nvtx::range("loss");
         let (graph, output) = (self.graph, ForwardOutput::Distribution);
         let leaves = self.bind(numbers)?;
         let head = self.reads_vocabulary().then(|| model.whole_head());
@@ -136,13 +148,13 @@ impl Loss<'_> {
                 (outputs::distribution(forward), numbers.get(output), &head)
             {
                 let states = self.reached[*index].among_all(output, states)?;
-                let slope = states.zeros_like();
+                let gradient = states.zeros_like();
                 let of = Distributions {
-                    slope: Some(slope.shallow_clone()),
+                    slope: Some(gradient.shallow_clone()),
                     ..Distributions::new(&states, head, &model.config, forward)
                 };
                 self.env.insert_distributions(graph, value, of)?;
-                d_states.push((*index, slope));
+                d_states.push((*index, gradient));
             }
         }
         let loss = self.value()?;
@@ -151,16 +163,16 @@ impl Loss<'_> {
             Some(_) => model.add_head_gradient(|d_head| tape.backward(graph, loss, d_head))?,
             None => tape.backward(graph, loss, None)?,
         };
-        let mut slopes = self.slopes(&loss, leaves)?;
-        for (index, slope) in d_states {
-            tape.sum(&slope);
-            slopes.push((index, output, self.reached[index].of(output, &slope)?));
+        let mut gradients = self.gradients(&loss, leaves)?;
+        for (index, gradient) in d_states {
+            tape.sum(&gradient);
+            gradients.push((index, output, self.reached[index].of(output, &gradient)?));
         }
-        Ok((update, slopes))
+        Ok((update, gradients))
     }
 
     /// Makes numbers the values of their passes, but for distributions.
-    fn bind(&mut self, numbers: &Found) -> Result<Leaves> {
+    fn bind(&mut self, numbers: &ForwardOutputs) -> Result<Leaves> {
         let mut leaves = vec![];
         for (index, numbers) in numbers {
             for (output, value) in &self.train.forwards[*index].outputs {
@@ -187,21 +199,21 @@ impl Loss<'_> {
     }
 
     /// d loss / d leaf for every leaf; zero for one the loss does not reach.
-    fn slopes(&self, loss: &Tensor, leaves: Leaves) -> Result<Slopes> {
+    fn gradients(&self, loss: &Tensor, leaves: Leaves) -> Result<OutputGradients> {
         if loss.requires_grad() {
             loss.backward();
         }
-        let slope = |(index, output, leaf): (usize, ForwardOutput, Tensor)| {
+        let gradient = |(index, output, leaf): (usize, ForwardOutput, Tensor)| {
             let gradient = Some(leaf.grad())
                 .filter(Tensor::defined)
                 .unwrap_or_else(|| leaf.zeros_like());
             Ok((index, output, self.reached[index].of(output, &gradient)?))
         };
-        leaves.into_iter().map(slope).collect()
+        leaves.into_iter().map(gradient).collect()
     }
 
     /// What is reported; an error for a loss that is not finite.
-    fn update(&self, loss: &Tensor, numbers: &Found) -> Result<Update> {
+    fn update(&self, loss: &Tensor, numbers: &ForwardOutputs) -> Result<Update> {
         let metrics = self
             .train
             .metrics
@@ -218,53 +230,21 @@ impl Loss<'_> {
             loss,
             grad_norm: f64::NAN,
             metrics,
-            ratio: self.ratio(numbers)?,
+            drift: self.drift(numbers)?,
+            differentiated: numbers.iter().map(|(_, numbers)| numbers.count()).sum(),
         })
     }
 
-    /// The mean importance ratio of the first pass over the model's own responses.
-    fn ratio(&self, numbers: &Found) -> Result<Option<f64>> {
-        let logps = numbers
-            .iter()
-            .filter_map(|(index, numbers)| Some((*index, numbers.get(ForwardOutput::Logp)?)));
-        let own = logps.filter(|(i, logp)| {
-            logp.numel() > 0
-                && self.drawn[*i].own(
-                    self.graph,
-                    self.train.model,
-                    self.train.forwards[*i].temperature,
-                )
-        });
-        let Some((index, logp)) = own.min_by_key(|(index, _)| *index) else {
+    /// The drift of the pass over the model's own samples, if there is one with tokens.
+    fn drift(&self, numbers: &ForwardOutputs) -> Result<Option<Drift>> {
+        let own = OwnSamples::of(self.graph, self.train).map(|own| own.forward);
+        let found = numbers.iter().find(|(index, _)| Some(*index) == own);
+        let Some((index, logp)) =
+            found.and_then(|(index, numbers)| Some((*index, numbers.get(ForwardOutput::Logp)?)))
+        else {
             return Ok(None);
         };
         let sampled = self.reached[index].of(ForwardOutput::Logp, &self.drawn[index].logp)?;
-        let ratios = (logp.to_kind(Kind::Double) - sampled.to_kind(Kind::Double)).exp();
-        Ok(Some(ratios.mean(None).double_value(&[])))
-    }
-}
-
-impl Drawn {
-    /// Whether these responses were sampled in the step by `model` as it is, at `temperature`: then the first
-    /// update's importance ratios are 1.
-    fn own(&self, graph: &Graph, model: rlhf_lang::graph::ModelId, temperature: f64) -> bool {
-        graph.dag.order().any(|id| {
-            let node = graph.dag.node(id);
-            match &node.kind {
-                NodeKind::Generate {
-                    model: sampler,
-                    sampling,
-                    rollout,
-                    stale: 0,
-                    ..
-                } => {
-                    node.scope == Scope::Step
-                        && *rollout == self.rollout
-                        && *sampler == model
-                        && sampling.temperature == temperature
-                }
-                _ => false,
-            }
-        })
+        Ok(Drift::between(logp, &sampled))
     }
 }

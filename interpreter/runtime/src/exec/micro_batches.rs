@@ -1,110 +1,156 @@
-//! The rows of a pass divided among replicas and into micro-batches, and the order in which a pipeline takes those.
+//! The micro-batches that this replica runs of a pass, and the order in which a pipeline takes them.
+//!
+//! [`rlhf_plan::micro_batch`] decides the cuts. The model computes exactly the rows that it is given here.
 
 use std::ops::Range;
 
-use rlhf_lang::graph::ForwardOutput;
+use rlhf_lang::graph::{Forward, ForwardOutput};
 use rlhf_plan::layout::Layout;
+use rlhf_plan::micro_batch::{Budget, Lengths, Schedule};
 use tch::Tensor;
 
-use super::outputs::Places;
+use super::outputs::{self, Places};
 use crate::batch::Rows;
-use crate::fault::Result;
+use crate::fault::{Fault, Result};
 use crate::model::{Model, Peers};
+use crate::sizes::SIZES;
 
-/// Micro-batches for each stage of a pipeline: enough that most of them are busy at a time.
-const FOR_A_STAGE: usize = 2;
-
-/// How many tokens a micro-batch has.
+/// How a call cuts its rows.
 #[derive(Clone, Copy, Debug)]
-pub struct Budget {
-    /// No more than so many, unless one response with its prompt has.
-    pub tokens: usize,
-    /// Where the loss counts every token once, those of prompts among them, a group stays whole.
-    pub whole_groups: bool,
+pub struct Batching {
+    budget: Budget,
+    /// Whether replicas exchange layers within every pass, so that all must run equally many.
+    in_lockstep: bool,
 }
 
-impl Budget {
-    /// For the training of a model, or for passes of it without a gradient.
-    pub fn of(model: &Model, tokens: usize) -> Budget {
-        Budget {
-            tokens,
-            whole_groups: model.config.balance().is_some(),
+impl Batching {
+    /// For training, with at most `tokens` in a micro-batch. A trained copy has the layout of its `train`.
+    pub fn training(model: &Model, tokens: usize) -> Batching {
+        let layout = &model.peers.layout;
+        Batching {
+            budget: Budget {
+                whole_groups: model.config.balance().is_some(),
+                ..Budget::of(layout, tokens.min(SIZES.training_tokens))
+            },
+            in_lockstep: layout.dp > 1 && layout.zero >= 2,
+        }
+    }
+
+    /// For a call without a gradient. `layout` is the call's own: its copy of the weights may have that of another call.
+    pub fn scoring(model: &Model, layout: &Layout, rows: &Rows) -> Batching {
+        let longest_prompt = rows
+            .prompts
+            .iter()
+            .map(|prompt| prompt.len())
+            .max()
+            .unwrap_or(0);
+        Batching {
+            budget: Budget::of_scoring(layout, SIZES.scoring_tokens, longest_prompt),
+            in_lockstep: model.is_shared(),
         }
     }
 }
 
-/// What this replica computes of a pass.
+/// This replica's part of a pass.
 #[derive(Debug)]
 pub struct Split {
-    /// Its rows.
-    rows: Rows,
-    /// Where they are among all; none where they are all.
+    /// Its prompts among all, ascending.
+    prompts: Vec<usize>,
+    group: usize,
+    /// Where its responses are among all; none where it has all.
     places: Option<Places>,
-    /// Its micro-batches, then those of others that it goes along with.
-    rounds: Vec<Round>,
+    /// Its own micro-batches, then fillers.
+    micro_batches: Vec<MicroBatch>,
     /// Micro-batches of the replica that has most.
     most: usize,
     /// Whether a prompt and all its responses are in one micro-batch, on every replica.
     pub has_whole_groups: bool,
 }
 
-impl Split {
-    /// Divides rows so that replicas have about as many tokens.
-    pub fn new(all: &Rows, peers: &Peers, budget: Budget) -> Result<Split> {
-        let replicas = peers.data.members().len();
-        let layout = &peers.layout;
-        let ends_group = |cut: &Range<usize>| cut.end.is_multiple_of(all.group);
-        if replicas == 1 {
-            let cuts = cuts(all, layout, budget);
-            return Ok(Split {
-                rows: all.clone(),
-                places: None,
-                rounds: own_rounds(all, &cuts).collect(),
-                most: cuts.len(),
-                has_whole_groups: cuts.iter().all(ends_group),
-            });
-        }
-        let shares = balanced(&all.lengths(), replicas);
-        // Every replica knows all rows, so all agree on the number of rounds.
-        let cuts_of = |own: &Vec<usize>| {
-            let mut found = cuts(&all.select(own), layout, budget);
-            found.retain(|cut| !cut.is_empty());
-            found
+/// The rows of one pass through the model.
+#[derive(Debug)]
+pub struct MicroBatch {
+    pub rows: Rows,
+    /// Their place among the replica's rows. None for a filler: a pass over one token that keeps this replica's collectives in
+    /// step with the others', and adds nothing to any loss.
+    pub span: Option<Span>,
+}
+
+/// Consecutive responses of a replica.
+#[derive(Clone, Debug)]
+pub struct Span {
+    pub responses: Range<usize>,
+    tokens: Range<usize>,
+}
+
+impl Span {
+    /// Its part of the numbers of the replica's rows.
+    pub fn of(&self, output: ForwardOutput, numbers: &Tensor) -> Result<Tensor> {
+        let range = if outputs::per_token(output) {
+            &self.tokens
+        } else {
+            &self.responses
         };
-        let all_cuts: Vec<_> = shares.iter().map(cuts_of).collect();
-        let most = all_cuts.iter().map(Vec::len).fold(1, usize::max);
-        let (own, cuts) = (&shares[peers.data.place()], &all_cuts[peers.data.place()]);
-        let rows = all.select(own);
-        let mut rounds: Vec<Round> = own_rounds(&rows, cuts).collect();
-        // Only where replicas share layers do they meet within a pass.
-        if layout.zero >= 2 && !all.prompts.is_empty() {
-            let along = || Round::Along {
-                rows: all.select(&[0]),
-            };
-            rounds.resize_with(most, along);
+        Ok(numbers.f_narrow(0, range.start as i64, range.len() as i64)?)
+    }
+}
+
+impl Split {
+    /// Divides the rows of a forward pass among the replicas, and cuts those of this one.
+    pub fn new(all: &Rows, forward: &Forward, peers: &Peers, batching: Batching) -> Result<Split> {
+        let has_output =
+            |r: usize| outputs::has_output_per_response(forward) || !all.responses[r].is_empty();
+        let schedule = Schedule::new(
+            all,
+            has_output,
+            (&peers.layout, peers.data.place()),
+            batching.budget,
+        );
+        let own = all.select(&schedule.prompts);
+        let offsets = own.offsets();
+        let micro_batch = |responses: Range<usize>| MicroBatch {
+            rows: own.select_part(responses.clone()),
+            span: Some(Span {
+                tokens: offsets[responses.start]..offsets[responses.end],
+                responses,
+            }),
+        };
+        let mut micro_batches: Vec<_> = schedule
+            .micro_batches
+            .into_iter()
+            .map(micro_batch)
+            .collect();
+        if batching.in_lockstep {
+            micro_batches.resize_with(schedule.most, MicroBatch::filler);
         }
+        micro_batches
+            .iter()
+            .try_for_each(|micro_batch| micro_batch.check(batching.budget))?;
+        let places =
+            (peers.layout.dp > 1).then(|| Places::of(all, all.responses_of(&schedule.prompts)));
         Ok(Split {
-            places: Some(Places::of(all, all.responses_of(own))?),
-            rows,
-            rounds,
-            most,
-            has_whole_groups: all_cuts.iter().flatten().all(ends_group),
+            places: places.transpose()?,
+            prompts: schedule.prompts,
+            group: all.group,
+            micro_batches,
+            most: schedule.most,
+            has_whole_groups: schedule.has_whole_groups,
         })
     }
 
-    /// Whether one micro-batch holds it all, on every replica.
+    /// Whether no replica has more than one micro-batch.
     pub fn is_single(&self) -> bool {
         self.most <= 1
     }
 
-    /// The rows of each micro-batch, and those that stand in for rounds without any.
-    pub fn rounds(&self) -> &[Round] {
-        &self.rounds
+    /// The passes of this replica, in their order.
+    pub fn micro_batches(&self) -> &[MicroBatch] {
+        &self.micro_batches
     }
 
-    /// All rows of this replica.
-    pub fn own(&self) -> &Rows {
-        &self.rows
+    /// The prompt among all of one of the replica's responses, and the response's index in its group.
+    pub fn locate(&self, response: usize) -> (usize, usize) {
+        (self.prompts[response / self.group], response % self.group)
     }
 
     /// This replica's numbers among those of all rows, the others' being 0.
@@ -124,74 +170,37 @@ impl Split {
     }
 }
 
-/// One micro-batch.
-#[derive(Debug)]
-pub enum Round {
-    /// Some of the replica's rows, whose responses are `first..end` of its.
-    Own {
-        /// The rows.
-        rows: Rows,
-        /// The first response.
-        first: usize,
-        /// One past the last.
-        end: usize,
-    },
-    /// A row that others compute, too, and that counts nothing here.
-    Along {
-        /// The row.
-        rows: Rows,
-    },
-}
-
-/// Micro-batches of a replica's rows, cut into ranges of its responses.
-fn own_rounds(rows: &Rows, cuts: &[Range<usize>]) -> impl Iterator<Item = Round> {
-    cuts.iter().map(|cut| Round::Own {
-        rows: rows.select_part(cut.clone()),
-        first: cut.start,
-        end: cut.end,
-    })
-}
-
-/// Things of these sizes in `parts` parts, each to the part that has least, largest first. Within a part they
-/// keep their order.
-fn balanced(sizes: &[usize], parts: usize) -> Vec<Vec<usize>> {
-    let mut order: Vec<usize> = (0..sizes.len()).collect();
-    order.sort_by_key(|i| (std::cmp::Reverse(sizes[*i]), *i));
-    let mut found = vec![(0, vec![]); parts];
-    for i in order {
-        let least = (0..parts).min_by_key(|p| (found[*p].0, found[*p].1.len()));
-        if let Some((held, part)) = least.and_then(|p| found.get_mut(p)) {
-            *held += sizes[i];
-            part.push(i);
-        }
+impl MicroBatch {
+    fn filler() -> MicroBatch {
+        let rows = Rows {
+            responses: vec![vec![0]],
+            ..Rows::unanswered(vec![[0].into()])
+        };
+        MicroBatch { rows, span: None }
     }
-    let sorted = |(_, mut part): (usize, Vec<usize>)| {
-        part.sort_unstable();
-        part
-    };
-    found.into_iter().map(sorted).collect()
-}
 
-fn cuts(rows: &Rows, layout: &Layout, budget: Budget) -> Vec<Range<usize>> {
-    let count = rows.prompts.len();
-    let whole = |range: Range<usize>| range.start * rows.group..range.end * rows.group;
-    if let Some(each) = layout.micro {
-        let each = each.max(1);
-        let starts = (0..count.max(1)).step_by(each);
-        return starts.map(|s| whole(s..count.min(s + each))).collect();
-    }
-    let tokens = match layout.pp {
-        1 => budget.tokens,
-        stages => {
-            let all: usize = rows.lengths().iter().sum();
-            let few = all.div_ceil(FOR_A_STAGE * stages).max(1);
-            budget.tokens.min(few)
+    /// Refuses a pass larger than the memory forecast counts on. On a small model nothing else would notice it.
+    fn check(&self, budget: Budget) -> Result<()> {
+        let (rows, tokens) = (&self.rows, self.rows.total());
+        let fits = match budget.prompts.filter(|_| self.span.is_some()) {
+            Some(most) => rows.prompts.len() <= most,
+            None => {
+                let is_one_group =
+                    budget.whole_groups && self.span.is_some() && rows.prompts.len() == 1;
+                tokens <= budget.tokens.max(rows.prompt(0))
+                    || rows.responses.len() == 1
+                    || is_one_group
+            }
+        };
+        if fits {
+            return Ok(());
         }
-    };
-    if budget.whole_groups {
-        rows.portions(tokens).into_iter().map(whole).collect()
-    } else {
-        rows.parts(tokens)
+        let message = format!(
+            "a micro-batch of {tokens} tokens exceeds its budget of {}",
+            budget.tokens
+        );
+        Err(Fault::new(message)
+            .help("this is a bug in rlhf; please report it with the program and the plan"))
     }
 }
 
@@ -219,38 +228,6 @@ pub fn one_forward_one_backward(stage: usize, stages: usize, batches: usize) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn replicas_get_about_as_many_tokens_and_every_row_once() {
-        let parts = balanced(&[9, 1, 1, 1, 5, 4, 3], 3);
-        assert_eq!(parts, [vec![0], vec![1, 2, 4], vec![3, 5, 6]]);
-        assert_eq!(balanced(&[2], 2), [vec![0], vec![]]);
-    }
-
-    #[test]
-    fn a_pipeline_gets_micro_batches_to_fill_it() {
-        let rows = Rows {
-            prompts: vec![vec![1, 2].into(); 8],
-            group: 1,
-            responses: vec![vec![3, 4]; 8],
-            told: vec![],
-        };
-        let layout = |pp, micro| Layout {
-            pp,
-            micro,
-            ..Layout::default()
-        };
-        let budget = Budget {
-            tokens: 100,
-            whole_groups: false,
-        };
-        assert_eq!(cuts(&rows, &layout(1, None), budget).len(), 1);
-        let four = cuts(&rows, &layout(2, None), budget);
-        assert_eq!(four, [0..2, 2..4, 4..6, 6..8]);
-        let three = cuts(&rows, &layout(1, Some(3)), budget);
-        assert_eq!(three, [0..3, 3..6, 6..8]);
-    }
-
     use Turn::{Backward as B, Forward as F};
 
     #[test]

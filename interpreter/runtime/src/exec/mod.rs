@@ -9,6 +9,7 @@ mod carried_state;
 mod context;
 mod copies;
 mod derived_rollouts;
+mod drift;
 mod engines;
 mod environments;
 mod export;
@@ -18,6 +19,7 @@ mod interrupt;
 mod iteration_end;
 mod live_passes;
 mod loading;
+mod local_loss;
 mod loss;
 mod lost_ranks;
 mod members;
@@ -58,6 +60,7 @@ use context::Context;
 use iteration_end::Ended;
 use pass::Pass;
 
+pub use drift::Drift;
 pub use interrupt::call_of;
 pub use loss::measure;
 pub use pass::Drawn;
@@ -146,7 +149,8 @@ impl Context<'_> {
 
             // Evaluate, then save on all ranks together. After the last iteration `run` saves.
             let evaluated = self.evaluations(iteration)?;
-            let saves = (evaluated || self.pace.due()) && iteration < self.last;
+            let saves =
+                (evaluated || self.pace.due()) && iteration < self.last && !self.job.no_save;
             if saves && self.reaches([iteration, 1 + evals, 0])? {
                 // A run that resumes here needs the metrics of all earlier iterations.
                 if let Some(previous) = unreported.take() {

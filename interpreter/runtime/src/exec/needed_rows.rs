@@ -15,9 +15,17 @@ pub struct Reached {
     pub rows: Rows,
     /// Places among all, unless everything is read.
     part: Option<Places>,
+    /// Its prompts among all.
+    prompts: Vec<usize>,
 }
 
 impl Reached {
+    /// The place of one of its responses among all.
+    pub fn response(&self, response: usize) -> usize {
+        let group = self.rows.group;
+        self.prompts[response / group] * group + response % group
+    }
+
     /// A pass's numbers among those of all responses: 0 where nothing reads them.
     pub fn among_all(&self, output: ForwardOutput, numbers: &Tensor) -> Result<Tensor> {
         match &self.part {
@@ -76,6 +84,7 @@ fn part(rows: &Rows, own: &[usize], count: usize) -> Result<Reached> {
         return Ok(Reached {
             rows: rows.clone(),
             part: None,
+            prompts: (0..rows.prompts.len()).collect(),
         });
     }
     let each = rows.prompts.len() / count.max(1);
@@ -83,5 +92,6 @@ fn part(rows: &Rows, own: &[usize], count: usize) -> Result<Reached> {
     Ok(Reached {
         part: Some(Places::of(rows, rows.responses_of(&prompts))?),
         rows: rows.select(&prompts),
+        prompts,
     })
 }

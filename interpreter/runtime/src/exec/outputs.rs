@@ -1,5 +1,6 @@
 //! The numbers of a pass by what the program calls them, whatever head the model has.
 
+use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{Forward, ForwardOutput, Graph, ValueId};
 use tch::{Device, Kind, Tensor};
 
@@ -17,6 +18,14 @@ impl Numbers {
     pub fn get(&self, output: ForwardOutput) -> Option<&Tensor> {
         let found = self.0.iter().find(|(o, _)| *o == output);
         found.map(|(_, numbers)| numbers)
+    }
+
+    /// How many tokens and responses have a number, over all outputs.
+    pub fn count(&self) -> usize {
+        self.0
+            .iter()
+            .map(|(_, numbers)| numbers.size()[0] as usize)
+            .sum()
     }
 
     /// Those of some responses.
@@ -95,7 +104,7 @@ pub fn distribution(forward: &Forward) -> Option<ValueId> {
 
 /// The numbers of a pass over no rows.
 pub fn none(model: &Model, forward: &Forward) -> Numbers {
-    let empty = || Tensor::zeros([0], (Kind::Float, Device::Cpu));
+    let empty = || Tensor::zeros([0], (model.dtype().wide().kind(), Device::Cpu));
     match Head::of(forward) {
         Head::Language { entropy } => Numbers::of_scores(empty(), entropy.then(empty))
             .with_states(forward, || model.states(None, 0)),
@@ -112,6 +121,14 @@ pub fn per_token(output: ForwardOutput) -> bool {
         | ForwardOutput::Distribution => true,
         ForwardOutput::End | ForwardOutput::Score => false,
     }
+}
+
+/// Whether a pass gives a number for every response, also for one without tokens.
+pub fn has_output_per_response(forward: &Forward) -> bool {
+    forward
+        .outputs
+        .iter()
+        .any(|(output, _)| !per_token(*output))
 }
 
 /// Runs the pass, keeping nothing for a gradient.
@@ -151,6 +168,7 @@ pub enum Live {
 impl Live {
     /// Runs the pass.
     pub fn forward(model: &Model, rows: &Rows, forward: &Forward) -> Live {
+        let _range = nvtx::range("forward pass");
         match Head::of(forward) {
             Head::Language { entropy } => {
                 let pass = LivePass::forward(model, rows, forward.temperature, entropy);
@@ -185,6 +203,7 @@ impl Live {
     /// Adds to the gradient of `model`, given `slope`: d loss / d numbers of an output, where the loss
     /// has one.
     pub fn backward(self, model: &mut Model, slope: impl Fn(ForwardOutput) -> Option<Tensor>) {
+        let _range = nvtx::range("backward pass");
         match self {
             Live::Language(pass) => {
                 let d_logp = slope(ForwardOutput::Logp).unwrap_or_else(|| pass.logp().zeros_like());
@@ -256,17 +275,28 @@ pub struct Places {
 impl Places {
     /// Those of some responses among all of `rows`.
     pub fn of(rows: &Rows, responses: impl Iterator<Item = usize>) -> Result<Places> {
+        Places::among(rows.responses.iter().map(Vec::len), responses)
+    }
+
+    /// Those of some responses among all, which have these `lengths`.
+    pub fn among(
+        lengths: impl Iterator<Item = usize>,
+        responses: impl Iterator<Item = usize>,
+    ) -> Result<Places> {
         let responses: Vec<i64> = responses.map(|r| r as i64).collect();
-        let offsets = rows.offsets();
+        let mut offsets = vec![0];
+        for length in lengths {
+            offsets.push(offsets[offsets.len() - 1] + length as i64);
+        }
         let tokens: Vec<i64> = responses
             .iter()
-            .flat_map(|r| offsets[*r as usize] as i64..offsets[*r as usize + 1] as i64)
+            .flat_map(|r| offsets[*r as usize]..offsets[*r as usize + 1])
             .collect();
         Ok(Places {
             tokens: Tensor::f_from_slice(&tokens)?,
             responses: Tensor::f_from_slice(&responses)?,
-            all_tokens: rows.tokens() as i64,
-            all_responses: rows.responses.len() as i64,
+            all_tokens: offsets[offsets.len() - 1],
+            all_responses: offsets.len() as i64 - 1,
         })
     }
 

@@ -12,6 +12,7 @@ use rlhf_lang::graph::{
 use rlhf_plan::job::Report;
 use tch::Tensor;
 
+use super::drift::OwnSamples;
 use super::outputs::Places;
 use super::rewards::{Ahead, Remarks};
 use crate::batch::Rows;
@@ -95,7 +96,7 @@ impl Pass {
         Ok(())
     }
 
-    /// Reports what training has measured: the block's metrics, then loss, gradient norm and learning rate, each
+    /// Reports what training has measured: the block's metrics, then loss, gradient norm, learning rate and drift, each
     /// NaN where it has no value.
     pub fn report_training(&mut self, graph: &Graph, train: &Train, numbers: &[f64]) {
         let finite = numbers.iter().map(|x| x.is_finite().then_some(*x));
@@ -228,7 +229,11 @@ impl Drawn {
 /// The names of what training measures.
 fn measured(graph: &Graph, train: &Train) -> Vec<String> {
     let model = &graph.model(train.model).name;
-    let late = ["loss", "grad_norm", "lr"].map(|what| format!("{model}.{what}"));
+    let drift = OwnSamples::of(graph, train).map(|_| "drift");
+    let late = ["loss", "grad_norm", "lr"]
+        .into_iter()
+        .chain(drift)
+        .map(|what| format!("{model}.{what}"));
     let own = train.metrics.iter().map(|m| m.name.clone());
     own.chain(late).collect()
 }

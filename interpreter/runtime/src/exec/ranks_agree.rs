@@ -1,12 +1,14 @@
 //! Whether all ranks were told the same: processes that people or clusters start may have been given different
 //! command lines, or have another version of a file.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rlhf_comm::{Combine, Group, World};
 use rlhf_kernels::philox;
 use rlhf_lang::graph::Graph;
 use rlhf_plan::job::{Job, Party};
+use rlhf_plan::kv_cache::CacheSize;
 use serde::Serialize;
 use tch::Tensor;
 
@@ -28,6 +30,7 @@ pub fn agree(job: &Job, world: &dyn World) -> Result<()> {
         ("program", digest(&bare(&job.graph))),
         ("--seed", digest(&job.seed)),
         ("--iterations", digest(&job.iterations)),
+        ("--no-save", digest(&job.no_save)),
         ("plan", digest(&job.placement)),
         (
             "state to resume from",
@@ -58,6 +61,33 @@ pub fn agree(job: &Job, world: &dyn World) -> Result<()> {
         "" => "each is started with the same command line, and with the same files".into(),
         here => format!("here it is{here}; each is started with the same command line"),
     }))
+}
+
+/// The tokens of a micro-batch and the capacities of KV caches. They follow from each machine's free memory, so all ranks take
+/// the least.
+pub fn sizes(job: &Job, ranks: &dyn Group) -> Result<(usize, BTreeMap<u32, CacheSize>)> {
+    let caches = job
+        .kv_caches
+        .values()
+        .flat_map(|cache| [cache.tokens, cache.sequences]);
+    let own = std::iter::once(job.pass_tokens).chain(caches);
+    let negated: Vec<i64> = own
+        .map(|size| -i64::try_from(size).unwrap_or(i64::MAX))
+        .collect();
+    let negated = Tensor::from_slice(&negated);
+    ranks.all_reduce(&negated, Combine::Max)?;
+    let least: Vec<usize> = Vec::<i64>::try_from(&negated)?
+        .iter()
+        .map(|size| -size as usize)
+        .collect();
+    let caches = least[1..].chunks(2).map(|pair| CacheSize {
+        tokens: pair[0],
+        sequences: pair[1],
+    });
+    Ok((
+        least[0],
+        job.kv_caches.keys().copied().zip(caches).collect(),
+    ))
 }
 
 /// The program without what may be elsewhere on each machine, and without the plan, which is compared by itself.

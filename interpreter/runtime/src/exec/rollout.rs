@@ -25,7 +25,7 @@ use super::transfer::responses;
 use crate::episode::{Episode, Play, Setup, Shared, broadcast};
 use crate::expr;
 use crate::fault::{Fault, Result};
-use crate::generate::{self, Ending, Partner, Request, SampleKey};
+use crate::generate::{self, CacheSize, Ending, Partner, Request, SampleKey};
 use crate::model::Peers;
 use crate::value::{Data, Value, align};
 
@@ -160,6 +160,9 @@ impl Context<'_> {
             ignore_eos: false,
         };
 
+        if engine.is_none() {
+            self.copies.free_gradients();
+        }
         let rows = sample_keys(&pass.prompt_rows(graph, rollout)?);
         let mesh = self.copies.model(id)?.peers.clone();
         // The first rank alone talks to an engine.
@@ -193,8 +196,13 @@ impl Context<'_> {
             max_rows: engine
                 .as_ref()
                 .map(|engine| engine.workers)
-                .or(peers.layout.decode)
+                .or(self.layout(id).decode)
                 .unwrap_or(generate::MAX_ROWS),
+            cache: self
+                .kv_caches
+                .get(&id.0)
+                .copied()
+                .unwrap_or(CacheSize::UNLIMITED),
         };
         let starts = with
             .as_ref()

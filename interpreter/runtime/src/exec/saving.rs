@@ -128,6 +128,9 @@ impl Context<'_> {
 
     /// Saves at the end of a run, with what it needs to go on unless it has done all.
     pub fn save_last(&mut self, iteration: usize) -> Result<()> {
+        if self.job.no_save {
+            return Ok(());
+        }
         let saved = self.save(iteration);
         if self.is_complete(iteration) {
             saved?;
@@ -153,7 +156,7 @@ impl Context<'_> {
 
     /// Saves what can be saved without the other ranks.
     pub fn save_own(&mut self, iteration: usize) {
-        if self.world.rank() > 0 {
+        if self.world.rank() > 0 || self.job.no_save {
             return;
         }
         for (model, copy) in self.changed() {

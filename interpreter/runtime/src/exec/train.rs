@@ -1,10 +1,12 @@
 //! Training: the updates of a `train` block, minibatch after minibatch.
 
+use rlhf_kernels::cuda::nvtx;
 use rlhf_kernels::philox;
 use rlhf_lang::graph::{ExprRef, Graph, Node, NodeId, Op, Train};
 use rlhf_plan::job::Event;
 
 use super::context::Context;
+use super::drift::Drift;
 use super::loss::measure;
 use super::minibatches;
 use super::needed_rows;
@@ -22,8 +24,10 @@ pub struct Update {
     pub grad_norm: f64,
     /// Metrics in the order of the `train` block; none and NaN as NaN.
     pub metrics: Vec<f64>,
-    /// The mean of the importance ratio before the step, where the rollout is the model's own.
-    pub ratio: Option<f64>,
+    /// The drift from sampling before the step, where a rollout is the model's own.
+    pub drift: Option<Drift>,
+    /// Live numbers that the loss was differentiated at, each as often as it was: the cost of the loss on the host.
+    pub differentiated: usize,
 }
 
 /// How an optimizer step is taken.
@@ -37,7 +41,7 @@ pub struct Step<'a> {
 }
 
 /// One update of `model` on a minibatch: `env` holds its values, `drawn` its rollouts by forward pass.
-/// Passes are cut so that none has more than `micro_tokens` tokens, unless one group alone has.
+/// Passes are cut so that none has more than `micro_tokens` tokens, unless one response with its prompt has.
 ///
 /// The loss is the program's scalar over the minibatch; its gradient is taken with respect to the live
 /// numbers (`[tokens]` or `[responses]`) and continued through the model.
@@ -51,6 +55,7 @@ pub fn update(
     micro_tokens: usize,
 ) -> Result<Update> {
     let measured = measure(graph, train, env, drawn, model, micro_tokens)?;
+    let _range = nvtx::range("optimizer step");
     let grad_norm = step.optimizer.step(model, step.lr, step.clip_norm);
     if !grad_norm.is_finite() {
         let message = format!(
@@ -136,10 +141,9 @@ impl Context<'_> {
                 )
                 .map_err(|f| at_iteration(f, pass.iteration).at(node.span))?;
                 if updates.is_empty()
-                    && let Some(ratio) = done.ratio
-                    && (ratio - 1.0).abs() > RATIO_DRIFT
+                    && let Some(warning) = done.drift.and_then(|drift| drift.warning(graph, train))
                 {
-                    self.warn_once(ratio_drift(train, ratio));
+                    self.warn_once(warning);
                 }
                 self.updated = true;
                 updates.push(done);
@@ -156,6 +160,8 @@ impl Context<'_> {
             .map(|i| mean(&|u| u.metrics[i]))
             .collect();
         numbers.extend([mean(&|u| u.loss), mean(&|u| u.grad_norm), lr]);
+        let drift = updates.first().and_then(|first| first.drift);
+        numbers.push(drift.map_or(f64::NAN, |drift| drift.mean));
         pass.report_training(graph, train, &numbers);
         Ok(())
     }
@@ -180,19 +186,6 @@ fn nothing_left(graph: &Graph, train: &Train) -> Fault {
         "no row is left for an update of `train {name}`, which is skipped"
     ))
     .help("a larger batch gives more rows to choose from; `count` of the condition, logged, shows how many are left")
-}
-
-/// How far the mean importance ratio may be from 1 before the first update.
-const RATIO_DRIFT: f64 = 0.03;
-
-fn ratio_drift(train: &Train, ratio: f64) -> Fault {
-    let message = format!(
-        "before the first update the importance ratio averages {ratio:.3}; sampling and scoring disagree"
-    );
-    let span = train.forwards.first().map(|f| f.span).unwrap_or_default();
-    Fault::code("R404", message)
-        .at(span)
-        .help("`dtype: f32` samples and scores with the same rounding")
 }
 
 fn at_iteration(mut fault: Fault, iteration: usize) -> Fault {

@@ -40,16 +40,28 @@ impl Evaluation<'_> {
         let condition = align(self.value(*condition), axes, shapes)?;
         let taken = condition.flags()?;
         let untaken = taken.f_logical_not()?;
-        let branch = |e: ExprRef, taken: &Tensor| {
-            let mask = Mask {
+        let (yes, no) = (
+            self.where_taken(*yes, taken, axes)?,
+            self.where_taken(*no, &untaken, axes)?,
+        );
+        elementwise::apply(&Op::Select, &[&condition, &yes, &no], axes, shapes)
+    }
+
+    /// The value of a branch that counts only where `taken`, which is over `axes`, is true.
+    pub(super) fn where_taken(
+        &self,
+        branch: ExprRef,
+        taken: &Tensor,
+        axes: &[AxisId],
+    ) -> Result<Value> {
+        self.guarded(
+            branch,
+            &Mask {
                 taken,
                 axes,
                 depth: 0,
-            };
-            self.guarded(e, &mask)
-        };
-        let (yes, no) = (branch(*yes, taken)?, branch(*no, &untaken)?);
-        elementwise::apply(&Op::Select, &[&condition, &yes, &no], axes, shapes)
+            },
+        )
     }
 
     /// The value of `root`; its gradient is 0 where the mask is false, whatever the derivatives.
@@ -84,6 +96,7 @@ impl Evaluation<'_> {
     /// Whether the expression is computed again under the mask.
     fn inside(&self, e: ExprRef, mask: &Mask) -> bool {
         self.live[e.0 as usize]
+            && !self.leaves.contains(&e)
             && match self.graph.expr(e).op {
                 Op::Unary(_) | Op::Binary(_) | Op::Clamp => true,
                 Op::Select => mask.depth < MAX_DEPTH,

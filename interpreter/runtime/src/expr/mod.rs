@@ -14,6 +14,7 @@ mod sequence;
 mod steps;
 mod strings;
 mod vocabulary;
+mod weighted_terms;
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -29,6 +30,7 @@ pub use demand::{Demand, demand};
 pub use finite::{NonFinite, first_non_finite, require_finite};
 pub use rlhf_inputs::numbers::{last_number, parse_number};
 pub use vocabulary::{Distributions, Tape};
+pub use weighted_terms::WeightedTerms;
 
 /// What an expression is evaluated over.
 #[derive(Clone, Debug, Default)]
@@ -123,7 +125,7 @@ pub fn eval_all(graph: &Graph, roots: &[ExprRef], env: &Env) -> Result<Vec<Value
 }
 
 fn evaluated(graph: &Graph, roots: &[ExprRef], env: &Env) -> Result<(Vec<Value>, Shapes)> {
-    let mut evaluation = Evaluation::new(graph, env, roots);
+    let mut evaluation = Evaluation::new(graph, env, roots, &HashMap::new());
     evaluation.run()?;
     let values = roots
         .iter()
@@ -146,16 +148,25 @@ struct Evaluation<'a> {
     /// A gradient can flow through the expression to a leaf.
     live: Vec<bool>,
     memo: Vec<Option<Value>>,
+    /// Expressions whose numbers are replaced by leaves of zeros, at which gradients stop.
+    leaves: Vec<ExprRef>,
 }
 
 impl<'a> Evaluation<'a> {
-    fn new(graph: &'a Graph, env: &'a Env, roots: &[ExprRef]) -> Self {
+    /// Expressions that are `given` are not computed, nor are their operands for them.
+    fn new(
+        graph: &'a Graph,
+        env: &'a Env,
+        roots: &[ExprRef],
+        given: &HashMap<ExprRef, Value>,
+    ) -> Self {
         let len = roots.iter().map(|r| r.0 as usize + 1).max().unwrap_or(0);
         let mut needed = vec![false; len];
         for root in roots {
             needed[root.0 as usize] = true;
         }
         for i in (0..len).rev().filter(|i| *i < graph.exprs.len()) {
+            needed[i] &= !given.contains_key(&ExprRef(i as u32));
             if needed[i] {
                 for arg in &graph.exprs[i].args {
                     needed[arg.0 as usize] = true;
@@ -168,7 +179,10 @@ impl<'a> Evaluation<'a> {
             shapes: env.shapes.clone(),
             needed,
             live: vec![false; len],
-            memo: (0..len).map(|_| None).collect(),
+            memo: (0..len)
+                .map(|i| given.get(&ExprRef(i as u32)).cloned())
+                .collect(),
+            leaves: vec![],
         }
     }
 
@@ -193,7 +207,14 @@ impl<'a> Evaluation<'a> {
                     Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => self.chosen(e),
                     _ => self.one(e),
                 };
-                let value = value.map_err(|fault| fault.at(self.graph.expr(e).span))?;
+                let mut value = value.map_err(|fault| fault.at(self.graph.expr(e).span))?;
+                if matches!(value.data, Data::Num(_)) && self.leaves.contains(&e) {
+                    let zeros = align(&value, &expr.ty.axes, &self.shapes)?
+                        .tensor()?
+                        .f_zeros_like()?;
+                    value = Value::num(expr.ty.axes.clone(), &zeros.set_requires_grad(true));
+                    self.live[i] = true;
+                }
                 self.memo[i] = Some(value);
             }
         }

@@ -17,12 +17,9 @@ use tch::{Device, Kind, Tensor};
 use super::{Env, Evaluation, elementwise};
 use crate::fault::{Fault, Result};
 use crate::model::{Config, connected, linear_backward, logits, times};
+use crate::sizes::SIZES;
 use crate::value::{Data, Shapes, Value, align, arange, numel};
 
-/// Logits of a chunk: an eighth of the head's own, since a formula and its gradient hold about a dozen of that size.
-const LOGITS: i64 = 1 << 21;
-/// A GPU needs more lines to be busy.
-const LOGITS_ON_GPU: i64 = 1 << 24;
 /// The axes within a chunk: its tokens and the vocabulary.
 const AXES: [AxisId; 2] = [AxisId(0), AxisId(1)];
 
@@ -253,10 +250,11 @@ impl Reduction {
 
     /// Starts and lengths.
     fn chunks(&self) -> impl Iterator<Item = (i64, i64)> {
-        let most = if self.shortest().head.device() == Device::Cpu {
-            LOGITS
-        } else {
-            LOGITS_ON_GPU
+        // A formula and its gradient hold about a dozen chunks, so on a CPU they are smaller than the head's. A GPU needs more
+        // rows to be busy.
+        let most = match self.shortest().head.device() {
+            Device::Cpu => SIZES.head_logits / 8,
+            _ => SIZES.head_logits,
         };
         let lines = (most / self.width()).max(1) as usize;
         self.own

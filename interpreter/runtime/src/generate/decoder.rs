@@ -20,11 +20,7 @@ use super::mixer::{self, Past};
 use super::network::Network;
 use crate::fault::Result;
 use crate::model::Model;
-
-/// Tokens computed at a time: enough to use the processor fully, few enough for their activations to be small.
-const PREFILL: usize = 512;
-/// Rows whose logits exist at a time.
-const HEAD: usize = 64;
+use crate::sizes::SIZES;
 
 /// A model's part of decoding and its peers.
 pub(super) struct Decoder<'m> {
@@ -121,8 +117,8 @@ impl<'m> Decoder<'m> {
             .min()
             .unwrap_or(0);
         for (tokens, places) in first[..common]
-            .chunks(PREFILL)
-            .zip(prompt_places(*slot, 0..common).chunks(PREFILL))
+            .chunks(SIZES.cpu_prefill_tokens)
+            .zip(prompt_places(*slot, 0..common).chunks(SIZES.cpu_prefill_tokens))
         {
             self.forward(tokens, places)?;
         }
@@ -138,7 +134,9 @@ impl<'m> Decoder<'m> {
     /// The draws that follow lines of `hidden`; none but on the last stage.
     fn draw(&mut self, hidden: &Panels, draws: &[Next]) -> Result<Vec<Drawn>> {
         let mut drawn = Vec::with_capacity(draws.len());
-        for chunk in draws.chunk_by(|a, b| a.line / HEAD == b.line / HEAD) {
+        for chunk in
+            draws.chunk_by(|a, b| a.line / SIZES.sampled_rows == b.line / SIZES.sampled_rows)
+        {
             let rows: Vec<usize> = (chunk[0].line..=chunk[chunk.len() - 1].line).collect();
             let requests: Vec<Request> = chunk
                 .iter()
@@ -188,7 +186,7 @@ fn prompt_places(slot: usize, positions: Range<usize>) -> Vec<TokenSlot> {
 impl Backend for Decoder<'_> {
     fn limits(&self) -> Limits {
         Limits {
-            tokens: PREFILL,
+            tokens: SIZES.cpu_prefill_tokens,
             repeats: 1,
             underway: self.stages.members().len(),
         }
@@ -204,7 +202,7 @@ impl Backend for Decoder<'_> {
         }
         // Each stage has some to compute while the others are at theirs.
         let each = tokens.len().div_ceil(self.stages.members().len());
-        let each = each.next_multiple_of(LANES).min(PREFILL);
+        let each = each.next_multiple_of(LANES).min(SIZES.cpu_prefill_tokens);
         let mut last = vec![];
         for (i, (tokens, places)) in tokens.chunks(each).zip(places.chunks(each)).enumerate() {
             self.forward(tokens, places)?;

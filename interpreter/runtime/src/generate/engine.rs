@@ -1,5 +1,9 @@
 //! Continuous batching: responses enter as others end, and leave the batch while they wait for a partner.
 //!
+//! The KV cache is a bounded pool of pages. Responses are admitted oldest first while the pool has room for their expected
+//! lengths. When a running one needs a page and none is free, the youngest is preempted: it gives up its pages, and its tokens are
+//! computed again when it is readmitted. Draws are keyed by position, so no sampled token depends on the pool.
+//!
 //! All ranks that share a model run this with the same draws and the same news, so they form the same steps. Response `s` has
 //! slot `s` of the cache; the slots of prompts follow.
 
@@ -12,6 +16,7 @@ use rlhf_kernels::sample::SampleError;
 use super::backend::{Backend, Next, Step};
 use super::draws::{Drawn, tell, told};
 use super::partner::{Heard, Pace, Partner, Spoken};
+use super::pool::{Candidate, PagePool};
 use super::{Cached, Ending, Generated, Progress, Request, data_row};
 use crate::fault::{Fault, Result};
 use crate::model::Model;
@@ -21,6 +26,8 @@ use crate::model::Model;
 pub(super) struct Call<'a> {
     pub model: &'a Model,
     pub request: &'a Request<'a>,
+    /// Tokens of a KV page.
+    pub page: usize,
     pub ending: Ending<'a>,
     /// What may not be drawn as long as a response may not end.
     pub early: &'a [u32],
@@ -35,18 +42,22 @@ pub(super) struct Engine<'a, 'p> {
     sequences: Vec<Sequence>,
     groups: Vec<Group>,
     prompts: Vec<Prompt>,
-    /// Prompts that were given to the backend.
-    computed: usize,
+    pool: PagePool,
+    /// Admitted prompts that the backend has not been given yet.
+    uncomputed: Vec<usize>,
     /// Responses that have entered; they do so in their order.
     entered: usize,
-    /// Those whose prompt is still computed.
+    /// Responses that have work to do and no pages.
+    waiting: BTreeSet<usize>,
+    /// Admitted responses whose prompt is still computed.
     entering: Vec<usize>,
-    /// Those that can be in the next step.
+    /// Responses that can be in the next step.
     ready: BTreeSet<usize>,
+    /// Whether the last attempt at a step found no response with room for its next token.
+    is_stalled: bool,
     underway: VecDeque<(Work, Vec<Drawn>)>,
-    /// Tokens of the prompts that are kept, and how many [`Request::at_a_time`] responses in whole groups have at most.
-    prompt_tokens: usize,
-    planned_prompt_tokens: usize,
+    /// Tokens of all replies so far.
+    replied: usize,
     progress: Progress,
 }
 
@@ -60,9 +71,13 @@ struct Sequence {
     finished: bool,
     /// Where its present turn begins in `tokens`.
     turn: usize,
-    /// Positions behind the prompt that are in the cache, and the tokens that are to follow them.
+    /// All tokens behind the prompt, replies included.
+    context: Vec<u32>,
+    /// How many of them are in the cache, and the most that ever were.
     cached: usize,
-    unread: VecDeque<u32>,
+    computed: usize,
+    /// Whether a prefill or a step will give it a token. It is not preempted until then.
+    is_pinned: bool,
 }
 
 /// The responses to one prompt of the request.
@@ -78,11 +93,13 @@ struct Prompt {
     tokens: Arc<[u32]>,
     /// The first token of each response of the group, drawn while the logits are there; empty before that.
     firsts: Vec<Drawn>,
+    /// Whether its prefill has ended since it last got pages.
+    is_computed: bool,
 }
 
 /// What the draws that are under way belong to.
 enum Work {
-    Prefill(std::ops::Range<usize>),
+    Prefill(Vec<usize>),
     Step { drawing: Vec<usize>, repeats: usize },
 }
 
@@ -101,13 +118,15 @@ impl<'a, 'p> Engine<'a, 'p> {
             sequences: vec![Sequence::default(); rows],
             groups: vec![Group::default(); request.prompts.len()],
             prompts: vec![],
-            computed: 0,
+            pool: PagePool::new(request.cache, call.page),
+            uncomputed: vec![],
             entered: 0,
+            waiting: BTreeSet::new(),
             entering: vec![],
             ready: BTreeSet::new(),
+            is_stalled: false,
             underway: VecDeque::new(),
-            prompt_tokens: 0,
-            planned_prompt_tokens: request.at_a_time() / request.group * request.longest_prompt(),
+            replied: 0,
             progress: Progress {
                 rows,
                 ..Progress::default()
@@ -122,6 +141,7 @@ impl<'a, 'p> Engine<'a, 'p> {
         }
         let mut going = Ok(true);
         while matches!(going, Ok(true)) && self.progress.done < self.progress.rows {
+            self.open_responses();
             self.admit();
             self.listen()?;
             self.start_entering()?;
@@ -154,32 +174,105 @@ impl<'a, 'p> Engine<'a, 'p> {
         self.entered - self.progress.done
     }
 
-    /// Lets responses enter while there is room.
-    fn admit(&mut self) {
+    /// Lets responses enter until as many are open as may be.
+    fn open_responses(&mut self) {
         let request = self.call.request;
         let seats = self.partner.as_ref().and_then(|partner| partner.seats());
         let seats = seats.unwrap_or(request.at_a_time());
         while self.entered < self.progress.rows && self.open() < seats {
             let s = self.entered;
-            if let Some(partner) = &mut self.partner {
-                partner.begin(s);
-            } else {
-                // Stragglers keep more prompts than whole groups would. Rows stay empty for them, so that the cache
-                // never outgrows what the plan has counted.
-                let prompt = &request.prompts[s / request.group];
-                let more = if s.is_multiple_of(request.group) {
-                    prompt.len()
-                } else {
-                    0
-                };
-                let spare = (seats - self.open() - 1) * request.sampling.max_tokens;
-                if self.prompt_tokens + more > self.planned_prompt_tokens + spare {
-                    break;
-                }
-                self.enter(s, prompt.clone());
+            match &mut self.partner {
+                Some(partner) => partner.begin(s),
+                None => self.enter(s, request.prompts[s / request.group].clone()),
             }
             self.entered += 1;
         }
+    }
+
+    /// Gives pages to waiting responses, oldest first, while the pool has room for them.
+    fn admit(&mut self) {
+        let expected = self.expected_length();
+        while let Some(&s) = self.waiting.first() {
+            let Sequence {
+                prompt,
+                ref context,
+                ..
+            } = self.sequences[s];
+            let candidate = Candidate {
+                response: s,
+                tokens: context.len(),
+                prompt,
+                prompt_tokens: self.prompts[prompt].tokens.len(),
+            };
+            if !self.pool.admits(&candidate, expected) {
+                return;
+            }
+            if !self.pool.has_prompt(prompt) {
+                self.uncomputed.push(prompt);
+                self.progress.cached.grow(0, candidate.prompt_tokens);
+            }
+            self.pool.admit(&candidate);
+            while self.pool.is_overfull() && self.evict_prompt() {}
+            self.sequences[s].is_pinned = true;
+            self.entering.extend(self.waiting.pop_first());
+        }
+    }
+
+    /// The mean length at which responses end, as estimated so far; the limit until one has ended. Running responses count with
+    /// their tokens, since the short ones end first.
+    fn expected_length(&self) -> usize {
+        let limit = self.call.request.sampling.max_tokens;
+        match self.progress.done {
+            0 => limit,
+            done => (self.progress.tokens / done).min(limit) + self.replied / done,
+        }
+    }
+
+    /// Makes room for a running response to hold `tokens`, at the cost of idle prompts and then of younger responses. False where
+    /// it has to wait for others.
+    fn reserve(&mut self, s: usize, tokens: usize) -> bool {
+        while !self.pool.has_room(s, tokens) {
+            if self.evict_prompt() {
+                continue;
+            }
+            let victim = self
+                .pool
+                .younger_than(s)
+                .find(|young| !self.sequences[*young].is_pinned);
+            match victim {
+                Some(victim) => {
+                    self.release(victim);
+                    // One that waits for a reply has no work until that comes.
+                    self.waiting.extend(self.ready.take(&victim));
+                }
+                None if self.pool.running() == 1 => break,
+                None => return false,
+            }
+        }
+        self.pool.grow(s, tokens);
+        true
+    }
+
+    /// Frees a prompt that no running response reads; false if there is none.
+    fn evict_prompt(&mut self) -> bool {
+        let idle = self.pool.idle_prompt();
+        idle.inspect(|p| self.release_prompt(*p)).is_some()
+    }
+
+    fn release_prompt(&mut self, p: usize) {
+        if self.pool.release_prompt(p) {
+            self.backend.release(self.progress.rows + p);
+            self.progress.cached.release(self.prompts[p].tokens.len());
+            self.prompts[p].is_computed = false;
+        }
+    }
+
+    fn release(&mut self, s: usize) {
+        self.pool.release(s);
+        self.backend.release(s);
+        self.progress
+            .cached
+            .release(std::mem::take(&mut self.sequences[s].cached));
     }
 
     fn enter(&mut self, s: usize, tokens: Arc<[u32]>) {
@@ -188,45 +281,55 @@ impl<'a, 'p> Engine<'a, 'p> {
         let known = own.find(|p| self.prompts[*p].tokens == tokens);
         self.sequences[s].prompt = known.unwrap_or(self.prompts.len());
         if known.is_none() {
-            self.prompt_tokens += tokens.len();
-            self.progress.cached.grow(0, tokens.len());
             self.groups[group].prompts.push(self.prompts.len());
             self.prompts.push(Prompt {
                 group,
                 tokens,
                 firsts: vec![],
+                is_computed: false,
             });
         }
-        self.entering.push(s);
+        self.waiting.insert(s);
     }
 
     fn listen(&mut self) -> Result<()> {
         let Some(partner) = &mut self.partner else {
             return Ok(());
         };
-        let is_idle = self.ready.is_empty() && self.entering.is_empty() && self.underway.is_empty();
+        let is_idle = (self.ready.is_empty() || self.is_stalled)
+            && self.entering.is_empty()
+            && self.underway.is_empty();
         for (s, heard) in partner.heard(if is_idle { Pace::Idle } else { Pace::Busy })? {
             match heard {
                 Heard::Prompt(tokens) => self.enter(s, tokens.into()),
                 Heard::Reply(tokens) => {
                     let sequence = &mut self.sequences[s];
-                    sequence.unread.extend(tokens);
+                    self.replied += tokens.len();
+                    sequence.context.extend(tokens);
                     sequence.turn = sequence.tokens.len();
-                    self.ready.insert(s);
+                    if self.pool.is_running(s) {
+                        self.ready.insert(s);
+                    } else {
+                        self.waiting.insert(s);
+                    }
                 }
                 Heard::Over => self.end(s),
             }
         }
+        self.admit();
         Ok(())
     }
 
-    /// Gives responses whose prompt is computed their first token.
+    /// Starts the responses whose prompt is computed: a new one with its first token, a preempted one where it was.
     fn start_entering(&mut self) -> Result<()> {
         for s in std::mem::take(&mut self.entering) {
-            let firsts = &self.prompts[self.sequences[s].prompt].firsts;
-            match firsts.get(s % self.call.request.group) {
-                Some(first) => self.extend(s, [*first])?,
-                None => self.entering.push(s),
+            let (sequence, group) = (&self.sequences[s], self.call.request.group);
+            let prompt = &self.prompts[sequence.prompt];
+            if prompt.is_computed {
+                let first = sequence.tokens.is_empty().then(|| prompt.firsts[s % group]);
+                self.extend(s, first)?;
+            } else {
+                self.entering.push(s);
             }
         }
         Ok(())
@@ -234,11 +337,12 @@ impl<'a, 'p> Engine<'a, 'p> {
 
     /// Gives the backend new prompts, else a step; false where there is neither.
     fn launch(&mut self) -> Result<bool> {
-        let (work, draws) = if self.computed < self.prompts.len() {
-            self.prefill()?
-        } else if !self.ready.is_empty() {
+        let launched = if self.uncomputed.is_empty() {
             self.step()?
         } else {
+            Some(self.prefill()?)
+        };
+        let Some((work, draws)) = launched else {
             return Ok(false);
         };
         if !draws.is_empty() {
@@ -249,22 +353,31 @@ impl<'a, 'p> Engine<'a, 'p> {
     }
 
     fn prefill(&mut self) -> Result<(Work, Vec<Drawn>)> {
-        let (new, size) = (self.computed..self.prompts.len(), self.call.request.group);
-        self.computed = new.end;
+        let (new, size) = (
+            std::mem::take(&mut self.uncomputed),
+            self.call.request.group,
+        );
         let (mut prompts, mut draws) = (vec![], vec![]);
-        for (line, p) in new.clone().enumerate() {
-            let Prompt { group, tokens, .. } = &self.prompts[p];
+        for (line, p) in new.iter().enumerate() {
+            let Prompt {
+                group,
+                tokens,
+                firsts,
+                ..
+            } = &self.prompts[*p];
+            self.progress.recomputed += if firsts.is_empty() { 0 } else { tokens.len() };
             prompts.push((self.progress.rows + p, tokens.clone()));
             draws.extend((0..size).map(|i| self.call.next(line, group * size + i, 0)));
         }
         Ok((Work::Prefill(new), self.backend.prefill(&prompts, &draws)?))
     }
 
-    /// Each token that a response has not read takes a row, the oldest response first.
-    fn step(&mut self) -> Result<(Work, Vec<Drawn>)> {
+    /// Each token that a response has not read takes a row, the oldest response first. None where no response can run.
+    fn step(&mut self) -> Result<Option<(Work, Vec<Drawn>)>> {
         let (request, limits) = (self.call.request, self.backend.limits());
         let share = self
-            .open()
+            .pool
+            .running()
             .min(request.at_a_time())
             .div_ceil(limits.underway);
         let mut step = Step {
@@ -276,28 +389,32 @@ impl<'a, 'p> Engine<'a, 'p> {
             && step.tokens.len() < limits.tokens
             && let Some(&s) = self.ready.first()
         {
-            let left = self.left(s);
+            let (left, cached) = (self.left(s), self.sequences[s].cached);
+            let count =
+                (self.sequences[s].context.len() - cached).min(limits.tokens - step.tokens.len());
+            let repeats = if count > 1 { 1 } else { step.repeats.min(left) };
+            if !self.reserve(s, cached + count + repeats - 1) {
+                break;
+            }
             let sequence = &mut self.sequences[s];
             let context = Prefix {
                 slot: self.progress.rows + sequence.prompt,
                 len: self.prompts[sequence.prompt].tokens.len(),
             };
-            let count = sequence.unread.len().min(limits.tokens - step.tokens.len());
-            step.tokens.extend(sequence.unread.drain(..count));
+            step.tokens
+                .extend(&sequence.context[cached..cached + count]);
             step.places
-                .extend(
-                    (sequence.cached..sequence.cached + count).map(|before| TokenSlot {
-                        position: context.len + before,
-                        context: Some(context),
-                        own: Prefix {
-                            slot: s,
-                            len: before + 1,
-                        },
-                    }),
-                );
-            self.progress.cached.grow(sequence.cached, count);
-            sequence.cached += count;
-            if sequence.unread.is_empty() {
+                .extend((cached..cached + count).map(|before| TokenSlot {
+                    position: context.len + before,
+                    context: Some(context),
+                    own: Prefix {
+                        slot: s,
+                        len: before + 1,
+                    },
+                }));
+            sequence.read(count, &mut self.progress);
+            if sequence.cached == sequence.context.len() {
+                sequence.is_pinned = true;
                 let drawn = sequence.tokens.len();
                 step.draws
                     .push(self.call.next(step.tokens.len() - 1, s, drawn));
@@ -311,11 +428,18 @@ impl<'a, 'p> Engine<'a, 'p> {
                 drawing.extend(self.ready.pop_first());
             }
         }
+        self.is_stalled = step.tokens.is_empty() && !self.ready.is_empty();
+        if step.tokens.is_empty() {
+            return Ok(None);
+        }
         if step.draws.len() < step.tokens.len() {
             step.repeats = 1;
         }
         let repeats = step.repeats;
-        Ok((Work::Step { drawing, repeats }, self.backend.step(&step)?))
+        Ok(Some((
+            Work::Step { drawing, repeats },
+            self.backend.step(&step)?,
+        )))
     }
 
     /// The oldest work under way with its draws, on every stage.
@@ -334,10 +458,15 @@ impl<'a, 'p> Engine<'a, 'p> {
     }
 
     fn take(&mut self, work: Work, draws: &[Drawn]) -> Result<()> {
+        self.is_stalled = false;
         match work {
             Work::Prefill(prompts) => {
-                for (p, firsts) in prompts.zip(draws.chunks(self.call.request.group)) {
+                for (p, firsts) in prompts
+                    .into_iter()
+                    .zip(draws.chunks(self.call.request.group))
+                {
                     self.prompts[p].firsts = firsts.to_vec();
+                    self.prompts[p].is_computed = true;
                 }
                 self.start_entering()
             }
@@ -349,15 +478,15 @@ impl<'a, 'p> Engine<'a, 'p> {
 
     /// Adds tokens to a response until its turn ends; later ones are dropped.
     fn extend(&mut self, s: usize, draws: impl IntoIterator<Item = Drawn>) -> Result<()> {
+        self.sequences[s].is_pinned = false;
         for draw in draws {
             let sequence = &mut self.sequences[s];
             let draw = draw.map_err(|fault| self.call.explain(fault, s, sequence))?;
             // A repetition has read the token before.
-            if sequence.unread.pop_front().is_some() {
-                self.progress.cached.grow(sequence.cached, 1);
-                sequence.cached += 1;
+            if sequence.cached < sequence.context.len() {
+                sequence.read(1, &mut self.progress);
             }
-            sequence.unread.push_back(draw.token);
+            sequence.context.push(draw.token);
             sequence.tokens.push(draw.token);
             sequence.logp.push(draw.logp);
             self.progress.tokens += 1;
@@ -379,8 +508,7 @@ impl<'a, 'p> Engine<'a, 'p> {
     /// Positions of the model that a response has not used.
     fn free_positions(&self, s: usize) -> usize {
         let sequence = &self.sequences[s];
-        let used =
-            self.prompts[sequence.prompt].tokens.len() + sequence.cached + sequence.unread.len();
+        let used = self.prompts[sequence.prompt].tokens.len() + sequence.context.len();
         self.call.model.config.positions.saturating_sub(used)
     }
 
@@ -408,18 +536,26 @@ impl<'a, 'p> Engine<'a, 'p> {
 
     fn end(&mut self, s: usize) {
         self.progress.done += 1;
-        self.backend.release(s);
-        self.progress.cached.release(self.sequences[s].cached);
+        self.release(s);
+        self.sequences[s].context = vec![];
         let size = self.call.request.group;
         let group = &mut self.groups[s / size];
         group.ended += 1;
         if group.ended == size {
-            for &p in &group.prompts {
-                self.backend.release(self.progress.rows + p);
-                self.prompt_tokens -= self.prompts[p].tokens.len();
-                self.progress.cached.release(self.prompts[p].tokens.len());
+            for p in std::mem::take(&mut group.prompts) {
+                self.release_prompt(p);
             }
         }
+    }
+}
+
+impl Sequence {
+    /// Counts the next tokens of the context as cached.
+    fn read(&mut self, count: usize, progress: &mut Progress) {
+        progress.cached.grow(self.cached, count);
+        progress.recomputed += count.min(self.computed - self.cached);
+        self.cached += count;
+        self.computed = self.computed.max(self.cached);
     }
 }
 

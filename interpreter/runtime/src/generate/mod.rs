@@ -15,6 +15,7 @@ mod gpu;
 mod mixer;
 mod network;
 mod partner;
+mod pool;
 mod uncached;
 mod weights;
 
@@ -22,11 +23,14 @@ use std::sync::Arc;
 
 use rlhf_kernels::philox::Stream;
 use rlhf_kernels::sample::Rule;
+use rlhf_plan::kv_cache;
+pub use rlhf_plan::kv_cache::CacheSize;
 use serde::{Deserialize, Serialize};
 use tch::Device;
 
 use crate::fault::{Fault, Result};
 use crate::model::{Dtype, Model};
+use crate::sizes::SIZES;
 use decoder::Decoder;
 use engine::{Call, Engine};
 pub use external::External;
@@ -124,15 +128,31 @@ pub struct Request<'a> {
     pub sampling: &'a Sampling,
     /// What their random numbers depend on.
     pub key: SampleKey,
-    /// Most responses decoded at a time; at least a group. [`MAX_ROWS`] suits most memories. No response depends
-    /// on it.
+    /// Most responses decoded at a time. No response depends on it.
     pub max_rows: usize,
+    /// Capacity of the KV cache. No response depends on it; one that exceeds it alone gets what it needs.
+    pub cache: CacheSize,
 }
 
 impl Request<'_> {
     /// Responses in a step at most.
     fn at_a_time(&self) -> usize {
-        (self.max_rows / self.group).min(self.prompts.len()).max(1) * self.group
+        self.max_rows.min(self.prompts.len() * self.group).max(1)
+    }
+
+    /// Tokens of a cache, in pages of `page`, in which responses of one turn never wait for memory.
+    fn wanted(&self, page: usize) -> usize {
+        let mut prompts: Vec<usize> = self
+            .prompts
+            .iter()
+            .map(|p| p.len().next_multiple_of(page))
+            .collect();
+        prompts.sort_unstable();
+        let live = kv_cache::live_prompts(prompts.len(), self.group, self.at_a_time());
+        let responses = self
+            .at_a_time()
+            .saturating_mul(self.sampling.max_tokens.next_multiple_of(page));
+        responses.saturating_add(prompts.iter().rev().take(live).sum())
     }
 
     fn longest_prompt(&self) -> usize {
@@ -163,7 +183,7 @@ pub const RESIZE: &str = "the tokenizer has more tokens than the embedding has r
                           `model.resize_token_embeddings(len(tokenizer))` in transformers gives them rows";
 
 /// Responses decoded at a time where nothing else is asked.
-pub const MAX_ROWS: usize = 256;
+pub const MAX_ROWS: usize = rlhf_plan::estimate::memory::DECODING_ROWS as usize;
 
 /// Responses and their log-probabilities.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -188,6 +208,8 @@ pub struct Progress {
     pub done: usize,
     /// Tokens drawn.
     pub tokens: usize,
+    /// Tokens of prompts and responses that were computed again, after they had lost their pages.
+    pub recomputed: usize,
     /// What the cache holds.
     pub cached: Cached,
 }
@@ -250,26 +272,48 @@ fn decode(
     grown: &dyn Fn(&[u32]),
 ) -> Result<Generated> {
     check(model, request)?;
+    // The kernels read all layers of a part, in the types that are trained.
+    let on_gpu = model.device() != Device::Cpu;
+    let is_uncached =
+        model.dtype() == Dtype::F64 || model.is_shared() || on_gpu && !gpu::serves(model);
+    let limit = request.sampling.max_tokens;
+    let page = SIZES.page.unwrap_or(if on_gpu {
+        kv_cache::gpu_page(limit)
+    } else {
+        kv_cache::SMALLEST_PAGE
+    });
+    let turns = partner
+        .as_ref()
+        .map_or(gpu::Turns::One, |_| gpu::Turns::Several);
+    let most = (SIZES.cached_sequences * (request.longest_prompt() + limit + 1) as f64) as usize;
+    let tokens = request.cache.tokens.min(most).min(match turns {
+        gpu::Turns::One => request.wanted(page),
+        // Replies have any length.
+        gpu::Turns::Several => usize::MAX,
+    });
+    let request = &Request {
+        cache: CacheSize {
+            tokens,
+            ..request.cache
+        },
+        ..*request
+    };
     let early = &[ending.eos, ending.vacant].concat();
     let call = Call {
         model,
         request,
+        page,
         ending,
         early,
         grown,
     };
-    // The kernels read all layers of a part, in the types that are trained.
-    let on_gpu = model.device() != Device::Cpu;
-    if model.dtype() == Dtype::F64 || model.is_shared() || on_gpu && !gpu::serves(model) {
+    if is_uncached {
         return Engine::new(call, &mut Uncached::new(model, request), partner).run(poll);
     }
     if !on_gpu {
         return Engine::new(call, &mut Decoder::new(model, request)?, partner).run(poll);
     }
-    let turns = partner
-        .as_ref()
-        .map_or(gpu::Turns::One, |_| gpu::Turns::Several);
-    let mut decoder = gpu::Decoder::new(model, request, turns)?;
+    let mut decoder = gpu::Decoder::new(model, request, page, turns)?;
     let generated = Engine::new(call, &mut decoder, partner).run(poll)?;
     decoder.keep_recordings()?;
     Ok(generated)

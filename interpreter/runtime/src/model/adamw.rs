@@ -114,9 +114,7 @@ impl AdamW {
     ///
     /// A gradient that is not finite updates nothing, which the returned norm shows.
     pub fn step(&mut self, model: &mut Model, lr: f64, max_norm: Option<f64>) -> f64 {
-        let Some(gradient) = model.settled_gradient() else {
-            return 0.0;
-        };
+        let gradient = model.settled_gradient();
         let norm = model.norm(&gradient);
         if norm.is_finite() {
             self.steps += 1;

@@ -60,7 +60,7 @@ pub enum Kept {
     /// Attention probabilities, one entry a block.
     Blocks(Vec<Option<Tensor>>),
     /// What FlashAttention wants back.
-    Flash(flash::Kept),
+    Flash(Vec<flash::Kept>),
     Nothing,
 }
 

@@ -17,9 +17,7 @@ use super::tensor_slice::Held;
 use super::weights::{Layer, NormWeights, Parameter, Slot, Weights};
 use super::zero::{Shares, Storage, length};
 use super::{HeadKind, Model};
-
-/// Numbers of the ends that replicas which update everything send at a time.
-const BUCKET: i64 = 1 << 25;
+use crate::sizes::SIZES;
 
 /// How far the gradients of layers are that every replica has whole.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -139,7 +137,7 @@ impl Gradients {
                 Destination::Own(bucket.narrow(0, own.start, length(&own))),
             );
         } else if self.shares.count() > 1 && bucket.numel() > 0 {
-            for piece in bucket.split(BUCKET, 0) {
+            for piece in bucket.split(SIZES.bucket, 0) {
                 self.sums
                     .send(&piece, Destination::Whole(piece.shallow_clone()));
             }
@@ -210,22 +208,25 @@ impl Model {
     }
 
     /// The gradient of [`Model::trained`], of which what this rank updates is that of all rows and all parts of the model:
-    /// after the last backward pass, on every rank of the mesh. None where there was no pass.
-    pub(super) fn settled_gradient(&mut self) -> Option<Tensor> {
-        if !self.peers.is_alone() {
-            self.last_backward(|_| ());
-            self.progress = Progress::Open;
-            // A rank without rows takes part with zeros.
-            let gradients = self.gradients();
-            if self.adapted.is_none() {
-                self.settle_ends(gradients);
-            }
+    /// after the last backward pass, on every rank of the mesh.
+    pub(super) fn settled_gradient(&mut self) -> Tensor {
+        self.last_backward(|_| ());
+        self.progress = Progress::Open;
+        // Without a pass the gradient is zeros, so that an update is the same under every layout.
+        let gradients = self.gradients();
+        let gradient = gradients.buffer.shallow_clone();
+        if self.adapted.is_none() && !self.peers.is_alone() {
+            self.settle_ends(gradients);
         }
-        let gradient = self.gradient.as_ref()?;
-        Some(match &self.adapted {
-            Some(adapted) => self.adapters_gradient(adapted, gradient),
-            None => gradient.shallow_clone(),
-        })
+        match &self.adapted {
+            Some(adapted) => self.adapters_gradient(adapted, &gradient),
+            None => gradient,
+        }
+    }
+
+    /// Frees the gradient, which is zeros between updates.
+    pub fn free_gradient(&mut self) {
+        self.gradient = None;
     }
 
     fn settle_ends(&self, mut gradients: Gradients) {

@@ -94,6 +94,26 @@ impl Peers {
         self.all.members().len() == 1
     }
 
+    /// The members of the first group whose ranks have issued different collectives, if there is one. All ranks of the mesh
+    /// call this together.
+    pub fn out_of_step(&self) -> rlhf_comm::Result<Option<&[usize]>> {
+        let mut compared: Vec<&[usize]> = vec![];
+        for group in [
+            &self.tensor,
+            &self.data,
+            &self.stages,
+            &self.rows,
+            &self.all,
+        ] {
+            // Groups with the same members are one.
+            if !compared.contains(&group.members()) && !group.agrees_on_collectives()? {
+                return Ok(Some(group.members()));
+            }
+            compared.push(group.members());
+        }
+        Ok(None)
+    }
+
     /// Sends a number to the stages beside this one and takes theirs, on a device.
     pub fn greet(&self, device: Device) -> rlhf_comm::Result<()> {
         let (place, count) = (self.stages.place(), self.stages.members().len());

@@ -8,9 +8,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::groups::connected;
 use super::ops::{ended, times, wide};
-
-/// Logits of one chunk: enough lines to keep the matrix products busy.
-const LOGITS: i64 = 1 << 24;
+use crate::sizes::SIZES;
 
 /// The head of one call: its weight and the temperature that divides logits.
 #[derive(Debug)]
@@ -178,7 +176,7 @@ impl Scratch {
     fn new(head: &Head, hidden: &Tensor) -> Scratch {
         let vocabulary = head.weight.size()[0];
         let tokens = hidden.size()[0];
-        let lines = (LOGITS / vocabulary).clamp(1, tokens.max(1));
+        let lines = (SIZES.head_logits / vocabulary).clamp(1, tokens.max(1));
         let buffer = |kind| Tensor::empty([lines, vocabulary], (kind, hidden.device()));
         Scratch {
             tokens,
@@ -242,7 +240,7 @@ fn largest(numbers: &Tensor) -> Tensor {
 }
 
 /// Numbers of a model of type `kind`, one after another.
-pub(super) fn joined(parts: &[Tensor], kind: Kind) -> Tensor {
+fn joined(parts: &[Tensor], kind: Kind) -> Tensor {
     if parts.is_empty() {
         Tensor::empty([0], (wide(kind), Device::Cpu))
     } else {

@@ -1,7 +1,9 @@
 //! Scoring rows, and the live pass through which gradients reach a model.
+//!
+//! Every function here is one pass over all the rows that it is given: callers cut micro-batches. Rows without a token to predict
+//! run no layer and no collective.
 
-use rlhf_plan::estimate::memory::KEPT_LOGITS;
-use tch::{Device, Kind, Tensor};
+use tch::{Device, Tensor};
 
 use super::Model;
 use super::body::{Body, Tape};
@@ -12,15 +14,13 @@ use super::norm::Passes as _;
 use super::ops::wide;
 use super::pack::{Packed, Sharing};
 use crate::batch::Rows;
-
-/// Packed lines that one forward pass of [`Model::score`] takes at most, where responses allow it.
-pub(super) const LINES: usize = 4096;
+use crate::sizes::SIZES;
 
 impl Model {
     /// Log-probability of each response token at `temperature` (0 reads as 1), in the order of the
     /// rows, and the entropy of each distribution if wanted. Keeps nothing for a gradient.
     pub fn score(&self, rows: &Rows, temperature: f64, want_entropy: bool) -> Scores {
-        self.score_shown(rows, temperature, want_entropy, &mut |_, _| {})
+        self.score_with_hidden(rows, temperature, want_entropy).0
     }
 
     /// The same, with the hidden state that predicts each token: see [`LivePass::states`].
@@ -30,11 +30,8 @@ impl Model {
         temperature: f64,
         want_entropy: bool,
     ) -> (Scores, Tensor) {
-        let mut states = vec![self.states(None, 0)];
-        let scores = self.score_shown(rows, temperature, want_entropy, &mut |hidden, lines| {
-            states.push(self.states(hidden, lines))
-        });
-        (scores, Tensor::cat(&states, 0))
+        let (scores, hidden) = self.score_with_hidden(rows, temperature, want_entropy);
+        (scores, self.states(hidden.as_ref(), rows.tokens() as i64))
     }
 
     /// Hidden states as they leave a pass; without any, so many lines of zeros.
@@ -46,40 +43,33 @@ impl Model {
         )
     }
 
-    fn score_shown(
+    fn score_with_hidden(
         &self,
         rows: &Rows,
         temperature: f64,
         want_entropy: bool,
-        show: &mut dyn FnMut(Option<&Tensor>, i64),
-    ) -> Scores {
-        let head = head(self, temperature);
-        let mut parts = Vec::new();
-        for range in rows.parts(LINES) {
-            let packed = Packed::rows(&rows.select_part(range), self.sharing()).on(self.device());
-            if packed.is_empty() {
-                continue;
-            }
-            let hidden = self.hidden(&packed, &packed.predicting);
-            show(hidden.as_ref(), packed.targets.size()[0]);
-            let scores = packed.scores(self, &head, hidden, want_entropy);
-            parts.push(Scores {
-                logp: packed.per_token(&scores.logp),
-                entropy: scores.entropy.map(|entropy| packed.per_token(&entropy)),
-                known: None,
-            });
-        }
-        Scores::joined(parts, want_entropy, self.flat.kind())
+    ) -> (Scores, Option<Tensor>) {
+        let packed = Packed::rows(rows, self.sharing()).on(self.device());
+        let hidden = self.hidden(&packed, &packed.predicting);
+        let scores = packed.scores(
+            self,
+            &head(self, temperature),
+            hidden.as_ref(),
+            want_entropy,
+        );
+        let scores = Scores {
+            logp: packed.per_token(&scores.logp),
+            entropy: scores.entropy.map(|entropy| packed.per_token(&entropy)),
+            known: None,
+        };
+        (scores, hidden)
     }
 
     /// Counts in `spread` where the tokens of all rows, packed by `pack`, go among experts.
     pub fn count(&self, rows: &Rows, pack: impl Fn(&Rows, Sharing) -> Packed, spread: &mut Spread) {
-        for range in rows.portions(LINES) {
-            let packed = pack(&rows.select_prompts(range), self.sharing()).on(self.device());
-            if !packed.is_empty() {
-                let body = Body::new(self, &packed);
-                let _ = body.forward_counted(self, spread);
-            }
+        let packed = pack(rows, self.sharing()).on(self.device());
+        if !packed.is_empty() {
+            let _ = Body::new(self, &packed).forward_counted(self, spread);
         }
     }
 
@@ -117,8 +107,11 @@ impl Model {
         }
     }
 
-    /// Hidden states of some packed lines, `[lines, hidden]`; none but on the last stage.
+    /// Hidden states of some packed lines, `[lines, hidden]`; none but on the last stage, and none without tokens.
     pub(super) fn hidden(&self, packed: &Packed, lines: &Tensor) -> Option<Tensor> {
+        if packed.is_empty() {
+            return None;
+        }
         let stream = Body::reading(self, packed, lines).forward(self);
         let last = self.cut.is_last();
         last.then(|| self.last_norm(&stream.index_select(0, lines)))
@@ -135,12 +128,12 @@ impl Packed {
         &self,
         model: &Model,
         head: &Head,
-        hidden: Option<Tensor>,
+        hidden: Option<&Tensor>,
         want_entropy: bool,
     ) -> Scores {
         match hidden {
             Some(hidden) => {
-                head.forward(&self.once(&hidden), &self.once(&self.targets), want_entropy)
+                head.forward(&self.once(hidden), &self.once(&self.targets), want_entropy)
             }
             None => Scores::none(model, self.distinct.size()[0], want_entropy),
         }
@@ -171,8 +164,8 @@ fn head(model: &Model, temperature: f64) -> Head<'_> {
 #[derive(Debug)]
 pub(super) struct Trunk {
     packed: Packed,
-    body: Body,
-    tape: Tape,
+    /// The layers and their activations; none without tokens.
+    layers: Option<(Body, Tape)>,
     lines: Tensor,
     /// The residual stream at `lines`, `[lines, hidden]`; none but on the last stage.
     stream: Option<Tensor>,
@@ -183,18 +176,25 @@ pub(super) struct Trunk {
 impl Trunk {
     /// Runs the body over the packed rows and keeps what its backward pass needs.
     pub(super) fn forward(model: &Model, packed: Packed, lines: Tensor) -> Trunk {
-        let body = Body::reading(model, &packed, &lines);
-        let (stream, tape) = body.forward_taped(model);
-        let last = model.cut.is_last();
-        let stream = last.then(|| stream.index_select(0, &lines));
+        let (mut layers, mut stream) = (None, None);
+        if !packed.is_empty() {
+            let body = Body::reading(model, &packed, &lines);
+            let (all, tape) = body.forward_taped(model);
+            stream = model.cut.is_last().then(|| all.index_select(0, &lines));
+            layers = Some((body, tape));
+        }
         Trunk {
             packed,
-            body,
-            tape,
+            layers,
             lines,
             stream,
             whole: None,
         }
+    }
+
+    /// Whether the rows have no token to compute.
+    pub(super) fn is_empty(&self) -> bool {
+        self.layers.is_none()
     }
 
     /// How many lines are read.
@@ -222,8 +222,9 @@ impl Trunk {
                 .index_add_(0, &self.lines, &d_chosen.to_kind(kind))
                 .to_kind(stream.kind())
         });
-        self.body
-            .backward(model, grads, self.tape, d_stream, self.whole);
+        if let Some((body, tape)) = self.layers {
+            body.backward(model, grads, tape, d_stream, self.whole);
+        }
     }
 }
 
@@ -250,7 +251,7 @@ impl LivePass {
         let kept = if model.peers.layout.recompute {
             0
         } else {
-            KEPT_LOGITS as i64
+            SIZES.kept_logits
         };
         let head = Head {
             kept,
@@ -258,7 +259,7 @@ impl LivePass {
         };
         let scores = trunk
             .packed
-            .scores(model, &head, trunk.hidden(model), want_entropy);
+            .scores(model, &head, trunk.hidden(model).as_ref(), want_entropy);
         LivePass {
             temperature,
             trunk,
@@ -293,7 +294,7 @@ impl LivePass {
     /// without experts. In the backward pass it is a part of the loss by
     /// [`super::config::Routing::balance`].
     pub fn balance(&self) -> Option<f64> {
-        self.trunk.tape.balance()
+        self.trunk.layers.as_ref()?.1.balance()
     }
 
     /// Entropy at each response token, f32 `[tokens]`, where asked for.
@@ -306,7 +307,7 @@ impl LivePass {
     /// gradient with respect to each log-probability and each entropy, both `[tokens]`. `d_entropy`
     /// counts only where entropy was asked for.
     pub fn backward(self, model: &mut Model, d_logp: &Tensor, d_entropy: Option<&Tensor>) {
-        if self.trunk.packed.is_empty() {
+        if self.trunk.is_empty() {
             return;
         }
         let mut grads = model.pass_gradients();
@@ -355,18 +356,6 @@ impl Scores {
         Scores {
             logp: zeros(),
             entropy: want_entropy.then(zeros),
-            known: None,
-        }
-    }
-
-    fn joined(parts: Vec<Scores>, want_entropy: bool, kind: Kind) -> Scores {
-        let (logps, entropies): (Vec<_>, Vec<_>) =
-            parts.into_iter().map(|s| (s.logp, s.entropy)).unzip();
-        let entropies: Vec<Tensor> = entropies.into_iter().flatten().collect();
-        let numbers = |parts: &[Tensor]| super::head::joined(parts, kind).to_device(Device::Cpu);
-        Scores {
-            logp: numbers(&logps),
-            entropy: want_entropy.then(|| numbers(&entropies)),
             known: None,
         }
     }

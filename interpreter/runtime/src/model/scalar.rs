@@ -3,8 +3,7 @@
 use tch::{Device, Tensor};
 
 use super::experts::Spread;
-use super::head::joined;
-use super::live::{LINES, Trunk};
+use super::live::Trunk;
 use super::ops::wide;
 use super::pack::{Packed, Sharing};
 use super::{HeadKind, Model};
@@ -68,23 +67,10 @@ impl Model {
     /// Values of the wanted states of each response, in the order of the rows. Keeps nothing for a
     /// gradient.
     pub fn values(&self, rows: &Rows, states: States) -> Values {
-        let (mut before, mut after) = (Vec::new(), Vec::new());
-        for range in rows.parts(LINES) {
-            let part = rows.select_part(range);
-            let packed = states.packed(&part, self.sharing()).on(self.device());
-            if packed.is_empty() {
-                continue;
-            }
-            let lines = states.lines(&packed);
-            let numbers = self.numbers(self.hidden(&packed, &lines), lines.size()[0]);
-            let found = states.split(&numbers, part.responses.len() as i64);
-            before.push(found.before);
-            after.push(found.after);
-        }
-        Values {
-            before: joined(&before, self.flat.kind()),
-            after: joined(&after, self.flat.kind()),
-        }
+        let packed = states.packed(rows, self.sharing()).on(self.device());
+        let lines = states.lines(&packed);
+        let numbers = self.numbers(self.hidden(&packed, &lines), lines.size()[0]);
+        states.split(&numbers, rows.responses.len() as i64)
     }
 
     /// The head's number for each of `count` hidden states, in f32 at least whatever the model's type is; zeros
@@ -107,8 +93,7 @@ impl Model {
 pub struct ScalarPass {
     states: States,
     responses: i64,
-    /// None where there is no state to value.
-    trunk: Option<Trunk>,
+    trunk: Trunk,
     numbers: Tensor,
 }
 
@@ -116,14 +101,9 @@ impl ScalarPass {
     /// Runs the model over the rows.
     pub fn forward(model: &Model, rows: &Rows, states: States) -> Self {
         let packed = states.packed(rows, model.sharing()).on(model.device());
-        let trunk = (!packed.is_empty()).then(|| {
-            let lines = states.lines(&packed);
-            Trunk::forward(model, packed, lines)
-        });
-        let numbers = match &trunk {
-            Some(trunk) => model.numbers(trunk.hidden(model), trunk.lines()),
-            None => joined(&[], model.flat.kind()),
-        };
+        let lines = states.lines(&packed);
+        let trunk = Trunk::forward(model, packed, lines);
+        let numbers = model.numbers(trunk.hidden(model), trunk.lines());
         ScalarPass {
             states,
             responses: rows.responses.len() as i64,
@@ -134,9 +114,7 @@ impl ScalarPass {
 
     /// This pass as one of several whose tokens [`Model::count`] counted in `whole`.
     pub fn part_of(mut self, whole: &Spread) -> Self {
-        if let Some(trunk) = &mut self.trunk {
-            trunk.whole = Some(whole.clone());
-        }
+        self.trunk.whole = Some(whole.clone());
         self
     }
 
@@ -148,9 +126,10 @@ impl ScalarPass {
     /// Adds to the gradient of `model`, which must be as it was in the forward pass, given the loss's
     /// gradient with respect to each number, in the shapes of [`ScalarPass::values`].
     pub fn backward(self, model: &mut Model, grads: &Values) {
-        let Some(trunk) = self.trunk else {
+        let trunk = self.trunk;
+        if trunk.is_empty() {
             return;
-        };
+        }
         let parts = match self.states {
             States::Before => vec![&grads.before],
             States::After => vec![&grads.after],

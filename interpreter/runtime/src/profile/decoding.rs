@@ -8,7 +8,7 @@ use tch::Device;
 use super::timing::{Clock, Turns};
 use super::{FEW, MORE, Subject, layer};
 use crate::fault::Result;
-use crate::generate::{Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
+use crate::generate::{CacheSize, Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
 use crate::model::{HeadKind, Model};
 
 /// Responses that are decoded together. Beyond the last a step takes as long for each.
@@ -90,6 +90,7 @@ fn steps(
             iteration: 0,
         },
         max_rows: MAX_ROWS,
+        cache: CacheSize::UNLIMITED,
     };
     let ending = Ending {
         eos: &[],

@@ -8,7 +8,7 @@ use tch::Tensor;
 
 use super::broadcast::{dims, ragged_of};
 use super::shapes::arange;
-use super::{Ragged, Shapes, Value, storage, to_i64s};
+use super::{Data, Ragged, Shapes, Value, storage, to_i64s};
 use crate::fault::{Fault, Result};
 
 /// The `rows` of `axis`, in that order, of every value that has it or a part of it; the others are kept
@@ -32,10 +32,18 @@ pub fn restrict<K: Copy + Eq + Hash>(
         if let Some(parent) = shapes.part(*own).map(|p| p.of) {
             // Where each row of the part now lies along what it is a part of.
             let kept = shapes.part(*own).map_or(&[][..], |p| &p.kept);
-            let above = left.get(&parent).map_or(&[][..], Vec::as_slice);
-            let place: HashMap<usize, usize> = above.iter().copied().zip(0..).collect();
-            let at = |position: &usize| place.get(&kept[*position]).copied();
-            part.set_part(*own, parent, positions.iter().filter_map(at).collect());
+            let positions = positions.iter().map(|position| kept[*position]);
+            let kept = match left.get(&parent) {
+                Some(above) => {
+                    let place: HashMap<usize, usize> = above.iter().copied().zip(0..).collect();
+                    positions
+                        .filter_map(|row| place.get(&row).copied())
+                        .collect()
+                }
+                // The restricted axis is the part itself.
+                None => positions.collect(),
+            };
+            part.set_part(*own, parent, kept);
         }
         let index: Vec<i64> = positions.iter().map(|r| *r as i64).collect();
         indices.insert(*own, Tensor::f_from_slice(&index)?);
@@ -81,10 +89,15 @@ fn rows_of(
     shapes: &Shapes,
 ) -> Result<(Vec<usize>, Tensor)> {
     let sizes = storage(&ragged.parents, shapes)?;
-    let kept = arange(ragged.rows())?
-        .f_reshape(&sizes)?
-        .f_index_select(at as i64, index)?;
-    tokens_of_rows(ragged, &to_i64s(&kept)?)
+    let (outer, inner): (i64, i64) = (
+        sizes[..at].iter().product(),
+        sizes[at + 1..].iter().product(),
+    );
+    let index = to_i64s(index)?;
+    let blocks = (0..outer).flat_map(|before| index.iter().map(move |i| (before, *i)));
+    let firsts = blocks.map(|(before, i)| (before * sizes[at] + i) * inner);
+    let kept: Vec<i64> = firsts.flat_map(|first| first..first + inner).collect();
+    tokens_of_rows(ragged, &kept)
 }
 
 fn one(
@@ -94,21 +107,25 @@ fn one(
     tokens_of: &HashMap<AxisId, Tensor>,
 ) -> Result<Value> {
     let sizes = storage(&value.axes, shapes)?;
-    let positions = || -> Result<Tensor> {
-        Ok(arange(sizes.iter().product::<i64>() as usize)?.f_reshape(&sizes)?)
-    };
     let own = dims(&value.axes, shapes)
         .iter()
         .enumerate()
         .find_map(|(dim, a)| Some((dim, indices.get(a)?)));
     let tokens = ragged_of(&value.axes, shapes).and_then(|(a, _)| tokens_of.get(&a));
-    let picked = match (own, tokens) {
-        (Some((dim, index)), _) => positions()?.f_index_select(dim as i64, index)?,
-        (None, Some(tokens)) => positions()?.f_index_select(-1, tokens)?,
+    let (dim, index) = match (own, tokens) {
+        (Some((dim, index)), _) => (dim as i64, index),
+        (None, Some(tokens)) => (-1, tokens),
         (None, None) => return Ok(value.clone()),
+    };
+    // Tensors are selected from directly, at the cost of what is kept.
+    let kept = |all: &Tensor| all.f_reshape(&sizes)?.f_index_select(dim, index);
+    let data = match &value.data {
+        Data::Num(numbers) => Data::Num(kept(numbers)?),
+        Data::Bool(flags) => Data::Bool(kept(flags)?),
+        other => other.take(&kept(&arange(sizes.iter().product::<i64>() as usize)?)?)?,
     };
     Ok(Value {
         axes: value.axes.clone(),
-        data: value.data.take(&picked)?,
+        data,
     })
 }

@@ -23,6 +23,8 @@ pub struct Part {
     pub of: AxisId,
     /// The positions that were kept along it. Steps have their row once each.
     pub kept: Vec<usize>,
+    /// The inverse of `kept`: the positions in the part of each row.
+    of_row: HashMap<usize, Vec<usize>>,
 }
 
 /// A ragged axis: one row of its own length for every element of its parents.
@@ -91,7 +93,11 @@ impl Shapes {
     /// Gives a part of `of` the positions it keeps.
     pub fn set_part(&mut self, axis: AxisId, of: AxisId, kept: Vec<usize>) {
         self.dense.insert(axis, kept.len());
-        self.parts.insert(axis, Arc::new(Part { of, kept }));
+        let mut of_row: HashMap<usize, Vec<usize>> = HashMap::new();
+        for (position, row) in kept.iter().enumerate() {
+            of_row.entry(*row).or_default().push(position);
+        }
+        self.parts.insert(axis, Arc::new(Part { of, kept, of_row }));
     }
 
     /// What a part of an axis keeps; `None` for the others.
@@ -108,13 +114,9 @@ impl Shapes {
         parts.sort_unstable_by_key(|(axis, _)| **axis);
         for (axis, part) in parts {
             if let Some(rows) = found.get(&part.of) {
-                let mut at: HashMap<usize, Vec<usize>> = HashMap::new();
-                for (i, row) in part.kept.iter().enumerate() {
-                    at.entry(*row).or_default().push(i);
-                }
                 let own = rows
                     .iter()
-                    .filter_map(|r| at.get(r))
+                    .filter_map(|r| part.of_row.get(r))
                     .flatten()
                     .copied()
                     .collect();

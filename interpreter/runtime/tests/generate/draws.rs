@@ -129,6 +129,7 @@ fn a_response_depends_on_neither_the_batch_nor_its_bounds() -> Outcome {
             sampling: &sampling,
             key: KEY,
             max_rows,
+            cache: CacheSize::UNLIMITED,
         };
         let part = ask(&model, &request, &[])?;
         let range = first * group..(first + count) * group;
@@ -165,6 +166,7 @@ fn long_prompts_give_the_same_samples_whatever_is_computed_beside_them() -> Outc
             sampling: &sampling,
             key: KEY,
             max_rows: MAX_ROWS,
+            cache: CacheSize::UNLIMITED,
         };
         assert_eq!(
             ask(&model, &request, &[])?.responses,
@@ -191,6 +193,7 @@ fn the_same_key_draws_the_same_and_every_part_of_it_matters() -> Outcome {
             sampling: &sampling,
             key,
             max_rows: MAX_ROWS,
+            cache: CacheSize::UNLIMITED,
         };
         ask(&model, &request, &[])
     };

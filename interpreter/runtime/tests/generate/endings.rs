@@ -62,6 +62,7 @@ fn rows_of_the_head_without_a_token_are_never_drawn() -> Outcome {
             sampling: &sampling,
             key: KEY,
             max_rows: MAX_ROWS,
+            cache: CacheSize::UNLIMITED,
         };
         let generated = ask(&model, &request, &padding)?;
         let mut tokens = generated.responses.iter().flatten();
@@ -124,6 +125,7 @@ fn a_poll_that_says_no_ends_the_call_with_what_there_is() -> Outcome {
         sampling: &sampling,
         key: KEY,
         max_rows: 2,
+        cache: CacheSize::UNLIMITED,
     };
     let ending = Ending {
         eos: &[2],

@@ -47,6 +47,7 @@ fn twenty_prompts_continue_as_in_transformers() -> Outcome {
         sampling: &sampling,
         key: KEY,
         max_rows: MAX_ROWS,
+        cache: CacheSize::UNLIMITED,
     };
     let ending = Ending {
         eos: &expected.eos,

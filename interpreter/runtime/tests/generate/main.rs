@@ -5,6 +5,7 @@ mod endings;
 #[path = "../family_fixtures/mod.rs"]
 mod family_fixtures;
 mod greedy;
+mod pool;
 mod ranks;
 mod turns;
 
@@ -13,7 +14,9 @@ use std::sync::Arc;
 
 use family_fixtures::FAMILIES;
 use rlhf_runtime::fault::Fault;
-use rlhf_runtime::generate::{Ending, Generated, MAX_ROWS, Request, SampleKey, Sampling, generate};
+use rlhf_runtime::generate::{
+    CacheSize, Ending, Generated, MAX_ROWS, Request, SampleKey, Sampling, generate,
+};
 use rlhf_runtime::model::{Dtype, Model};
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
@@ -63,6 +66,7 @@ fn run(
         sampling,
         key: KEY,
         max_rows: MAX_ROWS,
+        cache: CacheSize::UNLIMITED,
     };
     ask(model, &request, &[])
 }

@@ -122,6 +122,7 @@ fn draw(model: &Model, sampling: &Sampling) -> Result<Generated, Fault> {
         sampling,
         key: KEY,
         max_rows: 6,
+        cache: CacheSize::UNLIMITED,
     };
     let drawn = ask(model, &request, &VACANT)?;
     let mut tokens = drawn.responses.iter().flatten();
@@ -222,6 +223,7 @@ fn a_call_that_fails_or_is_stopped_does_so_on_all_ranks_and_leaves_nothing_behin
                     sampling: &sampling,
                     key: KEY,
                     max_rows: MAX_ROWS,
+                    cache: CacheSize::UNLIMITED,
                 };
                 let ending = Ending {
                     eos: &[2],

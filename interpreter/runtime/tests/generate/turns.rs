@@ -2,7 +2,7 @@
 
 use rlhf_kernels::attention::PAGE;
 use rlhf_runtime::batch::{Rows, Told};
-use rlhf_runtime::generate::{Heard, Pace, Partner, Progress, Spoken, converse};
+use rlhf_runtime::generate::{CacheSize, Heard, Pace, Partner, Progress, Spoken, converse};
 
 use super::*;
 
@@ -63,6 +63,16 @@ fn within_pages(now: Progress) -> bool {
 }
 
 fn play(model: &Model, max_rows: usize, slowest: usize) -> Result<(Rows, Vec<f32>), Fault> {
+    play_within(model, max_rows, slowest, usize::MAX)
+}
+
+/// The same with a KV cache of so many tokens.
+fn play_within(
+    model: &Model,
+    max_rows: usize,
+    slowest: usize,
+    tokens: usize,
+) -> Result<(Rows, Vec<f32>), Fault> {
     let prompts = prompts(&[&[5, 9, 31], &[17; 33], &[40]]);
     let sampling = &Sampling {
         max_tokens: 30,
@@ -75,6 +85,10 @@ fn play(model: &Model, max_rows: usize, slowest: usize) -> Result<(Rows, Vec<f32
         sampling,
         key: KEY,
         max_rows,
+        cache: CacheSize {
+            tokens,
+            ..CacheSize::UNLIMITED
+        },
     };
     let mut echo = Echo {
         prompts: prompts.clone(),
@@ -97,7 +111,7 @@ fn play(model: &Model, max_rows: usize, slowest: usize) -> Result<(Rows, Vec<f32
 }
 
 #[test]
-fn delays_and_batch_sizes_change_no_bit_and_scoring_agrees() -> Outcome {
+fn delays_batch_sizes_and_preemption_change_no_bit_and_scoring_agrees() -> Outcome {
     for name in [
         "qwen2",
         "gemma3",
@@ -115,6 +129,14 @@ fn delays_and_batch_sizes_change_no_bit_and_scoring_agrees() -> Outcome {
                 play(&model, max_rows, slowest)?,
                 (rows.clone(), logp.clone()),
                 "{name}"
+            );
+        }
+        for (pages, slowest) in [(0, 4), (4, 1), (5, 9), (7, 4)] {
+            let bounded = play_within(&model, 6, slowest, pages * PAGE)?;
+            assert_eq!(
+                bounded,
+                (rows.clone(), logp.clone()),
+                "{name} in {pages} pages"
             );
         }
         assert_eq!(
@@ -147,6 +169,7 @@ fn a_response_enters_when_another_ends_and_takes_its_pages() -> Outcome {
         sampling,
         key: KEY,
         max_rows: 16,
+        cache: CacheSize::UNLIMITED,
     };
     let (mut looks, mut last) = (0, Progress::default());
     let ending = Ending {

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use rlhf_runtime::batch::Rows;
-use rlhf_runtime::model::{LivePass, Model, Packed, Spread};
+use rlhf_runtime::model::{Dtype, LivePass, Model, Packed, Spread};
 use tch::{Kind, Tensor};
 
-use super::{Outcome, TEMPERATURE, apart, fixture, relative};
+use super::{FAMILIES, FIXTURES, Outcome, TEMPERATURE, apart, fixture, folder, relative};
 
 /// Token ids without a pattern.
 fn tokens(seed: u32, len: usize) -> Vec<u32> {
@@ -81,16 +81,19 @@ fn packed_rows_score_as_plain_sequences() -> Outcome {
 }
 
 #[test]
-fn rows_without_a_token_score_nothing_and_have_no_gradient() -> Outcome {
-    let mut f = fixture("qwen2")?;
-    let rows = rows(&[4, 2], 2, &[0, 0, 0, 0]);
-    assert_eq!(f.model.score(&rows, 1.0, true).logp.size(), [0]);
-    let live = LivePass::forward(&f.model, &rows, 1.0, true);
-    assert_eq!(live.logp().size(), [0]);
-    assert_eq!(live.entropy().ok_or("asked for")?.size(), [0]);
-    let none = Tensor::empty([0], (Kind::Float, tch::Device::Cpu));
-    live.backward(&mut f.model, &none, Some(&none));
-    assert!(f.model.gradient().is_none());
+fn rows_without_a_token_score_nothing_and_have_no_gradient_in_any_family() -> Outcome {
+    for name in FIXTURES.iter().chain(FAMILIES) {
+        let mut model = Model::load(&folder(name), Dtype::F32)?;
+        for rows in [rows(&[4, 2], 2, &[0, 0, 0, 0]), rows(&[], 2, &[])] {
+            assert_eq!(model.score(&rows, 1.0, true).logp.size(), [0], "{name}");
+            let live = LivePass::forward(&model, &rows, 1.0, true);
+            assert_eq!(live.logp().size(), [0], "{name}");
+            assert_eq!(live.entropy().ok_or("asked for")?.size(), [0]);
+            let none = Tensor::empty([0], (Kind::Float, tch::Device::Cpu));
+            live.backward(&mut model, &none, Some(&none));
+            assert!(model.gradient().is_none(), "{name}");
+        }
+    }
     Ok(())
 }
 

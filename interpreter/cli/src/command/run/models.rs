@@ -170,8 +170,7 @@ fn too_large(graph: &Graph, need: &Memory, available: u64) -> Diagnostic {
     ]
     .map(|(what, n)| format!("{what} {}", number::bytes(n)));
     Diagnostic::error("P201", span, message).help(format!(
-        "{}; less is needed with `dtype: bf16`, a smaller checkpoint, or fewer or shorter responses \
-         at a time",
+        "{}; less is needed with `dtype: bf16`, a smaller checkpoint or shorter responses",
         parts.join(" · ")
     ))
 }

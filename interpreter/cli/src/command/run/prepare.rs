@@ -76,12 +76,23 @@ pub(super) fn start(
         ranks,
         *device,
     )?;
+    let free = models::free(*device, share.beside);
     let size = |calls: &Calls| match same.filter(|_| *device == DeviceType::Cpu) {
         Some(earlier) => earlier.job.pass_tokens,
-        None => calls.pass_tokens(placement, models::free(*device, share.beside).unwrap_or(0)),
+        None => calls.pass_tokens(placement, free.unwrap_or(0)),
     };
-    let (forecast, pass_tokens) =
-        planning::forecast(graph, &shapes, &program.folder, placement, &cluster, size);
+    let planning::Sizing {
+        forecast,
+        pass_tokens,
+        kv_caches,
+    } = planning::sizing(
+        graph,
+        &shapes,
+        &program.folder,
+        placement,
+        (&cluster, free),
+        size,
+    );
     let here = share.first..share.first + share.count;
     let on = models::On {
         device: *device,
@@ -121,11 +132,13 @@ pub(super) fn start(
             .map(|rank| forecast.of(rank).map_or(0, Held::total))
             .collect(),
         pass_tokens,
+        kv_caches,
         threads,
         dtype,
         python: python::for_rewards(graph, &program.folder),
         patience: f64::from(args.patience),
         exact: false,
+        no_save: args.no_save,
         keep,
         trackers: track::chosen(&args.track, stored),
     };

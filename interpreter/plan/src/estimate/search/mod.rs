@@ -14,7 +14,6 @@ use crate::layout::{Layout, Mesh};
 use crate::placement::{Placement, settings};
 use price::{Price, Prices};
 use rlhf_lang::display::number::duration;
-pub(crate) use space::Savings;
 
 /// How much a search may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 
 use foldhash::fast::FixedState;
-use rlhf_lang::graph::{ModelId, NodeKind};
+use rlhf_lang::graph::ModelId;
 
 use super::space::{self, Savings};
 use crate::estimate::simulate::{self, Calls, Times};
@@ -72,12 +72,13 @@ impl<'c> Prices<'c> {
         if seconds >= limit {
             return None;
         }
-        if self.over(&bare).0 == 0 {
+        let (over, effective) = self.over(&bare);
+        if over == 0 && effective == bare {
             let meshes = bare;
             return Some(Price { seconds, meshes });
         }
         let least = self.saved(meshes, Savings::MOST);
-        let over = self.over(&least).0;
+        let over = over.min(self.over(&least).0);
         if over > 0 {
             let seconds = NEVER + over as f64;
             let meshes = least;
@@ -86,36 +87,28 @@ impl<'c> Prices<'c> {
         self.cheapest(meshes, limit)
     }
 
-    /// The savings with which a plan fits in the least time, if that is less than so much.
+    /// The savings with which a plan fits in the least time, if that is less than so much. Savings that it does not need to fit
+    /// may still pay, by leaving more memory to the KV cache.
     fn cheapest(&self, meshes: &[Mesh], limit: f64) -> Option<Price> {
-        let mut ways: Vec<(f64, Savings, Vec<Mesh>)> = vec![];
+        let mut ways: Vec<(f64, Vec<Mesh>)> = vec![];
         for savings in Savings::all() {
             let meshes = self.saved(meshes, savings);
             // Not every plan has replicas, or a frozen model.
-            if !ways.iter().any(|(_, _, known)| *known == meshes) {
-                ways.push((self.seconds(&meshes), savings, meshes));
+            if !ways.iter().any(|(_, known)| *known == meshes) {
+                ways.push((self.seconds(&meshes), meshes));
             }
         }
         ways.sort_by(|a, b| a.0.total_cmp(&b.0));
         let mut best: Option<Price> = None;
-        for (least, mut savings, _) in ways {
-            for decoding in 0..=Savings::DECODING {
-                savings.decoding = decoding;
-                let limit = best.as_ref().map_or(limit, |best| best.seconds);
-                if least >= limit {
-                    return best;
-                }
-                let meshes = self.saved(meshes, savings);
-                let seconds = self.seconds(&meshes);
-                if seconds >= limit {
-                    break;
-                }
-                let (over, samples) = self.over(&meshes);
-                if over == 0 {
+        for (least, meshes) in ways {
+            let limit = best.as_ref().map_or(limit, |best| best.seconds);
+            if least >= limit {
+                break;
+            }
+            if let (0, effective) = self.over(&meshes) {
+                let seconds = self.seconds(&effective).max(least);
+                if seconds < limit {
                     best = Some(Price { seconds, meshes });
-                }
-                if over == 0 || !samples {
-                    break;
                 }
             }
         }
@@ -125,26 +118,20 @@ impl<'c> Prices<'c> {
     fn saved(&self, meshes: &[Mesh], savings: Savings) -> Vec<Mesh> {
         let all = self.calls.all();
         let frozen = |model| !all.iter().any(|c| c.model == model && c.trains());
-        let cuts = &self.calls.costs.workload.cuts;
         let calls = all.iter().zip(meshes);
         calls
-            .map(|(call, mesh)| savings.of(call, frozen(call.model), *mesh, cuts))
+            .map(|(call, mesh)| savings.of(call, frozen(call.model), *mesh))
             .collect()
     }
 
-    /// Bytes that the fullest device lacks, and whether sampling is what needs most there.
-    fn over(&self, meshes: &[Mesh]) -> (u64, bool) {
+    /// Bytes that the fullest device lacks, and the meshes with the `decode` that memory allows.
+    fn over(&self, meshes: &[Mesh]) -> (u64, Vec<Mesh>) {
+        let occupancy = self.calls.memory(meshes);
+        let fullest = occupancy.shares.iter().map(|s| s.memory.total()).max();
         let memory = self.calls.costs.cluster.device.memory;
-        let shares = self.calls.memory(meshes);
-        let fullest = shares.iter().max_by_key(|s| s.memory.total());
-        let Some(full) = fullest else {
-            return (0, false);
-        };
-        let dag = &self.calls.costs.workload.graph.dag;
-        let kind = full.largest.map(|id| &dag.node(id).kind);
         (
-            full.memory.total().saturating_sub(memory),
-            matches!(kind, Some(NodeKind::Generate { .. })),
+            fullest.unwrap_or(0).saturating_sub(memory),
+            occupancy.effective,
         )
     }
 

@@ -6,7 +6,7 @@ use rlhf_lang::graph::NodeKind;
 
 use crate::estimate::cluster::Cluster;
 use crate::estimate::simulate::{Call, Calls};
-use crate::estimate::work::{Cuts, Work};
+use crate::estimate::work::Work;
 use crate::layout::{Layout, Mesh, Offload};
 use crate::placement::update_rows;
 
@@ -116,14 +116,9 @@ pub struct Savings {
     frozen: bool,
     /// So do optimizers.
     optimizer: bool,
-    /// How often the responses that are decoded at a time are halved.
-    pub decoding: usize,
 }
 
 impl Savings {
-    /// Halvings of the responses decoded at a time that are tried.
-    pub const DECODING: usize = 8;
-
     /// Everything at once.
     pub const MOST: Savings = Savings {
         cut: true,
@@ -131,10 +126,9 @@ impl Savings {
         zero: 3,
         frozen: true,
         optimizer: true,
-        decoding: Savings::DECODING,
     };
 
-    /// Every choice but that of [`Savings::decoding`], the simple ones first.
+    /// Every choice, the simple ones first.
     pub fn all() -> impl Iterator<Item = Savings> {
         [1, 2, 3].into_iter().flat_map(|zero| {
             (0..16).map(move |flags| Savings {
@@ -143,22 +137,16 @@ impl Savings {
                 zero,
                 frozen: flags & 4 > 0,
                 optimizer: flags & 8 > 0,
-                decoding: 0,
             })
         })
     }
 
     /// A call's mesh with these savings; `frozen` says that nothing trains its model.
-    pub fn of(self, call: &Call, frozen: bool, mut mesh: Mesh, cuts: &Cuts) -> Mesh {
+    pub fn of(self, call: &Call, frozen: bool, mut mesh: Mesh) -> Mesh {
         if self.cut && at_once(call, mesh) == Some(mesh) {
             mesh.layout.micro = None;
         }
         let layout = &mut mesh.layout;
-        if let Work::Generate(batch) = call.work
-            && self.decoding > 0
-        {
-            layout.decode = Some(batch.fewer(layout, cuts, self.decoding));
-        }
         if call.trains() {
             layout.recompute = self.recompute;
             layout.zero = match layout.zero {

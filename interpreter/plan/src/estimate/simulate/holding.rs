@@ -1,15 +1,35 @@
 //! What the devices of a plan hold.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use rlhf_lang::graph::{Dtype, ModelId, NodeId, Scope};
 
 use super::{Call, Calls};
 use crate::estimate::cost::Costs;
+use crate::estimate::decoding::Decoding;
 use crate::estimate::memory::{self, Memory, Role};
+use crate::estimate::work::Work;
+use crate::kv_cache::CacheSize;
 use crate::layout::{Layout, Mesh, Offload};
 use crate::needs::scopes;
 use crate::placement::{self, Placement};
+
+/// The part of a GPU that the KV cache leaves free, for fragmentation and for memory outside the allocator.
+const GPU_RESERVE: f64 = 0.06;
+/// The part of a host's free memory that KV caches may take. Reward workers and other programs need some too.
+const HOST_SHARE: f64 = 0.5;
+
+/// The memory of all devices under a plan.
+#[derive(Clone, Debug)]
+pub struct Occupancy {
+    /// The peak of each device.
+    pub shares: Vec<Share>,
+    /// Capacity of the KV cache of each `generate` call, by node.
+    pub caches: BTreeMap<u32, CacheSize>,
+    /// The meshes of the step's calls, with `decode` lowered to as many responses as the cache holds on average.
+    pub effective: Vec<Mesh>,
+}
 
 /// What neighbouring devices hold.
 #[derive(Clone, Debug, PartialEq)]
@@ -76,6 +96,7 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
                 node: id,
                 model: Some(workload.model(id)?),
                 work: workload.of(id)?,
+                longest: workload.longest(id)?,
                 needs: vec![],
                 late: false,
             },
@@ -90,7 +111,7 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
 
 impl Calls<'_> {
     /// What every device holds at most, given the meshes of the step's calls; evaluations run like them.
-    pub fn memory(&self, meshes: &[Mesh]) -> Vec<Share> {
+    pub fn memory(&self, meshes: &[Mesh]) -> Occupancy {
         let graph = self.costs.workload.graph;
         let evals = self.evals.iter().map(|eval| match eval.like {
             Some(like) => {
@@ -103,7 +124,7 @@ impl Calls<'_> {
     }
 
     /// What every device holds at most under a placement.
-    pub fn memory_of(&self, placement: &Placement) -> Vec<Share> {
+    pub fn memory_of(&self, placement: &Placement) -> Occupancy {
         let mesh = |eval: &Eval| placement.mesh(eval.call.node).copied();
         let evals = self.evals.iter().map(|e| mesh(e).unwrap_or(e.alone));
         self.held_by(&self.meshes(placement), &evals.collect::<Vec<_>>())
@@ -115,32 +136,11 @@ impl Calls<'_> {
         alone.map(|eval| (eval.call.node, eval.alone))
     }
 
-    fn held_by(&self, meshes: &[Mesh], evals: &[Mesh]) -> Vec<Share> {
+    fn held_by(&self, meshes: &[Mesh], evals: &[Mesh]) -> Occupancy {
         let evals = self.evals.iter().map(|eval| &eval.call).zip(evals);
         let calls: Vec<(&Call, &Mesh)> = self.all.iter().zip(meshes).chain(evals).collect();
         let copies = self.copies(&calls);
         let weights: Vec<Weights> = copies.iter().map(|copy| self.weights(copy)).collect();
-        let needs: Vec<Need> = calls
-            .iter()
-            .filter_map(|(call, mesh)| {
-                let workload = &self.costs.workload;
-                let own = memory::needed(
-                    workload,
-                    call.model?,
-                    call.work,
-                    &mesh.layout,
-                    self.width(call),
-                );
-                let alike = |c: &Held| c.serves(call, mesh);
-                let copy = copies.iter().position(alike);
-                Some(Need {
-                    call: call.node,
-                    devices: mesh.ranks(),
-                    own,
-                    back: copy.map_or(Memory::default(), |c| weights[c].away),
-                })
-            })
-            .collect();
         let mut cuts: Vec<usize> = calls
             .iter()
             .flat_map(|(_, mesh)| [mesh.ranks().start, mesh.ranks().end])
@@ -148,17 +148,92 @@ impl Calls<'_> {
             .collect();
         cuts.sort_unstable();
         cuts.dedup();
-        let device = &self.costs.cluster.device;
-        let share = |pair: &[usize]| {
-            let mut share = share(pair[0]..pair[1], &weights, &needs);
+        let resident = |pair: &[usize]| resident(pair[0]..pair[1], &weights);
+        let mut shares: Vec<Share> = cuts.windows(2).map(resident).collect();
+
+        let (workload, device) = (&self.costs.workload, &self.costs.cluster.device);
+        let (mut needs, mut caches, mut effective) = (vec![], BTreeMap::new(), meshes.to_vec());
+        for (index, (call, mesh)) in calls.iter().enumerate() {
+            let Some(model) = call.model else {
+                continue;
+            };
+            let copy = copies.iter().position(|c| c.serves(call, mesh));
+            let mut need = Need {
+                call: call.node,
+                devices: mesh.ranks(),
+                own: memory::needed(
+                    workload,
+                    model,
+                    call.longest,
+                    &mesh.layout,
+                    self.width(call),
+                ),
+                back: copy.map_or(Memory::default(), |c| weights[c].back_for(call)),
+                frees_gradients: false,
+            };
+            if let (Work::Generate(usual), Some(decoding)) =
+                (call.work, Decoding::of(self, call, &mesh.layout))
+            {
+                need.frees_gradients = !device.is_host();
+                let capacity = decoding.capacity(self.cache_room(&shares, &need, &decoding));
+                need.own = decoding.peak(capacity);
+                caches.insert(call.node.0, capacity);
+                let cap = usual
+                    .own(mesh.layout.dp)
+                    .together(&mesh.layout, &workload.cuts)
+                    .responses();
+                let running = decoding
+                    .concurrency(capacity, &usual)
+                    .filter(|n| (*n as f64) < cap);
+                if let Some((mesh, running)) = effective.get_mut(index).zip(running) {
+                    mesh.layout.decode = Some(running);
+                }
+            }
+            needs.push(need);
+        }
+        for share in &mut shares {
+            share.add_largest(&needs);
             let own = &mut share.memory.activations;
-            if device.is_host() && pair[0] == 0 {
+            if device.is_host() && share.devices.start == 0 {
                 *own = (*own).max(self.saving(meshes));
             }
-            *own += device.process;
-            share
+            *own = own.saturating_add(device.process);
+        }
+        Occupancy {
+            shares,
+            caches,
+            effective,
+        }
+    }
+
+    /// Bytes that a KV cache may take on each device of a call, given what is resident on all devices.
+    fn cache_room(&self, shares: &[Share], need: &Need, decoding: &Decoding) -> u64 {
+        let cluster = self.costs.cluster;
+        let beside = [need.back.total(), decoding.buffers, cluster.device.process];
+        let memory = cluster.device.memory as f64;
+        let free = |share: &Share| {
+            let resident = share.memory.total() - need.freed(&share.memory);
+            memory - resident as f64 - beside.iter().map(|bytes| *bytes as f64).sum::<f64>()
         };
-        cuts.windows(2).map(share).collect()
+        let own = shares
+            .iter()
+            .filter(|share| need.devices.contains(&share.devices.start));
+        let least = own.map(free).fold(memory, f64::min);
+        if !cluster.device.is_host() {
+            return (least - GPU_RESERVE * memory) as u64;
+        }
+        // Ranks on CPUs share their machine's memory: one may exceed its part where others stay below theirs.
+        let all: f64 = shares
+            .iter()
+            .map(|share| free(share) * share.devices.len() as f64)
+            .sum();
+        let shared = HOST_SHARE * all / cluster.ranks() as f64;
+        let fits_alone = least >= decoding.least() as f64;
+        (if fits_alone {
+            shared.min(least)
+        } else {
+            shared
+        }) as u64
     }
 
     /// Bytes of a number that a call keeps. What a processor computes is f32 whatever the weights are.
@@ -278,6 +353,17 @@ struct Weights {
     away: Memory,
 }
 
+impl Weights {
+    /// The offloaded memory that a call brings back. An optimizer that is offloaded alone returns for training only.
+    fn back_for(&self, call: &Call) -> Memory {
+        if call.trains() || self.away.weights > 0 {
+            self.away
+        } else {
+            Memory::default()
+        }
+    }
+}
+
 /// What a call needs beside weights.
 struct Need {
     call: NodeId,
@@ -286,10 +372,23 @@ struct Need {
     own: u64,
     /// What had left the device.
     back: Memory,
+    /// Whether gradients give up their memory for it. They are zeros between updates.
+    frees_gradients: bool,
 }
 
-/// What devices hold that are in the same meshes.
-fn share(devices: Range<usize>, weights: &[Weights], needs: &[Need]) -> Share {
+impl Need {
+    /// Bytes of the `resident` memory that are free during the call.
+    fn freed(&self, resident: &Memory) -> u64 {
+        if self.frees_gradients {
+            resident.gradients
+        } else {
+            0
+        }
+    }
+}
+
+/// The memory that devices in the same meshes hold between calls.
+fn resident(devices: Range<usize>, weights: &[Weights]) -> Share {
     let mut memory = Memory::default();
     for own in weights
         .iter()
@@ -299,16 +398,27 @@ fn share(devices: Range<usize>, weights: &[Weights], needs: &[Need]) -> Share {
         memory.gradients += own.memory.gradients;
         memory.optimizer += own.memory.optimizer;
     }
-    let here = needs.iter().filter(|n| n.devices.contains(&devices.start));
-    let largest = here.max_by_key(|need| need.own + need.back.total());
-    if let Some(need) = largest {
-        memory.weights += need.back.weights;
-        memory.optimizer += need.back.optimizer;
-        memory.activations = need.own;
-    }
     Share {
         devices,
         memory,
-        largest: largest.map(|need| need.call),
+        largest: None,
+    }
+}
+
+impl Share {
+    /// Adds the call on these devices that needs most beyond the resident memory.
+    fn add_largest(&mut self, needs: &[Need]) {
+        let here = needs
+            .iter()
+            .filter(|need| need.devices.contains(&self.devices.start));
+        let beyond = here.map(|need| (need, need.own.saturating_sub(need.freed(&self.memory))));
+        if let Some((need, own)) =
+            beyond.max_by_key(|(need, own)| own.saturating_add(need.back.total()))
+        {
+            self.memory.weights += need.back.weights;
+            self.memory.optimizer += need.back.optimizer;
+            self.memory.activations = own;
+            self.largest = Some(need.call);
+        }
     }
 }

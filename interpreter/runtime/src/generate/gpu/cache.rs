@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use rlhf_kernels::attention::Shape;
 use rlhf_kernels::delta::Runs;
+use rlhf_plan::micro_batch::{self, Budget};
 use tch::Tensor;
 
 use super::network::Network;
@@ -12,9 +13,7 @@ use crate::batch::Rows;
 use crate::fault::Result;
 use crate::generate::mixer::shape;
 use crate::model::{Packed, Sharing};
-
-/// Tokens of prompts that are computed at a time, where prompts allow it.
-const LINES: usize = 8192;
+use crate::sizes::SIZES;
 
 impl Network<'_> {
     /// Computes prompts, each into its slot. Gives the stream after each one's last token, `[prompts, hidden]`, on the last
@@ -22,7 +21,7 @@ impl Network<'_> {
     pub(super) fn fill(&self, prompts: &[(usize, Arc<[u32]>)]) -> Result<Option<Tensor>> {
         let (model, mut last) = (self.model, vec![]);
         let rows = Rows::unanswered(prompts.iter().map(|(_, tokens)| tokens.clone()).collect());
-        for range in rows.portions(LINES) {
+        for range in micro_batch::cut(&rows, Budget::tokens(SIZES.gpu_prefill_tokens), 1) {
             let part = rows.select_prompts(range.clone());
             let packed = Packed::whole(&part, Sharing::Prompts).on(model.device());
             let places = self.places(&prompts[range.clone()]);

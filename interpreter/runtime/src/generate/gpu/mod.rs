@@ -12,9 +12,10 @@ mod recording;
 use std::sync::Arc;
 
 use rlhf_kernels::attention::gpu::{LARGEST_PAGE, Slots};
-use rlhf_kernels::cuda::{self, Gpu};
+use rlhf_kernels::cuda::{self, Gpu, nvtx};
 use rlhf_kernels::delta::States;
 use rlhf_kernels::sample::gpu::drawn;
+use rlhf_plan::kv_cache;
 use tch::{Device, Kind, Tensor};
 
 use super::backend::{Backend, Limits, Next, Step};
@@ -25,10 +26,16 @@ use crate::model::Model;
 use network::{Network, Round};
 use recorded_steps::{RecordedSteps, Recordings};
 
+const _: () = assert!(
+    kv_cache::LARGEST_PAGE <= LARGEST_PAGE,
+    "the attention kernels read whole pages"
+);
+
 /// Steps of a round.
 const ROUND: usize = 8;
-/// Positions of a page at least: a warp's worth.
-const SMALLEST_PAGE: usize = 32;
+/// Rows of any step at least. libtorch takes a single row for a bias, and its product for that allocates a workspace, which a CUDA
+/// graph capture must not.
+const FEWEST_ROWS: usize = 2;
 /// Rows of a step at least, where the tokens of replies take rows too.
 const READING_ROWS: usize = 32;
 
@@ -46,6 +53,8 @@ pub(super) struct Decoder<'a> {
     turns: Turns,
     gpu: Gpu,
     slots: Slots,
+    /// Pages that have memory.
+    pool: usize,
     states: Option<States>,
     recorded: RecordedSteps,
 }
@@ -67,7 +76,13 @@ pub(super) fn launched<T>(result: std::result::Result<T, String>) -> Result<T> {
 }
 
 impl<'a> Decoder<'a> {
-    pub(super) fn new(model: &'a Model, request: &'a Request<'a>, turns: Turns) -> Result<Self> {
+    /// A decoder with its pool of KV pages, each of `page` tokens.
+    pub(super) fn new(
+        model: &'a Model,
+        request: &'a Request<'a>,
+        page: usize,
+        turns: Turns,
+    ) -> Result<Self> {
         let Device::Cuda(ordinal) = model.device() else {
             return Err(Fault::new("a model on the processor is decoded there"));
         };
@@ -76,37 +91,45 @@ impl<'a> Decoder<'a> {
             Turns::One => request.longest_prompt() + longest,
             Turns::Several => model.config.positions,
         };
-        // A response leaves half a page empty on average.
-        let page = (longest.next_power_of_two() / 4).clamp(SMALLEST_PAGE, LARGEST_PAGE);
-        Ok(Decoder {
+        let mut decoder = Decoder {
             model,
             request,
             turns,
             gpu: launched(cuda::gpu(ordinal))?,
             slots: launched(Slots::new(mixer::shape(&model.config), page, &[]))?,
+            pool: 0,
             states: mixer::states(model),
             recorded: RecordedSteps::take(model, positions)?,
-        })
+        };
+        decoder.resize(request.cache.tokens.min(request.wanted(page)) / page)?;
+        Ok(decoder)
     }
 
     /// Frees the cache, and leaves the recorded steps to the model's next call.
-    pub(super) fn keep_recordings(mut self) -> Result<()> {
-        self.recorded.needed = self.slots.len();
+    pub(super) fn keep_recordings(self) -> Result<()> {
         self.recorded.keep(self.model)
     }
 
-    /// Gives the reserved pages memory. Growing copies the cache, so it begins as large as the last call needed it.
+    /// Grows the pool where the reserved pages exceed it: for long replies, or for a response that exceeds the capacity alone.
     fn allocate(&mut self) -> Result<()> {
-        let RecordedSteps { layers, needed, .. } = &mut self.recorded;
-        if self.slots.len() <= layers.room() {
+        if self.slots.pages.count() <= self.pool {
             return Ok(());
         }
-        let len = self
-            .slots
-            .len()
-            .max(*needed)
-            .max(layers.room() + layers.room() / 8);
-        launched(layers.grow(len, self.model.device()))
+        // Growing copies the cache, so it takes a quarter more where the capacity allows.
+        let (needed, capacity) = (
+            self.slots.pages.count(),
+            self.request.cache.tokens / self.slots.pages.size(),
+        );
+        self.resize((needed + needed / 4).min(capacity).max(needed))
+    }
+
+    fn resize(&mut self, pages: usize) -> Result<()> {
+        self.pool = pages;
+        launched(
+            self.recorded
+                .layers
+                .grow(self.slots.elements(pages), self.model.device()),
+        )
     }
 
     fn network(&mut self) -> (Network<'_>, &mut Recordings) {
@@ -133,7 +156,8 @@ impl Backend for Decoder<'_> {
             repeats: match self.model.peers.stages.members().len() {
                 // A state cannot take back what was drawn behind the end of a turn.
                 1 if self.states.is_some() && self.turns == Turns::Several => 1,
-                1 => ROUND,
+                // A round reaches into one further page at most.
+                1 => ROUND.min(self.slots.pages.size()),
                 // The first stage has to be told what the last one drew.
                 _ => 1,
             },
@@ -142,6 +166,7 @@ impl Backend for Decoder<'_> {
     }
 
     fn prefill(&mut self, prompts: &[(usize, Arc<[u32]>)], draws: &[Next]) -> Result<Vec<Drawn>> {
+        let _range = nvtx::range("prefill");
         for (slot, prompt) in prompts {
             self.slots.pages.reserve(*slot, prompt.len());
             if let Some(states) = &mut self.states {
@@ -170,6 +195,7 @@ impl Backend for Decoder<'_> {
     }
 
     fn step(&mut self, step: &Step) -> Result<Vec<Drawn>> {
+        let _range = nvtx::range("decode round");
         for place in &step.places {
             self.slots
                 .pages
@@ -183,7 +209,11 @@ impl Backend for Decoder<'_> {
             Turns::Several => self.limits().tokens,
         };
         let (network, recordings) = self.network();
-        let mut round = Round::new(&network, recordings.of(rows, network.model)?, step)?;
+        let mut round = Round::new(
+            &network,
+            recordings.of(rows.max(FEWEST_ROWS), network.model)?,
+            step,
+        )?;
         for _ in 0..step.repeats {
             network.step(&mut round)?;
         }

@@ -8,7 +8,7 @@ use rlhf_checkpoint::family::QkNorm;
 use rlhf_comm::Combine;
 use rlhf_kernels::activation::gpu as activation;
 use rlhf_kernels::attention::gpu::{Layers, Slots};
-use rlhf_kernels::cuda::{Gpu, Out, Real, Span};
+use rlhf_kernels::cuda::{Gpu, Out, Real, Span, nvtx};
 use rlhf_kernels::delta::States;
 use rlhf_kernels::norm::gpu::Norm;
 use rlhf_kernels::rotary::gpu::{Angles, Heads, Norms, Stored};
@@ -80,6 +80,7 @@ impl Network<'_> {
 
     /// Takes a step. What was drawn is in [`Round::drawn`] later.
     pub(super) fn step(&self, round: &mut Round) -> Result<()> {
+        let _range = nvtx::range("decode step");
         self.enter(round)?;
         match self.model.config.routing {
             // Where tokens go among experts is known only when they are there.

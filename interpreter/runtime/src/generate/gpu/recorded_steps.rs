@@ -28,8 +28,6 @@ pub(super) struct RecordedSteps {
     /// Cosines and sines by position, and how much of a head is turned.
     pub(super) angles: Vec<(Tensor, usize)>,
     pub(super) layers: Layers,
-    /// Elements of a layer's keys that the last call needed.
-    pub(super) needed: usize,
     pub(super) recordings: Recordings,
 }
 
@@ -76,7 +74,6 @@ impl RecordedSteps {
             weights: weights(model),
             positions,
             angles,
-            needed: 0,
             layers: launched(Layers::new(
                 config.attention_layers(),
                 model.flat().kind(),

@@ -7,12 +7,10 @@ use rlhf_kernels::logp::Distributions;
 use rlhf_kernels::product::add_product;
 use tch::{Kind, Tensor};
 
-use super::{Head, LOGITS, Scores};
+use super::{Head, Scores};
 use crate::model::groups::connected;
 use crate::model::ops::{linear_backward, logits};
-
-/// A chunk is a multiple of so many tokens: matrix products and kernels take them together.
-const TOGETHER: usize = 256;
+use crate::sizes::SIZES;
 
 /// What the way back needs.
 #[derive(Debug)]
@@ -112,8 +110,8 @@ impl Head<'_> {
 
     /// The tokens that are here in parts, starts and widths.
     fn vocabulary_chunks(&self, lines: i64) -> impl Iterator<Item = (i64, i64)> + use<> {
-        let (count, most) = (self.weight.size()[0], 1 + LOGITS / lines);
-        let width = (most as usize).next_multiple_of(TOGETHER);
+        let (count, most) = (self.weight.size()[0], 1 + SIZES.head_logits / lines);
+        let width = (most as usize).next_multiple_of(SIZES.vocabulary_block);
         let starts = (0..count).step_by(width);
         starts.map(move |start| (start, (width as i64).min(count - start)))
     }

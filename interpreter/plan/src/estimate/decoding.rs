@@ -1,0 +1,134 @@
+//! Memory of a `generate` call: a KV cache that takes what is free, and the buffers beside it.
+
+use rlhf_lang::graph::NodeKind;
+
+use super::memory::{self, F32, product};
+use super::simulate::{Call, Calls};
+use super::work::{Batch, Work};
+use crate::kv_cache::{self, CacheSize};
+use crate::layout::Layout;
+
+/// The needs of one call on each of its devices, with responses at their limit.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Decoding {
+    /// Bytes beside the cache: activations of a prefill, logits, and weights gathered under ZeRO-3.
+    pub buffers: u64,
+    /// Bytes of one token's keys and values.
+    token: u64,
+    /// Bytes of one sequence's recurrent states.
+    state: u64,
+    /// The cache of one response with its prompt.
+    least: CacheSize,
+    /// The cache with which no response waits for memory.
+    wanted: CacheSize,
+}
+
+impl Decoding {
+    /// None for other calls, and where an engine samples.
+    pub fn of(calls: &Calls, call: &Call, layout: &Layout) -> Option<Decoding> {
+        let (workload, is_host) = (&calls.costs.workload, calls.costs.cluster.device.is_host());
+        let graph = workload.graph;
+        let (
+            Work::Generate(batch),
+            NodeKind::Generate {
+                model,
+                with,
+                engine: None,
+                ..
+            },
+        ) = (call.longest, &graph.dag.node(call.node).kind)
+        else {
+            return None;
+        };
+        let (shape, width) = (&workload.shapes[model.0 as usize], calls.width(call));
+        let own = batch.own(layout.dp);
+        let rows = own.together(layout, &workload.cuts).responses().round();
+        let episodes = with
+            .as_ref()
+            .and_then(|with| graph.rewards[with.env.0 as usize].workers);
+        let responses = episodes.map_or(rows, |n| own.responses().min(n as f64)) as usize;
+        let prompts = kv_cache::live_prompts(own.prompts as usize, own.group as usize, responses);
+        let page = if is_host {
+            kv_cache::SMALLEST_PAGE
+        } else {
+            kv_cache::gpu_page(own.response as usize)
+        } as f64;
+        let size = |prompts: usize, responses: usize| {
+            let paged = |count: usize, tokens: f64| count as f64 * (tokens / page).ceil() * page;
+            CacheSize {
+                tokens: (paged(prompts, own.prompt) + paged(responses, own.response)) as usize,
+                sequences: prompts.saturating_add(responses),
+            }
+        };
+        let prefill = if is_host {
+            memory::CPU_PREFILL_TOKENS as f64
+        } else {
+            (rows / own.group * own.prompt)
+                .min(memory::GPU_PREFILL_TOKENS as f64)
+                .max(own.prompt)
+        };
+        // On GPUs each halving of the rows has a CUDA graph with buffers of its own.
+        let logits = product(&[rows as u64, shape.vocab.div_ceil(layout.tp as u64), 2, F32]);
+        let buffers = memory::prefill(shape, prefill as u64, layout, width)
+            .saturating_add(logits)
+            .saturating_add(memory::gathered(workload, *model, layout));
+        Some(Decoding {
+            buffers,
+            token: memory::cached(shape, layout, width),
+            state: product(&[shape.state().div_ceil((layout.tp * layout.pp) as u64), F32]),
+            least: size(1, 1),
+            wanted: size(prompts, responses),
+        })
+    }
+
+    /// Bytes of the cache of one response with its prompt.
+    pub fn least(&self) -> u64 {
+        self.bytes(self.least)
+    }
+
+    /// The largest cache in `room` bytes, and that of one response at least. Recurrent states take half of it at most.
+    pub fn capacity(&self, room: u64) -> CacheSize {
+        let sequences = match self.state {
+            0 => usize::MAX,
+            _ if self.bytes(self.wanted) <= room => self.wanted.sequences,
+            state => {
+                let most = (room / 2).min(room.saturating_sub(self.bytes(CacheSize {
+                    sequences: 0,
+                    ..self.least
+                })));
+                self.wanted
+                    .sequences
+                    .min((most / state) as usize)
+                    .max(self.least.sequences)
+            }
+        };
+        let left = room.saturating_sub(product(&[sequences as u64, self.state]));
+        CacheSize {
+            tokens: ((left / self.token.max(1)) as usize).max(self.least.tokens),
+            sequences,
+        }
+    }
+
+    /// Bytes that the call takes at most with this capacity.
+    pub fn peak(&self, capacity: CacheSize) -> u64 {
+        let used = CacheSize {
+            tokens: capacity.tokens.min(self.wanted.tokens),
+            sequences: capacity.sequences.min(self.wanted.sequences),
+        };
+        self.buffers.saturating_add(self.bytes(used))
+    }
+
+    /// How many responses of the `usual` length run at a time, where the capacity limits them.
+    pub fn concurrency(&self, capacity: CacheSize, usual: &Batch) -> Option<usize> {
+        let by_tokens = capacity.tokens as f64 / (usual.response + usual.prompt / usual.group);
+        let by_states = capacity.sequences as f64 / (1.0 + 1.0 / usual.group);
+        let is_limited =
+            capacity.tokens < self.wanted.tokens || capacity.sequences < self.wanted.sequences;
+        is_limited.then_some((by_tokens.min(by_states) as usize).max(1))
+    }
+
+    fn bytes(&self, size: CacheSize) -> u64 {
+        product(&[size.tokens as u64, self.token])
+            .saturating_add(product(&[size.sequences as u64, self.state]))
+    }
+}

@@ -1,0 +1,119 @@
+//! A loss as a weighted sum of local terms, which can be evaluated on a part of the minibatch.
+//!
+//! Above its [`Terms`] a loss is affine, so one backward pass over that upper part gives the weight of every element of every
+//! term, denominators included. The gradient at a response then needs only the terms at that response.
+
+use std::collections::HashMap;
+
+use rlhf_lang::graph::{AxisId, ExprRef, Graph, Train, ValueId};
+use rlhf_plan::coupling::Terms;
+use tch::{Device, Kind, Tensor};
+
+use super::{Env, Evaluation};
+use crate::fault::Result;
+use crate::value::{Data, Shapes, Value, align, restrict, storage};
+
+/// Everything that the terms of a loss read beside live numbers, over some part of the minibatch.
+#[derive(Clone, Debug)]
+pub struct WeightedTerms {
+    terms: Terms,
+    /// The axes of that part.
+    pub shapes: Shapes,
+    constants: HashMap<ExprRef, Value>,
+    /// d loss / d term; none for a term through which no gradient flows.
+    weights: HashMap<ExprRef, Value>,
+}
+
+impl WeightedTerms {
+    /// The weights and constants of the whole minibatch, whose values are in `env`.
+    pub fn new(graph: &Graph, train: &Train, env: &Env) -> Result<WeightedTerms> {
+        let (terms, mut env) = (Terms::of(graph, train), env.clone());
+        // No weight depends on the live numbers, so zeros stand for them.
+        for (_, id) in train.forwards.iter().flat_map(|forward| &forward.outputs) {
+            let axes = graph.value(*id).ty.axes.clone();
+            let zeros = Tensor::f_zeros(storage(&axes, &env.shapes)?, (Kind::Double, Device::Cpu))?;
+            env.values.insert(*id, Value::num(axes, &zeros));
+        }
+        let mut upper = Evaluation::new(graph, &env, &[train.loss], &HashMap::new());
+        upper.leaves = terms.terms.iter().map(|(term, _)| *term).collect();
+        upper.run()?;
+        let loss = upper.value(train.loss).tensor()?;
+        if loss.requires_grad() {
+            loss.backward();
+        }
+        // Contiguous, since selecting from a broadcast view would copy all of it for every micro-batch.
+        let stored = |value: &Value, e: ExprRef| {
+            let mut value = align(value, &graph.expr(e).ty.axes, &upper.shapes)?;
+            if let Data::Num(tensor) | Data::Bool(tensor) = &mut value.data {
+                *tensor = tensor.f_detach()?.f_contiguous()?;
+            }
+            Ok((e, value))
+        };
+        let weights = upper
+            .leaves
+            .iter()
+            .filter_map(|term| match upper.value(*term) {
+                Value {
+                    axes,
+                    data: Data::Num(leaf),
+                } if leaf.grad().defined() => {
+                    Some(stored(&Value::num(axes.clone(), &leaf.grad()), *term))
+                }
+                _ => None,
+            });
+        let constants = terms.constants.iter().map(|e| stored(upper.value(*e), *e));
+        Ok(WeightedTerms {
+            weights: weights.collect::<Result<_>>()?,
+            constants: constants.collect::<Result<_>>()?,
+            shapes: upper.shapes.clone(),
+            terms,
+        })
+    }
+
+    /// The weights and constants at the `positions` of an axis that no term mixes.
+    pub fn restrict(&self, axis: AxisId, positions: &[usize]) -> Result<WeightedTerms> {
+        let (shapes, constants) = restrict(&self.shapes, &self.constants, axis, positions)?;
+        Ok(WeightedTerms {
+            terms: self.terms.clone(),
+            weights: restrict(&self.shapes, &self.weights, axis, positions)?.1,
+            shapes,
+            constants,
+        })
+    }
+
+    /// Adds the loss's gradient to the `live` outputs of some `forwards`, which are leaves over [`WeightedTerms::shapes`].
+    pub fn backward(
+        &self,
+        graph: &Graph,
+        forwards: &[usize],
+        live: HashMap<ValueId, Value>,
+    ) -> Result<()> {
+        let own = self.terms.terms.iter();
+        let own = own.filter(|(term, forward)| {
+            forwards.contains(forward) && self.weights.contains_key(term)
+        });
+        let roots: Vec<ExprRef> = own.map(|(term, _)| *term).collect();
+        let env = Env {
+            shapes: self.shapes.clone(),
+            values: live,
+            ..Env::default()
+        };
+        let mut lower = Evaluation::new(graph, &env, &roots, &self.constants);
+        lower.run()?;
+        let mut sum = Tensor::from(0.0);
+        for term in roots {
+            let (axes, weight) = (&self.weights[&term].axes, self.weights[&term].tensor()?);
+            let value = if self.terms.has_branches {
+                lower.where_taken(term, &weight.f_ne(0.0)?, axes)?
+            } else {
+                lower.value(term).clone()
+            };
+            let value = align(&value, axes, &lower.shapes)?.tensor()?;
+            sum = sum.f_add(&value.f_mul(&weight)?.f_sum(Kind::Double)?)?;
+        }
+        if sum.requires_grad() {
+            sum.backward();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,166 @@
+//! The scheduler's account of the KV cache: which sequences hold pages, and whether another one fits.
+//!
+//! It depends on token counts alone, so all ranks that share a model decide alike.
+
+use std::collections::BTreeMap;
+
+use rlhf_plan::kv_cache::CacheSize;
+
+/// Pages by their holders. A response that is alone may exceed the capacity, so decoding always makes progress.
+#[derive(Debug)]
+pub(super) struct PagePool {
+    /// Tokens of a page.
+    page: usize,
+    pages: usize,
+    sequences: usize,
+    /// Pages that are held.
+    used: usize,
+    /// Running responses, oldest first.
+    responses: BTreeMap<usize, Running>,
+    prompts: BTreeMap<usize, CachedPrompt>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Running {
+    pages: usize,
+    prompt: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct CachedPrompt {
+    pages: usize,
+    /// Running responses that attend to it. Without any it is idle, and can be evicted.
+    users: usize,
+}
+
+/// A response that waits for pages.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidate {
+    pub response: usize,
+    /// Tokens that it has so far.
+    pub tokens: usize,
+    pub prompt: usize,
+    pub prompt_tokens: usize,
+}
+
+impl PagePool {
+    pub(super) fn new(capacity: CacheSize, page: usize) -> PagePool {
+        PagePool {
+            page,
+            pages: capacity.tokens / page,
+            sequences: capacity.sequences,
+            used: 0,
+            responses: BTreeMap::new(),
+            prompts: BTreeMap::new(),
+        }
+    }
+
+    /// Whether a response may start, if responses end at about `expected` tokens. Counting what they will need, and not what they
+    /// hold now, keeps preemption rare.
+    pub(super) fn admits(&self, candidate: &Candidate, expected: usize) -> bool {
+        let expected = expected.div_ceil(self.page);
+        let running = self.responses.values().map(|running| running.pages);
+        let responses = running
+            .chain([candidate.tokens.div_ceil(self.page)])
+            .map(|pages| pages.max(expected));
+        let others = self
+            .prompts
+            .iter()
+            .filter(|(id, prompt)| prompt.users > 0 && **id != candidate.prompt);
+        let prompts = others
+            .map(|(_, prompt)| prompt.pages)
+            .chain([candidate.prompt_tokens.div_ceil(self.page)]);
+        let (count, pages) = responses
+            .chain(prompts)
+            .fold((0, 0), |(count, sum), pages| (count + 1, sum + pages));
+        self.responses.is_empty() || pages <= self.pages && count <= self.sequences
+    }
+
+    /// Gives a response pages for its tokens, and its prompt too unless that is cached.
+    pub(super) fn admit(&mut self, candidate: &Candidate) {
+        let prompt = self.prompts.entry(candidate.prompt).or_insert_with(|| {
+            let pages = candidate.prompt_tokens.div_ceil(self.page);
+            self.used += pages;
+            CachedPrompt { pages, users: 0 }
+        });
+        prompt.users += 1;
+        let running = Running {
+            pages: 0,
+            prompt: candidate.prompt,
+        };
+        self.responses.insert(candidate.response, running);
+        self.grow(candidate.response, candidate.tokens);
+    }
+
+    /// Whether the free pages suffice for a running response to hold this many tokens.
+    pub(super) fn has_room(&self, response: usize, tokens: usize) -> bool {
+        let more = tokens
+            .div_ceil(self.page)
+            .saturating_sub(self.responses[&response].pages);
+        more == 0 || self.used + more <= self.pages
+    }
+
+    /// Whether more is held than the capacity allows.
+    pub(super) fn is_overfull(&self) -> bool {
+        self.used > self.pages || self.responses.len() + self.prompts.len() > self.sequences
+    }
+
+    /// Lets a running response hold at least this many tokens.
+    pub(super) fn grow(&mut self, response: usize, tokens: usize) {
+        if let Some(running) = self.responses.get_mut(&response) {
+            let more = tokens.div_ceil(self.page).saturating_sub(running.pages);
+            running.pages += more;
+            self.used += more;
+        }
+    }
+
+    /// Takes the pages of a response, if it has any. Its prompt stays.
+    pub(super) fn release(&mut self, response: usize) {
+        if let Some(running) = self.responses.remove(&response) {
+            self.used -= running.pages;
+            self.prompts
+                .entry(running.prompt)
+                .and_modify(|prompt| prompt.users -= 1);
+        }
+    }
+
+    /// Takes the pages of an idle prompt; false if it had none.
+    pub(super) fn release_prompt(&mut self, prompt: usize) -> bool {
+        let removed = self.prompts.remove(&prompt);
+        removed
+            .inspect(|prompt| self.used -= prompt.pages)
+            .is_some()
+    }
+
+    /// The cached prompt without a running response that will be needed last.
+    pub(super) fn idle_prompt(&self) -> Option<usize> {
+        Some(
+            *self
+                .prompts
+                .iter()
+                .rfind(|(_, prompt)| prompt.users == 0)?
+                .0,
+        )
+    }
+
+    pub(super) fn has_prompt(&self, prompt: usize) -> bool {
+        self.prompts.contains_key(&prompt)
+    }
+
+    pub(super) fn is_running(&self, response: usize) -> bool {
+        self.responses.contains_key(&response)
+    }
+
+    /// The number of running responses.
+    pub(super) fn running(&self) -> usize {
+        self.responses.len()
+    }
+
+    /// The running responses that are younger than one, youngest first.
+    pub(super) fn younger_than(&self, response: usize) -> impl Iterator<Item = usize> {
+        self.responses
+            .range(response + 1..)
+            .rev()
+            .map(|(id, _)| *id)
+    }
+}

@@ -1,0 +1,69 @@
+//! The thresholds at which work is cut into pieces. None of them changes a number beyond rounding.
+//!
+//! `RLHF_TEST_SIZES=small` shrinks all of them together, so that the tiny models of tests cross each one.
+
+use std::sync::LazyLock;
+
+use rlhf_plan::estimate::memory;
+
+/// Sizes of passes, chunks, pages and buckets.
+#[derive(Clone, Copy, Debug)]
+pub struct Sizes {
+    /// Tokens of a training micro-batch at most, whatever memory allows.
+    pub training_tokens: usize,
+    /// Tokens of a micro-batch without a gradient.
+    pub scoring_tokens: usize,
+    /// Tokens of a prefill pass on a CPU: enough to use it fully, few enough for small activations.
+    pub cpu_prefill_tokens: usize,
+    /// Tokens of a prefill pass on a GPU, unless one prompt has more.
+    pub gpu_prefill_tokens: usize,
+    /// Rows whose logits exist at a time while a CPU decodes.
+    pub sampled_rows: usize,
+    /// Logits of one chunk of the head.
+    pub head_logits: i64,
+    /// A chunk of the vocabulary is a multiple of this many tokens, which matrix products take together.
+    pub vocabulary_block: usize,
+    /// Logits that training keeps for the backward pass, unless it recomputes.
+    pub kept_logits: i64,
+    /// Elements of a gradient bucket in an all-reduce.
+    pub bucket: i64,
+    /// Tokens of a KV page, in place of the device's choice. CPU kernels keep their layout, and only the scheduler counts so.
+    pub page: Option<usize>,
+    /// Longest sequences that the KV cache holds at most, whatever memory allows.
+    pub cached_sequences: f64,
+}
+
+const REAL: Sizes = Sizes {
+    training_tokens: usize::MAX,
+    scoring_tokens: memory::SCORING_TOKENS as usize,
+    cpu_prefill_tokens: memory::CPU_PREFILL_TOKENS,
+    gpu_prefill_tokens: memory::GPU_PREFILL_TOKENS,
+    sampled_rows: 64,
+    head_logits: memory::HEAD_LOGITS as i64,
+    vocabulary_block: 256,
+    kept_logits: memory::KEPT_LOGITS as i64,
+    bucket: 1 << 25,
+    page: None,
+    cached_sequences: f64::INFINITY,
+};
+
+const SMALL: Sizes = Sizes {
+    training_tokens: 24,
+    scoring_tokens: 16,
+    cpu_prefill_tokens: 16,
+    gpu_prefill_tokens: 16,
+    sampled_rows: 2,
+    head_logits: 128,
+    vocabulary_block: 16,
+    kept_logits: 256,
+    bucket: 1000,
+    page: Some(2),
+    cached_sequences: 1.5,
+};
+
+/// The sizes of this process.
+pub static SIZES: LazyLock<Sizes> =
+    LazyLock::new(|| match std::env::var("RLHF_TEST_SIZES").as_deref() {
+        Ok("small") => SMALL,
+        _ => REAL,
+    });

@@ -1,0 +1,94 @@
+//! A bounded KV cache: it is never exceeded, and no token depends on it.
+
+use rlhf_kernels::attention::PAGE;
+use rlhf_runtime::generate::Progress;
+
+use super::*;
+
+const GROUP: usize = 4;
+
+/// The responses with a cache of this size, and the last and the largest that `poll` was told.
+fn sample(model: &Model, limit: usize, cache: CacheSize) -> Result<(Generated, Progress), Fault> {
+    let prompts: Vec<Arc<[u32]>> = (0..6u32)
+        .map(|i| (0..1 + i * 7).map(|t| (i + t * 3) % 48).collect())
+        .collect();
+    let request = Request {
+        prompts: &prompts,
+        rows: &[0, 1, 2, 3, 4, 5],
+        group: GROUP,
+        sampling: &Sampling {
+            max_tokens: limit,
+            ..Sampling::default()
+        },
+        key: KEY,
+        max_rows: 16,
+        cache,
+    };
+    let ending = Ending {
+        eos: &[2],
+        vacant: &[],
+        decode: &letters,
+    };
+    let mut seen = Progress::default();
+    let generated = generate(model, ending, &request, &mut |now| {
+        let most = seen.cached;
+        seen = now;
+        seen.cached.room = most.room.max(now.cached.room);
+        seen.cached.sequences = most.sequences.max(now.cached.sequences);
+        true
+    })?;
+    Ok((generated, seen))
+}
+
+#[test]
+fn preempted_responses_have_the_same_bits_and_the_pool_is_never_exceeded() -> Outcome {
+    for name in ["qwen2", "gemma3", "gpt2", "mixtral", "qwen3-5"] {
+        let model = load(name, Dtype::F32)?;
+        let limit = (model.config.positions - 36).min(90);
+        let (free, unlimited) = sample(&model, limit, CacheSize::UNLIMITED)?;
+        assert_eq!(unlimited.recomputed, 0, "{name}");
+        let mut recomputed = 0;
+        // The longest prompt with a response at the limit has five pages.
+        for pages in [5, 6, 8, 11, 16] {
+            let cache = CacheSize {
+                tokens: pages * PAGE,
+                ..CacheSize::UNLIMITED
+            };
+            let (bounded, seen) = sample(&model, limit, cache)?;
+            assert_eq!(bounded, free, "{name} in {pages} pages");
+            assert!(seen.cached.room <= cache.tokens, "{name}: {seen:?}");
+            recomputed += seen.recomputed;
+        }
+        assert!(
+            recomputed > 0 || limit <= PAGE,
+            "{name} was never preempted"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn a_response_that_exceeds_the_pool_runs_alone() -> Outcome {
+    let model = load("qwen2", Dtype::F32)?;
+    let none = CacheSize {
+        tokens: 0,
+        sequences: 0,
+    };
+    let (alone, seen) = sample(&model, 25, none)?;
+    assert_eq!(alone, sample(&model, 25, CacheSize::UNLIMITED)?.0);
+    assert_eq!((seen.cached.sequences, seen.recomputed), (2, 0));
+    Ok(())
+}
+
+#[test]
+fn recurrent_states_stay_within_their_limit() -> Outcome {
+    let model = load("qwen3-5", Dtype::F32)?;
+    let five = CacheSize {
+        sequences: 5,
+        ..CacheSize::UNLIMITED
+    };
+    let (bounded, seen) = sample(&model, 25, five)?;
+    assert_eq!(bounded, sample(&model, 25, CacheSize::UNLIMITED)?.0);
+    assert_eq!(seen.cached.sequences, 5);
+    Ok(())
+}
