@@ -80,7 +80,7 @@ FEATURES = {
     "continuation": Feature(0.2, ["turn", "tokens"]),
     # The loss.
     "mean_per_response": Feature(0.5),
-    "coupling": Feature(0.5, ["response", "group", "pair", "batch-pick", "batch-top"]),
+    "coupling": Feature(0.5, ["response", "group", "pair", "batch-pick", "batch-top", "live-pick"]),
     "best_of_group": Feature(0.2, ["top", "pick"]),
     "entropy": Feature(0.25),
     "minibatch": Feature(0.4, [2]),

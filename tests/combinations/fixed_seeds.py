@@ -7,7 +7,7 @@ from cases import Case, draw_case
 from features import BALANCE_LOSS_FAMILIES, DELTA_FAMILIES, FEATURES, SCENARIO_PERIOD, SCENARIOS, scenario
 from plans import ALL_CALLS, DEGREES, SETTINGS
 
-FIXED_SEEDS = [72, 423, 1013, 1506, 1518, 1542, 2111, 2704, 3105, 3353, 4318, 4723, 4948, 5641, 5946]
+FIXED_SEEDS = [32, 423, 745, 1276, 1506, 1542, 2111, 3105, 3144, 3381, 4318, 4723, 4948, 5641, 5946]
 
 # The fixed seeds need only some values of these: there are more families than seeds, and `ep: 4` takes four ranks.
 REQUIRED_VALUES: dict[str, list[object]] = {

@@ -243,6 +243,8 @@ class Program:
             "response": f"-mean(log_sigmoid(total + r), [{rows}, G])",
             "group": f"-mean(log_sigmoid(total - mean(total, G)), [{rows}, G])",
             "pair": f"-mean(log_sigmoid(margin), {rows})",
+            # Live numbers choose the responses, whose lengths are the denominator.
+            "live-pick": f"-mean(pick(lp, G, argmax(total, G)), [{rows}, T])",
             # E024 refuses a nonlinear function of a reduction over rows, so these two couple rows by choosing one.
             "batch-pick": f"-mean(log_sigmoid(total - pick(total, B, argmax(mean(r, G), B))), [{rows}, G])",
             "batch-top": "-mean(log_sigmoid(top(mean(total, G), B, by: mean(total, G), k: 1)))",
