@@ -81,9 +81,12 @@ mod tests {
     #[test]
     fn it_equals_libtorch() -> Result<(), tch::TchError> {
         let (rows, features) = (21, 40);
-        let gate = Tensor::f_randn([rows, features], tch::kind::FLOAT_CPU)? * 6.0;
-        let up = Tensor::f_randn([rows, features], tch::kind::FLOAT_CPU)?;
-        let values = |t: &Tensor| -> Result<Vec<f32>, tch::TchError> { t.reshape([-1]).try_into() };
+        let index = Tensor::f_arange(rows * features, tch::kind::FLOAT_CPU)?;
+        // The reference is in f64: libtorch's own GELU in f32 is as far off as the tolerance.
+        let gate = (index.sin() * 18.0).to_kind(Kind::Double);
+        let up = ((index * 0.7).cos() * 2.0).to_kind(Kind::Double);
+        let values =
+            |t: &Tensor| -> Result<Vec<f32>, tch::TchError> { t.to_kind(Kind::Float).try_into() };
         let alike = |ours: &Panels, theirs: &Tensor| -> Result<(), tch::TchError> {
             for (a, b) in ours.to_rows().iter().zip(values(theirs)?) {
                 assert!((a - b).abs() < 2e-6 * (1.0 + b.abs()), "{a} {b}");
