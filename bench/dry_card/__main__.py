@@ -30,6 +30,8 @@ def main() -> int:
     parser = make_parser()
     options = parser.parse_intermixed_args(own)
     jobs = {name: customised(job, options, flags) for name, job in chosen_jobs(parser, options).items()}
+    if options.json and not options.json.parent.is_dir():
+        parser.error(f"--json: there is no directory {options.json.parent}")
     results = {}
     for name, job in jobs.items():
         print(report.heading(name, job), flush=True)
@@ -63,7 +65,7 @@ def make_parser() -> argparse.ArgumentParser:
     add("words", nargs="*", help=argparse.SUPPRESS)
     add("--job", action="append", choices=JOBS, metavar="NAME", default=[], help="a job of the list below; repeatable")
     add("--all", action="store_true", help="all jobs")
-    add("--check", action="store_true", help="also fail unless all iterations finish, backward passes run, and the "
+    add("--check", action="store_true", help="also fail unless all iterations finish, a job's backward passes run, and the "
         f"memory forecast is within {checks.TOLERANCE:.0%}% of the allocator's peak")
     add("--model", action="append", metavar="[PARAM=]MODEL", default=[], help="the checkpoint for a param (`base`): a "
         f"directory with a config.json and a tokenizer, or one of {', '.join(shape_names())}; repeatable")
@@ -102,7 +104,7 @@ def chosen_jobs(parser: argparse.ArgumentParser, options: argparse.Namespace) ->
         jobs["gsm8k"] = replace(jobs["gsm8k"], data=partial(data.real_gsm8k, options.gsm8k), answers=Job.answers)
     if programs and not options.model:
         parser.error("a program needs --model")
-    return jobs or {Path(programs[0]).stem: Job(programs[0], models={})}
+    return jobs or {Path(programs[0]).stem: Job(programs[0], models={}, trains=False)}
 
 
 def customised(job: Job, options: argparse.Namespace, flags: list[str]) -> Job:

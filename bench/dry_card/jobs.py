@@ -33,6 +33,7 @@ class Job:
     answers: tuple[int, ...] = tuple(range(1, 21))
     """A response ends in one of these numbers, so that some responses to a question with such an answer are right."""
     trains: bool = True
+    """Whether it is known to compute gradients."""
 
 
 made_up = partial(Job, data=data.questions, answers=data.ANSWERS)

@@ -138,5 +138,8 @@ def write_sparse_weights(shapes: Json, path: Path) -> None:
 
 
 def read_json(path: Path) -> Json:
-    content: Json = json.loads(path.read_text())
+    try:
+        content: Json = json.loads(path.read_text())
+    except ValueError as error:
+        raise ValueError(f"{path}: {error}") from error
     return content
