@@ -131,4 +131,7 @@ fn a_run_with_no_save_leaves_metrics_and_no_model() {
     ]);
     assert_eq!(scene.metrics("run", "step").len(), 1);
     assert!(!scene.path("run/policy").exists() && !scene.path("run/resume-state").exists());
+    // It is not a finished run, so `--continue` begins again.
+    scene.train(&["grpo.rlhf", "--continue", "--out", "run"]);
+    assert!(scene.metrics("run", "step").len() == 2 && scene.path("run/policy").exists());
 }

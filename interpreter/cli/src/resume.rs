@@ -183,7 +183,8 @@ fn overrides(job: &Job) -> Overrides {
         .collect()
 }
 
-fn json<T: DeserializeOwned>(dir: &Path, name: impl AsRef<Path>) -> Outcome<T> {
+/// A JSON file of a run directory.
+pub fn json<T: DeserializeOwned>(dir: &Path, name: impl AsRef<Path>) -> Outcome<T> {
     let path = dir.join(name);
     let text = untrusted::read(&path).map_err(|e| unreadable(&path, &e.to_string()))?;
     serde_json::from_str(&text).map_err(|e| unreadable(&path, &e.to_string()))

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use rlhf_plan::job::RESUME;
+use rlhf_plan::job::{JOB, RESUME};
 
 use crate::args::Run;
 use crate::manifest::{self, Manifest};
@@ -34,7 +34,8 @@ pub fn settled(args: &Run) -> Outcome<Option<Run>> {
             ));
         }
     };
-    let over = |m: &Manifest| m.outcome.as_ref().is_some_and(|o| o.completed);
+    let over =
+        |m: &Manifest| m.outcome.as_ref().is_some_and(|o| o.completed) && !saved_nothing(dir);
     let Some(manifest) = manifest.filter(|m| saved || over(m)) else {
         return Ok(Some(args.clone()));
     };
@@ -65,6 +66,12 @@ pub fn settled(args: &Run) -> Outcome<Option<Run>> {
         return Ok(None);
     }
     Ok(Some(resumed))
+}
+
+/// Whether the run in a directory had `--no-save`. It left no model, however far it came.
+fn saved_nothing(dir: &Path) -> bool {
+    let job = crate::resume::json::<serde_json::Value>(dir, JOB);
+    job.is_ok_and(|job| job["no_save"] == true)
 }
 
 /// Whether `--iterations` asks for no more than the run has done.
