@@ -269,6 +269,7 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         device: DeviceType::Cpu,
         counted: vec![],
         pass_tokens: rlhf_plan::job::pass_tokens(),
+        recompute_above: None,
         kv_caches: Default::default(),
         no_save: false,
         threads: 1,

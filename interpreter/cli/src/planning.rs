@@ -12,7 +12,7 @@ use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::search::{Budget, search};
 use rlhf_plan::estimate::simulate::Calls;
 use rlhf_plan::estimate::work::{Batch, Cuts, Lengths, Work, Workload};
-use rlhf_plan::kv_cache::CacheSize;
+use rlhf_plan::kv_cache::CacheBudget;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
@@ -134,8 +134,10 @@ pub struct Sizing {
     pub forecast: Forecast,
     /// Tokens of a micro-batch in training.
     pub pass_tokens: usize,
+    /// Tokens above which a training pass recomputes its activations.
+    pub recompute_above: Option<usize>,
     /// Capacity of the KV cache of each `generate` call, by node.
-    pub kv_caches: BTreeMap<u32, CacheSize>,
+    pub kv_caches: BTreeMap<u32, CacheBudget>,
 }
 
 /// What a plan is expected to do with `free` bytes on each device, where the system says how many there are.
@@ -162,6 +164,7 @@ pub fn sizing(
             ..Forecast::new(&calls, placement)
         },
         pass_tokens,
+        recompute_above: free.map(|free| calls.recompute_above(placement, free)),
         kv_caches: calls.memory_of(placement).caches,
     }
 }

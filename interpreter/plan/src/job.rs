@@ -18,7 +18,7 @@ use rlhf_lang::graph::{Dtype, Graph};
 use serde::{Deserialize, Serialize};
 
 use crate::estimate::machine::Shared;
-use crate::kv_cache::CacheSize;
+use crate::kv_cache::CacheBudget;
 use crate::placement::Placement;
 
 /// What ranks compute on.
@@ -65,10 +65,14 @@ pub struct Job {
     /// Tokens of a micro-batch in training. Ranks take the least that any was told.
     #[serde(default = "pass_tokens")]
     pub pass_tokens: usize,
+    /// Tokens above which a training pass recomputes its activations, whatever its layout says, since they would not fit. Ranks
+    /// take the least that any was told.
+    #[serde(default)]
+    pub recompute_above: Option<usize>,
     /// Capacity of the KV cache of each `generate` call, by node; unlimited where none is given. Ranks take the least that any
     /// was told.
     #[serde(default)]
-    pub kv_caches: BTreeMap<u32, CacheSize>,
+    pub kv_caches: BTreeMap<u32, CacheBudget>,
     /// Threads of libtorch and of the kernels.
     pub threads: usize,
     /// Parameter type of models that do not say.

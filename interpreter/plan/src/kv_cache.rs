@@ -27,6 +27,28 @@ impl CacheSize {
     };
 }
 
+/// The memory that a KV cache shares with the activations of prefill passes. The planner knows only the usual length of prompts.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct CacheBudget {
+    /// The capacity beside prefill passes of `prefill_tokens`.
+    pub capacity: CacheSize,
+    /// Tokens of the largest prefill pass that the planner expects.
+    pub prefill_tokens: usize,
+    /// Cache positions that take as much memory as each further token of a prefill pass.
+    pub per_prefill_token: f64,
+}
+
+impl CacheBudget {
+    /// The capacity beside a prefill pass of this many tokens.
+    pub fn beside_prefill(&self, tokens: usize) -> CacheSize {
+        let displaced = tokens.saturating_sub(self.prefill_tokens) as f64 * self.per_prefill_token;
+        CacheSize {
+            tokens: self.capacity.tokens.saturating_sub(displaced as usize),
+            ..self.capacity
+        }
+    }
+}
+
 /// Tokens of a page on a GPU, for responses of at most `limit` tokens. A response leaves half a page empty on average.
 pub fn gpu_page(limit: usize) -> usize {
     (limit.min(4 * LARGEST_PAGE).next_power_of_two() / 4).max(SMALLEST_PAGE)

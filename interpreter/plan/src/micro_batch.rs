@@ -67,9 +67,12 @@ impl Budget {
     }
 
     /// The limit of passes without a gradient, which need little memory per token. Every part of a group computes the prompt
-    /// again, so they leave the responses as much room as the `longest_prompt` takes.
+    /// again, so they leave the responses as much room as the `longest_prompt` takes, up to `tokens`.
     pub fn of_scoring(layout: &Layout, tokens: usize, longest_prompt: usize) -> Budget {
-        Budget::of(layout, tokens.max(longest_prompt.saturating_mul(2)))
+        Budget::of(
+            layout,
+            tokens.max(longest_prompt.saturating_add(longest_prompt.min(tokens))),
+        )
     }
 }
 

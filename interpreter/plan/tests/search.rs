@@ -11,7 +11,7 @@ use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::search::{Budget, Found, search};
 use rlhf_plan::estimate::simulate::{Calls, Times, length};
 use rlhf_plan::estimate::work::{Cuts, Lengths, Workload};
-use rlhf_plan::kv_cache::CacheSize;
+use rlhf_plan::kv_cache::CacheBudget;
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
@@ -246,16 +246,21 @@ fn late_weights_are_a_copy_more() {
     assert_eq!(2 * weights(&late(GRPO)), 3 * weights(&graph(GRPO)));
 }
 
-/// The forecast on one H100 and the KV cache of `roll`, for responses of at most `limit` tokens.
-fn sampling(shape: ModelShape, limit: usize, layout: &str) -> (Forecast, CacheSize) {
-    let graph = graph(&format!(
+/// A policy gradient on responses of at most `limit` tokens.
+fn reinforce(limit: usize) -> Graph {
+    graph(&format!(
         r#"data d = jsonl("d.jsonl") {{ question: text }}
         model policy = causal("m", optim: adamw(1e-6))
         step over d[B: 64], iterations: 1 {{
           roll = generate(policy, question)[G: 8, T: ..{limit}]
           train policy {{ minimize -mean(logp(policy, roll)) }}
         }}"#
-    ));
+    ))
+}
+
+/// The forecast on one H100 and the KV cache of `roll`.
+fn sampling(shape: ModelShape, limit: usize, layout: &str) -> (Forecast, CacheBudget) {
+    let graph = reinforce(limit);
     let placement = Placement::symmetric(&graph, layout.parse().expect("a layout"));
     with(&graph, shape, &cluster("1:h100-80g"), |calls| {
         let cache = calls
@@ -288,10 +293,40 @@ fn the_kv_cache_takes_what_is_free_and_no_more_than_its_responses_need() {
 #[test]
 fn a_full_kv_cache_makes_sampling_slower_and_is_no_error() {
     let (forecast, cache) = sampling(shape(16, 2048), 16384, "d1");
-    let running = cache.tokens / (16384 + 256 / 8);
+    let running = cache.capacity.tokens / (16384 + 256 / 8);
     assert!((64..128).contains(&running), "{running}");
     let capped = sampling(shape(16, 2048), 16384, &format!("g{running}")).0;
     assert_eq!(forecast.seconds, capped.seconds);
+}
+
+#[test]
+fn the_prefill_of_a_long_prompt_takes_its_memory_from_the_kv_cache() {
+    let cache = sampling(shape(16, 2048), 16384, "d1").1;
+    assert_eq!(cache.beside_prefill(cache.prefill_tokens), cache.capacity);
+    let longer = cache.beside_prefill(cache.prefill_tokens + 30_000);
+    let (per_position, hidden_state) = (2 * 2 * 16 * 4 * 128, 2 * 2048);
+    let freed_per_token = (cache.capacity.tokens - longer.tokens) * per_position / 30_000;
+    // One layer's activations at a time: some hidden states for each token.
+    let hidden_states = freed_per_token / hidden_state;
+    assert!((4..40).contains(&hidden_states), "{hidden_states}");
+}
+
+#[test]
+fn a_training_pass_recomputes_from_the_length_that_does_not_fit() {
+    let (shape, free) = (shape(16, 2048), 40_000_000_000);
+    let graph = reinforce(512);
+    let placement = Placement::symmetric(&graph, Layout::default());
+    let above = with(&graph, shape, &cluster("1:h100-80g"), |calls| {
+        calls.recompute_above(&placement, free)
+    });
+    // A program whose responses are that long, with a small KV cache.
+    let peak = sampling(shape, above, "g1")
+        .0
+        .peak()
+        .expect("a device")
+        .total();
+    let filled = peak as f64 / free as f64;
+    assert!((0.9..1.0).contains(&filled), "{above} tokens fill {filled}");
 }
 
 #[test]

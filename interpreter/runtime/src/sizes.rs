@@ -11,6 +11,8 @@ use rlhf_plan::estimate::memory;
 pub struct Sizes {
     /// Tokens of a training micro-batch at most, whatever memory allows.
     pub training_tokens: usize,
+    /// Tokens above which a training pass recomputes its activations, whatever memory allows.
+    pub recompute_above: usize,
     /// Tokens of a micro-batch without a gradient.
     pub scoring_tokens: usize,
     /// Tokens of a prefill pass on a CPU: enough to use it fully, few enough for small activations.
@@ -35,6 +37,7 @@ pub struct Sizes {
 
 const REAL: Sizes = Sizes {
     training_tokens: usize::MAX,
+    recompute_above: usize::MAX,
     scoring_tokens: memory::SCORING_TOKENS as usize,
     cpu_prefill_tokens: memory::CPU_PREFILL_TOKENS,
     gpu_prefill_tokens: memory::GPU_PREFILL_TOKENS,
@@ -49,6 +52,7 @@ const REAL: Sizes = Sizes {
 
 const SMALL: Sizes = Sizes {
     training_tokens: 24,
+    recompute_above: 20,
     scoring_tokens: 16,
     cpu_prefill_tokens: 16,
     gpu_prefill_tokens: 16,

@@ -5,7 +5,7 @@ use rlhf_lang::graph::NodeKind;
 use super::memory::{self, F32, product};
 use super::simulate::{Call, Calls};
 use super::work::{Batch, Work};
-use crate::kv_cache::{self, CacheSize};
+use crate::kv_cache::{self, CacheBudget, CacheSize};
 use crate::layout::Layout;
 
 /// The needs of one call on each of its devices, with responses at their limit.
@@ -13,6 +13,8 @@ use crate::layout::Layout;
 pub(crate) struct Decoding {
     /// Bytes beside the cache: activations of a prefill, logits, and weights gathered under ZeRO-3.
     pub buffers: u64,
+    /// Tokens of the prefill pass that `buffers` counts, and the bytes of each further one. A CPU cuts longer prompts instead.
+    prefill: (usize, u64),
     /// Bytes of one token's keys and values.
     token: u64,
     /// Bytes of one sequence's recurrent states.
@@ -74,6 +76,14 @@ impl Decoding {
             .saturating_add(memory::gathered(workload, *model, layout));
         Some(Decoding {
             buffers,
+            prefill: (
+                prefill as usize,
+                if is_host {
+                    0
+                } else {
+                    memory::prefill(shape, 1, layout, width)
+                },
+            ),
             token: memory::cached(shape, layout, width),
             state: product(&[shape.state().div_ceil((layout.tp * layout.pp) as u64), F32]),
             least: size(1, 1),
@@ -106,6 +116,15 @@ impl Decoding {
         CacheSize {
             tokens: ((left / self.token.max(1)) as usize).max(self.least.tokens),
             sequences,
+        }
+    }
+
+    /// A capacity with what the runtime needs to lower it for longer prompts.
+    pub fn budget(&self, capacity: CacheSize) -> CacheBudget {
+        CacheBudget {
+            capacity,
+            prefill_tokens: self.prefill.0,
+            per_prefill_token: self.prefill.1 as f64 / self.token.max(1) as f64,
         }
     }
 

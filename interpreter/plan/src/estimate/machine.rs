@@ -110,10 +110,14 @@ impl Machine {
     }
 }
 
+/// Bytes of a rank on a CPU beside its models and passes: libtorch, a tokenizer, and what loading leaves with the allocator.
+const HOST_PROCESS: u64 = 220_000_000;
+
 /// A machine of which nothing is known but its size: ranks divide its cores and its memory.
 pub fn estimate(ranks: usize, cores: usize, memory: u64) -> Cluster {
     let mut device = DeviceSpec::cores(cores as f64 / ranks as f64);
     device.memory = memory / ranks as u64;
+    device.process = HOST_PROCESS;
     Cluster {
         nodes: 1,
         devices: ranks,

@@ -10,57 +10,89 @@ const SIZES: [usize; 7] = [32768, 16384, 8192, 4096, 2048, 1024, 512];
 const ON_PROCESSORS: usize = 4096;
 /// Room that a pass larger than planned must have, over its estimate.
 const MARGIN: f64 = 1.5;
+/// The part of the free memory that a pass may fill before it recomputes its activations.
+const FULL: f64 = 0.95;
 
 impl Calls<'_> {
     /// As many as `free` bytes per device allow; what plans count on where none do.
     pub fn pass_tokens(&self, placement: &Placement, free: u64) -> usize {
-        let device = &self.costs.cluster.device;
-        let resident = self
-            .memory_of(placement)
-            .shares
-            .iter()
-            .map(|share| share.memory.total() - share.memory.activations)
-            .max();
-        let room = free
-            .saturating_sub(resident.unwrap_or(0))
-            .saturating_sub(device.process) as f64;
+        let room = self.room(placement, free);
         let fits = |tokens: &usize| {
-            let mut workload = self.costs.workload;
-            workload.cuts.training = *tokens as f64;
-            self.all()
-                .iter()
-                .zip(self.meshes(placement))
-                .all(|(call, mesh)| {
-                    let (Work::Train(batch, head, updates), Some(model)) =
-                        (call.longest, call.model)
-                    else {
-                        return true;
-                    };
-                    let needed = |batch| {
-                        memory::needed(
-                            &workload,
-                            model,
-                            Work::Train(batch, head, updates),
-                            &mesh.layout,
-                            self.width(call),
-                        ) as f64
-                    };
-                    if *tokens <= MICRO_TOKENS {
-                        return needed(batch) <= room;
-                    }
-                    // Prompts may be longer than expected, so the pass counts as full.
-                    MARGIN
-                        * needed(Batch {
-                            prompts: (tokens * mesh.layout.dp) as f64,
-                            ..batch
-                        })
-                        <= room
-                })
+            if *tokens <= MICRO_TOKENS {
+                return self.training(placement, *tokens, |batch, _| batch) <= room;
+            }
+            // Prompts may be longer than expected, so the pass counts as full.
+            let full = |batch, replicas| Batch {
+                prompts: (tokens * replicas) as f64,
+                ..batch
+            };
+            MARGIN * self.training(placement, *tokens, full) <= room
         };
         SIZES
             .into_iter()
-            .filter(|tokens| !device.is_host() || *tokens <= ON_PROCESSORS)
+            .filter(|tokens| !self.costs.cluster.device.is_host() || *tokens <= ON_PROCESSORS)
             .find(fits)
             .unwrap_or(MICRO_TOKENS)
+    }
+
+    /// Tokens of the largest training pass whose activations fit in `free` bytes per device. A prompt much longer than those
+    /// that the plan was made for can exceed it.
+    pub fn recompute_above(&self, placement: &Placement, free: u64) -> usize {
+        let room = FULL * self.room(placement, free);
+        let fits = |tokens: usize| {
+            let one = Batch {
+                prompts: 1.0,
+                group: 1.0,
+                prompt: 0.0,
+                response: tokens as f64,
+            };
+            self.training(placement, tokens, |_, _| one) <= room
+        };
+        // Binary search, bit by bit.
+        (0..30).rev().fold(0, |most, bit| {
+            if fits(most | 1 << bit) {
+                most | 1 << bit
+            } else {
+                most
+            }
+        })
+    }
+
+    /// Bytes that the fullest device has left beside what is resident.
+    fn room(&self, placement: &Placement, free: u64) -> f64 {
+        let shares = self.memory_of(placement).shares;
+        let resident = shares
+            .iter()
+            .map(|share| share.memory.total() - share.memory.activations)
+            .max();
+        free.saturating_sub(resident.unwrap_or(0))
+            .saturating_sub(self.costs.cluster.device.process) as f64
+    }
+
+    /// Bytes of the largest training pass with a budget of `tokens`. `rows` gives a minibatch, from the program's and the number
+    /// of replicas.
+    fn training(
+        &self,
+        placement: &Placement,
+        tokens: usize,
+        rows: impl Fn(Batch, usize) -> Batch,
+    ) -> f64 {
+        let mut workload = self.costs.workload;
+        workload.cuts.training = tokens as f64;
+        let calls = self.all().iter().zip(self.meshes(placement));
+        let needs = calls.filter_map(|(call, mesh)| {
+            let Work::Train(batch, head, updates) = call.longest else {
+                return None;
+            };
+            let work = Work::Train(rows(batch, mesh.layout.dp), head, updates);
+            Some(memory::needed(
+                &workload,
+                call.model?,
+                work,
+                &mesh.layout,
+                self.width(call),
+            ))
+        });
+        needs.max().unwrap_or(0) as f64
     }
 }

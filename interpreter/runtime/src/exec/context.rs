@@ -1,6 +1,6 @@
 //! What lives as long as the run: data, tokenizers, models, optimizers, reward workers.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -19,7 +19,6 @@ use rlhf_lang::graph::{
     AxisId, ExprRef, ModelId, ModelKind, NodeKind, Op, Reward, RewardId, StateId,
 };
 use rlhf_plan::job::{Event, Job};
-use rlhf_plan::kv_cache::CacheSize;
 use rlhf_plan::program::{Instruction, RankProgram};
 use tch::Device;
 
@@ -31,12 +30,13 @@ use super::interrupt::Interrupt;
 use super::loading::{configs, dtypes};
 use super::messages::Messages;
 use super::pass::Pass;
+use super::ranks_agree::MemorySizes;
 use super::resume_state::Beginning;
 use super::retention::Retention;
 use super::run_files::Record;
 use super::saving::{self, Pace};
 use super::schedule::{Cursors, iterations, step_load};
-use super::{Emit, environments, ranks_agree};
+use super::{Emit, environments};
 use crate::device;
 use crate::fault::{Fault, Result};
 use crate::model::{Config, HeadKind};
@@ -91,10 +91,8 @@ pub struct Context<'a> {
     pub engines: HashMap<String, Served>,
     /// Iterations by the program's schedule, which `iterations` and learning rates refer to.
     pub scheduled: usize,
-    /// Tokens of a micro-batch in training, on which all ranks agree.
-    pub pass_tokens: usize,
-    /// Capacity of the KV cache of each `generate` call, by node, on which all ranks agree.
-    pub kv_caches: BTreeMap<u32, CacheSize>,
+    /// Sizes of passes and KV caches, on which all ranks agree.
+    pub sizes: MemorySizes,
     /// The last iteration of this run.
     pub last: usize,
     /// Warnings that were said: their codes, or their words.
@@ -191,10 +189,8 @@ impl<'a> Context<'a> {
         let all: Vec<usize> = (0..world.size()).collect();
         let messages = Messages::new(world.apart("messages", &all)?, device);
         let ranks = world.group(&all)?;
-        let (pass_tokens, kv_caches) = ranks_agree::sizes(job, &*ranks)?;
         let mut context = Context {
-            pass_tokens,
-            kv_caches,
+            sizes: MemorySizes::agree(job, &*ranks)?,
             states: first_states(graph, &tables),
             cursors: beginning.cursors.clone(),
             job,

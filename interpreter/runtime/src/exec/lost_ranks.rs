@@ -56,7 +56,7 @@ impl Context<'_> {
             number::bytes(counted)
         );
         told.help(
-            "`{ recompute: true }` or `offload: optimizer` in `place`, a smaller `minibatch`, shorter responses or more ranks \
+            "`{ recompute: true }` or `offload: optimizer` in `place`, a smaller `minibatch`, shorter prompts or responses, or more ranks \
              need less; `rlhf plan` says how much",
         )
     }

@@ -8,7 +8,7 @@ use rlhf_comm::{Combine, Group, World};
 use rlhf_kernels::philox;
 use rlhf_lang::graph::Graph;
 use rlhf_plan::job::{Job, Party};
-use rlhf_plan::kv_cache::CacheSize;
+use rlhf_plan::kv_cache::CacheBudget;
 use serde::Serialize;
 use tch::Tensor;
 
@@ -16,6 +16,7 @@ use super::resume_state::Beginning;
 use super::{Emit, lost_ranks};
 use crate::fault::{Fault, Result};
 use crate::rendezvous::{Meeting, meet};
+use crate::sizes::SIZES;
 
 /// Fails on all ranks, naming what differs, unless every rank has the same program, params, seed and plan.
 pub fn agree(job: &Job, world: &dyn World) -> Result<()> {
@@ -63,31 +64,43 @@ pub fn agree(job: &Job, world: &dyn World) -> Result<()> {
     }))
 }
 
-/// The tokens of a micro-batch and the capacities of KV caches. They follow from each machine's free memory, so all ranks take
-/// the least.
-pub fn sizes(job: &Job, ranks: &dyn Group) -> Result<(usize, BTreeMap<u32, CacheSize>)> {
-    let caches = job
-        .kv_caches
-        .values()
-        .flat_map(|cache| [cache.tokens, cache.sequences]);
-    let own = std::iter::once(job.pass_tokens).chain(caches);
-    let negated: Vec<i64> = own
-        .map(|size| -i64::try_from(size).unwrap_or(i64::MAX))
-        .collect();
-    let negated = Tensor::from_slice(&negated);
-    ranks.all_reduce(&negated, Combine::Max)?;
-    let least: Vec<usize> = Vec::<i64>::try_from(&negated)?
-        .iter()
-        .map(|size| -size as usize)
-        .collect();
-    let caches = least[1..].chunks(2).map(|pair| CacheSize {
-        tokens: pair[0],
-        sequences: pair[1],
-    });
-    Ok((
-        least[0],
-        job.kv_caches.keys().copied().zip(caches).collect(),
-    ))
+/// The sizes that follow from free memory. That differs between machines, so all ranks take the least.
+#[derive(Debug)]
+pub struct MemorySizes {
+    /// Tokens of a micro-batch in training.
+    pub pass_tokens: usize,
+    /// Tokens above which a training pass recomputes its activations.
+    pub recompute_above: usize,
+    /// The KV cache of each `generate` call, by node.
+    pub kv_caches: BTreeMap<u32, CacheBudget>,
+}
+
+impl MemorySizes {
+    /// The least that any rank was told.
+    pub fn agree(job: &Job, ranks: &dyn Group) -> Result<MemorySizes> {
+        let mut sizes = MemorySizes {
+            pass_tokens: job.pass_tokens,
+            recompute_above: job
+                .recompute_above
+                .unwrap_or(usize::MAX)
+                .min(SIZES.recompute_above),
+            kv_caches: job.kv_caches.clone(),
+        };
+        let mut all = vec![&mut sizes.pass_tokens, &mut sizes.recompute_above];
+        for CacheBudget { capacity, .. } in sizes.kv_caches.values_mut() {
+            all.extend([&mut capacity.tokens, &mut capacity.sequences]);
+        }
+        let negated: Vec<i64> = all
+            .iter()
+            .map(|size| -i64::try_from(**size).unwrap_or(i64::MAX))
+            .collect();
+        let negated = Tensor::from_slice(&negated);
+        ranks.all_reduce(&negated, Combine::Max)?;
+        for (size, least) in all.into_iter().zip(Vec::<i64>::try_from(&negated)?) {
+            *size = -least as usize;
+        }
+        Ok(sizes)
+    }
 }
 
 /// The program without what may be elsewhere on each machine, and without the plan, which is compared by itself.

@@ -107,7 +107,7 @@ impl Context<'_> {
                 export::write_json(
                     &dir.join(JOB),
                     &Job {
-                        pass_tokens: self.pass_tokens,
+                        pass_tokens: self.sizes.pass_tokens,
                         ..self.job.clone()
                     },
                 )?;

@@ -27,6 +27,7 @@ use crate::expr;
 use crate::fault::{Fault, Result};
 use crate::generate::{self, CacheSize, Ending, Partner, Request, SampleKey};
 use crate::model::Peers;
+use crate::sizes::SIZES;
 use crate::value::{Data, Value, align};
 
 /// What a model is asked, and the same as tokens.
@@ -198,11 +199,7 @@ impl Context<'_> {
                 .map(|engine| engine.workers)
                 .or(self.layout(id).decode)
                 .unwrap_or(generate::MAX_ROWS),
-            cache: self
-                .kv_caches
-                .get(&id.0)
-                .copied()
-                .unwrap_or(CacheSize::UNLIMITED),
+            cache: self.kv_cache(id, &prompts[own.clone()]),
         };
         let starts = with
             .as_ref()
@@ -298,6 +295,17 @@ impl Context<'_> {
         let drawn = Drawn::of(rollout, (asked, prompts), group, &all, &tokens)?;
         pass.sampled_tokens += drawn.rows.tokens();
         self.bind_rollout(drawn, node.kind.members(), pass)
+    }
+
+    /// The capacity of a call's KV cache beside the largest prefill pass of these prompts.
+    fn kv_cache(&self, id: NodeId, prompts: &[Arc<[u32]>]) -> CacheSize {
+        let lengths = prompts.iter().map(|prompt| prompt.len());
+        let together = lengths.clone().sum::<usize>().min(SIZES.gpu_prefill_tokens);
+        let largest = lengths.fold(together, usize::max);
+        let budget = self.sizes.kv_caches.get(&id.0);
+        budget.map_or(CacheSize::UNLIMITED, |budget| {
+            budget.beside_prefill(largest)
+        })
     }
 
     /// M120 unless the tokens of a rollout mean the same to a model.

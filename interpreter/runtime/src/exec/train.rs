@@ -125,6 +125,7 @@ impl Context<'_> {
                 let Some(optimizer) = held.optimizer.as_mut() else {
                     continue;
                 };
+                held.model.recompute_above = self.sizes.recompute_above;
                 let step = Step {
                     optimizer,
                     lr,
@@ -137,7 +138,7 @@ impl Context<'_> {
                     &drawn,
                     &mut held.model,
                     step,
-                    self.pass_tokens,
+                    self.sizes.pass_tokens,
                 )
                 .map_err(|f| at_iteration(f, pass.iteration).at(node.span))?;
                 if updates.is_empty()

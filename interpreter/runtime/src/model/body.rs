@@ -169,10 +169,12 @@ impl Body {
         let mut x = self.entered(model);
         let mut steps = Vec::with_capacity(self.config.layers);
         let mut spread = Spread::default();
+        let recomputes =
+            self.peers.layout.recompute || self.crossing.lines() as usize > model.recompute_above;
         for (i, layer) in model.layers(0..self.config.layers) {
             let (output, kept) = self.layer_taped(i, &layer, x);
             kept.widened.count(&mut spread);
-            steps.push(if self.peers.layout.recompute {
+            steps.push(if recomputes {
                 Step::Again(kept.input)
             } else {
                 Step::Kept(Box::new(kept))

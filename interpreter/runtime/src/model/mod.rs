@@ -182,6 +182,8 @@ pub struct Model {
     pub cut: Cut,
     /// The ranks that have the others.
     pub peers: Peers,
+    /// Tokens above which a training pass recomputes its activations, also where its layout keeps them.
+    pub recompute_above: usize,
     layout: Arc<ParameterMap>,
     shares: Shares,
     flat: Tensor,
@@ -265,6 +267,7 @@ impl Model {
             layout: Arc::new(layout),
             shares,
             flat,
+            recompute_above: usize::MAX,
             gradient: None,
             progress: Default::default(),
             adapted: None,
@@ -292,6 +295,7 @@ impl Model {
             layout: self.layout.clone(),
             shares,
             flat,
+            recompute_above: usize::MAX,
             gradient: None,
             progress: Default::default(),
             adapted: None,

@@ -84,6 +84,7 @@ pub(super) fn start(
     let planning::Sizing {
         forecast,
         pass_tokens,
+        recompute_above,
         kv_caches,
     } = planning::sizing(
         graph,
@@ -132,6 +133,7 @@ pub(super) fn start(
             .map(|rank| forecast.of(rank).map_or(0, Held::total))
             .collect(),
         pass_tokens,
+        recompute_above,
         kv_caches,
         threads,
         dtype,

@@ -10,7 +10,7 @@ use crate::estimate::cost::Costs;
 use crate::estimate::decoding::Decoding;
 use crate::estimate::memory::{self, Memory, Role};
 use crate::estimate::work::Work;
-use crate::kv_cache::CacheSize;
+use crate::kv_cache::CacheBudget;
 use crate::layout::{Layout, Mesh, Offload};
 use crate::needs::scopes;
 use crate::placement::{self, Placement};
@@ -26,7 +26,7 @@ pub struct Occupancy {
     /// The peak of each device.
     pub shares: Vec<Share>,
     /// Capacity of the KV cache of each `generate` call, by node.
-    pub caches: BTreeMap<u32, CacheSize>,
+    pub caches: BTreeMap<u32, CacheBudget>,
     /// The meshes of the step's calls, with `decode` lowered to as many responses as the cache holds on average.
     pub effective: Vec<Mesh>,
 }
@@ -177,7 +177,7 @@ impl Calls<'_> {
                 need.frees_gradients = !device.is_host();
                 let capacity = decoding.capacity(self.cache_room(&shares, &need, &decoding));
                 need.own = decoding.peak(capacity);
-                caches.insert(call.node.0, capacity);
+                caches.insert(call.node.0, decoding.budget(capacity));
                 let cap = usual
                     .own(mesh.layout.dp)
                     .together(&mesh.layout, &workload.cuts)
