@@ -1,4 +1,4 @@
-//! What a run holds sampling to: the call's own `decode`, the memory that is free, and the numbers of training.
+//! Limits of sampling: the call's own `decode`, the memory that is free, and the numbers of training.
 
 use rlhf_tests::{Checkpoint, Scene};
 

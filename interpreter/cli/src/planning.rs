@@ -140,7 +140,7 @@ pub struct Sizing {
     pub kv_caches: BTreeMap<u32, CacheBudget>,
 }
 
-/// What a plan is expected to do with `free` bytes on each device, where the system says how many there are.
+/// The forecast and memory sizes of a plan with `free` bytes on each device, where the system says how many there are.
 /// `pass_tokens` chooses the size of its micro-batches.
 pub fn sizing(
     graph: &Graph,

@@ -120,9 +120,9 @@ fn fitting(items: Range<usize>, room: usize, size: impl Fn(usize) -> usize) -> u
 /// The passes of one replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schedule {
-    /// Its prompts among all, ascending.
+    /// Indices of the replica's prompts in the minibatch, ascending.
     pub prompts: Vec<usize>,
-    /// Its micro-batches, as ranges of its own responses. Those without any output are left out.
+    /// Micro-batches as ranges of the replica's responses, leaving out those without any output.
     pub micro_batches: Vec<Range<usize>>,
     /// Micro-batches of the replica that has most. Replicas that shard layers all run this many passes.
     pub most: usize,

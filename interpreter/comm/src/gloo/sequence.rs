@@ -43,7 +43,7 @@ impl fmt::Display for Operation {
 /// This rank's collectives in one group.
 #[derive(Debug)]
 pub(crate) struct Sequence {
-    /// The same on all members.
+    /// Identifier of the group, equal on all members.
     group: u64,
     /// The members before and after this rank, in a ring. If all neighbours agree, all members do.
     neighbours: [usize; 2],
@@ -95,7 +95,7 @@ impl Sequence {
         all
     }
 
-    /// Its state as one line: the group, the count, the hash, the last operation.
+    /// The state as one line: the group, the count, the hash, the last operation.
     fn line(&self) -> String {
         let entries = lock(&self.entries);
         let (all, last) = entries

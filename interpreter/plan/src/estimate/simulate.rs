@@ -45,7 +45,7 @@ pub struct Call {
     pub model: Option<ModelId>,
     /// What it computes.
     pub work: Work,
-    /// Its work with every response at its limit, which decides its memory.
+    /// The work with every response at its limit, which decides the call's memory.
     pub longest: Work,
     /// The calls whose results it needs, through whatever is computed between them.
     pub needs: Vec<usize>,

@@ -25,7 +25,7 @@ pub struct Drift {
 /// The forward pass of a training that drift is measured on: one over the model's own samples, at their temperature.
 #[derive(Clone, Copy, Debug)]
 pub struct OwnSamples {
-    /// Its index in the block.
+    /// Index of the forward call in the block.
     pub forward: usize,
     /// Updates by which the sampling weights may be older.
     stale: usize,

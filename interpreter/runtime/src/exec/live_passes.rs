@@ -31,7 +31,7 @@ pub struct SharedPass<'a> {
 struct Branch {
     index: usize,
     places: Places,
-    /// Its responses within each group of the tree.
+    /// Range of the responses within each group of the tree.
     members: Range<usize>,
 }
 

@@ -54,12 +54,12 @@ impl Batching {
 /// This replica's part of a pass.
 #[derive(Debug)]
 pub struct Split {
-    /// Its prompts among all, ascending.
+    /// Indices of the replica's prompts in the minibatch, ascending.
     prompts: Vec<usize>,
     group: usize,
     /// Where its responses are among all; none where it has all.
     places: Option<Places>,
-    /// Its own micro-batches, then fillers.
+    /// The replica's micro-batches, then fillers.
     micro_batches: Vec<MicroBatch>,
     /// Micro-batches of the replica that has most.
     most: usize,
@@ -84,7 +84,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// Its part of the numbers of the replica's rows.
+    /// This micro-batch's slice of a tensor over all the replica's rows.
     pub fn of(&self, output: ForwardOutput, numbers: &Tensor) -> Result<Tensor> {
         let range = if outputs::per_token(output) {
             &self.tokens

@@ -15,7 +15,7 @@ pub struct Reached {
     pub rows: Rows,
     /// Places among all, unless everything is read.
     part: Option<Places>,
-    /// Its prompts among all.
+    /// Indices of the prompts in the whole batch.
     prompts: Vec<usize>,
 }
 

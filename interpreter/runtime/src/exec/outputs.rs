@@ -278,7 +278,7 @@ impl Places {
         Places::among(rows.responses.iter().map(Vec::len), responses)
     }
 
-    /// Those of some responses among all, which have these `lengths`.
+    /// The places of a subset of the responses, given the `lengths` of all.
     pub fn among(
         lengths: impl Iterator<Item = usize>,
         responses: impl Iterator<Item = usize>,

@@ -66,7 +66,7 @@ fn play(model: &Model, max_rows: usize, slowest: usize) -> Result<(Rows, Vec<f32
     play_within(model, max_rows, slowest, usize::MAX)
 }
 
-/// The same with a KV cache of so many tokens.
+/// Plays the episodes with a KV cache of so many tokens.
 fn play_within(
     model: &Model,
     max_rows: usize,
