@@ -89,6 +89,30 @@ fn the_std_of_one_element_is_none_unless_biased() {
 }
 
 #[test]
+fn the_std_of_equal_elements_is_exactly_zero_though_their_mean_is_rounded() {
+    for size in [3, 6, 7, 12] {
+        let groups = Vec::from_iter((1..20).map(|n| vec![f64::from(n) * 0.05; size]));
+        let mut b = Build::new();
+        let (dense, ragged) = (
+            b.input("r", Elem::Float, &[B, G]),
+            b.input("x", Elem::Float, &[B, G, T]),
+        );
+        let (over_group, over_tokens) = (
+            b.reduce(Reduce::Std, dense, &[G]),
+            b.reduce(Reduce::Var, ragged, &[T]),
+        );
+        assert_eq!(
+            value(&b, over_group, &[("r", json!(groups))]),
+            json!(vec![0.0; 19])
+        );
+        assert_eq!(
+            value(&b, over_tokens, &[("x", json!([groups]))]),
+            json!([vec![0.0; 19]])
+        );
+    }
+}
+
+#[test]
 fn the_std_of_equal_elements_has_gradient_zero() {
     let mut b = Build::new();
     let r = b.input("r", Elem::Float, &[B, G]);

@@ -204,6 +204,11 @@ impl Fold {
     fn var(&self, biased: bool) -> Result<Tensor> {
         let centred = self.x.f_sub(&self.spread(&self.mean()?)?)?;
         let squares = self.sum(&centred.f_square()?)?;
+        // The mean of equal elements may be rounded, and their variance is 0 all the same.
+        let x = self.x.f_detach()?;
+        let is_flat = self.max(&x)?.f_add(&self.max(&x.f_neg()?)?)?.f_eq(0.0)?;
+        let squares =
+            squares.f_masked_fill(&is_flat.f_logical_and(&squares.f_isfinite()?)?, 0.0)?;
         let free = if biased {
             self.counts.shallow_clone()
         } else {
