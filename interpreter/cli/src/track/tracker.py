@@ -209,10 +209,19 @@ def values_of(line: dict[str, Any], ambiguous: list[str]) -> dict[str, float]:
 
 
 def row_of(sample: dict[str, Any]) -> list[Any]:
-    prompt = sample["prompt"]
-    if isinstance(prompt, list):
-        prompt = "\n".join(f"{message['role']}: {message.get('content') or ''}" for message in prompt)
-    return [sample["iteration"], str(prompt), sample["response"], sample["reward"]]
+    """The response of an episode is all its messages, and why it ended."""
+    prompt, response = sample["prompt"], sample["response"]
+    if sample.get("messages"):
+        response = f"{transcript(sample['messages'])}\n(end: {sample.get('end')})"
+    return [sample["iteration"], transcript(prompt) if isinstance(prompt, list) else str(prompt), response, sample["reward"]]
+
+
+def transcript(messages: list[dict[str, Any]]) -> str:
+    def line(message: dict[str, Any]) -> str:
+        calls = [json.dumps(call.get("function", call), ensure_ascii=False) for call in message.get("tool_calls") or []]
+        return f"{message['role']}: " + " ".join(filter(None, [str(message.get("content") or ""), *calls]))
+
+    return "\n".join(map(line, messages))
 
 
 class Relay:
