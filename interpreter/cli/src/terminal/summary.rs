@@ -40,12 +40,14 @@ pub fn lines(history: &History, dir: &Path, seconds: f64) -> Vec<String> {
         let reports = history.evals.iter();
         let mut values = reports.filter_map(|r| *r.metrics.get(&name)?);
         let first = values.next();
-        let last = values.next_back().or(first);
-        let row = format!(
-            "{} → {}  (eval: first → last)",
-            number::metric(first),
-            number::metric(last)
-        );
+        let row = match values.next_back() {
+            Some(last) => format!(
+                "{} → {}  (eval: first → last)",
+                number::metric(first),
+                number::metric(last)
+            ),
+            None => format!("{}  (eval: only one)", number::metric(first)),
+        };
         rows.push((name, row));
     }
     let last = history.steps.last().map_or(0, |r| r.iteration);
