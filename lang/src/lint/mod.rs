@@ -9,6 +9,7 @@ mod e024_not_linear_over_rows;
 mod l006_constant_metric;
 mod l009_undocumented_param;
 mod l010_bare_constant;
+mod l013_epochs_with_rounds;
 mod m101_unanchored_policy;
 mod m102_version_mixup;
 mod m103_temperature_mismatch;
@@ -140,6 +141,7 @@ rules! {
     L010 l010_bare_constant: Compiler,
     L011 l011_unchanging_state: Compiler,
     L012 l012_impossible_case: Compiler,
+    L013 l013_epochs_with_rounds: Graph(check),
     M101 m101_unanchored_policy: Graph(check),
     M102 m102_version_mixup: Graph(check),
     M103 m103_temperature_mismatch: Graph(check),
