@@ -382,11 +382,19 @@ impl Builder<'_, '_> {
     /// The text between the quotes, escapes resolved.
     pub fn text(&self, pair: &Pair<'_, Rule>) -> String {
         let span = self.span(pair);
-        let raw = pair.as_str();
-        let inner = raw.get(1..raw.len().saturating_sub(1)).unwrap_or("");
+        let quoted = pair.as_str().trim_start_matches('r');
+        let quotes = if quoted.starts_with("\"\"\"") { 3 } else { 1 };
+        let inner = &quoted[quotes..quoted.len() - quotes];
+        if pair.as_str().starts_with('r') {
+            return inner.replace("\r\n", "\n");
+        }
         let mut out = String::with_capacity(inner.len());
         let mut rest = inner.char_indices();
         while let Some((at, c)) = rest.next() {
+            // A program means the same with the line endings of Windows.
+            if inner[at..].starts_with("\r\n") {
+                continue;
+            }
             if c != '\\' {
                 out.push(c);
                 continue;
@@ -398,7 +406,9 @@ impl Builder<'_, '_> {
                 'n' => out.push('\n'),
                 't' => out.push('\t'),
                 'r' => out.push('\r'),
-                '\\' | '"' => out.push(escaped),
+                '\\' | '"' | '\'' => out.push(escaped),
+                '\n' => {}
+                '\r' if rest.as_str().starts_with('\n') => _ = rest.next(),
                 'u' => {
                     let tail = &inner[at + 2..];
                     match unicode_escape(tail) {
@@ -413,7 +423,7 @@ impl Builder<'_, '_> {
                             }
                         }
                         None => {
-                            let lo = span.lo as usize + 1 + at;
+                            let lo = span.lo as usize + quotes + at;
                             let at = Span::new(span.file, lo, lo + 2);
                             self.report(
                                 Diagnostic::error(
@@ -427,11 +437,11 @@ impl Builder<'_, '_> {
                     }
                 }
                 other => {
-                    let lo = span.lo as usize + 1 + at;
+                    let lo = span.lo as usize + quotes + at;
                     let at = Span::new(span.file, lo, lo + 1 + other.len_utf8());
                     self.report(
                         Diagnostic::error("E001", at, format!("`\\{other}` is not an escape"))
-                            .help(format!("for a backslash itself write two: `\\\\{other}`"))
+                            .help(format!("for a backslash itself write two, `\\\\{other}`, or make the string raw: `r\"…\"`"))
                             .fix("double the backslash", vec![(at, format!("\\\\{other}"))]),
                     );
                     out.push('\\');

@@ -66,8 +66,12 @@ fn lexical(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         let replace = |right: &str| vec![(here, right.to_string())];
         let text = tokens.at(i);
         Some(match tokens.code[i].kind {
+            TokenKind::OpenText if text.trim_start_matches('r').starts_with("\"\"\"") => {
+                error(here, "this string has no closing `\"\"\"`")
+                    .help("a string of several lines ends with three quotes")
+            }
             TokenKind::OpenText => error(here, "this string has no closing `\"`")
-                .help("a string ends on the line it begins on; `\\n` in it is a line break"),
+                .help("a string ends on the line it begins on, unless it stands between `\"\"\"`"),
             TokenKind::BadNumber => error(here, format!("`{text}` is not a number"))
                 .help("numbers are written `8`, `1_000`, `0.5`, `1e-5`; names begin with a letter"),
             TokenKind::Other if text.contains(['“', '”', '„', '‘', '’']) => {
