@@ -28,6 +28,7 @@ pub struct Ask {
     pub min_tokens: usize,
     pub temperature: f64,
     pub top_p: Option<f64>,
+    pub min_p: Option<f64>,
     pub top_k: Option<usize>,
     pub stop: Vec<String>,
     /// Tokens that end the response; without any nothing does.
@@ -110,7 +111,7 @@ impl Server {
             "temperature": ask.temperature,
             "top_p": ask.top_p.unwrap_or(1.0),
             "top_k": ask.top_k.map_or(-1, |k| k as i64),
-            "min_p": 0.0,
+            "min_p": ask.min_p.unwrap_or(0.0),
             "repetition_penalty": 1.0,
             "presence_penalty": 0.0,
             "frequency_penalty": 0.0,

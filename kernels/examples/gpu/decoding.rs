@@ -325,6 +325,7 @@ fn samples(bench: &mut Bench) -> Result<(), String> {
             temperature: 1.0,
             top_k: None,
             top_p,
+            min_p: None,
         };
         let tokens = bench.zeros(&[rows], Kind::Int64);
         let mut to = tokens.shallow_clone();

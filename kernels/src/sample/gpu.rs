@@ -74,6 +74,7 @@ struct Arguments {
     temperature: f64,
     top_k: i64,
     top_p: f64,
+    min_p: f64,
     key: [u32; 2],
 }
 
@@ -148,6 +149,7 @@ impl Requests {
             temperature: from.rule.temperature,
             top_k: top_k.map_or(0, |k| k.max(1) as i64),
             top_p: from.rule.top_p.unwrap_or(1.0),
+            min_p: from.rule.min_p.unwrap_or(0.0),
             key: from.stream.key(),
         };
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.

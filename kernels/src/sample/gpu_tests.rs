@@ -13,6 +13,7 @@ const PLAIN: Rule = Rule {
     temperature: 1.0,
     top_k: None,
     top_p: None,
+    min_p: None,
 };
 const STEP: u32 = 3;
 
@@ -95,6 +96,7 @@ proptest! {
         temperature in prop::sample::select(vec![0.0, 0.25, 1.0, 1.7]),
         top_k in prop::sample::select(vec![None, None, Some(0), Some(1), Some(7), Some(90), Some(800)]),
         top_p in prop::sample::select(vec![None, None, Some(0.0), Some(0.3), Some(0.9), Some(1.0)]),
+        min_p in prop::sample::select(vec![None, None, Some(0.05), Some(1.0)]),
         size in prop::sample::select(vec![0.0f32, 0.1, 0.731, 1.0]),
         seed in any::<u64>(), half in any::<bool>(),
     ) {
@@ -108,7 +110,7 @@ proptest! {
         logits = Vec::try_from(Tensor::from_slice(&logits).to_kind(kind).to_kind(Kind::Float)).expect("numbers");
         // A second line, which the requests read first.
         let lines: Vec<f32> = logits.iter().rev().chain(&logits).copied().collect();
-        let rule = Rule { temperature, top_k, top_p };
+        let rule = Rule { temperature, top_k, top_p, min_p };
         let stream = Stream::new(seed, 1, 2);
         let request = |line, sample, until| Request { line, row: seed, sample, position: 40, banned: &banned, until };
         // The last one's position is no longer below its bound.

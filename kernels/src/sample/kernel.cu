@@ -31,9 +31,9 @@ struct Draws {
     Step step;
     // 0 takes the first of the largest logits.
     double temperature;
-    // 0 and 1 keep all.
+    // 0, 1 and 0 keep all.
     i64 top_k;
-    double top_p;
+    double top_p, min_p;
     u32 key[2];
 };
 
@@ -280,13 +280,15 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws) {
     } else if (!greedy && top != -INFINITY) {
         Kept kept = {1, -1};
         // The largest weight left is between 1 and 2 times 2^44 units, and a row has fewer than 2^18 times as much.
-        const u32 exponent = bits_of(exponential((top - row.top) * row.scale)) >> 23;
+        const float heaviest = exponential((top - row.top) * row.scale);
+        const u32 exponent = bits_of(heaviest) >> 23;
         const double unit = double(u64(1) << 44) * float_of((254 - exponent) << 23);
         if (a.top_k > 0) kept = keep(row, true, double(a.top_k), unit, -1);
         if (a.top_p < 1) {
             const u64 rank = keep(row, false, a.top_p, unit, kept.mass).rank;
             kept.rank = most(kept.rank, rank);
         }
+        kept.rank = most(kept.rank, u64(bits_of(float(a.min_p) * heaviest)) << 30);
         if (kept.rank > 1) {
             each_segment([&](i64 from, i64 to) { return weigh(row, from, to, kept.rank); });
         }

@@ -21,6 +21,8 @@ pub struct Rule {
     pub top_k: Option<usize>,
     /// Keeps only the fewest likeliest tokens whose probability sums to at least `p`.
     pub top_p: Option<f64>,
+    /// Of the tokens that those two keep, only the ones that are at least this share as likely as the likeliest.
+    pub min_p: Option<f64>,
 }
 
 impl Rule {
@@ -102,6 +104,9 @@ pub fn sample(
     } else {
         scratch.exclude(0, banned);
         scratch.keep(rule.top_k, rule.top_p);
+        if let Some(share) = rule.min_p {
+            scratch.keep_likely(share as f32);
+        }
         scratch.invert(0.0, u * scratch.total())
     };
     let token = token.ok_or(SampleError::NothingLeft)?;
@@ -264,6 +269,15 @@ impl Scratch {
     fn sum_again(&mut self, block: usize) {
         let end = self.weights.len().min((block + 1) * BLOCK);
         self.sums[block] = block_sum(&self.weights[block * BLOCK..end]);
+    }
+
+    /// Zeroes the weights below a share of the largest.
+    fn keep_likely(&mut self, share: f32) {
+        let least = share * largest(&self.weights);
+        for weight in &mut self.weights {
+            *weight = if *weight < least { 0.0 } else { *weight };
+        }
+        (0..self.weights.len().div_ceil(BLOCK)).for_each(|block| self.sum_again(block));
     }
 
     /// Zeroes the weights that top-k and top-p leave out.

@@ -17,7 +17,7 @@ pub struct Part<'a> {
     pub logits: &'a [f32],
     /// The tokens they belong to.
     pub tokens: Range<usize>,
-    /// How tokens are chosen. `top_k` and `top_p` need whole rows and are not looked at.
+    /// How tokens are chosen. `top_k`, `top_p` and `min_p` need whole rows and are not looked at.
     pub rule: &'a Rule,
     /// What is drawn.
     pub requests: &'a [Request<'a>],

@@ -17,8 +17,9 @@ fn reference(logits: &[f32], rule: &Rule, banned: &[u32]) -> Vec<f64> {
     let mass: f64 = order.iter().map(|&t| p[t]).sum();
     let mut kept = vec![0.0; p.len()];
     let mut sum = 0.0;
+    let least = rule.min_p.unwrap_or(0.0) * p[order[0]];
     for t in order {
-        if sum < rule.top_p.unwrap_or(2.0) * mass {
+        if sum < rule.top_p.unwrap_or(2.0) * mass && p[t] >= least {
             kept[t] = p[t];
             sum += p[t];
         }
@@ -36,6 +37,7 @@ const PLAIN: Rule = Rule {
     temperature: 1.0,
     top_k: None,
     top_p: None,
+    min_p: None,
 };
 
 #[test]
@@ -52,6 +54,10 @@ fn frequencies_of_20000_draws_match_the_definition() {
             ..PLAIN
         },
         Rule {
+            min_p: Some(0.3),
+            ..PLAIN
+        },
+        Rule {
             top_p: Some(0.8),
             ..PLAIN
         },
@@ -59,6 +65,7 @@ fn frequencies_of_20000_draws_match_the_definition() {
             temperature: 1.3,
             top_k: Some(40),
             top_p: Some(0.6),
+            min_p: None,
         },
     ];
     let banned = [4u32, 299];
@@ -134,6 +141,7 @@ fn the_logp_ignores_bans_and_filters() {
         temperature: 0.5,
         top_k: Some(3),
         top_p: Some(0.5),
+        min_p: Some(0.1),
     };
     let full = Rule {
         temperature: 0.5,

@@ -386,6 +386,12 @@ pub struct Sampling {
     pub min_tokens: usize,
     /// Ends a response when its text contains one of these.
     pub stop: Vec<String>,
+    /// Leaves out tokens that are less likely than this share of the likeliest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_p: Option<f64>,
+    /// Whether `.text` ends before the stop string.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub excludes_stop: bool,
 }
 
 /// The only thing that makes a new version of a model.

@@ -55,6 +55,6 @@ fn truncation(sampling: &Sampling) -> Option<String> {
     match (sampling.top_p, sampling.top_k) {
         (Some(p), _) if p < 1.0 => Some(format!("`top_p: {p}`")),
         (_, Some(k)) => Some(format!("`top_k: {k}`")),
-        _ => None,
+        _ => sampling.min_p.map(|p| format!("`min_p: {p}`")),
     }
 }

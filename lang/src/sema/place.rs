@@ -34,9 +34,10 @@ const SETTINGS: [(&str, Reads); 10] = [
 ];
 
 /// Settings that change results, and where each belongs.
-const MATHEMATICS: [(&str, &str); 15] = [
+const MATHEMATICS: [(&str, &str); 16] = [
     ("temperature", "`generate(…)`"),
     ("top_p", "`generate(…)`"),
+    ("min_p", "`generate(…)`"),
     ("top_k", "`generate(…)`"),
     ("min_tokens", "`generate(…)`"),
     ("stop", "`generate(…)`"),

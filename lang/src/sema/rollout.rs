@@ -32,6 +32,8 @@ impl Sema<'_> {
             label("stale"),
             label("with"),
             label("engine"),
+            label("min_p"),
+            label("include_stop"),
         ];
         let found = self.arguments("E016", callee, args, &slots)?;
         let scope = self.in_body(span, "generate")?;
@@ -64,6 +66,14 @@ impl Sema<'_> {
         let stop = match found[6] {
             Some(e) => self.stop_texts(e, env)?,
             None => vec![],
+        };
+        let min_p = match found[10] {
+            Some(e) => Some(self.real(e, env, "min_p", (0.0, 1.0))?).filter(|p| *p > 0.0),
+            None => None,
+        };
+        let excludes_stop = match found[11] {
+            Some(e) => !self.truth_of(e, env, "include_stop")?,
+            None => false,
         };
         let stale = match found[7] {
             Some(e) => self.whole(e, env, "stale", (0, ROWS))?,
@@ -107,6 +117,8 @@ impl Sema<'_> {
                     top_k,
                     min_tokens,
                     stop,
+                    min_p,
+                    excludes_stop,
                 },
                 stale,
                 with,

@@ -1,7 +1,9 @@
 //! The members of a rollout as values.
 
+use std::sync::Arc;
+
 use rlhf_inputs::{Conversation, Message};
-use rlhf_lang::graph::{Member, ValueId};
+use rlhf_lang::graph::{Member, NodeKind, ValueId};
 
 use super::context::Context;
 use super::pass::{Drawn, Pass};
@@ -53,9 +55,7 @@ impl Context<'_> {
                 .zip(&drawn.rows.responses)
                 .flat_map(|(episode, own)| episode.by_token(own.len()));
             let value = match member {
-                Member::Text => {
-                    Value::from_text(axes(), drawn.texts.iter().cloned().map(Some).collect())
-                }
+                Member::Text => Value::from_text(axes(), self.texts(&drawn)),
                 Member::Logp => Value::num(axes(), &drawn.logp),
                 Member::Finished => Value::from_bool(axes(), &drawn.finished, shapes)?,
                 // Of conversations alone, which `answer` binds.
@@ -97,6 +97,45 @@ impl Context<'_> {
         }
         pass.rollouts.insert(drawn.rollout, drawn);
         Ok(())
+    }
+
+    /// `.text` of each response: with `include_stop: false`, up to the stop string that ended it.
+    fn texts(&self, drawn: &Drawn) -> Vec<Option<Arc<str>>> {
+        let (model, sampling) = match self.job.graph.maker(drawn.rollout) {
+            Some(NodeKind::Generate {
+                model, sampling, ..
+            }) if sampling.excludes_stop => (model, sampling),
+            _ => return drawn.texts.iter().cloned().map(Some).collect(),
+        };
+        let tokenizer = &self.tokens[model.0 as usize];
+        let before_stop = |(text, tokens): (&Arc<str>, &Vec<u32>)| {
+            // A stop string within the first `min_tokens` ended nothing; the one that did reaches into the last token.
+            let passed = match (sampling.min_tokens, tokens.split_last()) {
+                (1.., Some((_, earlier))) => {
+                    let last = tokenizer
+                        .decode(tokens)
+                        .len()
+                        .saturating_sub(tokenizer.decode(earlier).len());
+                    text.len().saturating_sub(last)
+                }
+                _ => 0,
+            };
+            let found = sampling
+                .stop
+                .iter()
+                .flat_map(|stop| text.match_indices(stop.as_str()));
+            let end = found
+                .filter(|(at, stop)| at + stop.len() > passed)
+                .map(|(at, _)| at)
+                .min();
+            Some(text[..end.unwrap_or(text.len())].into())
+        };
+        drawn
+            .texts
+            .iter()
+            .zip(&drawn.rows.responses)
+            .map(before_stop)
+            .collect()
     }
 }
 

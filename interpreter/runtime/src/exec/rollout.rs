@@ -154,6 +154,7 @@ impl Context<'_> {
         let draw = generate::Sampling {
             temperature: sampling.temperature,
             top_p: sampling.top_p,
+            min_p: sampling.min_p,
             top_k: sampling.top_k,
             min_tokens: sampling.min_tokens,
             max_tokens,

@@ -28,7 +28,7 @@ pub(super) struct Apart<'a> {
 impl Apart<'_> {
     /// A draw for each request, the same on every rank.
     pub(super) fn draw(&self, rule: &Rule, requests: &[Request]) -> Result<Vec<Drawn>> {
-        if rule.top_k.is_some() || rule.top_p.is_some() {
+        if rule.top_k.is_some() || rule.top_p.is_some() || rule.min_p.is_some() {
             let rows = self.whole_rows()?;
             let rows = floats(&rows)?;
             return Ok(sample::sample_rows(rows, self.vocabulary, rule, requests));

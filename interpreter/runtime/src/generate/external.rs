@@ -155,6 +155,7 @@ impl External<'_> {
             min_tokens: sampling.min_tokens.saturating_sub(drawn).min(max_tokens),
             temperature: sampling.temperature,
             top_p: sampling.top_p,
+            min_p: sampling.min_p,
             top_k: sampling.top_k,
             stop: sampling.stop.clone(),
             eos: self.ending.eos.to_vec(),

@@ -44,6 +44,8 @@ pub struct Sampling {
     pub temperature: f64,
     /// Draws from the fewest likeliest tokens whose probability reaches this.
     pub top_p: Option<f64>,
+    /// Draws from the tokens that are at least this share as likely as the likeliest.
+    pub min_p: Option<f64>,
     /// Draws from this many likeliest tokens.
     pub top_k: Option<usize>,
     /// No response ends before it has this many tokens.
@@ -62,6 +64,7 @@ impl Default for Sampling {
         Sampling {
             temperature: 1.0,
             top_p: None,
+            min_p: None,
             top_k: None,
             min_tokens: 0,
             max_tokens: 64,
@@ -164,6 +167,7 @@ impl Request<'_> {
             temperature: self.sampling.temperature,
             top_k: self.sampling.top_k,
             top_p: self.sampling.top_p,
+            min_p: self.sampling.min_p,
         }
     }
 

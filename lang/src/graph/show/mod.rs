@@ -55,6 +55,9 @@ fn describe(graph: &Graph, id: NodeId) -> String {
             if let Some(k) = sampling.top_k {
                 text += &format!(", top_k {k}");
             }
+            if let Some(p) = sampling.min_p {
+                text += &format!(", min_p {p}");
+            }
             if *stale > 0 {
                 text += &format!(", up to {stale} versions old");
             }
