@@ -3,11 +3,14 @@
 //!
 //! Nothing here needs libtorch, so `rlhf check` and the ranks read the same files in the same way.
 
+pub mod as_text;
+pub mod big_integers;
 mod conversation;
 pub mod engine;
 pub mod files;
 pub mod numbers;
 pub mod prefix;
+mod python_literal;
 pub mod reward;
 pub mod rows;
 mod service;

@@ -178,7 +178,7 @@ impl Service {
         longest: u64,
         read: impl Fn(&[u8]) -> Result<T, Refused>,
     ) -> Result<T, Refused> {
-        let body: Arc<str> = body.to_string().into();
+        let body: Arc<str> = crate::big_integers::unwrap(&body.to_string()).into();
         let (mut pause, mut left) = (PAUSE, self.tries);
         loop {
             left -= 1;

@@ -1,5 +1,7 @@
 //! Numbers as people read them.
 
+use crate::graph::Elem;
+
 /// Shown where there is no number.
 const NONE: &str = "–";
 
@@ -38,6 +40,19 @@ fn trimmed(digits: &str) -> &str {
     } else {
         digits
     }
+}
+
+/// A number as `text(x)` writes it, which is as Python's f-strings do; none unless it is finite.
+pub fn in_prompt(x: f64, elem: Elem, decimals: Option<usize>) -> Option<String> {
+    x.is_finite().then(|| match (decimals, format!("{x:?}")) {
+        (Some(decimals), _) => format!("{x:.decimals$}"),
+        // Adding 0 turns −0 into 0.
+        _ if elem == Elem::Int => format!("{:.0}", x + 0.0),
+        (_, shortest) => match shortest.split_once('e') {
+            Some((digits, power)) => format!("{digits}e{:+03}", power.parse().unwrap_or(0)),
+            None => shortest,
+        },
+    })
 }
 
 /// `1.7 ms`, `0.128 s`, `19.8 s`, `8 min 12 s`, `3 h 5 min`.

@@ -115,9 +115,12 @@ impl RewardCommand {
     }
 
     fn share(&self, reward: &Reward, at: usize, calls: &[Vec<Json>]) -> Answer {
-        let lines = calls
-            .iter()
-            .map(|call| format!("{}\n", object(reward, call)));
+        let lines = calls.iter().map(|call| {
+            format!(
+                "{}\n",
+                crate::big_integers::unwrap(&object(reward, call).to_string())
+            )
+        });
         let longest = LONGEST * (1 + calls.len() as u64);
         let ran = match self.run(lines.collect(), longest, reward) {
             Ok(ran) => ran,

@@ -53,9 +53,9 @@ impl Line {
         until: Option<Instant>,
     ) -> Result<(), Broken> {
         // Numbers, texts and names are all that is sent, and these JSON can hold.
-        let mut text = serde_json::to_vec(message).map_err(|_| Broken::Closed)?;
-        text.push(b'\n');
-        let mut rest = text.as_slice();
+        let text = serde_json::to_string(message).map_err(|_| Broken::Closed)? + "\n";
+        let text = crate::big_integers::unwrap(&text);
+        let mut rest = text.as_bytes();
         while !rest.is_empty() {
             let limit = self.stream.set_write_timeout(left(until)?);
             match limit.and_then(|()| self.stream.write(rest)) {

@@ -8,7 +8,8 @@ use std::borrow::Cow;
 use rlhf_lang::graph::{Data, Elem};
 use serde_json::{Map, Value as Json, json};
 
-use super::{describe, python_literal};
+use super::describe;
+use crate::python_literal;
 use crate::{Conversation, Message};
 
 /// The columns that a conversation reads beside its own, as TRL does.
@@ -68,7 +69,7 @@ fn parsed(cell: &Json) -> Result<Cow<'_, Json>, Odd> {
 
 /// What a text holds that is a list or an object, as JSON or as Python prints them.
 pub(super) fn written(text: &str) -> Option<Json> {
-    let found = serde_json::from_str(text)
+    let found = serde_json::from_str(&crate::big_integers::wrap(text))
         .ok()
         .or_else(|| python_literal::literal(text));
     found.filter(|json: &Json| json.is_array() || json.is_object())

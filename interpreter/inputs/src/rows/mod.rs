@@ -31,7 +31,6 @@ mod parquet;
 mod parts;
 mod path;
 mod pattern;
-mod python_literal;
 mod raw_json;
 mod splits;
 mod stream;

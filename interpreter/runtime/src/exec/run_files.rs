@@ -190,8 +190,8 @@ fn empty(dir: &Path) -> Result<()> {
 }
 
 fn append(file: &mut File, path: &Path, line: &impl Serialize) -> Result<()> {
-    let mut text = serde_json::to_string(line).map_err(|e| Fault::new(e.to_string()))?;
-    text.push('\n');
+    let text = serde_json::to_string(line).map_err(|e| Fault::new(e.to_string()))? + "\n";
+    let text = rlhf_inputs::big_integers::unwrap(&text);
     let length = file.metadata().map(|m| m.len());
     file.write_all(text.as_bytes()).map_err(|e| {
         // What a full disk took of the line would become one with the next.

@@ -20,6 +20,11 @@ pub(in super::super) fn data(value: &(impl Serialize + ?Sized)) -> Value {
 }
 
 fn of_json(json: Json) -> Value {
+    if let Some(digits) = crate::big_integers::digits(&json) {
+        return digits
+            .parse::<i128>()
+            .map_or_else(|_| digits.into(), Value::from);
+    }
     match json {
         Json::Array(items) => Value::from_object(List(items.into_iter().map(of_json).collect())),
         Json::Object(entries) => {

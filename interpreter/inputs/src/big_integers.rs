@@ -1,0 +1,85 @@
+//! Integers beyond 64 bits, which `serde_json` would round and Python keeps.
+//!
+//! Within the interpreter such a number is an object with its digits. [`wrap`] makes these objects before a text is parsed, and
+//! [`unwrap`] turns them back into numbers in JSON that leaves the process.
+
+use std::borrow::Cow;
+use std::sync::LazyLock;
+
+use regex::{Captures, Regex};
+use serde_json::{Value as Json, json};
+
+const KEY: &str = "\0digits";
+/// Python refuses to read an integer with more digits.
+const MOST_DIGITS: usize = 4300;
+
+/// The integer that a text spells, with an optional sign and leading zeros.
+pub fn parse(text: &str) -> Option<Json> {
+    let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
+    if unsigned.is_empty() || !unsigned.bytes().all(|b| b.is_ascii_digit()) {
+        return None;
+    }
+    let small = text.parse::<i64>().map(Json::from);
+    let small = small.or_else(|_| text.parse::<u64>().map(Json::from));
+    let (sign, digits) = (
+        &text[..usize::from(text.starts_with('-'))],
+        unsigned.trim_start_matches('0'),
+    );
+    let big = || (digits.len() <= MOST_DIGITS).then(|| json!({ KEY: format!("{sign}{digits}") }));
+    small.ok().or_else(big)
+}
+
+/// The digits of a big integer; none for any other value.
+pub fn digits(json: &Json) -> Option<&str> {
+    json.get(KEY)?.as_str()
+}
+
+/// A JSON text with objects in place of its big integers.
+pub fn wrap(text: &str) -> Cow<'_, str> {
+    static LONG: LazyLock<Regex> = LazyLock::new(|| pattern("[0-9]{19}"));
+    /// Strings and all other numbers are matched too, so that digits within them stay.
+    static TOKEN: LazyLock<Regex> =
+        LazyLock::new(|| pattern(r#"(?s)"(?:[^"\\]|\\.)*"|-?[0-9][0-9.eE+-]*"#));
+    if !LONG.is_match(text) {
+        return text.into();
+    }
+    TOKEN.replace_all(text, |found: &Captures| match parse(&found[0]) {
+        Some(big) if big.is_object() => big.to_string(),
+        _ => found[0].into(),
+    })
+}
+
+/// Compact JSON with its big integers as numbers. No string can match: quotes within strings are escaped.
+pub fn unwrap(text: &str) -> Cow<'_, str> {
+    static WRAPPED: LazyLock<Regex> =
+        LazyLock::new(|| pattern(r#"\{"\\u0000digits":"(-?[1-9][0-9]*)"\}"#));
+    if !text.contains(r"\u0000digits") {
+        return text.into();
+    }
+    WRAPPED.replace_all(text, "$1")
+}
+
+fn pattern(text: &str) -> Regex {
+    Regex::new(text).expect("the pattern is constant")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_keeps_all_digits_from_text_to_text() {
+        let text = r#"{"a":[2954312706550833698643,-9223372036854775809,18446744073709551615,0.5],"b":"\" 2954312706550833698643"}"#;
+        let json: Json = serde_json::from_str(&wrap(text)).expect("JSON");
+        assert_eq!(digits(&json["a"][1]), Some("-9223372036854775809"));
+        assert_eq!(json["a"][2], u64::MAX);
+        assert_eq!(unwrap(&json.to_string()), text);
+        // A string that holds the wrapped form stays a string.
+        let quoted = Json::from(json.to_string()).to_string();
+        assert_eq!(unwrap(&quoted), quoted);
+        assert_eq!(
+            wrap("1.2954312706550833698643e3"),
+            "1.2954312706550833698643e3"
+        );
+    }
+}
