@@ -22,14 +22,17 @@ pub(super) struct Answering {
     pub gap: String,
     /// What ends it.
     pub end: Option<Ending>,
+    /// Whether the template writes no end of its own, so that the next role's mark is the end token, as in GLM.
+    pub ends_by_role: bool,
 }
 
 impl Answering {
     /// Asks the template of `tokens`, whose checkpoint names `stops` as end tokens: the first of them behind
-    /// an answer ends it, else the last of the tokenizer's added tokens there.
+    /// an answer ends it, else the last of the tokenizer's added tokens there, else the one that opens the user's next message.
     pub(super) fn of(tokens: &Tokens, stops: &[u32]) -> Answering {
         let asked = Conversation::user("What is said?");
         let whole = asked.followed_by(&[Message::new("assistant", MARK)]);
+        let by_role = || tokens.opening_end(&whole, &Message::new("user", "And then?"), stops);
         let Ok(whole) = tokens.render(&whole, Turn::Closed) else {
             return Answering::default();
         };
@@ -52,14 +55,44 @@ impl Answering {
             text: after[..length].into(),
             id,
         });
+        let by_role = end.is_none().then(by_role).flatten();
         Answering {
             gap: gap.into(),
-            end,
+            ends_by_role: by_role.is_some(),
+            end: end.or(by_role),
         }
     }
 }
 
 impl Tokens {
+    /// The one of `stops` with which the template opens the message `next` behind a conversation.
+    pub(super) fn opening_end(
+        &self,
+        chat: &Conversation,
+        next: &Message,
+        stops: &[u32],
+    ) -> Option<Ending> {
+        let answered = chat.with([
+            Message::new("user", "What is said?"),
+            Message::new("assistant", MARK),
+            next.clone(),
+        ]);
+        let text = self.render(&answered, Turn::Closed).ok()?;
+        self.leading_end(text.rsplit_once(MARK)?.1, stops)
+    }
+
+    /// The one of `stops` that a text begins with, and the white space before it.
+    pub(super) fn leading_end(&self, text: &str, stops: &[u32]) -> Option<Ending> {
+        stops.iter().find_map(|&id| {
+            let end = self.text_of(id).filter(|end| !end.is_empty())?;
+            let rest = text.trim_start().strip_prefix(&end)?;
+            Some(Ending {
+                text: text[..text.len() - rest.len()].into(),
+                id,
+            })
+        })
+    }
+
     /// The ids that end a response when a model writes: those that the checkpoint names
     /// (`generation_config.json`, else `config.json`), in their order, the tokenizer's `eos_token`, and what the
     /// template writes behind an answer. A trained model has to stop at each of them.

@@ -22,10 +22,10 @@ impl Tokens {
         let is_space =
             |id: &u32| !self.eos.contains(id) && self.decode_all(&[*id]).trim().is_empty();
         let spaces = ids.iter().take_while(|id| is_space(id)).count();
-        if [written.last(), ids.get(spaces)]
-            .iter()
-            .all(|id| id.is_some_and(|id| self.eos.contains(id)))
-        {
+        let is_end = |id: Option<&u32>| id.is_some_and(|id| self.eos.contains(id));
+        let (own, next) = (written.last(), ids.get(spaces));
+        // Where the end token is the next role's mark, another one cannot stand in for it.
+        if is_end(own) && is_end(next) && (own == next || !self.answering.ends_by_role) {
             ids.drain(..=spaces);
         }
         Ok(ids)

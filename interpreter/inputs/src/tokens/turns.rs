@@ -83,7 +83,7 @@ impl Tokens {
                 before = asked;
             }
         }
-        let written = match self.in_place(&whole, &before, said)? {
+        let mut written = match self.in_place(&whole, &before, said)? {
             Some(written) => written,
             None => {
                 remarks.push(rewritten());
@@ -91,6 +91,9 @@ impl Tokens {
                     .ok_or_else(no_continuation)?
             }
         };
+        if self.answering.ends_by_role {
+            self.end_by_role(&whole, &mut written);
+        }
         let (ids, places) = self.behind(&before, &written.text[before.len()..])?;
         let learnt = |place: &Range<usize>| {
             let (lo, hi) = (place.start + before.len(), place.end + before.len());
@@ -107,6 +110,32 @@ impl Tokens {
             text,
             remarks,
         })
+    }
+
+    /// Adds the next role's mark to each answer that is learnt. Behind the last answer it writes the one that would follow.
+    fn end_by_role(&self, Whole { chat, .. }: &Whole, Written { text, learnt }: &mut Written) {
+        if let Some(last) = chat
+            .messages
+            .last()
+            .filter(|last| last.role() == "assistant")
+        {
+            let calls = last
+                .get("tool_calls")
+                .filter(|calls| calls.as_array().is_none_or(|all| !all.is_empty()));
+            let result = calls
+                .and_then(|_| self.opening_end(chat, &Message::new("tool", "Done."), &self.eos));
+            text.extend(
+                result
+                    .as_ref()
+                    .or(self.end_of_turn())
+                    .map(|end| end.text.as_str()),
+            );
+        }
+        for answer in learnt {
+            answer.end += self
+                .leading_end(&text[answer.end..], &self.eos)
+                .map_or(0, |end| end.text.len());
+        }
     }
 
     /// The conversation as the template writes it whole; none where the answers in it are not those that the
@@ -178,17 +207,40 @@ impl Tokens {
         if said.starts_with(&asked) {
             return Ok(Some(asked));
         }
-        let alike = asked.chars().zip(said.chars()).take_while(|(a, b)| a == b);
-        asked.truncate(alike.map(|(c, _)| c.len_utf8()).sum());
         let closed = whole.beginning(self, i, Turn::Closed)?;
-        Ok(asked.starts_with(&*closed).then_some(asked))
+        let Some((request, answer)) = asked
+            .strip_prefix(&*closed)
+            .zip(said.strip_prefix(&*closed))
+        else {
+            return Ok(None);
+        };
+        let kept = closed.len() + self.common_tokens(request, answer)?;
+        asked.truncate(kept);
+        Ok(Some(asked))
     }
 
-    /// The byte behind the first end token of a text; its length where it has none.
+    /// Bytes of the whole tokens that two texts begin with alike: `<think>` and `</think>` share none.
+    fn common_tokens(&self, a: &str, b: &str) -> Result<usize> {
+        let ((ours, places), (theirs, _)) = (self.behind("", a)?, self.behind("", b)?);
+        let alike = ours.iter().zip(&theirs).take_while(|(a, b)| a == b).count();
+        let mut ends = places[..alike].iter().map(|place| place.end);
+        Ok(ends
+            .rfind(|end| a.get(..*end).is_some_and(|common| b.starts_with(common)))
+            .unwrap_or(0))
+    }
+
+    /// The byte behind the first end token of a text, or before it if it opens the next message; the length where it has none.
     fn ended_at(&self, text: &str) -> usize {
         let ends = self.eos().iter().filter_map(|id| self.text_of(*id));
         let ends = ends.filter(|end| !end.is_empty());
-        let ends = ends.filter_map(|end| Some(text.find(&end)? + end.len()));
+        let own = |end: &str| {
+            if self.answering.ends_by_role {
+                0
+            } else {
+                end.len()
+            }
+        };
+        let ends = ends.filter_map(|end| Some(text.find(&end)? + own(&end)));
         ends.min().unwrap_or(text.len())
     }
 
@@ -197,7 +249,7 @@ impl Tokens {
     fn as_asked(&self, whole: &Whole, before: &str) -> Result<Option<Written>> {
         let (mut text, mut learnt, mut last) = (String::new(), vec![], None);
         for (i, message) in answers(whole) {
-            let Some(answer) = self.given_behind(whole, i)? else {
+            let Some((unused, answer)) = self.given_behind(whole, i)? else {
                 return Ok(None);
             };
             match last {
@@ -206,6 +258,9 @@ impl Tokens {
                     Some(between) => text += &between[self.ended_at(&between)..],
                     None => return Ok(None),
                 },
+            }
+            if text.ends_with(&unused) {
+                text.truncate(text.len() - unused.len());
             }
             if message.is_learnt() {
                 learnt.push(text.len()..text.len() + answer.len());
@@ -226,16 +281,28 @@ impl Tokens {
         }))
     }
 
-    /// What the template writes of message `i` behind the one before it, and behind its request for an answer.
-    fn given_behind(&self, whole: &Whole, i: usize) -> Result<Option<String>> {
+    /// The end of the request for message `i` that the template leaves out when it writes the answer, and the answer behind the
+    /// rest.
+    fn given_behind(&self, whole: &Whole, i: usize) -> Result<Option<(String, String)>> {
         let Some(before) = i.checked_sub(1) else {
-            return Ok(self.given(whole, i)?.map(|(_, answer)| answer));
+            return Ok(self
+                .given(whole, i)?
+                .map(|(_, answer)| (String::new(), answer)));
         };
         let asked = self.behind_mark(whole, before, i, Turn::Open)?;
         let said = self.behind_mark(whole, before, i + 1, Turn::Closed)?;
-        let both = asked.zip(said);
-        let answer = both.and_then(|(asked, said)| Some(said.strip_prefix(&asked)?.to_string()));
-        Ok(answer.map(|answer| answer[..self.ended_at(&answer)].to_string()))
+        let closed = self.behind_mark(whole, before, i, Turn::Closed)?;
+        let (Some(asked), Some(said), Some(closed)) = (asked, said, closed) else {
+            return Ok(None);
+        };
+        let kept = if said.starts_with(&asked) {
+            asked.len()
+        } else {
+            self.common_tokens(&asked, &said)?
+        };
+        let answer = &said[kept..];
+        let is_answer = kept == asked.len() || kept > closed.len();
+        Ok(is_answer.then(|| (asked[kept..].into(), answer[..self.ended_at(answer)].into())))
     }
 
     /// What the template writes behind the content of message `i`, up to message `end`.

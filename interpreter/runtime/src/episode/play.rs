@@ -113,8 +113,16 @@ impl<'a> Play<'a> {
         }: Spoken,
     ) {
         let text = self.setup.tokens.decode(tokens);
+        let episode = &self.episodes[e];
+        let asked = episode
+            .told
+            .last()
+            .map_or(&episode.prompt, |told| &told.tokens);
         let (message, attempts) = match self.form.filter(|_| finished) {
-            Some(form) => self.setup.tokens.read_calls(form, tokens, &self.env.tools),
+            Some(form) => self
+                .setup
+                .tokens
+                .read_calls(form, asked, tokens, &self.env.tools),
             None => (Message::new("assistant", &text), vec![]),
         };
         self.episodes[e].messages.push(message);
