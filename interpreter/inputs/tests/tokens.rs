@@ -202,3 +202,23 @@ fn smollm2_equals_transformers() {
     assert_eq!(tokens.eos(), [2]);
     assert_eq!(tokens.vocab(), 49_152);
 }
+
+#[test]
+fn a_text_of_megabytes_is_refused_as_a_prompt_and_truncated_as_a_response() {
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tokenizer");
+    let tokens = Tokens::load(fixture.as_ref()).unwrap().within(512);
+    let long = "wörd ".repeat(4 << 20);
+    assert_eq!(
+        tokens.prompt(long.as_str().into()).unwrap_err().code,
+        "M119"
+    );
+    let response = tokens
+        .answer("?".into(), long.as_str().into())
+        .unwrap()
+        .response;
+    assert!(
+        (513..1 << 19).contains(&response.len()),
+        "{}",
+        response.len()
+    );
+}

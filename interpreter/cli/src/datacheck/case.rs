@@ -68,7 +68,24 @@ pub struct Response {
     pub remarks: Vec<Diagnostic>,
 }
 
+/// A checkpoint's tokenizer, which knows the model's context length.
+pub fn tokenizer(folder: &Path) -> Result<Tokens, Box<Diagnostic>> {
+    let tokens = Tokens::load(folder)?;
+    Ok(match shape(folder) {
+        Some(shape) => tokens.within(shape.positions as usize),
+        None => tokens,
+    })
+}
+
 impl Example {
+    /// M119 of a prompt that is too long to be tokenised.
+    pub fn too_long(&self) -> Option<&Diagnostic> {
+        match &self.fault {
+            Some(Untokenized::Refused(why)) if why.code == "M119" => Some(why),
+            _ => None,
+        }
+    }
+
     /// The role of a message that may be the answer, where nothing else is: one that the template does not know.
     pub fn stranger(&self, case: &Case) -> Option<&str> {
         let learnt = self

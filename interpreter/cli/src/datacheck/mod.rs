@@ -228,7 +228,7 @@ impl Session {
             let mut load = |folder: &PathBuf| {
                 let entry = tokenizers.entry((folder.clone(), tokenizer(folder)));
                 entry
-                    .or_insert_with(|| Tokens::load(folder).map(Arc::new))
+                    .or_insert_with(|| case::tokenizer(folder).map(Arc::new))
                     .clone()
             };
             let effort = match extent {

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use rlhf_inputs::Tokens;
 use rlhf_inputs::rows::Extent;
 use rlhf_lang::graph::{Data, Graph, Scope};
 
@@ -37,7 +36,7 @@ fn mean(memory: &mut Memory<Option<f64>>, call: &Call, data: &Data, folder: &Pat
     memory.recall(&key, || {
         let (mut data_cache, files) = (DataCache::default(), [Some(files)]);
         let rows = Content::new(&mut data_cache, &files).head(0)?;
-        let tokens = Tokens::load(own).ok()?;
+        let tokens = super::case::tokenizer(own).ok()?;
         let case = Case::new(0, call, &tokens, own, &[]);
         let prompts = rows.rows.iter().filter_map(|row| case.example(row).prompt);
         let lengths: Vec<usize> = prompts.map(|prompt| prompt.len()).collect();

@@ -171,8 +171,10 @@ impl Tokens {
         Ok(ids)
     }
 
-    /// The tokens that a text has behind another, whose own tokens stay as they are.
+    /// The tokens that a text has behind another, whose own tokens stay as they are. Of a text of megabytes only a beginning
+    /// is read, which is longer than any response may be.
     pub(super) fn behind(&self, before: &str, text: &str) -> Result<Pieces> {
+        let text = self.readable(text);
         if !self.edges.alike {
             let first = self.encode(before, false)?;
             if let Some(pieces) = self.rest(&first, before.len(), &format!("{before}{text}"))? {

@@ -5,6 +5,7 @@ mod clock;
 mod ending;
 mod jinja;
 mod left_out;
+mod length;
 mod padding;
 mod reply;
 mod shown;
@@ -44,6 +45,8 @@ pub struct Tokens {
     end_of_text: Option<Ending>,
     answering: Answering,
     left_out: left_out::Known,
+    /// The context length of the model.
+    positions: usize,
 }
 
 /// How a rendered conversation ends.
@@ -85,6 +88,7 @@ impl Tokens {
             answering: Answering::default(),
             left_out: left_out::Known::default(),
             listed,
+            positions: length::POSITIONS,
         };
         let stops = [&tokens.listed[..], own.as_slice()].concat();
         tokens.answering = Answering::of(&tokens, &stops);
@@ -105,7 +109,10 @@ impl Tokens {
     }
 
     /// Token ids of a text. `special` adds what the tokenizer puts around a text, such as BOS.
+    ///
+    /// M119 for a text of megabytes that cannot fit into the context.
     pub fn encode(&self, text: &str, special: bool) -> Result<Vec<u32>> {
+        self.check_length(text)?;
         let encoding = self
             .tokenizer
             .encode_fast(text, special)

@@ -307,7 +307,10 @@ impl<'a> Play<'a> {
         if bytes > DENSEST * room {
             return Ok(None);
         }
-        let (tokens, vocab) = (encode()?, self.setup.config.vocab);
+        let (tokens, vocab) = match encode() {
+            Err(too_long) if too_long.code == "M119" => return Ok(None),
+            tokens => (tokens?, self.setup.config.vocab),
+        };
         if let Some(token) = tokens.iter().find(|token| **token as usize >= vocab) {
             let name = &self.env.declared.name;
             return Err(Fault::new(format!(

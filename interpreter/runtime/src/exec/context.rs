@@ -182,8 +182,8 @@ impl<'a> Context<'a> {
             Device::Cuda(ordinal) if world.rank() == 0 => Some(GpuUsage::new(ordinal)),
             _ => None,
         };
-        let tokens = tokenizers(job)?;
         let configs = configs(job)?;
+        let tokens = tokenizers(job, &configs)?;
         let dtypes = dtypes(job, &program);
         let copies = Copies::connect(graph, &program, &*world, dtypes, machines, device)?;
         let all: Vec<usize> = (0..world.size()).collect();
@@ -388,14 +388,16 @@ impl<'a> Context<'a> {
 /// Rows of a data set whose prompts are measured before the run; later ones are checked when they come.
 const CHECKED_ROWS: usize = 4096;
 
-fn tokenizers(job: &Job) -> Result<Vec<Arc<Tokens>>> {
+fn tokenizers(job: &Job, configs: &[Config]) -> Result<Vec<Arc<Tokens>>> {
     let mut loaded: HashMap<PathBuf, Arc<Tokens>> = HashMap::new();
     let mut all = vec![];
     for (index, model) in job.graph.models.iter().enumerate() {
         let dir = text_folder(job, ModelId(index as u32)).to_path_buf();
         if !loaded.contains_key(&dir) {
             let tokens = Tokens::load(&dir).map_err(|d| Fault::from(d).at(model.span))?;
-            loaded.insert(dir.clone(), Arc::new(tokens));
+            // Models may share a tokenizer.
+            let positions = configs.iter().map(|config| config.positions).max();
+            loaded.insert(dir.clone(), Arc::new(tokens.within(positions.unwrap_or(0))));
         }
         all.push(loaded[&dir].clone());
     }

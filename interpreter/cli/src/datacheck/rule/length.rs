@@ -14,6 +14,8 @@ use crate::datacheck::text_expr::Made;
 pub struct Lengths {
     /// The longest prompt, with its row.
     prompt: Option<(usize, String)>,
+    /// M119 of the first prompt that is too long to be tokenised.
+    unread: Option<Finding>,
     responses: usize,
     /// Those longer than the limit.
     cut: Tally,
@@ -44,6 +46,16 @@ enum Why {
 impl Lengths {
     /// Looks at the next row.
     pub fn see(&mut self, case: &Case, row: &Row, example: &Example) {
+        if let Some(why) = example.too_long() {
+            let message = format!("{}: {}", case.place(row), why.message);
+            let help = why.help.clone().unwrap_or_default();
+            self.unread.get_or_insert(Finding::error(
+                "M119",
+                Subject::Call(case.index),
+                message,
+                help,
+            ));
+        }
         if let Some(prompt) = &example.prompt {
             let length = prompt.len();
             if self.prompt.as_ref().is_none_or(|(most, _)| length >= *most) {
@@ -87,6 +99,7 @@ impl Lengths {
         if let Some(prompt) = later.prompt.filter(longer) {
             self.prompt = Some(prompt);
         }
+        self.unread = self.unread.take().or(later.unread);
         self.responses += later.responses;
         self.longest = self.longest.max(later.longest);
         self.cut.join(later.cut);
@@ -96,7 +109,11 @@ impl Lengths {
 
     /// What is wrong with the lengths.
     pub fn found(self, case: &Case) -> Vec<Finding> {
-        let found = [self.unasked(case), self.overflow(case), self.cut(case)];
+        let found = [
+            self.unasked(case),
+            self.unread.clone().or_else(|| self.overflow(case)),
+            self.cut(case),
+        ];
         let nothing = self.nothing.iter().map(|n| n.found(case, self.responses));
         found.into_iter().flatten().chain(nothing).collect()
     }

@@ -62,7 +62,11 @@ impl Role {
 impl Template {
     /// Looks at the next row.
     pub fn see(&mut self, case: &Case, row: &Row, example: &Example) {
-        let Some(chat) = &example.chat else {
+        let Some(chat) = example
+            .chat
+            .as_ref()
+            .filter(|_| example.too_long().is_none())
+        else {
             return;
         };
         let unknown = || {
@@ -359,6 +363,16 @@ fn not_a_prefix(
         "through this template the prompt of {} is not a prefix of prompt + response",
         case.row(row)
     );
+    let has_switch = case
+        .tokens
+        .template()
+        .is_some_and(|text| text.contains("enable_thinking"));
+    if has_switch && ends.contains("think") {
+        let help = format!(
+            "the prompt opens a thought with {ends:?}, and the response has none: ask with `chat(…, enable_thinking: false)`"
+        );
+        return Some((message, help));
+    }
     let help = format!(
         "the prompt alone continues with {ends:?}, which the whole conversation lacks; a model \
          trained so would answer in a form it never sees, so mend the template's generation prompt"
