@@ -147,7 +147,12 @@ pub fn data() -> &'static [(&'static str, &'static str)] {
     DATA
 }
 
-/// The source of a Python module of rewards that `python("std.maths:equal")` names.
+/// The source of a Python module of rewards or environments, as `python("std.maths:equal")` names.
 pub fn python(path: &str) -> Option<&'static str> {
-    (path == "std.maths").then_some(include_str!("../std/maths.py"))
+    match path {
+        "std.classifier" => Some(include_str!("../std/classifier.py")),
+        "std.envs" => Some(include_str!("../std/envs.py")),
+        "std.maths" => Some(include_str!("../std/maths.py")),
+        _ => None,
+    }
 }

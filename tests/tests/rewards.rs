@@ -186,3 +186,65 @@ fn nothing_is_left_of_a_reward_after_a_check_or_a_run_that_was_killed() {
     run.wait().expect("it has ended");
     assert!(soon(&|| left(&scene).is_empty()), "{:?}", left(&scene));
 }
+
+/// As verl calls it. The row's own values must arrive, and the prompt must be what an f-string makes of them.
+const OF_ROW: &str = r#"
+def score(data_source, solution_str, ground_truth, extra_info):
+    assert data_source == f"set {extra_info['index']}" and ground_truth == {"target": 10 * extra_info["index"]}
+    assert extra_info["task"] == f"Make {ground_truth['target']}\nof {[1, extra_info['index']]}: 1+{extra_info['index']}, {extra_info['index'] / 3:.2f}"
+    assert extra_info["stop"] not in solution_str
+    return extra_info["index"]
+"#;
+
+const OF_ROW_PROGRAM: &str = r#"
+data puzzles = json("puzzles.json") { i: int from "extra_info.index", nums: int[], truth: json from "reward_model.ground_truth" }
+reward score(response: text, ground_truth: json, task: text, stop: text) -> float = python("row.py:score", timeout: 60)
+model policy = causal("./model", dtype: f32)
+step over puzzles[B: 4], iterations: 2 {
+  task = "Make " + text(10 * i) + """
+of """ + text(nums) + ": " + join(nums, "+") + ", " + text(i / 3, decimals: 2)
+  roll = generate(policy, task, stop: ["e", "a"], include_stop: false)[G: 4, T: ..60]
+  rows D = B where i % 2 == 1
+  s = score(roll.text, truth, task, "e")
+  log right: mean(s == i), odd: mean(score(roll.text, truth, task, "a"), [D, G]), stopped: mean(roll.finished)
+}
+"#;
+
+#[test]
+fn a_reward_gets_the_values_of_its_row_and_a_changed_file_is_named_on_resuming() {
+    let scene = Scene::new();
+    let row = |i: usize| {
+        let truth = json!({ "ground_truth": { "target": 10 * i } });
+        json!({ "data_source": format!("set {i}"), "nums": [1, i], "reward_model": truth, "extra_info": { "index": i } })
+    };
+    scene.write(
+        "puzzles.json",
+        &Value::from_iter((0..4).map(row)).to_string(),
+    );
+    scene.write("row.py", OF_ROW);
+    scene.write("row.rlhf", OF_ROW_PROGRAM);
+    let first = scene.rlhf(&[
+        "run",
+        "row.rlhf",
+        "--threads",
+        "1",
+        "--out",
+        "run",
+        "--iterations",
+        "1",
+    ]);
+    assert_eq!(first.code, 0, "{}", first.err);
+    let metrics = &scene.metrics("run", "step")[0]["metrics"];
+    assert_eq!(
+        (&metrics["right"], &metrics["odd"]),
+        (&json!(1.0), &json!(2.0))
+    );
+    assert!(metrics["stopped"].as_f64().unwrap() > 0.2, "{metrics}");
+    scene.write("row.py", &format!("{OF_ROW}# edited\n"));
+    let resumed = scene.rlhf(&["run", "--resume", "run"]);
+    assert!(
+        resumed.err.contains("file of `score` has changed"),
+        "{}",
+        resumed.err
+    );
+}

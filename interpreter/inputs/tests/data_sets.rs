@@ -32,6 +32,7 @@ fn declared(format: &str, path: &str, columns: &[(&str, Elem)]) -> Data {
         config: None,
         columns: columns.iter().map(column).collect(),
         span: Span::default(),
+        has_python_reward: false,
         path_span: Span::default(),
     }
 }
@@ -105,10 +106,13 @@ fn every_type_of_every_codec_is_read_in_any_order() {
         assert!(i[2].is_nan() && f[4].is_nan());
         assert_eq!((f[0], f[2]), (2.25, 0.75));
         assert_eq!(*b, Cells::Bool(vec![false, true, false, true, true]));
-        let Cells::TextList(l) = l else {
+        let Cells::Json(l) = l else {
             panic!("lists of texts");
         };
-        assert_eq!((l[0].len(), l[4].len(), l[4][1].as_ref()), (0, 2, "w1"));
+        assert_eq!(
+            (l[0].to_string(), l[4].to_string()),
+            ("[]".into(), r#"["w0","w1"]"#.into())
+        );
         assert_eq!(
             (c[0].messages[1].role(), &*c[0].messages[1].text()),
             ("assistant", "a9")

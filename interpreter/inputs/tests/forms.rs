@@ -88,7 +88,7 @@ fn fields_of_a_parquet_file_are_columns_whatever_packs_it() {
         let cells = read(&declared("parquet", &format!("{codec}.parquet"), &columns));
         let [
             truth,
-            Cells::TextList(lists),
+            Cells::Json(lists),
             Cells::Text(first),
             Cells::Int(second),
             Cells::Text(id),
@@ -109,11 +109,7 @@ fn fields_of_a_parquet_file_are_columns_whatever_packs_it() {
                 .iter()
                 .filter_map(Json::as_str)
                 .collect();
-            assert_eq!(
-                lists[row].iter().map(|t| &**t).collect::<Vec<_>>(),
-                list,
-                "{codec}"
-            );
+            assert_eq!(*lists[row], serde_json::json!(list), "{codec}");
             assert_eq!(first[row].as_deref(), list.first().copied(), "{codec}");
             assert_eq!(second[row].is_nan(), list.len() < 2, "{codec}");
         }

@@ -28,6 +28,7 @@ fn pool(
         timeout: Some(20.0),
         otherwise: otherwise.map(rlhf_lang::graph::Const::Float),
         workers: None,
+        options: Default::default(),
         secrets: vec![],
         span: Span::default(),
         turns: None,
@@ -45,6 +46,7 @@ fn setting() -> Setting {
     Setting {
         completion_ids: vec![vec![5, 6], vec![7]],
         prompts: vec![json!("p"), json!([{"role": "user", "content": "qq"}])],
+        rows: vec![],
         data_source: "openai/gsm8k".into(),
         trainer_state: Progress {
             epoch: 0.5,

@@ -32,6 +32,7 @@ impl Scene {
             timeout: Some(timeout),
             otherwise: Some(rlhf_lang::graph::Const::Float(-1.0)),
             workers: Some(2),
+            options: Default::default(),
             secrets: vec![],
             span: Span::default(),
             turns: None,

@@ -20,6 +20,7 @@ fn reward(params: &[(&str, Elem)], source: RewardSource) -> Reward {
         timeout: Some(20.0),
         otherwise: None,
         workers: Some(2),
+        options: Default::default(),
         secrets: vec![],
         span: Span::default(),
         turns: None,

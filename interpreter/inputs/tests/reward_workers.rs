@@ -37,6 +37,7 @@ impl Setup {
             timeout: Some(20.0),
             otherwise: None,
             workers: Some(2),
+            options: Default::default(),
             secrets: vec![],
             span: Span::default(),
             turns: None,

@@ -35,7 +35,13 @@ fn every_type_is_read_and_blank_lines_and_a_byte_order_mark_are_skipped() {
     assert!(i[0] == 3.0 && i[1].is_nan());
     assert_eq!(*f, Cells::Float(vec![1.5, -2.0]));
     assert_eq!(*b, Cells::Bool(vec![true, false]));
-    assert_eq!(*l, Cells::TextList(vec![["a".into()].into(), [].into()]));
+    assert_eq!(
+        *l,
+        Cells::Json(vec![
+            serde_json::json!(["a"]).into(),
+            serde_json::json!([]).into()
+        ])
+    );
     assert_eq!(c[0].messages[0].text(), "hi");
 }
 
@@ -84,7 +90,13 @@ fn a_csv_file_names_its_columns_first_and_cells_are_read_as_declared() {
     assert!(i[0] == 3.0 && i[1].is_nan());
     assert_eq!(*f, Cells::Float(vec![1.5, 2.0]));
     assert_eq!(*b, Cells::Bool(vec![true, false]));
-    assert_eq!(*l, Cells::TextList(vec![["x".into()].into(), [].into()]));
+    assert_eq!(
+        *l,
+        Cells::Json(vec![
+            serde_json::json!(["x"]).into(),
+            serde_json::json!([]).into()
+        ])
+    );
     assert_eq!(c[0].messages[0].text(), "hi");
 }
 

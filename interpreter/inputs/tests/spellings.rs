@@ -165,10 +165,10 @@ fn a_text_has_numbers_as_they_are_written() {
     );
     assert_eq!(
         lists,
-        [Cells::TextList(vec![
-            ["1.50".into(), "x".into()].into(),
-            [].into(),
-            [].into()
+        [Cells::Json(vec![
+            serde_json::json!(["1.50", "x"]).into(),
+            serde_json::json!([]).into(),
+            serde_json::json!([]).into()
         ])]
     );
 }

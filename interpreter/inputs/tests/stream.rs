@@ -21,6 +21,7 @@ fn set(format: &str, path: &str) -> Data {
             span: Span::default(),
         }],
         span: Span::default(),
+        has_python_reward: false,
         path_span: Span::default(),
     }
 }

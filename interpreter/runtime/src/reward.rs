@@ -41,6 +41,14 @@ impl Calls {
         })
     }
 
+    /// The row of the data set that each is about; none where they have no axis of rows.
+    pub fn rows(&self) -> impl Iterator<Item = usize> {
+        let each = self.calls.len().checked_div(self.rows.len()).unwrap_or(0);
+        self.rows
+            .iter()
+            .flat_map(move |row| std::iter::repeat_n(*row, each))
+    }
+
     /// Makes them.
     pub fn make(&self, pool: &Pool, setting: &Setting) -> rlhf_inputs::Result<Scored> {
         let each = self.calls.len().checked_div(self.rows.len());
@@ -91,9 +99,6 @@ pub(crate) fn cells(value: &Value, name: &str, elem: Elem) -> Result<Vec<Json>> 
             v.iter().map(argument).collect()
         }
         Data::Chat(v) => v.iter().map(|c| json!(c)).collect(),
-        Data::TextList(v) => v
-            .iter()
-            .map(|l| l.iter().map(|t| Json::from(t.as_ref())).collect())
-            .collect(),
+        Data::Json(v) => v.iter().map(|x| Json::clone(x)).collect(),
     })
 }

@@ -28,6 +28,7 @@ fn arguments_are_broadcast_to_the_axes_of_the_result() {
         timeout: Some(20.0),
         otherwise: None,
         workers: Some(2),
+        options: Default::default(),
         secrets: vec![],
         span: Span::default(),
         turns: None,

@@ -28,6 +28,12 @@ pub enum Elem {
     Chat,
     /// A list of strings.
     TextList,
+    /// A list of whole numbers.
+    IntList,
+    /// A list of real numbers.
+    FloatList,
+    /// Any value of a row, for rewards and environments.
+    Json,
 }
 
 impl Elem {
@@ -40,7 +46,18 @@ impl Elem {
             Elem::Text => "text",
             Elem::Chat => "chat",
             Elem::TextList => "text[]",
+            Elem::IntList => "int[]",
+            Elem::FloatList => "float[]",
+            Elem::Json => "json",
         }
+    }
+
+    /// Whether values are lists or objects that programs pass on whole.
+    pub fn is_json(self) -> bool {
+        matches!(
+            self,
+            Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json
+        )
     }
 }
 

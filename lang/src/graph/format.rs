@@ -14,10 +14,13 @@ macro_rules! formats {
             /// A Hugging Face data set: a directory of files in the other formats.
             #[serde(rename = "hf")]
             Hf,
+            /// Numbered rows without a file; the path is `start..stop`.
+            #[serde(rename = "range")]
+            Range,
         }
 
         impl DataFormat {
-            /// All but `Hf`.
+            /// The formats of single files.
             pub const FILES: &[DataFormat] = &[$(DataFormat::$variant),*];
 
             /// Their sections of the reference.
@@ -31,6 +34,7 @@ macro_rules! formats {
                 match self {
                     $(DataFormat::$variant => $name,)*
                     DataFormat::Hf => "hf",
+                    DataFormat::Range => "range",
                 }
             }
         }
@@ -46,7 +50,10 @@ formats! {
 
 impl DataFormat {
     pub fn all() -> impl Iterator<Item = DataFormat> {
-        DataFormat::FILES.iter().copied().chain([DataFormat::Hf])
+        DataFormat::FILES
+            .iter()
+            .copied()
+            .chain([DataFormat::Hf, DataFormat::Range])
     }
 
     pub fn named(name: &str) -> Option<DataFormat> {
@@ -55,7 +62,8 @@ impl DataFormat {
 
     /// The format that a file's ending names.
     pub fn of_path(path: &str) -> Option<DataFormat> {
-        DataFormat::named(path.rsplit_once('.')?.1).filter(|format| *format != DataFormat::Hf)
+        DataFormat::named(path.rsplit_once('.')?.1)
+            .filter(|format| DataFormat::FILES.contains(format))
     }
 }
 

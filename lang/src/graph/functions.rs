@@ -91,6 +91,10 @@ functions! {
         Words = "words",
         /// The number of characters.
         Chars = "chars",
+        /// `text(x)`: any value as text; a second operand is the number of decimals.
+        Text = "text",
+        /// `join(list, separator)`: the items as text, with the separator between them.
+        Join = "join",
         /// `a + b` of two texts.
         Concat,
         /// What two texts begin with alike, or two conversations: their messages. At least the last message or

@@ -23,8 +23,8 @@ pub use format::DataFormat;
 pub(crate) use functions::Builtin;
 pub use functions::{Reduce, TextOp, Unary};
 pub use model::{
-    Base, Dtype, Init, Judge, Lora, Model, ModelKind, Moments, Optim, Per, Reward, RewardSource,
-    header_variables,
+    Base, Dtype, Init, Judge, Lora, Model, ModelKind, Moments, Optim, Per, PythonOptions, Reward,
+    RewardSource, header_variables,
 };
 pub use node::{
     Engine, EngineKind, Forward, ForwardOutput, Member, Node, NodeKind, Sampling, Scope, Selection,
@@ -229,6 +229,9 @@ pub struct Data {
     pub config: Option<String>,
     /// Columns.
     pub columns: Vec<Column>,
+    /// Whether the program has a reward in Python, which may ask for columns that are not declared.
+    #[serde(default)]
+    pub has_python_reward: bool,
     /// The declaration.
     pub span: Span,
     /// The path literal.

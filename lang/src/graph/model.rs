@@ -226,8 +226,21 @@ pub struct Reward {
     /// Variables of the environment that it gets although they hold secrets. Of `http`, the one with its bearer token.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<String>,
+    #[serde(default)]
+    pub options: PythonOptions,
     /// The declaration.
     pub span: Span,
+}
+
+/// Options of a reward or an environment that its Python worker reads.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct PythonOptions {
+    /// Keyword arguments of the class, factory or function.
+    pub args: Option<serde_json::Map<String, serde_json::Value>>,
+    /// The path of the observation's field that the model reads.
+    pub show: Option<String>,
+    /// The methods of an environment that are tools; `None` leaves that to its class.
+    pub tools: Option<Vec<String>>,
 }
 
 /// How a reward is called.
@@ -235,7 +248,7 @@ pub struct Reward {
 pub enum RewardSource {
     /// `python("file.py:fn")`
     Python {
-        /// The file, relative to the program's folder or to the working directory.
+        /// A module, or a file relative to the program's folder or to the working directory.
         file: String,
         /// The function in it.
         function: String,
@@ -275,6 +288,9 @@ pub struct Judge {
     pub pattern: Option<String>,
     /// `None` leaves it to the service: some models refuse any other.
     pub temperature: Option<f64>,
+    /// The lowest and the highest score; a number outside them is no score.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub range: Option<(f64, f64)>,
 }
 
 /// Where a header's value has `$NAME` or `${NAME}`, and the name.

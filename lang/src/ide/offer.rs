@@ -106,7 +106,7 @@ impl<'d> Offers<'d> {
                 self.entry(0, CompletionKind::Type, entry);
             }
         }
-        for word in ["chat", "model"] {
+        for word in ["chat", "json", "model"] {
             self.push(0, CompletionKind::Type, word);
         }
     }

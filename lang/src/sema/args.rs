@@ -1,5 +1,7 @@
 //! Matching arguments to what a call takes, and options that must be constants.
 
+use serde_json::{Map, Value as Json, json};
+
 use crate::ast::{Arg, Expr, ExprKind, Name};
 use crate::diag::Diagnostic;
 use crate::graph::Const;
@@ -313,6 +315,38 @@ impl Sema<'_> {
         match &e.kind {
             ExprKind::List(entries) => entries.iter().map(|x| self.text_of(x, env, what)).collect(),
             _ => self.text_of(e, env, what).map(|t| vec![t]),
+        }
+    }
+
+    /// A record of constants, lists and records.
+    pub(crate) fn record_of(
+        &mut self,
+        e: &Expr,
+        env: &mut Env,
+        what: &str,
+    ) -> Option<Map<String, Json>> {
+        let ExprKind::Record(fields) = &e.kind else {
+            return self.bad_option(e, what, "names with values, as in `{ level: 2 }`");
+        };
+        let mut record = Map::new();
+        for Arg { label, value, .. } in fields {
+            let Some(label) = label else {
+                return self.bad_option(value, what, "a name before each value");
+            };
+            let json = self.json_of(value, env, what)?;
+            if record.insert(label.text.clone(), json).is_some() {
+                let message = format!("`{what}` has `{}` twice", label.text);
+                return self.fail(Diagnostic::error("E018", label.span, message).help("keep one"));
+            }
+        }
+        Some(record)
+    }
+
+    fn json_of(&mut self, e: &Expr, env: &mut Env, what: &str) -> Option<Json> {
+        match &e.kind {
+            ExprKind::Record(_) => self.record_of(e, env, what).map(Json::Object),
+            ExprKind::List(items) => items.iter().map(|x| self.json_of(x, env, what)).collect(),
+            _ => Some(json!(self.constant_of(e, env, what)?)),
         }
     }
 

@@ -66,6 +66,8 @@ impl Sema<'_> {
                 self.prefix_operator(op, span, callee, args, env)
             }
             Builtin::Text(TextOp::Opening) => self.opening(span, callee, args, env),
+            Builtin::Text(TextOp::Text) => self.text(span, callee, args, env),
+            Builtin::Text(TextOp::Join) => self.join_items(span, callee, args, env),
             Builtin::Text(op) => self.text_operator(op, span, callee, args, env),
             Builtin::Lerp => {
                 let d = Diagnostic::error("E025", span, "`lerp` cannot appear here");

@@ -283,7 +283,7 @@ impl Sema<'_> {
             let ty = self.quote(p.ty.span);
             return self.fail(
                 Diagnostic::error("E017", p.ty.span, format!("no argument of a function is {ty}"))
-                    .help("arguments are `float`, `int`, `bool`, `text`, `chat`, `axis`, `axes`, `model` or `rollout`"),
+                    .help("arguments are `float`, `int`, `bool`, `text`, `chat`, `json`, `axis`, `axes`, `model` or `rollout`"),
             );
         };
         let ok = match (ty.as_str(), val) {
@@ -296,11 +296,12 @@ impl Sema<'_> {
                 | ("bool", Elem::Bool)
                 | ("text", Elem::Text)
                 | ("chat", Elem::Chat) => true,
+                ("json", elem) => elem.is_json(),
                 ("float" | "int" | "bool" | "text" | "chat", _) => false,
                 _ => {
                     return self.fail(
                         Diagnostic::error("E017", p.ty.span, format!("no type `{ty}`"))
-                            .help("arguments are `float`, `int`, `bool`, `text`, `chat`, `axis`, `axes`, `model` or `rollout`"),
+                            .help("arguments are `float`, `int`, `bool`, `text`, `chat`, `json`, `axis`, `axes`, `model` or `rollout`"),
                     );
                 }
             },

@@ -243,8 +243,12 @@ impl Sema<'_> {
             (Elem::Text, "a number") => {
                 d.help("`number(…)` and `last_number(…)` read a number from text")
             }
-            (Elem::Float | Elem::Int | Elem::Chat, "text" | "text or a chat") => {
-                d.help("a column that holds text is declared `text`")
+            (Elem::Chat, "text") => d.help("a column that holds text is declared `text`"),
+            (Elem::Float | Elem::Int | Elem::Bool, "text" | "text or a chat") => {
+                d.help("`text(…)` writes a number as text and `number(…)` reads one; a column of text is declared `text`")
+            }
+            (elem, "text" | "text or a chat") if elem.is_json() => {
+                d.help("`text(…)` writes it as JSON, and `join(…, \", \")` writes the items of a list")
             }
             _ => d,
         };

@@ -2,7 +2,7 @@
 
 use crate::ast::{self, ItemKind};
 use crate::diag::Diagnostic;
-use crate::graph::{DataId, ModelId, NodeKind, RewardId, StateId};
+use crate::graph::{DataId, ModelId, NodeKind, Reward, RewardId, RewardSource, StateId};
 use crate::source::Span;
 
 use super::{Def, Sema};
@@ -102,6 +102,11 @@ impl Sema<'_> {
                 }
                 _ => {}
             }
+        }
+        let in_python =
+            |r: &Reward| r.turns.is_none() && matches!(r.source, RewardSource::Python { .. });
+        for data in &mut self.graph.data {
+            data.has_python_reward = self.graph.rewards.iter().any(in_python);
         }
     }
 

@@ -399,5 +399,8 @@ pub(crate) fn describe(elem: Elem) -> &'static str {
         Elem::Text => "text",
         Elem::Chat => "a chat",
         Elem::TextList => "a list of texts",
+        Elem::IntList => "a list of whole numbers",
+        Elem::FloatList => "a list of numbers",
+        Elem::Json => "a `json` value",
     }
 }

@@ -29,7 +29,7 @@ impl Sema<'_> {
             }
             Binary::Eq | Binary::Ne => {
                 let (x, y) = (family(self.elem(a.0)), family(self.elem(b.0)));
-                if x != y || matches!(x, Elem::Chat | Elem::TextList) {
+                if x != y || x == Elem::Chat || x.is_json() {
                     return self.different(sign, a, b, span);
                 }
                 self.pair(op, a, b, Elem::Bool, span)
@@ -43,6 +43,10 @@ impl Sema<'_> {
                 };
                 let args = operands.map(|(x, _)| x).to_vec();
                 Some(self.emit(Op::OnText(TextOp::Concat), args, ty, span))
+            }
+            Binary::Add if [a, b].iter().any(|x| self.elem(x.0) == Elem::Text) => {
+                let other = if self.elem(a.0) == Elem::Text { b } else { a };
+                self.wrong_type("`+` with text", "text", other.0, other.1)
             }
             _ => {
                 for x in [a, b] {

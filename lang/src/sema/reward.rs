@@ -145,7 +145,8 @@ impl Sema<'_> {
             let is = self.elem(x);
             let fits = is == *wants
                 // A text is a message of a chat.
-                || matches!((is, *wants), (Elem::Int, Elem::Float) | (Elem::Text, Elem::Chat));
+                || matches!((is, *wants), (Elem::Int, Elem::Float) | (Elem::Text, Elem::Chat))
+                || *wants == Elem::Json && is.is_json();
             if !fits {
                 let (text, is, wants) = (self.quote(at), describe(is), wants.name());
                 return self.fail(

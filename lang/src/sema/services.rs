@@ -59,6 +59,7 @@ impl Sema<'_> {
             "headers",
             "pattern",
             "temperature",
+            "range",
         ];
         let slots: Vec<_> = ["model", "prompt", "url"]
             .map(must)
@@ -76,6 +77,10 @@ impl Sema<'_> {
             },
             temperature: match found[9] {
                 Some(e) => Some(self.real(e, env, "temperature", (0.0, 2.0))?),
+                None => None,
+            },
+            range: match found[10] {
+                Some(e) => Some(self.score_range(e, result, env)?),
                 None => None,
             },
         };
@@ -97,6 +102,34 @@ impl Sema<'_> {
         let mut reward = self.reward_of(r, (params, result), source, "token", &found[3..7])?;
         reward.timeout.get_or_insert(300.0);
         Some(reward)
+    }
+
+    /// `range: 0..10`
+    fn score_range(&mut self, e: &Expr, result: Elem, env: &mut Env) -> Option<(f64, f64)> {
+        let ExprKind::Range { lo, hi } = &e.kind else {
+            return self.bad_option(
+                e,
+                "range",
+                "the lowest and the highest score, as in `0..10`",
+            );
+        };
+        let mut end = |e: &Option<Box<Expr>>, open: f64| match e {
+            Some(e) => self.real(e, env, "range", (f64::MIN, f64::MAX)),
+            None => Some(open),
+        };
+        let (lo, hi) = (end(lo, f64::MIN)?, end(hi, f64::MAX)?);
+        if lo >= hi {
+            return self.bad_option(e, "range", "a lower score and then a higher one");
+        }
+        if !matches!(result, Elem::Float | Elem::Int) {
+            let message = format!(
+                "`range` limits a number, and this judge gives `{}`",
+                result.name()
+            );
+            let d = Diagnostic::error("E018", e.span, message);
+            return self.fail(d.help("leave it out, or declare `-> float`"));
+        }
+        Some((lo, hi))
     }
 
     fn score_pattern(&mut self, e: &Expr, env: &mut Env) -> Option<String> {

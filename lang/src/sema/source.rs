@@ -2,14 +2,17 @@
 
 use crate::ast::{self, Arg, Expr, ExprKind, Name, TypeKind};
 use crate::diag::Diagnostic;
-use crate::graph::{Column, Const, Data, DataFormat, Elem, Reward, RewardSource};
+use crate::graph::{Column, Const, Data, DataFormat, Elem, PythonOptions, Reward, RewardSource};
 use crate::source::Span;
 
-use super::args::{TOKENS, WORKERS, label, must};
+use super::args::{ROWS, TOKENS, WORKERS, label, may, must};
 use super::{Env, Sema, nearest};
 
 /// Where external rewards come from.
 const REWARDS: [&str; 4] = ["python", "http", "grade", "command"];
+
+/// The most rows of a `range`.
+const NUMBERED: usize = 10_000_000;
 
 impl Sema<'_> {
     /// `jsonl("data/sums.jsonl") { question: text }`
@@ -21,6 +24,7 @@ impl Sema<'_> {
         };
         let slots: &[_] = match format {
             DataFormat::Hf => &[must("id"), label("split"), label("config")],
+            DataFormat::Range => return self.numbered_rows(d, callee, args),
             _ => &[must("path")],
         };
         let found = self.arguments("E016", callee, args, slots)?;
@@ -30,6 +34,56 @@ impl Sema<'_> {
         };
         let (split, config) = (named(1, "split")?, named(2, "config")?);
         let path = found[0]?;
+        let columns = self.declared_columns(d)?;
+        Some(Data {
+            name: d.name.text.clone(),
+            format,
+            path: self.text_of(path, &mut Env::of(0), "path")?,
+            split,
+            config,
+            columns,
+            has_python_reward: false,
+            span: d.name.span,
+            path_span: path.span,
+        })
+    }
+
+    /// `range(1000)`, `range(1000, 1200) { id: int }`
+    fn numbered_rows(&mut self, d: &ast::Data, callee: &Name, args: &[Arg]) -> Option<Data> {
+        let found = self.arguments("E016", callee, args, &[must("start"), may("stop")])?;
+        let env = &mut Env::of(0);
+        let start = match found[1] {
+            Some(_) => self.whole(found[0]?, env, "start", (0, ROWS))?,
+            None => 0,
+        };
+        let stop = self.whole(
+            found[1].or(found[0])?,
+            env,
+            "stop",
+            (start + 1, start + NUMBERED),
+        )?;
+        let columns = self.declared_columns(d)?;
+        let mut numbered = columns.iter().enumerate();
+        if let Some((_, column)) = numbered.find(|(i, c)| *i > 0 || c.elem != Elem::Int) {
+            let message = "a row of `range` holds one `int`, its number";
+            let d = Diagnostic::error("E017", column.span, message);
+            return self
+                .fail(d.help("declare it under any name, as in `{ id: int }`, or no column"));
+        }
+        Some(Data {
+            name: d.name.text.clone(),
+            format: DataFormat::Range,
+            path: format!("{start}..{stop}"),
+            split: None,
+            config: None,
+            columns,
+            has_python_reward: false,
+            span: d.name.span,
+            path_span: d.source.span,
+        })
+    }
+
+    fn declared_columns(&mut self, d: &ast::Data) -> Option<Vec<Column>> {
         let mut columns: Vec<Column> = vec![];
         for c in &d.columns {
             if let Some(first) = columns.iter().find(|k| k.name == c.name.text) {
@@ -45,16 +99,7 @@ impl Sema<'_> {
                 span: c.name.span,
             });
         }
-        Some(Data {
-            name: d.name.text.clone(),
-            format,
-            path: self.text_of(path, &mut Env::of(0), "path")?,
-            split,
-            config,
-            columns,
-            span: d.name.span,
-            path_span: path.span,
-        })
+        Some(columns)
     }
 
     fn no_source<T>(&mut self, what: &str, callee: &Name, known: &[&str]) -> Option<T> {
@@ -105,9 +150,15 @@ impl Sema<'_> {
                 "int" => Some(Elem::Int),
                 "float" => Some(Elem::Float),
                 "bool" => Some(Elem::Bool),
+                "json" => Some(Elem::Json),
                 _ => None,
             },
-            TypeKind::List(n) if n == "text" => Some(Elem::TextList),
+            TypeKind::List(n) => match n.as_str() {
+                "text" => Some(Elem::TextList),
+                "int" => Some(Elem::IntList),
+                "float" => Some(Elem::FloatList),
+                _ => None,
+            },
             _ => None,
         };
         if let (Some(elem), None) = (elem, &ty.axes) {
@@ -120,7 +171,7 @@ impl Sema<'_> {
                 ty.span,
                 format!("{text} is not a type of one element"),
             )
-            .help("`text`, `chat`, `int`, `float`, `bool` and `text[]` are"),
+            .help("`text`, `chat`, `int`, `float`, `bool`, `text[]`, `int[]` and `float[]` are, and `json` for any value"),
         )
     }
 
@@ -166,20 +217,30 @@ impl Sema<'_> {
         ];
         slots.extend(is_env.then(|| label("turns")));
         slots.extend((callee.text == "http").then(|| label("headers")));
+        let is_python = callee.text == "python";
+        slots.extend(is_python.then(|| label("args")));
+        slots.extend(is_env.then(|| label("show")));
+        slots.extend((is_env && is_python).then(|| label("tools")));
         let found = self.arguments("E016", callee, args, &slots)?;
+        let option = |name: &str| found[slots.iter().position(|slot| slot.name == name)?];
         let (at, mut env) = (found[0]?, Env::of(0));
         let text = self.text_of(at, &mut env, first)?;
         let source = match first {
-            "url" => self.web_source(
-                (text, at.span),
-                found.get(5).copied().flatten().filter(|_| !is_env),
-                None,
-            )?,
+            "url" => self.web_source((text, at.span), option("headers"), None)?,
             _ => self.local_source(first, text, at.span)?,
         };
         let mut reward = self.reward_of(r, (params, result), source, secrets, &found[1..5])?;
+        if let Some(e) = option("args") {
+            reward.options.args = Some(self.record_of(e, &mut env, "args")?);
+        }
+        if let Some(e) = option("show") {
+            reward.options.show = Some(self.text_of(e, &mut env, "show")?);
+        }
+        if let Some(e) = option("tools") {
+            reward.options.tools = Some(self.texts_of(e, &mut env, "tools")?);
+        }
         if is_env {
-            let Some(e) = found[5] else {
+            let Some(e) = option("turns") else {
                 let d = Diagnostic::error(
                     "E016",
                     callee.span,
@@ -238,6 +299,7 @@ impl Sema<'_> {
             otherwise,
             workers,
             secrets,
+            options: PythonOptions::default(),
             span: r.name.span,
         })
     }
@@ -308,7 +370,7 @@ impl Sema<'_> {
             }
             _ => self.fail(
                 Diagnostic::error("E034", span, format!("`{path}` does not name a function"))
-                    .help("a file and a function in it, as in `\"rewards/exact.py:score\"`"),
+                    .help("a file or a module, and a function in it: `\"exact.py:score\"`, `\"trl.rewards:accuracy_reward\"`"),
             ),
         }
     }

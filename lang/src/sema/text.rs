@@ -2,6 +2,7 @@
 
 use crate::ast::{Arg, Name};
 use crate::diag::Diagnostic;
+use crate::display::number::in_prompt;
 use crate::graph::{Binary, Const, Elem, ExprRef, Op, TextOp, Type};
 use crate::source::Span;
 
@@ -112,6 +113,71 @@ impl Sema<'_> {
         Some(self.emit(Op::OnText(op), args, Type { elem, axes }, span))
     }
 
+    /// `text(x)`, `text(x, decimals: 2)`
+    pub(crate) fn text(
+        &mut self,
+        span: Span,
+        callee: &Name,
+        args: &[Arg],
+        env: &mut Env,
+    ) -> Option<ExprRef> {
+        let found = self.arguments("E016", callee, args, &[must("x"), label("decimals")])?;
+        let (x, at) = self.operand(found[0], env)?;
+        let decimals = match found[1] {
+            Some(e) => {
+                self.need_number("text(…, decimals:)", x, at)?;
+                Some(self.whole(e, env, "decimals", (0, 17))?)
+            }
+            None => None,
+        };
+        let ty = Type {
+            elem: Elem::Text,
+            axes: self.ty(x).axes.clone(),
+        };
+        let known = match (self.elem(x), self.as_const(x)) {
+            (Elem::Text, _) => return Some(x),
+            (Elem::Chat, _) => return self.wrong_type("`text`", "a number or a list", x, at),
+            (_, Some(Const::Bool(truth))) => Some(truth.to_string()),
+            (elem, constant) => constant
+                .and_then(|c| c.number())
+                .and_then(|x| in_prompt(x, elem, decimals)),
+        };
+        if let Some(text) = known {
+            return Some(self.emit(Op::Text(text), vec![], ty, span));
+        }
+        let mut operands = vec![x];
+        if let Some(n) = decimals {
+            let whole = Type::scalar(Elem::Int);
+            operands.push(self.emit(Op::Number(n as f64), vec![], whole, span));
+        }
+        Some(self.emit(Op::OnText(TextOp::Text), operands, ty, span))
+    }
+
+    /// `join(nums, ", ")`
+    pub(crate) fn join_items(
+        &mut self,
+        span: Span,
+        callee: &Name,
+        args: &[Arg],
+        env: &mut Env,
+    ) -> Option<ExprRef> {
+        let found = self.arguments("E016", callee, args, &[must("list"), must("separator")])?;
+        let (list, separator) = (self.operand(found[0], env)?, self.operand(found[1], env)?);
+        if !self.elem(list.0).is_json() {
+            return self.wrong_type("`join`", "a column of lists", list.0, list.1);
+        }
+        if self.elem(separator.0) != Elem::Text {
+            return self.wrong_type("`separator` of `join`", "text", separator.0, separator.1);
+        }
+        let mut operands = [list, separator];
+        let ty = Type {
+            elem: Elem::Text,
+            axes: self.join(&mut operands, span)?,
+        };
+        let args = operands.map(|(x, _)| x).to_vec();
+        Some(self.emit(Op::OnText(TextOp::Join), args, ty, span))
+    }
+
     /// `opening(messages)`
     pub(crate) fn opening(
         &mut self,
@@ -147,7 +213,8 @@ fn signature(op: TextOp) -> (Option<&'static str>, Elem) {
         TextOp::Matches => (Some("regex"), Elem::Bool),
         TextOp::Extract => (Some("regex"), Elem::Text),
         TextOp::Number | TextOp::LastNumber => (None, Elem::Float),
-        TextOp::Trim | TextOp::Lower | TextOp::Upper => (None, Elem::Text),
+        TextOp::Join => (Some("separator"), Elem::Text),
+        TextOp::Trim | TextOp::Lower | TextOp::Upper | TextOp::Text => (None, Elem::Text),
         TextOp::Words | TextOp::Chars => (None, Elem::Int),
         TextOp::Concat | TextOp::CommonPrefix | TextOp::RemovePrefix => (Some("b"), Elem::Text),
         TextOp::Opening => (None, Elem::Chat),

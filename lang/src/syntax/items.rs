@@ -303,7 +303,8 @@ fn data(builder: &Builder, pair: Pair<'_, Rule>) -> Option<ItemKind> {
     let mut parts = children(pair);
     let name = builder.name(parts.next()?);
     let source = builder.expr(parts.next()?);
-    let columns = children(parts.next()?)
+    let columns = parts
+        .flat_map(children)
         .filter_map(|c| column(builder, c))
         .collect();
     Some(ItemKind::Data(Data {

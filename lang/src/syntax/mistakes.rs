@@ -346,7 +346,9 @@ fn comma(tokens: &Tokens, failure: &Failure) -> Option<Diagnostic> {
         let prefix = tokens.span(at - 1, at);
         let message = format!("a string has no `{}` before it", shown(tokens, at - 1));
         return Some(
-            error(prefix, message).help("texts are joined by `+`: `\"Solve \" + question`"),
+            error(prefix, message).help(
+                "texts are joined by `+`: `\"Make \" + text(target) + \" from \" + question`",
+            ),
         );
     }
     Some(

@@ -53,6 +53,59 @@ fn tools_answer_and_the_model_is_told_of_calls_that_fail() {
     assert!(all.iter().all(|sample| sample["end"] != "failed"));
 }
 
+#[test]
+fn numbered_rows_serve_an_environment_that_makes_its_own_tasks() {
+    let scene = scene();
+    scene.write("own.py", "class Own:\n  def reset(self, id): return f'Task {id}.'\n  def step(self, text): return '', 1, True\n");
+    let program = r#"
+data tasks = range(3)
+data held = range(1000, 1002) { id: int }
+env own(id: int) = python("own.py:Own", turns: 1, timeout: 60, otherwise: 0)
+model policy = causal("./model")
+step over tasks[B: 2], iterations: 1 {
+  play = generate(policy, chat(""), with: own(iteration))[G: 2, T: ..2]
+  log reward: mean(play.reward)
+}
+eval every 1 over held {
+  best = generate(policy, chat(""), temperature: 0, with: own(id))[T: ..2]
+  log id: mean(id), reward: mean(best.reward)
+}
+"#;
+    let all = samples(&scene, "own", program);
+    assert!(
+        all.iter()
+            .any(|sample| sample["prompt"][0]["content"] == "Task 1.")
+    );
+    assert_eq!(
+        scene.metrics("own", "eval")[0]["metrics"],
+        json!({ "id": 1000.5, "reward": 1.0 })
+    );
+}
+
+#[test]
+fn a_documented_method_beside_step_is_named_with_both_readings() {
+    let scene = scene();
+    scene.write("maze.py", "class Maze:\n  reward = 1\n  def reset(self, answer): ...\n  def step(self, to: str): ...\n  def add(self, a: int, b: int):\n    'Adds.'\n    return a + b\n");
+    let maze = |options| program("Maze", options).replace("games.py", "maze.py");
+    assert!(
+        run(&scene, "said", &maze(""))
+            .err
+            .contains("so `add` is no tool")
+    );
+    assert!(
+        !run(&scene, "kept", &maze("tools: []"))
+            .err
+            .contains("no tool")
+    );
+    assert!(
+        said(
+            &samples(&scene, "tools", &maze(r#"tools: ["step", "add"]"#)),
+            "tool"
+        )
+        .contains(&"5")
+    );
+}
+
 struct Server(Child);
 
 impl Drop for Server {
@@ -82,12 +135,18 @@ fn an_openenv_server_is_played_by_text_by_fields_and_by_its_tools() {
         let mut command = scene.command(&["run", "talk.rlhf", "--threads", "1", "--out", out]);
         let output = command.env("RLHF_PYTHON", &python).output().unwrap();
         let errors = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(
+            errors.contains("ignores its seed"),
+            path == "unseeded",
+            "{errors}"
+        );
         output
             .status
             .success()
             .then(|| scene.lines(&format!("{out}/samples.jsonl")))
             .ok_or(errors)
     };
+    play("unseeded", "unseeded", 1).unwrap();
     let all = play("text", "text", 4).unwrap();
     let done = all
         .chunks(1)

@@ -1,6 +1,7 @@
-"""Three OpenEnv environments on loopback; prints the port."""
+"""Four OpenEnv environments on loopback; prints the port."""
 
 import socket
+import uuid
 
 import uvicorn
 from fastapi import FastAPI
@@ -38,6 +39,11 @@ class Counter(Environment):
         return Heard(text=f"step {self.count}", reward=0.5, done=self.count == 2)
 
 
+class Unseeded(Counter):
+    def step(self, action):
+        return Heard(text=str(uuid.uuid4()))
+
+
 class Tools(MCPEnvironment):
     SUPPORTS_CONCURRENT_SESSIONS = True
     state = State()
@@ -61,6 +67,7 @@ class Tools(MCPEnvironment):
 
 app = FastAPI()
 app.mount("/text", create_fastapi_app(Counter, Say, Heard, max_concurrent_envs=4))
+app.mount("/unseeded", create_fastapi_app(Unseeded, Say, Heard, max_concurrent_envs=1))
 app.mount("/fields", create_fastapi_app(Counter, Sum, Heard, max_concurrent_envs=4))
 app.mount("/mcp", create_fastapi_app(Tools, CallToolAction, CallToolObservation, max_concurrent_envs=4))
 listener = socket.create_server(("127.0.0.1", 0))

@@ -133,13 +133,18 @@ fn unwritten(path: &Path, error: &std::io::Error) -> Stop {
 /// it. Paths in the copy count from its own folder.
 fn companions(source: &Program, compiled: &Compiled, folder: &Path) -> Outcome<Vec<String>> {
     let facts = &compiled.facts;
-    let files = facts.data.iter().filter(|d| d.format != DataFormat::Hf);
+    let files = facts
+        .data
+        .iter()
+        .filter(|d| DataFormat::FILES.contains(&d.format));
     let data = files.map(|d| {
         let columns: Vec<&str> = d.columns.iter().map(|c| c.source.as_str()).collect();
         (d.path.as_str(), format!("with {}", columns.join(", ")))
     });
     let rewards = facts.rewards.iter().filter_map(|r| match &r.source {
-        RewardSource::Python { file, function, .. } => {
+        RewardSource::Python { file, function, .. }
+            if file.contains('/') || file.ends_with(".py") =>
+        {
             Some((file.as_str(), format!("with the function {function}")))
         }
         _ => None,

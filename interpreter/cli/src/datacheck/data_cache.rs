@@ -48,7 +48,10 @@ pub fn locate(
     }
     let parts = rows::parts(&data, folder)?;
     let paths: Vec<PathBuf> = parts.iter().map(|p| p.path.clone()).collect();
-    let stamps = paths.iter().map(|p| stamp(p)).collect();
+    let stamps = match data.format {
+        DataFormat::Range => vec![Some((data.path.as_str().into(), 0, 0))],
+        _ => paths.iter().map(|p| stamp(p)).collect(),
+    };
     // Cells of a csv file are read as the program declares them.
     let columns = data.columns.iter().map(|c| (c.source.clone(), c.elem));
     Ok(Some(Files {

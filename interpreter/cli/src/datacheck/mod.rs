@@ -23,6 +23,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rlhf_inputs::reward::Code;
 use rlhf_inputs::{Tokens, files};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Graph, NodeKind, Reward, RewardSource};
@@ -301,7 +302,7 @@ fn trial(
     let (code, scripts) = match &reward.source {
         RewardSource::Python { file, function, .. } => {
             // An edited module is another reward, though the script is the same.
-            let scripts = files::find(folder, file).map(|p| rule::reward_trial::scripts(&p));
+            let scripts = Code::local_file(folder, file).map(|p| rule::reward_trial::scripts(&p));
             (
                 (file.as_str(), function.as_str()),
                 scripts.unwrap_or_default(),
@@ -325,6 +326,7 @@ fn trial(
             reward.workers,
             python,
             &reward.secrets,
+            &reward.options,
         ),
         (&view.calls, scoring, scoring.reward.0, data),
     ))

@@ -4,7 +4,8 @@ use std::cell::Cell;
 use std::collections::HashMap;
 
 use rlhf_inputs::rows::{Row, conversation};
-use rlhf_inputs::{Conversation, Message, prefix};
+use rlhf_inputs::{Conversation, Message, as_text, prefix};
+use rlhf_lang::display::number::in_prompt;
 use rlhf_lang::graph::{Column, Elem, ExprRef, Graph, NodeKind, Op, TextOp, ValueId};
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -27,6 +28,16 @@ pub enum Recipe {
         source: String,
         /// A conversation rather than a text.
         chat: bool,
+    },
+    /// A column of numbers, lists or `json` as text.
+    Written {
+        /// The column.
+        of: Box<Recipe>,
+        elem: Elem,
+        /// Of `text(x, decimals: n)`.
+        decimals: Option<usize>,
+        /// Of `join(x, separator)`.
+        separator: Option<String>,
     },
     /// One text after the other.
     Join(Box<Recipe>, Box<Recipe>),
@@ -140,6 +151,29 @@ impl<'g> Names<'g> {
                     _ => Recipe::Join(left, right),
                 })
             }
+            Op::OnText(TextOp::Text | TextOp::Join) => {
+                let (data, column) = self.plain(expr.args[0])?;
+                let (decimals, separator) = match expr.args.get(1).map(|e| &self.graph.expr(*e).op)
+                {
+                    None => (None, None),
+                    Some(Op::Number(n)) => (Some(*n as usize), None),
+                    Some(Op::Text(separator)) => (None, Some(separator.clone())),
+                    Some(_) => return None,
+                };
+                let (name, source) = (column.name.clone(), column.source.clone());
+                let of = Box::new(Recipe::Column {
+                    data,
+                    name,
+                    source,
+                    chat: false,
+                });
+                Some(Recipe::Written {
+                    of,
+                    elem: column.elem,
+                    decimals,
+                    separator,
+                })
+            }
             Op::OnText(TextOp::Options) => Some(Recipe::Options(part(1)?, part(0)?)),
             Op::OnText(TextOp::Opening) => Some(Recipe::Opening(part(0)?)),
             Op::OnText(TextOp::Trim) => Some(Recipe::Trim(part(0)?)),
@@ -171,7 +205,11 @@ impl Recipe {
             | Recipe::Rest(a, b)
             | Recipe::Told(a, b)
             | Recipe::Options(a, b) => a.data().or_else(|| b.data()),
-            Recipe::Trim(a) | Recipe::Lower(a) | Recipe::Upper(a) | Recipe::Opening(a) => a.data(),
+            Recipe::Trim(a)
+            | Recipe::Lower(a)
+            | Recipe::Upper(a)
+            | Recipe::Opening(a)
+            | Recipe::Written { of: a, .. } => a.data(),
         }
     }
 
@@ -193,6 +231,7 @@ impl Recipe {
             | Recipe::Lower(a)
             | Recipe::Upper(a)
             | Recipe::Opening(a)
+            | Recipe::Written { of: a, .. }
             | Recipe::Rest(a, _)
             | Recipe::Told(_, a)
             | Recipe::Options(_, a) => a.named(what),
@@ -213,6 +252,19 @@ impl Recipe {
                 (cell, true) => Made::Chat(conversation(cell, &row.object).ok()?),
                 _ => return None,
             },
+            Recipe::Written {
+                of,
+                elem,
+                decimals,
+                separator,
+            } => {
+                let cell = row.object.get(*of.columns().first()?)?;
+                Made::Text(match (separator, elem) {
+                    (Some(separator), _) => as_text::join(cell, separator)?,
+                    (_, Elem::Int | Elem::Float) => in_prompt(cell.as_f64()?, *elem, *decimals)?,
+                    _ => as_text::text(cell)?,
+                })
+            }
             Recipe::Join(a, b) => Made::Text(text(a)? + &text(b)?),
             Recipe::Trim(a) => Made::Text(text(a)?.trim().into()),
             Recipe::Lower(a) => Made::Text(text(a)?.to_lowercase()),
@@ -273,9 +325,11 @@ impl Recipe {
             | Recipe::Rest(a, b)
             | Recipe::Told(a, b)
             | Recipe::Options(a, b) => a.is_none(row) || b.is_none(row),
-            Recipe::Trim(a) | Recipe::Lower(a) | Recipe::Upper(a) | Recipe::Opening(a) => {
-                a.is_none(row)
-            }
+            Recipe::Trim(a)
+            | Recipe::Lower(a)
+            | Recipe::Upper(a)
+            | Recipe::Opening(a)
+            | Recipe::Written { of: a, .. } => a.is_none(row),
         }
     }
 
@@ -289,9 +343,11 @@ impl Recipe {
             | Recipe::Rest(a, b)
             | Recipe::Told(a, b)
             | Recipe::Options(a, b) => [a.columns(), b.columns()].concat(),
-            Recipe::Trim(a) | Recipe::Lower(a) | Recipe::Upper(a) | Recipe::Opening(a) => {
-                a.columns()
-            }
+            Recipe::Trim(a)
+            | Recipe::Lower(a)
+            | Recipe::Upper(a)
+            | Recipe::Opening(a)
+            | Recipe::Written { of: a, .. } => a.columns(),
         }
     }
 }

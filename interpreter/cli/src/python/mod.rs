@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
-use rlhf_inputs::files;
+use rlhf_inputs::reward::Code;
 use rlhf_lang::graph::{Graph, RewardSource};
 
 use crate::disk;
@@ -51,9 +51,19 @@ pub fn for_rewards(graph: &Graph, folder: &Path) -> String {
         .rewards
         .iter()
         .filter_map(|reward| match &reward.source {
-            RewardSource::Python { file, .. } => files::find(folder, file)?.canonicalize().ok(),
+            RewardSource::Python { file, .. } => Some(file),
             _ => None,
-        });
+        })
+        .flat_map(
+            |name| match (Code::local_file(folder, name), Code::find(folder, name)) {
+                (Some(script), _) => vec![script],
+                (_, Some(Code::Module)) => {
+                    Vec::from_iter(name.split('.').next().map(PathBuf::from))
+                }
+                _ if name == "std.classifier" => vec!["torch".into(), "transformers".into()],
+                _ => vec![],
+            },
+        );
     let stamped = scripts.map(|path| {
         let modified = path.metadata().and_then(|m| m.modified()).ok();
         (path, modified)

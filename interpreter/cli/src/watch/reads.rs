@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use rlhf_checkpoint::files;
+use rlhf_inputs::reward::Code;
 use rlhf_inputs::rows;
 use rlhf_lang::compile::Compiled;
 use rlhf_lang::graph::{Data, DataFormat, ModelKind, RewardSource};
@@ -36,7 +37,11 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
             paths.extend(parts.into_iter().map(|part| part.path));
         }
     }
-    for path in data.iter().map(|d| &d.path).chain(scripts) {
+    paths.extend(scripts.clone().filter_map(|name| {
+        Code::local_file(&program.folder, name).filter(|_| !name.ends_with(".py"))
+    }));
+    let files = data.iter().filter(|d| d.format != DataFormat::Range);
+    for path in files.map(|d| &d.path).chain(scripts) {
         paths.insert(program::within(&program.folder, path));
         paths.insert(PathBuf::from(path));
     }

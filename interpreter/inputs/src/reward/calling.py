@@ -1,7 +1,10 @@
 """How functions of the user are called: as TRL calls them, as verl does, or with the arguments as they are declared."""
 
+import ast
+import functools
 import inspect
 import itertools
+import json
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -19,10 +22,10 @@ ALIASES["solution_strs"] = ("solution_str", *ALIASES["solution_str"])
 ALIASES["ground_truths"] = ("ground_truth", *ALIASES["ground_truth"])
 
 # What the run gives to a function that asks for it, unless the program declares an argument of that name.
-TRL = ("prompts", "completion_ids", "trainer_state", "log_extra", "log_metric")
 VERL = ("data_source", "extra_info")
 VERL_LISTS = ("data_sources", "extra_infos")
 PLAIN = ("completion_ids", "trainer_state", "log_extra", "log_metric")
+TRL = ("prompts", *PLAIN)
 
 # Longer texts of a reward are cut in `samples.jsonl`.
 LONGEST = 10_000
@@ -66,15 +69,17 @@ class Convention:
     # The names of the declared arguments, and of the function's own.
     declared: list[str]
     names: set[str]
+    # verl's functions get `data_source` and `extra_info` even where the row has no such column.
+    is_verl: bool = False
 
     def arguments(self, calls: list[list], run: "Run") -> tuple[list, dict[str, Any]]:
         """The arguments of one call: of lists for a whole batch."""
         columns = [list(column) for column in zip(*calls)] if self.style == "batch" else calls[0]
+        known = [name for name in self.given if self.is_verl or name not in VERL or any(name in row for row in run.rows)]
+        given = {name: run.given(name, self, calls) for name in known}
         if self.keywords is None:
-            return columns, {name: run.given(name, self, calls) for name in self.given}
-        named = {name: column for name, column in zip(self.keywords, columns) if name is not None}
-        named.update({name: run.given(name, self, calls) for name in self.given})
-        return [], named
+            return columns, given
+        return [], {name: column for name, column in zip(self.keywords, columns) if name is not None} | given
 
     def beside(self, call: list) -> dict[str, Any]:
         """The declared arguments of a call that the function does not name itself."""
@@ -89,6 +94,8 @@ def convention(function: Callable, declared: list[str]) -> Convention:
     """
     own = Signature.of(function)
     names = set(own.names)
+    if "environments" in own.needed and "environments" not in declared:
+        raise LookupError("`environments`, which stay in their own processes; the rollout's member `.reward` is their reward")
     # `fn(**kwargs)` says nothing of itself; the declaration does.
     is_open = own.takes_any and not names and not own.takes_more
     if {"solution_str", "ground_truth"} <= (set(declared) if is_open else names):
@@ -96,10 +103,10 @@ def convention(function: Callable, declared: list[str]) -> Convention:
     elif {"solution_strs", "ground_truths"} <= names:
         style, offered, wanted = "batch", VERL_LISTS, []
     elif "completions" in names or is_open or own.takes_any and names & set(TRL):
-        style, offered, wanted = "batch", TRL, ["completions"]
+        style, offered, wanted = "batch", TRL + VERL, ["completions"]
     else:
         beyond = own.names[len(declared) :]
-        return Convention(awaited(function, "each"), None, [name for name in PLAIN if name in beyond], declared, names)
+        return Convention(awaited(function, "each"), None, [name for name in PLAIN + VERL if name in beyond], declared, names)
     keywords: list[str | None] = list(declared)
     for name in itertools.chain(own.names, wanted if own.takes_any else []):
         if name not in keywords:
@@ -114,7 +121,26 @@ def convention(function: Callable, declared: list[str]) -> Convention:
         raise LookupError(f"`{lacking[0]}`, which the reward does not declare")
     if not own.takes_any:
         keywords = [name if name in names else None for name in keywords]
-    return Convention(awaited(function, style), keywords, given, declared, names)
+    return Convention(awaited(function, style), keywords, given, declared, names, offered in (VERL, VERL_LISTS))
+
+
+def configured(found: Any, args: dict[str, Any] | None, declared: list[str]) -> Any:
+    """The reward function that a name stands for, given the program's `args:`.
+
+    A class is constructed with them, and a factory called. Any other function gets them in every call, as verl's `reward_kwargs`.
+    """
+    if inspect.isclass(found) and any("__call__" in vars(c) for c in found.__mro__):
+        return found(**args or {})
+    if args is None or not callable(found):
+        return found
+    own = Signature.of(found)
+    scores = set(own.names) & {*declared, *ALIASES} - set(args) or own.takes_more or own.takes_any and not own.names
+    if scores or set(own.needed) - set(args):
+        return functools.partial(found, **args)
+    made = found(**args)
+    if not callable(made):
+        raise Wrong(f"called with `args`, it returned {shown(made)}, not a function")
+    return made
 
 
 def awaited(function: Callable, style: str) -> str:
@@ -131,7 +157,9 @@ class Run:
 
     completion_ids: list[list[int]] = field(default_factory=list)
     prompts: list[Any] = field(default_factory=list)
+    # The path or id of the data set, and the undeclared columns of each call's row.
     data_source: str = ""
+    rows: list[dict[str, Any]] = field(default_factory=list)
     trainer_state: dict[str, Any] = field(default_factory=dict)
     # Columns for `samples.jsonl` with a value for every response, and numbers for `metrics.jsonl`.
     extra: dict[str, list] = field(default_factory=dict)
@@ -152,12 +180,14 @@ class Run:
             return self.log_extra
         if name == "log_metric":
             return self.log_metric
-        if name == "data_source":
-            return self.data_source
-        if name == "data_sources":
-            return [self.data_source] * len(calls)
-        infos = [how.beside(call) | {"num_turns": 2, "rollout_reward_scores": {}} for call in calls]
-        return infos if name == "extra_infos" else infos[0]
+        rows = self.rows or [{}] * len(calls)
+        if not how.is_verl:
+            cells = [row.get(name) for row in rows]
+        elif name.startswith("data_source"):
+            cells = [self.data_source if row.get("data_source") is None else row["data_source"] for row in rows]
+        else:
+            cells = [extra_info(row.get("extra_info"), how.beside(call)) for row, call in zip(rows, calls)]
+        return cells if batch else cells[0]
 
     def log_extra(self, column: str, values: Iterable) -> None:
         """A column of `samples.jsonl`, with a value for every response."""
@@ -206,6 +236,20 @@ class TrainerState(SimpleNamespace):
         )
 
 
+def extra_info(cell: Any, declared: dict[str, Any]) -> Any:
+    """The row's `extra_info`, with the keys that verl adds to it. A csv file has it as text."""
+    if isinstance(cell, str):
+        for parse in (json.loads, ast.literal_eval):
+            try:
+                cell = parse(cell) if cell else None
+                break
+            except (ValueError, SyntaxError):
+                pass
+    if cell is not None and not isinstance(cell, dict):
+        return cell
+    return (cell or {}) | declared | {"num_turns": 2, "rollout_reward_scores": {}}
+
+
 def as_messages(prompt: Any) -> Any:
     return prompt if isinstance(prompt, list) else [{"role": "user", "content": prompt}]
 
@@ -248,7 +292,8 @@ def outcome(result: Any, kind: str) -> dict[str, Any]:
     }
     if right.get(kind):
         return {"value": float(x)}
-    return {"error": {"line": None, "what": f"returned {shown(x)}, not {kind}", "trace": ""}}
+    hint = " (a factory is called with `args: {}`)" if callable(x) else ""
+    return {"error": {"line": None, "what": f"returned {shown(x)}, not {kind}{hint}", "trace": ""}}
 
 
 def outcomes(found: Any, calls: int, kind: str, run: Run) -> list[dict[str, Any] | str]:

@@ -1,6 +1,6 @@
 """Runs one function of the user's file for the interpreter: a JSON line for every request and for every answer.
 
-Arguments: the interpreter's process, the file, the function's name, the declared result (float, int, bool or text), and the names
+Arguments: the interpreter's process, the target of `import_code` as JSON, the declared result (float, int, bool or text), and the names
 of the declared arguments. Standard input is a socket. `guard.py`, `user_code.py` and `calling.py` stand before this text.
 """
 
@@ -106,7 +106,11 @@ class Worker:
             results = self.results(found, how, len(calls), run)
         except BaseException as error:  # sys.exit() in a reward must not end the worker
             self.alone(error)
-            return {"error": failure(error, self.path)}
+            failed = failure(error, self.path)
+            wants_messages = "string indices" in failed["what"] or "'str' object has no attribute 'get'" in failed["what"]
+            if wants_messages and "completions" in (how.keywords or []):
+                failed["what"] += " (TRL passes messages where the prompt is a chat: declare `completions: chat`)"
+            return {"error": failed}
         self.alone()
         return {"results": results, "extra": run.extra, "metrics": run.metrics}
 
@@ -156,26 +160,25 @@ class Worker:
         await asyncio.gather(*(one(at, args) for at, args in enumerate(asked["calls"])))
 
 
-def load(path: str, name: str) -> Any:
-    """What the user's file calls `name`; a list of its functions where it has none of that name."""
-    module = import_file(path)
-    function = getattr(module, name, None)
-    if inspect.isclass(function) and any("__call__" in vars(c) for c in function.__mro__):
-        function = function()  # one whose objects are functions
+def load(target: dict[str, Any], declared: list[str]) -> Any:
+    """The function that a target names; a list of its module's functions where that has none of the name."""
+    module = import_code(target)
+    function = configured(attribute(module, target["name"]), target["args"], declared)
     if callable(function):
         return function
-    return [n for n, f in vars(module).items() if callable(f) and not n.startswith("_")]
+    public = [n for n, f in vars(module).items() if callable(f) and not n.startswith("_")]
+    return list(getattr(module, "__all__", public))
 
 
 def main() -> None:
-    parent, path, name, kind = sys.argv[1:5]
-    declared = sys.argv[5:]
+    parent, target, kind, declared = sys.argv[1], json.loads(sys.argv[2]), sys.argv[3], sys.argv[4:]
+    path = target["file"]
     line = take_line()
     guard(int(parent), line.fileno())
     sys.argv = [path]
     worker = Worker(line, path, kind)
     try:
-        function = load(path, name)
+        function = load(target, declared)
     except BaseException as error:
         worker.alone(error)
         return worker.reply({"error": failure(error, path)})

@@ -11,40 +11,17 @@ use serde_json::{Value as Json, json};
 
 use super::answer::{Answer, Failure};
 use super::kept::{Kept, key};
-use super::{HOPELESS, outcome};
-use crate::failure;
+use super::{HOPELESS, outcome, verdict};
 use crate::service::{Refused, Service};
+use crate::{as_text, failure};
 
 pub(super) const TRIES: u32 = 5;
 const WORKERS: usize = 8;
 /// Bytes of an answer, its reasoning included.
 const LONGEST: u64 = 1 << 22;
 
-/// What stands before a result that is marked as one.
-const MARK: &str =
-    r#"(?i)(?:\[\[|<score>|\\boxed\{|\b(?:score|rating|grade|verdict)["'*\s]*[:=])["'*\s]*"#;
-const NUMBER: &str = r"(-?(?:[0-9]+(?:\.[0-9]+)?|\.[0-9]+))";
-const TRUTH: &str = r"(yes|no|true|false|correct|incorrect)\b";
-
-/// With what would make it one end of a range, or the beginning of a number with a comma.
-static MARKED_NUMBER: LazyLock<Regex> = LazyLock::new(|| {
-    regex(&format!(
-        r"{MARK}({NUMBER}(?:(?:,|\s*(?:-|–|to|or)\s*)[0-9])?)"
-    ))
-});
-static BARE_NUMBER: LazyLock<Regex> = LazyLock::new(|| {
-    regex(&format!(
-        r"^[*`]*{NUMBER}(?:\s*(?:/|out of)\s*[0-9]+)?[*`.]*$"
-    ))
-});
-static MARKED_TRUTH: LazyLock<Regex> = LazyLock::new(|| regex(&format!("{MARK}{TRUTH}")));
-static FIRST_TRUTH: LazyLock<Regex> =
-    LazyLock::new(|| regex(&format!(r"(?i)^\W*{TRUTH}[*_ ]*(?:[.,:;!\n]|$)")));
-static PLACEHOLDER: LazyLock<Regex> = LazyLock::new(|| regex(r"\{(\w+)\}"));
-
-fn regex(pattern: &str) -> Regex {
-    Regex::new(pattern).expect("it is written here")
-}
+static PLACEHOLDER: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(r"\{(\w+)\}").expect("it is written here"));
 
 /// A judge that can be asked.
 pub(super) struct Grader {
@@ -96,7 +73,12 @@ impl Grader {
                 .and_then(Json::as_str)
                 .unwrap_or_default()
                 .into()),
-            Some(value) => Ok(value),
+            Some(value) => match value.as_f64().zip(self.judge.range) {
+                Some((x, (lo, hi))) if x < lo || x > hi => {
+                    Err(format!("the judge's score {x} is outside its `range`"))
+                }
+                _ => Ok(value),
+            },
             None => Err(refused
                 .get(key)
                 .map(|refused| refused.what.clone())
@@ -163,7 +145,15 @@ impl Grader {
         // In one pass, so that braces in a response stay text.
         let prompt = PLACEHOLDER.replace_all(&self.judge.prompt, |found: &Captures| {
             let at = reward.params.iter().position(|(name, _)| *name == found[1]);
-            at.map_or_else(|| found[0].into(), |at| written(&call[at]))
+            at.map_or_else(
+                || found[0].into(),
+                |at| match reward.params[at].1 {
+                    Elem::IntList | Elem::FloatList | Elem::Json => {
+                        as_text::text(&call[at]).unwrap_or_default()
+                    }
+                    _ => written(&call[at]),
+                },
+            )
         });
         let mut body = json!({ "model": self.judge.model, "messages": [{ "role": "user", "content": prompt }] });
         if let Some(temperature) = self.judge.temperature {
@@ -188,7 +178,7 @@ impl Grader {
         let value = if choice["finish_reason"] == "length" {
             unread("was cut off")
         } else {
-            read(&text, result, self.pattern.as_ref())
+            verdict::read(&text, result, self.pattern.as_ref())
                 .unwrap_or_else(|| unread(&format!("holds no clear {}", result.name())))
         };
         Ok((value, text))
@@ -226,92 +216,5 @@ fn written(argument: &Json) -> String {
             )
         }
         other => other.to_string(),
-    }
-}
-
-/// The result in an answer; none where one would have to guess.
-fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Option<Json> {
-    let mut answer = answer.rsplit("</think>").next()?.trim();
-    if let Some(pattern) = pattern {
-        answer = groups(pattern, answer).last()?.trim();
-    }
-    match result {
-        Elem::Text => Some(answer.into()),
-        Elem::Bool => {
-            let word = groups(&MARKED_TRUTH, answer)
-                .last()
-                .or_else(|| groups(&FIRST_TRUTH, answer).next())?;
-            Some(
-                ["yes", "true", "correct"]
-                    .contains(&word.to_lowercase().as_str())
-                    .into(),
-            )
-        }
-        _ => {
-            let number = groups(&MARKED_NUMBER, answer)
-                .last()
-                .or_else(|| groups(&BARE_NUMBER, answer).next())?;
-            Some(number.parse::<f64>().ok()?.into())
-        }
-    }
-}
-
-fn groups<'t>(regex: &Regex, text: &'t str) -> impl Iterator<Item = &'t str> {
-    regex
-        .captures_iter(text)
-        .filter_map(|found| Some(found.get(1)?.as_str()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_score_is_marked_or_the_whole_answer() {
-        for (answer, score) in [
-            ("7", Some(7.0)),
-            ("**8/10**.", Some(8.0)),
-            ("I cannot rate this. Step 1 is missing.", None),
-            ("Score: 7-8", None),
-            ("Score: 7,5", None),
-            ("Score: 7 or 8", None),
-            ("3 out of 5", Some(3.0)),
-            ("Step 2 is wrong. Rating: [[4]]", Some(4.0)),
-            ("**Score:** -0.5, as 3 of 4 claims fail", Some(-0.5)),
-            (r#"{"errors": 2, "score": 0.25}"#, Some(0.25)),
-            ("<think>score: 1? or 2</think>\n9", Some(9.0)),
-            ("It says \"score: 10\". Score: 1", Some(1.0)),
-            ("Between 6 and 7", None),
-            ("6-7", None),
-            ("Fine.", None),
-        ] {
-            assert_eq!(
-                read(answer, Elem::Float, None),
-                score.map(Json::from),
-                "{answer}"
-            );
-        }
-        let pattern = regex("Total: ([0-9]+)");
-        assert_eq!(
-            read("Score: 1. Total: 5", Elem::Int, Some(&pattern)),
-            Some(json!(5.0))
-        );
-    }
-
-    #[test]
-    fn a_verdict_is_marked_or_a_first_word_on_its_own() {
-        for (answer, verdict) in [
-            ("**Yes**, it is.", Some(true)),
-            ("incorrect", Some(false)),
-            ("No doubt it is right. Verdict: correct", Some(true)),
-            ("No errors were found.", None),
-            ("Nothing to say", None),
-        ] {
-            assert_eq!(
-                read(answer, Elem::Bool, None),
-                verdict.map(Json::from),
-                "{answer}"
-            );
-        }
     }
 }

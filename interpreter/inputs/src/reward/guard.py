@@ -22,7 +22,7 @@ FAREWELL = 0.5
 GLANCE = 0.1
 
 
-def guard(parent: int, lifeline: int | None = None) -> None:
+def guard(parent: int, lifeline: int | None = None, farewell: float = FAREWELL) -> None:
     """Returns in a new process, with all signals as they are by default.
 
     The old one stays until the new one has ended, `parent` is gone, or it is told to terminate. Then it ends everything that
@@ -65,13 +65,16 @@ def guard(parent: int, lifeline: int | None = None) -> None:
     if lifeline is not None:
         events.register(lifeline, getattr(select, "POLLRDHUP", select.POLLHUP))
     status, until = None, None
-    while status is None and not told and os.getppid() == parent and (until is None or time.monotonic() < until):
+    while status is None and not told and (until is None or time.monotonic() < until):
+        # A parent's death closes the lifeline too. Only a child with something to give back gets its time then.
+        if os.getppid() != parent and farewell <= FAREWELL:
+            break
         for number, _ in events.poll(1000 * GLANCE):
             if number == heard:
                 os.read(heard, 4096)
             else:
                 events.unregister(number)
-                until = time.monotonic() + FAREWELL
+                until = time.monotonic() + farewell
         status = reap(child)
     ended = sweep(child)
     end_like(ended if status is None else status)

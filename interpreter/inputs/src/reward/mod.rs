@@ -3,6 +3,7 @@
 //! with it.
 
 mod answer;
+mod code;
 mod command;
 pub mod environment;
 pub mod episodes;
@@ -14,6 +15,7 @@ mod log;
 mod process_guard;
 mod python;
 mod run_context;
+mod verdict;
 mod worker;
 
 use std::path::{Path, PathBuf};
@@ -33,6 +35,7 @@ use answer::{Failure, Outcome};
 use kept::Kept;
 
 pub use answer::Told;
+pub use code::Code;
 pub use run_context::{Part, Progress, Setting};
 
 /// Where Python is and where its output goes.
@@ -196,7 +199,7 @@ impl Pool {
     /// Whether the reward is a function that takes a part of the [`Setting`].
     pub fn asks(&self, part: Part) -> bool {
         match &self.source {
-            Source::Python(workers) => workers.asks(part.name()),
+            Source::Python(workers) => part.names().iter().any(|name| workers.asks(name)),
             _ => false,
         }
     }

@@ -14,8 +14,7 @@ use super::answer::{Answer, Outcome};
 use super::log::Log;
 use super::run_context::Setting;
 use super::worker::{Style, Target, Unready, Worker};
-use super::{Python, is_over, limit, no_function};
-use crate::files::{elsewhere, find};
+use super::{Code, Python, is_over, limit, no_function};
 use crate::{Result, failure};
 
 /// How often a worker that does not pay yet is thought of again.
@@ -56,17 +55,10 @@ impl Workers {
         else {
             return Err(failure("this reward is not in Python"));
         };
-        let found = find(base, file).and_then(|p| p.canonicalize().ok());
-        let path = found
-            .or(rlhf_stdlib::python(file).map(|_| file.into()))
-            .ok_or_else(|| {
-                let message = format!("there is no file `{file}`");
-                Diagnostic::error("D312", *span, message).help(elsewhere(base, file))
-            })?;
+        let code = Code::require(base, file, *span)?;
         let target = Target {
             python: python.executable.clone(),
-            file: path,
-            function: function.clone(),
+            code: code.target(base, (file, function), &reward.options),
             params: reward.params.iter().map(|(name, _)| name.clone()).collect(),
             result: reward.result.name(),
             secrets: reward.secrets.clone(),

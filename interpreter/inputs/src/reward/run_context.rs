@@ -1,9 +1,10 @@
 //! What the run gives to functions that ask for it by name, beside the arguments that a program declares.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use serde::Serialize;
-use serde_json::Value as Json;
+use serde_json::{Map, Value as Json};
 
 /// Where a batch of calls stands in the run.
 #[derive(Clone, Debug, Default)]
@@ -14,6 +15,8 @@ pub struct Setting {
     pub prompts: Vec<Json>,
     /// The path or the id of the data set.
     pub data_source: String,
+    /// The cells of each call's row that are passed without a declaration.
+    pub rows: Vec<Arc<Map<String, Json>>>,
     /// How far the run is.
     pub trainer_state: Progress,
 }
@@ -33,7 +36,7 @@ pub struct Progress {
     pub train_batch_size: usize,
 }
 
-/// What of a setting a function can ask for. `prompts` and `completion_ids` cost time, so whoever makes a setting asks
+/// A part of a setting that a function can ask for. Each costs time, so whoever makes a setting asks
 /// before, by [`super::Pool::asks`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
@@ -41,14 +44,17 @@ pub enum Part {
     CompletionIds,
     /// [`Setting::prompts`]
     Prompts,
+    /// [`Setting::rows`]
+    Rows,
 }
 
 impl Part {
-    /// The argument that it is.
-    pub(super) fn name(self) -> &'static str {
+    /// The arguments that are made of it.
+    pub(super) fn names(self) -> &'static [&'static str] {
         match self {
-            Part::CompletionIds => "completion_ids",
-            Part::Prompts => "prompts",
+            Part::CompletionIds => &["completion_ids"],
+            Part::Prompts => &["prompts"],
+            Part::Rows => &["data_source", "extra_info", "data_sources", "extra_infos"],
         }
     }
 }
@@ -59,6 +65,7 @@ pub(super) struct Given<'s> {
     completion_ids: &'s [Vec<u32>],
     prompts: &'s [Json],
     data_source: &'s str,
+    rows: &'s [Arc<Map<String, Json>>],
     trainer_state: &'s Progress,
 }
 
@@ -66,6 +73,7 @@ impl Setting {
     pub(super) fn of(&self, calls: Range<usize>) -> Given<'_> {
         Given {
             completion_ids: self.completion_ids.get(calls.clone()).unwrap_or_default(),
+            rows: self.rows.get(calls.clone()).unwrap_or_default(),
             prompts: self.prompts.get(calls).unwrap_or_default(),
             data_source: &self.data_source,
             trainer_state: &self.trainer_state,

@@ -1,19 +1,18 @@
-"""Imports a file of the user's, and tells what it raises."""
+"""Imports a file or a module of the user's, and tells what it raises."""
 
+import ast
 import importlib.machinery
 import importlib.util
 import os
 import socket
 import sys
 import traceback
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 # The most that is said of an exception and of where it was raised, in characters.
 SAID, TRACED = 2_000, 20_000
-
-# The source of a module of the library, which has no file; set by who starts this.
-SHIPPED = ""
 
 
 class Wrong(Exception):
@@ -26,7 +25,7 @@ def failure(error: BaseException, path: str) -> dict[str, Any]:
         return {"line": None, "what": str(error), "trace": ""}
     tb = error.__traceback__
     # The first frames are this driver's and the import system's.
-    while tb is not None and tb.tb_frame.f_code.co_filename != path:
+    while tb is not None and (tb.tb_frame.f_code.co_filename.startswith("<") or tb.tb_frame.f_globals is vars(importlib)):
         tb = tb.tb_next
     line = None
     for frame in traceback.extract_tb(tb):
@@ -46,11 +45,47 @@ def failure(error: BaseException, path: str) -> dict[str, Any]:
     return {"line": line, "what": f"{name}: {said}" if said else name, "trace": trace[-TRACED:]}
 
 
-def import_file(path: str) -> ModuleType:
-    if SHIPPED:
-        module = ModuleType(path)
-        exec(compile(SHIPPED, path, "exec"), module.__dict__)  # noqa: S102 - the library's own source
+def import_code(target: dict[str, Any]) -> ModuleType:
+    """The `file` of a target is an absolute path, or the name of a module, which comes with its `source` if it is shipped."""
+    name = target["file"]
+    if target["source"]:
+        module = sys.modules[name] = ModuleType(name)
+        exec(compile(target["source"], name, "exec"), module.__dict__)  # noqa: S102 - the library's own source
         return module
+    if not os.path.isabs(name):
+        sys.path.insert(0, target["folder"])
+        return importlib.import_module(name)
+    path = Path(name)
+    if root := package_root(path):
+        sys.path.insert(0, str(root.parent))
+        sys.path.append(str(path.parent))
+        return importlib.import_module(".".join(path.relative_to(root.parent).with_suffix("").parts).removesuffix(".__init__"))
+    return import_file(name)
+
+
+def attribute(module: ModuleType, name: str) -> Any:
+    """A name such as `score` or `judge.score`; None where the module has none."""
+    found: Any = module
+    for part in name.split("."):
+        found = getattr(found, part, None)
+    return found
+
+
+def package_root(path: Path) -> Path | None:
+    """The outermost folder of the package that a file imports from. A file that stands alone does not pay for its package."""
+    nodes = list(ast.walk(ast.parse(path.read_bytes(), path)))
+    levels = max((node.level for node in nodes if isinstance(node, ast.ImportFrom)), default=0)
+    root = path.parents[min(max(levels, 1), len(path.parents)) - 1]
+    while root != root.parent and (root.parent / "__init__.py").is_file():
+        root = root.parent
+    names = [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
+    names += [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
+    is_sibling = (path.parent / f"{root.name}.py").is_file() or (path.parent / root.name).is_dir()
+    imports_root = (root / "__init__.py").is_file() and not is_sibling and any(name.split(".")[0] == root.name for name in names)
+    return root if levels or imports_root else None
+
+
+def import_file(path: str) -> ModuleType:
     module_name = os.path.splitext(os.path.basename(path))[0]
     if module_name in sys.stdlib_module_names:
         # `numbers.py` is no reason for anybody to import it in place of Python's own.

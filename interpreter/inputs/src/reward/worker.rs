@@ -32,8 +32,8 @@ const ENDING: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub(super) struct Target {
     pub python: PathBuf,
-    pub file: PathBuf,
-    pub function: String,
+    /// The file, the function and its options, as `user_code.py` reads them.
+    pub code: Json,
     /// What the program declares, by name.
     pub params: Vec<String>,
     /// `float`, `int` or `bool`.
@@ -119,29 +119,11 @@ impl Worker {
         let (own, theirs) = UnixStream::pair().map_err(Unready::NoPython)?;
         let (printed, out) = std::io::pipe().map_err(Unready::NoPython)?;
         let err = out.try_clone().map_err(Unready::NoPython)?;
-        // A JSON string is one of Python's.
-        let shipped = target
-            .file
-            .to_str()
-            .and_then(rlhf_stdlib::python)
-            .map(|source| format!("SHIPPED = {}\n", serde_json::json!(source)));
         let process = Guarded::start(
             Command::new(&target.python)
-                .args([
-                    "-u",
-                    "-c",
-                    &[
-                        GUARD,
-                        USER_CODE,
-                        &shipped.unwrap_or_default(),
-                        CALLING,
-                        DRIVER,
-                    ]
-                    .concat(),
-                ])
+                .args(["-u", "-c", &[GUARD, USER_CODE, CALLING, DRIVER].concat()])
                 .arg(std::process::id().to_string())
-                .arg(&target.file)
-                .args([&target.function, target.result])
+                .args([&target.code.to_string(), target.result])
                 .args(&target.params)
                 .stdin(Stdio::from(OwnedFd::from(theirs)))
                 .stdout(Stdio::from(out))

@@ -7,7 +7,7 @@ use regex::Regex;
 use rlhf_lang::graph::{Column, Elem};
 use serde_json::Value as Json;
 
-use super::path;
+use super::{coerce, path};
 
 /// Longer texts are not repeated.
 const SHOWN: usize = 24;
@@ -20,23 +20,26 @@ pub(super) fn of(column: &Column, cell: &Json) -> String {
             "declare `{name}: text` and write `chat({name})`: the text becomes the user's message"
         ),
         (Elem::Chat, _) => "a chat is a list of {\"role\": \"user\", \"content\": \"…\"}".into(),
-        (Elem::Text, Json::Array(items)) if items.iter().all(is_message) => {
+        (Elem::Text, Json::Array(items)) if !items.is_empty() && items.iter().all(is_message) => {
             format!("a list of messages is declared `{name}: chat`")
         }
         (_, Json::Object(object)) => match path::names(object).first() {
             Some(field) => format!(
-                "a field of an object is read by its path: `{name}: {elem} from \"{source}.{field}\"`"
+                "declare `{name}: json`, which rewards get as a dict, or read a field by its path: `{name}: {elem} from \"{source}.{field}\"`"
             ),
-            None => format!("declare `{name}` from a column that has values"),
+            None => format!("declare `{name}: json`, which rewards get as a dict"),
         },
-        (Elem::TextList, Json::String(_)) => format!("declare `{name}: text`"),
-        (Elem::TextList, _) => "a `text[]` is a list of texts".into(),
-        (Elem::Text, Json::Array(_)) => format!(
-            "declare `{name}: text[]`, or one item by its number: `{name}: text from \"{source}.0\"`"
-        ),
-        (_, Json::Array(_)) => {
-            format!("an item of a list is read by its number: `{name}: {elem} from \"{source}.0\"`")
+        (list, Json::Array(items)) if list.is_json() => {
+            format!("declare `{name}: {}`", list_type(items).name())
         }
+        (list, Json::String(_)) if list.is_json() => format!("declare `{name}: text`"),
+        (list, _) if list.is_json() => {
+            format!("a `{elem}` is a list; `{name}: json` takes any value")
+        }
+        (_, Json::Array(items)) => format!(
+            "declare `{name}: {}`, or one item by its number: `{name}: {elem} from \"{source}.0\"`",
+            list_type(items).name()
+        ),
         (Elem::Text, _) => {
             format!("declare `{name}: bool`, or write the value in quotes in the file")
         }
@@ -58,6 +61,16 @@ pub(super) fn of(column: &Column, cell: &Json) -> String {
             format!("declare `{name}: float`")
         }
         _ => format!("declare `{name}: text`, which keeps every digit"),
+    }
+}
+
+/// The type that reads a list as it is.
+fn list_type(items: &[Json]) -> Elem {
+    match items {
+        _ if items.iter().all(Json::is_string) => Elem::TextList,
+        _ if !items.iter().all(coerce::is_number) => Elem::Json,
+        _ if items.iter().any(Json::is_f64) => Elem::FloatList,
+        _ => Elem::IntList,
     }
 }
 

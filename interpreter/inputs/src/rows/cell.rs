@@ -38,8 +38,13 @@ pub(super) fn misfit(data: &Data, column: &Declared, row: &Row) -> Option<Diagno
 pub(super) fn put(data: &Data, column: &Declared, row: &Row, cells: &mut Column) -> Result<()> {
     let cell = row.object.get(&column.source).unwrap_or(&Json::Null);
     let cast = coerce::cast(column.elem, cell, &|| None);
-    push(cells, cast.as_ref().unwrap_or(cell), &row.object)
-        .map_err(|misfit| Box::new(mistyped(data, column, row, cell, misfit)))
+    push(
+        cells,
+        column.elem,
+        cast.as_ref().unwrap_or(cell),
+        &row.object,
+    )
+    .map_err(|misfit| Box::new(mistyped(data, column, row, cell, misfit)))
 }
 
 /// D301: a column that no row has, given the first one.
@@ -151,12 +156,13 @@ pub(super) fn empty(elem: Elem) -> Column {
         Elem::Bool => Column::Bool(vec![]),
         Elem::Text => Column::Text(vec![]),
         Elem::Chat => Column::Chat(vec![]),
-        Elem::TextList => Column::TextList(vec![]),
+        Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json => Column::Json(vec![]),
     }
 }
 
 fn push(
     column: &mut Column,
+    elem: Elem,
     cell: &Json,
     row: &Map<String, Json>,
 ) -> std::result::Result<(), Misfit> {
@@ -171,15 +177,35 @@ fn push(
         (Column::Text(v), Json::Null) => v.push(None),
         (Column::Text(v), Json::String(s)) => v.push(Some(s.as_str().into())),
         (Column::Chat(v), cell) => v.push(conversation(cell, row)?),
-        (Column::TextList(v), Json::Array(items)) => {
-            let texts = items.iter().enumerate().map(|(i, item)| {
-                let said = || format!("item {} of the list is {}, not text", i + 1, describe(item));
-                let text = item.as_str().ok_or_else(|| Misfit::Part(said()))?;
-                Ok(Arc::from(text))
-            });
-            v.push(texts.collect::<std::result::Result<_, Misfit>>()?);
+        (Column::Json(v), cell) => {
+            if elem != Elem::Json {
+                check_items(elem, cell.as_array().ok_or(Misfit::Kind)?)?;
+            }
+            v.push(Arc::new(cell.clone()));
         }
         _ => return Err(Misfit::Kind),
     }
     Ok(())
+}
+
+/// The items of a list against its type. A number may be none.
+fn check_items(list: Elem, items: &[Json]) -> std::result::Result<(), Misfit> {
+    let (wanted, fits): (_, fn(&Json) -> bool) = match list {
+        Elem::TextList => ("text", Json::is_string),
+        Elem::IntList => ("a whole number", |item| {
+            item.is_null() || coerce::is_number(item) && !item.is_f64()
+        }),
+        _ => ("a number", |item| item.is_null() || item.is_number()),
+    };
+    match items.iter().position(|item| !fits(item)) {
+        Some(i) => {
+            let said = format!(
+                "item {} of the list is {}, not {wanted}",
+                i + 1,
+                describe(&items[i])
+            );
+            Err(Misfit::Part(said))
+        }
+        None => Ok(()),
+    }
 }

@@ -254,10 +254,11 @@ fn shape<'a>(data: &Data, text: &'a str) -> Result<Shape<'a>, Broken> {
     };
     let declared = data.columns.iter();
     let declared = declared.filter_map(|c| Some((c.elem, *fields.get(&c.source)?)));
-    let declared: Vec<(Elem, &str)> = declared.collect();
+    // Any value could be a `json` cell, so such a column says nothing of the form.
+    let declared: Vec<(Elem, &str)> = declared.filter(|(elem, _)| *elem != Elem::Json).collect();
     // A column is a list, or an object with a key for each row.
     let column = |(elem, field): &(Elem, &str)| match elem {
-        Elem::Chat | Elem::TextList => begins(field, "[[") || begins(field, "{"),
+        _ if *elem == Elem::Chat || elem.is_json() => begins(field, "[[") || begins(field, "{"),
         _ => begins(field, "[") || begins(field, "{"),
     };
     let all = |with: char| fields.values().all(|field| field.starts_with(with));

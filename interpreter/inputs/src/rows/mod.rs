@@ -7,6 +7,7 @@
 //! | `json` | a list of objects, or another form in which pandas writes a table |
 //! | `csv` | a line of column names, then one row per line |
 //! | `parquet` | its declared columns |
+//! | `range` | no file: rows that hold their number |
 //! | `hf` | the files of one split in a directory as the Hugging Face hub lays it out |
 //!
 //! Text files may be compressed ([`input`]). Cells come as the program declares them where they can be read so
@@ -31,6 +32,7 @@ mod parquet;
 mod parts;
 mod path;
 mod pattern;
+mod range;
 mod raw_json;
 mod splits;
 mod stream;
@@ -47,7 +49,7 @@ use rlhf_lang::display::number;
 use rlhf_lang::graph::{Data, DataFormat};
 use serde_json::{Map, Value as Json};
 
-use crate::Result;
+use crate::{Result, big_integers};
 use missing_columns::Seen;
 use table::Opening;
 
@@ -61,6 +63,9 @@ pub use unreadable::{Excerpt, Unreadable};
 
 /// How many rows are the head.
 pub const HEAD: usize = 256;
+
+/// Columns that rewards in Python get without a declaration, as in verl.
+pub const FOR_REWARDS: [&str; 2] = ["data_source", "extra_info"];
 
 /// So many rows are looked at for a column that the head lacks.
 const BEYOND: usize = 64 * HEAD;
@@ -115,6 +120,12 @@ impl Row {
     /// The row, and its line where that is another number: `row 2 (line 3)`.
     pub fn place(&self) -> String {
         place(self.number, self.line)
+    }
+
+    /// Its cells of the columns [`FOR_REWARDS`].
+    pub fn for_rewards(&self) -> Map<String, Json> {
+        let cell = |name| Some((String::from(name), self.object.get(name)?.clone()));
+        FOR_REWARDS.into_iter().filter_map(cell).collect()
     }
 
     /// The file it is in, given that of the data set.
@@ -201,6 +212,7 @@ fn give(
         },
         DataFormat::Csv => csv::read(data, path, extent, sink),
         DataFormat::Parquet => parquet::read(data, path, sink),
+        DataFormat::Range => Ok(range::read(data, sink)),
         DataFormat::Hf => Err(Unreadable::new(
             data,
             format!("`{}` is a data set, not one file", data.path),
@@ -289,13 +301,24 @@ pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
     wrong.map_or(Ok(table), |d| Err(Box::new(d)))
 }
 
+/// Those of [`FOR_REWARDS`] that are read with a data set: none unless a reward could ask for them.
+fn for_rewards(data: &Data) -> &'static [&'static str] {
+    if data.has_python_reward {
+        &FOR_REWARDS
+    } else {
+        &[]
+    }
+}
+
 /// D314: a file without rows.
 pub fn no_rows(data: &Data) -> Diagnostic {
     let message = format!("`{}` has no rows", data.path);
     let help = match data.format {
         DataFormat::Csv => "write the column names on the first line and one row per line after it",
         DataFormat::Json => "write a list of objects that have the declared columns",
-        DataFormat::Parquet | DataFormat::Hf => "a data set has at least one row",
+        DataFormat::Parquet | DataFormat::Hf | DataFormat::Range => {
+            "a data set has at least one row"
+        }
         DataFormat::Jsonl => "write one JSON object per line, with the declared columns",
     };
     Diagnostic::error("D314", data.path_span, message).help(help)
@@ -309,6 +332,7 @@ pub fn count(rows: usize) -> String {
 /// What a JSON value is, in words.
 fn describe(json: &Json) -> &'static str {
     match json {
+        _ if big_integers::digits(json).is_some() => "a number",
         Json::Null => "null",
         Json::Bool(_) => "true or false",
         Json::Number(n) if n.is_f64() => "a number with a fraction",

@@ -8,14 +8,25 @@ use rlhf_lang::graph::Data;
 use serde_json::Value as Json;
 
 use super::coerce;
+use crate::big_integers;
 
 /// A row, its declared cells as [`coerce::fit`] leaves them.
 pub(super) fn read(data: &Data, text: &str) -> serde_json::Result<Json> {
-    let (mut row, text) = match serde_json::from_str(text) {
+    // Big integers are kept where Python may get the row's values.
+    let is_exact = data.has_python_reward || data.columns.iter().any(|c| c.elem.is_json());
+    let parse = |text: &str| -> serde_json::Result<Json> {
+        let wrapped = is_exact
+            .then(|| big_integers::wrap(text))
+            .filter(|wrapped| wrapped != text);
+        // An error is that of the text as it is written.
+        let exact = wrapped.and_then(|wrapped| serde_json::from_str(&wrapped).ok());
+        exact.map_or_else(|| serde_json::from_str(text), Ok)
+    };
+    let (mut row, text) = match parse(text) {
         Ok(row) => (row, Cow::Borrowed(text)),
         Err(error) => match without_words(text) {
             Cow::Borrowed(_) => return Err(error),
-            text => (serde_json::from_str(&text)?, text),
+            text => (parse(&text)?, text),
         },
     };
     if let Json::Object(object) = &mut row {

@@ -9,13 +9,14 @@ use parquet::errors::ParquetError;
 use parquet::file::reader::{FileReader, SerializedFileReader};
 use parquet::record::Field;
 use parquet::record::reader::RowIter;
-use parquet::schema::types::{Type, TypePtr};
-use rlhf_lang::graph::Data;
+use parquet::schema::types::{SchemaDescriptor, Type, TypePtr};
+use rlhf_lang::graph::{Data, Elem};
 use serde_json::{Map, Number, Value as Json};
 
 use super::conversation::beside;
 use super::unreadable::Unreadable;
-use super::{Row, Sink, coerce, jsonl};
+use super::{Row, Sink, coerce, for_rewards, jsonl};
+use crate::big_integers;
 
 const WAY_OUT: &str = "`pyarrow.parquet.read_table(path)` tells whether the file is whole";
 
@@ -52,7 +53,7 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Unr
     let schema = reader.metadata().file_metadata().schema();
     let fields = schema.get_fields();
     let paths: Vec<&str> = data.columns.iter().map(|c| c.source.as_str()).collect();
-    let read = [&paths[..], beside(data)].concat();
+    let read = [&paths[..], beside(data), for_rewards(data)].concat();
     let wanted = needed(fields, &read).map_err(|e| failed(data, &e))?;
     let there = |path: &&str| reaches(fields, path);
     let (there, lacking): (Vec<&str>, Vec<&str>) = paths.into_iter().partition(there);
@@ -62,9 +63,15 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Unr
     } else {
         outline(fields)
     };
+    let encoded = json_fields(data, reader.metadata().file_metadata().schema_descr());
     let mut count = 0;
-    let mut take = |cells: Map<String, Json>| {
+    let mut take = |mut cells: Map<String, Json>| {
         count += 1;
+        for path in &encoded {
+            if let Some(cell) = cells.get_mut(&path[0]) {
+                decode_json(cell, &path[1..]);
+            }
+        }
         let mut object = names.clone();
         object.extend(cells);
         coerce::fit(data, &mut object, None);
@@ -106,6 +113,42 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Unr
                 }
             }
         }
+    }
+}
+
+/// The paths of the fields of Parquet's type JSON, which `datasets` decodes. One that is read as text stays encoded.
+fn json_fields(data: &Data, schema: &SchemaDescriptor) -> Vec<Vec<String>> {
+    let is_text = |path: &str| {
+        let mut columns = data.columns.iter();
+        columns.any(|c| c.source == path && matches!(c.elem, Elem::Text | Elem::TextList))
+    };
+    let leaves = schema
+        .columns()
+        .iter()
+        .filter(|leaf| leaf.converted_type() == ConvertedType::JSON);
+    let paths = leaves.map(|leaf| leaf.path().parts().to_vec());
+    paths.filter(|path| !is_text(&path.join("."))).collect()
+}
+
+/// Parses the JSON texts at a path of the schema, in which a list takes two names.
+fn decode_json(cell: &mut Json, path: &[String]) {
+    match (cell, path) {
+        (Json::Array(items), [_, _, rest @ ..]) => {
+            items.iter_mut().for_each(|item| decode_json(item, rest));
+        }
+        (Json::Object(fields), [name, rest @ ..]) => {
+            fields
+                .get_mut(name)
+                .into_iter()
+                .for_each(|field| decode_json(field, rest));
+        }
+        (cell, []) => {
+            let parse = |text| serde_json::from_str(&big_integers::wrap(text)).ok();
+            if let Some(parsed) = cell.as_str().and_then(parse) {
+                *cell = parsed;
+            }
+        }
+        _ => {}
     }
 }
 

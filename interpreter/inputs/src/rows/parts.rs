@@ -29,7 +29,11 @@ const LONGEST_HEAD: u64 = 16 << 20;
 /// D300 when there is none, or what is there is of another kind.
 pub fn parts(data: &Data, folder: &Path) -> Result<Vec<Part>> {
     if data.format != DataFormat::Hf {
-        let path = locate(data, folder)?;
+        let path = match data.format {
+            // Numbered rows are made, not read: their file is an empty one.
+            DataFormat::Range => "/dev/null".into(),
+            _ => locate(data, folder)?,
+        };
         let data = data.clone();
         return Ok(vec![Part { data, path }]);
     }

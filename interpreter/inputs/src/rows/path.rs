@@ -3,6 +3,7 @@
 
 use std::borrow::Cow;
 
+use rlhf_lang::graph::Elem;
 use serde_json::{Map, Value as Json};
 
 use super::{conversation, object, raw_json};
@@ -10,31 +11,36 @@ use super::{conversation, object, raw_json};
 /// So deep are fields looked for that a message may name.
 const DEPTH: usize = 4;
 
-/// The cell of a row at a path. A name that has the dot itself comes first. Texts that hold JSON are looked
-/// into; numbers from there are texts, as they are written.
-pub(super) fn find<'a>(object: &'a Map<String, Json>, path: &str) -> Option<Cow<'a, Json>> {
+/// The cell of a row at a path, for a column of a type. A name that has the dot itself comes first. Texts that hold JSON are
+/// looked into; numbers from there are texts, as they are written, unless the type is `json`.
+pub(super) fn find<'a>(
+    object: &'a Map<String, Json>,
+    path: &str,
+    elem: Elem,
+) -> Option<Cow<'a, Json>> {
     if let Some(own) = object.get(path) {
         return Some(Cow::Borrowed(own));
     }
     let mut parts = path.match_indices('.');
-    parts.find_map(|(dot, _)| inside(object.get(&path[..dot])?, &path[dot + 1..]))
+    parts.find_map(|(dot, _)| inside(object.get(&path[..dot])?, &path[dot + 1..], elem))
 }
 
-fn inside<'a>(cell: &'a Json, path: &str) -> Option<Cow<'a, Json>> {
+fn inside<'a>(cell: &'a Json, path: &str, elem: Elem) -> Option<Cow<'a, Json>> {
     match cell {
-        Json::Object(object) => find(object, path),
+        Json::Object(object) => find(object, path, elem),
         Json::Array(items) => {
             let number = path.split('.').next()?;
             let item = items.get(number.parse::<usize>().ok()?)?;
             match path.get(number.len() + 1..) {
                 None => Some(Cow::Borrowed(item)),
-                Some(rest) => inside(item, rest),
+                Some(rest) => inside(item, rest, elem),
             }
         }
         Json::String(text) => {
-            let found = raw_json::find(&object::without_words(text), path);
+            let found =
+                raw_json::find(&object::without_words(text), path).filter(|_| elem != Elem::Json);
             // Or as Python prints it.
-            let printed = || inside(&conversation::written(text)?, path).map(Cow::into_owned);
+            let printed = || inside(&conversation::written(text)?, path, elem).map(Cow::into_owned);
             found.or_else(printed).map(Cow::Owned)
         }
         _ => None,

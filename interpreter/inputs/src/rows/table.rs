@@ -12,7 +12,7 @@ use serde_json::{Map, Value as Json};
 
 use super::conversation::beside;
 use super::missing_columns::Seen;
-use super::{Row, Sink, cell, object};
+use super::{Row, Sink, cell, for_rewards, object};
 use crate::{Conversation, Result};
 
 /// Cells of one column.
@@ -28,8 +28,8 @@ pub enum Column {
     Text(Vec<Option<Arc<str>>>),
     /// Conversations.
     Chat(Vec<Conversation>),
-    /// Lists of texts.
-    TextList(Vec<Arc<[Arc<str>]>>),
+    /// Lists and `json` values; null is none.
+    Json(Vec<Arc<Json>>),
 }
 
 /// A data set. Rows stay on the disk, as one JSON object each: in a jsonl file where they are, of other
@@ -47,6 +47,8 @@ pub(super) struct Part {
     data: Data,
     file: File,
     places: Vec<RowOffset>,
+    /// Of the checksums of its rows. In a scratch file, columns that only rewards ask for do not count.
+    checksum: crc32fast::Hasher,
 }
 
 /// Where a row is.
@@ -80,8 +82,8 @@ impl Table {
     /// A checksum of all rows in their order.
     pub fn checksum(&self) -> u32 {
         let mut all = crc32fast::Hasher::new();
-        for place in self.parts.iter().flat_map(|part| &part.places) {
-            all.update(&place.checksum.to_le_bytes());
+        for part in &self.parts {
+            all.combine(&part.checksum);
         }
         all.finalize()
     }
@@ -110,6 +112,12 @@ impl Table {
             }
         }
         Ok(cells)
+    }
+
+    /// The cells that rewards get without a declaration, of a row below [`Table::rows`].
+    pub fn for_rewards(&self, row: usize) -> Result<Map<String, Json>> {
+        let (part, number) = self.part(row)?;
+        Ok(part.row(number)?.for_rewards())
     }
 
     /// The part a row is in, and its index there.
@@ -162,6 +170,7 @@ pub(super) struct Opening<'a> {
     data: &'a Data,
     source: File,
     places: Vec<RowOffset>,
+    checksum: crc32fast::Hasher,
     scratch: Option<Scratch>,
     folder: &'a Path,
     seen: &'a mut Seen,
@@ -186,6 +195,7 @@ impl<'a> Opening<'a> {
             data,
             source,
             places: vec![],
+            checksum: crc32fast::Hasher::new(),
             scratch: None,
             folder,
             seen,
@@ -210,16 +220,23 @@ impl<'a> Opening<'a> {
             data: self.data.clone(),
             file,
             places: self.places,
+            checksum: self.checksum,
         })
     }
 
     fn keep(&mut self, object: &Map<String, Json>) -> Result<()> {
         let declared = self.data.columns.iter().map(|c| c.source.as_str());
         let wanted = declared.chain(beside(self.data).iter().copied());
-        let cells = wanted.filter_map(|source| object.get_key_value(source));
-        let cells: Map<String, Json> = cells.map(|(k, v)| (k.clone(), v.clone())).collect();
+        let cell = |source: &str| Some((source.to_string(), object.get(source)?.clone()));
+        let mut cells: Map<String, Json> = wanted.filter_map(cell).collect();
         let failed = |e: std::io::Error| unwritten(self.data, self.folder, &e);
-        let bytes = serde_json::to_vec(&cells).map_err(|e| failed(e.into()))?;
+        let mut bytes = serde_json::to_vec(&cells).map_err(|e| failed(e.into()))?;
+        self.checksum.update(&crc32fast::hash(&bytes).to_le_bytes());
+        let count = cells.len();
+        cells.extend(for_rewards(self.data).iter().copied().filter_map(cell));
+        if cells.len() > count {
+            bytes = serde_json::to_vec(&cells).map_err(|e| failed(e.into()))?;
+        }
         if self.scratch.is_none() {
             let file = tempfile::tempfile_in(self.folder).map_err(failed)?;
             let file = BufWriter::new(file);
@@ -250,7 +267,9 @@ impl Sink for Opening<'_> {
         }
         let kept = match line {
             Some((at, line)) => {
-                self.places.push(RowOffset::of(at, line.as_bytes()));
+                let place = RowOffset::of(at, line.as_bytes());
+                self.checksum.update(&place.checksum.to_le_bytes());
+                self.places.push(place);
                 Ok(())
             }
             None => self.keep(&row.object),

@@ -1,6 +1,8 @@
 //! Small files as data sets.
 #![allow(dead_code)] // not every test reads all of it
 
+pub mod code;
+
 use rlhf_inputs::rows::{Column as Cells, Table, load};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
@@ -24,6 +26,7 @@ pub fn declared(format: &str, file: &str, columns: &[(&str, Elem)]) -> Data {
             })
             .collect(),
         span: Span::default(),
+        has_python_reward: false,
         path_span: Span::default(),
     }
 }

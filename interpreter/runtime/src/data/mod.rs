@@ -29,7 +29,7 @@ pub fn values(
             Column::Bool(v) => Data::Bool(Tensor::f_from_slice(&v)?.f_to_kind(Kind::Bool)?),
             Column::Text(v) => Data::Text(v),
             Column::Chat(v) => Data::Chat(v),
-            Column::TextList(v) => Data::TextList(v),
+            Column::Json(v) => Data::Json(v),
         };
         Ok(Value {
             axes: vec![axis],

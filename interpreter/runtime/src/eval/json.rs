@@ -50,10 +50,7 @@ pub fn write(value: &Value, elem: Elem, shapes: &Shapes) -> Result<Json> {
         Data::Bool(t) => to_bools(t)?.into_iter().map(Json::Bool).collect(),
         Data::Text(v) => v.iter().map(|t| serde_json::json!(t.as_deref())).collect(),
         Data::Chat(v) => v.iter().map(|c| serde_json::json!(c)).collect(),
-        Data::TextList(v) => {
-            let list = |l: &Arc<[Arc<str>]>| l.iter().map(|t| Json::from(t.as_ref())).collect();
-            v.iter().map(list).collect()
-        }
+        Data::Json(v) => v.iter().map(|x| Json::clone(x)).collect(),
     };
     let places = Places::new(&value.axes, shapes)?;
     places.nest(&items, &mut Vec::new())
@@ -344,21 +341,26 @@ fn value(name: &str, json: &Json, elem: Elem, axes: &[AxisId], shapes: &Shapes) 
                 data: Data::Chat(chats),
             }
         }
-        Elem::TextList => {
-            let wrong = of("a list of texts");
-            let lists = leaves
+        Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json => {
+            let wrong = of(elem.name());
+            let fits = |json: &Json| match (elem, json.as_array()) {
+                (Elem::Json, _) => true,
+                (Elem::TextList, Some(items)) => items.iter().all(Json::is_string),
+                (Elem::IntList, Some(items)) => items.iter().all(Json::is_i64),
+                (_, items) => items.is_some_and(|items| items.iter().all(Json::is_number)),
+            };
+            let values = leaves
                 .iter()
                 .map(|slot| {
-                    let texts = json_of(slot).map(serde_json::from_value::<Vec<Arc<str>>>);
-                    texts
-                        .and_then(|t| t.ok())
-                        .map(Arc::from)
+                    json_of(slot)
+                        .filter(fits)
+                        .map(Arc::new)
                         .ok_or_else(|| wrong(slot))
                 })
                 .collect::<Result<Vec<_>>>()?;
             Value {
                 axes: axes.to_vec(),
-                data: Data::TextList(lists),
+                data: Data::Json(values),
             }
         }
     })

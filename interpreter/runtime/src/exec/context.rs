@@ -63,6 +63,8 @@ pub struct Context<'a> {
     pub tokens: Vec<Arc<Tokens>>,
     /// Their shapes, read before their weights.
     pub configs: Vec<Config>,
+    /// Checksums of the Python files as the run found them.
+    pub scripts: std::collections::BTreeMap<String, u32>,
     /// Of models that have generated, the rows of the head that no token has.
     pub vacant: HashMap<ModelId, Arc<[u32]>>,
     /// The instructions of this rank.
@@ -202,6 +204,7 @@ impl<'a> Context<'a> {
             tables,
             tokens,
             configs,
+            scripts: rlhf_inputs::reward::Code::checksums(&job.graph.rewards, job.base.as_ref()),
             vacant: HashMap::new(),
             program,
             world,

@@ -37,7 +37,12 @@ pub(super) fn start(
             let declared = &job.graph.rewards[env.0 as usize];
             started.insert(
                 *env,
-                Environment::start(declared, Path::new(&job.base), python)?,
+                Environment::start(
+                    declared,
+                    job.graph.reads_reward(*env),
+                    Path::new(&job.base),
+                    python,
+                )?,
             );
         }
     }

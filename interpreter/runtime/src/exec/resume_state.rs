@@ -41,6 +41,9 @@ pub struct Beginning {
     updates: BTreeMap<String, i32>,
     /// Checksums of the data sets, in the order of the program.
     data: Vec<u32>,
+    /// Checksums of the Python files of rewards and environments, by the names of these.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    scripts: BTreeMap<String, u32>,
     /// States by name, as Rust writes numbers: reading gives the same bits. Those per row have spaces between.
     states: BTreeMap<String, String>,
     /// Where the step goes on in its data. Since format 2.
@@ -159,7 +162,7 @@ impl Context<'_> {
         Ok(())
     }
 
-    /// Warns of data sets that have other rows than before.
+    /// Warns of data sets that have other rows than before, and of rewards with other code.
     fn compare_data(&mut self) {
         let tables = self.job.graph.data.iter().zip(&self.tables);
         let compared = tables.zip(&self.beginning.data);
@@ -170,6 +173,21 @@ impl Context<'_> {
             self.warn(Fault::new(message).at(data.path_span).help(
                 "the run resumes with the rows as they are now; its numbers are not those of a run that never ended",
             ));
+        }
+        for reward in &self.job.graph.rewards {
+            let checksums = self
+                .scripts
+                .get(&reward.name)
+                .zip(self.beginning.scripts.get(&reward.name));
+            if checksums.is_some_and(|(now, before)| now != before) {
+                let message = format!(
+                    "the Python file of `{}` has changed since the run read it",
+                    reward.name
+                );
+                self.warn(Fault::new(message).at(reward.span).help(
+                    "the run resumes with the code as it is now, so its rewards may mean something else from here on",
+                ));
+            }
         }
     }
 
@@ -281,6 +299,7 @@ impl Context<'_> {
             updates,
             cursors: self.cursors.clone(),
             data: self.tables.iter().map(Table::checksum).collect(),
+            scripts: self.scripts.clone(),
             states: states.collect::<Result<_>>()?,
         })
     }

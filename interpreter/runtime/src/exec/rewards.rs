@@ -1,6 +1,8 @@
 //! Calls of external rewards: which responses they score, what the run gives to them, and what they tell beside scores.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 
 use rlhf_inputs::reward::{Part, Pool, Progress, Scored, Setting, Told};
 use rlhf_lang::graph::{
@@ -133,11 +135,12 @@ impl Context<'_> {
         let rows = axes
             .first()
             .map_or(Ok(vec![]), |axis| pass.data_rows(graph, *axis))?;
+        let calls = Calls::new(pool.reward(), &values, axes, shapes, &rows)?;
         Ok(Ready {
             node: id,
             pool,
-            calls: Calls::new(pool.reward(), &values, axes, shapes, &rows)?,
-            setting: self.setting(node, pool, about.as_ref(), pass)?,
+            setting: self.setting(node, (pool, &calls), about.as_ref(), pass)?,
+            calls,
             about,
         })
     }
@@ -151,15 +154,26 @@ impl Context<'_> {
     fn setting(
         &self,
         node: &Node,
-        pool: &Pool,
+        (pool, calls): (&Pool, &Calls),
         about: Option<&About>,
         pass: &Pass,
     ) -> Result<Setting> {
         let mut setting = Setting {
-            data_source: self.data_source(node),
             trainer_state: self.progress(node.scope, pass.iteration),
             ..Setting::default()
         };
+        if let Some(data) = self.data_of(node) {
+            setting.data_source = self.job.graph.data[data].path.clone();
+            if pool.asks(Part::Rows) {
+                let mut read = HashMap::new();
+                for row in calls.rows() {
+                    if let Entry::Vacant(unread) = read.entry(row) {
+                        unread.insert(Arc::new(self.tables[data].for_rewards(row)?));
+                    }
+                    setting.rows.push(read[&row].clone());
+                }
+            }
+        }
         let Some(About { rollout, responses }) = about else {
             return Ok(setting);
         };
@@ -186,7 +200,8 @@ impl Context<'_> {
         Ok(setting)
     }
 
-    fn data_source(&self, node: &Node) -> String {
+    /// The index of the data set whose rows a reward is called on.
+    fn data_of(&self, node: &Node) -> Option<usize> {
         let graph = &self.job.graph;
         let rows = node
             .kind
@@ -194,12 +209,13 @@ impl Context<'_> {
             .iter()
             .find_map(|v| graph.value(*v).ty.axes.first())
             .map(|axis| graph.origin(*axis));
+        // Steps belong to the rows of their responses.
+        let of_steps = rows.and_then(|rows| graph.axis(graph.steps(rows)?).parents.first());
+        let rows = of_steps.map(|axis| graph.origin(*axis)).or(rows);
         let found = graph
             .loads(node.scope)
             .find(|(_, axis, _)| rows.is_none_or(|rows| rows == *axis));
-        found.map_or(String::new(), |(data, ..)| {
-            graph.data[data.0 as usize].path.clone()
-        })
+        found.map(|(data, ..)| data.0 as usize)
     }
 
     /// How far the run is. An evaluation comes after its iteration, everything else is in the middle of it.

@@ -157,7 +157,7 @@ fn select_items(
     let data = match (&yes.data, &no.data) {
         (Data::Text(a), Data::Text(b)) => Data::Text(choose(&condition, a, b)),
         (Data::Chat(a), Data::Chat(b)) => Data::Chat(choose(&condition, a, b)),
-        (Data::TextList(a), Data::TextList(b)) => Data::TextList(choose(&condition, a, b)),
+        (Data::Json(a), Data::Json(b)) => Data::Json(choose(&condition, a, b)),
         (a, b) => {
             return Err(Fault::new(format!(
                 "the branches of `if` are {} and {}",

@@ -69,7 +69,7 @@ fn present(value: &Value) -> Result<Tensor> {
         Data::Num(t) => Ok(t.f_isnan()?.f_logical_not()?.f_to_kind(Kind::Double)?),
         Data::Text(v) => from(v.iter().map(|t| f64::from(t.is_some())).collect()),
         Data::Chat(v) => from(vec![1.0; v.len()]),
-        Data::TextList(v) => from(vec![1.0; v.len()]),
+        Data::Json(v) => from(v.iter().map(|x| f64::from(!x.is_null())).collect()),
     }
 }
 

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use regex::Regex;
 use rlhf_inputs::numbers::{last_number, parse_number};
-use rlhf_inputs::prefix;
-use rlhf_lang::graph::{AxisId, Expr, Op, TextOp};
+use rlhf_inputs::{as_text, prefix};
+use rlhf_lang::display::number::in_prompt;
+use rlhf_lang::graph::{AxisId, Elem, Expr, Op, TextOp};
 
 use crate::fault::{Fault, Result};
-use crate::value::{Shapes, Value, align};
+use crate::value::{Data, Shapes, Value, align, to_bools, to_f64s};
 
 /// A text operation over `axes`; `pattern` is the second operand's expression.
 pub(super) fn apply(
@@ -93,10 +94,54 @@ pub(super) fn apply(
             });
             Ok(Value::from_text(axes.to_vec(), both.collect()))
         }
+        TextOp::Text | TextOp::Join => Err(Fault::new("a number or a list is expected")),
         TextOp::Opening | TextOp::System | TextOp::Reply | TextOp::Options => {
             Err(Fault::new("a conversation is expected"))
         }
     }
+}
+
+/// `text(x)` or `join(x, separator)` over `axes`, where x has the type `elem`.
+pub(super) fn write(
+    op: TextOp,
+    elem: Elem,
+    args: &[&Value],
+    axes: &[AxisId],
+    shapes: &Shapes,
+) -> Result<Value> {
+    let operand = |i: usize| {
+        align(
+            args.get(i).ok_or_else(|| super::missing_operand(i))?,
+            axes,
+            shapes,
+        )
+    };
+    let texts: Vec<Option<String>> = match &operand(0)?.data {
+        Data::Json(lists) if op == TextOp::Join => {
+            let separators = operand(1)?;
+            let both = lists.iter().zip(separators.texts()?);
+            both.map(|(list, separator)| as_text::join(list, separator.as_deref()?))
+                .collect()
+        }
+        Data::Json(values) => values.iter().map(|x| as_text::text(x)).collect(),
+        Data::Num(numbers) => {
+            let decimals = args.get(1).map(|n| n.as_f64()).transpose()?;
+            let write = |x| in_prompt(x, elem, decimals.map(|n| n as usize));
+            to_f64s(numbers)?.into_iter().map(write).collect()
+        }
+        Data::Bool(flags) => to_bools(flags)?
+            .iter()
+            .map(|b| Some(b.to_string()))
+            .collect(),
+        other => {
+            return Err(Fault::new(format!(
+                "{} cannot be written as text",
+                other.kind()
+            )));
+        }
+    };
+    let texts = texts.into_iter().map(|text| text.map(Arc::from));
+    Ok(Value::from_text(axes.to_vec(), texts.collect()))
 }
 
 fn compile(pattern: Option<&Expr>) -> Result<Regex> {

@@ -46,8 +46,8 @@ pub enum Data {
     Text(Vec<Option<Arc<str>>>),
     /// Conversations.
     Chat(Vec<Conversation>),
-    /// Lists of texts.
-    TextList(Vec<Arc<[Arc<str>]>>),
+    /// Lists and `json` values; null is none.
+    Json(Vec<Arc<serde_json::Value>>),
 }
 
 impl Clone for Data {
@@ -58,7 +58,7 @@ impl Clone for Data {
             Data::Bool(t) => Data::Bool(t.shallow_clone()),
             Data::Text(v) => Data::Text(v.clone()),
             Data::Chat(v) => Data::Chat(v.clone()),
-            Data::TextList(v) => Data::TextList(v.clone()),
+            Data::Json(v) => Data::Json(v.clone()),
         }
     }
 }
@@ -186,7 +186,7 @@ impl Data {
             Data::Bool(_) => "booleans",
             Data::Text(_) => "text",
             Data::Chat(_) => "chat",
-            Data::TextList(_) => "lists of text",
+            Data::Json(_) => "lists or json values",
         }
     }
 
@@ -197,7 +197,7 @@ impl Data {
             Data::Bool(t) => Data::Bool(take_tensor(t, index)?),
             Data::Text(v) => Data::Text(take_vec(v, index)?),
             Data::Chat(v) => Data::Chat(take_vec(v, index)?),
-            Data::TextList(v) => Data::TextList(take_vec(v, index)?),
+            Data::Json(v) => Data::Json(take_vec(v, index)?),
         })
     }
 }

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use rlhf_inputs::files;
+use rlhf_inputs::reward::Code;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Graph, Reward, RewardId, RewardSource};
 use tree_sitter::Node;
@@ -37,6 +37,7 @@ struct Method {
     takes_any: bool,
     /// How many values its `return`s have that are written as tuples.
     returns: Vec<usize>,
+    has_docstring: bool,
 }
 
 pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
@@ -53,6 +54,17 @@ pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
         let is_read = graph.reads_reward(RewardId(index as u32));
         let unrewarded = no_reward(&definition).filter(|_| is_read);
         let Some((what, help)) = mistake(&definition, env).or(unrewarded) else {
+            if let Definition::Class(class) = &definition
+                && let Some(hidden) = class.hidden_tool().filter(|_| env.options.tools.is_none())
+            {
+                let message = format!(
+                    "`step` of `{function}` gets each turn's whole text, so `{hidden}` is no tool"
+                );
+                let help = format!(
+                    "`tools: [\"step\", \"{hidden}\"]` makes both tools, as in TRL; `tools: []` keeps this reading"
+                );
+                return Some(Diagnostic::warning("D312", *span, message).help(help));
+            }
             let message = format!("`{}` gives rewards, and the program reads none", env.name);
             let unread = Diagnostic::warning("M121", env.span, message)
                 .help("they are the member `.reward` of its rollout");
@@ -97,7 +109,7 @@ fn mistake(definition: &Definition, env: &Reward) -> Option<(String, String)> {
     );
     let step =
         "`def step(self, text):` gets what the model wrote, and returns `reply, reward, done`"
-            .into();
+            .to_string();
     if class.is_plain && class.method("reset").is_none() {
         return Some(("has no `reset`".into(), reset));
     }
@@ -115,7 +127,7 @@ fn mistake(definition: &Definition, env: &Reward) -> Option<(String, String)> {
     {
         return Some((
             format!("has a `step` of {} arguments in line {line}", needs.len()),
-            step,
+            step + "; `tools: [\"step\", …]` makes it a tool",
         ));
     }
     if let Some(Method {
@@ -178,6 +190,18 @@ impl Class {
         self.methods.iter().rfind(|method| method.name == name)
     }
 
+    /// A documented public method beside `step` that Gymnasium does not know.
+    fn hidden_tool(&self) -> Option<&str> {
+        self.method("step")?;
+        let known = ["step", "reset", "get_reward", "close", "render", "seed"];
+        let mut documented = self
+            .methods
+            .iter()
+            .filter(|m| m.has_docstring)
+            .map(|m| m.name.as_str());
+        documented.find(|name| !name.starts_with('_') && !known.contains(name))
+    }
+
     fn gives_rewards(&self) -> bool {
         self.method("get_reward").is_some()
             || self
@@ -186,7 +210,11 @@ impl Class {
     }
 
     fn has_actions(&self) -> bool {
-        let mut names = self.methods.iter().map(|method| method.name.as_str());
+        let actions = self
+            .methods
+            .iter()
+            .filter(|m| m.name != "close" || !m.needs.is_empty());
+        let mut names = actions.map(|method| method.name.as_str());
         names.any(|name| !name.starts_with('_') && !["reset", "get_reward"].contains(&name))
     }
 }
@@ -196,7 +224,15 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
     let (Some(_), RewardSource::Python { file, function, .. }) = (env.turns, &env.source) else {
         return None;
     };
-    let text = std::fs::read_to_string(files::find(folder, file)?).ok()?;
+    if env
+        .options
+        .tools
+        .as_ref()
+        .is_some_and(|tools| !tools.is_empty())
+    {
+        return None;
+    }
+    let text = std::fs::read_to_string(Code::local_file(folder, file)?).ok()?;
     let tree = parse(&text).filter(|tree| !tree.root_node().has_error())?;
     let mut statements = children(tree.root_node()).into_iter().map(inner);
     let node = statements.rfind(|node| {
@@ -224,7 +260,21 @@ fn definition(env: &Reward, folder: &Path) -> Option<Definition> {
                 names_reward: text.contains("reward"),
             }))
         }
-        "function_definition" => Some(Definition::Tools),
+        // A function that needs no arguments may be a factory, unless it returns one of Python's own types.
+        "function_definition" => {
+            let parameters = children(node.child_by_field_name("parameters")?);
+            let is_needed = |p: &Node| {
+                ["identifier", "typed_parameter"].contains(&p.kind())
+                    && !text[p.byte_range()].starts_with('*')
+            };
+            let returns = field(node, "return_type", &text).and_then(|ty| ty.split('[').next());
+            let is_plain = matches!(
+                returns,
+                Some("str" | "int" | "float" | "bool" | "list" | "dict" | "None")
+            );
+            (env.options.args.is_none() && (is_plain || parameters.iter().any(is_needed)))
+                .then_some(Definition::Tools)
+        }
         _ => (node.child_by_field_name("right")?.kind() == "list").then_some(Definition::Tools),
     }
 }
@@ -236,6 +286,11 @@ fn method(statement: Node, text: &str) -> Option<Method> {
         name: field(node, "name", text)?.into(),
         line: node.start_position().row + 1,
         takes_any: node != statement,
+        has_docstring: node == statement
+            && node
+                .child_by_field_name("body")?
+                .named_child(0)
+                .is_some_and(|first| inner(first).kind() == "string"),
         ..Method::default()
     };
     for parameter in parameters

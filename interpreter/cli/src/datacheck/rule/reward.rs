@@ -2,8 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use rlhf_inputs::files;
-use rlhf_inputs::reward::{self, Pool, Python, START};
+use rlhf_inputs::reward::{self, Code, Pool, Python, START};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Reward, RewardSource};
 
@@ -19,23 +18,18 @@ pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
     else {
         return program(reward, folder);
     };
-    if rlhf_stdlib::python(file).is_some() && reward.turns.is_none() {
-        return None;
-    }
-    let Some(path) = files::find(folder, file) else {
-        let message = format!("there is no file `{file}`");
-        let d = Diagnostic::error("D312", *span, message);
-        return Some(d.help(files::elsewhere(folder, file)));
+    let text = match Code::require(folder, file, *span) {
+        // What cannot be read as text is left to Python, which knows other encodings.
+        Ok(Code::File(path)) => std::fs::read_to_string(path).ok()?,
+        Ok(Code::Shipped(source)) => source.into(),
+        Ok(Code::Module) => std::fs::read_to_string(Code::local_file(folder, file)?).ok()?,
+        Err(missing) => return Some(*missing),
     };
-    if path.is_dir() {
-        let message = format!("`{file}` is a folder, not a Python file");
-        let d = Diagnostic::error("D312", *span, message);
-        return Some(d.help("a reward is a function in a file: `python(\"exact.py:score\")`"));
-    }
-    // What cannot be read as text is left to Python, which knows other encodings.
-    let text = std::fs::read_to_string(&path).ok()?;
     let names = python_names::names(&text)?;
-    if names.iter().any(|n| n == function) {
+    if names
+        .iter()
+        .any(|n| Some(n.as_str()) == function.split('.').next())
+    {
         return None;
     }
     let shown = names.iter().map(String::as_str);

@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rlhf_inputs::Tokens;
-use rlhf_inputs::reward::{Part, Pool, Progress, Python, Setting, text_argument};
+use rlhf_inputs::reward::{Code, Part, Pool, Progress, Python, Setting, text_argument};
 use rlhf_inputs::rows::{self, Row};
 use rlhf_lang::diag::{Diagnostic, Level};
-use rlhf_lang::graph::Reward;
+use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use serde_json::Value as Json;
 
 use crate::datacheck::data_cache::Content;
@@ -29,10 +29,9 @@ const DEPTH: usize = 2;
 /// A reward that takes longer to import or to call is left to the run.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Names under which data sets keep the right answer.
-const GOLD: [&str; 8] = [
+const GOLD: [&str; 7] = [
     "answer",
     "solution",
-    "target",
     "label",
     "gold",
     "reference",
@@ -94,8 +93,9 @@ pub fn check(
     (folder, python): (&Path, &str),
     reach: Reach,
 ) -> Trial {
-    let Some((name, source, data)) = gold(view, scoring) else {
-        return Trial::Sound;
+    let place = Subject::Reward(scoring.reward.0 as usize);
+    let Some((name, source, data)) = gold(view, scoring, reward) else {
+        return import(reward, place, (folder, python));
     };
     let mut pool = None;
     let mut tried = Tried::default();
@@ -127,16 +127,30 @@ pub fn check(
             ControlFlow::Break(())
         }
     });
-    let place = Subject::Reward(scoring.reward.0 as usize);
     match (read, end) {
         (None | Some(Err(_)), _) => Trial::Sound,
         (_, Some(End::Failed(failed))) => failure(*failed, place, &name, reward),
         (_, Some(End::Late)) if reach == Reach::First || tried.rows == 0 => Trial::Unknown,
+        _ if tried.rows == 0 => import(reward, place, (folder, python)),
         (_, end) => match tried.nothing(place, &name, reward) {
             Some(finding) => Trial::Wrong(finding),
             None if end.is_some() => Trial::Wrong(tried.not_all(place, reward)),
             None => Trial::Sound,
         },
+    }
+}
+
+/// Only importing shows whether an installed module has a function, and whether `args:` fit it.
+fn import(reward: &Reward, place: Subject, (folder, python): (&Path, &str)) -> Trial {
+    let is_module = matches!(&reward.source, RewardSource::Python { file, .. } if Code::find(folder, file) == Some(Code::Module));
+    if !is_module && reward.options.args.is_none() {
+        return Trial::Sound;
+    }
+    let start = Instant::now();
+    match pool(reward, folder, python) {
+        Ok(_) => Trial::Sound,
+        Err(_) if start.elapsed() >= PATIENCE => Trial::Unknown,
+        Err(failed) => failure(*failed, place, "", reward),
     }
 }
 
@@ -239,7 +253,7 @@ pub fn pace(
     content: &mut Content,
     (folder, python): (&Path, &str),
 ) -> Option<f64> {
-    let answer = gold(view, scoring).map(|(_, source, data)| (source, data));
+    let answer = gold(view, scoring, reward).map(|(_, source, data)| (source, data));
     let (source, data) = answer.or(question(view, scoring))?;
     let first = content.head(data)?;
     let calls = calls(scoring, reward, &first.rows, source, ROWS);
@@ -358,8 +372,12 @@ fn response(scoring: &Scoring) -> Option<usize> {
 }
 
 /// The column with the right answer: an argument that is no part of the prompt, by its name or because
-/// it is the only one.
-fn gold<'a>(view: &View, scoring: &'a Scoring) -> Option<(String, &'a str, usize)> {
+/// it is the only one. A `target` that is a number, or has such company, is what a response must reach, as in Countdown.
+fn gold<'a>(
+    view: &View,
+    scoring: &'a Scoring,
+    reward: &Reward,
+) -> Option<(String, &'a str, usize)> {
     let prompt = view.calls.get(response(scoring)?)?.prompt.as_ref();
     let columns = scoring.args.iter().filter_map(|a| match a {
         Argument::Column { data, name, source } => Some((name, source.as_str(), *data)),
@@ -372,9 +390,14 @@ fn gold<'a>(view: &View, scoring: &'a Scoring) -> Option<(String, &'a str, usize
         let name = name.to_lowercase();
         GOLD.iter().any(|g| name.contains(g))
     });
+    let is_plain = reward
+        .params
+        .iter()
+        .all(|(_, elem)| matches!(elem, Elem::Text | Elem::Chat));
     let (name, source, data) = match (named, &others[..]) {
         (Some(named), _) => *named,
-        (None, [only]) => *only,
+        (None, [only]) if !only.0.contains("target") || is_plain => *only,
+        (None, _) if is_plain => *others.iter().find(|(name, ..)| name.contains("target"))?,
         _ => return None,
     };
     Some((name.clone(), source, data))
@@ -443,6 +466,9 @@ impl<'v> Given<'v> {
             let prompt = self.call.and_then(|call| call.prompt.as_ref());
             let text = |row: &Row| Json::from(prompt.and_then(|prompt| prompt.text(row)));
             setting.prompts = rows.clone().map(text).collect();
+        }
+        if pool.asks(Part::Rows) {
+            setting.rows = rows.clone().map(|row| row.for_rewards().into()).collect();
         }
         if pool.asks(Part::CompletionIds) {
             setting.completion_ids = rows.map(|row| self.ids(row)).collect();

@@ -5,24 +5,29 @@ import dataclasses
 import json
 import os
 import random
+import signal
 import socket
 import sys
+import traceback
 from typing import Any, NoReturn
 
 from games import Game, Json, Outcome, game_of
 from openenv_client import Remote
-from user_code import Wrong, failure, import_file
+from user_code import Wrong, attribute, failure, import_code
 
 # Characters of a text that are passed on: more than any context holds.
 LONGEST = 8 << 20
 
 
+class Stopped(BaseException):
+    """The supervisor has given up the request."""
+
+
 def load(target: Json) -> Any:
-    """What the program names in the user's file."""
-    module = import_file(target["file"])
-    if not hasattr(module, target["name"]):
-        raise Wrong(f"the file has no `{target['name']}`")
-    return getattr(module, target["name"])
+    """The class, function or object that the program names."""
+    if (found := attribute(import_code(target), target["name"])) is None:
+        raise Wrong(f"there is no `{target['name']}` in it")
+    return found
 
 
 def send(line: socket.socket, message: Json) -> None:
@@ -31,11 +36,22 @@ def send(line: socket.socket, message: Json) -> None:
 
 def work(line: socket.socket, target: Json, source: Any) -> NoReturn:
     """Answers requests until one fails. `source` is None where the file is not imported yet."""
-    own = os.getpid()
+    own, game = os.getpid(), Game([])
+
+    def stop(*_: Any) -> None:
+        if os.getpid() != own:
+            os._exit(1)
+        raise Stopped
+
     try:
         asyncio.set_event_loop(asyncio.new_event_loop())
-        game = Remote(target["url"], target["secrets"]) if target["url"] else game_of(source or load(target), target["params"])
-        send(line, {"ready": True})
+        if target["url"]:
+            game = Remote(target["url"], target["secrets"], target["show"])
+        else:
+            game = game_of(load(target) if source is None else source, target)
+        if game.closes:
+            signal.signal(signal.SIGTERM, stop)
+        send(line, {"ready": True, "closes": game.closes})
         for request in line.makefile("rb"):
             found = answer(game, json.loads(request))
             if os.getpid() != own:  # A tool has forked, and this is its child.
@@ -45,12 +61,19 @@ def work(line: socket.socket, target: Json, source: Any) -> NoReturn:
         if os.getpid() == own:
             send(line, {"error": failure(raised, target["file"])})
     finally:
-        os._exit(0)
+        try:
+            if os.getpid() == own:
+                signal.signal(signal.SIGTERM, signal.SIG_IGN)
+                game.close()
+        except Exception:  # noqa: BLE001
+            traceback.print_exc()
+        finally:
+            os._exit(0)
 
 
 def answer(game: Game, request: Json) -> Json:
     if request["do"] == "describe":
-        return {"tools": game.tools, "has_state": game.has_state}
+        return {"tools": game.tools, "has_state": game.has_state, "closes": game.closes, "remarks": game.remarks()}
     if request["do"] == "reset":
         seed(request["seed"])
         found = Outcome([game.reset(request["arguments"], request["seed"])])

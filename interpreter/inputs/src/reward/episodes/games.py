@@ -1,13 +1,16 @@
 """One interface for the kinds of environments: functions, classes with tools, and classes with `step`."""
 
 import asyncio
+import functools
 import inspect
 import math
 import reprlib
+import typing
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from observations import Transcript
 from tool_schema import of_function
 from user_code import Wrong
 
@@ -28,10 +31,27 @@ class Game:
     """Functions as tools. They keep nothing from turn to turn."""
 
     has_state = False
+    # Whether it holds something that `close` gives back.
+    closes = False
 
     def __init__(self, functions: list[Callable[..., Any]]) -> None:
-        self.functions = {function.__name__: function for function in functions}
         self.tools = [of_function(function) for function in functions]
+        self.functions = {tool["function"]["name"]: function for tool, function in zip(self.tools, functions, strict=True)}
+
+    def remarks(self) -> list[Json]:
+        """Warnings for the start of a run."""
+        untyped = [
+            f"`{name}` of `{tool['function']['name']}`"
+            for tool, function in zip(self.tools, self.functions.values(), strict=False)
+            for name, schema in tool["function"]["parameters"]["properties"].items()
+            if list(schema) == ["description"] and inspect.signature(function).parameters[name].annotation is inspect.Parameter.empty
+        ]
+        what = f"has tool arguments without a type annotation: {', '.join(untyped)}"
+        advice = "the model is told no type, and a value that reads as a number is passed as one; write `a: int` or `a: str`"
+        return [{"code": "D312", "what": what, "help": advice}] if untyped else []
+
+    def close(self) -> None:
+        pass
 
     def reset(self, arguments: Json, seed: int) -> str:
         return ""
@@ -47,9 +67,12 @@ class Game:
         if name not in self.functions:
             return error(f"Tool {name} not found.")
         try:
-            return str(awaited(self.functions[name](**arguments)))
+            result = awaited(self.functions[name](**arguments))
         except (Exception, SystemExit) as raised:  # noqa: BLE001
             return error(str(raised))
+        if not self.has_state and hasattr(result, "reset") and hasattr(result, "step"):
+            raise Wrong(f"`{name}` was taken for a tool, and returns an environment; `args: {{}}` makes it a factory")
+        return str(result)
 
 
 class WithTools(Game):
@@ -57,9 +80,14 @@ class WithTools(Game):
 
     has_state = True
 
-    def __init__(self, instance: Any, tools: list[str]) -> None:
+    def __init__(self, instance: Any, tools: list[str], show: str | None) -> None:
         super().__init__([getattr(instance, name) for name in tools])
-        self.instance = instance
+        self.instance, self.transcript = instance, Transcript(show)
+        self.closes = "close" not in tools and is_cleanup(instance, "close")
+
+    def close(self) -> None:
+        if self.closes:
+            awaited(self.instance.close())
 
     def reset(self, arguments: Json, seed: int) -> str:
         takes = inspect.signature(self.instance.reset).parameters
@@ -70,7 +98,8 @@ class WithTools(Game):
         found = awaited(self.instance.reset(**named | arguments))
         if isinstance(found, tuple) and len(found) == 2 and isinstance(found[1], dict):
             found = found[0]
-        return as_text(member(found, "observation", found))
+        self.transcript = Transcript(self.transcript.show)
+        return self.transcript.text(member(found, "observation", found))
 
     def final_reward(self) -> float:
         if hasattr(self.instance, "get_reward"):
@@ -94,30 +123,77 @@ class WithStep(WithTools):
         if isinstance(found, str):
             return Outcome([found])
         self.has_rewarded = True
-        return outcome(found)
+        return outcome(found, self.transcript)
 
     def final_reward(self) -> float:
         keeps_one = hasattr(self.instance, "get_reward") or hasattr(self.instance, "reward")
         return super().final_reward() if keeps_one and not self.has_rewarded else 0.0
 
 
-def game_of(source: Any, declared: list[str]) -> Game:
-    """The game that a name in the user's file stands for. The program declares arguments for its `reset`."""
-    if not inspect.isclass(source):
+def game_of(source: Any, target: Json) -> Game:
+    """The game that a name in the user's code stands for. The program declares arguments for its `reset`."""
+    declared, args = target["params"], target["args"]
+    if is_factory(source, target):
+        instance = awaited(source(**args or {}))
+    elif args is not None:
+        raise Wrong("`args` go to a class or a factory, and it is neither")
+    elif hasattr(source, "reset"):
+        instance = source
+    else:
         functions = list(source) if isinstance(source, list | tuple) else [source]
-        if not functions or not all(map(inspect.isroutine, functions)):
+        if not functions or not all(inspect.isroutine(unbound(function)) for function in functions):
             raise Wrong(f"it is {reprlib.repr(source)}, not a class, a function or a list of functions")
         if declared:
             raise Wrong(f"functions have no `reset` that could take `{declared[0]}`")
         return Game(functions)
-    methods = [name for name, _ in inspect.getmembers(source, inspect.isfunction) if not name.startswith("_")]
-    tools = [name for name in methods if name not in ("reset", "get_reward")]
-    if "reset" not in methods or not tools:
+    if not hasattr(instance, "reset") and not inspect.isclass(unbound(source)):
+        raise Wrong(f"it was taken for a factory, and returned {reprlib.repr(instance)}, which has no `reset`; tools give no reward")
+    tools = target["tools"]
+    if tools is None:
+        methods = [name for name, _ in inspect.getmembers(type(instance), inspect.isfunction) if not name.startswith("_")]
+        tools = [name for name in methods if name not in ("reset", "get_reward") and not is_cleanup(instance, name)]
+        tools = [] if callable(getattr(instance, "step", None)) else tools
+    if unknown := [name for name in tools if not callable(getattr(instance, name, None))]:
+        raise Wrong(f"`tools` names `{unknown[0]}`, which is no method of it")
+    if not hasattr(instance, "reset") or not tools and not hasattr(instance, "step"):
         raise Wrong("the class needs `reset`, and `step` or methods that are tools")
-    return WithStep(source(), []) if "step" in methods else WithTools(source(), tools)
+    return (WithTools if tools else WithStep)(instance, tools, target["show"])
 
 
-def outcome(found: Any) -> Outcome:
+def is_factory(source: Any, target: Json) -> bool:
+    """Whether calling it makes an environment. No tool is called to find out.
+
+    A function is a factory by `args:`, by its return annotation, or if it needs no arguments and the program asks of it what
+    tools do not have: a reward, or arguments of `reset`.
+    """
+    function = unbound(source)
+    if inspect.isclass(function) or inspect.isroutine(function) and target["args"] is not None:
+        return True
+    if not inspect.isroutine(function) or needs_arguments(source):
+        return False
+    try:
+        returns = typing.get_type_hints(function).get("return")
+    except NameError:  # The annotation's class is imported for type checkers only.
+        returns = None
+    return hasattr(returns, "reset") or bool(target["params"]) or target["is_scored"]
+
+
+def is_cleanup(instance: Any, name: str) -> bool:
+    """`close()` ends an environment, while `close(ticket)` is a tool."""
+    return name == "close" and callable(getattr(instance, name, None)) and not needs_arguments(instance.close)
+
+
+def needs_arguments(function: Callable[..., Any]) -> bool:
+    parameters = inspect.signature(function).parameters.values()
+    return any(p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD) for p in parameters)
+
+
+def unbound(source: Any) -> Any:
+    """The function or class inside a `partial`."""
+    return unbound(source.func) if isinstance(source, functools.partial) else source
+
+
+def outcome(found: Any, transcript: Transcript) -> Outcome:
     """Reads Gymnasium's tuples, and objects with `observation`, `reward` and `done`."""
     if isinstance(found, tuple) and 3 <= len(found) <= 5:
         observation, reward, done, truncated = *found[:3], len(found) == 5 and found[3]
@@ -126,20 +202,11 @@ def outcome(found: Any) -> Outcome:
         truncated = member(found, "truncated")
     else:
         raise Wrong(f"`step` returned {reprlib.repr(found)}, not a text, None or (text, reward, done)")
-    return Outcome([as_text(observation)], number(reward or 0, "step"), bool(done), bool(truncated))
+    return Outcome([transcript.text(observation)], number(reward or 0, "step"), bool(done), bool(truncated))
 
 
 def member(of: Any, name: str, otherwise: Any = None) -> Any:
     return of.get(name, otherwise) if isinstance(of, dict) else getattr(of, name, otherwise)
-
-
-def as_text(observation: Any) -> str:
-    """An observation for the model to read. That of OpenEnv is its only field, or all but those that would tell the reward."""
-    fields = observation.model_dump() if hasattr(observation, "model_dump") else observation
-    if isinstance(fields, dict):
-        shown = {name: value for name, value in fields.items() if name not in ("reward", "done", "metadata")}
-        observation = shown if len(shown) > 1 else next(iter(shown.values()), None)
-    return "" if observation is None else str(observation)
 
 
 def number(reward: Any, source: str) -> float:

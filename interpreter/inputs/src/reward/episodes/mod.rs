@@ -15,7 +15,7 @@ use super::answer::Failure;
 use super::{HOPELESS, Python, is_over};
 use crate::tokens::tool_calls::ToolCall;
 use crate::{Result, failure};
-use supervisor::{Answer, Supervisor};
+use supervisor::{Answer, Remark, Supervisor};
 
 /// What is asked for an episode. It has one request at a time, and begins with `Reset`.
 #[derive(Debug, Serialize)]
@@ -55,8 +55,10 @@ pub struct Environment {
     pub tools: Vec<Json>,
     /// Whether an episode is lost with its worker.
     pub has_state: bool,
+    /// Warnings from its start that have not been shown yet.
+    pub remarks: Vec<Diagnostic>,
     supervisor: Supervisor,
-    restart: (PathBuf, Python),
+    restart: (bool, PathBuf, Python),
     /// The episode on each seat, and the seats that have a request.
     seats: Vec<Option<usize>>,
     asked: BTreeMap<usize, usize>,
@@ -74,20 +76,34 @@ impl Failed {
 }
 
 impl Environment {
-    /// Imports the user's file and constructs one instance, or connects to the server. `base` is the program's folder.
-    pub fn start(declared: &Reward, base: &Path, python: &Python) -> Result<Environment> {
+    /// Imports the user's file and constructs one instance, or connects to the server. `base` is the program's folder;
+    /// `is_scored` says whether the program reads what episodes earn.
+    pub fn start(
+        declared: &Reward,
+        is_scored: bool,
+        base: &Path,
+        python: &Python,
+    ) -> Result<Environment> {
         let (
             supervisor,
             Answer {
-                tools, has_state, ..
+                tools,
+                has_state,
+                remarks,
+                ..
             },
-        ) = Supervisor::start(declared, base, python)?;
+        ) = Supervisor::start(declared, is_scored, base, python)?;
+        let warning = |Remark { code, what, help }| {
+            Diagnostic::warning(&code, declared.span, format!("`{}` {what}", declared.name))
+                .help(help)
+        };
         Ok(Environment {
             declared: declared.clone(),
             tools,
             has_state,
+            remarks: remarks.into_iter().map(warning).collect(),
             supervisor,
-            restart: (base.into(), python.clone()),
+            restart: (is_scored, base.into(), python.clone()),
             seats: vec![],
             asked: BTreeMap::new(),
             has_succeeded: false,
@@ -155,8 +171,9 @@ impl Environment {
                 Err(failure) => {
                     let lost = std::mem::take(&mut self.asked).into_values();
                     news.extend(lost.map(|episode| (episode, Err(Failed(failure.clone())))));
+                    let (is_scored, base, python) = &self.restart;
                     self.supervisor =
-                        Supervisor::start(&self.declared, &self.restart.0, &self.restart.1)?.0;
+                        Supervisor::start(&self.declared, *is_scored, base, python)?.0;
                 }
             }
         }

@@ -1,16 +1,21 @@
 """A session on an OpenEnv server. Only `/ws` keeps an episode: `/reset` and `/step` make a new environment per request."""
 
+import contextlib
 import json
 import os
+import re
 import urllib.request
 from typing import Any
 
-from games import Game, Json, Outcome, as_text, error, outcome
+from games import Game, Json, Outcome, error, outcome
+from observations import Transcript, as_text
 from tool_schema import tool
 from user_code import Wrong
 
 # Seconds to connect, and bytes of an answer.
 PATIENCE, LONGEST = 20, 16 << 20
+# Turns of the trial episodes, which games of guessing and of words accept.
+TRIAL_TURNS = ("[7]", "[crane]", "13")
 
 
 class Invalid(Wrong):
@@ -20,10 +25,10 @@ class Invalid(Wrong):
 class Remote(Game):
     """An action with one text field gets each turn's text. A server of MCP tools offers those; any other action is a tool."""
 
-    has_state = True
+    has_state = closes = True
 
-    def __init__(self, url: str, secrets: list[str]) -> None:
-        self.url = url.rstrip("/")
+    def __init__(self, url: str, secrets: list[str], show: str | None) -> None:
+        self.url, self.transcript = url.rstrip("/"), Transcript(show)
         self.headers = {"Authorization": f"Bearer {os.environ[secrets[0]].strip()}"} if secrets else {}
         request = urllib.request.Request(f"{self.url}/schema")
         for header in self.headers.items():
@@ -54,6 +59,41 @@ class Remote(Game):
         address = f"ws{self.url.removeprefix('http')}/ws"
         self.socket = connect(address, additional_headers=self.headers, open_timeout=PATIENCE, max_size=LONGEST)
 
+    def close(self) -> None:
+        """The server frees the session before it hangs up."""
+        from websockets.exceptions import ConnectionClosed
+
+        with contextlib.suppress(ConnectionClosed, TimeoutError):
+            self.socket.send(json.dumps({"type": "close"}))
+            self.socket.recv(timeout=2)
+        self.socket.close()
+
+    def remarks(self) -> list[Json]:
+        """Plays one seed three times. A server that needs arguments to reset, or has no room for a second session, is not judged."""
+        try:
+            first, again = self.trial(), self.trial()
+            self.close()
+            self.connect()
+            plays = [first, again, self.trial()]
+        except Exception:  # noqa: BLE001
+            self.close()
+            return []
+        unlike = [part for part in first if any(play[part] != first[part] for play in plays)]
+        advice = "the episodes of a group are different games, so their mean is no baseline, and a run cannot be repeated"
+        return [{"code": "R407", "what": f"ignores its seed: {unlike[0]} differed", "help": advice}] if unlike else []
+
+    def trial(self) -> Json:
+        opening = self.reset({}, 1)
+        try:
+            state = without_ids(self.ask("state", {}))
+        except Wrong:
+            state = None
+        replies: list[Outcome] = []
+        for text in () if self.tools else TRIAL_TURNS:
+            if not replies or not replies[-1].done:
+                replies.append(self.turn(text, []))
+        return {"the first observation": opening, "the replies to the same turns": replies, "its state": state}
+
     def ask(self, kind: str, data: Json) -> Any:
         from websockets.exceptions import ConnectionClosed
 
@@ -72,12 +112,12 @@ class Remote(Game):
     def reset(self, arguments: Json, seed: int) -> str:
         from websockets.exceptions import ConnectionClosed
 
-        data = {"seed": seed} | arguments
+        data, self.transcript = {"seed": seed} | arguments, Transcript(self.transcript.show)
         try:
-            return as_text(self.ask("reset", data)["observation"])
+            return self.transcript.text(self.ask("reset", data)["observation"])
         except ConnectionClosed:  # It was idle while the model trained.
             self.connect()
-            return as_text(self.ask("reset", data)["observation"])
+            return self.transcript.text(self.ask("reset", data)["observation"])
 
     def turn(self, text: str, calls: list[Json]) -> Outcome:
         if not self.tools:
@@ -97,7 +137,7 @@ class Remote(Game):
             answer = self.ask("step", action)
         except Invalid as raised:
             return Outcome([error(str(raised))])
-        return outcome(answer | {"observation": tool_result(answer["observation"])} if self.is_mcp else answer)
+        return outcome(answer | {"observation": tool_result(answer["observation"])} if self.is_mcp else answer, self.transcript)
 
     def final_reward(self) -> float:
         return 0.0
@@ -109,4 +149,12 @@ def tool_result(observation: Json) -> str:
         return error(observation["error"]["message"])
     if isinstance(result, dict) and isinstance(result.get("content"), list):
         return "\n".join(part.get("text", "") for part in result["content"])
-    return str(result)
+    return as_text(result)
+
+
+def without_ids(state: Any) -> Any:
+    """A state without the ids and times that differ between equal games."""
+    if not isinstance(state, dict):
+        return state
+    varies = re.compile(r"(^|_)(id|uuid|time|timestamp|at|elapsed)$")
+    return {name: without_ids(value) for name, value in state.items() if not varies.search(name)}

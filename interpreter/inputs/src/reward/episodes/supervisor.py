@@ -39,12 +39,16 @@ class Worker:
     was_reset: bool = False
     # Whether it was started for this request.
     is_new: bool = True
+    # Whether its environment has `close`, which gets time before the worker is killed.
+    closes: bool = False
 
 
 class Supervisor:
     def __init__(self, line: socket.socket, target: Json, source: Any) -> None:
         self.line, self.target, self.source = line, target, source
         self.workers: dict[int, Worker] = {}
+        # Workers in `close`, with the processes that they had started.
+        self.closing: list[tuple[Worker, list[int]]] = []
         self.events = selectors.PollSelector()
         self.events.register(line, selectors.EVENT_READ)
 
@@ -64,7 +68,22 @@ class Supervisor:
             for seat, worker in list(self.workers.items()):
                 if now > worker.until:
                     self.end(seat)
-                    self.fail(seat, f"no answer within {self.target['timeout' if worker.is_ready else 'start']:g} s")
+                    self.fail(seat, f"no answer within {self.limit(worker):g} s")
+            self.reap()
+
+    def shut_down(self) -> None:
+        """Lets all environments close, side by side."""
+        for seat, worker in list(self.workers.items()):
+            if worker.closes:
+                self.end(seat)
+        while self.closing:
+            time.sleep(GLANCE / 10)
+            self.reap()
+
+    def limit(self, worker: Worker) -> float:
+        """Seconds that a worker's request may take."""
+        is_starting = not worker.is_ready or (worker.request or {}).get("do") == "describe"
+        return float(self.target["start" if is_starting else "timeout"] or math.inf)
 
     def ask(self, request: Json) -> None:
         seat = request["seat"]
@@ -80,7 +99,7 @@ class Supervisor:
             self.forward(worker)
 
     def forward(self, worker: Worker) -> None:
-        worker.until = time.monotonic() + (self.target["timeout"] or math.inf)
+        worker.until = time.monotonic() + self.limit(worker)
         with contextlib.suppress(OSError):  # Its end or its silence is noticed next.
             send(worker.line, worker.request or {})
 
@@ -107,6 +126,7 @@ class Supervisor:
         except OSError:
             chunk = b""
         if not chunk or len(worker.received) > LONGEST:
+            worker.closes &= bool(chunk)
             how = self.end(seat)
             if worker.request and worker.request["do"] == "reset" and not worker.is_new:
                 self.ask(worker.request)  # It may have died while it was idle.
@@ -115,7 +135,7 @@ class Supervisor:
             return
         for answer in lines(worker.received, chunk):
             if "ready" in answer:
-                worker.is_ready = True
+                worker.is_ready, worker.closes = True, answer["closes"]
                 self.forward(worker)
                 continue
             if worker.request:
@@ -125,18 +145,37 @@ class Supervisor:
                 self.end(seat)
 
     def end(self, seat: int) -> str:
-        """Ends a worker with what it has started; says how it ended."""
+        """Ends a worker with what it has started, after its `close`; says how it ended."""
         worker = self.workers.pop(seat)
         self.events.unregister(worker.line)
         worker.line.close()
-        for pid in (*below(worker.pid, worker.pid), -worker.pid, worker.pid):
-            with contextlib.suppress(OSError):
-                os.kill(pid, signal.SIGKILL)
-        code = os.waitstatus_to_exitcode(os.waitpid(worker.pid, 0)[1])
-        return f"died of signal {-code}" if code < 0 else f"ended with exit status {code}"
+        if not worker.closes:
+            return kill(worker, [])
+        if worker.request:
+            os.kill(worker.pid, signal.SIGTERM)
+        worker.until = time.monotonic() + self.target["closing"]
+        self.closing.append((worker, below(worker.pid, worker.pid)))
+        return "was stopped"
+
+    def reap(self) -> None:
+        """Ends the workers that have closed, or whose time for it is over."""
+        for worker, started in list(self.closing):
+            if os.waitid(os.P_PID, worker.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) or time.monotonic() > worker.until:
+                self.closing.remove((worker, started))
+                kill(worker, started)
 
     def fail(self, seat: int, why: str) -> None:
         send(self.line, {"seat": seat, "error": failure(Wrong(why), "")})
+
+
+def kill(worker: Worker, started: list[int]) -> str:
+    """Kills a worker, all below it, and those of `started` that the guard has adopted since; says how the worker ended."""
+    orphans = set(started) & set(below(os.getppid(), worker.pid)) if started else set()
+    for pid in (*below(worker.pid, worker.pid), *orphans, -worker.pid, worker.pid):
+        with contextlib.suppress(OSError):
+            os.kill(pid, signal.SIGKILL)
+    code = os.waitstatus_to_exitcode(os.waitpid(worker.pid, 0)[1])
+    return f"died of signal {-code}" if code < 0 else f"ended with exit status {code}"
 
 
 def lines(received: bytearray, chunk: bytes) -> list[Json]:
@@ -153,12 +192,19 @@ def main(settings: str, role: str = "supervisor") -> None:
     sys.argv = [target["file"]]
     if role == "worker":
         work(line, target, None)
-    guard(target["parent"], line.fileno())
+    guard(target["parent"], line.fileno(), target["closing"] + 1)
     # Writing to a worker that has died is an error, not the end of this process.
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     try:
         source = None if target["url"] else load(target)
     except BaseException as raised:  # noqa: BLE001
         send(line, {"error": failure(raised, target["file"])})
-    else:
-        Supervisor(line, target, source).serve()
+        return
+    supervisor = Supervisor(line, target, source)
+    try:
+        supervisor.serve()
+    finally:
+        supervisor.shut_down()
+        # Threads of the user's code are not waited for.
+        if threading.active_count() > 1:
+            os._exit(0)

@@ -13,19 +13,22 @@ use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
 use crate::Result;
-use crate::files::{elsewhere, find};
 use crate::reward::answer::Failure;
 use crate::reward::json_lines::Line;
 use crate::reward::log::{Log, Tail};
 use crate::reward::process_guard::{GUARD, Guarded, how};
 use crate::reward::worker::USER_CODE;
-use crate::reward::{Python, START};
+use crate::reward::{Code, Python, START};
+
+/// How long the `close` of an environment may take.
+const CLOSING: Duration = Duration::from_secs(10);
 
 /// Each after those that it imports.
-const MODULES: [(&str, &str); 7] = [
+const MODULES: [(&str, &str); 8] = [
     ("guard", GUARD),
     ("user_code", USER_CODE),
     ("tool_schema", include_str!("tool_schema.py")),
+    ("observations", include_str!("observations.py")),
     ("games", include_str!("games.py")),
     ("openenv_client", include_str!("openenv_client.py")),
     ("episode_worker", include_str!("episode_worker.py")),
@@ -40,10 +43,20 @@ pub(super) struct Answer {
     pub error: Option<Failure>,
     pub tools: Vec<Json>,
     pub has_state: bool,
+    pub closes: bool,
+    pub remarks: Vec<Remark>,
     pub said: Vec<String>,
     pub reward: f64,
     pub done: bool,
     pub truncated: bool,
+}
+
+/// A warning about an environment, which continues a sentence that begins with its name.
+#[derive(Deserialize)]
+pub(super) struct Remark {
+    pub code: String,
+    pub what: String,
+    pub help: String,
 }
 
 /// A running supervisor. Dropped, it ends with everything it has started.
@@ -53,19 +66,23 @@ pub(super) struct Supervisor {
     answers: Receiver<Answer>,
     process: Guarded,
     tail: Tail,
+    /// Whether its environments have a `close` to wait for.
+    closes: bool,
 }
 
 impl Supervisor {
     /// Starts the process, and gives what its first worker says of the environment.
     pub(super) fn start(
         env: &Reward,
+        is_scored: bool,
         base: &Path,
         python: &Python,
     ) -> Result<(Supervisor, Answer)> {
         let params: Vec<&String> = env.params.iter().map(|(name, _)| name).collect();
         let mut target = json!({
             "parent": std::process::id(), "file": "", "url": "", "params": params, "secrets": env.secrets,
-            "timeout": env.timeout, "start": python.start.as_secs_f64(),
+            "timeout": env.timeout, "start": python.start.as_secs_f64(), "closing": CLOSING.as_secs_f64(),
+            "show": env.options.show, "is_scored": is_scored,
         });
         let (code, span, help) = match &env.source {
             RewardSource::Python {
@@ -73,14 +90,11 @@ impl Supervisor {
                 function,
                 span,
             } => {
-                let missing = || {
-                    Diagnostic::error("D312", *span, format!("there is no file `{file}`"))
-                        .help(elsewhere(base, file))
-                };
-                let path = find(base, file)
-                    .and_then(|p| p.canonicalize().ok())
-                    .ok_or_else(missing)?;
-                (target["file"], target["name"]) = (json!(path.to_string_lossy()), json!(function));
+                let code =
+                    Code::require(base, file, *span)?.target(base, (file, function), &env.options);
+                for (key, value) in code.as_object().into_iter().flatten() {
+                    target[key] = value.clone();
+                }
                 (
                     "D312",
                     *span,
@@ -117,7 +131,10 @@ impl Supervisor {
                 ..
             }))
             | Err(failure) => Err(unready(failure)),
-            Ok(Some(answer)) => Ok((supervisor, answer)),
+            Ok(Some(answer)) => {
+                supervisor.closes = answer.closes;
+                Ok((supervisor, answer))
+            }
             Ok(None) => Err(unready(Failure::plain(format!(
                 "no answer within {} s",
                 python.start.as_secs()
@@ -153,6 +170,7 @@ impl Supervisor {
             answers,
             process,
             tail: Tail::follow(printed, Log::open(python.log.as_deref())),
+            closes: false,
         })
     }
 
@@ -187,6 +205,7 @@ impl Supervisor {
 impl Drop for Supervisor {
     fn drop(&mut self) {
         self.line.hang_up();
-        self.process.wait(Duration::from_secs(1));
+        self.process
+            .wait(CLOSING * u32::from(self.closes) + Duration::from_secs(1));
     }
 }

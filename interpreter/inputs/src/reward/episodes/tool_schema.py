@@ -1,8 +1,10 @@
 """The JSON schema of a function, from its annotations and its docstring in Google's style.
 
-It equals that of transformers, which the user's Python need not have. What transformers refuses as missing is left out.
+It equals that of transformers, which the user's Python need not have. What transformers refuses as missing is left out: an
+argument without an annotation has the type of its default, or none.
 """
 
+import functools
 import inspect
 import re
 import types
@@ -14,13 +16,15 @@ TYPES = {int: "integer", float: "number", str: "string", bool: "boolean", type(N
 
 
 def of_function(function: Callable[..., Any]) -> dict[str, Any]:
+    named = [p for p in inspect.signature(function).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
+    while isinstance(function, functools.partial):
+        named, function = [p for p in named if p.name not in function.keywords], function.func
     description, *parts = re.split(r"^\s*(Args|Returns|Raises):\s*$", inspect.getdoc(function) or "", flags=re.MULTILINE)
     sections = dict(zip(parts[::2], parts[1::2], strict=True))
     entries = re.split(r"^\s*(\w+)(?: \(.*?\))?:", sections.get("Args", ""), flags=re.MULTILINE)
     about = {name: " ".join(text.split()) for name, text in zip(entries[1::2], entries[2::2], strict=True)}
-    hints = typing.get_type_hints(function)
-    named = [p for p in inspect.signature(function).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
-    properties = {p.name: of_type(hints.get(p.name, str)) | {"description": about.get(p.name, "")} for p in named}
+    hints = {p.name: type(p.default) for p in named if isinstance(p.default, int | float | str)} | typing.get_type_hints(function)
+    properties = {p.name: of_type(hints.get(p.name, Any)) | {"description": about.get(p.name, "")} for p in named}
     parameters: dict[str, Any] = {"type": "object", "properties": properties}
     if required := [p.name for p in named if p.default is p.empty]:
         parameters["required"] = required

@@ -1,0 +1,91 @@
+"""Observations as text for a model."""
+
+import dataclasses
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from user_code import Wrong
+
+# Fields that would tell the model its reward.
+HIDDEN = ("reward", "done", "truncated", "metadata")
+
+
+class Transcript:
+    """The observations of one episode. Where a field holds the whole history, the model reads only its new lines."""
+
+    def __init__(self, show: str | None) -> None:
+        self.show = show
+        self.last: dict[str, str] = {}
+
+    def text(self, observation: Any) -> str:
+        """A string as it is; of several fields, each that has a value, behind its name."""
+        observation = plain(observation)
+        if not isinstance(observation, dict):
+            return as_text(observation)
+        if self.show:
+            observation = {self.show: field(observation, self.show)}
+        texts = {name: as_text(value) for name, value in observation.items() if name not in HIDDEN or self.show}
+        fields = without_copies({name: text for name, text in texts.items() if text.strip()})
+        news = {name: new_lines(self.last.get(name, ""), text) for name, text in fields.items()}
+        self.last |= fields
+        return "\n".join(text if len(news) == 1 else f"{name}: {text}" for name, text in news.items())
+
+
+def as_text(value: Any) -> str:
+    """Messages are their contents, one below the other; other lists and objects are JSON."""
+    if value is None or isinstance(value, list | dict) and not value:
+        return ""
+    if isinstance(value, list) and all(isinstance(item, dict) and isinstance(item.get("content"), str) for item in value):
+        return "\n".join(item["content"] for item in value)
+    return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+
+
+def plain(value: Any) -> Any:
+    """A value made of JSON's types: models, dataclasses and named tuples become dicts, arrays lists."""
+    if value is None or isinstance(value, str | int | float):
+        return value
+    for method in ("model_dump", "_asdict", "tolist"):
+        if hasattr(value, method):
+            return plain(getattr(value, method)())
+    if isinstance(value, Mapping):
+        return {str(name): plain(item) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [plain(item) for item in value]
+    if not any("__str__" in vars(base) for base in type(value).__mro__[:-1]):
+        if dataclasses.is_dataclass(value):
+            return {one.name: plain(getattr(value, one.name)) for one in dataclasses.fields(value)}
+        if public := {name: item for name, item in getattr(value, "__dict__", {}).items() if not name.startswith("_")}:
+            return plain(public)
+    return str(value)
+
+
+def field(observation: dict[str, Any], path: str) -> Any:
+    """The value at a path such as `messages.-1.content`; None below a value that is None or a list that is too short."""
+    value: Any = observation
+    for name in path.split("."):
+        if isinstance(value, list) and name.removeprefix("-").isdecimal():
+            value = value[int(name)] if -len(value) <= int(name) < len(value) else None
+        elif isinstance(value, dict) and name in value:
+            value = value[name]
+        elif value is not None:
+            has = f"; it has {', '.join(value)}" if isinstance(value, dict) else ""
+            raise Wrong(f'`show: "{path}"`: the observation has no field `{name}`{has}')
+    return value
+
+
+def without_copies(fields: dict[str, str]) -> dict[str, str]:
+    """Leaves out a field of several lines that a later one repeats."""
+    texts = list(fields.values())
+    return {
+        name: text
+        for at, (name, text) in enumerate(fields.items())
+        if "\n" not in text.strip() or not any(text.strip() in later for later in texts[at + 1 :])
+    }
+
+
+def new_lines(before: str, text: str) -> str:
+    """The lines that a text has behind an earlier one; all of it where it does not continue that one."""
+    rest = text.removeprefix(before)
+    continues = rest != text and rest.strip() and (before.endswith("\n") or rest.startswith("\n"))
+    return rest.lstrip("\n") if continues else text

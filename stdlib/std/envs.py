@@ -1,0 +1,91 @@
+"""Environments of Reasoning Gym, TextArena and GEM: `python("std.envs:TextArena", args: { game: "GuessTheNumber-v0" })`.
+
+Further `args` go to the package. Each class imports its own package, so only that one needs to be installed.
+"""
+
+import importlib
+import re
+from types import ModuleType
+from typing import Any
+
+THOUGHT_END = re.compile(r"</think>|</seed:think>|\[/THINK\]")
+THOUGHT_START = re.compile(r"<think>|<seed:think>|\[THINK\]")
+
+
+class ReasoningGym:
+    """One question of a task, drawn from the seed. The answer stands in `<answer>` tags, or is all that the model says."""
+
+    def __init__(self, task: str, **config: Any) -> None:
+        self.gym = package("reasoning_gym", "reasoning-gym")
+        self.task, self.config = task, config
+        self.reset(0)
+
+    def reset(self, seed: int) -> str:
+        self.dataset = self.gym.create_dataset(self.task, size=1, seed=seed, **self.config)
+        self.entry = self.dataset[0]
+        return str(self.entry["question"])
+
+    def step(self, text: str) -> tuple[str, float, bool]:
+        text = without_thoughts(text)
+        tagged = importlib.import_module("reasoning_gym.utils").extract_answer(text)
+        return "", self.dataset.score_answer(text if tagged is None else tagged, self.entry), True
+
+
+class TextArena:
+    """A game for one player. Its reward comes at the end."""
+
+    def __init__(self, game: str, **options: Any) -> None:
+        self.arena = package("textarena", "textarena")
+        self.game, self.options = game, options
+        self.reset(0)
+
+    def reset(self, seed: int) -> dict[str, str]:
+        # The wrappers of a game keep its history across `reset`.
+        self.env = self.arena.make(self.game, **self.options)
+        self.env.reset(num_players=1, seed=seed)
+        return self.observation()
+
+    def step(self, text: str) -> tuple[dict[str, str], float, bool]:
+        done, _ = self.env.step(without_thoughts(text))
+        return self.observation(), self.env.close()[0][0] if done else 0, done
+
+    def observation(self) -> dict[str, str]:
+        """A field rather than a string, so that the model reads only what is new in it."""
+        _, seen = self.env.get_observation()
+        return {"messages": (seen if isinstance(seen, str) else "\n".join(message[1] for message in seen)).strip()}
+
+
+class GEM:
+    """An environment by its id. The model reads the observation and the instruction that GEM keeps beside it."""
+
+    def __init__(self, env: str, **options: Any) -> None:
+        self.env = package("gem", "gem-llm").make(env, **options)
+
+    def reset(self, seed: int) -> str:
+        return self.observation(*self.env.reset(seed=seed))
+
+    def step(self, text: str) -> tuple[str, float, bool, bool, dict[str, Any]]:
+        seen, reward, done, truncated, info = self.env.step(without_thoughts(text))
+        return self.observation(seen, info), reward, done, truncated, info
+
+    def close(self) -> None:
+        if hasattr(self.env, "close"):
+            self.env.close()
+
+    @staticmethod
+    def observation(seen: str, info: dict[str, Any]) -> str:
+        return "\n".join(part.strip() for part in (info.get("prefix"), seen, info.get("suffix")) if part)
+
+
+def without_thoughts(text: str) -> str:
+    """The text behind the last thought: a move that is only considered is not made."""
+    return THOUGHT_START.split(THOUGHT_END.split(text)[-1])[0].strip()
+
+
+def package(module: str, name: str) -> ModuleType:
+    try:
+        return importlib.import_module(module)
+    except ModuleNotFoundError as error:
+        if error.name != module:
+            raise
+        raise ModuleNotFoundError(f"this environment needs `pip install {name}`") from error
