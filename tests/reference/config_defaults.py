@@ -16,13 +16,16 @@ from transformers import AutoConfig, AutoModel, PretrainedConfig
 FAMILIES = [
     "llama", "mistral", "qwen2", "qwen3", "gemma", "gemma2", "phi3", "gpt2", "gpt_neox", "mixtral", "qwen3_moe",
     "gemma3_text", "smollm3", "ministral3", "gemma3", "qwen2_5_vl", "qwen3_vl", "seed_oss",
-    "qwen3_5_text", "qwen3_5_moe_text", "qwen3_5", "qwen3_5_moe", "olmo2", "olmo3",
+    "qwen3_5_text", "qwen3_5_moe_text", "qwen3_5", "qwen3_5_moe", "olmo2", "olmo3", "granite",
 ]
+DENSE_GRANITE = {"model_type": "granitemoehybrid", "num_local_experts": 0, "layer_types": ["attention"] * 32}
 SLIDING = {"use_sliding_window": True}
 # Keys that change what others are when they are absent.
 MORE: list[dict[str, Any]] = [
     {"model_type": "qwen2", "max_window_layers": 30} | SLIDING,
     {"model_type": "qwen3"} | SLIDING,
+    DENSE_GRANITE,
+    DENSE_GRANITE | {"position_embedding_type": "rope"},
     {"model_type": "glm4_moe", "head_dim": 128},
     {"model_type": "qwen3_moe"} | SLIDING,
     {"model_type": "mistral", "sliding_window": None},
@@ -51,6 +54,8 @@ def rope(config: PretrainedConfig, layer: int) -> list[float] | None:
     """The base of a layer's rotary positions, and how much of a head they turn."""
     options, turned = either(config, "rope_parameters"), either(config, "no_rope_layers")
     if not options or turned and not turned[layer]:
+        return None
+    if getattr(config, "position_embedding_type", "rope") != "rope":
         return None
     if "full_attention" in options:
         options = options[config.layer_types[layer]]
@@ -88,7 +93,7 @@ def values(whole: PretrainedConfig) -> dict[str, Any]:
     found = {
         "vocab": config.vocab_size,
         "hidden": hidden,
-        "intermediate": either(config, "intermediate_size", "n_inner") or 4 * hidden,
+        "intermediate": either(config, "shared_intermediate_size", "intermediate_size", "n_inner") or 4 * hidden,
         "layers": config.num_hidden_layers,
         "heads": heads,
         "kv_heads": either(config, "num_key_value_heads") or heads,
@@ -107,7 +112,7 @@ def values(whole: PretrainedConfig) -> dict[str, Any]:
         "experts": None,
     }
     experts = either(config, "num_local_experts", "num_experts")
-    if experts is not None:
+    if experts:
         found["experts"] = {
             "experts": experts,
             "chosen": config.num_experts_per_tok,

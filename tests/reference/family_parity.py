@@ -75,6 +75,10 @@ MOE = dict(num_experts_per_tok=2, moe_intermediate_size=12)
 QWEN3_5_MOE = QWEN3_5 | MOE | dict(
     num_hidden_layers=2, layer_types=["linear_attention", "full_attention"], num_experts=4, shared_expert_intermediate_size=10
 )
+# A large epsilon, so that it shows whether the norms see the stream at its true size.
+GRANITE = GROUPED | dict(
+    embedding_multiplier=3.0, attention_multiplier=0.2, residual_multiplier=0.3, logits_scaling=1.7, rms_norm_eps=0.05
+)
 of_type = AutoConfig.for_model
 CONFIGS = {
     "llama-yarn": LlamaConfig(**GROUPED | dict(num_hidden_layers=1, head_dim=8), rope_parameters=YARN),
@@ -156,6 +160,11 @@ CONFIGS = {
     ),
     "olmo2": of_type("olmo2", **GROUPED),
     "olmo3": of_type("olmo3", **GROUPED | dict(num_hidden_layers=4), sliding_window=7, rope_scaling=YARN),
+    "granite": of_type("granite", **GRANITE, attention_bias=True, mlp_bias=True),
+    "granite4": of_type(
+        "granitemoehybrid", **GRANITE, layer_types=["attention"] * 2, num_local_experts=0, num_experts_per_tok=0,
+        shared_intermediate_size=20, position_embedding_type="rope", mamba_n_heads=4, tie_word_embeddings=True,
+    ),
 }
 # Published checkpoints of these have the matrices of all experts stacked.
 STACKED = ["qwen3-5-moe-vision"]
@@ -248,7 +257,7 @@ def make(name, config, root):
     out |= dict(weight=weight, weight_entropy=weight_entropy)
     ((weight * logp).sum() + (weight_entropy * entropy).sum()).backward()
     out |= {f"grad.{n}": g for n, g in gradients(model).items()}
-    if hasattr(config, "router_aux_loss_coef"):
+    if hasattr(config, "router_aux_loss_coef") and config.num_experts_per_tok:
         model.zero_grad()
         loss = balance(model, sequence)
         out["balance"] = loss.detach().reshape(1)

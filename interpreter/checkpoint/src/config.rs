@@ -9,15 +9,16 @@ use crate::architecture::{self, HeadKind};
 use crate::composite::Composite;
 use crate::delta::{self, Delta, DeltaLayers};
 use crate::family::{
-    EmbedScale, Encoding, Family, Heads, Otherwise, QkNorm, QueryScale, Residual, Width, Windows,
+    EmbedScale, Encoding, Extension, Family, Heads, Otherwise, QkNorm, QueryScale, Residual, Width,
+    Windows,
 };
 use crate::fields::{Fields, short};
-use crate::files;
 use crate::names::{Ahead, MlpNames, QkvNames};
 use crate::rope::{self, Rope, Ropes};
 use crate::routing;
 pub use crate::routing::Routing;
 use crate::{Activation, Error, NormKind, Result};
+use crate::{files, granite};
 
 /// The shape of a decoder.
 #[derive(Clone, Debug, PartialEq)]
@@ -63,6 +64,8 @@ pub struct Config {
     pub attention_cap: Option<f64>,
     /// The same of logits.
     pub logit_cap: Option<f64>,
+    /// Divisor of a language head's logits.
+    pub logit_divisor: f64,
     /// What embeddings are multiplied by.
     pub embed_scale: Option<f64>,
     /// What stands between the matrices of an MLP.
@@ -214,6 +217,9 @@ impl Config {
         let (family, head) = architecture::of_config(json)?;
         let fields = Fields(json);
         fields.refuse(family.off)?;
+        if family.extension == Extension::GraniteHybrid {
+            granite::expect_dense(&fields)?;
+        }
         let sizes = &family.sizes;
         let activation = activation(family, &fields)?;
         let hidden = fields.size(&sizes.hidden)?;
@@ -245,7 +251,7 @@ impl Config {
         };
         let eps = fields.number(family.eps.0)?.unwrap_or(family.eps.1);
         let has_qk_norm = family.names.qk_norm.is_some() && fields.flag(family.qk_norm.0)?;
-        Ok(Config {
+        let config = Config {
             family,
             within: None,
             qk_norm: has_qk_norm.then_some(family.qk_norm.1),
@@ -281,6 +287,7 @@ impl Config {
             query_scale: query_scale(family, &fields, head_dim)?,
             attention_cap: cap(&fields, family.attention_cap)?,
             logit_cap: cap(&fields, family.logit_cap)?,
+            logit_divisor: 1.0,
             embed_scale: (family.embed_scale == EmbedScale::RootHidden)
                 .then(|| (hidden as f64).sqrt()),
             gate: match family.names.mlp {
@@ -297,7 +304,19 @@ impl Config {
             mlp_bias: fields.flag(family.mlp_bias)?,
             head,
             init_range: fields.number("initializer_range")?.unwrap_or(0.02),
-        })
+        };
+        match family.extension {
+            Extension::Absent => Ok(config),
+            Extension::Granite | Extension::GraniteHybrid => {
+                granite::with_multipliers(config, &fields)
+            }
+        }
+    }
+
+    /// Factor of the output of the last norm, where it is not 1. Scaling the states spares a pass over the logits.
+    pub fn state_scale(&self) -> Option<f64> {
+        (self.head == HeadKind::Language && self.logit_divisor != 1.0)
+            .then(|| 1.0 / self.logit_divisor)
     }
 
     /// Columns of the fused query, key and value projection.

@@ -4,12 +4,13 @@
 //! leave out what equals them: `tests/reference/config_defaults.py` writes them down for the tests.
 
 use crate::family::{
-    Bias, EmbedScale, Encoding, ExpertFields, Family, Heads, Otherwise, QkNorm, QueryScale,
-    Residual, Router, Scaling, SharedExpert, Size, Sizes, Width, Windows,
+    Bias, EmbedScale, Encoding, ExpertFields, Extension, Family, Heads, Otherwise, QkNorm,
+    QueryScale, Residual, Router, Scaling, SharedExpert, Size, Sizes, Width, Windows,
 };
 use crate::names::{
-    GEMMA2_NAMES, GEMMA3_NAMES, GLM4_MOE_NAMES, GPT_NEOX_NAMES, GPT2_NAMES, LLAMA_NAMES,
-    MIXTRAL_NAMES, OLMO_NAMES, PHI3_NAMES, QWEN3_5_NAMES, QWEN3_MOE_NAMES, QWEN3_NAMES,
+    GEMMA2_NAMES, GEMMA3_NAMES, GLM4_MOE_NAMES, GPT_NEOX_NAMES, GPT2_NAMES, GRANITE4_NAMES,
+    LLAMA_NAMES, MIXTRAL_NAMES, OLMO_NAMES, PHI3_NAMES, QWEN3_5_NAMES, QWEN3_MOE_NAMES,
+    QWEN3_NAMES,
 };
 use crate::{Activation, NormKind};
 
@@ -54,6 +55,7 @@ const LLAMA: Family = Family {
     gelu: Activation::Gelu,
     tied: Otherwise::No,
     experts: None,
+    extension: Extension::Absent,
     off: &["quantization_config"],
     names: &LLAMA_NAMES,
 };
@@ -476,6 +478,27 @@ const OLMO3: Family = Family {
     ..OLMO2
 };
 
+const GRANITE: Family = Family {
+    architecture: "GraniteForCausalLM",
+    model_type: "granite",
+    extension: Extension::Granite,
+    ..LLAMA
+};
+
+const GRANITE4: Family = Family {
+    architecture: "GraniteMoeHybridForCausalLM",
+    model_type: "granitemoehybrid",
+    sizes: Sizes {
+        intermediate: Width::Own(size(&["shared_intermediate_size"], 1024)),
+        ..LLAMA.sizes
+    },
+    mlp_bias: Bias::Never,
+    encoding: Encoding::RotaryIfNamed,
+    extension: Extension::GraniteHybrid,
+    names: &GRANITE4_NAMES,
+    ..LLAMA
+};
+
 /// Every family that loads.
 pub static FAMILIES: &[Family] = &[
     LLAMA,
@@ -498,4 +521,6 @@ pub static FAMILIES: &[Family] = &[
     GLM4_MOE,
     OLMO2,
     OLMO3,
+    GRANITE,
+    GRANITE4,
 ];

@@ -55,6 +55,8 @@ pub enum Encoding {
     RotaryByWindow(f64),
     /// Turned whole where `no_rope_layers` has a 1; by default in all layers but every this many.
     RotaryButEvery(usize),
+    /// Rotary where `position_embedding_type` is `rope`; otherwise there are no positions.
+    RotaryIfNamed,
     /// A learned vector a position is added to the embedding.
     Learned,
 }
@@ -197,6 +199,17 @@ pub enum QkNorm {
     Whole,
 }
 
+/// Mathematics that the other fields of a [`Family`] do not describe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Extension {
+    /// None.
+    Absent,
+    /// Granite's multipliers of the embedding, of attention, of the residual branches and of the logits.
+    Granite,
+    /// Granite's multipliers, in a class that may also have Mamba layers and experts. Those are refused.
+    GraniteHybrid,
+}
+
 /// A family of checkpoints: one entry of the table.
 #[derive(Debug, PartialEq)]
 pub struct Family {
@@ -252,6 +265,8 @@ pub struct Family {
     pub tied: Otherwise,
     /// A mixture of experts in place of the MLP.
     pub experts: Option<ExpertFields>,
+    /// Further mathematics.
+    pub extension: Extension,
     /// Options that change the mathematics in a way that is not written: absent, null, false or 0.
     pub off: &'static [&'static str],
     /// What the tensors are called.

@@ -15,6 +15,7 @@ pub mod families;
 pub mod family;
 mod fields;
 pub mod files;
+mod granite;
 pub mod names;
 pub mod rope;
 pub mod routing;

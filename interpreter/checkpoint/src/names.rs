@@ -187,6 +187,11 @@ pub(crate) static PHI3_NAMES: Names = Names {
     ..LLAMA
 };
 
+pub(crate) static GRANITE4_NAMES: Names = Names {
+    mlp: MlpNames::FusedGated(["shared_mlp.input_linear", "shared_mlp.output_linear"]),
+    ..LLAMA
+};
+
 pub(crate) static GPT2_NAMES: Names = Names {
     body: "transformer.",
     embed: "transformer.wte",

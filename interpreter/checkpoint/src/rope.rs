@@ -111,6 +111,10 @@ pub(crate) fn by_layer(
 
 /// Whether each layer turns its queries and keys.
 pub(crate) fn turned(fields: &Fields, family: &Family, layers: usize) -> Result<Vec<bool>> {
+    if family.encoding == Encoding::RotaryIfNamed {
+        let is_rotary = fields.text("position_embedding_type")? == Some("rope");
+        return Ok(vec![is_rotary; layers]);
+    }
     let Encoding::RotaryButEvery(every) = family.encoding else {
         return Ok(vec![true; layers]);
     };

@@ -153,6 +153,18 @@ fn a_value_of_the_wrong_kind_is_named_with_its_key() {
             "`quantization_config` is there, which is not supported",
         ),
         (
+            json!({ "model_type": "granitemoehybrid", "layer_types": ["attention", "mamba"] }),
+            "`layer_types`: \"mamba\" is not supported",
+        ),
+        (
+            json!({ "model_type": "granitemoehybrid", "layer_types": ["attention"], "num_local_experts": 64 }),
+            "`num_local_experts` is 64; Granite's experts are not supported",
+        ),
+        (
+            json!({ "model_type": "granite", "residual_multiplier": 0 }),
+            "`residual_multiplier` should be a positive number; it is 0",
+        ),
+        (
             json!({ "num_hidden_layers": 1u64 << 30 }),
             "`num_hidden_layers` is 1073741824; no model has more than 1048576",
         ),

@@ -12,7 +12,7 @@ use rlhf_runtime::model::{AdamW, Dtype, LivePass, Model, Part};
 use tch::{Device, Kind, Tensor};
 
 /// A checkpoint for each way in which families differ where a model is cut.
-const FAMILIES: [&str; 15] = [
+const FAMILIES: [&str; 16] = [
     "llama-tied-gqa",
     "llama-untied-biases",
     "qwen3",
@@ -28,6 +28,7 @@ const FAMILIES: [&str; 15] = [
     "qwen3-5-moe",
     "glm4-moe",
     "olmo3",
+    "granite4",
 ];
 
 fn folder(name: &str) -> PathBuf {

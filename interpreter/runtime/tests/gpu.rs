@@ -39,7 +39,7 @@ fn has_gpus(test: &str, count: &str) -> bool {
 }
 
 /// One checkpoint for each way in which decoders differ.
-const MODELS: [&str; 14] = [
+const MODELS: [&str; 15] = [
     "llama-untied-biases",
     "qwen2",
     "qwen3",
@@ -53,6 +53,7 @@ const MODELS: [&str; 14] = [
     "qwen3-5",
     "glm4-moe",
     "olmo2",
+    "granite",
     "mixtral",
 ];
 

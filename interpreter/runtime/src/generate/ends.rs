@@ -74,8 +74,12 @@ impl<'m> Exit<'m> {
         if !model.cut.is_last() {
             return Ok(None);
         }
+        let mut norm = Norm::new(&model.config, &model.weights.norm)?;
+        if let Some(scale) = model.config.state_scale() {
+            norm.weight.iter_mut().for_each(|w| *w *= scale as f32);
+        }
         Ok(Some(Exit {
-            norm: Norm::new(&model.config, &model.weights.norm)?,
+            norm,
             head: matrix(&model.weights.head)?,
             cap: model.config.logit_cap.map(|cap| cap as f32),
             normed: Panels::new(model.config.hidden),

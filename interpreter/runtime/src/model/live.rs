@@ -118,7 +118,15 @@ impl Model {
     }
 
     fn last_norm(&self, stream: &Tensor) -> Tensor {
-        self.config.norm.forward(stream, &self.weights.norm)
+        self.scaled(self.config.norm.forward(stream, &self.weights.norm))
+    }
+
+    /// Hidden states, or their gradient, times [`super::Config::state_scale`].
+    fn scaled(&self, states: Tensor) -> Tensor {
+        match self.config.state_scale() {
+            Some(scale) => states * scale,
+            None => states,
+        }
     }
 }
 
@@ -215,7 +223,13 @@ impl Trunk {
             let mut d_chosen = stream.zeros_like();
             let (rule, weights) = (&model.config.norm, &model.weights.norm);
             let d_norm = grads.norm();
-            rule.backward(&stream, weights, &d_hidden, &mut d_chosen, d_norm);
+            rule.backward(
+                &stream,
+                weights,
+                &model.scaled(d_hidden),
+                &mut d_chosen,
+                d_norm,
+            );
             let shape = [self.packed.len(), model.config.hidden as i64];
             let kind = wide(stream.kind());
             Tensor::zeros(shape, (kind, stream.device()))

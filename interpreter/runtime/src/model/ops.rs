@@ -4,13 +4,17 @@
 //! buffer, nothing is kept that can be computed again cheaply, and a stage of layers can run alone.
 
 use rlhf_checkpoint::Config;
+use rlhf_checkpoint::family::EmbedScale;
 use rlhf_checkpoint::rope::Rope;
 use rlhf_kernels::Variant;
 use rlhf_kernels::product::{add_product, gives_wide_sums, product};
 use tch::{Device, Kind, Tensor};
 
-/// What embeddings in this type are multiplied by, rounded to the type as transformers does.
+/// Factor of embeddings in this type. transformers rounds Gemma's to the type.
 pub(crate) fn embed_scale(config: &Config, dtype: Kind) -> Option<f64> {
+    if config.family.embed_scale != EmbedScale::RootHidden {
+        return config.embed_scale;
+    }
     let scale = Tensor::from(config.embed_scale?).to_kind(dtype);
     Some(scale.double_value(&[]))
 }

@@ -29,4 +29,6 @@ pub const FAMILIES: &[&str] = &[
     "glm4-moe",
     "olmo2",
     "olmo3",
+    "granite",
+    "granite4",
 ];

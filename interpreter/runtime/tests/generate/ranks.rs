@@ -14,7 +14,7 @@ use super::*;
 const LAYOUTS: [&str; 5] = ["t2", "t4e2", "p2", "p3", "t2p2"];
 
 /// A checkpoint of every family, and of every way in which a layer can be made.
-const CUT: [&str; 18] = [
+const CUT: [&str; 19] = [
     "llama-tied-gqa",
     "llama-untied-biases",
     "qwen2",
@@ -24,6 +24,7 @@ const CUT: [&str; 18] = [
     "gemma2",
     "gemma3",
     "smollm3",
+    "granite",
     "phi3",
     "gpt2",
     "gpt-neox",

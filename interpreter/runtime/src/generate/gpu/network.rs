@@ -136,6 +136,9 @@ impl Network<'_> {
             ..
         } = &mut step.buffers;
         launched(self.norm(Some(&model.weights.norm), x, normed))?;
+        if let Some(scale) = model.config.state_scale() {
+            let _ = normed.g_mul_scalar_(scale);
+        }
         let _ = logits_into(logits, normed, &model.weights.head);
         if let (Some(cap), Some(bent)) = (model.config.logit_cap, bent) {
             bent.copy_(logits);
