@@ -19,7 +19,7 @@ pub struct Routing {
     pub normalised: bool,
     /// Whether each layer has experts.
     pub layers: Vec<bool>,
-    /// Weight of the load-balancing loss in training: `router_aux_loss_coef` where
+    /// Weight of the load-balancing loss in training: a program's `balance:`, else `router_aux_loss_coef` where
     /// `output_router_logits` is true, else 0.
     pub balance: f64,
     /// How experts are chosen.

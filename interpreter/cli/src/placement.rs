@@ -278,7 +278,11 @@ pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
             ModelKind::Frozen(origin) => shapes.get(origin.0 as usize).copied(),
             kind => kind.checkpoint().and_then(|c| {
                 let directory = hub::outline(c, folder)?;
-                planning::shape(&directory, model.span).ok()
+                Some(
+                    planning::shape(&directory, model.span)
+                        .ok()?
+                        .declared(model),
+                )
             }),
         };
         match shape {
@@ -293,6 +297,6 @@ pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
 pub fn shapes(graph: &Graph, checkpoints: &[PathBuf]) -> Outcome<Vec<ModelShape>> {
     let models = graph.models.iter().zip(checkpoints);
     models
-        .map(|(model, dir)| planning::shape(dir, model.span))
+        .map(|(model, dir)| Ok(planning::shape(dir, model.span)?.declared(model)))
         .collect()
 }

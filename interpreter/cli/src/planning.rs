@@ -37,7 +37,7 @@ pub fn shapes(graph: &Graph, folder: &Path, say: &dyn Fn(&str)) -> Outcome<Vec<M
             } => {
                 let found = hub::resolve(checkpoint, *span, folder, Parts::Config, say);
                 match found {
-                    Ok(directory) => shape(&directory, *span)?,
+                    Ok(directory) => shape(&directory, *span)?.declared(model),
                     // PPO is planned before its reward model is trained.
                     Err(_) if checkpoint.starts_with("runs/") => {
                         let (shape, like) = match shapes.first() {

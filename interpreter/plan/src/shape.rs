@@ -5,6 +5,7 @@ use rlhf_checkpoint::config::Positions;
 use rlhf_checkpoint::family::QkNorm;
 use rlhf_checkpoint::names::MlpNames;
 use rlhf_checkpoint::{Config, NormKind};
+use rlhf_lang::graph::Model;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -253,6 +254,14 @@ impl ModelShape {
             ..MOST => Ok(shape),
             _ => Err("its sizes make a model of more weights than any machine holds".into()),
         }
+    }
+
+    /// The shape with the options of a model's declaration.
+    pub fn declared(mut self, model: &Model) -> ModelShape {
+        if let Some(weight) = model.balance {
+            self.passes.has_balance_loss = weight > 0.0 && self.experts > 0;
+        }
+        self
     }
 
     /// The shape as a profile stores it.

@@ -22,6 +22,9 @@ pub struct Model {
     pub optim: Option<Optim>,
     /// Trained through low-rank adapters rather than in full.
     pub lora: Option<Lora>,
+    /// Weight of the MoE load-balancing loss; `None` leaves it to the checkpoint's `config.json`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub balance: Option<f64>,
     /// Where its weights come from.
     pub init: Init,
     /// The declaration.

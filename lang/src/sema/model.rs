@@ -56,6 +56,7 @@ impl Sema<'_> {
             dtype: None,
             optim: None,
             lora: None,
+            balance: None,
             init,
             span: m.name.span,
         })
@@ -147,6 +148,7 @@ impl Sema<'_> {
                 label("lora"),
                 label("init"),
                 label("per"),
+                label("balance"),
             ],
             _ => &[
                 may("checkpoint"),
@@ -154,6 +156,7 @@ impl Sema<'_> {
                 label("optim"),
                 label("lora"),
                 label("init"),
+                label("balance"),
             ],
         };
         let Some(found) = self.arguments("E016", callee, args, slots) else {
@@ -173,6 +176,11 @@ impl Sema<'_> {
         }
         if let Some(e) = found.get(3).copied().flatten() {
             self.graph.models[id.0 as usize].lora = self.lora(e);
+        }
+        if let Some(e) = found.last().copied().flatten().filter(|_| !frozen) {
+            let is_weight = |v: f64| v >= 0.0 && v.is_finite();
+            self.graph.models[id.0 as usize].balance =
+                self.real_where(e, &mut Env::of(0), "balance", is_weight, "0 or more");
         }
     }
 

@@ -34,7 +34,7 @@ const SETTINGS: [(&str, Reads); 10] = [
 ];
 
 /// Settings that change results, and where each belongs.
-const MATHEMATICS: [(&str, &str); 16] = [
+const MATHEMATICS: [(&str, &str); 17] = [
     ("temperature", "`generate(…)`"),
     ("top_p", "`generate(…)`"),
     ("min_p", "`generate(…)`"),
@@ -49,6 +49,7 @@ const MATHEMATICS: [(&str, &str); 16] = [
     ("iterations", "`step over …`"),
     ("dtype", "`model …`"),
     ("lora", "`model …`"),
+    ("balance", "`model …`"),
     ("lr", "`adamw(…)`"),
     ("seed", "`rlhf run --seed`"),
 ];

@@ -13,7 +13,7 @@ pub struct Table {
 }
 
 /// What every trained model reports beside the program's own metrics.
-const GENERIC: [&str; 4] = [".loss", ".grad_norm", ".lr", ".drift"];
+const GENERIC: [&str; 5] = [".loss", ".grad_norm", ".lr", ".balance", ".drift"];
 
 /// Narrower columns make the eye jump.
 const NARROWEST: usize = 7;

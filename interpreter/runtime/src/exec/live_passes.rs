@@ -83,16 +83,22 @@ pub fn passes<'a>(
     alike.into_iter().map(pass).collect()
 }
 
-/// Adds the gradient of all passes to that of `model`.
-pub fn backward(passes: &mut [SharedPass], model: &mut Model, mut source: Source) -> Result<()> {
+/// Adds the gradient of all passes to that of `model`. Returns [`Spread::balance`] of their tokens on all ranks, for an MoE.
+pub fn backward(
+    passes: &mut [SharedPass],
+    model: &mut Model,
+    mut source: Source,
+) -> Result<Option<f64>> {
     let whole = whole(passes, model);
     let count = passes.len();
+    let mut own = Spread::default();
     for (i, pass) in passes.iter_mut().enumerate() {
-        pass.backward(model, &mut source, whole.as_ref(), count - 1 - i)?;
+        own.merge(&pass.backward(model, &mut source, whole.as_ref(), count - 1 - i)?);
     }
     // A replica without a last pass meets the others here, before anything else is exchanged.
     model.last_backward(|_| ());
-    Ok(())
+    let routing = model.config.routing.as_ref();
+    Ok(routing.and_then(|routing| own.joined(&model.peers, routing.experts).balance()))
 }
 
 /// The routing of all passes' tokens, where the MoE balance loss needs it. A pass that is the only one needs no other.
@@ -107,7 +113,7 @@ fn whole(passes: &[SharedPass], model: &Model) -> Option<Spread> {
     }
     let mut spread = Spread::default();
     for pass in passes {
-        for MicroBatch { rows, span } in pass.split.micro_batches() {
+        for MicroBatch { rows, span, .. } in pass.split.micro_batches() {
             let _range = nvtx::range("scoring pass");
             match span {
                 Some(_) => outputs::count(model, rows, pass.forward, &mut spread),
@@ -121,7 +127,7 @@ fn whole(passes: &[SharedPass], model: &Model) -> Option<Spread> {
 /// Numbers of all rows of a pass, of which each replica computes its part. Keeps nothing for a gradient.
 pub fn score(split: &Split, model: &Model, forward: &Forward) -> Result<Numbers> {
     let mut parts = vec![];
-    for MicroBatch { rows, span } in split.micro_batches() {
+    for MicroBatch { rows, span, .. } in split.micro_batches() {
         let _range = nvtx::range("scoring pass");
         let numbers = outputs::score(model, rows, forward);
         parts.extend(span.is_some().then_some(numbers));
@@ -197,8 +203,15 @@ impl<'a> SharedPass<'a> {
     /// Runs the pass's only micro-batch, so that [`SharedPass::backward`] need not run it again.
     pub fn open(&mut self, model: &Model) -> Result<ForwardOutputs> {
         let mut parts = vec![];
-        if let Some(MicroBatch { rows, span }) = self.split.micro_batches().first() {
-            let live = self.open.insert(Live::forward(model, rows, self.forward));
+        if let Some(MicroBatch {
+            rows,
+            span,
+            repeated,
+        }) = self.split.micro_batches().first()
+        {
+            let live = self
+                .open
+                .insert(Live::forward(model, rows, *repeated, self.forward));
             parts.extend(span.is_some().then(|| live.numbers(model, self.forward)));
         }
         self.by_branch(gathered(&self.split, model, self.forward, &parts)?)
@@ -214,14 +227,14 @@ impl<'a> SharedPass<'a> {
             .collect()
     }
 
-    /// `later` passes of the update come after this one.
+    /// `later` passes of the update come after this one. Returns the routing of this rank's tokens.
     fn backward(
         &mut self,
         model: &mut Model,
         source: &mut Source,
         whole: Option<&Spread>,
         later: usize,
-    ) -> Result<()> {
+    ) -> Result<Spread> {
         let (batches, stages) = (self.split.micro_batches(), &model.peers.stages);
         let order = micro_batches::one_forward_one_backward(
             stages.place(),
@@ -236,15 +249,23 @@ impl<'a> SharedPass<'a> {
             }
         }
         let mut lives: Vec<Option<Live>> = batches.iter().map(|_| self.open.take()).collect();
+        let mut spread = Spread::default();
         for turn in order {
             let (Turn::Forward(i) | Turn::Backward(i)) = turn;
-            let MicroBatch { rows, span } = &batches[i];
+            let MicroBatch {
+                rows,
+                span,
+                repeated,
+            } = &batches[i];
             let live = lives[i]
                 .take()
-                .unwrap_or_else(|| Live::forward(model, rows, self.forward));
+                .unwrap_or_else(|| Live::forward(model, rows, *repeated, self.forward));
             if turn == Turn::Forward(i) {
                 lives[i] = Some(live);
                 continue;
+            }
+            if let Some(own) = live.spread().filter(|_| span.is_some()) {
+                spread.merge(own);
             }
             let (live, gradients) = match (span, &mut *source) {
                 // A filler has no part in the program's loss, nor in the balance loss.
@@ -279,7 +300,7 @@ impl<'a> SharedPass<'a> {
                 backward(model)
             }
         }
-        Ok(())
+        Ok(spread)
     }
 
     /// The gradient of a micro-batch's `numbers`, from the loss of its branches' pieces.

@@ -79,7 +79,10 @@ impl Context<'_> {
         for (id, part) in parts {
             let copy = *self.program.copy(id);
             let declared = graph.model(copy.model);
-            let model = self.load(id, &part)?;
+            let mut model = self.load(id, &part)?;
+            if let (Some(routing), Some(weight)) = (&mut model.config.routing, declared.balance) {
+                routing.balance = weight;
+            }
             let changed = |kind: &dyn Fn(&NodeKind) -> bool| {
                 let of = self.program.copy_of.iter().filter(|(_, c)| **c == id);
                 let mut nodes = of.map(|(node, _)| &graph.dag.node(graph::NodeId(*node)).kind);

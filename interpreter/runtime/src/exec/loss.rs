@@ -59,8 +59,8 @@ pub fn measure(
         });
     }
     let (update, gradients) = loss.at_once(&numbers, model)?;
-    live_passes::backward(&mut passes, model, Source::Known(&gradients))?;
-    Ok(update)
+    let balance = live_passes::backward(&mut passes, model, Source::Known(&gradients))?;
+    Ok(Update { balance, ..update })
 }
 
 /// A training block on one minibatch.
@@ -111,7 +111,7 @@ impl Loss<'_> {
     fn by_micro_batch(&mut self, passes: &mut [SharedPass], model: &mut Model) -> Result<Update> {
         let mut local =
             LocalLoss::new(self.graph, self.train, self.env, self.drawn, &self.reached)?;
-        live_passes::backward(
+        let balance = live_passes::backward(
             passes,
             model,
             Source::Own(&mut |pieces| local.gradients(pieces)),
@@ -125,6 +125,7 @@ impl Loss<'_> {
         let update = self.update(&tch::no_grad(|| self.value())?, &numbers)?;
         Ok(Update {
             differentiated,
+            balance,
             ..update
         })
     }
@@ -230,6 +231,7 @@ impl Loss<'_> {
             loss,
             grad_norm: f64::NAN,
             metrics,
+            balance: None,
             drift: self.drift(numbers)?,
             differentiated: numbers.iter().map(|(_, numbers)| numbers.count()).sum(),
         })

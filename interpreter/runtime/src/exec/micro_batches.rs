@@ -74,6 +74,8 @@ pub struct MicroBatch {
     /// Their place among the replica's rows. None for a filler: a pass over one token that keeps this replica's collectives in
     /// step with the others', and adds nothing to any loss.
     pub span: Option<Span>,
+    /// Tokens of its prompt, if an earlier micro-batch has computed that for other responses of the group; else 0.
+    pub repeated: usize,
 }
 
 /// Consecutive responses of a replica.
@@ -108,7 +110,18 @@ impl Split {
         );
         let own = all.select(&schedule.prompts);
         let offsets = own.offsets();
+        let repeated = |first: usize| {
+            let (prompt, member) = (first / own.group, first % own.group);
+            let start = schedule.prompts[prompt] * own.group;
+            let is_computed = (start..start + member).any(has_output);
+            if is_computed {
+                own.prompts[prompt].len()
+            } else {
+                0
+            }
+        };
         let micro_batch = |responses: Range<usize>| MicroBatch {
+            repeated: repeated(responses.start),
             rows: own.select_part(responses.clone()),
             span: Some(Span {
                 tokens: offsets[responses.start]..offsets[responses.end],
@@ -176,7 +189,11 @@ impl MicroBatch {
             responses: vec![vec![0]],
             ..Rows::unanswered(vec![[0].into()])
         };
-        MicroBatch { rows, span: None }
+        MicroBatch {
+            rows,
+            span: None,
+            repeated: 0,
+        }
     }
 
     /// Refuses a pass larger than the memory forecast counts on. On a small model nothing else would notice it.

@@ -166,17 +166,35 @@ pub enum Live {
 }
 
 impl Live {
-    /// Runs the pass.
-    pub fn forward(model: &Model, rows: &Rows, forward: &Forward) -> Live {
+    /// Runs the pass. For `repeated`, see [`Packed::repeated`].
+    pub fn forward(model: &Model, rows: &Rows, repeated: usize, forward: &Forward) -> Live {
         let _range = nvtx::range("forward pass");
+        let marked = |packed| Packed { repeated, ..packed };
         match Head::of(forward) {
             Head::Language { entropy } => {
-                let pass = LivePass::forward(model, rows, forward.temperature, entropy);
-                Live::Language(pass)
+                let packed = marked(Packed::rows(rows, model.sharing()));
+                Live::Language(LivePass::of_packed(
+                    model,
+                    packed,
+                    forward.temperature,
+                    entropy,
+                ))
             }
             Head::Scalar(states) => {
-                Live::Scalar(ScalarPass::forward(model, rows, states), outputs(forward))
+                let packed = marked(states.packed(rows, model.sharing()));
+                Live::Scalar(
+                    ScalarPass::of_packed(model, rows, packed, states),
+                    outputs(forward),
+                )
             }
+        }
+    }
+
+    /// Routing of its tokens; none without tokens.
+    pub fn spread(&self) -> Option<&Spread> {
+        match self {
+            Live::Language(pass) => pass.spread(),
+            Live::Scalar(pass, _) => pass.spread(),
         }
     }
 

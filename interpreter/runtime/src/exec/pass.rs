@@ -96,14 +96,16 @@ impl Pass {
         Ok(())
     }
 
-    /// Reports what training has measured: the block's metrics, then loss, gradient norm, learning rate and drift, each
-    /// NaN where it has no value.
+    /// Reports what training has measured: the block's metrics, then loss, gradient norm, learning rate, MoE balance and
+    /// drift, each NaN where it has no value. A balance without a value, such as that of a dense model, is left out.
     pub fn report_training(&mut self, graph: &Graph, train: &Train, numbers: &[f64]) {
         let finite = numbers.iter().map(|x| x.is_finite().then_some(*x));
         let mut named = measured(graph, train).into_iter().zip(finite);
         let own = named.by_ref().take(train.metrics.len());
         self.metrics.extend(own);
-        self.late_metrics.extend(named);
+        let is_shown =
+            |(name, value): &(String, Option<f64>)| value.is_some() || !name.ends_with(".balance");
+        self.late_metrics.extend(named.filter(is_shown));
     }
 
     /// What [`Pass::report_training`] was told.
@@ -230,7 +232,7 @@ impl Drawn {
 fn measured(graph: &Graph, train: &Train) -> Vec<String> {
     let model = &graph.model(train.model).name;
     let drift = OwnSamples::of(graph, train).map(|_| "drift");
-    let late = ["loss", "grad_norm", "lr"]
+    let late = ["loss", "grad_norm", "lr", "balance"]
         .into_iter()
         .chain(drift)
         .map(|what| format!("{model}.{what}"));

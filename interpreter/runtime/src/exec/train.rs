@@ -24,6 +24,8 @@ pub struct Update {
     pub grad_norm: f64,
     /// Metrics in the order of the `train` block; none and NaN as NaN.
     pub metrics: Vec<f64>,
+    /// The load-balancing loss of an MoE before the step, without its weight.
+    pub balance: Option<f64>,
     /// The drift from sampling before the step, where a rollout is the model's own.
     pub drift: Option<Drift>,
     /// Live numbers that the loss was differentiated at, each as often as it was: the cost of the loss on the host.
@@ -161,6 +163,7 @@ impl Context<'_> {
             .map(|i| mean(&|u| u.metrics[i]))
             .collect();
         numbers.extend([mean(&|u| u.loss), mean(&|u| u.grad_norm), lr]);
+        numbers.push(mean(&|u| u.balance.unwrap_or(f64::NAN)));
         let drift = updates.first().and_then(|first| first.drift);
         numbers.push(drift.map_or(f64::NAN, |drift| drift.mean));
         pass.report_training(graph, train, &numbers);

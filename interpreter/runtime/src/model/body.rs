@@ -43,6 +43,8 @@ pub struct Body {
     pieces: Option<Pieces>,
     /// The lines that the last MLP is computed for, where nobody reads the others.
     read: Option<Tensor>,
+    /// See [`Packed::repeated`].
+    repeated: i64,
 }
 
 /// Tokens on their way through the embedding, of which a rank may hold a part.
@@ -68,14 +70,7 @@ enum Step {
 pub struct Tape {
     steps: Vec<Step>,
     /// Where tokens went among experts.
-    spread: Spread,
-}
-
-impl Tape {
-    /// The load-balancing loss, where there are experts.
-    pub fn balance(&self) -> Option<f64> {
-        self.spread.balance()
-    }
+    pub(super) spread: Spread,
 }
 
 impl Body {
@@ -120,6 +115,7 @@ impl Body {
                 .as_ref()
                 .map(|delta| Pieces::new(delta.shape, &packed.branches, model.device())),
             read: None,
+            repeated: packed.repeated as i64,
         }
     }
 
@@ -173,7 +169,7 @@ impl Body {
             self.peers.layout.recompute || self.crossing.lines() as usize > model.recompute_above;
         for (i, layer) in model.layers(0..self.config.layers) {
             let (output, kept) = self.layer_taped(i, &layer, x);
-            kept.widened.count(&mut spread);
+            kept.widened.count(&mut spread, self.repeated);
             steps.push(if recomputes {
                 Step::Again(kept.input)
             } else {

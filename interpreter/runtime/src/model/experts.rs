@@ -25,6 +25,7 @@ const LEAST_SUM: f64 = 1e-20;
 pub(super) struct Routed {
     /// The router's scores, f32 `[tokens, experts]`.
     probabilities: Tensor,
+    scoring: Scoring,
     /// Experts of each token, `[tokens, chosen]`.
     chosen: Tensor,
     /// Their probabilities, f32 `[tokens, chosen]`.
@@ -99,6 +100,7 @@ impl Mixture<'_> {
             .map(|weights| self.add_shared(x, weights, &mut sum));
         let routed = Routed {
             shared,
+            scoring: self.routing.scoring,
             probabilities,
             chosen,
             values,
@@ -265,10 +267,17 @@ impl Mixture<'_> {
         };
         let mut d_probabilities = routed.probabilities.zeros_like();
         let _ = d_probabilities.scatter_add_(1, &routed.chosen, &d_values);
-        if let Some(slope) = self.slope {
-            d_probabilities += slope;
-        }
         let scores = &routed.probabilities;
+        match (self.slope, self.routing.scoring) {
+            (None, _) => {}
+            (Some(slope), Scoring::Softmax) => d_probabilities += slope,
+            // The balance loss reads p = s / Σs, so ds = (dp − Σ dp·p) / Σs.
+            (Some(slope), Scoring::Sigmoid { .. }) => {
+                let (slope, sum) = (slope.to_kind(kind), score_sums(scores));
+                let along = (scores * &slope).sum_dim_intlist(-1, true, kind) / &sum;
+                d_probabilities += (slope - along) / sum;
+            }
+        }
         let d_logits = match self.routing.scoring {
             Scoring::Softmax => {
                 Tensor::internal_softmax_backward_data(&d_probabilities, scores, -1, kind)
@@ -315,20 +324,43 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// Counts one layer of one pass.
-    pub(super) fn add(&mut self, routed: &Routed) {
+    /// Counts one layer of one pass, but for the first `skipped` tokens. Sigmoid scores count as shares of their sum, as in
+    /// DeepSeek-V3 (2024, arXiv:2412.19437, eq. 19).
+    pub(super) fn add(&mut self, routed: &Routed, skipped: i64) {
         let experts = routed.counts.len();
-        self.copies.resize(experts, 0.0);
-        self.given.resize(experts, 0.0);
-        let given = routed
-            .probabilities
+        let rest = |all: &Tensor| all.slice(0, skipped, None, 1);
+        let mut probabilities = rest(&routed.probabilities);
+        if routed.scoring != Scoring::Softmax {
+            probabilities = &probabilities / score_sums(&probabilities);
+        }
+        let copies = match skipped {
+            0 => routed.counts.clone(),
+            _ => counts(&rest(&routed.chosen).reshape([-1]), experts),
+        };
+        let given = probabilities
             .sum_dim_intlist([0i64].as_slice(), false, Kind::Double)
             .to_device(Device::Cpu);
-        for (e, own) in routed.counts.iter().enumerate() {
-            self.copies[e] += *own as f64;
-            self.given[e] += given.double_value(&[e as i64]);
+        self.merge(&Spread {
+            copies: copies.iter().map(|count| *count as f64).collect(),
+            given: (0..experts as i64)
+                .map(|e| given.double_value(&[e]))
+                .collect(),
+            lines: probabilities.size()[0] as f64,
+        });
+    }
+
+    /// Adds the counts of other tokens.
+    pub fn merge(&mut self, other: &Spread) {
+        for (own, more) in [
+            (&mut self.copies, &other.copies),
+            (&mut self.given, &other.given),
+        ] {
+            own.resize(own.len().max(more.len()), 0.0);
+            own.iter_mut()
+                .zip(more)
+                .for_each(|(own, more)| *own += more);
         }
-        self.lines += routed.probabilities.size()[0] as f64;
+        self.lines += other.lines;
     }
 
     /// What all ranks of the mesh have counted, each for its own rows and layers.
@@ -367,6 +399,11 @@ impl Spread {
         let terms = self.slopes().into_iter().zip(&self.given);
         (self.lines > 0.0).then(|| terms.map(|(slope, given)| slope * given).sum())
     }
+}
+
+/// Sum of each token's scores, `[tokens, 1]`, above 0.
+fn score_sums(scores: &Tensor) -> Tensor {
+    scores.sum_dim_intlist(-1, true, scores.kind()) + LEAST_SUM
 }
 
 fn shared_by(lines: &Tensor, share: &Option<Tensor>) -> Tensor {

@@ -205,6 +205,11 @@ impl Trunk {
         self.layers.is_none()
     }
 
+    /// Routing of its tokens; none without tokens.
+    pub(super) fn spread(&self) -> Option<&Spread> {
+        Some(&self.layers.as_ref()?.1.spread)
+    }
+
     /// How many lines are read.
     pub(super) fn lines(&self) -> i64 {
         self.lines.size()[0]
@@ -259,7 +264,17 @@ pub struct LivePass {
 impl LivePass {
     /// Runs the model over the rows. `temperature` 0 reads as 1.
     pub fn forward(model: &Model, rows: &Rows, temperature: f64, want_entropy: bool) -> Self {
-        let packed = Packed::rows(rows, model.sharing()).on(model.device());
+        LivePass::of_packed(
+            model,
+            Packed::rows(rows, model.sharing()),
+            temperature,
+            want_entropy,
+        )
+    }
+
+    /// Runs the model over rows that [`Packed::rows`] has packed.
+    pub fn of_packed(model: &Model, packed: Packed, temperature: f64, want_entropy: bool) -> Self {
+        let packed = packed.on(model.device());
         let lines = packed.predicting.shallow_clone();
         let trunk = Trunk::forward(model, packed, lines);
         let kept = if model.peers.layout.recompute {
@@ -303,12 +318,10 @@ impl LivePass {
         LivePass { d_states, ..self }
     }
 
-    /// How unevenly the router of a mixture of experts spreads the packed tokens, a prompt's counted
-    /// once for its group: the load-balancing loss of Fedus et al. (2021) as transformers takes it. None
-    /// without experts. In the backward pass it is a part of the loss by
-    /// [`super::config::Routing::balance`].
-    pub fn balance(&self) -> Option<f64> {
-        self.trunk.layers.as_ref()?.1.balance()
+    /// Routing of its tokens, a prompt's counted once for its group; none without tokens. In the backward pass
+    /// [`Spread::balance`] is a part of the loss, weighted by [`super::config::Routing::balance`].
+    pub fn spread(&self) -> Option<&Spread> {
+        self.trunk.spread()
     }
 
     /// Entropy at each response token, f32 `[tokens]`, where asked for.

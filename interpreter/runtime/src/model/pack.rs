@@ -40,6 +40,8 @@ pub struct Packed {
     pub distinct: Tensor,
     /// Which of those each response token is, `[tokens]`.
     pub alike: Tensor,
+    /// Leading tokens that an earlier micro-batch has too: the prompt of a group that is split. The MoE balance skips them.
+    pub repeated: usize,
 }
 
 impl Packed {
@@ -189,6 +191,7 @@ impl Packing {
             }));
         }
         Packed {
+            repeated: 0,
             ids: Tensor::from_slice(&self.ids),
             positions: self.positions,
             predicting: Tensor::from_slice(&self.predicting),

@@ -100,7 +100,12 @@ pub struct ScalarPass {
 impl ScalarPass {
     /// Runs the model over the rows.
     pub fn forward(model: &Model, rows: &Rows, states: States) -> Self {
-        let packed = states.packed(rows, model.sharing()).on(model.device());
+        ScalarPass::of_packed(model, rows, states.packed(rows, model.sharing()), states)
+    }
+
+    /// Runs the model over rows that [`States::packed`] has packed.
+    pub fn of_packed(model: &Model, rows: &Rows, packed: Packed, states: States) -> Self {
+        let packed = packed.on(model.device());
         let lines = states.lines(&packed);
         let trunk = Trunk::forward(model, packed, lines);
         let numbers = model.numbers(trunk.hidden(model), trunk.lines());
@@ -116,6 +121,11 @@ impl ScalarPass {
     pub fn part_of(mut self, whole: &Spread) -> Self {
         self.trunk.whole = Some(whole.clone());
         self
+    }
+
+    /// Routing of its tokens; none without tokens.
+    pub fn spread(&self) -> Option<&Spread> {
+        self.trunk.spread()
     }
 
     /// The numbers that were asked for.

@@ -88,7 +88,10 @@ fn the_load_balancing_loss_and_its_gradient_equal_transformers() -> Outcome {
             told: vec![],
         };
         let live = LivePass::forward(&f.model, &rows, 1.0, false);
-        let balance = live.balance().ok_or("has experts")?;
+        let balance = live
+            .spread()
+            .and_then(|spread| spread.balance())
+            .ok_or("has experts")?;
         let expected = f.expected["balance"].double_value(&[0]);
         assert!((balance - expected).abs() < 1e-5, "{balance} {expected}");
         let none = Tensor::zeros([rest.len() as i64], tch::kind::FLOAT_CPU);

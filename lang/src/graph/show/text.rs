@@ -90,6 +90,9 @@ fn models(graph: &Graph) -> Vec<String> {
                 text += " on 4 bits";
             }
         }
+        if let Some(weight) = m.balance {
+            text += &format!(", balance {weight}");
+        }
         if let Some(o) = &m.optim {
             text += &format!(", adamw, lr {}", formula(graph, o.lr));
         }

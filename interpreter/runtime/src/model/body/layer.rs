@@ -38,9 +38,9 @@ pub(super) enum Widened {
 }
 
 impl Widened {
-    pub(super) fn count(&self, spread: &mut Spread) {
+    pub(super) fn count(&self, spread: &mut Spread, skipped: i64) {
         if let Widened::Experts(routed) = self {
-            spread.add(routed);
+            spread.add(routed, skipped);
         }
     }
 }
@@ -58,7 +58,7 @@ impl Body {
         let attended = self.mix(index, layer, self.projected(layer, x), show);
         let (middle, _) = self.after_attention(layer, &attended, x);
         let (output, _, widened) = self.mlp(index, layer, x, &middle);
-        widened.count(spread);
+        widened.count(spread, self.repeated);
         output
     }
 
