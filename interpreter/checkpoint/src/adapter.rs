@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use regex::Regex;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::family::Otherwise;
 use crate::fields::{Fields, short};
@@ -21,6 +21,10 @@ pub struct Adapter {
     pub start: Start,
     /// Whether rows of the changed weights have lengths of their own (DoRA: Liu et al., 2024, arXiv:2402.09353).
     pub has_magnitudes: bool,
+    /// The `lora:` that trained it, where its folder says so.
+    pub training: Option<Training>,
+    /// `target_parameters`.
+    parameters: Vec<String>,
     rank: usize,
     alpha: f64,
     ranks: Vec<(Regex, f64)>,
@@ -28,6 +32,32 @@ pub struct Adapter {
     /// Whether s is alpha over the root of the rank (Kalajdzievski, 2023, arXiv:2312.03732).
     by_root: bool,
 }
+
+/// The options of `lora:` that PEFT's files cannot express.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Training {
+    /// Rank of every module. Stacked gate and up projections are stored with twice as much.
+    pub rank: usize,
+    /// Targets as the program named them; empty for all linear layers.
+    pub targets: Vec<String>,
+    /// Whether the base was rounded to NF4.
+    pub is_on_nf4: bool,
+}
+
+/// The module that holds a layer's stacked experts in transformers 5.
+pub const EXPERTS: &str = "mlp.experts";
+
+/// The router of a layer in transformers 5.
+pub const ROUTER: &str = "mlp.gate";
+
+/// The parameters of [`EXPERTS`], each with the [`crate::names::ExpertNames::projections`] that an expert has there.
+pub const STACKED: [(&str, &[usize]); 2] = [("gate_up_proj", &[0, 1]), ("down_proj", &[2])];
+
+/// Prefix of the names of an adapter's tensors; some leave it out.
+pub const PREFIX: &str = "base_model.model.";
+
+/// PEFT's name for the module inside a wrapper.
+pub const INNER: &str = "base_layer";
 
 /// Which adapter the weights had when training began. PEFT takes it from W, so that the whole is as before,
 /// and so does whoever reads the trained one.
@@ -51,8 +81,7 @@ pub struct Scale {
 }
 
 /// Options under which an adapter does more than W + s · B·A.
-const OTHER: [&str; 10] = [
-    "target_parameters",
+const OTHER: [&str; 9] = [
     "layer_replication",
     "alora_invocation_tokens",
     "trainable_token_indices",
@@ -69,12 +98,12 @@ const WAY_OUT: &str = "merge it with PEFT's `merge_and_unload()` and name the me
 impl Adapter {
     /// Reads `adapter_config.json` in the directory of an adapter.
     pub fn load(dir: &Path) -> Result<Adapter> {
-        let path = dir.join(files::ADAPTER_CONFIG);
-        let place = format!("`{}`", path.display());
-        let failed = |why: String| Error::new(why).within(&place);
-        let text = std::fs::read_to_string(&path).map_err(|e| failed(e.to_string()))?;
-        let json = serde_json::from_str(&text).map_err(|e| failed(e.to_string()))?;
-        Adapter::from_json(&json).map_err(|error| error.within(&place))
+        let mut adapter = read(&dir.join(files::ADAPTER_CONFIG), Adapter::from_json)?;
+        let training = dir.join(files::ADAPTER_TRAINING);
+        if training.is_file() {
+            adapter.training = Some(read(&training, Training::from_json)?);
+        }
+        Ok(adapter)
     }
 
     /// The adapter described by the contents of an `adapter_config.json`.
@@ -104,6 +133,8 @@ impl Adapter {
                 .map(str::to_string),
             start: start(&fields)?,
             has_magnitudes: fields.is("use_dora", Otherwise::No)?,
+            training: None,
+            parameters: texts(&fields, "target_parameters")?,
             rank: fields.count("r")?.unwrap_or(8),
             alpha: fields.number("lora_alpha")?.unwrap_or(8.0),
             ranks: pattern(&fields, "rank_pattern")?,
@@ -112,7 +143,30 @@ impl Adapter {
         })
     }
 
-    /// How a module, such as `model.layers.0.self_attn.q_proj`, is changed.
+    /// Whether it was trained on a base that was rounded to NF4.
+    pub fn is_on_nf4(&self) -> bool {
+        self.training
+            .as_ref()
+            .is_some_and(|training| training.is_on_nf4)
+    }
+
+    /// The whole name of the parameter that a factor adapts, if `target_parameters` selects it. `module` is the factor's
+    /// name before `.lora_`. PEFT nests the wrappers of one module's parameters, the last parameter outermost.
+    pub fn parameter(&self, module: &str) -> Option<String> {
+        let (inner, holder): (Vec<&str>, Vec<&str>) =
+            module.split('.').partition(|part| *part == INNER);
+        let holder = holder.join(".");
+        let own: &[&str] = match is_named(&holder, EXPERTS) {
+            true => &[STACKED[1].0, STACKED[0].0],
+            false => &["weight"],
+        };
+        let names = own.iter().map(|name| format!("{holder}.{name}"));
+        names
+            .filter(|name| self.parameters.iter().any(|target| is_named(name, target)))
+            .nth(inner.len())
+    }
+
+    /// How a module or a [parameter](Adapter::parameter), such as `model.layers.0.self_attn.q_proj`, is changed.
     pub fn scale(&self, module: &str) -> Scale {
         let named = |patterns: &[(Regex, f64)]| {
             let mut patterns = patterns.iter();
@@ -130,6 +184,59 @@ impl Adapter {
             factor: alpha / divisor,
         }
     }
+}
+
+impl Training {
+    /// The contents of [`files::ADAPTER_TRAINING`].
+    pub fn to_json(&self) -> Value {
+        json!({ "rank": self.rank, "targets": self.targets, "bits": if self.is_on_nf4 { 4 } else { 16 } })
+    }
+
+    fn from_json(json: &Value) -> Result<Training> {
+        let fields = Fields(json);
+        Ok(Training {
+            rank: fields
+                .count("rank")?
+                .ok_or_else(|| Error::new("`rank` is missing"))?,
+            targets: texts(&fields, "targets")?,
+            is_on_nf4: match fields.count("bits")? {
+                None | Some(16) => false,
+                Some(4) => true,
+                Some(bits) => {
+                    return Err(Error::new(format!(
+                        "`bits` should be 4 or 16; it is {bits}"
+                    )));
+                }
+            },
+        })
+    }
+}
+
+/// PEFT's rule: a target is a module's whole name, or its end after a dot.
+pub fn is_named(module: &str, target: &str) -> bool {
+    let rest = module.strip_suffix(target);
+    rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+}
+
+fn read<T>(path: &Path, parse: impl Fn(&Value) -> Result<T>) -> Result<T> {
+    let place = format!("`{}`", path.display());
+    let failed = |why: String| Error::new(why).within(&place);
+    let text = std::fs::read_to_string(path).map_err(|e| failed(e.to_string()))?;
+    let json = serde_json::from_str(&text).map_err(|e| failed(e.to_string()))?;
+    parse(&json).map_err(|error| error.within(&place))
+}
+
+fn texts(fields: &Fields, key: &str) -> Result<Vec<String>> {
+    let wrong = |value| {
+        Error::new(format!(
+            "`{key}` should list names; it has {}",
+            short(value)
+        ))
+    };
+    let values = fields.list(key)?.into_iter().flatten();
+    values
+        .map(|value| value.as_str().map(String::from).ok_or_else(|| wrong(value)))
+        .collect()
 }
 
 fn start(fields: &Fields) -> Result<Start> {

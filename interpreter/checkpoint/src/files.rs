@@ -17,6 +17,9 @@ pub const ADAPTER_CONFIG: &str = "adapter_config.json";
 /// The weights of a PEFT adapter.
 pub const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
 
+/// The [`crate::adapter::Training`] of an adapter. PEFT warns of unknown keys in [`ADAPTER_CONFIG`], so it is a file of its own.
+pub const ADAPTER_TRAINING: &str = "adapter_training.json";
+
 /// What text becomes tokens by, how a chat is written, and which tokens end a response.
 pub const TEXT: [&str; 6] = [
     "tokenizer.json",

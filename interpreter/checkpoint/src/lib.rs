@@ -9,6 +9,7 @@ pub mod adapter;
 pub mod architecture;
 pub mod composite;
 pub mod config;
+pub mod continuation;
 pub mod delta;
 mod error;
 pub mod families;

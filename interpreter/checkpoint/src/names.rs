@@ -63,6 +63,8 @@ pub struct ExpertNames {
     pub shared: Option<&'static str>,
     /// `[1, hidden]`; its sigmoid multiplies that expert's output.
     pub shared_gate: Option<&'static str>,
+    /// Whether PEFT converts adapters that have a module for each expert, as transformers 4 had for this family.
+    pub peft_converts: bool,
 }
 
 /// Names of a gated delta layer.
@@ -242,6 +244,7 @@ const QWEN_EXPERTS: ExpertNames = ExpertNames {
     choice_bias: None,
     shared: None,
     shared_gate: None,
+    peft_converts: true,
 };
 
 pub(crate) static QWEN3_MOE_NAMES: Names = Names {
@@ -267,6 +270,7 @@ pub(crate) static QWEN3_5_NAMES: Names = Names {
     experts: Some(ExpertNames {
         shared: Some("mlp.shared_expert."),
         shared_gate: Some("mlp.shared_expert_gate"),
+        peft_converts: false,
         ..QWEN_EXPERTS
     }),
     ahead: Ahead::Under("mtp."),

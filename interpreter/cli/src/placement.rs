@@ -278,11 +278,7 @@ pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
             ModelKind::Frozen(origin) => shapes.get(origin.0 as usize).copied(),
             kind => kind.checkpoint().and_then(|c| {
                 let directory = hub::outline(c, folder)?;
-                Some(
-                    planning::shape(&directory, model.span)
-                        .ok()?
-                        .declared(model),
-                )
+                planning::declared(&directory, model, folder).ok()
             }),
         };
         match shape {
@@ -294,9 +290,9 @@ pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
 }
 
 /// The shapes of all models, read from their checkpoints' directories.
-pub fn shapes(graph: &Graph, checkpoints: &[PathBuf]) -> Outcome<Vec<ModelShape>> {
+pub fn shapes(graph: &Graph, checkpoints: &[PathBuf], folder: &Path) -> Outcome<Vec<ModelShape>> {
     let models = graph.models.iter().zip(checkpoints);
     models
-        .map(|(model, dir)| Ok(planning::shape(dir, model.span)?.declared(model)))
+        .map(|(model, dir)| planning::declared(dir, model, folder))
         .collect()
 }

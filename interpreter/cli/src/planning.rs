@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{AxisSize, Graph, ModelKind};
+use rlhf_lang::graph::{AxisSize, Graph, Model, ModelKind};
 use rlhf_lang::source::Span;
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::cost::Costs;
@@ -37,7 +37,7 @@ pub fn shapes(graph: &Graph, folder: &Path, say: &dyn Fn(&str)) -> Outcome<Vec<M
             } => {
                 let found = hub::resolve(checkpoint, *span, folder, Parts::Config, say);
                 match found {
-                    Ok(directory) => shape(&directory, *span)?.declared(model),
+                    Ok(directory) => declared(&directory, model, folder)?,
                     // PPO is planned before its reward model is trained.
                     Err(_) if checkpoint.starts_with("runs/") => {
                         let (shape, like) = match shapes.first() {
@@ -226,8 +226,19 @@ pub fn calls<'g>(
     Calls::new(Costs { workload, cluster })
 }
 
+/// The shape of a model as the program declares it. `dir` has its config.json.
+pub fn declared(dir: &Path, model: &Model, folder: &Path) -> Outcome<ModelShape> {
+    let mut shape = shape(dir, model.span)?.declared(model);
+    let adapter = model
+        .kind
+        .checkpoint()
+        .and_then(|name| hub::adapter(name, folder));
+    shape.passes.starts_from_adapter = adapter.is_some();
+    Ok(shape)
+}
+
 /// The shape that a checkpoint's config.json says.
-pub fn shape(dir: &Path, span: Span) -> Outcome<ModelShape> {
+fn shape(dir: &Path, span: Span) -> Outcome<ModelShape> {
     let path = dir.join("config.json");
     let wrong = |what: String| {
         let message = format!("{}: {what}", path.display());

@@ -53,6 +53,8 @@ pub struct ModelShape {
 pub struct PassShape {
     /// Whether training adds an MoE balance loss, which keeps groups whole.
     pub has_balance_loss: bool,
+    /// Whether its checkpoint is an adapter, whose terms a frozen copy holds beside the shared base.
+    pub starts_from_adapter: bool,
     /// Experts per token; 0 for a dense model.
     pub chosen_experts: u64,
     /// Inputs of QK norms that a layer keeps per token for the backward pass, on average.
@@ -236,6 +238,7 @@ impl ModelShape {
             mixers,
             passes: PassShape {
                 has_balance_loss: config.balance().is_some(),
+                starts_from_adapter: false,
                 chosen_experts: config
                     .routing
                     .as_ref()

@@ -33,7 +33,15 @@ pub fn run(
         device: device::first(job.device)?,
         ..Part::whole()
     };
-    let model = Checkpoint::open(dir, adapter)?.language(job.dtype.into(), &part)?;
+    let stored = Checkpoint::open(dir, adapter)?;
+    if let Some(lost) = stored.merge_loss(job.dtype.into(), part.base)? {
+        let text = format!(
+            "merging the adapter into bf16 rounds away {:.0} % of its change; `--device cpu` is exact",
+            100.0 * lost
+        );
+        emit(Event::Note { text });
+    }
+    let model = stored.language(job.dtype.into(), &part)?;
     if !tokens.has_template() {
         let text = "this model has no chat template: it continues each line by itself".into();
         emit(Event::Note { text });

@@ -75,9 +75,11 @@ fn checkpoint(word: &str) -> Outcome<String> {
     let Some(entries) = std::fs::read_dir(dir).ok().filter(|_| !is_checkpoint) else {
         return Ok(word.into());
     };
-    // `policy.new` is a save under way.
+    // `policy.new` is a save under way, and `policy-base` is the model before training.
     let speaks = |path: &PathBuf| {
-        path.extension().is_none() && Config::load(path).is_ok_and(|c| c.head == HeadKind::Language)
+        path.extension().is_none()
+            && !path.to_string_lossy().ends_with("-base")
+            && Config::load(path).is_ok_and(|c| c.head == HeadKind::Language)
     };
     let mut models: Vec<PathBuf> = entries
         .flatten()

@@ -92,11 +92,14 @@ pub(crate) fn held(workload: &Workload, id: ModelId, layout: &Layout, role: Role
         let base = resident(ends, dtype, Trained::Not)
             .weights
             .saturating_add(layers.div_ceil(replicas as u64));
-        let own = declared
-            .lora
-            .as_ref()
-            .map(|lora| adapted(adapters(shape, lora), dtype, trained, layout))
-            .unwrap_or_default();
+        let numbers = adapters(shape, lora);
+        let own = match declared.kind {
+            ModelKind::Frozen(of) if workload.shapes[of.0 as usize].passes.starts_from_adapter => {
+                terms(numbers, dtype, trained, layout)
+            }
+            ModelKind::Frozen(_) => Memory::default(),
+            _ => adapted(numbers, dtype, trained, layout),
+        };
         let borrowed = if role == Role::Borrows { 0 } else { base };
         return Memory {
             weights: own.weights.saturating_add(borrowed),
@@ -134,14 +137,19 @@ pub(crate) fn has_frozen_base(workload: &Workload, id: ModelId) -> bool {
     }
 }
 
-/// So many numbers of adapters: all of them in f32, and this device's part as passes read it, padded to half as many again.
-fn adapted(numbers: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
-    let all = resident(numbers, Dtype::F32, trained);
-    let part = resident(
+/// This device's part of so many numbers of adapters as passes read it, padded to half as many again.
+fn terms(numbers: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
+    resident(
         (numbers.saturating_mul(3) / 2).div_ceil(layout.pp as u64),
         dtype,
         trained,
-    );
+    )
+}
+
+/// So many numbers of adapters: all of them in f32, and their [`terms`].
+fn adapted(numbers: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
+    let all = resident(numbers, Dtype::F32, trained);
+    let part = terms(numbers, dtype, trained, layout);
     Memory {
         weights: all.weights.saturating_add(part.weights),
         gradients: all.gradients.saturating_add(part.gradients),
@@ -476,6 +484,7 @@ mod tests {
         mixers: None,
         passes: PassShape {
             has_balance_loss: false,
+            starts_from_adapter: false,
             chosen_experts: 0,
             qk_norm_inputs: 0,
             branch_norms: 0,

@@ -290,6 +290,14 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// Shows a warning that this rank alone finds, unless it has shown one under this key.
+    pub fn tell_once(&mut self, key: String, fault: Fault) {
+        if !self.said.contains(&key) {
+            self.said.push(key);
+            self.tell(fault);
+        }
+    }
+
     /// Shows a warning that this rank alone finds.
     pub fn tell(&mut self, fault: Fault) {
         let mut diagnostic = *fault.diagnostic;

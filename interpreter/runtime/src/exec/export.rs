@@ -7,7 +7,7 @@ use std::path::Path;
 use rlhf_checkpoint::composite::Saved;
 use rlhf_checkpoint::files;
 use rlhf_inputs::{Padding, Tokens};
-use rlhf_lang::graph::ModelId;
+use rlhf_lang::graph::{Base, ModelId};
 use rlhf_plan::job::Job;
 use serde::Serialize;
 
@@ -50,14 +50,15 @@ pub fn write(dir: &Path, model: &Model, source: Source) -> Result<()> {
     write_json(&dir.join("config.json"), &config)
 }
 
-/// Writes a model's adapters as PEFT loads them, into an empty directory; `base` names their checkpoint.
+/// Writes a model's adapters as PEFT loads them, into an empty directory; `base` names their checkpoint, and `held` is
+/// how training held it.
 pub fn write_adapter(
     dir: &Path,
     (model, adapters): (&Model, &Adapters),
-    base: &str,
+    (base, held): &(String, Base),
     source: Source,
 ) -> Result<()> {
-    adapters.save(dir, base)?;
+    adapters.save(dir, base, *held)?;
     source.write_text(dir, model, &object(&source.dir.join("config.json"))?)?;
     Ok(())
 }

@@ -2,7 +2,8 @@
 
 use std::path::Path;
 
-use rlhf_lang::graph::{self, Dtype, Graph, Init, ModelId, ModelKind, NodeKind};
+use rlhf_checkpoint::continuation::Continuation;
+use rlhf_lang::graph::{self, Base, Dtype, Graph, Init, ModelId, ModelKind, NodeKind};
 use rlhf_plan::job::{Event, Job};
 use rlhf_plan::program::{CopyId, RankProgram};
 
@@ -68,6 +69,28 @@ pub fn configs(job: &Job) -> Result<Vec<Config>> {
     Ok(configs)
 }
 
+/// The directory of the PEFT adapter that a model with `lora:` starts from, and how it does.
+pub fn continuation(job: &Job, id: ModelId) -> Result<Option<(&Path, Continuation)>> {
+    let declared = job.graph.model(id);
+    let adapter = job.adapters.get(id.0 as usize).and_then(Option::as_deref);
+    let (Some(dir), Some(lora), Init::Checkpoint) =
+        (adapter.map(Path::new), &declared.lora, declared.init)
+    else {
+        return Ok(None);
+    };
+    let found = Continuation::of(dir, lora.rank, &lora.targets);
+    Ok(Some((
+        dir,
+        found.map_err(|e| Fault::from(e).at(declared.span))?,
+    )))
+}
+
+/// The directory of the PEFT adapter that a model's `lora:` continues.
+fn continued(job: &Job, id: ModelId) -> Result<Option<&Path>> {
+    let found = continuation(job, id)?;
+    Ok(found.and_then(|(dir, way)| (way == Continuation::Continued).then_some(dir)))
+}
+
 impl Context<'_> {
     /// Loads everything that this rank needs.
     pub fn load_models(&mut self) -> Result<()> {
@@ -116,7 +139,8 @@ impl Context<'_> {
         let declared = graph.model(copy.model);
         let ModelKind::Frozen(origin) = declared.kind else {
             let Some(lora) = declared.lora.as_ref().filter(|_| graph.changes(copy.model)) else {
-                return self.read(copy.model, dtype, part);
+                let base = self.read(copy.model, dtype, part)?;
+                return self.with_first_adapters(copy.model, base);
             };
             let mut model = match self.copies.lying(copy.model, &copy.mesh) {
                 Some(other) => other.anchor(dtype).with_peers(&part.peers),
@@ -129,19 +153,25 @@ impl Context<'_> {
             model
                 .adapt(&self.shape(copy.model), lora, &draws)
                 .map_err(|f| f.at(declared.span))?;
+            if let Some(dir) = continued(self.job, copy.model)? {
+                model.continue_from(dir).map_err(|f| f.at(declared.span))?;
+            }
             return Ok(model);
         };
-        let here = |mut model: Model| {
+        let here = |mut model: Model| -> Result<Model> {
             // The origin may be on the host.
             model.place(part.device, true);
             Ok(model)
         };
         match self.copies.lying(origin, &copy.mesh) {
-            Some(origin) if graph.changes(copy.model) => here(origin.snapshot_in(dtype)),
-            Some(origin) => here(origin.anchor(dtype)),
+            Some(first) if graph.changes(copy.model) || first.dtype() != dtype => {
+                here(first.snapshot_in(dtype))
+            }
+            Some(first) => self.with_first_adapters(origin, here(first.anchor(dtype))?),
             // The origin lies otherwise: its checkpoint is read once more.
             None => {
                 let read = self.read(origin, of_model(self.job, origin), part)?;
+                let read = self.with_first_adapters(origin, read)?;
                 let serves =
                     read.dtype() == dtype && (read.is_plain() || !graph.changes(copy.model));
                 Ok(if serves {
@@ -153,8 +183,18 @@ impl Context<'_> {
         }
     }
 
-    /// Reads or draws a part of a model as it is declared, without adapters.
-    fn read(&mut self, id: ModelId, dtype: model::Dtype, part: &Part) -> Result<Model> {
+    /// A model as it starts, frozen, given its base: with the adapter that its `lora:` continues, if there is one.
+    fn with_first_adapters(&self, id: ModelId, mut base: Model) -> Result<Model> {
+        let declared = self.job.graph.model(id);
+        if let (Some(dir), Some(lora)) = (continued(self.job, id)?, &declared.lora) {
+            base.adapt_frozen(&self.shape(id), lora, &declared.name, dir)
+                .map_err(|f| f.at(declared.span))?;
+        }
+        Ok(base)
+    }
+
+    /// Reads or draws a part of a model as it is declared, without the adapters of its `lora:`.
+    pub(super) fn read(&mut self, id: ModelId, dtype: model::Dtype, part: &Part) -> Result<Model> {
         let index = id.0 as usize;
         let declared = self.job.graph.model(id);
         let (checkpoint, head, span) = match &declared.kind {
@@ -169,24 +209,13 @@ impl Context<'_> {
             model: &declared.name,
         };
         let dir = Path::new(&self.job.checkpoints[index]);
-        let from = match declared.init {
-            Init::Checkpoint => "loading",
-            Init::Random => "drawing",
+        let note = |context: &mut Self, text: String| {
+            if context.world.rank() == 0 {
+                (context.emit)(Event::Note { text });
+            }
         };
-        if self.world.rank() == 0 {
-            (self.emit)(Event::Note {
-                text: format!("{from} {} from {checkpoint}", declared.name),
-            });
-        }
         let trained = self.job.graph.changes(id);
         let adapter = self.job.adapters.get(index).and_then(Option::as_deref);
-        if adapter.is_some() && declared.lora.is_some() && trained {
-            let message =
-                format!("`{checkpoint}` is an adapter, and `lora:` would put another on it");
-            return Err(Fault::new(message)
-                .at(span)
-                .help("the merged checkpoint beside it can be adapted again"));
-        }
         let base = declared
             .lora
             .as_ref()
@@ -197,10 +226,31 @@ impl Context<'_> {
             ..part.clone()
         };
         let model = match declared.init {
-            Init::Random => Model::draw_part(dir, head, dtype, &draws, part),
+            Init::Random => {
+                note(self, format!("drawing {} from {checkpoint}", declared.name));
+                Model::draw_part(dir, head, dtype, &draws, part)
+            }
             Init::Checkpoint => {
                 let stored = Checkpoint::open(dir, adapter.map(Path::new));
-                let stored = stored.map_err(|f| f.at(span))?;
+                let mut stored = stored.map_err(|f| f.at(span))?;
+                let mut text = format!("loading {} from {checkpoint}", declared.name);
+                if stored.is_on_nf4() {
+                    text += ", on its base in NF4";
+                }
+                match continuation(self.job, id)? {
+                    Some((_, Continuation::Continued)) => stored = stored.unmerged(),
+                    Some((_, Continuation::Merged(why))) => {
+                        text += &format!(", merged since {why}")
+                    }
+                    None => {}
+                }
+                note(self, text);
+                if part.peers.all.place() == 0
+                    && let Some(lost) = stored.merge_loss(dtype, base).map_err(|f| f.at(span))?
+                {
+                    let warning = rounded_away(checkpoint, lost, base).at(span);
+                    self.tell_once(warning.diagnostic.message.clone(), warning);
+                }
                 if let Some(remark) = stored.remark() {
                     self.warn_once(remark.at(span));
                 }
@@ -223,6 +273,17 @@ impl Context<'_> {
         }
         Ok(model)
     }
+}
+
+/// The warning that merging the adapter `checkpoint` loses a share of its change.
+fn rounded_away(checkpoint: &str, lost: f64, base: Base) -> Fault {
+    let (format, wider) = match base {
+        Base::Full => ("bf16", "`dtype: f32` merges it exactly"),
+        Base::Nf4 => ("NF4", "without `bits: 4` less is lost"),
+    };
+    let percent = 100.0 * lost;
+    Fault::new(format!("merging `{checkpoint}` into {format} rounds away {percent:.0} % of its change"))
+        .help(format!("a `lora:` with its rank and targets keeps a plain LoRA adapter apart from its base; {wider}"))
 }
 
 /// Whether another model is the frozen copy of this one.

@@ -3,17 +3,20 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use rlhf_checkpoint::adapter::Adapter;
+use rlhf_checkpoint::continuation::Continuation;
 use rlhf_inputs::files;
-use rlhf_lang::graph::ModelId;
+use rlhf_lang::graph::{Base, ModelId};
 use rlhf_plan::job::Event;
 use rlhf_plan::program::CopyId;
 
 use super::context::Context;
 use super::export;
+use super::loading::continuation;
 use super::lost_ranks::guarded;
 use super::run_files::Record;
-use crate::fault::Result;
-use crate::model::{AdapterMap, Adapters, Buffer, Model};
+use crate::fault::{Fault, Result};
+use crate::model::{AdapterMap, Adapters, Buffer, Model, Part};
 
 /// The least time between two checkpoints that no evaluation asks for.
 pub const APART: Duration = Duration::from_secs(60);
@@ -81,6 +84,9 @@ impl Context<'_> {
         // What others send is taken even where an earlier model could not be written.
         let mut written = vec![];
         for (model, copy) in self.changed() {
+            self.warn_of_merging(iteration, model, copy);
+            // Before the trained weights are gathered, so that the host holds one whole model at a time.
+            written.push(self.write_merged_base(model, copy).map(|()| vec![]));
             if self.copies.is_whole_on_rank_0(copy, Buffer::Weights) {
                 if self.world.rank() == 0 {
                     written.push(self.write(iteration, model, copy, None));
@@ -164,7 +170,9 @@ impl Context<'_> {
             let is_even = self.program.copy(copy).mesh.layout.zero == 0;
             if is_even
                 && self.copies.is_whole_on_rank_0(copy, Buffer::Weights)
-                && let Err(fault) = self.write(iteration, model, copy, None)
+                && let Err(fault) = self
+                    .write_merged_base(model, copy)
+                    .and_then(|()| self.write(iteration, model, copy, None))
             {
                 self.warn(fault);
             }
@@ -187,6 +195,88 @@ impl Context<'_> {
         changed.sort();
         changed.dedup();
         changed
+    }
+
+    /// Warns if rounding takes much of the adapters' change from the merged model: the first time, and at the end of the run.
+    fn warn_of_merging(&mut self, iteration: usize, id: ModelId, copy: CopyId) {
+        let declared = self.job.graph.model(id);
+        let name = &declared.name;
+        let key = format!("merging {name}, last: {}", iteration >= self.last);
+        if self.world.rank() != self.program.copy(copy).mesh.first || self.said.contains(&key) {
+            return;
+        }
+        let Some(lost) = self
+            .copies
+            .get(copy)
+            .ok()
+            .and_then(|held| held.model.merge_loss())
+        else {
+            return;
+        };
+        let percent = 100.0 * lost;
+        let message = format!(
+            "iteration {iteration}: merging the adapters into bf16 rounds away {percent:.0} % of their change in the saved `{name}`"
+        );
+        let help = format!(
+            "`{name}-adapter` has all of it: load that with PEFT, or as a checkpoint with the same `lora:`"
+        );
+        self.tell_once(key, Fault::new(message).at(declared.span).help(help));
+    }
+
+    /// Writes `<run>/<model>-base` once, on rank 0, for new adapters on a merged one: no other checkpoint has their base.
+    fn write_merged_base(&mut self, id: ModelId, copy: CopyId) -> Result<()> {
+        let name = base_folder(&self.job.graph.model(id).name);
+        if self.record.is_none()
+            || Path::new(&self.job.out).join(&name).is_dir()
+            || !matches!(
+                continuation(self.job, id)?,
+                Some((_, Continuation::Merged(_)))
+            )
+        {
+            return Ok(());
+        }
+        let base = self.read(id, self.copies.dtype(copy), &Part::whole())?;
+        let source = export::Source::of(self.job, id, &self.tokens[id.0 as usize]);
+        let write =
+            |record: &Record| record.checkpoint(&name, |dir| export::write(dir, &base, source));
+        self.record.as_ref().map(write).transpose().map(drop)
+    }
+
+    /// The name of the checkpoint under a model's adapters, and how its matrices are held.
+    fn adapters_base(&self, id: ModelId) -> Result<(String, Base)> {
+        let declared = self.job.graph.model(id);
+        let absolute =
+            |dir: &Path| -> Result<String> { Ok(std::path::absolute(dir)?.display().to_string()) };
+        let mut held = declared
+            .lora
+            .as_ref()
+            .map(|lora| lora.base)
+            .unwrap_or_default();
+        let mut name = declared.kind.checkpoint().unwrap_or_default().to_string();
+        let mut is_local = false;
+        match continuation(self.job, id)? {
+            None => {}
+            Some((_, Continuation::Merged(_))) => {
+                let dir = Path::new(&self.job.out).join(base_folder(&declared.name));
+                return Ok((absolute(&dir)?, Base::Full));
+            }
+            Some((dir, Continuation::Continued)) => {
+                let first = Adapter::load(dir)?;
+                if first.is_on_nf4() {
+                    held = Base::Nf4;
+                }
+                name = first.base.unwrap_or_default();
+                is_local = dir.join(&name).is_dir();
+            }
+        }
+        // A hub id means the same everywhere; a path does only when it is absolute.
+        if is_local
+            || name.starts_with('~')
+            || files::find(Path::new(&self.job.base), &name).is_some()
+        {
+            name = absolute(Path::new(&self.job.checkpoints[id.0 as usize]))?;
+        }
+        Ok((name, held))
     }
 
     /// Writes a model that is here, or `all` of one, merged, with its adapters; gives its directories.
@@ -212,15 +302,9 @@ impl Context<'_> {
         let source = export::Source::of(self.job, id, &self.tokens[id.0 as usize]);
         let write = |dir: &Path| export::write(dir, weights, source);
         let mut saved = vec![record.checkpoint(&model.name, write)?];
-        if let (Some(adapters), Some(checkpoint)) = (adapters, model.kind.checkpoint()) {
-            // A hub id means the same everywhere; a path does only when it is absolute.
-            let local = files::find(Path::new(&self.job.base), checkpoint);
-            let base = if local.is_some() || checkpoint.starts_with('~') {
-                &*std::path::absolute(source.dir)?.display().to_string()
-            } else {
-                checkpoint
-            };
-            let write = |dir: &Path| export::write_adapter(dir, (weights, adapters), base, source);
+        if let Some(adapters) = adapters {
+            let base = self.adapters_base(id)?;
+            let write = |dir: &Path| export::write_adapter(dir, (weights, adapters), &base, source);
             let name = format!("{}-adapter", model.name);
             saved.push(record.checkpoint(&name, write)?);
         }
@@ -232,6 +316,10 @@ impl Context<'_> {
         }
         Ok(saved)
     }
+}
+
+fn base_folder(model: &str) -> String {
+    format!("{model}-base")
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::collections::HashMap;
+use std::path::Path;
 use std::rc::Rc;
 
 use rlhf_comm::Combine;
@@ -10,8 +11,10 @@ use rlhf_lang::graph::Lora;
 use tch::{Device, Kind, Tensor};
 
 use super::adapters::{AdapterMap, Adapters, Target};
+use super::merge_loss::MergeLoss;
 use super::ops::wide;
 use super::parameter_map::ParameterMap;
+use super::peft::Changes;
 use super::projection::Term;
 use super::tensor_slice::Held;
 use super::weights::{Cursor, Parameter, Slot};
@@ -85,7 +88,7 @@ impl Link {
 }
 
 impl Adapted {
-    fn new(adapters: Adapters, layout: &ParameterMap, kind: Kind) -> Adapted {
+    fn new(adapters: Adapters, layout: &ParameterMap, like: (Kind, Device)) -> Adapted {
         let map = &adapters.map;
         let targets: HashMap<String, usize> = map
             .targets
@@ -144,7 +147,7 @@ impl Adapted {
                 working
             });
         Adapted {
-            working: Tensor::zeros([cursor.0], (kind, adapters.numbers.device())),
+            working: Tensor::zeros([cursor.0], like),
             adapters,
             terms,
             head,
@@ -222,11 +225,68 @@ impl Model {
         }
         let adapters = map.over(numbers);
         adapters.draw(draws);
-        let adapted = Adapted::new(adapters, &self.layout, self.flat.kind());
+        self.attach(adapters);
+        Ok(())
+    }
+
+    /// Gives new adapters the values of the PEFT adapter in `dir`, which must fit: see [`rlhf_checkpoint::continuation`]. The
+    /// model is that adapter's [unmerged](super::Checkpoint::unmerged) base.
+    pub fn continue_from(&mut self, dir: &Path) -> Result<()> {
+        if let Some(adapted) = &self.adapted {
+            Changes::open(dir, &adapted.adapters.map.whole)?.continue_in(&adapted.adapters)?;
+            adapted.refresh();
+        }
+        Ok(())
+    }
+
+    /// Puts the PEFT adapter in `dir` beside its base, for a model that nothing trains. It computes what [`Model::adapt`] and
+    /// [`Model::continue_from`] begin with, and its device holds only the terms of this part.
+    pub fn adapt_frozen(
+        &mut self,
+        whole: &Config,
+        lora: &Lora,
+        model: &str,
+        dir: &Path,
+    ) -> Result<()> {
+        let mut map = AdapterMap::new(whole, lora, model)?;
+        // The base has the head.
+        map.head = None;
+        let numbers = Tensor::zeros([map.count], (wide(self.flat.kind()), Device::Cpu));
+        let adapters = map.over(numbers);
+        Changes::open(dir, whole)?.continue_in(&adapters)?;
+        self.attach(adapters);
+        Ok(())
+    }
+
+    fn attach(&mut self, adapters: Adapters) {
+        let adapted = Adapted::new(adapters, &self.layout, (self.flat.kind(), self.device()));
         adapted.refresh();
         self.adapted = Some(Rc::new(adapted));
         self.view();
-        Ok(())
+    }
+
+    /// The share of its adapters' change that merged weights lose in its type, where that matters; by this rank's matrices.
+    pub fn merge_loss(&self) -> Option<f64> {
+        let adapted = self
+            .adapted
+            .as_ref()
+            .filter(|_| self.dtype == Dtype::Bf16)?;
+        let is_adapted = |p: &&Parameter| {
+            adapted.targets.contains_key(&p.name) && self.shares.piece(&p.slot).is_some()
+        };
+        let mut loss = MergeLoss::default();
+        for parameter in
+            MergeLoss::sample(self.layout.parameters.iter().filter(is_adapted).collect())
+        {
+            let (_, merged) = self.merged_piece(parameter)?;
+            let (_, base) = self.base_piece(parameter)?;
+            loss.add(
+                &(&merged - &base),
+                &base,
+                &merged.to_kind(self.dtype.kind()),
+            );
+        }
+        loss.share()
     }
 
     /// Those of the whole model, where it has any.
@@ -260,22 +320,30 @@ impl Model {
         all
     }
 
+    /// This rank's piece of a parameter without its adapter, as [`Model::merged_piece`] gives it.
+    fn base_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
+        let (own, at) = self.shares.piece(&parameter.slot)?;
+        let all = match &self.four_bits {
+            Some(layers) if self.shares.layer_of(&parameter.slot).is_some() => {
+                layers.at(&parameter.slot).dense()
+            }
+            Some(_) => self
+                .shares
+                .end_slot(&parameter.slot, Storage::Shared)
+                .view(&self.flat),
+            None => return Some((at, self.flat.narrow(0, at, length(&own)))),
+        };
+        Some((at, all.reshape([-1]).narrow(0, own.start, length(&own))))
+    }
+
     /// What a plain model in this layout would have of a parameter, with its adapter merged and not yet rounded: where it
     /// would begin in [`Model::flat`], and its numbers. In four bits they are valid until the next are asked for.
     pub(super) fn merged_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
-        let (own, at) = self.shares.piece(&parameter.slot)?;
+        let ((own, _), (at, base)) = (
+            self.shares.piece(&parameter.slot)?,
+            self.base_piece(parameter)?,
+        );
         let piece = |all: Tensor| all.reshape([-1]).narrow(0, own.start, length(&own));
-        let base = match &self.four_bits {
-            Some(layers) if self.shares.layer_of(&parameter.slot).is_some() => {
-                piece(layers.at(&parameter.slot).dense())
-            }
-            Some(_) => piece(
-                self.shares
-                    .end_slot(&parameter.slot, Storage::Shared)
-                    .view(&self.flat),
-            ),
-            None => self.flat.narrow(0, at, length(&own)),
-        };
         let Some(adapted) = &self.adapted else {
             return Some((at, base));
         };
@@ -288,7 +356,9 @@ impl Model {
                         .a
                         .view(numbers)
                         .narrow(1, extent.columns.start, length(&extent.columns));
-                piece(extent.rows_of(&target.b.view(numbers)).mm(&a)) * map.scale() + base
+                let [a, b] = [a, extent.rows_of(&target.b.view(numbers))]
+                    .map(|factor| factor.to_device(self.device()));
+                piece(b.mm(&a)) * map.scale() + base
             }
             (None, Some(head)) if scalar_head(&self.layout) == Some(parameter) => {
                 piece(head.view(numbers))

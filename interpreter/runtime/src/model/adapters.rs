@@ -3,18 +3,13 @@
 //! Everything else stays as it is, but for the head of a scalar model, which is trained whole. Adapters are small, so every
 //! rank has all of them, in an order that no layout changes; [`super::adapted`] makes of them what a part computes with.
 
-use std::path::Path;
-
-use rlhf_checkpoint::composite::{DECODER, module_name};
+use rlhf_checkpoint::adapter::is_named;
+use rlhf_checkpoint::composite::module_name;
 use rlhf_lang::graph::Lora;
-use serde_json::{Value, json};
 use tch::Tensor;
 
-use super::architecture::SCALAR_HEAD;
 use super::names::Form;
 use super::parameter_map::ParameterMap;
-use super::save;
-use super::tensor_order::Order as _;
 use super::weights::{Cursor, Parameter, Slot};
 use super::{Config, Cut, Draws, HeadKind};
 use crate::fault::{Fault, Result};
@@ -31,7 +26,9 @@ pub struct Adapters {
 #[derive(Debug)]
 pub struct AdapterMap {
     pub(super) rank: i64,
-    alpha: f64,
+    pub(super) lora: Lora,
+    /// The shape of the whole model.
+    pub(super) whole: Config,
     pub(super) targets: Vec<Target>,
     /// The head of a scalar model.
     pub(super) head: Option<Slot>,
@@ -43,11 +40,11 @@ pub struct AdapterMap {
 #[derive(Debug)]
 pub(super) struct Target {
     /// `model.layers.0.self_attn.q_proj`
-    module: String,
+    pub(super) module: String,
     /// The name of W among the model's parameters.
     pub(super) weight: String,
     /// How the file holds W.
-    form: Form,
+    pub(super) form: Form,
     /// `[rank, in]`.
     pub(super) a: Slot,
     /// `[out, rank]`.
@@ -66,7 +63,7 @@ impl AdapterMap {
             .iter()
             .filter(|(module, _)| {
                 let module = &module_name(whole.within, module);
-                lora.targets.is_empty() || lora.targets.iter().any(|t| named(module, t))
+                lora.targets.is_empty() || lora.targets.iter().any(|t| is_named(module, t))
             })
             .map(|(module, parameter)| Target {
                 module: module_name(whole.within, module),
@@ -76,7 +73,7 @@ impl AdapterMap {
                 form: parameter.form,
             })
             .collect();
-        let absent = |t: &&String| !targets.iter().any(|found| named(&found.module, t));
+        let absent = |t: &&String| !targets.iter().any(|found| is_named(&found.module, t));
         if let Some(target) = lora.targets.iter().find(absent) {
             return Err(no_layer(target, model, &linears));
         }
@@ -84,7 +81,8 @@ impl AdapterMap {
             (whole.head == HeadKind::Scalar).then(|| cursor.slot(&layout.weights.head.shape));
         Ok(AdapterMap {
             rank,
-            alpha: lora.alpha,
+            lora: lora.clone(),
+            whole: whole.clone(),
             targets,
             head,
             count: cursor.0,
@@ -93,7 +91,7 @@ impl AdapterMap {
 
     /// What B·A is multiplied by.
     pub(super) fn scale(&self) -> f64 {
-        self.alpha / self.rank as f64
+        self.lora.alpha / self.rank as f64
     }
 
     /// The adapters that have these numbers.
@@ -119,65 +117,13 @@ impl Adapters {
     pub fn numbers(&self) -> &Tensor {
         &self.numbers
     }
-
-    /// Writes them into `dir` as PEFT does: `adapter_model.safetensors` and `adapter_config.json`, in which `base` names the
-    /// checkpoint they stand on.
-    pub fn save(&self, dir: &Path, base: &str) -> Result<()> {
-        let named = |module: &str, part: &str| format!("base_model.model.{module}.{part}weight");
-        let view = |slot: &Slot| slot.view(&self.numbers);
-        let mut tensors = Vec::new();
-        for target in &self.map.targets {
-            tensors.push((named(&target.module, "lora_A."), view(&target.a)));
-            // B's rows are W's; a W that is stored transposed has the same A and B.
-            let b = match target.form {
-                Form::Transposed => view(&target.b),
-                form => form.stored(&view(&target.b)),
-            };
-            tensors.push((named(&target.module, "lora_B."), b));
-        }
-        if let Some(place) = &self.map.head {
-            tensors.push((named(SCALAR_HEAD, ""), view(place)));
-        }
-        save::write_file(dir, "adapter_model.safetensors", tensors)?;
-        save::write_text(dir, "adapter_config.json", &self.map.description(base))
-    }
-}
-
-impl AdapterMap {
-    /// `adapter_config.json`.
-    fn description(&self, base: &str) -> Value {
-        // A vision tower has modules with the same last names.
-        let modules = self.targets.iter().map(|t| t.module.as_str());
-        let mut modules: Vec<&str> = modules
-            .map(|m| if m.contains(DECODER) { m } else { last(m) })
-            .collect();
-        modules.sort_unstable();
-        modules.dedup();
-        let (task, whole) = match self.head {
-            Some(_) => ("SEQ_CLS", json!([SCALAR_HEAD])),
-            None => ("CAUSAL_LM", Value::Null),
-        };
-        json!({
-            "peft_type": "LORA",
-            "task_type": task,
-            "base_model_name_or_path": base,
-            "r": self.rank,
-            "lora_alpha": self.alpha,
-            "lora_dropout": 0.0,
-            "target_modules": modules,
-            "modules_to_save": whole,
-            "bias": "none",
-            "fan_in_fan_out": self.targets.iter().any(|t| t.form == Form::Transposed),
-            "init_lora_weights": true,
-            "use_rslora": false,
-            "use_dora": false,
-            "inference_mode": true,
-        })
-    }
 }
 
 /// The linear layers of the body by module, with their weights.
-fn linears<'l>(config: &Config, layout: &'l ParameterMap) -> Vec<(&'l str, &'l Parameter)> {
+pub(super) fn linears<'l>(
+    config: &Config,
+    layout: &'l ParameterMap,
+) -> Vec<(&'l str, &'l Parameter)> {
     let linear = |p: &'l Parameter| {
         let inside = p.name.starts_with(config.family.names.layer)
             && p.slot.shape.len() == 2
@@ -186,12 +132,6 @@ fn linears<'l>(config: &Config, layout: &'l ParameterMap) -> Vec<(&'l str, &'l P
         Some((module, p))
     };
     layout.parameters.iter().filter_map(linear).collect()
-}
-
-/// PEFT's rule: a target is a module's whole name or the end of it, cut at a dot.
-fn named(module: &str, target: &str) -> bool {
-    let rest = module.strip_suffix(target);
-    rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
 }
 
 fn last(module: &str) -> &str {

@@ -21,9 +21,9 @@ impl FourBits {
         let slots = || layout.weights.layers.iter().flat_map(|layer| layer.slots());
         let room = Tensor::empty([slots().map(Slot::len).max().unwrap_or(0)], like);
         let blank = |slot: &Slot| {
-            let Parameter { extent, form, .. } = &layout.within(slot)[0];
-            let routes = matches!(extent.rows[0].held, Held::Alike | Held::Summed);
-            let held = if slot.shape.len() == 1 || *form == Form::Taps || routes {
+            let first = &layout.within(slot)[0];
+            let extent = &first.extent;
+            let held = if !is_rounded(first) {
                 Matrix::Dense(Tensor::empty(&slot.shape[..], like))
             } else {
                 let columns = extent.columns.start as usize..extent.columns.end as usize;
@@ -55,4 +55,21 @@ impl FourBits {
             Matrix::Nf4(mut own, _) => own.fill(&parameter.extent.rows_of(whole)),
         }
     }
+}
+
+/// The values that a whole parameter of a layer has in a model of type `kind` with `bits: 4`.
+pub(super) fn rounded(parameter: &Parameter, whole: Tensor, kind: Kind) -> Tensor {
+    if !is_rounded(parameter) {
+        return whole;
+    }
+    let (rows, columns) = (whole.size()[0], whole.size()[1]);
+    let mut matrix = Nf4::blank(rows, 0..columns as usize, Device::Cpu);
+    matrix.fill(&whole);
+    Matrix::Nf4(matrix, Tensor::empty([rows * columns], (kind, Device::Cpu))).dense()
+}
+
+/// Whether a parameter of a layer is held in four bits.
+fn is_rounded(parameter: &Parameter) -> bool {
+    let routes = matches!(parameter.extent.rows[0].held, Held::Alike | Held::Summed);
+    parameter.slot.shape.len() == 2 && parameter.form != Form::Taps && !routes
 }

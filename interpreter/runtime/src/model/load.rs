@@ -3,11 +3,14 @@
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
 
+use rlhf_checkpoint::adapter::STACKED;
 use rlhf_checkpoint::{composite, files};
+use rlhf_lang::graph::Base;
 use tch::Tensor;
 
 use super::architecture::{SCALAR_HEAD, classification};
 use super::config::Config;
+use super::merge_loss::MergeLoss;
 use super::parameter_map::ParameterMap;
 use super::peft::Changes;
 use super::save::{Bytes, write_tensors};
@@ -15,7 +18,7 @@ use super::shard::Cut;
 use super::tensor_file::Shard;
 use super::tensor_order::Order as _;
 use super::weights::Parameter;
-use super::{Draws, Dtype, HeadKind, Model, Part, random};
+use super::{Draws, Dtype, HeadKind, Model, Part, four_bits, random};
 use crate::fault::{Fault, Result};
 
 /// What wrappers put into the names of the modules in them: PyTorch's compiler, its ways to train on several devices,
@@ -47,6 +50,8 @@ pub struct Checkpoint {
     /// Whether the one of embedding and head that is missing is the other.
     twins: bool,
     changes: Option<Changes>,
+    /// Whether the adapter's factors are added to the weights.
+    merges: bool,
     remark: Option<Fault>,
 }
 
@@ -57,9 +62,6 @@ struct Home {
     /// Where experts are stacked, which matrix of the tensor it is, and how many each expert has there.
     block: Option<(usize, i64)>,
 }
-
-/// What transformers calls the stacked matrices of all experts, with the projections that each expert has there.
-const STACKED: [(&str, &[usize]); 2] = [("gate_up_proj", &[0, 1]), ("down_proj", &[2])];
 
 impl Checkpoint {
     /// Finds the tensors in the files of `dir`, and what an adapter changes.
@@ -91,10 +93,52 @@ impl Checkpoint {
             others: vec![],
             twins,
             changes: None,
+            merges: true,
             remark: None,
         };
         checkpoint.find_homes()?;
         Ok(checkpoint)
+    }
+
+    /// The base as the adapter's training had it, without the factors: see [`Model::continue_from`].
+    pub fn unmerged(self) -> Checkpoint {
+        Checkpoint {
+            merges: false,
+            ..self
+        }
+    }
+
+    /// Whether its adapter was trained on a base in NF4, which is then rounded here too.
+    pub fn is_on_nf4(&self) -> bool {
+        self.changes
+            .as_ref()
+            .is_some_and(|changes| changes.adapter.is_on_nf4())
+    }
+
+    /// The share of the adapter's change that merged weights lose in a model of this type and base, where that matters.
+    pub fn merge_loss(&self, dtype: Dtype, base: Base) -> Result<Option<f64>> {
+        let rounds = dtype == Dtype::Bf16 || base == Base::Nf4;
+        let Some(changes) = self.changes.as_ref().filter(|_| self.merges && rounds) else {
+            return Ok(None);
+        };
+        let (layout, mut loss) = (
+            ParameterMap::new(&self.config, &Cut::WHOLE),
+            MergeLoss::default(),
+        );
+        let adapted = layout.parameters.iter().filter(|p| changes.adapts(&p.name));
+        for parameter in MergeLoss::sample(adapted.collect()) {
+            let Some(before) = self.unchanged(parameter, dtype, base)? else {
+                continue;
+            };
+            let after = changes.merged(parameter, before.shallow_clone(), dtype)?;
+            let exact = &after - before.to_kind(dtype.kind());
+            let held = |whole| {
+                self.held_in(base, parameter, whole, dtype)
+                    .to_kind(dtype.kind())
+            };
+            loss.add(&exact, &held(before), &held(after));
+        }
+        Ok(loss.share())
     }
 
     /// What its user should know, though it loads.
@@ -180,19 +224,43 @@ impl Checkpoint {
         self.check(drawn)?;
         let model = Model::blank(&self.config, dtype, part)?;
         for parameter in &model.layout.parameters {
-            let stored = match self.home(&parameter.name) {
-                Some(home) => Some(self.read(parameter, home)?),
-                None => None,
+            let Some(mut value) = self.unchanged(parameter, dtype, part.base)? else {
+                continue;
             };
-            let value = match &self.changes {
-                Some(changes) => changes.apply(parameter, stored, dtype)?,
-                None => stored,
-            };
-            if let Some(value) = value {
-                model.put(parameter, &value);
+            if let Some(changes) = self.changes.as_ref().filter(|_| self.merges) {
+                value = changes.merged(parameter, value, dtype)?;
             }
+            model.put(parameter, &value);
         }
         Ok(model)
+    }
+
+    /// A whole parameter before the adapter's factors are added, for a model that holds its layers as `base`.
+    fn unchanged(&self, parameter: &Parameter, dtype: Dtype, base: Base) -> Result<Option<Tensor>> {
+        let replaced = self
+            .changes
+            .as_ref()
+            .map(|changes| changes.replacement(parameter));
+        let stored = match (replaced.transpose()?.flatten(), self.home(&parameter.name)) {
+            (Some(replaced), _) => replaced,
+            (None, Some(home)) => self.read(parameter, home)?,
+            (None, None) => return Ok(None),
+        };
+        // A model in four bits rounds the stored numbers itself.
+        let rounds_here = self.is_on_nf4() && (self.merges || base == Base::Full);
+        Ok(Some(match rounds_here {
+            true => self.held_in(Base::Nf4, parameter, stored, dtype),
+            false => stored,
+        }))
+    }
+
+    /// The values of a whole parameter in a model that holds its layers as `base`.
+    fn held_in(&self, base: Base, parameter: &Parameter, whole: Tensor, dtype: Dtype) -> Tensor {
+        if base == Base::Nf4 && parameter.name.starts_with(self.config.family.names.layer) {
+            four_bits::rounded(parameter, whole, dtype.kind())
+        } else {
+            whole
+        }
     }
 
     /// A parameter in the decoder's order.

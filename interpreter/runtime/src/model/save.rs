@@ -140,7 +140,8 @@ impl<'t> Bytes<'t> {
         })
     }
 
-    fn made(kind: Kind, shape: &[i64], make: impl Fn() -> Tensor + 't) -> Self {
+    /// A tensor of this type and shape, whose numbers `make` gives in order.
+    pub(super) fn made(kind: Kind, shape: &[i64], make: impl Fn() -> Tensor + 't) -> Self {
         Bytes {
             make: Box::new(make),
             stored: match kind {

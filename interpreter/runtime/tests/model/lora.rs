@@ -82,7 +82,7 @@ fn saved(model: &Model) -> Result<HashMap<String, Tensor>, Box<dyn std::error::E
     model
         .adapters()
         .ok_or("adapters")?
-        .save(dir.path(), "org/base")?;
+        .save(dir.path(), "org/base", Base::Full)?;
     let tensors = Tensor::read_safetensors(dir.path().join("adapter_model.safetensors"))?;
     Ok(tensors.into_iter().collect())
 }
@@ -288,7 +288,7 @@ fn the_configuration_says_what_peft_needs() -> Outcome {
         model
             .adapters()
             .ok_or("adapters")?
-            .save(dir.path(), "org/base")?;
+            .save(dir.path(), "org/base", Base::Full)?;
         let text = std::fs::read_to_string(dir.path().join("adapter_config.json"))?;
         Ok(serde_json::from_str(&text)?)
     };
@@ -347,7 +347,7 @@ fn a_saved_adapter_on_its_base_is_the_merged_model() -> Outcome {
         model
             .adapters()
             .ok_or("adapters")?
-            .save(dir.path(), "base")?;
+            .save(dir.path(), "base", Base::Full)?;
         let again = with_adapter("llama-tied-gqa", dir.path())?.language(dtype, &Part::whole())?;
         assert!(again.flat().equal(&merged(&model)));
     }
@@ -357,7 +357,7 @@ fn a_saved_adapter_on_its_base_is_the_merged_model() -> Outcome {
     model
         .adapters()
         .ok_or("adapters")?
-        .save(dir.path(), "base")?;
+        .save(dir.path(), "base", Base::Full)?;
     let again = with_adapter("llama-classifier", dir.path())?;
     let again = again.scalar(Dtype::F32, &DRAWS, &Part::whole())?;
     assert!(again.flat().equal(&merged(&model)));
@@ -371,7 +371,7 @@ fn an_adapter_of_another_kind_or_model_is_refused() -> Outcome {
     model
         .adapters()
         .ok_or("adapters")?
-        .save(dir.path(), "base")?;
+        .save(dir.path(), "base", Base::Full)?;
     let path = dir.path().join("adapter_config.json");
     let sound = std::fs::read_to_string(&path)?;
     let refused = |from: &str, to: &str| -> Result<String, Box<dyn std::error::Error>> {
@@ -408,8 +408,8 @@ fn an_adapter_of_another_kind_or_model_is_refused() -> Outcome {
         ),
         (
             init,
-            "\"target_parameters\": [\"mlp.experts.down_proj\"]",
-            "LoRA with `target_parameters` adapters are not read",
+            "\"layer_replication\": [[0, 2]]",
+            "LoRA with `layer_replication` adapters are not read",
         ),
         (
             "\"use_dora\": false",

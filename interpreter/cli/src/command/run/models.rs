@@ -62,10 +62,19 @@ pub fn checkpoints(
     Ok(directories)
 }
 
-/// The directory of the adapter that stands on a model's checkpoint, in the graph's order.
-pub fn adapters(graph: &Graph, folder: &Path) -> Vec<Option<PathBuf>> {
-    let adapter = |model: &Model| hub::adapter(model.kind.checkpoint()?, folder);
-    graph.models.iter().map(adapter).collect()
+/// The directory of the adapter that stands on a model's checkpoint, in the graph's order. A run that resumes keeps its
+/// own: if one is gone, the ranks say so instead of loading the bare base.
+pub fn adapters(graph: &Graph, folder: &Path, earlier: Option<&Job>) -> Vec<Option<PathBuf>> {
+    let adapter = |(index, model): (usize, &Model)| {
+        let began = earlier.and_then(|job| job.adapters.get(index)?.as_ref().map(PathBuf::from));
+        let named = || hub::adapter(model.kind.checkpoint()?, folder);
+        began
+            .clone()
+            .filter(|dir| dir.is_dir())
+            .or_else(named)
+            .or(began)
+    };
+    graph.models.iter().enumerate().map(adapter).collect()
 }
 
 /// The data sets of a run: those of the hub are found or fetched, and their paths are directories from

@@ -68,7 +68,7 @@ pub(super) fn start(
         None => same.map_or(each, |earlier| earlier.job.threads),
     };
     let dtype = checked.dtype;
-    let shapes = placement::shapes(graph, &checkpoints)?;
+    let shapes = placement::shapes(graph, &checkpoints, &program.folder)?;
     fits(args, launched, checked, &shapes)?;
     let ranks = share.ranks;
     let cluster = cluster::like_local(
@@ -117,7 +117,7 @@ pub(super) fn start(
             .iter()
             .map(|path| text(absolute(path)))
             .collect(),
-        adapters: models::adapters(graph, &program.folder)
+        adapters: models::adapters(graph, &program.folder, stored)
             .into_iter()
             .map(|path| Some(text(absolute(&path?))))
             .collect(),

@@ -1,11 +1,11 @@
 //! D315: checkpoints that are not there, or whose model does not run.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::architecture::is_named;
-use rlhf_checkpoint::{Config, files};
+use rlhf_checkpoint::{Config, Error, files};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Graph, ModelKind};
 use rlhf_lang::source::Span;
@@ -17,17 +17,26 @@ pub const CODE: &str = "D315";
 
 /// What is wrong with the checkpoints that a program names by a path; the hub is not asked.
 pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
-    let mut seen = BTreeSet::new();
+    let mut loads = BTreeMap::new();
     let named = graph.models.iter().filter_map(|model| match &model.kind {
         ModelKind::Causal { checkpoint, span }
         | ModelKind::Scalar {
             checkpoint, span, ..
-        } => Some((checkpoint, *span)),
+        } => Some((model, checkpoint, *span)),
         ModelKind::Frozen(_) => None,
     });
-    let once = named.filter(|(checkpoint, _)| seen.insert(checkpoint.as_str()));
-    once.filter_map(|(checkpoint, span)| of(checkpoint, span, folder))
-        .collect()
+    let mut found = vec![];
+    for (model, checkpoint, span) in named {
+        let is_sound = *loads.entry(checkpoint).or_insert_with(|| {
+            let wrong = of(checkpoint, span, folder);
+            found.extend(wrong.clone());
+            wrong.is_none()
+        });
+        if is_sound {
+            found.extend(super::adapter::check(model, span, folder));
+        }
+    }
+    found
 }
 
 fn of(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
@@ -52,9 +61,14 @@ fn shape(directory: &Path, span: Span) -> Option<Diagnostic> {
         Ok(_) => Config::load(directory).err(),
         Err(_) => Adapter::load(directory).err(),
     }?;
+    Some(refused(error, span))
+}
+
+/// The error for a checkpoint that cannot be read.
+pub fn refused(error: Error, span: Span) -> Diagnostic {
     let d = Diagnostic::error(CODE, span, error.message);
-    Some(match error.help {
+    match error.help {
         Some(help) => d.help(help),
         None => d,
-    })
+    }
 }

@@ -1,5 +1,6 @@
 //! The rules, one file per rule or a small group that looks at the same things.
 
+pub mod adapter;
 pub mod checkpoint;
 pub mod columns;
 pub mod environment;

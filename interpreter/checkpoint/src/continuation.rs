@@ -1,0 +1,157 @@
+//! Whether a model's `lora:` can continue the adapter that its checkpoint names. `rlhf check` and the ranks both decide here.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+
+use serde_json::Value;
+
+use crate::adapter::{Adapter, EXPERTS, PREFIX, ROUTER, STACKED, Start, is_named};
+use crate::architecture::SCALAR_HEAD;
+use crate::composite::COMPOSITES;
+use crate::families::FAMILIES;
+use crate::{Error, Result, files};
+
+/// The longest header that safetensors allows, in bytes.
+const LONGEST_HEADER: u64 = 100_000_000;
+
+/// How a model with `lora:` starts from an adapter.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Continuation {
+    /// The adapter's factors are the first values of the model's own, on the same base.
+    Continued,
+    /// The adapter is merged into the base, and new factors are drawn.
+    Merged(Obstacle),
+}
+
+/// The reason why an adapter does not fit into those of a `lora:`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    /// It has this higher rank.
+    Rank(usize),
+    /// It adapts this module, which is no target.
+    Target(String),
+    /// It does more than add B·A to linear layers of the body; the text completes "it …".
+    Kind(String),
+}
+
+impl Continuation {
+    /// Decides for the adapter in `dir`. Only the header of its weights is read. Empty `targets` are all linear layers.
+    pub fn of(dir: &Path, rank: usize, targets: &[String]) -> Result<Continuation> {
+        let adapter = Adapter::load(dir)?;
+        let kind = |why: String| Ok(Continuation::Merged(Obstacle::Kind(why)));
+        if adapter.has_magnitudes {
+            return kind("is DoRA".into());
+        }
+        if adapter.start != Start::Nothing {
+            return kind("changed its base when it was initialised".into());
+        }
+        let is_target = |module: &str| targets.iter().any(|target| is_named(module, target));
+        let trained = adapter.training.as_ref();
+        let has_all_targets = targets.is_empty()
+            || trained.is_some_and(|own| {
+                !own.targets.is_empty() && own.targets.iter().all(|t| is_target(t))
+            });
+        let (mut highest, mut outside) = (0, None);
+        for (name, tensor) in header(&dir.join(files::ADAPTER_WEIGHTS))? {
+            let name = name.strip_prefix(PREFIX).unwrap_or(&name);
+            if name == "__metadata__"
+                || name.split('.').any(|part| part == SCALAR_HEAD) && !name.contains(".lora_")
+                || COMPOSITES.iter().any(|class| class.is_other(name))
+            {
+                continue;
+            }
+            let is_matrix = tensor["shape"]
+                .as_array()
+                .is_some_and(|shape| shape.len() == 2);
+            let is_in_layer = name.split('.').any(|part| part.parse::<usize>().is_ok());
+            let factor = name.split_once(".lora_A.").or(name.split_once(".lora_B."));
+            let Some((module, _)) = factor.filter(|_| is_matrix && is_in_layer) else {
+                return kind(format!("holds `{name}`"));
+            };
+            let parameter = adapter.parameter(module);
+            let adapted = parameter.as_deref().unwrap_or(module);
+            highest =
+                highest.max(trained.map_or_else(|| adapter.scale(adapted).rank, |own| own.rank));
+            let mut spellings = linear_layers(adapted).into_iter();
+            if !has_all_targets && !spellings.any(|modules| modules.iter().all(|m| is_target(m))) {
+                outside.get_or_insert_with(|| adapted.to_string());
+            }
+        }
+        Ok(match outside {
+            _ if highest > rank => Continuation::Merged(Obstacle::Rank(highest)),
+            Some(module) => Continuation::Merged(Obstacle::Target(module)),
+            None => Continuation::Continued,
+        })
+    }
+}
+
+impl Obstacle {
+    /// The change of `lora:` that removes it, if there is one.
+    pub fn remedy(&self) -> Option<String> {
+        match self {
+            Obstacle::Rank(rank) => Some(format!("`rank: {rank}` or more")),
+            Obstacle::Target(_) => Some("`targets:` that include its own".into()),
+            Obstacle::Kind(_) => None,
+        }
+    }
+}
+
+impl std::fmt::Display for Obstacle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Obstacle::Rank(rank) => write!(f, "it has rank {rank}"),
+            Obstacle::Target(module) => write!(f, "it adapts `{module}`, which is no target"),
+            Obstacle::Kind(why) => write!(f, "it {why}"),
+        }
+    }
+}
+
+/// The linear layers that an adapted module or parameter stands for, in the spelling of each family that may have them.
+/// `*` takes the place of an expert's number, so only a target that selects all experts names them.
+fn linear_layers(adapted: &str) -> Vec<Vec<String>> {
+    let adapted = adapted.strip_suffix(".weight").unwrap_or(adapted);
+    let mut spellings = vec![vec![adapted.to_string()]];
+    for names in FAMILIES
+        .iter()
+        .filter_map(|family| family.names.experts.as_ref())
+    {
+        if let Some(layer) = adapted.strip_suffix(ROUTER) {
+            spellings.push(vec![format!("{layer}{}", names.router)]);
+        }
+        let Some((holder, stack)) = adapted.rsplit_once('.') else {
+            break;
+        };
+        let found = holder
+            .strip_suffix(EXPERTS)
+            .zip(STACKED.iter().find(|(name, _)| *name == stack));
+        if let Some((layer, (_, projections))) = found {
+            let module = |p: &usize| format!("{layer}{}*.{}", names.expert, names.projections[*p]);
+            spellings.push(projections.iter().map(module).collect());
+        }
+    }
+    spellings
+}
+
+/// The entries of a safetensors file by name.
+fn header(path: &Path) -> Result<BTreeMap<String, Value>> {
+    if !path.is_file() {
+        let error = Error::new(format!("no adapter weights `{}`", path.display()));
+        return Err(error.help("save the adapter again as safetensors"));
+    }
+    let read = || -> std::io::Result<_> {
+        let (mut file, mut length, mut bytes) = (File::open(path)?, [0; 8], vec![]);
+        file.read_exact(&mut length)?;
+        file.take(u64::from_le_bytes(length).min(LONGEST_HEADER))
+            .read_to_end(&mut bytes)?;
+        Ok(serde_json::from_slice(&bytes)?)
+    };
+    read().map_err(|e| {
+        let error = Error::new(format!(
+            "`{}` is not a safetensors file: {e}",
+            path.display()
+        ));
+        error.help("copy or download the file again")
+    })
+}
