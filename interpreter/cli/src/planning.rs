@@ -243,7 +243,9 @@ fn shape(dir: &Path, span: Span) -> Outcome<ModelShape> {
     let wrong = |what: String| {
         let message = format!("{}: {what}", path.display());
         let d = Diagnostic::error("", span, message);
-        Stop::from(d.help("the config.json of a Llama-family checkpoint is expected"))
+        Stop::from(
+            d.help("without `architectures` and `model_type`, its sizes are read as Llama's"),
+        )
     };
     let text = std::fs::read_to_string(&path).map_err(|e| wrong(e.to_string()))?;
     let config = serde_json::from_str(&text).map_err(|e| wrong(e.to_string()))?;

@@ -281,6 +281,137 @@ fn a_snapshot_without_a_file_of_the_hub_is_not_complete() {
     assert_eq!(hub.asked(), []);
 }
 
+/// A hub with `org/small`, and `org/other` with this configuration and these further files.
+fn with_other(scene: &Scene, config: &str, files: &[&str]) -> Hub {
+    let (own, tokenizer) = (
+        scene.read("model/config.json"),
+        scene.read("model/tokenizer.json"),
+    );
+    let names: Vec<String> = files
+        .iter()
+        .map(|file| format!("org/other/{file}"))
+        .collect();
+    let mut all = vec![
+        ("org/small/config.json", own.as_str()),
+        ("org/small/tokenizer.json", &tokenizer),
+        ("org/small/model.safetensors", "weights"),
+        ("org/other/config.json", config),
+    ];
+    all.extend(names.iter().map(|name| (name.as_str(), tokenizer.as_str())));
+    scene.write(
+        "two.rlhf",
+        &format!("{PROGRAM}\nmodel other = causal(\"org/other\")\n"),
+    );
+    Hub::new(&all)
+}
+
+#[test]
+fn a_model_that_does_not_load_is_refused_before_any_weights_are_fetched() {
+    let encoder = r#"{"architectures": ["BertForSequenceClassification"], "id2label": {"0": "POSITIVE", "1": "NEGATIVE"}}"#;
+    let cases = [
+        (
+            r#"{"architectures": ["MambaForCausalLM"]}"#,
+            &["tokenizer.json", "model.safetensors"][..],
+            "`org/other`: architecture `MambaForCausalLM` is not supported",
+        ),
+        (
+            encoder,
+            &["vocab.txt", "model.safetensors"],
+            r#"python("std.classifier:Classifier", args: { model: "org/other", label: "POSITIVE" })"#,
+        ),
+        (
+            r#"{"model_type": "llama"}"#,
+            &["tokenizer.json", "pytorch_model.bin"],
+            "the hub has no model.safetensors of it",
+        ),
+    ];
+    for (config, files, expected) in cases {
+        for verb in [&["check"][..], &["run"], &["run", "--plan", "auto"]] {
+            let scene = Scene::new();
+            let hub = with_other(&scene, config, files);
+            scene.rank(DONE);
+            let ran = ran(&mut online(
+                &scene,
+                &hub,
+                &[verb, &["two.rlhf", "base=org/small"]].concat(),
+            ));
+            assert_eq!(ran.code, 1, "{verb:?}: {}", said(&ran));
+            assert_eq!(
+                said(&ran).matches(expected).count(),
+                1,
+                "{verb:?}: {}",
+                said(&ran)
+            );
+            assert!(
+                hub.asked()
+                    .iter()
+                    .all(|asked| !asked.path.contains("safetensors"))
+            );
+        }
+    }
+}
+
+#[test]
+fn check_names_the_models_that_it_could_not_look_at() {
+    let scene = Scene::new();
+    let hub = with_other(&scene, r#"{"model_type": "mamba"}"#, &[]);
+    let check = |words: &[&str]| ran(&mut online(&scene, &hub, &[&["check"], words].concat()));
+    let unseen = check(&["two.rlhf", "--no-scripts"]);
+    assert_eq!((unseen.code, hub.asked()), (0, vec![]));
+    assert!(
+        said(&unseen).contains("`org/other` was not checked"),
+        "{}",
+        said(&unseen)
+    );
+    let nowhere = check(&["sums.rlhf", "base=org/nowhere"]);
+    assert!(
+        said(&nowhere).contains("`org/nowhere` was not checked"),
+        "{}",
+        said(&nowhere)
+    );
+    assert_eq!(check(&["two.rlhf"]).code, 1);
+    hub.asked();
+    // The configuration is in the cache now.
+    assert_eq!(
+        (check(&["two.rlhf", "--no-scripts"]).code, hub.asked()),
+        (1, vec![])
+    );
+}
+
+#[test]
+fn a_template_that_only_the_hub_has_is_fetched_before_the_data_is_checked() {
+    let scene = Scene::new();
+    let (config, tokenizer) = (
+        scene.read("model/config.json"),
+        scene.read("model/tokenizer.json"),
+    );
+    let kept = [
+        ("config.json", &*config),
+        ("tokenizer.json", &tokenizer),
+        ("model.safetensors", "weights"),
+    ];
+    for (file, text) in kept {
+        scene.write(
+            &format!("hub/models--org--small/snapshots/{COMMIT}/{file}"),
+            text,
+        );
+    }
+    scene.write("hub/models--org--small/refs/main", COMMIT);
+    let hub = Hub::new(&[
+        ("org/small/config.json", &config),
+        ("org/small/tokenizer.json", &tokenizer),
+        ("org/small/model.safetensors", "weights"),
+        ("org/small/chat_template.jinja", "{{ messages[0].content }}"),
+    ]);
+    let chatting = PROGRAM.replace("(policy, question", "(policy, chat(question)");
+    scene.write("sums.rlhf", &chatting);
+    let offline = scene.rlhf(&["check", "sums.rlhf", "base=org/small"]);
+    assert!(said(&offline).contains("D310"), "{}", said(&offline));
+    let ran = run(&scene, &hub, "out");
+    assert_eq!(ran.code, 0, "{}", said(&ran));
+    assert_eq!(sent(&hub.asked()), ["chat_template.jinja"]);
+}
+
 #[test]
 fn the_token_goes_to_the_hub_alone() {
     let scene = Scene::new();

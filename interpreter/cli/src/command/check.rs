@@ -1,7 +1,7 @@
 //! `rlhf check`
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -9,6 +9,7 @@ use rlhf_lang::compile::Compiled;
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::display::number;
 use rlhf_lang::fix;
+use rlhf_lang::graph::Graph;
 use rlhf_lang::source::Sources;
 use rlhf_plan::estimate::cluster::Cluster;
 
@@ -17,6 +18,7 @@ use crate::cluster;
 use crate::datacheck::{self, Extent, Scripts, Session};
 use crate::disk::replace;
 use crate::events::{Inbox, Message};
+use crate::hub::{self, HubModel};
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::placement;
@@ -44,6 +46,7 @@ pub fn check(args: &Check) -> Outcome<u8> {
             None => None,
         },
         data: RefCell::new(Session::new(scripts(args))),
+        unreachable: RefCell::default(),
     };
     if args.fix {
         job.fix()?;
@@ -73,6 +76,8 @@ struct Job<'a> {
     cluster: Option<Cluster>,
     /// What was read of data and tokenizers, kept from round to round.
     data: RefCell<Session>,
+    /// Ids that the hub did not give, with the reason. Later rounds do not wait for it again.
+    unreachable: RefCell<BTreeMap<String, String>>,
 }
 
 /// A program with what is wrong with it.
@@ -80,6 +85,8 @@ struct Checked {
     name: String,
     sources: Sources,
     diagnostics: Vec<Diagnostic>,
+    /// One line for each model whose configuration was not seen.
+    unchecked: Vec<String>,
     /// What the check read.
     reads: BTreeSet<PathBuf>,
     took: Duration,
@@ -98,14 +105,49 @@ impl Job<'_> {
         let program = open(file)?;
         let compiled = program.compile(&self.overrides);
         let reads = watch::reads(&program, &compiled);
-        let (sources, diagnostics) = self.with_data(&program, compiled);
+        let graph = compiled.graph.as_ref();
+        let (refusals, unchecked) = graph
+            .map(|graph| self.preview(graph, &program.folder))
+            .unwrap_or_default();
+        let (sources, mut diagnostics) = self.with_data(&program, compiled);
+        diagnostics.extend(refusals);
         Ok(Checked {
             name: program.name,
             sources,
             diagnostics,
+            unchecked,
             reads,
             took: start.elapsed(),
         })
+    }
+
+    /// Fetches all but the weights of models on the hub. Returns errors for those that lack files, and [`Checked::unchecked`].
+    fn preview(&self, graph: &Graph, folder: &Path) -> (Vec<Diagnostic>, Vec<String>) {
+        let (mut refusals, mut unchecked) = (vec![], vec![]);
+        let mut unreachable = self.unreachable.borrow_mut();
+        for model in HubModel::all(graph, folder) {
+            let id = &model.id;
+            if scripts(self.args) == Scripts::Run && !unreachable.contains_key(id) {
+                match model.preview(&|line| output::err(&format!("{line}\n"))) {
+                    Ok(()) => continue,
+                    Err(mut failure) if failure.lacks_files => {
+                        failure.diagnostic.code = datacheck::CHECKPOINT.into();
+                        refusals.push(*failure.diagnostic);
+                        continue;
+                    }
+                    Err(failure) => drop(unreachable.insert(id.clone(), failure.why)),
+                }
+            }
+            if hub::outline(id, folder).is_none() {
+                let why = unreachable
+                    .get(id)
+                    .map_or("without scripts the hub is not asked", String::as_str);
+                let line =
+                    format!("`{id}` was not checked, since it is not on this machine: {why}");
+                unchecked.push(line);
+            }
+        }
+        (refusals, unchecked)
     }
 
     fn with_data(&self, program: &Program, compiled: Compiled) -> (Sources, Vec<Diagnostic>) {
@@ -155,6 +197,9 @@ impl Job<'_> {
                 code = code.max(1);
             }
             if format == Format::Human {
+                for line in &checked.unchecked {
+                    output::err(&format!("{line}\n"));
+                }
                 let last = i + 1 == round.len();
                 let watched = watched.filter(|_| last).map(|n| number::count(n, "file"));
                 let watched = watched.map_or(String::new(), |n| format!(", watching {n}"));

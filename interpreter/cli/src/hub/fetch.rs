@@ -11,29 +11,63 @@ use super::name::Name;
 use super::refused::Refused;
 use super::remote::{self, Remote};
 use super::settings::Settings;
+use super::unloadable::is_refused;
 
 /// Where transformers keeps further templates.
 const TEMPLATES: &str = "additional_chat_templates/";
 
-/// The directory of a checkpoint in the cache, with these parts. The hub is asked only where something is missing, or may
-/// be.
+/// Whether the weights among the parts are downloaded, or only looked for in the hub's list of files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Weights {
+    Fetch,
+    Leave,
+}
+
+/// The directory of a checkpoint in the cache, with these parts; with only its configuration if that is refused. The hub is
+/// asked only where something is missing, or may be.
 pub fn resolve(
     settings: &Settings,
     name: &Name,
-    parts: Parts,
+    (parts, weights): (Parts, Weights),
     say: &dyn Fn(&str),
 ) -> Result<PathBuf, Refused> {
     let there = kept(settings, name);
-    let usable = there.filter(|there| directory::missing(&there.folder, parts).is_empty());
-    if let Some(there) = usable.as_ref().filter(|there| is_whole(there)) {
+    let serves = |there: &Snapshot| directory::missing(&there.folder, parts).is_empty();
+    let is_done = |there: &&Snapshot| {
+        let is_listed = || {
+            there
+                .files()
+                .is_some_and(|files| lacking(&files, parts).is_none())
+        };
+        is_refused(&there.folder)
+            || is_whole(there) && (serves(there) || weights == Weights::Leave && is_listed())
+    };
+    if let Some(there) = there.as_ref().filter(is_done) {
         return Ok(there.folder.clone());
     }
-    match (Remote::open(settings, name, say), usable) {
-        (Ok(remote), _) => fetch(remote, parts),
-        // Whatever else the hub has of it, this works.
+    match (Remote::open(settings, name, say), there.filter(serves)) {
+        (Ok(remote), _) => fetch(remote, parts, weights),
+        // Whatever else the hub has of it, this works. That is said when the weights are asked for.
+        (Err(_), Some(there)) if weights == Weights::Leave => Ok(there.folder),
         (Err(refused), Some(there)) => Ok(remote::instead(there, &refused, settings, name, say)),
         (Err(refused), None) => Err(refused),
     }
+}
+
+/// The first file that these parts need and that a checkpoint's list lacks.
+fn lacking(files: &[String], parts: Parts) -> Option<&'static str> {
+    let has = |file: &str| files.iter().any(|f| f == file);
+    let needs = [
+        (CONFIG, !has(CONFIG)),
+        (
+            "tokenizer.json",
+            parts != Parts::Config && !has("tokenizer.json"),
+        ),
+        (WEIGHTS, parts == Parts::All && !has(WEIGHTS) && !has(INDEX)),
+    ];
+    needs
+        .into_iter()
+        .find_map(|(file, is_lacking)| is_lacking.then_some(file))
 }
 
 /// Whether no file that concerns text is on the hub alone: the template or the end of a turn may be in it.
@@ -53,24 +87,28 @@ fn texts(files: &[String]) -> Vec<&str> {
 }
 
 /// Downloads what is missing of a checkpoint, and gives its directory.
-fn fetch(remote: Remote, parts: Parts) -> Result<PathBuf, Refused> {
+fn fetch(remote: Remote, parts: Parts, weights: Weights) -> Result<PathBuf, Refused> {
     let has = |file: &str| remote.files.iter().any(|f| f == file);
-    let lacks = |what: &str| {
-        let help = other(&remote);
-        Refused::last(format!("the hub has no {what} of it")).help(help)
+    let lacks = |what: &str| Refused {
+        lacks_files: true,
+        ..Refused::last(format!("the hub has no {what} of it")).help(other(&remote))
     };
-    if !has(CONFIG) {
-        return Err(lacks(CONFIG));
+    if has(CONFIG) {
+        remote.text(CONFIG)?;
+        if is_refused(remote.folder()) {
+            return remote.keep();
+        }
     }
-    if parts != Parts::Config && !has("tokenizer.json") {
-        return Err(lacks("tokenizer.json"));
+    if let Some(file) = lacking(&remote.files, parts) {
+        return Err(lacks(file));
     }
-    let shards = match parts {
-        Parts::All if !has(WEIGHTS) && has(INDEX) => directory::shards(&remote.text(INDEX)?),
-        _ => Default::default(),
+    let wants_weights = parts == Parts::All && weights == Weights::Fetch;
+    let shards = match wants_weights && !has(WEIGHTS) {
+        true => directory::shards(&remote.text(INDEX)?),
+        false => Default::default(),
     };
     let mut files = texts(&remote.files);
-    if parts == Parts::All {
+    if wants_weights {
         match has(WEIGHTS) {
             true => files.push(WEIGHTS),
             false if shards.is_empty() => return Err(lacks(WEIGHTS)),

@@ -10,10 +10,12 @@ mod fetch;
 mod interrupts;
 mod local;
 mod name;
+mod preview;
 mod proxy;
 mod refused;
 mod remote;
 mod settings;
+pub mod unloadable;
 mod web;
 
 use std::path::{Path, PathBuf};
@@ -24,7 +26,10 @@ use rlhf_lang::source::Span;
 
 use crate::program;
 use cache::{CachedRepo, Snapshot};
+use fetch::Weights;
 pub use name::{Name, RepoKind};
+pub use preview::HubModel;
+use preview::Unavailable;
 use settings::Settings;
 
 pub use dataset::{dataset, local_dataset};
@@ -34,7 +39,7 @@ pub use local::{local, outline};
 /// The model that the shipped programs train.
 pub const USUAL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
 
-/// Finds or fetches the parts of a checkpoint. `say` is told what takes time.
+/// Finds or fetches the parts of a checkpoint, unless its model does not load. `say` is told what takes time.
 pub fn resolve(
     checkpoint: &str,
     span: Span,
@@ -42,21 +47,45 @@ pub fn resolve(
     parts: Parts,
     say: &dyn Fn(&str),
 ) -> Result<PathBuf, Box<Diagnostic>> {
-    if let Some(path) = here(checkpoint, span, folder, parts)? {
-        return if adapter::is_adapter(&path) {
-            under(&path, span, folder, parts, say)
-        } else {
-            Ok(path)
-        };
+    let directory = match here(checkpoint, span, folder, parts)? {
+        Some(path) if adapter::is_adapter(&path) => return under(&path, span, folder, parts, say),
+        Some(path) => path,
+        None => {
+            from_hub(checkpoint, span, (parts, Weights::Fetch), say).map_err(|e| e.diagnostic)?
+        }
+    };
+    match unloadable::refusal(checkpoint, &directory, span) {
+        Some(refusal) => Err(Box::new(refusal)),
+        None => Ok(directory),
     }
+}
+
+/// Whether a checkpoint is an id of the hub rather than a path.
+fn is_id(checkpoint: &str, folder: &Path) -> bool {
+    !is_path(checkpoint)
+        && program::find(folder, checkpoint).is_none()
+        && Name::parse(checkpoint, RepoKind::Model).is_some()
+}
+
+/// The snapshot of a checkpoint that is no directory here.
+fn from_hub(
+    checkpoint: &str,
+    span: Span,
+    (parts, weights): (Parts, Weights),
+    say: &dyn Fn(&str),
+) -> Result<PathBuf, Unavailable> {
     let name = Name::parse(checkpoint, RepoKind::Model).ok_or_else(|| {
         let help = "a Hugging Face id is `organisation/model`; a directory is given as \
                     `base=path/to/directory`";
-        let message = format!("`{checkpoint}` is neither a directory nor a Hugging Face id");
-        wrong(span, message, help.into())
+        let why = format!("`{checkpoint}` is neither a directory nor a Hugging Face id");
+        Unavailable {
+            diagnostic: wrong(span, why.clone(), help.into()),
+            lacks_files: false,
+            why,
+        }
     })?;
     let settings = Settings::of_environment();
-    let refused = match fetch::resolve(&settings, &name, parts, say) {
+    let refused = match fetch::resolve(&settings, &name, (parts, weights), say) {
         Ok(directory) => return Ok(directory),
         Err(refused) => refused,
     };
@@ -84,7 +113,11 @@ pub fn resolve(
         "`{checkpoint}` is not on this machine and cannot be downloaded: {}",
         refused.what
     );
-    Err(wrong(span, message, help))
+    Err(Unavailable {
+        diagnostic: wrong(span, message, help),
+        lacks_files: refused.lacks_files,
+        why: refused.what,
+    })
 }
 
 /// What the cache has under a name.

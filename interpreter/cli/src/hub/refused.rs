@@ -22,6 +22,8 @@ pub struct Refused {
     pub again: bool,
     /// When the hub wants to be asked again.
     pub wait: Option<Duration>,
+    /// Whether the hub has the checkpoint, but not the files that a run reads.
+    pub lacks_files: bool,
 }
 
 impl Refused {
@@ -32,6 +34,7 @@ impl Refused {
             help: None,
             again: false,
             wait: None,
+            lacks_files: false,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::io::{BufReader, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use rlhf_lang::display::number;
@@ -97,6 +97,11 @@ impl<'s> Remote<'s> {
     /// The name on the hub.
     pub fn id(&self) -> &str {
         &self.web.name.id
+    }
+
+    /// The folder of its files in the cache.
+    pub fn folder(&self) -> &Path {
+        &self.snapshot.folder
     }
 
     /// A short file, which is then in the cache.

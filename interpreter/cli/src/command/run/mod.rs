@@ -23,6 +23,7 @@ use crate::args::{Plan, Run};
 use crate::datacheck::{self, Extent};
 use crate::dtypes;
 use crate::events::Inbox;
+use crate::hub::HubModel;
 use crate::launch::LauncherEnv;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
@@ -150,12 +151,23 @@ impl Examined {
         reads.extend(plan.filter(|file| *file != Path::new(placement::AUTO)));
         let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
         let (mut graph, mut placement) = (compiled.graph, None);
+        let mut unavailable = None;
         if let Some(graph) = &mut graph {
             if matches!(
                 (device, dtype),
                 (DeviceType::Cuda, Dtype::F32) | (DeviceType::Cpu, Dtype::Bf16)
             ) {
                 dtypes::declare(graph, dtype);
+            }
+            // A run that resumes keeps the models that it began with.
+            if earlier.is_none() {
+                let say = |line: &str| {
+                    if first && !args.quiet {
+                        output::err(&format!("{line}\n"));
+                    }
+                };
+                let models = HubModel::all(graph, &program.folder);
+                unavailable = models.iter().find_map(|model| model.preview(&say).err());
             }
             let head = datacheck::check(graph, &program.folder, Extent::Head, &mut sources);
             diagnostics.extend(head);
@@ -170,7 +182,17 @@ impl Examined {
                         graph,
                         &mut sources,
                     )?;
-                    diagnostics.extend(chosen.diagnostics);
+                    // `--plan auto` reads the checkpoints too.
+                    let is_known = |d: &Diagnostic| {
+                        d.code == datacheck::CHECKPOINT
+                            && diagnostics.iter().any(|known| known.message == d.message)
+                    };
+                    let news: Vec<_> = chosen
+                        .diagnostics
+                        .into_iter()
+                        .filter(|d| !is_known(d))
+                        .collect();
+                    diagnostics.extend(news);
                     chosen.placement
                 }
             };
@@ -178,6 +200,9 @@ impl Examined {
         // A checkpoint that is not there is looked for again, and then it is an error.
         let later = |d: &Diagnostic| d.code == datacheck::CHECKPOINT && d.level == Level::Warning;
         diagnostics.retain(|d| d.level != Level::Hint && !later(d));
+        if diagnostics.iter().all(|d| d.level != Level::Error) {
+            diagnostics.extend(unavailable.map(|model| *model.diagnostic));
+        }
         Ok(Examined {
             program,
             graph,

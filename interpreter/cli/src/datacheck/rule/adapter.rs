@@ -8,8 +8,7 @@ use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Base, Init, Model};
 use rlhf_lang::source::Span;
 
-use super::checkpoint::refused;
-use crate::hub;
+use crate::hub::{self, unloadable};
 
 /// A hint that says which way the adapter is taken, or D315 if its weights cannot be read. `span` names the checkpoint.
 pub fn check(model: &Model, span: Span, folder: &Path) -> Option<Diagnostic> {
@@ -20,7 +19,7 @@ pub fn check(model: &Model, span: Span, folder: &Path) -> Option<Diagnostic> {
         .filter(|_| model.init == Init::Checkpoint)?;
     let dir = hub::adapter(checkpoint, folder)?;
     let (message, help) = match Continuation::of(&dir, lora.rank, &lora.targets) {
-        Err(error) => return Some(refused(error, span)),
+        Err(error) => return Some(unloadable::diagnostic(error, span)),
         Ok(Continuation::Continued) => {
             let base = match (Adapter::load(&dir).ok()?.is_on_nf4(), lora.base) {
                 (true, Base::Full) => "; its base is rounded to NF4, as in its training",

@@ -1,74 +1,85 @@
-//! D315: checkpoints that are not there, or whose model does not run.
+//! D315: checkpoints that are not there, or whose model does not run as the program declares it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use rlhf_checkpoint::adapter::Adapter;
-use rlhf_checkpoint::architecture::is_named;
-use rlhf_checkpoint::{Config, Error, files};
+use rlhf_checkpoint::architecture::classification;
+use rlhf_checkpoint::{Config, HeadKind};
 use rlhf_lang::diag::{Diagnostic, Level};
-use rlhf_lang::graph::{Graph, ModelKind};
+use rlhf_lang::graph::{Graph, Init, Model, ModelKind};
 use rlhf_lang::source::Span;
 
-use crate::hub::{self, Parts};
+pub use crate::hub::unloadable::CODE;
+use crate::hub::{self, Parts, unloadable};
 
-/// The code of all that is found.
-pub const CODE: &str = "D315";
-
-/// What is wrong with the checkpoints that a program names by a path; the hub is not asked.
+/// Everything that is wrong with the checkpoints that are on this machine, in a directory or in the cache; the hub is not asked.
 pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
-    let mut loads = BTreeMap::new();
-    let named = graph.models.iter().filter_map(|model| match &model.kind {
-        ModelKind::Causal { checkpoint, span }
+    let (mut found, mut loads) = (vec![], BTreeMap::new());
+    for model in &graph.models {
+        let (ModelKind::Causal { checkpoint, span }
         | ModelKind::Scalar {
             checkpoint, span, ..
-        } => Some((model, checkpoint, *span)),
-        ModelKind::Frozen(_) => None,
-    });
-    let mut found = vec![];
-    for (model, checkpoint, span) in named {
+        }) = &model.kind
+        else {
+            continue;
+        };
         let is_sound = *loads.entry(checkpoint).or_insert_with(|| {
-            let wrong = of(checkpoint, span, folder);
+            let wrong = of(checkpoint, *span, folder);
             found.extend(wrong.clone());
             wrong.is_none()
         });
         if is_sound {
-            found.extend(super::adapter::check(model, span, folder));
+            found.extend(declaration(model, checkpoint, *span, folder));
+            found.extend(super::adapter::check(model, *span, folder));
         }
     }
     found
 }
 
 fn of(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
-    match hub::here(checkpoint, span, folder, Parts::Shape) {
-        Ok(found) => shape(&found?, span),
+    if let Some(Err(error)) = hub::adapter(checkpoint, folder).map(|dir| Adapter::load(&dir)) {
+        return Some(unloadable::diagnostic(error, span));
+    }
+    // This comes before missing files: converting a tokenizer does not help a family that does not load.
+    let refusal = hub::outline(checkpoint, folder)
+        .and_then(|dir| unloadable::refusal(checkpoint, &dir, span));
+    refusal.or_else(|| {
         // What of a checkpoint is there can be checked; the run says what is missing.
-        Err(_) if hub::local(checkpoint, folder).is_some() => None,
-        Err(mut d) => {
-            d.code = CODE.into();
-            // An earlier run may still have to make it.
-            d.level = Level::Warning;
-            Some(*d)
-        }
-    }
+        let mut d = *hub::here(checkpoint, span, folder, Parts::Shape)
+            .err()
+            .filter(|_| hub::local(checkpoint, folder).is_none())?;
+        d.code = CODE.into();
+        // An earlier run may still have to make it.
+        d.level = Level::Warning;
+        Some(d)
+    })
 }
 
-/// What of its configuration a run would refuse. No weights are read.
-fn shape(directory: &Path, span: Span) -> Option<Diagnostic> {
-    let error = match std::fs::read_to_string(directory.join(files::CONFIG)) {
-        // A few sizes without a family are enough to plan, and such a file is not meant to run.
-        Ok(text) if serde_json::from_str(&text).is_ok_and(|json| !is_named(&json)) => None,
-        Ok(_) => Config::load(directory).err(),
-        Err(_) => Adapter::load(directory).err(),
-    }?;
-    Some(refused(error, span))
-}
-
-/// The error for a checkpoint that cannot be read.
-pub fn refused(error: Error, span: Span) -> Diagnostic {
-    let d = Diagnostic::error(CODE, span, error.message);
-    match error.help {
-        Some(help) => d.help(help),
-        None => d,
-    }
+/// The error for a model that asks for a part that its checkpoint does not have.
+fn declaration(model: &Model, checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
+    let config = Config::load(&hub::outline(checkpoint, folder)?).ok()?;
+    let reads_language_head =
+        matches!(model.kind, ModelKind::Causal { .. }) && model.init == Init::Checkpoint;
+    let (message, help) = if reads_language_head && config.head == HeadKind::Scalar {
+        let class = classification(config.family);
+        (
+            format!("`{checkpoint}` is a {class}, without a language head"),
+            "`scalar(…)` reads it",
+        )
+    } else if let Some(weight) = model
+        .balance
+        .filter(|weight| *weight > 0.0 && config.routing.is_none())
+    {
+        (
+            format!(
+                "`{}` has `balance: {weight}`, and `{checkpoint}` has no experts",
+                model.name
+            ),
+            "the load-balancing loss is for an MoE: leave the option out, or make it 0",
+        )
+    } else {
+        return None;
+    };
+    Some(Diagnostic::error(CODE, span, message).help(help))
 }

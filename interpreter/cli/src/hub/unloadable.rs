@@ -1,0 +1,85 @@
+//! D315 for a checkpoint whose `config.json` describes a model that does not load. Every command refuses it with this message.
+
+use std::path::Path;
+
+use rlhf_checkpoint::architecture::is_named;
+use rlhf_checkpoint::{Config, Error, files};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::source::Span;
+use serde_json::Value;
+
+/// The code of everything that is wrong with a checkpoint.
+pub const CODE: &str = "D315";
+
+/// The refusal of `checkpoint`, whose configuration is in `dir`; none if it loads, or if the file is not there.
+pub fn refusal(checkpoint: &str, dir: &Path, span: Span) -> Option<Diagnostic> {
+    let (mut error, json) = error(dir)?;
+    // A path in the cache says less than the id.
+    if let (true, Err(plain)) = (
+        super::is_id(checkpoint, Path::new(".")) && is_snapshot(dir),
+        Config::from_json(&json),
+    ) {
+        error = plain.within(&format!("`{checkpoint}`"));
+    }
+    if let Some(reward) = classifier_reward(checkpoint, &json) {
+        let rest = error
+            .help
+            .map(|help| format!("; as a model, {help}"))
+            .unwrap_or_default();
+        error.help = Some(format!(
+            "any text classifier can be a reward: `{reward}`{rest}"
+        ));
+    }
+    Some(diagnostic(error, span))
+}
+
+/// Whether `dir` has a configuration that is refused.
+pub fn is_refused(dir: &Path) -> bool {
+    error(dir).is_some()
+}
+
+/// The error for a checkpoint that cannot be read.
+pub fn diagnostic(error: Error, span: Span) -> Diagnostic {
+    let d = Diagnostic::error(CODE, span, error.message);
+    match error.help {
+        Some(help) => d.help(help),
+        None => d,
+    }
+}
+
+/// The error of reading the configuration, and the configuration; null if it is not JSON.
+fn error(dir: &Path) -> Option<(Error, Value)> {
+    let text = rlhf_inputs::untrusted::read(&dir.join(files::CONFIG)).ok()?;
+    let json: Option<Value> = serde_json::from_str(&text).ok();
+    // A few sizes without a family are enough to plan, and such a file is not meant to run.
+    if json.as_ref().is_some_and(|json| !is_named(json)) {
+        return None;
+    }
+    Some((Config::load(dir).err()?, json.unwrap_or_default()))
+}
+
+fn is_snapshot(dir: &Path) -> bool {
+    dir.parent()
+        .is_some_and(|parent| parent.ends_with("snapshots"))
+}
+
+/// The declaration of a reward that calls a sequence classifier, with its positive label or else its last.
+fn classifier_reward(checkpoint: &str, config: &Value) -> Option<String> {
+    config["architectures"][0]
+        .as_str()?
+        .strip_suffix("ForSequenceClassification")?;
+    let labels = config["id2label"].as_object().into_iter().flatten();
+    let labels: Vec<&str> = labels.filter_map(|(_, label)| label.as_str()).collect();
+    let positive = labels
+        .iter()
+        .find(|label| label.eq_ignore_ascii_case("positive"));
+    let label = positive.or(labels.last()).unwrap_or(&"LABEL_1");
+    let name = if positive.is_some() {
+        "positive"
+    } else {
+        "classified"
+    };
+    Some(format!(
+        "reward {name}(t: text) -> float = python(\"std.classifier:Classifier\", args: {{ model: {checkpoint:?}, label: {label:?} }})"
+    ))
+}
