@@ -6,13 +6,15 @@ Compared are losses and gradient norms of two AdamW steps and the weights after 
 """
 
 import json
+import shutil
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
 import torch
-from family_training import ANSWER, DATA, END, PROMPT, lines, load, prepare, words
+from family_training import ANSWER, DATA, END, PROMPT, lines, load, prepare, run, words
+from tokenizers import Tokenizer
 from torch.nn.functional import kl_div
 
 PROGRAM = """
@@ -30,6 +32,16 @@ step over d[B: 2], iterations: 2 {
     more = full_jsd(q, p, V, 0.3) + few + mean((p - logp(policy, gold)) ^ 2, V)
     minimize mean(LOSS)
   }
+}
+"""
+TAUGHT = """
+use std.kl { full_kl }
+model policy = causal("./model", optim: adamw(1e-3))
+model teacher = causal("./teacher")
+step over d[B: 1], iterations: 1 {
+  gold = answer(question, answer)[T: ..12]
+  q = logp(teacher, gold)[V]
+  train policy { minimize mean(full_kl(logp(policy, gold)[V], q, V)) }
 }
 """
 ROWS = [(PROMPT, ANSWER), (PROMPT[2:], ANSWER[:3])]
@@ -78,9 +90,33 @@ def compare(rlhf, fixture, folder, has_more, layout):
     return max(map(abs, gaps)), max((ours - theirs).abs().max().item() for ours, theirs in weights) / 2e-3
 
 
+def compare_with_larger_teacher(rlhf, fixtures, folder):
+    """A teacher with two more added tokens and rows. Distributions are compared over the student's rows."""
+    prepare(fixtures / "seed-oss", folder)
+    student, teacher = load(fixtures / "seed-oss"), load(fixtures / "qwen3")
+    tokenizer, size = Tokenizer.from_file(str(folder / "model/tokenizer.json")), student.config.vocab_size
+    teacher.resize_token_embeddings(size + tokenizer.add_tokens(["<think>", "</think>"]), mean_resizing=False)
+    teacher.save_pretrained(folder / "teacher")
+    tokenizer.save(str(folder / "teacher/tokenizer.json"))
+    shutil.copy(folder / "model/tokenizer_config.json", folder / "teacher")
+    out = run(rlhf, folder, "taught", TAUGHT)
+    p, q = (m(torch.tensor([PROMPT + ANSWER])).logits[0, len(PROMPT) - 1 :, :size] for m in (student, teacher))
+    # The student cannot read what the teacher may write.
+    reverse = TAUGHT.replace("answer(question, answer)", "generate(teacher, question)")
+    (folder / "reverse.rlhf").write_text(DATA + reverse)
+    refused = subprocess.run([rlhf, "check", "reverse.rlhf"], cwd=folder, capture_output=True, text=True, check=False)
+    assert refused.returncode == 1 and "M120" in refused.stdout + refused.stderr, refused
+    expected = kl(p.log_softmax(-1), q.log_softmax(-1)).mean().item()
+    return abs(lines(out / "metrics.jsonl")[0]["metrics"]["policy.loss"] / expected - 1)
+
+
 if __name__ == "__main__":
     for name, has_more, layout in CASES:
         with tempfile.TemporaryDirectory() as folder:
             numbers, weights = compare(Path(sys.argv[1]).resolve(), Path(sys.argv[2], name), Path(folder), has_more, layout)
         print(f"{name} {layout}: losses and norms {numbers:.1e}, updates {weights:.1e}")
         assert numbers < 2e-5 and weights < 2e-3
+    with tempfile.TemporaryDirectory() as folder:
+        gap = compare_with_larger_teacher(Path(sys.argv[1]).resolve(), Path(sys.argv[2]), Path(folder))
+    print(f"a teacher with more tokens: loss {gap:.1e}")
+    assert gap < 2e-5

@@ -37,6 +37,14 @@ impl Dag {
         &self.inner.inner()[index(id)]
     }
 
+    /// Makes `writer` the model whose tokenizer reads the texts of an `answer`. No edge depends on that.
+    pub fn set_tokenizer(&mut self, answer: NodeId, writer: super::ModelId) {
+        let node = petgraph::data::DataMapMut::node_weight_mut(&mut self.inner, index(answer));
+        if let Some(super::NodeKind::Answer { model, .. }) = node.map(|node| &mut node.kind) {
+            *model = writer;
+        }
+    }
+
     /// All nodes in an order in which every source precedes its targets.
     pub fn order(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.inner.nodes_iter().map(|i| NodeId(i.index() as u32))

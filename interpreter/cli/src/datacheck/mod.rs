@@ -4,6 +4,7 @@
 //! commands; a session keeps rows and tokenizers too.
 
 mod allow;
+mod answer_tokenizer;
 mod case;
 mod data_cache;
 mod finding;
@@ -19,6 +20,7 @@ mod view;
 mod with_tokens;
 mod without_tokens;
 
+use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -63,6 +65,14 @@ pub struct Session {
     data_cache: DataCache,
     tokenizers: HashMap<(PathBuf, Vec<Stamp>), Loaded>,
     scripts: Scripts,
+}
+
+/// Gives each `answer` the tokenizer that a check assumes for it.
+pub fn settle_tokenizers(graph: &mut Graph, folder: &Path) {
+    let mut load = |folder: &PathBuf| case::tokenizer(folder).map(Arc::new);
+    if let Cow::Owned(settled) = answer_tokenizer::settled(graph, folder, &mut load) {
+        *graph = settled;
+    }
 }
 
 /// One check that nothing is kept of but what the cache directory holds.
@@ -123,6 +133,9 @@ impl Session {
         extent: Extent,
         sources: &mut Sources,
     ) -> Vec<Diagnostic> {
+        let graph = &*answer_tokenizer::settled(graph, folder, &mut |folder| {
+            cached(&mut self.tokenizers, folder)
+        });
         let view = View::of(graph, folder);
         let mut found = vec![];
         let mut files = vec![];
@@ -226,12 +239,7 @@ impl Session {
         };
         let tokenizers = &mut self.tokenizers;
         self.memory.recall(&key, || {
-            let mut load = |folder: &PathBuf| {
-                let entry = tokenizers.entry((folder.clone(), tokenizer(folder)));
-                entry
-                    .or_insert_with(|| case::tokenizer(folder).map(Arc::new))
-                    .clone()
-            };
+            let mut load = |folder: &PathBuf| cached(tokenizers, folder);
             let effort = match extent {
                 Extent::All => Effort::Whole,
                 _ => Effort::Quick,
@@ -367,6 +375,13 @@ fn looked_at_in_rows<'a>(
         calls.collect::<Vec<_>>(),
         rule::nones::readings(graph),
     )
+}
+
+fn cached(tokenizers: &mut HashMap<(PathBuf, Vec<Stamp>), Loaded>, folder: &Path) -> Loaded {
+    let entry = tokenizers.entry((folder.into(), tokenizer(folder)));
+    entry
+        .or_insert_with(|| case::tokenizer(folder).map(Arc::new))
+        .clone()
 }
 
 fn tokenizer(folder: &Path) -> Vec<Stamp> {

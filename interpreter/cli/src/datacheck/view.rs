@@ -293,7 +293,7 @@ fn column(names: &Names, e: ExprRef) -> Option<Argument> {
 }
 
 /// The checkpoint whose tokenizer and shape a model has.
-fn checkpoint(graph: &Graph, mut model: ModelId) -> Option<&str> {
+pub(super) fn checkpoint(graph: &Graph, mut model: ModelId) -> Option<&str> {
     // A frozen model is declared after its origin, so this ends.
     for _ in 0..=graph.models.len() {
         let kind = &graph.models.get(model.0 as usize)?.kind;

@@ -197,9 +197,11 @@ impl Tokens {
         self.template.is_some()
     }
 
-    /// Whether token ids mean the same to another tokenizer.
-    pub fn same_vocabulary(&self, other: &Tokens) -> bool {
-        self.tokenizer.get_vocab(true) == other.tokenizer.get_vocab(true)
+    /// Whether every token of `writer` has the same id here. This tokenizer may have more.
+    pub fn reads_tokens_of(&self, writer: &Tokens) -> bool {
+        let own = self.tokenizer.get_vocab(true);
+        let theirs = writer.tokenizer.get_vocab(true);
+        theirs.iter().all(|(token, id)| own.get(token) == Some(id))
     }
 
     /// The largest id; ids may leave some out.

@@ -322,7 +322,7 @@ impl Context<'_> {
             &self.tokens[model.0 as usize],
             &self.tokens[maker.0 as usize],
         );
-        if Arc::ptr_eq(own, theirs) || own.same_vocabulary(theirs) {
+        if Arc::ptr_eq(own, theirs) || own.reads_tokens_of(theirs) {
             return Ok(());
         }
         let (name, maker, rollout) = (

@@ -169,6 +169,7 @@ impl Examined {
                 let models = HubModel::all(graph, &program.folder);
                 unavailable = models.iter().find_map(|model| model.preview(&say).err());
             }
+            datacheck::settle_tokenizers(graph, &program.folder);
             let head = datacheck::check(graph, &program.folder, Extent::Head, &mut sources);
             diagnostics.extend(head);
             placement = match &earlier {

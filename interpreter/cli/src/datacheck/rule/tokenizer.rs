@@ -179,7 +179,7 @@ pub fn check_vocabulary(
 ) -> Option<Finding> {
     let reader = view.readers.get(index)?;
     let call = view.calls.get(reader.call)?;
-    (!own.same_vocabulary(makers)).then(|| {
+    (!own.reads_tokens_of(makers)).then(|| {
         Finding::error(
             "M120",
             Subject::Reader(index),
