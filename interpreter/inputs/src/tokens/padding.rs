@@ -38,16 +38,21 @@ impl Tokens {
         Some(Padding { id, text })
     }
 
-    /// The last token of the vocabulary whose name has the sign for a space: a text is never written so, and the
-    /// words that the token stands for keep it.
+    /// An ordinary token whose name does not occur in texts, so that making it special changes no tokenization. The best is
+    /// the last word with the sign for a space; a vocabulary without words has the byte 0, or else that sign alone.
     fn unwritten(&self) -> Option<(u32, String)> {
+        let merit = |name: &str| match name.chars().count() {
+            3.. if name.starts_with(['Ġ', '▁']) => Some(3),
+            _ if name == "Ā" || name == "<0x00>" => Some(2),
+            _ if name.starts_with(['Ġ', '▁']) => Some(1),
+            _ => None,
+        };
         let names = self.tokenizer.get_vocab(false).into_iter();
-        let spaced = names.filter(|(name, id)| {
-            name.starts_with(['Ġ', '▁']) && name.chars().count() > 2 && !self.eos.contains(id)
-        });
-        spaced
-            .max_by_key(|(_, id)| *id)
-            .map(|(name, id)| (id, name))
+        let ordinary = names.filter(|(_, id)| !self.eos.contains(id));
+        let (_, id, name) = ordinary
+            .filter_map(|(name, id)| Some((merit(&name)?, id, name)))
+            .max()?;
+        Some((id, name))
     }
 }
 
