@@ -1,7 +1,8 @@
 """Trains every fixture of `family_parity.py` with `rlhf run` and with PyTorch, and compares.
 
 Compared are greedy tokens, the losses and gradient norms of two AdamW steps, and what transformers computes from the saved
-model. Of a checkpoint with other parts than the decoder, a reward model is trained and loaded too.
+model. An MoE is trained with and without `balance:`. Of a checkpoint with other parts than the decoder, a reward model is
+trained and loaded too.
 
     python tests/reference/family_training.py RLHF interpreter/runtime/tests/fixtures [NAME…]
 """
@@ -17,7 +18,8 @@ import torch
 from family_parity import CONFIGS, SMALL, class_of, is_vision
 from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, models, pre_tokenizers
-from transformers import AutoConfig, AutoModelForSequenceClassification
+from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTokenizer
+from transformers.models.mixtral.modeling_mixtral import load_balancing_loss_func
 
 PROMPT, ANSWER, END = [5, 9, 31, 7, 22, 40, 3, 18, 11], [12, 44, 6, 27, 30, 8, 19, 4], SMALL["eos_token_id"]
 DATA = 'data d = jsonl("rows.jsonl") { question: text, answer: text }'
@@ -87,14 +89,34 @@ def load(folder, kind=None):
     return model.eval()
 
 
-def logp(model):
-    logits = model(torch.tensor([PROMPT + ANSWER])).logits[0, len(PROMPT) - 1 :]
+def logp(model, prompt=PROMPT):
+    logits = model(torch.tensor([prompt + ANSWER])).logits[0, len(prompt) - 1 :]
     return logits.log_softmax(-1).gather(1, torch.tensor([*ANSWER, END])[:, None])
 
 
-def compare(rlhf, fixture, folder):
-    """The largest difference; that of gradient norms is relative."""
-    out, model = run(rlhf, folder, "language", LANGUAGE), load(fixture)
+def routers(model):
+    return [module for name, module in model.named_modules() if name.endswith("mlp.gate")]
+
+
+def balance(model):
+    """transformers' load-balancing loss. It has none for GLM: there it is DeepSeek-V3's, over all layers alike."""
+    outputs = []
+    hooks = [router.register_forward_hook(lambda _, __, output: outputs.append(output)) for router in routers(model)]
+    model(torch.tensor([PROMPT + ANSWER]))
+    for hook in hooks:
+        hook.remove()
+    logits, _, chosen = (torch.cat(parts) for parts in zip(*outputs))
+    experts = logits.shape[1]
+    if model.config.model_type != "glm4_moe":
+        return load_balancing_loss_func((logits,), experts, chosen.shape[1])
+    shares = logits.sigmoid() / logits.sigmoid().sum(-1, keepdim=True)
+    return experts * (chosen.flatten().bincount(minlength=experts) / len(logits) * shares.mean(0)).sum()
+
+
+def compare(rlhf, fixture, folder, weight=0):
+    """The largest difference; that of gradient norms is relative. `weight` is that of the load-balancing loss."""
+    program = LANGUAGE.replace("optim:", f"balance: {weight}, optim:") if weight else LANGUAGE
+    out, model = run(rlhf, folder, "balanced" if weight else "language", program), load(fixture)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, eps=1e-5, weight_decay=0)
     gaps = []
     for step, sample in zip(lines(out / "metrics.jsonl"), lines(out / "samples.jsonl"), strict=True):
@@ -102,11 +124,14 @@ def compare(rlhf, fixture, folder):
         assert sample["response"] == words(greedy[0, len(PROMPT) :].tolist()), sample
         optimizer.zero_grad()
         loss = -logp(model).mean()
-        loss.backward()
+        uneven = balance(model) if routers(model) else torch.tensor(0.0)
+        (loss + weight * uneven).backward()
+        assert ("policy.balance" in step["metrics"]) == bool(routers(model))
+        gaps.append(step["metrics"].get("policy.balance", 0) - uneven.item())
         norm = torch.nn.utils.clip_grad_norm_(model.parameters(), 1000).item()
         optimizer.step()
         gaps += [step["metrics"]["policy.loss"] - loss.item(), step["metrics"]["policy.grad_norm"] / norm - 1]
-    assert len(gaps) == 4
+    assert len(gaps) == 6
     gaps.append((logp(load(out / "policy")) - logp(model)).abs().max().item())
     before, after = (load_file(of / "model.safetensors") for of in (fixture, out / "policy"))
     assert before.keys() == after.keys()
@@ -116,7 +141,28 @@ def compare(rlhf, fixture, folder):
         out = run(rlhf, folder, "scalar", SCALAR)
         score = load(out / "judge", AutoModelForSequenceClassification)(torch.tensor([[*PROMPT[1:], *ANSWER, END]])).logits
         gaps.append(lines(out / "metrics.jsonl")[-1]["metrics"]["s"] - score.item())
+    if routers(model) and not weight:
+        gaps.append(compare(rlhf, fixture, folder, weight=5))
     return max(map(abs, gaps))
+
+
+def compare_padded(rlhf, fixture, folder):
+    """A reward model whose tokenizer has single characters and no special token but its end, in a padded batch."""
+    prepare(fixture, folder)
+    vocabulary = ["a", "b", "<end>", "\u0120", "\u010a"]
+    tokenizer = Tokenizer(models.BPE({name: i for i, name in enumerate(vocabulary)}, []))
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.save(str(folder / "model/tokenizer.json"))
+    settings = {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": "<end>"}
+    (folder / "model/tokenizer_config.json").write_text(json.dumps(settings))
+    pairs = [("ab a", " bb\nab"), ("b", " a")]
+    for file in "rows.jsonl", "held.jsonl":
+        (folder / file).write_text("\n".join(json.dumps({"question": q, "answer": a}) for q, a in pairs))
+    out = run(rlhf, folder, "scalar", SCALAR)
+    texts = [question + answer + "<end>" for question, answer in pairs]
+    batch = AutoTokenizer.from_pretrained(out / "judge")(texts, padding=True, return_tensors="pt")
+    scores = load(out / "judge", AutoModelForSequenceClassification)(**batch).logits
+    return abs(lines(out / "metrics.jsonl")[-1]["metrics"]["s"] - scores.mean().item())
 
 
 def main(rlhf, fixtures, *names):
@@ -129,6 +175,10 @@ def main(rlhf, fixtures, *names):
             gap = compare(Path(rlhf).resolve(), Path(fixtures, name), Path(folder))
         print(f"{name:24} {gap:.1e}", flush=True)
         assert gap < 2e-4, name
+    with tempfile.TemporaryDirectory() as folder:
+        gap = compare_padded(Path(rlhf).resolve(), Path(fixtures, "gpt2"), Path(folder))
+    print(f"{'a padded batch':24} {gap:.1e}")
+    assert gap < 2e-4
 
 
 if __name__ == "__main__":
