@@ -8,6 +8,7 @@ trained and loaded too.
 """
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -30,6 +31,14 @@ step over d[B: 1], iterations: 2 {
   gold = answer(question, answer)[T: ..12]
   train policy { minimize -mean(logp(policy, gold)) }
   log length: mean(len(best, S))
+}
+"""
+GROUP = """
+model policy = causal("./model", optim: adamw(1e-3))
+step over d[B: 1], iterations: 1 {
+  roll = generate(policy, question, min_tokens: 6)[G: 5, T: ..8]
+  r = chars(roll.text)
+  train policy { minimize -mean((r - mean(r, G)) * logp(policy, roll)) }
 }
 """
 SCALAR = """
@@ -74,10 +83,10 @@ def as_mimo(model):
     save_file({name: tensor.clone() for name, tensor in tensors.items()}, model / "model.safetensors")
 
 
-def run(rlhf, folder, name, program):
+def run(rlhf, folder, name, program, **variables):
     (folder / f"{name}.rlhf").write_text(DATA + program)
     command = [rlhf, "run", f"{name}.rlhf", "--out", name, "--threads", "1"]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, cwd=folder, env=os.environ | variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return folder / name
 
@@ -165,6 +174,14 @@ def compare_padded(rlhf, fixture, folder):
     return abs(lines(out / "metrics.jsonl")[-1]["metrics"]["s"] - scores.mean().item())
 
 
+def compare_split_groups(rlhf, fixture, folder):
+    """The balance of a group whose responses fall into several micro-batches, each of which computes the prompt."""
+    prepare(fixture, folder)
+    outs = [run(rlhf, folder, "whole", GROUP), run(rlhf, folder, "split", GROUP, RLHF_TEST_SIZES="small")]
+    whole, split = (lines(out / "metrics.jsonl")[0]["metrics"]["policy.balance"] for out in outs)
+    return abs(whole - split)
+
+
 def main(rlhf, fixtures, *names):
     torch.set_num_threads(1)
     for name in names or CONFIGS:
@@ -175,10 +192,11 @@ def main(rlhf, fixtures, *names):
             gap = compare(Path(rlhf).resolve(), Path(fixtures, name), Path(folder))
         print(f"{name:24} {gap:.1e}", flush=True)
         assert gap < 2e-4, name
-    with tempfile.TemporaryDirectory() as folder:
-        gap = compare_padded(Path(rlhf).resolve(), Path(fixtures, "gpt2"), Path(folder))
-    print(f"{'a padded batch':24} {gap:.1e}")
-    assert gap < 2e-4
+    for check, name in (compare_padded, "gpt2"), (compare_split_groups, "mixtral"):
+        with tempfile.TemporaryDirectory() as folder:
+            gap = check(Path(rlhf).resolve(), Path(fixtures, name), Path(folder))
+        print(f"{check.__name__:24} {gap:.1e}")
+        assert gap < 1e-5
 
 
 if __name__ == "__main__":
