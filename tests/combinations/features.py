@@ -35,6 +35,7 @@ FAMILIES = {
     "gpt2": Family(max_tp=4, layers=2),
     "phi3": Family(max_tp=2, layers=2),
     "olmo3": Family(max_tp=1, layers=4),
+    "granite4": Family(max_tp=4, layers=2),
     "mixtral": Family(max_tp=4, layers=2, experts=4),
     "glm4-moe": Family(max_tp=4, layers=2, experts=8),
     "qwen3-moe": Family(max_tp=2, layers=2, experts=5),
@@ -50,8 +51,9 @@ LONG_CONTEXT_FAMILIES = [name for name in FAMILIES if name != "gpt2"]
 FEATURES = {
     # Models and optimizers.
     "family": Feature(1, list(FAMILIES)),
-    "balance_loss": Feature(0.6),
+    "balance_loss": Feature(0.6, ["config", "option"]),
     "lora": Feature(0.3, ["plain", "plain", "4-bit"]),
+    "from_adapter": Feature(0.5, ["continued", "continued", "merged"]),
     "bf16": Feature(0.08),
     "adam_8bit": Feature(0.1),
     "weight_decay": Feature(0.3),
@@ -111,7 +113,7 @@ UNEVEN_SCORING = SHARDED | {"zero": [3], "micro": [2], "placement": ["shared", "
 FAILED_RESET = SHARDED | {"environment": ["FailingGame"], "micro": [1], "filter": [None], "selection": [None]}
 # A filter repeats rows, and the other couplings read rows outside the selection.
 EXACT_SELECTION: Scenario = {"filter": [None], "coupling": [None, None, "response", "group", "pair"]}
-BALANCE_LOSS: Scenario = {"family": BALANCE_LOSS_FAMILIES, "balance_loss": [True], "bf16": [None]}
+BALANCE_LOSS: Scenario = {"family": BALANCE_LOSS_FAMILIES, "balance_loss": ["config", "option"], "bf16": [None]}
 BALANCE_FILLER = SHARDED | EXACT_SELECTION | BALANCE_LOSS | {"zero": [2, 3]}
 DELTA_LAYERS = EXACT_SELECTION | {"family": DELTA_FAMILIES, "micro": [None]}
 EMPTY_SELECTION: Scenario = {"selection": ["sometimes-empty"], "train_over_selection": [None]}
@@ -181,8 +183,13 @@ def consistent(drawn: Features) -> Features:
         drop("vocabulary", "teacher_prompt")
     if get("family") not in LONG_CONTEXT_FAMILIES:
         drop("long_prompts")
-    if get("family") not in BALANCE_LOSS_FAMILIES:
+    if not FAMILIES[features["family"]].experts:
         drop("balance_loss")
+    elif get("balance_loss") and get("family") not in BALANCE_LOSS_FAMILIES:
+        # GLM's config.json has no key for it.
+        features["balance_loss"] = "option"
+    if not get("lora"):
+        drop("from_adapter")
     if get("ranks", 1) == 1:
         drop("data_parallel", "zero")
     if get("ranks", 1) > 2:

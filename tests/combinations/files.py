@@ -6,14 +6,13 @@ from pathlib import Path
 
 from cases import Case
 from features import Features
-from program import Program
+from program import BALANCE_COEFFICIENT, Program, first_adapter
 
 HERE = Path(__file__).resolve().parent
 FIXTURES = HERE.parents[1] / "interpreter/runtime/tests/fixtures"
 PROGRAM = "program.rlhf"
+SFT_PROGRAM = "sft.rlhf"
 
-# Large, so that a wrong share of the balance loss shows in the gradient norm.
-BALANCE_COEFFICIENT = 1.0
 SPECIAL_TOKENS = ["<|a|>", "<|im_start|>", "<|im_end|>", "<|b|>", "<|c|>"]
 # Four of the 48 tokens end a response, so that lengths differ.
 EOS_TOKEN_IDS = [2, 0, 3, 4]
@@ -31,6 +30,8 @@ SHORT_DEMO_LENGTHS = [19, 14, 6, 23, 1]
 
 def write_case(case: Case, folder: Path) -> None:
     (folder / PROGRAM).write_text(case.text())
+    if case.features.get("from_adapter"):
+        (folder / SFT_PROGRAM).write_text(first_adapter(case.features))
     shutil.copy(HERE / "user_code.py", folder)
     for family in {call.family for call in Program(case.features).calls.values() if call.family}:
         write_checkpoint(FIXTURES / family, folder / family, case.features)
@@ -60,7 +61,7 @@ def write_checkpoint(fixture: Path, folder: Path, features: Features) -> None:
     for section in (config, config.get("text_config", {})):
         if "max_position_embeddings" in section:
             section["max_position_embeddings"] = 4096
-        if features.get("balance_loss") and "router_aux_loss_coef" in section:
+        if features.get("balance_loss") == "config" and "router_aux_loss_coef" in section:
             section |= {"output_router_logits": True, "router_aux_loss_coef": BALANCE_COEFFICIENT}
     flags = {"single_word": False, "lstrip": False, "rstrip": False, "normalized": False, "special": True}
     byte_level = {"type": "ByteLevel", "add_prefix_space": False, "trim_offsets": True, "use_regex": False}

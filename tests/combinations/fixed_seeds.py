@@ -7,11 +7,11 @@ from cases import Case, draw_case
 from features import BALANCE_LOSS_FAMILIES, DELTA_FAMILIES, FEATURES, SCENARIO_PERIOD, SCENARIOS, scenario
 from plans import ALL_CALLS, DEGREES, SETTINGS
 
-FIXED_SEEDS = [32, 423, 745, 1276, 1506, 1542, 2111, 3105, 3144, 3381, 4318, 4723, 4948, 5641, 5946]
+FIXED_SEEDS = [12, 692, 894, 937, 2865, 2917, 2952, 3035, 3074, 3335, 3580, 3830, 3987, 4480, 4668]
 
 # The fixed seeds need only some values of these: there are more families than seeds, and `ep: 4` takes four ranks.
 REQUIRED_VALUES: dict[str, list[object]] = {
-    "family": [*BALANCE_LOSS_FAMILIES, *DELTA_FAMILIES, "llama-tied-gqa", "gemma2", "gpt2", "glm4-moe"],
+    "family": [*BALANCE_LOSS_FAMILIES, *DELTA_FAMILIES, "llama-tied-gqa", "gemma2", "gpt2", "glm4-moe", "granite4"],
     "teacher": ["qwen3-5"],
     "ep": [2],
 }

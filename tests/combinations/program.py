@@ -10,6 +10,11 @@ EVAL_EVERY = 2
 LIBRARY = {"ppo": ["clipped"], "kl": ["k3", "full_kl", "renormalised"], "advantage": ["gae"]}
 LORA = {"plain": "lora: { rank: 4, alpha: 16 }", "4-bit": "lora: { rank: 4, alpha: 16, bits: 4 }"}
 
+# Large, so that a wrong share of the balance loss shows in the gradient norm.
+BALANCE_COEFFICIENT = 1.0
+# The run that trains the adapter from which a policy may start.
+SFT_RUN = "sft"
+
 
 class CallKind(Enum):
     GENERATE = "generate"
@@ -92,7 +97,8 @@ class Program:
             'data sums = jsonl("sums.jsonl") { question: text, answer: text }',
             'data held_out = jsonl("held_out.jsonl") { question: text, answer: text }',
         ]
-        self.trained_model("policy", "causal", LORA.get(self.get("lora", "")))
+        balance = f"balance: {BALANCE_COEFFICIENT}" if self.get("balance_loss") == "option" else None
+        self.trained_model("policy", "causal", LORA.get(self.get("lora", "")), balance)
         conditions = {
             "column": f"chars({self.question}) % 5 < 1 + iteration",
             "few": "number(answer) < 4 + iteration",
@@ -278,7 +284,8 @@ class Program:
     def model(self, name: str, head: str, family: str, *options: str | None) -> None:
         # A GPU computes in bf16 unless the model says otherwise.
         dtype = "dtype: bf16" if self.get("bf16") else "dtype: f32" if self.get("cuda") else None
-        arguments = ", ".join(filter(None, [f'"./{family}"', *options, dtype]))
+        start = f"{SFT_RUN}/policy-adapter" if name == "policy" and self.get("from_adapter") else family
+        arguments = ", ".join(filter(None, [f'"./{start}"', *options, dtype]))
         self.items.append(f"model {name} = {head}({arguments})")
 
     def trained_model(self, name: str, head: str, *options: str | None) -> None:
@@ -307,6 +314,18 @@ class Program:
         if self.get("mean_per_response"):
             return f"mean(mean({per_token}, {tokens}), [{self.loss_rows}, G])"
         return f"mean({per_token}, [{self.loss_rows}, G, {tokens}])"
+
+
+def first_adapter(features: Features) -> str:
+    """An SFT program whose adapter fits into the policy's rank if it is to be continued, and else does not."""
+    lora = LORA[features["lora"]].replace("rank: 4", "rank: 3" if features["from_adapter"] == "continued" else "rank: 5")
+    step = ["gold = answer(question, answer)[W: ..8]", "train policy { minimize -mean(logp(policy, gold)) }"]
+    lines = [
+        'data sums = jsonl("sums.jsonl") { question: text, answer: text }',
+        f'model policy = causal("./{features["family"]}", {lora}, optim: adamw(lr: 5e-3))',
+        *block("step over sums[B: 2], iterations: 1", step),
+    ]
+    return "".join(line + "\n" for line in lines)
 
 
 def block(header: str, lines: list[str]) -> list[str]:

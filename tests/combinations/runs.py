@@ -9,9 +9,10 @@ from pathlib import Path
 from cases import Case
 from compare import assert_close, assert_identical
 from failure import Failure, Property, Refused
-from files import PROGRAM, write_case
+from files import PROGRAM, SFT_PROGRAM, write_case
 from plans import layout_flags
 from processes import Completed, Interruption, run_command
+from program import SFT_RUN
 
 # The time that a rank waits for another, which bounds the cost of a collective mismatch.
 PATIENCE_SECONDS = 90
@@ -39,6 +40,8 @@ class CaseRuns:
         write_case(self.case, self.folder)
         if self.get("cuda") and not self.on_gpu:
             self.notes.append("on the CPU, since RLHF_CUDA is not set")
+        if self.get("from_adapter"):
+            self.run_to_end(SFT_RUN, [SFT_PROGRAM, "--out", SFT_RUN], {}, Property.RUNS)
         self.run_planned()
         self.run_to_end("reference", [*self.program, "--out", "reference", *ONE_RANK], {}, Property.RUNS)
         self.notes += assert_close(self.case.features, self.folder, "planned")
