@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use safetensors::tensor::{Dtype as Stored, Metadata, TensorInfo};
-use tch::{Kind, Tensor};
+use tch::{Device, Kind, Tensor};
 
 use super::architecture::{SCALAR_HEAD, several_labels};
 use crate::fault::{Fault, Result};
@@ -15,7 +15,7 @@ use crate::fault::{Fault, Result};
 /// The longest header that the format allows.
 const LONGEST: u64 = 100_000_000;
 
-/// Bytes of two tensors that are compared at a time.
+/// Bytes of two tensors that are compared, or of one that are read, at a time.
 const PIECE: usize = 1 << 20;
 
 /// An open safetensors file.
@@ -164,17 +164,16 @@ impl Shard {
         shape: &[i64],
     ) -> Result<Tensor> {
         let kind = self.expect(name, all)?;
-        let mut bytes = vec![0; shape.iter().product::<i64>() as usize * kind.elt_size_in_bytes()];
-        self.bytes(
-            self.tensors[name].data_offsets.0 + index * bytes.len(),
-            &mut bytes,
-        )?;
-        Ok(Tensor::f_from_data_size(&bytes, shape, kind)?)
+        let size = shape.iter().product::<i64>() as usize * kind.elt_size_in_bytes();
+        self.tensor(
+            self.tensors[name].data_offsets.0 + index * size,
+            shape,
+            kind,
+        )
     }
 
     fn read_as(&self, name: &str, shape: &[i64], kind: Kind) -> Result<Tensor> {
         let (from, to) = self.tensors[name].data_offsets;
-        // tch copies as much as the shape says, however many bytes it is given.
         let size = shape.iter().try_fold(kind.elt_size_in_bytes(), |size, n| {
             size.checked_mul(*n as usize)
         });
@@ -184,9 +183,23 @@ impl Shard {
                 to - from
             )));
         }
-        let mut bytes = vec![0; to - from];
-        self.bytes(from, &mut bytes)?;
-        Ok(Tensor::f_from_data_size(&bytes, shape, kind)?)
+        self.tensor(from, shape, kind)
+    }
+
+    /// The tensor that begins at a byte. It is read in pieces: the heap would keep a second copy of an embedding.
+    fn tensor(&self, from: usize, shape: &[i64], kind: Kind) -> Result<Tensor> {
+        let tensor = Tensor::f_empty(shape, (kind, Device::Cpu))?;
+        let (flat, width) = (tensor.view(-1), kind.elt_size_in_bytes());
+        let size = tensor.numel() * width;
+        let mut bytes = vec![0; PIECE.min(size)];
+        for at in (0..size).step_by(PIECE) {
+            let piece = &mut bytes[..PIECE.min(size - at)];
+            self.bytes(from + at, piece)?;
+            let count = (piece.len() / width) as i64;
+            flat.narrow(0, (at / width) as i64, count)
+                .copy_(&Tensor::f_from_data_size(piece, &[count], kind)?);
+        }
+        Ok(tensor)
     }
 
     /// Fills `bytes` with those from this one of the tensors on.
