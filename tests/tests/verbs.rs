@@ -340,13 +340,7 @@ print(json.dumps([len(tensors), (after - whole).abs().max().item(), (after - bef
     // The adapter is a checkpoint as well: on its base it is the merged one.
     let on = LORA.replace("causal(\"./model\"", "causal(\"run/policy-adapter\"");
     scene.write("twice.rlhf", &on);
-    let ran = scene.rlhf(&["run", "twice.rlhf", "--out", "twice"]);
-    assert_eq!(ran.code, 1, "{}", ran.out);
-    assert!(
-        ran.err.contains("is an adapter, and `lora:`"),
-        "{}",
-        ran.err
-    );
+    scene.train(&["twice.rlhf", "--iterations", "1", "--out", "twice"]);
     scene.write("on.rlhf", &on.replace("lora: {rank: 4, alpha: 8}, ", ""));
     scene.train(&["on.rlhf", "--iterations", "1", "--out", "on"]);
 

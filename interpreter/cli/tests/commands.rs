@@ -372,3 +372,35 @@ fn eval_says_what_is_wrong_with_an_expression_and_with_an_input() {
         ran.err
     );
 }
+
+#[test]
+fn check_refuses_options_that_the_checkpoint_cannot_serve() {
+    let scene = Scene::new();
+    let check = |options: &str| {
+        let program = common::PROGRAM.replace("optim:", &format!("{options}optim:"));
+        scene.write("sums.rlhf", &program);
+        let ran = scene.rlhf(&["check", "sums.rlhf", "--format", "concise"]);
+        (ran.code, ran.out + &ran.err)
+    };
+    let refused = |options: &str, expected: &str| {
+        let (code, said) = check(options);
+        assert!(code == 1 && said.contains(expected), "{said}");
+    };
+    assert_eq!(check("balance: 0, ").0, 0);
+    refused("balance: -1, ", "`balance` cannot be -1");
+    refused("balance: 0.01, ", "`./model` has no experts");
+    let config = scene.read("model/config.json");
+    scene.write(
+        "model/config.json",
+        &config.replace("LlamaFor", "MixtralFor").replace(
+            "\"hidden_size\"",
+            "\"num_key_value_heads\": 4, \"hidden_size\"",
+        ),
+    );
+    assert_eq!(check("balance: 0.01, ").0, 0);
+    scene.write(
+        "model/config.json",
+        &config.replace("CausalLM", "SequenceClassification"),
+    );
+    refused("", "without a language head");
+}
