@@ -318,7 +318,8 @@ class Program:
 
 def first_adapter(features: Features) -> str:
     """An SFT program whose adapter fits into the policy's rank if it is to be continued, and else does not."""
-    lora = LORA[features["lora"]].replace("rank: 4", "rank: 3" if features["from_adapter"] == "continued" else "rank: 5")
+    rank = 3 if features["from_adapter"] == "continued" else 5
+    lora = LORA[features["lora"]].replace("rank: 4", f"rank: {rank}")
     step = ["gold = answer(question, answer)[W: ..8]", "train policy { minimize -mean(logp(policy, gold)) }"]
     lines = [
         'data sums = jsonl("sums.jsonl") { question: text, answer: text }',

@@ -90,7 +90,8 @@ class Scene:
         options = ", ".join(filter(None, [options, f"optim: adamw({lr})"]))
         (self.folder / f"{name}.rlhf").write_text(DATA + PROGRAM.replace("START", start).replace("OPTIONS", options))
         said = self.command("run", f"{name}.rlhf", "--out", name, "--threads", "1", *flags)
-        evaluations = [line["metrics"] for line in lines(self.folder / name / "metrics.jsonl") if line["kind"] == "eval"]
+        logged = lines(self.folder / name / "metrics.jsonl")
+        evaluations = [line["metrics"] for line in logged if line["kind"] == "eval"]
         return Run(evaluations[0], evaluations[-1], said)
 
     def expect(self, ours, theirs):
@@ -179,7 +180,8 @@ def merged_in_bf16(scene):
     options = 'dtype: bf16, lora: { rank: 3, targets: ["q_proj", "down_proj"] }'
     small = scene.run("small", "model", options, lr=2e-4)
     before = load(scene.folder / "model").bfloat16().state_dict()
-    after = scene.in_peft("small/policy-adapter", load(scene.folder / "model").bfloat16()).merge_and_unload().state_dict()
+    adapted = scene.in_peft("small/policy-adapter", load(scene.folder / "model").bfloat16())
+    after = adapted.merge_and_unload().state_dict()
     factors, kept, whole = load_file(scene.folder / "small/policy-adapter/adapter_model.safetensors"), 0, 0
     for name in (name for name in factors if "lora_A" in name):
         exact = factors[name.replace("lora_A", "lora_B")] @ factors[name]

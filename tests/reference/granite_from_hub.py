@@ -6,6 +6,7 @@ the distance from transformers' f32 may be at most twice that of transformers' o
     python tests/reference/granite_from_hub.py RLHF
 """
 
+import inspect
 import json
 import subprocess
 import sys
@@ -35,16 +36,6 @@ step over rows[B: 1], iterations: 3, shuffle: false {
 }
 """
 QUESTION = "What is 1234 times 5678? Use the tool."
-TOOL = '''
-def multiply(a: int, b: int) -> int:
-    """Multiplies two integers.
-
-    Args:
-        a: The first factor.
-        b: The second factor.
-    """
-    return a * b
-'''
 EPISODE = """
 data rows = jsonl("task.jsonl") { question: text }
 env calculator() = python("tools.py:multiply", turns: 2, timeout: 60)
@@ -54,6 +45,16 @@ step over rows[B: 1], iterations: 1 {
   log turns: mean(play.turns), total: sum(play.logp)
 }
 """
+
+
+def multiply(a: int, b: int) -> int:
+    """Multiplies two integers.
+
+    Args:
+        a: The first factor.
+        b: The second factor.
+    """
+    return a * b
 
 
 def run(rlhf, folder, name, program):
@@ -111,14 +112,12 @@ def compare_f32(rlhf, folder, reference, exact):
 def compare_episode(rlhf, folder, reference):
     [metrics], [sample] = run(rlhf, folder, "episode", EPISODE)
     print("episode:", json.dumps(sample["messages"]))
-    namespace = {}
-    exec(TOOL, namespace)
     call = {"type": "function", "function": {"name": "multiply", "arguments": {"a": 1234, "b": 5678}}}
     result = {"role": "tool", "content": str(1234 * 5678)}
     messages = [user(QUESTION), {"role": "assistant", "content": "", "tool_calls": [call]}, result]
     assert metrics["turns"] == 2
     assert [message["content"] for message in sample["messages"] if message["role"] == "tool"] == [result["content"]]
-    assert sample["response"] == reference.greedy(reference.prompt(messages, [namespace["multiply"]]), 64)
+    assert sample["response"] == reference.greedy(reference.prompt(messages, [multiply]), 64)
 
 
 def compare_bf16(rlhf, folder, exact):
@@ -138,7 +137,7 @@ def main(rlhf):
         folder = Path(name)
         (folder / "rows.jsonl").write_text("\n".join(json.dumps({"question": q, "answer": a}) for q, a in ROWS))
         (folder / "task.jsonl").write_text(json.dumps({"question": QUESTION}))
-        (folder / "tools.py").write_text(TOOL)
+        (folder / "tools.py").write_text(inspect.getsource(multiply))
         reference = Reference(torch.float32)
         exact = reference.answers()
         compare_f32(rlhf, folder, reference, exact)

@@ -156,9 +156,10 @@ impl Adapter {
         let (inner, holder): (Vec<&str>, Vec<&str>) =
             module.split('.').partition(|part| *part == INNER);
         let holder = holder.join(".");
-        let own: &[&str] = match is_named(&holder, EXPERTS) {
-            true => &[STACKED[1].0, STACKED[0].0],
-            false => &["weight"],
+        let own: &[&str] = if is_named(&holder, EXPERTS) {
+            &[STACKED[1].0, STACKED[0].0]
+        } else {
+            &["weight"]
         };
         let names = own.iter().map(|name| format!("{holder}.{name}"));
         names

@@ -103,9 +103,10 @@ fn fetch(remote: Remote, parts: Parts, weights: Weights) -> Result<PathBuf, Refu
         return Err(lacks(file));
     }
     let wants_weights = parts == Parts::All && weights == Weights::Fetch;
-    let shards = match wants_weights && !has(WEIGHTS) {
-        true => directory::shards(&remote.text(INDEX)?),
-        false => Default::default(),
+    let shards = if wants_weights && !has(WEIGHTS) {
+        directory::shards(&remote.text(INDEX)?)
+    } else {
+        Default::default()
     };
     let mut files = texts(&remote.files);
     if wants_weights {

@@ -248,9 +248,10 @@ impl Checkpoint {
         };
         // A model in four bits rounds the stored numbers itself.
         let rounds_here = self.is_on_nf4() && (self.merges || base == Base::Full);
-        Ok(Some(match rounds_here {
-            true => self.held_in(Base::Nf4, parameter, stored, dtype),
-            false => stored,
+        Ok(Some(if rounds_here {
+            self.held_in(Base::Nf4, parameter, stored, dtype)
+        } else {
+            stored
         }))
     }
 

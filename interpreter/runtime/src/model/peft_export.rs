@@ -76,9 +76,10 @@ impl Adapters {
             tensors.push((named(&module, "lora_B."), Bytes::of(b)));
         }
         for (&(layer, index), stack) in &targets.stacks {
-            let module = match targets.stacks.contains_key(&(layer, index + 1)) {
-                true => format!("{layer}{EXPERTS}.{INNER}"),
-                false => format!("{layer}{EXPERTS}"),
+            let module = if targets.stacks.contains_key(&(layer, index + 1)) {
+                format!("{layer}{EXPERTS}.{INNER}")
+            } else {
+                format!("{layer}{EXPERTS}")
             };
             let [a, b] = self.stacked(stack, STACKED[index].1.len() as i64);
             tensors.extend([
@@ -236,17 +237,15 @@ impl AdapterMap {
         for (name, layer) in routers.chain(stacks) {
             layers.entry(name).or_default().push(layer);
         }
-        let names =
-            layers
-                .into_iter()
-                .flat_map(|(name, layers)| match layers.len() == moe_layers {
-                    true => vec![name],
-                    false => layers
-                        .iter()
-                        .map(|layer| format!("{layer}{name}"))
-                        .collect(),
-                });
-        names.collect()
+        let mut names = vec![];
+        for (name, layers) in layers {
+            if layers.len() == moe_layers {
+                names.push(name);
+            } else {
+                names.extend(layers.iter().map(|layer| format!("{layer}{name}")));
+            }
+        }
+        names
     }
 
     /// `adapter_config.json`.
