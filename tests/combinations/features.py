@@ -75,9 +75,13 @@ FEATURES = {
     # Sampling and rewards.
     "temperature": Feature(0.3, [0.8]),
     "stop": Feature(0.25),
+    "stop_excluded": Feature(0.5),
+    "min_p": Feature(0.12, [0.2]),
     "stale": Feature(0.25),
     "environment": Feature(0.2, ["Game", "FailingGame"]),
+    "environment_factory": Feature(0.5),
     "python_reward": Feature(0.15),
+    "row_values": Feature(0.15),
     "steps": Feature(0.25, ["rule", "rollouts", "reward-model", "logp"]),
     "continuation": Feature(0.2, ["turn", "tokens"]),
     # The loss.
@@ -173,6 +177,10 @@ def consistent(drawn: Features) -> Features:
         drop("train_over_selection")
     if get("environment"):
         drop("steps", "raw_prompts")
+    else:
+        drop("environment_factory")
+    if not get("stop"):
+        drop("stop_excluded")
     if get("raw_prompts") and get("continuation") == "turn":
         features["continuation"] = "tokens"
     if get("filter") == "state":

@@ -47,10 +47,15 @@ def data_sets(features: Features) -> dict[str, list[dict[str, str]]]:
     lengths = LONG_DEMO_LENGTHS if features.get("second_data_set") == "long" else SHORT_DEMO_LENGTHS
     words = ["one ", "three ", "eleven ", "six ", "no "]
     return {
-        "sums": [{"question": f"{i}+{i * i}={suffix(i)}", "answer": str(i + i * i)} for i in range(11)],
+        "sums": [{"question": f"{i}+{i * i}={suffix(i)}", "answer": str(i + i * i)} | row_values(i) for i in range(11)],
         "held_out": [{"question": f"{i}+1 is", "answer": str(i + 1)} for i in (7, 30, 512)],
         "demos": [{"question": word[0], "shown": (word * length)[:length]} for word, length in zip(words, lengths)],
     }
+
+
+def row_values(i: int) -> dict[str, object]:
+    """Columns as verl's data sets have them."""
+    return {"nums": [i, i * i], "truth": {"sum": i + i * i}, "data_source": f"set {i % 3}", "extra_info": {"index": i}}
 
 
 def write_checkpoint(fixture: Path, folder: Path, features: Features) -> None:

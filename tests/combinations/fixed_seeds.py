@@ -7,7 +7,7 @@ from cases import Case, draw_case
 from features import BALANCE_LOSS_FAMILIES, DELTA_FAMILIES, FEATURES, SCENARIO_PERIOD, SCENARIOS, scenario
 from plans import ALL_CALLS, DEGREES, SETTINGS
 
-FIXED_SEEDS = [12, 692, 894, 937, 2865, 2917, 2952, 3035, 3074, 3335, 3580, 3830, 3987, 4480, 4668]
+FIXED_SEEDS = [45, 1276, 1542, 1623, 1776, 2040, 3093, 3105, 3534, 4482, 4668, 5108, 5155, 5641]
 
 # The fixed seeds need only some values of these: there are more families than seeds, and `ep: 4` takes four ranks.
 REQUIRED_VALUES: dict[str, list[object]] = {

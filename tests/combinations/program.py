@@ -93,8 +93,9 @@ class Program:
         return "".join(f"use std.{module} {{ {', '.join(names)} }}\n" for module, names in used.items() if names) + body
 
     def add_policy_and_data(self) -> None:
+        values = ", nums: int[], truth: json" if self.get("row_values") else ""
         self.items += [
-            'data sums = jsonl("sums.jsonl") { question: text, answer: text }',
+            f'data sums = jsonl("sums.jsonl") {{ question: text, answer: text{values} }}',
             'data held_out = jsonl("held_out.jsonl") { question: text, answer: text }',
         ]
         balance = f"balance: {BALANCE_COEFFICIENT}" if self.get("balance_loss") == "option" else None
@@ -111,12 +112,17 @@ class Program:
         options = f", temperature: {self.get('temperature')}" if self.get("temperature") else ""
         options += ", stale: 1" if self.get("stale") else ""
         options += ', stop: ["e", "7"], min_tokens: 2' if self.get("stop") else ""
+        options += ", include_stop: false" if self.get("stop_excluded") else ""
+        options += f", min_p: {self.get('min_p')}" if self.get("min_p") else ""
         options += self.with_environment()
+        question = f'{self.question} + join(nums, "+")' if self.get("row_values") else self.question
         max_tokens = 12 if self.get("environment") else 9
-        self.generate("roll", f"generate(policy, {self.prompt(self.question)}{options})[G: 3, T: ..{max_tokens}]")
+        self.generate("roll", f"generate(policy, {self.prompt(question)}{options})[G: 3, T: ..{max_tokens}]")
         rewards = ['(if matches(roll.text, "[a-c]") then 1 else 0)']
         if environment := self.get("environment"):
             limits = "turns: 3, timeout: 100, otherwise: -1, workers: 3"
+            if self.get("environment_factory"):
+                environment, limits = "make", f'args: {{ name: "{environment}" }}, {limits}'
             self.items.append(f'env game(answer: text) = python("user_code.py:{environment}", {limits})')
             rewards.append("roll.reward")
             self.metrics.append("turns: mean(roll.turns)")
@@ -126,6 +132,12 @@ class Program:
             self.before_training.append("graded = grade(roll.text, answer)")
             self.calls["graded"] = Call(CallKind.REWARD, None)
             rewards.append("graded")
+        if self.get("row_values"):
+            script = 'python("user_code:compute_score", args: { weight: 0.1 }, timeout: 100, workers: 1)'
+            self.items.append(f"reward of_row(response: text, ground_truth: json) -> float = {script}")
+            self.before_training.append("by_row = of_row(roll.text, truth)")
+            self.calls["by_row"] = Call(CallKind.REWARD, None)
+            rewards.append("by_row")
         self.before_training.append("r = " + " + ".join(rewards))
 
     def add_selection(self) -> None:

@@ -1,6 +1,7 @@
 """The environments and the reward that generated programs call. Copied beside each program."""
 
 import random
+from typing import Any
 
 
 class Game:
@@ -25,6 +26,36 @@ class FailingGame(Game):
         if "b" in text:
             raise RuntimeError("step fails")
         return super().step(text)
+
+
+class WithHistory:
+    """Observations that repeat all earlier replies, as those of OpenEnv's servers do."""
+
+    def __init__(self, game: Game) -> None:
+        self.game = game
+
+    def reset(self, answer: str) -> None:
+        self.history = ""
+        self.game.reset(answer)
+
+    def step(self, text: str) -> tuple[dict[str, Any], float, bool]:
+        reply, reward, done = self.game.step(text)
+        self.history += reply + "\n"
+        return {"history": self.history, "hint": None}, reward, done
+
+    def close(self) -> None:
+        del self.game
+
+
+def make(name: str) -> WithHistory:
+    return WithHistory({"Game": Game, "FailingGame": FailingGame}[name]())
+
+
+def compute_score(data_source: str, solution_str: str, ground_truth: Any, extra_info: Any, weight: float) -> float:
+    """Fails unless all its arguments are of one row."""
+    index = extra_info["index"]
+    assert (data_source, ground_truth) == (f"set {index % 3}", {"sum": index + index * index})
+    return weight * float((len(solution_str) + index) % 3)
 
 
 def grade(text: str, answer: str) -> dict[str, float]:
