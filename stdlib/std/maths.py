@@ -27,8 +27,10 @@ UNITS = (
     "mm|millimet(?:er|re)s? cm|centimet(?:er|re)s? m|met(?:er|re)s? km|kilomet(?:er|re)s? inch(?:es)? ft|feet|foot "
     "yds?|yards? mi|miles? mg|milligrams? g|grams? kg|kilograms? lbs?|pounds? oz|ounces? ml|millilit(?:er|re)s? "
     r"l|lit(?:er|re)s? s|secs?|seconds? mins?|minutes? h|hrs?|hours? days? weeks? months? yrs?|years? a\.?m p\.?m "
-    "cents? dollars? north south east west"
+    "cents? dollars? north south east west increase decrease profit|gain loss"
 )
+POWERS = (r"\^\{?2|\bsq(?:uared?)?\b", r"\^\{?3|\bcub(?:ic|ed)\b")
+SCALES = {"dozen": "12", "hundred": "10^2", "thousand": "10^3", "million": "10^6", "billion": "10^9", "trillion": "10^12"}
 ABBREVIATION = r"(?:[mck]m|ft|yds?|mi|[mk]g|lbs?|oz|m[lL]|hrs?|yrs?|sq|mph|kph|[kMG]?Hz|[ap]\.m|(?<=\d )[ap]m)\b"
 NO_UNIT = r"(?i)\b(?:not|wrong|factorial|plus|minus|halves|thirds|(?:four|fif|six|ten)ths)\b|\d[ ~]+(?:squared|cubed)"
 
@@ -63,7 +65,7 @@ NOTATION = (
     (r"³", "^3"),
     (r" ?~?\b(?:percent|per cent)\b", "%"),
     (r"(?<![\d.^_])\d{1,3}(?: \d{3})+(?!\d)", lambda number: number[0].replace(" ", "")),
-    (r"(?<=\d) ~?(thousand|million|billion)\b", lambda scale: rf"\times 10^{{{3 + 3 * 'tmb'.index(scale[1][0])}}}"),
+    (rf"(?<=\d) ~?({'|'.join(SCALES)})\b", lambda scale: rf"\times {SCALES[scale[1]]}"),
     (r"(?<![\w.])(\d+(?:\.\d+)?)[eE]\+?(-?\d+)\b", r"\1\\times 10^{\2}"),
     (r"(?<=\d) ?[x×*] ?10\^\{?(-?\d+)\}?", r"\\times 10^{\1}"),
     (r"\^(-\d+|\d{2,})", r"^{\1}"),
@@ -73,9 +75,9 @@ NOTATION = (
 LATEX = LatexExtractionConfig(normalization_config=replace(LatexExtractionConfig().normalization_config, units=False))
 
 
-def equal(response: str | None, answer: str) -> bool:
+def equal(response: str | None, answer: str | None) -> bool:
     """Whether the final answer of `response` is `answer`, which may also be a number. An empty one is a ValueError."""
-    gold = gold_of(str(answer))
+    gold = gold_of("" if answer is None else str(answer))
     if not gold.strip("~{} "):
         raise ValueError(f"the answer {str(answer)[-60:]!r} is empty")
     is_prose = bool(re.search(WORD, without_units(gold)[0]))
@@ -229,6 +231,7 @@ def without_units(text: str) -> tuple[str, set[str]]:
         is_unit = unit and len(item) <= MAX_LENGTH and re.search(r"[\d\\π]", amount) and not re.search(WORD, amount)
         if is_unit and not re.search(NO_UNIT, item):
             units |= {known for known in UNITS.split() if re.search(rf"(?i)\b(?:{known})\b", item[len(amount) :])}
+            units |= {power for power in POWERS if re.search(power, item[len(amount) :])}
             item = amount
         items.append(item)
     return ",".join(items), units

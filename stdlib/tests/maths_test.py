@@ -100,6 +100,19 @@ class Equal(unittest.TestCase):
         self.check(r"\text{4:30 p.m.}", box(r"4:30 \text{ p.m.}"), box(r"4:30 \text{ a.m.}"))
         self.check("5 million", box("5,000,000"), box("5"))
 
+    def test_scales_directions_and_powers_are_not_dropped(self) -> None:
+        for response, answer, is_right in [
+            (r"5 \text{ hundred}", "5", False),
+            (r"5 \text{ hundred}", "500", True),
+            ("24", r"2 \text{ dozen}", True),
+            (r"2 \text{ trillion}", r"2 \times 10^{12}", True),
+            (r"10\% \text{ decrease}", r"10\% \text{ increase}", False),
+            (r"5 \text{ cm}^2", r"5 \text{ cm}^3", False),
+            (r"5 \text{ square cm}", r"5 \text{ cm}^2", True),
+        ]:
+            self.assertEqual(equal(rf"\boxed{{{response}}}", answer), is_right, response)
+        self.assertRaises(ValueError, equal, "None", None)
+
     def test_variables_are_no_units(self) -> None:
         self.check("2ab", box("2ba"), box("2"))
         self.check("$3 x+4 t$", box("4t+3x"), box("3x+4"))

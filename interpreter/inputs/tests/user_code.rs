@@ -10,6 +10,7 @@ use common::code::{Folder, ask, reset, say, values};
 use rlhf_inputs::as_text;
 use rlhf_inputs::reward::Setting;
 use rlhf_inputs::reward::episodes::Request;
+use rlhf_inputs::reward::episodes::Rewards::{Read, Unread};
 use serde_json::json;
 
 fn folder(files: &[(&str, &str)]) -> Folder {
@@ -162,6 +163,10 @@ fn modules_files_in_packages_and_factories_are_named_as_they_are() {
             "from .. import SCALE\ndef score(a, b): return SCALE",
         ),
         ("pkg/absolute.py", "from pkg.sub import score"),
+        ("code/score.py", "from .tidy import score"),
+        ("code/tidy.py", "def score(a, b): return 5"),
+        ("exp.v2/__init__.py", "def score(a, b): return 4"),
+        ("exp.v2/use.py", "from . import score"),
         ("heavy/__init__.py", "import missing"),
         ("heavy/alone.py", "def score(a, b): return 7"),
     ]);
@@ -175,6 +180,8 @@ fn modules_files_in_packages_and_factories_are_named_as_they_are() {
         (r#""pkg/sub/relative.py:score""#, 10.0),
         (r#""pkg/sub/__init__.py:relative.score""#, 10.0),
         (r#""pkg/absolute.py:score""#, 10.0),
+        (r#""code/score.py:score""#, 5.0),
+        (r#""exp.v2/use.py:score""#, 4.0),
         (r#""heavy/alone.py:score""#, 7.0),
         (r#""r.py:make", args: { times: 3 }"#, 6.0),
         (r#""r.py:verl", args: { bonus: 0.25 }"#, 2.25),
@@ -240,6 +247,7 @@ def with_level(level): return Game(level)
 partial, instance = functools.partial(Game, level=4), Game(5)
 def scale(x: float, by: int) -> float: ...
 double = functools.partial(scale, by=2)
+def read(path: pathlib.Path, options: dict): ...
 def now():
     note("called")
 "#;
@@ -251,20 +259,20 @@ fn declared(name: &str, options: &str) -> String {
 #[test]
 fn factories_partials_and_instances_are_environments_and_no_tool_is_called_to_find_out() {
     let folder = folder(&[("games.py", GAMES)]);
-    for (name, options, is_scored, level) in [
-        ("annotated", "", false, 1),
-        ("bare", "", true, 2),
-        ("bare", "args: {}", false, 2),
-        ("with_level", "args: { level: 3 }", false, 3),
-        ("partial", "", false, 4),
-        ("instance", "", false, 5),
-        ("Game", "args: { level: 6 }", false, 6),
+    for (name, options, rewards, level) in [
+        ("annotated", "", Unread, 1),
+        ("bare", "", Read, 2),
+        ("bare", "args: {}", Unread, 2),
+        ("with_level", "args: { level: 3 }", Unread, 3),
+        ("partial", "", Unread, 4),
+        ("instance", "", Unread, 5),
+        ("Game", "args: { level: 6 }", Unread, 6),
     ] {
-        let mut env = folder.start(&declared(name, options), is_scored).unwrap();
+        let mut env = folder.start(&declared(name, options), rewards).unwrap();
         assert_eq!(reset(&mut env, 0), format!("level {level}"));
     }
     let tools = |name, options| {
-        let env = folder.start(&declared(name, options), false).unwrap();
+        let env = folder.start(&declared(name, options), Unread).unwrap();
         let function = |tool: &serde_json::Value| {
             let arguments = tool["function"]["parameters"]["properties"]
                 .as_object()
@@ -274,7 +282,7 @@ fn factories_partials_and_instances_are_environments_and_no_tool_is_called_to_fi
                 Vec::from_iter(arguments.values().map(|schema| &schema["type"]))
             ])
         };
-        (env.tools.iter().map(function).collect(), env.remarks.len())
+        (env.tools.iter().map(function).collect(), env.warnings.len())
     };
     assert_eq!(tools("now", ""), (json!([["now", []]]), 0));
     assert_eq!(tools("double", ""), (json!([["scale", ["number"]]]), 0));
@@ -282,10 +290,16 @@ fn factories_partials_and_instances_are_environments_and_no_tool_is_called_to_fi
     assert_eq!(tools("Tools", ""), (json!([]), 0));
     assert_eq!(
         tools("Tools", r#"tools: ["step", "look"]"#),
-        (
-            json!([["step", ["string"]], ["look", [null, "integer"]]]),
-            1
-        )
+        (json!([["step", ["string"]], ["look", [null, "number"]]]), 1)
+    );
+    let read = folder.start(&declared("read", ""), Unread).unwrap();
+    let kinds = |tools: &[serde_json::Value]| {
+        ["path", "options"]
+            .map(|name| tools[0]["function"]["parameters"]["properties"][name]["type"].clone())
+    };
+    assert_eq!(
+        json!([kinds(&read.tools), kinds(&read.schemas)]),
+        json!([["object", "object"], [null, "object"]])
     );
     assert_eq!(folder.read("log"), "");
 }
@@ -294,7 +308,7 @@ fn factories_partials_and_instances_are_environments_and_no_tool_is_called_to_fi
 fn every_instance_is_closed_also_after_an_exception_and_a_timeout() {
     let folder = folder(&[("games.py", GAMES)]);
     let mut env = folder
-        .start(&declared("Closing", "timeout: 2"), true)
+        .start(&declared("Closing", "timeout: 2"), Read)
         .unwrap();
     for (turn, said) in [
         ("raise", "ZeroDivisionError"),
@@ -324,14 +338,14 @@ fn the_model_reads_the_new_text_of_an_observation_once() {
         ),
         (r#"show: "messages.-1.content""#, "Guess.\nGo.", "No."),
     ] {
-        let mut env = folder.start(&declared("History", options), true).unwrap();
+        let mut env = folder.start(&declared("History", options), Read).unwrap();
         for _ in 0..2 {
             assert_eq!(reset(&mut env, 0), opening);
             assert_eq!(say(&mut env, "1").unwrap().said, [reply]);
         }
     }
     let mut env = folder
-        .start(&declared("History", r#"show: "question""#), true)
+        .start(&declared("History", r#"show: "question""#), Read)
         .unwrap();
     let failed = ask(
         &mut env,

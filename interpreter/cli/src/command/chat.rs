@@ -78,7 +78,10 @@ fn checkpoint(word: &str) -> Outcome<String> {
     // `policy.new` is a save under way, and `policy-base` is the model before training.
     let speaks = |path: &PathBuf| {
         path.extension().is_none()
-            && !path.to_string_lossy().ends_with("-base")
+            && !path
+                .to_string_lossy()
+                .strip_suffix("-base")
+                .is_some_and(|trained| std::path::Path::new(trained).exists())
             && Config::load(path).is_ok_and(|c| c.head == HeadKind::Language)
     };
     let mut models: Vec<PathBuf> = entries

@@ -20,7 +20,7 @@ const TEMPLATES: &str = "additional_chat_templates/";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Weights {
     Fetch,
-    Leave,
+    Skip,
 }
 
 /// The directory of a checkpoint in the cache, with these parts; with only its configuration if that is refused. The hub is
@@ -40,7 +40,7 @@ pub fn resolve(
                 .is_some_and(|files| lacking(&files, parts).is_none())
         };
         is_refused(&there.folder)
-            || is_whole(there) && (serves(there) || weights == Weights::Leave && is_listed())
+            || is_whole(there) && (serves(there) || weights == Weights::Skip && is_listed())
     };
     if let Some(there) = there.as_ref().filter(is_done) {
         return Ok(there.folder.clone());
@@ -48,7 +48,7 @@ pub fn resolve(
     match (Remote::open(settings, name, say), there.filter(serves)) {
         (Ok(remote), _) => fetch(remote, parts, weights),
         // Whatever else the hub has of it, this works. That is said when the weights are asked for.
-        (Err(_), Some(there)) if weights == Weights::Leave => Ok(there.folder),
+        (Err(_), Some(there)) if weights == Weights::Skip => Ok(there.folder),
         (Err(refused), Some(there)) => Ok(remote::instead(there, &refused, settings, name, say)),
         (Err(refused), None) => Err(refused),
     }

@@ -12,7 +12,7 @@ use super::{Parts, adapter, from_hub, is_id};
 /// A checkpoint on the hub that a program names, itself or as the base of an adapter.
 #[derive(Debug)]
 pub struct HubModel {
-    /// Its id.
+    /// The repository on the hub.
     pub id: String,
     span: Span,
     parts: Parts,
@@ -30,7 +30,7 @@ pub struct Unavailable {
 }
 
 impl HubModel {
-    /// Those of a program, each once.
+    /// The hub models of a program, each once.
     pub fn all(graph: &Graph, folder: &Path) -> Vec<HubModel> {
         let mut found: Vec<HubModel> = vec![];
         for model in &graph.models {
@@ -62,6 +62,6 @@ impl HubModel {
 
     /// Brings its configuration and its tokenizer into the cache; only the configuration if that is refused.
     pub fn preview(&self, say: &dyn Fn(&str)) -> Result<(), Unavailable> {
-        from_hub(&self.id, self.span, (self.parts, Weights::Leave), say).map(drop)
+        from_hub(&self.id, self.span, (self.parts, Weights::Skip), say).map(drop)
     }
 }

@@ -56,11 +56,25 @@ def import_code(target: dict[str, Any]) -> ModuleType:
         sys.path.insert(0, target["folder"])
         return importlib.import_module(name)
     path = Path(name)
-    if root := package_root(path):
+    root = package_root(path)
+    return import_in_package(path, root) if root else import_file(name)
+
+
+def import_in_package(path: Path, root: Path) -> ModuleType:
+    sys.path.append(str(path.parent))
+    init = root / "__init__.py"
+    if init.is_file() and root.name.isidentifier() and root.name not in sys.stdlib_module_names:
+        package = root.name
         sys.path.insert(0, str(root.parent))
-        sys.path.append(str(path.parent))
-        return importlib.import_module(".".join(path.relative_to(root.parent).with_suffix("").parts).removesuffix(".__init__"))
-    return import_file(name)
+    else:
+        # The folder's own name cannot be imported, or would hide another module.
+        package = "reward_package"
+        module = sys.modules[package] = ModuleType(package)
+        module.__path__, module.__package__ = [str(root)], package
+        if init.is_file():
+            module.__file__ = str(init)
+            importlib.machinery.SourceFileLoader(package, str(init)).exec_module(module)
+    return importlib.import_module(".".join([package, *path.relative_to(root).with_suffix("").parts]).removesuffix(".__init__"))
 
 
 def attribute(module: ModuleType, name: str) -> Any:

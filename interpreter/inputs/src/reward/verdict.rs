@@ -48,8 +48,10 @@ impl Patterns {
             LABELS.join("|")
         );
         let (line, sentence) = (r"(?m:^)[#*_ \t]*", r#"(?:(?m:^)|[.!?,;{]\s*)["'>#*_ \t-]*"#);
+        // The closing brackets tell a result from the first entry of a matrix.
+        let bracketed = format!(r"\[\[[*\s]*{result}(?:\s*/\s*[0-9]+)?[*\s]*\]\]");
         let marks = [
-            (r"\[\[|<score>|\[result\]".to_string(), Repeats::LastCounts),
+            (r"<score>|\[result\]".to_string(), Repeats::LastCounts),
             (
                 format!(r"\b{WHOLE}[ _]{label}[:=]|{line}{WHOLE}[ _]{label}\r?\n"),
                 Repeats::LastCounts,
@@ -66,7 +68,10 @@ impl Patterns {
             )
         };
         Patterns {
-            marked: marks.map(marked).into(),
+            marked: [(regex(&bracketed), Repeats::LastCounts)]
+                .into_iter()
+                .chain(marks.map(marked))
+                .collect(),
             bare: regex(bare),
         }
     }
@@ -176,6 +181,7 @@ mod tests {
                 "Score: 9\nScore: 3\nOverall score: 6\nStyle score: 2",
                 Some(6.0),
             ),
+            ("Score: 8\nThe matrix [[1, 2], [3, 4]] is right", Some(8.0)),
             ("My score: 4", Some(4.0)),
             ("Score: 7\n- 2 steps are missing", Some(7.0)),
             ("Score: 1e-1", Some(0.1)),

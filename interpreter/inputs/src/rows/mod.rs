@@ -122,7 +122,7 @@ impl Row {
         place(self.number, self.line)
     }
 
-    /// Its cells of the columns [`FOR_REWARDS`].
+    /// The row's cells in the columns [`FOR_REWARDS`].
     pub fn for_rewards(&self) -> Map<String, Json> {
         let cell = |name| Some((String::from(name), self.object.get(name)?.clone()));
         FOR_REWARDS.into_iter().filter_map(cell).collect()
@@ -301,7 +301,7 @@ pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
     wrong.map_or(Ok(table), |d| Err(Box::new(d)))
 }
 
-/// Those of [`FOR_REWARDS`] that are read with a data set: none unless a reward could ask for them.
+/// The columns of [`FOR_REWARDS`] that are read with a data set: none unless a reward could ask for them.
 fn for_rewards(data: &Data) -> &'static [&'static str] {
     if data.has_python_reward {
         &FOR_REWARDS

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rlhf_inputs::reward::episodes::{Environment, Outcome, Request};
+use rlhf_inputs::reward::episodes::{Environment, Outcome, Request, Rewards};
 use rlhf_inputs::reward::{Pool, Python, START, Setting};
 use rlhf_inputs::rows::{Column, Table, load};
 use rlhf_lang::compile::{self, compile};
@@ -67,10 +67,10 @@ impl Folder {
         scored.map(|scored| scored.values).map_err(|d| d.message)
     }
 
-    pub fn start(&self, env: &str, is_scored: bool) -> Result<Environment, String> {
+    pub fn start(&self, env: &str, rewards: Rewards) -> Result<Environment, String> {
         Environment::start(
             &graph(env).rewards[0],
-            is_scored,
+            rewards,
             self.dir.path(),
             &self.python,
         )

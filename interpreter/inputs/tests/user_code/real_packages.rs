@@ -72,7 +72,7 @@ fn a_task_of_reasoning_gym_is_that_of_its_seed() {
     );
     let task: serde_json::Value = serde_json::from_str(&folder.read("task")).unwrap();
     let env = r#"env e() = python("std.envs:ReasoningGym", turns: 1, args: { task: "countdown", max_numbers: 4 })"#;
-    let mut env = folder.start(env, true).unwrap();
+    let mut env = folder.start(env, Read).unwrap();
     let answer = format!("<answer>{}</answer>", task["answer"].as_str().unwrap());
     for (turn, is_right) in [
         (format!("So {answer}"), true),
@@ -106,7 +106,7 @@ fn games_of_textarena_and_gem_are_won_by_bisection_in_the_same_way_for_one_seed(
         ),
     ] {
         let mut env = folder
-            .start(&format!("env e() = python({source}, turns: 9)"), true)
+            .start(&format!("env e() = python({source}, turns: 9)"), Read)
             .unwrap();
         let mut play = |seed| {
             let opening = reset(&mut env, seed);

@@ -122,7 +122,7 @@ impl<'a> Play<'a> {
             Some(form) => self
                 .setup
                 .tokens
-                .read_calls(form, asked, tokens, &self.env.tools),
+                .read_calls(form, asked, tokens, &self.env.schemas),
             None => (Message::new("assistant", &text), vec![]),
         };
         self.episodes[e].messages.push(message);
@@ -161,7 +161,12 @@ impl<'a> Play<'a> {
         let failures: Vec<_> = self.failures.drain(..).flatten().collect();
         let judged = self.env.judge(&failures, self.episodes.len())?;
         let mut warnings = Vec::from_iter(judged.map(|d| Fault::from(Box::new(d))));
-        warnings.extend(self.env.remarks.drain(..).map(|d| Fault::from(Box::new(d))));
+        warnings.extend(
+            self.env
+                .warnings
+                .drain(..)
+                .map(|d| Fault::from(Box::new(d))),
+        );
         let name = &self.env.declared.name;
         if let Some(e) = self
             .episodes

@@ -291,7 +291,7 @@ impl<'a> Context<'a> {
     }
 
     /// Shows a warning that this rank alone finds, unless it has shown one under this key.
-    pub fn tell_once(&mut self, key: String, fault: Fault) {
+    pub fn warn_once_on_rank(&mut self, key: String, fault: Fault) {
         if !self.said.contains(&key) {
             self.said.push(key);
             self.tell(fault);

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use rlhf_inputs::reward::Python;
-use rlhf_inputs::reward::episodes::Environment;
+use rlhf_inputs::reward::episodes::{Environment, Rewards};
 use rlhf_kernels::philox;
 use rlhf_lang::graph::{Node, NodeKind, RewardId, RolloutId, Scope, With};
 use rlhf_plan::job::Job;
@@ -35,14 +35,14 @@ pub(super) fn start(
             && !started.contains_key(env)
         {
             let declared = &job.graph.rewards[env.0 as usize];
+            let rewards = if job.graph.reads_reward(*env) {
+                Rewards::Read
+            } else {
+                Rewards::Unread
+            };
             started.insert(
                 *env,
-                Environment::start(
-                    declared,
-                    job.graph.reads_reward(*env),
-                    Path::new(&job.base),
-                    python,
-                )?,
+                Environment::start(declared, rewards, Path::new(&job.base), python)?,
             );
         }
     }

@@ -249,7 +249,7 @@ impl Context<'_> {
                     && let Some(lost) = stored.merge_loss(dtype, base).map_err(|f| f.at(span))?
                 {
                     let warning = rounded_away(checkpoint, lost, base).at(span);
-                    self.tell_once(warning.diagnostic.message.clone(), warning);
+                    self.warn_once_on_rank(warning.diagnostic.message.clone(), warning);
                 }
                 if let Some(remark) = stored.remark() {
                     self.warn_once(remark.at(span));

@@ -220,7 +220,7 @@ impl Context<'_> {
         let help = format!(
             "`{name}-adapter` has all of it: load that with PEFT, or as a checkpoint with the same `lora:`"
         );
-        self.tell_once(key, Fault::new(message).at(declared.span).help(help));
+        self.warn_once_on_rank(key, Fault::new(message).at(declared.span).help(help));
     }
 
     /// Writes `<run>/<model>-base` once, on rank 0, for new adapters on a merged one: no other checkpoint has their base.

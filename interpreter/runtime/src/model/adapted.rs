@@ -336,7 +336,7 @@ impl Model {
         Some((at, all.reshape([-1]).narrow(0, own.start, length(&own))))
     }
 
-    /// What a plain model in this layout would have of a parameter, with its adapter merged and not yet rounded: where it
+    /// This rank's shard of a parameter, with its adapter merged and not yet rounded: where it
     /// would begin in [`Model::flat`], and its numbers. In four bits they are valid until the next are asked for.
     pub(super) fn merged_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
         let ((own, _), (at, base)) = (

@@ -270,12 +270,12 @@ impl Mixture<'_> {
         let scores = &routed.probabilities;
         match (self.slope, self.routing.scoring) {
             (None, _) => {}
-            (Some(slope), Scoring::Softmax) => d_probabilities += slope,
+            (Some(balance), Scoring::Softmax) => d_probabilities += balance,
             // The balance loss reads p = s / Σs, so ds = (dp − Σ dp·p) / Σs.
-            (Some(slope), Scoring::Sigmoid { .. }) => {
-                let (slope, sum) = (slope.to_kind(kind), score_sums(scores));
-                let along = (scores * &slope).sum_dim_intlist(-1, true, kind) / &sum;
-                d_probabilities += (slope - along) / sum;
+            (Some(balance), Scoring::Sigmoid { .. }) => {
+                let (balance, sum) = (balance.to_kind(kind), score_sums(scores));
+                let along = (scores * &balance).sum_dim_intlist(-1, true, kind) / &sum;
+                d_probabilities += (balance - along) / sum;
             }
         }
         let d_logits = match self.routing.scoring {

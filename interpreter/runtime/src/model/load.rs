@@ -127,7 +127,7 @@ impl Checkpoint {
         );
         let adapted = layout.parameters.iter().filter(|p| changes.adapts(&p.name));
         for parameter in MergeLoss::sample(adapted.collect()) {
-            let Some(before) = self.unchanged(parameter, dtype, base)? else {
+            let Some(before) = self.base_parameter(parameter, dtype, base)? else {
                 continue;
             };
             let after = changes.merged(parameter, before.shallow_clone(), dtype)?;
@@ -224,7 +224,7 @@ impl Checkpoint {
         self.check(drawn)?;
         let model = Model::blank(&self.config, dtype, part)?;
         for parameter in &model.layout.parameters {
-            let Some(mut value) = self.unchanged(parameter, dtype, part.base)? else {
+            let Some(mut value) = self.base_parameter(parameter, dtype, part.base)? else {
                 continue;
             };
             if let Some(changes) = self.changes.as_ref().filter(|_| self.merges) {
@@ -236,7 +236,12 @@ impl Checkpoint {
     }
 
     /// A whole parameter before the adapter's factors are added, for a model that holds its layers as `base`.
-    fn unchanged(&self, parameter: &Parameter, dtype: Dtype, base: Base) -> Result<Option<Tensor>> {
+    fn base_parameter(
+        &self,
+        parameter: &Parameter,
+        dtype: Dtype,
+        base: Base,
+    ) -> Result<Option<Tensor>> {
         let replaced = self
             .changes
             .as_ref()

@@ -38,7 +38,7 @@ pub(super) struct Changes {
 /// The tensors of an adapted module.
 struct LowRank {
     scale: Scale,
-    /// Its place in A and B, where those adapt the stacked experts of a layer.
+    /// The module's block in A and B, where those adapt the stacked experts of a layer.
     block: Option<Block>,
     /// `[rank, in]`; of an embedding `[rank, vocabulary]`.
     a: Option<String>,

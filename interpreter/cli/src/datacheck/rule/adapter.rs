@@ -44,7 +44,7 @@ pub fn check(model: &Model, span: Span, folder: &Path) -> Option<Diagnostic> {
                     "the adapter `{checkpoint}` is merged into the base of `{name}`, since {why}"
                 ),
                 format!(
-                    "the new adapters stand on `{name}-base`, a whole checkpoint that the run saves{}",
+                    "the new adapters' base is `{name}-base`, a whole checkpoint that the run saves{}",
                     remedy.unwrap_or_default()
                 ),
             )

@@ -73,7 +73,8 @@ def work(line: socket.socket, target: Json, source: Any) -> NoReturn:
 
 def answer(game: Game, request: Json) -> Json:
     if request["do"] == "describe":
-        return {"tools": game.tools, "has_state": game.has_state, "closes": game.closes, "remarks": game.remarks()}
+        tools = {"tools": game.tools, "schemas": game.schemas()}
+        return tools | {"has_state": game.has_state, "closes": game.closes, "warnings": game.warnings()}
     if request["do"] == "reset":
         seed(request["seed"])
         found = Outcome([game.reset(request["arguments"], request["seed"])])

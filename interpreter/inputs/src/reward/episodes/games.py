@@ -38,7 +38,11 @@ class Game:
         self.tools = [of_function(function) for function in functions]
         self.functions = {tool["function"]["name"]: function for tool, function in zip(self.tools, functions, strict=True)}
 
-    def remarks(self) -> list[Json]:
+    def schemas(self) -> list[Json]:
+        """The schemas that arguments are held to. Those that the model reads call any unknown class an object."""
+        return [of_function(function, unknown=None) for function in self.functions.values()]
+
+    def warnings(self) -> list[Json]:
         """Warnings for the start of a run."""
         untyped = [
             f"`{name}` of `{tool['function']['name']}`"
@@ -46,9 +50,9 @@ class Game:
             for name, schema in tool["function"]["parameters"]["properties"].items()
             if list(schema) == ["description"] and inspect.signature(function).parameters[name].annotation is inspect.Parameter.empty
         ]
-        what = f"has tool arguments without a type annotation: {', '.join(untyped)}"
+        message = f"has tool arguments without a type annotation: {', '.join(untyped)}"
         advice = "the model is told no type, and a value that reads as a number is passed as one; write `a: int` or `a: str`"
-        return [{"code": "D312", "what": what, "help": advice}] if untyped else []
+        return [{"code": "D312", "message": message, "help": advice}] if untyped else []
 
     def close(self) -> None:
         pass

@@ -15,7 +15,7 @@ use super::answer::Failure;
 use super::{HOPELESS, Python, is_over};
 use crate::tokens::tool_calls::ToolCall;
 use crate::{Result, failure};
-use supervisor::{Answer, Remark, Supervisor};
+use supervisor::{Answer, Supervisor, Warning};
 
 /// What is asked for an episode. It has one request at a time, and begins with `Reset`.
 #[derive(Debug, Serialize)]
@@ -47,18 +47,27 @@ pub struct Failed(Failure);
 /// An episode's number with what came of its request.
 pub type News = (usize, std::result::Result<Outcome, Failed>);
 
+/// Whether a program reads what the episodes of an environment earn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rewards {
+    Read,
+    Unread,
+}
+
 /// A running environment.
 pub struct Environment {
     /// As the program declares it.
     pub declared: Reward,
     /// The JSON schemas of its tools; none where it reads text.
     pub tools: Vec<Json>,
+    /// The schemas that arguments are held to, which allow any value for a class that JSON has no type for.
+    pub schemas: Vec<Json>,
     /// Whether an episode is lost with its worker.
     pub has_state: bool,
     /// Warnings from its start that have not been shown yet.
-    pub remarks: Vec<Diagnostic>,
+    pub warnings: Vec<Diagnostic>,
     supervisor: Supervisor,
-    restart: (bool, PathBuf, Python),
+    restart: (Rewards, PathBuf, Python),
     /// The episode on each seat, and the seats that have a request.
     seats: Vec<Option<usize>>,
     asked: BTreeMap<usize, usize>,
@@ -76,11 +85,10 @@ impl Failed {
 }
 
 impl Environment {
-    /// Imports the user's file and constructs one instance, or connects to the server. `base` is the program's folder;
-    /// `is_scored` says whether the program reads what episodes earn.
+    /// Imports the user's file and constructs one instance, or connects to the server. `base` is the program's folder.
     pub fn start(
         declared: &Reward,
-        is_scored: bool,
+        rewards: Rewards,
         base: &Path,
         python: &Python,
     ) -> Result<Environment> {
@@ -88,22 +96,32 @@ impl Environment {
             supervisor,
             Answer {
                 tools,
+                schemas,
                 has_state,
-                remarks,
+                warnings,
                 ..
             },
-        ) = Supervisor::start(declared, is_scored, base, python)?;
-        let warning = |Remark { code, what, help }| {
-            Diagnostic::warning(&code, declared.span, format!("`{}` {what}", declared.name))
-                .help(help)
+        ) = Supervisor::start(declared, rewards, base, python)?;
+        let warning = |Warning {
+                           code,
+                           message,
+                           help,
+                       }| {
+            Diagnostic::warning(
+                &code,
+                declared.span,
+                format!("`{}` {message}", declared.name),
+            )
+            .help(help)
         };
         Ok(Environment {
             declared: declared.clone(),
             tools,
+            schemas,
             has_state,
-            remarks: remarks.into_iter().map(warning).collect(),
+            warnings: warnings.into_iter().map(warning).collect(),
             supervisor,
-            restart: (is_scored, base.into(), python.clone()),
+            restart: (rewards, base.into(), python.clone()),
             seats: vec![],
             asked: BTreeMap::new(),
             has_succeeded: false,
@@ -171,9 +189,8 @@ impl Environment {
                 Err(failure) => {
                     let lost = std::mem::take(&mut self.asked).into_values();
                     news.extend(lost.map(|episode| (episode, Err(Failed(failure.clone())))));
-                    let (is_scored, base, python) = &self.restart;
-                    self.supervisor =
-                        Supervisor::start(&self.declared, *is_scored, base, python)?.0;
+                    let (rewards, base, python) = &self.restart;
+                    self.supervisor = Supervisor::start(&self.declared, *rewards, base, python)?.0;
                 }
             }
         }

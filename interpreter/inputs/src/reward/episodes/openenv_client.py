@@ -68,7 +68,10 @@ class Remote(Game):
             self.socket.recv(timeout=2)
         self.socket.close()
 
-    def remarks(self) -> list[Json]:
+    def schemas(self) -> list[Json]:
+        return self.tools
+
+    def warnings(self) -> list[Json]:
         """Plays one seed three times. A server that needs arguments to reset, or has no room for a second session, is not judged."""
         try:
             first, again = self.trial(), self.trial()
@@ -80,7 +83,7 @@ class Remote(Game):
             return []
         unlike = [part for part in first if any(play[part] != first[part] for play in plays)]
         advice = "the episodes of a group are different games, so their mean is no baseline, and a run cannot be repeated"
-        return [{"code": "R407", "what": f"ignores its seed: {unlike[0]} differed", "help": advice}] if unlike else []
+        return [{"code": "R407", "message": f"ignores its seed: {unlike[0]} differed", "help": advice}] if unlike else []
 
     def trial(self) -> Json:
         opening = self.reset({}, 1)

@@ -12,6 +12,7 @@ use rlhf_lang::graph::{Reward, RewardSource};
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
+use super::Rewards;
 use crate::Result;
 use crate::reward::answer::Failure;
 use crate::reward::json_lines::Line;
@@ -44,7 +45,8 @@ pub(super) struct Answer {
     pub tools: Vec<Json>,
     pub has_state: bool,
     pub closes: bool,
-    pub remarks: Vec<Remark>,
+    pub schemas: Vec<Json>,
+    pub warnings: Vec<Warning>,
     pub said: Vec<String>,
     pub reward: f64,
     pub done: bool,
@@ -53,9 +55,9 @@ pub(super) struct Answer {
 
 /// A warning about an environment, which continues a sentence that begins with its name.
 #[derive(Deserialize)]
-pub(super) struct Remark {
+pub(super) struct Warning {
     pub code: String,
-    pub what: String,
+    pub message: String,
     pub help: String,
 }
 
@@ -74,7 +76,7 @@ impl Supervisor {
     /// Starts the process, and gives what its first worker says of the environment.
     pub(super) fn start(
         env: &Reward,
-        is_scored: bool,
+        rewards: Rewards,
         base: &Path,
         python: &Python,
     ) -> Result<(Supervisor, Answer)> {
@@ -82,7 +84,7 @@ impl Supervisor {
         let mut target = json!({
             "parent": std::process::id(), "file": "", "url": "", "params": params, "secrets": env.secrets,
             "timeout": env.timeout, "start": python.start.as_secs_f64(), "closing": CLOSING.as_secs_f64(),
-            "show": env.options.show, "is_scored": is_scored,
+            "show": env.options.show, "is_scored": rewards == Rewards::Read,
         });
         let (code, span, help) = match &env.source {
             RewardSource::Python {

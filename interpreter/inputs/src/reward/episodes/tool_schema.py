@@ -12,10 +12,11 @@ import typing
 from collections.abc import Callable
 from typing import Any
 
-TYPES = {int: "integer", float: "number", str: "string", bool: "boolean", type(None): "null"}
+TYPES = {int: "integer", float: "number", str: "string", bool: "boolean", dict: "object", type(None): "null"}
 
 
-def of_function(function: Callable[..., Any]) -> dict[str, Any]:
+def of_function(function: Callable[..., Any], unknown: str | None = "object") -> dict[str, Any]:
+    """`unknown` is the type of classes that JSON has no name for, such as `Path`; None lets any value pass for them."""
     named = [p for p in inspect.signature(function).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
     while isinstance(function, functools.partial):
         named, function = [p for p in named if p.name not in function.keywords], function.func
@@ -23,15 +24,17 @@ def of_function(function: Callable[..., Any]) -> dict[str, Any]:
     sections = dict(zip(parts[::2], parts[1::2], strict=True))
     entries = re.split(r"^\s*(\w+)(?: \(.*?\))?:", sections.get("Args", ""), flags=re.MULTILINE)
     about = {name: " ".join(text.split()) for name, text in zip(entries[1::2], entries[2::2], strict=True)}
-    hints = {p.name: type(p.default) for p in named if isinstance(p.default, int | float | str)} | typing.get_type_hints(function)
-    properties = {p.name: of_type(hints.get(p.name, Any)) | {"description": about.get(p.name, "")} for p in named}
+    # `rate=1` does not say that a rate is whole.
+    by_default = {bool: bool, int: float, float: float, str: str}
+    hints = {p.name: by_default.get(type(p.default), Any) for p in named} | typing.get_type_hints(function)
+    properties = {p.name: of_type(hints[p.name], unknown) | {"description": about.get(p.name, "")} for p in named}
     parameters: dict[str, Any] = {"type": "object", "properties": properties}
     if required := [p.name for p in named if p.default is p.empty]:
         parameters["required"] = required
     schema = tool(function.__name__, description.strip(), parameters)
     if "return" in hints:
         returns = {"description": sections["Returns"].strip()} if "Returns" in sections else {}
-        schema["function"]["return"] = of_type(hints["return"]) | returns
+        schema["function"]["return"] = of_type(hints["return"], unknown) | returns
     return schema
 
 
@@ -39,10 +42,10 @@ def tool(name: str, description: str, parameters: dict[str, Any]) -> dict[str, A
     return {"type": "function", "function": {"name": name, "description": description, "parameters": parameters}}
 
 
-def of_type(hint: Any) -> dict[str, Any]:
+def of_type(hint: Any, unknown: str | None) -> dict[str, Any]:
     origin, args = typing.get_origin(hint) or hint, typing.get_args(hint)
     if origin in (typing.Union, types.UnionType):
-        some = [of_type(arg) for arg in args if arg is not type(None)]
+        some = [of_type(arg, unknown) for arg in args if arg is not type(None)]
         nullable = {"nullable": True} if len(some) < len(args) else {}
         if len(some) == 1:
             return some[0] | nullable
@@ -50,11 +53,12 @@ def of_type(hint: Any) -> dict[str, Any]:
             return {"type": sorted(one["type"] for one in some)} | nullable
         return {"anyOf": some} | nullable
     if origin is typing.Literal:
-        return of_type(type(args[0])) | {"enum": list(args)}
+        return of_type(type(args[0]), unknown) | {"enum": list(args)}
     if origin is list:
-        return {"type": "array"} | ({"items": of_type(args[0])} if args else {})
+        return {"type": "array"} | ({"items": of_type(args[0], unknown)} if args else {})
     if origin is tuple:
-        return {"type": "array"} | ({"prefixItems": [of_type(arg) for arg in args]} if args and ... not in args else {})
+        return {"type": "array"} | ({"prefixItems": [of_type(arg, unknown) for arg in args]} if args and ... not in args else {})
     if origin is dict and args:
-        return {"type": "object", "additionalProperties": of_type(args[1])}
-    return {} if hint is Any else {"type": TYPES.get(origin, "object")}
+        return {"type": "object", "additionalProperties": of_type(args[1], unknown)}
+    kind = None if hint is Any else TYPES.get(origin, unknown)
+    return {"type": kind} if kind else {}

@@ -40,7 +40,7 @@ enum Position {
 pub struct ToolCall {
     pub name: String,
     pub arguments: Map<String, Json>,
-    /// What the model called it, in forms that have this.
+    /// The id that the model gave it, in forms that have this.
     #[serde(skip_serializing)]
     pub id: Option<String>,
 }
