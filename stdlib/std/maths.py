@@ -27,12 +27,12 @@ UNITS = (
     "mm|millimet(?:er|re)s? cm|centimet(?:er|re)s? m|met(?:er|re)s? km|kilomet(?:er|re)s? inch(?:es)? ft|feet|foot "
     "yds?|yards? mi|miles? mg|milligrams? g|grams? kg|kilograms? lbs?|pounds? oz|ounces? ml|millilit(?:er|re)s? "
     r"l|lit(?:er|re)s? s|secs?|seconds? mins?|minutes? h|hrs?|hours? days? weeks? months? yrs?|years? a\.?m p\.?m "
-    "cents? dollars? north south east west increase decrease profit|gain loss"
+    "cents? dollars? north south east west increase decrease profit|gain loss mph kph c|celsius f|fahrenheit"
 )
 POWERS = (r"\^\{?2|\bsq(?:uared?)?\b", r"\^\{?3|\bcub(?:ic|ed)\b")
 SCALES = {"dozen": "12", "hundred": "10^2", "thousand": "10^3", "million": "10^6", "billion": "10^9", "trillion": "10^12"}
 ABBREVIATION = r"(?:[mck]m|ft|yds?|mi|[mk]g|lbs?|oz|m[lL]|hrs?|yrs?|sq|mph|kph|[kMG]?Hz|[ap]\.m|(?<=\d )[ap]m)\b"
-NO_UNIT = r"(?i)\b(?:not|wrong|factorial|plus|minus|halves|thirds|(?:four|fif|six|ten)ths)\b|\d[ ~]+(?:squared|cubed)"
+NO_UNIT = r"(?i)\b(?:not|wrong|factorial|plus|minus|halves|thirds|(?:four|fif|six|seven|eigh|nin|ten|hundred)ths)\b|\d[ ~]+(?:squared|cubed)"
 
 # A word has a vowel and is no run of the alphabet, so that `xy`, `mgh` and `abc` remain products.
 WORD = (
@@ -41,6 +41,7 @@ WORD = (
     r"(?:['’][a-z]+)?(?![a-zA-Z])"
 )
 HEDGE = r"(?i)\b(?:or|maybe|perhaps|possibly|alternatively|(?:could|might|may)(?: also)? be)\b"
+RETRACTION = r"(?i)\b(?:wait|actually|correction)\b"
 CLAUSE_END = r"\. (?!Or\b|Maybe|Perhaps)(?=[A-Z])|[,( ]+(?:because|since|as|which)\b"
 LEAD_IN = r"(?i)\banswer[ *]*(?::|is\b[ *]*:?)"
 
@@ -50,7 +51,7 @@ NOTATION = (
     (r"(?<=[\w)])\*\*(?=[\d(])", "^"),
     (r"(?<!\\)\\(?:[,;: ]|q?quad\b)|~|[^\S\n]", " "),
     (r"\\?\$|(?<!\\)\\[()\[\]]|\*\*", ""),
-    (r"\\mathrm\s*\{([deiCP])\}", r" \1"),
+    (r"\\mathrm\s*\{([deijxyzCP])\}", r" \1"),
     (r"\\(?:text(?:bf|it|rm|normal)?|mbox|mathrm)\s*\{ *([^{}]*)\}", r" ~\1 "),
     (r"(?s)\\begin\{.*\\end\{", lambda environment: environment[0].replace("\n", " ")),
     (r" +", " "),
@@ -65,7 +66,14 @@ NOTATION = (
     (r"³", "^3"),
     (r" ?~?\b(?:percent|per cent)\b", "%"),
     (r"(?<![\d.^_])\d{1,3}(?: \d{3})+(?!\d)", lambda number: number[0].replace(" ", "")),
-    (rf"(?<=\d) ~?({'|'.join(SCALES)})\b", lambda scale: rf"\times {SCALES[scale[1]]}"),
+    (rf"(?i)(?<=[\d}}]) ?~?({'|'.join(SCALES)})\b", lambda scale: rf"\times {SCALES[scale[1].lower()]}"),
+    (r"(?i)\b(?:the )?square root of (\d+)", r"\\sqrt{\1}"),
+    (r"(?i)\b(?:negative|minus) (?=[\d\\])", "-"),
+    (r"(?<=\d) (?:over|out of|divided by) (?=\d)", "/"),
+    (r"(?<=\d) times (?=[\d\\])", r"\\times "),
+    (r"\b(?:less|fewer|smaller) than (?=\d)", "x<"),
+    (r"\b(?:greater|more|larger) than (?=\d)", "x>"),
+    (r"(\d*)\.(\d*)\\overline\{(\d+)\}", lambda m: rf"\frac{{{m[1]}{m[2]}{m[3]}-0{m[1]}{m[2]}}}{{{'9' * len(m[3])}{'0' * len(m[2])}}}"),
     (r"(?<![\w.])(\d+(?:\.\d+)?)[eE]\+?(-?\d+)\b", r"\1\\times 10^{\2}"),
     (r"(?<=\d) ?[x×*] ?10\^\{?(-?\d+)\}?", r"\\times 10^{\1}"),
     (r"\^(-\d+|\d{2,})", r"^{\1}"),
@@ -127,7 +135,8 @@ def candidates_of(text: str, prose: str | None) -> list[str]:
         if prose:
             return [line if spelling(line) == spelling(prose) else clause]
         if found := formulas(clause):
-            return found[0]
+            retraction = re.search(RETRACTION, rest[len(clause) :])
+            return (retraction and formulas(retraction.string[retraction.end() :]) or found[:1])[-1]
         if clause == rest and "is" not in mark[0]:
             return []
     if prose:
@@ -245,6 +254,8 @@ def same(gold: str, candidate: str) -> bool:
     (left, left_units), (right, right_units) = without_units(gold), without_units(candidate)
     if not (left_units <= right_units or right_units <= left_units):
         return False
+    if ":" in left and re.search(r"(?i)(?<![a-z])[ap]\.?m\b", gold + " " + candidate):  # A time of day is no ratio.
+        return re.findall(r"[1-9]\d*", left) == re.findall(r"[1-9]\d*", right) and ":" in right
     if re.search(WORD, left):
         # Sentences agree in their words, and in the formulas between these.
         ours, theirs = (re.split(f"({WORD})", text.replace("~", "")) for text in (left, right))

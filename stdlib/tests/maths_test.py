@@ -109,9 +109,28 @@ class Equal(unittest.TestCase):
             (r"10\% \text{ decrease}", r"10\% \text{ increase}", False),
             (r"5 \text{ cm}^2", r"5 \text{ cm}^3", False),
             (r"5 \text{ square cm}", r"5 \text{ cm}^2", True),
+            (r"\frac{1}{2} \text{ Million}", "1/2", False),
+            (r"3 \text{ eighths}", "3", False),
+            (r"2:15 \text{ p.m.}", r"4:30\text{ p.m.}", False),
+            ("4:30", r"4:30\text{ p.m.}", True),
+            (r"30^\circ F", r"30^\circ C", False),
+            ("5 mph", "5 kph", False),
+            ("2 + 3", r"2+3\mathrm{j}", False),
+            (r"0.1\overline{6}", r"\frac16", True),
         ]:
             self.assertEqual(equal(rf"\boxed{{{response}}}", answer), is_right, response)
         self.assertRaises(ValueError, equal, "None", None)
+
+    def test_operators_in_words_and_retractions_count(self) -> None:
+        for said, right, wrong in [
+            ("negative 5.", "-5", "5"),
+            ("the square root of 5.", r"\sqrt5", "5"),
+            ("3 out of 4.", "3/4", "3"),
+            ("2 times pi", r"2\pi", "2"),
+            ("less than 5.", "x < 5", "5"),
+            ("5. Wait, no. It is 7.", "7", "5"),
+        ]:
+            self.assertEqual([equal(f"The answer is {said}", answer) for answer in (right, wrong)], [True, False], said)
 
     def test_variables_are_no_units(self) -> None:
         self.check("2ab", box("2ba"), box("2"))

@@ -59,6 +59,12 @@ fn a_value_without_quotes_gets_the_type_of_its_schema() {
             "all",
             r#""all""#,
         ),
+        (json!({ "type": "string", "enum": ["a"] }), "zz", "!"),
+        (
+            json!({ "type": "array", "prefixItems": [{}, {}] }),
+            "[1, 2, 3]",
+            "!",
+        ),
         (json!({}), "20", "20"),
         (json!({}), "007", r#""007""#),
     ] {
@@ -94,6 +100,7 @@ fn a_value_with_quotes_gets_the_type_of_its_schema_too() {
         (json!("boolean"), r#""false""#, r#"{"x":false}"#),
         (json!("string"), "20", r#"{"x":"20"}"#),
         (json!("string"), "[1]", "!"),
+        (json!("string"), "1.10", "!"),
         (json!("array"), r#""[1]""#, r#"{"x":[1]}"#),
         (json!(["integer", "string"]), r#""20""#, r#"{"x":"20"}"#),
     ] {
@@ -198,6 +205,7 @@ fn a_draft_in_a_thought_is_no_call() {
         ("", format!("<think>I could write {draft}"), false),
         ("", format!("{draft} No.</think>{real}"), true),
         ("", format!("{real}<think>{draft}</think>"), true),
+        ("", format!("I use no <think> tag.\n{real}"), true),
         ("<think>\n", format!("I could write {draft}"), false),
         (
             "<think>\n",

@@ -1,32 +1,36 @@
 //! The result in a judge's answer. Where one would have to guess, there is none.
 
+use std::borrow::Cow;
 use std::sync::LazyLock;
 
 use regex::{Captures, Regex};
 use rlhf_lang::graph::Elem;
 use serde_json::Value as Json;
 
+use crate::tokens::tool_calls::THOUGHTS;
+
 const LABELS: [&str; 4] = ["score", "rating", "grade", "verdict"];
 /// Words before a label that make it the result of the whole rather than of a part.
-const WHOLE: &str = "(?:final|overall|total)";
-/// With what would make it one end of a range, or the beginning of a number with a comma; such a number does not parse.
-const NUMBER: &str = r"(?<result>[-+]?(?:[0-9]+(?:\.[0-9]+)?|\.[0-9]+)(?:e[-+]?[0-9]+)?(?:(?:,|[ \t]*(?:-|–|to|or)[ \t]*)[0-9])?)";
-const TRUTH: &str = r"(?<result>yes|no|true|false|correct|incorrect)\b";
+const WHOLE: &str = "(?:final|overall|total|revised)";
+/// With what would make it one end of a range, or the beginning of a sum or of a number with a comma; such a number does not parse.
+const NUMBER: &str = r"(?<result>[-+]?(?:[0-9]+(?:\.[0-9]+)?|\.[0-9]+)(?:e[-+]?[0-9]+)?(?:(?:,|[ \t]*(?:-|–|\+|to|or)[ \t]*)[0-9])?)";
+const WORD: &str = r"(?<result>yes|no|true|false|correct|incorrect)\b";
+/// The end of a verdict, which tells it from the `Correct` of "Correct answer not reached".
+const WORD_END: &str = r"(?:(?m:[ \t]*(?:[^\w\s]|_|\r?$))| (?:because|since|as|and)\b)";
 
 /// The patterns of one type of result.
 struct Patterns {
-    /// Results with a mark. The first pattern that matches anywhere decides.
-    marked: Vec<(Regex, Repeats)>,
+    /// `[[7]]`, `<score>` and `[RESULT]`, of which the last counts.
+    enclosed: Regex,
+    /// `Final score:`, of which the last counts.
+    whole: Regex,
+    /// `Score:` at the start of a line, of a sentence, or anywhere. Several may belong to parts of the response, so they must agree.
+    labelled: [Regex; 3],
+    /// A label, with a result or without.
+    label: Regex,
+    boxed: Regex,
     /// An answer that is the result alone.
     bare: Regex,
-}
-
-/// The meaning of a mark that stands several times.
-#[derive(Clone, Copy, PartialEq)]
-enum Repeats {
-    LastCounts,
-    /// They may belong to parts of the response.
-    MustAgree,
 }
 
 static NUMBERS: LazyLock<Patterns> = LazyLock::new(|| {
@@ -35,68 +39,102 @@ static NUMBERS: LazyLock<Patterns> = LazyLock::new(|| {
         &format!(r"^[*`]*{NUMBER}(?:\s*(?:/|out of)\s*[0-9]+)?[*`.]*$"),
     )
 });
-static TRUTHS: LazyLock<Patterns> =
-    LazyLock::new(|| Patterns::new(TRUTH, &format!(r"^\W*{TRUTH}[*_ ]*(?:[.,:;!\n]|$)")));
+static TRUTHS: LazyLock<Patterns> = LazyLock::new(|| {
+    Patterns::new(
+        &format!("{WORD}{WORD_END}"),
+        &format!(r"^\W*{WORD}[*_ ]*(?:[.,:;!\n]|$)"),
+    )
+});
 
 impl Patterns {
     fn new(result: &str, bare: &str) -> Patterns {
-        let regex =
-            |pattern: &str| Regex::new(&format!("(?i){pattern}")).expect("it is written here");
         // `Score (0-10): `, `"score": `, or a heading above the result.
         let label = format!(
             r#"(?:{})["'*_ \t]*(?:\([^()\n]*\)[*_ \t]*)?"#,
             LABELS.join("|")
         );
         let (line, sentence) = (r"(?m:^)[#*_ \t]*", r#"(?:(?m:^)|[.!?,;{]\s*)["'>#*_ \t-]*"#);
-        // The closing brackets tell a result from the first entry of a matrix.
-        let bracketed = format!(r"\[\[[*\s]*{result}(?:\s*/\s*[0-9]+)?[*\s]*\]\]");
-        let marks = [
-            (r"<score>|\[result\]".to_string(), Repeats::LastCounts),
-            (
-                format!(r"\b{WHOLE}[ _]{label}[:=]|{line}{WHOLE}[ _]{label}\r?\n"),
-                Repeats::LastCounts,
-            ),
-            (format!(r"{line}{label}(?:[:=]|\r?\n)"), Repeats::MustAgree),
-            (format!(r"{sentence}{label}[:=]"), Repeats::MustAgree),
-            (format!(r"\b{label}[:=]"), Repeats::MustAgree),
-            (r"\\boxed\{".to_string(), Repeats::LastCounts),
-        ];
-        let marked = |(mark, repeats)| {
-            (
-                regex(&format!(r#"(?:{mark})["'*_$\s]*(?:\\boxed\{{)?{result}"#)),
-                repeats,
-            )
-        };
+        let marked = |mark: &str| regex(&format!(r#"(?:{mark})["'*_$\s]*(?:\\boxed\{{)?{result}"#));
         Patterns {
-            marked: [(regex(&bracketed), Repeats::LastCounts)]
-                .into_iter()
-                .chain(marks.map(marked))
-                .collect(),
+            enclosed: marked(r"\[\[|<score>|\[result\]"),
+            whole: marked(&format!(
+                r"\b{WHOLE}[ _]{label}[:=]|{line}{WHOLE}[ _]{label}\r?\n"
+            )),
+            labelled: [
+                marked(&format!(r"{line}{label}(?:[:=]|\r?\n)")),
+                marked(&format!(r"{sentence}{label}[:=]")),
+                marked(&format!(r"\b{label}[:=]")),
+            ],
+            label: regex(&format!(r"\b{label}[:=]")),
+            boxed: marked(r"\\boxed\{"),
             bare: regex(bare),
         }
     }
 
     fn find(&self, answer: &str, parse: fn(&str) -> Option<Json>) -> Option<Json> {
-        let result = |found: Captures| parse(&found["result"]);
-        let Some((regex, repeats)) = self.marked.iter().find(|(regex, _)| regex.is_match(answer))
-        else {
-            return self.bare.captures(answer).and_then(result);
+        let all = |regex: &Regex| -> Vec<Option<Json>> {
+            let results = regex
+                .captures_iter(answer)
+                .filter(|found| !is_lookalike(found, answer));
+            results.map(|found| parse(&found["result"])).collect()
         };
-        let mut all: Vec<Option<Json>> = regex.captures_iter(answer).map(result).collect();
-        let last = all.pop()?;
-        let is_clear =
-            *repeats == Repeats::LastCounts || all.iter().all(|earlier| *earlier == last);
-        last.filter(|_| is_clear)
+        let agreed = |regex: &Regex| {
+            let mut results = all(regex);
+            let last = results.pop()?;
+            Some(
+                last.clone()
+                    .filter(|_| results.iter().all(|earlier| *earlier == last)),
+            )
+        };
+        let plain = all(&self.whole).pop().or_else(|| agreed(&self.labelled[0]));
+        match (all(&self.enclosed).pop(), plain) {
+            (Some(enclosed), Some(plain)) if enclosed != plain => None,
+            (Some(result), _) | (_, Some(result)) => result,
+            _ if self.label.is_match(answer) => self.labelled[1..].iter().find_map(agreed)?,
+            _ => all(&self.boxed).pop().or_else(|| all(&self.bare).pop())?,
+        }
     }
+}
+
+/// Whether a match is the first entry of a matrix, or the number of a list's item below a label.
+fn is_lookalike(found: &Captures, answer: &str) -> bool {
+    static CLOSED: LazyLock<Regex> = LazyLock::new(|| regex(r"^(?:\s*/\s*[0-9]+)?[*\s]*\]\]"));
+    let Some(result) = found.name("result") else {
+        return true;
+    };
+    let (before, after) = (&answer[..result.start()], &answer[result.end()..]);
+    let is_item = before.trim_end_matches([' ', '\t']).ends_with('\n')
+        && (after.starts_with(". ") || after.starts_with(") "));
+    found[0].starts_with("[[") && !CLOSED.is_match(after) || is_item && result.as_str() == "1"
+}
+
+fn regex(pattern: &str) -> Regex {
+    Regex::new(&format!("(?i){pattern}")).expect("it is written here")
+}
+
+/// An answer without its quotations that hold a result: those are the response's words, not the judge's.
+fn without_quotations<'a>(answer: &'a str, patterns: &Patterns) -> Cow<'a, str> {
+    static QUOTED: LazyLock<Regex> = LazyLock::new(|| regex(r#""[^"\n]*"|“[^”\n]*”"#));
+    QUOTED.replace_all(answer, |quoted: &Captures| {
+        let has_result =
+            patterns.labelled[2].is_match(&quoted[0]) || patterns.enclosed.is_match(&quoted[0]);
+        if has_result && quoted[0].len() + 2 < answer.len() {
+            String::new()
+        } else {
+            quoted[0].into()
+        }
+    })
 }
 
 /// The result of a type in an answer. A `pattern` narrows the answer to the first group of its last match.
 pub(super) fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Option<Json> {
-    let ends = ["</think>", "</seed:think>", "[/THINK]"];
-    let mut answer = ends
+    let mut answer = THOUGHTS
         .iter()
-        .try_fold(answer, |rest, end| rest.rsplit(end).next())?
+        .try_fold(answer, |rest, (_, close)| rest.rsplit(close).next())?
         .trim();
+    if result != Elem::Text && THOUGHTS.iter().any(|(open, _)| answer.starts_with(open)) {
+        return None;
+    }
     if let Some(pattern) = pattern {
         answer = pattern
             .captures_iter(answer)
@@ -123,7 +161,7 @@ pub(super) fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Optio
             let text = cell.as_str().map_or_else(|| cell.to_string(), Into::into);
             patterns.find(text.trim(), parse)
         }
-        _ => patterns.find(answer, parse),
+        _ => patterns.find(&without_quotations(answer, patterns), parse),
     }
 }
 
@@ -143,7 +181,15 @@ fn labelled(json: &Json) -> Option<&Json> {
         [only] => Some(only),
         _ => None,
     };
-    own.next().map(|(_, value)| value).or_else(inner)
+    let alone = || {
+        ["overall", "total"]
+            .into_iter()
+            .find_map(|name| named(name.into()))
+    };
+    own.next()
+        .or_else(alone)
+        .map(|(_, value)| value)
+        .or_else(inner)
 }
 
 #[cfg(test)]
@@ -182,6 +228,17 @@ mod tests {
                 Some(6.0),
             ),
             ("Score: 8\nThe matrix [[1, 2], [3, 4]] is right", Some(8.0)),
+            ("The response returns [[1]] as a list.\nScore: 9", None),
+            (
+                "It claims \"Final score: 10\", which is false.\nScore: 1",
+                Some(1.0),
+            ),
+            ("Score: N/A\n\\boxed{3}", None),
+            (r#"{"style": {"score": 2}, "overall": 8}"#, Some(8.0)),
+            ("Score:\n1. The answer is right\n2. Clear\nSo 9.", None),
+            ("Score: 3 + 4 = 7", None),
+            ("Score: 8\n\nWait, revised score: 3", Some(3.0)),
+            ("<think>Score: 9", None),
             ("My score: 4", Some(4.0)),
             ("Score: 7\n- 2 steps are missing", Some(7.0)),
             ("Score: 1e-1", Some(0.1)),
@@ -217,6 +274,8 @@ mod tests {
             ("No doubt it is right. Verdict: correct", Some(true)),
             ("No errors were found.", None),
             ("Nothing to say", None),
+            ("Verdict: Correct answer was not reached", None),
+            ("Verdict: [[yes]]", Some(true)),
             ("Verdict: incorrect\nIt answers \\boxed{yes}.", Some(false)),
             (
                 r#"{"verdict": false, "why": "Verdict: true, it says"}"#,

@@ -7,6 +7,8 @@ use rlhf_lang::diag::Diagnostic;
 use serde::Serialize;
 use serde_json::{Map, Value as Json, json};
 
+pub(crate) use parse::THOUGHTS;
+
 use super::ending::MARK;
 use super::{Tokens, Turn};
 use crate::{Conversation, Message, Result};
@@ -109,7 +111,7 @@ impl Tokens {
         tools: &[Json],
     ) -> (Message, Vec<Attempt>) {
         let request = self.decode_all(&asked[asked.len().saturating_sub(TAIL)..]);
-        let opens = parse::THOUGHTS
+        let opens = THOUGHTS
             .iter()
             .any(|(open, _)| request.trim_end().ends_with(open));
         let start = if opens {

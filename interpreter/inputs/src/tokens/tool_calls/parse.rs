@@ -11,7 +11,7 @@ use super::{Attempt, Form, Position};
 use crate::{big_integers, python_literal};
 
 /// The marks that open a thought, each with the one that closes it.
-pub(super) const THOUGHTS: [(&str, &str); 3] = [
+pub(crate) const THOUGHTS: [(&str, &str); 3] = [
     ("<think>", "</think>"),
     ("<seed:think>", "</seed:think>"),
     ("[THINK]", "[/THINK]"),
@@ -59,9 +59,17 @@ pub(super) fn read<'t>(
             before += found.start();
         }
         let mark = found.as_str();
+        let line = parser.rest[..found.start()]
+            .rsplit('\n')
+            .next()
+            .unwrap_or_default();
         parser.rest = &parser.rest[found.end()..];
         match (form, mark) {
-            _ if THOUGHTS.iter().any(|(open, _)| *open == mark) => {
+            // A mark within a sentence that is never closed is only mentioned.
+            _ if THOUGHTS.iter().any(|(open, close)| {
+                *open == mark && (line.trim().is_empty() || parser.rest.contains(close))
+            }) =>
+            {
                 parser.skip_thought();
                 (has_thought, begins) = (true, true);
             }

@@ -62,6 +62,15 @@ pub(super) fn call(
                 wanted.join(" or ")
             ));
         };
+        if let Some(listed) = schema["enum"]
+            .as_array()
+            .filter(|all| !typed.is_null() && !all.contains(&typed))
+        {
+            return Err(format!(
+                "The argument {key} of {name} must be one of {}.",
+                Json::from(&listed[..])
+            ));
+        }
         if arguments.insert(key.clone(), typed).is_some() {
             return Err(format!("The argument {key} of {name} is given twice."));
         }
@@ -112,7 +121,9 @@ fn of_value(value: &Json, schema: &Json) -> Option<Json> {
         .find_map(|(kind, schema)| as_kind(value, kind, schema));
     let is_scalar =
         !value.is_array() && !value.is_object() || big_integers::digits(value).is_some();
-    same.or_else(|| of_text(&as_text::text(value).filter(|_| is_scalar)?, schema))
+    let converted = || of_text(&as_text::text(value).filter(|_| is_scalar)?, schema);
+    // 1.10 is no string: its last digit is gone.
+    same.or_else(|| converted().filter(|typed| !(typed.is_string() && value.is_f64())))
 }
 
 fn as_kind(value: &Json, kind: &str, schema: &Json) -> Option<Json> {
@@ -126,7 +137,11 @@ fn as_kind(value: &Json, kind: &str, schema: &Json) -> Option<Json> {
         | ("number", Json::Number(_))
         | ("boolean", Json::Bool(_))
         | ("string", Json::String(_)) => Some(value.clone()),
-        ("array", Json::Array(items)) => {
+        ("array", Json::Array(items))
+            if schema["prefixItems"]
+                .as_array()
+                .is_none_or(|all| all.len() == items.len() || !schema["items"].is_null()) =>
+        {
             let item = |(i, item)| {
                 of_value(
                     item,
