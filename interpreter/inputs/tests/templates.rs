@@ -72,6 +72,23 @@ fn a_template_that_would_hang_or_fill_the_memory_is_refused() {
     );
 }
 
+#[test]
+fn of_a_conversation_far_beyond_the_context_only_a_beginning_is_rendered() {
+    let template = "{% for m in messages %}{{ m.role }}: {{ m.content }}\n{% endfor %}{% if add_generation_prompt %}assistant: {% endif %}";
+    let tokens = with_template(template).within(64);
+    let said = (0..60_000).map(|i| Message::new(["assistant", "user"][i % 2], "word"));
+    let (asked, said) = (
+        Conversation::user("?"),
+        Conversation::new(Vec::from_iter(said)),
+    );
+    let length = tokens
+        .answer((&asked).into(), (&said).into())
+        .unwrap()
+        .response
+        .len();
+    assert!((65..10_000).contains(&length), "{length}");
+}
+
 fn with_template(text: &str) -> Tokens {
     let dir = tempfile::tempdir().unwrap();
     let small =

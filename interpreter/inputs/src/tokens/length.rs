@@ -4,10 +4,12 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::display::number;
 
 use super::Tokens;
-use crate::Result;
+use crate::{Message, Result};
 
 /// Bytes of a chunk; shorter texts are tokenised without counting.
 const CHUNK: usize = 1 << 18;
+/// Shorter conversations are rendered without counting.
+const MESSAGES: usize = 128;
 /// The context length that is assumed until a model's is known.
 pub(super) const POSITIONS: usize = 1 << 20;
 /// Bytes per token beyond which a text is taken not to fit.
@@ -35,6 +37,25 @@ impl Tokens {
             }
         }
         text
+    }
+
+    /// The first messages, as many as are surely longer than the context; all that may fit. Each answer renders all before it.
+    pub(super) fn readable_messages<'m>(&self, messages: &'m [Message]) -> &'m [Message] {
+        let mut count = 0;
+        let overflows = |message: &Message| {
+            // A template may leave out a thought.
+            let text = message.text();
+            let said = text.rsplit("</think>").next().unwrap_or_default();
+            count += 1 + self
+                .tokenizer
+                .encode_fast(self.readable(said), false)
+                .map_or(0, |ids| ids.len());
+            count > 2 * self.positions
+        };
+        let last = (messages.len() > MESSAGES)
+            .then(|| messages.iter().position(overflows))
+            .flatten();
+        last.map_or(messages, |last| &messages[..=last])
     }
 
     /// M119 for a text that is surely longer than the context.

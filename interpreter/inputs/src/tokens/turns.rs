@@ -58,7 +58,7 @@ impl Tokens {
             Some(_) => prompt.clone(),
             None => response.with(prompt.messages.clone()),
         };
-        let whole = prompt.followed_by(&response.messages);
+        let whole = prompt.followed_by(self.readable_messages(&response.messages));
         let turn = match first.role() {
             "assistant" => Turn::Open,
             _ => Turn::Closed,

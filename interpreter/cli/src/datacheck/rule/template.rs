@@ -358,6 +358,8 @@ fn not_a_prefix(
     let same = pairs
         .find(|((_, a), b)| a != b)
         .map_or(whole.len(), |((i, _), _)| i);
+    // `<think>` and `</think>` share their bracket.
+    let same = prompt[..same].strip_suffix('<').map_or(same, str::len);
     let ends: String = prompt[same..].chars().take(20).collect();
     let message = format!(
         "through this template the prompt of {} is not a prefix of prompt + response",
