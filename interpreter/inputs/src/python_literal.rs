@@ -14,6 +14,18 @@ pub(crate) fn literal(text: &str) -> Option<Json> {
     rest.trim().is_empty().then_some(value)
 }
 
+/// `[44 19 35]`, as numpy prints numbers.
+pub(crate) fn array_of_numbers(text: &str) -> Option<Json> {
+    let words = text
+        .trim()
+        .strip_prefix('[')?
+        .strip_suffix(']')?
+        .split_whitespace();
+    words
+        .map(|word| literal(word).filter(Json::is_number))
+        .collect()
+}
+
 /// The literal that a text begins with, and the rest of the text.
 pub(crate) fn leading(text: &str) -> Option<(Json, &str)> {
     let mut reader = Reader(text);

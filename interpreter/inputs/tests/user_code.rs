@@ -61,7 +61,7 @@ fn a_json_column_reaches_python_as_json_loads_gives_it_and_a_prompt_as_json_dump
 fn a_csv_file_holds_lists_and_objects_as_pandas_writes_them() {
     let folder = folder(&[(
         "rows.csv",
-        "v,nums,share\n\"{'a': [1, None]}\",\"[1, 2]\",#DIV/0!\n007,[],1\n",
+        "v,nums,share\n\"{'a': [1, None]}\",[1 2],#DIV/0!\n007,[],1\n",
     )]);
     let table = folder
         .table(r#"data d = csv("rows.csv") { v: json, nums: int[], share: float }"#)

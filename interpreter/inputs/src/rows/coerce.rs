@@ -120,7 +120,9 @@ fn unpacked(cell: &str) -> Option<Json> {
             .or_else(|| {
                 // A word, or digits with a zero in front, are a text.
                 let is_literal = text.starts_with(['[', '{']) || ["True", "False"].contains(&text);
-                python_literal::literal(text).filter(|_| is_literal)
+                python_literal::literal(text)
+                    .filter(|_| is_literal)
+                    .or_else(|| python_literal::array_of_numbers(text))
             }),
     }
 }

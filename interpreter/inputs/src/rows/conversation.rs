@@ -71,7 +71,8 @@ fn parsed(cell: &Json) -> Result<Cow<'_, Json>, Odd> {
 pub(super) fn written(text: &str) -> Option<Json> {
     let found = serde_json::from_str(&crate::big_integers::wrap(text))
         .ok()
-        .or_else(|| python_literal::literal(text));
+        .or_else(|| python_literal::literal(text))
+        .or_else(|| python_literal::array_of_numbers(text));
     found.filter(|json: &Json| json.is_array() || json.is_object())
 }
 
