@@ -72,7 +72,13 @@ impl<'a> Play<'a> {
     pub fn new(env: &'a mut Environment, mut setup: Setup<'a>) -> Result<Self> {
         let mut form = None;
         if !env.tools.is_empty() {
-            form = Some(setup.tokens.call_form()?);
+            let may_be_factory = matches!(&env.tools[..], [only] if only["function"]["parameters"]["required"].is_null());
+            form = Some(setup.tokens.call_form().map_err(|mut d| {
+                if let Some(help) = d.help.as_mut().filter(|_| may_be_factory) {
+                    *help += "; a function that returns an environment needs `args: {}`";
+                }
+                d
+            })?);
             for start in &mut setup.starts {
                 start.chat = start
                     .chat

@@ -75,14 +75,17 @@ def answer(game: Game, request: Json) -> Json:
     if request["do"] == "describe":
         tools = {"tools": game.tools, "schemas": game.schemas()}
         return tools | {"has_state": game.has_state, "closes": game.closes, "warnings": game.warnings()}
+    warnings = []
     if request["do"] == "reset":
+        if request["is_first"] and isinstance(game, Remote):
+            warnings = game.try_seed(request["arguments"])
         seed(request["seed"])
         found = Outcome([game.reset(request["arguments"], request["seed"])])
     elif request["do"] == "turn":
         found = game.turn(request["text"], request["calls"])
     else:
         found = Outcome([], game.final_reward())
-    return dataclasses.asdict(found) | {"said": [text[:LONGEST] for text in found.said]}
+    return dataclasses.asdict(found) | {"said": [text[:LONGEST] for text in found.said], "warnings": warnings}
 
 
 def seed(number: int) -> None:

@@ -15,7 +15,7 @@ use super::answer::Failure;
 use super::{HOPELESS, Python, is_over};
 use crate::tokens::tool_calls::ToolCall;
 use crate::{Result, failure};
-use supervisor::{Answer, Supervisor, Warning};
+use supervisor::{Answer, Supervisor};
 
 /// What is asked for an episode. It has one request at a time, and begins with `Reset`.
 #[derive(Debug, Serialize)]
@@ -102,24 +102,12 @@ impl Environment {
                 ..
             },
         ) = Supervisor::start(declared, rewards, base, python)?;
-        let warning = |Warning {
-                           code,
-                           message,
-                           help,
-                       }| {
-            Diagnostic::warning(
-                &code,
-                declared.span,
-                format!("`{}` {message}", declared.name),
-            )
-            .help(help)
-        };
         Ok(Environment {
             declared: declared.clone(),
             tools,
             schemas,
             has_state,
-            warnings: warnings.into_iter().map(warning).collect(),
+            warnings: warnings.into_iter().map(|w| w.about(declared)).collect(),
             supervisor,
             restart: (rewards, base.into(), python.clone()),
             seats: vec![],
@@ -132,6 +120,7 @@ impl Environment {
 
     /// Sends a request without waiting. A new episode takes the first seat that is free.
     pub fn ask(&mut self, episode: usize, request: &Request) {
+        let is_first = self.seats.is_empty();
         let find = |who| self.seats.iter().position(|seat| *seat == who);
         let seat = find(Some(episode))
             .or(find(None))
@@ -141,6 +130,7 @@ impl Environment {
         self.asked.insert(seat, episode);
         let mut message = json!(request);
         message["seat"] = seat.into();
+        message["is_first"] = is_first.into();
         message["needs_state"] =
             (self.has_state && !matches!(request, Request::Reset { .. })).into();
         self.supervisor.send(&message);
@@ -173,8 +163,11 @@ impl Environment {
                     reward,
                     done,
                     truncated,
+                    warnings,
                     ..
                 })) => {
+                    self.warnings
+                        .extend(warnings.into_iter().map(|w| w.about(&self.declared)));
                     let outcome = error.map(Failed).map_or(
                         Ok(Outcome {
                             said,

@@ -72,12 +72,15 @@ class Remote(Game):
         return self.tools
 
     def warnings(self) -> list[Json]:
-        """Plays one seed three times. A server that needs arguments to reset, or has no room for a second session, is not judged."""
+        return []
+
+    def try_seed(self, arguments: Json) -> list[Json]:
+        """Plays one seed three times, the last in a new session. A server that fails in this is not judged."""
         try:
-            first, again = self.trial(), self.trial()
+            first, again = self.trial(arguments), self.trial(arguments)
             self.close()
             self.connect()
-            plays = [first, again, self.trial()]
+            plays = [first, again, self.trial(arguments)]
         except Exception:  # noqa: BLE001
             self.close()
             return []
@@ -85,8 +88,8 @@ class Remote(Game):
         advice = "the episodes of a group are different games, so their mean is no baseline, and a run cannot be repeated"
         return [{"code": "R407", "message": f"ignores its seed: {unlike[0]} differed", "help": advice}] if unlike else []
 
-    def trial(self) -> Json:
-        opening = self.reset({}, 1)
+    def trial(self, arguments: Json) -> Json:
+        opening = self.reset(arguments, 1)
         try:
             state = without_ids(self.ask("state", {}))
         except Wrong:

@@ -82,7 +82,8 @@ class Supervisor:
 
     def limit(self, worker: Worker) -> float:
         """Seconds that a worker's request may take."""
-        is_starting = not worker.is_ready or (worker.request or {}).get("do") == "describe"
+        tries_seed = self.target["url"] and (worker.request or {}).get("is_first")
+        is_starting = not worker.is_ready or tries_seed
         return float(self.target["start" if is_starting else "timeout"] or math.inf)
 
     def ask(self, request: Json) -> None:

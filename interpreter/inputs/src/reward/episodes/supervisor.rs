@@ -61,6 +61,13 @@ pub(super) struct Warning {
     pub help: String,
 }
 
+impl Warning {
+    pub(super) fn about(self, env: &Reward) -> Diagnostic {
+        let message = format!("`{}` {}", env.name, self.message);
+        Diagnostic::warning(&self.code, env.span, message).help(self.help)
+    }
+}
+
 /// A running supervisor. Dropped, it ends with everything it has started.
 pub(super) struct Supervisor {
     line: Line,
