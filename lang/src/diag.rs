@@ -79,6 +79,11 @@ impl Diagnostic {
         Self::at(Level::Warning, code, span, message)
     }
 
+    /// A hint at a place.
+    pub fn hint(code: &str, span: Span, message: impl Into<String>) -> Self {
+        Self::at(Level::Hint, code, span, message)
+    }
+
     /// An error that no source text is to blame for.
     pub fn bare(code: &str, message: impl Into<String>) -> Self {
         Diagnostic {

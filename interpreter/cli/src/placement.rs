@@ -261,8 +261,7 @@ fn priced(
 
 /// P206: devices of which nothing is known, so that no plan can be held against them.
 pub fn unknown(kind: &str, span: Span) -> Diagnostic {
-    let mut d = Diagnostic::warning("P206", span, format!("no device `{kind}` is known"));
-    d.level = Level::Hint;
+    let d = Diagnostic::hint("P206", span, format!("no device `{kind}` is known"));
     d.help(format!(
         "there are {}; `--on cluster.toml` describes others",
         DeviceSpec::names()

@@ -1,7 +1,7 @@
 //! L013: `epochs:` counts iterations as if each read one batch, and `rounds:` reads more.
 
 use super::analysis::Analysis;
-use crate::diag::{Diagnostic, Level};
+use crate::diag::Diagnostic;
 use crate::graph::Schedule;
 
 pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
@@ -18,7 +18,5 @@ pub(super) fn check(analysis: &Analysis) -> Vec<Diagnostic> {
     );
     let help =
         "`epochs:` counts one batch per iteration; `iterations:` gives the run's length directly";
-    let mut hint = Diagnostic::warning("L013", graph.axis(refill.rows).span, message).help(help);
-    hint.level = Level::Hint;
-    vec![hint]
+    vec![Diagnostic::hint("L013", graph.axis(refill.rows).span, message).help(help)]
 }

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::display::number::{self, duration};
 use rlhf_lang::graph::{Dtype, Graph, Model, Node, NodeKind};
 use rlhf_lang::source::Span;
@@ -287,8 +287,7 @@ impl<'a> Advice<'a> {
             if held.count == 1 { "is" } else { "are" }
         );
         let span = self.graph.place.as_ref().map(|p| p.cluster.span);
-        let mut d = Diagnostic::warning("P208", span.unwrap_or_default(), message);
-        d.level = Level::Hint;
+        let d = Diagnostic::hint("P208", span.unwrap_or_default(), message);
         vec![d.help("`rlhf plan` finds what they could do")]
     }
 
@@ -319,8 +318,7 @@ impl<'a> Advice<'a> {
             // Late weights are for the next iteration.
             let at = calls.find(|s| s.start >= span.end).or(first);
             let at = at.map(|s| self.at(&s.name, "on"));
-            let mut d = Diagnostic::warning("P209", at.unwrap_or_default(), message);
-            d.level = Level::Hint;
+            let d = Diagnostic::hint("P209", at.unwrap_or_default(), message);
             d.help("calls of a model with the same layout share its weights")
         })
         .collect()

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::continuation::Continuation;
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Base, Init, Model};
 use rlhf_lang::source::Span;
 
@@ -50,7 +50,5 @@ pub fn check(model: &Model, span: Span, folder: &Path) -> Option<Diagnostic> {
             )
         }
     };
-    let mut hint = Diagnostic::warning("D330", span, message).help(help);
-    hint.level = Level::Hint;
-    Some(hint)
+    Some(Diagnostic::hint("D330", span, message).help(help))
 }
