@@ -93,10 +93,16 @@ pub enum ModelKind {
 impl ModelKind {
     /// What the program calls its checkpoint; a frozen model has its origin's.
     pub fn checkpoint(&self) -> Option<&str> {
+        Some(self.checkpoint_at()?.0)
+    }
+
+    /// Its checkpoint, with the text that names it.
+    pub fn checkpoint_at(&self) -> Option<(&str, Span)> {
         match self {
-            ModelKind::Causal { checkpoint, .. } | ModelKind::Scalar { checkpoint, .. } => {
-                Some(checkpoint)
-            }
+            ModelKind::Causal { checkpoint, span }
+            | ModelKind::Scalar {
+                checkpoint, span, ..
+            } => Some((checkpoint, *span)),
             ModelKind::Frozen(_) => None,
         }
     }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Graph, Init, ModelKind};
+use rlhf_lang::graph::{Graph, Init};
 use rlhf_lang::source::Span;
 
 use super::fetch::Weights;
@@ -34,26 +34,18 @@ impl HubModel {
     pub fn all(graph: &Graph, folder: &Path) -> Vec<HubModel> {
         let mut found: Vec<HubModel> = vec![];
         for model in &graph.models {
-            let (ModelKind::Causal { checkpoint, span }
-            | ModelKind::Scalar {
-                checkpoint, span, ..
-            }) = &model.kind
-            else {
+            let Some((checkpoint, span)) = model.kind.checkpoint_at() else {
                 continue;
             };
             let base = adapter(checkpoint, folder).and_then(|dir| adapter::base(&dir).ok());
-            let id = base.unwrap_or_else(|| checkpoint.clone());
+            let id = base.unwrap_or_else(|| checkpoint.into());
             let parts = match model.init {
                 Init::Checkpoint => Parts::All,
                 Init::Random => Parts::Shape,
             };
             match found.iter_mut().find(|known| known.id == id) {
                 Some(known) if parts == Parts::All => known.parts = parts,
-                None if is_id(&id, folder) => found.push(HubModel {
-                    id,
-                    span: *span,
-                    parts,
-                }),
+                None if is_id(&id, folder) => found.push(HubModel { id, span, parts }),
                 _ => {}
             }
         }

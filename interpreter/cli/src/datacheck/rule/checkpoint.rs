@@ -17,21 +17,17 @@ use crate::hub::{self, Parts, unloadable};
 pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
     let (mut found, mut loads) = (vec![], BTreeMap::new());
     for model in &graph.models {
-        let (ModelKind::Causal { checkpoint, span }
-        | ModelKind::Scalar {
-            checkpoint, span, ..
-        }) = &model.kind
-        else {
+        let Some((checkpoint, span)) = model.kind.checkpoint_at() else {
             continue;
         };
         let is_sound = *loads.entry(checkpoint).or_insert_with(|| {
-            let wrong = of(checkpoint, *span, folder);
+            let wrong = of(checkpoint, span, folder);
             found.extend(wrong.clone());
             wrong.is_none()
         });
         if is_sound {
-            found.extend(declaration(model, checkpoint, *span, folder));
-            found.extend(super::adapter::check(model, *span, folder));
+            found.extend(declaration(model, checkpoint, span, folder));
+            found.extend(super::adapter::check(model, span, folder));
         }
     }
     found
