@@ -13,9 +13,6 @@ use crate::composite::COMPOSITES;
 use crate::families::FAMILIES;
 use crate::{Error, Result, files};
 
-/// The longest header that safetensors allows, in bytes.
-const LONGEST_HEADER: u64 = 100_000_000;
-
 /// How a model with `lora:` starts from an adapter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Continuation {
@@ -143,7 +140,7 @@ fn header(path: &Path) -> Result<BTreeMap<String, Value>> {
     let read = || -> std::io::Result<_> {
         let (mut file, mut length, mut bytes) = (File::open(path)?, [0; 8], vec![]);
         file.read_exact(&mut length)?;
-        file.take(u64::from_le_bytes(length).min(LONGEST_HEADER))
+        file.take(u64::from_le_bytes(length).min(files::LONGEST_HEADER))
             .read_to_end(&mut bytes)?;
         Ok(serde_json::from_slice(&bytes)?)
     };

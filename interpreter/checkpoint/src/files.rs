@@ -17,6 +17,12 @@ pub const ADAPTER_CONFIG: &str = "adapter_config.json";
 /// The weights of a PEFT adapter.
 pub const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
 
+/// The longest header that safetensors allows, in bytes.
+pub const LONGEST_HEADER: u64 = 100_000_000;
+
+/// The end of the name of a run's folder that holds the base of a model's adapters: `policy-base`.
+pub const BASE_SUFFIX: &str = "-base";
+
 /// The [`crate::adapter::Training`] of an adapter. PEFT warns of unknown keys in [`ADAPTER_CONFIG`], so it is a file of its own.
 pub const ADAPTER_TRAINING: &str = "adapter_training.json";
 

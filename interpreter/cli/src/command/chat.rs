@@ -80,7 +80,7 @@ fn checkpoint(word: &str) -> Outcome<String> {
         path.extension().is_none()
             && !path
                 .to_string_lossy()
-                .strip_suffix("-base")
+                .strip_suffix(files::BASE_SUFFIX)
                 .is_some_and(|trained| std::path::Path::new(trained).exists())
             && Config::load(path).is_ok_and(|c| c.head == HeadKind::Language)
     };

@@ -13,7 +13,7 @@ const MESSAGES: usize = 128;
 /// The context length that is assumed until a model's is known.
 pub(super) const POSITIONS: usize = 1 << 20;
 /// Bytes per token beyond which a text is taken not to fit.
-const DENSEST: usize = 32;
+pub const DENSEST: usize = 32;
 
 impl Tokens {
     /// This tokenizer for a model with a context length.

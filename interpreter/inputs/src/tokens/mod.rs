@@ -29,6 +29,7 @@ use template::{Rendered, Template};
 
 pub use answer::{Answer, Said};
 pub use ending::Ending;
+pub use length::DENSEST;
 pub use padding::Padding;
 
 /// A checkpoint's tokenizer with its chat template.

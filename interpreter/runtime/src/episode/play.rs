@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use rlhf_inputs::reward::episodes::{Environment, Failed, Outcome, Request};
+use rlhf_inputs::tokens::DENSEST;
 use rlhf_inputs::tokens::tool_calls::{self, Attempt, Form};
 use rlhf_inputs::{Conversation, Message, Tokens};
 use serde_json::{Value as Json, json};
@@ -15,8 +16,6 @@ use crate::model::Config;
 
 /// How long an idle engine waits for news. The ranks that share its model hear from it this often.
 const IDLE: Duration = Duration::from_millis(250);
-/// Bytes per token beyond which a text is taken not to fit, without tokenising it.
-const DENSEST: usize = 32;
 
 /// What the episodes of one prompt begin with.
 pub(crate) struct Start {

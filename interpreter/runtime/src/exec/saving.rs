@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::continuation::Continuation;
+use rlhf_checkpoint::files::BASE_SUFFIX;
 use rlhf_inputs::files;
 use rlhf_lang::graph::{Base, ModelId};
 use rlhf_plan::job::Event;
@@ -319,7 +320,7 @@ impl Context<'_> {
 }
 
 fn base_folder(model: &str) -> String {
-    format!("{model}-base")
+    format!("{model}{BASE_SUFFIX}")
 }
 
 #[cfg(test)]

@@ -6,14 +6,12 @@ use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use rlhf_checkpoint::files::LONGEST_HEADER;
 use safetensors::tensor::{Dtype as Stored, Metadata, TensorInfo};
 use tch::{Device, Kind, Tensor};
 
 use super::architecture::{SCALAR_HEAD, several_labels};
 use crate::fault::{Fault, Result};
-
-/// The longest header that the format allows.
-const LONGEST: u64 = 100_000_000;
 
 /// Bytes of two tensors that are compared, or of one that are read, at a time.
 const PIECE: usize = 1 << 20;
@@ -51,7 +49,7 @@ impl Shard {
                 )),
             });
         }
-        if header > LONGEST {
+        if header > LONGEST_HEADER {
             return Err(broken(
                 "is not a safetensors file: its header is too long".into(),
             ));
