@@ -98,7 +98,8 @@ impl Sema<'_> {
         ))
     }
 
-    fn joined(
+    /// An operation on two operands over the axes of both.
+    pub(super) fn joined(
         &mut self,
         op: TextOp,
         mut operands: [(ExprRef, Span); 2],
@@ -110,7 +111,7 @@ impl Sema<'_> {
             Op::OnText(op),
             args,
             Type {
-                elem: Elem::Chat,
+                elem: super::text::signature(op).1,
                 axes,
             },
             span,

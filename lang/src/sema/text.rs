@@ -169,13 +169,7 @@ impl Sema<'_> {
         if self.elem(separator.0) != Elem::Text {
             return self.wrong_type("`separator` of `join`", "text", separator.0, separator.1);
         }
-        let mut operands = [list, separator];
-        let ty = Type {
-            elem: Elem::Text,
-            axes: self.join(&mut operands, span)?,
-        };
-        let args = operands.map(|(x, _)| x).to_vec();
-        Some(self.emit(Op::OnText(TextOp::Join), args, ty, span))
+        self.joined(TextOp::Join, [list, separator], span)
     }
 
     /// `opening(messages)`
@@ -205,7 +199,7 @@ impl Sema<'_> {
 }
 
 /// The second argument's name, if there is one, and what comes out.
-fn signature(op: TextOp) -> (Option<&'static str>, Elem) {
+pub(super) fn signature(op: TextOp) -> (Option<&'static str>, Elem) {
     match op {
         TextOp::Contains => (Some("part"), Elem::Bool),
         TextOp::StartsWith => (Some("prefix"), Elem::Bool),

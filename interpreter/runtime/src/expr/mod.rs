@@ -314,15 +314,13 @@ impl<'a> Evaluation<'a> {
             Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => {
                 Err(Fault::new("a selection is evaluated by itself"))
             }
-            Op::OnText(op @ (TextOp::Text | TextOp::Join)) => {
-                let args = (0..expr.args.len()).map(arg).collect::<Result<Vec<_>>>()?;
-                let elem = self.graph.expr(expr.args[0]).ty.elem;
-                strings::write(*op, elem, &args, axes, shapes)
-            }
             Op::OnText(op) => {
                 let args = (0..expr.args.len()).map(arg).collect::<Result<Vec<_>>>()?;
                 let pattern = expr.args.get(1).map(|p| self.graph.expr(*p));
-                if args.iter().any(|a| matches!(a.data, Data::Chat(_)))
+                if matches!(op, TextOp::Text | TextOp::Join) {
+                    let elem = self.graph.expr(expr.args[0]).ty.elem;
+                    strings::write(*op, elem, &args, axes, shapes)
+                } else if args.iter().any(|a| matches!(a.data, Data::Chat(_)))
                     || matches!(op, TextOp::System | TextOp::Options)
                 {
                     conversations::apply(*op, &args, axes, shapes)
