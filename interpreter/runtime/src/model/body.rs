@@ -195,9 +195,9 @@ impl Body {
             Some(grad) => self.crossing.share(&grad).contiguous(),
             None => self.of_stage(model, 1),
         };
-        let slope = self.config.balance().and_then(|weight| {
-            let slope = whole.unwrap_or(tape.spread).slope();
-            slope.map(|slope| (slope * weight).to_device(model.device()))
+        let d_balance = self.config.balance().and_then(|weight| {
+            let d_balance = whole.unwrap_or(tape.spread).gradient();
+            d_balance.map(|d_balance| (d_balance * weight).to_device(model.device()))
         });
         let layers = model.layers((0..self.config.layers).rev());
         for ((i, layer), step) in layers.zip(tape.steps.into_iter().rev()) {
@@ -211,7 +211,7 @@ impl Body {
                 layer,
                 &mut grads.layer(i),
                 &kept,
-                slope.as_ref(),
+                d_balance.as_ref(),
                 &mut grad,
             );
             grads.finish(i);

@@ -64,8 +64,8 @@ pub(super) struct Mixture<'c> {
     pub(super) crossing: &'c Crossing,
     /// The experts that are here.
     pub(super) own: Range<usize>,
-    /// Added to the gradient of every line of probabilities: [`Spread::slope`] times its weight.
-    pub(super) slope: Option<&'c Tensor>,
+    /// Added to the gradient of every line of probabilities: [`Spread::gradient`] times its weight.
+    pub(super) d_balance: Option<&'c Tensor>,
 }
 
 impl Mixture<'_> {
@@ -268,7 +268,7 @@ impl Mixture<'_> {
         let mut d_probabilities = routed.probabilities.zeros_like();
         let _ = d_probabilities.scatter_add_(1, &routed.chosen, &d_values);
         let scores = &routed.probabilities;
-        match (self.slope, self.routing.scoring) {
+        match (self.d_balance, self.routing.scoring) {
             (None, _) => {}
             (Some(balance), Scoring::Softmax) => d_probabilities += balance,
             // The balance loss reads p = s / Σs, so ds = (dp − Σ dp·p) / Σs.
@@ -306,7 +306,7 @@ impl Model {
             gate: self.config.gate,
             crossing: &Crossing::new(&self.peers, x.size()[0]),
             own: self.cut.experts(routing),
-            slope: None,
+            d_balance: None,
         };
         mixture.forward(x, weights).0
     }
@@ -381,14 +381,14 @@ impl Spread {
 
     /// The gradient of [`Spread::balance`] with respect to any line of probabilities, f64 `[experts]`: none
     /// without lines. The copies are counted, which has no gradient.
-    pub(super) fn slope(&self) -> Option<Tensor> {
-        (self.lines > 0.0).then(|| Tensor::from_slice(&self.slopes()))
+    pub(super) fn gradient(&self) -> Option<Tensor> {
+        (self.lines > 0.0).then(|| Tensor::from_slice(&self.gradients()))
     }
 
-    fn slopes(&self) -> Vec<f64> {
+    fn gradients(&self) -> Vec<f64> {
         let experts = self.copies.len() as f64;
-        let slope = |copies: &f64| experts * copies / (self.lines * self.lines);
-        self.copies.iter().map(slope).collect()
+        let gradient = |copies: &f64| experts * copies / (self.lines * self.lines);
+        self.copies.iter().map(gradient).collect()
     }
 
     /// The load-balancing loss of Fedus et al. (2021, eq. 4–6) as transformers takes it over all layers:
@@ -396,8 +396,8 @@ impl Spread {
     /// for each token and layer. Its least value is the number of experts chosen for a token. None where no
     /// layer has experts.
     pub fn balance(&self) -> Option<f64> {
-        let terms = self.slopes().into_iter().zip(&self.given);
-        (self.lines > 0.0).then(|| terms.map(|(slope, given)| slope * given).sum())
+        let terms = self.gradients().into_iter().zip(&self.given);
+        (self.lines > 0.0).then(|| terms.map(|(gradient, given)| gradient * given).sum())
     }
 }
 

@@ -84,14 +84,14 @@ impl Body {
         (output, activations)
     }
 
-    /// Makes the gradient of a layer's output that of its input. `slope` is that of [`Mixture`].
+    /// Makes the gradient of a layer's output that of its input. `d_balance` is that of [`Mixture`].
     pub(super) fn layer_backward(
         &self,
         index: usize,
         layer: &Layer<Tensor, Projection>,
         grads: &mut Layer<Tensor, Sink>,
         kept: &Activations,
-        slope: Option<&Tensor>,
+        d_balance: Option<&Tensor>,
         grad: &mut Tensor,
     ) {
         let x = self.mlp_input(index, &kept.input, &kept.middle);
@@ -101,7 +101,7 @@ impl Body {
             grads,
             (&x, kept),
             &self.read_of(index, grad),
-            slope,
+            d_balance,
         );
         if self.config.branches == Branches::Parallel {
             self.attention_backward(index, layer, grads, kept, grad);
@@ -258,7 +258,7 @@ impl Body {
         (self.with_read(index, middle, output), branch, widened)
     }
 
-    fn mixture<'a>(&'a self, layer: usize, slope: Option<&'a Tensor>) -> Mixture<'a> {
+    fn mixture<'a>(&'a self, layer: usize, d_balance: Option<&'a Tensor>) -> Mixture<'a> {
         Mixture {
             // Only a layer of a model with a mixture has experts.
             routing: self.config.routing.as_ref().expect("a layer with experts"),
@@ -266,7 +266,7 @@ impl Body {
             gate: self.config.gate,
             crossing: &self.crossing,
             own: self.experts.clone(),
-            slope,
+            d_balance,
         }
     }
 
@@ -295,7 +295,7 @@ impl Body {
         grads: &mut Layer<Tensor, Sink>,
         (x, kept): (&Tensor, &Activations),
         grad: &Tensor,
-        slope: Option<&Tensor>,
+        d_balance: Option<&Tensor>,
     ) -> Tensor {
         let d_out = self.d_branch(
             layer.mlp_norm.as_ref().zip(grads.mlp_norm.as_mut()),
@@ -325,7 +325,7 @@ impl Body {
                 self.crossing.leave(dense.wide.pull(&d_wide))
             }
             (Mlp::Experts(experts), Mlp::Experts(d_experts), Widened::Experts(routed)) => self
-                .mixture(index, slope)
+                .mixture(index, d_balance)
                 .backward(&normed, routed, experts, d_experts, &d_out),
             _ => unreachable!("weights, gradients and tape are of one layer"),
         }
