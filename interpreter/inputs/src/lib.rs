@@ -10,6 +10,7 @@ pub mod engine;
 pub mod files;
 pub mod numbers;
 pub mod prefix;
+pub mod progress;
 mod python_literal;
 pub mod reward;
 pub mod rows;

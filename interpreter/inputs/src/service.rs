@@ -9,8 +9,9 @@ use rlhf_lang::graph::header_variables;
 use serde_json::Value as Json;
 use url::Url;
 
+use crate::progress::is_given_up;
 use crate::reward::environment::without_credentials;
-use crate::reward::{is_over, receive};
+use crate::reward::receive;
 
 /// The pause before the second request; each further one is twice as long.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -186,7 +187,7 @@ impl Service {
                 Ok(answer) => return Ok(answer),
                 Err(refused) => refused,
             };
-            match refused.again.filter(|_| !is_over()) {
+            match refused.again.filter(|_| !is_given_up()) {
                 Some(wait) if wait > LONGEST_PAUSE => {
                     refused.what += &format!(" (it asks to wait {} s)", wait.as_secs())
                 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rlhf_inputs::reward;
+use rlhf_inputs::progress;
 use rlhf_lang::graph::ValueId;
 use rlhf_plan::job::{EvalJob, Event, Job, Party, ProfileJob};
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group, kill_process};
@@ -59,6 +59,7 @@ pub fn main() -> ExitCode {
 fn run(path: &str, party: &[String]) -> Result<()> {
     let party = Party::read(party).map_err(Fault::new)?;
     let stop = stop_flag(party.as_ref());
+    progress::report_to(|warning| emit(Event::Diagnostic(warning)));
     let job: Job = read(path)?;
     exec::run(&job, party.as_ref(), &mut emit, &stop)
 }
@@ -135,7 +136,7 @@ fn stop_flag(party: Option<&Party>) -> Arc<AtomicBool> {
         }
         raised.store(true, Ordering::SeqCst);
         // The current call ends in good order, but for a reward: that may never end.
-        reward::give_up();
+        progress::give_up();
         if several {
             std::thread::sleep(ORPHANED);
             end();

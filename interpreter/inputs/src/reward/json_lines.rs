@@ -71,7 +71,7 @@ impl Line {
         let (mut searched, mut buffer) = (0, vec![0; 1 << 16]);
         let mut looked = false;
         loop {
-            if super::is_over() {
+            if crate::progress::is_given_up() {
                 return Err(Broken::Late);
             }
             if let Some(end) = self.read[searched..].iter().position(|b| *b == b'\n') {

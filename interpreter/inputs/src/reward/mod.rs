@@ -29,6 +29,7 @@ use rlhf_lang::source::Span;
 use serde_json::{Map, Value as Json, json};
 
 use crate::files::alike;
+use crate::progress::is_given_up;
 use crate::service::{Access, Service};
 use crate::{Result, failure};
 use answer::{Failure, Outcome};
@@ -58,21 +59,8 @@ const LISTED: usize = 12;
 /// A reward that fails so often without ever having answered is broken.
 const HOPELESS: usize = 8;
 
-/// Whether nobody waits for scores any more.
-static OVER: AtomicBool = AtomicBool::new(false);
-
 /// How often whoever waits for a reward looks whether anybody still does.
 const PULSE: Duration = Duration::from_millis(250);
-
-/// Ends what the rewards of this process do, now and from now on: every call fails, whatever `otherwise` says. A rank
-/// does so whose starter is gone, since a reward may never end.
-pub fn give_up() {
-    OVER.store(true, Ordering::Relaxed);
-}
-
-pub(crate) fn is_over() -> bool {
-    OVER.load(Ordering::Relaxed)
-}
 
 /// What comes before a time; nothing where the sender is gone.
 pub(crate) fn receive<T>(from: &Receiver<T>, until: Option<Instant>) -> Option<T> {
@@ -81,7 +69,7 @@ pub(crate) fn receive<T>(from: &Receiver<T>, until: Option<Instant>) -> Option<T
         match from.recv_timeout(left.unwrap_or(PULSE).min(PULSE)) {
             Ok(found) => return Some(found),
             Err(RecvTimeoutError::Disconnected) => return None,
-            Err(RecvTimeoutError::Timeout) if is_over() || left == Some(Duration::ZERO) => {
+            Err(RecvTimeoutError::Timeout) if is_given_up() || left == Some(Duration::ZERO) => {
                 return None;
             }
             Err(RecvTimeoutError::Timeout) => {}
@@ -239,7 +227,7 @@ impl Pool {
             )],
             Source::Grade(grader) => vec![grader.score(&self.kept, &self.reward, calls)?],
         };
-        if is_over() {
+        if is_given_up() {
             let name = &self.reward.name;
             return Err(failure(format!("`{name}` was given up with the run")));
         }

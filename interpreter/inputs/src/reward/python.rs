@@ -14,7 +14,8 @@ use super::answer::{Answer, Outcome};
 use super::log::Log;
 use super::run_context::Setting;
 use super::worker::{Style, Target, Unready, Worker};
-use super::{Code, Python, is_over, limit, no_function};
+use super::{Code, Python, limit, no_function};
+use crate::progress::is_given_up;
 use crate::{Result, failure};
 
 /// How often a worker that does not pay yet is thought of again.
@@ -178,7 +179,7 @@ impl Workers {
         let mut share = Vec::new();
         let left = || {
             let next = shared.next.load(Ordering::Relaxed);
-            next < shared.calls.len() && !shared.stop.load(Ordering::Relaxed) && !is_over()
+            next < shared.calls.len() && !shared.stop.load(Ordering::Relaxed) && !is_given_up()
         };
         while left() {
             let mut worker = match slot.take() {

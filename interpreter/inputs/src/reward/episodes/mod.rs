@@ -12,7 +12,8 @@ use serde::Serialize;
 use serde_json::{Value as Json, json};
 
 use super::answer::Failure;
-use super::{HOPELESS, Python, is_over};
+use super::{HOPELESS, Python};
+use crate::progress::is_given_up;
 use crate::tokens::tool_calls::ToolCall;
 use crate::{Result, failure};
 use supervisor::{Answer, Supervisor};
@@ -149,7 +150,7 @@ impl Environment {
         let mut news = vec![];
         loop {
             match self.supervisor.receive(std::mem::take(&mut within)) {
-                _ if is_over() => {
+                _ if is_given_up() => {
                     return Err(failure(format!(
                         "`{}` was given up with the run",
                         self.declared.name
