@@ -158,7 +158,8 @@ fn compared(reports: &[Report], until: Option<usize>) -> Table {
     let names = ends
         .last()
         .into_iter()
-        .flat_map(|report| report.metrics.keys());
+        .flat_map(|report| report.metrics.keys())
+        .filter(|name| rlhf_plan::job::is_shown(name, reports));
     Table(
         std::iter::once("metric".into()).chain(heads).collect(),
         names.map(row).collect(),

@@ -1,14 +1,19 @@
 //! The routes of vLLM and SGLang: loading weights from a folder, and token ids in and out.
 
 use std::path::Path;
+use std::sync::Arc;
+use std::time::Instant;
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Engine, EngineKind};
 use serde_json::{Value as Json, json};
 
 use crate::Result;
+use crate::outage::{Cause, Outage, sleep_until};
+use crate::progress::{is_given_up, is_stopping};
 use crate::service::{Access, Refused, Service, Unset};
 
+/// Tries of a request that times out, breaks off or meets a server error.
 const TRIES: u32 = 3;
 /// Bytes of an answer for each token of prompt and response, and for the rest.
 const LONGEST: (u64, u64) = (1 << 10, 1 << 16);
@@ -18,6 +23,7 @@ const LONGEST: (u64, u64) = (1 << 10, 1 << 16);
 pub struct Server {
     declared: Engine,
     service: Service,
+    outage: Arc<Outage>,
 }
 
 /// What is asked of it.
@@ -52,7 +58,6 @@ impl Server {
             token: declared.token.as_ref(),
             headers: &[],
             timeout: Some(declared.timeout),
-            tries: TRIES,
         };
         let service = Service::new(&access).map_err(|Unset(name)| {
             let d = Diagnostic::error(
@@ -64,9 +69,11 @@ impl Server {
                 "`export {name}=…` before the run; a token is one word"
             )))
         })?;
+        let outage = Outage::new("R408", declared.span, "the engine".into(), access.timeout);
         Ok(Server {
             declared: declared.clone(),
             service,
+            outage: Arc::new(outage),
         })
     }
 
@@ -81,7 +88,7 @@ impl Server {
     /// Makes it sample with the weights in `folder`, and forget what it has cached of others.
     pub fn load(&self, folder: &Path, version: &str) -> Result<()> {
         let path = folder.to_string_lossy();
-        let tell = |route: &str, body: Json| self.service.below(route).tell(&body);
+        let tell = |route: &str, body: Json| self.retried(|| self.service.below(route).tell(&body));
         let loaded = match self.declared.kind {
             EngineKind::Vllm => {
                 tell("/pause", json!({})).map_err(|refused| self.refusal(refused))?;
@@ -141,8 +148,8 @@ impl Server {
         };
         let service = self.service.below(route);
         let longest = LONGEST.0 * (ask.prompt.len() + ask.max_tokens) as u64 + LONGEST.1;
-        let answer = service
-            .ask(&body, longest)
+        let answer = self
+            .retried(|| service.ask(&body, longest))
             .map_err(|refused| self.refusal(refused))?;
         if let Some(has) = answer["meta_info"]["weight_version"]
             .as_str()
@@ -170,6 +177,37 @@ impl Server {
                 "see its log; an older version of it may not return token ids",
             )
         })
+    }
+
+    /// Waits out an outage, and repeats a request whose failure may pass.
+    fn retried<T>(
+        &self,
+        request: impl Fn() -> std::result::Result<T, Refused>,
+    ) -> std::result::Result<T, Refused> {
+        let mut tries = 0;
+        loop {
+            let mut refused = match request().inspect(|_| self.outage.end()) {
+                Err(refused) if !is_given_up() && !is_stopping() => refused,
+                result => return result,
+            };
+            let now = Instant::now();
+            tries += u32::from(refused.cause == Cause::Transient);
+            let next = match refused.cause {
+                Cause::Unavailable => self
+                    .outage
+                    .next_try(now, &refused.what, refused.retry_after),
+                Cause::Transient if tries < TRIES => Ok(now + self.outage.pause(tries - 1)),
+                Cause::Transient => Err(format!("{} ({TRIES} times)", refused.what)),
+                _ => return Err(refused),
+            };
+            match next {
+                Ok(time) => sleep_until(time),
+                Err(what) => {
+                    refused.what = what;
+                    return Err(refused);
+                }
+            }
+        }
     }
 
     fn read(&self, answer: &Json) -> Option<Written> {

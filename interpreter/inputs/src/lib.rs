@@ -9,6 +9,7 @@ mod conversation;
 pub mod engine;
 pub mod files;
 pub mod numbers;
+mod outage;
 pub mod prefix;
 pub mod progress;
 mod python_literal;

@@ -1,22 +1,17 @@
-//! JSON to and from a web address: within limits, again where that may help, and with keys that no message repeats.
+//! JSON to and from a web address: within limits, with the cause of each failure, and with keys that no message repeats.
 
 use std::io::{ErrorKind, Read};
-use std::sync::Arc;
 use std::sync::mpsc::channel;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use rlhf_lang::graph::header_variables;
 use serde_json::Value as Json;
 use url::Url;
 
-use crate::progress::is_given_up;
+use crate::outage::Cause;
+use crate::progress::receive;
 use crate::reward::environment::without_credentials;
-use crate::reward::receive;
 
-/// The pause before the second request; each further one is twice as long.
-const PAUSE: Duration = Duration::from_millis(250);
-/// The longest pause that a service can ask for.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 /// Looking up an address has a limit of the system's own, and it may be longer than that of the request.
 const GRACE: Duration = Duration::from_secs(1);
 /// Characters of what a service says that a message quotes.
@@ -33,8 +28,6 @@ pub(crate) struct Access<'a> {
     pub headers: &'a [(String, String)],
     /// Seconds of one request.
     pub timeout: Option<f64>,
-    /// No connection, no answer in time, one that breaks off, and the statuses 429 and 5xx are tried so often in all.
-    pub tries: u32,
 }
 
 /// A service that is asked with POST.
@@ -46,7 +39,6 @@ pub(crate) struct Service {
     /// What some services repeat when they refuse it.
     keys: Vec<String>,
     limit: Option<Duration>,
-    tries: u32,
 }
 
 /// A request without a result.
@@ -55,8 +47,9 @@ pub(crate) struct Refused {
     /// A sentence that begins with the address.
     pub what: String,
     pub status: Option<u16>,
-    /// After how long at least the next one may have a result; none where it will not.
-    again: Option<Duration>,
+    pub cause: Cause,
+    /// The pause that `Retry-After` asks for, else zero.
+    pub retry_after: Duration,
 }
 
 /// A variable of the environment that holds no key.
@@ -101,7 +94,6 @@ impl Service {
             headers,
             keys,
             limit,
-            tries: access.tries,
         })
     }
 
@@ -125,33 +117,29 @@ impl Service {
 
     /// The answer, which has less than `longest` bytes.
     pub fn ask(&self, body: &Json, longest: u64) -> Result<Json, Refused> {
-        self.retried(body, longest, |text| {
-            serde_json::from_slice(text).map_err(|e| {
-                let start = self.quoted(&String::from_utf8_lossy(text));
-                if e.is_eof() {
-                    Refused::again(format!(
-                        "the answer of {} broke off after `{start}`",
-                        self.shown()
-                    ))
-                } else {
-                    self.wrong(&format!("no JSON: `{start}`"))
-                }
-            })
+        let text = self.in_time(body, longest)?;
+        serde_json::from_slice(&text).map_err(|e| {
+            let start = self.quoted(&String::from_utf8_lossy(&text));
+            if e.is_eof() {
+                let what = format!("the answer of {} broke off after `{start}`", self.shown());
+                Refused::new(Cause::Transient, what)
+            } else {
+                self.wrong(&format!("no JSON: `{start}`"))
+            }
         })
     }
 
     /// A request of whose answer only the status counts.
     pub fn tell(&self, body: &Json) -> Result<(), Refused> {
-        self.retried(body, REFUSAL, |_| Ok(()))
+        self.in_time(body, REFUSAL).map(drop)
     }
 
     /// It answered with something that is of no use.
     pub fn wrong(&self, with: &str) -> Refused {
-        Refused {
-            what: format!("{} answered with {with}", self.shown()),
-            status: None,
-            again: None,
-        }
+        Refused::new(
+            Cause::Call,
+            format!("{} answered with {with}", self.shown()),
+        )
     }
 
     pub fn without_keys(&self, said: &str) -> String {
@@ -173,46 +161,17 @@ impl Service {
         }
     }
 
-    fn retried<T>(
-        &self,
-        body: &Json,
-        longest: u64,
-        read: impl Fn(&[u8]) -> Result<T, Refused>,
-    ) -> Result<T, Refused> {
-        let body: Arc<str> = crate::big_integers::unwrap(&body.to_string()).into();
-        let (mut pause, mut left) = (PAUSE, self.tries);
-        loop {
-            left -= 1;
-            let mut refused = match self.in_time(&body, longest).and_then(|text| read(&text)) {
-                Ok(answer) => return Ok(answer),
-                Err(refused) => refused,
-            };
-            match refused.again.filter(|_| !is_given_up()) {
-                Some(wait) if wait > LONGEST_PAUSE => {
-                    refused.what += &format!(" (it asks to wait {} s)", wait.as_secs())
-                }
-                Some(_) if left == 0 => refused.what += &format!(" ({} times)", self.tries),
-                Some(wait) => {
-                    std::thread::sleep(pause.max(wait));
-                    pause *= 2;
-                    continue;
-                }
-                None => {}
-            }
-            return Err(refused);
-        }
-    }
-
     /// One request, within the limit whatever hangs.
-    fn in_time(&self, body: &Arc<str>, longest: u64) -> Result<Vec<u8>, Refused> {
-        let (service, body) = (self.clone(), body.clone());
+    fn in_time(&self, body: &Json, longest: u64) -> Result<Vec<u8>, Refused> {
+        let service = self.clone();
+        let body = crate::big_integers::unwrap(&body.to_string()).to_string();
         let (send, answer) = channel();
         // Nobody may wait any more.
         std::thread::spawn(move || drop(send.send(service.post(&body, longest))));
         let until = self
             .limit
             .and_then(|limit| Instant::now().checked_add(limit.saturating_add(GRACE)));
-        receive(&answer, until).unwrap_or_else(|| Err(self.late()))
+        receive(&answer, until).unwrap_or_else(|_| Err(self.late()))
     }
 
     fn post(&self, body: &str, longest: u64) -> Result<Vec<u8>, Refused> {
@@ -237,20 +196,23 @@ impl Service {
                     .map(ToString::to_string)
                     .or(error.message().map(String::from))
                     .unwrap_or_else(|| error.kind().to_string());
-                return Err(Refused::again(format!(
-                    "{} did not answer: {}",
-                    self.shown(),
-                    self.quoted(&reason)
-                )));
+                let cause = match error.kind() {
+                    ureq::ErrorKind::Dns | ureq::ErrorKind::ConnectionFailed => Cause::Unavailable,
+                    _ => Cause::Transient,
+                };
+                return Err(Refused::new(
+                    cause,
+                    format!("{} did not answer: {}", self.shown(), self.quoted(&reason)),
+                ));
             }
         };
         let mut text = vec![];
         match answer.into_reader().take(longest).read_to_end(&mut text) {
             Err(e) if e.kind() == ErrorKind::TimedOut => Err(self.late()),
-            Err(e) => Err(Refused::again(format!(
-                "the answer of {} broke off: {e}",
-                self.shown()
-            ))),
+            Err(e) => Err(Refused::new(
+                Cause::Transient,
+                format!("the answer of {} broke off: {e}", self.shown()),
+            )),
             Ok(n) if n as u64 >= longest => Err(self.wrong("more than was asked for")),
             Ok(_) => Ok(text),
         }
@@ -258,9 +220,7 @@ impl Service {
 
     fn refusal(&self, answer: ureq::Response) -> Refused {
         let status = answer.status();
-        let wait = answer
-            .header("Retry-After")
-            .and_then(|seconds| Duration::try_from_secs_f64(seconds.parse().ok()?).ok());
+        let retry_after = answer.header("Retry-After").and_then(retry_after);
         let mut text = vec![];
         // The status says enough where the rest is lost.
         let _ = answer.into_reader().take(REFUSAL).read_to_end(&mut text);
@@ -270,30 +230,50 @@ impl Service {
             .find_map(|at| object.pointer(at)?.as_str());
         let text = String::from_utf8_lossy(&text);
         let said = self.quoted(message.or(text.trim().lines().next()).unwrap_or_default());
+        // OpenAI reports an account without credit as 429.
+        let has_no_credit = ["type", "code"]
+            .iter()
+            .any(|key| object["error"][key] == "insufficient_quota");
+        let meant = if has_no_credit { 402 } else { status };
         Refused {
-            status: Some(status),
-            again: (status == 429 || status >= 500).then(|| wait.unwrap_or_default()),
+            status: Some(meant),
+            cause: match meant {
+                429 | 503 => Cause::Unavailable,
+                408 | 500.. => Cause::Transient,
+                _ => Cause::Refused,
+            },
+            retry_after: retry_after.unwrap_or_default(),
             ..self.wrong(&format!("status {status}: {said}"))
         }
     }
 
     fn late(&self) -> Refused {
-        Refused::again(format!("{} did not answer in time", self.shown()))
+        Refused::new(
+            Cause::Transient,
+            format!("{} did not answer in time", self.shown()),
+        )
     }
 }
 
 impl Refused {
-    fn again(what: String) -> Refused {
+    pub fn new(cause: Cause, what: String) -> Refused {
         Refused {
             what,
             status: None,
-            again: Some(Duration::ZERO),
+            cause,
+            retry_after: Duration::ZERO,
         }
     }
+}
 
-    /// Whether another request would fare no better.
-    pub fn is_general(&self) -> bool {
-        self.again.is_some() || self.status == Some(403)
+/// The value of a `Retry-After` header: seconds or a date.
+fn retry_after(header: &str) -> Option<Duration> {
+    match header.parse() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => {
+            let date = SystemTime::from(chrono::DateTime::parse_from_rfc2822(header).ok()?);
+            date.duration_since(SystemTime::now()).ok()
+        }
     }
 }
 

@@ -354,16 +354,8 @@ fn what_a_service_gets_wrong_is_told() {
             "row 1: URL answered with no JSON: `<html>Welcome</html>`",
         ),
         (
-            &[(200, "[1,✂ 1, 1]"), (200, ""), (200, "[1, 1")],
-            "row 1: the answer of URL broke off after `[1, 1` (3 times)",
-        ),
-        (
             &[(404, "no such path")],
             "row 1: URL answered with status 404: no such path",
-        ),
-        (
-            &[(500, "x"), (500, "x"), (500, "down")],
-            "row 1: URL answered with status 500: down (3 times)",
         ),
     ] {
         let (url, _requests) = service(answers);
@@ -371,15 +363,41 @@ fn what_a_service_gets_wrong_is_told() {
         let expected = format!("`exact` failed on {}", said.replace("URL", &url));
         assert_eq!((d.code.as_str(), d.message), ("R403", expected));
     }
-    let d = refused(
-        &http("http://127.0.0.1:9/score".into()),
-        folder.path(),
-        &ROWS,
+}
+
+#[test]
+fn a_service_that_stays_away_or_refuses_everything_ends_the_run_whatever_otherwise_says() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut reward = http(String::new());
+    reward.otherwise = Some(rlhf_lang::graph::Const::Float(-1.0));
+    let at = |url| Reward {
+        source: http(url).source,
+        ..reward.clone()
+    };
+    let (url, requests) = service(&[(404, "no such path")]);
+    assert_eq!(
+        refused(&at(url.clone()), folder.path(), &ROWS).message,
+        format!("`exact` cannot be asked: {url} answered with status 404: no such path")
     );
+    // Its port is closed now.
+    requests.join().unwrap();
+    let away = Reward {
+        timeout: Some(0.1),
+        ..at(url)
+    };
+    let said = refused(&away, folder.path(), &ROWS).message;
     assert!(
-        d.message
-            .starts_with("`exact` failed on row 1: http://127.0.0.1:9/score did not answer: "),
-        "{}",
-        d.message
+        said.starts_with("`exact` is unavailable") && said.ends_with("(no answer for 0.1 s)"),
+        "{said}"
     );
+
+    // The second batch is refused and the first is answered again, twice; then the first is refused too.
+    const GOOD: (u16, &str) = (200, "[1, 1, 1]");
+    const BAD: (u16, &str) = (400, "too long");
+    let (url, _requests) = service(&[GOOD, BAD, GOOD, BAD, GOOD, BAD, BAD]);
+    let pool = start(&at(url), folder.path()).unwrap();
+    let score = || pool.score(&calls(&ROWS), &Setting::default(), &place);
+    assert_eq!(score().unwrap().failed, 0.0);
+    assert_eq!(score().unwrap().values, [-1.0; 3]);
+    assert!(score().unwrap_err().message.contains("cannot be asked"));
 }

@@ -313,6 +313,16 @@ pub enum Event {
     },
 }
 
+/// The metric of every external reward and environment, behind its name and a slash: the share of its calls that failed.
+pub const FAILED: &str = "failed";
+
+/// Whether a metric is worth showing: a share of failed calls is not while it is 0 in all `reports`.
+pub fn is_shown<'r>(name: &str, reports: impl IntoIterator<Item = &'r Report>) -> bool {
+    let has_failures = |r: &Report| r.metrics.get(name).copied().flatten() > Some(0.0);
+    name.rsplit_once('/').is_none_or(|(_, last)| last != FAILED)
+        || reports.into_iter().any(has_failures)
+}
+
 /// The numbers of one iteration or evaluation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Report {

@@ -253,6 +253,10 @@ impl<'g> Makers<'g> {
                     let reward = reward(self.graph, *rollout);
                     nodes.extend(reward.and_then(|v| self.values.get(&v)));
                 }
+                // The share of failed episodes is a metric.
+                NodeKind::Generate { with: Some(_), .. } => {
+                    nodes.insert(*id);
+                }
                 _ => {}
             }
         }

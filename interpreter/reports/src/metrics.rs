@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use rlhf_plan::job::Report;
+use rlhf_plan::job::{Report, is_shown};
 
 use crate::run::Run;
 
@@ -20,13 +20,10 @@ pub struct Series {
 /// The series of a run: the leading ones, and all others in the order of the program.
 pub fn series(run: &Run) -> (Vec<Series>, Vec<Series>) {
     let mut seen = BTreeSet::new();
-    let names = run
-        .steps
-        .iter()
-        .chain(&run.evals)
-        .flat_map(|r| r.metrics.keys());
-    let names: Vec<&String> = names.filter(|name| seen.insert(name.as_str())).collect();
-    let logged = names.into_iter().map(|name| {
+    let reports = run.steps.iter().chain(&run.evals);
+    let names = reports.clone().flat_map(|r| r.metrics.keys());
+    let names = names.filter(|name| seen.insert(name.as_str()) && is_shown(name, reports.clone()));
+    let logged = names.map(|name| {
         let value = |r: &Report| r.metrics.get(name).copied().flatten();
         Series {
             name: name.clone(),
@@ -78,7 +75,10 @@ const TOPICS: [Topic; 4] = [
 /// The series that stands for a topic. Of several the first in the program, the policy's before others'.
 fn leader(all: &[Series], topic: Topic) -> Option<usize> {
     topic.iter().find_map(|word| {
-        let about = |s: &&Series| words(&s.name).any(|w| w.eq_ignore_ascii_case(word));
+        // `score/failed` is no score.
+        let about = |s: &&Series| {
+            is_shown(&s.name, []) && words(&s.name).any(|w| w.eq_ignore_ascii_case(word))
+        };
         let mut matching = all.iter().filter(about);
         let first = matching.clone().next();
         let chosen = matching.find(|s| s.name.starts_with("policy.")).or(first)?;

@@ -121,6 +121,7 @@ fn stop_flag(party: Option<&Party>) -> Arc<AtomicBool> {
     for signal in [SIGINT, SIGTERM] {
         // Neither is a signal that cannot be handled.
         let _ = signal_hook::flag::register(signal, flag.clone());
+        let _ = signal_hook::flag::register(signal, progress::stopping_flag());
     }
     let raised = flag.clone();
     let several = party.is_some();

@@ -86,6 +86,7 @@ fn a_reset_that_fails_leaves_an_empty_response_until_all_do() {
         );
     }
     assert_eq!(metrics(&scene, "some")[0]["turns"], 4.0 / 6.0);
+    assert_eq!(metrics(&scene, "some")[0]["game/failed"], 2.0 / 6.0);
 }
 
 #[test]

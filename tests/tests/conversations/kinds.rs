@@ -78,7 +78,7 @@ eval every 1 over held {
     );
     assert_eq!(
         scene.metrics("own", "eval")[0]["metrics"],
-        json!({ "id": 1000.5, "reward": 1.0 })
+        json!({ "id": 1000.5, "reward": 1.0, "own/failed": 0.0 })
     );
 }
 

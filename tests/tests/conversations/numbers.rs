@@ -34,7 +34,11 @@ fn an_environment_that_says_nothing_gives_the_plain_rollout_to_the_bit() {
     let texts = |samples: Vec<Value>| Vec::from_iter(samples.iter().map(|s| s["response"].clone()));
     let plain = samples(&scene, "plain", &silent.replace(", with: game(answer)", ""));
     assert_eq!(texts(samples(&scene, "silent", &silent)), texts(plain));
-    assert_eq!(metrics(&scene, "silent"), metrics(&scene, "plain"));
+    let mut expected = metrics(&scene, "plain");
+    for line in &mut expected {
+        line["game/failed"] = json!(0.0);
+    }
+    assert_eq!(metrics(&scene, "silent"), expected);
     assert!(
         scene.bytes("silent/policy/model.safetensors")
             == scene.bytes("plain/policy/model.safetensors")

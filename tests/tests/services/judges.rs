@@ -121,7 +121,7 @@ fn a_service_gets_its_headers_and_no_batch_twice() {
 }
 
 #[test]
-fn a_judge_that_fails_ends_the_run_with_a_sentence_after_a_bounded_number_of_requests() {
+fn a_judge_that_fails_ends_the_run_with_a_sentence_after_bounded_time_or_requests() {
     let refusal = |status, header| {
         Reply::Raw(
             status,
@@ -131,42 +131,46 @@ fn a_judge_that_fails_ends_the_run_with_a_sentence_after_a_bounded_number_of_req
     };
     let cut =
         json!({ "choices": [{ "message": { "content": "Score: 1" }, "finish_reason": "length" }] });
+    let quota = json!({ "error": { "type": "insufficient_quota" } }).to_string();
+    // Without a number of requests the run waits for `timeout:`.
     let cases = [
-        (refusal(401, ""), "status 401: no …", 1),
+        (refusal(401, ""), "status 401: no …", Some(1)),
+        (Reply::Raw(429, "", quota), "no credit left", Some(1)),
         (
             refusal(429, "retry-after: 0\r\n"),
-            "status 429: no … (5 times)",
-            5,
+            "(no answer for 0.2 s)",
+            None,
         ),
         (
             refusal(429, "retry-after: 3600\r\n"),
             "it asks to wait 3600 s",
-            1,
+            Some(1),
         ),
-        (refusal(500, ""), "status 500: no … (5 times)", 5),
+        (refusal(500, ""), "(no answer for 0.2 s)", None),
+        (Reply::Raw(200, "", "<html>".into()), "no JSON", Some(1)),
         (
-            Reply::Raw(200, "", "{\"choices\": [".into()),
-            "broke off",
-            5,
+            Reply::Json(json!({ "id": 1 })),
+            "no chat completion",
+            Some(1),
         ),
-        (Reply::Raw(200, "", "<html>".into()), "no JSON", 1),
-        (Reply::Json(json!({ "id": 1 })), "no chat completion", 1),
-        (Reply::Json(cut), "was cut off", 8),
-        (completion("6 or 7"), "holds no clear float: `6 or 7`", 8),
-        (Reply::Silence, "did not answer in time (5 times)", 5),
+        (Reply::Json(cut), "was cut off", Some(8)),
+        (
+            completion("6 or 7"),
+            "holds no clear float: `6 or 7`",
+            Some(8),
+        ),
+        (
+            Reply::Silence,
+            "did not answer in time (no answer for 0.2 s)",
+            None,
+        ),
     ];
     std::thread::scope(|scope| {
         for (reply, says, requests) in cases {
             scope.spawn(move || {
                 let (scene, count) = (Scene::new(), Arc::new(AtomicUsize::new(0)));
-                let (counted, timeout) = (
-                    count.clone(),
-                    if matches!(reply, Reply::Silence) {
-                        0.2
-                    } else {
-                        300.0
-                    },
-                );
+                let (counted, timeout) =
+                    (count.clone(), if requests.is_none() { 0.2 } else { 300.0 });
                 let url = serve(move |_| {
                     counted.fetch_add(1, SeqCst);
                     reply.clone()
@@ -179,10 +183,33 @@ fn a_judge_that_fails_ends_the_run_with_a_sentence_after_a_bounded_number_of_req
                     ),
                 );
                 assert_says(&run(&scene, &["p.rlhf"]), 1, &["R403", says]);
-                assert!(count.load(SeqCst) <= requests, "{says}");
+                assert!(
+                    requests.is_none_or(|most| count.load(SeqCst) <= most),
+                    "{says}"
+                );
             });
         }
     });
+}
+
+#[test]
+fn a_pause_of_the_judge_is_waited_out_and_a_prompt_that_breaks_it_gets_otherwise() {
+    let (scene, count, poison) = (Scene::new(), AtomicUsize::new(0), Mutex::new(None));
+    let url = serve(move |request| {
+        let prompt = request.json()["messages"].to_string();
+        let is_poison = *poison.lock().unwrap().get_or_insert(prompt.clone()) == prompt;
+        match count.fetch_add(1, SeqCst) {
+            3..=4 => Reply::Raw(429, "", String::new()),
+            _ if is_poison => Reply::Raw(500, "", String::new()),
+            _ => completion("Score: 8"),
+        }
+    });
+    let source = grade(&url, ", workers: 1, timeout: 5, otherwise: 0");
+    scene.write("p.rlhf", &PROGRAM.replace("SOURCE", &source));
+    let ran = run(&scene, &["p.rlhf", "--out", "run", "--iterations", "2"]);
+    assert_says(&ran, 0, &["`judged` is unavailable", "failed on 1 of 8"]);
+    assert_eq!(curve(&scene, "run", "reward"), [7.0, 8.0]);
+    assert_eq!(curve(&scene, "run", "judged/failed"), [0.125, 0.0]);
 }
 
 #[test]

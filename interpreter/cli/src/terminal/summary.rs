@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use rlhf_lang::display::number;
-use rlhf_plan::job::{BEST, RESUME, Report};
+use rlhf_plan::job::{BEST, RESUME, Report, is_shown};
 
 use super::{History, table};
 use crate::shell;
@@ -113,13 +113,11 @@ pub fn ends(steps: &[Report], name: &str) -> (Option<f64>, Option<f64>) {
     (mean(&values[..first]), mean(&values[values.len() - last..]))
 }
 
-/// The names of all metrics, in the order of the first report.
+/// The names of the metrics that are shown, in the order of the first report.
 pub fn names(reports: &[Report]) -> impl Iterator<Item = String> + use<> {
-    let first = reports.first().map(|r| r.metrics.keys().cloned());
-    first
-        .map(Iterator::collect::<Vec<_>>)
-        .unwrap_or_default()
-        .into_iter()
+    let all = reports.iter().take(1).flat_map(|r| r.metrics.keys());
+    let shown = all.filter(|name| is_shown(name, reports)).cloned();
+    Vec::from_iter(shown).into_iter()
 }
 
 #[cfg(test)]

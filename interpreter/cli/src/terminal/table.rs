@@ -2,7 +2,7 @@
 
 use indexmap::IndexMap;
 use rlhf_lang::display::number;
-use rlhf_plan::job::Report;
+use rlhf_plan::job::{Report, is_shown};
 
 /// Columns that stay the same for the whole run.
 #[derive(Clone, Debug)]
@@ -21,7 +21,10 @@ const NARROWEST: usize = 7;
 impl Table {
     /// Columns for the program's own metrics, taken from the first report.
     pub fn new(first: &Report, iterations: usize) -> Self {
-        let own = first.metrics.keys().filter(|name| is_own(name));
+        let own = first
+            .metrics
+            .keys()
+            .filter(|name| is_own(name) && is_shown(name, [first]));
         Table {
             metrics: own
                 .map(|name| (name.clone(), name.chars().count().max(NARROWEST)))
@@ -82,7 +85,11 @@ impl Table {
 /// An evaluation, as one line.
 pub fn evaluation(report: &Report) -> String {
     let mut line = format!("eval {}", report.iteration);
-    for (name, value) in &report.metrics {
+    for (name, value) in report
+        .metrics
+        .iter()
+        .filter(|(name, _)| is_shown(name, [report]))
+    {
         line += &format!("  {name} {}", number::metric(*value));
     }
     line + &format!("  ({})", number::duration(report.total_seconds))
@@ -108,6 +115,7 @@ mod tests {
             metrics: [
                 ("reward".to_string(), Some(0.0156)),
                 ("kl".to_string(), None),
+                ("exact/failed".to_string(), Some(0.0)),
                 ("policy.loss".to_string(), Some(0.1)),
             ]
             .into(),

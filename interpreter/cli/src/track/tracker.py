@@ -200,7 +200,8 @@ class Tail:
 def values_of(line: dict[str, Any], ambiguous: list[str]) -> dict[str, float]:
     """A line of metrics.jsonl under the names that trackers get."""
     if line["kind"] == "eval":
-        values = {f"eval/{name}" if name in ambiguous or "." in name else name: x for name, x in line["metrics"].items()}
+        shared = {name for name in line["metrics"] if name in ambiguous or "." in name or name.endswith("/failed")}
+        values = {f"eval/{name}" if name in shared else name: x for name, x in line["metrics"].items()}
     else:
         values = line["metrics"] | {f"seconds/{call}": x for call, x in line["seconds"].items()}
         for name in ("total_seconds", "sampled_tokens", "gpu_memory", "gpu_utilisation"):

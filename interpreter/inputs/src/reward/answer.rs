@@ -1,12 +1,16 @@
 //! What calls of a reward come to, and what it tells beside that.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
+use crate::outage::Cause;
+use crate::service::Refused;
+
 /// Why a call has no result.
-#[derive(Clone, Debug, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 pub(super) struct Failure {
     /// The line of the user's file.
     pub line: Option<u64>,
@@ -14,16 +18,35 @@ pub(super) struct Failure {
     pub what: String,
     /// The traceback, or the last output of a process that died; may be empty.
     pub trace: String,
+    #[serde(default)]
+    pub cause: Cause,
+    /// The pause that a service asks for.
+    #[serde(skip)]
+    pub retry_after: Duration,
+}
+
+impl From<Refused> for Failure {
+    fn from(refused: Refused) -> Failure {
+        Failure {
+            retry_after: refused.retry_after,
+            ..Failure::new(refused.cause, refused.what)
+        }
+    }
 }
 
 impl Failure {
     /// A failure without a traceback.
-    pub(super) fn plain(what: String) -> Failure {
+    pub(super) fn new(cause: Cause, what: String) -> Failure {
         Failure {
-            line: None,
             what,
-            trace: String::new(),
+            cause,
+            ..Failure::default()
         }
+    }
+
+    /// A result that is no score.
+    pub(super) fn plain(what: String) -> Failure {
+        Failure::new(Cause::Result, what)
     }
 
     /// `line 12, ZeroDivisionError: division by zero`
@@ -53,6 +76,15 @@ pub(super) enum Outcome {
     None,
     /// There is none.
     Error(Failure),
+}
+
+impl Outcome {
+    pub(super) fn failure(&self) -> Option<&Failure> {
+        match self {
+            Outcome::Error(failure) => Some(failure),
+            _ => None,
+        }
+    }
 }
 
 /// The results of some calls in a row.

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,8 @@ use super::process_guard::{GUARD, Guarded, how};
 use super::{Python, brief, limit, object, outcome};
 use crate::Result;
 use crate::files::{elsewhere, find};
+use crate::outage::Cause;
+use crate::progress::receive;
 
 /// Becomes the program, below a guard.
 const BECOME: &str = include_str!("command.py");
@@ -26,6 +28,9 @@ const LONGEST: u64 = 1 << 16;
 
 /// A program that has closed its output has given all its answers. So much longer it may take to end.
 const FAREWELL: Duration = Duration::from_secs(1);
+
+/// `EX_TEMPFAIL`: the exit status that asks for another try. A guard that got SIGTERM or SIGINT ends with it too.
+const TRY_AGAIN: i32 = 75;
 
 /// A program with its arguments. It is started for every batch, gets the end of its input after the last
 /// call, and so may write its answers as late as it likes.
@@ -127,16 +132,16 @@ impl RewardCommand {
             Err(failure) => return Answer::failed(at, calls.len(), &failure),
         };
         let answers: Vec<&str> = ran.out.lines().collect();
-        let result = |i: usize| match answers.get(i) {
+        let result = |i: usize| match answers.get(i).filter(|_| !ran.asks_again()) {
             Some(line) => answer(reward, line),
             None => {
                 let count = answers.len();
                 let lines = if count == 1 { "line" } else { "lines" };
-                let (how, calls) = (&ran.how, calls.len());
+                let (how, calls) = (how(ran.status), calls.len());
+                let what = format!("the program {how} after {count} {lines} for {calls} calls");
                 Err(Failure {
-                    line: None,
-                    what: format!("the program {how} after {count} {lines} for {calls} calls"),
                     trace: ran.err.clone(),
+                    ..Failure::new(ran.cause(), what)
                 })
             }
         };
@@ -164,9 +169,10 @@ impl RewardCommand {
             .stderr(Stdio::piped());
         let mut program = Guarded::start(&mut command, &reward.secrets).map_err(|e| {
             let python = self.python.display();
-            Failure::plain(format!(
-                "`{python}`, which starts it, cannot be started: {e}"
-            ))
+            Failure::new(
+                Cause::Call,
+                format!("`{python}`, which starts it, cannot be started: {e}"),
+            )
         })?;
         let child = program.child();
         let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
@@ -187,20 +193,23 @@ impl RewardCommand {
             }
             send.send(bytes)
         });
-        let Some(out) = super::receive(&answers, until) else {
+        let Ok(out) = receive(&answers, until) else {
             program.end();
             let seconds = limit.unwrap_or_default().as_secs_f64();
-            return Err(Failure::plain(format!("no answer within {seconds} s")));
+            return Err(Failure::new(
+                Cause::Call,
+                format!("no answer within {seconds} s"),
+            ));
         };
         if out.len() as u64 >= longest {
             program.end();
             return Err(Failure::plain("it writes more than numbers".into()));
         }
-        let status = program.wait(FAREWELL).or_else(|| program.end());
+        let status = program.farewell(FAREWELL).or_else(|| program.end());
         Ok(Ran {
             out: String::from_utf8_lossy(&out).into_owned(),
             err: err.map(|err| err.last_words()).unwrap_or_default(),
-            how: how(status),
+            status,
         })
     }
 }
@@ -215,7 +224,30 @@ fn on_path(name: &str) -> bool {
 struct Ran {
     out: String,
     err: String,
-    how: String,
+    status: Option<ExitStatus>,
+}
+
+impl Ran {
+    fn asks_again(&self) -> bool {
+        self.status.and_then(|status| status.code()) == Some(TRY_AGAIN)
+    }
+
+    /// The cause of missing answers, by the exit status and the last line of standard error.
+    fn cause(&self) -> Cause {
+        let last = self.err.lines().last().unwrap_or_default().to_lowercase();
+        let signs = [
+            "connection refused",
+            "connectionrefused",
+            "connectionerror",
+            "connecterror",
+            "failed to connect",
+        ];
+        if self.asks_again() || signs.iter().any(|sign| last.contains(sign)) {
+            Cause::Unavailable
+        } else {
+            Cause::Call
+        }
+    }
 }
 
 fn answer(reward: &Reward, line: &str) -> std::result::Result<Outcome, Failure> {

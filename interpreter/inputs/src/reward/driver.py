@@ -1,7 +1,8 @@
 """Runs one function of the user's file for the interpreter: a JSON line for every request and for every answer.
 
 Arguments: the interpreter's process, the target of `import_code` as JSON, the declared result (float, int, bool or text), and the names
-of the declared arguments. Standard input is a socket. `guard.py`, `user_code.py` and `calling.py` stand before this text.
+of the declared arguments. Standard input is a socket. `guard.py`, `failures.py`, `user_code.py` and `calling.py` stand before this
+text.
 """
 
 import json
@@ -91,6 +92,7 @@ class Worker:
         for request in self.line.makefile("rb"):
             self.forked.bury()
             asked = json.loads(request)
+            signals_heard.clear()
             if how.style == "together":
                 self.wait(self.together(function, how, asked))
             else:
@@ -103,6 +105,7 @@ class Worker:
             found = function(*args, **named)
             if inspect.isawaitable(found):
                 found = self.wait(found)
+            check_signals()
             results = self.results(found, how, len(calls), run)
         except BaseException as error:  # sys.exit() in a reward must not end the worker
             self.alone(error)
@@ -144,6 +147,7 @@ class Worker:
                 found = await asyncio.wait_for(call(*how.arguments([args], run)), limit)
                 if isinstance(found, BaseException):
                     raise found
+                check_signals()
                 return {"results": self.results(found, how, 1, run), "extra": run.extra, "metrics": run.metrics}
             except BaseException as error:
                 self.alone(error)
@@ -175,6 +179,7 @@ def main() -> None:
     path = target["file"]
     line = take_line()
     guard(int(parent), line.fileno())
+    survive_job_signals()
     sys.argv = [path]
     worker = Worker(line, path, kind)
     try:

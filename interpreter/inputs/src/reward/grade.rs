@@ -5,16 +5,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{LazyLock, OnceLock};
 
 use regex::{Captures, Regex};
-use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Elem, Judge, Reward};
 use serde_json::{Value as Json, json};
 
 use super::answer::{Answer, Failure};
 use super::kept::{Kept, key};
-use super::{HOPELESS, outcome, verdict};
+use super::{http, outcome, verdict};
+use crate::outage::Cause;
+use crate::progress::is_given_up;
 use crate::service::{Refused, Service};
 use crate::{as_text, failure};
 
+/// Tries of a prompt that times out or meets a server error while the judge answers others.
 pub(super) const TRIES: u32 = 5;
 const WORKERS: usize = 8;
 /// Bytes of an answer, its reasoning included.
@@ -62,48 +64,45 @@ impl Grader {
             .values()
             .find_map(|refused| Some((refused, advice(refused)?)))
         {
-            let message = format!("`{}` cannot be asked: {}", reward.name, refused.what);
-            return Err(Box::new(
-                Diagnostic::error("R403", reward.span, message).help(help),
-            ));
+            return Err(http::cannot_be_asked(reward, &refused.what, help));
         }
         let result = |key: &String| match kept.get(key) {
-            Some(Json::Object(unread)) => Err(unread
-                .get("unread")
-                .and_then(Json::as_str)
-                .unwrap_or_default()
-                .into()),
+            Some(Json::Object(unread)) => {
+                let why = unread.get("unread").and_then(Json::as_str);
+                Err(Failure::plain(why.unwrap_or_default().into()))
+            }
             Some(value) => match value.as_f64().zip(self.judge.range) {
-                Some((x, (lo, hi))) if x < lo || x > hi => {
-                    Err(format!("the judge's score {x} is outside its `range`"))
-                }
+                Some((x, (lo, hi))) if x < lo || x > hi => Err(Failure::plain(format!(
+                    "the judge's score {x} is outside its `range`"
+                ))),
                 _ => Ok(value),
             },
             None => Err(refused
                 .get(key)
-                .map(|refused| refused.what.clone())
+                .cloned()
+                .map(Failure::from)
                 .unwrap_or_default()),
         };
         Ok(Answer::of(
             0,
-            keys.iter()
-                .map(|key| outcome(reward, &result(key).map_err(Failure::plain)?)),
+            keys.iter().map(|key| outcome(reward, &result(key)?)),
         ))
     }
 
-    /// Keeps what is answered, and says why the others were not. A service that is down, or a run that is lost anyway, ends the
-    /// asking.
+    /// Asks the prompt with `ok` for every argument. No response can make that fail.
+    pub(super) fn control(&self, reward: &Reward) -> Result<(), Refused> {
+        let body = self.request(reward, &vec![json!("ok"); reward.params.len()]);
+        self.ask(reward.result, &body).map(drop)
+    }
+
+    /// Keeps what is answered, and says why the others were not. All workers stop at an outage, or when the run is lost anyway.
     fn ask_all(
         &self,
         kept: &Kept,
         reward: &Reward,
         open: &[(&String, &Json)],
     ) -> HashMap<String, Refused> {
-        let (next, in_a_row, given_up) = (
-            AtomicUsize::new(0),
-            AtomicUsize::new(0),
-            OnceLock::<Refused>::new(),
-        );
+        let (next, given_up) = (AtomicUsize::new(0), OnceLock::<Refused>::new());
         let work = || {
             let mut refusals = vec![];
             while let Some((key, body)) = open.get(next.fetch_add(1, Ordering::Relaxed)) {
@@ -112,15 +111,22 @@ impl Grader {
                     .map_or_else(|| Ok(self.ask(reward.result, body)), Err)
                 {
                     Ok(Ok((value, answer))) => {
-                        in_a_row.store(0, Ordering::Relaxed);
                         kept.write(json!({ "key": key, "value": value, "prompt": body["messages"][0]["content"], "answer": answer }));
                         kept.remember(key, value);
                         continue;
                     }
-                    Ok(Err(refused)) => {
-                        let is_down = refused.is_general()
-                            && in_a_row.fetch_add(1, Ordering::Relaxed) + 1 >= HOPELESS;
-                        if is_down || reward.otherwise.is_none() || advice(&refused).is_some() {
+                    Ok(Err(mut refused)) => {
+                        let is_unclear = refused.cause == Cause::Transient && !is_given_up();
+                        if is_unclear && (given_up.get().is_some() || self.control(reward).is_err())
+                        {
+                            refused.cause = Cause::Unavailable;
+                        }
+                        let is_lost = match refused.cause {
+                            Cause::Unavailable => true,
+                            Cause::Transient => false,
+                            _ => reward.otherwise.is_none() || advice(&refused).is_some(),
+                        };
+                        if is_lost || is_given_up() {
                             given_up.get_or_init(|| refused.clone());
                         }
                         refused
@@ -188,7 +194,8 @@ impl Grader {
 /// What helps against a refusal that every request would get.
 fn advice(refused: &Refused) -> Option<&'static str> {
     match refused.status? {
-        401 | 402 => Some(
+        402 => Some("its account has no credit left; add some, then resume the run"),
+        401 => Some(
             "`token:` names the environment variable with the key; see that key and its account",
         ),
         404 => Some(

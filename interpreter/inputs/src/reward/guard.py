@@ -20,34 +20,39 @@ from types import FrameType
 FAREWELL = 0.5
 # How often a parent that died is looked for, in seconds.
 GLANCE = 0.1
+# `EX_TEMPFAIL`, as in `command.rs`.
+TRY_AGAIN = 75
 
 
 def guard(parent: int, lifeline: int | None = None, farewell: float = FAREWELL) -> None:
     """Returns in a new process, with all signals as they are by default.
 
-    The old one stays until the new one has ended, `parent` is gone, or it is told to terminate. Then it ends everything that
+    The old one stays until the new one has ended, `parent` is gone, or it gets SIGALRM. Then it ends everything that
     is left below it, and ends as the new process did. When the other end of the socket `lifeline` is closed, the new process
     has a moment to end by itself.
+
+    SIGTERM and SIGINT, which a scheduler sends to every process of a job, do not end the guard. Without a lifeline they make
+    its exit status TRY_AGAIN.
     """
     adopt()
-    told = []
+    told = set()
+    handled = (signal.SIGCHLD, signal.SIGALRM, signal.SIGTERM, signal.SIGINT)
 
     def note(number: int, _: FrameType | None) -> None:
-        if number == signal.SIGTERM:
-            told.append(number)
+        told.add(number)
 
     heard, bell = os.pipe()
     os.set_blocking(heard, False)
     os.set_blocking(bell, False)
     signal.set_wakeup_fd(bell, warn_on_full_buffer=False)
-    signal.signal(signal.SIGCHLD, note)
-    signal.signal(signal.SIGTERM, note)
+    for number in handled:
+        signal.signal(number, note)
     child = os.fork()
     if child == 0:
         signal.set_wakeup_fd(-1)
         os.close(heard)
         os.close(bell)
-        for number in (signal.SIGCHLD, signal.SIGTERM, signal.SIGPIPE, signal.SIGXFSZ):
+        for number in (*handled, signal.SIGPIPE, signal.SIGXFSZ):
             signal.signal(number, signal.SIG_DFL)
         # `kill 0`, a usual last line of a script, does not reach the guard.
         os.setpgid(0, 0)
@@ -65,7 +70,7 @@ def guard(parent: int, lifeline: int | None = None, farewell: float = FAREWELL) 
     if lifeline is not None:
         events.register(lifeline, getattr(select, "POLLRDHUP", select.POLLHUP))
     status, until = None, None
-    while status is None and not told and (until is None or time.monotonic() < until):
+    while status is None and signal.SIGALRM not in told and (until is None or time.monotonic() < until):
         # A parent's death closes the lifeline too. Only a child with something to give back gets its time then.
         if os.getppid() != parent and farewell <= FAREWELL:
             break
@@ -77,6 +82,8 @@ def guard(parent: int, lifeline: int | None = None, farewell: float = FAREWELL) 
                 until = time.monotonic() + farewell
         status = reap(child)
     ended = sweep(child)
+    if lifeline is None and told & {signal.SIGTERM, signal.SIGINT}:
+        os._exit(TRY_AGAIN)
     end_like(ended if status is None else status)
 
 

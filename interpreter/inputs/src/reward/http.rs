@@ -7,9 +7,9 @@ use serde_json::{Value as Json, json};
 use super::answer::{Answer, Failure};
 use super::kept::{Kept, key};
 use super::{Progress, object, outcome};
-use crate::service::{Access, Service, Unset};
+use crate::outage::Cause;
+use crate::service::{Access, Refused, Service, Unset};
 
-pub(super) const TRIES: u32 = 3;
 /// Where the answer is an object, its list stands under one of these names.
 const NAMES: [&str; 2] = ["scores", "rewards"];
 /// Bytes of an answer at most, and as many more for each call.
@@ -25,6 +25,12 @@ pub(super) fn connect(reward: &Reward, access: &Access) -> crate::Result<Service
         let help = format!("`export {name}=…` before the run; a token is one word");
         Box::new(Diagnostic::error("D312", reward.span, message).help(help))
     })
+}
+
+/// R403 for a refusal that every request would get.
+pub(super) fn cannot_be_asked(reward: &Reward, what: &str, help: &str) -> Box<Diagnostic> {
+    let message = format!("`{}` cannot be asked: {what}", reward.name);
+    Box::new(Diagnostic::error("R403", reward.span, message).help(help))
 }
 
 /// The body is a list of objects, one a call, with the arguments by their names; the answer is a list of as many numbers, or
@@ -50,14 +56,12 @@ pub(super) fn score(
     };
     match values {
         Ok(values) => Answer::of(0, values.iter().map(|v| outcome(reward, v))),
-        Err(what) => Answer::failed(0, calls.len(), &Failure::plain(what)),
+        Err(refused) => Answer::failed(0, calls.len(), &Failure::from(refused)),
     }
 }
 
-fn ask(service: &Service, body: &Json, calls: usize) -> Result<Vec<Json>, String> {
-    let answer = service
-        .ask(body, LONGEST * (1 + calls as u64))
-        .map_err(|refused| refused.what)?;
+fn ask(service: &Service, body: &Json, calls: usize) -> Result<Vec<Json>, Refused> {
+    let answer = service.ask(body, LONGEST * (1 + calls as u64))?;
     let list = match answer {
         Json::Object(mut object) => NAMES.iter().find_map(|name| object.remove(*name)),
         other => Some(other),
@@ -72,13 +76,14 @@ fn ask(service: &Service, body: &Json, calls: usize) -> Result<Vec<Json>, String
         Some(Json::Array(values)) if values.len() == calls => {
             Ok(values.into_iter().map(without_keys).collect())
         }
-        Some(Json::Array(values)) => Err(format!(
-            "{} gave {} numbers for {calls} calls",
-            service.shown(),
-            values.len()
+        Some(Json::Array(values)) => Err(Refused::new(
+            Cause::Call,
+            format!(
+                "{} gave {} numbers for {calls} calls",
+                service.shown(),
+                values.len()
+            ),
         )),
-        _ => Err(service
-            .wrong("no list of numbers, nor with one as `scores`")
-            .what),
+        _ => Err(service.wrong("no list of numbers, nor with one as `scores`")),
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use super::PULSE;
+use crate::progress::{self, PULSE};
 
 /// Bytes of an answer at most. A reward that gives more is broken, and would fill the memory.
 const LONGEST: usize = 256 << 20;
@@ -57,7 +57,9 @@ impl Line {
         let text = crate::big_integers::unwrap(&text);
         let mut rest = text.as_bytes();
         while !rest.is_empty() {
-            let limit = self.stream.set_write_timeout(left(until)?);
+            pulse(until)?;
+            let wait = left(until)?.unwrap_or(PULSE).min(PULSE);
+            let limit = self.stream.set_write_timeout(Some(wait));
             match limit.and_then(|()| self.stream.write(rest)) {
                 Ok(n) => rest = &rest[n..],
                 Err(e) => again(e.kind())?,
@@ -71,10 +73,9 @@ impl Line {
         let (mut searched, mut buffer) = (0, vec![0; 1 << 16]);
         let mut looked = false;
         loop {
-            if crate::progress::is_given_up() {
-                return Err(Broken::Late);
-            }
+            pulse(until)?;
             if let Some(end) = self.read[searched..].iter().position(|b| *b == b'\n') {
+                progress::advance();
                 let rest = self.read.split_off(searched + end + 1);
                 return Ok(std::mem::replace(&mut self.read, rest));
             }
@@ -104,7 +105,16 @@ impl Line {
     }
 }
 
-/// The time that is left; a socket takes none as no limit.
+/// Ends a wait that is given up; one with a limit counts as progress.
+fn pulse(until: Option<Instant>) -> Result<(), Broken> {
+    if progress::is_given_up() {
+        return Err(Broken::Late);
+    }
+    until.inspect(|_| progress::advance());
+    Ok(())
+}
+
+/// The time that is left; none without a limit.
 fn left(until: Option<Instant>) -> Result<Option<Duration>, Broken> {
     let left = until.map(|until| until.saturating_duration_since(Instant::now()));
     match left {

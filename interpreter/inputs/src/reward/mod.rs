@@ -7,6 +7,7 @@ mod code;
 mod command;
 pub mod environment;
 pub mod episodes;
+mod failure_counts;
 mod grade;
 mod http;
 mod json_lines;
@@ -14,14 +15,14 @@ mod kept;
 mod log;
 mod process_guard;
 mod python;
+mod retry;
 mod run_context;
 mod verdict;
 mod worker;
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::{Duration, Instant};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Const, Elem, Reward, RewardSource};
@@ -29,10 +30,12 @@ use rlhf_lang::source::Span;
 use serde_json::{Map, Value as Json, json};
 
 use crate::files::alike;
-use crate::progress::is_given_up;
+use crate::outage::Outage;
+use crate::progress::{is_given_up, is_stopping};
 use crate::service::{Access, Service};
 use crate::{Result, failure};
 use answer::{Failure, Outcome};
+use failure_counts::FailureCounts;
 use kept::Kept;
 
 pub use answer::Told;
@@ -56,39 +59,17 @@ pub const START: Duration = Duration::from_secs(300);
 /// So many names of a file are listed.
 const LISTED: usize = 12;
 
-/// A reward that fails so often without ever having answered is broken.
-const HOPELESS: usize = 8;
-
-/// How often whoever waits for a reward looks whether anybody still does.
-const PULSE: Duration = Duration::from_millis(250);
-
-/// What comes before a time; nothing where the sender is gone.
-pub(crate) fn receive<T>(from: &Receiver<T>, until: Option<Instant>) -> Option<T> {
-    loop {
-        let left = until.map(|until| until.saturating_duration_since(Instant::now()));
-        match from.recv_timeout(left.unwrap_or(PULSE).min(PULSE)) {
-            Ok(found) => return Some(found),
-            Err(RecvTimeoutError::Disconnected) => return None,
-            Err(RecvTimeoutError::Timeout) if is_given_up() || left == Some(Duration::ZERO) => {
-                return None;
-            }
-            Err(RecvTimeoutError::Timeout) => {}
-        }
-    }
-}
-
 /// What answers the calls of one reward.
 pub struct Pool {
     reward: Reward,
     source: Source,
     /// What a service has answered.
     kept: Kept,
-    /// Whether a call was ever answered.
-    answered: AtomicBool,
-    /// Calls that failed.
-    failed: AtomicUsize,
-    /// Batches in which calls failed.
-    troubled: AtomicUsize,
+    outage: Outage,
+    control: Mutex<Option<retry::Control>>,
+    counts: Mutex<FailureCounts>,
+    /// Whether this is a trial, which waits for no outage.
+    is_trial: bool,
     /// Whether this is a trial of a reward with `otherwise`: none is a result then, as it is in the run.
     is_lenient: bool,
 }
@@ -109,6 +90,8 @@ pub struct Scored {
     pub texts: Vec<String>,
     /// What the reward tells beside them.
     pub told: Told,
+    /// The share of the calls that failed, from 0 to 1.
+    pub failed: f64,
     /// R403 when calls failed and `otherwise` took their place: the first, the second, the fourth, the eighth
     /// … time, since thousands of iterations may have the same to say.
     pub warning: Option<Diagnostic>,
@@ -138,28 +121,22 @@ impl Pool {
                     headers,
                     token: reward.secrets.first(),
                     timeout: reward.timeout,
-                    tries: http::TRIES,
                 };
+                let service = http::connect(reward, &access)?;
                 match judge {
-                    None => Source::Http(http::connect(reward, &access)?),
-                    Some(judge) => {
-                        let access = Access {
-                            tries: grade::TRIES,
-                            ..access
-                        };
-                        Source::Grade(grade::Grader::new(&http::connect(reward, &access)?, judge)?)
-                    }
+                    None => Source::Http(service),
+                    Some(judge) => Source::Grade(grade::Grader::new(&service, judge)?),
                 }
             }
         };
-        let reward = reward.clone();
         Ok(Pool {
-            reward,
+            reward: reward.clone(),
             source,
             kept: Kept::default(),
-            answered: AtomicBool::new(false),
-            failed: AtomicUsize::new(0),
-            troubled: AtomicUsize::new(0),
+            outage: outage(reward),
+            control: Mutex::default(),
+            counts: Mutex::default(),
+            is_trial: false,
             is_lenient: false,
         })
     }
@@ -180,6 +157,7 @@ impl Pool {
 
     /// The same for finding mistakes: the first call that fails ends all, whatever `otherwise` says.
     pub fn on_trial(mut self) -> Pool {
+        self.is_trial = true;
         self.is_lenient = self.reward.otherwise.take().is_some();
         self
     }
@@ -207,31 +185,15 @@ impl Pool {
 
     /// The result of each list of arguments, called in such a setting. `place` names a call: `row 3`.
     ///
-    /// R403 when a call fails, or gives none or no finite number, and the reward has no `otherwise`; or when it
-    /// has never answered, since nothing can be learnt from `otherwise` alone.
+    /// R403 when a call fails, or gives none or no finite number, and the reward has no `otherwise`; when it
+    /// answers nothing any more, since nothing can be learnt from `otherwise` alone; and after an outage of `timeout` seconds.
     pub fn score(
         &self,
         calls: &[Vec<Json>],
         setting: &Setting,
         place: &dyn Fn(usize) -> String,
     ) -> Result<Scored> {
-        let mut answers = match &self.source {
-            Source::Python(workers) => workers.score(&self.reward, calls, setting)?,
-            Source::Command(program) => program.score(&self.reward, calls),
-            Source::Http(service) => vec![http::score(
-                service,
-                &self.kept,
-                &self.reward,
-                calls,
-                &setting.trainer_state,
-            )],
-            Source::Grade(grader) => vec![grader.score(&self.kept, &self.reward, calls)?],
-        };
-        if is_given_up() {
-            let name = &self.reward.name;
-            return Err(failure(format!("`{name}` was given up with the run")));
-        }
-        answers.sort_by_key(|answer| answer.at);
+        let answers = self.answers(calls, setting)?;
         let otherwise = self.reward.otherwise.as_ref();
         let mut texts = vec![String::new(); calls.len()];
         if let Some(Const::Text(text)) = otherwise {
@@ -255,14 +217,12 @@ impl Pool {
                 Outcome::Error(failure) => failures.push((place(i), failure.clone())),
             }
         }
-        if failures.len() + left < calls.len() {
-            self.answered.store(true, Ordering::Relaxed);
-        }
         let warning = self.judge(&failures, left, calls.len())?;
         Ok(Scored {
             values,
             texts,
             told: Told::of(&answers),
+            failed: failures.len() as f64 / calls.len().max(1) as f64,
             warning,
         })
     }
@@ -274,22 +234,28 @@ impl Pool {
         left: usize,
         calls: usize,
     ) -> Result<Option<Diagnostic>> {
-        let failed = self.failed.fetch_add(failures.len(), Ordering::Relaxed) + failures.len();
-        let answered = self.answered.load(Ordering::Relaxed);
-        let often = || {
-            let times = self.troubled.fetch_add(1, Ordering::Relaxed) + 1;
-            times.is_power_of_two()
-        };
+        // The signal may have come during a control.
+        if is_given_up() || is_stopping() && !failures.is_empty() {
+            return Err(interrupted(&self.reward));
+        }
+        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        counts.add(calls, calls - failures.len() - left, failures.len());
+        let all = counts
+            .without_success()
+            .map(|n| format!("all {n} responses so far"));
+        let all = all.or(counts
+            .long_streak()
+            .map(|n| format!("every response of {n} batches in a row")));
         Ok(match (failures.first(), &self.reward.otherwise) {
             (Some((at, first)), None) => return Err(self.fatal(at, first)),
-            (Some((at, first)), Some(_)) if failed >= HOPELESS && !answered => {
-                return Err(self.broken(at, first, failed));
-            }
             (Some((at, first)), Some(value)) => {
-                let counts = (failures.len(), calls);
-                often().then(|| self.warning(at, first, counts, value))
+                if let Some(all) = all {
+                    return Err(self.broken(at, first, &all));
+                }
+                let share = (failures.len(), calls);
+                counts.is_warning_due().then(|| self.warning(at, first, share, value))
             }
-            (None, Some(value)) if left > 0 && !answered => often().then(|| {
+            (None, Some(value)) if left > 0 && !counts.has_succeeded => counts.is_warning_due().then(|| {
                 let name = &self.reward.name;
                 let message = format!(
                     "`{name}` has given none for every response so far; `otherwise: {value}` used"
@@ -319,9 +285,9 @@ impl Pool {
         )
     }
 
-    fn broken(&self, at: &str, first: &Failure, calls: usize) -> Box<Diagnostic> {
+    fn broken(&self, at: &str, first: &Failure, all: &str) -> Box<Diagnostic> {
         let message = format!(
-            "`{}` failed on all {calls} responses so far (now on {at}: {})",
+            "`{}` failed on {all} (now on {at}: {})",
             self.reward.name,
             first.said()
         );
@@ -355,6 +321,21 @@ impl Pool {
         }
         warning
     }
+}
+
+/// The outages of a reward or an environment.
+fn outage(reward: &Reward) -> Outage {
+    Outage::new(
+        "R403",
+        reward.span,
+        format!("`{}`", reward.name),
+        reward.timeout,
+    )
+}
+
+/// The error of a call that ends with the run.
+fn interrupted(reward: &Reward) -> Box<Diagnostic> {
+    failure(format!("`{}` was given up with the run", reward.name))
 }
 
 /// A text, a number, or true or false as 1 and 0, as the reward declares it; none and what is not finite are

@@ -7,12 +7,16 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use super::environment;
+use crate::progress::given_up_at;
 
 /// Stands before the Python that is guarded.
 pub(super) const GUARD: &str = include_str!("guard.py");
 
 /// How long a guard may take to end what is below it. Longer takes only what the system itself cannot end.
 const PATIENCE: Duration = Duration::from_secs(5);
+
+/// The time that processes have to end by themselves after the work was given up: all together, and each at least.
+const AFTER_GIVING_UP: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(100));
 
 /// How often an end is looked for.
 const GLANCE: Duration = Duration::from_millis(2);
@@ -38,13 +42,20 @@ impl Guarded {
         matches!(self.0.try_wait(), Ok(None))
     }
 
-    /// Waits for its end, but no longer than so.
-    pub(super) fn wait(&mut self, longest: Duration) -> Option<ExitStatus> {
-        let until = Instant::now() + longest;
+    /// Gives it so long to end by itself; less once the work is given up.
+    pub(super) fn farewell(&mut self, longest: Duration) -> Option<ExitStatus> {
+        let (start, (all, each)) = (Instant::now(), AFTER_GIVING_UP);
+        self.wait(|| {
+            let last = given_up_at().map(|time| (time + all).max(start + each));
+            last.map_or(start + longest, |last| last.min(start + longest))
+        })
+    }
+
+    fn wait(&mut self, until: impl Fn() -> Instant) -> Option<ExitStatus> {
         loop {
             match self.0.try_wait() {
                 Ok(Some(status)) => return Some(status),
-                Ok(None) if Instant::now() < until => std::thread::sleep(GLANCE),
+                Ok(None) if Instant::now() < until() => std::thread::sleep(GLANCE),
                 _ => return None,
             }
         }
@@ -57,8 +68,9 @@ impl Guarded {
         }
         let pid = Pid::from_child(&self.0);
         // Not waited for yet, it keeps its number, so neither signal reaches another.
-        let _ = kill_process(pid, Signal::TERM);
-        self.wait(PATIENCE).or_else(|| {
+        let _ = kill_process(pid, Signal::ALARM);
+        let until = Instant::now() + PATIENCE;
+        self.wait(|| until).or_else(|| {
             let _ = kill_process_group(pid, Signal::KILL);
             self.0.wait().ok()
         })

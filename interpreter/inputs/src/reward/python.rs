@@ -15,6 +15,7 @@ use super::log::Log;
 use super::run_context::Setting;
 use super::worker::{Style, Target, Unready, Worker};
 use super::{Code, Python, limit, no_function};
+use crate::outage::Cause;
 use crate::progress::is_given_up;
 use crate::{Result, failure};
 
@@ -92,6 +93,11 @@ impl Workers {
     /// Whether the function takes an argument that the run can give.
     pub(super) fn asks(&self, name: &str) -> bool {
         self.asks.iter().any(|asked| asked == name)
+    }
+
+    /// Whether the function is called once per response.
+    pub(super) fn calls_singly(&self) -> bool {
+        self.style != Style::Batch
     }
 
     /// Starts the workers that wait until they pay.
@@ -198,12 +204,14 @@ impl Workers {
                 break;
             };
             let mut answers = worker.ask(call, shared.setting.of(i..i + 1), limit(reward), None);
-            let failed = |o: &Outcome| matches!(o, Outcome::Error(_));
-            let failed = answers.iter().flat_map(|a| &a.results).any(failed);
-            if !failed || worker.alive() {
+            let failure = answers
+                .iter()
+                .flat_map(|a| &a.results)
+                .find_map(Outcome::failure);
+            if failure.is_none() || worker.alive() {
                 *slot = Some(worker);
             }
-            if failed && reward.otherwise.is_none() {
+            if failure.is_some_and(|f| f.cause < Cause::Transient) && reward.otherwise.is_none() {
                 shared.stop.store(true, Ordering::Relaxed);
             }
             answers.iter_mut().for_each(|answer| answer.at += i);

@@ -70,6 +70,20 @@ pub(super) struct Given<'s> {
 }
 
 impl Setting {
+    /// The setting of some of the calls.
+    pub(super) fn select(&self, calls: &[usize]) -> Setting {
+        fn some<T: Clone>(all: &[T], calls: &[usize]) -> Vec<T> {
+            calls.iter().filter_map(|i| all.get(*i).cloned()).collect()
+        }
+        Setting {
+            completion_ids: some(&self.completion_ids, calls),
+            prompts: some(&self.prompts, calls),
+            rows: some(&self.rows, calls),
+            data_source: self.data_source.clone(),
+            trainer_state: self.trainer_state.clone(),
+        }
+    }
+
     pub(super) fn of(&self, calls: Range<usize>) -> Given<'_> {
         Given {
             completion_ids: self.completion_ids.get(calls.clone()).unwrap_or_default(),

@@ -1,4 +1,4 @@
-"""Imports a file or a module of the user's, and tells what it raises."""
+"""Imports a file or a module of the user's."""
 
 import ast
 import importlib.machinery
@@ -6,43 +6,9 @@ import importlib.util
 import os
 import socket
 import sys
-import traceback
 from pathlib import Path
 from types import ModuleType
 from typing import Any
-
-# The most that is said of an exception and of where it was raised, in characters.
-SAID, TRACED = 2_000, 20_000
-
-
-class Wrong(Exception):
-    """A result that is not what was declared, in a few words."""
-
-
-def failure(error: BaseException, path: str) -> dict[str, Any]:
-    """What is told of an exception: the line of the user's file, a few words, the traceback."""
-    if isinstance(error, Wrong):
-        return {"line": None, "what": str(error), "trace": ""}
-    tb = error.__traceback__
-    # The first frames are this driver's and the import system's.
-    while tb is not None and (tb.tb_frame.f_code.co_filename.startswith("<") or tb.tb_frame.f_globals is vars(importlib)):
-        tb = tb.tb_next
-    line = None
-    for frame in traceback.extract_tb(tb):
-        if frame.filename == path:
-            line = frame.lineno
-    if isinstance(error, SyntaxError) and error.filename == path:
-        line = error.lineno
-    said = str(error.msg if isinstance(error, SyntaxError) else error)[:SAID]
-    for hidden in os.environ.get("RLHF_HIDDEN", "").split():
-        if hidden in said:
-            said += f' (rewards see that secret only with `env: ["{hidden}"]`)'
-            break
-    if isinstance(error, ModuleNotFoundError):
-        said += f" (in {sys.executable}; RLHF_PYTHON names another Python)"
-    name = type(error).__name__
-    trace = "".join(traceback.format_exception(type(error), error, tb))
-    return {"line": line, "what": f"{name}: {said}" if said else name, "trace": trace[-TRACED:]}
 
 
 def import_code(target: dict[str, Any]) -> ModuleType:

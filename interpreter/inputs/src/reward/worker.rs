@@ -14,8 +14,10 @@ use super::json_lines::{Broken, Line};
 use super::log::{Log, Tail};
 use super::process_guard::{GUARD, Guarded, how};
 use super::run_context::Given;
+use crate::outage::Cause;
 
 pub(super) const USER_CODE: &str = include_str!("user_code.py");
+pub(super) const FAILURES: &str = include_str!("failures.py");
 const CALLING: &str = include_str!("calling.py");
 const DRIVER: &str = include_str!("driver.py");
 
@@ -121,7 +123,11 @@ impl Worker {
         let err = out.try_clone().map_err(Unready::NoPython)?;
         let process = Guarded::start(
             Command::new(&target.python)
-                .args(["-u", "-c", &[GUARD, USER_CODE, CALLING, DRIVER].concat()])
+                .args([
+                    "-u",
+                    "-c",
+                    &[GUARD, FAILURES, USER_CODE, CALLING, DRIVER].concat(),
+                ])
                 .arg(std::process::id().to_string())
                 .args([&target.code.to_string(), target.result])
                 .args(&target.params)
@@ -192,7 +198,7 @@ impl Worker {
                 Ok(Reply { error, answer, .. }) => {
                     failure = error;
                     let end = answer.at + answer.results.len();
-                    if let Some(own) = open.get_mut(answer.at..end) {
+                    if let Some(own @ [_, ..]) = open.get_mut(answer.at..end) {
                         own.fill(false);
                         answers.push(answer);
                     }
@@ -235,16 +241,18 @@ impl Worker {
         if broken != Broken::Closed {
             self.process.end();
             let seconds = limit.unwrap_or_default().as_secs_f64();
-            return Failure::plain(match broken {
-                Broken::Long => "its answer is too long".into(),
-                _ => format!("no answer within {seconds} s"),
-            });
+            return Failure::new(
+                Cause::Call,
+                match broken {
+                    Broken::Long => "its answer is too long".into(),
+                    _ => format!("no answer within {seconds} s"),
+                },
+            );
         }
-        let status = self.process.wait(ENDING).or_else(|| self.process.end());
+        let status = self.process.farewell(ENDING).or_else(|| self.process.end());
         Failure {
-            line: None,
-            what: format!("the worker process {}", how(status)),
             trace: self.tail.last_words(),
+            ..Failure::new(Cause::Call, format!("the worker process {}", how(status)))
         }
     }
 }
@@ -252,7 +260,7 @@ impl Worker {
 impl Drop for Worker {
     fn drop(&mut self) {
         self.hang_up();
-        self.process.wait(ENDING);
+        self.process.farewell(ENDING);
     }
 }
 

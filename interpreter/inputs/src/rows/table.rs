@@ -257,6 +257,7 @@ impl Sink for Opening<'_> {
     }
 
     fn take(&mut self, row: Row, line: Option<(u64, &str)>) {
+        crate::progress::advance();
         self.seen.look(self.data, &row);
         let columns = self.data.columns.iter();
         let mut cells = columns.filter(|c| row.object.contains_key(&c.source));

@@ -113,6 +113,7 @@ impl Tokens {
     ///
     /// M119 for a text of megabytes that cannot fit into the context.
     pub fn encode(&self, text: &str, special: bool) -> Result<Vec<u32>> {
+        crate::progress::advance();
         self.check_length(text)?;
         let encoding = self
             .tokenizer

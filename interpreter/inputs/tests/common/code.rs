@@ -67,6 +67,10 @@ impl Folder {
         scored.map(|scored| scored.values).map_err(|d| d.message)
     }
 
+    pub fn pool(&self, reward: &str) -> Pool {
+        Pool::start(&graph(reward).rewards[0], self.dir.path(), &self.python).unwrap()
+    }
+
     pub fn start(&self, env: &str, rewards: Rewards) -> Result<Environment, String> {
         Environment::start(
             &graph(env).rewards[0],

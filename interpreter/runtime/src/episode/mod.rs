@@ -28,6 +28,8 @@ pub struct Episode {
     /// Their sum; `otherwise` also where it failed before its first turn.
     pub reward: f64,
     pub end: End,
+    /// Whether a request failed. With functions as tools the model is told, and the episode continues.
+    pub has_failed: bool,
 }
 
 /// Why an episode ended.

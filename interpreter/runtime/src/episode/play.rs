@@ -356,6 +356,7 @@ impl<'a> Play<'a> {
 
     fn fail(&mut self, e: usize, waiting: Waiting, failed: Failed) -> Result<()> {
         let place = self.place(e);
+        self.episodes[e].has_failed = true;
         self.failures[e].get_or_insert((place.clone(), failed.clone()));
         match waiting {
             // Functions lose nothing with their worker.

@@ -95,6 +95,7 @@ impl Context<'_> {
             };
             pass.env.values.insert(*id, value);
         }
+        pass.report_failed_episodes(graph, &drawn);
         pass.rollouts.insert(drawn.rollout, drawn);
         Ok(())
     }

@@ -39,7 +39,7 @@ impl Context<'_> {
             .take_while(|i| **i != Instruction::Call(node))
             .count();
         let list = self.program.step[..=last].to_vec();
-        let mut rounds = self.rounds(refill, &list, pass, cursors)?;
+        let rounds = self.rounds(refill, &list, pass, cursors)?;
 
         let mut rows = pass.rows.clone();
         rows.insert(
@@ -66,22 +66,11 @@ impl Context<'_> {
             for (name, seconds) in &round.seconds {
                 *pass.seconds.entry(name.clone()).or_default() += seconds;
             }
-            for name in round.late_metrics.keys() {
-                let told: Vec<f64> = rounds
-                    .iter()
-                    .filter_map(|round| *round.late_metrics.get(name)?)
-                    .collect();
-                pass.late_metrics.insert(
-                    name.clone(),
-                    (!told.is_empty()).then(|| told.iter().sum::<f64>() / told.len() as f64),
-                );
-            }
         }
-        pass.late_metrics.insert(
-            format!("{}.rounds", graph.dag.node(node).name),
-            Some(rounds.len() as f64),
-        );
-        pass.remarks = rounds.swap_remove(0).remarks;
+        let count = Some(rounds.len() as f64);
+        pass.hear_rounds(rounds);
+        let name = format!("{}.rounds", graph.dag.node(node).name);
+        pass.late_metrics.insert(name, count);
         Ok(Some(list.len()))
     }
 

@@ -8,11 +8,12 @@ use rlhf_inputs::reward::{Part, Pool, Progress, Scored, Setting, Told};
 use rlhf_lang::graph::{
     AxisId, Elem, ExprRef, Graph, Member, Node, NodeId, NodeKind, Op, RewardId, RolloutId, Scope,
 };
+use rlhf_plan::job::FAILED;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
 use super::context::Context;
-use super::pass::Pass;
+use super::pass::{Drawn, Pass};
 use super::run_files::SAMPLES;
 use super::schedule::step_load;
 use crate::expr;
@@ -86,10 +87,12 @@ impl Context<'_> {
                 said.insert("text".into(), text.as_str().into());
             }
         }
-        if !scored.told.is_empty() {
-            let name = name(&self.job.graph, id);
-            pass.hear(id, Remarks::of(name, scored.told, about));
-        }
+        // A reward may log a `failed` of its own.
+        let is_taken = scored.told.metrics.contains_key(FAILED);
+        let key = if is_taken { "calls/failed" } else { FAILED };
+        scored.told.metrics.insert(key.into(), scored.failed);
+        let name = name(&self.job.graph, id);
+        pass.hear(id, Remarks::of(name, scored.told, about));
         Ok(scored.warning.map(|warning| Fault::from(Box::new(warning))))
     }
 
@@ -250,6 +253,41 @@ impl Pass {
         self.remarks.insert(id, remarks);
     }
 
+    /// Takes the remarks of the first round, with the mean of each metric over all rounds.
+    pub fn hear_rounds(&mut self, mut rounds: Vec<Pass>) {
+        for (id, mut remarks) in std::mem::take(&mut rounds[0].remarks)
+            .into_iter()
+            .collect::<BTreeMap<_, _>>()
+        {
+            let later = rounds.iter().filter_map(|round| round.remarks.get(&id));
+            let mut all = BTreeMap::<String, Vec<f64>>::new();
+            for (name, x) in std::iter::once(&remarks)
+                .chain(later)
+                .flat_map(|r| &r.metrics)
+            {
+                all.entry(name.clone()).or_default().push(*x);
+            }
+            let mean =
+                |(name, xs): (String, Vec<f64>)| (name, xs.iter().sum::<f64>() / xs.len() as f64);
+            remarks.metrics = all.into_iter().map(mean).collect();
+            self.hear(id, remarks);
+        }
+    }
+
+    /// Logs the share of a rollout's episodes that had a failure, if it was played with an environment.
+    pub fn report_failed_episodes(&mut self, graph: &Graph, drawn: &Drawn) {
+        let plays = |id: &NodeId| {
+            let kind = &graph.dag.node(*id).kind;
+            kind.rollout() == Some(drawn.rollout) && external(kind).is_some()
+        };
+        if let Some(id) = graph.dag.order().find(plays) {
+            let failed = drawn.episodes.iter().filter(|e| e.has_failed).count();
+            let share = failed as f64 / drawn.episodes.len().max(1) as f64;
+            self.late_metrics
+                .insert(format!("{}/{FAILED}", name(graph, id)), Some(share));
+        }
+    }
+
     /// What rewards have said of a response, by their names.
     pub fn said_of(
         &self,
@@ -367,13 +405,19 @@ fn is_there(graph: &Graph, root: ExprRef, pass: &Pass) -> bool {
     own && expr.args.iter().all(|arg| is_there(graph, *arg, pass))
 }
 
-/// What the metrics of a reward's call are named after: the reward, or the call where there are several.
+/// The reward that a node calls, or the environment that it plays with.
+fn external(kind: &NodeKind) -> Option<RewardId> {
+    match kind {
+        NodeKind::Reward { reward, .. } => Some(*reward),
+        NodeKind::Generate { with, .. } => Some(with.as_ref()?.env),
+        _ => None,
+    }
+}
+
+/// The prefix of a call's metrics: the name of its reward or environment, or of the call where there are several.
 fn name(graph: &Graph, id: NodeId) -> String {
     let node = graph.dag.node(id);
-    let of = |id: NodeId| match &graph.dag.node(id).kind {
-        NodeKind::Reward { reward, .. } => Some(*reward),
-        _ => None,
-    };
+    let of = |id: NodeId| external(&graph.dag.node(id).kind);
     let calls = graph
         .order(node.scope)
         .into_iter()

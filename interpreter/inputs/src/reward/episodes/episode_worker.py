@@ -11,9 +11,10 @@ import sys
 import traceback
 from typing import Any, NoReturn
 
+from failures import Wrong, check_signals, failure, signals_heard, survive_job_signals
 from games import Game, Json, Outcome, game_of
 from openenv_client import Remote
-from user_code import Wrong, attribute, failure, import_code
+from user_code import attribute, import_code
 
 # Characters of a text that are passed on: more than any context holds.
 LONGEST = 8 << 20
@@ -44,18 +45,21 @@ def work(line: socket.socket, target: Json, source: Any) -> NoReturn:
         raise Stopped
 
     try:
+        survive_job_signals()
+        signals_heard.clear()
         asyncio.set_event_loop(asyncio.new_event_loop())
         if target["url"]:
             game = Remote(target["url"], target["secrets"], target["show"])
         else:
             game = game_of(load(target) if source is None else source, target)
         if game.closes:
-            signal.signal(signal.SIGTERM, stop)
+            signal.signal(signal.SIGHUP, stop)
         send(line, {"ready": True, "closes": game.closes})
         for request in line.makefile("rb"):
             found = answer(game, json.loads(request))
             if os.getpid() != own:  # A tool has forked, and this is its child.
                 break
+            check_signals()
             send(line, found)
     except BaseException as raised:  # noqa: BLE001
         if os.getpid() == own:
@@ -63,7 +67,7 @@ def work(line: socket.socket, target: Json, source: Any) -> NoReturn:
     finally:
         try:
             if os.getpid() == own:
-                signal.signal(signal.SIGTERM, signal.SIG_IGN)
+                signal.signal(signal.SIGHUP, signal.SIG_IGN)
                 game.close()
         except Exception:  # noqa: BLE001
             traceback.print_exc()
@@ -79,9 +83,12 @@ def answer(game: Game, request: Json) -> Json:
     if request["do"] == "reset":
         if request["is_first"] and isinstance(game, Remote):
             warnings = game.try_seed(request["arguments"])
+        # A signal between two turns may have ended a process of the episode; one before `reset` has not.
+        signals_heard.clear()
         seed(request["seed"])
         found = Outcome([game.reset(request["arguments"], request["seed"])])
     elif request["do"] == "turn":
+        game.is_last_try = request["is_last_try"]
         found = game.turn(request["text"], request["calls"])
     else:
         found = Outcome([], game.final_reward())

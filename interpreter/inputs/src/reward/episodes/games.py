@@ -4,17 +4,21 @@ import asyncio
 import functools
 import inspect
 import math
+import re
 import reprlib
 import typing
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from failures import Wrong, cause_of
 from observations import Transcript
 from tool_schema import of_function
-from user_code import Wrong
 
 Json = dict[str, Any]
+
+# A URL or a host as the argument of a tool. If that cannot be reached, the model has chosen badly.
+ADDRESS = re.compile(r"\w+://\S+|(localhost|[\w-]+(\.[\w-]+)*\.[a-z]{2,}|\d+(\.\d+){3})(:\d+)?(/\S*)?")
 
 
 @dataclass
@@ -33,6 +37,8 @@ class Game:
     has_state = False
     # Whether it holds something that `close` gives back.
     closes = False
+    # Whether the model is told of a broken connection or a server error, which is otherwise tried again.
+    is_last_try = True
 
     def __init__(self, functions: list[Callable[..., Any]]) -> None:
         self.tools = [of_function(function) for function in functions]
@@ -72,7 +78,11 @@ class Game:
             return error(f"Tool {name} not found.")
         try:
             result = awaited(self.functions[name](**arguments))
-        except (Exception, SystemExit) as raised:  # noqa: BLE001
+        except (Exception, SystemExit) as raised:
+            cause = cause_of(raised)
+            is_outage = cause == "unavailable" or cause == "transient" and not self.is_last_try
+            if is_outage and not any(isinstance(x, str) and ADDRESS.fullmatch(x) for x in arguments.values()):
+                raise
             return error(str(raised))
         if not self.has_state and hasattr(result, "reset") and hasattr(result, "step"):
             raise Wrong(f"`{name}` was taken for a tool, and returns an environment; `args: {{}}` makes it a factory")

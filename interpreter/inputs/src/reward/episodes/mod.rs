@@ -1,10 +1,12 @@
 //! Environments: the user's tools, classes and servers, each open episode in a worker process of its own.
 
+mod replay;
 mod supervisor;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Reward;
@@ -12,10 +14,13 @@ use serde::Serialize;
 use serde_json::{Value as Json, json};
 
 use super::answer::Failure;
-use super::{HOPELESS, Python};
-use crate::progress::is_given_up;
+use super::failure_counts::FailureCounts;
+use super::{Python, interrupted, outage};
+use crate::Result;
+use crate::outage::Outage;
+use crate::progress::{PULSE, advance, is_given_up, is_stopping};
 use crate::tokens::tool_calls::ToolCall;
-use crate::{Result, failure};
+use replay::{Script, Seat, Step};
 use supervisor::{Answer, Supervisor};
 
 /// What is asked for an episode. It has one request at a time, and begins with `Reset`.
@@ -31,7 +36,7 @@ pub enum Request {
 }
 
 /// What comes of a request.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcome {
     /// One text, or one per call.
     pub said: Vec<String>,
@@ -69,13 +74,14 @@ pub struct Environment {
     pub warnings: Vec<Diagnostic>,
     supervisor: Supervisor,
     restart: (Rewards, PathBuf, Python),
-    /// The episode on each seat, and the seats that have a request.
-    seats: Vec<Option<usize>>,
-    asked: BTreeMap<usize, usize>,
-    has_succeeded: bool,
-    failures: usize,
-    /// Calls in which episodes failed.
-    troubled: usize,
+    seats: Vec<Option<Seat>>,
+    /// The seats whose workers have a request, and those whose request is sent at a later time.
+    asked: BTreeSet<usize>,
+    paused: BTreeMap<usize, Instant>,
+    /// The latest episode that succeeded.
+    control: Option<Arc<Script>>,
+    outage: Outage,
+    counts: FailureCounts,
 }
 
 impl Failed {
@@ -112,77 +118,89 @@ impl Environment {
             supervisor,
             restart: (rewards, base.into(), python.clone()),
             seats: vec![],
-            asked: BTreeMap::new(),
-            has_succeeded: false,
-            failures: 0,
-            troubled: 0,
+            asked: BTreeSet::new(),
+            paused: BTreeMap::new(),
+            control: None,
+            outage: outage(declared),
+            counts: FailureCounts::default(),
         })
     }
 
     /// Sends a request without waiting. A new episode takes the first seat that is free.
     pub fn ask(&mut self, episode: usize, request: &Request) {
         let is_first = self.seats.is_empty();
-        let find = |who| self.seats.iter().position(|seat| *seat == who);
-        let seat = find(Some(episode))
-            .or(find(None))
+        let seat = self
+            .seat(Some(episode))
+            .or(self.seat(None))
             .unwrap_or(self.seats.len());
-        self.seats.resize(self.seats.len().max(seat + 1), None);
-        self.seats[seat] = Some(episode);
-        self.asked.insert(seat, episode);
+        self.seats
+            .resize_with(self.seats.len().max(seat + 1), || None);
         let mut message = json!(request);
-        message["seat"] = seat.into();
-        message["is_first"] = is_first.into();
         message["needs_state"] =
             (self.has_state && !matches!(request, Request::Reset { .. })).into();
-        self.supervisor.send(&message);
+        message["is_first"] = is_first.into();
+        let has_state = self.has_state;
+        self.seats[seat]
+            .get_or_insert_with(|| Seat::new(episode, has_state))
+            .begin(message);
+        self.send(seat);
     }
 
     /// Frees the seat of an episode that has ended.
     pub fn leave(&mut self, episode: usize) {
-        self.seats
-            .iter_mut()
-            .filter(|seat| **seat == Some(episode))
-            .for_each(|seat| *seat = None);
+        let left = self
+            .seat(Some(episode))
+            .and_then(|seat| self.seats[seat].take());
+        if let Some(seat) = left.filter(|seat| !seat.has_failed && seat.played.len() > 1) {
+            self.control = Some(Arc::new(seat.played));
+        }
     }
 
-    /// All that has come, after waiting so long at most for the first. A supervisor that died is replaced.
-    pub fn news(&mut self, mut within: Duration) -> Result<Vec<News>> {
-        let mut news = vec![];
+    /// All that has come, after waiting so long at most for the first. A supervisor that died is replaced, and episodes that an
+    /// outage broke are replayed: R403 when it lasts longer than `timeout`.
+    pub fn news(&mut self, within: Duration) -> Result<Vec<News>> {
+        let (mut news, start) = (vec![], Instant::now());
         loop {
-            match self.supervisor.receive(std::mem::take(&mut within)) {
-                _ if is_given_up() => {
-                    return Err(failure(format!(
-                        "`{}` was given up with the run",
-                        self.declared.name
-                    )));
-                }
-                Ok(None) => return Ok(news),
-                Ok(Some(Answer {
-                    seat,
-                    error,
-                    said,
-                    reward,
-                    done,
-                    truncated,
-                    warnings,
-                    ..
-                })) => {
+            let now = Instant::now();
+            while let Some((&seat, _)) = self.paused.iter().find(|(_, time)| **time <= now) {
+                self.paused.remove(&seat);
+                self.send(seat);
+            }
+            if !self.paused.is_empty() || !self.asked.is_empty() && self.declared.timeout.is_some()
+            {
+                advance();
+            }
+            let left = if news.is_empty() {
+                within.saturating_sub(now - start)
+            } else {
+                Duration::ZERO
+            };
+            let pauses = self.paused.values().map(|time| *time - now);
+            let received = self
+                .supervisor
+                .receive(pauses.fold(left.min(PULSE), Duration::min));
+            if is_given_up() || is_stopping() && (received.is_err() || !self.paused.is_empty()) {
+                return Err(interrupted(&self.declared));
+            }
+            match received {
+                Ok(None) if left.is_zero() => return Ok(news),
+                Ok(None) => {}
+                Ok(Some(answer)) => {
+                    let warnings = answer.warnings.into_iter();
                     self.warnings
-                        .extend(warnings.into_iter().map(|w| w.about(&self.declared)));
-                    let outcome = error.map(Failed).map_or(
-                        Ok(Outcome {
-                            said,
-                            reward,
-                            done,
-                            truncated,
-                        }),
-                        Err,
-                    );
-                    news.extend(self.asked.remove(&seat).map(|episode| (episode, outcome)));
+                        .extend(warnings.map(|w| w.about(&self.declared)));
+                    let outcome = Outcome {
+                        said: answer.said,
+                        reward: answer.reward,
+                        done: answer.done,
+                        truncated: answer.truncated,
+                    };
+                    news.extend(self.hear(answer.seat, answer.error.map_or(Ok(outcome), Err))?);
                 }
                 Err(failure) => {
-                    let lost = std::mem::take(&mut self.asked).into_values();
-                    news.extend(lost.map(|episode| (episode, Err(Failed(failure.clone())))));
+                    for seat in self.asked.clone() {
+                        news.extend(self.hear(seat, Err(failure.clone()))?);
+                    }
                     let (rewards, base, python) = &self.restart;
                     self.supervisor = Supervisor::start(&self.declared, *rewards, base, python)?.0;
                 }
@@ -201,23 +219,25 @@ impl Environment {
     }
 
     /// What is said after a call of `episodes` episodes, of which some failed: R406 as a warning the first, the second, the
-    /// fourth… time, and as an error where none has ever succeeded.
+    /// fourth… time, and as an error where none has ever succeeded, or none in several calls in a row.
     pub fn judge(
         &mut self,
         failures: &[(String, Failed)],
         episodes: usize,
     ) -> Result<Option<Diagnostic>> {
-        self.has_succeeded |= failures.len() < episodes;
+        self.counts
+            .add(episodes, episodes - failures.len(), failures.len());
         let Some((place, first)) = failures.first() else {
             return Ok(None);
         };
-        self.failures += failures.len();
-        self.troubled += 1;
-        if self.has_state && !self.has_succeeded && self.failures >= HOPELESS {
-            let help = format!(
-                "all {} episodes so far have failed; from `otherwise` alone nothing is learnt",
-                self.failures
-            );
+        let all = self.counts.without_success().filter(|_| self.has_state);
+        let all = all.map(|n| format!("all {n} episodes so far"));
+        if let Some(all) = all.or(self
+            .counts
+            .long_streak()
+            .map(|n| format!("all episodes of {n} batches in a row")))
+        {
+            let help = format!("{all} have failed; from `otherwise` alone nothing is learnt");
             return Err(Box::new(self.told(place, first, &help)));
         }
         let then = if self.has_state {
@@ -230,9 +250,49 @@ impl Environment {
             failures.len()
         );
         Ok(self
-            .troubled
-            .is_power_of_two()
+            .counts
+            .is_warning_due()
             .then(|| self.told(place, first, &help)))
+    }
+
+    /// The seat of an episode, or the first free one.
+    fn seat(&self, episode: Option<usize>) -> Option<usize> {
+        self.seats
+            .iter()
+            .position(|seat| seat.as_ref().map(|seat| seat.episode) == episode)
+    }
+
+    fn send(&mut self, seat: usize) {
+        let Some(mut message) = self.seats[seat].as_mut().map(Seat::request) else {
+            return;
+        };
+        message["seat"] = seat.into();
+        self.asked.insert(seat);
+        self.supervisor.send(&message);
+    }
+
+    /// Takes the answer of a seat's worker; it is news unless the seat has more to ask.
+    fn hear(
+        &mut self,
+        index: usize,
+        answer: std::result::Result<Outcome, Failure>,
+    ) -> Result<Option<News>> {
+        let was_asked = self.asked.remove(&index);
+        let Some(Some(seat)) = self.seats.get_mut(index).filter(|_| was_asked) else {
+            return Ok(None);
+        };
+        if answer.is_err() && is_stopping() {
+            return Err(interrupted(&self.declared));
+        }
+        Ok(
+            match seat.hear(answer, self.control.as_ref(), &self.outage)? {
+                Step::Done(result) => Some((seat.episode, result.map_err(Failed))),
+                Step::Ask(time) => {
+                    self.paused.insert(index, time);
+                    None
+                }
+            },
+        )
     }
 
     fn told(&self, place: &str, Failed(failure): &Failed, help: &str) -> Diagnostic {

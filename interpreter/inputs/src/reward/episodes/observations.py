@@ -5,7 +5,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from user_code import Wrong
+from failures import Wrong
 
 # Fields that would tell the model its reward.
 HIDDEN = ("reward", "done", "truncated", "metadata")

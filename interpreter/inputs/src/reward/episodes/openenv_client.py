@@ -7,10 +7,10 @@ import re
 import urllib.request
 from typing import Any
 
+from failures import Wrong
 from games import Game, Json, Outcome, error, outcome
 from observations import Transcript, as_text
 from tool_schema import tool
-from user_code import Wrong
 
 # Seconds to connect, and bytes of an answer.
 PATIENCE, LONGEST = 20, 16 << 20

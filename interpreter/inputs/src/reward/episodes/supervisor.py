@@ -19,9 +19,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from episode_worker import load, send, work
+from failures import Wrong, failure, survive_job_signals
 from games import Json
 from guard import GLANCE, below, guard
-from user_code import Wrong, failure, take_line
+from user_code import take_line
 
 # Bytes of an answer at most.
 LONGEST = 64 << 20
@@ -153,7 +154,7 @@ class Supervisor:
         if not worker.closes:
             return kill(worker, [])
         if worker.request:
-            os.kill(worker.pid, signal.SIGTERM)
+            os.kill(worker.pid, signal.SIGHUP)
         worker.until = time.monotonic() + self.target["closing"]
         self.closing.append((worker, below(worker.pid, worker.pid)))
         return "was stopped"
@@ -166,7 +167,7 @@ class Supervisor:
                 kill(worker, started)
 
     def fail(self, seat: int, why: str) -> None:
-        send(self.line, {"seat": seat, "error": failure(Wrong(why), "")})
+        send(self.line, {"seat": seat, "error": failure(Wrong(why), "") | {"cause": "call"}})
 
 
 def kill(worker: Worker, started: list[int]) -> str:
@@ -194,6 +195,7 @@ def main(settings: str, role: str = "supervisor") -> None:
     if role == "worker":
         work(line, target, None)
     guard(target["parent"], line.fileno(), target["closing"] + 1)
+    survive_job_signals()
     # Writing to a worker that has died is an error, not the end of this process.
     signal.signal(signal.SIGPIPE, signal.SIG_IGN)
     try:

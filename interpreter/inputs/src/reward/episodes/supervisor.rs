@@ -14,19 +14,22 @@ use serde_json::{Value as Json, json};
 
 use super::Rewards;
 use crate::Result;
+use crate::outage::Cause;
+use crate::progress::{is_given_up, receive};
 use crate::reward::answer::Failure;
 use crate::reward::json_lines::Line;
 use crate::reward::log::{Log, Tail};
 use crate::reward::process_guard::{GUARD, Guarded, how};
-use crate::reward::worker::USER_CODE;
+use crate::reward::worker::{FAILURES, USER_CODE};
 use crate::reward::{Code, Python, START};
 
 /// How long the `close` of an environment may take.
 const CLOSING: Duration = Duration::from_secs(10);
 
 /// Each after those that it imports.
-const MODULES: [(&str, &str); 8] = [
+const MODULES: [(&str, &str); 9] = [
     ("guard", GUARD),
+    ("failures", FAILURES),
     ("user_code", USER_CODE),
     ("tool_schema", include_str!("tool_schema.py")),
     ("observations", include_str!("observations.py")),
@@ -134,7 +137,11 @@ impl Supervisor {
         };
         let mut supervisor = Supervisor::spawn(env, &target, python).map_err(no_python)?;
         supervisor.send(&json!({ "seat": 0, "do": "describe", "needs_state": false }));
-        match supervisor.receive(python.start) {
+        let greeting = receive(
+            &supervisor.answers,
+            Instant::now().checked_add(python.start),
+        );
+        match supervisor.read(greeting) {
             Ok(Some(Answer {
                 error: Some(failure),
                 ..
@@ -172,7 +179,9 @@ impl Supervisor {
         std::thread::spawn(move || {
             let mut answers =
                 std::iter::from_fn(|| serde_json::from_slice(&reader.receive(None).ok()?).ok());
-            answers.try_for_each(|answer| sender.send(answer).ok())
+            answers.try_for_each(|answer| sender.send(answer).ok());
+            // When the work is given up, all environments start to close at the same time.
+            reader.hang_up();
         });
         Ok(Supervisor {
             line: Line::new(own),
@@ -189,6 +198,7 @@ impl Supervisor {
             .line
             .send(request, Some(Instant::now() + START))
             .is_err()
+            && !is_given_up()
         {
             self.process.end();
         }
@@ -199,14 +209,23 @@ impl Supervisor {
         &mut self,
         within: Duration,
     ) -> std::result::Result<Option<Answer>, Failure> {
-        match self.answers.recv_timeout(within) {
+        self.read(self.answers.recv_timeout(within))
+    }
+
+    fn read(
+        &mut self,
+        received: std::result::Result<Answer, RecvTimeoutError>,
+    ) -> std::result::Result<Option<Answer>, Failure> {
+        match received {
             Ok(answer) => Ok(Some(answer)),
-            Err(RecvTimeoutError::Timeout) => Ok(None),
-            Err(RecvTimeoutError::Disconnected) => Err(Failure {
-                line: None,
-                what: format!("the process of its workers {}", how(self.process.end())),
-                trace: self.tail.last_words(),
-            }),
+            Err(RecvTimeoutError::Disconnected) if !is_given_up() => {
+                let what = format!("the process of its workers {}", how(self.process.end()));
+                Err(Failure {
+                    trace: self.tail.last_words(),
+                    ..Failure::new(Cause::Call, what)
+                })
+            }
+            Err(_) => Ok(None),
         }
     }
 }
@@ -215,6 +234,6 @@ impl Drop for Supervisor {
     fn drop(&mut self) {
         self.line.hang_up();
         self.process
-            .wait(CLOSING * u32::from(self.closes) + Duration::from_secs(1));
+            .farewell(CLOSING * u32::from(self.closes) + Duration::from_secs(1));
     }
 }

@@ -1,0 +1,125 @@
+"""Describes an exception of the user's code, and its cause: the response, an outage, or a signal to the whole job."""
+
+import errno
+import importlib
+import os
+import signal
+import sys
+import traceback
+from typing import Any
+
+# The most that is said of an exception and of where it was raised, in characters.
+SAID, TRACED = 2_000, 20_000
+
+# A scheduler sends these to every process of a job.
+JOB_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+# The job signals that this process got during its current call.
+signals_heard: list[int] = []
+
+# Exceptions of the standard library, requests, urllib3, httpx, aiohttp, openai and websockets, by name, the most specific first.
+CAUSES = {
+    "call": {"BrokenPipeError"},
+    "transient": {
+        "ConnectionResetError", "ConnectionAbortedError", "ConnectionClosed", "IncompleteRead", "ReadError", "ReadTimeout",
+        "RemoteProtocolError", "ServerDisconnectedError", "APITimeoutError",
+    },
+    "unavailable": {"ConnectionError", "ConnectError", "ConnectTimeout", "ClientConnectorError", "APIConnectionError", "gaierror"},
+}  # fmt: skip
+STATUSES = {408: "transient", 429: "unavailable", 500: "transient", 502: "unavailable", 503: "unavailable", 504: "transient"}
+
+
+class Wrong(Exception):
+    """A result that is not what was declared, in a few words."""
+
+
+class Signalled(ConnectionAbortedError):
+    """A job signal came during a call. It may have ended a process that the call started, so the result is void."""
+
+
+def failure(error: BaseException, path: str) -> dict[str, Any]:
+    """What is told of an exception: the line of the user's file, a few words, the traceback, its cause."""
+    if isinstance(error, Wrong):
+        return {"line": None, "what": str(error), "trace": "", "cause": cause_of(error)}
+    tb = error.__traceback__
+    # The first frames are this driver's and the import system's.
+    while tb is not None and (tb.tb_frame.f_code.co_filename.startswith("<") or tb.tb_frame.f_globals is vars(importlib)):
+        tb = tb.tb_next
+    line = None
+    for frame in traceback.extract_tb(tb):
+        if frame.filename == path:
+            line = frame.lineno
+    if isinstance(error, SyntaxError) and error.filename == path:
+        line = error.lineno
+    said = str(error.msg if isinstance(error, SyntaxError) else error)[:SAID]
+    for hidden in os.environ.get("RLHF_HIDDEN", "").split():
+        if hidden in said:
+            said += f' (rewards see that secret only with `env: ["{hidden}"]`)'
+            break
+    if isinstance(error, ModuleNotFoundError):
+        said += f" (in {sys.executable}; RLHF_PYTHON names another Python)"
+    name = type(error).__name__
+    trace = "".join(traceback.format_exception(type(error), error, tb))
+    return {"line": line, "what": f"{name}: {said}" if said else name, "trace": trace[-TRACED:], "cause": cause_of(error)}
+
+
+def survive_job_signals() -> None:
+    """Notes job signals instead of dying. Programs and forks that the user's code starts get the defaults."""
+
+    def note(number: int, _: Any) -> None:
+        signals_heard.append(number)
+
+    def in_child() -> None:
+        for number, default in zip(JOB_SIGNALS, (signal.SIG_DFL, signal.default_int_handler), strict=True):
+            if signal.getsignal(number) is note:
+                signal.signal(number, default)
+        unblock()
+
+    def unblock() -> None:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, JOB_SIGNALS)
+
+    for number in JOB_SIGNALS:
+        signal.signal(number, note)
+    # Blocked during a fork, a signal to the new process waits for its default handler.
+    os.register_at_fork(
+        before=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, JOB_SIGNALS), after_in_parent=unblock, after_in_child=in_child
+    )
+
+
+def check_signals() -> None:
+    """Raises Signalled if a job signal came since `signals_heard` was cleared."""
+    if signals_heard:
+        raise Signalled(f"the call was interrupted by {signal.Signals(signals_heard[0]).name}")
+
+
+def cause_of(error: BaseException) -> str:
+    """`unavailable`, `transient` or `call`, as in `outage.rs`. The innermost exception of the chain that is known decides."""
+    if signals_heard:
+        return "transient"
+    chain: list[BaseException] = []
+    link: BaseException | None = error
+    while link is not None and not any(link is seen for seen in chain):
+        chain.append(link)
+        grouped = getattr(link, "exceptions", None) if type(link).__name__.endswith("Group") else None
+        link = grouped[0] if grouped else link.__cause__ or link.__context__
+    if any(map(is_from_response, chain)):
+        return "call"
+    return next(filter(None, map(own_cause, reversed(chain))), "call")
+
+
+def own_cause(error: BaseException) -> str | None:
+    names = {base.__name__ for base in type(error).__mro__}
+    if cause := next((cause for cause, known in CAUSES.items() if names & known), None):
+        return cause
+    if isinstance(error, OSError) and error.errno in (errno.ENETUNREACH, errno.EHOSTUNREACH):
+        return "unavailable"
+    try:
+        statuses = [getattr(of, name, None) for of in (error, getattr(error, "response", None)) for name in ("status", "status_code")]
+    except Exception:  # noqa: BLE001 - a property of the user's
+        return None
+    return next((STATUSES[status] for status in statuses if isinstance(status, int) and status in STATUSES), None)
+
+
+def is_from_response(error: BaseException) -> bool:
+    """Whether code that `exec` or `eval` ran has raised it. A response's own connections say nothing about a sandbox."""
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return any(frame.f_code.co_filename == "<string>" and frame.f_globals is not globals() for frame in frames)
