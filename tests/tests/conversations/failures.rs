@@ -90,6 +90,42 @@ fn a_reset_that_fails_leaves_an_empty_response_until_all_do() {
 }
 
 #[test]
+fn the_share_of_failures_covers_all_rounds_and_evaluations_under_any_plan() {
+    let scene = scene();
+    scene.write(
+        "user.py",
+        "def marks(i): return 1 / i\nclass Game:\n  def reset(self, i): self.i = i\n  def step(self, text): return '', marks(self.i), True\n",
+    );
+    let program = r#"
+data n = range(4) { i: int }
+data held = range(2) { j: int }
+model policy = causal("./model", optim: adamw(1e-5))
+env game(i: int) = python("user.py:Game", turns: 1, timeout: 60, otherwise: 0)
+reward marks(i: int) -> float = python("user.py:marks", timeout: 60, otherwise: 0)
+step over n[B: 2], iterations: 1 {
+  play = generate(policy, chat("?"), with: game(i))[G: 2, T: ..2]
+  r    = marks(i)
+  rows D = B where r + mean(play.reward, G) >= 0, limit: 4, rounds: 2
+  train policy over D { minimize -mean(logp(policy, play) * r) }
+}
+eval every 1 over held[H: 2] {
+  again = generate(policy, chat("?"), with: game(j))[K: 1, U: ..2]
+  after = generate(policy, again)[V: ..2]
+  log length: mean(len(after, V))
+}
+"#;
+    let plan = "place two on cluster(nodes: 1, gpus: 2) {\n  play on gpus(1, 2) { dp: 1 }\n  r on gpus(1, 2) { dp: 1 }\n  \
+                again on gpus(1, 2) { dp: 1 }\n after on gpus(1, 2) { dp: 1 }\n  train policy on gpus(0, 1) { dp: 1 }\n}\n";
+    for (out, plan) in [("one", ""), ("two", plan)] {
+        let ran = run(&scene, out, &format!("{program}{plan}"));
+        assert_eq!(ran.code, 0, "{}", ran.err);
+        let step = &metrics(&scene, out)[0];
+        assert_eq!([&step["game/failed"], &step["marks/failed"]], [0.25; 2]);
+        assert_eq!(scene.metrics(out, "eval")[0]["metrics"]["game/failed"], 0.5);
+    }
+}
+
+#[test]
 fn check_reads_a_class_without_running_it() {
     let scene = scene();
     scene.write("talk.rlhf", &program("Game", "timeout: 5, otherwise: 0"));

@@ -69,9 +69,9 @@ def survive_job_signals() -> None:
         signals_heard.append(number)
 
     def in_child() -> None:
-        for number, default in zip(JOB_SIGNALS, (signal.SIG_DFL, signal.default_int_handler), strict=True):
+        for number in JOB_SIGNALS:
             if signal.getsignal(number) is note:
-                signal.signal(number, default)
+                signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
         unblock()
 
     def unblock() -> None:
