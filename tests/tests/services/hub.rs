@@ -50,6 +50,8 @@ struct Hub {
     /// Large files by their digests.
     stored: BTreeMap<String, Vec<u8>>,
     commits: Vec<String>,
+    /// Files of an earlier upload.
+    earlier: Vec<&'static str>,
     /// The end of a path, and what requests to it get.
     trouble: Option<(&'static str, Reply)>,
 }
@@ -75,6 +77,10 @@ impl Hub {
                 json!({ "url": format!("{url}/me/tiny") })
             }
             "/api/validate-yaml" | "/api/models/me/tiny/auth-check/write" => json!({}),
+            _ if path.starts_with("/api/models/me/tiny/tree/main") => {
+                let file = |path| json!({ "type": "file", "path": path, "size": 1, "oid": "0" });
+                self.earlier.iter().map(file).collect()
+            }
             "/api/models/me/tiny/preupload/main" => each("files", &|file| {
                 let is_large = file["path"].as_str().unwrap().ends_with(".safetensors");
                 json!({ "path": file["path"], "uploadMode": if is_large { "lfs" } else { "regular" }, "shouldIgnore": false })
@@ -185,6 +191,57 @@ fn what_arrives_is_what_transformers_loads_with_a_card() {
         !card.contains("of-the-query") && !card.contains("base_model"),
         "{card}"
     );
+}
+
+#[test]
+fn a_sharded_model_replaces_earlier_weights_in_one_commit() {
+    let scene = Scene::new();
+    let (hub, rlhf) = hub(&scene, None);
+    assert_says(&rlhf(&RUN[..6]), 0, &[]);
+    let shards = [
+        "model-00001-of-00002.safetensors",
+        "model-00002-of-00002.safetensors",
+    ];
+    let index = "model.safetensors.index.json";
+    std::fs::remove_file(scene.path("run/policy/model.safetensors")).unwrap();
+    for name in [shards[0], shards[1], index] {
+        scene.write(&format!("run/policy/{name}"), name);
+    }
+    let stale = [
+        "adapter_config.json",
+        "adapter_model.safetensors",
+        "model-00003-of-00003.safetensors",
+        "model.safetensors",
+        "pytorch_model-00001-of-00002.bin",
+        "pytorch_model.bin.index.json",
+    ];
+    let others = [
+        ".gitattributes",
+        "config.json",
+        index,
+        "training_args.bin",
+        "original/model.safetensors",
+    ];
+    hub.lock().unwrap().earlier = [&stale[..], &others].concat();
+    let named = format!("and deleted an earlier model's {}\n", stale.join(", "));
+    let pushed = rlhf(&["push", "run", "me/tiny"]);
+    assert_says(&pushed, 0, &[]);
+    assert!(pushed.out.ends_with(&named), "{}", pushed.out);
+    let hub = hub.lock().unwrap();
+    assert_eq!(hub.commits.len(), 1);
+    let lines: Vec<Value> = hub.commits[0]
+        .lines()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect();
+    let paths = |key: &str| -> Vec<&str> {
+        let of_key = lines.iter().filter(|line| line["key"] == key);
+        of_key
+            .map(|line| line["value"]["path"].as_str().unwrap())
+            .collect()
+    };
+    assert_eq!(paths("deletedFile"), stale);
+    assert_eq!(paths("lfsFile"), shards);
+    assert!(paths("file").contains(&index));
 }
 
 #[test]

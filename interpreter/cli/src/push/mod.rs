@@ -29,6 +29,13 @@ struct Snapshot {
     label: String,
 }
 
+/// The result of a call of the hub.
+struct Receipt {
+    url: String,
+    /// Files of an earlier model that the commit has removed.
+    deleted: Vec<String>,
+}
+
 impl Repository {
     /// Makes it if it is not there.
     pub fn open(name: &str) -> Outcome<Repository> {
@@ -46,7 +53,7 @@ impl Repository {
         Ok(repository)
     }
 
-    /// Uploads a model with its card; gives a line that says so, or why not.
+    /// Uploads a model with its card, in one commit that deletes other weights; gives a line that says so, or why not.
     pub fn push(&self, model: &Trained) -> Result<String, String> {
         self.send(Snapshot::of(model))
     }
@@ -54,16 +61,17 @@ impl Repository {
     fn send(&self, snapshot: io::Result<Snapshot>) -> Result<String, String> {
         let refused = |why: String| format!("the model was not pushed to `{}`: {why}", self.name);
         let Snapshot { folder, label } = snapshot.map_err(|e| refused(e.to_string()))?;
-        let address = self
+        let Receipt { url, deleted } = self
             .call(&[folder.path().as_os_str(), label.as_ref()])
             .map_err(refused)?;
-        Ok(format!(
-            "pushed {label} to {}",
-            without_credentials(&address)
-        ))
+        let mut line = format!("pushed {label} to {}", without_credentials(&url));
+        if !deleted.is_empty() {
+            line += &format!(" and deleted an earlier model's {}", deleted.join(", "));
+        }
+        Ok(line)
     }
 
-    fn call(&self, upload: &[&OsStr]) -> Result<String, String> {
+    fn call(&self, upload: &[&OsStr]) -> Result<Receipt, String> {
         let mut command = Command::new(&self.python);
         command
             .args(["-c", UPLOAD, &self.name])
@@ -73,13 +81,17 @@ impl Repository {
         let output = command
             .output()
             .map_err(|e| format!("`{}` cannot be started: {e}", self.python))?;
-        let said = String::from_utf8_lossy(&output.stdout)
-            .lines()
-            .last()
-            .map(String::from);
+        let text = String::from_utf8_lossy(&output.stdout);
+        let said = text.lines().last().map(String::from);
         let said = said.unwrap_or_else(|| format!("the upload ended ({})", output.status));
         if output.status.success() {
-            Ok(said)
+            let deleted = text
+                .lines()
+                .filter_map(|line| line.strip_prefix("deleted "));
+            Ok(Receipt {
+                url: said,
+                deleted: deleted.map(String::from).collect(),
+            })
         } else {
             Err(said)
         }

@@ -1,16 +1,29 @@
 """Makes a repository on the Hugging Face hub and, given a folder and a message, uploads that folder.
 
-The last line on standard output is the repository's address or, with exit code 1, what went wrong.
+The last line on standard output is the repository's address or, with exit code 1, what went wrong. Each line
+`deleted NAME` before it is a file of an earlier model that the commit has removed.
 """
 
 import os
+import re
 import sys
 import time
+from pathlib import Path
 
 # The working directory is the user's, and may have files with the names of packages.
 sys.path[:] = [path for path in sys.path if path]
 
 TRIES = 3
+
+# Files at the top of a repository that a loader could take for the model: weights, their indexes, and the configurations
+# that say whether it is a whole model or an adapter.
+MODEL_FILE = re.compile(
+    r"""[\w.-]+\.safetensors
+      | (pytorch_model|adapter_model|tf_model|flax_model|consolidated)[\w.-]*\.(bin|h5|msgpack|pth|pt)
+      | [\w.-]+\.(safetensors|bin|h5|msgpack)\.index[\w.-]*\.json
+      | (config|adapter_config|adapter_training)\.json""",
+    re.VERBOSE,
+)
 
 
 def send(repository: str, upload: list[str], seconds: float) -> str:
@@ -20,7 +33,15 @@ def send(repository: str, upload: list[str], seconds: float) -> str:
     hub.get_session().timeout = seconds
     api = hub.HfApi()
     if upload:
-        api.upload_folder(repo_id=repository, folder_path=upload[0], commit_message=upload[1])
+        folder, message = Path(upload[0]), upload[1]
+        files = {path.relative_to(folder).as_posix(): path for path in sorted(folder.rglob("*")) if path.is_file()}
+        stale = sorted(filter(MODEL_FILE.fullmatch, set(api.list_repo_files(repository)) - set(files)))
+        operations = [hub.CommitOperationDelete(name) for name in stale]
+        operations += [hub.CommitOperationAdd(name, path) for name, path in files.items()]
+        # `upload_folder` may make several commits, between which the shards of two models are mixed.
+        api.create_commit(repository, operations, commit_message=message)
+        for name in stale:
+            print(f"deleted {name}")
     else:
         api.create_repo(repository, private=True, exist_ok=True)
         if hasattr(api, "auth_check") and "write" in api.auth_check.__annotations__:
