@@ -90,3 +90,20 @@ two_machines() {
 }
 
 on() { nsenter --net="/run/netns/rlhf$$-$1" "${@:2}"; } # machine, command…
+
+# The rest is for runs that are stopped and started again; they need real ranks.
+steps() { grep -sc '"kind":"step"' "$1/metrics.jsonl" || [ -e "$1/metrics.jsonl" ] || echo 0; } # run directory
+
+beyond() { [ "$(steps "$1")" -gt "$2" ]; } # run directory, iterations
+
+# Fails unless a run has logged every iteration once, and saved the last.
+unbroken() { # name, run directory
+    python3 - "$2" <<'PYTHON' || return 1
+import json, sys
+lines = map(json.loads, open(f"{sys.argv[1]}/metrics.jsonl"))
+logged = [line["iteration"] for line in lines if line["kind"] == "step"]
+saved = json.load(open(f"{sys.argv[1]}/resume-state/state.json"))["iteration"]
+assert logged == list(range(1, saved + 1)), f"saved {saved}, logged {len(logged)} up to {logged[-1:]}"
+PYTHON
+    echo "$1: $(steps "$2") iterations, each once, and saved"
+}

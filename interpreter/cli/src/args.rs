@@ -372,6 +372,9 @@ pub struct Run {
     /// How long ranks wait for each other before they give up
     #[arg(long, value_name = "SECONDS", default_value_t = 1800, value_parser = clap::value_parser!(u32).range(1..))]
     pub patience: u32,
+    /// Resume by itself, at most N times, when a rank is lost or stalls
+    #[arg(long, value_name = "N", default_value_t = 0, conflicts_with = "watch")]
+    pub restarts: u32,
     /// Restart in a fresh run directory whenever the program changes and passes its checks
     #[arg(long, conflicts_with = "out")]
     pub watch: bool,
@@ -406,6 +409,9 @@ pub struct Machines {
     /// GPUs per machine; as many ranks as GPUs are started, unless `--ranks` says otherwise
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub gpus: Option<u16>,
+    /// Time to save between the cluster's SIGTERM and the end of the job [default: 300]
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u16).range(1..))]
+    pub notice: Option<u16>,
 }
 
 /// `rlhf launch slurm`
@@ -448,6 +454,43 @@ pub struct Kubernetes {
     /// The container's image; `rlhf` is on its PATH
     #[arg(long, value_name = "IMAGE", required_unless_present = "help")]
     pub image: Option<String>,
+    /// The PersistentVolumeClaim that holds the run directory, and where every pod mounts it [default: rlhf-runs:/runs]
+    #[arg(long, value_name = "CLAIM[:PATH]", value_parser = volume)]
+    pub volume: Option<Volume>,
+}
+
+/// A volume that all pods of a job share.
+#[derive(Clone, Debug)]
+pub struct Volume {
+    /// Name of its PersistentVolumeClaim.
+    pub claim: String,
+    /// Mount point, absolute.
+    pub path: PathBuf,
+}
+
+impl Default for Volume {
+    fn default() -> Self {
+        Volume {
+            claim: "rlhf-runs".into(),
+            path: "/runs".into(),
+        }
+    }
+}
+
+fn volume(text: &str) -> Result<Volume, String> {
+    let (claim, path) = match text.split_once(':') {
+        Some((claim, path)) => (claim, path.into()),
+        None => (text, Volume::default().path),
+    };
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "-.".contains(c);
+    if claim.is_empty() || !claim.chars().all(is_plain) {
+        return Err("a claim's name has lower-case letters, digits, `-` and `.`".into());
+    }
+    if !path.is_absolute() {
+        return Err("the path is not absolute".into());
+    }
+    let claim = claim.into();
+    Ok(Volume { claim, path })
 }
 
 /// `rlhf eval`

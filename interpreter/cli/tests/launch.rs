@@ -34,13 +34,153 @@ fn slurm_gets_a_batch_script_that_starts_a_process_a_machine() {
         "#SBATCH --gpus-per-node=8\n",
         "#SBATCH --partition=gpu\n#SBATCH --time=2:00:00\n",
         "export LIBTORCH=",
-        " run sums.rlhf batch=3 --seed 7 --ranks 32 --device cuda\n",
+        " run sums.rlhf batch=3 --seed 7 --ranks 32 --device cuda --restarts 3 ",
+        "#SBATCH --signal=TERM@300\n#SBATCH --requeue\n#SBATCH --open-mode=append\n",
     ];
     has(&ran.out, &parts);
-    assert!(!ran.out.contains('@'), "{}", ran.out);
-    let ran = launch(&scene, "slurm sums.rlhf --print -- --cpus-per-task=4");
+    assert_eq!(ran.out.matches('@').count(), 1, "{}", ran.out);
+    for (words, signal) in [
+        ("-- --time=8", "TERM@120\n"),
+        ("--notice 200 -- --time=8", "TERM@200\n"),
+    ] {
+        has(
+            &launch(&scene, &format!("slurm sums.rlhf --print {words}")).out,
+            &[signal],
+        );
+    }
+    let ran = launch(
+        &scene,
+        "slurm sums.rlhf --no-save --print -- --cpus-per-task=4",
+    );
+    assert!(!ran.out.contains("requeue"), "{}", ran.out);
     assert!(!ran.out.contains("--exclusive"), "{}", ran.out);
-    assert!(ran.out.ends_with(" run sums.rlhf\n"), "{}", ran.out);
+    assert!(
+        ran.out.ends_with(" run sums.rlhf --no-save\n"),
+        "{}",
+        ran.out
+    );
+}
+
+/// Runs the batch script of `rlhf launch slurm WORDS` as job 7, after the shell commands of `setting`. Gives the exit code,
+/// the arguments that `rlhf run` got, and whether the job was requeued.
+fn batch(words: &str, setting: &str) -> (i32, String, bool) {
+    const SLURM: &str = r#"
+SLURM_JOB_ID=7 state=RUNNING requeue=1 ends=130 reaches=2
+save() { mkdir -p "$1/resume-state"; echo "{\"iteration\": $2, \"evaluated\": true}" >"$1/resume-state/state.json"; }
+srun() { shift 4; echo "$*"; save "$out" $reaches; return $ends; }
+scontrol() { if [ "$*" = "requeue 7" ]; then touch requeued; else echo "JobState=$state Reason=None Requeue=$requeue"; fi; }
+"#;
+    let scene = Scene::new();
+    let script = launch(&scene, &format!("slurm {words} --print")).out;
+    let mut bash = std::process::Command::new("bash");
+    bash.args(["-c", &format!("{SLURM}{setting}\n{script}")])
+        .current_dir(scene.path(""))
+        .env_remove("SLURM_RESTART_COUNT")
+        .env_remove("SLURM_ARRAY_JOB_ID");
+    let ran = ran(bash.output().expect("bash starts"));
+    (ran.code, ran.out.trim().into(), scene.exists("requeued"))
+}
+
+#[test]
+fn a_slurm_job_is_requeued_only_after_a_signal_and_a_new_save() {
+    for (setting, code, requeued) in [
+        ("", 130, true),
+        ("ends=137; save runs/sums-job-7 1", 137, true),
+        ("ends=0", 0, false),
+        ("ends=1", 1, false),
+        ("save runs/sums-job-7 2", 130, false),
+        // After `scancel`, and with `--no-requeue`.
+        ("state=COMPLETING", 130, false),
+        ("requeue=0", 130, false),
+    ] {
+        let ended = batch("sums.rlhf", setting);
+        assert_eq!((ended.0, ended.2), (code, requeued), "{setting}");
+    }
+    assert!(!batch("sums.rlhf --restarts 0", "ends=137").2);
+}
+
+#[test]
+fn a_requeued_job_continues_in_the_directory_of_its_first_start() {
+    for (words, first, added) in [
+        (
+            "sums.rlhf",
+            "sums.rlhf --restarts 3 --out runs/sums-job-7",
+            " --continue",
+        ),
+        (
+            "sums.rlhf --out it's --restarts=0",
+            "sums.rlhf --out it's --restarts=0",
+            " --continue",
+        ),
+        (
+            "sums.rlhf --out a --continue",
+            "sums.rlhf --out a --continue --restarts 3",
+            "",
+        ),
+    ] {
+        assert_eq!(batch(words, ""), (130, first.into(), true));
+        assert_eq!(
+            batch(words, "SLURM_RESTART_COUNT=1").1,
+            format!("{first}{added}")
+        );
+    }
+}
+
+#[test]
+fn ray_is_told_a_directory_per_submission_and_how_to_restart() {
+    let scene = Scene::new();
+    scene.rank("printf '%s' \"$4\"");
+    let told = |words: &[&str]| -> serde_json::Value {
+        let mut command = scene.command(&[&["launch", "ray", "sums.rlhf"], words].concat());
+        let output = command.env("RLHF_PYTHON", scene.path("rank.sh")).output();
+        serde_json::from_str(&ran(output.expect("rlhf starts")).out).expect("the driver's argument")
+    };
+    let (first, second) = (told(&[]), told(&[]));
+    assert_ne!(first["out"], second["out"]);
+    has(
+        &first["command"].to_string(),
+        &[&format!("\"--out\",{}]", first["out"])],
+    );
+    has(
+        &first.to_string(),
+        &[
+            r#""again":["--continue"]"#,
+            r#""restarts":3"#,
+            r#""notice":300"#,
+        ],
+    );
+    has(
+        &told(&["--no-save"]).to_string(),
+        &[r#""--no-save"]"#, r#""restarts":0"#],
+    );
+}
+
+#[test]
+fn kubernetes_keeps_the_directory_volume_and_restarts_that_are_named() {
+    let scene = Scene::new();
+    let manifest = |words: &str| launch(&scene, &format!("kubernetes --image a {words}"));
+    let ran = manifest("p.rlhf --out /data/a --volume fast:/data --restarts 5 --notice=60");
+    let parts = [
+        r#""p.rlhf","--out","/data/a","--restarts","5","--continue"]"#,
+        "backoffLimit: 5\n",
+        "terminationGracePeriodSeconds: 60\n",
+        "mountPath: \"/data\"\n",
+        "claimName: \"fast\"\n",
+    ];
+    has(&ran.out, &parts);
+    assert!(!ran.err.contains("warning"), "{}", ran.err);
+    let ran = manifest("--resume elsewhere/a");
+    has(&ran.out, &[r#""--resume","elsewhere/a","--restarts","3"]"#]);
+    has(&ran.err, &["`elsewhere/a` is not under `/runs`"]);
+    let ran = manifest("p.rlhf --no-save");
+    has(
+        &ran.out,
+        &[r#""--no-save"]"#, "backoffLimit: 0\n  template:"],
+    );
+    assert!(!ran.out.contains("claimName"), "{}", ran.out);
+    for wrong in ["Fast", "fast:data", ":/data"] {
+        assert_eq!(manifest(&format!("p.rlhf --volume {wrong}")).code, 2);
+    }
 }
 
 #[test]
@@ -55,7 +195,10 @@ fn kubernetes_gets_an_indexed_job_whose_pods_find_the_first() {
         "  name: rlhf-my-run\n",
         "  completions: 2\n",
         "image: \"a/b:1\"\n",
-        r#"command: ["rlhf","run","/data/My_Run.rlhf","--quiet","--ranks","8","--device","cuda"]"#,
+        r#"command: ["rlhf","run","/data/My_Run.rlhf","--quiet","--ranks","8","--device","cuda","--restarts","3","--out","/runs/My_Run-job-$(RLHF_JOB)","--continue"]"#,
+        "  backoffLimit: 3\n  podFailurePolicy:\n",
+        "terminationGracePeriodSeconds: 300\n",
+        "claimName: \"rlhf-runs\"\n",
         "value: rlhf-my-run-0.rlhf-my-run:29500\n",
         "              nvidia.com/gpu: 4\n",
     ];

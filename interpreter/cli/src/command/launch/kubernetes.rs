@@ -1,12 +1,26 @@
 //! `rlhf launch kubernetes`: the manifest of an indexed job and of the service that names its pods.
 
 use super::environment::Environment;
-use super::{Order, fill};
-use crate::args::Kubernetes;
+use super::{Directory, NOTICE, Order, fill};
+use crate::args::{Kubernetes, Volume};
 use crate::outcome::Outcome;
 use crate::output;
 
 const MANIFEST: &str = include_str!("kubernetes.yaml");
+
+/// Rules for failed pods. Those that match none, such as killed ones, count against `backoffLimit`.
+const FAILURE_POLICY: &str = "  podFailurePolicy:
+    rules:
+      # A preempted or evicted pod is replaced, and so are those that saved and stopped with it.
+      - action: Ignore
+        onPodConditions:
+          - type: DisruptionTarget
+            status: \"True\"
+      - action: Ignore
+        onExitCodes: { containerName: rlhf, operator: In, values: [130] }
+      # An error of the program or of its command line would come again.
+      - action: FailJob
+        onExitCodes: { containerName: rlhf, operator: In, values: [1, 2] }";
 
 /// The longest name whose pods have one too: `NAME-123` is a host.
 const NAME: usize = 50;
@@ -14,7 +28,27 @@ const NAME: usize = 50;
 /// Prints the manifest. The program is the image's, so it is not looked at here.
 pub fn launch(args: &Kubernetes, order: &Order) -> Outcome<u8> {
     let environment = Environment::of(&args.run);
-    output::exact(&manifest(args, order, &environment));
+    let volume = match order.directory {
+        Directory::Unsaved => args.volume.clone(),
+        _ => Some(args.volume.clone().unwrap_or_default()),
+    };
+    output::exact(&manifest(args, order, &environment, volume.as_ref()));
+    if let Some(Volume { claim, path }) = &volume {
+        output::err(&format!(
+            "the pods wait for the PersistentVolumeClaim `{claim}`, which all of them write to (ReadWriteMany); \
+             `--volume` names another\n"
+        ));
+        if let Directory::New(dir) | Directory::Resumed(dir) = &order.directory
+            && !dir.starts_with(path)
+        {
+            output::err(&format!(
+                "warning: `{}` is not under `{}`, where that volume is mounted, and a run can be saved and resumed only \
+                 on a shared volume; `--volume {claim}:PATH` mounts it elsewhere\n",
+                dir.display(),
+                path.display()
+            ));
+        }
+    }
     if !environment.secrets.is_empty() {
         let (names, secret) = (environment.secrets.join("|"), name(&order.name));
         output::err(&format!(
@@ -25,16 +59,41 @@ pub fn launch(args: &Kubernetes, order: &Order) -> Outcome<u8> {
     Ok(0)
 }
 
-fn manifest(args: &Kubernetes, order: &Order, environment: &Environment) -> String {
+fn manifest(
+    args: &Kubernetes,
+    order: &Order,
+    environment: &Environment,
+    volume: Option<&Volume>,
+) -> String {
     let settings = environment.portable().map(|(name, value)| {
         format!(
             "            - name: {name}\n              value: {}",
             serde_json::json!(value)
         )
     });
-    let words: Vec<&str> = std::iter::once("rlhf")
-        .chain(order.words.iter().map(String::as_str))
-        .collect();
+    let mut words = [&["rlhf".into()], &order.words[..]].concat();
+    if let (Directory::PerJob | Directory::Unsaved, None, Some(volume)) =
+        (&order.directory, &args.run.out, volume)
+    {
+        // Kubernetes expands the variable.
+        let out = volume.path.join(format!("{}-job-$(RLHF_JOB)", order.name));
+        words.extend(["--out".into(), out.display().to_string()]);
+    }
+    // A pod is not told whether it replaces another.
+    if matches!(order.directory, Directory::New(_) | Directory::PerJob) {
+        words.push("--continue".into());
+    }
+    let policy = match order.directory {
+        Directory::Unsaved => "",
+        _ => FAILURE_POLICY,
+    };
+    let mount = volume.map(|volume| {
+        let path = serde_json::json!(volume.path.to_string_lossy());
+        format!("            - name: runs\n              mountPath: {path}")
+    });
+    let claim = volume.map(|Volume { claim, .. }| {
+        format!("        - name: runs\n          persistentVolumeClaim:\n            claimName: \"{claim}\"")
+    });
     let gpus = args.machines.gpus.map(|gpus| {
         format!("          resources:\n            limits:\n              nvidia.com/gpu: {gpus}")
     });
@@ -42,6 +101,11 @@ fn manifest(args: &Kubernetes, order: &Order, environment: &Environment) -> Stri
         ("name", name(&order.name)),
         ("nodes", args.machines.nodes.to_string()),
         ("settings", settings.collect::<Vec<_>>().join("\n")),
+        ("restarts", order.restarts.to_string()),
+        ("policy", policy.into()),
+        ("notice", args.machines.notice.unwrap_or(NOTICE).to_string()),
+        ("mount", mount.unwrap_or_default()),
+        ("claim", claim.unwrap_or_default()),
         ("gpus", gpus.unwrap_or_default()),
         // JSON is YAML too.
         ("image", serde_json::json!(args.image).to_string()),

@@ -1,5 +1,4 @@
-# Written by `rlhf launch kubernetes`: one pod on each machine, which starts its ranks. The first pod's working
-# directory gets `runs/`; mount a volume there to keep it.
+# Written by `rlhf launch kubernetes`: one pod on each machine, which starts its ranks.
 apiVersion: v1
 kind: Service
 metadata:
@@ -35,12 +34,17 @@ spec:
   completionMode: Indexed
   completions: @nodes@
   parallelism: @nodes@
-  # A pod alone cannot be started again: the others have ended with it.
-  backoffLimit: 0
+  # Replacements for killed pods. Each joins the others when they restart their ranks.
+  backoffLimit: @restarts@
+@policy@
   template:
     spec:
       automountServiceAccountToken: false
       restartPolicy: Never
+      # Time to save after SIGTERM.
+      terminationGracePeriodSeconds: @notice@
+      # The pod's first process then reaps the workers of lost ranks.
+      shareProcessNamespace: true
       subdomain: @name@
       affinity:
         podAntiAffinity:
@@ -60,6 +64,11 @@ spec:
               value: "@nodes@"
             - name: RLHF_MEET
               value: @name@-0.@name@:29500
+            # The same in every pod of this Job, and another when the Job is created again.
+            - name: RLHF_JOB
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.labels['controller-uid']
 @settings@
           # Tokens and keys, such as HF_TOKEN.
           envFrom:
@@ -75,7 +84,9 @@ spec:
           volumeMounts:
             - name: shared-memory
               mountPath: /dev/shm
+@mount@
       volumes:
         - name: shared-memory
           emptyDir:
             medium: Memory
+@claim@

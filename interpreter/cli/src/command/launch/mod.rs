@@ -6,7 +6,7 @@ mod kubernetes;
 mod ray;
 mod slurm;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use clap::CommandFactory;
 use rlhf_plan::job::DeviceType;
@@ -58,10 +58,43 @@ struct Order {
     words: Vec<String>,
     /// How many ranks each machine starts, as far as the command line says.
     each: usize,
+    directory: Directory,
+    /// The value of `--restarts`, which covers killed processes too.
+    restarts: u32,
 }
 
+/// The run directory, in which a job that is started again finds its last save.
+enum Directory {
+    /// `--no-save` leaves nothing to resume, so the job is started once.
+    Unsaved,
+    /// The words name it and resume there: `--resume`, or `--out` with `--continue`.
+    Resumed(PathBuf),
+    /// The words name it, and a restart needs `--continue`.
+    New(PathBuf),
+    /// A restart needs `--continue`, and `--out` is named after the job: two submissions never share it.
+    PerJob,
+}
+
+impl Directory {
+    fn of(run: &Run) -> Directory {
+        match (run.resume.clone(), run.out.clone()) {
+            _ if run.no_save => Directory::Unsaved,
+            (Some(dir), _) => Directory::Resumed(dir),
+            (None, Some(dir)) if run.continues => Directory::Resumed(dir),
+            (None, Some(dir)) => Directory::New(dir),
+            (None, None) => Directory::PerJob,
+        }
+    }
+}
+
+/// Default of `--notice`, in seconds. A large model finishes its iteration and saves for a minute or two.
+const NOTICE: u16 = 300;
+
+/// Default of `--restarts` on a cluster.
+const RESTARTS: u32 = 3;
+
 /// Flags of `launch` itself that a value follows.
-const VALUED: [&str; 3] = ["--nodes", "--gpus", "--image"];
+const VALUED: [&str; 5] = ["--nodes", "--gpus", "--notice", "--image", "--volume"];
 
 fn order(run: &Run, machines: &Machines, words: &[String]) -> Outcome<Order> {
     let file = match &run.resume {
@@ -90,11 +123,21 @@ fn order(run: &Run, machines: &Machines, words: &[String]) -> Outcome<Order> {
     if machines.gpus.is_some() && !all.iter().any(|word| word.starts_with("--device")) {
         all.extend(["--device".into(), "cuda".into()]);
     }
+    let restarts = if run.no_save {
+        0
+    } else if all.iter().any(|word| word.starts_with("--restarts")) {
+        run.restarts
+    } else {
+        all.extend(["--restarts".into(), RESTARTS.to_string()]);
+        RESTARTS
+    };
     let stem = file.file_stem().unwrap_or_default();
     Ok(Order {
         name: stem.to_string_lossy().into(),
         words: all,
         each: ranks.map_or(1, |ranks| ranks / nodes),
+        directory: Directory::of(run),
+        restarts,
     })
 }
 

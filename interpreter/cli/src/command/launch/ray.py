@@ -1,7 +1,9 @@
 """Starts one process on each of several machines of a Ray cluster and shows what they say.
 
 The argument is an object: `command`, `environment`, the names of `secrets`, `machines`, and `cpus` and `gpus` of each.
-The first process has the terminal; the others speak only when they fail. When one fails, all are ended.
+The first process has the terminal; the others speak only when they fail. When one fails, all are ended, with `notice`
+seconds to save. After a signal or the loss of a machine all are started again, at most `restarts` times, with the words of
+`again` added. `job` names the run and `out` is its directory.
 """
 
 import sys
@@ -10,8 +12,11 @@ import sys
 if sys.path[:1] == [""]:
     del sys.path[0]
 
+import contextlib
 import ctypes
+import fcntl
 import json
+import math
 import os
 import queue
 import signal
@@ -19,7 +24,6 @@ import socket
 import subprocess
 import threading
 import time
-import uuid
 
 # How long the others may take to end by themselves when one has failed.
 GRACE = 20
@@ -32,7 +36,7 @@ def fail(message, help):
 
 try:
     import ray
-    from ray.util.placement_group import placement_group
+    from ray.util.placement_group import placement_group, remove_placement_group
     from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 except ImportError:
     fail(
@@ -96,7 +100,7 @@ class Machine:
 
 
 def place(order):
-    """One object a machine, in order."""
+    """The placement group, and one object a machine, in order."""
     count = order["machines"]
     bundle = {"CPU": order["cpus"], "GPU": order["gpus"] or 0}
     bundle = {name: amount for name, amount in bundle.items() if amount}
@@ -109,38 +113,99 @@ def place(order):
     # A thread to listen, one for all else.
     actor = ray.remote(max_concurrency=2, num_cpus=order["cpus"], num_gpus=order["gpus"] or 0)(Machine)
     strategies = [PlacementGroupSchedulingStrategy(group, i) for i in range(count)]
-    return [actor.options(scheduling_strategy=strategy).remote() for strategy in strategies]
+    return group, [actor.options(scheduling_strategy=strategy).remote() for strategy in strategies]
 
 
-def follow(machines):
-    """Shows what is said until all have ended; the exit code of the first that failed."""
+def follow(machines, notice, received):
+    """Shows what is said until all have ended; the exit code of the first that failed, as a shell gives it.
+
+    A killed process or a lost machine takes precedence: the others may report its loss before Ray does.
+    """
     listening = {machine.listen.remote(): machine for machine in machines}
-    code, limit, interrupts = 0, None, 0
-    while listening:
+    code, forwarded = 0, 0
+    # Times at which the remaining processes get SIGTERM, and at which they are given up.
+    terminate = kill = math.inf
+
+    def send(number):
+        for machine in listening.values():
+            machine.signal.remote(number)
+
+    while listening and (now := time.monotonic()) < kill:
+        if forwarded < len(received):
+            number = received[forwarded]
+            forwarded += 1
+            send(number)
+            if number == signal.SIGTERM:
+                kill = min(kill, now + notice)
+            elif received[:forwarded].count(signal.SIGINT) > 1:
+                kill = min(kill, now + GRACE)
+        if now >= terminate:
+            send(signal.SIGTERM)
+            terminate, kill = math.inf, min(kill, now + notice)
+        ready, _ = ray.wait(list(listening), num_returns=1, timeout=0.2)
+        if not ready:
+            continue
+        machine = listening.pop(ready[0])
         try:
-            left = None if limit is None else max(0, limit - time.monotonic())
-            ready, _ = ray.wait(list(listening), num_returns=1, timeout=left)
-            if not ready:
-                break
-            machine = listening.pop(ready[0])
-            try:
-                number, said = ray.get(ready[0])
-            except ray.exceptions.RayError as error:
-                print(f"error: a machine is lost: {str(error).splitlines()[0]}", file=sys.stderr)
-                number, said = 0, 1
-            if number:
-                listening[machine.listen.remote()] = machine
-                os.write(number, said)
-            elif said and not code:
-                code = said if said > 0 else 128 - said
-                limit = time.monotonic() + GRACE
-        except KeyboardInterrupt:
-            interrupts += 1
-            for machine in listening.values():
-                machine.signal.remote(signal.SIGINT)
-            if interrupts > 1:
-                code, limit = 130, time.monotonic() + GRACE
-    return code
+            number, said = ray.get(ready[0])
+        except ray.exceptions.RayError as error:
+            print(f"error: a machine is lost: {str(error).splitlines()[0]}", file=sys.stderr)
+            number, said = 0, -signal.SIGKILL
+        if number:
+            listening[machine.listen.remote()] = machine
+            os.write(number, said)
+        elif said == -signal.SIGKILL or (said and not code):
+            code = said if said > 0 else 128 - said
+            # The others would wait for a killed process to come back.
+            terminate = now + (GRACE if said > 0 else 0)
+    return code or (130 if listening else 0)
+
+
+def attempt(order, command, received):
+    """Runs the command once on all machines; its exit code. `received` collects the signals to this process."""
+    # While nothing runs, a signal ends this process. Started in the background by a shell, it would ignore an interrupt.
+    for number in [signal.SIGINT, signal.SIGTERM]:
+        signal.signal(number, lambda *_: sys.exit(130))
+    group, machines = place(order)
+    try:
+        shared = {
+            **order["environment"],
+            **{name: os.environ[name] for name in order["secrets"]},
+            "RLHF_TASKS": str(len(machines)),
+            "RLHF_MACHINES": str(len(machines)),
+            "RLHF_MEET": ray.get(machines[0].address.remote()),
+            "RLHF_JOB": order["job"],
+        }
+        for number in [signal.SIGINT, signal.SIGTERM]:
+            signal.signal(number, lambda number, _: received.append(number))
+        started = [
+            machine.start.remote(command, os.getcwd(), {**shared, "RLHF_TASK": str(i)})
+            for i, machine in enumerate(machines)
+        ]
+        ray.get(started)
+        return follow(machines, order["notice"], received)
+    except ray.exceptions.RayTaskError as error:
+        fail(f"the run cannot be started: {error.cause}", "the machines need the same folders as this one")
+    except ray.exceptions.RayError as error:
+        print(f"error: a machine is lost: {str(error).splitlines()[0]}", file=sys.stderr)
+        return 128 + signal.SIGKILL
+    finally:
+        # What still runs ends with the objects that started it.
+        for machine in machines:
+            ray.kill(machine)
+        remove_placement_group(group)
+
+
+def wait_for_lock(directory, seconds, received):
+    """The ranks of a killed process hold the run directory until they have ended by themselves."""
+    limit = time.monotonic() + seconds
+    with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
+        descriptor = os.open(directory, os.O_RDONLY)
+        stack.callback(os.close, descriptor)
+        while time.monotonic() < limit and not received:
+            with contextlib.suppress(BlockingIOError):
+                return fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            time.sleep(0.2)
 
 
 def main():
@@ -150,32 +215,17 @@ def main():
         ray.init(address=address, log_to_driver=False, logging_level="error")
     except ConnectionError:
         fail("no Ray cluster is found", "`ray start --head` starts one; RAY_ADDRESS names another")
-    # Started in the background by a shell, this process would ignore an interrupt.
-    for number in [signal.SIGINT, signal.SIGTERM]:
-        signal.signal(number, signal.default_int_handler)
-    machines = place(order)
-    shared = {
-        **order["environment"],
-        **{name: os.environ[name] for name in order["secrets"]},
-        "RLHF_TASKS": str(len(machines)),
-        "RLHF_MACHINES": str(len(machines)),
-        "RLHF_MEET": ray.get(machines[0].address.remote()),
-        "RLHF_JOB": f"ray-{uuid.uuid4().hex[:8]}",
-    }
-    started = [
-        machine.start.remote(order["command"], os.getcwd(), {**shared, "RLHF_TASK": str(i)})
-        for i, machine in enumerate(machines)
-    ]
-    try:
-        ray.get(started)
-    except ray.exceptions.RayTaskError as error:
-        fail(f"the run cannot be started: {error.cause}", "the machines need the same folders as this one")
-    code = follow(machines)
-    for number in [signal.SIGINT, signal.SIGTERM]:
-        signal.signal(number, signal.SIG_IGN)
-    # What still runs ends with the objects that started it.
-    for machine in machines:
-        ray.kill(machine)
+    received = []
+    code = attempt(order, order["command"], received)
+    for restart in range(1, order["restarts"] + 1):
+        # An error of the program would come again.
+        if code <= 128:
+            break
+        wait_for_lock(order["out"], order["notice"], received)
+        if received:
+            break
+        print(f"restart {restart} of {order['restarts']}: resuming {order['out']}", file=sys.stderr)
+        code = attempt(order, order["command"] + order["again"], received)
     sys.exit(code)
 
 

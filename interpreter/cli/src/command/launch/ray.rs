@@ -1,12 +1,13 @@
 //! `rlhf launch ray`: a process on each machine of a Ray cluster. Ray speaks Python, so a small driver does.
 
+use std::hash::{BuildHasher, RandomState};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use serde_json::json;
 
 use super::environment::Environment;
-use super::{Order, checked, executable};
+use super::{Directory, NOTICE, Order, checked, executable};
 use crate::args::Ray;
 use crate::outcome::{Outcome, Stop};
 use crate::python;
@@ -18,10 +19,28 @@ pub fn launch(args: &Ray, order: &Order) -> Outcome<u8> {
     if !checked(&args.run)? {
         return Ok(1);
     }
-    let words = std::iter::once(executable()?).chain(order.words.iter().cloned());
+    let mut words = [&[executable()?], &order.words[..]].concat();
+    let random = RandomState::new().hash_one(std::process::id());
+    let job = format!("ray-{:08x}", random >> 32);
+    // The first start refuses a directory that another submission has filled.
+    let (out, again) = match &order.directory {
+        Directory::Unsaved => (None, None),
+        Directory::Resumed(dir) => (Some(dir.display().to_string()), None),
+        Directory::New(dir) => (Some(dir.display().to_string()), Some("--continue")),
+        Directory::PerJob => {
+            let out = format!("runs/{}-job-{job}", order.name);
+            words.extend(["--out".into(), out.clone()]);
+            (Some(out), Some("--continue"))
+        }
+    };
     let Environment { settings, secrets } = Environment::of(&args.run);
     let told = json!({
-        "command": words.collect::<Vec<_>>(),
+        "command": words,
+        "again": Vec::from_iter(again),
+        "job": job,
+        "out": out,
+        "restarts": order.restarts,
+        "notice": args.machines.notice.unwrap_or(NOTICE),
         "environment": settings,
         "secrets": secrets,
         "machines": args.machines.nodes,

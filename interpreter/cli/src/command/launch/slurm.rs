@@ -1,16 +1,20 @@
 //! `rlhf launch slurm`: a batch job.
 
 use std::io::{ErrorKind, Write};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
+use rlhf_plan::job::RESUME;
+
 use super::environment::Environment;
-use super::{Order, checked, executable, fill};
+use super::{Directory, NOTICE, Order, checked, executable, fill};
 use crate::args::Slurm;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::shell::quoted;
 
 const SCRIPT: &str = include_str!("slurm.sh");
+const REQUEUE: &str = include_str!("slurm_requeue.sh");
 
 /// Prints the batch script or submits it.
 pub fn launch(args: &Slurm, order: &Order) -> Outcome<u8> {
@@ -58,17 +62,87 @@ fn script(args: &Slurm, order: &Order) -> Outcome<String> {
     };
     let gpus = args.machines.gpus;
     let gpus = gpus.map(|gpus| format!("#SBATCH --gpus-per-node={gpus}"));
+    let srun = format!(
+        "srun --kill-on-bad-exit=1 --cpu-bind=none {}",
+        words.join(" ")
+    );
+    let (requeue, start) = match requeuing(order, &srun) {
+        Some(start) => {
+            let notice = notice(args);
+            let options = format!(
+                "#SBATCH --signal=TERM@{notice}\n#SBATCH --requeue\n#SBATCH --open-mode=append"
+            );
+            (options, start)
+        }
+        None => (String::new(), format!("exec {srun}")),
+    };
     let values = [
         ("name", quoted(&order.name)),
         ("nodes", args.machines.nodes.to_string()),
         ("machine", machine.into()),
         ("gpus", gpus.unwrap_or_default()),
+        ("requeue", requeue),
         ("options", options.collect::<Vec<_>>().join("\n")),
         ("folder", quoted(&folder.display().to_string())),
         ("environment", exports.collect::<Vec<_>>().join("\n")),
-        ("command", words.join(" ")),
+        ("start", start),
     ];
     Ok(fill(SCRIPT, &values))
+}
+
+/// The end of a script that runs `srun` and requeues its job. None for a run that saves nothing.
+fn requeuing(order: &Order, srun: &str) -> Option<String> {
+    // The first start refuses a directory that another submission has filled.
+    let continues = "${SLURM_RESTART_COUNT:+--continue}";
+    let given = |dir: &Path| quoted(&dir.display().to_string());
+    let (out, command) = match &order.directory {
+        Directory::Unsaved => return None,
+        Directory::Resumed(dir) => (given(dir), srun.into()),
+        Directory::New(dir) => (given(dir), format!("{srun} {continues}")),
+        Directory::PerJob => (
+            quoted(&format!("runs/{}-job-", order.name)) + "$SLURM_JOB_ID",
+            format!("{srun} --out \"$out\" {continues}"),
+        ),
+    };
+    let signal = match order.restarts {
+        0 => "-eq 130",
+        _ => "-gt 128",
+    };
+    let values = [
+        ("out", out),
+        ("signal", signal.into()),
+        ("state", RESUME.into()),
+        ("command", command),
+    ];
+    Some(fill(REQUEUE, &values).trim_end().into())
+}
+
+/// Seconds between SIGTERM and the time limit: by default at most a quarter of a short job.
+fn notice(args: &Slurm) -> u64 {
+    let quarter = time_limit(&args.options).map_or(u64::MAX, |limit| limit / 4);
+    let given = args.machines.notice.map(u64::from);
+    given.unwrap_or(quarter.min(NOTICE.into()))
+}
+
+/// Seconds of sbatch's last `--time`: `M`, `M:S`, `H:M:S`, `D-H`, `D-H:M` or `D-H:M:S`. None without a limit.
+fn time_limit(options: &[String]) -> Option<u64> {
+    let text = options
+        .iter()
+        .enumerate()
+        .rev()
+        .find_map(|(i, option)| match option.as_str() {
+            "--time" | "-t" => options.get(i + 1).map(String::as_str),
+            _ => option.strip_prefix("--time=").or(option.strip_prefix("-t")),
+        })?;
+    let parts: Vec<&str> = text.split(['-', ':']).collect();
+    let units: &[u64] = match parts.len() {
+        _ if text.contains('-') => &[86400, 3600, 60, 1],
+        3 => &[3600, 60, 1],
+        _ => &[60, 1],
+    };
+    let seconds = |(part, unit): (&&str, &u64)| Some(u64::from(part.parse::<u32>().ok()?) * unit);
+    let limit: Option<u64> = parts.iter().zip(units).map(seconds).sum();
+    limit.filter(|limit| *limit > 0)
 }
 
 /// Gives the script to sbatch; the job's number.
@@ -105,4 +179,26 @@ fn submit(script: &str) -> Outcome<String> {
     let said = String::from_utf8_lossy(&ended.stdout);
     let job = said.trim().split(';').next().unwrap_or_default();
     Ok(job.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_limits_are_read_as_sbatch_reads_them() {
+        for (options, seconds) in [
+            ("--time=10", Some(600)),
+            ("--time 10:30", Some(630)),
+            ("-t 2:00:00", Some(7200)),
+            ("-t1-2", Some(93600)),
+            ("--time=5 --time=0-0:1:5 --time-min=1", Some(65)),
+            ("--time=0", None),
+            ("--time=UNLIMITED", None),
+            ("--tmp=5", None),
+        ] {
+            let words: Vec<String> = options.split(' ').map(String::from).collect();
+            assert_eq!(time_limit(&words), seconds, "{options}");
+        }
+    }
 }
