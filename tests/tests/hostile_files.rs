@@ -166,7 +166,7 @@ impl Mutator {
 
 /// Opens mutations of files by commands, in turn, each within 1 GB and 20 seconds of the processor. Ranks are not started.
 fn survives(scene: &Scene, openings: &[(&str, &str)]) {
-    scene.write("rank", "#!/bin/sh\necho '{\"event\":\"done\",\"iteration\":1,\"stopped\":true,\"peak_memory\":1}'\n");
+    scene.write("rank", "#!/bin/sh\necho '{\"event\":\"done\",\"iteration\":1,\"stopped\":false,\"peak_memory\":1}'\n");
     let executable = std::os::unix::fs::PermissionsExt::from_mode(0o755);
     std::fs::set_permissions(scene.path("rank"), executable).expect("it was written");
     let sound: BTreeMap<&str, String> = openings

@@ -8,20 +8,19 @@ mod late;
 #[path = "placement/uneven.rs"]
 mod uneven;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use rlhf_comm::gloo::meeting_point;
 use rlhf_lang::compile::{Request, compile};
-use rlhf_lang::graph::{Dtype, Graph, ModelId, NodeId, Scope};
+use rlhf_lang::graph::{Dtype, Graph, ModelId, NodeId};
 use rlhf_plan::job::{DeviceType, Job, Party, patience};
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_plan::placement::Placement;
-use rlhf_plan::program::{Instruction, RankProgram};
+use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
-use rlhf_runtime::exec::call_of;
 use rlhf_tests::{Checkpoint, Scene};
 use serde_json::Value;
 use tch::{Kind, Tensor};
@@ -272,6 +271,9 @@ fn job(scene: &Scene, graph: &Graph, placement: &Placement) -> Job {
         recompute_above: None,
         kv_caches: Default::default(),
         no_save: false,
+        snapshot_memory: u64::MAX,
+        skip_non_finite: 0,
+        allows_other_weights: false,
         threads: 1,
         dtype: Dtype::F32,
         python: "python3".into(),
@@ -485,58 +487,6 @@ fn random_plan(graph: &Graph, random: &mut Random) -> Placement {
     placement
 }
 
-/// A run may end after any call of the step: whoever takes part in what is done up to there does it, and all that is
-/// sent is taken.
-fn ends_anywhere(graph: &Graph, placement: &Placement, programs: &[RankProgram]) {
-    let order = graph.order(Scope::Step);
-    for last in 0..order.len() {
-        let done = |program: &RankProgram| -> BTreeSet<Instruction> {
-            let call = |i: &Instruction| call_of(*i, program, placement, &order);
-            let list = program.step.iter().copied();
-            let mut ended = false;
-            let is_done = |i: &Instruction| {
-                ended |= call(i) > Some(last);
-                !ended || (matches!(i, Instruction::Receive { .. }) && call(i) <= Some(last))
-            };
-            list.filter(is_done).collect()
-        };
-        let done: Vec<BTreeSet<Instruction>> = programs.iter().map(done).collect();
-        for (rank, instruction) in done
-            .iter()
-            .enumerate()
-            .flat_map(|(r, d)| d.iter().map(move |i| (r, *i)))
-        {
-            let ranks = |copy| programs[0].copy(copy).mesh.ranks();
-            let others: Vec<(usize, Instruction)> = match instruction {
-                Instruction::Call(node) => {
-                    let mesh = programs[0].mesh(placement, node);
-                    mesh.into_iter()
-                        .flat_map(|m| m.ranks())
-                        .map(|r| (r, instruction))
-                        .collect()
-                }
-                Instruction::Reallocate { from, to } => ranks(from)
-                    .chain(ranks(to))
-                    .map(|r| (r, instruction))
-                    .collect(),
-                Instruction::Send { node, to } => {
-                    vec![(to, Instruction::Receive { node, from: rank })]
-                }
-                Instruction::Receive { node, from } => {
-                    vec![(from, Instruction::Send { node, to: rank })]
-                }
-                Instruction::Offload(_) | Instruction::Reload(_) => vec![],
-            };
-            for (other, theirs) in others {
-                assert!(
-                    done[other].contains(&theirs),
-                    "{placement:?}: {last}: rank {rank}: {instruction:?}"
-                );
-            }
-        }
-    }
-}
-
 #[test]
 fn two_hundred_random_plans_are_rehearsed_and_some_of_them_run() {
     let alone = Alone::new("ppo", PPO);
@@ -546,7 +496,6 @@ fn two_hundred_random_plans_are_rehearsed_and_some_of_them_run() {
         let programs = RankProgram::all(&alone.graph, &placement);
         let rehearsal = rehearse(&alone.graph, &placement, &programs);
         assert!(rehearsal.is_ok(), "{placement:?}: {rehearsal:?}");
-        ends_anywhere(&alone.graph, &placement, &programs);
         if i % 50 == 0 {
             alone.holds(&placement, &placement.source(&alone.graph));
         }

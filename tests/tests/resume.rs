@@ -2,6 +2,7 @@
 
 use rlhf_tests::Scene;
 use serde_json::Value;
+use tch::Tensor;
 
 /// Everything that one iteration hands to the next: moments, exact weights behind narrow ones, an average, late weights,
 /// states.
@@ -126,7 +127,13 @@ fn late_adapters_of_format_1_are_read() {
     let scene = Scene::new();
     scene.write(
         "all.rlhf",
-        &ALL.replace("dtype: bf16, ", "dtype: f32, lora: { rank: 2 }, "),
+        &ALL.replace("dtype: bf16, ", "dtype: f32, lora: { rank: 2 }, ")
+            .replace("  next anchor = lerp(anchor, policy, 0.3)\n", "")
+            .replace(", optim: adamw(1e-2)", "")
+            .replace(
+                "  train critic { minimize mean(mean((value(critic, roll) - scale) ^ 2, T)) }\n",
+                "",
+            ),
     );
     for (run, iterations) in [("before", "2"), ("cut", "3"), ("whole", "5")] {
         scene.train(&[
@@ -140,8 +147,22 @@ fn late_adapters_of_format_1_are_read() {
         ]);
     }
     let state = |name: &str| format!("cut/resume-state/{name}");
-    std::fs::remove_file(scene.path(&state("policy/late-adapters.safetensors")))
-        .expect("it was kept");
+    let shard =
+        Tensor::read_safetensors(scene.path(&state("shard-00000.safetensors"))).expect("a shard");
+    let adapters = [
+        ("numbers", "weights"),
+        ("first", "first"),
+        ("second", "second"),
+    ]
+    .map(|(old, new)| {
+        let found = shard
+            .iter()
+            .find(|(name, _)| name.starts_with(&format!("policy/{new}/")));
+        (old, found.expect("it was saved").1.view(-1))
+    });
+    std::fs::create_dir(scene.path(&state("policy"))).expect("a folder");
+    Tensor::write_safetensors(&adapters, scene.path(&state("policy/adapters.safetensors")))
+        .expect("a file");
     std::fs::rename(
         scene.path("before/policy"),
         scene.path(&state("policy/late")),
@@ -149,6 +170,7 @@ fn late_adapters_of_format_1_are_read() {
     .expect("a checkpoint");
     let mut facts: Value = serde_json::from_str(&scene.read(&state("state.json"))).expect("JSON");
     facts["format_version"] = 1.into();
+    facts["shards"] = serde_json::json!([]);
     scene.write(&state("state.json"), &facts.to_string());
     scene.train(&["--resume", "cut"]);
     let [whole, cut] = ["whole", "cut"].map(|run| scene.metrics(run, "step"));
@@ -307,13 +329,15 @@ fn a_run_that_was_killed_goes_on_from_what_was_saved_last() {
     );
     scene.write("all.rlhf", &format!("{reward}{program}"));
     // Kills the rank when `left` responses are scored.
-    let script = "import os
+    let script = "import os, time
 def right(t):
     if os.path.exists('left'):
         left = int(open('left').read()) - 1
         open('left', 'w').write(str(left))
         if left == 0:
             os.remove('left')
+            while not os.path.exists('cut/resume-state'):
+                time.sleep(0.01)
             # The rank is above the guard of the reward.
             guard = open(f'/proc/{os.getppid()}/stat').read()
             os.kill(int(guard.rpartition(')')[2].split()[1]), 9)
@@ -399,7 +423,7 @@ def odd(t):
 /// Version 0.1.0 wrote the sample after two of four iterations, and had these losses when it ran without a break.
 #[test]
 fn a_run_of_format_2_resumes_where_it_was_in_its_data() {
-    let steps = resumed("run-format-2");
+    let steps = resumed("run-format-2", &[]);
     let sums: Vec<_> = steps
         .iter()
         .map(|step| ["n", "seen"].map(|key| step["metrics"][key].as_f64().expect("a number")))
@@ -408,7 +432,7 @@ fn a_run_of_format_2_resumes_where_it_was_in_its_data() {
 }
 
 /// The iterations of a stored run that went on to its end.
-fn resumed(name: &str) -> Vec<Value> {
+fn resumed(name: &str, words: &[&str]) -> Vec<Value> {
     let scene = Scene::new();
     let stored = &format!("{}/stored/{name}", env!("CARGO_MANIFEST_DIR"));
     let mut copy = std::process::Command::new("cp");
@@ -417,16 +441,39 @@ fn resumed(name: &str) -> Vec<Value> {
     let job = "run/resume-state/job.json";
     let folder = scene.path(".").display().to_string();
     scene.write(job, &scene.read(job).replace("FOLDER", &folder));
-    scene.train(&["--resume", "run"]);
+    scene.train(&[&["--resume", "run"], words].concat());
     scene.metrics("run", "step")
 }
 
 #[test]
 fn a_run_of_format_1_resumes() {
-    let steps = resumed("run-format-1");
+    let steps = resumed("run-format-1", &[]);
     assert_eq!(steps.len(), 4);
     for (step, expected) in steps[2..].iter().zip([1.482_449_8, 0.660_676_06]) {
         let loss = step["metrics"]["policy.loss"].as_f64().expect("a loss");
         assert!((loss - expected).abs() < 1e-5, "{loss}");
+    }
+}
+
+/// Both samples are of one program after two iterations: whole weights, moments and late weights in format 2; in format 3 the shards
+/// of `d2t2z1`, with the rollout of the third iteration, whose loss is not finite.
+#[test]
+fn full_weights_of_formats_2_and_3_resume_under_another_layout() {
+    let scene = Scene::new();
+    let program = format!(
+        "{}/stored/run-format-3/program.rlhf",
+        env!("CARGO_MANIFEST_DIR")
+    );
+    std::fs::copy(program, scene.path("p.rlhf")).expect("a program");
+    scene.train(&["p.rlhf", "--out", "whole", "--skip-non-finite", "1"]);
+    let whole = scene.metrics("whole", "step");
+    for name in ["run-format-2-full", "run-format-3"] {
+        let steps = resumed(name, &["--skip-non-finite", "1", "--layout", "d2z3"]);
+        assert_eq!(steps.len(), 5);
+        for (ours, theirs) in steps.iter().zip(&whole) {
+            let [ours, theirs] =
+                [ours, theirs].map(|step| step["metrics"]["sure"].as_f64().expect("a number"));
+            assert!((ours - theirs).abs() < 1e-4, "{name}: {ours} and {theirs}");
+        }
     }
 }

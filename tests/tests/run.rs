@@ -371,11 +371,7 @@ fn an_interrupt_ends_a_run_in_order_with_the_checkpoint_saved() {
     run.interrupt();
     let ran = run.end();
     assert_eq!(ran.code, 130, "{}{}", ran.out, ran.err);
-    assert!(
-        ran.err.contains("stopping after the current call"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.err.contains("saving and stopping"), "{}", ran.err);
     assert!(ran.err.contains("stopped early"), "{}", ran.err);
     assert!(scene.path("run/policy/model.safetensors").is_file());
     assert!(scene.path("run/curves.svg").is_file());
@@ -418,7 +414,7 @@ fn processes_that_were_told_different_things_say_so_instead_of_training() {
 }
 
 #[test]
-fn an_interrupt_ends_several_ranks_after_the_current_call() {
+fn an_interrupt_ends_several_ranks_in_the_midst_of_a_call() {
     let scene = grpo();
     let wait = "import os, time\n\ndef score(response):\n    open('scoring', 'w').close()\n    \
                 while not os.path.exists('go'):\n        time.sleep(0.01)\n    return len(response)\n";
@@ -448,11 +444,9 @@ fn an_interrupt_ends_several_ranks_after_the_current_call() {
         std::thread::yield_now();
     }
     run.interrupt();
-    run.wait_for_notice("stopping after the current call");
-    scene.write("go", "");
     let ran = run.end();
     assert_eq!(ran.code, 130, "{}{}", ran.out, ran.err);
-    assert!(scene.path("run/policy/model.safetensors").is_file());
+    assert!(!scene.path("run/policy").exists(), "nothing was learnt");
     let manifest: Value = serde_json::from_str(&scene.read("run/manifest.json")).expect("JSON");
     assert_eq!(manifest["outcome"]["iteration"], 0);
 }
@@ -472,10 +466,11 @@ fn a_save_that_fails_leaves_the_earlier_checkpoint() {
         "run",
     ]);
     run.wait_for(|line| line.contains("\"event\":\"saved\""));
-    // A file where the next checkpoint is to be written; while one is being written there is a folder.
-    while std::fs::write(scene.path("run/policy.new"), "").is_err() {
-        std::thread::yield_now();
-    }
+    // Every later save fails where it reads this.
+    scene.write("broken.json", "[");
+    std::fs::rename(scene.path("broken.json"), scene.path("model/config.json"))
+        .expect("it is replaced");
+    run.wait_for(|line| line.contains("cannot save"));
     run.interrupt();
     let ran = run.end();
     assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
@@ -546,9 +541,15 @@ step over sums[B: 2], iterations: 100000 {
     let ran = run.end();
     assert_eq!(ran.code, 130, "{}{}", ran.out, ran.err);
     for model in ["first", "second"] {
-        let bytes = scene.bytes(&format!("run/{model}/model.safetensors"));
-        let saved = SafeTensors::deserialize(&bytes).expect("a whole file");
-        let shapes = saved.iter().map(|(name, t)| (name, t.shape().to_vec()));
+        let files =
+            [1, 2].map(|n| scene.bytes(&format!("run/{model}/model-0000{n}-of-00002.safetensors")));
+        let saved = files
+            .each_ref()
+            .map(|bytes| SafeTensors::deserialize(bytes).expect("a whole file"));
+        let shapes = saved
+            .iter()
+            .flat_map(SafeTensors::iter)
+            .map(|(name, t)| (name, t.shape().to_vec()));
         let before = wide.tensors.iter();
         let before = before.map(|(name, (shape, _))| (name.as_str(), shape.clone()));
         assert_eq!(

@@ -360,6 +360,12 @@ pub struct Run {
     /// Upload it whenever it is saved, beside the training
     #[arg(long, requires = "push")]
     pub push_every_save: bool,
+    /// Skip up to N updates of each model whose loss or gradient is not finite, instead of ending the run
+    #[arg(long, value_name = "N")]
+    pub skip_non_finite: Option<usize>,
+    /// Resume although a base, reference or reward model has other weights than before
+    #[arg(long)]
+    pub allow_other_weights: bool,
     /// Threads per rank [default: one per core, shared by the ranks of a machine]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub threads: Option<u16>,
@@ -369,7 +375,7 @@ pub struct Run {
     /// On how many ranks, and what each does
     #[command(flatten)]
     pub plan: Plan,
-    /// How long ranks wait for each other before they give up
+    /// End the run when no rank has made progress for this long
     #[arg(long, value_name = "SECONDS", default_value_t = 1800, value_parser = clap::value_parser!(u32).range(1..))]
     pub patience: u32,
     /// Resume by itself, at most N times, when a rank is lost or stalls

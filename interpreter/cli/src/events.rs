@@ -43,10 +43,15 @@ impl Inbox {
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGTSTP])?;
         let interrupts = send.clone();
         std::thread::spawn(move || {
+            let mut is_first = true;
             for signal in signals.forever() {
                 if signal == SIGTSTP {
                     launch::pause();
-                } else if interrupts.send(Message::Interrupt).is_err() {
+                    continue;
+                }
+                // A second interrupt ends a run unsaved. A scheduler and its launcher may both send SIGTERM.
+                let counts = std::mem::take(&mut is_first) || signal == SIGINT;
+                if counts && interrupts.send(Message::Interrupt).is_err() {
                     break;
                 }
             }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_inputs::untrusted;
 use rlhf_lang::graph::Graph;
-use rlhf_plan::job::{JOB, Job, MetricsLine, RESUME, Report};
+use rlhf_plan::job::{JOB, Job, MetricsLine, REPLACED, RESUME, Report, STAGING, STATE};
 use rlhf_plan::placement::Placement;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -88,14 +88,14 @@ impl StoredRun {
     fn read(dir: &Path) -> Outcome<StoredRun> {
         let manifest: Manifest = json(dir, manifest::FILE)?;
         let state = dir.join(RESUME);
-        if !state.exists() {
+        if !has_state(dir) {
             return Err(nothing(dir));
         }
         let job: Job = json(&state, JOB)?;
         let State {
             iteration,
             evaluated,
-        } = json(&state, "state.json")?;
+        } = json(&state, STATE)?;
         if iteration > u32::MAX as usize || job.threads > u16::MAX.into() {
             return Err(unreadable(
                 &state,
@@ -160,6 +160,25 @@ impl StoredRun {
         disk::put(&path, kept.as_bytes())?;
         Ok(kept)
     }
+}
+
+/// Whether a run directory has a resume state. One that a killed save left under another name gets its own back.
+pub fn has_state(dir: &Path) -> bool {
+    let state = dir.join(RESUME);
+    // Another process of the run may rename it first.
+    state.exists()
+        || std::fs::rename(state.with_extension(REPLACED), &state).is_ok()
+        || state.exists()
+}
+
+/// Removes the resume state of a complete run. It loses its name first, so that no part of it is ever taken for a state.
+pub fn remove_state(dir: &Path) -> std::io::Result<()> {
+    if !has_state(dir) {
+        return Ok(());
+    }
+    let removed = dir.join(format!("{STAGING}{RESUME}"));
+    std::fs::rename(dir.join(RESUME), &removed)?;
+    std::fs::remove_dir_all(removed)
 }
 
 /// The program of a run, new or not, and its overrides.

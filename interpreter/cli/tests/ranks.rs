@@ -184,7 +184,7 @@ fn an_interrupt_ends_all_ranks_in_good_order() {
     out.read_to_string(&mut rest).expect("text");
     let ran = common::ran(child.wait_with_output().expect("it ends"));
     assert_eq!(ran.code, 130, "{}", ran.err);
-    has(&ran.err, &["stopping after the current call"]);
+    has(&ran.err, &["saving and stopping"]);
     has(&rest, &["stopped early"]);
     assert_eq!(all_ended(&scene), 6);
 }

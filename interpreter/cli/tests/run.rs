@@ -279,11 +279,7 @@ test "$word" = stop"#,
     let ran = common::ran(child.wait_with_output().expect("it ends"));
     // As shells expect: `rlhf run a && rlhf run b` ends here.
     assert_eq!(ran.code, 130, "{rest}{}", ran.err);
-    assert!(
-        ran.err.contains("stopping after the current call"),
-        "{}",
-        ran.err
-    );
+    assert!(ran.err.contains("saving and stopping"), "{}", ran.err);
     assert!(rest.contains("stopped early"), "{rest}");
 }
 

@@ -222,7 +222,7 @@ fn a_run_starts_anew_in_a_fresh_directory_when_its_program_changes() {
     let changed = PROGRAM.replace("temperature: 1", "temperature: 0.5");
     save(&scene, "sums.rlhf", &changed);
     let said = watching.until(" is running");
-    assert!(said.contains("stopping after the current call"), "{said}");
+    assert!(said.contains("saving and stopping"), "{said}");
     assert!(said.contains("run   runs/sums-2"), "{said}");
     let second = rank_of(&said);
     assert!(test_kill_process(first).is_err(), "the first rank ended");

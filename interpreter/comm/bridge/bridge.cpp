@@ -166,6 +166,15 @@ bool rlhf_comm_store_exchange(
   });
 }
 
+bool rlhf_comm_store_add(
+    Store* store,
+    const char* key,
+    int64_t amount,
+    int64_t* sum,
+    char* why) {
+  return guarded(why, [&] { *sum = store->inner->add(key, amount); });
+}
+
 bool rlhf_comm_store_wait(
     Store* store,
     const char* key,

@@ -1,18 +1,19 @@
 //! The world of one rank: its operations copy or do nothing.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use tch::Tensor;
 
-use crate::{Combine, Group, Result, Sending, World, check};
+use crate::{Combine, Control, Group, Result, Sending, Traffic, World, check};
 
 /// A run of one rank.
 #[derive(Debug, Default)]
-pub struct Alone {
-    note: Mutex<Option<(u64, String)>>,
-    shared: Mutex<String>,
-}
+pub struct Alone(Arc<LocalStore>);
+
+/// The store of a rank that shares it with nobody.
+#[derive(Debug, Default)]
+struct LocalStore(Mutex<HashMap<String, String>>);
 
 /// A group whose only member is this rank.
 #[derive(Debug)]
@@ -44,29 +45,57 @@ impl World for Alone {
         self.group(members)
     }
 
-    fn note(&self, step: u64, place: &str) -> Result<()> {
-        let mut note = self.note.lock().unwrap_or_else(PoisonError::into_inner);
-        *note = Some((step, place.to_string()));
+    fn for_checkpoints(&self) -> Result<Arc<dyn Group + Send + Sync>> {
+        Ok(Arc::new(One::new(0)))
+    }
+
+    fn control(&self) -> Arc<dyn Control> {
+        self.0.clone()
+    }
+}
+
+impl LocalStore {
+    /// Replaces the text of a key where `change` gives another, and returns its text afterwards.
+    fn update(&self, key: &str, change: impl FnOnce(&str) -> Option<String>) -> String {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let text = all.entry(key.into()).or_default();
+        if let Some(new) = change(text) {
+            *text = new;
+        }
+        text.clone()
+    }
+}
+
+impl Control for LocalStore {
+    fn get(&self, key: &str) -> Result<String> {
+        Ok(self.update(key, |_| None))
+    }
+
+    fn set(&self, key: &str, value: &str) -> Result<()> {
+        self.update(key, |_| Some(value.into()));
         Ok(())
     }
 
-    fn notes(&self) -> Result<Vec<Option<(u64, String)>>> {
-        let note = self.note.lock().unwrap_or_else(PoisonError::into_inner);
-        Ok(vec![note.clone()])
+    fn exchange(&self, key: &str, expected: &str, desired: &str) -> Result<String> {
+        Ok(self.update(key, |text| (text == expected).then(|| desired.into())))
     }
 
-    fn exchange(&self, expected: &str, desired: &str) -> Result<String> {
-        let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
-        if *shared == expected {
-            *shared = desired.to_string();
-        }
-        Ok(shared.clone())
+    fn add(&self, key: &str, amount: i64) -> Result<i64> {
+        let number = |text: &str| text.parse().unwrap_or(0);
+        Ok(number(&self.update(key, |text| {
+            Some((number(text) + amount).to_string())
+        })))
     }
 
-    /// Nobody is waited for.
-    fn patience(&self) -> Duration {
-        Duration::ZERO
+    fn is_waiting(&self) -> bool {
+        false
     }
+
+    fn has_lost_a_rank(&self) -> bool {
+        false
+    }
+
+    fn abort(&self, _: Traffic) {}
 }
 
 impl Group for One {
@@ -152,12 +181,11 @@ mod tests {
     }
 
     #[test]
-    fn its_last_note_is_kept() -> Result<()> {
-        let world = Alone::default();
-        assert_eq!(world.notes()?, [None]);
-        world.note(1, "roll")?;
-        world.note(2, "train policy")?;
-        assert_eq!(world.notes()?, [Some((2, "train policy".to_string()))]);
+    fn its_store_keeps_texts_and_counters() -> Result<()> {
+        let control = Alone::default().control();
+        assert_eq!(control.exchange("text", "", "first")?, "first");
+        assert_eq!(control.exchange("text", "", "second")?, "first");
+        assert_eq!([control.add("count", 2)?, control.add("count", 3)?], [2, 5]);
         Ok(())
     }
 }

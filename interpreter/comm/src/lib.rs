@@ -18,7 +18,6 @@ pub mod recorded;
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tch::Tensor;
 
@@ -195,16 +194,46 @@ pub trait World: std::fmt::Debug {
     /// members ask for it once a name.
     fn apart(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>>;
 
-    /// Tells the others where this rank is: `step` grows with every note.
-    fn note(&self, step: u64, place: &str) -> Result<()>;
+    /// A group of all ranks for threads that save checkpoints, with tensors on the host. All ranks ask for it once.
+    fn for_checkpoints(&self) -> Result<Arc<dyn Group + Send + Sync>>;
 
-    /// What each rank noted last; none of a rank that has noted nothing.
-    fn notes(&self) -> Result<Vec<Option<(u64, String)>>>;
+    /// The handle by which any thread of this rank coordinates with other ranks.
+    fn control(&self) -> Arc<dyn Control>;
+}
 
-    /// Sets the text that all ranks share to `desired` if it is `expected`. Gives what it is then; at first it is
-    /// empty.
-    fn exchange(&self, expected: &str, desired: &str) -> Result<String>;
+/// The use of a group, in the order in which a run that ends no longer needs them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Traffic {
+    /// Groups of [`World::group`], and everything between GPUs.
+    Collectives,
+    /// Groups of [`World::apart`].
+    Messages,
+    /// The group of [`World::for_checkpoints`].
+    Checkpoints,
+}
 
-    /// How long an operation waits for the others.
-    fn patience(&self) -> Duration;
+/// A key-value store that all ranks share, and the means to abort this rank's groups. It works while other threads wait for ranks.
+///
+/// Rank 0 serves the store: a call fails when that rank is gone, and blocks while it is frozen.
+pub trait Control: std::fmt::Debug + Send + Sync {
+    /// The text of a key; empty if it was never set. At most 1,024 bytes are read.
+    fn get(&self, key: &str) -> Result<String>;
+
+    /// Sets the text of a key.
+    fn set(&self, key: &str, value: &str) -> Result<()>;
+
+    /// Sets a key to `desired` if it is `expected`, and gives its text afterwards.
+    fn exchange(&self, key: &str, expected: &str, desired: &str) -> Result<String>;
+
+    /// Adds to a counter, which begins at 0, and gives its new value.
+    fn add(&self, key: &str, amount: i64) -> Result<i64>;
+
+    /// Whether this rank waits for a message of another one on the host.
+    fn is_waiting(&self) -> bool;
+
+    /// Whether the next rank has closed its connection in the group of [`World::for_checkpoints`], as its death does.
+    fn has_lost_a_rank(&self) -> bool;
+
+    /// Makes current and future operations of these groups fail, here and on their other members.
+    fn abort(&self, up_to: Traffic);
 }

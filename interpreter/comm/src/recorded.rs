@@ -2,11 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use tch::Tensor;
 
-use crate::{Combine, Group, Pending, Result, Sending, World};
+use crate::{Combine, Control, Group, Pending, Result, Sending, World};
 
 /// The operations of a [`Group`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -106,20 +105,12 @@ impl World for Recorded {
         Ok(self.listened(self.world.apart(name, members)?))
     }
 
-    fn note(&self, step: u64, place: &str) -> Result<()> {
-        self.world.note(step, place)
+    fn for_checkpoints(&self) -> Result<Arc<dyn Group + Send + Sync>> {
+        self.world.for_checkpoints()
     }
 
-    fn notes(&self) -> Result<Vec<Option<(u64, String)>>> {
-        self.world.notes()
-    }
-
-    fn exchange(&self, expected: &str, desired: &str) -> Result<String> {
-        self.world.exchange(expected, desired)
-    }
-
-    fn patience(&self) -> Duration {
-        self.world.patience()
+    fn control(&self) -> Arc<dyn Control> {
+        self.world.control()
     }
 }
 

@@ -356,9 +356,9 @@ fn a_member_that_does_not_come_is_named() -> Result<()> {
                     .expect_err("rank 1 does not come");
                 assert!(error.late, "{error}");
                 assert_eq!(error.missing, Some(1), "{error}");
-                world.exchange("", "seen")?;
+                world.control().exchange("shared", "", "seen")?;
             }
-            while world.exchange("", "")? != "seen" {
+            while world.control().exchange("shared", "", "")? != "seen" {
                 thread::sleep(Duration::from_millis(20));
             }
             drop(other);

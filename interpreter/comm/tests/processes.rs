@@ -68,8 +68,8 @@ fn outlive(other: &mut Child, meet: &str) -> Result<()> {
     other.kill().expect("it runs until it is killed");
     let error = group.receive(&one, 0).expect_err("nobody is there to send");
     assert!(!error.late, "{error}");
-    // The notes went with rank 0.
-    assert!(world.notes().is_err());
+    // The store went with rank 0.
+    assert!(world.control().add("count", 1).is_err());
     Ok(())
 }
 
@@ -101,7 +101,7 @@ fn gpu(rank: usize, meet: &str) -> Result<(Nccl, Arc<dyn Group>, Tensor)> {
 
 /// Rank 1, which kills rank 0.
 fn miss(other: &mut Child, meet: &str) -> Result<()> {
-    let (world, group, one) = gpu(1, meet)?;
+    let (_world, group, one) = gpu(1, meet)?;
     group.all_reduce(&one, Combine::Sum)?;
     assert_eq!(one.double_value(&[]), 2.0);
     other.kill().expect("it runs until it is killed");
@@ -109,8 +109,7 @@ fn miss(other: &mut Child, meet: &str) -> Result<()> {
     let error = called.and_then(|()| group.settle());
     let error = error.expect_err("nobody is there");
     assert!(error.late && error.missing == Some(0), "{error}");
-    // Everything of this rank says so from then on.
-    assert_eq!(world.note(1, "roll"), Err(error.clone()));
+    // Every collective of this rank says so from then on.
     let one = Tensor::from(1f32);
     assert_eq!(group.all_reduce(&one, Combine::Sum), Err(error));
     Ok(())

@@ -2,8 +2,7 @@
 //!
 //! A rank is started with the path of a [`Job`] as JSON. It writes one [`Event`] a line on standard
 //! output and leaves standard error to libraries. The line `stop` on its standard input, or the end of
-//! that input, ends the run after the current call, or the iteration once it has changed a model, with the checkpoint
-//! saved.
+//! that input, ends the run: calls that have changed no model are given up, and the state is saved.
 //!
 //! Of several ranks every one is told the same job and its [`Party`], and `stop` reaches them one after
 //! another. Rank 0 speaks for all: what it says of iterations is shown, and when it says [`Event::Done`] the
@@ -79,7 +78,7 @@ pub struct Job {
     pub dtype: Dtype,
     /// The Python that runs rewards.
     pub python: String,
-    /// Seconds that ranks wait for each other.
+    /// Seconds without progress on any rank after which the run ends.
     #[serde(default = "patience")]
     pub patience: f64,
     /// Computes in f64, whatever the program says: for tests that compare plans, of which nothing but the order
@@ -89,6 +88,15 @@ pub struct Job {
     /// Whether the run writes neither models nor a resume state.
     #[serde(default)]
     pub no_save: bool,
+    /// Bytes of host memory that a rank may take for a copy of what it saves. With more to save, training waits for the disk.
+    #[serde(default)]
+    pub snapshot_memory: u64,
+    /// Updates of each model that may be skipped because their loss or gradient is not finite.
+    #[serde(default)]
+    pub skip_non_finite: usize,
+    /// Whether the run resumes although a checkpoint that it reads has other weights than before.
+    #[serde(default)]
+    pub allows_other_weights: bool,
     /// Which checkpoints stay beside the newest.
     #[serde(default)]
     pub keep: Keep,
@@ -127,6 +135,15 @@ pub const KEPT: &str = "checkpoint-";
 /// model can have this name.
 pub const RESUME: &str = "resume-state";
 
+/// In [`RESUME`]: everything but tensors.
+pub const STATE: &str = "state.json";
+
+/// The beginning of the names of directories in a run directory that are being written or removed.
+pub const STAGING: &str = ".saving-";
+
+/// The extension that a directory has while another one takes its place, on a file system that cannot exchange two names.
+pub const REPLACED: &str = "old";
+
 /// The file with what the ranks of a run are told: in the run directory, and in [`RESUME`] as it was when that was kept.
 pub const JOB: &str = "job.json";
 
@@ -135,10 +152,18 @@ pub fn pass_tokens() -> usize {
     crate::estimate::memory::MICRO_TOKENS
 }
 
-/// Long enough for any call that others wait for.
+/// The default of [`Job::patience`].
 pub fn patience() -> f64 {
     1800.0
 }
+
+/// The seconds without progress after which a stalled rank is named, given the patience.
+pub fn stall_warning(patience: f64) -> f64 {
+    (patience / 2.0).min(60.0)
+}
+
+/// The pause between two [`Event::Alive`], in milliseconds.
+pub const HEARTBEAT_MILLIS: u64 = 500;
 
 /// A rank's part in a run of several, as it is told on its command line:
 /// `rlhf-rank run JOB.json --rank 1 --ranks 4 --meet 127.0.0.1:29500`. Without these it is alone.
@@ -245,6 +270,8 @@ pub enum Event {
         /// One line.
         text: String,
     },
+    /// The rank's process is not frozen.
+    Alive,
     /// Loading is over.
     Ready {
         /// Iterations that will run.
@@ -308,6 +335,9 @@ pub enum Event {
         iteration: usize,
         /// Stopped by the user rather than by its schedule.
         stopped: bool,
+        /// Nothing of the program is left to do, so the resume state is no longer needed.
+        #[serde(default)]
+        complete: bool,
         /// Largest resident memory, in bytes.
         peak_memory: u64,
     },

@@ -11,6 +11,8 @@ pub struct Fault {
     pub diagnostic: Box<Diagnostic>,
     /// The failure of the connection to other ranks that this is, if it is one: a consequence of theirs.
     pub lost: Option<Broken>,
+    /// Whether the call did not fail but was given up, because the run ends.
+    pub is_given_up: bool,
 }
 
 /// Results of this crate.
@@ -27,6 +29,34 @@ impl Fault {
         Fault {
             diagnostic: Box::new(Diagnostic::bare(code, message)),
             lost: None,
+            is_given_up: false,
+        }
+    }
+
+    /// The end of a call that the run does not need, because it ends before this iteration.
+    pub fn given_up() -> Self {
+        Fault {
+            is_given_up: true,
+            ..Fault::of_other_ranks("R402", "the run ended on other ranks".into())
+        }
+    }
+
+    /// The end of a run on a rank that has not failed itself, with the `code` of the failure on `rank`.
+    pub fn of_other_rank(rank: usize, code: &str) -> Self {
+        Fault::of_other_ranks(
+            code,
+            format!("rank {rank} failed, and its process says why"),
+        )
+    }
+
+    fn of_other_ranks(code: &str, message: String) -> Self {
+        Fault {
+            lost: Some(Broken {
+                message: message.clone(),
+                late: false,
+                missing: None,
+            }),
+            ..Fault::code(code, message)
         }
     }
 
@@ -75,6 +105,7 @@ impl From<Box<Diagnostic>> for Fault {
         Fault {
             diagnostic,
             lost: None,
+            is_given_up: false,
         }
     }
 }

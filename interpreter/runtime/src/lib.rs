@@ -17,4 +17,6 @@ pub mod rank;
 pub mod rendezvous;
 pub mod reward;
 mod sizes;
+mod stop;
 pub mod value;
+mod watchdog;

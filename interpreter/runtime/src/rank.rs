@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use rlhf_inputs::progress;
 use rlhf_lang::graph::ValueId;
-use rlhf_plan::job::{EvalJob, Event, Job, Party, ProfileJob};
+use rlhf_plan::job::{EvalJob, Event, HEARTBEAT_MILLIS, Job, Party, ProfileJob};
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group, kill_process};
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
 
 use crate::chat;
 use crate::eval::{self, EvalRequest};
@@ -22,7 +22,7 @@ use crate::exec;
 use crate::fault::{Fault, Result};
 use crate::profile;
 
-/// How long a rank of several may go on when its starter is gone: the others may never answer it.
+/// How long a rank of several may go without progress when its starter is gone: the others may never answer it.
 const ORPHANED: Duration = Duration::from_secs(5);
 
 /// Does what the command line says.
@@ -60,6 +60,14 @@ fn run(path: &str, party: &[String]) -> Result<()> {
     let party = Party::read(party).map_err(Fault::new)?;
     let stop = stop_flag(party.as_ref());
     progress::report_to(|warning| emit(Event::Diagnostic(warning)));
+    // A file beyond `ulimit -f` is then an error of writing, and no longer the end of the process.
+    let _ = signal_hook::flag::register(SIGXFSZ, Arc::default());
+    std::thread::spawn(|| {
+        loop {
+            emit(Event::Alive);
+            std::thread::sleep(Duration::from_millis(HEARTBEAT_MILLIS));
+        }
+    });
     let job: Job = read(path)?;
     exec::run(&job, party.as_ref(), &mut emit, &stop)
 }
@@ -136,10 +144,13 @@ fn stop_flag(party: Option<&Party>) -> Arc<AtomicBool> {
             }
         }
         raised.store(true, Ordering::SeqCst);
-        // The current call ends in good order, but for a reward: that may never end.
+        // Not even a committed iteration is finished, since its rewards may never end.
         progress::give_up();
         if several {
-            std::thread::sleep(ORPHANED);
+            let mut steps = None;
+            while steps.replace(progress::steps()) != steps {
+                std::thread::sleep(ORPHANED);
+            }
             end();
         }
     });

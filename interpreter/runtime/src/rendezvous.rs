@@ -63,11 +63,20 @@ impl Machines {
     }
 }
 
+/// The limit of the ranks' waits for each other once they have met.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Waits {
+    /// The patience of the meeting.
+    Limited,
+    /// None: a watchdog aborts them.
+    Watched,
+}
+
 /// Waits for the other ranks of a party.
 pub fn meet(
     party: Option<&Party>,
     kind: job::DeviceType,
-    patience: Duration,
+    (patience, waits): (Duration, Waits),
     emit: &mut dyn FnMut(Event),
 ) -> Result<Meeting> {
     // A machine without GPUs says so before it waits for others.
@@ -112,9 +121,13 @@ pub fn meet(
     gloo.watch(|detail| events::abort(Fault::mismatch(&detail)));
     let machine = machine_name();
     let machines = Machines::named(&gloo.gather("machine", &digest(&machine))?);
+    let limited = |gloo: Gloo| match waits {
+        Waits::Limited => gloo,
+        Waits::Watched => gloo.without_time_limit(),
+    };
     if kind == job::DeviceType::Cpu {
         return Ok(Meeting {
-            world: Rc::new(gloo),
+            world: Rc::new(limited(gloo)),
             device: first,
             machines,
         });
@@ -136,7 +149,7 @@ pub fn meet(
         ));
     }
     Ok(Meeting {
-        world: Rc::new(Nccl::new(gloo, ordinal)?),
+        world: Rc::new(Nccl::new(limited(gloo), ordinal)?),
         device: Device::Cuda(ordinal),
         machines,
     })

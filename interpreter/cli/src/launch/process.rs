@@ -111,7 +111,7 @@ impl Launcher {
 }
 
 impl Running {
-    /// Asks the rank to end after its current call.
+    /// Asks the rank to save and end.
     pub fn stop(&mut self) {
         self.tell("stop");
     }

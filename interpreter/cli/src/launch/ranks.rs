@@ -51,8 +51,14 @@ struct Known {
     call: Option<(String, usize)>,
     /// The last iteration that ended.
     iteration: Option<usize>,
+    /// It has loaded its models.
+    ready: bool,
     /// It ended the run in good order.
     done: bool,
+    /// The run was stopped then.
+    stopped: bool,
+    /// Nothing of the program was left to do then.
+    complete: bool,
     /// Its own error.
     said: Option<(usize, Diagnostic)>,
     /// It lost contact with the others.
@@ -120,7 +126,7 @@ impl Launcher {
 }
 
 impl Ranks {
-    /// Asks all to end after their current call.
+    /// Asks all to save and end.
     pub fn stop(&mut self) {
         self.all.iter_mut().for_each(|rank| rank.running.stop());
     }
@@ -167,6 +173,21 @@ impl Ranks {
 
     fn done(&self) -> bool {
         self.all.first().is_some_and(|rank| rank.known.done)
+    }
+
+    /// Whether one has loaded its models. Before that there is nothing to save.
+    pub fn ready(&self) -> bool {
+        self.all.iter().any(|rank| rank.known.ready)
+    }
+
+    /// Whether the run was stopped, by a signal to any of its processes.
+    pub fn stopped(&self) -> bool {
+        self.all.iter().any(|rank| rank.known.stopped)
+    }
+
+    /// Whether the run has done all of its program.
+    pub fn complete(&self) -> bool {
+        self.all.iter().any(|rank| rank.known.complete)
     }
 
     /// Ranks that had to be ended.
@@ -237,7 +258,11 @@ impl Known {
             Event::Lost { text } => {
                 self.lost.get_or_insert_with(|| (heard, text.clone()));
             }
-            Event::Done { .. } | Event::Measured(_) => self.done = true,
+            Event::Ready { .. } => self.ready = true,
+            Event::Done {
+                stopped, complete, ..
+            } => (self.done, self.stopped, self.complete) = (true, *stopped, *complete),
+            Event::Measured(_) => self.done = true,
             _ => {}
         }
     }

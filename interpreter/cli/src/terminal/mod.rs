@@ -155,7 +155,8 @@ impl Terminal {
                 let picture = report::human(&self.sources, &d);
                 self.bar.suspend(|| output::drawn(&picture));
             }
-            Event::Lost { .. }
+            Event::Alive
+            | Event::Lost { .. }
             | Event::Value { .. }
             | Event::Text { .. }
             | Event::Answered { .. }
@@ -229,6 +230,7 @@ impl Terminal {
             }
             Event::Diagnostic(d) => Some(report::event(&self.sources, d)),
             Event::Note { .. }
+            | Event::Alive
             | Event::Ready { .. }
             | Event::Progress { .. }
             | Event::Lost { .. }

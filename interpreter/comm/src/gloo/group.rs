@@ -4,6 +4,7 @@
 //! here of messages: every member sends each other one what that one needs. Numbers are then combined in the order of
 //! the members, so all of them compute the same bits, wherever an element lies.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ use crate::{Broken, Combine, Group, Pending, Result, Sending, check};
 const MESSAGE: i32 = 0;
 const INVITATION: i32 = 1;
 const FIRST_PART: i32 = 2;
+/// No message has this tag or a larger one.
+pub(super) const UNUSED_TAGS: i32 = FIRST_PART + (1 << 30);
 
 /// The tag of a part of a collective. It follows from the size, so that parts of different sizes never meet: gloo would abort.
 fn part_tag(part: &Tensor) -> i32 {
@@ -43,10 +46,26 @@ const CACHED: usize = 1 << 15;
 pub(crate) struct Joined {
     pub(super) place: usize,
     pub(super) members: Vec<usize>,
-    pub(super) patience: Duration,
-    pub(super) connected: Mutex<Connected>,
+    pub(super) waits: Waits,
+    pub(super) connected: Arc<Mutex<Connected>>,
     pub(super) underway: Arc<Underway>,
     pub(crate) sequence: Arc<Sequence>,
+}
+
+/// The time limit of a group's waits, and a count of those under way.
+#[derive(Clone, Debug)]
+pub(super) struct Waits {
+    pub(super) limit: Duration,
+    pub(super) underway: Arc<AtomicUsize>,
+}
+
+impl Waits {
+    fn wait(&self, message: &Message) -> Result<()> {
+        self.underway.fetch_add(1, Ordering::Relaxed);
+        let waited = message.wait(self.limit);
+        self.underway.fetch_sub(1, Ordering::Relaxed);
+        waited
+    }
 }
 
 /// A message that goes on when it is dropped.
@@ -56,9 +75,9 @@ struct Letter {
 }
 
 impl Letter {
-    fn wait(mut self, patience: Duration) -> Result<()> {
+    fn wait(mut self, waits: &Waits) -> Result<()> {
         match self.message.take() {
-            Some(message) => message.wait(patience),
+            Some(message) => waits.wait(&message),
             None => Ok(()),
         }
     }
@@ -128,14 +147,14 @@ impl Joined {
         }
         Ok(Exchange {
             messages,
-            patience: self.patience,
+            waits: self.waits.clone(),
         })
     }
 
     /// Waits for a message to or from the member at `with`, and names it where it fails.
     fn wait(&self, message: &Message, with: usize) -> Result<()> {
-        message
-            .wait(self.patience)
+        self.waits
+            .wait(message)
             .map_err(|error| error.about(self.members[with]))
     }
 
@@ -173,16 +192,14 @@ impl Joined {
 /// Messages with the ranks that they go to or come from.
 struct Exchange {
     messages: Vec<(usize, Message)>,
-    patience: Duration,
+    waits: Waits,
 }
 
 impl Exchange {
     fn finish(self) -> Result<()> {
         let mut messages = self.messages.iter();
         messages.try_for_each(|(rank, message)| {
-            message
-                .wait(self.patience)
-                .map_err(|error| error.about(*rank))
+            self.waits.wait(message).map_err(|error| error.about(*rank))
         })
     }
 }
@@ -245,7 +262,12 @@ impl Group for Joined {
             return Ok(());
         }
         let message = self.connected().broadcast(tensor, from)?;
-        message.wait(LONGEST)
+        // A broadcast has the group's limit by itself.
+        let waits = Waits {
+            limit: LONGEST,
+            ..self.waits.clone()
+        };
+        waits.wait(&message)
     }
 
     fn all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<()> {
@@ -303,9 +325,9 @@ impl Group for Joined {
             message: Some(self.connected().send(tensor, to, MESSAGE)?),
             underway: self.underway.clone(),
         };
-        let (patience, rank) = (self.patience, self.members[to]);
+        let (waits, rank) = (self.waits.clone(), self.members[to]);
         Ok(Sending(Box::new(move || {
-            letter.wait(patience).map_err(|error| error.about(rank))
+            letter.wait(&waits).map_err(|error| error.about(rank))
         })))
     }
 

@@ -1,7 +1,7 @@
 //! Ranks on processors: libtorch's gloo over TCP.
 //!
-//! Rank 0 keeps a store of texts at the meeting point. Through it the ranks learn each other's addresses, and each
-//! says where it is ([`World::note`]); tensors go from rank to rank.
+//! Rank 0 keeps a store of texts at the meeting point. Through it the ranks learn each other's addresses and
+//! coordinate ([`World::control`]); tensors go from rank to rank.
 //!
 //! All ranks must agree about the size of a message or a broadcast: gloo ends the process of a rank that gets more than it
 //! waits for. Other collectives that differ wait, until [`Gloo::watch`] names them.
@@ -10,6 +10,7 @@
 //! to use, and `TORCHELASTIC_USE_AGENT_STORE`, set by torchrun, says that the launcher keeps the store.
 
 mod address;
+mod control;
 mod group;
 mod native;
 mod ports;
@@ -27,20 +28,24 @@ use std::time::{Duration, Instant};
 
 use crate::alone::One;
 use crate::known::{Known, Shared};
-use crate::{Broken, Group, Result, World, check};
+use crate::{Broken, Control, Group, Result, Traffic, World, check};
 use address::Point;
 
 pub use address::{is_silent, meeting_point};
+use control::GlooControl;
 pub(crate) use group::Joined;
-use group::Outside;
+use group::{Outside, Waits};
 use native::{Connected, Store, Transport};
 use sequence::{Sequence, Sequences};
 
 /// The longest wait: milliseconds that still fit where libtorch counts them.
 const LONGEST: Duration = Duration::from_secs(20 * 24 * 3600);
 
-/// How long the store may take to tell the notes. They are read when something is wrong, perhaps with it.
+/// How long a further connection to the store may take.
 const ANSWER: Duration = Duration::from_secs(10);
+
+/// The pause before a rank looks again whether an earlier attempt has left the meeting point.
+const RETRY: Duration = Duration::from_millis(500);
 
 /// How long rank 0 keeps the store for the others when it goes.
 const LINGER: Duration = Duration::from_secs(2);
@@ -68,6 +73,7 @@ pub struct Gloo {
     device: Transport,
     groups: Known,
     sequences: Arc<Sequences>,
+    control: Arc<GlooControl>,
     store: Store,
 }
 
@@ -105,7 +111,22 @@ impl Gloo {
         }
         let point = Point::of(meet)?;
         let end = Instant::now() + patience;
-        let (store, own) = open(party, &point, end)?;
+        let (store, own) = loop {
+            let (store, own) = open(party, &point, end)?;
+            // After a restart the rank 0 of the attempt before may still be there.
+            let is_new = store
+                .get(&here(rank))
+                .is_ok_and(|earlier| earlier.is_none());
+            if is_new || launcher_keeps_store() {
+                break (store, own);
+            }
+            if Instant::now() + RETRY > end {
+                return Err(Broken::because(format!(
+                    "the run at {meet} has a rank {rank} already"
+                )));
+            }
+            thread::sleep(RETRY);
+        };
         store.set(&here(rank), &own.to_string())?;
         let all = arrivals(&store, ranks, end)?;
         let own = address::common(own, &all[1..]);
@@ -120,7 +141,14 @@ impl Gloo {
             }),
             None => Transport::at_address(&own.to_string()),
         };
+        let interface_count = interfaces
+            .as_ref()
+            .map_or(1, |names| names.split(',').count());
         let gloo = Gloo {
+            control: Arc::new(GlooControl::new(
+                connect(&point, meet, patience)?,
+                interface_count,
+            )),
             rank,
             ranks,
             meet: meet.to_string(),
@@ -134,6 +162,17 @@ impl Gloo {
             ports::probe(&gloo, interfaces.is_none().then_some(own))?;
         }
         Ok(gloo)
+    }
+
+    /// Lets the groups that are made from now on wait without a time limit, for a caller that aborts them itself.
+    pub fn without_time_limit(mut self) -> Self {
+        self.patience = LONGEST;
+        self
+    }
+
+    /// The time limit of an operation.
+    pub(crate) fn patience(&self) -> Duration {
+        self.patience
     }
 
     /// Starts a watchdog thread. If this rank and another member of a group have issued different collectives, so that they would
@@ -163,7 +202,12 @@ impl Gloo {
     }
 
     /// Connects a new group, whose other members do the same.
-    pub(crate) fn connect(&self, name: &str, members: &[usize]) -> Result<Membership> {
+    pub(crate) fn connect(
+        &self,
+        traffic: Traffic,
+        name: &str,
+        members: &[usize],
+    ) -> Result<Membership> {
         check::members(members, self.ranks)?;
         let members = members.to_vec();
         let Some(place) = members.iter().position(|member| *member == self.rank) else {
@@ -182,13 +226,24 @@ impl Gloo {
                 ..error
             })?;
         let sequence = Arc::new(Sequence::new(&prefix, &members, place));
-        sequence::lock(&self.sequences).push(sequence.clone());
+        let connected = Arc::new(Mutex::new(connected));
+        self.control.register(traffic, &connected, seat);
+        let underway = match traffic {
+            Traffic::Checkpoints => Arc::default(),
+            Traffic::Collectives | Traffic::Messages => {
+                sequence::lock(&self.sequences).push(sequence.clone());
+                self.control.waiting.clone()
+            }
+        };
         Ok(Membership::Joined(Joined {
             sequence,
             place,
             members,
-            patience: self.patience,
-            connected: Mutex::new(connected),
+            waits: Waits {
+                limit: self.patience,
+                underway,
+            },
+            connected,
             underway: Arc::default(),
         }))
     }
@@ -204,51 +259,27 @@ impl World for Gloo {
     }
 
     fn group(&self, members: &[usize]) -> Result<Arc<dyn Group>> {
-        let connect = || Ok(self.connect("group", members)?.group());
+        let connect = || {
+            Ok(self
+                .connect(Traffic::Collectives, "group", members)?
+                .group())
+        };
         self.groups.find_or(members, connect)
     }
 
     fn apart(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
-        Ok(self.connect(name, members)?.group())
+        Ok(self.connect(Traffic::Messages, name, members)?.group())
     }
 
-    fn note(&self, step: u64, place: &str) -> Result<()> {
-        self.store.set(&said(self.rank), &format!("{step} {place}"))
+    fn for_checkpoints(&self) -> Result<Arc<dyn Group + Send + Sync>> {
+        let all: Vec<usize> = (0..self.ranks).collect();
+        Ok(self
+            .connect(Traffic::Checkpoints, "checkpoints", &all)?
+            .group())
     }
 
-    /// Asks over a connection of its own, so that it answers while another call waits, and gives up after
-    /// ten seconds.
-    fn notes(&self) -> Result<Vec<Option<(u64, String)>>> {
-        let (tell, told) = channel();
-        let (meet, ranks) = (self.meet.clone(), self.ranks);
-        thread::spawn(move || {
-            let notes = another_connection(&meet).and_then(|store| {
-                let notes = (0..ranks).map(|rank| store.get(&said(rank)));
-                notes.collect::<Result<Vec<_>>>()
-            });
-            // Nobody listens any more when it took too long.
-            let _ = tell.send(notes);
-        });
-        let notes = told.recv_timeout(ANSWER).map_err(|_| Broken {
-            message: format!("rank 0 at {} does not answer", self.meet),
-            late: true,
-            missing: None,
-        })??;
-        let parsed = notes.into_iter().map(|note| {
-            let note = note?;
-            let (step, place) = note.split_once(' ')?;
-            Some((step.parse().ok()?, place.to_string()))
-        });
-        Ok(parsed.collect())
-    }
-
-    fn exchange(&self, expected: &str, desired: &str) -> Result<String> {
-        let key = format!("{}/shared", attempt());
-        self.store.exchange(&key, expected, desired)
-    }
-
-    fn patience(&self) -> Duration {
-        self.patience
+    fn control(&self) -> Arc<dyn Control> {
+        self.control.clone()
     }
 }
 
@@ -278,10 +309,6 @@ fn another_connection(meet: &str) -> Result<Store> {
 /// Keys of the store. Those of an earlier attempt may still be there when a launcher starts a run again.
 fn here(rank: usize) -> String {
     format!("{}/here/{rank}", attempt())
-}
-
-fn said(rank: usize) -> String {
-    format!("{}/said/{rank}", attempt())
 }
 
 fn gone(rank: usize) -> String {

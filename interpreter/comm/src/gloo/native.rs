@@ -62,6 +62,13 @@ unsafe extern "C" {
         size: *mut i64,
         why: *mut c_char,
     ) -> bool;
+    fn rlhf_comm_store_add(
+        store: *mut CStore,
+        key: *const c_char,
+        amount: i64,
+        sum: *mut i64,
+        why: *mut c_char,
+    ) -> bool;
     fn rlhf_comm_store_wait(
         store: *mut CStore,
         key: *const c_char,
@@ -203,6 +210,14 @@ impl Store {
             rlhf_comm_store_exchange(self.0, key, expected, desired, to, room, size, why)
         });
         found.map(Option::unwrap_or_default)
+    }
+
+    /// Adds to a counter, which begins at 0, and gives its new value.
+    pub(super) fn add(&self, key: &str, amount: i64) -> Result<i64> {
+        let (key, mut sum) = (c_text(key)?, 0);
+        // SAFETY: the store is open until it is dropped; the key and the sum live through the call.
+        call(|why| unsafe { rlhf_comm_store_add(self.0, key.as_ptr(), amount, &mut sum, why) })?;
+        Ok(sum)
     }
 
     /// Waits until the key is set.

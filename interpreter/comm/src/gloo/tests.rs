@@ -58,7 +58,7 @@ fn a_shared_text_changes_for_those_who_know_it() -> Result<()> {
         for _ in 0..EACH {
             loop {
                 let next = format!("{known}{}", world.rank());
-                let found = world.exchange(&known, &next)?;
+                let found = world.control().exchange("shared", &known, &next)?;
                 let is_ours = found == next;
                 known = found;
                 if is_ours {
@@ -69,7 +69,7 @@ fn a_shared_text_changes_for_those_who_know_it() -> Result<()> {
         world
             .group(&everyone(world))?
             .all_reduce(&numbers(0, 1, Kind::Int64), Combine::Sum)?;
-        world.exchange("what it never was", "")
+        world.control().exchange("shared", "what it never was", "")
     })?;
     for rank in ["0", "1", "2"] {
         assert_eq!(ends[0].matches(rank).count(), EACH, "{}", ends[0]);
@@ -159,22 +159,46 @@ fn another_program_at_the_meeting_point_is_not_waited_for() {
 }
 
 #[test]
-fn who_lags_behind_is_seen_in_the_notes() -> Result<()> {
+fn a_member_that_does_not_come_to_a_collective_is_named() -> Result<()> {
     run(2, Duration::from_secs(3), |world| {
-        world.note(7, "train policy")?;
-        if world.rank() == 1 {
-            world.note(3, "reward")?;
-        }
         let group = world.group(&[0, 1])?;
         if world.rank() == 0 {
             let error = group.all_reduce(&Tensor::from(1f32), Combine::Sum);
             let error = error.expect_err("rank 1 does not come");
             assert!(error.late && error.message.starts_with("waiting for rank 1: "));
-            let notes = [(7, "train policy".to_string()), (3, "reward".to_string())];
-            assert_eq!(world.notes()?, notes.map(Some));
             return world.store.set("seen", "");
         }
         world.store.wait("seen", PATIENCE)
+    })?;
+    Ok(())
+}
+
+#[test]
+fn an_abort_ends_collectives_on_all_members_and_leaves_messages() -> Result<()> {
+    run(3, PATIENCE, |world| {
+        let (group, messages) = (
+            world.group(&[0, 1, 2])?,
+            world.apart("messages", &[0, 1, 2])?,
+        );
+        let (control, number) = (world.control(), Tensor::from(world.rank() as i64));
+        control.add("connected", 1)?;
+        std::thread::scope(|scope| {
+            if world.rank() == 0 {
+                scope.spawn(|| {
+                    while !control.is_waiting() || control.add("connected", 0) != Ok(3) {
+                        std::thread::yield_now();
+                    }
+                    control.abort(Traffic::Collectives);
+                });
+            }
+            // Nobody sends: rank 0 waits for rank 1, and the others for rank 0.
+            let error = group.receive(&number, usize::from(world.rank() == 0));
+            assert!(error.is_err());
+        });
+        let sent = messages.send(&number.copy(), (world.rank() + 1) % 3)?;
+        messages.receive(&number, (world.rank() + 2) % 3)?;
+        assert_eq!(number.int64_value(&[]) as usize, (world.rank() + 2) % 3);
+        sent.wait()
     })?;
     Ok(())
 }
@@ -228,7 +252,9 @@ fn threads_begin_to_use_their_groups_at_the_same_moment() -> Result<()> {
     let arrived = AtomicUsize::new(0);
     run(2, PATIENCE, |world| {
         for round in 1..=200 {
-            let Membership::Joined(group) = world.connect(&round.to_string(), &[0, 1])? else {
+            let Membership::Joined(group) =
+                world.connect(Traffic::Collectives, &round.to_string(), &[0, 1])?
+            else {
                 panic!("both ranks are members");
             };
             let tensor = Tensor::from((round + world.rank()) as i64);
@@ -250,7 +276,8 @@ fn threads_begin_to_use_their_groups_at_the_same_moment() -> Result<()> {
 #[test]
 fn a_waiting_broadcast_lets_other_threads_use_the_group() -> Result<()> {
     run(2, PATIENCE, |world| {
-        let Membership::Joined(group) = world.connect("both", &[0, 1])? else {
+        let Membership::Joined(group) = world.connect(Traffic::Collectives, "both", &[0, 1])?
+        else {
             panic!("both ranks are members");
         };
         for round in 1..=50i64 {

@@ -212,9 +212,10 @@ impl Group for Mixed {
     }
 
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending> {
-        if !self.is_on_gpu(tensor)? {
+        if !self.watch.gpu().holds(tensor)? {
             return self.gloo.send(tensor, to);
         }
+        self.watch.check()?;
         check::contiguous(tensor)?;
         check::peer(to, self.place(), self.members())?;
         if tensor.numel() == 0 {
@@ -235,10 +236,11 @@ impl Group for Mixed {
         let mut incoming = lock(&self.incoming);
         let mut on_gpu = vec![];
         for &(tensor, from) in messages {
-            if !self.is_on_gpu(tensor)? {
+            if !self.watch.gpu().holds(tensor)? {
                 self.gloo.receive(tensor, from)?;
                 continue;
             }
+            self.watch.check()?;
             check::contiguous(tensor)?;
             check::peer(from, self.place(), self.members())?;
             if let Entry::Vacant(line) = incoming.entry(from) {

@@ -6,8 +6,8 @@
 //! What is queued goes to the stream that libtorch uses in the calling thread, so tensors are of that stream. NCCL combines
 //! halves in an order and precision of its own.
 //!
-//! A rank that does not come in time, or a failure on a GPU, ends all groups of this rank: every later call says why. What
-//! was computed from an operation that failed is worthless; [`Group::settle`] tells before it is kept.
+//! A rank that does not come in time, or a failure on a GPU, ends all groups of this rank: every later call says why, but
+//! for messages on the host. Anything computed from an operation that failed is worthless; [`Group::settle`] tells before it is kept.
 
 mod communicator;
 mod gpu;
@@ -16,12 +16,12 @@ mod line;
 mod native;
 mod watch;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::gloo::{Gloo, Membership};
 use crate::known::{Known, Shared};
-use crate::{Group, Result, World};
+use crate::{Broken, Control, Group, Result, Traffic, World};
 use gpu::Gpu;
 use group::Mixed;
 use watch::Watch;
@@ -50,8 +50,8 @@ impl Nccl {
         })
     }
 
-    fn connect(&self, name: &str, members: &[usize]) -> Result<Shared> {
-        Ok(match self.gloo.connect(name, members)? {
+    fn connect(&self, traffic: Traffic, name: &str, members: &[usize]) -> Result<Shared> {
+        Ok(match self.gloo.connect(traffic, name, members)? {
             Membership::Joined(gloo) => Arc::new(Mixed::new(gloo, self.watch.clone())),
             Membership::Quiet(group) => group,
         })
@@ -68,28 +68,63 @@ impl World for Nccl {
     }
 
     fn group(&self, members: &[usize]) -> Result<Arc<dyn Group>> {
-        self.groups
-            .find_or(members, || self.connect("group", members))
+        self.groups.find_or(members, || {
+            self.connect(Traffic::Collectives, "group", members)
+        })
     }
 
     fn apart(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
-        Ok(self.connect(name, members)?)
+        Ok(self.connect(Traffic::Messages, name, members)?)
     }
 
-    fn note(&self, step: u64, place: &str) -> Result<()> {
-        self.watch.check()?;
-        self.gloo.note(step, place)
+    fn for_checkpoints(&self) -> Result<Arc<dyn Group + Send + Sync>> {
+        self.gloo.for_checkpoints()
     }
 
-    fn notes(&self) -> Result<Vec<Option<(u64, String)>>> {
-        self.gloo.notes()
+    fn control(&self) -> Arc<dyn Control> {
+        Arc::new(NcclControl {
+            gloo: self.gloo.control(),
+            watch: Arc::downgrade(&self.watch),
+        })
+    }
+}
+
+/// gloo's control, which aborts NCCL's communicators too.
+#[derive(Debug)]
+struct NcclControl {
+    gloo: Arc<dyn Control>,
+    watch: Weak<Watch>,
+}
+
+impl Control for NcclControl {
+    fn get(&self, key: &str) -> Result<String> {
+        self.gloo.get(key)
     }
 
-    fn exchange(&self, expected: &str, desired: &str) -> Result<String> {
-        self.gloo.exchange(expected, desired)
+    fn set(&self, key: &str, value: &str) -> Result<()> {
+        self.gloo.set(key, value)
     }
 
-    fn patience(&self) -> Duration {
-        self.gloo.patience()
+    fn exchange(&self, key: &str, expected: &str, desired: &str) -> Result<String> {
+        self.gloo.exchange(key, expected, desired)
+    }
+
+    fn add(&self, key: &str, amount: i64) -> Result<i64> {
+        self.gloo.add(key, amount)
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.gloo.is_waiting()
+    }
+
+    fn has_lost_a_rank(&self) -> bool {
+        self.gloo.has_lost_a_rank()
+    }
+
+    fn abort(&self, up_to: Traffic) {
+        if let Some(watch) = self.watch.upgrade() {
+            watch.fail(Broken::because("the run ends"));
+        }
+        self.gloo.abort(up_to);
     }
 }

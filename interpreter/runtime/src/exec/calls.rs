@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use indexmap::IndexMap;
+use rlhf_inputs::progress;
 use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{AxisId, AxisSize, Forward, ForwardOutput, Node, NodeId, NodeKind};
 use rlhf_plan::layout::Layout;
@@ -13,6 +14,7 @@ use super::lost_ranks::guarded;
 use super::micro_batches::{Batching, Split};
 use super::pass::{Batches, Pass, missing};
 use super::{live_passes, outputs};
+use crate::device;
 use crate::expr::{self, Distributions, Env};
 use crate::fault::{Fault, Result};
 
@@ -54,18 +56,28 @@ impl Context<'_> {
         let job = self.job;
         let node = job.graph.dag.node(id);
         let start = Instant::now();
-        if !matches!(node.kind, NodeKind::Load { .. } | NodeKind::Map { .. }) {
-            self.begin_instruction(&node.name, pass.iteration)?;
+        // These two need no other rank, and serve the last report after the run's calls were given up.
+        let is_local = matches!(node.kind, NodeKind::Load { .. } | NodeKind::Map { .. });
+        if !is_local {
+            if progress::is_given_up() {
+                return Err(Fault::given_up());
+            }
+            self.begin_instruction(&node.name, pass.iteration);
         }
         let _range = nvtx::range(&format!("call {}", node.name));
         guarded(|| {
             self.dispatch(id, node, pass)?;
             self.compare_collectives(id, node)?;
-            self.settle()?;
+            if is_local {
+                device::settle(self.device)?
+            } else {
+                self.settle()?
+            }
+            self.changes.end_call();
             tch::no_grad(|| pass.env.settle(&job.graph))
         })
         .map_err(|f| self.weighed(&node.name, f).at(node.span))?;
-        if !matches!(node.kind, NodeKind::Load { .. } | NodeKind::Map { .. }) {
+        if !is_local {
             pass.seconds
                 .insert(node.name.clone(), start.elapsed().as_secs_f64());
         }
@@ -112,7 +124,10 @@ impl Context<'_> {
                 pass.env.values.insert(*value, computed);
                 Ok(())
             }
-            NodeKind::Generate { .. } => self.generate(id, node, pass),
+            NodeKind::Generate { .. } => match self.stored_rollout(pass.iteration, id) {
+                Some(parcel) => self.unpack(node, parcel, pass),
+                None => self.generate(id, node, pass),
+            },
             NodeKind::Answer { .. } => self.answer(node, pass),
             NodeKind::Forward(forward) => self.forward(id, forward, pass),
             NodeKind::Reward { .. } => {
@@ -132,7 +147,12 @@ impl Context<'_> {
                 self.bind_rollout(drawn, members, pass)
             }
             NodeKind::Next { state, expr } => self.next_state(node, *state, *expr, pass),
-            NodeKind::Blend { toward, rate, .. } => self.blend(id, *toward, *rate, pass),
+            NodeKind::Blend {
+                model,
+                toward,
+                rate,
+                ..
+            } => self.blend((id, *model), *toward, *rate, pass),
         }
     }
 

@@ -100,7 +100,13 @@ impl Context<'_> {
     }
 
     /// Moves a frozen model towards another as it is now.
-    pub fn blend(&mut self, id: NodeId, toward: ModelId, rate: ExprRef, pass: &Pass) -> Result<()> {
+    pub fn blend(
+        &mut self,
+        (id, model): (NodeId, ModelId),
+        toward: ModelId,
+        rate: ExprRef,
+        pass: &Pass,
+    ) -> Result<()> {
         let graph = &self.job.graph;
         let span = graph.expr(rate).span;
         let rate = tch::no_grad(|| expr::eval(graph, rate, &pass.env))?.as_f64()?;
@@ -115,7 +121,9 @@ impl Context<'_> {
                 .help("0 keeps the model, 1 takes the other's weights"));
         }
         if rate > 0.0 {
-            tch::no_grad(|| self.copies.blend(id, rate))?;
+            let blend = || tch::no_grad(|| self.copies.blend(id, rate)).map(|()| ((), true));
+            self.changes
+                .make(self.watchdog.stop(), (model, pass.iteration), blend)?;
         }
         Ok(())
     }

@@ -1,11 +1,9 @@
 //! What lives as long as the run: data, tokenizers, models, optimizers, reward workers.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
 use rlhf_checkpoint::files;
 use rlhf_comm::{Group, World};
@@ -26,15 +24,14 @@ use super::carried_state::first_states;
 use super::copies::Copies;
 use super::engines::{self, Served};
 use super::gpu_usage::GpuUsage;
-use super::interrupt::Interrupt;
 use super::loading::{configs, dtypes};
-use super::messages::Messages;
+use super::messages::{Messages, Parcel};
+use super::model_changes::ModelChanges;
 use super::pass::Pass;
-use super::ranks_agree::MemorySizes;
+use super::ranks_agree::{self, MemorySizes};
 use super::resume_state::Beginning;
-use super::retention::Retention;
 use super::run_files::Record;
-use super::saving::{self, Pace};
+use super::saving::Saving;
 use super::schedule::{Cursors, iterations, step_load};
 use super::{Emit, environments};
 use crate::device;
@@ -42,6 +39,7 @@ use crate::fault::{Fault, Result};
 use crate::model::{Config, HeadKind};
 use crate::rendezvous::{Machines, Meeting};
 use crate::value::Value;
+use crate::watchdog::Watchdog;
 
 /// The state of a run.
 pub struct Context<'a> {
@@ -55,8 +53,8 @@ pub struct Context<'a> {
     pub evaluated: Option<usize>,
     /// Files of the run directory, which rank 0 writes.
     pub record: Option<Record>,
-    /// Which checkpoints stay.
-    pub retention: Retention,
+    /// The state of saving.
+    pub saving: Saving,
     /// Data sets, as in the graph.
     pub tables: Vec<Table>,
     /// Tokenizers, one a model; models of one checkpoint share theirs.
@@ -64,7 +62,13 @@ pub struct Context<'a> {
     /// Their shapes, read before their weights.
     pub configs: Vec<Config>,
     /// Checksums of the Python files as the run found them.
-    pub scripts: std::collections::BTreeMap<String, u32>,
+    pub scripts: BTreeMap<String, u32>,
+    /// Fingerprints of the checkpoints as rank 0 found them, by model.
+    pub weights: BTreeMap<String, u32>,
+    /// The rollouts of the first iteration that the resume state has, by node.
+    pub stored_rollouts: HashMap<u32, Parcel>,
+    /// The iteration of each update that was skipped because it was not finite, by model.
+    pub skipped: BTreeMap<String, Vec<usize>>,
     /// Of models that have generated, the rows of the head that no token has.
     pub vacant: HashMap<ModelId, Arc<[u32]>>,
     /// The instructions of this rank.
@@ -99,18 +103,12 @@ pub struct Context<'a> {
     pub last: usize,
     /// Warnings that were said: their codes, or their words.
     pub said: Vec<String>,
-    /// How often the models are saved beside evaluations.
-    pub pace: Pace,
-    /// How often what the run needs to go on is saved along with them.
-    pub keeping: Pace,
     /// Iterations in a row that had no gradient.
     pub still: usize,
-    /// Whether any model was trained.
-    pub updated: bool,
-    /// Where the run ends if the user stops it.
-    pub interrupt: Interrupt,
-    /// Instructions that were begun, for others to see who lags behind.
-    pub begun: u64,
+    /// The changes of models in this start.
+    pub changes: ModelChanges,
+    /// Ends the run when it is stopped or silent.
+    pub watchdog: Rc<Watchdog>,
 }
 
 impl<'a> Context<'a> {
@@ -119,7 +117,7 @@ impl<'a> Context<'a> {
         job: &'a Job,
         meeting: Meeting,
         emit: Emit<'a>,
-        stop: Arc<AtomicBool>,
+        watchdog: Rc<Watchdog>,
     ) -> Result<Self> {
         let graph = &job.graph;
         let Meeting {
@@ -127,6 +125,11 @@ impl<'a> Context<'a> {
             device,
             mut machines,
         } = meeting;
+        if world.size() > 1 {
+            ranks_agree::agree(job, &*world)?;
+        }
+        let beginning = Beginning::read(job.resume.as_deref(), graph)?;
+        let saving = Saving::new(job, &*world, &beginning)?;
         engines::check_leaders(job)?;
         let mut placement = job.placement.clone();
         match machines.block() {
@@ -175,7 +178,6 @@ impl<'a> Context<'a> {
         let scheduled = step_load(graph).map_or(0, |(table, batch)| {
             iterations(graph.schedule, tables[table].rows(), batch)
         });
-        let beginning = Beginning::read(job.resume.as_deref(), graph)?;
         let record = match world.rank() {
             0 => Some(Record::open(Path::new(&job.out))?),
             _ => None,
@@ -198,13 +200,16 @@ impl<'a> Context<'a> {
             job,
             emit,
             evaluated: beginning.evaluated.then_some(beginning.iteration),
+            skipped: beginning.updates.skipped.clone(),
             beginning,
             record,
-            retention: Retention::new(job),
+            saving,
             tables,
             tokens,
             configs,
             scripts: rlhf_inputs::reward::Code::checksums(&job.graph.rewards, job.base.as_ref()),
+            weights: BTreeMap::new(),
+            stored_rollouts: HashMap::new(),
             vacant: HashMap::new(),
             program,
             world,
@@ -220,12 +225,9 @@ impl<'a> Context<'a> {
             scheduled,
             last: scheduled.min(job.iterations.unwrap_or(usize::MAX)),
             said: vec![],
-            pace: Pace::new(saving::APART),
-            keeping: Pace::new(Duration::ZERO),
             still: 0,
-            updated: false,
-            interrupt: Interrupt::new(stop, graph),
-            begun: 0,
+            changes: ModelChanges::default(),
+            watchdog,
         };
         context.check_batches()?;
         context.check_lengths()?;
@@ -235,8 +237,12 @@ impl<'a> Context<'a> {
             .collect();
         let shape = |model: ModelId| shapes[model.0 as usize].clone();
         context.copies.greet(shape, &mut context.messages)?;
-        context.load_models()?;
-        context.take_up()?;
+        if context.world.rank() == 0 {
+            context.weights = context.fingerprints()?;
+        }
+        let stored = context.open_state()?;
+        context.load_models(stored.as_ref())?;
+        context.plan_exports()?;
         for starting in rewards {
             let panicked = |_| Fault::new("a thread that starts a reward panicked");
             let started = starting.map(|thread| thread.join().map_err(panicked));

@@ -32,7 +32,7 @@ pub struct Held {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Target {
     Copy(CopyId),
-    /// The host of a rank, which writes them.
+    /// The host of a rank, which gives them to an engine.
     Host(usize),
 }
 
@@ -58,7 +58,7 @@ pub struct Copies {
     dtypes: Vec<Dtype>,
     /// The name and the adapters of each model that is trained through some. Only they move between its copies.
     adapted: HashMap<ModelId, (String, Lora)>,
-    /// How weights get from a copy to another, or to a checkpoint.
+    /// How weights get from a copy to another, or to a host.
     routes: HashMap<(CopyId, Target, Buffer), Route>,
     machines: Machines,
     /// Where this rank computes.
@@ -120,18 +120,9 @@ impl Copies {
         self.dtypes[id.0 as usize]
     }
 
-    /// The type of one of its buffers.
-    pub fn dtype_of(&self, id: CopyId, buffer: Buffer) -> Dtype {
-        match buffer {
-            Buffer::Weights => self.dtype(id),
-            _ => self.dtype(id).wide(),
-        }
-    }
-
-    /// This rank's part of each copy, by copy.
-    pub fn parts(&self) -> impl Iterator<Item = (CopyId, &Part)> {
-        let parts = self.parts.iter().enumerate();
-        parts.filter_map(|(i, part)| Some((CopyId(i as u32), part.as_ref()?)))
+    /// This rank's part of a copy; none where it is not in the mesh.
+    pub fn part(&self, id: CopyId) -> Option<&Part> {
+        self.parts[id.0 as usize].as_ref()
     }
 
     /// Puts loaded weights in their place.
@@ -250,37 +241,24 @@ impl Copies {
         Ok(())
     }
 
-    /// Whether rank 0 has all of a copy's buffer: the copy lies there, and what is cut at all is cut among replicas.
-    pub fn is_whole_on_rank_0(&self, id: CopyId, buffer: Buffer) -> bool {
-        self.program.copy(id).mesh.first == 0 && self.is_uncut(id, buffer)
-    }
-
-    fn is_uncut(&self, id: CopyId, buffer: Buffer) -> bool {
-        let layout = self.program.copy(id).mesh.layout;
-        // From which stage of ZeRO on replicas share it.
-        let shared = match buffer {
-            Buffer::Weights => 3,
-            _ => 1,
-        };
-        layout.tp * layout.pp == 1 && layout.zero < shared
-    }
-
-    /// All numbers of a copy's buffer on rank 0, for a checkpoint; none on other ranks.
-    pub fn whole(
-        &mut self,
-        (id, buffer): (CopyId, Buffer),
+    /// Gives `base`, this rank's part of the copy `to` if it has one, the weights that `from` was loaded with, without adapters.
+    pub fn copy_base(
+        &self,
+        (from, to): (CopyId, CopyId),
+        base: Option<&Model>,
         config: &Config,
         messages: &mut Messages,
-    ) -> Result<Option<Model>> {
-        let first = self.program.rank == 0;
-        let dtype = self.dtype_of(id, buffer);
-        if self.is_whole_on_rank_0(id, buffer) {
-            let held = self.held[id.0 as usize].as_ref().filter(|_| first);
-            // A GPU may have no room for what writing needs.
-            let numbers = |held: &Held| held.numbers(buffer).to_device(Device::Cpu);
-            return Ok(held.map(|held| held.model.over(numbers(held), dtype)));
+    ) -> Result<()> {
+        let [source, target] = [from, to].map(|id| &self.program.copy(id).mesh);
+        let route = Route::new(config, (source, Buffer::Weights), target, &self.machines)?;
+        if self.device != Device::Cpu {
+            route.greet(Topic::Weights(to), self.device, messages)?;
         }
-        self.on_host(0, (id, buffer), config, messages)
+        let [sent, taken] = [self.get(from).ok().map(|held| &held.model), base]
+            .map(|model| Some(model?.flat().shallow_clone()));
+        route
+            .carry(Topic::Weights(to), (sent, taken), self.device, messages)
+            .map(drop)
     }
 
     /// The weights that a call reads, on the first rank of its mesh; none on other ranks, and where [`Copies::model`] is whole.
@@ -291,45 +269,22 @@ impl Copies {
         messages: &mut Messages,
     ) -> Result<Option<Model>> {
         let id = self.id(node)?;
-        if self.is_uncut(id, Buffer::Weights) {
+        let Mesh { first, layout, .. } = self.program.copy(id).mesh;
+        if layout.tp * layout.pp == 1 && layout.zero < 3 {
             return Ok(None);
         }
-        self.on_host(
-            self.program.copy(id).mesh.first,
-            (id, Buffer::Weights),
-            config,
-            messages,
-        )
-    }
-
-    fn on_host(
-        &mut self,
-        rank: usize,
-        (id, buffer): (CopyId, Buffer),
-        config: &Config,
-        messages: &mut Messages,
-    ) -> Result<Option<Model>> {
-        let (first, dtype) = (self.program.rank == rank, self.dtype_of(id, buffer));
-        if !first && self.held[id.0 as usize].is_none() {
-            return Ok(None);
-        }
-        let all = if first {
-            Some(Model::blank(config, dtype, &Part::whole())?)
-        } else {
-            None
-        };
+        let all = (self.program.rank == first)
+            .then(|| Model::blank(config, self.dtype(id), &Part::whole()))
+            .transpose()?;
         let taken = all.as_ref().map(|all| all.flat().shallow_clone());
-        self.carry((id, Target::Host(rank)), buffer, config, taken, messages)?;
+        self.carry(
+            (id, Target::Host(first)),
+            Buffer::Weights,
+            config,
+            taken,
+            messages,
+        )?;
         Ok(all)
-    }
-
-    /// The buffer in which a copy's weights are as exact as they are known.
-    pub fn exact(&self, id: CopyId, trained: bool) -> Buffer {
-        match (self.dtype(id), trained) {
-            (Dtype::Bf16, true) => Buffer::Master,
-            (Dtype::Bf16, false) => Buffer::Average,
-            _ => Buffer::Weights,
-        }
     }
 
     /// Moves a copy's weights to where another lies, or to a rank. Gives the bytes that this rank sent.
@@ -342,7 +297,7 @@ impl Copies {
         messages: &mut Messages,
     ) -> Result<u64> {
         let (held, to) = (self.held[from.0 as usize].as_ref(), target.copy());
-        // A checkpoint is written by the host, with adapters merged.
+        // An engine gets the weights from the host, with adapters merged.
         let sent = held.map(|held| match to {
             None if !held.model.is_plain() => held.model.merged(held.model.dtype(), Device::Cpu),
             _ => held.numbers(buffer),
@@ -437,22 +392,31 @@ impl Held {
         Box::new(std::iter::once((0, all)))
     }
 
-    /// One of its buffers; the weights of an adapted model are its adapters.
+    /// The buffer in which its weights are as exact as they are known, with its numbers.
+    pub fn exact_buffer(&self) -> (Buffer, Tensor) {
+        let master = self
+            .optimizer
+            .as_ref()
+            .and_then(AdamW::master)
+            .map(|numbers| (Buffer::Master, numbers));
+        let average = self
+            .average
+            .as_ref()
+            .and_then(Average::exact)
+            .map(|numbers| (Buffer::Average, numbers));
+        let (buffer, numbers) = master
+            .or(average)
+            .unwrap_or((Buffer::Weights, self.model.trained()));
+        (buffer, numbers.shallow_clone())
+    }
+
+    /// Its master weights where these are asked for and there, else its weights: those of an adapted model are its adapters.
     fn numbers(&self, buffer: Buffer) -> Tensor {
-        let optimizer = self.optimizer.as_ref();
-        let found = match buffer {
-            Buffer::Weights => None,
-            Buffer::Master => optimizer
-                .and_then(|o| o.master())
-                .map(Tensor::shallow_clone),
-            Buffer::First => optimizer.map(AdamW::moments).map(|[first, _]| first),
-            Buffer::Second => optimizer.map(AdamW::moments).map(|[_, second]| second),
-            Buffer::Average => self
-                .average
-                .as_ref()
-                .and_then(|a| a.exact())
-                .map(Tensor::shallow_clone),
-        };
-        found.unwrap_or_else(|| self.model.trained().shallow_clone())
+        let master = self
+            .optimizer
+            .as_ref()
+            .and_then(AdamW::master)
+            .filter(|_| buffer == Buffer::Master);
+        master.unwrap_or(self.model.trained()).shallow_clone()
     }
 }

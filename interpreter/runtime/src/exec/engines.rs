@@ -129,7 +129,7 @@ impl Served {
         }
         let folder = self.folder.join(version);
         if self.version != version {
-            export::check_finite(version, model)?;
+            export::finite(version, model.trained().shallow_clone()).map(drop)?;
             std::fs::create_dir_all(&folder)?;
             export::write(&folder, model, source)?;
         }

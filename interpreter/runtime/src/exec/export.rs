@@ -2,74 +2,108 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rlhf_checkpoint::composite::Saved;
 use rlhf_checkpoint::files;
 use rlhf_inputs::{Padding, Tokens};
-use rlhf_lang::graph::{Base, ModelId};
+use rlhf_lang::graph::ModelId;
 use rlhf_plan::job::Job;
 use serde::Serialize;
+use tch::Tensor;
 
 use super::context::text_folder;
 use super::export_config::{Entries, describe, stopping};
 use crate::fault::{Fault, Result};
-use crate::model::{Adapters, Checkpoint, HeadKind, Model};
+use crate::model::{Checkpoint, Config, Dtype, HeadKind, Model, WeightFiles};
 
 /// Where the files beside a model's weights come from: the checkpoint that it started from.
-#[derive(Clone, Copy, Debug)]
-pub struct Source<'a> {
+#[derive(Clone, Debug)]
+pub struct Source {
     /// Its directory.
-    pub dir: &'a Path,
+    dir: PathBuf,
     /// The directory of its tokenizer; an adapter may have one of its own.
-    pub text: &'a Path,
-    /// The tokenizer.
-    pub tokens: &'a Tokens,
+    text: PathBuf,
+    tokens: Arc<Tokens>,
 }
 
-/// Writes what transformers loads into an empty directory.
-pub fn write(dir: &Path, model: &Model, source: Source) -> Result<()> {
-    let mut config = object(&source.dir.join("config.json"))?;
-    let has_weights = [files::WEIGHTS, files::INDEX]
-        .iter()
-        .any(|file| source.dir.join(file).is_file());
-    let is_language = model.config.head == HeadKind::Language;
-    match model.config.within {
-        Some(class) if class.saved == Saved::Whole && is_language && has_weights => {
-            Checkpoint::open(source.dir, None)?.save_with(model, dir)?
-        }
-        // transformers has no class for most of them with a scalar head, and a random model has no other parts.
-        Some(class) => {
-            config = class.decoder(&config.into())?;
-            model.save(dir)?;
-        }
-        None => model.save(dir)?,
-    }
-    let padding = source.write_text(dir, model, &config)?;
-    describe(&mut config, model, padding.as_ref());
-    write_json(&dir.join("config.json"), &config)
-}
-
-/// Writes a model's adapters as PEFT loads them, into an empty directory; `base` names their checkpoint, and `held` is
-/// how training held it.
-pub fn write_adapter(
-    dir: &Path,
-    (model, adapters): (&Model, &Adapters),
-    (base, held): &(String, Base),
+/// The files of one model's directory.
+pub struct Export {
+    pub files: WeightFiles,
+    whole: Config,
+    dtype: Dtype,
     source: Source,
-) -> Result<()> {
-    adapters.save(dir, base, *held)?;
-    source.write_text(dir, model, &object(&source.dir.join("config.json"))?)?;
-    Ok(())
+    /// Whether the other parts of a composite model, such as its vision tower, are saved with the decoder.
+    has_other_parts: bool,
 }
 
-impl<'a> Source<'a> {
-    /// That of a model of a run.
-    pub fn of(job: &'a Job, model: ModelId, tokens: &'a Tokens) -> Self {
+/// Writes the directory of a whole model, which is empty before.
+pub fn write(dir: &Path, model: &Model, source: Source) -> Result<()> {
+    let export = Export::new(&model.config, model.dtype(), source, 1)?;
+    export.files.write_all(dir, model)?;
+    export.write_description(dir)
+}
+
+impl Export {
+    /// For a model of shape `whole` whose weights so many ranks write.
+    pub fn new(whole: &Config, dtype: Dtype, source: Source, writers: usize) -> Result<Export> {
+        let has_weights = [files::WEIGHTS, files::INDEX]
+            .iter()
+            .any(|file| source.dir.join(file).is_file());
+        // transformers has no class for most composite models with a scalar head, and a random model has no other parts.
+        let has_other_parts = whole
+            .within
+            .is_some_and(|class| class.saved == Saved::Whole)
+            && whole.head == HeadKind::Language
+            && has_weights;
+        let files = if has_other_parts {
+            Checkpoint::open(&source.dir, None)?.weight_files(whole, dtype, writers)?
+        } else {
+            WeightFiles::new(whole, dtype, writers)
+        };
+        Ok(Export {
+            files,
+            whole: whole.clone(),
+            dtype,
+            source,
+            has_other_parts,
+        })
+    }
+
+    /// Writes everything but the weights: their index, the tokenizer and `config.json`.
+    pub fn write_description(&self, dir: &Path) -> Result<()> {
+        self.files.write_index(dir)?;
+        let mut config = self.config()?;
+        let padding = self.source.write_text(dir, self.whole.head, &config)?;
+        describe(&mut config, (&self.whole, self.dtype), padding.as_ref());
+        write_json(&dir.join(files::CONFIG), &config)
+    }
+
+    /// Writes the files that concern text, which an adapter's directory has too.
+    pub fn write_tokenizer(&self, dir: &Path) -> Result<()> {
+        self.source
+            .write_text(dir, self.whole.head, &self.config()?)
+            .map(drop)
+    }
+
+    /// The source's `config.json`, or the decoder's part of it where that is saved alone.
+    fn config(&self) -> Result<Entries> {
+        let config = object(&self.source.dir.join(files::CONFIG))?;
+        Ok(match self.whole.within.filter(|_| !self.has_other_parts) {
+            Some(class) => class.decoder(&config.into())?,
+            None => config,
+        })
+    }
+}
+
+impl Source {
+    /// The source of a model of a run.
+    pub fn of(job: &Job, model: ModelId, tokens: &Arc<Tokens>) -> Self {
         Source {
-            dir: Path::new(&job.checkpoints[model.0 as usize]),
-            text: text_folder(job, model),
-            tokens,
+            dir: PathBuf::from(&job.checkpoints[model.0 as usize]),
+            text: text_folder(job, model).into(),
+            tokens: tokens.clone(),
         }
     }
 
@@ -77,7 +111,7 @@ impl<'a> Source<'a> {
     /// description, its licence, the files of other tools.
     ///
     /// Gives the padding token of a model that scores the last token of a text.
-    fn write_text(self, dir: &Path, model: &Model, config: &Entries) -> Result<Option<Padding>> {
+    fn write_text(&self, dir: &Path, head: HeadKind, config: &Entries) -> Result<Option<Padding>> {
         for name in files::untouched() {
             copy(&self.text.join(name), &dir.join(name))?;
         }
@@ -97,11 +131,11 @@ impl<'a> Source<'a> {
         if let Some(stopping) = stopping(&generation, config, self.tokens.eos()) {
             write_json(&dir.join(settings), &stopping)?;
         }
-        let padding = match model.config.head {
+        let padding = match head {
             HeadKind::Language => None,
             _ => self.tokens.padding(),
         };
-        let common = Tokens::common(self.text)?;
+        let common = Tokens::common(&self.text)?;
         if let Some((tokenizer, _)) = &common {
             write_text(&dir.join("tokenizer.json"), tokenizer)?;
         }
@@ -148,16 +182,20 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Refuses weights, or what else is stored like them, that are no numbers any more.
-pub fn check_finite(name: &str, weights: &Model) -> Result<()> {
-    if weights.is_finite() {
-        Ok(())
-    } else {
-        Err(Fault::code(
-            "R401",
-            format!("the weights of `{name}` are no longer finite and are not saved"),
-        ))
+/// Refuses numbers of `name` that are not finite.
+pub fn finite(name: &str, numbers: Tensor) -> Result<Tensor> {
+    // One pass that needs no memory: NaN is the least and the largest wherever it is.
+    let (least, largest) = numbers.aminmax(None, false);
+    if [least, largest]
+        .iter()
+        .all(|x| x.double_value(&[]).is_finite())
+    {
+        return Ok(numbers);
     }
+    Err(Fault::code(
+        "R401",
+        format!("the weights of `{name}` are no longer finite and are not saved"),
+    ))
 }
 
 /// Writes a JSON file and syncs it.

@@ -5,14 +5,18 @@ use serde_json::{Map, Value, json};
 
 use crate::model::architecture::classification;
 use crate::model::names::Ahead;
-use crate::model::{Config, Dtype, HeadKind, Model};
+use crate::model::{Config, Dtype, HeadKind};
 
 /// A JSON object.
 pub type Entries = Map<String, Value>;
 
 /// Makes the source's `config.json` that of the trained model, in words that transformers 4 and 5 know.
-pub fn describe(entries: &mut Entries, model: &Model, padding: Option<&Padding>) {
-    let dtype = match model.dtype() {
+pub fn describe(
+    entries: &mut Entries,
+    (whole, dtype): (&Config, Dtype),
+    padding: Option<&Padding>,
+) {
+    let dtype = match dtype {
         Dtype::F64 => "float64",
         Dtype::F32 => "float32",
         Dtype::Bf16 => "bfloat16",
@@ -22,22 +26,22 @@ pub fn describe(entries: &mut Entries, model: &Model, padding: Option<&Padding>)
         both(entries, ["dtype", "torch_dtype"], dtype.into());
         for_all(entries);
         // The weights may have a head of their own whatever the source said, and `text_config` may disagree with the rest.
-        if was_tied != model.config.tied || model.config.within.is_some() {
-            entries.insert("tie_word_embeddings".into(), model.config.tied.into());
+        if was_tied != whole.tied || whole.within.is_some() {
+            entries.insert("tie_word_embeddings".into(), whole.tied.into());
         }
     };
     update(entries);
-    if let Ahead::Behind(key) = model.config.family.names.ahead {
+    if let Ahead::Behind(key) = whole.family.names.ahead {
         // They are not saved.
         entries.insert(key.into(), 0.into());
     }
     if let Some(Value::Object(decoder)) = entries.get_mut("text_config") {
         update(decoder);
     }
-    if model.config.head == HeadKind::Language {
+    if whole.head == HeadKind::Language {
         return;
     }
-    let class = classification(model.config.family);
+    let class = classification(whole.family);
     entries.insert("architectures".into(), json!([class]));
     // transformers counts the labels here; without them it would make a head of two.
     entries.insert("id2label".into(), json!({ "0": "LABEL_0" }));

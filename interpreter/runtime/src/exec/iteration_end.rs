@@ -3,6 +3,7 @@
 //! Where ranks [overlap iterations](rlhf_plan::program::RankProgram), one is closed when the calls of the next are
 //! done: whoever samples that one waits for no training, and nobody gets further ahead.
 
+use std::collections::VecDeque;
 use std::time::Instant;
 
 use rlhf_comm::Combine;
@@ -15,24 +16,29 @@ use super::context::Context;
 use super::lost_ranks::guarded;
 use super::messages::Topic;
 use super::pass::Pass;
+use super::resume_state::Position;
 use crate::fault::{Fault, Result};
 
-/// An iteration whose calls this rank has done.
-pub struct Ended {
-    /// What it has computed.
+/// An iteration that this rank has begun, and that not all ranks are known to have finished.
+pub struct OpenIteration {
+    /// Its values so far.
     pub pass: Pass,
+    /// The place from which it began.
+    pub before: Position,
     /// Since when its time counts.
     pub start: Instant,
-    /// What is left to do for the report alone.
+    /// The instructions that are left for the report alone.
     pub rest: Vec<Instruction>,
-    /// What the others were told without waiting for their answers.
+    /// The news that the others were told without waiting for their answers.
     pub told: Option<Tensor>,
+    /// Bytes of weights that all ranks have moved, once they have said so.
+    pub moved_bytes: u64,
 }
 
 impl Context<'_> {
     /// Agrees with the other ranks whether it is time to save. Returns the bytes of weights that all ranks have
     /// moved since the last time.
-    pub fn agree(&mut self) -> Result<u64> {
+    fn agree(&mut self) -> Result<u64> {
         let news = self.news();
         self.ranks.all_reduce(&news, Combine::Sum)?;
         Ok(self.learn(&news))
@@ -67,16 +73,17 @@ impl Context<'_> {
     fn news(&mut self) -> Tensor {
         let mut news = [self.copies.take_moved() as i64, 0, 0];
         if self.world.rank() == 0 {
+            self.saving.poll();
             let now = Instant::now();
-            news[1] = self.pace.asks(now).into();
-            news[2] = self.keeping.asks(now).into();
+            news[1] = self.saving.models.asks(now).into();
+            news[2] = self.saving.state.asks(now).into();
         }
         Tensor::from_slice(&news)
     }
 
     fn learn(&mut self, all: &Tensor) -> u64 {
-        self.pace.told(all.int64_value(&[1]) > 0);
-        self.keeping.told(all.int64_value(&[2]) > 0);
+        self.saving.models.told(all.int64_value(&[1]) > 0);
+        self.saving.state.told(all.int64_value(&[2]) > 0);
         all.int64_value(&[0]) as u64
     }
 
@@ -85,12 +92,29 @@ impl Context<'_> {
         (0..self.world.size()).filter(|rank| *rank != own).collect()
     }
 
-    /// Waits until all ranks have done an iteration, and reports it.
-    pub fn close(&mut self, mut ended: Ended) -> Result<()> {
-        let moved_bytes = match ended.told.take() {
+    /// Waits until all ranks have finished the oldest open iteration, and reports it.
+    pub fn close(&mut self, open: &mut VecDeque<OpenIteration>) -> Result<()> {
+        let Some(oldest) = open.front_mut() else {
+            return Ok(());
+        };
+        oldest.moved_bytes = match oldest.told.take() {
             Some(told) => self.hear(told)?,
             None => self.agree()?,
         };
+        // An iteration without an update is not committed yet, and a reported one is never taken back.
+        self.watchdog.stop().commit(oldest.pass.iteration)?;
+        self.watchdog.stop().finished(oldest.pass.iteration);
+        self.stored_rollouts.clear();
+        open.pop_front()
+            .map_or(Ok(()), |oldest| self.report(oldest))
+    }
+
+    /// Reports an iteration that all ranks have finished.
+    pub fn report(&mut self, mut ended: OpenIteration) -> Result<()> {
+        let moved_bytes = ended
+            .told
+            .take()
+            .map_or(Ok(ended.moved_bytes), |told| self.hear(told))?;
         let mut pass = ended.pass;
         self.run_list(&ended.rest, Scope::Step, &mut pass)?;
         if self.world.rank() > 0 {

@@ -10,6 +10,7 @@ use rlhf_plan::program::{CopyId, RankProgram};
 use super::context::Context;
 use super::copies::Held;
 use crate::fault::{Fault, Result};
+use crate::model::stored_state::StoredState;
 use crate::model::{self, AdamW, Average, Checkpoint, Config, Draws, HeadKind, Model, Part};
 
 /// The type of each copy's weights, which every rank knows.
@@ -92,17 +93,38 @@ fn continued(job: &Job, id: ModelId) -> Result<Option<&Path>> {
 }
 
 impl Context<'_> {
-    /// Loads everything that this rank needs.
-    pub fn load_models(&mut self) -> Result<()> {
+    /// Loads everything that this rank needs, with what is `stored` of it. All ranks take part.
+    pub fn load_models(&mut self, stored: Option<&StoredState>) -> Result<()> {
         let graph = &self.job.graph;
-        let parts = self.copies.parts();
-        let mut parts: Vec<(CopyId, Part)> = parts.map(|(id, part)| (id, part.clone())).collect();
+        let mut ids: Vec<CopyId> = (0..self.program.copies.len() as u32).map(CopyId).collect();
         // A frozen model is declared after its origin, whose weights it may take.
-        parts.sort_by_key(|(id, _)| (self.program.copy(*id).model, *id));
-        for (id, part) in parts {
+        ids.sort_by_key(|id| (self.program.copy(*id).model, *id));
+        for (index, &id) in ids.iter().enumerate() {
             let copy = *self.program.copy(id);
-            let declared = graph.model(copy.model);
-            let mut model = self.load(id, &part)?;
+            let (declared, part, shape) = (
+                graph.model(copy.model),
+                self.copies.part(id).cloned(),
+                self.shape(copy.model),
+            );
+            let donor = self.donor(id, &ids[..index]);
+            let blank = part
+                .as_ref()
+                .filter(|_| donor.is_some() || self.is_restored(copy.model));
+            let blank = blank
+                .map(|part| Model::blank(&shape, self.copies.dtype(id), part))
+                .transpose()
+                .map_err(|f| f.at(declared.span))?;
+            if let Some(donor) = donor {
+                self.copies
+                    .copy_base((donor, id), blank.as_ref(), &shape, &mut self.messages)?;
+            }
+            let Some(part) = part else {
+                continue;
+            };
+            let mut model = match blank {
+                Some(blank) if self.is_restored(copy.model) => blank,
+                base => self.load(id, &part, base)?,
+            };
             if let (Some(routing), Some(weight)) = (&mut model.config.routing, declared.balance) {
                 routing.balance = weight;
             }
@@ -114,7 +136,7 @@ impl Context<'_> {
             let trained = changed(&|kind| matches!(kind, NodeKind::Train(_)));
             let follows = changed(&|kind| matches!(kind, NodeKind::Blend { .. }));
             let optim = declared.optim.as_ref().filter(|_| trained);
-            let held = Held {
+            let mut held = Held {
                 optimizer: optim.map(|optim| {
                     let betas = (optim.beta1, optim.beta2);
                     AdamW::with_moments(&model, betas, optim.eps, optim.weight_decay, optim.moments)
@@ -123,6 +145,9 @@ impl Context<'_> {
                 interim: None,
                 model,
             };
+            if let Some(stored) = stored {
+                self.restore(stored, (id, &part), &mut held)?;
+            }
             self.copies.put(id, held);
             if copy.mesh.layout.offload.is_some() {
                 // The next model may need its place.
@@ -132,19 +157,61 @@ impl Context<'_> {
         Ok(())
     }
 
-    fn load(&mut self, id: CopyId, part: &Part) -> Result<Model> {
+    /// Whether a model gets all its weights from the resume state.
+    fn is_restored(&self, model: ModelId) -> bool {
+        self.job.resume.is_some() && self.is_stored_whole(model)
+    }
+
+    /// The copy among those `loaded` from which another one gets its checkpoint's weights, so that the files are read once. All
+    /// ranks find the same.
+    fn donor(&self, id: CopyId, loaded: &[CopyId]) -> Option<CopyId> {
+        let graph = &self.job.graph;
+        let origin = |model: ModelId| match graph.model(model).kind {
+            ModelKind::Frozen(origin) => origin,
+            _ => model,
+        };
+        let (copy, dtype) = (self.program.copy(id), self.copies.dtype(id));
+        let (root, declared) = (origin(copy.model), graph.model(origin(copy.model)));
+        let is_read = declared.init == Init::Checkpoint
+            && origin(root) == root
+            && declared
+                .lora
+                .as_ref()
+                .is_none_or(|lora| lora.base == Base::Full);
+        if !is_read || self.is_restored(copy.model) || dtype != of_model(self.job, root) {
+            return None;
+        }
+        let holds_base = |other: &&CopyId| {
+            let model = self.program.copy(**other).model;
+            // A frozen copy may have the adapters merged.
+            let has_base = model == root || (origin(model) == root && declared.lora.is_none());
+            has_base && !self.is_restored(model) && self.copies.dtype(**other) == dtype
+        };
+        let mut donors = loaded.iter().filter(holds_base);
+        let lies_alike = |other: &CopyId| {
+            self.program.copy(*other).model == root
+                && self.program.copy(*other).mesh.lies_like(&copy.mesh)
+        };
+        // Then `load` takes or shares the weights that are on this rank.
+        let is_here =
+            (copy.model != root || declared.lora.is_some()) && donors.clone().any(lies_alike);
+        donors.next().copied().filter(|_| !is_here)
+    }
+
+    /// Makes a copy from its `base`, if that has come from another copy, else from the copies on this rank or from the checkpoint.
+    fn load(&mut self, id: CopyId, part: &Part, base: Option<Model>) -> Result<Model> {
         let graph = &self.job.graph;
         let copy = *self.program.copy(id);
         let dtype = self.copies.dtype(id);
         let declared = graph.model(copy.model);
         let ModelKind::Frozen(origin) = declared.kind else {
             let Some(lora) = declared.lora.as_ref().filter(|_| graph.changes(copy.model)) else {
-                let base = self.read(copy.model, dtype, part)?;
+                let base = base.map_or_else(|| self.read(copy.model, dtype, part), Ok)?;
                 return self.with_first_adapters(copy.model, base);
             };
             let mut model = match self.copies.lying(copy.model, &copy.mesh) {
                 Some(other) => other.anchor(dtype).with_peers(&part.peers),
-                None => self.read(copy.model, dtype, part)?,
+                None => base.map_or_else(|| self.read(copy.model, dtype, part), Ok)?,
             };
             let draws = Draws {
                 seed: self.job.seed,
@@ -163,14 +230,19 @@ impl Context<'_> {
             model.place(part.device, true);
             Ok(model)
         };
-        match self.copies.lying(origin, &copy.mesh) {
+        match self
+            .copies
+            .lying(origin, &copy.mesh)
+            .filter(|_| !self.is_restored(origin))
+        {
             Some(first) if graph.changes(copy.model) || first.dtype() != dtype => {
                 here(first.snapshot_in(dtype))
             }
             Some(first) => self.with_first_adapters(origin, here(first.anchor(dtype))?),
-            // The origin lies otherwise: its checkpoint is read once more.
+            // The origin lies otherwise, or has the weights of the resume state.
             None => {
-                let read = self.read(origin, of_model(self.job, origin), part)?;
+                let read =
+                    base.map_or_else(|| self.read(origin, of_model(self.job, origin), part), Ok)?;
                 let read = self.with_first_adapters(origin, read)?;
                 let serves =
                     read.dtype() == dtype && (read.is_plain() || !graph.changes(copy.model));

@@ -1,4 +1,4 @@
-//! What a failure of the connection between ranks means for the user: which ranks are missing, and where they are.
+//! Turns an unwinding into the failure of a call, and notes where a rank is in case it is lost.
 
 use std::any::Any;
 
@@ -61,52 +61,15 @@ impl Context<'_> {
         )
     }
 
-    /// Says where this rank is, so that others can tell who lags behind.
-    pub fn begin_instruction(&mut self, call: &str, iteration: usize) -> Result<()> {
-        self.begun += 1;
-        if self.world.size() > 1 {
-            let place = format!("`{call}` of iteration {iteration}");
-            self.world.note(self.begun, &place)?;
-            // Should this rank die, its starter says where.
-            (self.emit)(Event::Progress {
-                iteration,
-                call: call.to_string(),
-                done: 0,
-                total: 1,
-            });
-        }
-        Ok(())
-    }
-
-    /// Adds to a failure of the connection which ranks did not come, and where they were last.
-    pub fn explained(&self, fault: Fault) -> Fault {
-        let Some(broken) = fault.lost.clone().filter(|b| b.late) else {
-            return fault;
-        };
-        let Ok(notes) = self.world.notes() else {
-            return fault;
-        };
-        let furthest = notes.iter().flatten().map(|(step, _)| *step).max();
-        let behind = notes
-            .iter()
-            .enumerate()
-            .filter_map(|(rank, note)| match note {
-                Some((step, place)) if Some(*step) < furthest || Some(rank) == broken.missing => {
-                    Some(format!("rank {rank}, which is at {place}"))
-                }
-                Some(_) => None,
-                None => Some(format!("rank {rank}, which has not begun")),
-            });
-        let behind: Vec<String> = behind.collect();
-        let seconds = self.world.patience().as_secs();
-        let message = if behind.is_empty() {
-            format!("waited {seconds} s for other ranks: {}", broken.message)
-        } else {
-            format!("waited {seconds} s for {}", behind.join(", and for "))
-        };
-        let mut told = fault;
-        told.diagnostic.code = "R402".into();
-        told.diagnostic.message = message;
-        told.help("`ranks/N.log` in the run directory has what rank N wrote; `--patience SECONDS` waits longer")
+    /// Says where this rank is, so that it can be named if it stalls or dies.
+    pub fn begin_instruction(&mut self, call: &str, iteration: usize) {
+        self.watchdog
+            .note(format!("`{call}` of iteration {iteration}"));
+        (self.emit)(Event::Progress {
+            iteration,
+            call: call.to_string(),
+            done: 0,
+            total: 1,
+        });
     }
 }

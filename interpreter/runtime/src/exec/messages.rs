@@ -3,7 +3,7 @@
 //! A rank takes what it needs as late as it can, so parcels may be wanted in another order than they come:
 //! each says what it is, and one that comes early is kept.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use rlhf_comm::Group;
@@ -11,6 +11,7 @@ use rlhf_lang::graph::NodeId;
 use rlhf_plan::program::CopyId;
 use tch::{Device, Kind, Tensor};
 
+use super::lost_ranks::guarded;
 use crate::fault::{Fault, Result};
 use crate::model::connected;
 
@@ -26,11 +27,18 @@ pub const HEADER: i64 = 8 * (2 + 2 * MOST as i64);
 pub enum Topic {
     /// The results of a node.
     Results(NodeId),
-    /// Weights on their way to a copy, or from one to a checkpoint.
+    /// Weights on their way to a copy, or from one to an engine.
     Weights(CopyId),
     /// What a rank tells all others when it has done an iteration.
     End,
+    /// The last parcel of a rank that leaves its loop early.
+    Leaving,
+    /// Any parcel of a save, which has a group of its own.
+    Checkpoint,
 }
+
+const LEAVING: i64 = i64::MIN + 1;
+const CHECKPOINT: i64 = i64::MIN + 2;
 
 impl Topic {
     fn number(self) -> i64 {
@@ -38,6 +46,8 @@ impl Topic {
             Topic::Results(node) => i64::from(node.0),
             Topic::Weights(copy) => -1 - i64::from(copy.0),
             Topic::End => i64::MIN,
+            Topic::Leaving => LEAVING,
+            Topic::Checkpoint => CHECKPOINT,
         }
     }
 
@@ -45,6 +55,8 @@ impl Topic {
         match number {
             0.. => Topic::Results(NodeId(number as u32)),
             i64::MIN => Topic::End,
+            LEAVING => Topic::Leaving,
+            CHECKPOINT => Topic::Checkpoint,
             _ => Topic::Weights(CopyId((-1 - number) as u32)),
         }
     }
@@ -61,6 +73,8 @@ pub struct Messages {
     device: Device,
     /// Arrived and not yet taken, by sender and topic.
     early: HashMap<(usize, Topic), VecDeque<Parcel>>,
+    /// The ranks that send nothing more.
+    left: HashSet<usize>,
 }
 
 impl Messages {
@@ -70,6 +84,7 @@ impl Messages {
             ranks,
             device,
             early: HashMap::new(),
+            left: HashSet::new(),
         }
     }
 
@@ -97,7 +112,15 @@ impl Messages {
         Ok(())
     }
 
-    /// Waits for the next parcel of a topic from a rank.
+    /// Tells all other ranks that this one sends nothing more, so that none waits for it.
+    pub fn leave(&self) {
+        for other in (0..self.ranks.members().len()).filter(|other| *other != self.place()) {
+            // A rank that is gone waits for nothing.
+            let _ = guarded(|| self.send(Topic::Leaving, &vec![], other));
+        }
+    }
+
+    /// Waits for the next parcel of a topic from a rank. The wait is given up if that rank leaves without sending it.
     pub fn receive(&mut self, topic: Topic, from: usize) -> Result<Parcel> {
         let parcel = self.receive_all(topic, &[from])?.pop();
         Ok(parcel.unwrap_or_default())
@@ -112,7 +135,15 @@ impl Messages {
                 if let Some(parcel) = early.and_then(VecDeque::pop_front) {
                     break parcel;
                 }
+                if self.left.contains(&from) {
+                    self.fill(&open);
+                    return Err(Fault::given_up());
+                }
                 let (other, parcel) = self.announced(from)?;
+                if other == Topic::Leaving {
+                    self.left.insert(from);
+                    continue;
+                }
                 let tensors = parcel.iter().filter(|tensor| tensor.numel() > 0);
                 let tensors = tensors.map(|tensor| (tensor.shallow_clone(), from));
                 if other == topic {

@@ -6,6 +6,7 @@
 mod answer;
 mod calls;
 mod carried_state;
+mod changed_inputs;
 mod context;
 mod copies;
 mod derived_rollouts;
@@ -15,7 +16,6 @@ mod environments;
 mod export;
 mod export_config;
 mod gpu_usage;
-mod interrupt;
 mod iteration_end;
 mod live_passes;
 mod loading;
@@ -26,6 +26,7 @@ mod members;
 mod messages;
 mod micro_batches;
 mod minibatches;
+mod model_changes;
 mod needed_rows;
 mod no_gradient;
 mod non_finite;
@@ -35,7 +36,6 @@ mod ranks_agree;
 mod reallocation;
 mod refill;
 mod resume_state;
-mod retention;
 mod rewards;
 mod rollout;
 mod run_files;
@@ -45,9 +45,11 @@ mod schedule;
 mod train;
 mod transfer;
 
+use std::collections::VecDeque;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rlhf_lang::graph::Scope;
 use rlhf_plan::job::{Event, Job, Party, Report};
@@ -56,12 +58,12 @@ use tch::Device;
 
 use crate::device;
 use crate::fault::Result;
+use crate::watchdog::Watchdog;
 use context::Context;
-use iteration_end::Ended;
+use iteration_end::OpenIteration;
 use pass::Pass;
 
 pub use drift::Drift;
-pub use interrupt::call_of;
 pub use loss::measure;
 pub use pass::Drawn;
 pub use train::{Step, Update, update};
@@ -69,43 +71,38 @@ pub use train::{Step, Update, update};
 /// Where events go.
 pub type Emit<'a> = &'a mut dyn FnMut(Event);
 
-/// Runs a job to its end, or until `stop` is raised: then after the current call, or the iteration once it has changed a
-/// model, with the checkpoint saved. Writes `metrics.jsonl`, `samples.jsonl` and the trained models into the run directory.
+/// Runs a job to its end, or until `stop` is raised: then calls that have changed no model are given up, and the state is saved.
+/// Writes `metrics.jsonl`, `samples.jsonl` and the trained models into the run directory.
 ///
 /// `party` says which of several ranks this is; without it the run has one.
 pub fn run(job: &Job, party: Option<&Party>, emit: Emit, stop: &Arc<AtomicBool>) -> Result<()> {
-    let meeting = ranks_agree::meet_and_agree(job, party, emit)?;
-    let mut context = lost_ranks::guarded(|| Context::prepare(job, meeting, emit, stop.clone()))?;
-    if context.world.rank() == 0 {
-        (context.emit)(Event::Ready {
-            iterations: context.last,
-            done: context.beginning.iteration,
-        });
-    }
-    let mut done = context.beginning.iteration;
-    if let Err(fault) = context.training_loop(&mut done) {
-        // What was learnt so far is worth more than the failure. Of several ranks the others are gone or wait
-        // at another place, so only what is whole here can be saved.
-        if context.updated {
-            context.save_own(done);
-        }
-        return Err(context.explained(fault));
-    }
-    let saved = lost_ranks::guarded(|| {
-        context.save_last(done)?;
-        // Rank 0 may still be writing one model while others have sent it the next: who left now would take that
-        // along.
-        context.agree()
+    let meeting = ranks_agree::meet(job, party, emit)?;
+    let patience = Duration::from_secs_f64(job.patience);
+    let watchdog = Rc::new(Watchdog::start(
+        &*meeting.world,
+        meeting.device,
+        patience,
+        stop.clone(),
+    ));
+    let prepared = lost_ranks::guarded(|| Context::prepare(job, meeting, emit, watchdog.clone()));
+    let mut context = prepared.map_err(|fault| watchdog.failure().unwrap_or(fault))?;
+    (context.emit)(Event::Ready {
+        iterations: context.last,
+        done: context.beginning.iteration,
     });
-    saved.map_err(|fault| context.explained(fault))?;
-    let stopped = context.interrupt.is_asked() && !context.is_complete(done);
+    let mut open = VecDeque::new();
+    let fault = lost_ranks::guarded(|| context.training_loop(&mut open)).err();
+    let ended = lost_ranks::guarded(|| context.end(fault, open));
+    watchdog.end();
     // With them ends what they have started, before anybody hears that the run is over.
     context.rewards.clear();
     context.environments.clear();
     context.engines.clear();
+    let verdict = ended?;
     (context.emit)(Event::Done {
-        iteration: done,
-        stopped,
+        iteration: verdict.iteration,
+        stopped: verdict.is_stopped,
+        complete: verdict.is_complete,
         peak_memory: match context.device {
             Device::Cuda(ordinal) => device::memory(ordinal).map_or(0, |(taken, _)| taken),
             _ => device::peak_memory(),
@@ -115,104 +112,85 @@ pub fn run(job: &Job, party: Option<&Party>, emit: Emit, stop: &Arc<AtomicBool>)
 }
 
 impl Context<'_> {
-    /// All iterations with their evaluations; `done` counts those that ended.
-    fn training_loop(&mut self, done: &mut usize) -> Result<()> {
+    /// All iterations with their evaluations. If it fails, `open` has those that a save may need.
+    fn training_loop(&mut self, open: &mut VecDeque<OpenIteration>) -> Result<()> {
         let begun = self.beginning.iteration;
+        self.watchdog.stop().finished(begun);
         if !self.beginning.evaluated {
             self.evaluations(begun)?;
         }
-        // With `stale` rollouts iterations overlap, and each is reported when the calls of the next are done.
-        let mut unreported: Option<Ended> = None;
         for iteration in begun + 1..=self.last {
             // Sample, score and train.
-            let (mut ended, is_whole) = self.iterate(iteration)?;
-            if let Some(previous) = unreported.take() {
-                self.close(previous)?;
-                ended.start = Instant::now();
-            }
-            if !is_whole {
-                // The user interrupted it.
-                self.take_rest(&ended.rest, Scope::Step, iteration)?;
-                break;
-            }
-            *done = iteration;
+            self.watchdog.stop().reaches(iteration)?;
+            self.iterate(iteration, open)?;
 
-            // Report.
-            let evals = self.job.graph.evals.len();
-            let evaluates = (0..evals).any(|i| self.is_due(i, iteration));
-            let overlaps_next = ended.told.is_some() && !evaluates && iteration < self.last;
-            if overlaps_next {
-                unreported = Some(ended);
-            } else {
-                self.close(ended)?;
+            // Report. With `stale` rollouts iterations overlap, and each is reported when the calls of the next are done.
+            if open.len() > 1 {
+                self.close(open)?;
+                open[0].start = Instant::now();
+            }
+            if self.program.overlaps {
+                self.watchdog.stop().finished(iteration);
+            }
+            let evaluates = self.evaluates_after(iteration);
+            if !self.program.overlaps || evaluates || iteration == self.last {
+                self.close(open)?;
             }
 
             // Evaluate, then save on all ranks together. After the last iteration `run` saves.
-            let evaluated = self.evaluations(iteration)?;
-            let saves =
-                (evaluated || self.pace.due()) && iteration < self.last && !self.job.no_save;
-            if saves && self.reaches([iteration, 1 + evals, 0])? {
+            self.evaluations(iteration)?;
+            if (evaluates || self.saving.models.due()) && iteration < self.last && !self.job.no_save
+            {
                 // A run that resumes here needs the metrics of all earlier iterations.
-                if let Some(previous) = unreported.take() {
-                    self.close(previous)?;
-                }
-                self.save_or_warn(iteration);
+                self.close(open)?;
+                self.watchdog.stop().reaches(iteration + 1)?;
+                self.save_in_background(iteration)?;
             }
         }
         Ok(())
     }
 
-    /// The calls of one iteration; false when it was stopped before the last.
-    fn iterate(&mut self, iteration: usize) -> Result<(Ended, bool)> {
+    /// Opens an iteration and runs its calls.
+    fn iterate(&mut self, iteration: usize, open: &mut VecDeque<OpenIteration>) -> Result<()> {
         let start = Instant::now();
         if let Some(gpu_usage) = &self.gpu_usage {
             gpu_usage.begin();
         }
         let mut cursors = self.cursors.clone();
         let rows = self.step_rows(iteration, &mut cursors, |_| true)?;
-        let mut pass = self.begin(iteration, rows)?;
-        let done = self.refill(&mut pass, &mut cursors)?;
+        let (pass, before) = (self.begin(iteration, rows)?, self.position());
+        let index = open.len();
+        open.push_back(OpenIteration {
+            pass,
+            before,
+            start,
+            rest: vec![],
+            told: None,
+            moved_bytes: 0,
+        });
+        let OpenIteration {
+            pass, rest, told, ..
+        } = &mut open[index];
+        let done = self.refill(pass, &mut cursors)?;
         let mut list = self.program.step.clone();
-        let overlaps = self.program.overlaps;
-        let rest = if overlaps {
-            list.split_off(
+        if self.program.overlaps {
+            *rest = list.split_off(
                 self.program
                     .reports(&self.job.graph, &self.job.placement)
-                    .max(done.unwrap_or(0)),
-            )
-        } else {
-            vec![]
-        };
-        let is_whole = done.map_or(Ok(false), |done| {
-            self.run_list(&list[done..], Scope::Step, &mut pass)
-        })?;
-        let mut told = None;
-        if is_whole {
-            self.cursors = cursors;
-            self.states.extend(pass.next.drain());
-            told = overlaps.then(|| self.announce()).transpose()?;
+                    .max(done),
+            );
         }
-        let ended = Ended {
-            pass,
-            start,
-            rest,
-            told,
-        };
-        Ok((ended, is_whole))
+        self.run_list(&list[done..], Scope::Step, pass)?;
+        self.cursors = cursors;
+        self.states.extend(pass.next.drain());
+        *told = self.program.overlaps.then(|| self.announce()).transpose()?;
+        Ok(())
     }
 
-    /// Runs the step or an evaluation; false when the run ends before its last call.
-    fn run_list(&mut self, list: &[Instruction], scope: Scope, pass: &mut Pass) -> Result<bool> {
-        for (i, place) in self.places(list, scope, pass.iteration).iter().enumerate() {
-            if let Some(place) = place
-                && !self.reaches(*place)?
-            {
-                self.take_rest(&list[i..], scope, pass.iteration)?;
-                return Ok(false);
-            }
-            self.execute(list[i], scope, pass)?;
-        }
-        self.reaches_end(scope, pass.iteration)
+    /// Runs instructions of the step or of an evaluation.
+    fn run_list(&mut self, list: &[Instruction], scope: Scope, pass: &mut Pass) -> Result<()> {
+        list.iter()
+            .try_for_each(|instruction| self.execute(*instruction, scope, pass))
     }
 
     /// Runs one instruction of a list.
@@ -232,26 +210,31 @@ impl Context<'_> {
         iteration.is_multiple_of(self.job.graph.evals[eval].every) || iteration == self.last
     }
 
-    /// Runs the evaluations that are due at an iteration; true when there was one.
-    fn evaluations(&mut self, iteration: usize) -> Result<bool> {
+    fn evaluates_after(&self, iteration: usize) -> bool {
+        (0..self.job.graph.evals.len()).any(|eval| self.is_due(eval, iteration))
+    }
+
+    /// Whether no evaluation is left to run after an iteration that is finished.
+    fn is_evaluated(&self, iteration: usize) -> bool {
+        self.evaluated >= Some(iteration) || !self.evaluates_after(iteration)
+    }
+
+    /// Runs the evaluations that are due after an iteration.
+    fn evaluations(&mut self, iteration: usize) -> Result<()> {
         let mut report = Report {
             iteration,
             ..Report::default()
         };
-        let (mut ran, mut is_whole) = (false, true);
         for index in 0..self.job.graph.evals.len() {
             let eval = &self.job.graph.evals[index];
             if !self.is_due(index, iteration) {
                 continue;
             }
+            self.watchdog.stop().reaches(iteration + 1)?;
             let start = Instant::now();
             let mut pass = self.begin(iteration, self.eval_rows(index))?;
             let scope = Scope::Eval(index as u32);
-            if !self.run_list(&self.program.evals[index].clone(), scope, &mut pass)? {
-                is_whole = false;
-                break;
-            }
-            ran = true;
+            self.run_list(&self.program.evals[index].clone(), scope, &mut pass)?;
             if self.world.rank() > 0 {
                 continue;
             }
@@ -264,13 +247,13 @@ impl Context<'_> {
             report.total_seconds += part.total_seconds;
             report.sampled_tokens += part.sampled_tokens;
         }
-        self.evaluated = is_whole.then_some(iteration);
-        if ran && self.world.rank() == 0 {
-            self.retention.evaluated(&report);
+        self.evaluated = Some(iteration);
+        if self.evaluates_after(iteration) && self.world.rank() == 0 {
+            self.saving.evaluated(self.job, &report);
             self.write_metrics("eval", &report);
             (self.emit)(Event::Eval(report));
         }
-        Ok(ran)
+        Ok(())
     }
 
     fn write_metrics(&mut self, kind: &str, report: &Report) {

@@ -103,8 +103,12 @@ impl Pass {
         let mut named = measured(graph, train).into_iter().zip(finite);
         let own = named.by_ref().take(train.metrics.len());
         self.metrics.extend(own);
-        let is_shown =
-            |(name, value): &(String, Option<f64>)| value.is_some() || !name.ends_with(".balance");
+        let is_shown = |(name, value): &(String, Option<f64>)| {
+            value.is_some()
+                || ![".balance", ".skipped"]
+                    .iter()
+                    .any(|end| name.ends_with(end))
+        };
         self.late_metrics.extend(named.filter(is_shown));
     }
 
@@ -232,7 +236,7 @@ impl Drawn {
 fn measured(graph: &Graph, train: &Train) -> Vec<String> {
     let model = &graph.model(train.model).name;
     let drift = OwnSamples::of(graph, train).map(|_| "drift");
-    let late = ["loss", "grad_norm", "lr", "balance"]
+    let late = ["loss", "grad_norm", "lr", "balance", "skipped"]
         .into_iter()
         .chain(drift)
         .map(|what| format!("{model}.{what}"));

@@ -12,10 +12,10 @@ use rlhf_plan::kv_cache::CacheBudget;
 use serde::Serialize;
 use tch::Tensor;
 
+use super::Emit;
 use super::resume_state::Beginning;
-use super::{Emit, lost_ranks};
 use crate::fault::{Fault, Result};
-use crate::rendezvous::{Meeting, meet};
+use crate::rendezvous::{self, Meeting, Waits};
 use crate::sizes::SIZES;
 
 /// Fails on all ranks, naming what differs, unless every rank has the same program, params, seed and plan.
@@ -32,6 +32,7 @@ pub fn agree(job: &Job, world: &dyn World) -> Result<()> {
         ("--seed", digest(&job.seed)),
         ("--iterations", digest(&job.iterations)),
         ("--no-save", digest(&job.no_save)),
+        ("--skip-non-finite", digest(&job.skip_non_finite)),
         ("plan", digest(&job.placement)),
         (
             "state to resume from",
@@ -135,23 +136,19 @@ fn differing(ranks: &dyn Group, own: &[u64]) -> Result<Vec<usize>> {
         .collect())
 }
 
-/// The ranks of the run, after all have come and agreed on what it is.
-pub fn meet_and_agree(job: &Job, party: Option<&Party>, emit: Emit) -> Result<Meeting> {
-    let meeting = meet(
+/// The ranks of the run, after all have come.
+pub fn meet(job: &Job, party: Option<&Party>, emit: Emit) -> Result<Meeting> {
+    let meeting = rendezvous::meet(
         party,
         job.device,
-        Duration::from_secs_f64(job.patience),
+        (Duration::from_secs_f64(job.patience), Waits::Watched),
         emit,
     )?;
-    let Some(party) = party else {
-        return Ok(meeting);
-    };
-    if party.ranks != job.placement.ranks {
-        return Err(Fault::new(format!(
+    match party.filter(|party| party.ranks != job.placement.ranks) {
+        Some(party) => Err(Fault::new(format!(
             "the plan is for {} ranks; {} were started",
             job.placement.ranks, party.ranks
-        )));
+        ))),
+        None => Ok(meeting),
     }
-    lost_ranks::guarded(|| agree(job, &*meeting.world))?;
-    Ok(meeting)
 }

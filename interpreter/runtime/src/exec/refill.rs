@@ -13,25 +13,15 @@ use super::schedule::Cursors;
 use crate::fault::Result;
 
 impl Context<'_> {
-    /// Runs the step up to the condition of its `rounds:`, if it has one. Gives how many instructions that were; `None`
-    /// when the run ends before.
-    pub fn refill(&mut self, pass: &mut Pass, cursors: &mut Cursors) -> Result<Option<usize>> {
+    /// Runs the step up to the condition of its `rounds:`, if it has one. Gives how many instructions that were.
+    pub fn refill(&mut self, pass: &mut Pass, cursors: &mut Cursors) -> Result<usize> {
         let graph = &self.job.graph;
         let Some((refill, node)) = graph
             .refill
             .and_then(|refill| Some((refill, graph.node_of(refill.condition)?)))
         else {
-            return Ok(Some(0));
+            return Ok(0);
         };
-        // Rounds share their places in the order of the run, so a run that begins them ends behind them.
-        let place = graph
-            .order(Scope::Step)
-            .iter()
-            .take_while(|id| **id != node)
-            .count();
-        if !self.reaches([pass.iteration, 0, place])? {
-            return Ok(None);
-        }
         let last = self
             .program
             .step
@@ -71,7 +61,7 @@ impl Context<'_> {
         pass.hear_rounds(rounds);
         let name = format!("{}.rounds", graph.dag.node(node).name);
         pass.late_metrics.insert(name, count);
-        Ok(Some(list.len()))
+        Ok(list.len())
     }
 
     /// At least one.

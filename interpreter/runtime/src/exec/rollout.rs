@@ -29,6 +29,7 @@ use crate::generate::{self, CacheSize, Ending, Partner, Request, SampleKey};
 use crate::model::Peers;
 use crate::sizes::SIZES;
 use crate::value::{Data, Value, align};
+use crate::watchdog;
 
 /// What a model is asked, and the same as tokens.
 pub type Prompts = (Vec<Asked>, Vec<Arc<[u32]>>);
@@ -218,7 +219,14 @@ impl Context<'_> {
         };
         let (emit, name, iteration) = (&mut self.emit, &node.name, pass.iteration);
         let mut last = Instant::now();
+        let mut reached = generate::Progress::default();
         let mut poll = |progress: generate::Progress| {
+            // An engine is polled while it is waited for.
+            if std::mem::replace(&mut reached, progress) != progress
+                || rlhf_inputs::progress::is_given_up()
+            {
+                watchdog::step();
+            }
             if last.elapsed().as_millis() >= 250 {
                 last = Instant::now();
                 let (done, total) = (progress.tokens, progress.rows * max_tokens);

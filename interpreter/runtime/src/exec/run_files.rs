@@ -1,12 +1,12 @@
-//! What a run leaves on disk: metrics, samples, and the trained models as Hugging Face directories.
+//! What a run leaves on disk beside its checkpoints: metrics and samples.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use rlhf_inputs::{Message, untrusted};
-use rlhf_plan::job::{MetricsLine, RESUME, Report};
+use rlhf_plan::job::{MetricsLine, Report};
 use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -17,14 +17,21 @@ use crate::fault::{Fault, Result};
 /// Samples of one iteration that are kept; the rest of a large batch is not written.
 pub const SAMPLES: usize = 64;
 
+/// Bytes of lines that wait for a full disk at most; later ones are dropped.
+const UNWRITTEN: usize = 64 << 20;
+
 /// The files of a run directory that this rank writes.
 pub struct Record {
-    out: PathBuf,
-    metrics: File,
-    /// Opened with the first sample: a run on given responses has none.
-    samples: Option<File>,
+    metrics: Log,
+    samples: Log,
     /// Keeps others from going on with the run, even when the process that started this one is gone.
     _lock: File,
+}
+
+/// A file of JSON lines. Those that a full disk does not take wait in memory for the next try.
+struct Log {
+    path: PathBuf,
+    unwritten: String,
 }
 
 /// One sampled response.
@@ -68,136 +75,82 @@ impl Record {
         let lock = File::open(out)?;
         // A file system without locks cannot keep anybody away.
         let _ = flock(&lock, FlockOperation::NonBlockingLockShared);
+        let log = |name| Log {
+            path: out.join(name),
+            unwritten: String::new(),
+        };
+        let metrics = log("metrics.jsonl");
+        // A run on given responses has no samples, but every run has metrics.
+        untrusted::append(&metrics.path).map_err(|e| cannot_write(&metrics.path, &e))?;
         Ok(Record {
-            out: out.to_path_buf(),
-            metrics: open(&out.join("metrics.jsonl"))?,
-            samples: None,
+            metrics,
+            samples: log("samples.jsonl"),
             _lock: lock,
         })
     }
 
-    /// Takes away what a run needs to go on, when it has done all.
-    pub fn clear(&self) -> Result<()> {
-        let path = self.out.join(RESUME);
-        if path.exists() {
-            Ok(fs::remove_dir_all(path)?)
-        } else {
-            Ok(())
-        }
-    }
-
     /// Appends a line to `metrics.jsonl`. `kind` is `step` or `eval`.
     pub fn metrics(&mut self, kind: &str, report: &Report) -> Result<()> {
-        let path = self.out.join("metrics.jsonl");
-        if !path.exists() {
-            // Someone has removed it; an open file without a name would take every line and keep none.
-            self.metrics = open(&path)?;
-        }
-        let line = MetricsLine {
+        self.metrics.push(&MetricsLine {
             kind: kind.into(),
             report: report.clone(),
-        };
-        append(&mut self.metrics, &path, &line)
+        })?;
+        self.samples.flush().and(self.metrics.flush())
     }
 
-    /// Appends a line to `samples.jsonl`.
+    /// Adds a line for `samples.jsonl`, which is written with the metrics of its iteration.
     pub fn sample(&mut self, sample: &Sample) -> Result<()> {
-        let path = self.out.join("samples.jsonl");
-        let file = match self.samples.take().filter(|_| path.exists()) {
-            Some(file) => file,
-            None => open(&path)?,
-        };
-        append(self.samples.insert(file), &path, sample)
+        self.samples.push(sample)
     }
 
-    /// Makes a directory `<out>/<name>` of what `write` puts into an empty one. It is written beside its
-    /// place and renamed, so an earlier checkpoint survives whatever fails.
-    pub fn checkpoint(
-        &self,
-        name: &str,
-        write: impl FnOnce(&Path) -> Result<()>,
-    ) -> Result<PathBuf> {
-        let place = self.out.join(name);
-        let fresh = self.out.join(format!("{name}.new"));
-        let written = empty(&fresh).and_then(|()| {
-            write(&fresh)?;
-            Ok(File::open(&fresh)?.sync_all()?)
+    /// Puts all lines so far on the disk. A run that resumes does not write them again.
+    pub fn sync(&mut self) -> Result<()> {
+        for log in [&mut self.metrics, &mut self.samples] {
+            log.flush()?;
+            if log.path.exists() {
+                untrusted::append(&log.path)
+                    .and_then(|file| file.sync_data())
+                    .map_err(|e| cannot_write(&log.path, &e))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Log {
+    fn push(&mut self, line: &impl Serialize) -> Result<()> {
+        let text = serde_json::to_string(line).map_err(|e| Fault::new(e.to_string()))? + "\n";
+        if self.unwritten.len() < UNWRITTEN {
+            self.unwritten += &rlhf_inputs::big_integers::unwrap(&text);
+        }
+        Ok(())
+    }
+
+    /// The file is opened anew each time, in case someone has removed it.
+    fn flush(&mut self) -> Result<()> {
+        if self.unwritten.is_empty() {
+            return Ok(());
+        }
+        let appended = untrusted::append(&self.path).and_then(|mut file| {
+            let before = file.metadata()?.len();
+            let written = file.write_all(self.unwritten.as_bytes());
+            let mut whole = self.unwritten.len();
+            if written.is_err() {
+                // The part of a line that a full disk took would become one with the next.
+                let taken = file.metadata()?.len().saturating_sub(before) as usize;
+                whole = self
+                    .unwritten
+                    .bytes()
+                    .take(taken)
+                    .rposition(|byte| byte == b'\n')
+                    .map_or(0, |end| end + 1);
+                file.set_len(before + whole as u64)?;
+            }
+            self.unwritten.drain(..whole);
+            written
         });
-        if let Err(fault) = written {
-            // The unfinished directory would only take the space that is missing.
-            let _ = fs::remove_dir_all(&fresh);
-            let kept = if place.exists() {
-                "the earlier checkpoint is still there"
-            } else {
-                "there is no earlier one"
-            };
-            let message = format!(
-                "cannot save `{}`: {}; {kept}",
-                place.display(),
-                fault.diagnostic.message
-            );
-            return Err(Fault::new(message)
-                .help("free some space; a new run writes elsewhere with `--out`"));
-        }
-        self.put_in_place(&fresh, &place)
-            .map_err(|e| cannot_write(&place, &e))?;
-        Ok(place)
+        appended.map_err(|e| cannot_write(&self.path, &e))
     }
-
-    /// Gives `fresh` the name `place`; what was there goes. Where the system can exchange two names at
-    /// once, `place` is a complete checkpoint at every moment.
-    fn put_in_place(&self, fresh: &Path, place: &Path) -> std::io::Result<()> {
-        if !place.exists() {
-            fs::rename(fresh, place)?;
-        } else if exchange(fresh, place).is_ok() {
-            fs::remove_dir_all(fresh)?;
-        } else {
-            let old = place.with_extension("old");
-            if old.exists() {
-                fs::remove_dir_all(&old)?;
-            }
-            fs::rename(place, &old)?;
-            if let Err(e) = fs::rename(fresh, place) {
-                fs::rename(&old, place)?;
-                return Err(e);
-            }
-            fs::remove_dir_all(&old)?;
-        }
-        File::open(&self.out)?.sync_all()
-    }
-}
-
-#[cfg(target_os = "linux")]
-fn exchange(a: &Path, b: &Path) -> std::io::Result<()> {
-    use rustix::fs::{CWD, RenameFlags, renameat_with};
-    Ok(renameat_with(CWD, a, CWD, b, RenameFlags::EXCHANGE)?)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn exchange(_: &Path, _: &Path) -> std::io::Result<()> {
-    Err(std::io::ErrorKind::Unsupported.into())
-}
-
-fn open(path: &Path) -> Result<File> {
-    untrusted::append(path).map_err(|e| cannot_write(path, &e))
-}
-
-fn empty(dir: &Path) -> Result<()> {
-    if dir.exists() {
-        fs::remove_dir_all(dir)?;
-    }
-    Ok(untrusted::folder(dir)?)
-}
-
-fn append(file: &mut File, path: &Path, line: &impl Serialize) -> Result<()> {
-    let text = serde_json::to_string(line).map_err(|e| Fault::new(e.to_string()))? + "\n";
-    let text = rlhf_inputs::big_integers::unwrap(&text);
-    let length = file.metadata().map(|m| m.len());
-    file.write_all(text.as_bytes()).map_err(|e| {
-        // What a full disk took of the line would become one with the next.
-        let _ = length.and_then(|length| file.set_len(length));
-        cannot_write(path, &e)
-    })
 }
 
 fn cannot_write(path: &Path, e: &std::io::Error) -> Fault {

@@ -15,6 +15,11 @@ use crate::expr::{self, Env};
 use crate::fault::{Fault, Result};
 use crate::model::{AdamW, Model};
 
+/// The code of a loss, a gradient or a learning rate that no update may take in.
+const NOT_FINITE: &str = "R401";
+/// A schedule that ends at 0 may fall below it by this much through rounding.
+const ROUNDING: f64 = 1e-15;
+
 /// One optimizer step's numbers.
 #[derive(Clone, Debug)]
 pub struct Update {
@@ -57,20 +62,31 @@ pub fn update(
     micro_tokens: usize,
 ) -> Result<Update> {
     let measured = measure(graph, train, env, drawn, model, micro_tokens)?;
-    let _range = nvtx::range("optimizer step");
-    let grad_norm = step.optimizer.step(model, step.lr, step.clip_norm);
-    if !grad_norm.is_finite() {
+    let grad_norm = step.take(model);
+    measured.with_norm(grad_norm, graph, train)
+}
+
+impl Step<'_> {
+    /// Updates a model by its gradient, unless that is not finite. Gives the gradient's norm.
+    fn take(self, model: &mut Model) -> f64 {
+        let _range = nvtx::range("optimizer step");
+        self.optimizer.step(model, self.lr, self.clip_norm)
+    }
+}
+
+impl Update {
+    /// R401 for a norm that is not finite.
+    fn with_norm(self, grad_norm: f64, graph: &Graph, train: &Train) -> Result<Update> {
+        if grad_norm.is_finite() {
+            return Ok(Update { grad_norm, ..self });
+        }
         let message = format!(
             "the gradient of `train {}` became {grad_norm}",
             graph.model(train.model).name
         );
-        return Err(Fault::code("R401", message)
-            .help("a division by 0 or an `exp` of a large difference in the loss, or a learning rate that is too high, are the usual causes"));
+        Err(Fault::code(NOT_FINITE, message)
+            .help("a division by 0 or an `exp` of a large difference in the loss, or a learning rate that is too high, are the usual causes"))
     }
-    Ok(Update {
-        grad_norm,
-        ..measured
-    })
 }
 
 impl Context<'_> {
@@ -92,6 +108,16 @@ impl Context<'_> {
             );
         };
         let lr = expr::eval(graph, optim.lr, &pass.env)?.as_f64()?;
+        if !(lr.is_finite() && lr >= -ROUNDING) {
+            let message = format!(
+                "iteration {}: the learning rate of `{name}` is {lr:e}; it must be finite and at least 0",
+                pass.iteration
+            );
+            return Err(Fault::code(NOT_FINITE, message)
+                .at(graph.expr(optim.lr).span)
+                .help("`max(…, 0)` keeps a schedule from becoming negative"));
+        }
+        let lr = lr.max(0.0);
         for forward in &train.forwards {
             let drawn = pass.rollouts.get(&forward.rollout);
             self.check_readable(
@@ -133,22 +159,38 @@ impl Context<'_> {
                     lr,
                     clip_norm: optim.clip_norm,
                 };
-                let done = update(
+                let model = &mut held.model;
+                let done = measure(
                     graph,
                     train,
                     &mut env,
                     &drawn,
-                    &mut held.model,
-                    step,
+                    model,
                     self.sizes.pass_tokens,
                 )
-                .map_err(|f| at_iteration(f, pass.iteration).at(node.span))?;
+                .and_then(|measured| {
+                    let grad_norm = self.changes.make(
+                        self.watchdog.stop(),
+                        (train.model, pass.iteration),
+                        || {
+                            let grad_norm = step.take(model);
+                            Ok((grad_norm, grad_norm.is_finite()))
+                        },
+                    )?;
+                    measured.with_norm(grad_norm, graph, train)
+                });
+                let done = match done.map_err(|f| at_iteration(f, pass.iteration).at(node.span)) {
+                    Ok(done) => done,
+                    Err(fault) => {
+                        self.skip_update((id, &name), pass.iteration, fault)?;
+                        continue;
+                    }
+                };
                 if updates.is_empty()
                     && let Some(warning) = done.drift.and_then(|drift| drift.warning(graph, train))
                 {
                     self.warn_once(warning);
                 }
-                self.updated = true;
                 updates.push(done);
             }
         }
@@ -164,9 +206,61 @@ impl Context<'_> {
             .collect();
         numbers.extend([mean(&|u| u.loss), mean(&|u| u.grad_norm), lr]);
         numbers.push(mean(&|u| u.balance.unwrap_or(f64::NAN)));
+        let skipped = self
+            .skipped
+            .get(&name)
+            .into_iter()
+            .flatten()
+            .filter(|at| **at == pass.iteration)
+            .count();
+        numbers.push(if self.job.skip_non_finite > 0 {
+            skipped as f64
+        } else {
+            f64::NAN
+        });
         let drift = updates.first().and_then(|first| first.drift);
         numbers.push(drift.map_or(f64::NAN, |drift| drift.mean));
         pass.report_training(graph, train, &numbers);
+        Ok(())
+    }
+
+    /// Drops an update whose loss or gradient is not finite, if `--skip-non-finite` allows one more. Otherwise the fault is returned.
+    fn skip_update(
+        &mut self,
+        (id, name): (NodeId, &str),
+        iteration: usize,
+        mut fault: Fault,
+    ) -> Result<()> {
+        if fault.diagnostic.code != NOT_FINITE {
+            return Err(fault);
+        }
+        let (skipped, allowed) = (
+            self.skipped.entry(name.into()).or_default(),
+            self.job.skip_non_finite,
+        );
+        if skipped.len() >= allowed {
+            let way_out = format!(
+                "`--skip-non-finite {}` skips this update, also on resuming",
+                skipped.len() + 1
+            );
+            let help = fault.diagnostic.help.get_or_insert_default();
+            *help = if help.is_empty() {
+                way_out
+            } else {
+                format!("{help}. {way_out}")
+            };
+            return Err(fault);
+        }
+        skipped.push(iteration);
+        fault.diagnostic.message += &format!(
+            "; the update is skipped ({} of at most {allowed})",
+            skipped.len()
+        );
+        let model = &mut self.copies.get_mut(self.copies.id(id)?)?.model;
+        model.discard_gradient();
+        if model.peers.all.place() == 0 {
+            self.tell(fault);
+        }
         Ok(())
     }
 }

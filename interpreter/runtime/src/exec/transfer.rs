@@ -37,7 +37,7 @@ impl Context<'_> {
     /// Waits for the results of a node that ran elsewhere.
     pub fn receive(&mut self, id: NodeId, from: usize, pass: &mut Pass) -> Result<()> {
         let node = self.job.graph.dag.node(id);
-        self.begin_instruction(&node.name, pass.iteration)?;
+        self.begin_instruction(&node.name, pass.iteration);
         guarded(|| {
             let mut parcel = self.messages.receive(Topic::Results(id), from)?;
             let seconds = parcel.pop().ok_or_else(absent)?;
@@ -73,7 +73,7 @@ impl Context<'_> {
         }
         let declared = self.job.graph.model(model);
         let name = format!("move {}", declared.name);
-        self.begin_instruction(&name, pass.iteration)?;
+        self.begin_instruction(&name, pass.iteration);
         let shape = self.shape(model);
         let start = Instant::now();
         guarded(|| {

@@ -60,6 +60,7 @@ impl<'m> Decoder<'m> {
 
     /// Runs the layers here on one token for each place. The last stage has their hidden states after it.
     fn forward(&mut self, tokens: &[u32], places: &[TokenSlot]) -> Result<()> {
+        crate::watchdog::step();
         let (network, entry, past) = (&mut self.network, &self.entry, &mut self.past);
         mixer::begin(&mut past.states, places);
         for place in places {

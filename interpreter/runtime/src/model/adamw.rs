@@ -6,7 +6,8 @@ use tch::{Device, Kind, Tensor};
 
 use super::offload::OffloadBuffer;
 use super::ops::{ended, variant, wide};
-use super::{Model, gradients};
+use super::{Buffer, Model, gradients};
+use crate::fault::Result;
 
 /// Moments in f32 or in bytes, and f32 master weights where the model's own are narrower.
 ///
@@ -80,18 +81,45 @@ impl AdamW {
         self.steps
     }
 
-    /// Goes on after so many updates with the moments and exact weights of then, in the order of what this rank updates.
-    pub fn resume(&mut self, steps: i32, moments: [&Tensor; 2], exact: Option<&Tensor>) {
+    /// Resumes after so many updates. `fill` writes the stored numbers of a buffer into a tensor; the model gets its weights too.
+    pub fn resume(
+        &mut self,
+        model: &mut Model,
+        steps: i32,
+        fill: impl Fn(&Model, Buffer, &Tensor) -> Result<()>,
+    ) -> Result<()> {
         self.steps = steps;
-        let [first, second] = match self.first.kind() {
-            Kind::Uint8 => bytes::encoded(moments),
-            _ => moments.map(Tensor::shallow_clone),
-        };
-        self.first.copy_(&first);
-        self.second.copy_(&second);
-        if let (Some(master), Some(exact)) = (&mut self.master, exact) {
-            master.copy_(exact);
+        let is_in_bytes = self.first.kind() == Kind::Uint8;
+        let moments = [&self.first, &self.second].map(|own| {
+            if is_in_bytes {
+                Tensor::empty(own.size(), (Kind::Float, Device::Cpu))
+            } else {
+                own.shallow_clone()
+            }
+        });
+        fill(model, Buffer::First, &moments[0])?;
+        fill(model, Buffer::Second, &moments[1])?;
+        if is_in_bytes {
+            let [first, second] = bytes::encoded(moments.each_ref());
+            self.first.copy_(&first);
+            self.second.copy_(&second);
         }
+        match &self.master {
+            None => fill(model, Buffer::Weights, model.trained())?,
+            Some(master) => {
+                fill(model, Buffer::Master, master)?;
+                let mut at = 0;
+                for span in model.updated() {
+                    model
+                        .trained()
+                        .narrow(0, span.weights, span.len)
+                        .copy_(&master.narrow(0, at, span.len));
+                    at += span.len;
+                }
+            }
+        }
+        model.follow();
+        Ok(())
     }
 
     /// Moves its state to a device.

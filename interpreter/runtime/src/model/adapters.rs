@@ -23,7 +23,7 @@ pub struct Adapters {
 }
 
 /// Where adapters lie among their numbers: A and B of each target, then the head.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct AdapterMap {
     pub(super) rank: i64,
     pub(super) lora: Lora,
@@ -37,7 +37,7 @@ pub struct AdapterMap {
 }
 
 /// A linear layer with its adapter.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Target {
     /// `model.layers.0.self_attn.q_proj`
     pub(super) module: String,

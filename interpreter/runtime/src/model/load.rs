@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_checkpoint::adapter::STACKED;
 use rlhf_checkpoint::{composite, files};
+use rlhf_inputs::progress;
 use rlhf_lang::graph::Base;
 use tch::Tensor;
 
@@ -13,12 +14,13 @@ use super::config::Config;
 use super::merge_loss::MergeLoss;
 use super::parameter_map::ParameterMap;
 use super::peft::Changes;
-use super::save::{Bytes, write_tensors};
+use super::rectangle::Rectangle;
 use super::shard::Cut;
 use super::tensor_file::Shard;
 use super::tensor_order::Order as _;
+use super::weight_files::{Content, StoredTensor, WeightFiles};
 use super::weights::Parameter;
-use super::{Draws, Dtype, HeadKind, Model, Part, four_bits, random};
+use super::{Buffer, Draws, Dtype, HeadKind, Model, Part, four_bits, random};
 use crate::fault::{Fault, Result};
 
 /// What wrappers put into the names of the modules in them: PyTorch's compiler, its ways to train on several devices,
@@ -80,6 +82,14 @@ impl Checkpoint {
             checkpoint.config.tied &= !changes.parts_head(&checkpoint.config);
             checkpoint.changes = Some(changes);
         }
+        Ok(checkpoint)
+    }
+
+    /// A buffer of a resume state of format 1 or 2: a model of exactly this shape.
+    pub(super) fn of_state(dir: &Path, whole: &Config) -> Result<Checkpoint> {
+        // Runs once tied a head that they part now.
+        let checkpoint = Checkpoint::of(dir, whole.clone(), true)?;
+        checkpoint.check(None)?;
         Ok(checkpoint)
     }
 
@@ -171,8 +181,8 @@ impl Checkpoint {
         Ok(model)
     }
 
-    /// Writes this checkpoint's weights into `dir` with `model` as its decoder, under the names that they have here.
-    pub fn save_with(&self, model: &Model, dir: &Path) -> Result<()> {
+    /// The files of this checkpoint with another decoder, of shape `whole`, whose tensors keep the names that they have here.
+    pub fn weight_files(self, whole: &Config, dtype: Dtype, writers: usize) -> Result<WeightFiles> {
         let stored_name = |name: &str| match self.home.get(name) {
             Some(home) => {
                 let parts = home
@@ -183,36 +193,38 @@ impl Checkpoint {
             }
             None => composite::module_name(self.config.within, name),
         };
-        let mut tensors: Vec<_> = model
-            .choice_biases()
-            .map(|(name, biases)| (stored_name(&name), biases))
-            .collect();
-        let mut stacks: BTreeMap<String, (Vec<i64>, Vec<Bytes>)> = BTreeMap::new();
-        for parameter in &model.layout.parameters {
-            let (name, numbers) = (stored_name(&parameter.name), model.stored(parameter));
-            match self
+        let layout = ParameterMap::new(whole, &Cut::WHOLE);
+        let mut tensors: Vec<StoredTensor> = vec![];
+        for mut tensor in StoredTensor::of_decoder(whole, &layout, dtype) {
+            let stack = self
                 .home
-                .get(&parameter.name)
-                .filter(|home| home.block.is_some())
-            {
+                .get(&tensor.name)
+                .filter(|home| home.block.is_some());
+            tensor.name = stored_name(&tensor.name);
+            if let (Some(home), Content::Parameters(own)) = (stack, &tensor.content) {
                 // Experts lie in the model as they do in a stack.
-                Some(home) => stacks
-                    .entry(name)
-                    .or_insert((self.shape(parameter, home), vec![]))
-                    .1
-                    .push(numbers),
-                None => tensors.push((name, numbers)),
+                if let Some(StoredTensor {
+                    content: Content::Parameters(earlier),
+                    ..
+                }) = tensors.last_mut().filter(|last| last.name == tensor.name)
+                {
+                    earlier.extend(own);
+                    continue;
+                }
+                tensor.shape = self.shape(&layout.parameters[own[0]], home);
             }
+            tensors.push(tensor);
         }
-        tensors.extend(
-            stacks.into_iter().map(|(name, (shape, parts))| {
-                (name, Bytes::joined(model.flat.kind(), &shape, parts))
-            }),
-        );
         for Home { file, name, .. } in &self.others {
-            tensors.push((name.clone(), Bytes::of(self.files[*file].whole(name)?)));
+            let source = &self.files[*file];
+            tensors.push(StoredTensor {
+                name: name.clone(),
+                kind: source.kind(name)?,
+                shape: source.shape(name),
+                content: Content::Copied(*file),
+            });
         }
-        write_tensors(dir, files::WEIGHTS, tensors)
+        Ok(WeightFiles::of(layout, tensors, self.files, writers))
     }
 
     fn model(&self, dtype: Dtype, part: &Part) -> Result<Model> {
@@ -223,16 +235,56 @@ impl Checkpoint {
     fn filled(&self, dtype: Dtype, part: &Part, drawn: Option<&str>) -> Result<Model> {
         self.check(drawn)?;
         let model = Model::blank(&self.config, dtype, part)?;
+        if part.base == Base::Full {
+            self.fill(&model, Buffer::Weights, &model.flat)?;
+            return Ok(model);
+        }
         for parameter in &model.layout.parameters {
-            let Some(mut value) = self.base_parameter(parameter, dtype, part.base)? else {
-                continue;
-            };
-            if let Some(changes) = self.changes.as_ref().filter(|_| self.merges) {
-                value = changes.merged(parameter, value, dtype)?;
+            if let Some(whole) = self.parameter(parameter, dtype, part.base)? {
+                model.put(parameter, &whole);
             }
-            model.put(parameter, &value);
+            progress::advance();
         }
         Ok(model)
+    }
+
+    /// Fills a buffer of a model that is not in four bits: see [`Model::fill`]. A parameter that the adapter changes is read whole.
+    pub(super) fn fill(&self, model: &Model, buffer: Buffer, numbers: &Tensor) -> Result<()> {
+        let is_changed = |name: &str| {
+            let changes = self.changes.as_ref();
+            self.is_on_nf4()
+                || changes.is_some_and(|changes| {
+                    changes.replaces(name) || (self.merges && changes.adapts(name))
+                })
+        };
+        // The rectangles of a parameter follow each other.
+        let mut last: (String, Option<Tensor>) = Default::default();
+        model.fill(buffer, numbers, &mut |parameter, wanted| {
+            if !is_changed(&parameter.name) {
+                return self
+                    .home(&parameter.name)
+                    .map(|home| self.read(parameter, home, wanted))
+                    .transpose();
+            }
+            if last.0 != parameter.name {
+                last = (
+                    parameter.name.clone(),
+                    self.parameter(parameter, model.dtype, Base::Full)?,
+                );
+            }
+            Ok(last.1.as_ref().map(|whole| wanted.of(whole)))
+        })
+    }
+
+    /// A whole parameter with the adapter's change, for a model that holds its layers as `base`.
+    fn parameter(&self, parameter: &Parameter, dtype: Dtype, base: Base) -> Result<Option<Tensor>> {
+        let stored = self.base_parameter(parameter, dtype, base)?;
+        match self.changes.as_ref().filter(|_| self.merges) {
+            Some(changes) => stored
+                .map(|stored| changes.merged(parameter, stored, dtype))
+                .transpose(),
+            None => Ok(stored),
+        }
     }
 
     /// A whole parameter before the adapter's factors are added, for a model that holds its layers as `base`.
@@ -248,7 +300,11 @@ impl Checkpoint {
             .map(|changes| changes.replacement(parameter));
         let stored = match (replaced.transpose()?.flatten(), self.home(&parameter.name)) {
             (Some(replaced), _) => replaced,
-            (None, Some(home)) => self.read(parameter, home)?,
+            (None, Some(home)) => {
+                let shape = &parameter.extent.whole[..];
+                self.read(parameter, home, &Rectangle::whole(shape))?
+                    .reshape(shape)
+            }
             (None, None) => return Ok(None),
         };
         // A model in four bits rounds the stored numbers itself.
@@ -269,13 +325,21 @@ impl Checkpoint {
         }
     }
 
-    /// A parameter in the decoder's order.
-    fn read(&self, parameter: &Parameter, home: &Home) -> Result<Tensor> {
-        let (file, shape) = (&self.files[home.file], self.shape(parameter, home));
-        match home.block {
-            Some((index, _)) => file.read_block(&home.name, &shape, index, &parameter.extent.whole),
-            None => Ok(parameter.form.read(&file.read(&home.name, &shape)?)),
-        }
+    /// A rectangle of a parameter in the decoder's order.
+    fn read(&self, parameter: &Parameter, home: &Home, wanted: &Rectangle) -> Result<Tensor> {
+        let (file, shape, whole) = (
+            &self.files[home.file],
+            self.shape(parameter, home),
+            &parameter.extent.whole,
+        );
+        let first = home
+            .block
+            .map_or(0, |(index, _)| index as i64 * whole.iter().product::<i64>());
+        parameter
+            .form
+            .read_rectangle(whole, wanted, |columns, stored| {
+                file.read_rectangle((&home.name, &shape), (first, columns), stored)
+            })
     }
 
     /// The shape of the tensor that holds a parameter.
@@ -501,12 +565,6 @@ impl Model {
     pub fn load_scalar(dir: &Path, dtype: Dtype, draws: &Draws) -> Result<Model> {
         Checkpoint::open(dir, None)?.scalar(dtype, draws, &Part::whole())
     }
-
-    /// Reads a part of a model of exactly this shape that a run has kept.
-    pub(super) fn kept(dir: &Path, whole: &Config, dtype: Dtype, part: &Part) -> Result<Model> {
-        // Runs once tied a head that they part now.
-        Checkpoint::of(dir, whole.clone(), true)?.model(dtype, part)
-    }
 }
 
 /// The name that a tensor has in the family's class: without what wrappers put in, and with what all names of the body
@@ -528,7 +586,7 @@ fn more(count: usize) -> String {
 }
 
 /// The files with weights: one, or those that an index names.
-fn paths(dir: &Path) -> Result<Vec<PathBuf>> {
+pub(super) fn paths(dir: &Path) -> Result<Vec<PathBuf>> {
     let single = dir.join(files::WEIGHTS);
     let index = dir.join(files::INDEX);
     if single.is_file() {

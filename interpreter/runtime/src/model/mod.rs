@@ -10,6 +10,7 @@ mod adapters;
 mod attention;
 mod body;
 mod experts;
+mod fingerprint;
 mod flash;
 mod four_bits;
 mod gradients;
@@ -21,23 +22,26 @@ mod merge_loss;
 mod norm;
 mod offload;
 mod ops;
-pub mod optimizer_state;
+mod ownership;
 mod pack;
 mod parameter_map;
 mod peft;
 mod peft_export;
 pub mod projection;
 mod random;
+mod rectangle;
 mod replica_sums;
 mod save;
 mod scalar;
 mod shard;
 mod shard_map;
+pub mod stored_state;
 mod tensor_file;
 mod tensor_order;
 mod tensor_parallel;
 mod tensor_slice;
 mod weight_average;
+mod weight_files;
 pub mod weights;
 mod whole_head;
 mod zero;
@@ -66,20 +70,25 @@ pub use rlhf_checkpoint::{Config, HeadKind, architecture, config, names};
 pub use adamw::AdamW;
 pub use adapters::{AdapterMap, Adapters};
 pub use experts::Spread;
+pub use fingerprint::fingerprint;
 pub use groups::{Lost, Peers, connected};
 pub use head::Scores;
 pub use live::LivePass;
 pub use load::Checkpoint;
 pub(crate) use ops::embed_scale;
 pub(crate) use ops::gated_parts;
+pub use ownership::{ADAPTERS, OwnedPart, Replicas};
 pub use pack::{Packed, Sharing};
 pub use parameter_map::{ParameterMap, parameter_count};
 pub use random::Draws;
+pub use rectangle::Rectangle;
+pub(crate) use save::{Bytes, write_tensors};
 pub use scalar::{ScalarPass, States, Values};
 pub use shard::{Cut, Share};
 pub use shard_map::{Buffer, Matrices};
 pub use tensor_slice::{Extent, Held};
 pub use weight_average::Average;
+pub use weight_files::WeightFiles;
 pub use weights::{Layer, Weights};
 
 /// The type that parameters and matrix products are in. Norms, softmax and losses are in f32 at least.
@@ -415,6 +424,12 @@ impl Model {
         }
     }
 
+    /// Drops the gradient that passes have added up, without an update. All ranks of the mesh take part.
+    pub fn discard_gradient(&mut self) {
+        drop(self.settled_gradient());
+        self.follow();
+    }
+
     /// Moves all numbers to a device; `changed` says whether they may be others than when they last came from the host.
     ///
     /// A gradient goes, as it is zero between calls. A model with adapters and the frozen one that shares its base stay
@@ -427,15 +442,6 @@ impl Model {
         self.decoding.replace(None);
         self.offload_buffer.place(&mut self.flat, device, changed);
         self.view();
-    }
-
-    /// Whether all that is trained are finite numbers.
-    pub fn is_finite(&self) -> bool {
-        // One pass that needs no memory: NaN is the least and the largest wherever it is.
-        let (least, largest) = self.trained().aminmax(None, false);
-        [least, largest]
-            .iter()
-            .all(|x| x.double_value(&[]).is_finite())
     }
 
     /// Where each parameter lies.

@@ -1,86 +1,40 @@
-//! Writing a model's weights the way Hugging Face stores them.
+//! Writes safetensors and JSON files, complete or not at all.
 
 use std::borrow::Cow;
+use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::fs::{self, File};
 use std::path::Path;
 
+use rlhf_inputs::progress;
 use safetensors::tensor::{Dtype as Stored, View, serialize_to_file};
 use tch::{Kind, Tensor};
 
-use super::Model;
-use super::tensor_order::Order as _;
-use super::weights::Parameter;
 use crate::fault::{Fault, Result};
 
-impl Model {
-    /// Writes `model.safetensors` into `dir`, in the model's type; a tied head is not stored twice, and adapters
-    /// are merged.
-    ///
-    /// The file is complete or absent: it is written beside its place, synced, and renamed over what
-    /// was there, which survives any failure.
-    pub fn save(&self, dir: &Path) -> Result<()> {
-        let parameters = self.layout.parameters.iter();
-        let tensors = parameters.map(|p| (p.name.clone(), self.stored(p)));
-        write_tensors(
-            dir,
-            "model.safetensors",
-            tensors.chain(self.choice_biases()).collect(),
-        )
-    }
-
-    /// What a file holds beside the parameters of a whole model.
-    pub(super) fn choice_biases(&self) -> impl Iterator<Item = (String, Bytes<'_>)> {
-        self.config
-            .choice_biases()
-            .into_iter()
-            .filter_map(|(layer, name)| {
-                let routing = self.config.routing.as_ref()?;
-                let mut biases = routing.biases[layer].clone();
-                biases.resize(routing.experts, 0.0);
-                Some((name, Bytes::of(Tensor::from_slice(&biases))))
-            })
-    }
-
-    /// A parameter of a whole model as a file holds it.
-    pub(super) fn stored<'m>(&'m self, parameter: &'m Parameter) -> Bytes<'m> {
-        let kind = self.flat.kind();
-        Bytes::made(
-            kind,
-            &parameter.form.shape(&parameter.slot.shape),
-            move || {
-                let (_, numbers) = self
-                    .merged_piece(parameter)
-                    .expect("a whole model has every parameter");
-                parameter
-                    .form
-                    .stored(&numbers.to_kind(kind).view(&parameter.slot.shape[..]))
-            },
-        )
-    }
-}
-
-/// Writes tensors as a safetensors file, complete or not at all.
-pub(super) fn write_file(dir: &Path, name: &str, tensors: Vec<(String, Tensor)>) -> Result<()> {
-    write_tensors(
-        dir,
-        name,
-        tensors
-            .into_iter()
-            .map(|(name, tensor)| (name, Bytes::of(tensor)))
-            .collect(),
-    )
-}
-
-/// The same with tensors that are made one at a time.
-pub(super) fn write_tensors(dir: &Path, name: &str, tensors: Vec<(String, Bytes)>) -> Result<()> {
-    replace(dir, name, |path| {
+/// Writes a safetensors file of tensors that are made one at a time.
+pub(crate) fn write_tensors(dir: &Path, name: &str, tensors: Vec<(String, Bytes)>) -> Result<()> {
+    let failure = OnceCell::new();
+    let written = replace(dir, name, |path| {
         let format = HashMap::from([("format".to_string(), "pt".to_string())]);
+        let tensors = tensors.into_iter().map(|(name, bytes)| {
+            (
+                name,
+                Serialized {
+                    bytes,
+                    failure: &failure,
+                },
+            )
+        });
         serialize_to_file(tensors, Some(format), path).map_err(|e| match e {
             safetensors::SafeTensorError::IoError(e) => e,
             other => std::io::Error::other(other),
+        })?;
+        failure.get().map_or(Ok(()), |fault: &Fault| {
+            Err(std::io::Error::other(fault.to_string()))
         })
-    })
+    });
+    failure.into_inner().map_or(written, Err)
 }
 
 /// Writes a JSON file, complete or not at all.
@@ -117,8 +71,8 @@ fn unwritable(path: &Path, error: std::io::Error) -> Fault {
 }
 
 /// A tensor of a file, which is made when it is written.
-pub(super) struct Bytes<'t> {
-    make: Box<dyn Fn() -> Tensor + 't>,
+pub(crate) struct Bytes<'t> {
+    make: Box<dyn Fn() -> Result<Tensor> + 't>,
     stored: Stored,
     shape: Vec<usize>,
 }
@@ -130,18 +84,17 @@ impl<'t> Bytes<'t> {
         })
     }
 
-    /// Tensors of one type, one after another in one of this shape.
-    pub(super) fn joined(kind: Kind, shape: &[i64], parts: Vec<Bytes<'t>>) -> Self {
-        Bytes::made(kind, shape, move || {
-            Tensor::cat(
-                &parts.iter().map(|part| (part.make)()).collect::<Vec<_>>(),
-                0,
-            )
-        })
-    }
-
     /// A tensor of this type and shape, whose numbers `make` gives in order.
     pub(super) fn made(kind: Kind, shape: &[i64], make: impl Fn() -> Tensor + 't) -> Self {
+        Bytes::fetched(kind, shape, move || Ok(make()))
+    }
+
+    /// [`Bytes::made`] for numbers that may fail to come; then the file is not written.
+    pub(crate) fn fetched(
+        kind: Kind,
+        shape: &[i64],
+        make: impl Fn() -> Result<Tensor> + 't,
+    ) -> Self {
         Bytes {
             make: Box::new(make),
             stored: match kind {
@@ -156,23 +109,37 @@ impl<'t> Bytes<'t> {
     }
 }
 
-impl View for Bytes<'_> {
+/// A tensor for the serializer, which expects no failure: the first one is kept beside it.
+struct Serialized<'t, 'f> {
+    bytes: Bytes<'t>,
+    failure: &'f OnceCell<Fault>,
+}
+
+impl View for Serialized<'_, '_> {
     fn dtype(&self) -> Stored {
-        self.stored
+        self.bytes.stored
     }
 
     fn shape(&self) -> &[usize] {
-        &self.shape
+        &self.bytes.shape
     }
 
     fn data(&self) -> Cow<'_, [u8]> {
-        let mut bytes = vec![0; self.data_len()];
-        let tensor = (self.make)();
-        tensor.copy_data_u8(&mut bytes, tensor.numel());
+        progress::advance();
+        let mut bytes = vec![];
+        if self.failure.get().is_none() {
+            match (self.bytes.make)() {
+                Ok(tensor) => {
+                    bytes.resize(self.data_len(), 0);
+                    tensor.copy_data_u8(&mut bytes, tensor.numel());
+                }
+                Err(fault) => drop(self.failure.set(fault)),
+            }
+        }
         bytes.into()
     }
 
     fn data_len(&self) -> usize {
-        self.shape.iter().product::<usize>() * self.stored.bitsize() / 8
+        self.bytes.shape.iter().product::<usize>() * self.bytes.stored.bitsize() / 8
     }
 }

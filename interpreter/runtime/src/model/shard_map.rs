@@ -8,8 +8,9 @@ use rlhf_plan::reallocate::{Holding, Tile};
 
 use super::config::Config;
 use super::parameter_map::ParameterMap;
+use super::rectangle::Rectangle;
 use super::shard::Cut;
-use super::zero::{Shares, Storage};
+use super::zero::{Shares, Storage, length};
 
 /// The matrices of a model, in the order of the whole one's layout.
 #[derive(Debug)]
@@ -31,6 +32,68 @@ pub enum Buffer {
     Second,
     /// The exact weights of an average.
     Average,
+}
+
+impl Buffer {
+    /// Whether it has only what its rank updates, one span after another.
+    pub(super) fn is_optimizers(self) -> bool {
+        matches!(self, Buffer::Master | Buffer::First | Buffer::Second)
+    }
+}
+
+/// A rectangle of a parameter whose numbers are neighbours in a buffer.
+#[derive(Clone, Debug)]
+pub(super) struct Region {
+    /// The parameter, by its index in the layout.
+    pub index: usize,
+    /// Its place in the whole tensor.
+    pub rectangle: Rectangle,
+    /// Its first element in the parameter's slot.
+    pub offset: i64,
+    /// Its first element in the buffer.
+    pub at: i64,
+    /// Whether this rank speaks for it among the tensor-parallel ranks and stages that hold it.
+    pub is_counted: bool,
+}
+
+impl ParameterMap {
+    /// The regions of a span of the layout that begins at element `at` of a buffer.
+    pub(super) fn regions(&self, span: &Range<i64>, at: i64) -> Vec<Region> {
+        let mut regions = vec![];
+        let first = self
+            .parameters
+            .partition_point(|p| p.slot.offset + p.slot.len() <= span.start);
+        let inside = self
+            .parameters
+            .iter()
+            .enumerate()
+            .skip(first)
+            .take_while(|(_, p)| p.slot.offset < span.end);
+        for (index, parameter) in inside {
+            let extent = &parameter.extent;
+            let width = extent.columns.end - extent.columns.start;
+            let mut start = parameter.slot.offset;
+            for rows in &extent.rows {
+                let count = (rows.range.end - rows.range.start) * width;
+                let (from, to) = (start.max(span.start), (start + count).min(span.end));
+                for (lines, columns, before) in rectangles(from - start..to - start, width) {
+                    let moved = |range: Range<i64>, by: i64| range.start + by..range.end + by;
+                    regions.push(Region {
+                        index,
+                        rectangle: Rectangle {
+                            rows: moved(lines, rows.range.start),
+                            columns: moved(columns, extent.columns.start),
+                        },
+                        offset: from + before - parameter.slot.offset,
+                        at: at + from + before - span.start,
+                        is_counted: rows.counted,
+                    });
+                }
+                start += count;
+            }
+        }
+        regions
+    }
 }
 
 impl Matrices {
@@ -67,44 +130,24 @@ impl Matrices {
                     placed.collect()
                 }
             };
-            for span in spans {
-                self.add(&mut tiles, &layout, &span);
-            }
+            let regions = spans
+                .iter()
+                .flat_map(|(span, at)| layout.regions(span, *at));
+            tiles.extend(regions.map(|region| {
+                let parameter = &layout.parameters[region.index];
+                let unsigned = |range: &Range<i64>| range.start as u64..range.end as u64;
+                Tile {
+                    // Every part's parameters are the whole's.
+                    matrix: self.numbers[&parameter.name],
+                    rows: unsigned(&region.rectangle.rows),
+                    columns: unsigned(&region.rectangle.columns),
+                    at: region.at as u64,
+                    pitch: length(&parameter.extent.columns) as u64,
+                }
+            }));
         }
         Holding { rank, tiles }
     }
-
-    /// The tiles of neighbouring numbers of the layout that begin at an element of the buffer.
-    fn add(&self, tiles: &mut Vec<Tile>, layout: &ParameterMap, (span, at): &(Range<i64>, i64)) {
-        for parameter in &layout.parameters {
-            let extent = &parameter.extent;
-            let width = extent.columns.end - extent.columns.start;
-            let mut offset = parameter.slot.offset;
-            for rows in &extent.rows {
-                let count = (rows.range.end - rows.range.start) * width;
-                let (from, to) = (offset.max(span.start), (offset + count).min(span.end));
-                if from < to {
-                    let place = at + from - span.start;
-                    let own = from - offset..to - offset;
-                    for (lines, columns, before) in rectangles(own, width) {
-                        tiles.push(Tile {
-                            // Every part's parameters are the whole's.
-                            matrix: self.numbers[&parameter.name],
-                            rows: unsigned(rows.range.start, &lines),
-                            columns: unsigned(extent.columns.start, &columns),
-                            at: (place + before) as u64,
-                            pitch: width as u64,
-                        });
-                    }
-                }
-                offset += count;
-            }
-        }
-    }
-}
-
-fn unsigned(first: i64, range: &Range<i64>) -> Range<u64> {
-    (first + range.start) as u64..(first + range.end) as u64
 }
 
 /// Neighbouring elements of a matrix with `width` columns as rectangles, at most three: rows, columns, and how

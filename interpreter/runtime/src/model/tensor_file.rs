@@ -11,10 +11,14 @@ use safetensors::tensor::{Dtype as Stored, Metadata, TensorInfo};
 use tch::{Device, Kind, Tensor};
 
 use super::architecture::{SCALAR_HEAD, several_labels};
+use super::rectangle::Rectangle;
 use crate::fault::{Fault, Result};
 
 /// Bytes of two tensors that are compared, or of one that are read, at a time.
 const PIECE: usize = 1 << 20;
+
+/// Bytes of one sample of a tensor.
+const SAMPLE: usize = 512;
 
 /// An open safetensors file.
 pub(super) struct Shard {
@@ -147,27 +151,63 @@ impl Shard {
 
     /// A tensor that is in the file, as it is there; it may hold indices.
     pub(super) fn whole(&self, name: &str) -> Result<Tensor> {
+        self.read_as(name, &self.shape(name), self.kind(name)?)
+    }
+
+    /// The type of a tensor that is in the file.
+    pub(super) fn kind(&self, name: &str) -> Result<Kind> {
         match self.tensors[name].dtype {
-            Stored::I64 => self.read_as(name, &self.shape(name), Kind::Int64),
-            _ => self.read(name, &self.shape(name)),
+            Stored::I64 => Ok(Kind::Int64),
+            _ => self.expect(name, &self.shape(name)),
         }
     }
 
-    /// One of the matrices of this shape that follow each other in a tensor of the shape `all`.
-    pub(super) fn read_block(
+    /// A rectangle of a matrix with so many `columns` that begins at element `first` of a tensor of this shape. No other bytes are
+    /// read.
+    pub(super) fn read_rectangle(
         &self,
-        name: &str,
-        all: &[i64],
-        index: usize,
-        shape: &[i64],
+        (name, shape): (&str, &[i64]),
+        (first, columns): (i64, i64),
+        rectangle: &Rectangle,
     ) -> Result<Tensor> {
-        let kind = self.expect(name, all)?;
-        let size = shape.iter().product::<i64>() as usize * kind.elt_size_in_bytes();
-        self.tensor(
-            self.tensors[name].data_offsets.0 + index * size,
-            shape,
-            kind,
-        )
+        let kind = self.expect(name, shape)?;
+        let width = kind.elt_size_in_bytes();
+        let start = |row: i64| {
+            self.tensors[name].data_offsets.0
+                + (first + row * columns + rectangle.columns.start) as usize * width
+        };
+        let [rows, own] = rectangle.shape();
+        if own == columns {
+            return self.tensor(start(rectangle.rows.start), &[rows, own], kind);
+        }
+        let tensor = Tensor::f_empty([rows, own], (kind, Device::Cpu))?;
+        let row_bytes = own as usize * width;
+        let together = (PIECE / row_bytes.max(1)).max(1);
+        for before in (0..rows).step_by(together) {
+            let count = (rows - before).min(together as i64);
+            let mut bytes = vec![0; count as usize * row_bytes];
+            for (row, bytes) in (rectangle.rows.start + before..).zip(bytes.chunks_mut(row_bytes)) {
+                self.bytes(start(row), bytes)?;
+            }
+            tensor
+                .narrow(0, before, count)
+                .copy_(&Tensor::f_from_data_size(&bytes, &[count, own], kind)?);
+        }
+        Ok(tensor)
+    }
+
+    /// So many evenly spaced samples of a tensor's bytes, with its first and last; all bytes of a small one.
+    pub(super) fn samples(&self, name: &str, count: usize) -> Result<Vec<u8>> {
+        let (from, to) = self.tensors[name].data_offsets;
+        let mut bytes = vec![0; (count * SAMPLE).min(to - from)];
+        let left_out = to - from - bytes.len();
+        for (i, sample) in bytes.chunks_mut(SAMPLE).enumerate() {
+            self.bytes(
+                from + i * SAMPLE + left_out * i / (count - 1).max(1),
+                sample,
+            )?;
+        }
+        Ok(bytes)
     }
 
     fn read_as(&self, name: &str, shape: &[i64], kind: Kind) -> Result<Tensor> {

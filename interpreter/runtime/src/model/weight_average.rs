@@ -32,13 +32,6 @@ impl Average {
         self.exact.as_ref()
     }
 
-    /// Goes on from exact weights, in the order of [`Model::flat`].
-    pub fn resume(&mut self, exact: &Tensor) {
-        if let Some(own) = &mut self.exact {
-            own.copy_(exact);
-        }
-    }
-
     /// Moves its numbers to a device.
     pub fn place(&mut self, device: Device) {
         if let Some(exact) = &mut self.exact {

@@ -14,6 +14,7 @@ use super::groups::{Coming, gathered, gathering, own_rows};
 use super::parameter_map::ParameterMap;
 use super::projection::Projection;
 use super::weights::{Layer, Parameter, Slot};
+use crate::watchdog;
 
 /// How a buffer of a model's numbers lies on one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +67,34 @@ impl Shares {
                 1 => 0,
                 _ => zero,
             },
+        }
+    }
+
+    /// These shares under ZeRO-1 at least.
+    pub(super) fn divided(&self) -> Shares {
+        Shares {
+            zero: self.zero.max(u8::from(self.count > 1)),
+            ..self.clone()
+        }
+    }
+
+    /// Gives every replica the numbers that the others update of a buffer that lies as the weights do.
+    pub(super) fn all_gather(&self, buffer: &Tensor, data: &dyn Group) {
+        if self.zero == 0 {
+            return;
+        }
+        let begun = self
+            .buckets(self.weights())
+            .into_iter()
+            .map(|(start, len)| {
+                let (whole, own) = (buffer.narrow(0, start, len), self.own(len));
+                (
+                    gathering(data, &whole.narrow(0, own.start, length(&own)), len),
+                    whole,
+                )
+            });
+        for (coming, mut whole) in one_ahead(begun) {
+            whole.copy_(&coming.wait());
         }
     }
 
@@ -241,6 +270,7 @@ impl Model {
         order: impl Iterator<Item = usize>,
     ) -> impl Iterator<Item = (usize, Lent<'_>)> {
         let begun = order.map(|i| {
+            watchdog::step();
             (
                 i,
                 self.is_shared()
@@ -344,23 +374,6 @@ impl Model {
 
     /// Gives every replica the weights that the others have updated.
     pub(super) fn share_updates(&self) {
-        let shares = &self.shares;
-        if shares.zero == 0 {
-            return;
-        }
-        let data = &*self.peers.data;
-        let begun = shares
-            .buckets(shares.weights())
-            .into_iter()
-            .map(|(start, len)| {
-                let (whole, own) = (self.flat.narrow(0, start, len), shares.own(len));
-                (
-                    gathering(data, &whole.narrow(0, own.start, length(&own)), len),
-                    whole,
-                )
-            });
-        for (coming, mut whole) in one_ahead(begun) {
-            whole.copy_(&coming.wait());
-        }
+        self.shares.all_gather(&self.flat, &*self.peers.data);
     }
 }

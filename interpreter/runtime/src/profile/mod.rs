@@ -25,7 +25,7 @@ use crate::device::peak_memory;
 use crate::exec::Emit;
 use crate::fault::{Fault, Result};
 use crate::model::{Config, Dtype, HeadKind, Model};
-use crate::rendezvous::{Meeting, meet};
+use crate::rendezvous::{Meeting, Waits, meet};
 use timing::Turns;
 
 /// Ranks measure the same for as long, so none waits long for another.
@@ -39,7 +39,7 @@ const MORE: usize = 4;
 pub fn run(job: &ProfileJob, party: Option<&Party>, emit: Emit) -> Result<()> {
     tch::set_num_threads(job.threads.max(1) as i32);
     parallel::set_threads(job.threads.max(1)).map_err(Fault::new)?;
-    let Meeting { world, device, .. } = meet(party, job.device, PATIENCE, emit)?;
+    let Meeting { world, device, .. } = meet(party, job.device, (PATIENCE, Waits::Limited), emit)?;
     let process = match device {
         Device::Cuda(ordinal) => {
             // The first matrix product brings its library's workspace.

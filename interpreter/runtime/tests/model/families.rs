@@ -14,7 +14,9 @@ fn a_saved_model_is_the_file_that_was_loaded() -> Outcome {
         let model = Model::load(&folder(name), Dtype::F32)?;
         let dir = tempfile::tempdir()?;
         match model.config.within {
-            Some(_) => Checkpoint::open(&folder(name), None)?.save_with(&model, dir.path())?,
+            Some(_) => Checkpoint::open(&folder(name), None)?
+                .weight_files(&model.config, Dtype::F32, 1)?
+                .write_all(dir.path(), &model)?,
             None => model.save(dir.path())?,
         }
         let read = |dir: &std::path::Path| -> Result<Vec<(String, Tensor)>, tch::TchError> {

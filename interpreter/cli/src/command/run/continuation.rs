@@ -3,13 +3,13 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use rlhf_plan::job::{JOB, RESUME};
+use rlhf_plan::job::JOB;
 
 use crate::args::Run;
 use crate::manifest::{self, Manifest};
 use crate::outcome::{Outcome, Stop};
 use crate::program;
-use crate::resume::StoredRun;
+use crate::resume::{self, StoredRun};
 use crate::rundir;
 use crate::shell;
 
@@ -19,7 +19,7 @@ pub fn settled(args: &Run) -> Outcome<Option<Run>> {
     let Some(dir) = args.out.as_ref().filter(|_| args.continues) else {
         return Ok(Some(args.clone()));
     };
-    let saved = dir.join(RESUME).exists();
+    let saved = resume::has_state(dir);
     let manifest = match Manifest::read(dir) {
         Ok(manifest) => Some(manifest),
         // Before the manifest is there, nothing has happened that a new run would not do again.
@@ -70,7 +70,7 @@ pub fn settled(args: &Run) -> Outcome<Option<Run>> {
 
 /// Whether the run in a directory had `--no-save`. It left no model, however far it came.
 fn saved_nothing(dir: &Path) -> bool {
-    let job = crate::resume::json::<serde_json::Value>(dir, JOB);
+    let job = resume::json::<serde_json::Value>(dir, JOB);
     job.is_ok_and(|job| job["no_save"] == true)
 }
 

@@ -1,6 +1,6 @@
 //! Follows the ranks until they have ended, and says how.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -11,17 +11,19 @@ use rlhf_lang::source::Span;
 use rlhf_plan::job::{Event, Job};
 use rlhf_reports::{Run, curves_svg};
 
+use super::heartbeat::{HEARTBEAT, Heartbeat, Silence};
 use super::publish::{self, Pushing};
 use crate::disk;
 use crate::events::{Inbox, Message};
 use crate::launch::{Cause, Launcher, Ranks, Share, Verb};
 use crate::manifest::{Manifest, RunOutcome};
 use crate::outcome::{Outcome, Stop};
+use crate::resume;
 use crate::terminal::{Terminal, summary};
 use crate::track::Trackers;
 
 /// What a shell gives a command that an interrupt ended.
-const INTERRUPTED: u8 = 130;
+pub const INTERRUPTED: u8 = 130;
 
 /// How long ranks may go on when nothing is left to do for them. Those that miss one that has failed notice it
 /// themselves, mostly at once.
@@ -53,6 +55,8 @@ pub struct Ended {
     pub code: u8,
     /// How often the user interrupted.
     pub interrupts: usize,
+    /// Whether it failed with R402, so that starting its ranks again may help.
+    pub lost_a_rank: bool,
 }
 
 /// What becomes of a run when files have changed.
@@ -60,7 +64,7 @@ pub struct Ended {
 pub enum Course {
     /// It goes on.
     On,
-    /// It ends after its current call.
+    /// It saves and ends.
     End,
 }
 
@@ -101,9 +105,16 @@ impl Start {
             &[]
         };
         let trackers = Trackers::start(tracked, &job);
-        let mut interrupts = listen(
+        let Heard {
+            mut interrupts,
+            is_abandoned,
+            frozen,
+        } = listen(
             &mut ranks,
-            &share,
+            (
+                &share,
+                Heartbeat::new(Duration::from_secs_f64(job.patience)),
+            ),
             &mut terminal,
             (&trackers, pushing.as_ref()),
             inbox,
@@ -111,9 +122,12 @@ impl Start {
         )?;
         terminal.close();
         let seconds = start.elapsed().as_secs_f64();
-        let good = ranks.good() && terminal.history.failure.is_none();
-        if !good && terminal.history.failure.is_none() && interrupts < 2 {
-            let why = failure(&job, &share, &ranks);
+        let good =
+            ranks.good() && terminal.history.failure.is_none() && !is_abandoned && frozen.is_none();
+        let why = (!good && !is_abandoned)
+            .then(|| frozen.unwrap_or_else(|| failure(&job, &share, &ranks)));
+        let lost_a_rank = why.as_ref().is_some_and(|why| why.code == "R402");
+        if let Some(why) = why.filter(|_| terminal.history.failure.is_none()) {
             match ranks.cause() {
                 // Rank 0's process, or that of the rank that failed, says more.
                 Some((_, Cause::Lost(..))) if share.first > 0 => {
@@ -122,16 +136,24 @@ impl Start {
                 _ => terminal.event(Event::Diagnostic(why)),
             }
         }
-        if good
-            && interrupts < 2
-            && let Some(rank) = ranks.killed().first()
-        {
+        if good && let Some(rank) = ranks.killed().first() {
             terminal.problem(&format!(
                 "rank {rank} did not end when the run was done, so it was ended\n"
             ));
         }
         if let Some(mut manifest) = manifest {
-            record(out, &terminal, &mut manifest, good, seconds);
+            let is_recorded = record(out, &terminal, &mut manifest, good, seconds);
+            // Only now: without both the state and a finished manifest, `--continue` would begin again.
+            if good
+                && ranks.complete()
+                && is_recorded
+                && let Err(error) = resume::remove_state(out)
+            {
+                terminal.problem(&format!(
+                    "the resume state in {} cannot be removed: {error}\n",
+                    out.display()
+                ));
+            }
             publish::cards(out, &terminal);
         }
         if good || !terminal.history.steps.is_empty() {
@@ -139,20 +161,19 @@ impl Start {
                 terminal.always(&line);
             }
         }
-        // What follows in `a && b` was to have the whole of `a`, though the model is saved.
-        let cut = good && interrupts > 0 && terminal.history.stopped;
         if let Some(pushing) = pushing.as_mut().filter(|_| interrupts < 2) {
             pushing.wait(&terminal);
         }
-        let is_due = good && interrupts == 0 && !terminal.history.stopped;
+        let is_due = good && interrupts == 0 && !ranks.stopped();
         let is_pushed = pushing
             .filter(|_| is_due)
             .is_none_or(|pushing| pushing.finish(out, &mut terminal));
-        let code = match (good, interrupts) {
-            _ if cut => INTERRUPTED,
+        let code = match (good, is_abandoned) {
+            // A scheduler, and the `b` of `a && b`, take 0 for a complete run.
+            (true, _) if ranks.stopped() => INTERRUPTED,
             (true, _) => u8::from(!is_pushed),
-            (false, 2..) => INTERRUPTED,
-            (false, _) => 1,
+            (false, true) => INTERRUPTED,
+            (false, false) => 1,
         };
         if good {
             trackers.succeed();
@@ -160,32 +181,44 @@ impl Start {
         if interrupts < 2 {
             interrupts += usize::from(trackers.finish(&terminal, inbox));
         }
-        Ok(Ended { code, interrupts })
+        Ok(Ended {
+            code,
+            interrupts,
+            lost_a_rank,
+        })
     }
 }
 
-/// Passes events on until all ranks have ended; gives the number of interrupts.
+/// The events of a run that decide on its end, beside the words of its ranks.
+#[derive(Default)]
+struct Heard {
+    interrupts: usize,
+    /// Whether an interrupt ended the ranks without a save: a second one, or one before there was anything to save.
+    is_abandoned: bool,
+    /// The error for ranks that were ended because all of them were frozen.
+    frozen: Option<Diagnostic>,
+}
+
+/// Passes events on until all ranks have ended.
 fn listen(
     ranks: &mut Ranks,
-    share: &Share,
+    (share, mut heartbeat): (&Share, Heartbeat),
     terminal: &mut Terminal,
     (trackers, pushing): (&Trackers, Option<&Pushing>),
     inbox: &mut Inbox,
     decide: Decide,
-) -> Outcome<usize> {
-    let mut interrupts = 0;
+) -> Outcome<Heard> {
+    let mut heard = Heard::default();
     let mut course = Course::On;
-    let mut warned = BTreeSet::new();
+    let mut warned = BTreeMap::new();
     // From when on ranks that still run are ended.
     let mut limit = None;
     while ranks.running() {
-        let message = match limit {
-            Some(moment) => inbox.next_before(moment),
-            None => Some(inbox.next()),
-        };
+        let message = inbox.next_before(Instant::now() + HEARTBEAT);
         trackers.show(terminal);
         match message {
             Some(Message::Event(rank, event)) => {
+                heartbeat.heard();
                 ranks.hear(rank, &event);
                 if let Some(pushing) = pushing {
                     pushing.hear(&event, terminal);
@@ -196,14 +229,12 @@ fn listen(
             }
             Some(Message::Ended(rank, end)) => ranks.ended(rank, end),
             Some(Message::Interrupt) => {
-                interrupts += 1;
-                if interrupts == 1 {
+                heard.interrupts += 1;
+                if heard.interrupts == 1 && ranks.ready() {
                     ranks.stop();
-                    terminal.notice(
-                        "stopping after the current call or, once models change, after the iteration; press again \
-                         to quit now\n",
-                    );
+                    terminal.notice("saving and stopping, after this iteration if it has changed a model; press again to quit now\n");
                 } else {
+                    heard.is_abandoned = true;
                     ranks.kill();
                 }
             }
@@ -212,15 +243,20 @@ fn listen(
                 if decided == Course::End && course == Course::On {
                     course = Course::End;
                     ranks.stop();
-                    terminal.notice(
-                        "the program has changed: stopping after the current call or iteration\n",
-                    );
+                    terminal.notice("the program has changed: saving and stopping\n");
                 }
             }
-            None => {
-                ranks.kill();
-                limit = None;
-            }
+            None => match heartbeat.missed(ranks, share) {
+                Some(Silence::Long(warning)) => terminal.event(Event::Diagnostic(warning)),
+                Some(Silence::TooLong(error)) => {
+                    heard.frozen = Some(error);
+                    ranks.kill();
+                }
+                None => {}
+            },
+        }
+        if limit.is_some_and(|limit| Instant::now() >= limit) {
+            ranks.kill();
         }
         // A rank that is alone ends by itself.
         if share.ranks > 1 && limit.is_none() && ranks.over() {
@@ -228,21 +264,24 @@ fn listen(
             limit = Some(Instant::now() + GRACE);
         }
     }
-    Ok(interrupts)
+    Ok(heard)
 }
 
 /// Whether an event is shown as it comes. Rank 0 speaks for all. Of several ranks' errors only the first is
-/// shown, when it is known; their warnings once for each place in the program.
+/// shown, when it is known; their warnings from the first rank that has one for a place in the program.
 fn shown(
     event: &Event,
     rank: usize,
     share: &Share,
-    warned: &mut BTreeSet<(String, Option<Span>)>,
+    warned: &mut BTreeMap<(String, Option<Span>), usize>,
 ) -> bool {
     match event {
         _ if share.ranks == 1 => true,
         Event::Diagnostic(d) if d.level == Level::Error => false,
-        Event::Diagnostic(d) => warned.insert((d.code.clone(), d.span())) || rank == 0,
+        Event::Diagnostic(d) => {
+            *warned.entry((d.code.clone(), d.span())).or_insert(rank) == rank
+                || (rank == 0 && d.code != "R402")
+        }
         _ => rank == 0,
     }
 }
@@ -286,7 +325,14 @@ fn failure(job: &Job, share: &Share, ranks: &Ranks) -> Diagnostic {
     })
 }
 
-fn record(out: &Path, terminal: &Terminal, manifest: &mut Manifest, good: bool, seconds: f64) {
+/// Finishes the manifest and draws the curves; gives whether the manifest was written.
+fn record(
+    out: &Path,
+    terminal: &Terminal,
+    manifest: &mut Manifest,
+    good: bool,
+    seconds: f64,
+) -> bool {
     let history = &terminal.history;
     let iteration = history.steps.last().map_or(0, |r| r.iteration);
     let outcome = RunOutcome {
@@ -316,10 +362,12 @@ fn record(out: &Path, terminal: &Terminal, manifest: &mut Manifest, good: bool, 
         Some(svg) => disk::put(&out.join("curves.svg"), svg.as_bytes()),
         None => Ok(()),
     };
+    let is_recorded = written.is_ok();
     for error in [written.err(), drawn.err()].into_iter().flatten() {
         terminal.problem(&format!(
             "the run directory {} cannot be written: {error}\n",
             out.display()
         ));
     }
+    is_recorded
 }

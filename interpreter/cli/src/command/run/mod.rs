@@ -2,12 +2,14 @@
 
 mod continuation;
 mod follow;
+mod heartbeat;
 mod help;
 mod keep;
 mod models;
 mod prepare;
 mod publish;
-mod restart;
+mod restarts;
+mod watching;
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -34,6 +36,7 @@ use crate::resume::StoredRun;
 use crate::rundir;
 use crate::shipped_data;
 use crate::watch;
+use follow::Ended;
 use prepare::start;
 
 /// Compiles, finds the models, makes the run directory, starts the rank and follows it to its end.
@@ -51,36 +54,59 @@ pub fn run(args: &Run) -> Outcome<u8> {
     let launched = launched.as_ref();
     if args.watch {
         return match launched {
-            None => restart::again(args),
+            None => watching::again(args),
             Some(_) => Err(Stop::usage(
                 "a run that a cluster started cannot restart",
                 "omit `--watch`, or run the program on one machine",
             )),
         };
     }
-    let asked = args;
+    restarts::run(args, launched)
+}
+
+/// One start of the ranks: how it ended, and its run directory if it got as far as having one.
+fn attempt(
+    asked: &Run,
+    launched: Option<&LauncherEnv>,
+    inbox: &mut Option<Inbox>,
+) -> Outcome<(Ended, Option<PathBuf>)> {
+    let unstarted = |code| {
+        Ok((
+            Ended {
+                code,
+                interrupts: 0,
+                lost_a_rank: false,
+            },
+            None,
+        ))
+    };
     let Some(args) = &continuation::settled(asked)? else {
         let out = asked.out.as_deref().unwrap_or(Path::new("."));
         output::err(&format!(
             "`{}` has done all its iterations\n",
             out.display()
         ));
-        return Ok(0);
+        return unstarted(0);
     };
     let Some(checked) = Examined::new(args, launched)?.checked(args, launched)? else {
-        return Ok(1);
+        return unstarted(1);
     };
-    let mut inbox = inbox()?;
-    let ended = start(args, launched, &checked)
-        .and_then(|run| run.follow(&mut inbox, &mut follow::to_the_end));
+    // Signals are handled from here on.
+    let inbox = match inbox {
+        Some(inbox) => inbox,
+        None => inbox.insert(self::inbox()?),
+    };
+    let ended = start(args, launched, &checked).and_then(|run| {
+        let out = PathBuf::from(&run.job.out);
+        Ok((run.follow(inbox, &mut follow::to_the_end)?, Some(out)))
+    });
     match ended {
-        Ok(ended) => Ok(ended.code),
         // What has a place in the program is drawn over it.
         Err(Stop::Failed(d)) => {
             show(args, launched, &checked.sources, &[*d]);
-            Ok(1)
+            unstarted(1)
         }
-        Err(stop) => Err(stop),
+        ended => ended,
     }
 }
 

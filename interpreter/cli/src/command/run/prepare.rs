@@ -15,7 +15,7 @@ use serde::Serialize;
 use super::follow::Start;
 use super::publish::Pushing;
 use super::{Checked, continuation, keep, models, show};
-use crate::args::{Plan, Run};
+use crate::args::Run;
 use crate::cluster;
 use crate::datacheck;
 use crate::disk;
@@ -62,7 +62,9 @@ pub(super) fn start(
     let each = machine::threads(share.count, share.beside);
     bearable(&share)?;
     // Sums of other numbers of threads or micro-batches differ in their last bits.
-    let same = earlier.as_ref().filter(|_| args.plan == Plan::default());
+    let same = earlier
+        .as_ref()
+        .filter(|earlier| earlier.job.placement == *placement);
     let threads = match args.threads {
         Some(threads) => threads.into(),
         None => same.map_or(each, |earlier| earlier.job.threads),
@@ -110,7 +112,16 @@ pub(super) fn start(
     let out = directory(args, launched, checked)?;
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.into());
     let text = |path: PathBuf| path.display().to_string();
+    let counted: Vec<u64> = (0..ranks)
+        .map(|rank| forecast.of(rank).map_or(0, Held::total))
+        .collect();
     let job = Job {
+        snapshot_memory: snapshot_memory(*device, &counted, share.beside),
+        skip_non_finite: args
+            .skip_non_finite
+            .or(stored.map(|job| job.skip_non_finite))
+            .unwrap_or(0),
+        allows_other_weights: args.allow_other_weights,
         placement: placement.clone(),
         graph: resolved,
         checkpoints: checkpoints
@@ -129,9 +140,7 @@ pub(super) fn start(
             .map(|earlier| text(absolute(&earlier.dir.join(RESUME)))),
         iterations: args.iterations,
         device: *device,
-        counted: (0..ranks)
-            .map(|rank| forecast.of(rank).map_or(0, Held::total))
-            .collect(),
+        counted,
         pass_tokens,
         recompute_above,
         kv_caches,
@@ -168,6 +177,14 @@ pub(super) fn start(
         lock,
         pushing,
     })
+}
+
+/// Half of the host memory that each of the `beside` ranks of this machine leaves free. The rest is for the file that it assembles,
+/// for offloaded tensors and for rewards.
+fn snapshot_memory(device: DeviceType, counted: &[u64], beside: usize) -> u64 {
+    let on_host = counted.iter().max().filter(|_| device == DeviceType::Cpu);
+    let free = models::free(DeviceType::Cpu, beside).unwrap_or(0);
+    free.saturating_sub(on_host.copied().unwrap_or(0)) / 2
 }
 
 /// Of several processes, the first has the terminal and the run's files.

@@ -9,8 +9,8 @@ use rlhf_inputs::untrusted;
 use rlhf_plan::job::{BEST, Criterion, Job, KEPT, Keep, Report, SCORE};
 use serde::{Deserialize, Serialize};
 
-use super::export::write_json;
-use super::run_files::Record;
+use super::directory::write_whole;
+use crate::exec::export::write_json;
 use crate::fault::Result;
 
 /// Decides which saves of a run stay.
@@ -19,18 +19,28 @@ pub struct Retention {
     out: PathBuf,
     /// Of what [`BEST`] holds.
     best: Option<Score>,
-    /// Of the latest evaluation.
-    latest: Option<Score>,
 }
 
-#[derive(Serialize, Deserialize)]
-struct Score {
+/// The value of an evaluation by which checkpoints are compared.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Score {
     criterion: Criterion,
     value: f64,
-    iteration: usize,
+    pub iteration: usize,
 }
 
 impl Score {
+    /// The score in an evaluation's report, if the job keeps the best checkpoint.
+    pub fn of(job: &Job, report: &Report) -> Option<Score> {
+        let criterion = job.keep.best.clone()?;
+        let (Criterion::Max(metric) | Criterion::Min(metric)) = &criterion;
+        Some(Score {
+            value: (*report.metrics.get(metric)?)?,
+            criterion,
+            iteration: report.iteration,
+        })
+    }
+
     /// Of equal ones the earlier stays.
     fn beats(&self, other: &Score) -> bool {
         match self.criterion {
@@ -53,42 +63,30 @@ impl Retention {
             best: best.filter(|best| Some(&best.criterion) == job.keep.best.as_ref()),
             keep: job.keep.clone(),
             out,
-            latest: None,
         }
-    }
-
-    /// Takes in an evaluation.
-    pub fn evaluated(&mut self, report: &Report) {
-        self.latest = self.keep.best.as_ref().and_then(|criterion| {
-            let (Criterion::Max(metric) | Criterion::Min(metric)) = criterion;
-            Some(Score {
-                value: (*report.metrics.get(metric)?)?,
-                criterion: criterion.clone(),
-                iteration: report.iteration,
-            })
-        });
     }
 
     /// Keeps the directories that were just saved, if they are to stay, and removes those whose time is over.
-    pub fn saved(&mut self, record: &Record, iteration: usize, models: &[PathBuf]) -> Result<()> {
-        if models.is_empty() || iteration == 0 {
+    pub fn saved(
+        &mut self,
+        iteration: usize,
+        score: Option<Score>,
+        models: &[PathBuf],
+    ) -> Result<()> {
+        if iteration == 0 {
             return Ok(());
         }
         let fill = |dir: &Path| models.iter().try_for_each(|model| link_into(model, dir));
-        let score = self
-            .latest
-            .take()
-            .filter(|score| score.iteration == iteration);
         if let Some(score) =
             score.filter(|score| self.best.as_ref().is_none_or(|best| score.beats(best)))
         {
-            record.checkpoint(BEST, |dir| {
+            write_whole(&self.out, BEST, |dir| {
                 fill(dir).and_then(|()| write_json(&dir.join(SCORE), &score))
             })?;
             self.best = Some(score);
         }
         if self.keep.last > 0 {
-            record.checkpoint(&format!("{KEPT}{iteration}"), fill)?;
+            write_whole(&self.out, &format!("{KEPT}{iteration}"), fill)?;
             self.prune(iteration)?;
         }
         Ok(())

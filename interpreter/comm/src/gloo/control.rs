@@ -1,0 +1,138 @@
+//! [`Control`] over gloo: a connection of its own to the store, and the groups that can be aborted.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use tch::Tensor;
+
+use super::attempt;
+use super::group::UNUSED_TAGS;
+use super::native::{Connected, Store};
+use super::sequence::lock;
+use crate::{Control, Result, Traffic};
+
+/// Longer than any run, and within the nanoseconds that a C++ clock can add.
+const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+
+/// The control of one rank.
+#[derive(Debug)]
+pub(super) struct GlooControl {
+    store: Store,
+    /// Network interfaces. A group has separate connections on each, and a message's tag selects one.
+    interfaces: i32,
+    groups: Mutex<Vec<Abortable>>,
+    /// Threads that wait for another rank, except those that save.
+    pub(super) waiting: Arc<AtomicUsize>,
+    lost: Arc<AtomicBool>,
+}
+
+#[derive(Debug)]
+struct Abortable {
+    traffic: Traffic,
+    connected: Weak<Mutex<Connected>>,
+    /// The places of the other members.
+    others: Vec<usize>,
+}
+
+impl GlooControl {
+    pub(super) fn new(store: Store, interfaces: usize) -> Self {
+        GlooControl {
+            store,
+            interfaces: interfaces as i32,
+            groups: Mutex::default(),
+            waiting: Arc::default(),
+            lost: Arc::default(),
+        }
+    }
+
+    /// Registers a group in which this rank is at `place` of `size`.
+    pub(super) fn register(
+        &self,
+        traffic: Traffic,
+        connected: &Arc<Mutex<Connected>>,
+        (place, size): (usize, usize),
+    ) {
+        if traffic == Traffic::Checkpoints {
+            // NCCL does not notice a death, and a rank may be in no collective for minutes.
+            let message = lock(connected).receive(
+                &Tensor::from(0i64),
+                (place + 1) % size,
+                UNUSED_TAGS + self.interfaces,
+            );
+            let lost = self.lost.clone();
+            std::thread::spawn(move || {
+                let waited = message.as_ref().map(|message| message.wait(FOREVER));
+                lost.store(!matches!(waited, Ok(Ok(()))), Ordering::SeqCst);
+                // It holds the group, which must not be torn down by this thread while the process exits.
+                std::mem::forget(message);
+            });
+        }
+        lock(&self.groups).push(Abortable {
+            traffic,
+            connected: Arc::downgrade(connected),
+            others: (0..size).filter(|other| *other != place).collect(),
+        });
+    }
+}
+
+impl Control for GlooControl {
+    fn get(&self, key: &str) -> Result<String> {
+        Ok(self.store.get(&scoped(key))?.unwrap_or_default())
+    }
+
+    fn exchange(&self, key: &str, expected: &str, desired: &str) -> Result<String> {
+        self.store.exchange(&scoped(key), expected, desired)
+    }
+
+    fn set(&self, key: &str, value: &str) -> Result<()> {
+        self.store.set(&scoped(key), value)
+    }
+
+    fn add(&self, key: &str, amount: i64) -> Result<i64> {
+        self.store.add(&scoped(key), amount)
+    }
+
+    fn is_waiting(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed) > 0
+    }
+
+    fn has_lost_a_rank(&self) -> bool {
+        self.lost.load(Ordering::SeqCst)
+    }
+
+    fn abort(&self, up_to: Traffic) {
+        let aborted: Vec<_> = lock(&self.groups)
+            .extract_if(.., |group| group.traffic <= up_to)
+            .collect();
+        for group in aborted {
+            for interface in 0..self.interfaces {
+                group.close(UNUSED_TAGS + interface);
+            }
+        }
+    }
+}
+
+impl Abortable {
+    /// gloo has no call for this, but closes all connections of a group when one of its waits times out.
+    fn close(&self, tag: i32) {
+        let Some(connected) = self.connected.upgrade() else {
+            return;
+        };
+        let never_sent = Tensor::from(0i64);
+        for other in &self.others {
+            let message = lock(&connected).receive(&never_sent, *other, tag);
+            // A connection that is closed already fails without a timeout.
+            if message
+                .and_then(|message| message.wait(Duration::from_millis(1)))
+                .is_err_and(|error| error.late)
+            {
+                return;
+            }
+        }
+    }
+}
+
+fn scoped(key: &str) -> String {
+    format!("{}/control/{key}", attempt())
+}

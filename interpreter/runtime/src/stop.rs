@@ -1,0 +1,199 @@
+//! The ranks' agreement on the iteration after which a run ends early.
+//!
+//! A state can be saved only between iterations. So a rank *commits* to an iteration in the shared store before it changes a model
+//! in it. A signal or a failure closes the run there: all ranks finish the committed iteration, and no later one can be committed.
+//! When all have finished it, whatever they do beyond it has changed nothing. It is given up, and their collectives are aborted.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use rlhf_comm::{Control, Traffic, World};
+use rlhf_inputs::progress;
+use serde::{Deserialize, Serialize};
+
+use crate::fault::{Fault, Result};
+
+/// The key of the [`Course`].
+const COURSE: &str = "course";
+
+/// One rank's part in the agreement. Its main thread and its watchdog share it.
+#[derive(Debug)]
+pub struct Stop {
+    control: Arc<dyn Control>,
+    ranks: usize,
+    /// Raised by a signal, or by the command line.
+    asked: Arc<AtomicBool>,
+    /// The last iteration that this rank has finished.
+    done: AtomicUsize,
+}
+
+/// The text that all ranks share.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Course {
+    /// The latest iteration that a rank has committed to.
+    iteration: usize,
+    end: Option<End>,
+}
+
+/// The time at which ranks give up their calls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum End {
+    /// When all have finished the committed iteration.
+    AfterIteration,
+    /// Now: a rank is lost, so they may never finish it.
+    AtOnce,
+}
+
+impl Stop {
+    pub fn new(world: &dyn World, asked: Arc<AtomicBool>) -> Stop {
+        Stop {
+            control: world.control(),
+            ranks: world.size(),
+            asked,
+            done: AtomicUsize::new(0),
+        }
+    }
+
+    /// Whether this rank was asked to stop.
+    pub fn is_asked(&self) -> bool {
+        self.asked.load(Ordering::SeqCst)
+    }
+
+    /// The last iteration that this rank has finished.
+    pub fn done(&self) -> usize {
+        self.done.load(Ordering::SeqCst)
+    }
+
+    /// Notes that this rank has run all calls of an iteration.
+    pub fn finished(&self, iteration: usize) {
+        self.done.fetch_max(iteration, Ordering::SeqCst);
+    }
+
+    /// Obliges all ranks to finish an iteration. It fails if the run ends before that one.
+    pub fn commit(&self, iteration: usize) -> Result<()> {
+        let course = self.update(|course| match course.end {
+            Some(_) => course,
+            None if self.is_asked() => course.closed(End::AfterIteration),
+            None => Course {
+                iteration: course.iteration.max(iteration),
+                end: None,
+            },
+        })?;
+        if iteration <= course.iteration {
+            Ok(())
+        } else {
+            Err(Fault::given_up())
+        }
+    }
+
+    /// Fails if this rank knows that the run ends before an iteration, so that none of it need begin.
+    pub fn reaches(&self, iteration: usize) -> Result<()> {
+        if self.is_asked() || progress::is_given_up() {
+            self.commit(iteration)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Closes the run for a rank that runs no more calls: it ends after this rank's last iteration at the latest.
+    pub fn leave(&self, end: End) {
+        let done = self.done();
+        let closed = self.update(|course| Course {
+            iteration: course.iteration.min(done),
+            ..course.closed(end)
+        });
+        if closed.is_err() || end == End::AtOnce {
+            self.give_up();
+        }
+    }
+
+    /// Makes this rank's calls fail, and the collectives that it is part of.
+    pub fn give_up(&self) {
+        progress::give_up();
+        self.control.abort(Traffic::Collectives);
+    }
+
+    /// One look of the watchdog: closes the run if that was asked, and gives up once the time has come. `counted` is the
+    /// iteration for which this rank has said that it is finished.
+    pub(crate) fn poll(&self, counted: &mut Option<usize>) -> Result<()> {
+        let course = self.update(|course| {
+            if self.is_asked() {
+                course.closed(End::AfterIteration)
+            } else {
+                course
+            }
+        })?;
+        let is_due = match course.end {
+            Some(End::AtOnce) => true,
+            Some(End::AfterIteration) if self.done() >= course.iteration => {
+                let is_new = counted.replace(course.iteration) != Some(course.iteration);
+                self.control
+                    .add(&format!("finished/{}", course.iteration), is_new.into())?
+                    == self.ranks as i64
+            }
+            Some(End::AfterIteration) | None => false,
+        };
+        if is_due {
+            self.give_up();
+        }
+        Ok(())
+    }
+
+    /// Changes the course atomically, and gives it as it is then.
+    fn update(&self, change: impl Fn(Course) -> Course) -> Result<Course> {
+        let mut text = self.control.get(COURSE)?;
+        loop {
+            // Before the first commit there is no text.
+            let course: Course = serde_json::from_str(&text).unwrap_or_default();
+            let changed = change(course);
+            if changed == course {
+                return Ok(course);
+            }
+            text = self
+                .control
+                .exchange(COURSE, &text, &serde_json::json!(changed).to_string())?;
+        }
+    }
+}
+
+impl Course {
+    fn closed(self, end: End) -> Course {
+        Course {
+            end: self.end.max(Some(end)),
+            ..self
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rlhf_comm::alone::Alone;
+
+    #[test]
+    fn a_committed_iteration_is_finished_and_no_later_one_begins() {
+        let (world, asked) = (Alone::default(), Arc::new(AtomicBool::new(false)));
+        let (trainer, signalled) = (
+            Stop::new(&world, Arc::default()),
+            Stop::new(&world, asked.clone()),
+        );
+        assert!(trainer.commit(3).is_ok());
+        asked.store(true, Ordering::SeqCst);
+        assert!(signalled.reaches(3).is_ok());
+        assert!(signalled.reaches(4).is_err());
+        assert!(trainer.commit(3).is_ok() && trainer.commit(4).is_err());
+    }
+
+    #[test]
+    fn a_rank_that_fails_takes_back_the_iteration_that_it_cannot_finish() {
+        let world = Alone::default();
+        let (trainer, failing) = (
+            Stop::new(&world, Arc::default()),
+            Stop::new(&world, Arc::default()),
+        );
+        failing.finished(2);
+        assert!(trainer.commit(3).is_ok());
+        failing.leave(End::AfterIteration);
+        assert!(trainer.commit(2).is_ok() && trainer.commit(3).is_err());
+    }
+}
