@@ -1,0 +1,467 @@
+//! The faults of a cluster: signals, failures and stalls on several ranks, restarts, and saves beside training.
+
+use std::fs;
+use std::io::Write;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
+
+use rlhf_tests::{Checkpoint, Running, Scene};
+use serde_json::Value;
+
+/// Late weights, a state and a reward, whose script decides what goes wrong.
+const PROGRAM: &str = r#"
+param divisor: float = 1
+data sums = jsonl("sums.jsonl") { question: text, answer: text }
+model policy = causal("./model", optim: adamw(lr: 1e-3))
+reward marks(completion: text) -> float = python("marks.py:marks", workers: 1)
+state seen: int = 0
+step over sums[B: 2], iterations: 5 {
+  roll = generate(policy, question, temperature: 1, stale: 1)[G: 2, T: ..4]
+  r = marks(roll.text)
+  train policy {
+    minimize -mean(mean(exp(logp(policy, roll) - roll.logp) * r, T)) / (if iteration == 3 then divisor else 1)
+  }
+  next seen = seen + 1
+  log r: mean(r), seen: seen
+}
+"#;
+
+/// In the third iteration it raises while the file `raise` exists, and waits while `hold` does.
+const MARKS: &str = "import os, time
+def marks(completions, trainer_state, **kwargs):
+    if trainer_state.global_step == 2:
+        if os.path.exists('raise'):
+            raise ValueError('no marks today')
+        while os.path.exists('hold'):
+            open('held', 'w').close()
+            time.sleep(0.02)
+    return [1.0 + len(text) % 3 for text in completions]
+";
+
+/// Sampling and training on different ranks, whose iterations overlap; the reward is with the trainer.
+const APART: &str = "place apart on cluster(gpus: 2) {
+  roll on gpus(0, 1)
+  r on gpus(1, 2)
+  train policy on gpus(1, 2)
+}
+";
+
+/// A scene whose program has run unbroken into `whole`.
+fn scene(program: &str, words: &[&str]) -> Scene {
+    let scene = Scene::new();
+    scene.write("p.rlhf", program);
+    scene.write("marks.py", MARKS);
+    scene.train(&[&["p.rlhf", "--out", "whole"], words].concat());
+    scene
+}
+
+/// Starts a run into `cut`, and returns when its reward waits in the third iteration.
+fn held(scene: &Scene, words: &[&str]) -> Running {
+    scene.write("hold", "");
+    let run = scene.start(
+        &[
+            &["run", "p.rlhf", "--out", "cut", "--threads", "1", "--json"],
+            words,
+        ]
+        .concat(),
+    );
+    wait_until(|| scene.path("held").exists());
+    run
+}
+
+fn wait_until(condition: impl Fn() -> bool) {
+    while !condition() {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+fn remove(scene: &Scene, name: &str) {
+    fs::remove_file(scene.path(name)).expect("the file is there");
+}
+
+/// The processes below one, parents first.
+fn descendants(pid: &str) -> Vec<String> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task"))
+        .into_iter()
+        .flatten()
+        .flatten();
+    let children: String = threads
+        .map(|thread| fs::read_to_string(thread.path().join("children")).unwrap_or_default())
+        .collect();
+    children
+        .split_whitespace()
+        .flat_map(|child| [vec![child.to_string()], descendants(child)].concat())
+        .collect()
+}
+
+/// The process of a rank.
+fn rank(run: &Running, number: usize) -> String {
+    let is_it = |pid: &String| {
+        let words = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        words.contains("rlhf-rank\0")
+            && (!words.contains("--rank\0") || words.contains(&format!("--rank\0{number}\0")))
+    };
+    descendants(&run.id())
+        .into_iter()
+        .find(is_it)
+        .expect("the rank runs")
+}
+
+fn signal(name: &str, pids: &[String]) {
+    // A worker may have ended by itself.
+    Command::new("kill")
+        .args(["-s", name])
+        .args(pids)
+        .output()
+        .expect("kill starts");
+}
+
+fn saved_iteration(scene: &Scene) -> Value {
+    let state: Value =
+        serde_json::from_str(&scene.read("cut/resume-state/state.json")).expect("JSON");
+    state["iteration"].clone()
+}
+
+fn assert_unbroken(scene: &Scene) {
+    let metrics = |run| -> Vec<Value> {
+        scene
+            .metrics(run, "step")
+            .iter()
+            .map(|line| line["metrics"].clone())
+            .collect()
+    };
+    assert_eq!(metrics("whole"), metrics("cut"));
+    for name in ["policy/model.safetensors", "samples.jsonl"] {
+        assert!(
+            scene.bytes(&format!("whole/{name}")) == scene.bytes(&format!("cut/{name}")),
+            "{name} differs"
+        );
+    }
+}
+
+#[test]
+fn sigterm_to_one_rank_or_to_all_processes_gives_up_a_reward_and_saves() {
+    for (plan, layout, to_all) in [("", "d2z3", true), (APART, "", false)] {
+        let words: &[&str] = if layout.is_empty() {
+            &[]
+        } else {
+            &["--layout", layout]
+        };
+        let scene = scene(&format!("{PROGRAM}{plan}"), words);
+        let run = held(&scene, words);
+        if to_all {
+            signal("TERM", &[vec![run.id()], descendants(&run.id())].concat());
+            run.signal("TERM");
+        } else {
+            signal("TERM", &[rank(&run, 1)]);
+        }
+        let ran = run.end();
+        assert_eq!(ran.code, 130, "{}", ran.err);
+        assert_eq!(saved_iteration(&scene), 2);
+        remove(&scene, "hold");
+        scene.train(&["--resume", "cut"]);
+        assert_unbroken(&scene);
+    }
+}
+
+#[test]
+fn a_reward_that_fails_on_one_rank_saves_the_state_of_all() {
+    let scene = scene(PROGRAM, &["--layout", "t2p2"]);
+    scene.write("raise", "");
+    let failed = scene.rlhf(&[
+        "run",
+        "p.rlhf",
+        "--out",
+        "cut",
+        "--threads",
+        "1",
+        "--layout",
+        "t2p2",
+        "--restarts",
+        "1",
+    ]);
+    assert_eq!(failed.code, 1);
+    assert!(
+        failed.err.contains("no marks today") && !failed.err.contains("restart 1"),
+        "{}",
+        failed.err
+    );
+    assert_eq!(saved_iteration(&scene), 2);
+    assert!(scene.path("cut/policy/model.safetensors").exists());
+    remove(&scene, "raise");
+    scene.train(&["--resume", "cut"]);
+    assert_unbroken(&scene);
+}
+
+#[test]
+fn an_update_that_is_not_finite_ends_the_run_until_it_may_be_skipped() {
+    let scene = scene(
+        &format!("{PROGRAM}{APART}"),
+        &["divisor=0", "--skip-non-finite", "1"],
+    );
+    let skipped: Vec<Value> = scene
+        .metrics("whole", "step")
+        .iter()
+        .map(|line| line["metrics"]["policy.skipped"].clone())
+        .collect();
+    assert_eq!(skipped, [0.0, 0.0, 1.0, 0.0, 0.0]);
+    let failed = scene.rlhf(&[
+        "run",
+        "p.rlhf",
+        "divisor=0",
+        "--out",
+        "cut",
+        "--threads",
+        "1",
+    ]);
+    assert!(
+        failed.code == 1 && failed.err.contains("--skip-non-finite 1"),
+        "{}",
+        failed.err
+    );
+    assert_eq!(
+        (saved_iteration(&scene), scene.metrics("cut", "step").len()),
+        (2.into(), 2)
+    );
+    let resumed = scene.train(&["--resume", "cut", "--skip-non-finite", "1"]);
+    assert!(
+        resumed.err.contains("the update is skipped"),
+        "{}",
+        resumed.err
+    );
+    assert!(
+        scene.bytes("whole/policy/model.safetensors")
+            == scene.bytes("cut/policy/model.safetensors")
+    );
+}
+
+#[test]
+fn a_learning_rate_below_zero_is_refused_before_its_update() {
+    let scene = Scene::new();
+    scene.write("marks.py", MARKS);
+    scene.write(
+        "p.rlhf",
+        &PROGRAM.replace("lr: 1e-3", "lr: 1e-3 * (2 - iteration)"),
+    );
+    let failed = scene.rlhf(&["run", "p.rlhf", "--out", "cut", "--threads", "1"]);
+    assert!(
+        failed.code == 1
+            && failed
+                .err
+                .contains("iteration 3: the learning rate of `policy` is -1e-3"),
+        "{}",
+        failed.err
+    );
+    assert_eq!(saved_iteration(&scene), 2);
+}
+
+#[test]
+fn a_killed_rank_and_a_frozen_one_are_named_and_restarted() {
+    let scene = scene(PROGRAM, &["--layout", "d2z1"]);
+    let mut run = held(
+        &scene,
+        &["--layout", "d2z1", "--restarts", "2", "--patience", "6"],
+    );
+    signal("KILL", &[rank(&run, 1)]);
+    run.wait_for_notice("restart 1 of at most 2");
+    remove(&scene, "held");
+    wait_until(|| scene.path("held").exists());
+    signal("STOP", &[rank(&run, 0)]);
+    remove(&scene, "hold");
+    let ran = run.end();
+    assert_eq!(ran.code, 0, "{}", ran.err);
+    for said in [
+        "rank 1 of 2 stopped",
+        "no progress for 3 s: rank 0 does not respond",
+        "restart 2 of at most 2",
+    ] {
+        assert!(ran.err.contains(said), "{said}: {}", ran.err);
+    }
+    assert_unbroken(&scene);
+}
+
+#[test]
+fn a_single_rank_that_is_frozen_or_waits_without_a_limit_ends_after_the_patience() {
+    let scene = Scene::new();
+    scene.write("p.rlhf", PROGRAM);
+    scene.write("marks.py", MARKS);
+    let ran = held(&scene, &["--patience", "3"]).end();
+    assert!(
+        ran.code == 1
+            && ran
+                .err
+                .contains("no progress for 3 s: rank 0 is at `r` of iteration 3"),
+        "{}",
+        ran.err
+    );
+    assert_eq!(saved_iteration(&scene), 2);
+
+    remove(&scene, "held");
+    let run = held(&scene, &["--patience", "3", "--continue"]);
+    signal("STOP", &[rank(&run, 0)]);
+    let ran = run.end();
+    assert!(
+        ran.code == 1
+            && ran
+                .err
+                .contains("no progress for 3 s: rank 0 does not respond"),
+        "{}",
+        ran.err
+    );
+}
+
+#[test]
+fn a_call_that_advances_outlasts_the_patience() {
+    let slow = "import time\ndef marks(completion):\n    time.sleep(1)\n    return 1.0\n";
+    let scene = Scene::new();
+    scene.write("p.rlhf", PROGRAM);
+    scene.write("marks.py", slow);
+    let ran = scene.train(&[
+        "p.rlhf",
+        "--ranks",
+        "2",
+        "--iterations",
+        "1",
+        "--patience",
+        "3",
+        "--out",
+        "run",
+    ]);
+    let seconds = scene.metrics("run", "step")[0]["seconds"]["r"].as_f64();
+    assert!(seconds > Some(3.0), "{}", ran.out);
+}
+
+#[test]
+fn other_weights_under_a_resumed_run_are_refused_unless_they_are_allowed() {
+    let scene = Scene::new();
+    scene.write("marks.py", MARKS);
+    scene.write(
+        "p.rlhf",
+        &PROGRAM.replace("optim:", "lora: { rank: 2 }, optim:"),
+    );
+    scene.train(&["p.rlhf", "--out", "cut", "--iterations", "1"]);
+    Checkpoint::new(8).write(&scene.path("model"));
+    let refused = scene.rlhf(&["run", "--resume", "cut"]);
+    assert!(
+        refused.code == 1 && refused.err.contains("--allow-other-weights"),
+        "{}",
+        refused.err
+    );
+    let allowed = scene.train(&[
+        "--resume",
+        "cut",
+        "--iterations",
+        "2",
+        "--allow-other-weights",
+    ]);
+    assert!(
+        allowed
+            .err
+            .contains("resumes with the weights as they are now"),
+        "{}",
+        allowed.err
+    );
+    assert!(!scene.train(&["--resume", "cut"]).err.contains("weights"));
+}
+
+#[test]
+fn the_next_iteration_ends_while_a_save_is_held_back() {
+    let evaluated = "data held = jsonl(\"held.jsonl\") { question: text }
+eval every 3 over held {
+  best = generate(policy, question, temperature: 0)[T: ..2]
+  log length: mean(len(best, T))
+}
+";
+    let scene = scene(&format!("{PROGRAM}{evaluated}"), &["--layout", "d2z1"]);
+    let mut run = held(&scene, &["--layout", "d2z1"]);
+    // Every save reads this file, and a pipe makes it wait.
+    let (config, text) = (
+        scene.path("model/config.json"),
+        scene.read("model/config.json"),
+    );
+    remove(&scene, "model/config.json");
+    assert!(
+        Command::new("mkfifo")
+            .arg(&config)
+            .status()
+            .expect("mkfifo starts")
+            .success()
+    );
+    remove(&scene, "hold");
+    run.wait_for(|line| {
+        assert!(!line.contains("\"saved\""), "{line}");
+        line.contains("\"event\":\"iteration\",\"iteration\":5")
+    });
+    assert!(!scene.path("cut/policy").exists());
+    let mut pipe = fs::File::options()
+        .write(true)
+        .open(&config)
+        .expect("the save waits for the pipe");
+    remove(&scene, "model/config.json");
+    scene.write("model/config.json", &text);
+    pipe.write_all(text.as_bytes()).expect("the save reads");
+    drop(pipe);
+    run.wait_for(|line| line.contains("\"event\":\"saved\",\"iteration\":3"));
+    assert_eq!(run.end().code, 0);
+    assert_unbroken(&scene);
+}
+
+/// The sizes of the safetensors files in a directory.
+fn sizes(dir: &Path) -> Vec<u64> {
+    let files = fs::read_dir(dir).expect("a directory").flatten();
+    let tensors = files.filter(|file| {
+        file.path()
+            .extension()
+            .is_some_and(|end| end == "safetensors")
+    });
+    tensors
+        .map(|file| file.metadata().expect("a file").len())
+        .collect()
+}
+
+#[test]
+fn every_rank_writes_its_share_and_any_layout_resumes() {
+    let scene = Scene::new();
+    Checkpoint::new(7)
+        .with_mlps_of(12_000)
+        .write(&scene.path("model"));
+    scene.write("marks.py", MARKS);
+    scene.write("p.rlhf", PROGRAM);
+    scene.train(&["p.rlhf", "--out", "whole", "--iterations", "2"]);
+    scene.train(&[
+        "p.rlhf",
+        "--out",
+        "cut",
+        "--iterations",
+        "1",
+        "--layout",
+        "d2t2",
+    ]);
+    let (shards, whole) = (
+        sizes(&scene.path("cut/resume-state")),
+        sizes(&scene.path("whole/resume-state"))[0],
+    );
+    assert!(
+        shards.len() == 4 && shards.iter().all(|size| *size < whole * 3 / 10),
+        "{shards:?} of {whole}"
+    );
+    assert_eq!(sizes(&scene.path("cut/policy")).len(), 2);
+    // The files and their index are a checkpoint.
+    scene.write("next.rlhf", &PROGRAM.replace("./model", "cut/policy"));
+    scene.train(&[
+        "next.rlhf",
+        "--out",
+        "next",
+        "--iterations",
+        "1",
+        "--no-save",
+    ]);
+    scene.train(&["--resume", "cut", "--iterations", "2", "--layout", "p2"]);
+    let [whole, cut] = ["whole", "cut"].map(|run| {
+        scene.metrics(run, "step")[1]["metrics"]["policy.grad_norm"]
+            .as_f64()
+            .expect("a norm")
+    });
+    assert!((whole - cut).abs() < 1e-3 * whole, "{whole} {cut}");
+}
