@@ -100,8 +100,9 @@ FEATURES = {
     # The runs.
     "small_sizes": Feature(0.72),
     "cuda": Feature(0.04),
+    "skip_non_finite": Feature(0.08),
     "keep": Feature(0.2, ["last", "best"]),
-    "interruption": Feature(0.33, ["iterations", "iterations", "SIGINT", "SIGTERM", "SIGKILL"]),
+    "interruption": Feature(0.4, ["iterations", "SIGINT", "SIGTERM", "SIGKILL", "preemption", "lost-rank", "failure"]),
     "interrupt_late": Feature(0.3),
     "continue_flag": Feature(0.4),
     "resume_on_one_rank": Feature(0.35),
@@ -205,6 +206,8 @@ def consistent(drawn: Features) -> Features:
         drop("minibatch")
         if get("selection") == "limit":
             drop("train_over_selection")
+    if get("interruption") == "failure":
+        features["python_reward"] = True
     if not get("interruption"):
         drop("interrupt_late", "continue_flag", "resume_on_one_rank")
     return features

@@ -7,7 +7,7 @@ from cases import Case, draw_case
 from features import BALANCE_LOSS_FAMILIES, DELTA_FAMILIES, FEATURES, SCENARIO_PERIOD, SCENARIOS, scenario
 from plans import ALL_CALLS, DEGREES, SETTINGS
 
-FIXED_SEEDS = [45, 1276, 1542, 1623, 1776, 2040, 3093, 3105, 3534, 4482, 4668, 5108, 5155, 5641]
+FIXED_SEEDS = [229, 434, 1056, 1390, 1713, 1863, 2436, 3579, 4342, 4668, 5064, 5075, 5214, 5375, 5885]
 
 # The fixed seeds need only some values of these: there are more families than seeds, and `ep: 4` takes four ranks.
 REQUIRED_VALUES: dict[str, list[object]] = {

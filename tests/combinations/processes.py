@@ -19,7 +19,8 @@ cancelled = threading.Event()
 
 
 class Interruption(NamedTuple):
-    signal: signal.Signals
+    # It gets the process id of the command.
+    strike: Callable[[int], None]
     is_due: Callable[[], bool]
 
 
@@ -54,16 +55,14 @@ def run_command(
     try:
         while process.poll() is None:
             if interruption and interruption.is_due():
-                process.send_signal(interruption.signal)
+                interruption.strike(process.pid)
                 interruption = None
             pause(0.003 if interruption else 0.02, "hangs")
         while session_members(process.pid):
             pause(0.05, "leaves a process running")
     finally:
         while members := session_members(process.pid):
-            for pid in members:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+            send(signal.SIGKILL, members)
         process.kill()
         process.wait()
     return Completed(process.returncode, log.read_text(errors="replace"))
@@ -78,3 +77,19 @@ def session_members(session: int) -> list[int]:
             if os.getsid(pid) == session and (entry / "stat").read_text().rpartition(") ")[2][:1] != "Z":
                 members.append(pid)
     return members
+
+
+def rank_processes(session: int) -> list[int]:
+    """The ranks among the processes of a session."""
+    ranks = []
+    for pid in session_members(session):
+        with contextlib.suppress(OSError):
+            if Path(f"/proc/{pid}/comm").read_text() == "rlhf-rank\n":
+                ranks.append(pid)
+    return sorted(ranks)
+
+
+def send(number: signal.Signals, pids: list[int]) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)

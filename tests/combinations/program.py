@@ -68,7 +68,9 @@ class Program:
     def text(self) -> str:
         header = "train policy over D" if self.get("train_over_selection") else "train policy"
         header += "".join(f", {name}: {self.get(name)}" for name in ("minibatch", "epochs") if self.get(name))
-        training = [*self.training, "minimize " + " + ".join(self.loss_terms), "log live: " + self.average("lp")]
+        not_finite = ["1e-9 / (iteration - 2)"] if self.get("skip_non_finite") else []
+        loss = " + ".join([*self.loss_terms, *not_finite])
+        training = [*self.training, f"minimize {loss}", "log live: " + self.average("lp")]
         step = [
             *self.before_training,
             "adv = " + " + ".join(self.advantage_terms),

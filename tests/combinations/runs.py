@@ -11,7 +11,7 @@ from compare import assert_close, assert_identical
 from failure import Failure, Property, Refused
 from files import PROGRAM, SFT_PROGRAM, write_case
 from plans import layout_flags
-from processes import Completed, Interruption, run_command
+from processes import Completed, Interruption, rank_processes, run_command, send, session_members
 from program import SFT_RUN
 
 # The time that a rank waits for another, which bounds the cost of a collective mismatch.
@@ -30,6 +30,7 @@ class CaseRuns:
         self.notes: list[str] = []
         self.on_gpu = bool(self.get("cuda") and os.environ.get("RLHF_CUDA"))
         self.program = [PROGRAM, "--seed", str(case.seed), *KEEP_FLAGS.get(self.get("keep", ""), [])]
+        self.program += ["--skip-non-finite", "8"] if self.get("skip_non_finite") else []
         self.device = ["--device", "cuda"] if self.on_gpu else []
         self.plan = layout_flags(case.plan)
         self.variables = {"RLHF_TEST_SIZES": "small"} if self.get("small_sizes") else {}
@@ -68,17 +69,27 @@ class CaseRuns:
         if self.get("interruption") == "iterations":
             self.run_to_end("interrupted", [*flags, "--iterations", str(iterations)], self.variables, Property.RUNS)
             return
-        metrics = self.folder / "resumed" / "metrics.jsonl"
+        metrics, broken = self.folder / "resumed" / "metrics.jsonl", self.folder / "broken"
+        strike, expected = {
+            "SIGINT": (lambda pid: send(signal.SIGINT, [pid]), INTERRUPTED_CODE),
+            "SIGTERM": (lambda pid: send(signal.SIGTERM, [pid]), INTERRUPTED_CODE),
+            "SIGKILL": (lambda pid: send(signal.SIGKILL, [pid]), -signal.SIGKILL),
+            "preemption": (lambda pid: send(signal.SIGTERM, session_members(pid)), INTERRUPTED_CODE),
+            "lost-rank": (lambda pid: send(signal.SIGKILL, rank_processes(pid)[-1:]), 0),
+            "failure": (lambda _: broken.touch(), 1),
+        }[self.get("interruption", "")]
+        flags += ["--restarts", "1"] if self.get("interruption") == "lost-rank" else []
         interruption = Interruption(
-            signal.Signals[self.get("interruption", "")],
-            is_due=lambda: metrics.exists() and metrics.read_bytes().count(b'"kind":"step"') >= iterations,
+            strike, is_due=lambda: metrics.exists() and metrics.read_bytes().count(b'"kind":"step"') >= iterations
         )
         code, output = self.command("interrupted", run_arguments(flags), self.variables, interruption)
-        expected = -signal.SIGKILL if interruption.signal is signal.SIGKILL else INTERRUPTED_CODE
-        if code == 0:
-            self.notes.append("the run ended before the signal")
+        broken.unlink(missing_ok=True)
+        if code == 0 and expected != 0:
+            self.notes.append("the run ended before its interruption")
         elif code != expected:
-            raise Failure(Property.RESUMES, f"{interruption.signal.name} gives exit code {code}: {first_error(output)}")
+            raise Failure(Property.RESUMES, f"{self.get('interruption')} gives exit code {code}: {first_error(output)}")
+        elif code > 0 and not (self.folder / "resumed" / "resume-state").exists():
+            raise Failure(Property.RESUMES, f"{self.get('interruption')} saves no state: {first_error(output)}")
 
     def resume(self) -> None:
         # After a signal the run may have saved nothing or be complete, and only `--continue` accepts both.

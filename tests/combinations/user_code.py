@@ -1,6 +1,7 @@
 """The environments and the reward that generated programs call. Copied beside each program."""
 
 import random
+from pathlib import Path
 from typing import Any
 
 
@@ -59,4 +60,6 @@ def compute_score(data_source: str, solution_str: str, ground_truth: Any, extra_
 
 
 def grade(text: str, answer: str) -> dict[str, float]:
+    if Path("broken").exists():
+        raise ValueError("the reward is broken")
     return {"score": (len(text) + len(answer)) % 4 / 4, "letters": len(text)}
