@@ -1,4 +1,4 @@
-//! JSON to and from a web address: within limits, with the cause of each failure, and with keys that no message repeats.
+//! JSON to and from a URL: within limits, with the cause of each failure, and with keys that no message repeats.
 
 use std::io::{ErrorKind, Read};
 use std::sync::mpsc::channel;

@@ -23,6 +23,8 @@ def signal_job():
     for pid in (os.getppid(), os.getpid()):
         os.kill(pid, signal.SIGTERM)
 def each(t):
+    if t == "no code":
+        return 0
     sandbox()
     if t == "crash":
         raise status(500)
@@ -127,7 +129,8 @@ fn an_outage_beyond_the_timeout_ends_the_run_whatever_otherwise_says() {
         let pool = pool(&folder, "python(\"user.py:each\", timeout: 1");
         score(&pool, &["1"]).unwrap();
         plan(&folder, &format!("always {error}"));
-        let said = score(&pool, &["1", "2"]).unwrap_err();
+        // The first is scored without the sandbox, which does not make the others its own failures.
+        let said = score(&pool, &["no code", "1", "2"]).unwrap_err();
         assert!(
             said.starts_with("R403 `r` is unavailable") && said.ends_with("(no answer for 1 s)"),
             "{said}"

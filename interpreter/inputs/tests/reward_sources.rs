@@ -329,6 +329,24 @@ fn a_service_is_asked_once_a_batch_and_again_where_it_is_busy() {
 }
 
 #[test]
+fn a_first_batch_that_is_refused_gets_otherwise_if_a_call_alone_is_answered() {
+    let folder = tempfile::tempdir().unwrap();
+    // The batch, its first call, that call as the control, and both once more.
+    let (url, _requests) = service(&[
+        (400, "no"),
+        (200, "[1]"),
+        (200, "[1]"),
+        (400, "no"),
+        (200, "[1]"),
+    ]);
+    let reward = Reward {
+        otherwise: Some(rlhf_lang::graph::Const::Float(-1.0)),
+        ..http(url)
+    };
+    assert_eq!(scores(&reward, folder.path(), &ROWS), [-1.0; 3]);
+}
+
+#[test]
 fn an_answer_that_breaks_off_is_asked_for_again() {
     let folder = tempfile::tempdir().unwrap();
     // In the middle of the text, and in a text that claims to be whole.

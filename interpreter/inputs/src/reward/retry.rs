@@ -23,13 +23,15 @@ pub(super) const TRIES: u32 = 3;
 pub(super) struct Control {
     calls: Vec<Vec<Json>>,
     setting: Setting,
+    /// The score of a single call.
+    score: f64,
 }
 
 impl Pool {
     /// The answers to a batch, in the order of its calls. R403 when an outage lasts longer than `timeout:`.
     pub(super) fn answers(&self, calls: &[Vec<Json>], setting: &Setting) -> Result<Vec<Answer>> {
         let (mut answers, mut most_answered) = (vec![], 0);
-        let (mut tries, mut had_outage) = (0, false);
+        let (mut tries, mut outages) = (0, 0);
         self.outage.end();
         loop {
             let mut began = Instant::now();
@@ -57,9 +59,14 @@ impl Pool {
             if self.is_trial || failures.iter().any(ends_run) {
                 return Ok(answers);
             }
+            if worst.cause == Cause::Refused
+                || (worst.cause == Cause::Transient && outages >= TRIES)
+            {
+                self.find_control(calls, setting)?;
+            }
             let mut control = self.control(worst, answered)?;
             if control.is_some() {
-                had_outage = true;
+                outages += 1;
                 while let Some(failure) = control {
                     self.wait(began, &failure)?;
                     control = match worst.cause {
@@ -74,7 +81,7 @@ impl Pool {
                 (Cause::Transient, Source::Grade(_)) => grade::TRIES,
                 (Cause::Transient, _) => TRIES,
                 // The outage may have ended just before the control.
-                _ if had_outage
+                _ if outages > 0
                     || self.has_control() && (answered == 0 || !self.calls_singly()) =>
                 {
                     2
@@ -99,6 +106,21 @@ impl Pool {
         Ok(self
             .ask_control()?
             .unwrap_or(suspect.then(|| worst.clone())))
+    }
+
+    /// Gives a service that has no control yet the first or the last call of a batch, if it answers that alone. Otherwise one bad
+    /// response in the first batch of a resumed run would end it on every try.
+    fn find_control(&self, calls: &[Vec<Json>], setting: &Setting) -> Result<()> {
+        if matches!(self.source, Source::Http(_)) && calls.len() > 1 {
+            for alone in [0, calls.len() - 1]
+                .into_iter()
+                .filter(|_| !self.has_control())
+            {
+                let (calls, setting) = (&calls[alone..=alone], &setting.select(&[alone]));
+                self.keep_control(&self.ask(&Kept::default(), calls, setting)?, calls, setting);
+            }
+        }
+        Ok(())
     }
 
     /// Pauses after a failure that no response is to blame for.
@@ -155,28 +177,39 @@ impl Pool {
         matches!(&self.source, Source::Python(workers) if workers.calls_singly())
     }
 
-    /// Keeps the batch, or its best response: one without code, say, may be scored without the sandbox.
+    /// Keeps the batch, or the best response so far: one without code, say, may be scored while the sandbox is away.
     fn keep_control(&self, answers: &[Answer], calls: &[Vec<Json>], setting: &Setting) {
         let value = |answer: &Answer| match answer.results[..] {
             [Outcome::Value(x)] => Some((x, answer.at)),
             [Outcome::Text(_)] => Some((0.0, answer.at)),
             _ => None,
         };
-        let chosen: Vec<usize> = match &self.source {
+        let mut control = self.control.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_whole = answers.iter().all(is_settled);
+        let (score, chosen): (f64, Vec<usize>) = match &self.source {
             Source::Grade(_) => return,
             _ if self.calls_singly() => {
+                let is_better = |(score, _): &(f64, usize)| {
+                    control
+                        .as_ref()
+                        .is_none_or(|old| *score > old.score || (*score == old.score && is_whole))
+                };
                 let best = answers
                     .iter()
                     .filter_map(value)
                     .max_by(|a, b| a.0.total_cmp(&b.0));
-                Vec::from_iter(best.map(|(_, at)| at))
+                let Some((score, at)) = best.filter(is_better) else {
+                    return;
+                };
+                (score, vec![at])
             }
-            _ if answers.iter().all(is_settled) => (0..calls.len()).collect(),
+            _ if is_whole => (0.0, (0..calls.len()).collect()),
             _ => return,
         };
-        *self.control.lock().unwrap_or_else(PoisonError::into_inner) = Some(Control {
+        *control = Some(Control {
             calls: chosen.iter().map(|i| calls[*i].clone()).collect(),
             setting: setting.select(&chosen),
+            score,
         });
     }
 
@@ -195,7 +228,7 @@ impl Pool {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone();
-        let Some(Control { calls, setting }) = control else {
+        let Some(Control { calls, setting, .. }) = control else {
             return Ok(None);
         };
         let answers = self.ask(&Kept::default(), &calls, &setting)?;
