@@ -109,6 +109,15 @@ fn adapters_go_on_with_their_moments() {
 }
 
 #[test]
+fn a_reference_in_another_type_stays_the_base_of_resumed_adapters() {
+    let adapted = ALL
+        .replace("dtype: bf16, ", "dtype: f32, lora: { rank: 2 }, ")
+        .replace("frozen(policy)", "frozen(policy, dtype: bf16)")
+        .replace("  next anchor = lerp(anchor, policy, 0.3)\n", "");
+    goes_on(&adapted, &[], &["policy"]);
+}
+
+#[test]
 fn a_base_in_four_bits_and_moments_in_eight_go_on_among_ranks() {
     let small = ALL
         .replace("dtype: bf16, ", "dtype: bf16, lora: { rank: 2, bits: 4 }, ")
@@ -379,6 +388,20 @@ fn data_that_have_changed_are_said() {
     let said = "`held.jsonl` has changed since the run read it";
     assert!(other.err.contains(said), "{}", other.err);
     assert!(!other.err.contains("`sums.jsonl`"), "{}", other.err);
+}
+
+#[test]
+fn a_state_is_found_after_a_save_was_killed_between_two_renames() {
+    let scene = Scene::new();
+    scene.write("all.rlhf", ALL);
+    scene.train(&["all.rlhf", "--out", "cut", "--iterations", "4"]);
+    std::fs::rename(
+        scene.path("cut/resume-state"),
+        scene.path("cut/resume-state.old"),
+    )
+    .expect("a state");
+    let ran = scene.train(&["all.rlhf", "--out", "cut", "--continue"]);
+    assert!(ran.out.contains("1 iteration in"), "{}", ran.out);
 }
 
 #[test]

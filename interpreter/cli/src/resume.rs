@@ -15,7 +15,7 @@ use crate::disk;
 use crate::manifest::{self, Manifest, StoredLibrary};
 use crate::outcome::{Outcome, Stop};
 use crate::program::{self, Overrides, Program};
-use crate::rundir::unreadable;
+use crate::rundir::{self, unreadable};
 
 /// A run as its directory has it.
 #[derive(Debug)]
@@ -88,7 +88,7 @@ impl StoredRun {
     fn read(dir: &Path) -> Outcome<StoredRun> {
         let manifest: Manifest = json(dir, manifest::FILE)?;
         let state = dir.join(RESUME);
-        if !has_state(dir) {
+        if !state.exists() {
             return Err(nothing(dir));
         }
         let job: Job = json(&state, JOB)?;
@@ -162,13 +162,23 @@ impl StoredRun {
     }
 }
 
-/// Whether a run directory has a resume state. One that a killed save left under another name gets its own back.
-pub fn has_state(dir: &Path) -> bool {
+/// Gives the resume state its name back if a save was killed between two renames, unless the run is under way.
+pub fn recover_state(dir: &Path) {
     let state = dir.join(RESUME);
-    // Another process of the run may rename it first.
-    state.exists()
-        || std::fs::rename(state.with_extension(REPLACED), &state).is_ok()
-        || state.exists()
+    let replaced = state.with_extension(REPLACED);
+    if !state.exists()
+        && replaced.exists()
+        && let Ok(_lock) = rundir::lock(dir)
+    {
+        // If this fails, the run has no state.
+        let _ = std::fs::rename(replaced, &state);
+    }
+}
+
+/// Whether a run directory has a resume state, after [`recover_state`].
+pub fn has_state(dir: &Path) -> bool {
+    recover_state(dir);
+    dir.join(RESUME).exists()
 }
 
 /// Removes the resume state of a complete run. It loses its name first, so that no part of it is ever taken for a state.

@@ -130,6 +130,12 @@ impl Copies {
         self.held[id.0 as usize] = Some(held);
     }
 
+    /// Takes a copy out of its place.
+    pub fn take(&mut self, id: CopyId) -> Result<Held> {
+        let held = self.held[id.0 as usize].take();
+        held.ok_or_else(|| Fault::new("a copy that is not on this rank"))
+    }
+
     /// The copy that a call reads or changes.
     pub fn id(&self, node: NodeId) -> Result<CopyId> {
         let found = self.program.copy_of.get(&node.0).copied();
@@ -410,7 +416,7 @@ impl Held {
         (buffer, numbers.shallow_clone())
     }
 
-    /// Its master weights where these are asked for and there, else its weights: those of an adapted model are its adapters.
+    /// The master weights where these are asked for and exist, else the trained numbers: the weights, or the adapters.
     fn numbers(&self, buffer: Buffer) -> Tensor {
         let master = self
             .optimizer

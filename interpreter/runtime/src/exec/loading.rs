@@ -145,13 +145,26 @@ impl Context<'_> {
                 interim: None,
                 model,
             };
-            if let Some(stored) = stored {
+            if let Some(stored) = stored.filter(|_| self.is_restored(copy.model)) {
                 self.restore(stored, (id, &part), &mut held)?;
             }
             self.copies.put(id, held);
             if copy.mesh.layout.offload.is_some() {
                 // The next model may need its place.
                 self.copies.offload(id)?;
+            }
+        }
+        // Adapters come last: frozen models are made from them as they were at the start.
+        for id in ids {
+            let part = self
+                .copies
+                .part(id)
+                .filter(|_| !self.is_restored(self.program.copy(id).model))
+                .cloned();
+            if let Some((stored, part)) = stored.zip(part) {
+                let mut held = self.copies.take(id)?;
+                self.restore(stored, (id, &part), &mut held)?;
+                self.copies.put(id, held);
             }
         }
         Ok(())

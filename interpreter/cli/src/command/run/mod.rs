@@ -32,7 +32,7 @@ use crate::output;
 use crate::placement;
 use crate::program::{self, Program};
 use crate::report::{self, Format};
-use crate::resume::StoredRun;
+use crate::resume::{self, StoredRun};
 use crate::rundir;
 use crate::shipped_data;
 use crate::watch;
@@ -153,6 +153,9 @@ impl Examined {
     fn new(args: &Run, launched: Option<&LauncherEnv>) -> Outcome<Examined> {
         let first = launched.is_none_or(|launched| launched.task == 0);
         let resumed = args.resume.as_deref().filter(|_| first);
+        if let Some(dir) = &args.resume {
+            resume::recover_state(dir);
+        }
         let lock = resumed.map(rundir::lock).transpose()?;
         let earlier = StoredRun::of(args)?;
         if let Some(StoredRun { program, .. }) = &earlier {
