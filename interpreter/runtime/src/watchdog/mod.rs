@@ -28,7 +28,7 @@ use stall::{Note, Stall};
 const TICK: Duration = Duration::from_millis(100);
 /// The store gets about this many looks per tick at most, from all ranks together.
 const LOOKS: usize = 128;
-/// The time that a stalled run gets for each step of its end: to give up its calls, and to leave its save.
+/// The time that the ranks of a stalled run get to meet for a save, and then to leave that meeting.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// Counts a step of a model's call, and ends that call by unwinding once it is given up.
@@ -68,6 +68,8 @@ struct Shared {
     stall: Mutex<Option<Stall>>,
     /// The error of a run that was silent for too long.
     failure: OnceLock<Fault>,
+    /// Ticks since the patience ran out; none before, and while the run saves.
+    overdue: Mutex<Option<u32>>,
     is_over: AtomicBool,
 }
 
@@ -92,6 +94,7 @@ impl Watchdog {
             unanswered: AtomicU64::new(0),
             stall: Mutex::default(),
             failure: OnceLock::new(),
+            overdue: Mutex::default(),
             is_over: AtomicBool::new(false),
         });
         let (polled, timed) = (shared.clone(), shared.clone());
@@ -123,12 +126,18 @@ impl Watchdog {
         *lock(&self.shared.place) = place;
     }
 
+    /// Notes that the last save begins. It gets the whole patience again, also after a stall.
+    pub fn note_last_save(&self) {
+        self.note("the last save".into());
+        *lock(&self.shared.overdue) = None;
+    }
+
     /// The error of a run that this watchdog has ended for its silence.
     pub fn failure(&self) -> Option<Fault> {
         self.shared.failure.get().cloned()
     }
 
-    /// Ends the watching: the run is over, and ranks may leave.
+    /// Stops both threads: the run is over, and ranks may leave.
     pub fn end(&self) {
         self.shared.is_over.store(true, Ordering::SeqCst);
         if let Some(poller) = self.poller.take() {
@@ -209,19 +218,20 @@ impl Shared {
                 // No save can be complete, and the main thread may be blocked in the store.
                 events::abort(failure.clone());
             }
+            *lock(&self.overdue) = Some(0);
             self.stop.give_up();
             if stall.is_frozen {
                 self.control.abort(Traffic::Checkpoints);
             }
         }
-        if reaches(self.patience + GRACE) {
+        let overdue = lock(&self.overdue).as_mut().map(|ticks| {
+            *ticks += 1;
+            TICK * *ticks
+        });
+        if overdue == Some(GRACE) {
             self.control.abort(Traffic::Checkpoints);
         }
-        if let Some(failure) = self
-            .failure
-            .get()
-            .filter(|_| reaches(self.patience + 2 * GRACE))
-        {
+        if let Some(failure) = self.failure.get().filter(|_| overdue == Some(2 * GRACE)) {
             events::abort(failure.clone());
         }
     }

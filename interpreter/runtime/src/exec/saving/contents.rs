@@ -23,7 +23,7 @@ pub struct Directory {
     /// The ranks that hold its numbers.
     pub holders: Range<usize>,
     /// This rank's parts, each with its index among the numbers of the save.
-    pub parts: Vec<(Heading, usize)>,
+    pub parts: Vec<(PartInfo, usize)>,
 }
 
 pub enum Content {
@@ -36,7 +36,7 @@ pub enum Content {
 
 /// The resume state beside its tensors.
 pub struct State {
-    /// With the updates of the models that this rank trains.
+    /// The contents of `state.json`, with the updates of the models that this rank trains.
     pub facts: Beginning,
     pub job: Job,
     /// The state is saved only if the metrics up to its iteration are on the disk.
@@ -45,14 +45,14 @@ pub struct State {
 
 /// The description of a part of a tensor.
 #[derive(Clone, Debug)]
-pub struct Heading {
+pub struct PartInfo {
     pub tensor: String,
     pub rectangle: Rectangle,
     pub kind: Kind,
 }
 
 /// A part on the rank that writes it, with the means to get its numbers.
-pub type Fetched<'a> = (Heading, Box<dyn Fn() -> Tensor + 'a>);
+pub type WritablePart<'a> = (PartInfo, Box<dyn Fn() -> Tensor + 'a>);
 
 /// The ranks of one file.
 pub struct FileRanks {
@@ -69,7 +69,7 @@ pub struct Receipt {
 }
 
 impl Directory {
-    /// Its files of tensors. Only ranks that `can_write` get one; rank 0 always can.
+    /// The files of tensors. Only ranks that `can_write` get one; rank 0 always can.
     pub fn files(&self, can_write: &[bool]) -> Vec<FileRanks> {
         let holders = self.holders.clone();
         match &self.content {
@@ -105,7 +105,7 @@ impl Directory {
     }
 
     /// The parts of the holder `rank`, by file.
-    pub fn parts_by_file(&self, rank: usize, files: usize) -> Vec<Vec<&(Heading, usize)>> {
+    pub fn parts_by_file(&self, rank: usize, files: usize) -> Vec<Vec<&(PartInfo, usize)>> {
         let file_of: HashMap<&str, usize> = match &self.content {
             Content::Model(export) => (0..files)
                 .flat_map(|file| export.files.parameters(file).map(move |name| (name, file)))
@@ -125,14 +125,14 @@ impl Directory {
     }
 
     /// Writes one of its files into `dir`, given the parts of all holders. Numbers that are not finite are refused.
-    pub fn write_file(&self, file: usize, dir: &Path, parts: &[Fetched]) -> Result<()> {
+    pub fn write_file(&self, file: usize, dir: &Path, parts: &[WritablePart]) -> Result<()> {
         let finite = |numbers: &dyn Fn() -> Tensor| export::finite(&self.name, numbers());
         let mut by_tensor: HashMap<&str, Vec<_>> = HashMap::new();
-        for (heading, numbers) in parts {
+        for (info, numbers) in parts {
             by_tensor
-                .entry(&heading.tensor)
+                .entry(&info.tensor)
                 .or_default()
-                .push((heading.rectangle.clone(), numbers));
+                .push((info.rectangle.clone(), numbers));
         }
         let whole = |tensor: &str, shape: &[i64]| {
             let parts = by_tensor.get(tensor).map_or(&[][..], Vec::as_slice);
@@ -144,7 +144,7 @@ impl Directory {
             Content::State(_) => {
                 let tensors = parts.iter().map(
                     |(
-                        Heading {
+                        PartInfo {
                             tensor,
                             rectangle,
                             kind,

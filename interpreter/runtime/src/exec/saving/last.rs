@@ -24,9 +24,9 @@ use crate::stop::End;
 /// A rank's answer in the roll call before a save.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Answer {
-    /// It saves and goes on training.
+    /// A save after which training goes on.
     MidRun,
-    /// It has left its loop.
+    /// The state of a rank that has left its loop.
     Ended(Status),
 }
 
@@ -126,9 +126,9 @@ impl Verdict {
         }
         let is_resumable = ranks.iter().all(|rank| rank.earliest <= iteration)
             && changes.values().all(Option::is_some);
-        let has_learnt = changes.values().any(|count| *count != Some(0));
+        let is_updated = changes.values().any(|count| *count != Some(0));
         let is_saved =
-            |(_, count): &(&u32, &Option<usize>)| count.is_some() && (has_learnt || !is_early);
+            |(_, count): &(&u32, &Option<usize>)| count.is_some() && (is_updated || !is_early);
         Verdict {
             iteration,
             is_stopped: failure.is_none() && ranks.iter().any(|rank| rank.is_asked),
@@ -173,7 +173,6 @@ impl Context<'_> {
             }
         }
         let status = self.status(&open, fault.is_some(), own.as_ref());
-        self.watchdog.note("the last save".into());
         self.saving.join();
         let verdict = self.verdict(&status).and_then(|verdict| {
             self.save_last(&verdict, &mut open)
@@ -309,12 +308,13 @@ impl Context<'_> {
         }
     }
 
-    /// The error is one of the connection, and the inner one of the disk.
+    /// Writes the last save. The outer error is one of the connection, the inner one of the disk.
     fn save_last(
         &mut self,
         verdict: &Verdict,
         open: &mut VecDeque<OpenIteration>,
     ) -> Result<Result<()>> {
+        self.watchdog.note_last_save();
         let iteration = verdict.iteration;
         // Where iterations overlap, the last one that all have finished may not be reported yet.
         let is_unreported = open
@@ -384,6 +384,7 @@ impl Context<'_> {
         if self.world.rank() > 0 || self.job.no_save || models.is_empty() {
             return;
         }
+        self.watchdog.note_last_save();
         let saved = self.prepare_models(own.done, &models).and_then(|()| {
             let mut snapshot = self.saving.snapshot(own.done);
             for model in models {

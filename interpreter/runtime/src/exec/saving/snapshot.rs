@@ -12,7 +12,7 @@ use rlhf_plan::program::CopyId;
 use tch::{Device, Kind, Tensor};
 
 use super::base_folder;
-use super::contents::{Content, Directory, Heading, State};
+use super::contents::{Content, Directory, PartInfo, State};
 use super::writers::Save;
 use crate::exec::context::Context;
 use crate::exec::loading::continuation;
@@ -67,16 +67,16 @@ impl<'m> Snapshot<'m> {
     }
 
     /// Takes in parts of one type under the names that `name` gives their tensors.
-    fn headings(
+    fn add_parts(
         &mut self,
         parts: Vec<OwnedPart<'m>>,
         kind: Kind,
         name: impl Fn(&str) -> String,
-    ) -> Vec<(Heading, usize)> {
-        let heading = |part: OwnedPart<'m>| {
+    ) -> Vec<(PartInfo, usize)> {
+        let info = |part: OwnedPart<'m>| {
             self.numbers.push(part.numbers);
             (
-                Heading {
+                PartInfo {
                     tensor: name(part.tensor),
                     rectangle: part.rectangle,
                     kind,
@@ -84,7 +84,7 @@ impl<'m> Snapshot<'m> {
                 self.numbers.len() - 1,
             )
         };
-        parts.into_iter().map(heading).collect()
+        parts.into_iter().map(info).collect()
     }
 }
 
@@ -103,7 +103,7 @@ impl Context<'_> {
             Replicas::OnlyThis => 0..1,
         };
         let parts = held.map(|model| {
-            snapshot.headings(
+            snapshot.add_parts(
                 model.owned_weights(replicas),
                 model.dtype().kind(),
                 str::to_string,
@@ -120,7 +120,7 @@ impl Context<'_> {
         };
         let map = AdapterMap::new(&self.shape(id), lora, &declared.name)?;
         let parts = held.map(|model| {
-            snapshot.headings(
+            snapshot.add_parts(
                 model.owned_adapters(model.trained(), replicas),
                 model.trained().kind(),
                 str::to_string,
@@ -178,7 +178,7 @@ impl Context<'_> {
         let mut parts = vec![];
         for (model, held, stored, buffer, numbers) in buffers {
             let name = |tensor: &str| tensor_name(&graph.model(model).name, stored, tensor);
-            parts.extend(snapshot.headings(
+            parts.extend(snapshot.add_parts(
                 held.model.owned_parts(buffer, &numbers),
                 numbers.kind(),
                 name,
@@ -192,7 +192,7 @@ impl Context<'_> {
                 .filter(|(_, vector)| vector.numel() > 0)
             {
                 let part = OwnedPart::within(vector, 0, "", Rectangle::whole(&vector.size()));
-                parts.extend(snapshot.headings(vec![part], vector.kind(), |_| {
+                parts.extend(snapshot.add_parts(vec![part], vector.kind(), |_| {
                     rollout_name(graph, *node, index)
                 }));
             }

@@ -18,7 +18,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tch::{Device, Tensor};
 
-use super::contents::{Content, Directory, Fetched, Heading};
+use super::contents::{Content, Directory, PartInfo, WritablePart};
 use super::directory;
 use super::retention::{Retention, Score};
 use crate::episode::{packed, unpacked};
@@ -28,7 +28,7 @@ use crate::exec::messages::{Messages, Topic};
 use crate::fault::{Fault, Result};
 use crate::model::Rectangle;
 
-/// One rank's handle on all of them.
+/// One rank's handle on the ranks that save.
 pub struct Writers {
     group: Arc<dyn Group + Send + Sync>,
     /// The run directory, by the path that this rank has for it.
@@ -120,7 +120,7 @@ impl Writers {
         failure.map_or(Ok(()), |failure| Err(Box::new(failure).into()))
     }
 
-    /// An error is one of the connection. The first directory that could not be written is the result, on rank 0.
+    /// Writes every directory, and gives the first one's failure on rank 0. An error is one of the connection.
     fn write_directories(
         &self,
         save: &Save,
@@ -173,6 +173,7 @@ impl Writers {
     ) -> Result<Result<()>> {
         let (rank, files) = (self.group.place(), directory.files(&self.can_write));
         let own = directory.parts_by_file(rank, files.len());
+        let mut written = Ok(());
         for (file, parts) in files
             .iter()
             .zip(&own)
@@ -180,31 +181,30 @@ impl Writers {
         {
             let labels: Vec<String> = parts
                 .iter()
-                .map(|(heading, _)| heading.rectangle.label(&heading.tensor))
+                .map(|(info, _)| info.rectangle.label(&info.tensor))
                 .collect();
             send(messages, &labels, file.writer)?;
             for (_, index) in parts {
-                messages.send(
-                    Topic::Checkpoint,
-                    &vec![numbers(*index).to_device(Device::Cpu)],
-                    file.writer,
-                )?;
+                // A part that cannot be made, for want of memory say, is an empty parcel: the ranks stay in step.
+                let part = guarded(|| Ok(numbers(*index).to_device(Device::Cpu)));
+                let parcel = Vec::from_iter(part.as_ref().ok().map(Tensor::shallow_clone));
+                messages.send(Topic::Checkpoint, &parcel, file.writer)?;
+                written = written.and(part.map(drop));
             }
         }
-        let mut written = Ok(());
         for (number, file) in files
             .iter()
             .enumerate()
             .filter(|(_, file)| file.writer == rank)
         {
-            let mut parts: Vec<Fetched> = vec![];
+            let mut parts: Vec<WritablePart> = vec![];
             for holder in file.holders.clone() {
                 if holder != rank {
                     parts.extend(receive_parts(messages, holder)?);
                     continue;
                 }
-                for (heading, index) in &own[number] {
-                    parts.push((heading.clone(), Box::new(|| numbers(*index))));
+                for (info, index) in &own[number] {
+                    parts.push((info.clone(), Box::new(|| numbers(*index))));
                 }
             }
             written = written.and_then(|()| guarded(|| directory.write_file(number, dir, &parts)));
@@ -264,31 +264,31 @@ fn send<T: Serialize>(messages: &Messages, value: &T, to: usize) -> Result<()> {
 }
 
 fn receive<T: DeserializeOwned>(messages: &mut Messages, from: usize) -> Result<T> {
-    unpacked(&receive_tensor(messages, from)?)?
+    let json = messages
+        .receive(Topic::Checkpoint, from)?
         .pop()
-        .ok_or_else(out_of_step)
-}
-
-fn receive_tensor(messages: &mut Messages, from: usize) -> Result<Tensor> {
-    let tensor = messages.receive(Topic::Checkpoint, from)?.pop();
-    progress::advance();
-    tensor.ok_or_else(out_of_step)
+        .ok_or_else(out_of_step)?;
+    unpacked(&json)?.pop().ok_or_else(out_of_step)
 }
 
 /// The parts that one holder has of a file.
-fn receive_parts(messages: &mut Messages, from: usize) -> Result<Vec<Fetched<'static>>> {
+fn receive_parts(messages: &mut Messages, from: usize) -> Result<Vec<WritablePart<'static>>> {
     let labels: Vec<String> = receive(messages, from)?;
-    let part = |label: &String| -> Result<Fetched> {
+    let mut parts: Vec<WritablePart> = vec![];
+    for label in &labels {
         let (tensor, rectangle) = Rectangle::parse(label).ok_or_else(out_of_step)?;
-        let numbers = receive_tensor(messages, from)?.f_view(rectangle.shape())?;
-        let heading = Heading {
-            tensor: tensor.into(),
-            rectangle,
-            kind: numbers.kind(),
-        };
-        Ok((heading, Box::new(move || numbers.shallow_clone())))
-    };
-    labels.iter().map(part).collect()
+        if let Some(numbers) = messages.receive(Topic::Checkpoint, from)?.pop() {
+            let numbers = numbers.f_view(rectangle.shape())?;
+            let info = PartInfo {
+                tensor: tensor.into(),
+                rectangle,
+                kind: numbers.kind(),
+            };
+            parts.push((info, Box::new(move || numbers.shallow_clone())));
+        }
+        progress::advance();
+    }
+    Ok(parts)
 }
 
 fn out_of_step() -> Fault {
