@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::fault::{Fault, Result};
 
-/// The key of the [`Course`].
-const COURSE: &str = "course";
+/// The key of the [`Commitment`].
+const COMMITMENT: &str = "commitment";
 
 /// One rank's part in the agreement. Its main thread and its watchdog share it.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub struct Stop {
 
 /// The text that all ranks share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Course {
+struct Commitment {
     /// The latest iteration that a rank has committed to.
     iteration: usize,
     end: Option<End>,
@@ -71,15 +71,15 @@ impl Stop {
 
     /// Obliges all ranks to finish an iteration. It fails if the run ends before that one.
     pub fn commit(&self, iteration: usize) -> Result<()> {
-        let course = self.update(|course| match course.end {
-            Some(_) => course,
-            None if self.is_asked() => course.closed(End::AfterIteration),
-            None => Course {
-                iteration: course.iteration.max(iteration),
+        let commitment = self.update(|commitment| match commitment.end {
+            Some(_) => commitment,
+            None if self.is_asked() => commitment.closed(End::AfterIteration),
+            None => Commitment {
+                iteration: commitment.iteration.max(iteration),
                 end: None,
             },
         })?;
-        if iteration <= course.iteration {
+        if iteration <= commitment.iteration {
             Ok(())
         } else {
             Err(Fault::given_up())
@@ -98,9 +98,9 @@ impl Stop {
     /// Closes the run for a rank that runs no more calls: it ends after this rank's last iteration at the latest.
     pub fn leave(&self, end: End) {
         let done = self.done();
-        let closed = self.update(|course| Course {
-            iteration: course.iteration.min(done),
-            ..course.closed(end)
+        let closed = self.update(|commitment| Commitment {
+            iteration: commitment.iteration.min(done),
+            ..commitment.closed(end)
         });
         if closed.is_err() || end == End::AtOnce {
             self.give_up();
@@ -116,19 +116,19 @@ impl Stop {
     /// One look of the watchdog: closes the run if that was asked, and gives up once the time has come. `counted` is the
     /// iteration for which this rank has said that it is finished.
     pub(crate) fn poll(&self, counted: &mut Option<usize>) -> Result<()> {
-        let course = self.update(|course| {
+        let commitment = self.update(|commitment| {
             if self.is_asked() {
-                course.closed(End::AfterIteration)
+                commitment.closed(End::AfterIteration)
             } else {
-                course
+                commitment
             }
         })?;
-        let is_due = match course.end {
+        let is_due = match commitment.end {
             Some(End::AtOnce) => true,
-            Some(End::AfterIteration) if self.done() >= course.iteration => {
-                let is_new = counted.replace(course.iteration) != Some(course.iteration);
+            Some(End::AfterIteration) if self.done() >= commitment.iteration => {
+                let is_new = counted.replace(commitment.iteration) != Some(commitment.iteration);
                 self.control
-                    .add(&format!("finished/{}", course.iteration), is_new.into())?
+                    .add(&format!("finished/{}", commitment.iteration), is_new.into())?
                     == self.ranks as i64
             }
             Some(End::AfterIteration) | None => false,
@@ -139,26 +139,28 @@ impl Stop {
         Ok(())
     }
 
-    /// Changes the course atomically, and gives it as it is then.
-    fn update(&self, change: impl Fn(Course) -> Course) -> Result<Course> {
-        let mut text = self.control.get(COURSE)?;
+    /// Changes the commitment atomically, and gives it as it is then.
+    fn update(&self, change: impl Fn(Commitment) -> Commitment) -> Result<Commitment> {
+        let mut text = self.control.get(COMMITMENT)?;
         loop {
             // Before the first commit there is no text.
-            let course: Course = serde_json::from_str(&text).unwrap_or_default();
-            let changed = change(course);
-            if changed == course {
-                return Ok(course);
+            let commitment: Commitment = serde_json::from_str(&text).unwrap_or_default();
+            let changed = change(commitment);
+            if changed == commitment {
+                return Ok(commitment);
             }
-            text = self
-                .control
-                .exchange(COURSE, &text, &serde_json::json!(changed).to_string())?;
+            text = self.control.exchange(
+                COMMITMENT,
+                &text,
+                &serde_json::json!(changed).to_string(),
+            )?;
         }
     }
 }
 
-impl Course {
-    fn closed(self, end: End) -> Course {
-        Course {
+impl Commitment {
+    fn closed(self, end: End) -> Commitment {
+        Commitment {
             end: self.end.max(Some(end)),
             ..self
         }

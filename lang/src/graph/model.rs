@@ -96,7 +96,7 @@ impl ModelKind {
         Some(self.checkpoint_at()?.0)
     }
 
-    /// Its checkpoint, with the text that names it.
+    /// The checkpoint, with the text that names it.
     pub fn checkpoint_at(&self) -> Option<(&str, Span)> {
         match self {
             ModelKind::Causal { checkpoint, span }

@@ -21,7 +21,7 @@ use crate::fault::{Fault, Result};
 
 /// An iteration that this rank has begun, and that not all ranks are known to have finished.
 pub struct OpenIteration {
-    /// Its values so far.
+    /// The values computed so far.
     pub pass: Pass,
     /// The place from which it began.
     pub before: Position,

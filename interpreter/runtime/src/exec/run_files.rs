@@ -1,4 +1,4 @@
-//! What a run leaves on disk beside its checkpoints: metrics and samples.
+//! The logs of a run: `metrics.jsonl` and `samples.jsonl`.
 
 use std::collections::BTreeMap;
 use std::fs::File;

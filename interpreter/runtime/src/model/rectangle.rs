@@ -79,7 +79,7 @@ impl Rectangle {
             .narrow(1, self.columns.start, columns)
     }
 
-    /// Its numbers on the host, from disjoint `parts` of the same tensor; none unless they cover it. `read` gives a rectangle of
+    /// The numbers of this rectangle on the host, from disjoint `parts` of the same tensor; none unless they cover it. `read` gives a rectangle of
     /// one part, counted from that part's corner.
     pub fn assemble<T>(
         &self,

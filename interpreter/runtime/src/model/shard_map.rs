@@ -46,11 +46,11 @@ impl Buffer {
 pub(super) struct Region {
     /// The parameter, by its index in the layout.
     pub index: usize,
-    /// Its place in the whole tensor.
+    /// The place in the whole tensor.
     pub rectangle: Rectangle,
-    /// Its first element in the parameter's slot.
+    /// The first element in the parameter's slot.
     pub offset: i64,
-    /// Its first element in the buffer.
+    /// The first element in the buffer.
     pub at: i64,
     /// Whether this rank speaks for it among the tensor-parallel ranks and stages that hold it.
     pub is_counted: bool,

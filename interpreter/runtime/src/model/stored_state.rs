@@ -17,7 +17,7 @@ use crate::fault::{Fault, Result};
 
 /// The exact weights of a model.
 pub const WEIGHTS: &str = "weights";
-/// Its Adam moments.
+/// The Adam moments of a model.
 pub const MOMENTS: [&str; 2] = ["first", "second"];
 /// The weights that its rollouts with `stale` are sampled with next.
 pub const LATE: &str = "late";

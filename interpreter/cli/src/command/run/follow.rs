@@ -105,7 +105,7 @@ impl Start {
             &[]
         };
         let trackers = Trackers::start(tracked, &job);
-        let Heard {
+        let Interruptions {
             mut interrupts,
             is_abandoned,
             frozen,
@@ -191,7 +191,7 @@ impl Start {
 
 /// The events of a run that decide on its end, beside the words of its ranks.
 #[derive(Default)]
-struct Heard {
+struct Interruptions {
     interrupts: usize,
     /// Whether an interrupt ended the ranks without a save: a second one, or one before there was anything to save.
     is_abandoned: bool,
@@ -207,8 +207,8 @@ fn listen(
     (trackers, pushing): (&Trackers, Option<&Pushing>),
     inbox: &mut Inbox,
     decide: Decide,
-) -> Outcome<Heard> {
-    let mut heard = Heard::default();
+) -> Outcome<Interruptions> {
+    let mut heard = Interruptions::default();
     let mut course = Course::On;
     let mut warned = BTreeMap::new();
     // From when on ranks that still run are ended.
