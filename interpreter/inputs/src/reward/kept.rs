@@ -90,10 +90,13 @@ impl Kept {
         if let Some(file) = &self.file {
             let line = format!("{line}\n");
             // On a full disk a resumed run asks again, which is better than ending this one.
-            let _ = file
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .write_all(line.as_bytes());
+            let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Ok(length) = file.metadata().map(|file| file.len())
+                && file.write_all(line.as_bytes()).is_err()
+            {
+                // A part of the line would become one with the next.
+                let _ = file.set_len(length);
+            }
         }
     }
 }
