@@ -197,7 +197,7 @@ fn a_second_interrupt_ends_ranks_that_do_not_answer() {
     kill_process(pid, Signal::INT).expect("it runs");
     let mut err = BufReader::new(child.stderr.take().expect("it is piped"));
     let mut line = String::new();
-    while !line.contains("press again") {
+    while !line.contains("quits without saving") {
         line.clear();
         assert_ne!(err.read_line(&mut line).expect("text"), 0);
     }

@@ -18,6 +18,8 @@ use crate::fault::{Fault, Result};
 use crate::rendezvous::{self, Meeting, Waits};
 use crate::sizes::SIZES;
 
+const STATE: &str = "state to resume from";
+
 /// Fails on all ranks, naming what differs, unless every rank has the same program, params, seed and plan.
 pub fn agree(job: &Job, world: &dyn World) -> Result<()> {
     let all: Vec<usize> = (0..world.size()).collect();
@@ -35,7 +37,7 @@ pub fn agree(job: &Job, world: &dyn World) -> Result<()> {
         ("--skip-non-finite", digest(&job.skip_non_finite)),
         ("plan", digest(&job.placement)),
         (
-            "state to resume from",
+            STATE,
             digest(&Beginning::read(job.resume.as_deref(), &job.graph)?),
         ),
         ("type of numbers", digest(&(job.dtype, job.exact))),
@@ -60,6 +62,10 @@ pub fn agree(job: &Job, world: &dyn World) -> Result<()> {
         "the processes of this run do not have the same {what}"
     ))
     .help(match here.as_str() {
+        "" if what == STATE => {
+            "every machine needs the run directory: put it on a shared file system, or copy it"
+                .into()
+        }
         "" => "each is started with the same command line, and with the same files".into(),
         here => format!("here it is{here}; each is started with the same command line"),
     }))

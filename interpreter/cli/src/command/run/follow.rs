@@ -232,7 +232,7 @@ fn listen(
                 heard.interrupts += 1;
                 if heard.interrupts == 1 && ranks.ready() {
                     ranks.stop();
-                    terminal.notice("saving and stopping, after this iteration if it has changed a model; press again to quit now\n");
+                    terminal.notice("saving and stopping, after this iteration if it has changed a model; Ctrl-C quits without saving\n");
                 } else {
                     heard.is_abandoned = true;
                     ranks.kill();

@@ -143,6 +143,18 @@ impl Saving {
 impl Context<'_> {
     /// Plans the files of every model that is saved, so that a save cannot fail on one rank before it meets the others.
     pub fn plan_exports(&mut self) -> Result<()> {
+        if let Some(rank) = self
+            .saving
+            .writers
+            .can_write
+            .iter()
+            .position(|can| !can)
+            .filter(|_| !self.job.no_save)
+        {
+            self.warn(Fault::new(format!("rank {rank} does not see the run directory, so rank 0 writes its shards")).help(
+                "that is slow, and resuming needs the directory on every machine: name one on a shared file system with `--out`",
+            ));
+        }
         for (id, copy) in self.changed().into_iter().filter(|_| !self.job.no_save) {
             let holders = self.program.copy(copy).mesh.ranks();
             let writers = holders
