@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::Write;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rlhf_tests::{Checkpoint, Running, Scene};
@@ -278,6 +278,53 @@ fn a_killed_rank_and_a_frozen_one_are_named_and_restarted() {
     ] {
         assert!(ran.err.contains(said), "{said}: {}", ran.err);
     }
+    assert_unbroken(&scene);
+}
+
+#[test]
+fn a_process_whose_partner_was_killed_restarts_and_meets_its_successor() {
+    let scene = scene(PROGRAM, &["--layout", "d2z1"]);
+    let meet = rlhf_comm::gloo::meeting_point();
+    let start = |task: &str| {
+        let mut command = scene.command(&[
+            "run",
+            "p.rlhf",
+            "--layout",
+            "d2z1",
+            "--threads",
+            "1",
+            "--out",
+            "cut",
+            "--continue",
+            "--restarts",
+            "1",
+        ]);
+        command.envs([
+            ("RLHF_TASK", task),
+            ("RLHF_TASKS", "2"),
+            ("RLHF_MEET", &meet),
+        ]);
+        command
+            .stdout(Stdio::null())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("rlhf starts")
+    };
+    scene.write("hold", "");
+    let [first, mut second] = ["0", "1"].map(start);
+    wait_until(|| scene.path("held").exists());
+    second.kill().and_then(|()| second.wait()).expect("it runs");
+    wait_until(|| scene.path("cut/resume-state").exists());
+    remove(&scene, "hold");
+    let ended = [start("1"), first].map(|process| process.wait_with_output().expect("it ends"));
+    let said = ended
+        .each_ref()
+        .map(|output| String::from_utf8_lossy(&output.stderr));
+    assert!(
+        ended.iter().all(|output| output.status.success()),
+        "{said:?}"
+    );
+    assert!(said[1].contains("that started it is gone"), "{said:?}");
     assert_unbroken(&scene);
 }
 

@@ -41,12 +41,9 @@ impl Fault {
         }
     }
 
-    /// The end of a run on a rank that has not failed itself, with the `code` of the failure on `rank`.
-    pub fn of_other_rank(rank: usize, code: &str) -> Self {
-        Fault::of_other_ranks(
-            code,
-            format!("rank {rank} failed, and its process says why"),
-        )
+    /// The end of a run on a rank that has not failed itself, with the code and the message of the failure on `rank`.
+    pub fn of_other_rank(rank: usize, (code, message): &(String, String)) -> Self {
+        Fault::of_other_ranks(code, format!("rank {rank} failed: {message}"))
     }
 
     fn of_other_ranks(code: &str, message: String) -> Self {

@@ -21,8 +21,9 @@ use crate::events::emit;
 use crate::exec;
 use crate::fault::{Fault, Result};
 use crate::profile;
+use crate::stop::IS_ORPHANED;
 
-/// How long a rank of several may go without progress when its starter is gone: the others may never answer it.
+/// How long a rank may go without progress when its starter is gone.
 const ORPHANED: Duration = Duration::from_secs(5);
 
 /// Does what the command line says.
@@ -143,18 +144,24 @@ fn stop_flag(party: Option<&Party>) -> Arc<AtomicBool> {
                 raised.store(true, Ordering::SeqCst);
             }
         }
+        IS_ORPHANED.store(true, Ordering::SeqCst);
         raised.store(true, Ordering::SeqCst);
-        // Not even a committed iteration is finished, since its rewards may never end.
+        // A committed iteration is finished, unless it waits for a reward that may never end.
+        wait_for_silence();
         progress::give_up();
         if several {
-            let mut steps = None;
-            while steps.replace(progress::steps()) != steps {
-                std::thread::sleep(ORPHANED);
-            }
+            wait_for_silence();
             end();
         }
     });
     flag
+}
+
+fn wait_for_silence() {
+    let mut steps = None;
+    while steps.replace(progress::steps()) != steps {
+        std::thread::sleep(ORPHANED);
+    }
 }
 
 /// Ends this process at once, with its reward workers if the group is its own.

@@ -16,6 +16,9 @@ use crate::fault::{Fault, Result};
 /// The key of the [`Commitment`].
 const COMMITMENT: &str = "commitment";
 
+/// Raised when the `rlhf` that started this rank is gone. To the other processes of the run that is a loss, not a wish to stop.
+pub static IS_ORPHANED: AtomicBool = AtomicBool::new(false);
+
 /// One rank's part in the agreement. Its main thread and its watchdog share it.
 #[derive(Debug)]
 pub struct Stop {

@@ -3,6 +3,7 @@
 //! A rank may have left its loop in the midst of a call, with its collectives aborted. Nothing here needs one.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::Ordering;
 
 use rlhf_comm::Traffic;
 use rlhf_inputs::progress;
@@ -19,7 +20,7 @@ use crate::exec::lost_ranks::guarded;
 use crate::exec::messages::Parcel;
 use crate::fault::{Fault, Result};
 use crate::model::Replicas;
-use crate::stop::End;
+use crate::stop::{End, IS_ORPHANED};
 
 /// A rank's answer in the roll call before a save.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -51,8 +52,8 @@ pub struct Status {
     changes: BTreeMap<u32, Option<usize>>,
     /// The rollouts with `stale` that it has, as iteration and node.
     rollouts: Vec<(usize, u32)>,
-    /// The code of its own failure.
-    failure: Option<String>,
+    /// The code and the message of its own failure.
+    failure: Option<(String, String)>,
     /// Whether it was asked to stop.
     is_asked: bool,
     is_early: bool,
@@ -71,8 +72,8 @@ pub struct Verdict {
     is_early: bool,
     /// Whether no model has changed since that iteration.
     is_resumable: bool,
-    /// The first rank that failed, and the code of its failure.
-    failure: Option<(usize, String)>,
+    /// The first rank that failed, and its failure.
+    failure: Option<(usize, (String, String))>,
     /// The models that are saved, and whether the resume state is.
     models: Vec<u32>,
     saves_state: bool,
@@ -172,7 +173,16 @@ impl Context<'_> {
                 self.changes.distrust_call();
             }
         }
-        let status = self.status(&open, fault.is_some(), own.as_ref());
+        let orphaned = fault
+            .as_ref()
+            .filter(|_| IS_ORPHANED.load(Ordering::SeqCst));
+        let orphaned =
+            orphaned.map(|_| Fault::code("R402", "the `rlhf` process that started it is gone"));
+        // The signal that stops a rank may have ended a program that its reward had started.
+        let failure = orphaned
+            .as_ref()
+            .or(own.as_ref().filter(|_| !stop.is_asked()));
+        let status = self.status(&open, fault.is_some(), failure);
         self.saving.join();
         let verdict = self.verdict(&status).and_then(|verdict| {
             self.save_last(&verdict, &mut open)
@@ -192,7 +202,7 @@ impl Context<'_> {
         };
         let failure = match (&verdict.failure, own) {
             (Some(_), Some(own)) => Some(own),
-            (Some((rank, code)), None) => Some(Fault::of_other_rank(*rank, code)),
+            (Some((rank, failure)), None) => Some(Fault::of_other_rank(*rank, failure)),
             (None, _)
                 if verdict.is_complete
                     || !verdict.is_early
@@ -246,10 +256,12 @@ impl Context<'_> {
             rollouts: rollouts
                 .filter(|(iteration, node)| self.stale_rollout(*iteration, *node, open).is_some())
                 .collect(),
-            // The signal that stops a rank may have ended a program that its reward had started.
-            failure: failure
-                .filter(|_| !stop.is_asked())
-                .map(|fault| fault.diagnostic.code.clone()),
+            failure: failure.map(|fault| {
+                (
+                    fault.diagnostic.code.clone(),
+                    fault.diagnostic.message.clone(),
+                )
+            }),
             is_asked: stop.is_asked(),
             is_early,
         }
