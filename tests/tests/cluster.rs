@@ -329,6 +329,31 @@ fn a_process_whose_partner_was_killed_restarts_and_meets_its_successor() {
 }
 
 #[test]
+fn a_job_that_is_started_again_at_once_waits_for_the_ranks_of_the_killed_one() {
+    let scene = scene(PROGRAM, &[]);
+    let run = held(&scene, &["--continue"]);
+    // The frozen rank keeps the lock of the directory.
+    let orphan = [rank(&run, 0)];
+    signal("STOP", &orphan);
+    run.signal("KILL");
+    remove(&scene, "hold");
+    let again = scene.start(&[
+        "run",
+        "p.rlhf",
+        "--out",
+        "cut",
+        "--threads",
+        "1",
+        "--continue",
+    ]);
+    std::thread::sleep(Duration::from_millis(500));
+    signal("KILL", &orphan);
+    let ran = again.end();
+    assert_eq!((run.end().code, ran.code), (-1, 0), "{}", ran.err);
+    assert_unbroken(&scene);
+}
+
+#[test]
 fn a_single_rank_that_is_frozen_or_waits_without_a_limit_ends_after_the_patience() {
     let scene = Scene::new();
     scene.write("p.rlhf", PROGRAM);

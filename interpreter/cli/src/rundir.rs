@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use rlhf_inputs::untrusted;
 use rustix::fs::{FlockOperation, flock};
@@ -15,6 +16,9 @@ pub const RANKS: &str = "ranks";
 
 /// What the plan of a run was expected to do.
 pub const FORECAST: &str = "forecast.json";
+
+/// The time that the processes of a killed run get to let go of its directory.
+const RELEASE: Duration = Duration::from_secs(10);
 
 /// Where the run directory is when several processes were started for the run and have to find it without
 /// speaking to each other: `wanted`, or one named after the `job` that started them.
@@ -99,6 +103,14 @@ pub fn lock(dir: &Path) -> Outcome<File> {
     // A file system without locks cannot tell.
     let _ = flock(&file, FlockOperation::NonBlockingLockShared);
     Ok(file)
+}
+
+/// Waits a while for a directory that is locked. A scheduler may start a job again before the ranks of the killed one are gone.
+pub fn wait_for_release(dir: &Path) {
+    let until = Instant::now() + RELEASE;
+    while File::open(dir).is_ok() && lock(dir).is_err() && Instant::now() < until {
+        std::thread::sleep(Duration::from_millis(100));
+    }
 }
 
 pub fn unreadable(path: &Path, why: &str) -> Stop {

@@ -80,6 +80,10 @@ fn attempt(
             None,
         ))
     };
+    let is_first = launched.is_none_or(|launched| launched.task == 0);
+    if let Some(out) = asked.out.as_ref().filter(|_| asked.continues && is_first) {
+        rundir::wait_for_release(out);
+    }
     let Some(args) = &continuation::settled(asked)? else {
         let out = asked.out.as_deref().unwrap_or(Path::new("."));
         output::err(&format!(
