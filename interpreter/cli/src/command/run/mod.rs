@@ -37,7 +37,7 @@ use crate::rundir;
 use crate::shipped_data;
 use crate::watch;
 use follow::Ended;
-use prepare::start;
+use prepare::{is_first, start};
 
 /// Compiles, finds the models, makes the run directory, starts the rank and follows it to its end.
 pub fn run(args: &Run) -> Outcome<u8> {
@@ -80,8 +80,11 @@ fn attempt(
             None,
         ))
     };
-    let is_first = launched.is_none_or(|launched| launched.task == 0);
-    if let Some(out) = asked.out.as_ref().filter(|_| asked.continues && is_first) {
+    if let Some(out) = asked
+        .out
+        .as_ref()
+        .filter(|_| asked.continues && is_first(launched))
+    {
         rundir::wait_for_release(out);
     }
     let Some(args) = &continuation::settled(asked)? else {
@@ -155,7 +158,7 @@ struct Checked {
 
 impl Examined {
     fn new(args: &Run, launched: Option<&LauncherEnv>) -> Outcome<Examined> {
-        let first = launched.is_none_or(|launched| launched.task == 0);
+        let first = is_first(launched);
         let resumed = args.resume.as_deref().filter(|_| first);
         if let Some(dir) = &args.resume {
             resume::recover_state(dir);

@@ -188,7 +188,7 @@ fn snapshot_memory(device: DeviceType, counted: &[u64], beside: usize) -> u64 {
 }
 
 /// Of several processes, the first has the terminal and the run's files.
-fn is_first(launched: Option<&LauncherEnv>) -> bool {
+pub(super) fn is_first(launched: Option<&LauncherEnv>) -> bool {
     launched.is_none_or(|launched| launched.task == 0)
 }
 
