@@ -2,7 +2,6 @@
 
 use std::io::Write;
 
-use rlhf_lang::diag::Level;
 use rlhf_plan::job::Event;
 
 use crate::fault::Fault;
@@ -13,13 +12,6 @@ pub fn emit(event: Event) {
         let mut out = std::io::stdout().lock();
         let _ = writeln!(out, "{line}").and_then(|()| out.flush());
     }
-}
-
-/// Shows a fault as a warning, from any thread.
-pub fn warn(fault: Fault) {
-    let mut diagnostic = *fault.diagnostic;
-    diagnostic.level = Level::Warning;
-    emit(Event::Diagnostic(diagnostic));
 }
 
 /// Reports a failure and ends the process at once: for a watchdog thread, while the main thread is blocked.

@@ -1,8 +1,9 @@
 //! What can go wrong on a rank, as a diagnostic that the command line renders over the program's text.
 
 use rlhf_comm::Broken;
-use rlhf_lang::diag::{Diagnostic, Label};
+use rlhf_lang::diag::{Diagnostic, Label, Level};
 use rlhf_lang::source::Span;
+use rlhf_plan::job::Event;
 
 /// A failure with a code, a message, a place in the program and a way out.
 #[derive(Clone, Debug)]
@@ -80,6 +81,14 @@ impl Fault {
             });
         }
         self
+    }
+
+    /// The event that shows it as a warning.
+    pub fn warning(self) -> Event {
+        Event::Diagnostic(Diagnostic {
+            level: Level::Warning,
+            ..*self.diagnostic
+        })
     }
 
     /// Says what would work, unless that is said already.

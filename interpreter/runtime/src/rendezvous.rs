@@ -11,7 +11,6 @@ use rlhf_comm::alone::Alone;
 use rlhf_comm::gloo::{self, Gloo};
 use rlhf_comm::nccl::Nccl;
 use rlhf_kernels::{cuda, philox};
-use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_plan::job::{self, Event, Party};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tch::Device;
@@ -174,9 +173,7 @@ fn digest(text: &str) -> String {
 }
 
 fn warning(message: &str, help: &str) -> Event {
-    let mut d = Diagnostic::bare("", message).help(help);
-    d.level = Level::Warning;
-    Event::Diagnostic(d)
+    Fault::new(message).help(help).warning()
 }
 
 #[cfg(test)]

@@ -12,11 +12,10 @@ use rlhf_inputs::reward::episodes::Environment;
 use rlhf_inputs::reward::{self, Pool, Python};
 use rlhf_inputs::rows::{self, Table};
 use rlhf_kernels::parallel;
-use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{
     AxisId, ExprRef, ModelId, ModelKind, NodeKind, Op, Reward, RewardId, StateId,
 };
-use rlhf_plan::job::{Event, Job};
+use rlhf_plan::job::Job;
 use rlhf_plan::program::{Instruction, RankProgram};
 use tch::Device;
 
@@ -125,10 +124,10 @@ impl<'a> Context<'a> {
             device,
             mut machines,
         } = meeting;
-        if world.size() > 1 {
-            ranks_agree::agree(job, &*world)?;
-        }
         let beginning = Beginning::read(job.resume.as_deref(), graph)?;
+        if world.size() > 1 {
+            ranks_agree::agree(job, &beginning, &*world)?;
+        }
         let saving = Saving::new(job, &*world, &beginning)?;
         engines::check_leaders(job)?;
         let mut placement = job.placement.clone();
@@ -306,9 +305,7 @@ impl<'a> Context<'a> {
 
     /// Shows a warning that this rank alone finds.
     pub fn tell(&mut self, fault: Fault) {
-        let mut diagnostic = *fault.diagnostic;
-        diagnostic.level = Level::Warning;
-        (self.emit)(Event::Diagnostic(diagnostic));
+        (self.emit)(fault.warning());
     }
 
     /// Tokenises the prompts that depend on data alone, and refuses those that leave no room for the

@@ -21,7 +21,7 @@ use crate::sizes::SIZES;
 const STATE: &str = "state to resume from";
 
 /// Fails on all ranks, naming what differs, unless every rank has the same program, params, seed and plan.
-pub fn agree(job: &Job, world: &dyn World) -> Result<()> {
+pub fn agree(job: &Job, beginning: &Beginning, world: &dyn World) -> Result<()> {
     let all: Vec<usize> = (0..world.size()).collect();
     let ranks = world.group(&all)?;
     let params = &job.graph.params;
@@ -36,10 +36,7 @@ pub fn agree(job: &Job, world: &dyn World) -> Result<()> {
         ("--no-save", digest(&job.no_save)),
         ("--skip-non-finite", digest(&job.skip_non_finite)),
         ("plan", digest(&job.placement)),
-        (
-            STATE,
-            digest(&Beginning::read(job.resume.as_deref(), &job.graph)?),
-        ),
+        (STATE, digest(beginning)),
         ("type of numbers", digest(&(job.dtype, job.exact))),
     ];
     let different = differing(&*ranks, &told.map(|(_, digest)| digest))?;

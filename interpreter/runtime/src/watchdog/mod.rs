@@ -207,7 +207,7 @@ impl Shared {
             _ => Stall::of_store(),
         };
         if reaches(warning) {
-            events::warn(stall().fault(warning, self.patience));
+            events::emit(stall().fault(warning, self.patience).warning());
         }
         if reaches(self.patience) {
             let stall = stall();

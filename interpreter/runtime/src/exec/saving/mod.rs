@@ -329,7 +329,7 @@ fn write_in_mid_run(
         .err()
         .filter(|fault| rank == 0 && fault.lost.is_none())
     {
-        events::warn(fault.clone());
+        events::emit(fault.clone().warning());
     }
     (saved.unwrap_or(false), start.elapsed())
 }

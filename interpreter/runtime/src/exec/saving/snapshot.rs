@@ -23,7 +23,6 @@ use crate::model::stored_state::{LATE, MOMENTS, WEIGHTS, tensor_name};
 use crate::model::{AdapterMap, Buffer, OwnedPart, Rectangle, Replicas};
 
 /// A save whose numbers are still those of the models.
-#[derive(Default)]
 pub struct Snapshot<'m> {
     pub save: Save,
     /// By the index of the part.

@@ -42,7 +42,6 @@ pub struct Writers {
 }
 
 /// The directories that are saved at one time, in their order.
-#[derive(Default)]
 pub struct Save {
     pub iteration: usize,
     pub directories: Vec<Directory>,
