@@ -47,11 +47,17 @@ const APART: &str = "place apart on cluster(gpus: 2) {
 }
 ";
 
-/// A scene whose program has run unbroken into `whole`.
-fn scene(program: &str, words: &[&str]) -> Scene {
+/// A scene with a program as `p.rlhf`, and its reward.
+fn written(program: &str) -> Scene {
     let scene = Scene::new();
     scene.write("p.rlhf", program);
     scene.write("marks.py", MARKS);
+    scene
+}
+
+/// A scene whose program has run unbroken into `whole`.
+fn scene(program: &str, words: &[&str]) -> Scene {
+    let scene = written(program);
     scene.train(&[&["p.rlhf", "--out", "whole"], words].concat());
     scene
 }
@@ -238,12 +244,7 @@ fn an_update_that_is_not_finite_ends_the_run_until_it_may_be_skipped() {
 
 #[test]
 fn a_learning_rate_below_zero_is_refused_before_its_update() {
-    let scene = Scene::new();
-    scene.write("marks.py", MARKS);
-    scene.write(
-        "p.rlhf",
-        &PROGRAM.replace("lr: 1e-3", "lr: 1e-3 * (2 - iteration)"),
-    );
+    let scene = written(&PROGRAM.replace("lr: 1e-3", "lr: 1e-3 * (2 - iteration)"));
     let failed = scene.rlhf(&["run", "p.rlhf", "--out", "cut", "--threads", "1"]);
     assert!(
         failed.code == 1
@@ -355,9 +356,7 @@ fn a_job_that_is_started_again_at_once_waits_for_the_ranks_of_the_killed_one() {
 
 #[test]
 fn a_single_rank_that_is_frozen_or_waits_without_a_limit_ends_after_the_patience() {
-    let scene = Scene::new();
-    scene.write("p.rlhf", PROGRAM);
-    scene.write("marks.py", MARKS);
+    let scene = written(PROGRAM);
     let ran = held(&scene, &["--patience", "3"]).end();
     assert!(
         ran.code == 1
@@ -386,8 +385,7 @@ fn a_single_rank_that_is_frozen_or_waits_without_a_limit_ends_after_the_patience
 #[test]
 fn a_call_that_advances_outlasts_the_patience() {
     let slow = "import time\ndef marks(completion):\n    time.sleep(1)\n    return 1.0\n";
-    let scene = Scene::new();
-    scene.write("p.rlhf", PROGRAM);
+    let scene = written(PROGRAM);
     scene.write("marks.py", slow);
     let ran = scene.train(&[
         "p.rlhf",
@@ -406,12 +404,7 @@ fn a_call_that_advances_outlasts_the_patience() {
 
 #[test]
 fn other_weights_under_a_resumed_run_are_refused_unless_they_are_allowed() {
-    let scene = Scene::new();
-    scene.write("marks.py", MARKS);
-    scene.write(
-        "p.rlhf",
-        &PROGRAM.replace("optim:", "lora: { rank: 2 }, optim:"),
-    );
+    let scene = written(&PROGRAM.replace("optim:", "lora: { rank: 2 }, optim:"));
     scene.train(&["p.rlhf", "--out", "cut", "--iterations", "1"]);
     Checkpoint::new(8).write(&scene.path("model"));
     let refused = scene.rlhf(&["run", "--resume", "cut"]);
@@ -494,12 +487,10 @@ fn sizes(dir: &Path) -> Vec<u64> {
 
 #[test]
 fn every_rank_writes_its_share_and_any_layout_resumes() {
-    let scene = Scene::new();
+    let scene = written(PROGRAM);
     Checkpoint::new(7)
         .with_mlps_of(12_000)
         .write(&scene.path("model"));
-    scene.write("marks.py", MARKS);
-    scene.write("p.rlhf", PROGRAM);
     scene.train(&["p.rlhf", "--out", "whole", "--iterations", "2"]);
     scene.train(&[
         "p.rlhf",
