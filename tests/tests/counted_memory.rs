@@ -9,7 +9,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
-use rlhf_runtime::model::{Config, Cut, ParameterMap};
+use rlhf_runtime::model::{Config, ModelShard, ParameterMap};
 use rlhf_tests::{Checkpoint, Scene};
 use serde_json::{Map, Value, json};
 
@@ -48,7 +48,7 @@ fn write_large(scene: &Scene) {
     checkpoint.write(&scene.path("large"));
     let layout = ParameterMap::new(
         &Config::load(&scene.path("large")).expect("a shape"),
-        &Cut::WHOLE,
+        &ModelShard::WHOLE,
     );
     let tensors = layout.parameters.iter().map(|p| {
         let bytes = [2 * p.slot.offset, 2 * (p.slot.offset + p.slot.len())];

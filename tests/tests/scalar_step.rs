@@ -8,7 +8,7 @@ use rlhf_lang::graph::{Graph, Lora, NodeKind, Train};
 use rlhf_runtime::batch::Rows;
 use rlhf_runtime::exec::{Drawn, Step, Update, update};
 use rlhf_runtime::expr::Env;
-use rlhf_runtime::model::{AdamW, Draws, Dtype, Model};
+use rlhf_runtime::model::{AdamW, Dtype, Model, WeightInit};
 use tch::{Kind, Tensor};
 
 /// Tokens and ends weigh unlike, so that a number of the wrong kind shows.
@@ -26,7 +26,7 @@ step over d[B: 2], iterations: 1 {
 }
 "#;
 
-const DRAWS: Draws = Draws {
+const DRAWS: WeightInit = WeightInit {
     seed: 1,
     model: "critic",
 };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use rlhf_runtime::model::{Draws, Dtype, Model};
+use rlhf_runtime::model::{Dtype, Model, WeightInit};
 use rlhf_tests::Scene;
 use serde_json::Value;
 use tch::Tensor;
@@ -194,7 +194,7 @@ print(json.dumps(model(torch.tensor([[1, 2, 3, 257]])).logits[0].tolist()))
 "#;
     let path = |name: &str| scene.path(name).display().to_string();
     let theirs = numbers(&python(text, &[&path("model"), &path("classifier")]));
-    let draws = Draws {
+    let draws = WeightInit {
         seed: 0,
         model: "judge",
     };

@@ -100,7 +100,7 @@ fn measure(arguments: &[String], part: &Part) -> Outcome {
             marks.push(start.elapsed().as_secs_f64() * 1e3);
             true
         })?;
-        if part.peers.all.place() > 0 {
+        if part.groups.all.place() > 0 {
             continue;
         }
         let mut steps: Vec<f64> = marks.windows(2).map(|w| w[1] - w[0]).collect();

@@ -12,7 +12,7 @@ use rlhf_plan::job;
 use rlhf_runtime::batch::Rows;
 use rlhf_runtime::device::{first, settle};
 use rlhf_runtime::generate::{CacheSize, Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
-use rlhf_runtime::model::{AdamW, Draws, Dtype, HeadKind, LivePass, Model, Part};
+use rlhf_runtime::model::{AdamW, Dtype, HeadKind, LivePass, Model, Part, WeightInit};
 use tch::{Device, Kind, Tensor};
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
@@ -68,7 +68,7 @@ fn load(dir: &Path, dtype: Dtype, device: Device) -> Outcome<Model> {
     if dir.join("model.safetensors").is_file() {
         return Ok(Model::load_part(dir, dtype, &part)?);
     }
-    let draws = Draws {
+    let draws = WeightInit {
         seed: 0,
         model: "policy",
     };

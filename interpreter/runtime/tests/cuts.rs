@@ -63,16 +63,16 @@ fn rows() -> Rows {
 
 /// Two updates of a loss over log-probabilities and entropies, and the log-probabilities after them.
 fn step(model: &mut Model) -> Step {
-    let peers = model.peers.clone();
+    let groups = model.groups.clone();
     let numbers = |t: &Tensor| {
         let all = t.to_kind(Kind::Double);
-        peers.among_rows(&all);
+        groups.among_rows(&all);
         Vec::<f64>::try_from(&all).expect("numbers")
     };
     let mut optimizer = AdamW::new(model, (0.9, 0.99), 1e-8, 0.01);
     let all = rows();
     // One replica computes everything; the others go along without rows of their own.
-    let counts = match peers.data.place() {
+    let counts = match groups.data.place() {
         0 => 1.0,
         _ => 0.0,
     };

@@ -22,7 +22,7 @@ use rlhf_runtime::device::first;
 use rlhf_runtime::generate::{
     CacheSize, Ending, Generated, MAX_ROWS, Request, SampleKey, Sampling, generate,
 };
-use rlhf_runtime::model::{AdamW, Draws, Dtype, HeadKind, LivePass, Model, Part};
+use rlhf_runtime::model::{AdamW, Dtype, HeadKind, LivePass, Model, Part, WeightInit};
 use tch::{Device, Kind, Tensor};
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
@@ -88,7 +88,7 @@ fn model_with(
     }
     let dir = tempfile::tempdir()?;
     fs::write(dir.path().join("config.json"), config.to_string())?;
-    let draws = Draws {
+    let draws = WeightInit {
         seed: 5,
         model: name,
     };

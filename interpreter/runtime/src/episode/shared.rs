@@ -7,13 +7,13 @@ use tch::{Device, Kind, Tensor};
 use super::{Episode, Play, packed, unpacked};
 use crate::fault::Result;
 use crate::generate::{Heard, Pace, Partner, Spoken};
-use crate::model::Peers;
+use crate::model::ProcessGroups;
 
 /// The partner of one replica.
 pub(crate) struct Shared<'a> {
     /// On its first rank.
     pub play: Option<Play<'a>>,
-    pub peers: &'a Peers,
+    pub groups: &'a ProcessGroups,
     pub seats: Option<usize>,
 }
 
@@ -31,7 +31,7 @@ impl Shared<'_> {
 
     fn of_first<T: Serialize + for<'d> Deserialize<'d>>(&self, own: Vec<T>) -> Result<Vec<T>> {
         // Other parts of a layer pass nothing on among their stages, and then get it from the first part.
-        broadcast(&*self.peers.tensor, broadcast(&*self.peers.stages, own)?)
+        broadcast(&*self.groups.tensor, broadcast(&*self.groups.stages, own)?)
     }
 }
 

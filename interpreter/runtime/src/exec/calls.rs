@@ -101,7 +101,7 @@ impl Context<'_> {
         ) {
             return Ok(());
         }
-        match self.copies.model(id)?.peers.out_of_step()? {
+        match self.copies.model(id)?.groups.out_of_step()? {
             Some(ranks) => Err(Fault::mismatch(&format!(
                 "in `{}`, among ranks {ranks:?}",
                 node.name
@@ -165,7 +165,7 @@ impl Context<'_> {
         self.check_readable(forward, drawn)?;
         let model = self.copies.model(id)?;
         let batching = Batching::scoring(model, &self.layout(id), &drawn.rows);
-        let split = Split::new(&drawn.rows, forward, &model.peers, batching)?;
+        let split = Split::new(&drawn.rows, forward, &model.groups, batching)?;
         let numbers = live_passes::score(&split, model, forward)?;
         for (output, id) in &forward.outputs {
             let Some(numbers) = numbers.get(*output) else {
@@ -173,7 +173,7 @@ impl Context<'_> {
             };
             if *output == ForwardOutput::Distribution {
                 // The head is read later, when the model may have changed or left its device.
-                let stays = !graph.changes(forward.model) && model.peers.layout.offload.is_none();
+                let stays = !graph.changes(forward.model) && model.groups.layout.offload.is_none();
                 let head = if stays {
                     model.whole_head()
                 } else {

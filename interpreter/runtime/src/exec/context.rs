@@ -235,7 +235,7 @@ impl<'a> Context<'a> {
             .map(|model| context.shape(ModelId(model as u32)))
             .collect();
         let shape = |model: ModelId| shapes[model.0 as usize].clone();
-        context.copies.greet(shape, &mut context.messages)?;
+        context.copies.warm_up(shape, &mut context.messages)?;
         if context.world.rank() == 0 {
             context.weights = context.fingerprints()?;
         }

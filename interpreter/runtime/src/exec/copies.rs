@@ -211,7 +211,7 @@ impl Copies {
             .as_mut()
             .filter(|held| held.model.adapters().is_some())
         {
-            held.model.follow();
+            held.model.after_step();
             held.interim = None;
         }
         Ok(())
@@ -258,7 +258,7 @@ impl Copies {
         let [source, target] = [from, to].map(|id| &self.program.copy(id).mesh);
         let route = Route::new(config, (source, Buffer::Weights), target, &self.machines)?;
         if self.device != Device::Cpu {
-            route.greet(Topic::Weights(to), self.device, messages)?;
+            route.warm_up(Topic::Weights(to), self.device, messages)?;
         }
         let [sent, taken] = [self.get(from).ok().map(|held| &held.model), base]
             .map(|model| Some(model?.flat().shallow_clone()));
@@ -350,7 +350,7 @@ impl Copies {
 
     /// Sends a number along every way that tensors will take between GPUs. They connect then, which they might not in the
     /// midst of work that waits for others.
-    pub fn greet(
+    pub fn warm_up(
         &mut self,
         shape: impl Fn(ModelId) -> Config,
         messages: &mut Messages,
@@ -359,7 +359,7 @@ impl Copies {
             return Ok(());
         }
         for part in self.parts.iter().flatten() {
-            part.peers.greet(self.device)?;
+            part.groups.warm_up(self.device)?;
         }
         let lists = std::iter::once(&self.program.step).chain(&self.program.evals);
         let moves = lists.flatten().filter_map(|instruction| match instruction {
@@ -370,7 +370,7 @@ impl Copies {
             let (config, on) = (shape(self.program.copy(to).model), self.device);
             let buffer = self.buffer(from, to);
             let route = self.route((from, Target::Copy(to), buffer), &config)?;
-            route.greet(Topic::Weights(to), on, messages)?;
+            route.warm_up(Topic::Weights(to), on, messages)?;
         }
         Ok(())
     }

@@ -13,7 +13,7 @@ use super::needed_rows::Reached;
 use super::outputs::{self, Live, Numbers, Places};
 use crate::batch::Rows;
 use crate::fault::Result;
-use crate::model::{Model, Peers, Spread};
+use crate::model::{Model, ProcessGroups, RouterStats};
 
 /// One pass through the model for one or several `logp(…)`, `value(…)` or `score(…)` of the block.
 pub struct SharedPass<'a> {
@@ -65,7 +65,7 @@ type ByOutput = Vec<(ForwardOutput, Tensor)>;
 pub fn passes<'a>(
     forwards: &'a [Forward],
     reached: &[Reached],
-    peers: &Peers,
+    groups: &ProcessGroups,
     batching: Batching,
 ) -> Result<Vec<SharedPass<'a>>> {
     let mut alike: Vec<Vec<usize>> = vec![];
@@ -79,11 +79,11 @@ pub fn passes<'a>(
             None => alike.push(vec![index]),
         }
     }
-    let pass = |of: Vec<usize>| SharedPass::new(&forwards[of[0]], &of, reached, peers, batching);
+    let pass = |of: Vec<usize>| SharedPass::new(&forwards[of[0]], &of, reached, groups, batching);
     alike.into_iter().map(pass).collect()
 }
 
-/// Adds the gradient of all passes to that of `model`. Returns [`Spread::balance`] of their tokens on all ranks, for an MoE.
+/// Adds the gradient of all passes to that of `model`. Returns [`RouterStats::balance`] of their tokens on all ranks, for an MoE.
 pub fn backward(
     passes: &mut [SharedPass],
     model: &mut Model,
@@ -91,37 +91,37 @@ pub fn backward(
 ) -> Result<Option<f64>> {
     let whole = whole(passes, model);
     let count = passes.len();
-    let mut own = Spread::default();
+    let mut own = RouterStats::default();
     for (i, pass) in passes.iter_mut().enumerate() {
         own.merge(&pass.backward(model, &mut source, whole.as_ref(), count - 1 - i)?);
     }
     // A replica without a last pass meets the others here, before anything else is exchanged.
     model.last_backward(|_| ());
     let routing = model.config.routing.as_ref();
-    Ok(routing.and_then(|routing| own.joined(&model.peers, routing.experts).balance()))
+    Ok(routing.and_then(|routing| own.joined(&model.groups, routing.experts).balance()))
 }
 
 /// The routing of all passes' tokens, where the MoE balance loss needs it. A pass that is the only one needs no other.
-fn whole(passes: &[SharedPass], model: &Model) -> Option<Spread> {
+fn whole(passes: &[SharedPass], model: &Model) -> Option<RouterStats> {
     model.config.balance()?;
     let routing = model.config.routing.as_ref()?;
     if let [only] = passes
         && only.is_single()
-        && model.peers.is_alone()
+        && model.groups.is_alone()
     {
         return None;
     }
-    let mut spread = Spread::default();
+    let mut router_stats = RouterStats::default();
     for pass in passes {
         for MicroBatch { rows, span, .. } in pass.split.micro_batches() {
             let _range = nvtx::range("scoring pass");
             match span {
-                Some(_) => outputs::count(model, rows, pass.forward, &mut spread),
-                None => outputs::count(model, rows, pass.forward, &mut Spread::default()),
+                Some(_) => outputs::count(model, rows, pass.forward, &mut router_stats),
+                None => outputs::count(model, rows, pass.forward, &mut RouterStats::default()),
             }
         }
     }
-    Some(spread.joined(&model.peers, routing.experts))
+    Some(router_stats.joined(&model.groups, routing.experts))
 }
 
 /// Numbers of all rows of a pass, of which each replica computes its part. Keeps nothing for a gradient.
@@ -140,7 +140,7 @@ fn gathered(split: &Split, model: &Model, forward: &Forward, parts: &[Numbers]) 
     // Joining copies them, so a pass may still read its own.
     Numbers::joined(parts, model, forward)?.map(|output, numbers| {
         let all = split.among_all(output, numbers)?;
-        model.peers.among_rows(&all);
+        model.groups.among_rows(&all);
         Ok(all)
     })
 }
@@ -150,7 +150,7 @@ impl<'a> SharedPass<'a> {
         forward: &'a Forward,
         of: &[usize],
         reached: &[Reached],
-        peers: &Peers,
+        groups: &ProcessGroups,
         batching: Batching,
     ) -> Result<SharedPass<'a>> {
         let parts: Vec<&Rows> = of.iter().map(|i| &reached[*i].rows).collect();
@@ -173,7 +173,7 @@ impl<'a> SharedPass<'a> {
         }
         Ok(SharedPass {
             forward,
-            split: Split::new(&rows, forward, peers, batching)?,
+            split: Split::new(&rows, forward, groups, batching)?,
             branches,
             open: None,
             seen: vec![],
@@ -232,10 +232,10 @@ impl<'a> SharedPass<'a> {
         &mut self,
         model: &mut Model,
         source: &mut Source,
-        whole: Option<&Spread>,
+        whole: Option<&RouterStats>,
         later: usize,
-    ) -> Result<Spread> {
-        let (batches, stages) = (self.split.micro_batches(), &model.peers.stages);
+    ) -> Result<RouterStats> {
+        let (batches, stages) = (self.split.micro_batches(), &model.groups.stages);
         let order = micro_batches::one_forward_one_backward(
             stages.place(),
             stages.members().len(),
@@ -249,7 +249,7 @@ impl<'a> SharedPass<'a> {
             }
         }
         let mut lives: Vec<Option<Live>> = batches.iter().map(|_| self.open.take()).collect();
-        let mut spread = Spread::default();
+        let mut router_stats = RouterStats::default();
         for turn in order {
             let (Turn::Forward(i) | Turn::Backward(i)) = turn;
             let MicroBatch {
@@ -264,12 +264,12 @@ impl<'a> SharedPass<'a> {
                 lives[i] = Some(live);
                 continue;
             }
-            if let Some(own) = live.spread().filter(|_| span.is_some()) {
-                spread.merge(own);
+            if let Some(own) = live.router_stats().filter(|_| span.is_some()) {
+                router_stats.merge(own);
             }
             let (live, gradients) = match (span, &mut *source) {
                 // A filler has no part in the program's loss, nor in the balance loss.
-                (None, _) => (live.part_of(Some(&Spread::default())), vec![]),
+                (None, _) => (live.part_of(Some(&RouterStats::default())), vec![]),
                 (Some(span), Source::Known(_)) => {
                     let own = known
                         .iter()
@@ -300,7 +300,7 @@ impl<'a> SharedPass<'a> {
                 backward(model)
             }
         }
-        Ok(spread)
+        Ok(router_stats)
     }
 
     /// The gradient of a micro-batch's `numbers`, from the loss of its branches' pieces.

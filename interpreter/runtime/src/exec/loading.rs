@@ -10,8 +10,8 @@ use rlhf_plan::program::{CopyId, RankProgram};
 use super::context::Context;
 use super::copies::Held;
 use crate::fault::{Fault, Result};
-use crate::model::stored_state::StoredState;
-use crate::model::{self, AdamW, Average, Checkpoint, Config, Draws, HeadKind, Model, Part};
+use crate::model::io::stored_state::StoredState;
+use crate::model::{self, AdamW, Average, Checkpoint, Config, HeadKind, Model, Part, WeightInit};
 
 /// The type of each copy's weights, which every rank knows.
 pub fn dtypes(job: &Job, program: &RankProgram) -> Vec<model::Dtype> {
@@ -223,10 +223,10 @@ impl Context<'_> {
                 return self.with_first_adapters(copy.model, base);
             };
             let mut model = match self.copies.lying(copy.model, &copy.mesh) {
-                Some(other) => other.anchor(dtype).with_peers(&part.peers),
+                Some(other) => other.anchor(dtype).with_groups(&part.groups),
                 None => base.map_or_else(|| self.read(copy.model, dtype, part), Ok)?,
             };
-            let draws = Draws {
+            let draws = WeightInit {
                 seed: self.job.seed,
                 model: &declared.name,
             };
@@ -289,7 +289,7 @@ impl Context<'_> {
             } => (checkpoint, HeadKind::Scalar, *span),
             ModelKind::Frozen(origin) => return self.read(*origin, dtype, part),
         };
-        let draws = Draws {
+        let draws = WeightInit {
             seed: self.job.seed,
             model: &declared.name,
         };
@@ -330,7 +330,7 @@ impl Context<'_> {
                     None => {}
                 }
                 note(self, text);
-                if part.peers.all.place() == 0
+                if part.groups.all.place() == 0
                     && let Some(lost) = stored.merge_loss(dtype, base).map_err(|f| f.at(span))?
                 {
                     let warning = rounded_away(checkpoint, lost, base).at(span);

@@ -36,7 +36,7 @@ pub fn measure(
     let mut passes = live_passes::passes(
         &train.forwards,
         &reached,
-        &model.peers,
+        &model.groups,
         Batching::training(model, micro_tokens),
     )?;
     let mut loss = Loss {
@@ -140,7 +140,7 @@ impl Loss<'_> {
         let (graph, output) = (self.graph, ForwardOutput::Distribution);
         let leaves = self.bind(numbers)?;
         let head = self.reads_vocabulary().then(|| model.whole_head());
-        let tape = Rc::new(Tape::new(model.peers.all.clone()));
+        let tape = Rc::new(Tape::new(model.groups.all.clone()));
         self.env.tape = Some(tape.clone());
         let mut d_states = vec![];
         for (index, numbers) in numbers {

@@ -13,7 +13,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::lost_ranks::guarded;
 use crate::fault::{Fault, Result};
-use crate::model::connected;
+use crate::model::unwind_if_lost;
 
 /// Tensors of one parcel at most.
 const MOST: usize = 5;
@@ -105,9 +105,9 @@ impl Messages {
             header[2 + 2 * i] = (2 * kind + usize::from(apart)) as i64;
             header[3 + 2 * i] = tensor.numel() as i64;
         }
-        connected(self.ranks.send(&Tensor::from_slice(&header), to));
+        unwind_if_lost(self.ranks.send(&Tensor::from_slice(&header), to));
         for tensor in parcel.iter().filter(|t| t.numel() > 0) {
-            connected(self.ranks.send(&tensor.contiguous(), to));
+            unwind_if_lost(self.ranks.send(&tensor.contiguous(), to));
         }
         Ok(())
     }
@@ -162,7 +162,7 @@ impl Messages {
     /// What the next parcel of a rank is, with room for its tensors.
     fn announced(&self, from: usize) -> Result<(Topic, Parcel)> {
         let header = Tensor::zeros([2 + 2 * MOST as i64], (Kind::Int64, Device::Cpu));
-        connected(self.ranks.receive(&header, from));
+        unwind_if_lost(self.ranks.receive(&header, from));
         let header = Vec::<i64>::try_from(&header)?;
         let tensor = |part: &[i64]| {
             let kind = KINDS.get(part[0] as usize / 2).copied();
@@ -178,7 +178,7 @@ impl Messages {
 
     fn fill(&self, tensors: &[(Tensor, usize)]) {
         let tensors = tensors.iter().map(|(tensor, from)| (tensor, *from));
-        connected(self.ranks.receive_all(&tensors.collect::<Vec<_>>()));
+        unwind_if_lost(self.ranks.receive_all(&tensors.collect::<Vec<_>>()));
     }
 }
 

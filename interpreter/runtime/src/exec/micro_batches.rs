@@ -12,7 +12,7 @@ use tch::Tensor;
 use super::outputs::{self, Places};
 use crate::batch::Rows;
 use crate::fault::{Fault, Result};
-use crate::model::{Model, Peers};
+use crate::model::{Model, ProcessGroups};
 use crate::sizes::SIZES;
 
 /// How a call cuts its rows.
@@ -26,7 +26,7 @@ pub struct Batching {
 impl Batching {
     /// For training, with at most `tokens` in a micro-batch. A trained copy has the layout of its `train`.
     pub fn training(model: &Model, tokens: usize) -> Batching {
-        let layout = &model.peers.layout;
+        let layout = &model.groups.layout;
         Batching {
             budget: Budget {
                 whole_groups: model.config.balance().is_some(),
@@ -99,13 +99,18 @@ impl Span {
 
 impl Split {
     /// Divides the rows of a forward pass among the replicas, and cuts those of this one.
-    pub fn new(all: &Rows, forward: &Forward, peers: &Peers, batching: Batching) -> Result<Split> {
+    pub fn new(
+        all: &Rows,
+        forward: &Forward,
+        groups: &ProcessGroups,
+        batching: Batching,
+    ) -> Result<Split> {
         let has_output =
             |r: usize| outputs::has_output_per_response(forward) || !all.responses[r].is_empty();
         let schedule = Schedule::new(
             all,
             has_output,
-            (&peers.layout, peers.data.place()),
+            (&groups.layout, groups.data.place()),
             batching.budget,
         );
         let own = all.select(&schedule.prompts);
@@ -140,7 +145,7 @@ impl Split {
             .iter()
             .try_for_each(|micro_batch| micro_batch.check(batching.budget))?;
         let places =
-            (peers.layout.dp > 1).then(|| Places::of(all, all.responses_of(&schedule.prompts)));
+            (groups.layout.dp > 1).then(|| Places::of(all, all.responses_of(&schedule.prompts)));
         Ok(Split {
             places: places.transpose()?,
             prompts: schedule.prompts,

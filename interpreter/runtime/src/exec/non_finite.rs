@@ -59,7 +59,7 @@ fn nothing_in(graph: &Graph, loss: ExprRef, env: &Env) -> Option<(ExprRef, Strin
         let value = tch::no_grad(|| expr::eval(graph, e, env)).ok()?;
         expr::first_non_finite(&value, graph, &env.shapes).ok()
     };
-    let spread = |e: &ExprRef| {
+    let router_stats = |e: &ExprRef| {
         let op = &graph.expr(*e).op;
         matches!(op, Op::Reduce { op, .. } if matches!(op, Reduce::Std | Reduce::Var))
     };
@@ -72,7 +72,7 @@ fn nothing_in(graph: &Graph, loss: ExprRef, env: &Env) -> Option<(ExprRef, Strin
         };
         let finite = odd(*above)?.is_none() && odd(*below)?.is_none();
         let found = odd(e)??;
-        let counts = !self::parts(graph, *below).iter().any(spread);
+        let counts = !self::parts(graph, *below).iter().any(router_stats);
         (finite && counts && found.number.is_nan()).then_some((*below, found.place))
     })
 }

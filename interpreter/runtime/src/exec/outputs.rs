@@ -6,7 +6,7 @@ use tch::{Device, Kind, Tensor};
 
 use crate::batch::Rows;
 use crate::fault::Result;
-use crate::model::{LivePass, Model, Packed, ScalarPass, Spread, States, Values};
+use crate::model::{LivePass, Model, Packed, RouterStats, ScalarPass, States, Values};
 use crate::value::{Shapes, Value, storage};
 
 /// Numbers by output: one a response token, or one a response.
@@ -147,12 +147,14 @@ pub fn score(model: &Model, rows: &Rows, forward: &Forward) -> Numbers {
 }
 
 /// Counts where the tokens of the pass go among experts.
-pub fn count(model: &Model, rows: &Rows, forward: &Forward, spread: &mut Spread) {
+pub fn count(model: &Model, rows: &Rows, forward: &Forward, router_stats: &mut RouterStats) {
     match Head::of(forward) {
-        Head::Language { .. } => model.count(rows, Packed::rows, spread),
-        Head::Scalar(states) => {
-            model.count(rows, |rows, sharing| states.packed(rows, sharing), spread)
-        }
+        Head::Language { .. } => model.count(rows, Packed::rows, router_stats),
+        Head::Scalar(states) => model.count(
+            rows,
+            |rows, sharing| states.packed(rows, sharing),
+            router_stats,
+        ),
     }
 }
 
@@ -191,15 +193,15 @@ impl Live {
     }
 
     /// Routing of its tokens; none without tokens.
-    pub fn spread(&self) -> Option<&Spread> {
+    pub fn router_stats(&self) -> Option<&RouterStats> {
         match self {
-            Live::Language(pass) => pass.spread(),
-            Live::Scalar(pass, _) => pass.spread(),
+            Live::Language(pass) => pass.router_stats(),
+            Live::Scalar(pass, _) => pass.router_stats(),
         }
     }
 
     /// This pass as one of several whose tokens go where `whole` says; as the only one without it.
-    pub fn part_of(self, whole: Option<&Spread>) -> Live {
+    pub fn part_of(self, whole: Option<&RouterStats>) -> Live {
         match (self, whole) {
             (Live::Language(pass), Some(whole)) => Live::Language(pass.part_of(whole)),
             (Live::Scalar(pass, outputs), Some(whole)) => {

@@ -1,7 +1,7 @@
 //! The resume state: all that a run needs to resume as if it had never ended.
 //!
 //! It is of the end of an iteration, complete or absent, and no layout is in it. `state.json` has the facts below; the tensors are
-//! described in [`crate::model::stored_state`].
+//! described in [`crate::model::io::stored_state`].
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -18,7 +18,7 @@ use super::copies::Held;
 use super::messages::Parcel;
 use super::schedule::{Cursors, step_load};
 use crate::fault::{Fault, Result};
-use crate::model::stored_state::{LATE, MOMENTS, StoredState, WEIGHTS};
+use crate::model::io::stored_state::{LATE, MOMENTS, StoredState, WEIGHTS};
 use crate::model::{Buffer, Model, Part};
 use crate::value::{Data, Value};
 
@@ -296,7 +296,7 @@ impl Context<'_> {
                 return fill(merged, LATE, Buffer::Weights, merged.flat());
             }
             fill(model, LATE, Buffer::Weights, model.trained())?;
-            model.follow();
+            model.after_step();
         } else if let Some(optimizer) = optimizer {
             let steps = self
                 .beginning

@@ -26,7 +26,7 @@ use crate::episode::{Episode, Play, Setup, Shared, broadcast};
 use crate::expr;
 use crate::fault::{Fault, Result};
 use crate::generate::{self, CacheSize, Ending, Partner, Request, SampleKey};
-use crate::model::Peers;
+use crate::model::ProcessGroups;
 use crate::sizes::SIZES;
 use crate::value::{Data, Value, align};
 use crate::watchdog;
@@ -167,10 +167,10 @@ impl Context<'_> {
             self.copies.free_gradients();
         }
         let rows = sample_keys(&pass.prompt_rows(graph, rollout)?);
-        let mesh = self.copies.model(id)?.peers.clone();
+        let mesh = self.copies.model(id)?.groups.clone();
         // The first rank alone talks to an engine.
-        let peers = if engine.is_some() {
-            Peers::alone()
+        let groups = if engine.is_some() {
+            ProcessGroups::alone()
         } else {
             mesh.clone()
         };
@@ -183,8 +183,8 @@ impl Context<'_> {
         };
         let own = part(
             prompts.len(),
-            peers.data.members().len(),
-            peers.data.place(),
+            groups.data.members().len(),
+            groups.data.place(),
         );
         let request = Request {
             prompts: &prompts[own.clone()],
@@ -252,11 +252,11 @@ impl Context<'_> {
                 config: &weights.config,
                 is_scored: graph.reads_reward(with.env),
             };
-            let is_first = peers.tensor.place() == 0 && peers.stages.place() == 0;
+            let is_first = groups.tensor.place() == 0 && groups.stages.place() == 0;
             let env = self.environments.get_mut(&with.env).filter(|_| is_first);
             partner = Some(Shared {
                 play: env.map(|env| Play::new(env, setup)).transpose()?,
-                peers: &peers,
+                groups: &groups,
                 seats: graph.rewards[with.env.0 as usize].workers,
             });
         }
@@ -300,7 +300,7 @@ impl Context<'_> {
                 self.tell(warning.at(node.span));
             }
         }
-        let all = among_replicas(&generated, &episodes, &peers)?;
+        let all = among_replicas(&generated, &episodes, &groups)?;
         let drawn = Drawn::of(rollout, (asked, prompts), group, &all, &tokens)?;
         pass.sampled_tokens += drawn.rows.tokens();
         self.bind_rollout(drawn, node.kind.members(), pass)
@@ -445,11 +445,11 @@ pub fn in_row(mut diagnostic: Box<Diagnostic>, row: usize) -> Fault {
 fn among_replicas(
     own: &generate::Generated,
     episodes: &[Episode],
-    peers: &Peers,
+    groups: &ProcessGroups,
 ) -> Result<Parcel> {
     let logp = Tensor::f_from_slice(&own.logp)?;
     let own = responses(&own.responses, &own.finished, logp, episodes)?;
-    own.iter().map(|part| Ok(peers.joined(part)?)).collect()
+    own.iter().map(|part| Ok(groups.joined(part)?)).collect()
 }
 
 /// The numbers that tell the prompts of a call apart when it draws: the row of the data set, and above

@@ -258,7 +258,7 @@ impl Context<'_> {
         );
         let model = &mut self.copies.get_mut(self.copies.id(id)?)?.model;
         model.discard_gradient();
-        if model.peers.all.place() == 0 {
+        if model.groups.all.place() == 0 {
             self.tell(fault);
         }
         Ok(())

@@ -190,7 +190,7 @@ impl Fold {
     }
 
     /// A result at each of its elements.
-    fn spread(&self, y: &Tensor) -> Result<Tensor> {
+    fn router_stats(&self, y: &Tensor) -> Result<Tensor> {
         Ok(match &self.segments {
             None => y.f_unsqueeze(-1)?,
             Some(ids) => y.f_index_select(-1, ids)?,
@@ -202,7 +202,7 @@ impl Fold {
     }
 
     fn var(&self, biased: bool) -> Result<Tensor> {
-        let centred = self.x.f_sub(&self.spread(&self.mean()?)?)?;
+        let centred = self.x.f_sub(&self.router_stats(&self.mean()?)?)?;
         let squares = self.sum(&centred.f_square()?)?;
         // The mean of equal elements may be rounded, and their variance is 0 all the same.
         let x = self.x.f_detach()?;
@@ -231,7 +231,7 @@ impl Fold {
         };
         let best = self.largest(x, ids)?;
         let at = x
-            .f_eq_tensor(&self.spread(&best)?)?
+            .f_eq_tensor(&self.router_stats(&best)?)?
             .f_logical_and(&x.f_isfinite()?)?;
         let ties = self.sum(&at.f_to_kind(Kind::Double)?)?.f_clamp_min(1.0)?;
         let zero = Tensor::from(0.0);

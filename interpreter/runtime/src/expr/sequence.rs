@@ -143,8 +143,8 @@ pub(super) fn at_last(x: &Value, axis: AxisId, axes: &[AxisId], shapes: &Shapes)
             last[w[1] - 1] = true;
         }
     }
-    let spread = rows.tensor(x, shapes)?;
-    let y = spread.f_where_self(&Tensor::f_from_slice(&last)?, &Tensor::from(0.0))?;
+    let router_stats = rows.tensor(x, shapes)?;
+    let y = router_stats.f_where_self(&Tensor::f_from_slice(&last)?, &Tensor::from(0.0))?;
     rows.tokens(&y, axes, shapes)
 }
 

@@ -16,7 +16,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::{Env, Evaluation, elementwise};
 use crate::fault::{Fault, Result};
-use crate::model::{Config, connected, linear_backward, logits, times};
+use crate::model::{Config, linear_backward, logits, times, unwind_if_lost};
 use crate::sizes::SIZES;
 use crate::value::{Data, Shapes, Value, align, arange, numel};
 
@@ -141,7 +141,7 @@ impl Tape {
     /// Adds up the shares of all ranks.
     pub fn sum(&self, numbers: &Tensor) {
         if self.ranks.members().len() > 1 && numbers.numel() > 0 {
-            connected(self.ranks.all_reduce(numbers, Combine::Sum));
+            unwind_if_lost(self.ranks.all_reduce(numbers, Combine::Sum));
         }
     }
 }

@@ -53,8 +53,8 @@ impl<'m> Decoder<'m> {
             rule: request.rule(),
             stream: request.stream(),
             logits: Vec::new(),
-            tensor: &*model.peers.tensor,
-            stages: &*model.peers.stages,
+            tensor: &*model.groups.tensor,
+            stages: &*model.groups.stages,
         })
     }
 
@@ -163,7 +163,7 @@ impl<'m> Decoder<'m> {
         let config = &self.model.config;
         let apart = Apart {
             logits,
-            tokens: self.model.cut.vocabulary(config),
+            tokens: self.model.shard.vocabulary(config),
             vocabulary: config.vocab,
             group: self.tensor,
         };

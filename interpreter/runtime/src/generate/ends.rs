@@ -22,7 +22,7 @@ pub(super) struct Entry<'m> {
 impl<'m> Entry<'m> {
     /// None for a stage that others come before.
     pub(super) fn new(model: &'m Model) -> Result<Option<Self>> {
-        if !model.cut.is_first() {
+        if !model.shard.is_first() {
             return Ok(None);
         }
         let (config, weights) = (&model.config, &model.weights);
@@ -30,10 +30,10 @@ impl<'m> Entry<'m> {
         let table = weights.positions.as_ref();
         Ok(Some(Entry {
             embed: matrix(&weights.embed)?,
-            first: model.cut.vocabulary(config).start,
+            first: model.shard.vocabulary(config).start,
             scale: scale.map_or(1.0, |scale| scale as f32),
             positions: table
-                .filter(|_| model.cut.tp.index == 0)
+                .filter(|_| model.shard.tp.index == 0)
                 .map(matrix)
                 .transpose()?,
         }))
@@ -71,7 +71,7 @@ pub(super) struct Exit<'m> {
 impl<'m> Exit<'m> {
     /// None for a stage that others come after.
     pub(super) fn new(model: &'m Model) -> Result<Option<Self>> {
-        if !model.cut.is_last() {
+        if !model.shard.is_last() {
             return Ok(None);
         }
         let mut norm = Norm::new(&model.config, &model.weights.norm)?;

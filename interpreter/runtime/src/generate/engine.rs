@@ -346,7 +346,7 @@ impl<'a, 'p> Engine<'a, 'p> {
             return Ok(false);
         };
         if !draws.is_empty() {
-            tell(&*self.call.model.peers.stages, &draws)?;
+            tell(&*self.call.model.groups.stages, &draws)?;
         }
         self.underway.push_back((work, draws));
         Ok(true)
@@ -451,8 +451,8 @@ impl<'a, 'p> Engine<'a, 'p> {
             Work::Prefill(prompts) => prompts.len() * self.call.request.group,
             Work::Step { drawing, repeats } => drawing.len() * repeats,
         };
-        if count > 0 && !self.call.model.cut.is_last() {
-            draws = told(&*self.call.model.peers.stages, count)?;
+        if count > 0 && !self.call.model.shard.is_last() {
+            draws = told(&*self.call.model.groups.stages, count)?;
         }
         Ok(Some((work, draws)))
     }

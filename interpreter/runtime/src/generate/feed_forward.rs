@@ -10,10 +10,10 @@ use tch::Tensor;
 
 use super::weights::Affine;
 use crate::fault::Result;
-use crate::model::Cut;
+use crate::model::ModelShard;
 use crate::model::config::{Config, Gate, Routing};
-use crate::model::projection::Projection;
-use crate::model::weights::Mlp;
+use crate::model::ops::linear::Projection;
+use crate::model::params::weights::Mlp;
 
 /// An MLP's weights, and its activations of one step.
 pub(super) enum FeedForward<'m> {
@@ -49,7 +49,7 @@ pub(super) struct Experts<'m> {
 impl<'m> FeedForward<'m> {
     pub(super) fn new(
         config: &Config,
-        cut: &Cut,
+        shard: &ModelShard,
         layer: usize,
         weights: &'m Mlp<Tensor, Projection>,
     ) -> Result<Self> {
@@ -85,7 +85,7 @@ impl<'m> FeedForward<'m> {
                     }
                     None => None,
                 },
-                own: cut.experts(routing),
+                own: shard.experts(routing),
                 activation,
                 router: Affine::new(&experts.router, &None)?,
                 wide: Affine::new(&experts.wide, &None)?,
@@ -98,7 +98,7 @@ impl<'m> FeedForward<'m> {
                 gate: config.gate,
                 activation,
                 wide: Affine::new(&dense.wide, &dense.wide_bias)?,
-                down: Affine::summed(&dense.down, &dense.down_bias, cut)?,
+                down: Affine::summed(&dense.down, &dense.down_bias, shard)?,
                 inner: Panels::new(config.intermediate),
             })),
             // A layer has experts only where the model has a routing.

@@ -9,7 +9,7 @@ use tch::Tensor;
 
 use super::weights::{Norm, vector};
 use crate::fault::Result;
-use crate::model::projection::Projection;
+use crate::model::ops::linear::Projection;
 use crate::model::{Config, Layer, Model};
 
 /// The sizes of a model's cache.

@@ -14,8 +14,8 @@ use super::mixer::{Mixer, Past, Room};
 use super::weights::{Affine, Norm, normed};
 use crate::fault::Result;
 use crate::model::config::{Branches, Config};
-use crate::model::projection::Projection;
-use crate::model::{Cut, Layer, Model};
+use crate::model::ops::linear::Projection;
+use crate::model::{Layer, Model, ModelShard};
 
 /// The weights of the layers here as the kernels read them, and the activations of one step.
 pub(super) struct Network<'m> {
@@ -56,7 +56,7 @@ impl<'m> Network<'m> {
         let weights = &model.weights;
         let layers = weights.layers.iter().enumerate();
         let layers = layers
-            .map(|(i, weights)| layer(config, &model.cut, i, weights))
+            .map(|(i, weights)| layer(config, &model.shard, i, weights))
             .collect::<Result<_>>()?;
         Ok(Network {
             layers,
@@ -199,7 +199,7 @@ pub(super) fn rotaries(config: &Config, positions: usize) -> Vec<Rotary> {
 
 fn layer<'m>(
     config: &Config,
-    cut: &Cut,
+    shard: &ModelShard,
     index: usize,
     weights: &'m Layer<Tensor, Projection>,
 ) -> Result<Weights<'m>> {
@@ -208,10 +208,10 @@ fn layer<'m>(
         input_norm: weights.input_norm.as_ref().map(norm).transpose()?,
         qkv: Affine::new(&weights.qkv, &weights.qkv_bias)?,
         mixer: Mixer::new(config, index, weights)?,
-        o: Affine::summed(&weights.o, &weights.o_bias, cut)?,
+        o: Affine::summed(&weights.o, &weights.o_bias, shard)?,
         attention_norm: weights.attention_norm.as_ref().map(norm).transpose()?,
         post_norm: weights.post_norm.as_ref().map(norm).transpose()?,
-        mlp: FeedForward::new(config, cut, index, &weights.mlp)?,
+        mlp: FeedForward::new(config, shard, index, &weights.mlp)?,
         mlp_norm: weights.mlp_norm.as_ref().map(norm).transpose()?,
     })
 }

@@ -15,7 +15,7 @@ use super::backend::{Backend, Limits, Next, Step, on_host};
 use super::draws::Drawn;
 use crate::batch::Rows;
 use crate::fault::Result;
-use crate::model::{Model, connected};
+use crate::model::{Model, unwind_if_lost};
 
 /// A model with the tokens of each slot.
 pub(super) struct Uncached<'a> {
@@ -111,16 +111,16 @@ impl Model {
 
     /// Logits of all tokens, `[rows, vocabulary]`, given those of the tokens that are here.
     pub(super) fn whole_logits(&self, own: Tensor) -> Tensor {
-        let tensor = &self.peers.tensor;
+        let tensor = &self.groups.tensor;
         if tensor.members().len() == 1 {
             return own;
         }
-        let tokens = self.cut.vocabulary(&self.config);
+        let tokens = self.shard.vocabulary(&self.config);
         let shape = [own.size()[0], self.config.vocab as i64];
         let all = Tensor::zeros(shape, (own.kind(), own.device()));
         all.narrow(1, tokens.start as i64, tokens.len() as i64)
             .copy_(&own);
-        connected(tensor.all_reduce(&all, Combine::Sum));
+        unwind_if_lost(tensor.all_reduce(&all, Combine::Sum));
         all
     }
 }

@@ -9,10 +9,10 @@ use rlhf_kernels::storage::{Elements, Matrix};
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};
-use crate::model::Cut;
+use crate::model::ModelShard;
 use crate::model::config::Config;
-use crate::model::projection::{self, Projection};
-use crate::model::weights::NormWeights;
+use crate::model::ops::linear::{self, Projection};
+use crate::model::params::weights::NormWeights;
 
 /// A norm with its weights.
 pub(super) struct Norm {
@@ -69,8 +69,8 @@ impl<'m> Affine<'m> {
     pub(super) fn new(weight: &'m Projection, bias: &Option<Tensor>) -> Result<Affine<'m>> {
         Ok(Affine {
             weight: match &weight.matrix {
-                projection::Matrix::Dense(dense) => matrix(dense)?,
-                projection::Matrix::Nf4(weights, _) => weights.matrix(),
+                linear::Matrix::Dense(dense) => matrix(dense)?,
+                linear::Matrix::Nf4(weights, _) => weights.matrix(),
             },
             term: match &weight.term {
                 Some(term) => Some([matrix(&term.a)?, matrix(&term.b)?]),
@@ -84,9 +84,9 @@ impl<'m> Affine<'m> {
     pub(super) fn summed(
         weight: &'m Projection,
         bias: &Option<Tensor>,
-        cut: &Cut,
+        shard: &ModelShard,
     ) -> Result<Affine<'m>> {
-        match cut.tp.index {
+        match shard.tp.index {
             0 => Affine::new(weight, bias),
             _ => Affine::new(weight, &None),
         }

@@ -8,15 +8,15 @@ use std::ops::Range;
 use rlhf_kernels::delta::Pieces;
 use tch::{Kind, Tensor};
 
-use super::Model;
-use super::attention::Attention;
-use super::config::{Config, Positions};
-use super::experts::Spread;
-use super::gradients::Gradients;
-use super::groups::{Peers, connected};
-use super::ops::{angles, embed_scale, wide};
-use super::pack::Packed;
-use super::tensor_parallel::Crossing;
+use crate::model::Model;
+use crate::model::config::{Config, Positions};
+use crate::model::ops::attention::Attention;
+use crate::model::ops::moe::RouterStats;
+use crate::model::ops::{angles, embed_scale, wide};
+use crate::model::parallel::process_groups::{ProcessGroups, unwind_if_lost};
+use crate::model::parallel::tensor_parallel::TensorParallel;
+use crate::model::params::gradients::Gradients;
+use crate::model::passes::pack::Packed;
 
 use layer::Activations;
 
@@ -25,8 +25,8 @@ use layer::Activations;
 pub struct Body {
     /// The shape of this rank's part of the model.
     config: Config,
-    peers: Peers,
-    crossing: Crossing,
+    groups: ProcessGroups,
+    tp: TensorParallel,
     /// The tokens whose embeddings are here.
     ids: Entering,
     /// Rows of the table of learned positions.
@@ -70,7 +70,7 @@ enum Step {
 pub struct Tape {
     steps: Vec<Step>,
     /// Where tokens went among experts.
-    pub(super) spread: Spread,
+    pub(crate) router_stats: RouterStats,
 }
 
 impl Body {
@@ -99,11 +99,11 @@ impl Body {
             |window: &Option<usize>| Attention::new(config, *window, &packed.branches, like);
         Body {
             config: config.clone(),
-            peers: model.peers.clone(),
-            crossing: Crossing::new(&model.peers, packed.len()),
+            groups: model.groups.clone(),
+            tp: TensorParallel::new(&model.groups, packed.len()),
             ids: Entering::new(model, &packed.ids),
             experts: match &config.routing {
-                Some(routing) => model.cut.experts(routing),
+                Some(routing) => model.shard.experts(routing),
                 None => 0..0,
             },
             places,
@@ -122,7 +122,8 @@ impl Body {
     /// The same where only these lines of the result are read.
     pub fn reading(model: &Model, packed: &Packed, lines: &Tensor) -> Body {
         // The balance of experts reads all lines, and with `sp` they are dealt out among ranks.
-        let skips = model.cut.is_last() && model.config.routing.is_none() && !model.peers.layout.sp;
+        let skips =
+            model.shard.is_last() && model.config.routing.is_none() && !model.groups.layout.sp;
         let once = || {
             Tensor::zeros([packed.len()], (Kind::Bool, model.device()))
                 .index_fill(0, lines, 1)
@@ -138,24 +139,24 @@ impl Body {
     /// The residual stream after the last layer, before the last norm, `[packed, hidden]`. A stage that has
     /// a next one gives it the stream and returns what it gave.
     pub fn forward(&self, model: &Model) -> Tensor {
-        self.forward_counted(model, &mut Spread::default())
+        self.forward_counted(model, &mut RouterStats::default())
     }
 
-    /// The same, counting in `spread` where tokens go among experts.
-    pub fn forward_counted(&self, model: &Model, spread: &mut Spread) -> Tensor {
-        self.forward_shown(model, spread, &mut |_, _| ())
+    /// The same, counting in `router_stats` where tokens go among experts.
+    pub fn forward_counted(&self, model: &Model, router_stats: &mut RouterStats) -> Tensor {
+        self.forward_shown(model, router_stats, &mut |_, _| ())
     }
 
     /// The same, showing the projections that each layer's attention reads.
     pub fn forward_shown(
         &self,
         model: &Model,
-        spread: &mut Spread,
+        router_stats: &mut RouterStats,
         show: &mut dyn FnMut(usize, &Tensor),
     ) -> Tensor {
         let mut x = self.entered(model);
         for (i, layer) in model.layers(0..self.config.layers) {
-            x = self.layer(i, &layer, &x, spread, &mut |qkv| show(i, qkv));
+            x = self.layer(i, &layer, &x, router_stats, &mut |qkv| show(i, qkv));
         }
         self.left(x)
     }
@@ -164,12 +165,12 @@ impl Body {
     pub fn forward_taped(&self, model: &Model) -> (Tensor, Tape) {
         let mut x = self.entered(model);
         let mut steps = Vec::with_capacity(self.config.layers);
-        let mut spread = Spread::default();
+        let mut router_stats = RouterStats::default();
         let recomputes =
-            self.peers.layout.recompute || self.crossing.lines() as usize > model.recompute_above;
+            self.groups.layout.recompute || self.tp.lines() as usize > model.recompute_above;
         for (i, layer) in model.layers(0..self.config.layers) {
             let (output, kept) = self.layer_taped(i, &layer, x);
-            kept.widened.count(&mut spread, self.repeated);
+            kept.widened.count(&mut router_stats, self.repeated);
             steps.push(if recomputes {
                 Step::Again(kept.input)
             } else {
@@ -177,7 +178,13 @@ impl Body {
             });
             x = output;
         }
-        (self.left(x), Tape { steps, spread })
+        (
+            self.left(x),
+            Tape {
+                steps,
+                router_stats,
+            },
+        )
     }
 
     /// Adds to `grads` the gradients of all weights below the last norm, given the gradient of the residual
@@ -189,14 +196,14 @@ impl Body {
         grads: &mut Gradients,
         tape: Tape,
         grad: Option<Tensor>,
-        whole: Option<Spread>,
+        whole: Option<RouterStats>,
     ) {
         let mut grad = match grad {
-            Some(grad) => self.crossing.share(&grad).contiguous(),
+            Some(grad) => self.tp.share(&grad).contiguous(),
             None => self.of_stage(model, 1),
         };
         let d_balance = self.config.balance().and_then(|weight| {
-            let d_balance = whole.unwrap_or(tape.spread).gradient();
+            let d_balance = whole.unwrap_or(tape.router_stats).gradient();
             d_balance.map(|d_balance| (d_balance * weight).to_device(model.device()))
         });
         let layers = model.layers((0..self.config.layers).rev());
@@ -216,7 +223,7 @@ impl Body {
             );
             grads.finish(i);
         }
-        if model.cut.is_first() {
+        if model.shard.is_first() {
             self.embedding_backward(model, grads, grad)
         } else {
             self.to_stage(&grad, -1)
@@ -228,7 +235,7 @@ impl Body {
         let Some((d_embed, d_positions)) = grads.tables() else {
             return;
         };
-        let mut grad = self.crossing.enter(&grad);
+        let mut grad = self.tp.enter(&grad);
         if let Some(scale) = embed_scale(&self.config, model.weights.embed.kind()) {
             let _ = grad.g_mul_scalar_(scale);
         }
@@ -247,7 +254,7 @@ impl Body {
 
     /// The stream that enters the first layer here.
     fn entered(&self, model: &Model) -> Tensor {
-        if !model.cut.is_first() {
+        if !model.shard.is_first() {
             return self.of_stage(model, -1);
         }
         let weights = &model.weights;
@@ -255,45 +262,45 @@ impl Body {
             Entering::All(ids) => weights.embed.index_select(0, ids),
             Entering::Some { lines, rows } => {
                 let own = weights.embed.index_select(0, rows);
-                let shape = [self.crossing.lines(), self.config.hidden as i64];
+                let shape = [self.tp.lines(), self.config.hidden as i64];
                 let mut partial = Tensor::zeros(shape, (own.kind(), own.device()));
                 let _ = partial.index_copy_(0, lines, &own);
-                self.crossing.leave(partial)
+                self.tp.leave(partial)
             }
         };
         if let Some(scale) = embed_scale(&self.config, x.kind()) {
             let _ = x.g_mul_scalar_(scale);
         }
         if let (Some(table), Some(places)) = (&weights.positions, &self.places) {
-            x += self.crossing.share(&table.index_select(0, places));
+            x += self.tp.share(&table.index_select(0, places));
         }
         x
     }
 
     /// The stream after the last layer here: given to the next stage, or whole.
     fn left(&self, x: Tensor) -> Tensor {
-        let stages = &self.peers.stages;
+        let stages = &self.groups.stages;
         if stages.place() + 1 < stages.members().len() {
             self.to_stage(&x, 1);
             return x;
         }
-        self.crossing.enter(&x)
+        self.tp.enter(&x)
     }
 
     /// Gives a stream, or its gradient, to the stage so many places further.
     fn to_stage(&self, x: &Tensor, by: isize) {
-        let stages = &self.peers.stages;
+        let stages = &self.groups.stages;
         if x.numel() > 0 {
-            connected(stages.send(&x.contiguous(), stages.place().wrapping_add_signed(by)));
+            unwind_if_lost(stages.send(&x.contiguous(), stages.place().wrapping_add_signed(by)));
         }
     }
 
     fn of_stage(&self, model: &Model, by: isize) -> Tensor {
-        let stages = &self.peers.stages;
-        let shape = [self.crossing.held(), self.config.hidden as i64];
+        let stages = &self.groups.stages;
+        let shape = [self.tp.held(), self.config.hidden as i64];
         let x = Tensor::empty(shape, (model.flat.kind(), model.device()));
         if x.numel() > 0 {
-            connected(stages.receive(&x, stages.place().wrapping_add_signed(by)));
+            unwind_if_lost(stages.receive(&x, stages.place().wrapping_add_signed(by)));
         }
         x
     }
@@ -301,10 +308,10 @@ impl Body {
 
 impl Entering {
     fn new(model: &Model, ids: &Tensor) -> Entering {
-        if model.cut.tp.count == 1 {
+        if model.shard.tp.count == 1 {
             return Entering::All(ids.shallow_clone());
         }
-        let own = model.cut.vocabulary(&model.config);
+        let own = model.shard.vocabulary(&model.config);
         let (first, end) = (own.start as i64, own.end as i64);
         let here = ids.ge(first).logical_and(&ids.lt(end));
         let lines = here.nonzero().view(-1);

@@ -4,47 +4,14 @@
 //! grouped-query attention within a window or without, gated or plain MLP or a mixture of experts. Each
 //! family of checkpoints is an entry of a table of `rlhf-checkpoint`.
 
-mod adamw;
-mod adapted;
-mod adapters;
-mod attention;
 mod body;
-mod experts;
-mod fingerprint;
-mod flash;
-mod four_bits;
-mod gradients;
-mod groups;
-mod head;
-mod live;
-mod load;
-mod merge_loss;
-mod norm;
-mod offload;
-mod ops;
-mod ownership;
-mod pack;
-mod parameter_map;
-mod peft;
-mod peft_export;
-pub mod projection;
-mod random;
-mod rectangle;
-mod replica_sums;
-mod save;
-mod scalar;
-mod shard;
-mod shard_map;
-pub mod stored_state;
-mod tensor_file;
-mod tensor_order;
-mod tensor_parallel;
-mod tensor_slice;
-mod weight_average;
-mod weight_files;
-pub mod weights;
-mod whole_head;
-mod zero;
+pub(crate) mod io;
+mod lora;
+pub(crate) mod ops;
+mod optim;
+mod parallel;
+pub(crate) mod params;
+mod passes;
 
 use std::any::Any;
 use std::path::Path;
@@ -57,39 +24,39 @@ use rlhf_plan::layout::Mesh;
 use tch::{Device, Kind, Tensor};
 
 use crate::fault::{Fault, Result};
-use adapted::Adapted;
-use four_bits::FourBits;
-use offload::OffloadBuffer;
-use projection::{Matrix, Projection};
-use weights::Slot;
-use zero::{Shares, Storage};
+use lora::adapted::Adapted;
+use ops::linear::{Matrix, Projection};
+use parallel::zero::{Storage, ZeroShards};
+use params::nf4::FourBits;
+use params::offload::OffloadBuffer;
+use params::weights::Slot;
 
 pub(crate) use ops::{linear_backward, logits, logits_into, logits_kind, times};
 pub use rlhf_checkpoint::{Config, HeadKind, architecture, config, names};
 
-pub use adamw::AdamW;
-pub use adapters::{AdapterMap, Adapters};
-pub use experts::Spread;
-pub use fingerprint::fingerprint;
-pub use groups::{Lost, Peers, connected};
-pub use head::Scores;
-pub use live::LivePass;
-pub use load::Checkpoint;
+pub use io::fingerprint::fingerprint;
+pub use io::load::Checkpoint;
+pub use io::rectangle::Rectangle;
+pub(crate) use io::save::{Bytes, write_tensors};
+pub use io::weight_files::WeightFiles;
+pub use lora::adapters::{AdapterMap, Adapters};
 pub(crate) use ops::embed_scale;
 pub(crate) use ops::gated_parts;
-pub use ownership::{ADAPTERS, OwnedPart, Replicas};
-pub use pack::{Packed, Sharing};
-pub use parameter_map::{ParameterMap, parameter_count};
-pub use random::Draws;
-pub use rectangle::Rectangle;
-pub(crate) use save::{Bytes, write_tensors};
-pub use scalar::{ScalarPass, States, Values};
-pub use shard::{Cut, Share};
-pub use shard_map::{Buffer, Matrices};
-pub use tensor_slice::{Extent, Held};
-pub use weight_average::Average;
-pub use weight_files::WeightFiles;
-pub use weights::{Layer, Weights};
+pub use ops::lm_head::Scores;
+pub use ops::moe::RouterStats;
+pub use optim::adamw::AdamW;
+pub use optim::ema::Average;
+pub use parallel::ownership::{ADAPTERS, OwnedPart, Replicas};
+pub use parallel::process_groups::{Lost, ProcessGroups, unwind_if_lost};
+pub use parallel::shard::{ModelShard, ShardIndex};
+pub use parallel::shard_map::{Buffer, Matrices};
+pub use params::extent::{Extent, Replication};
+pub use params::init::WeightInit;
+pub use params::map::{ParameterMap, parameter_count};
+pub use params::weights::{Layer, Weights};
+pub use passes::language::LivePass;
+pub use passes::pack::{Packed, Sharing};
+pub use passes::scalar::{ScalarPass, States, Values};
 
 /// The type that parameters and matrix products are in. Norms, softmax and losses are in f32 at least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,9 +113,9 @@ impl DecodingCache {
 #[derive(Clone, Debug)]
 pub struct Part {
     /// The part.
-    pub cut: Cut,
+    pub shard: ModelShard,
     /// The ranks that hold the others.
-    pub peers: Peers,
+    pub groups: ProcessGroups,
     /// Where its numbers are.
     pub device: Device,
     /// How the matrices of its layers are held.
@@ -159,8 +126,8 @@ impl Part {
     /// All of it, alone, in the memory of the host.
     pub fn whole() -> Part {
         Part {
-            cut: Cut::WHOLE,
-            peers: Peers::alone(),
+            shard: ModelShard::WHOLE,
+            groups: ProcessGroups::alone(),
             device: Device::Cpu,
             base: Base::Full,
         }
@@ -169,11 +136,11 @@ impl Part {
     /// This rank's part in a mesh; none for a rank that is not in it. Every rank of the run asks for the same
     /// meshes in the same order.
     pub fn of(world: &dyn World, mesh: &Mesh, device: Device) -> rlhf_comm::Result<Option<Part>> {
-        let peers = Peers::new(world, mesh)?;
+        let groups = ProcessGroups::new(world, mesh)?;
         let seat = mesh.seat(world.rank());
-        Ok(peers.zip(seat).map(|(peers, seat)| Part {
-            cut: Cut::at(mesh, seat),
-            peers,
+        Ok(groups.zip(seat).map(|(groups, seat)| Part {
+            shard: ModelShard::at(mesh, seat),
+            groups,
             device,
             base: Base::Full,
         }))
@@ -190,17 +157,17 @@ pub struct Model {
     /// Views of the parameters; without layers where replicas share them.
     pub weights: Weights<Tensor, Projection>,
     /// Which part of the whole this is.
-    pub cut: Cut,
+    pub shard: ModelShard,
     /// The ranks that have the others.
-    pub peers: Peers,
+    pub groups: ProcessGroups,
     /// Tokens above which a training pass recomputes its activations, also where its layout keeps them.
     pub recompute_above: usize,
     layout: Arc<ParameterMap>,
-    shares: Shares,
+    zero_shards: ZeroShards,
     flat: Tensor,
     gradient: Option<Tensor>,
     /// How far the gradients of its layers are.
-    progress: gradients::Progress,
+    progress: params::gradients::Progress,
     adapted: Option<Rc<Adapted>>,
     /// The layers, where they are not in `flat`.
     four_bits: Option<Rc<FourBits>>,
@@ -212,7 +179,7 @@ pub struct Model {
 
 impl Model {
     /// A model of the shape that `dir/config.json` describes, all weights drawn anew.
-    pub fn draw(dir: &Path, head: HeadKind, dtype: Dtype, draws: &Draws) -> Result<Model> {
+    pub fn draw(dir: &Path, head: HeadKind, dtype: Dtype, draws: &WeightInit) -> Result<Model> {
         Model::draw_part(dir, head, dtype, draws, &Part::whole())
     }
 
@@ -221,13 +188,13 @@ impl Model {
         dir: &Path,
         head: HeadKind,
         dtype: Dtype,
-        draws: &Draws,
+        draws: &WeightInit,
         part: &Part,
     ) -> Result<Model> {
         let mut config = Config::load(dir)?;
         config.head = head;
         let model = Model::blank(&config, dtype, part)?;
-        random::fill(&model, draws);
+        params::init::fill(&model, draws);
         Ok(model)
     }
 
@@ -238,7 +205,7 @@ impl Model {
             ..Part::whole()
         };
         let model = Model::blank(config, dtype, &part)?;
-        random::fill_with_noise(&model);
+        params::init::fill_with_noise(&model);
         Ok(model)
     }
 
@@ -247,21 +214,21 @@ impl Model {
         let parts = rlhf_plan::shape::ModelShape::of(whole)
             .ok()
             .and_then(|shape| shape.mixers);
-        if parts.is_some_and(|mixers| !mixers.parts.is_multiple_of(part.cut.tp.count as u64)) {
+        if parts.is_some_and(|mixers| !mixers.parts.is_multiple_of(part.shard.tp.count as u64)) {
             return Err(Fault::code(
                 "P202",
                 format!(
                     "`tp: {}` cannot split the layers of {}",
-                    part.cut.tp.count, whole.family.architecture
+                    part.shard.tp.count, whole.family.architecture
                 ),
             ));
         }
-        let layout = ParameterMap::new(whole, &part.cut);
-        let (data, zero) = (&part.peers.data, part.peers.layout.zero);
-        let shares = Shares::new(&layout, data.place(), data.members().len(), zero);
+        let layout = ParameterMap::new(whole, &part.shard);
+        let (data, zero) = (&part.groups.data, part.groups.layout.zero);
+        let shares = ZeroShards::new(&layout, data.place(), data.members().len(), zero);
         let len = match part.base {
             Base::Full => shares.len(shares.weights()),
-            Base::Nf4 => shares.ends().iter().map(zero::length).sum(),
+            Base::Nf4 => shares.ends().iter().map(parallel::zero::length).sum(),
         };
         let flat = Tensor::f_empty([len], (dtype.kind(), part.device)).map_err(|_| {
             let bytes = len as u64 * dtype.bytes() as u64;
@@ -272,11 +239,11 @@ impl Model {
         let model = Model {
             decoding: Arc::default(),
             weights: layout.weights.ends(|_| Tensor::new()),
-            config: part.cut.of(whole),
-            cut: part.cut,
-            peers: part.peers.clone(),
+            config: part.shard.of(whole),
+            shard: part.shard,
+            groups: part.groups.clone(),
             layout: Arc::new(layout),
-            shares,
+            zero_shards: shares,
             flat,
             recompute_above: usize::MAX,
             gradient: None,
@@ -292,19 +259,19 @@ impl Model {
 
     /// The same part of a plain model of the same shape over other numbers.
     pub fn over(&self, flat: Tensor, dtype: Dtype) -> Model {
-        self.with(self.shares.clone(), flat, dtype).viewed()
+        self.with(self.zero_shards.clone(), flat, dtype).viewed()
     }
 
     /// The same with another share of its layers, and without views yet.
-    fn with(&self, shares: Shares, flat: Tensor, dtype: Dtype) -> Model {
+    fn with(&self, shares: ZeroShards, flat: Tensor, dtype: Dtype) -> Model {
         Model {
             decoding: Arc::default(),
             weights: self.layout.weights.ends(|_| Tensor::new()),
             config: self.config.clone(),
-            cut: self.cut,
-            peers: self.peers.clone(),
+            shard: self.shard,
+            groups: self.groups.clone(),
             layout: self.layout.clone(),
-            shares,
+            zero_shards: shares,
             flat,
             recompute_above: usize::MAX,
             gradient: None,
@@ -326,13 +293,17 @@ impl Model {
     fn storage(&self) -> Storage {
         match self.four_bits {
             Some(_) => Storage::Shared,
-            None => self.shares.weights(),
+            None => self.zero_shards.weights(),
         }
     }
 
     /// Makes [`Model::weights`] views of where the numbers are now.
     fn view(&mut self) {
-        let end = |slot: &Slot| self.shares.end_slot(slot, self.storage()).view(&self.flat);
+        let end = |slot: &Slot| {
+            self.zero_shards
+                .end_slot(slot, self.storage())
+                .view(&self.flat)
+        };
         let mut weights = self.layout.weights.ends(end);
         if !self.is_shared() {
             weights
@@ -369,7 +340,7 @@ impl Model {
         if self.is_plain() || dtype != self.dtype {
             return self.snapshot_in(dtype);
         }
-        let base = self.with(self.shares.clone(), self.flat.shallow_clone(), dtype);
+        let base = self.with(self.zero_shards.clone(), self.flat.shallow_clone(), dtype);
         Model {
             lent: true,
             four_bits: self.four_bits.clone(),
@@ -379,9 +350,9 @@ impl Model {
     }
 
     /// The same among ranks that hold it alike, and share their work in another way.
-    pub fn with_peers(self, peers: &Peers) -> Model {
+    pub fn with_groups(self, groups: &ProcessGroups) -> Model {
         Model {
-            peers: peers.clone(),
+            groups: groups.clone(),
             ..self
         }
     }
@@ -414,7 +385,7 @@ impl Model {
     }
 
     /// Follows a change of [`Model::trained`], and begins a new gradient.
-    pub fn follow(&mut self) {
+    pub fn after_step(&mut self) {
         match &self.adapted {
             Some(adapted) => adapted.refresh(),
             None => self.share_updates(),
@@ -427,7 +398,7 @@ impl Model {
     /// Drops the gradient that passes have added up, without an update. All ranks of the mesh take part.
     pub fn discard_gradient(&mut self) {
         drop(self.settled_gradient());
-        self.follow();
+        self.after_step();
     }
 
     /// Moves all numbers to a device; `changed` says whether they may be others than when they last came from the host.

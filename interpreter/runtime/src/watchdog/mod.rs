@@ -20,7 +20,7 @@ use tch::Device;
 
 use crate::events;
 use crate::fault::{Fault, Result};
-use crate::model::connected;
+use crate::model::unwind_if_lost;
 use crate::stop::{End, Stop};
 use stall::{Note, Stall};
 
@@ -35,7 +35,7 @@ const GRACE: Duration = Duration::from_secs(5);
 pub fn step() {
     progress::advance();
     if progress::is_given_up() {
-        connected(Err(Broken {
+        unwind_if_lost(Err(Broken {
             message: "the run ends".into(),
             late: false,
             missing: None,

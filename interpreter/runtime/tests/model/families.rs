@@ -91,8 +91,8 @@ fn the_load_balancing_loss_and_its_gradient_equal_transformers() -> Outcome {
         };
         let live = LivePass::forward(&f.model, &rows, 1.0, false);
         let balance = live
-            .spread()
-            .and_then(|spread| spread.balance())
+            .router_stats()
+            .and_then(|router_stats| router_stats.balance())
             .ok_or("has experts")?;
         let expected = f.expected["balance"].double_value(&[0]);
         assert!((balance - expected).abs() < 1e-5, "{balance} {expected}");

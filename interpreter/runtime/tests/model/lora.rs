@@ -6,14 +6,14 @@ use std::path::Path;
 use rlhf_lang::graph::{Base, Lora};
 use rlhf_runtime::fault::Fault;
 use rlhf_runtime::model::{
-    AdamW, Checkpoint, Draws, Dtype, LivePass, Model, Part, ScalarPass, States, Values,
+    AdamW, Checkpoint, Dtype, LivePass, Model, Part, ScalarPass, States, Values, WeightInit,
 };
 use tch::{Kind, Tensor};
 
 use super::{Expected, Outcome, apart, expected, folder, relative};
 
 /// Those of `tests/reference/lora_steps.py`.
-const DRAWS: Draws = Draws {
+const DRAWS: WeightInit = WeightInit {
     seed: 3,
     model: "policy",
 };

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rlhf_runtime::batch::Rows;
-use rlhf_runtime::model::{Dtype, LivePass, Model, Packed, Spread};
+use rlhf_runtime::model::{Dtype, LivePass, Model, Packed, RouterStats};
 use tch::{Kind, Tensor};
 
 use super::{FAMILIES, FIXTURES, Outcome, TEMPERATURE, apart, fixture, folder, relative};
@@ -110,7 +110,7 @@ fn micro_batches_gather_the_whole_batchs_gradient() -> Outcome {
             if let Some(routing) = &mut f.model.config.routing {
                 routing.balance = 0.5;
             }
-            let mut whole = Spread::default();
+            let mut whole = RouterStats::default();
             f.model.count(&rows, Packed::rows, &mut whole);
             let offsets = rows.offsets();
             let size = rows.prompts.len() / cuts;

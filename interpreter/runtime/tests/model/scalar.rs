@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_runtime::batch::Rows;
-use rlhf_runtime::model::{Draws, Dtype, HeadKind, Model, ScalarPass, States, Values};
+use rlhf_runtime::model::{Dtype, HeadKind, Model, ScalarPass, States, Values, WeightInit};
 use tch::{Kind, Tensor};
 
 use super::checkpoint::{copied, edit_config, edit_weights};
@@ -12,7 +12,7 @@ use super::{Expected, Outcome, apart, expected, folder, relative};
 
 const CLASSIFIERS: [&str; 2] = ["llama-classifier", "qwen2-classifier"];
 
-const DRAWS: Draws = Draws {
+const DRAWS: WeightInit = WeightInit {
     seed: 3,
     model: "critic",
 };
@@ -165,10 +165,10 @@ fn a_head_on_a_language_model_is_drawn_by_the_seed_and_replaces_the_language_hea
         let drawn = &model.weights.head;
         assert_eq!(drawn.size(), [1, 24]);
         // initializer_range of the fixtures is 0.25.
-        let spread = drawn.std(true).double_value(&[]);
-        assert!((0.15..0.35).contains(&spread), "{spread}");
+        let router_stats = drawn.std(true).double_value(&[]);
+        assert!((0.15..0.35).contains(&router_stats), "{router_stats}");
         assert!(scalar(&folder(name))?.weights.head.equal(drawn));
-        let other = Draws { seed: 4, ..DRAWS };
+        let other = WeightInit { seed: 4, ..DRAWS };
         let other = Model::load_scalar(&folder(name), Dtype::F32, &other)?;
         assert!(!other.weights.head.equal(drawn));
     }
@@ -181,7 +181,7 @@ fn saving_and_loading_a_classifier_is_bit_for_bit() -> Outcome {
         let model = Model::load_scalar(&folder("qwen2-classifier"), dtype, &DRAWS)?;
         let dir = copied("qwen2-classifier")?;
         model.save(dir.path())?;
-        let other = Draws { seed: 9, ..DRAWS };
+        let other = WeightInit { seed: 9, ..DRAWS };
         let again = Model::load_scalar(dir.path(), dtype, &other)?;
         assert!(model.flat().equal(again.flat()));
         let frozen = again.snapshot();
@@ -275,9 +275,12 @@ fn random_weights_need_a_configuration_alone() -> Outcome {
                     assert!(apart(&weight, &weight.full_like(constant)) == 0.0, "{name}");
                 }
                 _ => {
-                    let spread = weight.std(true).double_value(&[]);
+                    let router_stats = weight.std(true).double_value(&[]);
                     let slack = 5.0 * 0.25 / (2.0 * weight.numel() as f64).sqrt();
-                    assert!((spread - 0.25).abs() < slack, "{name}: {spread}");
+                    assert!(
+                        (router_stats - 0.25).abs() < slack,
+                        "{name}: {router_stats}"
+                    );
                 }
             }
         }
@@ -285,7 +288,7 @@ fn random_weights_need_a_configuration_alone() -> Outcome {
         assert!(again.flat().equal(model.flat()));
         let half = Model::draw(dir.path(), head, Dtype::Bf16, &DRAWS)?;
         assert!(half.flat().equal(&model.flat().to_kind(Kind::BFloat16)));
-        let other = Draws { seed: 4, ..DRAWS };
+        let other = WeightInit { seed: 4, ..DRAWS };
         let other = Model::draw(dir.path(), head, Dtype::F32, &other)?;
         assert!(!other.flat().equal(model.flat()));
     }

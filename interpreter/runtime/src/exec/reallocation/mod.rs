@@ -114,7 +114,7 @@ impl Route {
 
 impl Route {
     /// Sends a number from each rank to each that it will give weights to.
-    pub fn greet(&self, topic: Topic, on: Device, messages: &mut Messages) -> Result<()> {
+    pub fn warm_up(&self, topic: Topic, on: Device, messages: &mut Messages) -> Result<()> {
         let own = messages.place();
         let transfers = self.0.rounds.iter().flatten().filter(|t| t.from != t.to);
         for transfer in transfers.clone().filter(|t| t.from == own) {

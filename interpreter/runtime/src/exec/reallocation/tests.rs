@@ -12,7 +12,7 @@ use rlhf_plan::program::CopyId;
 
 use super::*;
 use crate::exec::messages::HEADER;
-use crate::model::{Cut, Dtype, Model, Part};
+use crate::model::{Dtype, Model, ModelShard, Part};
 
 const RANKS: usize = 8;
 
@@ -47,7 +47,7 @@ fn layouts() -> Vec<Mesh> {
 fn held(mesh: &Mesh, rank: usize) -> Option<Tensor> {
     let seat = mesh.seat(rank)?;
     let part = Part {
-        cut: Cut::at(mesh, seat),
+        shard: ModelShard::at(mesh, seat),
         ..Part::whole()
     };
     let model = Model::load_part(&fixture(), Dtype::F32, &part).expect("a model");

@@ -13,7 +13,7 @@ use tch::{Kind, Tensor};
 use crate::exec::export::{self, Export};
 use crate::exec::resume_state::{Beginning, Updates};
 use crate::fault::{Fault, Result};
-use crate::model::stored_state::shard_name;
+use crate::model::io::stored_state::shard_name;
 use crate::model::{ADAPTERS, AdapterMap, Bytes, Rectangle, write_tensors};
 
 /// One directory of a save, as one rank sees it.

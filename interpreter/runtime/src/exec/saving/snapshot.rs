@@ -19,7 +19,7 @@ use crate::exec::loading::continuation;
 use crate::exec::messages::Parcel;
 use crate::exec::resume_state::{Position, rollout_name};
 use crate::fault::Result;
-use crate::model::stored_state::{LATE, MOMENTS, WEIGHTS, tensor_name};
+use crate::model::io::stored_state::{LATE, MOMENTS, WEIGHTS, tensor_name};
 use crate::model::{AdapterMap, Buffer, OwnedPart, Rectangle, Replicas};
 
 /// A save whose numbers are still those of the models.

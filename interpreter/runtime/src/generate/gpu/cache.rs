@@ -8,7 +8,7 @@ use rlhf_plan::micro_batch::{self, Budget};
 use tch::Tensor;
 
 use super::network::Network;
-use super::{launched, room};
+use super::{kernel_fault, room};
 use crate::batch::Rows;
 use crate::fault::Result;
 use crate::generate::mixer::shape;
@@ -35,11 +35,11 @@ impl Network<'_> {
                 None => self.put(model.config.among_its_kind(layer), projected, &places),
             });
             taken.into_iter().collect::<Result<()>>()?;
-            if model.cut.is_last() {
+            if model.shard.is_last() {
                 last.push(stream.index_select(0, &packed.last));
             }
         }
-        Ok(model.cut.is_last().then(|| Tensor::cat(&last, 0)))
+        Ok(model.shard.is_last().then(|| Tensor::cat(&last, 0)))
     }
 
     /// Takes prompts into the states of a gated delta layer, given its projection.
@@ -68,7 +68,7 @@ impl Network<'_> {
             projected.kind(),
             projected.device(),
         );
-        launched(states.advance_on_gpu(
+        kernel_fault(states.advance_on_gpu(
             &self.gpu,
             config.among_its_kind(layer),
             weights,

@@ -71,7 +71,7 @@ pub(super) fn serves(model: &Model) -> bool {
 }
 
 /// What a kernel's launcher refuses is a fault of ours, unless the device is full.
-pub(super) fn launched<T>(result: std::result::Result<T, String>) -> Result<T> {
+pub(super) fn kernel_fault<T>(result: std::result::Result<T, String>) -> Result<T> {
     result.map_err(|why| Fault::full(&why).unwrap_or_else(|| Fault::new(why)))
 }
 
@@ -95,8 +95,8 @@ impl<'a> Decoder<'a> {
             model,
             request,
             turns,
-            gpu: launched(cuda::gpu(ordinal))?,
-            slots: launched(Slots::new(mixer::shape(&model.config), page, &[]))?,
+            gpu: kernel_fault(cuda::gpu(ordinal))?,
+            slots: kernel_fault(Slots::new(mixer::shape(&model.config), page, &[]))?,
             pool: 0,
             states: mixer::states(model),
             recorded: RecordedSteps::take(model, positions)?,
@@ -125,7 +125,7 @@ impl<'a> Decoder<'a> {
 
     fn resize(&mut self, pages: usize) -> Result<()> {
         self.pool = pages;
-        launched(
+        kernel_fault(
             self.recorded
                 .layers
                 .grow(self.slots.elements(pages), self.model.device()),
@@ -153,7 +153,7 @@ impl Backend for Decoder<'_> {
                 Turns::One => self.request.at_a_time(),
                 Turns::Several => self.request.at_a_time().max(READING_ROWS),
             },
-            repeats: match self.model.peers.stages.members().len() {
+            repeats: match self.model.groups.stages.members().len() {
                 // A state cannot take back what was drawn behind the end of a turn.
                 1 if self.states.is_some() && self.turns == Turns::Several => 1,
                 // A round reaches into one further page at most.

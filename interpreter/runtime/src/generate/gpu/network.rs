@@ -16,13 +16,13 @@ use rlhf_kernels::sample::gpu::{History, Logits, Request, Requests};
 use tch::{Kind, Tensor};
 
 use super::recording::{Buffers, Recording};
-use super::{launched, read, room};
+use super::{kernel_fault, read, room};
 use crate::fault::Result;
 use crate::generate::backend::Step;
 use crate::generate::draws::Drawn;
 use crate::model::config::{Branches, Gate};
-use crate::model::projection::{Projection, Term};
-use crate::model::weights::{Mlp, NormWeights};
+use crate::model::ops::linear::{Projection, Term};
+use crate::model::params::weights::{Mlp, NormWeights};
 use crate::model::{Layer, Model, embed_scale, gated_parts, logits_into};
 
 /// A model's part of decoding.
@@ -56,12 +56,12 @@ impl Network<'_> {
     /// Draws a token for each request from logits that are all there.
     pub(super) fn draw(&self, logits: &Tensor, requests: &[Request]) -> Result<Vec<Drawn>> {
         let (rows, device) = (requests.len() as i64, logits.device());
-        let requests = launched(Requests::new(requests, 1, device))?;
+        let requests = kernel_fault(Requests::new(requests, 1, device))?;
         let step = Tensor::zeros([1], (Kind::Int64, device));
         let mut next = room(&[rows], Kind::Int64, device);
         let mut tokens = room(&[1, rows], Kind::Int64, device);
         let mut logps = room(&[1, rows], Kind::Float, device);
-        launched((|| {
+        kernel_fault((|| {
             let history = History {
                 tokens: Out::of(&mut tokens)?,
                 logps: Out::of(&mut logps)?,
@@ -92,21 +92,21 @@ impl Network<'_> {
 
     /// Writes the stream that enters the first layer here.
     fn enter(&self, round: &mut Round) -> Result<()> {
-        let (model, stages) = (self.model, &self.model.peers.stages);
+        let (model, stages) = (self.model, &self.model.groups.stages);
         let x = &mut round.recording.buffers.x;
-        if !model.cut.is_first() {
+        if !model.shard.is_first() {
             return Ok(stages.receive(x, stages.place() - 1)?);
         }
         let embed = &model.weights.embed;
-        match model.peers.tensor.members().len() {
+        match model.groups.tensor.members().len() {
             1 => drop(embed.index_select_out(x, 0, &round.tokens)),
             _ => {
-                let own = model.cut.vocabulary(&model.config);
+                let own = model.shard.vocabulary(&model.config);
                 let ids = &round.tokens - own.start as i64;
                 let here = ids.ge(0).logical_and(&ids.lt(own.len() as i64));
                 let rows = embed.index_select(0, &ids.clamp(0, own.len() as i64 - 1));
                 x.copy_(&(rows * here.unsqueeze(1)));
-                model.peers.tensor.all_reduce(x, Combine::Sum)?;
+                model.groups.tensor.all_reduce(x, Combine::Sum)?;
             }
         }
         if let Some(scale) = embed_scale(&model.config, embed.kind()) {
@@ -125,7 +125,7 @@ impl Network<'_> {
         for index in 0..model.config.layers {
             self.layer(index, step)?;
         }
-        if !model.cut.is_last() {
+        if !model.shard.is_last() {
             return Ok(());
         }
         let Buffers {
@@ -135,7 +135,7 @@ impl Network<'_> {
             bent,
             ..
         } = &mut step.buffers;
-        launched(self.norm(Some(&model.weights.norm), x, normed))?;
+        kernel_fault(self.norm(Some(&model.weights.norm), x, normed))?;
         if let Some(scale) = model.config.state_scale() {
             let _ = normed.g_mul_scalar_(scale);
         }
@@ -151,11 +151,11 @@ impl Network<'_> {
         let config = &self.model.config;
         let layer = &self.model.weights.layers[index];
         let Buffers { x, normed, .. } = &mut step.buffers;
-        launched(self.norm(layer.input_norm.as_ref(), x, normed))?;
-        let attended = launched(self.mix(index, layer, step))?;
+        kernel_fault(self.norm(layer.input_norm.as_ref(), x, normed))?;
+        let attended = kernel_fault(self.mix(index, layer, step))?;
         let buffers = &mut step.buffers;
         if config.branches == Branches::Parallel {
-            launched(self.norm(layer.post_norm.as_ref(), &buffers.x, &mut buffers.normed))?;
+            kernel_fault(self.norm(layer.post_norm.as_ref(), &buffers.x, &mut buffers.normed))?;
         }
         let norm = layer.attention_norm.as_ref();
 
@@ -163,7 +163,7 @@ impl Network<'_> {
         self.join(buffers, &attended, o, norm)?;
         if config.branches == Branches::Sequential {
             let Buffers { x, normed, .. } = &mut *buffers;
-            launched(self.norm(layer.post_norm.as_ref(), x, normed))?;
+            kernel_fault(self.norm(layer.post_norm.as_ref(), x, normed))?;
         }
         match &layer.mlp {
             Mlp::Dense(dense) => {
@@ -174,7 +174,7 @@ impl Network<'_> {
                     &buffers.narrowed,
                     &mut buffers.wide,
                 );
-                launched(self.activate(buffers))?;
+                kernel_fault(self.activate(buffers))?;
                 let inner = buffers.inner.shallow_clone();
                 let down = (&dense.down, dense.down_bias.as_ref());
                 self.join(buffers, &inner, down, layer.mlp_norm.as_ref())
@@ -182,7 +182,7 @@ impl Network<'_> {
             Mlp::Experts(experts) => {
                 let out = self.model.expert_output(index, experts, &buffers.normed);
                 buffers.branch.copy_(&out);
-                let tensor = &self.model.peers.tensor;
+                let tensor = &self.model.groups.tensor;
                 tensor.all_reduce(&buffers.branch, Combine::Sum)?;
                 self.add_branch(buffers, None, layer.mlp_norm.as_ref())
             }
@@ -333,7 +333,7 @@ impl Network<'_> {
         (weight, bias): (&Projection, Option<&Tensor>),
         norm: Option<&NormWeights<Tensor>>,
     ) -> Result<()> {
-        if norm.is_none() && self.model.peers.tensor.members().len() == 1 {
+        if norm.is_none() && self.model.groups.tensor.members().len() == 1 {
             let _ = b.x.addmm_(inner, &weight.matrix.dense().tr());
             add_term(inner, weight, &b.narrowed, &mut b.x);
             if let Some(bias) = bias {
@@ -343,7 +343,7 @@ impl Network<'_> {
         }
         project(inner, weight, None, &b.narrowed, &mut b.branch);
         self.model
-            .peers
+            .groups
             .tensor
             .all_reduce(&b.branch, Combine::Sum)?;
         self.add_branch(b, bias, norm)
@@ -360,7 +360,7 @@ impl Network<'_> {
         }
         match norm {
             None => drop(b.x.g_add_(&b.branch)),
-            Some(weights) => launched((|| {
+            Some(weights) => kernel_fault((|| {
                 let norm = self.kernel(weights)?;
                 norm.add(&self.gpu, Span::of(&b.branch)?, Out::of(&mut b.x)?)
             })())?,
@@ -370,14 +370,14 @@ impl Network<'_> {
 
     /// Gives the stream to the next stage, or draws from the logits.
     fn leave(&self, round: &mut Round) -> Result<()> {
-        let (model, stages) = (self.model, &self.model.peers.stages);
+        let (model, stages) = (self.model, &self.model.groups.stages);
         if round.draws {
             let Buffers { logits, bent, .. } = &round.recording.buffers;
             let own = bent.as_ref().unwrap_or(logits);
             let whole = model.whole_logits(own.shallow_clone());
             // Idle rows go on with the token they have.
             let mut next = round.tokens.narrow(0, 0, round.drawn.0.size()[1]);
-            launched((|| {
+            kernel_fault((|| {
                 let history = History {
                     tokens: Out::of(&mut round.drawn.0)?,
                     logps: Out::of(&mut round.drawn.1)?,
@@ -386,7 +386,7 @@ impl Network<'_> {
                 let next = Out::of(&mut next)?;
                 round.requests.sample(&self.gpu, step, &from, next, history)
             })())?;
-        } else if !model.cut.is_last() {
+        } else if !model.shard.is_last() {
             // A copy, since the next step writes to the stream before this one has arrived.
             stages.send(&round.recording.buffers.x.copy(), stages.place() + 1)?;
         }
@@ -478,8 +478,8 @@ impl<'r> Round<'r> {
         let shape = [step.repeats as i64, step.draws.len() as i64];
         Ok(Round {
             recording,
-            draws: network.model.cut.is_last() && !step.draws.is_empty(),
-            requests: launched(Requests::new(&step.draws, step.repeats, device))?,
+            draws: network.model.shard.is_last() && !step.draws.is_empty(),
+            requests: kernel_fault(Requests::new(&step.draws, step.repeats, device))?,
             positions: of_rows(step.places.iter().map(|p| p.position as i64).collect()),
             tokens: of_rows(step.tokens.iter().map(|t| i64::from(*t)).collect()),
             drawn: (

@@ -9,7 +9,7 @@ use rlhf_kernels::attention::gpu::Layers;
 use rlhf_kernels::rotary::Rotary;
 use tch::Tensor;
 
-use super::launched;
+use super::kernel_fault;
 use super::recording::Recording;
 use crate::fault::Result;
 use crate::generate::network::rotaries;
@@ -54,7 +54,7 @@ impl RecordedSteps {
 
     /// Keeps all but the keys and values for the next call.
     pub(super) fn keep(mut self, model: &Model) -> Result<()> {
-        launched(self.layers.hold(vec![]))?;
+        kernel_fault(self.layers.hold(vec![]))?;
         model.decoding.replace(Some(Box::new(self)));
         Ok(())
     }
@@ -74,7 +74,7 @@ impl RecordedSteps {
             weights: weights(model),
             positions,
             angles,
-            layers: launched(Layers::new(
+            layers: kernel_fault(Layers::new(
                 config.attention_layers(),
                 model.flat().kind(),
                 device,

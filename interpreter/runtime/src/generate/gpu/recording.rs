@@ -6,7 +6,7 @@ use rlhf_kernels::cuda::{Gpu, Graph};
 use rlhf_kernels::rotary::gpu::Writes;
 use tch::{Kind, Tensor};
 
-use super::{launched, room};
+use super::{kernel_fault, room};
 use crate::fault::Result;
 use crate::generate::mixer::shape;
 use crate::model::config::Gate;
@@ -74,12 +74,12 @@ impl Recording {
                 cap: config.attention_cap.map(|cap| cap as f32),
                 window: *window,
             };
-            launched(Reads::idle(shape(config), &rule, rows, device))
+            kernel_fault(Reads::idle(shape(config), &rule, rows, device))
         };
         Ok(Recording {
             rows,
             step: Tensor::zeros([1], (Kind::Int64, device)),
-            writes: launched(Writes::idle(shape(config), rows, device))?,
+            writes: kernel_fault(Writes::idle(shape(config), rows, device))?,
             reads: widths.iter().map(reads).collect::<Result<_>>()?,
             reads_of,
             runs: Runs::idle(rows, device),
@@ -100,10 +100,10 @@ impl Recording {
         steps: usize,
     ) -> Result<()> {
         let _ = self.step.zero_();
-        launched(self.writes.refill(slots, places, steps))?;
+        kernel_fault(self.writes.refill(slots, places, steps))?;
         let mut fits = true;
         for reads in &mut self.reads {
-            fits &= launched(reads.refill(slots, places, steps))?;
+            fits &= kernel_fault(reads.refill(slots, places, steps))?;
         }
         if !fits {
             self.graphs.clear();
@@ -126,12 +126,12 @@ impl Recording {
             Some(known) => known,
             None => {
                 let record = |_: &Gpu| work(self).map_err(|fault| fault.to_string());
-                let (graph, ()) = launched(gpu.capture(record))?;
+                let (graph, ()) = kernel_fault(gpu.capture(record))?;
                 self.graphs.push((blocks, graph));
                 self.graphs.len() - 1
             }
         };
-        launched(self.graphs[known].1.launch())
+        kernel_fault(self.graphs[known].1.launch())
     }
 }
 
@@ -142,7 +142,7 @@ impl Buffers {
         let heads = config.heads * config.head_dim;
         let has_dense = (0..config.layers).any(|layer| config.experts(layer).is_none());
         let inner = if has_dense { config.intermediate } else { 0 };
-        let vocabulary = model.cut.vocabulary(config).len();
+        let vocabulary = model.shard.vocabulary(config).len();
         Buffers {
             x: buffer(config.hidden),
             normed: buffer(config.hidden),

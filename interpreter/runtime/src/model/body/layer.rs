@@ -5,11 +5,11 @@ use tch::Tensor;
 use super::Body;
 use super::mixer::Mixed;
 use crate::model::config::Branches;
-use crate::model::experts::{Mixture, Routed, Spread};
-use crate::model::norm::Passes as _;
-use crate::model::ops::{biased, ended, variant};
-use crate::model::projection::{Projection, Sink};
-use crate::model::weights::{Layer, Mlp, NormWeights};
+use crate::model::ops::linear::{GradBuffer, Projection};
+use crate::model::ops::moe::{Mixture, Routed, RouterStats};
+use crate::model::ops::norm::Passes as _;
+use crate::model::ops::{biased, expect_kernel, variant};
+use crate::model::params::weights::{Layer, Mlp, NormWeights};
 
 /// A branch's output before the norm that follows it.
 type Branch = Option<Tensor>;
@@ -38,9 +38,9 @@ pub(super) enum Widened {
 }
 
 impl Widened {
-    pub(super) fn count(&self, spread: &mut Spread, skipped: i64) {
+    pub(super) fn count(&self, router_stats: &mut RouterStats, skipped: i64) {
         if let Widened::Experts(routed) = self {
-            spread.add(routed, skipped);
+            router_stats.add(routed, skipped);
         }
     }
 }
@@ -52,13 +52,13 @@ impl Body {
         index: usize,
         layer: &Layer<Tensor, Projection>,
         x: &Tensor,
-        spread: &mut Spread,
+        router_stats: &mut RouterStats,
         show: &mut dyn FnMut(&Tensor),
     ) -> Tensor {
         let attended = self.mix(index, layer, self.projected(layer, x), show);
         let (middle, _) = self.after_attention(layer, &attended, x);
         let (output, _, widened) = self.mlp(index, layer, x, &middle);
-        widened.count(spread, self.repeated);
+        widened.count(router_stats, self.repeated);
         output
     }
 
@@ -89,7 +89,7 @@ impl Body {
         &self,
         index: usize,
         layer: &Layer<Tensor, Projection>,
-        grads: &mut Layer<Tensor, Sink>,
+        grads: &mut Layer<Tensor, GradBuffer>,
         kept: &Activations,
         d_balance: Option<&Tensor>,
         grad: &mut Tensor,
@@ -122,8 +122,8 @@ impl Body {
     /// What a branch reads of the stream.
     fn normed(&self, x: &Tensor, weights: &Option<NormWeights<Tensor>>) -> Tensor {
         match weights {
-            Some(weights) => self.crossing.enter(&self.config.norm.forward(x, weights)),
-            None => self.crossing.enter(x),
+            Some(weights) => self.tp.enter(&self.config.norm.forward(x, weights)),
+            None => self.tp.enter(x),
         }
     }
 
@@ -173,11 +173,11 @@ impl Body {
         norm: Option<&NormWeights<Tensor>>,
         stream: &Tensor,
     ) -> (Tensor, Branch) {
-        if self.crossing.is_alone() && norm.is_none() {
+        if self.tp.is_alone() && norm.is_none() {
             return (biased(weight.onto(stream, x), bias), None);
         }
         self.added(
-            biased(self.crossing.leave(weight.apply(x, None)), bias),
+            biased(self.tp.leave(weight.apply(x, None)), bias),
             norm,
             stream,
         )
@@ -240,7 +240,7 @@ impl Body {
         let ((output, branch), widened) = match &layer.mlp {
             Mlp::Dense(dense) => {
                 let wide = dense.wide.apply(&normed, dense.wide_bias.as_ref());
-                let inner = ended(variant(x).gate(self.config.gate, &wide));
+                let inner = expect_kernel(variant(x).gate(self.config.gate, &wide));
                 let down = (&dense.down, dense.down_bias.as_ref());
                 (
                     self.joined(&inner, down, norm, stream),
@@ -250,7 +250,7 @@ impl Body {
             Mlp::Experts(experts) => {
                 let (out, routed) = self.mixture(index, None).forward(&normed, experts);
                 (
-                    self.added(self.crossing.leave(out), norm, stream),
+                    self.added(self.tp.leave(out), norm, stream),
                     Widened::Experts(routed),
                 )
             }
@@ -264,7 +264,7 @@ impl Body {
             routing: self.config.routing.as_ref().expect("a layer with experts"),
             layer,
             gate: self.config.gate,
-            crossing: &self.crossing,
+            tp: &self.tp,
             own: self.experts.clone(),
             d_balance,
         }
@@ -278,13 +278,13 @@ impl Body {
         grad: &Tensor,
     ) -> Tensor {
         let (Some((weights, d_weights)), Some(out)) = (norm, out) else {
-            return self.crossing.enter(grad);
+            return self.tp.enter(grad);
         };
         let mut d_out = grad.zeros_like();
         self.config
             .norm
             .backward(out, weights, grad, &mut d_out, d_weights);
-        self.crossing.enter(&d_out)
+        self.tp.enter(&d_out)
     }
 
     /// The gradient of the norm of `x`, which the MLP reads, given that of the layer's output.
@@ -292,7 +292,7 @@ impl Body {
         &self,
         index: usize,
         layer: &Layer<Tensor, Projection>,
-        grads: &mut Layer<Tensor, Sink>,
+        grads: &mut Layer<Tensor, GradBuffer>,
         (x, kept): (&Tensor, &Activations),
         grad: &Tensor,
         d_balance: Option<&Tensor>,
@@ -305,10 +305,10 @@ impl Body {
         let normed = self.normed(x, &layer.post_norm);
         match (&layer.mlp, &mut grads.mlp, &kept.widened) {
             (Mlp::Dense(dense), Mlp::Dense(d_dense), Widened::Dense(wide)) => {
-                let (d_wide, inner) = ended(variant(x).gate_backward(
+                let (d_wide, inner) = expect_kernel(variant(x).gate_backward(
                     self.config.gate,
                     wide,
-                    dense.down.pull(&d_out),
+                    dense.down.backward_input(&d_out),
                 ));
                 dense.down.add_gradient(
                     &inner,
@@ -322,7 +322,7 @@ impl Body {
                     &mut d_dense.wide,
                     d_dense.wide_bias.as_mut(),
                 );
-                self.crossing.leave(dense.wide.pull(&d_wide))
+                self.tp.leave(dense.wide.backward_input(&d_wide))
             }
             (Mlp::Experts(experts), Mlp::Experts(d_experts), Widened::Experts(routed)) => self
                 .mixture(index, d_balance)
@@ -337,7 +337,7 @@ impl Body {
         &self,
         index: usize,
         layer: &Layer<Tensor, Projection>,
-        grads: &mut Layer<Tensor, Sink>,
+        grads: &mut Layer<Tensor, GradBuffer>,
         kept: &Activations,
         grad: &mut Tensor,
     ) {
@@ -354,13 +354,13 @@ impl Body {
             layer,
             grads,
             (&kept.attended, &kept.mixed),
-            layer.o.pull(&d_out),
+            layer.o.backward_input(&d_out),
         );
         let normed = self.normed(&kept.input, &layer.input_norm);
         layer
             .qkv
             .add_gradient(&normed, &d_qkv, &mut grads.qkv, grads.qkv_bias.as_mut());
-        let d_normed = self.crossing.leave(layer.qkv.pull(&d_qkv));
+        let d_normed = self.tp.leave(layer.qkv.backward_input(&d_qkv));
         self.normed_backward(
             &kept.input,
             layer.input_norm.as_ref().zip(grads.input_norm.as_mut()),

@@ -4,11 +4,11 @@ use rlhf_kernels::delta::Pieces;
 use tch::Tensor;
 
 use super::Body;
-use crate::model::attention::{Attention, Kept};
-use crate::model::norm::{self, Unnormed};
-use crate::model::ops::{ended, gated_parts, variant};
-use crate::model::projection::{Projection, Sink};
-use crate::model::weights::Layer;
+use crate::model::ops::attention::{Attention, Kept};
+use crate::model::ops::linear::{GradBuffer, Projection};
+use crate::model::ops::norm::{self, Unnormed};
+use crate::model::ops::{expect_kernel, gated_parts, variant};
+use crate::model::params::weights::Layer;
 
 /// What is kept for the way back.
 #[derive(Debug)]
@@ -78,7 +78,7 @@ impl Body {
         &self,
         index: usize,
         layer: &Layer<Tensor, Projection>,
-        grads: &mut Layer<Tensor, Sink>,
+        grads: &mut Layer<Tensor, GradBuffer>,
         (out, mixed): (&Tensor, &Mixed),
         d_out: Tensor,
     ) -> Tensor {
@@ -165,7 +165,7 @@ impl Body {
                 self.config.head_dim,
             ]
             .map(|n| n as i64);
-            ended(variant(qkv).rotate(qkv, heads, cos, &(sin * direction)));
+            expect_kernel(variant(qkv).rotate(qkv, heads, cos, &(sin * direction)));
         }
     }
 }

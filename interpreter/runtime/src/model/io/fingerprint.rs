@@ -1,0 +1,39 @@
+//! A checksum that tells a checkpoint from one that was trained further or replaced, without reading all of it.
+
+use std::path::Path;
+
+use rlhf_checkpoint::files;
+use rlhf_inputs::progress;
+
+use crate::fault::Result;
+use crate::model::io::load::paths;
+use crate::model::io::tensor_file::SafetensorsFile;
+
+/// Samples of a whole checkpoint, unless its tensors are too many or too few for [`PER_TENSOR`].
+const SAMPLES: usize = 4096;
+/// The least and the most samples of one tensor.
+const PER_TENSOR: (usize, usize) = (2, 16);
+
+/// CRC-32 of the names of all tensors of a checkpoint and its adapter, and of samples of each. It does not depend on the file that
+/// holds a tensor.
+pub fn fingerprint(dir: &Path, adapter: Option<&Path>) -> Result<u32> {
+    let all = paths(dir)?
+        .into_iter()
+        .chain(adapter.map(|dir| dir.join(files::ADAPTER_WEIGHTS)));
+    let shards = all
+        .map(|path| SafetensorsFile::open(&path))
+        .collect::<Result<Vec<_>>>()?;
+    let named = shards
+        .iter()
+        .flat_map(|shard| shard.names().into_iter().map(move |name| (name, shard)));
+    let mut tensors: Vec<(String, &SafetensorsFile)> = named.collect();
+    tensors.sort_by(|a, b| a.0.cmp(&b.0));
+    let count = (SAMPLES / tensors.len().max(1)).clamp(PER_TENSOR.0, PER_TENSOR.1);
+    let mut hasher = crc32fast::Hasher::new();
+    for (name, shard) in tensors {
+        hasher.update(name.as_bytes());
+        hasher.update(&shard.samples(&name, count)?);
+        progress::advance();
+    }
+    Ok(hasher.finalize())
+}

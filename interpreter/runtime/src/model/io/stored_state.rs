@@ -1,0 +1,144 @@
+//! Reads the tensors of a resume state, of any format.
+//!
+//! Format 3 has a safetensors file per rank, `shard-00007.safetensors`, whose tensors are rectangles with names such as
+//! `policy/first/lm_head.weight[0:512,0:64]`. The headers are the index, so any layout can read its part. Formats 1 and 2 have a
+//! whole model per buffer, `policy/first/model.safetensors`, and a file with a model's adapters.
+
+use std::collections::HashMap;
+use std::path::{Path, PathBuf};
+
+use tch::Tensor;
+
+use crate::fault::{Fault, Result};
+use crate::model::io::rectangle::Rectangle;
+use crate::model::io::tensor_file::SafetensorsFile;
+use crate::model::parallel::ownership::ADAPTERS;
+use crate::model::{Buffer, Checkpoint, Config, Model};
+
+/// The exact weights of a model.
+pub const WEIGHTS: &str = "weights";
+/// The Adam moments of a model.
+pub const MOMENTS: [&str; 2] = ["first", "second"];
+/// The weights that its rollouts with `stale` are sampled with next.
+pub const LATE: &str = "late";
+
+/// The file of a rank.
+pub fn shard_name(rank: usize) -> String {
+    format!("shard-{rank:05}.safetensors")
+}
+
+/// The name of a tensor in the stored `buffer` of a model.
+pub fn tensor_name(model: &str, buffer: &str, tensor: &str) -> String {
+    format!("{model}/{buffer}/{tensor}")
+}
+
+/// The index of a shard, and a label in it.
+type Place = (usize, String);
+
+/// An open resume state.
+pub struct StoredState {
+    dir: PathBuf,
+    /// None in formats 1 and 2.
+    shards: Vec<SafetensorsFile>,
+    /// The rectangles of each tensor.
+    parts: HashMap<String, Vec<(Rectangle, Place)>>,
+}
+
+impl StoredState {
+    /// Reads the headers of the shards of these ranks.
+    pub fn open(dir: &Path, ranks: &[usize]) -> Result<StoredState> {
+        let shards = ranks
+            .iter()
+            .map(|rank| SafetensorsFile::open(&dir.join(shard_name(*rank))));
+        let shards = shards.collect::<Result<Vec<_>>>()?;
+        let mut parts: HashMap<String, Vec<_>> = HashMap::new();
+        for (index, shard) in shards.iter().enumerate() {
+            for label in shard.names() {
+                let parsed = Rectangle::parse(&label)
+                    .filter(|(_, rectangle)| shard.shape(&label) == rectangle.shape());
+                let (tensor, rectangle) = parsed.ok_or_else(|| {
+                    Fault::new(format!(
+                        "`{label}` in `{}` is no part of a resume state",
+                        shard.path().display()
+                    ))
+                    .help(INCOMPLETE)
+                })?;
+                parts
+                    .entry(tensor.into())
+                    .or_default()
+                    .push((rectangle, (index, label.clone())));
+            }
+        }
+        Ok(StoredState {
+            dir: dir.into(),
+            shards,
+            parts,
+        })
+    }
+
+    /// Fills `numbers`, a `buffer` of `model`, whose whole has the shape `whole`, from what is stored as `name` and `stored`. All
+    /// ranks of the mesh take part.
+    pub fn fill(
+        &self,
+        (model, whole): (&Model, &Config),
+        (name, stored): (&str, &str),
+        buffer: Buffer,
+        numbers: &Tensor,
+    ) -> Result<()> {
+        match (model.adapters().is_some(), self.shards.is_empty()) {
+            (true, false) => model.fill_adapters(numbers, |own| {
+                self.read(&tensor_name(name, stored, ADAPTERS), own)
+            }),
+            (true, true) => {
+                let all = self.whole_adapters(name, stored, &numbers.size())?;
+                model.fill_adapters(numbers, |own| Ok(own.of(&all)))
+            }
+            (false, false) => model.fill(buffer, numbers, &mut |parameter, own| {
+                self.read(&tensor_name(name, stored, &parameter.name), own)
+                    .map(Some)
+            }),
+            (false, true) => Checkpoint::of_state(&self.dir.join(name).join(stored), whole)?
+                .fill(model, buffer, numbers),
+        }
+    }
+
+    /// A vector that one rank has stored; an empty one is not stored.
+    pub fn vector(&self, name: &str) -> Result<Option<Tensor>> {
+        let stored = self.parts.get(name).and_then(|parts| parts.first());
+        stored
+            .map(|(_, (shard, label))| Ok(self.shards[*shard].whole(label)?.view(-1)))
+            .transpose()
+    }
+
+    fn read(&self, tensor: &str, wanted: &Rectangle) -> Result<Tensor> {
+        let parts = self.parts.get(tensor).map_or(&[][..], Vec::as_slice);
+        let read = |(shard, label): &Place, inner: &Rectangle| {
+            let shard = &self.shards[*shard];
+            let shape = shard.shape(label);
+            shard.read_rectangle((label, &shape), (0, shape[1]), inner)
+        };
+        wanted.assemble(parts, read)?.ok_or_else(|| {
+            Fault::new(format!("`{}` lacks `{}`", self.dir.display(), wanted.label(tensor)))
+                .help("the model has another shape than the one that was saved, or the state is of another program")
+        })
+    }
+
+    /// The adapters of formats 1 and 2, or their moments.
+    fn whole_adapters(&self, name: &str, stored: &str, shape: &[i64]) -> Result<Tensor> {
+        let (file, tensor) = match stored {
+            LATE => ("late-adapters.safetensors", "numbers"),
+            WEIGHTS => ("adapters.safetensors", "numbers"),
+            moment => ("adapters.safetensors", moment),
+        };
+        let file = SafetensorsFile::open(&self.dir.join(name).join(file))?;
+        if !file.names().iter().any(|name| name == tensor) {
+            return Err(
+                Fault::new(format!("`{}` has no `{tensor}`", file.path().display()))
+                    .help(INCOMPLETE),
+            );
+        }
+        file.read(tensor, shape)
+    }
+}
+
+const INCOMPLETE: &str = "copy the run directory again";

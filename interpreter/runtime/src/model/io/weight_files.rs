@@ -1,0 +1,274 @@
+//! The safetensors files of a model for transformers: which tensor goes into which file, and the index.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use rlhf_checkpoint::files;
+use serde_json::json;
+use tch::{Kind, Tensor};
+
+use crate::fault::Result;
+use crate::model::io::save::{self, Bytes};
+use crate::model::io::tensor_file::SafetensorsFile;
+use crate::model::io::tensor_order::Order as _;
+use crate::model::params::map::ParameterMap;
+use crate::model::params::weights::Parameter;
+use crate::model::{Config, Dtype, Model, ModelShard};
+
+/// Bytes of tensors in a file at most, unless one tensor has more: 5 GB, less room for the header.
+const LARGEST_FILE: u64 = 4_990_000_000;
+/// No file is made smaller than this so that another rank can write one.
+const SMALLEST_FILE: u64 = 4_000_000;
+/// Files beyond the first [`FEW_FILES`] are made only as long as each has this many bytes.
+const USUAL_FILE: u64 = 1_000_000_000;
+const FEW_FILES: u64 = 8;
+
+/// The tensors of a whole model, dealt into files.
+pub struct WeightFiles {
+    layout: ParameterMap,
+    /// The files of the checkpoint whose other parts, such as a vision tower, are copied.
+    source: Vec<SafetensorsFile>,
+    files: Vec<Vec<StoredTensor>>,
+}
+
+/// A tensor of a file.
+pub(crate) struct StoredTensor {
+    pub name: String,
+    pub kind: Kind,
+    pub shape: Vec<i64>,
+    pub content: Content,
+}
+
+pub(crate) enum Content {
+    /// Parameters by their index in the layout: one, or the stacked matrices of experts.
+    Parameters(Vec<usize>),
+    Constant(Vec<f32>),
+    /// The tensor of the same name in this file of the source.
+    Copied(usize),
+}
+
+impl StoredTensor {
+    /// The tensors of a decoder under its own names.
+    pub(crate) fn of_decoder(
+        whole: &Config,
+        layout: &ParameterMap,
+        dtype: Dtype,
+    ) -> Vec<StoredTensor> {
+        let parameters = layout
+            .parameters
+            .iter()
+            .enumerate()
+            .map(|(index, parameter)| StoredTensor {
+                name: parameter.name.clone(),
+                kind: dtype.kind(),
+                shape: parameter.form.shape(&parameter.slot.shape),
+                content: Content::Parameters(vec![index]),
+            });
+        let biases = whole
+            .choice_biases()
+            .into_iter()
+            .filter_map(|(layer, name)| {
+                let routing = whole.routing.as_ref()?;
+                let mut biases = routing.biases[layer].clone();
+                biases.resize(routing.experts, 0.0);
+                Some(StoredTensor {
+                    name,
+                    kind: Kind::Float,
+                    shape: vec![routing.experts as i64],
+                    content: Content::Constant(biases),
+                })
+            });
+        parameters.chain(biases).collect()
+    }
+
+    fn bytes(&self) -> u64 {
+        self.shape.iter().product::<i64>() as u64 * self.kind.elt_size_in_bytes() as u64
+    }
+}
+
+impl WeightFiles {
+    /// The files of a decoder alone, to be written by so many ranks. A tied head is not stored twice.
+    pub fn new(whole: &Config, dtype: Dtype, writers: usize) -> WeightFiles {
+        let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
+        let tensors = StoredTensor::of_decoder(whole, &layout, dtype);
+        WeightFiles::of(layout, tensors, vec![], writers)
+    }
+
+    pub(crate) fn of(
+        layout: ParameterMap,
+        tensors: Vec<StoredTensor>,
+        source: Vec<SafetensorsFile>,
+        writers: usize,
+    ) -> WeightFiles {
+        let sizes: Vec<u64> = tensors.iter().map(StoredTensor::bytes).collect();
+        let mut tensors = tensors.into_iter();
+        let files = tensors_per_file(&sizes, writers as u64)
+            .into_iter()
+            .map(|count| tensors.by_ref().take(count).collect());
+        WeightFiles {
+            layout,
+            source,
+            files: files.collect(),
+        }
+    }
+
+    /// The bytes of each file's tensors.
+    pub fn sizes(&self) -> Vec<u64> {
+        self.files
+            .iter()
+            .map(|file| file.iter().map(StoredTensor::bytes).sum())
+            .collect()
+    }
+
+    /// The names of the parameters in a file.
+    pub fn parameters(&self, file: usize) -> impl Iterator<Item = &str> {
+        let indices = self.files[file]
+            .iter()
+            .flat_map(|tensor| match &tensor.content {
+                Content::Parameters(indices) => &indices[..],
+                Content::Constant(_) | Content::Copied(_) => &[],
+            });
+        indices.map(|index| self.layout.parameters[*index].name.as_str())
+    }
+
+    /// Writes one file into `dir`, complete or not at all. `whole` gives a parameter in the decoder's order, one at a time.
+    pub fn write(
+        &self,
+        file: usize,
+        dir: &Path,
+        whole: &dyn Fn(&Parameter) -> Result<Tensor>,
+    ) -> Result<()> {
+        let parameter = |index: &usize| {
+            let parameter = &self.layout.parameters[*index];
+            Ok(parameter
+                .form
+                .stored(&whole(parameter)?.reshape(&parameter.slot.shape[..])))
+        };
+        let numbers = |tensor: &StoredTensor| match &tensor.content {
+            Content::Parameters(indices) => match &indices[..] {
+                [one] => parameter(one),
+                several => Ok(Tensor::f_cat(
+                    &several.iter().map(parameter).collect::<Result<Vec<_>>>()?,
+                    0,
+                )?),
+            },
+            Content::Constant(numbers) => Ok(Tensor::from_slice(numbers)),
+            Content::Copied(file) => self.source[*file].whole(&tensor.name),
+        };
+        let numbers = &numbers;
+        let tensors = self.files[file].iter().map(|t| {
+            (
+                t.name.clone(),
+                Bytes::fetched(t.kind, &t.shape, move || numbers(t)),
+            )
+        });
+        save::write_tensors(dir, &self.name(file), tensors.collect())
+    }
+
+    /// Writes the index, if there are several files.
+    pub fn write_index(&self, dir: &Path) -> Result<()> {
+        if self.files.len() == 1 {
+            return Ok(());
+        }
+        let named =
+            self.files.iter().enumerate().flat_map(|(file, tensors)| {
+                tensors.iter().map(move |t| (&t.name, self.name(file)))
+            });
+        let index = json!({
+            "metadata": { "total_size": self.sizes().iter().sum::<u64>() },
+            "weight_map": named.collect::<BTreeMap<_, _>>(),
+        });
+        save::write_text(dir, files::INDEX, &index)
+    }
+
+    /// Writes all files and the index from a whole model, with its adapters merged.
+    pub fn write_all(&self, dir: &Path, model: &Model) -> Result<()> {
+        let whole = |parameter: &Parameter| {
+            let (_, numbers) = model
+                .merged_piece(parameter)
+                .expect("a whole model has every parameter");
+            // Matrices in four bits are expanded into one workspace.
+            Ok(numbers.to_dtype(model.dtype.kind(), false, model.four_bits.is_some()))
+        };
+        (0..self.files.len()).try_for_each(|file| self.write(file, dir, &whole))?;
+        self.write_index(dir)
+    }
+
+    fn name(&self, file: usize) -> String {
+        match self.files.len() {
+            1 => files::WEIGHTS.into(),
+            count => format!("model-{:05}-of-{count:05}.safetensors", file + 1),
+        }
+    }
+}
+
+impl Model {
+    /// Writes the weights of a whole model into `dir`, in its type and with adapters merged.
+    pub fn save(&self, dir: &Path) -> Result<()> {
+        WeightFiles::new(&self.config, self.dtype, 1).write_all(dir, self)
+    }
+}
+
+/// Divides tensors of these sizes into runs of about equal size, so that so many writers have equal work.
+fn tensors_per_file(sizes: &[u64], writers: u64) -> Vec<usize> {
+    let total = sizes.iter().sum::<u64>().max(1);
+    let writers = writers
+        .min((total / USUAL_FILE).max(FEW_FILES))
+        .min(total / SMALLEST_FILE)
+        .max(1);
+    let files = total.div_ceil(LARGEST_FILE).next_multiple_of(writers);
+    let (mut counts, mut before, mut open) = (vec![], 0, None);
+    for size in sizes {
+        // A tensor belongs to the share in which its middle lies.
+        let share = (before + size / 2) * files / total;
+        match (open, counts.last_mut()) {
+            (Some((last, bytes)), Some(count)) if last == share && bytes + size <= LARGEST_FILE => {
+                *count += 1;
+                open = Some((share, bytes + size));
+            }
+            _ => {
+                counts.push(1);
+                open = Some((share, *size));
+            }
+        }
+        before += size;
+    }
+    counts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file_sizes(sizes: &[u64], writers: u64) -> Vec<u64> {
+        let mut sizes_left = sizes.iter();
+        let counts = tensors_per_file(sizes, writers);
+        assert_eq!(counts.iter().sum::<usize>(), sizes.len());
+        counts
+            .into_iter()
+            .map(|count| sizes_left.by_ref().take(count).sum())
+            .collect()
+    }
+
+    #[test]
+    fn a_70b_model_has_files_of_at_most_5_gb_for_any_number_of_writers() {
+        let layer = [134, 17, 17, 134, 470, 470, 470].map(|megabytes| megabytes * 1_000_000);
+        let sizes = [&[2_101_000_000], &layer.repeat(80)[..], &[2_101_000_000]].concat();
+        for writers in [1, 8, 128, 1024] {
+            let files = file_sizes(&sizes, writers);
+            assert!(files.iter().all(|size| *size <= LARGEST_FILE), "{writers}");
+            assert!(
+                (writers.min(120)..160).contains(&(files.len() as u64)),
+                "{writers}: {}",
+                files.len()
+            );
+        }
+    }
+
+    #[test]
+    fn a_model_is_one_file_for_one_writer_and_where_it_is_tiny() {
+        assert_eq!(file_sizes(&[100_000_000; 40], 1), [4_000_000_000]);
+        assert_eq!(file_sizes(&[100_000; 40], 8), [4_000_000]);
+        assert_eq!(file_sizes(&[1_000_000; 40], 8), [5_000_000; 8]);
+    }
+}

@@ -1,0 +1,150 @@
+//! Low-rank adaptation (Hu et al., 2022, arXiv:2106.09685): W + alpha/rank · B·A with only A and B trained.
+//!
+//! Everything else stays as it is, but for the head of a scalar model, which is trained whole. Adapters are small, so every
+//! rank has all of them, in an order that no layout changes; [`crate::model::lora::adapted`] makes of them what a part computes with.
+
+use rlhf_checkpoint::adapter::is_named;
+use rlhf_checkpoint::composite::module_name;
+use rlhf_lang::graph::Lora;
+use tch::Tensor;
+
+use crate::fault::{Fault, Result};
+use crate::model::names::Form;
+use crate::model::params::map::ParameterMap;
+use crate::model::params::weights::{Cursor, Parameter, Slot};
+use crate::model::{Config, HeadKind, ModelShard, WeightInit};
+
+/// The adapters of a whole model.
+#[derive(Debug)]
+pub struct Adapters {
+    pub(crate) map: AdapterMap,
+    /// What is trained, f32 at least.
+    pub(crate) numbers: Tensor,
+}
+
+/// Where adapters lie among their numbers: A and B of each target, then the head.
+#[derive(Clone, Debug)]
+pub struct AdapterMap {
+    pub(crate) rank: i64,
+    pub(crate) lora: Lora,
+    /// The shape of the whole model.
+    pub(crate) whole: Config,
+    pub(crate) targets: Vec<Target>,
+    /// The head of a scalar model.
+    pub(crate) head: Option<Slot>,
+    /// How many numbers there are.
+    pub count: i64,
+}
+
+/// A linear layer with its adapter.
+#[derive(Clone, Debug)]
+pub(crate) struct Target {
+    /// `model.layers.0.self_attn.q_proj`
+    pub(crate) module: String,
+    /// The name of W among the model's parameters.
+    pub(crate) weight: String,
+    /// How the file holds W.
+    pub(crate) form: Form,
+    /// `[rank, in]`.
+    pub(crate) a: Slot,
+    /// `[out, rank]`.
+    pub(crate) b: Slot,
+}
+
+impl AdapterMap {
+    /// For the linear layers that `lora` names, all of the body's where it names none. A name that no linear layer of
+    /// `model` has is an error.
+    pub fn new(whole: &Config, lora: &Lora, model: &str) -> Result<AdapterMap> {
+        let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
+        let linears = linears(whole, &layout);
+        let mut cursor = Cursor(0);
+        let rank = lora.rank as i64;
+        let targets: Vec<Target> = linears
+            .iter()
+            .filter(|(module, _)| {
+                let module = &module_name(whole.within, module);
+                lora.targets.is_empty() || lora.targets.iter().any(|t| is_named(module, t))
+            })
+            .map(|(module, parameter)| Target {
+                module: module_name(whole.within, module),
+                a: cursor.slot(&[rank, parameter.slot.shape[1]]),
+                b: cursor.slot(&[parameter.slot.shape[0], rank]),
+                weight: parameter.name.clone(),
+                form: parameter.form,
+            })
+            .collect();
+        let absent = |t: &&String| !targets.iter().any(|found| is_named(&found.module, t));
+        if let Some(target) = lora.targets.iter().find(absent) {
+            return Err(no_layer(target, model, &linears));
+        }
+        let head =
+            (whole.head == HeadKind::Scalar).then(|| cursor.slot(&layout.weights.head.shape));
+        Ok(AdapterMap {
+            rank,
+            lora: lora.clone(),
+            whole: whole.clone(),
+            targets,
+            head,
+            count: cursor.0,
+        })
+    }
+
+    /// What B·A is multiplied by.
+    pub(crate) fn scale(&self) -> f64 {
+        self.lora.alpha / self.rank as f64
+    }
+
+    /// The adapters that have these numbers.
+    pub fn over(self, numbers: Tensor) -> Adapters {
+        Adapters { map: self, numbers }
+    }
+}
+
+impl Adapters {
+    /// Draws A as PEFT does, uniform within 1/√in.
+    pub(crate) fn draw(&self, draws: &WeightInit) {
+        for target in &self.map.targets {
+            let name = format!("{}.lora_A", target.module);
+            let bound = 1.0 / (target.a.shape[1] as f64).sqrt();
+            target
+                .a
+                .view(&self.numbers)
+                .copy_(&draws.uniform(&name, &target.a.shape, bound));
+        }
+    }
+
+    /// What is trained, f32 at least.
+    pub fn numbers(&self) -> &Tensor {
+        &self.numbers
+    }
+}
+
+/// The linear layers of the body by module, with their weights.
+pub(crate) fn linears<'l>(
+    config: &Config,
+    layout: &'l ParameterMap,
+) -> Vec<(&'l str, &'l Parameter)> {
+    let linear = |p: &'l Parameter| {
+        let inside = p.name.starts_with(config.family.names.layer)
+            && p.slot.shape.len() == 2
+            && p.form != Form::Taps;
+        let module = p.name.strip_suffix(".weight").filter(|_| inside)?;
+        Some((module, p))
+    };
+    layout.parameters.iter().filter_map(linear).collect()
+}
+
+fn last(module: &str) -> &str {
+    module.rsplit('.').next().unwrap_or(module)
+}
+
+fn no_layer(target: &str, model: &str, linears: &[(&str, &Parameter)]) -> Fault {
+    let mut known: Vec<&str> = Vec::new();
+    for (module, _) in linears {
+        if !known.contains(&last(module)) {
+            known.push(last(module));
+        }
+    }
+    Fault::new(format!("`{model}` has no linear layer `{target}` to adapt"))
+        .help(format!("its linear layers are {}", known.join(", ")))
+}

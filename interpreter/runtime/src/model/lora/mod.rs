@@ -1,0 +1,7 @@
+//! LoRA adapters: training them, and reading and writing PEFT's files.
+
+pub(crate) mod adapted;
+pub(crate) mod adapters;
+pub(crate) mod merge_loss;
+pub(crate) mod peft;
+pub(crate) mod peft_export;

@@ -1,0 +1,435 @@
+//! A trained PEFT adapter: its changes are added to the weights that it stands on, or are the first values of a model's adapters.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::path::Path;
+
+use rlhf_checkpoint::adapter::{Adapter, EXPERTS, INNER, PREFIX, ROUTER, STACKED, Scale, Start};
+use rlhf_checkpoint::composite::module_name;
+use rlhf_checkpoint::files;
+use rlhf_checkpoint::names::Form;
+use tch::{Kind, Tensor};
+
+use crate::fault::{Fault, Result};
+use crate::model::config::Config;
+use crate::model::io::load::full_name;
+use crate::model::io::tensor_file::SafetensorsFile;
+use crate::model::io::tensor_order::Order as _;
+use crate::model::parallel::shard::ModelShard;
+use crate::model::params::map::ParameterMap;
+use crate::model::params::weights::Parameter;
+use crate::model::{Adapters, Dtype};
+
+/// What PEFT puts around modules that it keeps whole, and around those that it adapts.
+const WRAPPERS: [&str; 2] = ["modules_to_save", INNER];
+
+/// The changes of an adapter.
+pub(crate) struct Changes {
+    pub(crate) adapter: Adapter,
+    shard: SafetensorsFile,
+    /// By the module's name in the model.
+    low_rank: BTreeMap<String, LowRank>,
+    /// The tensors that take the place of a parameter.
+    whole: BTreeMap<String, String>,
+    /// The name of the A that was read last, with A and B in f32. The experts of a stack share them and come in a row.
+    latest: RefCell<Option<(String, [Tensor; 2])>>,
+}
+
+/// The tensors of an adapted module.
+struct LowRank {
+    scale: Scale,
+    /// The module's block in A and B, where those adapt the stacked experts of a layer.
+    block: Option<Block>,
+    /// `[rank, in]`; of an embedding `[rank, vocabulary]`.
+    a: Option<String>,
+    /// `[out, rank]`.
+    b: Option<String>,
+    /// `[out]`, added to the bias.
+    bias: Option<String>,
+    /// `[out]`: the length of each row of the changed weight.
+    magnitude: Option<String>,
+    is_embedding: bool,
+}
+
+/// One matrix of a stack, whose A is `[experts · rank, in]` and whose B is `[parts · out, rank · experts]`.
+#[derive(Clone, Copy)]
+struct Block {
+    expert: i64,
+    experts: i64,
+    part: i64,
+    parts: i64,
+}
+
+impl Changes {
+    /// Reads which tensors the adapter in `dir` has for a model of this shape.
+    pub(crate) fn open(dir: &Path, config: &Config) -> Result<Changes> {
+        let adapter = Adapter::load(dir)?;
+        let path = dir.join(files::ADAPTER_WEIGHTS);
+        if !path.is_file() {
+            let message = format!("no adapter weights `{}`", path.display());
+            return Err(Fault::new(message).help("save the adapter again as safetensors"));
+        }
+        let shard = SafetensorsFile::open(&path)?;
+        let mut changes = Changes {
+            adapter,
+            latest: RefCell::default(),
+            low_rank: BTreeMap::new(),
+            whole: BTreeMap::new(),
+            shard,
+        };
+        let layout = ParameterMap::new(config, &ModelShard::WHOLE);
+        let known = parameter_names(&layout);
+        let is_known = |name: &str| known.contains(name);
+        for name in changes.shard.names() {
+            if config.within.is_some_and(|class| class.is_other(&name)) {
+                changes.expect_idle(&name)?;
+            } else {
+                changes.sort_in(name, config, &is_known)?;
+            }
+        }
+        Ok(changes)
+    }
+
+    /// Training on text leaves the adapters of a vision tower at zero. A change would be missing from the saved model.
+    fn expect_idle(&self, name: &str) -> Result<()> {
+        if name.contains(".lora_A.")
+            || self.shard.whole(name)?.count_nonzero(None).int64_value(&[]) == 0
+        {
+            return Ok(());
+        }
+        Err(self.unreadable(format!("changes `{name}`, which is outside the decoder")))
+    }
+
+    fn sort_in(
+        &mut self,
+        name: String,
+        config: &Config,
+        is_known: &dyn Fn(&str) -> bool,
+    ) -> Result<()> {
+        let wrapped = name.strip_prefix(PREFIX).unwrap_or(&name);
+        let parts = wrapped.split('.').filter(|part| !WRAPPERS.contains(part));
+        let plain = parts.collect::<Vec<_>>().join(".");
+        if plain.contains(".original_module.") {
+            // The module as it was before.
+            return Ok(());
+        }
+        let full = |parameter: &str| {
+            let full = full_name(parameter, config.family.names.body, is_known);
+            full.unwrap_or_else(|| parameter.to_string())
+        };
+        let Some((module, part)) = plain.split_once(".lora_") else {
+            let found = full(&plain);
+            self.whole.insert(found, name);
+            return Ok(());
+        };
+        let parameter = wrapped
+            .split_once(".lora_")
+            .and_then(|(module, _)| self.adapter.parameter(module));
+        if parameter.is_some() && config.family.names.matrices == Form::Transposed {
+            return Err(self.unreadable(format!(
+                "adapts the transposed `{module}` through `target_parameters`"
+            )));
+        }
+        let parameter_scale = parameter.as_ref().map(|name| self.adapter.scale(name));
+        for (module, block) in matrices(config, module, parameter.as_deref()) {
+            let weight = full(&format!("{module}.weight"));
+            let module = weight.strip_suffix(".weight").unwrap_or(&module);
+            let place = self
+                .low_rank
+                .entry(module.to_string())
+                .or_insert_with(|| LowRank {
+                    scale: parameter_scale
+                        .unwrap_or_else(|| self.adapter.scale(&module_name(config.within, module))),
+                    block,
+                    a: None,
+                    b: None,
+                    bias: None,
+                    magnitude: None,
+                    is_embedding: part.starts_with("embedding"),
+                });
+            // Between these and `weight` there may be the adapter's own name.
+            let slot = match part.split('.').next() {
+                Some("A" | "embedding_A") => &mut place.a,
+                Some("B") if part.ends_with(".bias") => &mut place.bias,
+                Some("B" | "embedding_B") => &mut place.b,
+                Some("magnitude_vector") => &mut place.magnitude,
+                _ => return Err(self.unreadable(format!("holds `{name}`, which is not read"))),
+            };
+            if let Some(other) = slot.replace(name.clone()) {
+                return Err(self.unreadable(format!("holds two adapters: `{other}` is one's")));
+            }
+        }
+        Ok(())
+    }
+
+    fn unreadable(&self, why: String) -> Fault {
+        let path = self.shard.path().display();
+        let fault = Fault::new(format!("`{path}` {why}"));
+        fault.help("merge it with PEFT's `merge_and_unload()` and name the merged checkpoint")
+    }
+
+    /// Whether a parameter's own numbers are not needed.
+    pub(crate) fn replaces(&self, parameter: &str) -> bool {
+        self.whole.contains_key(parameter)
+    }
+
+    /// Whether embedding and head differ after the change, though they are one matrix before.
+    pub(crate) fn parts_head(&self, config: &Config) -> bool {
+        let names = config.family.names;
+        [names.embed, names.head].iter().any(|module| {
+            self.low_rank.contains_key(*module) || self.replaces(&format!("{module}.weight"))
+        })
+    }
+
+    /// An error for a change of something that the model does not have.
+    pub(crate) fn check(&self, layout: &ParameterMap) -> Result<()> {
+        let weights = self
+            .low_rank
+            .keys()
+            .map(|module| format!("{module}.weight"));
+        let with_bias = self
+            .low_rank
+            .iter()
+            .filter(|(_, change)| change.bias.is_some());
+        let biases = with_bias.map(|(module, _)| format!("{module}.bias"));
+        let wanted = weights.chain(biases).chain(self.whole.keys().cloned());
+        let known = parameter_names(layout);
+        for wanted in wanted {
+            if !known.contains(wanted.as_str()) {
+                let path = self.shard.path().display();
+                let message = format!("`{path}` adapts `{wanted}`, which this model does not have");
+                return Err(Fault::new(message));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a parameter is a matrix with factors.
+    pub(crate) fn adapts(&self, parameter: &str) -> bool {
+        parameter
+            .strip_suffix(".weight")
+            .is_some_and(|module| self.low_rank.contains_key(module))
+    }
+
+    /// The tensor that takes the place of a parameter, whole and in the decoder's order.
+    pub(crate) fn replacement(&self, parameter: &Parameter) -> Result<Option<Tensor>> {
+        let read = |name: &String| {
+            self.shard
+                .read(name, &parameter.form.shape(&parameter.extent.whole))
+        };
+        let stored = self.whole.get(&parameter.name).map(read).transpose()?;
+        Ok(stored.map(|stored| parameter.form.read(&stored)))
+    }
+
+    /// A parameter with its change, given it without. Both are whole and in the decoder's order; the sum is not yet rounded
+    /// to `dtype`.
+    pub(crate) fn merged(
+        &self,
+        parameter: &Parameter,
+        stored: Tensor,
+        dtype: Dtype,
+    ) -> Result<Tensor> {
+        let shape = &parameter.extent.whole;
+        let changed = parameter.name.rsplit_once('.').and_then(|(module, kind)| {
+            let change = self.low_rank.get(module)?;
+            Some((module, kind, change))
+        });
+        let changed = changed.filter(|(_, kind, change)| *kind != "bias" || change.bias.is_some());
+        let Some((module, _, change)) = changed else {
+            return Ok(stored);
+        };
+        // The base's weights are in this type, whatever the file's.
+        let stored = stored.to_kind(dtype.kind()).to_kind(Kind::Float);
+        let factor = change.scale.factor;
+        if let (1, Some(bias)) = (shape.len(), &change.bias) {
+            let bias = parameter.form.read(&self.shard.read(bias, shape)?);
+            return Ok(stored + bias.to_kind(Kind::Float) * factor);
+        }
+        let [a, b] = self.factors(module, change, parameter)?;
+        let product = b.mm(&a) * factor;
+        let base = self.base(change.scale, stored, dtype);
+        let Some(magnitude) = &change.magnitude else {
+            return if self.adapter.has_magnitudes {
+                Err(self.unreadable(format!("has no magnitudes for `{module}`")))
+            } else {
+                Ok(base + product)
+            };
+        };
+        let sum = base + product;
+        let lengths = sum.linalg_norm(2.0, [1i64].as_slice(), true, Kind::Float);
+        let wanted = self.shard.read(magnitude, &shape[..1])?;
+        let wanted = parameter.form.read(&wanted.to_kind(Kind::Float));
+        Ok(sum * (wanted.unsqueeze(1) / lengths))
+    }
+
+    /// Makes this adapter's change that of `adapters`, whose B are 0. Its factors take the first ranks; the others stay as they are.
+    pub(crate) fn continue_in(&self, adapters: &Adapters) -> Result<()> {
+        let Adapters { map, numbers } = adapters;
+        let targets: HashMap<&str, _> =
+            map.targets.iter().map(|t| (t.weight.as_str(), t)).collect();
+        for parameter in &ParameterMap::new(&map.whole, &ModelShard::WHOLE).parameters {
+            let module = parameter.name.strip_suffix(".weight");
+            let Some((module, change)) =
+                module.and_then(|module| self.low_rank.get_key_value(module))
+            else {
+                continue;
+            };
+            let [a, b] = self.factors(module, change, parameter)?;
+            // A block of a stack has columns of zeros for its neighbour.
+            let used = b.ne(0.0).any_dim(0, false).nonzero().view(-1);
+            let rank = used.size()[0];
+            match targets.get(parameter.name.as_str()) {
+                _ if rank == 0 => {}
+                Some(target) if rank <= map.rank => {
+                    let b = b.index_select(1, &used) * (change.scale.factor / map.scale());
+                    target
+                        .a
+                        .view(numbers)
+                        .narrow(0, 0, rank)
+                        .copy_(&a.index_select(0, &used));
+                    target.b.view(numbers).narrow(1, 0, rank).copy_(&b);
+                }
+                _ => {
+                    let path = self.shard.path().display();
+                    let message = format!(
+                        "`{path}` changes `{module}` with rank {rank}, for which `lora:` has no room"
+                    );
+                    let file = files::ADAPTER_TRAINING;
+                    return Err(Fault::new(message).help(format!(
+                        "if another program has trained it since, remove its {file}"
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// A `[rank, in]` and B `[out, rank]` of a parameter, f32 and in the decoder's order.
+    fn factors(
+        &self,
+        module: &str,
+        change: &LowRank,
+        parameter: &Parameter,
+    ) -> Result<[Tensor; 2]> {
+        let (Some(a), Some(b)) = (&change.a, &change.b) else {
+            let there = change.a.as_ref().or(change.b.as_ref());
+            let there = there.map_or(module, String::as_str);
+            return Err(self.unreadable(format!("has no pair for `{there}`")));
+        };
+        let (experts, parts) = change
+            .block
+            .map_or((1, 1), |block| (block.experts, block.parts));
+        let rank = change.scale.rank as i64;
+        let ranks = rank.saturating_mul(experts);
+        if let Some(other) = self.shard.shape(a).first().filter(|found| **found != ranks) {
+            let (other, config) = (*other as f64 / experts as f64, files::ADAPTER_CONFIG);
+            return Err(self.unreadable(format!("has rank {other} in `{a}`; {config} says {rank}")));
+        }
+        let &[outputs, inputs] = &parameter.extent.whole[..] else {
+            return Err(self.unreadable(format!("adapts `{module}`, which is no matrix")));
+        };
+        let read = |name: &str, shape: [i64; 2]| -> Result<Tensor> {
+            Ok(self.shard.read(name, &shape)?.to_kind(Kind::Float))
+        };
+        if change.is_embedding {
+            return Ok([
+                read(b, [inputs, rank])?.tr(),
+                read(a, [rank, outputs])?.tr(),
+            ]);
+        }
+        let known = self.latest.take().filter(|(name, _)| name == a);
+        let [all_a, all_b] = match known {
+            Some((_, factors)) => factors,
+            None => [
+                read(a, [ranks, inputs])?,
+                read(b, [parts * outputs, ranks])?,
+            ],
+        };
+        let own = match (change.block, parameter.form) {
+            (Some(Block { expert, part, .. }), _) => [
+                all_a.narrow(0, expert * rank, rank),
+                all_b
+                    .view([parts, outputs, rank, experts])
+                    .get(part)
+                    .select(2, expert),
+            ],
+            // A and B of a matrix that is stored transposed are those of the matrix itself.
+            (None, Form::Transposed) => [all_a.shallow_clone(), all_b.shallow_clone()],
+            (None, form) => [all_a.shallow_clone(), form.read(&all_b)],
+        };
+        self.latest.replace(Some((a.clone(), [all_a, all_b])));
+        Ok(own)
+    }
+
+    /// The weights beside which the adapter was trained, f32 `[out, in]`: PEFT has taken from them what the adapter was
+    /// at first, and rounded them to their type.
+    fn base(&self, scale: Scale, stored: Tensor, dtype: Dtype) -> Tensor {
+        let rank = scale.rank as i64;
+        let first = match self.adapter.start {
+            Start::Nothing => return stored,
+            Start::Principal => {
+                let (u, s, v) = stored.svd(true, true);
+                let rank = rank.min(s.size()[0]);
+                let root = (s.narrow(0, 0, rank) / scale.factor).sqrt();
+                let (b, a) = (u.narrow(1, 0, rank) * &root, v.narrow(1, 0, rank) * &root);
+                b.mm(&a.tr())
+            }
+            Start::Orthonormal => {
+                let (q, r) = Tensor::linalg_qr(&stored, "reduced");
+                let rank = rank.min(r.size()[0]);
+                q.narrow(1, 0, rank).mm(&r.narrow(0, 0, rank))
+            }
+        };
+        let rest = stored - first * scale.factor;
+        rest.to_kind(dtype.kind()).to_kind(Kind::Float)
+    }
+}
+
+/// The modules, by the family's names, that the factors of PEFT's `module` adapt. `parameter` is [`Adapter::parameter`].
+fn matrices(
+    config: &Config,
+    module: &str,
+    parameter: Option<&str>,
+) -> Vec<(String, Option<Block>)> {
+    let Some((names, routing)) = config
+        .family
+        .names
+        .experts
+        .as_ref()
+        .zip(config.routing.as_ref())
+    else {
+        return vec![(module.into(), None)];
+    };
+    if let Some(layer) = module.strip_suffix(ROUTER) {
+        return vec![(format!("{layer}{}", names.router), None)];
+    }
+    let stack = STACKED
+        .iter()
+        .find(|(name, _)| parameter.is_some_and(|own| own.ends_with(name)));
+    let Some((layer, (_, projections))) = module.strip_suffix(EXPERTS).zip(stack) else {
+        return vec![(module.into(), None)];
+    };
+    let (experts, parts) = (routing.experts as i64, projections.len() as i64);
+    let of_expert = |expert| {
+        (0..).zip(*projections).map(move |(part, projection)| {
+            let module = format!(
+                "{layer}{}{expert}.{}",
+                names.expert, names.projections[*projection]
+            );
+            (
+                module,
+                Some(Block {
+                    expert,
+                    experts,
+                    part,
+                    parts,
+                }),
+            )
+        })
+    };
+    (0..experts).flat_map(of_expert).collect()
+}
+
+fn parameter_names(layout: &ParameterMap) -> HashSet<&str> {
+    layout.parameters.iter().map(|p| p.name.as_str()).collect()
+}

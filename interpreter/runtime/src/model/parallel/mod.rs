@@ -1,0 +1,9 @@
+//! Tensor, pipeline and data parallelism: shards, process groups and ZeRO.
+
+pub(crate) mod grad_reduce;
+pub(crate) mod ownership;
+pub(crate) mod process_groups;
+pub(crate) mod shard;
+pub(crate) mod shard_map;
+pub(crate) mod tensor_parallel;
+pub(crate) mod zero;

@@ -1,0 +1,257 @@
+//! The ranks that a part of a model works with, and the rows of a tensor divided among them: in neighbouring parts of
+//! one size, but for the last ones, which may be smaller or empty.
+
+use std::ops::Range;
+use std::sync::Arc;
+
+use rlhf_comm::alone::Alone;
+use rlhf_comm::{Broken, Combine, Group, Pending, World};
+use rlhf_plan::layout::{Layout, Mesh};
+use tch::{Device, Kind, Tensor};
+
+/// The groups of one rank in one mesh.
+#[derive(Clone, Debug)]
+pub struct ProcessGroups {
+    /// How they share the work.
+    pub layout: Layout,
+    /// The other parts of the same layers for the same rows.
+    pub tensor: Arc<dyn Group>,
+    /// The same parameters for other rows.
+    pub data: Arc<dyn Group>,
+    /// The other layers for the same rows, first stage first.
+    pub stages: Arc<dyn Group>,
+    /// The same part of a layer, for all layers and all rows.
+    pub rows: Arc<dyn Group>,
+    /// All of the mesh.
+    pub all: Arc<dyn Group>,
+}
+
+/// A failure of the connection to other ranks, on its way up through code that computes: a payload of an
+/// unwinding that ends at the call of the program.
+#[derive(Debug)]
+pub struct Lost(pub Broken);
+
+/// The result, or the end of this call.
+pub fn unwind_if_lost<T>(result: rlhf_comm::Result<T>) -> T {
+    // Not a panic: nothing is printed, and the executor makes a diagnostic of it.
+    result.unwrap_or_else(|broken| std::panic::resume_unwind(Box::new(Lost(broken))))
+}
+
+impl ProcessGroups {
+    /// The peers of a rank that holds a model alone.
+    pub fn alone() -> ProcessGroups {
+        // A world of one connects to nothing, and its rank is in every mesh of one.
+        ProcessGroups::new(&Alone::default(), &Mesh::default())
+            .ok()
+            .flatten()
+            .expect("a group of one")
+    }
+
+    /// Makes the groups of a mesh, which every rank of the run does in the same order; none for a rank that is
+    /// not in it.
+    pub fn new(world: &dyn World, mesh: &Mesh) -> rlhf_comm::Result<Option<ProcessGroups>> {
+        let mut found: [Option<Arc<dyn Group>>; 4] = [None, None, None, None];
+        for rank in mesh.ranks() {
+            // Ranks of a mesh have seats.
+            let Some(seat) = mesh.seat(rank) else {
+                continue;
+            };
+            let rows = mesh
+                .ranks()
+                .filter(|r| mesh.seat(*r).map(|s| s.tp) == Some(seat.tp));
+            let groups = [
+                mesh.tensor_group(seat),
+                mesh.data_group(seat),
+                mesh.stage_group(seat),
+                rows.collect(),
+            ];
+            for (members, found) in groups.iter().zip(&mut found) {
+                // Each group is made once, at its first member's turn.
+                if members[0] == rank {
+                    let group = world.group(members)?;
+                    if members.contains(&world.rank()) {
+                        *found = Some(group);
+                    }
+                }
+            }
+        }
+        let all = world.group(&mesh.ranks().collect::<Vec<_>>())?;
+        let [Some(tensor), Some(data), Some(stages), Some(rows)] = found else {
+            return Ok(None);
+        };
+        Ok(Some(ProcessGroups {
+            layout: mesh.layout,
+            tensor,
+            data,
+            stages,
+            rows,
+            all,
+        }))
+    }
+
+    /// Whether nobody else is in the mesh.
+    pub fn is_alone(&self) -> bool {
+        self.all.members().len() == 1
+    }
+
+    /// The members of the first group whose ranks have issued different collectives, if there is one. All ranks of the mesh
+    /// call this together.
+    pub fn out_of_step(&self) -> rlhf_comm::Result<Option<&[usize]>> {
+        let mut compared: Vec<&[usize]> = vec![];
+        for group in [
+            &self.tensor,
+            &self.data,
+            &self.stages,
+            &self.rows,
+            &self.all,
+        ] {
+            // Groups with the same members are one.
+            if !compared.contains(&group.members()) && !group.agrees_on_collectives()? {
+                return Ok(Some(group.members()));
+            }
+            compared.push(group.members());
+        }
+        Ok(None)
+    }
+
+    /// Sends a number to the stages beside this one and takes theirs, on a device.
+    pub fn warm_up(&self, device: Device) -> rlhf_comm::Result<()> {
+        let (place, count) = (self.stages.place(), self.stages.members().len());
+        let one = || Tensor::zeros([1], (Kind::Float, device));
+        // Forth and back between neighbours; a tied embedding is on the first stage and the last.
+        for by in [1, count - 1] {
+            if count > 1 {
+                self.stages.send(&one(), (place + by) % count)?;
+                self.stages.receive(&one(), (place + count - by) % count)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// What all replicas have, one after another.
+    pub fn joined(&self, own: &Tensor) -> rlhf_comm::Result<Tensor> {
+        let data = &self.data;
+        let (count, place) = (data.members().len(), data.place());
+        if count == 1 {
+            return Ok(own.shallow_clone());
+        }
+        let mut lengths = vec![0i64; count];
+        lengths[place] = own.numel() as i64;
+        let lengths = Tensor::from_slice(&lengths);
+        data.all_reduce(&lengths, Combine::Sum)?;
+        let before = lengths.narrow(0, 0, place as i64).sum(Kind::Int64);
+        let total = lengths.sum(Kind::Int64).int64_value(&[]);
+        let all = Tensor::zeros([total], (own.kind(), own.device()));
+        all.narrow(0, before.int64_value(&[]), own.numel() as i64)
+            .copy_(own);
+        if total > 0 {
+            data.all_reduce(&all, Combine::Sum)?;
+        }
+        Ok(all)
+    }
+
+    /// Adds up numbers of all rows, of which each replica has its own and the others zeros, and only the last
+    /// stage has any.
+    pub fn among_rows(&self, numbers: &Tensor) {
+        if self.rows.members().len() > 1 && numbers.numel() > 0 {
+            unwind_if_lost(self.rows.all_reduce(numbers, Combine::Sum));
+        }
+    }
+}
+
+/// The rows of the member at a place, out of `len`.
+pub(crate) fn own_rows(len: i64, place: i64, count: i64) -> Range<i64> {
+    let part = largest(len, count);
+    (place * part).min(len)..((place + 1) * part).min(len)
+}
+
+/// Rows that are on their way while this rank computes.
+#[derive(Debug)]
+pub(crate) struct Coming(Pending, Tensor);
+
+impl Coming {
+    pub(crate) fn wait(self) -> Tensor {
+        unwind_if_lost(self.0.wait());
+        self.1
+    }
+}
+
+/// All `len` rows, given every member's own.
+pub(crate) fn gathered(group: &dyn Group, own: &Tensor, len: i64) -> Tensor {
+    let ((), whole) = gather_by(group, own, len, Group::all_gather);
+    whole
+}
+
+/// The same beside computation.
+pub(crate) fn gathering(group: &dyn Group, own: &Tensor, len: i64) -> Coming {
+    let (pending, whole) = gather_by(group, own, len, Group::begin_all_gather);
+    Coming(pending, whole)
+}
+
+/// The member's own rows of the sum of what all have.
+pub(crate) fn scattered(group: &dyn Group, whole: &Tensor) -> Tensor {
+    let ((), own) = scatter_by(group, whole, Group::reduce_scatter);
+    own
+}
+
+/// The same beside computation.
+pub(crate) fn scattering(group: &dyn Group, whole: &Tensor) -> Coming {
+    let (pending, own) = scatter_by(group, whole, Group::begin_reduce_scatter);
+    Coming(pending, own)
+}
+
+/// A collective from one tensor into another.
+type Collective<G, T> = fn(&G, &Tensor, &Tensor) -> rlhf_comm::Result<T>;
+
+fn gather_by<G: Group + ?Sized, T>(
+    group: &G,
+    own: &Tensor,
+    len: i64,
+    gather: Collective<G, T>,
+) -> (T, Tensor) {
+    let count = group.members().len() as i64;
+    let part = largest(len, count);
+    let whole = Tensor::empty(shape(own, count * part), (own.kind(), own.device()));
+    (
+        unwind_if_lost(gather(group, &padded(own, part), &whole)),
+        whole.narrow(0, 0, len),
+    )
+}
+
+fn scatter_by<G: Group + ?Sized, T>(
+    group: &G,
+    whole: &Tensor,
+    scatter: Collective<G, T>,
+) -> (T, Tensor) {
+    let (len, count) = (whole.size()[0], group.members().len() as i64);
+    let part = largest(len, count);
+    let sum = Tensor::empty(shape(whole, part), (whole.kind(), whole.device()));
+    let own = own_rows(len, group.place() as i64, count);
+    (
+        unwind_if_lost(scatter(group, &padded(whole, count * part), &sum)),
+        sum.narrow(0, 0, own.end - own.start),
+    )
+}
+
+/// Rows of the largest part.
+fn largest(len: i64, count: i64) -> i64 {
+    (len + count - 1) / count
+}
+
+/// The shape of so many rows like these.
+fn shape(like: &Tensor, rows: i64) -> Vec<i64> {
+    let mut shape = like.size();
+    shape[0] = rows;
+    shape
+}
+
+/// The rows, with zeros after them where they are fewer than `len`.
+fn padded(rows: &Tensor, len: i64) -> Tensor {
+    let held = rows.size()[0];
+    if held == len {
+        return rows.contiguous();
+    }
+    let padded = Tensor::zeros(shape(rows, len), (rows.kind(), rows.device()));
+    padded.narrow(0, 0, held).copy_(rows);
+    padded
+}

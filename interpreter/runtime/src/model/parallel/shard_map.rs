@@ -1,0 +1,183 @@
+//! Which numbers of a model a rank holds, as rectangles of its matrices: what reallocation is planned over.
+
+use std::collections::HashMap;
+use std::ops::Range;
+
+use rlhf_plan::layout::Mesh;
+use rlhf_plan::reallocate::{Holding, Tile};
+
+use crate::model::config::Config;
+use crate::model::io::rectangle::Rectangle;
+use crate::model::parallel::shard::ModelShard;
+use crate::model::parallel::zero::{Storage, ZeroShards, length};
+use crate::model::params::map::ParameterMap;
+
+/// The matrices of a model, in the order of the whole one's layout.
+#[derive(Debug)]
+pub struct Matrices {
+    whole: Config,
+    numbers: HashMap<String, u32>,
+}
+
+/// Which buffer of a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Buffer {
+    /// Its weights.
+    Weights,
+    /// The exact weights that an optimizer keeps of what its rank updates.
+    Master,
+    /// Its first moments.
+    First,
+    /// Its second moments.
+    Second,
+    /// The exact weights of an average.
+    Average,
+}
+
+impl Buffer {
+    /// Whether it has only what its rank updates, one span after another.
+    pub(crate) fn is_optimizers(self) -> bool {
+        matches!(self, Buffer::Master | Buffer::First | Buffer::Second)
+    }
+}
+
+/// A rectangle of a parameter whose numbers are neighbours in a buffer.
+#[derive(Clone, Debug)]
+pub(crate) struct Region {
+    /// The parameter, by its index in the layout.
+    pub index: usize,
+    /// The place in the whole tensor.
+    pub rectangle: Rectangle,
+    /// The first element in the parameter's slot.
+    pub offset: i64,
+    /// The first element in the buffer.
+    pub at: i64,
+    /// Whether this rank speaks for it among the tensor-parallel ranks and stages that hold it.
+    pub is_counted: bool,
+}
+
+impl ParameterMap {
+    /// The regions of a span of the layout that begins at element `at` of a buffer.
+    pub(crate) fn regions(&self, span: &Range<i64>, at: i64) -> Vec<Region> {
+        let mut regions = vec![];
+        let first = self
+            .parameters
+            .partition_point(|p| p.slot.offset + p.slot.len() <= span.start);
+        let inside = self
+            .parameters
+            .iter()
+            .enumerate()
+            .skip(first)
+            .take_while(|(_, p)| p.slot.offset < span.end);
+        for (index, parameter) in inside {
+            let extent = &parameter.extent;
+            let width = extent.columns.end - extent.columns.start;
+            let mut start = parameter.slot.offset;
+            for rows in &extent.rows {
+                let count = (rows.range.end - rows.range.start) * width;
+                let (from, to) = (start.max(span.start), (start + count).min(span.end));
+                for (lines, columns, before) in rectangles(from - start..to - start, width) {
+                    let moved = |range: Range<i64>, by: i64| range.start + by..range.end + by;
+                    regions.push(Region {
+                        index,
+                        rectangle: Rectangle {
+                            rows: moved(lines, rows.range.start),
+                            columns: moved(columns, extent.columns.start),
+                        },
+                        offset: from + before - parameter.slot.offset,
+                        at: at + from + before - span.start,
+                        is_counted: rows.counted,
+                    });
+                }
+                start += count;
+            }
+        }
+        regions
+    }
+}
+
+impl Matrices {
+    /// Those of a model of this shape.
+    pub fn new(whole: &Config) -> Matrices {
+        let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
+        let names = layout.parameters.into_iter().zip(0..);
+        Matrices {
+            whole: whole.clone(),
+            numbers: names.map(|(parameter, i)| (parameter.name, i)).collect(),
+        }
+    }
+
+    /// What every rank of a mesh holds.
+    pub fn held(&self, mesh: &Mesh, buffer: Buffer) -> Vec<Holding> {
+        let ranks = mesh.ranks();
+        ranks.map(|rank| self.held_by(mesh, rank, buffer)).collect()
+    }
+
+    fn held_by(&self, mesh: &Mesh, rank: usize, buffer: Buffer) -> Holding {
+        let mut tiles = vec![];
+        if let Some(seat) = mesh.seat(rank) {
+            let layout = ParameterMap::new(&self.whole, &ModelShard::at(mesh, seat));
+            let shares = ZeroShards::new(&layout, seat.dp, mesh.layout.dp, mesh.layout.zero);
+            let spans = match buffer {
+                Buffer::Weights | Buffer::Average => shares.spans(),
+                Buffer::Master | Buffer::First | Buffer::Second => {
+                    let mut at = 0;
+                    let updated = shares.updated(Storage::Whole).into_iter();
+                    let placed = updated.map(|(start, len)| {
+                        at += len;
+                        (start..start + len, at - len)
+                    });
+                    placed.collect()
+                }
+            };
+            let regions = spans
+                .iter()
+                .flat_map(|(span, at)| layout.regions(span, *at));
+            tiles.extend(regions.map(|region| {
+                let parameter = &layout.parameters[region.index];
+                let unsigned = |range: &Range<i64>| range.start as u64..range.end as u64;
+                Tile {
+                    // Every part's parameters are the whole's.
+                    matrix: self.numbers[&parameter.name],
+                    rows: unsigned(&region.rectangle.rows),
+                    columns: unsigned(&region.rectangle.columns),
+                    at: region.at as u64,
+                    pitch: length(&parameter.extent.columns) as u64,
+                }
+            }));
+        }
+        Holding { rank, tiles }
+    }
+}
+
+/// Neighbouring elements of a matrix with `width` columns as rectangles, at most three: rows, columns, and how
+/// many of the elements come before.
+fn rectangles(elements: Range<i64>, width: i64) -> Vec<(Range<i64>, Range<i64>, i64)> {
+    let mut found = vec![];
+    let mut at = elements.start;
+    while at < elements.end {
+        let (row, column) = (at / width, at % width);
+        let whole = (elements.end - at) / width;
+        let (rows, columns) = if column == 0 && whole > 0 {
+            (row..row + whole, 0..width)
+        } else {
+            (row..row + 1, column..width.min(column + elements.end - at))
+        };
+        let count = (rows.end - rows.start) * (columns.end - columns.start);
+        found.push((rows, columns, at - elements.start));
+        at += count;
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neighbouring_elements_are_a_part_of_a_row_whole_rows_and_another_part() {
+        let found = rectangles(3..14, 4);
+        assert_eq!(found, [(0..1, 3..4, 0), (1..3, 0..4, 1), (3..4, 0..2, 9)]);
+        assert_eq!(rectangles(5..7, 4), [(1..2, 1..3, 0)]);
+    }
+}

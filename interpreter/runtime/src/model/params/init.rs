@@ -1,0 +1,180 @@
+//! Weights drawn by the run's seed: each number is a function of seed, model, tensor and place alone.
+
+use std::sync::OnceLock;
+
+use rlhf_kernels::parallel;
+use rlhf_kernels::philox::{self, Stream};
+use tch::{Device, Kind, Tensor};
+
+use crate::model::Model;
+use crate::model::architecture::SCALAR_HEAD;
+use crate::model::names::DeltaNames;
+use crate::model::params::weights::Parameter;
+
+/// The random numbers from which a model's new weights are made.
+#[derive(Clone, Copy, Debug)]
+pub struct WeightInit<'a> {
+    /// The run's.
+    pub seed: u64,
+    /// The model's name in the program: two critics of one run start apart.
+    pub model: &'a str,
+}
+
+/// Numbers that one thread draws at a time.
+const PIECE: usize = 1 << 14;
+
+impl WeightInit<'_> {
+    /// Normal numbers around 0, f32, for the tensor `name` (Box and Muller, 1958).
+    pub fn normal(&self, name: &str, shape: &[i64], deviation: f64) -> Tensor {
+        let stream = self.stream(name);
+        let pair = move |k: u64| {
+            // Never 0, whose logarithm is not finite.
+            let radius = (-2.0 * (1.0 - stream.uniform(k, 0, 0)).ln()).sqrt();
+            let (sin, cos) = (std::f64::consts::TAU * stream.uniform(k, 1, 0)).sin_cos();
+            [radius * cos, radius * sin]
+        };
+        tensor(shape, move |i| {
+            (deviation * pair(i / 2)[(i % 2) as usize]) as f32
+        })
+    }
+
+    /// Uniform numbers between `-bound` and `bound`, f32, for the tensor `name`.
+    pub fn uniform(&self, name: &str, shape: &[i64], bound: f64) -> Tensor {
+        let stream = self.stream(name);
+        tensor(shape, move |i| {
+            (bound * (2.0 * stream.uniform(i, 0, 0) - 1.0)) as f32
+        })
+    }
+
+    fn stream(&self, name: &str) -> Stream {
+        Stream::new(
+            self.seed,
+            philox::hash(&format!("init {} {name}", self.model)),
+            0,
+        )
+    }
+}
+
+/// Draws all parameters as transformers starts a model: matrices normal with the configuration's
+/// `initializer_range`, norms the identity, biases 0; rates of forgetting uniform up to 16, with biases of 1.
+pub(crate) fn fill(model: &Model, draws: &WeightInit) {
+    for parameter in &model.layout.parameters {
+        let vector = |x: f64| {
+            let shape = parameter.extent.whole.as_slice();
+            model.put(
+                parameter,
+                &Tensor::full(shape, x, (Kind::Float, Device::Cpu)),
+            );
+        };
+        let is = |part: fn(&DeltaNames) -> &str| {
+            model
+                .config
+                .family
+                .names
+                .delta
+                .as_ref()
+                .is_some_and(|names| parameter.name.contains(part(names)))
+        };
+        match parameter.extent.whole.len() {
+            1 if is(|names| names.log_rate) => {
+                let rates = draws.uniform(&parameter.name, &parameter.extent.whole, 7.995) + 8.005;
+                model.put(parameter, &rates.log());
+            }
+            1 if is(|names| names.bias) || is(|names| names.norm) => vector(1.0),
+            1 if parameter.name.ends_with(".bias") => vector(0.0),
+            1 => vector(1.0 - model.config.norm.offset),
+            _ => normal(model, parameter, draws),
+        }
+    }
+}
+
+/// Gives all parameters numbers of the size that [`fill`] draws, in a tenth of the time: for measurements, to which
+/// the numbers themselves mean nothing.
+pub(crate) fn fill_with_noise(model: &Model) {
+    let spread = model.config.init_range * 3f64.sqrt();
+    let _ = model.flat.shallow_clone().uniform_(-spread, spread);
+    for parameter in &model.layout.parameters {
+        if let [width] = parameter.extent.whole[..] {
+            let ones = Tensor::ones([width], (Kind::Float, Device::Cpu));
+            model.put(parameter, &ones);
+        }
+    }
+}
+
+/// Draws the head of a scalar model.
+pub(crate) fn fill_head(model: &Model, draws: &WeightInit) {
+    let name = format!("{SCALAR_HEAD}.weight");
+    let mut parameters = model.layout.parameters.iter();
+    if let Some(head) = parameters.find(|p| p.name == name) {
+        normal(model, head, draws);
+    }
+}
+
+fn normal(model: &Model, parameter: &Parameter, draws: &WeightInit) {
+    let shape = &parameter.extent.whole;
+    let drawn = draws.normal(&parameter.name, shape, model.config.init_range);
+    model.put(parameter, &drawn);
+}
+
+fn tensor(shape: &[i64], number: impl Fn(u64) -> f32 + Sync) -> Tensor {
+    let count = shape.iter().product::<i64>() as usize;
+    let pieces = count.div_ceil(PIECE);
+    let drawn: Vec<OnceLock<Vec<f32>>> = (0..pieces).map(|_| Default::default()).collect();
+    parallel::for_each(pieces, |p| {
+        let end = count.min((p + 1) * PIECE);
+        let numbers = (p * PIECE..end).map(|i| number(i as u64)).collect();
+        // Each piece is drawn once, so its cell is empty.
+        let _ = drawn[p].set(numbers);
+    });
+    let numbers: Vec<f32> = drawn
+        .into_iter()
+        .flat_map(|piece| piece.into_inner().unwrap_or_default())
+        .collect();
+    Tensor::from_slice(&numbers).view(shape)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DRAWS: WeightInit = WeightInit {
+        seed: 7,
+        model: "critic",
+    };
+
+    #[test]
+    fn normal_numbers_have_their_mean_deviation_and_tails() {
+        let x = DRAWS.normal("x", &[100, 1001], 0.02).to_kind(Kind::Double) / 0.02;
+        let count = x.numel() as f64;
+        let moment = |p: f64| x.pow_tensor_scalar(p).mean(Kind::Double).double_value(&[]);
+        assert!(moment(1.0).abs() < 4.0 / count.sqrt());
+        assert!((moment(2.0) - 1.0).abs() < 4.0 * (2.0 / count).sqrt());
+        assert!(moment(3.0).abs() < 4.0 * (15.0 / count).sqrt());
+        assert!((moment(4.0) - 3.0).abs() < 4.0 * (96.0 / count).sqrt());
+    }
+
+    #[test]
+    fn uniform_numbers_stay_within_their_bound_and_fill_it() {
+        let x = DRAWS.uniform("x", &[20_000], 0.5);
+        let (low, high) = (x.min().double_value(&[]), x.max().double_value(&[]));
+        assert!((-0.5..-0.499).contains(&low) && (0.499..=0.5).contains(&high));
+        assert!(x.mean(Kind::Double).double_value(&[]).abs() < 0.01);
+    }
+
+    #[test]
+    fn seed_model_and_tensor_each_give_other_numbers_and_nothing_else_does() {
+        let base = DRAWS.normal("x", &[8], 1.0);
+        let longer = DRAWS.normal("x", &[40_000], 1.0);
+        assert!(longer.narrow(0, 0, 8).equal(&base));
+        let others = [
+            WeightInit { seed: 8, ..DRAWS }.normal("x", &[8], 1.0),
+            WeightInit {
+                model: "judge",
+                ..DRAWS
+            }
+            .normal("x", &[8], 1.0),
+            DRAWS.normal("y", &[8], 1.0),
+        ];
+        assert!(others.iter().all(|other| !other.equal(&base)));
+    }
+}

@@ -1,0 +1,63 @@
+//! The head in one piece on every rank of a mesh, for losses over the whole vocabulary. All ranks of the mesh take part.
+
+use rlhf_comm::Combine;
+use tch::Tensor;
+
+use crate::model::ops::wide;
+use crate::model::{Model, unwind_if_lost};
+
+impl Model {
+    /// `[vocabulary, hidden]`. Where the model is not cut these are its own numbers, which training changes.
+    pub fn whole_head(&self) -> Tensor {
+        if self.has_whole_head() {
+            return self.weights.head.shallow_clone();
+        }
+        let whole = self.head_of_zeros();
+        if self.shard.is_last() {
+            self.own_tokens(&whole).copy_(&self.weights.head);
+        }
+        self.sum_within_replica(&whole);
+        whole.to_kind(self.flat.kind())
+    }
+
+    /// Lets `add` add this rank's share of the gradient of [`Model::whole_head`], where that is trained.
+    pub fn add_head_gradient<T>(&mut self, add: impl FnOnce(Option<&Tensor>) -> T) -> T {
+        let Some(mut d_head) = self.gradients().head() else {
+            return add(None);
+        };
+        if self.has_whole_head() {
+            return add(Some(&d_head));
+        }
+        let whole = self.head_of_zeros();
+        let result = add(Some(&whole));
+        self.sum_within_replica(&whole);
+        if self.shard.is_last() {
+            d_head += self.own_tokens(&whole);
+        }
+        result
+    }
+
+    fn has_whole_head(&self) -> bool {
+        self.groups.layout.tp == 1 && self.groups.layout.pp == 1
+    }
+
+    fn head_of_zeros(&self) -> Tensor {
+        Tensor::zeros(
+            [self.config.vocab as i64, self.config.hidden as i64],
+            (wide(self.flat.kind()), self.device()),
+        )
+    }
+
+    fn own_tokens(&self, whole: &Tensor) -> Tensor {
+        let own = self.shard.vocabulary(&self.config);
+        whole.narrow(0, own.start as i64, own.len() as i64)
+    }
+
+    fn sum_within_replica(&self, numbers: &Tensor) {
+        for group in [&self.groups.tensor, &self.groups.stages] {
+            if group.members().len() > 1 {
+                unwind_if_lost(group.all_reduce(numbers, Combine::Sum));
+            }
+        }
+    }
+}
