@@ -503,6 +503,28 @@ fn a_run_whose_responses_all_score_alike_says_that_nothing_is_learnt() {
     assert!(ran.err.contains("nothing is learnt"), "{}", ran.err);
 }
 
+#[test]
+fn the_terminal_the_report_and_the_model_card_summarise_a_metric_alike() {
+    const COUNTING: &str = r#"
+data sums = jsonl("sums.jsonl") { question: text, answer: text }
+model policy = causal("./model", dtype: f32, optim: adamw(1e-5))
+step over sums[B: 2], iterations: 30 {
+  known = answer(question, answer)[T: ..4]
+  train policy { minimize -mean(logp(policy, known)) }
+  log gain: iteration
+}
+"#;
+    let scene = Scene::new();
+    scene.write("counting.rlhf", COUNTING);
+    let ran = scene.train(&["counting.rlhf", "--out", "run"]);
+    assert_eq!(scene.rlhf(&["report", "run"]).code, 0);
+    let files = ["run/report.html", "run/curves.svg", "run/policy/README.md"];
+    for text in files.map(|file| scene.read(file)).iter().chain([&ran.out]) {
+        // The means of 1..=5 and of 21..=30.
+        assert!(text.contains("3 → 25.5"), "{text}");
+    }
+}
+
 /// Rank 0 takes its time over the first model while the other rank still has 19 MB of the second.
 #[test]
 fn ranks_leave_only_when_every_large_model_is_saved() {

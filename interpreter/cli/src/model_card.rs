@@ -6,10 +6,9 @@ use std::path::Path;
 use regex::{Captures, Regex};
 use rlhf_inputs::reward::environment::without_credentials;
 use rlhf_inputs::{files, untrusted};
-use rlhf_lang::display::number;
 use rlhf_lang::graph::{DataFormat, Graph, ModelKind};
-use rlhf_plan::job::Report;
-use rlhf_reports::{Run, Score};
+use rlhf_plan::job::{Report, is_shown};
+use rlhf_reports::{Run, Score, Summary};
 use serde_json::json;
 
 use crate::command::report::settings;
@@ -35,7 +34,10 @@ pub fn write(model: &Trained, folder: &Path) -> io::Result<()> {
     let (program, overrides) = resume::stored_program(&model.run).map_err(|_| unreadable())?;
     let graph = program.compile(&overrides).graph.ok_or_else(unreadable)?;
     let metrics = untrusted::read(&model.run.join("metrics.jsonl")).unwrap_or_default();
-    let run = Run::read("", metrics.lines(), [""; 0]);
+    let mut run = Run::read("", metrics.lines(), [""; 0]);
+    for reports in [&mut run.steps, &mut run.evals] {
+        reports.retain(|report| model.iteration.is_none_or(|n| report.iteration <= n));
+    }
     let scores: Vec<Score> = trained::scores(&model.run)
         .into_iter()
         .filter(|score| score.model == model.label())
@@ -51,8 +53,9 @@ pub fn write(model: &Trained, folder: &Path) -> io::Result<()> {
             "# {}\n\nTrained with rlhf by the program below.\n",
             code(&model.label())
         ),
-        table("Training", &compared(&run.steps, model.iteration)),
-        table("Evaluations", &compared(&run.evals, model.iteration)),
+        table("Training", &summaries(&run.steps, &[])),
+        table("Evaluations", &summaries(&[], &run.evals)),
+        format!("\n{}\n", Summary::RULE),
         table(
             "Benchmarks",
             &Table(
@@ -130,40 +133,16 @@ fn metadata(model: &Trained, graph: &Graph, folder: &Path) -> String {
 /// Heads and rows.
 struct Table(Vec<String>, Vec<Vec<String>>);
 
-/// Each metric at the beginning, and last before the model was saved.
-fn compared(reports: &[Report], until: Option<usize>) -> Table {
-    let mut before = reports
-        .iter()
-        .filter(|report| until.is_none_or(|n| report.iteration <= n));
-    let ends: Vec<&Report> = before
-        .next()
-        .into_iter()
-        .chain(before.next_back())
-        .collect();
-    let heads = ends
-        .iter()
-        .map(|report| format!("iteration {}", report.iteration));
-    let row = |name: &String| {
-        let values = ends.iter().map(|report| {
-            report
-                .metrics
-                .get(name)
-                .copied()
-                .flatten()
-                .map(number::metric)
-                .unwrap_or_default()
-        });
-        std::iter::once(name.clone()).chain(values).collect()
-    };
-    let names = ends
-        .last()
-        .into_iter()
-        .flat_map(|report| report.metrics.keys())
-        .filter(|name| rlhf_plan::job::is_shown(name, reports));
-    Table(
-        std::iter::once("metric".into()).chain(heads).collect(),
-        names.map(row).collect(),
-    )
+/// The summary of each metric in `steps`, or else in `evals`.
+fn summaries(steps: &[Report], evals: &[Report]) -> Table {
+    let reports = || steps.iter().chain(evals);
+    let last = reports().next_back();
+    let names = last.iter().flat_map(|report| report.metrics.keys());
+    let rows = names
+        .filter(|name| is_shown(name, reports()))
+        .map(|name| vec![name.clone(), Summary::of(name, steps, evals).to_string()]);
+    let head = format!("up to iteration {}", last.map_or(0, |r| r.iteration));
+    Table(vec!["metric".into(), head], rows.collect())
 }
 
 fn table(title: &str, Table(heads, rows): &Table) -> String {

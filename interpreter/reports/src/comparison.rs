@@ -9,6 +9,7 @@ use crate::curve;
 use crate::document::{self, section};
 use crate::metrics::{Series, series};
 use crate::run::Run;
+use crate::summary::Summary;
 
 /// Classes that colour a run; further runs take them again.
 const COLOURS: [&str; 8] = [
@@ -148,15 +149,13 @@ fn results(runs: &[Run], metrics: &Metrics) -> String {
     let changes = |name| {
         row(
             name,
-            metrics.named(name).map(|series| series.map(curve::change)),
+            metrics
+                .named(name)
+                .map(|series| Some(series?.summary().to_string())),
         )
     };
     rows.extend(leading.into_iter().chain(others).map(changes));
-    section(
-        "Results",
-        "The means of the first and of the last tenth of each run; of evaluations the first and the last.",
-        &table(runs, &rows),
-    )
+    section("Results", Summary::RULE, &table(runs, &rows))
 }
 
 fn row(name: &str, cells: impl Iterator<Item = Option<String>>) -> Vec<String> {

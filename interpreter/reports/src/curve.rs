@@ -1,7 +1,6 @@
 //! A metric over the iterations of a run.
 
 use rlhf_lang::display::markup::escaped;
-use rlhf_lang::display::number::metric;
 
 use crate::metrics::Series;
 use crate::scale;
@@ -23,7 +22,7 @@ pub fn figure(series: &Series, (first, last): (f64, f64), marks: &[f64], left: f
     let plot = Plot::of([series], (first, last));
     plot.figure(
         &series.name,
-        &change(series),
+        &series.summary().to_string(),
         &plot.curves(series, marks),
         left,
     )
@@ -161,25 +160,6 @@ impl Plot {
             WHOLE - left,
             name = escaped(name),
         )
-    }
-}
-
-/// `0.12 → 0.71`: the means of the first and of the last tenth; of evaluations alone the first and the last.
-pub fn change(series: &Series) -> String {
-    let (points, part) = if series.steps.is_empty() {
-        (&series.evals, 1)
-    } else {
-        (&series.steps, series.steps.len().div_ceil(10))
-    };
-    let mean = |part: &[(f64, f64)]| part.iter().map(|p| p.1).sum::<f64>() / part.len() as f64;
-    match points.len() {
-        0 => String::new(),
-        1 => metric(points[0].1),
-        n => format!(
-            "{} → {}",
-            metric(mean(&points[..part])),
-            metric(mean(&points[n - part..]))
-        ),
     }
 }
 

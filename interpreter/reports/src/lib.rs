@@ -21,6 +21,7 @@ mod run;
 mod samples;
 mod scale;
 mod scores;
+mod summary;
 mod text;
 mod timeline;
 
@@ -32,5 +33,6 @@ pub use report::report_page;
 pub use run::Run;
 pub use samples::{Sample, Samples};
 pub use scores::Score;
+pub use summary::Summary;
 pub use text::timeline;
 pub use timeline::svg;

@@ -17,20 +17,25 @@ pub struct Series {
     pub evals: Vec<(f64, f64)>,
 }
 
+impl Series {
+    /// Collects the values logged under `name`.
+    pub fn logged(name: &str, steps: &[Report], evals: &[Report]) -> Series {
+        let value = |r: &Report| r.metrics.get(name).copied().flatten();
+        Series {
+            name: name.into(),
+            steps: points(steps, value),
+            evals: points(evals, value),
+        }
+    }
+}
+
 /// The series of a run: the leading ones, and all others in the order of the program.
 pub fn series(run: &Run) -> (Vec<Series>, Vec<Series>) {
     let mut seen = BTreeSet::new();
     let reports = run.steps.iter().chain(&run.evals);
     let names = reports.clone().flat_map(|r| r.metrics.keys());
     let names = names.filter(|name| seen.insert(name.as_str()) && is_shown(name, reports.clone()));
-    let logged = names.map(|name| {
-        let value = |r: &Report| r.metrics.get(name).copied().flatten();
-        Series {
-            name: name.clone(),
-            steps: points(&run.steps, value),
-            evals: points(&run.evals, value),
-        }
-    });
+    let logged = names.map(|name| Series::logged(name, &run.steps, &run.evals));
     let derived = [
         (
             "sampled tokens",

@@ -34,7 +34,7 @@ pub fn curves_svg(run: &Run) -> Option<String> {
             CAPTION + i / COLUMNS * HEIGHT,
             escaped(&series.name),
             if series.steps.is_empty() { " (eval)" } else { "" },
-            curve::change(series),
+            series.summary(),
             curve::panel(series, iterations, (w as f64, h as f64), 16.0),
         )
     });

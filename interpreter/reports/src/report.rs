@@ -11,6 +11,7 @@ use crate::metrics::{Series, series};
 use crate::responses::responses;
 use crate::run::Run;
 use crate::scores::scores;
+use crate::summary::Summary;
 use crate::{calls, curve, timeline};
 
 /// More evaluations than this are no landmarks.
@@ -129,11 +130,7 @@ fn curves(run: &Run) -> String {
     let content = figures("leading", &leading, 13.0)
         + &figures("others", &others, 20.0)
         + &document::legend(&[steps, evals].concat());
-    section(
-        "Metrics",
-        "Beside each name: the means of the first and of the last tenth of the run.",
-        &content,
-    )
+    section("Metrics", Summary::RULE, &content)
 }
 
 /// The measured time line above the expected one, on one axis, and the calls of both.

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use rlhf_lang::display::number;
 use rlhf_plan::job::{BEST, RESUME, Report, is_shown};
+use rlhf_reports::Summary;
 
 use super::{History, table};
 use crate::shell;
@@ -26,27 +27,18 @@ pub fn lines(history: &History, dir: &Path, seconds: f64) -> Vec<String> {
     }
     let mut rows = vec![];
     for name in names(&history.steps).filter(|name| table::is_own(name)) {
-        let (first, last) = ends(&history.steps, &name);
-        let (of_first, of_last) = parts(history.steps.len());
-        let row = format!(
-            "{} → {}  (means: first {of_first} → last {of_last})",
-            number::metric(first),
-            number::metric(last)
-        );
+        let summary = Summary::of(&name, &history.steps, &[]);
+        let row = match (summary.count, summary.windows) {
+            (0 | 1, _) => summary.to_string(),
+            (_, (first, last)) => format!("{summary}  (means: first {first} → last {last})"),
+        };
         rows.push((name, row));
     }
     for name in names(&history.evals) {
-        // Evaluations may run at iterations of their own.
-        let reports = history.evals.iter();
-        let mut values = reports.filter_map(|r| *r.metrics.get(&name)?);
-        let first = values.next();
-        let row = match values.next_back() {
-            Some(last) => format!(
-                "{} → {}  (eval: first → last)",
-                number::metric(first),
-                number::metric(last)
-            ),
-            None => format!("{}  (eval: only one)", number::metric(first)),
+        let summary = Summary::of(&name, &[], &history.evals);
+        let row = match summary.count {
+            0 | 1 => format!("{summary}  (eval: only one)"),
+            _ => format!("{summary}  (eval: first → last)"),
         };
         rows.push((name, row));
     }
@@ -96,50 +88,9 @@ pub fn lines(history: &History, dir: &Path, seconds: f64) -> Vec<String> {
     std::iter::once(head).chain(rows).collect()
 }
 
-/// How many of the first and of the last values a summary compares: 5 and 10, of a short run half.
-fn parts(values: usize) -> (usize, usize) {
-    let half = (values / 2).max(1).min(values);
-    (half.min(5), half.min(10))
-}
-
-/// The means of the first and of the last values of a metric.
-pub fn ends(steps: &[Report], name: &str) -> (Option<f64>, Option<f64>) {
-    let values: Vec<f64> = steps.iter().filter_map(|r| *r.metrics.get(name)?).collect();
-    let mean = |part: &[f64]| {
-        let count = part.len() as f64;
-        (!part.is_empty()).then(|| part.iter().sum::<f64>() / count)
-    };
-    let (first, last) = parts(values.len());
-    (mean(&values[..first]), mean(&values[values.len() - last..]))
-}
-
 /// The names of the metrics that are shown, in the order of the first report.
 pub fn names(reports: &[Report]) -> impl Iterator<Item = String> + use<> {
     let all = reports.iter().take(1).flat_map(|r| r.metrics.keys());
     let shown = all.filter(|name| is_shown(name, reports)).cloned();
     Vec::from_iter(shown).into_iter()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn steps(values: &[f64]) -> Vec<Report> {
-        let report = |(i, value): (usize, &f64)| Report {
-            iteration: i + 1,
-            metrics: [("reward".to_string(), Some(*value))].into(),
-            ..Report::default()
-        };
-        values.iter().enumerate().map(report).collect()
-    }
-
-    #[test]
-    fn the_summary_compares_the_first_five_with_the_last_ten() {
-        let values: Vec<f64> = (0..30).map(f64::from).collect();
-        assert_eq!(ends(&steps(&values), "reward"), (Some(2.0), Some(24.5)));
-        assert_eq!(ends(&steps(&[1.0]), "reward"), (Some(1.0), Some(1.0)));
-        let short = steps(&[1.0, 5.0, 3.0]);
-        assert_eq!(ends(&short, "reward"), (Some(1.0), Some(3.0)));
-        assert_eq!(ends(&[], "reward"), (None, None));
-    }
 }

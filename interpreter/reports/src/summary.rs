@@ -1,0 +1,88 @@
+//! The summary of a metric, `first → last`, shared by the terminal, the report and the model card.
+
+use std::fmt;
+
+use rlhf_lang::display::number::metric;
+use rlhf_plan::job::Report;
+
+use crate::metrics::Series;
+
+/// A metric at the start and at the end of a run.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Summary {
+    /// Mean of the first window; NaN without values.
+    pub first: f64,
+    /// Mean of the last window; NaN without values.
+    pub last: f64,
+    /// Sizes of the two windows.
+    pub windows: (usize, usize),
+    /// Number of finite values.
+    pub count: usize,
+}
+
+impl Summary {
+    /// The rule, as a sentence for pages.
+    pub const RULE: &str = "Means of the first 5 and the last 10 iterations (at most half of the run each); \
+                            of evaluations, the first and the last.";
+
+    /// Summarises the metric `name` over `steps`, or over `evals` if no step has it.
+    pub fn of(name: &str, steps: &[Report], evals: &[Report]) -> Summary {
+        Series::logged(name, steps, evals).summary()
+    }
+}
+
+impl Series {
+    /// Summarises the series by [`Summary::RULE`].
+    pub fn summary(&self) -> Summary {
+        let (points, first, last) = match self.steps.len() {
+            0 => (&self.evals, 1, 1),
+            _ => (&self.steps, 5, 10),
+        };
+        let count = points.len();
+        let half = (count / 2).max(1).min(count);
+        let windows = (half.min(first), half.min(last));
+        let mean = |part: &[(f64, f64)]| part.iter().map(|p| p.1).sum::<f64>() / part.len() as f64;
+        Summary {
+            first: mean(&points[..windows.0]),
+            last: mean(&points[count - windows.1..]),
+            windows,
+            count,
+        }
+    }
+}
+
+/// `0.12 → 0.71`; a single value stands alone.
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
+        match self.count {
+            0 | 1 => write!(f, "{}", metric(self.first)),
+            _ => write!(f, "{} → {}", metric(self.first), metric(self.last)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn reports(values: &[f64]) -> Vec<Report> {
+        let report = |(iteration, value): (usize, &f64)| Report {
+            iteration,
+            metrics: [("reward".to_string(), Some(*value))].into(),
+            ..Report::default()
+        };
+        (1..).zip(values).map(report).collect()
+    }
+
+    #[test]
+    fn the_summary_compares_the_first_five_with_the_last_ten() {
+        let of_steps = |values: &[f64]| Summary::of("reward", &reports(values), &[]).to_string();
+        let values: Vec<f64> = (0..30).map(f64::from).collect();
+        assert_eq!(of_steps(&values), "2 → 24.5");
+        assert_eq!(of_steps(&[1.0]), "1");
+        assert_eq!(of_steps(&[1.0, 5.0, 3.0, f64::NAN]), "1 → 3");
+        assert_eq!(of_steps(&[]), "–");
+        let of_evals = Summary::of("reward", &[], &reports(&values));
+        assert_eq!(of_evals.to_string(), "0 → 29");
+    }
+}
