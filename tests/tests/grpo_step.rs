@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::graph::{Graph, Member, NodeKind, Train, ValueId};
-use rlhf_runtime::batch::Rows;
+use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::exec::{Drawn, Step, Update, update};
 use rlhf_runtime::expr::Env;
 use rlhf_runtime::model::{AdamW, Dtype, Model};
@@ -194,8 +194,8 @@ impl Prepared {
     }
 }
 
-fn rows(fixture: &Fixture) -> Rows {
-    Rows {
+fn rows(fixture: &Fixture) -> TokenBatch {
+    TokenBatch {
         prompts: fixture
             .prompts
             .iter()
@@ -203,7 +203,7 @@ fn rows(fixture: &Fixture) -> Rows {
             .collect(),
         group: fixture.group,
         responses: fixture.responses.clone(),
-        told: vec![],
+        env_tokens: vec![],
     }
 }
 

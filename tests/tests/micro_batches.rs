@@ -10,7 +10,7 @@ use rlhf_lang::graph::{
     AxisId, Elem, ForwardOutput, Graph, Member, NodeKind, RolloutId, Scope, Train, ValueId,
 };
 use rlhf_plan::coupling::Coupling;
-use rlhf_runtime::batch::Rows;
+use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::exec::{Drawn, Update, measure};
 use rlhf_runtime::expr::{self, Env};
 use rlhf_runtime::model::{Dtype, Model};
@@ -249,7 +249,7 @@ fn sampled(graph: &Graph, rollout: RolloutId, draw: &Draw, policy: &Model) -> Dr
         1 => rollout.0 as usize,
         _ => 0,
     };
-    let rows = Rows {
+    let rows = TokenBatch {
         prompts: draw
             .prompts
             .iter()
@@ -257,7 +257,7 @@ fn sampled(graph: &Graph, rollout: RolloutId, draw: &Draw, policy: &Model) -> Dr
             .collect(),
         group,
         responses: draw.responses[skip..skip + ROWS * group].to_vec(),
-        told: vec![],
+        env_tokens: vec![],
     };
     let own = policy.score(&rows, 1.0, false).logp;
     // As an older version would have sampled.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::graph::{Graph, Lora, NodeKind, Train};
-use rlhf_runtime::batch::Rows;
+use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::exec::{Drawn, Step, Update, update};
 use rlhf_runtime::expr::Env;
 use rlhf_runtime::model::{AdamW, Dtype, Model, WeightInit};
@@ -65,11 +65,11 @@ fn drawn(train: &Train) -> Drawn {
     let lists = |key: &str| -> Vec<Vec<u32>> {
         serde_json::from_value(json[key].clone()).expect("lists of tokens")
     };
-    let rows = Rows {
+    let rows = TokenBatch {
         prompts: lists("prompts").into_iter().map(Arc::from).collect(),
         group: 3,
         responses: lists("responses"),
-        told: vec![],
+        env_tokens: vec![],
     };
     Drawn {
         rollout: train.forwards[0].rollout,

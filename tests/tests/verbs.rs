@@ -199,11 +199,11 @@ print(json.dumps(model(torch.tensor([[1, 2, 3, 257]])).logits[0].tolist()))
         model: "judge",
     };
     let model = Model::load_scalar(&scene.path("classifier"), Dtype::F32, &draws);
-    let rows = rlhf_runtime::batch::Rows {
+    let rows = rlhf_runtime::batch::TokenBatch {
         prompts: vec![vec![1, 2].into()],
         group: 1,
         responses: vec![vec![3, 257]],
-        told: vec![],
+        env_tokens: vec![],
     };
     let values = model
         .expect("a classifier loads")

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use rlhf_plan::job;
-use rlhf_runtime::batch::Rows;
+use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::device::{first, settle};
 use rlhf_runtime::generate::{CacheSize, Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
 use rlhf_runtime::model::{AdamW, Dtype, HeadKind, LivePass, Model, Part, WeightInit};
@@ -86,12 +86,12 @@ fn ids(seed: usize, len: usize) -> Vec<u32> {
     (0..len).map(id).collect()
 }
 
-fn rows(prompts: usize, prompt: usize, response: usize) -> Rows {
-    Rows {
+fn rows(prompts: usize, prompt: usize, response: usize) -> TokenBatch {
+    TokenBatch {
         prompts: (0..prompts).map(|p| ids(p, prompt).into()).collect(),
         group: 8,
         responses: (0..8 * prompts).map(|r| ids(r + 99, response)).collect(),
-        told: vec![],
+        env_tokens: vec![],
     }
 }
 

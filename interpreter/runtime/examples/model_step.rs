@@ -4,7 +4,7 @@
 
 use std::time::Instant;
 
-use rlhf_runtime::batch::Rows;
+use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::model::{AdamW, Dtype, LivePass, Model};
 
 /// A stopwatch for the clock and for this process's processor time.
@@ -48,13 +48,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let ids = |seed: usize, len: usize| {
         (0..len).map(move |i| ((seed * 7919 + i * 104_729) % 40_000) as u32)
     };
-    let rows = Rows {
+    let rows = TokenBatch {
         prompts: (0..prompts).map(|p| ids(p, prompt_len).collect()).collect(),
         group,
         responses: (0..prompts * group)
             .map(|r| ids(r + 99, response_len).collect())
             .collect(),
-        told: vec![],
+        env_tokens: vec![],
     };
     let mut adamw = AdamW::new(&model, (0.9, 0.999), 1e-8, 0.0);
     for _ in 0..2 {

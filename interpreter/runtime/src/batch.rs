@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// `prompts.len() × group` responses; response `r` answers prompt `r / group`.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Rows {
+pub struct TokenBatch {
     /// Prompt tokens, never empty.
     pub prompts: Vec<Arc<[u32]>>,
     /// Responses to one prompt, at least 1.
@@ -16,25 +16,25 @@ pub struct Rows {
     /// Response tokens; a response may be empty.
     pub responses: Vec<Vec<u32>>,
     /// What others said within each response; empty where nobody did in any.
-    pub told: Vec<Vec<Told>>,
+    pub env_tokens: Vec<Vec<EnvTokens>>,
 }
 
 /// Tokens between two turns of a response. A model reads them, and they are never scored.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Told {
+pub struct EnvTokens {
     /// The place in the response of the token that follows them.
     pub before: usize,
     pub tokens: Vec<u32>,
 }
 
-impl Rows {
+impl TokenBatch {
     /// Prompts with an empty response each.
-    pub fn unanswered(prompts: Vec<Arc<[u32]>>) -> Rows {
-        Rows {
+    pub fn unanswered(prompts: Vec<Arc<[u32]>>) -> TokenBatch {
+        TokenBatch {
             group: 1,
             responses: vec![vec![]; prompts.len()],
             prompts,
-            told: vec![],
+            env_tokens: vec![],
         }
     }
 
@@ -44,19 +44,19 @@ impl Rows {
     }
 
     /// What others said within a response.
-    pub fn told(&self, response: usize) -> &[Told] {
-        self.told.get(response).map_or(&[], Vec::as_slice)
+    pub fn env_tokens(&self, response: usize) -> &[EnvTokens] {
+        self.env_tokens.get(response).map_or(&[], Vec::as_slice)
     }
 
     /// All that follows the prompt of a response, each token with whether the model wrote it.
     pub fn sequence(&self, response: usize) -> Vec<(u32, bool)> {
-        let (mut told, mut all) = (self.told(response).iter().peekable(), vec![]);
+        let (mut env_tokens, mut all) = (self.env_tokens(response).iter().peekable(), vec![]);
         for (at, token) in self.responses[response].iter().enumerate() {
-            let others = told.next_if(|told| told.before == at);
+            let others = env_tokens.next_if(|env_tokens| env_tokens.before == at);
             all.extend(
                 others
                     .iter()
-                    .flat_map(|told| &told.tokens)
+                    .flat_map(|env_tokens| &env_tokens.tokens)
                     .map(|token| (*token, false)),
             );
             all.push((*token, true));
@@ -64,10 +64,13 @@ impl Rows {
         all
     }
 
-    /// The length of [`Rows::sequence`].
+    /// The length of [`TokenBatch::sequence`].
     pub fn length(&self, response: usize) -> usize {
-        let told = self.told(response).iter().map(|told| told.tokens.len());
-        self.responses[response].len() + told.sum::<usize>()
+        let env_tokens = self
+            .env_tokens(response)
+            .iter()
+            .map(|env_tokens| env_tokens.tokens.len());
+        self.responses[response].len() + env_tokens.sum::<usize>()
     }
 
     /// Where each response starts in a flat per-token tensor, and the end: `rows + 1` numbers.
@@ -83,13 +86,13 @@ impl Rows {
     }
 
     /// The prompts of a range with all their responses.
-    pub fn select_prompts(&self, range: Range<usize>) -> Rows {
+    pub fn select_prompts(&self, range: Range<usize>) -> TokenBatch {
         let responses = range.start * self.group..range.end * self.group;
         self.regrouped(self.prompts[range].to_vec(), self.group, responses)
     }
 
     /// A range of responses with their prompts: whole groups, or some of one.
-    pub fn select_part(&self, range: Range<usize>) -> Rows {
+    pub fn select_part(&self, range: Range<usize>) -> TokenBatch {
         let prompts = range.start / self.group..range.end.div_ceil(self.group);
         let group = if prompts.len() == 1 {
             range.len()
@@ -100,7 +103,7 @@ impl Rows {
     }
 
     /// The given prompts with all their responses, in that order.
-    pub fn select(&self, prompts: &[usize]) -> Rows {
+    pub fn select(&self, prompts: &[usize]) -> TokenBatch {
         let own = prompts.iter().map(|p| self.prompts[*p].clone());
         self.regrouped(own.collect(), self.group, self.responses_of(prompts))
     }
@@ -110,25 +113,25 @@ impl Rows {
         prompts: Vec<Arc<[u32]>>,
         group: usize,
         responses: impl Iterator<Item = usize>,
-    ) -> Rows {
-        Rows::gathered(prompts, group, responses.map(|r| (self, r)))
+    ) -> TokenBatch {
+        TokenBatch::gathered(prompts, group, responses.map(|r| (self, r)))
     }
 
     fn gathered<'r>(
         prompts: Vec<Arc<[u32]>>,
         group: usize,
-        responses: impl Iterator<Item = (&'r Rows, usize)>,
-    ) -> Rows {
-        let both = responses.map(|(of, r)| (of.responses[r].clone(), of.told(r).to_vec()));
-        let (responses, mut told): (_, Vec<Vec<Told>>) = both.unzip();
-        if told.iter().all(Vec::is_empty) {
-            told.clear();
+        responses: impl Iterator<Item = (&'r TokenBatch, usize)>,
+    ) -> TokenBatch {
+        let both = responses.map(|(of, r)| (of.responses[r].clone(), of.env_tokens(r).to_vec()));
+        let (responses, mut env_tokens): (_, Vec<Vec<EnvTokens>>) = both.unzip();
+        if env_tokens.iter().all(Vec::is_empty) {
+            env_tokens.clear();
         }
-        Rows {
+        TokenBatch {
             prompts,
             group,
             responses,
-            told,
+            env_tokens,
         }
     }
 
@@ -140,7 +143,7 @@ impl Rows {
 
     /// Some responses, each with its prompt, in groups of `group`. Where a group would have several
     /// prompts every response is a group of its own.
-    pub fn select_responses(&self, responses: &[usize], group: usize) -> Rows {
+    pub fn select_responses(&self, responses: &[usize], group: usize) -> TokenBatch {
         let prompt = |r: &usize| &self.prompts[r / self.group];
         let group = group.max(1);
         let alike = |of: &[usize]| of.iter().all(|r| prompt(r) == prompt(&of[0]));
@@ -154,18 +157,18 @@ impl Rows {
     }
 
     /// Rows of the same prompts as one: each prompt with its responses of the first, then of the next.
-    pub fn side_by_side(parts: &[&Rows]) -> Rows {
+    pub fn side_by_side(parts: &[&TokenBatch]) -> TokenBatch {
         let prompts = parts.first().map_or(vec![], |part| part.prompts.clone());
         let group = parts.iter().map(|part| part.group).sum::<usize>().max(1);
         let each =
             (0..prompts.len()).flat_map(|p| parts.iter().map(move |part| (*part, p * part.group)));
         let responses =
             each.flat_map(|(part, first)| (first..first + part.group).map(move |r| (part, r)));
-        Rows::gathered(prompts, group, responses)
+        TokenBatch::gathered(prompts, group, responses)
     }
 }
 
-impl Lengths for Rows {
+impl Lengths for TokenBatch {
     fn prompts(&self) -> usize {
         self.prompts.len()
     }
@@ -190,7 +193,7 @@ mod tests {
     #[test]
     fn a_part_of_a_group_has_its_prompt() {
         let long = vec![0; 4];
-        let rows = Rows {
+        let rows = TokenBatch {
             prompts: vec![vec![1].into(), vec![2].into(), vec![3, 3].into()],
             group: 2,
             responses: vec![
@@ -201,28 +204,28 @@ mod tests {
                 long.clone(),
                 long.clone(),
             ],
-            told: vec![],
+            env_tokens: vec![],
         };
         assert_eq!(rows.select_part(0..4), rows.select_prompts(0..2));
-        let part = Rows {
+        let part = TokenBatch {
             prompts: vec![vec![3, 3].into()],
             group: 1,
             responses: vec![long],
-            told: vec![],
+            env_tokens: vec![],
         };
         assert_eq!(rows.select_part(5..6), part);
     }
 
     #[test]
     fn rows_of_the_same_prompts_stand_side_by_side() {
-        let rows = |group, responses: &[&[u32]]| Rows {
+        let rows = |group, responses: &[&[u32]]| TokenBatch {
             prompts: vec![vec![1].into(), vec![2].into()],
             group,
             responses: responses.iter().map(|r| r.to_vec()).collect(),
-            told: vec![],
+            env_tokens: vec![],
         };
         let (one, two) = (rows(1, &[&[3], &[4]]), rows(2, &[&[5], &[], &[6], &[7, 8]]));
         let all = rows(3, &[&[3], &[5], &[], &[4], &[6], &[7, 8]]);
-        assert_eq!(Rows::side_by_side(&[&one, &two]), all);
+        assert_eq!(TokenBatch::side_by_side(&[&one, &two]), all);
     }
 }

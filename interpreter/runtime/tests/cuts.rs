@@ -7,7 +7,7 @@ use std::time::Duration;
 use rlhf_comm::World;
 use rlhf_comm::gloo::{Gloo, Party, meeting_point};
 use rlhf_plan::layout::{Layout, Mesh};
-use rlhf_runtime::batch::Rows;
+use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::model::{AdamW, Dtype, LivePass, Model, Part};
 use tch::{Device, Kind, Tensor};
 
@@ -45,8 +45,8 @@ struct Step {
     after: Vec<f64>,
 }
 
-fn rows() -> Rows {
-    Rows {
+fn rows() -> TokenBatch {
+    TokenBatch {
         prompts: vec![vec![5, 6, 7].into(), vec![8].into(), vec![9, 10].into()],
         group: 2,
         responses: vec![
@@ -57,7 +57,7 @@ fn rows() -> Rows {
             vec![13, 14, 15, 16],
             vec![17],
         ],
-        told: vec![],
+        env_tokens: vec![],
     }
 }
 

@@ -17,7 +17,7 @@ use rlhf_comm::recorded::{Call, Recorded};
 use rlhf_kernels::cuda;
 use rlhf_plan::job;
 use rlhf_plan::layout::{Layout, Mesh};
-use rlhf_runtime::batch::Rows;
+use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::device::first;
 use rlhf_runtime::generate::{
     CacheSize, Ending, Generated, MAX_ROWS, Request, SampleKey, Sampling, generate,
@@ -106,8 +106,8 @@ fn ids(seed: u32, len: u32) -> Vec<u32> {
 }
 
 /// Prompts with responses of all lengths, none and one among them.
-fn rows() -> Rows {
-    Rows {
+fn rows() -> TokenBatch {
+    TokenBatch {
         prompts: vec![ids(1, 9).into(), ids(2, 3).into()],
         group: 3,
         responses: vec![
@@ -118,7 +118,7 @@ fn rows() -> Rows {
             vec![],
             ids(7, 5),
         ],
-        told: vec![],
+        env_tokens: vec![],
     }
 }
 
@@ -181,7 +181,7 @@ fn gpus_ask_of_each_other_what_processors_do() -> Outcome {
 }
 
 /// Scores of the rows, the gradient of their weighted sum and the weights after a step.
-fn step(model: &mut Model, rows: &Rows) -> Result<[Tensor; 3], Box<dyn std::error::Error>> {
+fn step(model: &mut Model, rows: &TokenBatch) -> Result<[Tensor; 3], Box<dyn std::error::Error>> {
     let weight = Tensor::arange(rows.tokens() as i64, (Kind::Float, Device::Cpu)).sin();
     let live = LivePass::forward(model, rows, 0.7, true);
     let logp = live.logp();
@@ -237,7 +237,7 @@ fn a_vocabulary_in_chunks_is_scored_as_on_the_processor() -> Outcome {
     }
     // Of 300 tokens a chunk has 56064 logits each; every second response is of the other chunk.
     let response = |i: u32| ids(i, 5).iter().map(|id| id + i % 2 * 57_000).collect();
-    let rows = Rows {
+    let rows = TokenBatch {
         group: 30,
         responses: (0..60).map(response).collect(),
         ..rows()

@@ -7,7 +7,7 @@ use rlhf_inputs::Message;
 use serde::{Deserialize, Serialize};
 use tch::Tensor;
 
-use crate::batch::Told;
+use crate::batch::EnvTokens;
 use crate::fault::{Fault, Result};
 pub(crate) use play::{Play, Setup, Start};
 pub(crate) use shared::{Shared, broadcast};
@@ -20,7 +20,7 @@ pub struct Episode {
     /// The prompt with that and with the tools.
     pub prompt: Vec<u32>,
     /// One for each turn but the first.
-    pub told: Vec<Told>,
+    pub env_tokens: Vec<EnvTokens>,
     /// All that follows the prompt. The model has not read a last reply.
     pub messages: Vec<Message>,
     /// What each turn earned.
@@ -55,8 +55,13 @@ impl Episode {
     /// For each of the `tokens` that the model wrote, its turn and what that earned there.
     pub fn by_token(&self, tokens: usize) -> impl Iterator<Item = (usize, f64)> {
         (0..tokens).map(move |at| {
-            let turn = self.told.partition_point(|told| told.before <= at);
-            let end = self.told.get(turn).map_or(tokens, |told| told.before);
+            let turn = self
+                .env_tokens
+                .partition_point(|env_tokens| env_tokens.before <= at);
+            let end = self
+                .env_tokens
+                .get(turn)
+                .map_or(tokens, |env_tokens| env_tokens.before);
             (
                 turn,
                 if at + 1 == end {

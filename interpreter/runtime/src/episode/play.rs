@@ -9,9 +9,9 @@ use rlhf_inputs::{Conversation, Message, Tokens};
 use serde_json::{Value as Json, json};
 
 use super::{End, Episode};
-use crate::batch::Told;
+use crate::batch::EnvTokens;
 use crate::fault::{Fault, Result};
-use crate::generate::{Heard, Pace, RESIZE, Spoken};
+use crate::generate::{EngineLoad, Observation, RESIZE, Turn};
 use crate::model::Config;
 
 /// How long an idle engine waits for news. The ranks that share its model hear from it this often.
@@ -44,7 +44,7 @@ pub(crate) struct Play<'a> {
     form: Option<Form>,
     episodes: Vec<Episode>,
     waiting: Vec<Waiting>,
-    heard: Vec<(usize, Heard)>,
+    heard: Vec<(usize, Observation)>,
     /// The first failure of each episode, with its place.
     failures: Vec<Option<(String, Failed)>>,
 }
@@ -54,12 +54,12 @@ pub(crate) struct Play<'a> {
 enum Waiting {
     #[default]
     Reset,
-    Turn(Turn),
+    Turn(PendingTurn),
     Reward,
 }
 
 #[derive(Clone)]
-struct Turn {
+struct PendingTurn {
     tokens: Vec<u32>,
     finished: bool,
     room: Option<usize>,
@@ -99,7 +99,7 @@ impl<'a> Play<'a> {
         })
     }
 
-    pub(super) fn begin(&mut self, e: usize) {
+    pub(super) fn reset(&mut self, e: usize) {
         let start = self.start(e);
         let request = Request::Reset {
             arguments: start.arguments.clone(),
@@ -108,21 +108,21 @@ impl<'a> Play<'a> {
         self.env.ask(e, &request);
     }
 
-    pub(super) fn answer(
+    pub(super) fn step(
         &mut self,
         e: usize,
-        Spoken {
+        Turn {
             tokens,
             finished,
             room,
-        }: Spoken,
+        }: Turn,
     ) {
         let text = self.setup.tokens.decode(tokens);
         let episode = &self.episodes[e];
         let asked = episode
-            .told
+            .env_tokens
             .last()
-            .map_or(&episode.prompt, |told| &told.tokens);
+            .map_or(&episode.prompt, |env_tokens| &env_tokens.tokens);
         let (message, attempts) = match self.form.filter(|_| finished) {
             Some(form) => self
                 .setup
@@ -137,7 +137,7 @@ impl<'a> Play<'a> {
         }
         let calls = attempts.iter().flatten().cloned().collect();
         self.env.ask(e, &Request::Turn { text, calls });
-        self.waiting[e] = Waiting::Turn(Turn {
+        self.waiting[e] = Waiting::Turn(PendingTurn {
             tokens: tokens.to_vec(),
             finished,
             room,
@@ -145,8 +145,8 @@ impl<'a> Play<'a> {
         });
     }
 
-    pub(super) fn heard(&mut self, pace: Pace) -> Result<Vec<(usize, Heard)>> {
-        let waits = pace == Pace::Idle && self.heard.is_empty();
+    pub(super) fn observations(&mut self, pace: EngineLoad) -> Result<Vec<(usize, Observation)>> {
+        let waits = pace == EngineLoad::Idle && self.heard.is_empty();
         for (e, outcome) in self.env.news(if waits { IDLE } else { Duration::ZERO })? {
             match (std::mem::take(&mut self.waiting[e]), outcome) {
                 (Waiting::Reset, Ok(outcome)) => self.open(e, outcome.said.concat())?,
@@ -188,7 +188,7 @@ impl<'a> Play<'a> {
             ));
         }
         let is_cut_at_once =
-            |episode: &Episode| episode.end == End::Tokens && episode.told.is_empty();
+            |episode: &Episode| episode.end == End::Tokens && episode.env_tokens.is_empty();
         if self.env.declared.turns > Some(1)
             && !self.episodes.is_empty()
             && self.episodes.iter().all(is_cut_at_once)
@@ -254,12 +254,12 @@ impl<'a> Play<'a> {
             return Err(Fault::code("M119", message)
                 .help("it holds the tools' descriptions and what `reset` returns: shorten these"));
         };
-        self.heard.push((e, Heard::Prompt(prompt.clone())));
+        self.heard.push((e, Observation::Prompt(prompt.clone())));
         (self.episodes[e].prompt, self.episodes[e].opening) = (prompt, opening);
         Ok(())
     }
 
-    fn reply(&mut self, e: usize, turn: &Turn, outcome: Outcome) -> Result<()> {
+    fn reply(&mut self, e: usize, turn: &PendingTurn, outcome: Outcome) -> Result<()> {
         self.earn(e, outcome.reward);
         let bytes: usize = outcome.said.iter().map(String::len).sum();
         let messages = self.messages(turn, outcome.said);
@@ -284,9 +284,13 @@ impl<'a> Play<'a> {
         }
         match next {
             Ok(tokens) => {
-                let before = episode.told.last().map_or(0, |told| told.before) + turn.tokens.len();
-                self.heard.push((e, Heard::Reply(tokens.clone())));
-                episode.told.push(Told { before, tokens });
+                let before = episode
+                    .env_tokens
+                    .last()
+                    .map_or(0, |env_tokens| env_tokens.before)
+                    + turn.tokens.len();
+                self.heard.push((e, Observation::Reply(tokens.clone())));
+                episode.env_tokens.push(EnvTokens { before, tokens });
             }
             Err(end) => self.conclude(e, end),
         }
@@ -294,7 +298,7 @@ impl<'a> Play<'a> {
     }
 
     /// What the user says; or a result for each call, with an error for one that did not parse.
-    fn messages(&self, turn: &Turn, said: Vec<String>) -> Vec<Message> {
+    fn messages(&self, turn: &PendingTurn, said: Vec<String>) -> Vec<Message> {
         let mut said = said.into_iter();
         if self.form.is_none() {
             return said.map(|text| Message::new("user", text)).collect();
@@ -351,7 +355,7 @@ impl<'a> Play<'a> {
 
     fn close(&mut self, e: usize) {
         self.env.leave(e);
-        self.heard.push((e, Heard::Over));
+        self.heard.push((e, Observation::Over));
     }
 
     fn fail(&mut self, e: usize, waiting: Waiting, failed: Failed) -> Result<()> {

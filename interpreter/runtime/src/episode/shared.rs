@@ -6,7 +6,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::{Episode, Play, packed, unpacked};
 use crate::fault::Result;
-use crate::generate::{Heard, Pace, Partner, Spoken};
+use crate::generate::{EngineLoad, Environment, Observation, Turn};
 use crate::model::ProcessGroups;
 
 /// The partner of one replica.
@@ -55,28 +55,28 @@ pub(crate) fn broadcast<T: Serialize + for<'d> Deserialize<'d>>(
     unpacked(&numbers)
 }
 
-impl Partner for Shared<'_> {
-    fn seats(&self) -> Option<usize> {
+impl Environment for Shared<'_> {
+    fn max_episodes(&self) -> Option<usize> {
         self.seats
     }
 
-    fn begin(&mut self, response: usize) {
+    fn reset(&mut self, response: usize) {
         if let Some(play) = &mut self.play {
-            play.begin(response);
+            play.reset(response);
         }
     }
 
-    fn answer(&mut self, response: usize, turn: Spoken) {
+    fn step(&mut self, response: usize, turn: Turn) {
         if let Some(play) = &mut self.play {
-            play.answer(response, turn);
+            play.step(response, turn);
         }
     }
 
-    fn heard(&mut self, pace: Pace) -> Result<Vec<(usize, Heard)>> {
+    fn observations(&mut self, pace: EngineLoad) -> Result<Vec<(usize, Observation)>> {
         let own = self
             .play
             .as_mut()
-            .map(|play| play.heard(pace))
+            .map(|play| play.observations(pace))
             .transpose()?;
         self.of_first(own.unwrap_or_default())
     }

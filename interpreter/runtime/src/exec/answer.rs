@@ -9,7 +9,7 @@ use tch::{Device, Kind, Tensor};
 use super::context::Context;
 use super::pass::{Drawn, Pass};
 use super::rollout::{Asked, in_row};
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 use crate::fault::{Fault, Result};
 use crate::value::{Data, Value};
 
@@ -60,11 +60,11 @@ impl Context<'_> {
         }
         let assistant: Vec<bool> = made.iter().flat_map(|r| r.assistant.clone()).collect();
         let texts = made.iter().map(|r| r.text.as_str().into()).collect();
-        let rows = Rows {
+        let rows = TokenBatch {
             prompts,
             group: 1,
             responses: made.into_iter().map(|r| r.response).collect(),
-            told: vec![],
+            env_tokens: vec![],
         };
         let logp = Tensor::zeros([rows.tokens() as i64], (Kind::Float, Device::Cpu));
         let drawn = Drawn {

@@ -9,7 +9,7 @@ use rlhf_lang::graph::{AxisId, NodeKind, RolloutId, Selection};
 use super::context::Context;
 use super::pass::{Drawn, Pass, missing};
 use super::rollout::{Asked, in_row};
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 use crate::expr;
 use crate::fault::Result;
 use crate::value::{Shapes, align};
@@ -93,7 +93,7 @@ impl Context<'_> {
         let parents = &graph.axis(axis).parents;
         let per_row = whole.texts.len() / shapes.length(parents[0])?.max(1);
         let mut steps = Drawn {
-            rows: Rows::unanswered(vec![]),
+            rows: TokenBatch::unanswered(vec![]),
             logp: whole.logp.shallow_clone(),
             ..whole.pick(rollout, &[], 1)?
         };

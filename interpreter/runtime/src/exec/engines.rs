@@ -9,9 +9,9 @@ use rlhf_lang::graph::{Engine, EngineKind, ModelId, Node, NodeId, NodeKind, Scop
 use rlhf_plan::job::Job;
 
 use super::export;
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 use crate::fault::{Fault, Result};
-use crate::generate::{Ending, External, Generated, Partner, Progress, Request};
+use crate::generate::{Ending, Environment, External, Generated, Progress, Request};
 use crate::model::Model;
 use crate::value::to_f64s;
 
@@ -147,7 +147,7 @@ impl Served {
         model: &Model,
         ending: Ending,
         request: &Request,
-        partner: Option<&mut dyn Partner>,
+        environment: Option<&mut dyn Environment>,
         poll: &mut dyn FnMut(Progress) -> bool,
     ) -> Result<Generated> {
         let external = External {
@@ -157,7 +157,7 @@ impl Served {
             ending,
             request,
         };
-        let generated = external.generate(partner, poll)?;
+        let generated = external.generate(environment, poll)?;
         self.verify(model)?;
         Ok(generated)
     }
@@ -197,9 +197,9 @@ impl Served {
                 model.config.vocab
             ));
         }
-        let rows = Rows {
+        let rows = TokenBatch {
             responses: vec![written.tokens.clone()],
-            ..Rows::unanswered(vec![ask.prompt.into()])
+            ..TokenBatch::unanswered(vec![ask.prompt.into()])
         };
         let scored = |temperature| to_f64s(&model.score(&rows, temperature, false).logp);
         let (own, theirs) = (

@@ -11,7 +11,7 @@ use tch::Tensor;
 use super::micro_batches::{self, Batching, MicroBatch, Span, Split, Turn};
 use super::needed_rows::Reached;
 use super::outputs::{self, Live, Numbers, Places};
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 use crate::fault::Result;
 use crate::model::{Model, ProcessGroups, RouterStats};
 
@@ -153,10 +153,10 @@ impl<'a> SharedPass<'a> {
         groups: &ProcessGroups,
         batching: Batching,
     ) -> Result<SharedPass<'a>> {
-        let parts: Vec<&Rows> = of.iter().map(|i| &reached[*i].rows).collect();
+        let parts: Vec<&TokenBatch> = of.iter().map(|i| &reached[*i].rows).collect();
         let rows = match parts[..] {
             [one] => one.clone(),
-            _ => Rows::side_by_side(&parts),
+            _ => TokenBatch::side_by_side(&parts),
         };
         let (mut branches, mut before) = (vec![], 0);
         for (index, part) in of.iter().zip(&parts) {
@@ -306,7 +306,7 @@ impl<'a> SharedPass<'a> {
     /// The gradient of a micro-batch's `numbers`, from the loss of its branches' pieces.
     fn differentiate(
         &self,
-        rows: &Rows,
+        rows: &TokenBatch,
         span: &Span,
         numbers: &Numbers,
         differentiate: &mut dyn FnMut(&[Piece]) -> Result<OutputGradients>,

@@ -10,7 +10,7 @@ use rlhf_plan::micro_batch::{Budget, Lengths, Schedule};
 use tch::Tensor;
 
 use super::outputs::{self, Places};
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 use crate::fault::{Fault, Result};
 use crate::model::{Model, ProcessGroups};
 use crate::sizes::SIZES;
@@ -37,7 +37,7 @@ impl Batching {
     }
 
     /// For a call without a gradient. `layout` is the call's own: its copy of the weights may have that of another call.
-    pub fn scoring(model: &Model, layout: &Layout, rows: &Rows) -> Batching {
+    pub fn scoring(model: &Model, layout: &Layout, rows: &TokenBatch) -> Batching {
         let longest_prompt = rows
             .prompts
             .iter()
@@ -70,7 +70,7 @@ pub struct Split {
 /// The rows of one pass through the model.
 #[derive(Debug)]
 pub struct MicroBatch {
-    pub rows: Rows,
+    pub rows: TokenBatch,
     /// Their place among the replica's rows. None for a filler: a pass over one token that keeps this replica's collectives in
     /// step with the others', and adds nothing to any loss.
     pub span: Option<Span>,
@@ -100,7 +100,7 @@ impl Span {
 impl Split {
     /// Divides the rows of a forward pass among the replicas, and cuts those of this one.
     pub fn new(
-        all: &Rows,
+        all: &TokenBatch,
         forward: &Forward,
         groups: &ProcessGroups,
         batching: Batching,
@@ -190,9 +190,9 @@ impl Split {
 
 impl MicroBatch {
     fn filler() -> MicroBatch {
-        let rows = Rows {
+        let rows = TokenBatch {
             responses: vec![vec![0]],
-            ..Rows::unanswered(vec![[0].into()])
+            ..TokenBatch::unanswered(vec![[0].into()])
         };
         MicroBatch {
             rows,

@@ -5,14 +5,14 @@ use tch::Tensor;
 
 use super::outputs::Places;
 use super::pass::Drawn;
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 use crate::expr::{Env, demand};
 use crate::fault::Result;
 
 /// The part of a rollout that a pass reads, and where its numbers lie among those of all.
 pub struct Reached {
     /// Prompts with responses.
-    pub rows: Rows,
+    pub rows: TokenBatch,
     /// Places among all, unless everything is read.
     part: Option<Places>,
     /// Indices of the prompts in the whole batch.
@@ -79,7 +79,7 @@ fn rows_read(graph: &Graph, roots: &[ExprRef], forward: &Forward, env: &Env) -> 
 }
 
 /// The prompts of some of the rows, out of `count`.
-fn part(rows: &Rows, own: &[usize], count: usize) -> Result<Reached> {
+fn part(rows: &TokenBatch, own: &[usize], count: usize) -> Result<Reached> {
     if own.len() == count {
         return Ok(Reached {
             rows: rows.clone(),

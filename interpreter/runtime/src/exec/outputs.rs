@@ -4,7 +4,7 @@ use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{Forward, ForwardOutput, Graph, ValueId};
 use tch::{Device, Kind, Tensor};
 
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 use crate::fault::Result;
 use crate::model::{LivePass, Model, Packed, RouterStats, ScalarPass, States, Values};
 use crate::value::{Shapes, Value, storage};
@@ -132,7 +132,7 @@ pub fn has_output_per_response(forward: &Forward) -> bool {
 }
 
 /// Runs the pass, keeping nothing for a gradient.
-pub fn score(model: &Model, rows: &Rows, forward: &Forward) -> Numbers {
+pub fn score(model: &Model, rows: &TokenBatch, forward: &Forward) -> Numbers {
     match Head::of(forward) {
         Head::Language { entropy } if distribution(forward).is_some() => {
             let (scores, states) = model.score_with_states(rows, forward.temperature, entropy);
@@ -147,7 +147,7 @@ pub fn score(model: &Model, rows: &Rows, forward: &Forward) -> Numbers {
 }
 
 /// Counts where the tokens of the pass go among experts.
-pub fn count(model: &Model, rows: &Rows, forward: &Forward, router_stats: &mut RouterStats) {
+pub fn count(model: &Model, rows: &TokenBatch, forward: &Forward, router_stats: &mut RouterStats) {
     match Head::of(forward) {
         Head::Language { .. } => model.count(rows, Packed::rows, router_stats),
         Head::Scalar(states) => model.count(
@@ -169,7 +169,7 @@ pub enum Live {
 
 impl Live {
     /// Runs the pass. For `repeated`, see [`Packed::repeated`].
-    pub fn forward(model: &Model, rows: &Rows, repeated: usize, forward: &Forward) -> Live {
+    pub fn forward(model: &Model, rows: &TokenBatch, repeated: usize, forward: &Forward) -> Live {
         let _range = nvtx::range("forward pass");
         let marked = |packed| Packed { repeated, ..packed };
         match Head::of(forward) {
@@ -294,7 +294,7 @@ pub struct Places {
 
 impl Places {
     /// Those of some responses among all of `rows`.
-    pub fn of(rows: &Rows, responses: impl Iterator<Item = usize>) -> Result<Places> {
+    pub fn of(rows: &TokenBatch, responses: impl Iterator<Item = usize>) -> Result<Places> {
         Places::among(rows.responses.iter().map(Vec::len), responses)
     }
 

@@ -15,7 +15,7 @@ use tch::Tensor;
 use super::drift::OwnSamples;
 use super::outputs::Places;
 use super::rewards::{Ahead, Remarks};
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 use crate::data;
 use crate::episode::Episode;
 use crate::expr::{self, Env};
@@ -59,7 +59,7 @@ pub struct Drawn {
     /// Which one.
     pub rollout: RolloutId,
     /// Prompts and responses.
-    pub rows: Rows,
+    pub rows: TokenBatch,
     /// Log-probability of each token as sampled, f32 `[tokens]`; zeros for texts of the data.
     pub logp: Tensor,
     /// Ended by EOS or a stop string, one a response.
@@ -210,7 +210,12 @@ impl Drawn {
         self.with_rows(rollout, rows, responses)
     }
 
-    fn with_rows(&self, rollout: RolloutId, rows: Rows, responses: &[usize]) -> Result<Drawn> {
+    fn with_rows(
+        &self,
+        rollout: RolloutId,
+        rows: TokenBatch,
+        responses: &[usize],
+    ) -> Result<Drawn> {
         let places = Places::of(&self.rows, responses.iter().copied())?;
         Ok(Drawn {
             rollout,

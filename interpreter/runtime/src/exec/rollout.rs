@@ -25,7 +25,7 @@ use super::transfer::responses;
 use crate::episode::{Episode, Play, Setup, Shared, broadcast};
 use crate::expr;
 use crate::fault::{Fault, Result};
-use crate::generate::{self, CacheSize, Ending, Partner, Request, SampleKey};
+use crate::generate::{self, CacheSize, Ending, Environment, Request, SampleKey};
 use crate::model::ProcessGroups;
 use crate::sizes::SIZES;
 use crate::value::{Data, Value, align};
@@ -243,7 +243,7 @@ impl Context<'_> {
         let joined =
             joined.or_else(|| (here.is_shared() && engine.is_none()).then(|| here.gathered()));
         let weights = joined.as_ref().unwrap_or(here);
-        let mut partner = None;
+        let mut environment = None;
         if let Some((with, mut starts)) = with.as_ref().zip(starts).filter(|_| !is_idle) {
             let setup = Setup {
                 starts: starts.drain(own).collect(),
@@ -254,7 +254,7 @@ impl Context<'_> {
             };
             let is_first = groups.tensor.place() == 0 && groups.stages.place() == 0;
             let env = self.environments.get_mut(&with.env).filter(|_| is_first);
-            partner = Some(Shared {
+            environment = Some(Shared {
                 play: env.map(|env| Play::new(env, setup)).transpose()?,
                 groups: &groups,
                 seats: graph.rewards[with.env.0 as usize].workers,
@@ -262,14 +262,16 @@ impl Context<'_> {
         }
         let generated = match (
             engine,
-            partner.as_mut().map(|partner| partner as &mut dyn Partner),
+            environment
+                .as_mut()
+                .map(|environment| environment as &mut dyn Environment),
         ) {
             (None, None) => generate::generate(weights, ending, &request, &mut poll)?,
-            (None, Some(partner)) => {
-                generate::converse(weights, ending, &request, partner, &mut poll)?
+            (None, Some(environment)) => {
+                generate::converse(weights, ending, &request, environment, &mut poll)?
             }
             (Some(_), _) if is_idle || prompts.is_empty() => generate::Generated::default(),
-            (Some(engine), partner) => {
+            (Some(engine), environment) => {
                 let version = engines::version(self.job, node, (model, stale), iteration);
                 let served = Served::among(
                     &mut self.engines,
@@ -283,10 +285,13 @@ impl Context<'_> {
                     &version,
                     export::Source::of(self.job, model, &tokens),
                 )?;
-                served.generate(weights, ending, &request, partner, &mut poll)?
+                served.generate(weights, ending, &request, environment, &mut poll)?
             }
         };
-        let (episodes, warnings) = partner.map(Shared::finish).transpose()?.unwrap_or_default();
+        let (episodes, warnings) = environment
+            .map(Shared::finish)
+            .transpose()?
+            .unwrap_or_default();
         let mut drawn = vec![(generated, episodes)];
         if engine.is_some() {
             drawn = broadcast(&*mesh.all, drawn)?;
@@ -367,9 +372,13 @@ impl Context<'_> {
             .help("lower the limit of the response axis, or leave out longer prompts"));
         }
         let prompts = rows.prompts.iter().flat_map(|p| p.iter());
-        let told = rows.told.iter().flatten().flat_map(|told| &told.tokens);
+        let env_tokens = rows
+            .env_tokens
+            .iter()
+            .flatten()
+            .flat_map(|env_tokens| &env_tokens.tokens);
         let largest = prompts
-            .chain(told)
+            .chain(env_tokens)
             .chain(rows.responses.iter().flatten())
             .max();
         if let Some(token) = largest.filter(|t| **t as usize >= config.vocab) {

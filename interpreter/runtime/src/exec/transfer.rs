@@ -15,7 +15,7 @@ use super::outputs;
 use super::pass::{Drawn, Pass, missing};
 use super::rewards::Remarks;
 use super::rollout::Prompts;
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 use crate::episode::{End, Episode, packed, unpacked};
 use crate::expr::Distributions;
 use crate::fault::{Fault, Result};
@@ -266,15 +266,15 @@ impl Drawn {
         }
         let episodes: Vec<Episode> = unpacked(episodes)?;
         let all: Vec<usize> = (0..responses.len()).collect();
-        let told = episodes
+        let env_tokens = episodes
             .iter()
-            .map(|episode| episode.told.clone())
+            .map(|episode| episode.env_tokens.clone())
             .collect();
-        let mut rows = Rows {
+        let mut rows = TokenBatch {
             prompts,
             group,
             responses,
-            told,
+            env_tokens,
         };
         if !episodes.is_empty() {
             // Each has its own prompt, which is shared again where a group's are alike.
@@ -282,15 +282,19 @@ impl Drawn {
                 .iter()
                 .map(|episode| episode.prompt.as_slice().into())
                 .collect();
-            rows = Rows {
+            rows = TokenBatch {
                 prompts,
                 group: 1,
                 ..rows
             }
             .select_responses(&all, group);
         }
-        let last_turn =
-            |r: usize| &rows.responses[r][rows.told(r).last().map_or(0, |told| told.before)..];
+        let last_turn = |r: usize| {
+            &rows.responses[r][rows
+                .env_tokens(r)
+                .last()
+                .map_or(0, |env_tokens| env_tokens.before)..]
+        };
         let is_finished = |r: usize| {
             episodes
                 .get(r)

@@ -15,7 +15,7 @@ use rlhf_kernels::sample::SampleError;
 
 use super::backend::{Backend, Next, Step};
 use super::draws::{Drawn, tell, told};
-use super::partner::{Heard, Pace, Partner, Spoken};
+use super::environment::{EngineLoad, Environment, Observation, Turn};
 use super::pool::{Candidate, PagePool};
 use super::{Cached, Ending, Generated, Progress, Request, data_row};
 use crate::fault::{Fault, Result};
@@ -38,7 +38,7 @@ pub(super) struct Call<'a> {
 pub(super) struct Engine<'a, 'p> {
     call: Call<'a>,
     backend: &'a mut dyn Backend,
-    partner: Option<&'p mut dyn Partner>,
+    environment: Option<&'p mut dyn Environment>,
     sequences: Vec<Sequence>,
     groups: Vec<Group>,
     prompts: Vec<Prompt>,
@@ -107,14 +107,14 @@ impl<'a, 'p> Engine<'a, 'p> {
     pub(super) fn new(
         call: Call<'a>,
         backend: &'a mut dyn Backend,
-        partner: Option<&'p mut dyn Partner>,
+        environment: Option<&'p mut dyn Environment>,
     ) -> Self {
         let request = call.request;
         let rows = request.prompts.len() * request.group;
         Engine {
             call,
             backend,
-            partner,
+            environment,
             sequences: vec![Sequence::default(); rows],
             groups: vec![Group::default(); request.prompts.len()],
             prompts: vec![],
@@ -177,12 +177,15 @@ impl<'a, 'p> Engine<'a, 'p> {
     /// Lets responses enter until as many are open as may be.
     fn open_responses(&mut self) {
         let request = self.call.request;
-        let seats = self.partner.as_ref().and_then(|partner| partner.seats());
+        let seats = self
+            .environment
+            .as_ref()
+            .and_then(|environment| environment.max_episodes());
         let seats = seats.unwrap_or(request.at_a_time());
         while self.entered < self.progress.rows && self.open() < seats {
             let s = self.entered;
-            match &mut self.partner {
-                Some(partner) => partner.begin(s),
+            match &mut self.environment {
+                Some(environment) => environment.reset(s),
                 None => self.enter(s, request.prompts[s / request.group].clone()),
             }
             self.entered += 1;
@@ -293,16 +296,20 @@ impl<'a, 'p> Engine<'a, 'p> {
     }
 
     fn listen(&mut self) -> Result<()> {
-        let Some(partner) = &mut self.partner else {
+        let Some(environment) = &mut self.environment else {
             return Ok(());
         };
         let is_idle = (self.ready.is_empty() || self.is_stalled)
             && self.entering.is_empty()
             && self.underway.is_empty();
-        for (s, heard) in partner.heard(if is_idle { Pace::Idle } else { Pace::Busy })? {
+        for (s, heard) in environment.observations(if is_idle {
+            EngineLoad::Idle
+        } else {
+            EngineLoad::Busy
+        })? {
             match heard {
-                Heard::Prompt(tokens) => self.enter(s, tokens.into()),
-                Heard::Reply(tokens) => {
+                Observation::Prompt(tokens) => self.enter(s, tokens.into()),
+                Observation::Reply(tokens) => {
                     let sequence = &mut self.sequences[s];
                     self.replied += tokens.len();
                     sequence.context.extend(tokens);
@@ -313,7 +320,7 @@ impl<'a, 'p> Engine<'a, 'p> {
                         self.waiting.insert(s);
                     }
                 }
-                Heard::Over => self.end(s),
+                Observation::Over => self.end(s),
             }
         }
         self.admit();
@@ -520,13 +527,13 @@ impl<'a, 'p> Engine<'a, 'p> {
 
     fn end_turn(&mut self, s: usize) {
         let room = (self.left(s) > 0).then(|| self.free_positions(s) - 1);
-        let Some(partner) = &mut self.partner else {
+        let Some(environment) = &mut self.environment else {
             return self.end(s);
         };
         let sequence = &self.sequences[s];
-        partner.answer(
+        environment.step(
             s,
-            Spoken {
+            Turn {
                 tokens: &sequence.tokens[sequence.turn..],
                 finished: sequence.finished,
                 room,

@@ -6,7 +6,9 @@ use std::time::Duration;
 use rlhf_inputs::engine::{Ask, Server, Written};
 use rlhf_kernels::philox;
 
-use super::{Ending, Generated, Heard, Pace, Partner, Progress, Request, Spoken, check};
+use super::{
+    Ending, EngineLoad, Environment, Generated, Observation, Progress, Request, Turn, check,
+};
 use crate::fault::Result;
 use crate::model::Model;
 
@@ -40,7 +42,7 @@ impl External<'_> {
     /// What [`super::generate`] gives, or with a partner [`super::converse`].
     pub fn generate(
         &self,
-        mut partner: Option<&mut dyn Partner>,
+        mut environment: Option<&mut dyn Environment>,
         poll: &mut dyn FnMut(Progress) -> bool,
     ) -> Result<Generated> {
         let request = self.request;
@@ -50,9 +52,9 @@ impl External<'_> {
             ..Progress::default()
         };
         let mut sequences = vec![Sequence::default(); progress.rows];
-        let seats = partner
+        let seats = environment
             .as_ref()
-            .and_then(|partner| partner.seats())
+            .and_then(|environment| environment.max_episodes())
             .unwrap_or(usize::MAX)
             .min(request.max_rows);
         let (answers, arrived) = channel();
@@ -60,30 +62,30 @@ impl External<'_> {
         while progress.done < progress.rows && poll(progress) {
             let mut news = vec![];
             while entered < progress.rows.min(progress.done + seats) {
-                match &mut partner {
-                    Some(partner) => partner.begin(entered),
+                match &mut environment {
+                    Some(environment) => environment.reset(entered),
                     None => news.push((
                         entered,
-                        Heard::Prompt(request.prompts[entered / request.group].to_vec()),
+                        Observation::Prompt(request.prompts[entered / request.group].to_vec()),
                     )),
                 }
                 entered += 1;
             }
-            if let Some(partner) = &mut partner {
-                news.extend(partner.heard(if underway == 0 {
-                    Pace::Idle
+            if let Some(environment) = &mut environment {
+                news.extend(environment.observations(if underway == 0 {
+                    EngineLoad::Idle
                 } else {
-                    Pace::Busy
+                    EngineLoad::Busy
                 })?);
             }
             for (s, heard) in news {
                 match heard {
-                    Heard::Prompt(tokens) | Heard::Reply(tokens) => {
+                    Observation::Prompt(tokens) | Observation::Reply(tokens) => {
                         sequences[s].context.extend(tokens);
                         self.send(s, &sequences[s], &answers);
                         underway += 1;
                     }
-                    Heard::Over => progress.done += 1,
+                    Observation::Over => progress.done += 1,
                 }
             }
             let first = (underway > 0)
@@ -95,10 +97,10 @@ impl External<'_> {
                 self.extend(sequence, written?)?;
                 progress.tokens += sequence.tokens.len() - turn;
                 let room = (self.left(sequence) > 0).then(|| self.free_positions(sequence) - 1);
-                match &mut partner {
-                    Some(partner) => partner.answer(
+                match &mut environment {
+                    Some(environment) => environment.step(
                         s,
-                        Spoken {
+                        Turn {
                             tokens: &sequence.tokens[turn..],
                             finished: sequence.finished,
                             room,

@@ -9,12 +9,12 @@ mod decoder;
 mod draws;
 mod ends;
 mod engine;
+mod environment;
 mod external;
 mod feed_forward;
 mod gpu;
 mod mixer;
 mod network;
-mod partner;
 mod pool;
 mod uncached;
 mod weights;
@@ -33,8 +33,8 @@ use crate::model::{Dtype, Model};
 use crate::sizes::SIZES;
 use decoder::Decoder;
 use engine::{Call, Engine};
+pub use environment::{EngineLoad, Environment, Observation, Turn};
 pub use external::External;
-pub use partner::{Heard, Pace, Partner, Spoken};
 use uncached::Uncached;
 
 /// How responses are drawn and when they end.
@@ -261,17 +261,17 @@ pub fn converse(
     model: &Model,
     ending: Ending,
     request: &Request,
-    partner: &mut dyn Partner,
+    environment: &mut dyn Environment,
     poll: &mut dyn FnMut(Progress) -> bool,
 ) -> Result<Generated> {
-    decode(model, ending, request, Some(partner), poll, &|_| {})
+    decode(model, ending, request, Some(environment), poll, &|_| {})
 }
 
 fn decode(
     model: &Model,
     ending: Ending,
     request: &Request,
-    partner: Option<&mut dyn Partner>,
+    environment: Option<&mut dyn Environment>,
     poll: &mut dyn FnMut(Progress) -> bool,
     grown: &dyn Fn(&[u32]),
 ) -> Result<Generated> {
@@ -286,7 +286,7 @@ fn decode(
     } else {
         kv_cache::SMALLEST_PAGE
     });
-    let turns = partner
+    let turns = environment
         .as_ref()
         .map_or(gpu::Turns::One, |_| gpu::Turns::Several);
     let most = (SIZES.cached_sequences * (request.longest_prompt() + limit + 1) as f64) as usize;
@@ -312,13 +312,13 @@ fn decode(
         grown,
     };
     if is_uncached {
-        return Engine::new(call, &mut Uncached::new(model, request), partner).run(poll);
+        return Engine::new(call, &mut Uncached::new(model, request), environment).run(poll);
     }
     if !on_gpu {
-        return Engine::new(call, &mut Decoder::new(model, request)?, partner).run(poll);
+        return Engine::new(call, &mut Decoder::new(model, request)?, environment).run(poll);
     }
     let mut decoder = gpu::Decoder::new(model, request, page, turns)?;
-    let generated = Engine::new(call, &mut decoder, partner).run(poll)?;
+    let generated = Engine::new(call, &mut decoder, environment).run(poll)?;
     decoder.keep_recordings()?;
     Ok(generated)
 }

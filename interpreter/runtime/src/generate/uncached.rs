@@ -13,7 +13,7 @@ use tch::{Kind, Tensor};
 use super::Request;
 use super::backend::{Backend, Limits, Next, Step, on_host};
 use super::draws::Drawn;
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 use crate::fault::Result;
 use crate::model::{Model, unwind_if_lost};
 
@@ -35,7 +35,7 @@ impl<'a> Uncached<'a> {
 
     /// The `line` of a draw is the sequence that it follows.
     fn draw(&self, sequences: Vec<Arc<[u32]>>, draws: &[Next]) -> Result<Vec<Drawn>> {
-        let Some(logits) = self.model.next_logits(&Rows::unanswered(sequences)) else {
+        let Some(logits) = self.model.next_logits(&TokenBatch::unanswered(sequences)) else {
             return Ok(vec![]);
         };
         let vocabulary = logits.size()[1] as usize;
@@ -105,7 +105,7 @@ impl Backend for Uncached<'_> {
 impl Model {
     /// Logits of the token after each sequence, `[rows, vocabulary]`, on every rank of the last stage; none on
     /// the others.
-    fn next_logits(&self, rows: &Rows) -> Option<Tensor> {
+    fn next_logits(&self, rows: &TokenBatch) -> Option<Tensor> {
         Some(self.whole_logits(self.last_logits(rows)?))
     }
 

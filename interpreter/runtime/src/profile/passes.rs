@@ -8,7 +8,7 @@ use tch::{Kind, Tensor};
 
 use super::timing::Turns;
 use super::{FEW, MORE, Subject, layer};
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 use crate::fault::Result;
 use crate::model::{AdamW, HeadKind, LivePass, Model, ScalarPass, States};
 
@@ -60,18 +60,18 @@ pub fn measure(subject: &Subject, turns: &Turns) -> Result<Vec<Point>> {
 }
 
 /// Prompts with responses, in all about so many tokens.
-fn rows(tokens: usize) -> (Batch, Rows) {
+fn rows(tokens: usize) -> (Batch, TokenBatch) {
     let prompts = tokens.div_ceil(TREE);
     let part = (tokens / prompts / (GROUP + 1)).max(2);
     // No two begin alike, so every token is computed.
     let ids = |seed: usize| (0..part).map(move |i| ((seed + 3 * i) % 11) as u32);
-    let rows = Rows {
+    let rows = TokenBatch {
         prompts: (0..prompts)
             .map(|p| ids(p).collect::<Arc<[u32]>>())
             .collect(),
         group: GROUP,
         responses: (0..prompts * GROUP).map(|r| ids(r).collect()).collect(),
-        told: vec![],
+        env_tokens: vec![],
     };
     let batch = Batch {
         prompts: prompts as f64,
@@ -83,7 +83,7 @@ fn rows(tokens: usize) -> (Batch, Rows) {
 }
 
 /// Seconds of a pass of a scalar model, and those that its gradient adds.
-fn body(model: &mut Model, rows: &Rows, turns: &Turns) -> Result<[f64; 2]> {
+fn body(model: &mut Model, rows: &TokenBatch, turns: &Turns) -> Result<[f64; 2]> {
     turns.least(|| {
         let (_, scoring) = turns.clock.time(|| model.values(rows, States::Before));
         let (_, training) = turns.clock.time(|| {
@@ -97,7 +97,7 @@ fn body(model: &mut Model, rows: &Rows, turns: &Turns) -> Result<[f64; 2]> {
 }
 
 /// The same of a language model.
-fn head(model: &mut Model, rows: &Rows, turns: &Turns) -> Result<[f64; 2]> {
+fn head(model: &mut Model, rows: &TokenBatch, turns: &Turns) -> Result<[f64; 2]> {
     turns.least(|| {
         let (_, scoring) = turns.clock.time(|| model.score(rows, 1.0, false));
         let (_, training) = turns.clock.time(|| {

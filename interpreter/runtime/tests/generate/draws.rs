@@ -1,7 +1,7 @@
 //! What is sampled, its log-probabilities, and what they may depend on.
 
 use super::*;
-use rlhf_runtime::batch::Rows;
+use rlhf_runtime::batch::TokenBatch;
 use tch::Kind;
 
 fn flat(x: &tch::Tensor) -> Result<Vec<f32>, tch::TchError> {
@@ -51,11 +51,11 @@ fn sampled_and_scored(
         ..Sampling::default()
     };
     let generated = run(model, &prompts, 4, &sampling)?;
-    let rows = Rows {
+    let rows = TokenBatch {
         prompts,
         group: 4,
         responses: generated.responses,
-        told: vec![],
+        env_tokens: vec![],
     };
     let scored = flat(&scorer.score(&rows, 0.7, false).logp)?;
     assert_eq!(scored.len(), generated.logp.len());

@@ -1,8 +1,10 @@
 //! Responses that come and go: whenever a partner answers, the tokens are those that scoring finds likely.
 
 use rlhf_kernels::attention::PAGE;
-use rlhf_runtime::batch::{Rows, Told};
-use rlhf_runtime::generate::{CacheSize, Heard, Pace, Partner, Progress, Spoken, converse};
+use rlhf_runtime::batch::{EnvTokens, TokenBatch};
+use rlhf_runtime::generate::{
+    CacheSize, EngineLoad, Environment, Observation, Progress, Turn, converse,
+};
 
 use super::*;
 
@@ -17,36 +19,39 @@ const ENDING: Ending = Ending {
 struct Echo {
     prompts: Vec<Arc<[u32]>>,
     slowest: usize,
-    coming: Vec<(usize, usize, Heard)>,
-    told: Vec<Vec<Told>>,
+    coming: Vec<(usize, usize, Observation)>,
+    env_tokens: Vec<Vec<EnvTokens>>,
 }
 
-impl Partner for Echo {
-    fn seats(&self) -> Option<usize> {
+impl Environment for Echo {
+    fn max_episodes(&self) -> Option<usize> {
         (self.slowest > 1).then_some(5)
     }
 
-    fn begin(&mut self, r: usize) {
+    fn reset(&mut self, r: usize) {
         self.coming.push((
             r * 7 % self.slowest,
             r,
-            Heard::Prompt(self.prompts[r / GROUP].to_vec()),
+            Observation::Prompt(self.prompts[r / GROUP].to_vec()),
         ));
     }
 
-    fn answer(&mut self, r: usize, turn: Spoken) {
+    fn step(&mut self, r: usize, turn: Turn) {
         let tokens: Vec<u32> = (0..turn.tokens[0] % 37).collect();
-        let mut heard = Heard::Over;
-        if self.told[r].len() < 2 && turn.room >= Some(tokens.len()) {
-            let before = self.told[r].last().map_or(0, |told| told.before) + turn.tokens.len();
-            heard = Heard::Reply(tokens.clone());
-            self.told[r].push(Told { before, tokens });
+        let mut heard = Observation::Over;
+        if self.env_tokens[r].len() < 2 && turn.room >= Some(tokens.len()) {
+            let before = self.env_tokens[r]
+                .last()
+                .map_or(0, |env_tokens| env_tokens.before)
+                + turn.tokens.len();
+            heard = Observation::Reply(tokens.clone());
+            self.env_tokens[r].push(EnvTokens { before, tokens });
         }
         self.coming
             .push(((r + turn.tokens.len()) % self.slowest, r, heard));
     }
 
-    fn heard(&mut self, _: Pace) -> Result<Vec<(usize, Heard)>, Fault> {
+    fn observations(&mut self, _: EngineLoad) -> Result<Vec<(usize, Observation)>, Fault> {
         let due = self.coming.extract_if(.., |(looks, ..)| *looks == 0);
         let due = due.map(|(_, r, heard)| (r, heard)).collect();
         self.coming.iter_mut().for_each(|(looks, ..)| *looks -= 1);
@@ -62,7 +67,7 @@ fn within_pages(now: Progress) -> bool {
     true
 }
 
-fn play(model: &Model, max_rows: usize, slowest: usize) -> Result<(Rows, Vec<f32>), Fault> {
+fn play(model: &Model, max_rows: usize, slowest: usize) -> Result<(TokenBatch, Vec<f32>), Fault> {
     play_within(model, max_rows, slowest, usize::MAX)
 }
 
@@ -72,7 +77,7 @@ fn play_within(
     max_rows: usize,
     slowest: usize,
     tokens: usize,
-) -> Result<(Rows, Vec<f32>), Fault> {
+) -> Result<(TokenBatch, Vec<f32>), Fault> {
     let prompts = prompts(&[&[5, 9, 31], &[17; 33], &[40]]);
     let sampling = &Sampling {
         max_tokens: 30,
@@ -94,17 +99,17 @@ fn play_within(
         prompts: prompts.clone(),
         slowest,
         coming: vec![],
-        told: vec![vec![]; 9],
+        env_tokens: vec![vec![]; 9],
     };
     let Generated {
         responses, logp, ..
     } = converse(model, ENDING, &request, &mut echo, &mut within_pages)?;
     Ok((
-        Rows {
+        TokenBatch {
             prompts,
             group: GROUP,
             responses,
-            told: echo.told,
+            env_tokens: echo.env_tokens,
         },
         logp,
     ))
@@ -123,7 +128,12 @@ fn delays_batch_sizes_and_preemption_change_no_bit_and_scoring_agrees() -> Outco
     ] {
         let model = load(name, Dtype::F32)?;
         let (rows, logp) = play(&model, MAX_ROWS, 1)?;
-        assert!(rows.told.iter().any(|told| told.len() == 2), "{name}");
+        assert!(
+            rows.env_tokens
+                .iter()
+                .any(|env_tokens| env_tokens.len() == 2),
+            "{name}"
+        );
         for (max_rows, slowest) in [(3, 1), (3, 9), (6, 4)] {
             assert_eq!(
                 play(&model, max_rows, slowest)?,

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use rlhf_runtime::batch::Rows;
+use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::model::{Checkpoint, Config, Dtype, LivePass, Model, parameter_count};
 use tch::{Kind, Tensor};
 
@@ -49,11 +49,11 @@ fn long_prompts_and_responses_are_packed_as_plain_sequences() -> Outcome {
     };
     for &name in FAMILIES {
         let f = fixture(name)?;
-        let rows = Rows {
+        let rows = TokenBatch {
             prompts: vec![ids(1, 30).into(), ids(2, 3).into()],
             group: 2,
             responses: vec![ids(3, 20), ids(4, 2), ids(5, 1), ids(6, 33)],
-            told: vec![],
+            env_tokens: vec![],
         };
         let scored = f.model.score(&rows, 1.0, false).logp;
         let mut from = 0;
@@ -83,11 +83,11 @@ fn the_load_balancing_loss_and_its_gradient_equal_transformers() -> Outcome {
         let routing = f.model.config.routing.as_mut().ok_or("has experts")?;
         routing.balance = 0.5;
         let (first, rest) = f.sequence.split_first().ok_or("a sequence")?;
-        let rows = Rows {
+        let rows = TokenBatch {
             prompts: vec![vec![*first].into()],
             group: 1,
             responses: vec![rest.to_vec()],
-            told: vec![],
+            env_tokens: vec![],
         };
         let live = LivePass::forward(&f.model, &rows, 1.0, false);
         let balance = live

@@ -15,7 +15,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use family_fixtures::FAMILIES;
-use rlhf_runtime::batch::Rows;
+use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::model::{Dtype, Model};
 use tch::{Kind, Tensor};
 
@@ -40,14 +40,14 @@ fn folder(name: &str) -> PathBuf {
 struct Fixture {
     model: Model,
     sequence: Vec<u32>,
-    rows: Rows,
+    rows: TokenBatch,
     expected: HashMap<String, Tensor>,
 }
 
 /// What a fixture holds beside its checkpoint.
 struct Expected {
     sequence: Vec<u32>,
-    rows: Rows,
+    rows: TokenBatch,
     tensors: HashMap<String, Tensor>,
 }
 
@@ -56,11 +56,11 @@ fn expected(name: &str) -> Result<Expected, Box<dyn std::error::Error>> {
     let json: serde_json::Value =
         serde_json::from_str(&std::fs::read_to_string(dir.join("rows.json"))?)?;
     let prompts: Vec<Vec<u32>> = serde_json::from_value(json["prompts"].clone())?;
-    let rows = Rows {
+    let rows = TokenBatch {
         prompts: prompts.into_iter().map(Arc::from).collect(),
         group: serde_json::from_value(json["group"].clone())?,
         responses: serde_json::from_value(json["responses"].clone())?,
-        told: vec![],
+        env_tokens: vec![],
     };
     let tensors = Tensor::read_safetensors(dir.join("expected.safetensors"))?;
     Ok(Expected {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use rlhf_runtime::batch::Rows;
+use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::model::{Dtype, LivePass, Model, Packed, RouterStats};
 use tch::{Kind, Tensor};
 
@@ -18,9 +18,9 @@ fn tokens(seed: u32, len: usize) -> Vec<u32> {
     (0..len).map(|_| next()).collect()
 }
 
-fn rows(prompts: &[usize], group: usize, responses: &[usize]) -> Rows {
+fn rows(prompts: &[usize], group: usize, responses: &[usize]) -> TokenBatch {
     let seeded = |(i, &len): (usize, &usize)| tokens(i as u32, len);
-    Rows {
+    TokenBatch {
         prompts: prompts
             .iter()
             .enumerate()
@@ -30,12 +30,12 @@ fn rows(prompts: &[usize], group: usize, responses: &[usize]) -> Rows {
         responses: (responses.iter().enumerate())
             .map(|(i, &len)| tokens(100 + i as u32, len))
             .collect(),
-        told: vec![],
+        env_tokens: vec![],
     }
 }
 
 /// Log-probabilities by running each sequence alone and whole.
-fn plain(model: &Model, rows: &Rows) -> Tensor {
+fn plain(model: &Model, rows: &TokenBatch) -> Tensor {
     let mut parts = vec![Tensor::empty([0], (Kind::Float, tch::Device::Cpu))];
     for (i, response) in rows
         .responses
@@ -166,11 +166,11 @@ fn sequences_that_begin_alike_score_and_train_as_they_do_alone() -> Outcome {
             .map(|t| t % 2)
             .collect()
     };
-    let rows = Rows {
+    let rows = TokenBatch {
         prompts: (0..9).map(|p| binary(p).into()).collect(),
         group: 6,
         responses: (0..54).map(binary).collect(),
-        told: vec![],
+        env_tokens: vec![],
     };
     // Half of the tokens have no slope, and some responses none at all.
     let (slopes, offsets) = (

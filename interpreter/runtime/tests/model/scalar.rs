@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use rlhf_runtime::batch::Rows;
+use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::model::{Dtype, HeadKind, Model, ScalarPass, States, Values, WeightInit};
 use tch::{Kind, Tensor};
 
@@ -97,22 +97,22 @@ fn long_rows_score_as_plain_sequences() -> Outcome {
     // Longer than one block of queries, and than the keys whose probabilities are kept.
     let model = scalar(&folder("llama-tied-gqa"))?;
     let ids = |seed: u32, len: u32| -> Vec<u32> { (0..len).map(|i| (i * 7 + seed) % 48).collect() };
-    let rows = Rows {
+    let rows = TokenBatch {
         prompts: vec![Arc::from(ids(1, 20)), Arc::from(ids(2, 3))],
         group: 2,
         responses: vec![ids(3, 200), ids(4, 1), ids(5, 90), ids(6, 2)],
-        told: vec![],
+        env_tokens: vec![],
     };
     let found = model.values(&rows, States::All);
     let offsets = rows.offsets();
     for (r, response) in rows.responses.iter().enumerate() {
         let prompt = &rows.prompts[r / 2];
         for t in 0..=response.len() {
-            let alone = Rows {
+            let alone = TokenBatch {
                 prompts: vec![Arc::from([prompt, &response[..t]].concat())],
                 group: 1,
                 responses: vec![vec![]],
-                told: vec![],
+                env_tokens: vec![],
             };
             let plain = model.values(&alone, States::After).after.double_value(&[0]);
             let packed = if t < response.len() {
@@ -131,11 +131,11 @@ fn long_rows_score_as_plain_sequences() -> Outcome {
 #[test]
 fn rows_without_a_token_have_a_score_and_no_value() -> Outcome {
     let mut model = scalar(&folder("llama-classifier"))?;
-    let rows = Rows {
+    let rows = TokenBatch {
         prompts: vec![Arc::from([5, 6]), Arc::from([7])],
         group: 1,
         responses: vec![vec![], vec![]],
-        told: vec![],
+        env_tokens: vec![],
     };
     let before = ScalarPass::forward(&model, &rows, States::Before);
     assert_eq!(before.values().before.size(), [0]);

@@ -9,7 +9,7 @@ use tch::Tensor;
 
 use super::network::Network;
 use super::{kernel_fault, room};
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 use crate::fault::Result;
 use crate::generate::mixer::shape;
 use crate::model::{Packed, Sharing};
@@ -20,7 +20,8 @@ impl Network<'_> {
     /// stage.
     pub(super) fn fill(&self, prompts: &[(usize, Arc<[u32]>)]) -> Result<Option<Tensor>> {
         let (model, mut last) = (self.model, vec![]);
-        let rows = Rows::unanswered(prompts.iter().map(|(_, tokens)| tokens.clone()).collect());
+        let rows =
+            TokenBatch::unanswered(prompts.iter().map(|(_, tokens)| tokens.clone()).collect());
         for range in micro_batch::cut(&rows, Budget::tokens(SIZES.gpu_prefill_tokens), 1) {
             let part = rows.select_prompts(range.clone());
             let packed = Packed::whole(&part, Sharing::Prompts).on(model.device());

@@ -5,7 +5,7 @@
 
 use tch::{Device, Tensor};
 
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 use crate::model::Model;
 use crate::model::body::{Body, Tape};
 use crate::model::ops::lm_head::{Head, Scores};
@@ -19,14 +19,14 @@ use crate::sizes::SIZES;
 impl Model {
     /// Log-probability of each response token at `temperature` (0 reads as 1), in the order of the
     /// rows, and the entropy of each distribution if wanted. Keeps nothing for a gradient.
-    pub fn score(&self, rows: &Rows, temperature: f64, want_entropy: bool) -> Scores {
+    pub fn score(&self, rows: &TokenBatch, temperature: f64, want_entropy: bool) -> Scores {
         self.score_with_hidden(rows, temperature, want_entropy).0
     }
 
     /// The same, with the hidden state that predicts each token: see [`LivePass::states`].
     pub fn score_with_states(
         &self,
-        rows: &Rows,
+        rows: &TokenBatch,
         temperature: f64,
         want_entropy: bool,
     ) -> (Scores, Tensor) {
@@ -45,7 +45,7 @@ impl Model {
 
     fn score_with_hidden(
         &self,
-        rows: &Rows,
+        rows: &TokenBatch,
         temperature: f64,
         want_entropy: bool,
     ) -> (Scores, Option<Tensor>) {
@@ -68,8 +68,8 @@ impl Model {
     /// Counts in `router_stats` where the tokens of all rows, packed by `pack`, go among experts.
     pub fn count(
         &self,
-        rows: &Rows,
-        pack: impl Fn(&Rows, Sharing) -> Packed,
+        rows: &TokenBatch,
+        pack: impl Fn(&TokenBatch, Sharing) -> Packed,
         router_stats: &mut RouterStats,
     ) {
         let packed = pack(rows, self.sharing()).on(self.device());
@@ -88,7 +88,7 @@ impl Model {
 
     /// Logits of the token after each sequence, of the tokens that are here, `[rows, tokens]`; none but on the
     /// last stage.
-    pub fn last_logits(&self, rows: &Rows) -> Option<Tensor> {
+    pub fn last_logits(&self, rows: &TokenBatch) -> Option<Tensor> {
         let packed = Packed::whole(rows, self.sharing()).on(self.device());
         let stream = Body::new(self, &packed).forward(self);
         let last = self.shard.is_last();
@@ -268,7 +268,7 @@ pub struct LivePass {
 
 impl LivePass {
     /// Runs the model over the rows. `temperature` 0 reads as 1.
-    pub fn forward(model: &Model, rows: &Rows, temperature: f64, want_entropy: bool) -> Self {
+    pub fn forward(model: &Model, rows: &TokenBatch, temperature: f64, want_entropy: bool) -> Self {
         LivePass::of_packed(
             model,
             Packed::rows(rows, model.sharing()),

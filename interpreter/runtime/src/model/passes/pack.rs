@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use rlhf_kernels::tree_attention::Branch;
 use tch::{Device, Tensor};
 
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 
 /// What sequences have in common.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub struct Packed {
 
 impl Packed {
     /// Packs prompts with their responses. A prompt none of whose responses has a token is left out.
-    pub fn rows(rows: &Rows, sharing: Sharing) -> Packed {
+    pub fn rows(rows: &TokenBatch, sharing: Sharing) -> Packed {
         let mut packing = Packing {
             sharing,
             ..Packing::default()
@@ -66,7 +66,7 @@ impl Packed {
     }
 
     /// Packs prompts with their responses, every token an input, so that each response has a last state.
-    pub fn whole(rows: &Rows, sharing: Sharing) -> Packed {
+    pub fn whole(rows: &TokenBatch, sharing: Sharing) -> Packed {
         let mut packing = Packing {
             sharing,
             ..Packing::default()
@@ -210,11 +210,11 @@ mod tests {
 
     #[test]
     fn a_prompt_is_packed_once_and_predicts_every_first_token() -> Result<(), tch::TchError> {
-        let rows = Rows {
+        let rows = TokenBatch {
             prompts: vec![vec![5, 6].into(), vec![7].into()],
             group: 2,
             responses: vec![vec![1, 2, 3], vec![4], vec![], vec![8, 9]],
-            told: vec![],
+            env_tokens: vec![],
         };
         let packed = Packed::rows(&rows, Sharing::Prompts);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
@@ -230,11 +230,11 @@ mod tests {
 
     #[test]
     fn what_sequences_begin_with_is_packed_once() -> Result<(), tch::TchError> {
-        let rows = Rows {
+        let rows = TokenBatch {
             prompts: vec![vec![5, 6].into(), vec![5, 7].into()],
             group: 2,
             responses: vec![vec![1, 2, 3], vec![1, 4, 3], vec![8, 9], vec![8, 9]],
-            told: vec![],
+            env_tokens: vec![],
         };
         let packed = Packed::rows(&rows, Sharing::Beginnings);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 4, 7, 8]);
@@ -249,11 +249,11 @@ mod tests {
 
     #[test]
     fn whole_rows_have_every_token_and_a_last_line_each() -> Result<(), tch::TchError> {
-        let rows = Rows {
+        let rows = TokenBatch {
             prompts: vec![vec![5, 6].into(), vec![7].into()],
             group: 2,
             responses: vec![vec![1, 2], vec![], vec![], vec![8]],
-            told: vec![],
+            env_tokens: vec![],
         };
         let packed = Packed::whole(&rows, Sharing::Prompts);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
@@ -265,11 +265,11 @@ mod tests {
 
     #[test]
     fn a_prompt_without_response_tokens_is_left_out() {
-        let rows = Rows {
+        let rows = TokenBatch {
             prompts: vec![vec![5, 6].into(), vec![7].into()],
             group: 1,
             responses: vec![vec![], vec![]],
-            told: vec![],
+            env_tokens: vec![],
         };
         assert!(Packed::rows(&rows, Sharing::Prompts).is_empty());
     }

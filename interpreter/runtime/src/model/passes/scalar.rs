@@ -2,7 +2,7 @@
 
 use tch::{Device, Tensor};
 
-use crate::batch::Rows;
+use crate::batch::TokenBatch;
 use crate::model::ops::moe::RouterStats;
 use crate::model::ops::wide;
 use crate::model::passes::language::Trunk;
@@ -32,7 +32,7 @@ pub struct Values {
 
 impl States {
     /// The rows packed so that these states are there.
-    pub fn packed(self, rows: &Rows, sharing: Sharing) -> Packed {
+    pub fn packed(self, rows: &TokenBatch, sharing: Sharing) -> Packed {
         match self {
             States::Before => Packed::rows(rows, sharing),
             States::After | States::All => Packed::whole(rows, sharing),
@@ -66,7 +66,7 @@ impl States {
 impl Model {
     /// Values of the wanted states of each response, in the order of the rows. Keeps nothing for a
     /// gradient.
-    pub fn values(&self, rows: &Rows, states: States) -> Values {
+    pub fn values(&self, rows: &TokenBatch, states: States) -> Values {
         let packed = states.packed(rows, self.sharing()).on(self.device());
         let lines = states.lines(&packed);
         let numbers = self.numbers(self.hidden(&packed, &lines), lines.size()[0]);
@@ -99,12 +99,12 @@ pub struct ScalarPass {
 
 impl ScalarPass {
     /// Runs the model over the rows.
-    pub fn forward(model: &Model, rows: &Rows, states: States) -> Self {
+    pub fn forward(model: &Model, rows: &TokenBatch, states: States) -> Self {
         ScalarPass::of_packed(model, rows, states.packed(rows, model.sharing()), states)
     }
 
     /// Runs the model over rows that [`States::packed`] has packed.
-    pub fn of_packed(model: &Model, rows: &Rows, packed: Packed, states: States) -> Self {
+    pub fn of_packed(model: &Model, rows: &TokenBatch, packed: Packed, states: States) -> Self {
         let packed = packed.on(model.device());
         let lines = states.lines(&packed);
         let trunk = Trunk::forward(model, packed, lines);

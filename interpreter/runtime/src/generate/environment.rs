@@ -1,0 +1,51 @@
+//! The environment of multi-turn rollouts, as a sampler sees it: turns go out as tokens, and observations arrive later.
+
+use serde::{Deserialize, Serialize};
+
+use crate::fault::Result;
+
+/// Answers the turns of a call's responses. Every `reset` and `step` leads to one [`Observation`], in any order. Ranks that
+/// share a model must get the same observations at the same time.
+pub trait Environment {
+    /// Limit on the episodes that are open at a time, if the environment has one.
+    fn max_episodes(&self) -> Option<usize>;
+
+    /// Opens the episode of a response.
+    fn reset(&mut self, response: usize);
+
+    /// Submits a turn of the model, without waiting for the reply.
+    fn step(&mut self, response: usize, turn: Turn);
+
+    /// Takes the observations that have arrived since the last call, by response.
+    fn observations(&mut self, load: EngineLoad) -> Result<Vec<(usize, Observation)>>;
+}
+
+/// One turn of the model.
+#[derive(Clone, Copy, Debug)]
+pub struct Turn<'a> {
+    pub tokens: &'a [u32],
+    /// Whether it ended by an end token or a stop string.
+    pub finished: bool,
+    /// Token limit of the reply; `None` if the response has reached its own limit.
+    pub room: Option<usize>,
+}
+
+/// Whether the sampler has other work while it asks for observations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EngineLoad {
+    /// Responses are being decoded: the environment must not block.
+    Busy,
+    /// Nothing is being decoded: the environment blocks briefly for an observation.
+    Idle,
+}
+
+/// The environment's answer to a `reset` or a `step`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Observation {
+    /// The episode's prompt, which leaves at least one position free.
+    Prompt(Vec<u32>),
+    /// Tokens that the model reads before its next turn.
+    Reply(Vec<u32>),
+    /// The episode has ended.
+    Over,
+}
