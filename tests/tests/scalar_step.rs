@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rlhf_lang::compile::{Request, compile};
-use rlhf_lang::graph::{Graph, Lora, NodeKind, Train};
+use rlhf_lang::graph::{Graph, NodeKind, Train};
 use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::exec::{Drawn, Step, Update, update};
 use rlhf_runtime::expr::Env;
@@ -129,8 +129,7 @@ fn critic() -> Model {
 }
 
 fn adapted() -> Model {
-    let lora = Lora {
-        base: Default::default(),
+    let lora = rlhf_runtime::model::LoraConfig {
         rank: 2,
         alpha: 2.0,
         targets: vec![],

@@ -207,7 +207,7 @@ print(json.dumps(model(torch.tensor([[1, 2, 3, 257]])).logits[0].tolist()))
     };
     let values = model
         .expect("a classifier loads")
-        .values(&rows, rlhf_runtime::model::States::After);
+        .values(&rows, rlhf_runtime::model::ValuedStates::After);
     let ours = values.after.double_value(&[0]);
     assert!((ours - theirs[0]).abs() < 2e-4, "{ours} {theirs:?}");
     scene.write("reward.rlhf", REWARD);

@@ -10,8 +10,10 @@ use std::time::{Duration, Instant};
 
 use rlhf_comm::gloo::{Gloo, Party, meeting_point};
 use rlhf_plan::layout::{Layout, Mesh};
-use rlhf_runtime::generate::{CacheSize, Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
-use rlhf_runtime::model::{Dtype, Model, Part};
+use rlhf_runtime::generate::{
+    CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate,
+};
+use rlhf_runtime::model::{Dtype, Model, ModelPart};
 use tch::Device;
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
@@ -25,7 +27,7 @@ fn main() -> Outcome {
         .get(8)
         .map_or(Ok(Layout::default()), |a| a.parse())?;
     if layout.ranks() == 1 {
-        return measure(&arguments, &Part::whole());
+        return measure(&arguments, &ModelPart::whole());
     }
     if let Ok(place) = std::env::var(RANK) {
         let (rank, meet) = place.split_once('@').ok_or("a rank and an address")?;
@@ -35,7 +37,7 @@ fn main() -> Outcome {
             meet,
             patience: Duration::from_secs(60),
         })?;
-        let part = Part::of(&world, &Mesh { first: 0, layout }, Device::Cpu)?;
+        let part = ModelPart::of(&world, &Mesh { first: 0, layout }, Device::Cpu)?;
         return measure(&arguments, &part.ok_or("a rank of the mesh")?);
     }
     let meet = meeting_point();
@@ -51,7 +53,7 @@ fn main() -> Outcome {
     Ok(())
 }
 
-fn measure(arguments: &[String], part: &Part) -> Outcome {
+fn measure(arguments: &[String], part: &ModelPart) -> Outcome {
     let dir = arguments.get(1).ok_or("which model directory?")?;
     let dtype = match arguments.get(2).map(String::as_str) {
         Some("bf16") => Dtype::Bf16,
@@ -75,7 +77,7 @@ fn measure(arguments: &[String], part: &Part) -> Outcome {
         ignore_eos: true,
         ..Sampling::default()
     };
-    let request = Request {
+    let request = GenerationRequest {
         prompts: &prompts,
         rows: &rows,
         group,
@@ -88,9 +90,9 @@ fn measure(arguments: &[String], part: &Part) -> Outcome {
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
     };
-    let ending = Ending {
+    let ending = TokenizerInfo {
         eos: &[],
-        vacant: &[],
+        padding_ids: &[],
         decode: &|_| String::new(),
     };
     for _ in 0..3 {

@@ -11,8 +11,10 @@ use std::time::Instant;
 use rlhf_plan::job;
 use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::device::{first, settle};
-use rlhf_runtime::generate::{CacheSize, Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
-use rlhf_runtime::model::{AdamW, Dtype, HeadKind, LivePass, Model, Part, WeightInit};
+use rlhf_runtime::generate::{
+    CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate,
+};
+use rlhf_runtime::model::{AdamW, Dtype, HeadKind, LivePass, Model, ModelPart, WeightInit};
 use tch::{Device, Kind, Tensor};
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
@@ -61,9 +63,9 @@ fn main() -> Outcome<()> {
 }
 
 fn load(dir: &Path, dtype: Dtype, device: Device) -> Outcome<Model> {
-    let part = Part {
+    let part = ModelPart {
         device,
-        ..Part::whole()
+        ..ModelPart::whole()
     };
     if dir.join("model.safetensors").is_file() {
         return Ok(Model::load_part(dir, dtype, &part)?);
@@ -99,7 +101,7 @@ fn rows(prompts: usize, prompt: usize, response: usize) -> TokenBatch {
 fn decode(model: &Model, rows: usize, sampling: &Sampling) -> Outcome<(Vec<Vec<u32>>, f64)> {
     let prompts: Vec<Arc<[u32]>> = (0..rows).map(|r| ids(r, 44).into()).collect();
     let numbers: Vec<u64> = (0..rows as u64).collect();
-    let request = Request {
+    let request = GenerationRequest {
         prompts: &prompts,
         rows: &numbers,
         group: 1,
@@ -112,9 +114,9 @@ fn decode(model: &Model, rows: usize, sampling: &Sampling) -> Outcome<(Vec<Vec<u
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
     };
-    let ending = Ending {
+    let ending = TokenizerInfo {
         eos: &[],
-        vacant: &[],
+        padding_ids: &[],
         decode: &|_| String::new(),
     };
     let start = Instant::now();

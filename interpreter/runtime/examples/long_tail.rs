@@ -10,7 +10,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use rlhf_runtime::generate::{CacheSize, Ending, Request, SampleKey, Sampling, generate};
+use rlhf_runtime::generate::{
+    CacheSize, GenerationRequest, SampleKey, Sampling, TokenizerInfo, generate,
+};
 use rlhf_runtime::model::{Dtype, Model};
 
 const PROMPTS: usize = 64;
@@ -37,14 +39,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         stop: vec![stop.clone()],
         ..Sampling::default()
     };
-    let ending = Ending {
+    let ending = TokenizerInfo {
         eos: &[],
-        vacant: &[],
+        padding_ids: &[],
         decode: &|tokens| stop.repeat(usize::from(is_over(tokens))),
     };
     let (mut room, mut unused, mut recomputed) = (0, 0, 0);
     let mut sample = |part: Range<usize>, cache: CacheSize| {
-        let request = Request {
+        let request = GenerationRequest {
             prompts: &prompts[part.clone()],
             rows: &rows[part],
             group: GROUP,
@@ -59,9 +61,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         };
         generate(&model, ending, &request, &mut |now| {
             recomputed = now.recomputed;
-            room = room.max(now.cached.room);
-            unused = unused
-                .max((now.cached.room - now.cached.tokens).div_ceil(now.cached.sequences.max(1)));
+            room = room.max(now.cached.capacity);
+            unused = unused.max(
+                (now.cached.capacity - now.cached.tokens).div_ceil(now.cached.sequences.max(1)),
+            );
             true
         })
     };

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use rlhf_runtime::generate::{CacheSize, Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
+use rlhf_runtime::generate::{
+    CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate,
+};
 use rlhf_runtime::model::{Config, Dtype, Model};
 use serde_json::{Value, json};
 use tch::Device;
@@ -61,7 +63,7 @@ fn step(model: &Model, prompts: usize, group: usize) -> Outcome<f64> {
             .map(|i| ((37 * p + 11 * i) % 256) as u32)
             .collect()
     };
-    let request = Request {
+    let request = GenerationRequest {
         prompts: &(0..prompts).map(prompt).collect::<Vec<Arc<[u32]>>>(),
         rows: &Vec::from_iter(0..prompts as u64),
         group,
@@ -78,9 +80,9 @@ fn step(model: &Model, prompts: usize, group: usize) -> Outcome<f64> {
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
     };
-    let ending = Ending {
+    let ending = TokenizerInfo {
         eos: &[],
-        vacant: &[],
+        padding_ids: &[],
         decode: &|_| String::new(),
     };
     let mut marks = vec![];

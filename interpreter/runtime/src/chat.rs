@@ -11,8 +11,8 @@ use rlhf_plan::job::{ChatJob, Event};
 
 use crate::device;
 use crate::fault::{Fault, Result};
-use crate::generate::{self, CacheSize, Ending, Request, SampleKey, Sampling};
-use crate::model::{Checkpoint, Model, Part};
+use crate::generate::{self, CacheSize, GenerationRequest, SampleKey, Sampling, TokenizerInfo};
+use crate::model::{Checkpoint, Model, ModelPart};
 
 /// Answers every line until there is none left or `stop` is raised. A conversation that cannot be answered gets a diagnostic
 /// and ends nothing.
@@ -29,9 +29,9 @@ pub fn run(
         job.adapter.as_deref().map(Path::new),
     );
     let tokens = Tokens::load(files::text_folder(dir, adapter))?;
-    let part = Part {
+    let part = ModelPart {
         device: device::first(job.device)?,
-        ..Part::whole()
+        ..ModelPart::whole()
     };
     let stored = Checkpoint::open(dir, adapter)?;
     if let Some(lost) = stored.merge_loss(job.dtype.into(), part.base)? {
@@ -48,7 +48,7 @@ pub fn run(
     }
     let chat = Chat {
         job,
-        vacant: tokens.vacant(model.config.vocab),
+        padding_ids: tokens.vacant(model.config.vocab),
         tokens,
         model,
     };
@@ -71,7 +71,7 @@ struct Chat<'a> {
     job: &'a ChatJob,
     tokens: Tokens,
     model: Model,
-    vacant: Vec<u32>,
+    padding_ids: Vec<u32>,
 }
 
 impl Chat<'_> {
@@ -87,7 +87,7 @@ impl Chat<'_> {
             job,
             tokens,
             model,
-            vacant,
+            padding_ids,
         } = self;
         let prompt = match messages.last().filter(|_| !tokens.has_template()) {
             Some(last) => tokens.prompt(Said::Text(&last.text()))?,
@@ -100,7 +100,7 @@ impl Chat<'_> {
             );
             return Err(Fault::new(message).help("`/clear` begins a new one"));
         }
-        let request = Request {
+        let request = GenerationRequest {
             prompts: &[prompt.into()],
             rows: &[0],
             group: 1,
@@ -117,9 +117,9 @@ impl Chat<'_> {
             max_rows: 1,
             cache: CacheSize::UNLIMITED,
         };
-        let ending = Ending {
+        let ending = TokenizerInfo {
             eos: tokens.eos(),
-            vacant,
+            padding_ids,
             decode: &|ids| tokens.decode(ids),
         };
         let sent = RefCell::new(String::new());

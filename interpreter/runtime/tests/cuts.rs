@@ -8,7 +8,7 @@ use rlhf_comm::World;
 use rlhf_comm::gloo::{Gloo, Party, meeting_point};
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_runtime::batch::TokenBatch;
-use rlhf_runtime::model::{AdamW, Dtype, LivePass, Model, Part};
+use rlhf_runtime::model::{AdamW, Dtype, LivePass, Model, ModelPart};
 use tch::{Device, Kind, Tensor};
 
 /// A checkpoint for each way in which families differ where a model is cut.
@@ -66,7 +66,7 @@ fn step(model: &mut Model) -> Step {
     let groups = model.groups.clone();
     let numbers = |t: &Tensor| {
         let all = t.to_kind(Kind::Double);
-        groups.among_rows(&all);
+        groups.sum_over_rows(&all);
         Vec::<f64>::try_from(&all).expect("numbers")
     };
     let mut optimizer = AdamW::new(model, (0.9, 0.99), 1e-8, 0.01);
@@ -124,7 +124,7 @@ fn on_ranks<T: Send + 'static>(
             });
             let world = world.expect("all ranks meet");
             assert_eq!(world.size(), ranks);
-            let part = Part::of(&world, &mesh, Device::Cpu)
+            let part = ModelPart::of(&world, &mesh, Device::Cpu)
                 .expect("groups")
                 .expect("a rank of the mesh");
             let mut model = Model::load_part(&folder(name), dtype, &part).expect("a model");

@@ -20,9 +20,9 @@ use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::device::first;
 use rlhf_runtime::generate::{
-    CacheSize, Ending, Generated, MAX_ROWS, Request, SampleKey, Sampling, generate,
+    CacheSize, Generated, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate,
 };
-use rlhf_runtime::model::{AdamW, Dtype, HeadKind, LivePass, Model, Part, WeightInit};
+use rlhf_runtime::model::{AdamW, Dtype, HeadKind, LivePass, Model, ModelPart, WeightInit};
 use tch::{Device, Kind, Tensor};
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
@@ -62,10 +62,10 @@ fn model(name: &str, dtype: Dtype, device: Device) -> Result<Model, Box<dyn std:
     model_with(name, dtype, on(device), &[])
 }
 
-fn on(device: Device) -> Part {
-    Part {
+fn on(device: Device) -> ModelPart {
+    ModelPart {
         device,
-        ..Part::whole()
+        ..ModelPart::whole()
     }
 }
 
@@ -73,7 +73,7 @@ fn on(device: Device) -> Part {
 fn model_with(
     name: &str,
     dtype: Dtype,
-    part: Part,
+    part: ModelPart,
     changes: &[(&str, u32)],
 ) -> Result<Model, Box<dyn std::error::Error>> {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
@@ -145,7 +145,7 @@ fn calls(layout: Layout, on: job::DeviceType) -> Vec<Vec<Call>> {
             job::DeviceType::Cuda => (Arc::new(Nccl::new(gloo, rank)?), Device::Cuda(rank)),
         };
         let world = Recorded::new(world);
-        let part = Part::of(&world, &Mesh { first: 0, layout }, device)?;
+        let part = ModelPart::of(&world, &Mesh { first: 0, layout }, device)?;
         // In f64: where a GPU has a kernel for the head, ranks with parts of the vocabulary need fewer sums.
         let part = part.ok_or("a rank of the mesh")?;
         let mut model = model_with("qwen2", Dtype::F64, part, &[])?;
@@ -264,7 +264,7 @@ const VACANT: [u32; 4] = [1, 9, 10, 30];
 /// Responses of uneven lengths to two prompts.
 fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime::fault::Fault> {
     let prompts: Vec<Arc<[u32]>> = [5, 1].map(|len| ids(len, len).into()).to_vec();
-    let request = Request {
+    let request = GenerationRequest {
         prompts: &prompts,
         rows: &[4, 9],
         group: 2,
@@ -277,9 +277,9 @@ fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime:
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
     };
-    let ending = Ending {
+    let ending = TokenizerInfo {
         eos: &[2, 7],
-        vacant: &VACANT,
+        padding_ids: &VACANT,
         decode: &|ids| {
             ids.iter()
                 .map(|n| char::from(b'a' + (n % 26) as u8))

@@ -101,7 +101,7 @@ impl Context<'_> {
         ) {
             return Ok(());
         }
-        match self.copies.model(id)?.groups.out_of_step()? {
+        match self.copies.model(id)?.groups.mismatched_group()? {
             Some(ranks) => Err(Fault::mismatch(&format!(
                 "in `{}`, among ranks {ranks:?}",
                 node.name

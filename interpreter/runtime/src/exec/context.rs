@@ -69,7 +69,7 @@ pub struct Context<'a> {
     /// The iteration of each update that was skipped because it was not finite, by model.
     pub skipped: BTreeMap<String, Vec<usize>>,
     /// Of models that have generated, the rows of the head that no token has.
-    pub vacant: HashMap<ModelId, Arc<[u32]>>,
+    pub padding_ids: HashMap<ModelId, Arc<[u32]>>,
     /// The instructions of this rank.
     pub program: RankProgram,
     /// The other ranks.
@@ -209,7 +209,7 @@ impl<'a> Context<'a> {
             scripts: rlhf_inputs::reward::Code::checksums(&job.graph.rewards, job.base.as_ref()),
             weights: BTreeMap::new(),
             stored_rollouts: HashMap::new(),
-            vacant: HashMap::new(),
+            padding_ids: HashMap::new(),
             program,
             world,
             device,

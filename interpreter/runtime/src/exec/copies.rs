@@ -12,7 +12,7 @@ use tch::{Device, Tensor};
 use super::messages::{Messages, Topic};
 use super::reallocation::Route;
 use crate::fault::{Fault, Result};
-use crate::model::{AdamW, AdapterMap, Average, Buffer, Config, Dtype, Model, Part};
+use crate::model::{AdamW, AdapterMap, Buffer, Config, Dtype, Ema, Model, ModelPart};
 use crate::rendezvous::Machines;
 
 /// What this rank has of a copy.
@@ -23,7 +23,7 @@ pub struct Held {
     /// Moments and master weights, where it is trained.
     pub optimizer: Option<AdamW>,
     /// The average behind it, where it follows another model.
-    pub average: Option<Average>,
+    pub average: Option<Ema>,
     /// What calls read until its adapters next follow the trained ones: a state of format 1 has late weights merged.
     pub interim: Option<Model>,
 }
@@ -50,7 +50,7 @@ impl Target {
 pub struct Copies {
     program: RankProgram,
     /// This rank's part of each; none where it is not in the mesh.
-    parts: Vec<Option<Part>>,
+    parts: Vec<Option<ModelPart>>,
     held: Vec<Option<Held>>,
     /// The iteration whose end each copy is from. Every rank knows it of every copy it moves.
     ages: Vec<usize>,
@@ -78,7 +78,7 @@ impl Copies {
         device: Device,
     ) -> Result<Copies> {
         let parts = program.copies.iter();
-        let parts = parts.map(|copy| Part::of(world, &copy.mesh, device));
+        let parts = parts.map(|copy| ModelPart::of(world, &copy.mesh, device));
         let parts = parts.collect::<rlhf_comm::Result<Vec<_>>>()?;
         let models = (0..)
             .map(ModelId)
@@ -121,7 +121,7 @@ impl Copies {
     }
 
     /// This rank's part of a copy; none where it is not in the mesh.
-    pub fn part(&self, id: CopyId) -> Option<&Part> {
+    pub fn part(&self, id: CopyId) -> Option<&ModelPart> {
         self.parts[id.0 as usize].as_ref()
     }
 
@@ -280,7 +280,7 @@ impl Copies {
             return Ok(None);
         }
         let all = (self.program.rank == first)
-            .then(|| Model::blank(config, self.dtype(id), &Part::whole()))
+            .then(|| Model::blank(config, self.dtype(id), &ModelPart::whole()))
             .transpose()?;
         let taken = all.as_ref().map(|all| all.flat().shallow_clone());
         self.carry(
@@ -339,7 +339,7 @@ impl Copies {
                     .and(self.adapted.get(&self.program.copy(from).model));
                 unknown.insert(match adapted {
                     Some((name, lora)) => {
-                        let count = AdapterMap::new(config, lora, name)?.count;
+                        let count = AdapterMap::new(config, &lora.into(), name)?.count;
                         Route::whole(count as u64, source, &target, &self.machines)?
                     }
                     None => Route::new(config, (source, buffer), &target, &self.machines)?,
@@ -408,8 +408,8 @@ impl Held {
         let average = self
             .average
             .as_ref()
-            .and_then(Average::exact)
-            .map(|numbers| (Buffer::Average, numbers));
+            .and_then(Ema::exact)
+            .map(|numbers| (Buffer::Ema, numbers));
         let (buffer, numbers) = master
             .or(average)
             .unwrap_or((Buffer::Weights, self.model.trained()));

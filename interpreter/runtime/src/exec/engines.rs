@@ -11,7 +11,9 @@ use rlhf_plan::job::Job;
 use super::export;
 use crate::batch::TokenBatch;
 use crate::fault::{Fault, Result};
-use crate::generate::{Ending, Environment, External, Generated, Progress, Request};
+use crate::generate::{
+    Environment, External, Generated, GenerationProgress, GenerationRequest, TokenizerInfo,
+};
 use crate::model::Model;
 use crate::value::to_f64s;
 
@@ -145,10 +147,10 @@ impl Served {
     pub(super) fn generate(
         &mut self,
         model: &Model,
-        ending: Ending,
-        request: &Request,
+        ending: TokenizerInfo,
+        request: &GenerationRequest,
         environment: Option<&mut dyn Environment>,
-        poll: &mut dyn FnMut(Progress) -> bool,
+        poll: &mut dyn FnMut(GenerationProgress) -> bool,
     ) -> Result<Generated> {
         let external = External {
             server: &self.server,

@@ -140,7 +140,7 @@ fn gathered(split: &Split, model: &Model, forward: &Forward, parts: &[Numbers]) 
     // Joining copies them, so a pass may still read its own.
     Numbers::joined(parts, model, forward)?.map(|output, numbers| {
         let all = split.among_all(output, numbers)?;
-        model.groups.among_rows(&all);
+        model.groups.sum_over_rows(&all);
         Ok(all)
     })
 }

@@ -11,7 +11,7 @@ use super::context::Context;
 use super::copies::Held;
 use crate::fault::{Fault, Result};
 use crate::model::io::stored_state::StoredState;
-use crate::model::{self, AdamW, Average, Checkpoint, Config, HeadKind, Model, Part, WeightInit};
+use crate::model::{self, AdamW, Checkpoint, Config, Ema, HeadKind, Model, ModelPart, WeightInit};
 
 /// The type of each copy's weights, which every rank knows.
 pub fn dtypes(job: &Job, program: &RankProgram) -> Vec<model::Dtype> {
@@ -47,6 +47,34 @@ impl From<Dtype> for model::Dtype {
         match dtype {
             Dtype::F32 => model::Dtype::F32,
             Dtype::Bf16 => model::Dtype::Bf16,
+        }
+    }
+}
+
+impl From<Base> for model::BaseFormat {
+    fn from(base: Base) -> Self {
+        match base {
+            Base::Full => Self::Full,
+            Base::Nf4 => Self::Nf4,
+        }
+    }
+}
+
+impl From<graph::Moments> for model::MomentFormat {
+    fn from(moments: graph::Moments) -> Self {
+        match moments {
+            graph::Moments::Full => Self::Full,
+            graph::Moments::Bytes => Self::Bytes,
+        }
+    }
+}
+
+impl From<&graph::Lora> for model::LoraConfig {
+    fn from(lora: &graph::Lora) -> Self {
+        Self {
+            rank: lora.rank,
+            alpha: lora.alpha,
+            targets: lora.targets.clone(),
         }
     }
 }
@@ -139,9 +167,15 @@ impl Context<'_> {
             let mut held = Held {
                 optimizer: optim.map(|optim| {
                     let betas = (optim.beta1, optim.beta2);
-                    AdamW::with_moments(&model, betas, optim.eps, optim.weight_decay, optim.moments)
+                    AdamW::with_moments(
+                        &model,
+                        betas,
+                        optim.eps,
+                        optim.weight_decay,
+                        optim.moments.into(),
+                    )
                 }),
-                average: follows.then(|| Average::new(&model)),
+                average: follows.then(|| Ema::new(&model)),
                 interim: None,
                 model,
             };
@@ -212,7 +246,7 @@ impl Context<'_> {
     }
 
     /// Makes a copy from its `base`, if that has come from another copy, else from the copies on this rank or from the checkpoint.
-    fn load(&mut self, id: CopyId, part: &Part, base: Option<Model>) -> Result<Model> {
+    fn load(&mut self, id: CopyId, part: &ModelPart, base: Option<Model>) -> Result<Model> {
         let graph = &self.job.graph;
         let copy = *self.program.copy(id);
         let dtype = self.copies.dtype(id);
@@ -231,7 +265,7 @@ impl Context<'_> {
                 model: &declared.name,
             };
             model
-                .adapt(&self.shape(copy.model), lora, &draws)
+                .adapt(&self.shape(copy.model), &lora.into(), &draws)
                 .map_err(|f| f.at(declared.span))?;
             if let Some(dir) = continued(self.job, copy.model)? {
                 model.continue_from(dir).map_err(|f| f.at(declared.span))?;
@@ -272,14 +306,19 @@ impl Context<'_> {
     fn with_first_adapters(&self, id: ModelId, mut base: Model) -> Result<Model> {
         let declared = self.job.graph.model(id);
         if let (Some(dir), Some(lora)) = (continued(self.job, id)?, &declared.lora) {
-            base.adapt_frozen(&self.shape(id), lora, &declared.name, dir)
+            base.adapt_frozen(&self.shape(id), &lora.into(), &declared.name, dir)
                 .map_err(|f| f.at(declared.span))?;
         }
         Ok(base)
     }
 
     /// Reads or draws a part of a model as it is declared, without the adapters of its `lora:`.
-    pub(super) fn read(&mut self, id: ModelId, dtype: model::Dtype, part: &Part) -> Result<Model> {
+    pub(super) fn read(
+        &mut self,
+        id: ModelId,
+        dtype: model::Dtype,
+        part: &ModelPart,
+    ) -> Result<Model> {
         let index = id.0 as usize;
         let declared = self.job.graph.model(id);
         let (checkpoint, head, span) = match &declared.kind {
@@ -306,8 +345,8 @@ impl Context<'_> {
             .as_ref()
             .map(|lora| lora.base)
             .unwrap_or_default();
-        let part = &Part {
-            base,
+        let part = &ModelPart {
+            base: base.into(),
             ..part.clone()
         };
         let model = match declared.init {
@@ -331,7 +370,9 @@ impl Context<'_> {
                 }
                 note(self, text);
                 if part.groups.all.place() == 0
-                    && let Some(lost) = stored.merge_loss(dtype, base).map_err(|f| f.at(span))?
+                    && let Some(lost) = stored
+                        .merge_loss(dtype, base.into())
+                        .map_err(|f| f.at(span))?
                 {
                     let warning = rounded_away(checkpoint, lost, base).at(span);
                     self.warn_once_on_rank(warning.diagnostic.message.clone(), warning);

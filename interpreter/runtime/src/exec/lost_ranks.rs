@@ -8,7 +8,7 @@ use tch::Device;
 
 use crate::device;
 use crate::fault::{Fault, Result};
-use crate::model::Lost;
+use crate::model::ConnectionLost;
 
 use super::context::Context;
 
@@ -20,7 +20,7 @@ pub fn guarded<T>(call: impl FnOnce() -> Result<T>) -> Result<T> {
 }
 
 fn failure(payload: Box<dyn Any + Send>) -> Fault {
-    if let Some(Lost(broken)) = payload.downcast_ref::<Lost>() {
+    if let Some(ConnectionLost(broken)) = payload.downcast_ref::<ConnectionLost>() {
         return Fault::from(broken.clone());
     }
     let text = payload.downcast_ref::<String>().map(String::as_str);

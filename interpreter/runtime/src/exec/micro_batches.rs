@@ -46,7 +46,7 @@ impl Batching {
             .unwrap_or(0);
         Batching {
             budget: Budget::of_scoring(layout, SIZES.scoring_tokens, longest_prompt),
-            in_lockstep: model.is_shared(),
+            in_lockstep: model.is_sharded(),
         }
     }
 }

@@ -6,7 +6,7 @@ use tch::{Device, Kind, Tensor};
 
 use crate::batch::TokenBatch;
 use crate::fault::Result;
-use crate::model::{LivePass, Model, Packed, RouterStats, ScalarPass, States, Values};
+use crate::model::{LivePass, Model, Packed, RouterStats, ScalarPass, ScalarValues, ValuedStates};
 use crate::value::{Shapes, Value, storage};
 
 /// Numbers by output: one a response token, or one a response.
@@ -66,7 +66,7 @@ impl Numbers {
         self
     }
 
-    fn of_values(values: &Values, outputs: &[ForwardOutput]) -> Numbers {
+    fn of_values(values: &ScalarValues, outputs: &[ForwardOutput]) -> Numbers {
         let of = |output| {
             if per_token(output) {
                 (output, values.before.shallow_clone())
@@ -149,8 +149,8 @@ pub fn score(model: &Model, rows: &TokenBatch, forward: &Forward) -> Numbers {
 /// Counts where the tokens of the pass go among experts.
 pub fn count(model: &Model, rows: &TokenBatch, forward: &Forward, router_stats: &mut RouterStats) {
     match Head::of(forward) {
-        Head::Language { .. } => model.count(rows, Packed::rows, router_stats),
-        Head::Scalar(states) => model.count(
+        Head::Language { .. } => model.count_routing(rows, Packed::rows, router_stats),
+        Head::Scalar(states) => model.count_routing(
             rows,
             |rows, sharing| states.packed(rows, sharing),
             router_stats,
@@ -228,7 +228,7 @@ impl Live {
             Live::Language(pass) => {
                 let d_logp = slope(ForwardOutput::Logp).unwrap_or_else(|| pass.logp().zeros_like());
                 let d_entropy = slope(ForwardOutput::Entropy);
-                pass.through_states(slope(ForwardOutput::Distribution))
+                pass.with_state_gradient(slope(ForwardOutput::Distribution))
                     .backward(model, &d_logp, d_entropy.as_ref());
             }
             Live::Scalar(pass, outputs) => {
@@ -254,7 +254,7 @@ impl Live {
 /// What a pass runs through. A model has one head, so its outputs agree.
 enum Head {
     Language { entropy: bool },
-    Scalar(States),
+    Scalar(ValuedStates),
 }
 
 impl Head {
@@ -265,9 +265,9 @@ impl Head {
             (false, false) => Head::Language {
                 entropy: asked(ForwardOutput::Entropy),
             },
-            (true, false) => Head::Scalar(States::Before),
-            (false, true) => Head::Scalar(States::After),
-            (true, true) => Head::Scalar(States::All),
+            (true, false) => Head::Scalar(ValuedStates::Before),
+            (false, true) => Head::Scalar(ValuedStates::After),
+            (true, true) => Head::Scalar(ValuedStates::All),
         }
     }
 }

@@ -19,7 +19,7 @@ use super::messages::Parcel;
 use super::schedule::{Cursors, step_load};
 use crate::fault::{Fault, Result};
 use crate::model::io::stored_state::{LATE, MOMENTS, StoredState, WEIGHTS};
-use crate::model::{Buffer, Model, Part};
+use crate::model::{Buffer, Model, ModelPart};
 use crate::value::{Data, Value};
 
 /// Changes when an older reader would go wrong.
@@ -269,7 +269,7 @@ impl Context<'_> {
     pub fn restore(
         &self,
         stored: &StoredState,
-        (id, part): (CopyId, &Part),
+        (id, part): (CopyId, &ModelPart),
         held: &mut Held,
     ) -> Result<()> {
         let copy = self.program.copy(id);
@@ -305,15 +305,15 @@ impl Context<'_> {
                 .get(name)
                 .ok_or_else(|| self.lacking(name))?;
             optimizer.resume(model, *steps, |model, buffer, numbers| match buffer {
-                Buffer::First => fill(model, MOMENTS[0], buffer, numbers),
-                Buffer::Second => fill(model, MOMENTS[1], buffer, numbers),
+                Buffer::FirstMoment => fill(model, MOMENTS[0], buffer, numbers),
+                Buffer::SecondMoment => fill(model, MOMENTS[1], buffer, numbers),
                 _ => fill(model, WEIGHTS, buffer, numbers),
             })?;
         } else if let Some(average) = average {
             fill(
                 model,
                 WEIGHTS,
-                Buffer::Average,
+                Buffer::Ema,
                 average.exact().unwrap_or(model.flat()),
             )?;
             if let Some(exact) = average.exact() {

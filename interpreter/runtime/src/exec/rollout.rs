@@ -25,7 +25,7 @@ use super::transfer::responses;
 use crate::episode::{Episode, Play, Setup, Shared, broadcast};
 use crate::expr;
 use crate::fault::{Fault, Result};
-use crate::generate::{self, CacheSize, Ending, Environment, Request, SampleKey};
+use crate::generate::{self, CacheSize, Environment, GenerationRequest, SampleKey, TokenizerInfo};
 use crate::model::ProcessGroups;
 use crate::sizes::SIZES;
 use crate::value::{Data, Value, align};
@@ -186,7 +186,7 @@ impl Context<'_> {
             groups.data.members().len(),
             groups.data.place(),
         );
-        let request = Request {
+        let request = GenerationRequest {
             prompts: &prompts[own.clone()],
             rows: &rows[own.clone()],
             group,
@@ -208,19 +208,19 @@ impl Context<'_> {
             .map(|with| self.starts((node, rollout), with, &asked, &rows, pass))
             .transpose()?;
         let vocab = self.configs[model.0 as usize].vocab;
-        let vacant = self.vacant.entry(model);
-        let vacant = vacant
+        let padding_ids = self.padding_ids.entry(model);
+        let padding_ids = padding_ids
             .or_insert_with(|| tokens.vacant(vocab).into())
             .clone();
-        let ending = Ending {
+        let ending = TokenizerInfo {
             eos: tokens.eos(),
-            vacant: &vacant,
+            padding_ids: &padding_ids,
             decode: &|ids| tokens.decode(ids),
         };
         let (emit, name, iteration) = (&mut self.emit, &node.name, pass.iteration);
         let mut last = Instant::now();
-        let mut reached = generate::Progress::default();
-        let mut poll = |progress: generate::Progress| {
+        let mut reached = generate::GenerationProgress::default();
+        let mut poll = |progress: generate::GenerationProgress| {
             // An engine is polled while it is waited for.
             if std::mem::replace(&mut reached, progress) != progress
                 || rlhf_inputs::progress::is_given_up()
@@ -241,7 +241,7 @@ impl Context<'_> {
         };
         let here = self.copies.model(id)?;
         let joined =
-            joined.or_else(|| (here.is_shared() && engine.is_none()).then(|| here.gathered()));
+            joined.or_else(|| (here.is_sharded() && engine.is_none()).then(|| here.gathered()));
         let weights = joined.as_ref().unwrap_or(here);
         let mut environment = None;
         if let Some((with, mut starts)) = with.as_ref().zip(starts).filter(|_| !is_idle) {
@@ -268,7 +268,7 @@ impl Context<'_> {
         ) {
             (None, None) => generate::generate(weights, ending, &request, &mut poll)?,
             (None, Some(environment)) => {
-                generate::converse(weights, ending, &request, environment, &mut poll)?
+                generate::generate_episodes(weights, ending, &request, environment, &mut poll)?
             }
             (Some(_), _) if is_idle || prompts.is_empty() => generate::Generated::default(),
             (Some(engine), environment) => {
@@ -458,7 +458,9 @@ fn among_replicas(
 ) -> Result<Parcel> {
     let logp = Tensor::f_from_slice(&own.logp)?;
     let own = responses(&own.responses, &own.finished, logp, episodes)?;
-    own.iter().map(|part| Ok(groups.joined(part)?)).collect()
+    own.iter()
+        .map(|part| Ok(groups.concat_replicas(part)?))
+        .collect()
 }
 
 /// The numbers that tell the prompts of a call apart when it draws: the row of the data set, and above

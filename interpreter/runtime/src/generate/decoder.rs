@@ -13,11 +13,11 @@ use rlhf_kernels::parallel;
 use rlhf_kernels::philox::Stream;
 use rlhf_kernels::sample::{self, Request, Rule};
 
-use super::backend::{Backend, Limits, Next, Step, on_host};
-use super::draws::{Apart, Drawn};
+use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest, cpu_request};
 use super::ends::{Entry, Exit};
 use super::mixer::{self, Past};
 use super::network::Network;
+use super::sampling::{DrawResult, VocabParallelLogits};
 use crate::fault::Result;
 use crate::model::Model;
 use crate::sizes::SIZES;
@@ -39,7 +39,7 @@ pub(super) struct Decoder<'m> {
 }
 
 impl<'m> Decoder<'m> {
-    pub(super) fn new(model: &'m Model, request: &super::Request) -> Result<Self> {
+    pub(super) fn new(model: &'m Model, request: &super::GenerationRequest) -> Result<Self> {
         let network = Network::new(model)?;
         Ok(Decoder {
             model,
@@ -133,7 +133,7 @@ impl<'m> Decoder<'m> {
     }
 
     /// The draws that follow lines of `hidden`; none but on the last stage.
-    fn draw(&mut self, hidden: &Panels, draws: &[Next]) -> Result<Vec<Drawn>> {
+    fn draw(&mut self, hidden: &Panels, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
         let mut drawn = Vec::with_capacity(draws.len());
         for chunk in
             draws.chunk_by(|a, b| a.line / SIZES.sampled_rows == b.line / SIZES.sampled_rows)
@@ -141,7 +141,7 @@ impl<'m> Decoder<'m> {
             let rows: Vec<usize> = (chunk[0].line..=chunk[chunk.len() - 1].line).collect();
             let requests: Vec<Request> = chunk
                 .iter()
-                .map(|next| on_host(next, rows[0], self.stream))
+                .map(|next| cpu_request(next, rows[0], self.stream))
                 .collect();
             drawn.extend(self.draw_rows(&hidden.gather(&rows), &requests)?);
         }
@@ -149,7 +149,7 @@ impl<'m> Decoder<'m> {
     }
 
     /// A draw for each request, whose row is one of `hidden`; none but on the last stage.
-    fn draw_rows(&mut self, hidden: &Panels, requests: &[Request]) -> Result<Vec<Drawn>> {
+    fn draw_rows(&mut self, hidden: &Panels, requests: &[Request]) -> Result<Vec<DrawResult>> {
         let (Some(exit), logits, rule) = (&mut self.exit, &mut self.logits, &self.rule) else {
             return Ok(Vec::new());
         };
@@ -161,7 +161,7 @@ impl<'m> Decoder<'m> {
         }
         parallel::run(|| exit.logits(hidden, logits));
         let config = &self.model.config;
-        let apart = Apart {
+        let apart = VocabParallelLogits {
             logits,
             tokens: self.model.shard.vocabulary(config),
             vocabulary: config.vocab,
@@ -185,15 +185,19 @@ fn prompt_places(slot: usize, positions: Range<usize>) -> Vec<TokenSlot> {
 }
 
 impl Backend for Decoder<'_> {
-    fn limits(&self) -> Limits {
-        Limits {
+    fn limits(&self) -> BatchLimits {
+        BatchLimits {
             tokens: SIZES.cpu_prefill_tokens,
             repeats: 1,
-            underway: self.stages.members().len(),
+            in_flight: self.stages.members().len(),
         }
     }
 
-    fn prefill(&mut self, prompts: &[(usize, Arc<[u32]>)], draws: &[Next]) -> Result<Vec<Drawn>> {
+    fn prefill(
+        &mut self,
+        prompts: &[(usize, Arc<[u32]>)],
+        draws: &[DrawRequest],
+    ) -> Result<Vec<DrawResult>> {
         let (mut tokens, mut places, mut ends) = (vec![], vec![], vec![]);
         let common = self.prefill_common(prompts)?;
         for (slot, prompt) in prompts {
@@ -214,11 +218,13 @@ impl Backend for Decoder<'_> {
         self.draw(&Panels::from_rows(&last, self.model.config.hidden), draws)
     }
 
-    fn step(&mut self, step: &Step) -> Result<Vec<Drawn>> {
+    fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>> {
         self.forward(&step.tokens, &step.places)?;
         let lines: Vec<usize> = step.draws.iter().map(|next| next.line).collect();
         let draws = step.draws.iter().enumerate();
-        let draws: Vec<Next> = draws.map(|(line, next)| Next { line, ..*next }).collect();
+        let draws: Vec<DrawRequest> = draws
+            .map(|(line, next)| DrawRequest { line, ..*next })
+            .collect();
         self.draw(&self.network.x.gather(&lines), &draws)
     }
 
@@ -229,7 +235,7 @@ impl Backend for Decoder<'_> {
         }
     }
 
-    fn held(&self) -> usize {
+    fn allocated_tokens(&self) -> usize {
         self.past.cache.table().held()
     }
 }

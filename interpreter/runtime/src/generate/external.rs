@@ -7,7 +7,8 @@ use rlhf_inputs::engine::{Ask, Server, Written};
 use rlhf_kernels::philox;
 
 use super::{
-    Ending, EngineLoad, Environment, Generated, Observation, Progress, Request, Turn, check,
+    EngineLoad, Environment, Generated, GenerationProgress, GenerationRequest, Observation,
+    TokenizerInfo, Turn, check,
 };
 use crate::fault::Result;
 use crate::model::Model;
@@ -22,8 +23,8 @@ pub struct External<'a> {
     /// What it calls them.
     pub version: &'a str,
     pub model: &'a Model,
-    pub ending: Ending<'a>,
-    pub request: &'a Request<'a>,
+    pub ending: TokenizerInfo<'a>,
+    pub request: &'a GenerationRequest<'a>,
 }
 
 /// A response so far.
@@ -39,17 +40,17 @@ struct Sequence {
 type Answers = Sender<(usize, rlhf_inputs::Result<Written>)>;
 
 impl External<'_> {
-    /// What [`super::generate`] gives, or with a partner [`super::converse`].
+    /// What [`super::generate`] gives, or with a partner [`super::generate_episodes`].
     pub fn generate(
         &self,
         mut environment: Option<&mut dyn Environment>,
-        poll: &mut dyn FnMut(Progress) -> bool,
+        poll: &mut dyn FnMut(GenerationProgress) -> bool,
     ) -> Result<Generated> {
         let request = self.request;
         check(self.model, request)?;
-        let mut progress = Progress {
+        let mut progress = GenerationProgress {
             rows: request.prompts.len() * request.group,
-            ..Progress::default()
+            ..GenerationProgress::default()
         };
         let mut sequences = vec![Sequence::default(); progress.rows];
         let seats = environment
@@ -58,7 +59,7 @@ impl External<'_> {
             .unwrap_or(usize::MAX)
             .min(request.max_rows);
         let (answers, arrived) = channel();
-        let (mut entered, mut underway) = (0, 0);
+        let (mut entered, mut in_flight) = (0, 0);
         while progress.done < progress.rows && poll(progress) {
             let mut news = vec![];
             while entered < progress.rows.min(progress.done + seats) {
@@ -72,7 +73,7 @@ impl External<'_> {
                 entered += 1;
             }
             if let Some(environment) = &mut environment {
-                news.extend(environment.observations(if underway == 0 {
+                news.extend(environment.observations(if in_flight == 0 {
                     EngineLoad::Idle
                 } else {
                     EngineLoad::Busy
@@ -83,16 +84,16 @@ impl External<'_> {
                     Observation::Prompt(tokens) | Observation::Reply(tokens) => {
                         sequences[s].context.extend(tokens);
                         self.send(s, &sequences[s], &answers);
-                        underway += 1;
+                        in_flight += 1;
                     }
                     Observation::Over => progress.done += 1,
                 }
             }
-            let first = (underway > 0)
+            let first = (in_flight > 0)
                 .then(|| arrived.recv_timeout(PULSE).ok())
                 .flatten();
             for (s, written) in first.into_iter().chain(arrived.try_iter()) {
-                underway -= 1;
+                in_flight -= 1;
                 let (turn, sequence) = (sequences[s].tokens.len(), &mut sequences[s]);
                 self.extend(sequence, written?)?;
                 progress.tokens += sequence.tokens.len() - turn;
@@ -135,7 +136,7 @@ impl External<'_> {
 
     /// Asks for the next turn of response `s`, without waiting for it.
     fn send(&self, s: usize, sequence: &Sequence, answers: &Answers) {
-        let Request {
+        let GenerationRequest {
             rows,
             group,
             sampling,

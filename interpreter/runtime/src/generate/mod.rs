@@ -6,9 +6,7 @@
 
 mod backend;
 mod decoder;
-mod draws;
 mod ends;
-mod engine;
 mod environment;
 mod external;
 mod feed_forward;
@@ -16,6 +14,8 @@ mod gpu;
 mod mixer;
 mod network;
 mod pool;
+mod sampling;
+mod scheduler;
 mod uncached;
 mod weights;
 
@@ -32,9 +32,9 @@ use crate::fault::{Fault, Result};
 use crate::model::{Dtype, Model};
 use crate::sizes::SIZES;
 use decoder::Decoder;
-use engine::{Call, Engine};
 pub use environment::{EngineLoad, Environment, Observation, Turn};
 pub use external::External;
+use scheduler::{GenerationContext, Scheduler};
 use uncached::Uncached;
 
 /// How responses are drawn and when they end.
@@ -87,11 +87,11 @@ pub struct SampleKey {
 
 /// What decoding needs to know of a tokenizer.
 #[derive(Clone, Copy)]
-pub struct Ending<'a> {
+pub struct TokenizerInfo<'a> {
     /// Tokens that end a response; the one drawn is part of it.
     pub eos: &'a [u32],
     /// Rows of the head that no token of the tokenizer has, as where a vocabulary was padded: they are never drawn.
-    pub vacant: &'a [u32],
+    pub padding_ids: &'a [u32],
     /// Text of tokens, for stop strings.
     pub decode: &'a (dyn Fn(&[u32]) -> String + Sync),
 }
@@ -99,7 +99,7 @@ pub struct Ending<'a> {
 /// Tokens decoded beyond a stop string's bytes when looking for it: a token's text can depend on its neighbours.
 const MARGIN: usize = 8;
 
-impl Ending<'_> {
+impl TokenizerInfo<'_> {
     /// Whether the last of a response's tokens ends the turn that began at `turn`.
     fn ends_turn(&self, sampling: &Sampling, tokens: &[u32], turn: usize) -> bool {
         let is_end =
@@ -119,7 +119,7 @@ impl Ending<'_> {
 
 /// The prompts of one call.
 #[derive(Clone, Copy, Debug)]
-pub struct Request<'a> {
+pub struct GenerationRequest<'a> {
     /// Prompt tokens, none empty.
     pub prompts: &'a [Arc<[u32]>],
     /// Number of each prompt in the data of the whole run, below 2^32, and above those bits which of its
@@ -137,9 +137,9 @@ pub struct Request<'a> {
     pub cache: CacheSize,
 }
 
-impl Request<'_> {
+impl GenerationRequest<'_> {
     /// Responses in a step at most.
-    fn at_a_time(&self) -> usize {
+    fn max_running(&self) -> usize {
         self.max_rows.min(self.prompts.len() * self.group).max(1)
     }
 
@@ -151,9 +151,9 @@ impl Request<'_> {
             .map(|p| p.len().next_multiple_of(page))
             .collect();
         prompts.sort_unstable();
-        let live = kv_cache::live_prompts(prompts.len(), self.group, self.at_a_time());
+        let live = kv_cache::live_prompts(prompts.len(), self.group, self.max_running());
         let responses = self
-            .at_a_time()
+            .max_running()
             .saturating_mul(self.sampling.max_tokens.next_multiple_of(page));
         responses.saturating_add(prompts.iter().rev().take(live).sum())
     }
@@ -205,7 +205,7 @@ pub struct Generated {
 
 /// How far a call is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct GenerationProgress {
     /// Responses of the call.
     pub rows: usize,
     /// Responses that ended.
@@ -215,18 +215,18 @@ pub struct Progress {
     /// Tokens of prompts and responses that were computed again, after they had lost their pages.
     pub recomputed: usize,
     /// What the cache holds.
-    pub cached: Cached,
+    pub cached: CacheUsage,
 }
 
 /// The use of a key-value cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cached {
+pub struct CacheUsage {
     /// Prompts and responses in it.
     pub sequences: usize,
     /// Their tokens.
     pub tokens: usize,
     /// Positions that their pages have.
-    pub room: usize,
+    pub capacity: usize,
 }
 
 /// Samples `group` responses to every prompt.
@@ -237,9 +237,9 @@ pub struct Cached {
 /// finite.
 pub fn generate(
     model: &Model,
-    ending: Ending,
-    request: &Request,
-    poll: &mut dyn FnMut(Progress) -> bool,
+    ending: TokenizerInfo,
+    request: &GenerationRequest,
+    poll: &mut dyn FnMut(GenerationProgress) -> bool,
 ) -> Result<Generated> {
     stream(model, ending, request, poll, &|_| {})
 }
@@ -247,9 +247,9 @@ pub fn generate(
 /// [`generate`], showing `grown` the tokens of a response whenever it has one more.
 pub fn stream(
     model: &Model,
-    ending: Ending,
-    request: &Request,
-    poll: &mut dyn FnMut(Progress) -> bool,
+    ending: TokenizerInfo,
+    request: &GenerationRequest,
+    poll: &mut dyn FnMut(GenerationProgress) -> bool,
     grown: &dyn Fn(&[u32]),
 ) -> Result<Generated> {
     decode(model, ending, request, None, poll, grown)
@@ -257,29 +257,29 @@ pub fn stream(
 
 /// [`generate`] with a partner, who gives each episode its prompt and answers its turns. A response is what the model wrote in
 /// all turns, and is finished if its last turn is.
-pub fn converse(
+pub fn generate_episodes(
     model: &Model,
-    ending: Ending,
-    request: &Request,
+    ending: TokenizerInfo,
+    request: &GenerationRequest,
     environment: &mut dyn Environment,
-    poll: &mut dyn FnMut(Progress) -> bool,
+    poll: &mut dyn FnMut(GenerationProgress) -> bool,
 ) -> Result<Generated> {
     decode(model, ending, request, Some(environment), poll, &|_| {})
 }
 
 fn decode(
     model: &Model,
-    ending: Ending,
-    request: &Request,
+    ending: TokenizerInfo,
+    request: &GenerationRequest,
     environment: Option<&mut dyn Environment>,
-    poll: &mut dyn FnMut(Progress) -> bool,
+    poll: &mut dyn FnMut(GenerationProgress) -> bool,
     grown: &dyn Fn(&[u32]),
 ) -> Result<Generated> {
     check(model, request)?;
     // The kernels read all layers of a part, in the types that are trained.
     let on_gpu = model.device() != Device::Cpu;
     let is_uncached =
-        model.dtype() == Dtype::F64 || model.is_shared() || on_gpu && !gpu::serves(model);
+        model.dtype() == Dtype::F64 || model.is_sharded() || on_gpu && !gpu::serves(model);
     let limit = request.sampling.max_tokens;
     let page = SIZES.page.unwrap_or(if on_gpu {
         kv_cache::gpu_page(limit)
@@ -295,15 +295,15 @@ fn decode(
         // Replies have any length.
         gpu::Turns::Several => usize::MAX,
     });
-    let request = &Request {
+    let request = &GenerationRequest {
         cache: CacheSize {
             tokens,
             ..request.cache
         },
         ..*request
     };
-    let early = &[ending.eos, ending.vacant].concat();
-    let call = Call {
+    let early = &[ending.eos, ending.padding_ids].concat();
+    let call = GenerationContext {
         model,
         request,
         page,
@@ -312,19 +312,19 @@ fn decode(
         grown,
     };
     if is_uncached {
-        return Engine::new(call, &mut Uncached::new(model, request), environment).run(poll);
+        return Scheduler::new(call, &mut Uncached::new(model, request), environment).run(poll);
     }
     if !on_gpu {
-        return Engine::new(call, &mut Decoder::new(model, request)?, environment).run(poll);
+        return Scheduler::new(call, &mut Decoder::new(model, request)?, environment).run(poll);
     }
     let mut decoder = gpu::Decoder::new(model, request, page, turns)?;
-    let generated = Engine::new(call, &mut decoder, environment).run(poll)?;
+    let generated = Scheduler::new(call, &mut decoder, environment).run(poll)?;
     decoder.keep_recordings()?;
     Ok(generated)
 }
 
-fn check(model: &Model, request: &Request) -> Result<()> {
-    let Request {
+fn check(model: &Model, request: &GenerationRequest) -> Result<()> {
+    let GenerationRequest {
         prompts,
         rows,
         group,

@@ -10,9 +10,9 @@ use rlhf_comm::Combine;
 use rlhf_kernels::sample;
 use tch::{Kind, Tensor};
 
-use super::Request;
-use super::backend::{Backend, Limits, Next, Step, on_host};
-use super::draws::Drawn;
+use super::GenerationRequest;
+use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest, cpu_request};
+use super::sampling::DrawResult;
 use crate::batch::TokenBatch;
 use crate::fault::Result;
 use crate::model::{Model, unwind_if_lost};
@@ -20,12 +20,12 @@ use crate::model::{Model, unwind_if_lost};
 /// A model with the tokens of each slot.
 pub(super) struct Uncached<'a> {
     model: &'a Model,
-    request: &'a Request<'a>,
+    request: &'a GenerationRequest<'a>,
     slots: HashMap<usize, Vec<u32>>,
 }
 
 impl<'a> Uncached<'a> {
-    pub(super) fn new(model: &'a Model, request: &'a Request<'a>) -> Self {
+    pub(super) fn new(model: &'a Model, request: &'a GenerationRequest<'a>) -> Self {
         Uncached {
             model,
             request,
@@ -34,7 +34,7 @@ impl<'a> Uncached<'a> {
     }
 
     /// The `line` of a draw is the sequence that it follows.
-    fn draw(&self, sequences: Vec<Arc<[u32]>>, draws: &[Next]) -> Result<Vec<Drawn>> {
+    fn draw(&self, sequences: Vec<Arc<[u32]>>, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
         let Some(logits) = self.model.next_logits(&TokenBatch::unanswered(sequences)) else {
             return Ok(vec![]);
         };
@@ -42,7 +42,7 @@ impl<'a> Uncached<'a> {
         let logits = Vec::<f32>::try_from(logits.to_kind(Kind::Float).contiguous().view(-1))?;
         let requests: Vec<_> = draws
             .iter()
-            .map(|next| on_host(next, 0, self.request.stream()))
+            .map(|next| cpu_request(next, 0, self.request.stream()))
             .collect();
         Ok(sample::sample_rows(
             &logits,
@@ -54,15 +54,19 @@ impl<'a> Uncached<'a> {
 }
 
 impl Backend for Uncached<'_> {
-    fn limits(&self) -> Limits {
-        Limits {
+    fn limits(&self) -> BatchLimits {
+        BatchLimits {
             tokens: usize::MAX,
             repeats: 1,
-            underway: 1,
+            in_flight: 1,
         }
     }
 
-    fn prefill(&mut self, prompts: &[(usize, Arc<[u32]>)], draws: &[Next]) -> Result<Vec<Drawn>> {
+    fn prefill(
+        &mut self,
+        prompts: &[(usize, Arc<[u32]>)],
+        draws: &[DrawRequest],
+    ) -> Result<Vec<DrawResult>> {
         self.slots.extend(
             prompts
                 .iter()
@@ -74,7 +78,7 @@ impl Backend for Uncached<'_> {
         )
     }
 
-    fn step(&mut self, step: &Step) -> Result<Vec<Drawn>> {
+    fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>> {
         for (token, place) in step.tokens.iter().zip(&step.places) {
             self.slots.entry(place.own.slot).or_default().push(*token);
         }
@@ -88,7 +92,7 @@ impl Backend for Uncached<'_> {
                     .copied()
                     .collect(),
             );
-            draws.push(Next { line, ..*next });
+            draws.push(DrawRequest { line, ..*next });
         }
         self.draw(sequences, &draws)
     }
@@ -97,7 +101,7 @@ impl Backend for Uncached<'_> {
         self.slots.remove(&slot);
     }
 
-    fn held(&self) -> usize {
+    fn allocated_tokens(&self) -> usize {
         0
     }
 }

@@ -19,12 +19,11 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use rlhf_comm::World;
-use rlhf_lang::graph::Base;
 use rlhf_plan::layout::Mesh;
 use tch::{Device, Kind, Tensor};
 
 use crate::fault::{Fault, Result};
-use lora::adapted::Adapted;
+use lora::adapted::LocalAdapters;
 use ops::linear::{Matrix, Projection};
 use parallel::zero::{Storage, ZeroShards};
 use params::nf4::FourBits;
@@ -37,26 +36,26 @@ pub use rlhf_checkpoint::{Config, HeadKind, architecture, config, names};
 pub use io::fingerprint::fingerprint;
 pub use io::load::Checkpoint;
 pub use io::rectangle::Rectangle;
-pub(crate) use io::save::{Bytes, write_tensors};
+pub(crate) use io::save::{LazyTensor, write_tensors};
 pub use io::weight_files::WeightFiles;
-pub use lora::adapters::{AdapterMap, Adapters};
+pub use lora::adapters::{AdapterMap, Adapters, BaseFormat, LoraConfig};
 pub(crate) use ops::embed_scale;
 pub(crate) use ops::gated_parts;
-pub use ops::lm_head::Scores;
+pub use ops::lm_head::TokenScores;
 pub use ops::moe::RouterStats;
-pub use optim::adamw::AdamW;
-pub use optim::ema::Average;
+pub use optim::adamw::{AdamW, MomentFormat};
+pub use optim::ema::Ema;
 pub use parallel::ownership::{ADAPTERS, OwnedPart, Replicas};
-pub use parallel::process_groups::{Lost, ProcessGroups, unwind_if_lost};
+pub use parallel::process_groups::{ConnectionLost, ProcessGroups, unwind_if_lost};
 pub use parallel::shard::{ModelShard, ShardIndex};
-pub use parallel::shard_map::{Buffer, Matrices};
+pub use parallel::shard_map::{Buffer, ShardMap};
 pub use params::extent::{Extent, Replication};
 pub use params::init::WeightInit;
 pub use params::map::{ParameterMap, parameter_count};
 pub use params::weights::{Layer, Weights};
 pub use passes::language::LivePass;
-pub use passes::pack::{Packed, Sharing};
-pub use passes::scalar::{ScalarPass, States, Values};
+pub use passes::pack::{Packed, PrefixSharing};
+pub use passes::scalar::{ScalarPass, ScalarValues, ValuedStates};
 
 /// The type that parameters and matrix products are in. Norms, softmax and losses are in f32 at least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,7 +110,7 @@ impl DecodingCache {
 
 /// Which part of a model a rank holds, and with whom it works.
 #[derive(Clone, Debug)]
-pub struct Part {
+pub struct ModelPart {
     /// The part.
     pub shard: ModelShard,
     /// The ranks that hold the others.
@@ -119,30 +118,34 @@ pub struct Part {
     /// Where its numbers are.
     pub device: Device,
     /// How the matrices of its layers are held.
-    pub base: Base,
+    pub base: BaseFormat,
 }
 
-impl Part {
+impl ModelPart {
     /// All of it, alone, in the memory of the host.
-    pub fn whole() -> Part {
-        Part {
+    pub fn whole() -> ModelPart {
+        ModelPart {
             shard: ModelShard::WHOLE,
             groups: ProcessGroups::alone(),
             device: Device::Cpu,
-            base: Base::Full,
+            base: BaseFormat::Full,
         }
     }
 
     /// This rank's part in a mesh; none for a rank that is not in it. Every rank of the run asks for the same
     /// meshes in the same order.
-    pub fn of(world: &dyn World, mesh: &Mesh, device: Device) -> rlhf_comm::Result<Option<Part>> {
+    pub fn of(
+        world: &dyn World,
+        mesh: &Mesh,
+        device: Device,
+    ) -> rlhf_comm::Result<Option<ModelPart>> {
         let groups = ProcessGroups::new(world, mesh)?;
         let seat = mesh.seat(world.rank());
-        Ok(groups.zip(seat).map(|(groups, seat)| Part {
+        Ok(groups.zip(seat).map(|(groups, seat)| ModelPart {
             shard: ModelShard::at(mesh, seat),
             groups,
             device,
-            base: Base::Full,
+            base: BaseFormat::Full,
         }))
     }
 }
@@ -168,7 +171,7 @@ pub struct Model {
     gradient: Option<Tensor>,
     /// How far the gradients of its layers are.
     progress: params::gradients::Progress,
-    adapted: Option<Rc<Adapted>>,
+    adapted: Option<Rc<LocalAdapters>>,
     /// The layers, where they are not in `flat`.
     four_bits: Option<Rc<FourBits>>,
     /// Whether the numbers are those of another model too.
@@ -180,7 +183,7 @@ pub struct Model {
 impl Model {
     /// A model of the shape that `dir/config.json` describes, all weights drawn anew.
     pub fn draw(dir: &Path, head: HeadKind, dtype: Dtype, draws: &WeightInit) -> Result<Model> {
-        Model::draw_part(dir, head, dtype, draws, &Part::whole())
+        Model::draw_part(dir, head, dtype, draws, &ModelPart::whole())
     }
 
     /// Draws a part of a model: the numbers that it has in the whole one.
@@ -189,7 +192,7 @@ impl Model {
         head: HeadKind,
         dtype: Dtype,
         draws: &WeightInit,
-        part: &Part,
+        part: &ModelPart,
     ) -> Result<Model> {
         let mut config = Config::load(dir)?;
         config.head = head;
@@ -200,9 +203,9 @@ impl Model {
 
     /// A model of this shape whose numbers mean nothing, but are as large as those of others.
     pub fn noise(config: &Config, dtype: Dtype, device: Device) -> Result<Model> {
-        let part = Part {
+        let part = ModelPart {
             device,
-            ..Part::whole()
+            ..ModelPart::whole()
         };
         let model = Model::blank(config, dtype, &part)?;
         params::init::fill_with_noise(&model);
@@ -210,7 +213,7 @@ impl Model {
     }
 
     /// A part of a model of this shape whose parameters have no values yet.
-    pub fn blank(whole: &Config, dtype: Dtype, part: &Part) -> Result<Model> {
+    pub fn blank(whole: &Config, dtype: Dtype, part: &ModelPart) -> Result<Model> {
         let parts = rlhf_plan::shape::ModelShape::of(whole)
             .ok()
             .and_then(|shape| shape.mixers);
@@ -227,14 +230,14 @@ impl Model {
         let (data, zero) = (&part.groups.data, part.groups.layout.zero);
         let shares = ZeroShards::new(&layout, data.place(), data.members().len(), zero);
         let len = match part.base {
-            Base::Full => shares.len(shares.weights()),
-            Base::Nf4 => shares.ends().iter().map(parallel::zero::length).sum(),
+            BaseFormat::Full => shares.len(shares.weights()),
+            BaseFormat::Nf4 => shares.ends().iter().map(parallel::zero::length).sum(),
         };
         let flat = Tensor::f_empty([len], (dtype.kind(), part.device)).map_err(|_| {
             let bytes = len as u64 * dtype.bytes() as u64;
             Fault::new(format!("no memory for {} MB of weights", bytes >> 20))
         })?;
-        let four_bits = (part.base == Base::Nf4)
+        let four_bits = (part.base == BaseFormat::Nf4)
             .then(|| Rc::new(FourBits::blank(&layout, (dtype.kind(), part.device))));
         let model = Model {
             decoding: Arc::default(),
@@ -292,7 +295,7 @@ impl Model {
     /// How [`Model::flat`] lies.
     fn storage(&self) -> Storage {
         match self.four_bits {
-            Some(_) => Storage::Shared,
+            Some(_) => Storage::Sharded,
             None => self.zero_shards.weights(),
         }
     }
@@ -305,7 +308,7 @@ impl Model {
                 .view(&self.flat)
         };
         let mut weights = self.layout.weights.ends(end);
-        if !self.is_shared() {
+        if !self.is_sharded() {
             weights
                 .layers
                 .extend((0..self.config.layers).map(|i| self.layer_in(i, &self.flat, 0)));
@@ -388,7 +391,7 @@ impl Model {
     pub fn after_step(&mut self) {
         match &self.adapted {
             Some(adapted) => adapted.refresh(),
-            None => self.share_updates(),
+            None => self.all_gather_weights(),
         }
         if let Some(gradient) = &mut self.gradient {
             let _ = gradient.zero_();

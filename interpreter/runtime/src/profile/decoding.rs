@@ -8,7 +8,9 @@ use tch::Device;
 use super::timing::{Clock, Turns};
 use super::{FEW, MORE, Subject, layer};
 use crate::fault::Result;
-use crate::generate::{CacheSize, Ending, MAX_ROWS, Request, SampleKey, Sampling, generate};
+use crate::generate::{
+    CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate,
+};
 use crate::model::{HeadKind, Model};
 
 /// Responses that are decoded together. Beyond the last a step takes as long for each.
@@ -79,7 +81,7 @@ fn steps(
         ..Sampling::default()
     };
     let rows: Vec<u64> = (0..prompts as u64).collect();
-    let request = Request {
+    let request = GenerationRequest {
         prompts: &vec![prompt; prompts],
         rows: &rows,
         group,
@@ -92,9 +94,9 @@ fn steps(
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
     };
-    let ending = Ending {
+    let ending = TokenizerInfo {
         eos: &[],
-        vacant: &[],
+        padding_ids: &[],
         decode: &|_| String::new(),
     };
     // A GPU takes several steps between two looks at it.

@@ -10,7 +10,7 @@ use super::timing::Turns;
 use super::{FEW, MORE, Subject, layer};
 use crate::batch::TokenBatch;
 use crate::fault::Result;
-use crate::model::{AdamW, HeadKind, LivePass, Model, ScalarPass, States};
+use crate::model::{AdamW, HeadKind, LivePass, Model, ScalarPass, ValuedStates};
 
 /// Tokens of the passes that are measured. Beyond the last a layer takes as long for each token.
 const TOKENS: [usize; 4] = [32, 128, 512, 1024];
@@ -85,9 +85,11 @@ fn rows(tokens: usize) -> (Batch, TokenBatch) {
 /// Seconds of a pass of a scalar model, and those that its gradient adds.
 fn body(model: &mut Model, rows: &TokenBatch, turns: &Turns) -> Result<[f64; 2]> {
     turns.least(|| {
-        let (_, scoring) = turns.clock.time(|| model.values(rows, States::Before));
+        let (_, scoring) = turns
+            .clock
+            .time(|| model.values(rows, ValuedStates::Before));
         let (_, training) = turns.clock.time(|| {
-            let pass = ScalarPass::forward(model, rows, States::Before);
+            let pass = ScalarPass::forward(model, rows, ValuedStates::Before);
             let mut slopes = pass.values();
             slopes.before = slopes.before.ones_like() * SLOPE;
             pass.backward(model, &slopes);

@@ -55,7 +55,7 @@ fn rows_of_the_head_without_a_token_are_never_drawn() -> Outcome {
             min_tokens,
             ..plain()
         };
-        let request = Request {
+        let request = GenerationRequest {
             prompts: &prompts,
             rows: &[0, 1],
             group: 10,
@@ -118,7 +118,7 @@ fn a_poll_that_says_no_ends_the_call_with_what_there_is() -> Outcome {
         ignore_eos: true,
         ..plain()
     };
-    let request = Request {
+    let request = GenerationRequest {
         prompts: &prompts,
         rows: &[0, 1, 2],
         group: 2,
@@ -127,9 +127,9 @@ fn a_poll_that_says_no_ends_the_call_with_what_there_is() -> Outcome {
         max_rows: 2,
         cache: CacheSize::UNLIMITED,
     };
-    let ending = Ending {
+    let ending = TokenizerInfo {
         eos: &[2],
-        vacant: &[],
+        padding_ids: &[],
         decode: &letters,
     };
     let mut seen = Vec::new();

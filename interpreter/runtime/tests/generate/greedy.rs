@@ -40,7 +40,7 @@ fn twenty_prompts_continue_as_in_transformers() -> Outcome {
         max_tokens: expected.new_tokens,
         ..Sampling::default()
     };
-    let request = Request {
+    let request = GenerationRequest {
         prompts: &prompts,
         rows: &rows,
         group: 1,
@@ -49,9 +49,9 @@ fn twenty_prompts_continue_as_in_transformers() -> Outcome {
         max_rows: MAX_ROWS,
         cache: CacheSize::UNLIMITED,
     };
-    let ending = Ending {
+    let ending = TokenizerInfo {
         eos: &expected.eos,
-        vacant: &[],
+        padding_ids: &[],
         decode: &letters,
     };
     let generated = generate(&model, ending, &request, &mut |_| true)?;

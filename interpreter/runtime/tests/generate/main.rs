@@ -15,7 +15,7 @@ use std::sync::Arc;
 use family_fixtures::FAMILIES;
 use rlhf_runtime::fault::Fault;
 use rlhf_runtime::generate::{
-    CacheSize, Ending, Generated, MAX_ROWS, Request, SampleKey, Sampling, generate,
+    CacheSize, Generated, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate,
 };
 use rlhf_runtime::model::{Dtype, Model};
 
@@ -59,7 +59,7 @@ fn run(
     sampling: &Sampling,
 ) -> Result<Generated, Fault> {
     let rows: Vec<u64> = (0..prompts.len() as u64).collect();
-    let request = Request {
+    let request = GenerationRequest {
         prompts,
         rows: &rows,
         group,
@@ -71,10 +71,14 @@ fn run(
     ask(model, &request, &[])
 }
 
-fn ask(model: &Model, request: &Request, vacant: &[u32]) -> Result<Generated, Fault> {
-    let ending = Ending {
+fn ask(
+    model: &Model,
+    request: &GenerationRequest,
+    padding_ids: &[u32],
+) -> Result<Generated, Fault> {
+    let ending = TokenizerInfo {
         eos: &[2],
-        vacant,
+        padding_ids,
         decode: &letters,
     };
     generate(model, ending, request, &mut |_| true)

@@ -1,18 +1,22 @@
 //! A bounded KV cache: it is never exceeded, and no token depends on it.
 
 use rlhf_kernels::attention::PAGE;
-use rlhf_runtime::generate::Progress;
+use rlhf_runtime::generate::GenerationProgress;
 
 use super::*;
 
 const GROUP: usize = 4;
 
 /// The responses with a cache of this size, and the last and the largest that `poll` was told.
-fn sample(model: &Model, limit: usize, cache: CacheSize) -> Result<(Generated, Progress), Fault> {
+fn sample(
+    model: &Model,
+    limit: usize,
+    cache: CacheSize,
+) -> Result<(Generated, GenerationProgress), Fault> {
     let prompts: Vec<Arc<[u32]>> = (0..6u32)
         .map(|i| (0..1 + i * 7).map(|t| (i + t * 3) % 48).collect())
         .collect();
-    let request = Request {
+    let request = GenerationRequest {
         prompts: &prompts,
         rows: &[0, 1, 2, 3, 4, 5],
         group: GROUP,
@@ -24,16 +28,16 @@ fn sample(model: &Model, limit: usize, cache: CacheSize) -> Result<(Generated, P
         max_rows: 16,
         cache,
     };
-    let ending = Ending {
+    let ending = TokenizerInfo {
         eos: &[2],
-        vacant: &[],
+        padding_ids: &[],
         decode: &letters,
     };
-    let mut seen = Progress::default();
+    let mut seen = GenerationProgress::default();
     let generated = generate(model, ending, &request, &mut |now| {
         let most = seen.cached;
         seen = now;
-        seen.cached.room = most.room.max(now.cached.room);
+        seen.cached.capacity = most.capacity.max(now.cached.capacity);
         seen.cached.sequences = most.sequences.max(now.cached.sequences);
         true
     })?;
@@ -56,7 +60,7 @@ fn preempted_responses_have_the_same_bits_and_the_pool_is_never_exceeded() -> Ou
             };
             let (bounded, seen) = sample(&model, limit, cache)?;
             assert_eq!(bounded, free, "{name} in {pages} pages");
-            assert!(seen.cached.room <= cache.tokens, "{name}: {seen:?}");
+            assert!(seen.cached.capacity <= cache.tokens, "{name}: {seen:?}");
             recomputed += seen.recomputed;
         }
         assert!(

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use rlhf_comm::gloo::{Gloo, Party, meeting_point};
 use rlhf_plan::layout::{Layout, Mesh};
-use rlhf_runtime::generate::Progress;
-use rlhf_runtime::model::Part;
+use rlhf_runtime::generate::GenerationProgress;
+use rlhf_runtime::model::ModelPart;
 use tch::Device;
 
 use super::*;
@@ -42,7 +42,7 @@ fn one_thread_each() {
 }
 
 /// Runs `each` as every rank of a mesh, and gives what they return.
-fn on_ranks<T: Send>(layout: Layout, each: impl Fn(&Part) -> T + Sync) -> Vec<T> {
+fn on_ranks<T: Send>(layout: Layout, each: impl Fn(&ModelPart) -> T + Sync) -> Vec<T> {
     let meet = meeting_point();
     let rank = |rank: usize| {
         one_thread_each();
@@ -53,7 +53,7 @@ fn on_ranks<T: Send>(layout: Layout, each: impl Fn(&Part) -> T + Sync) -> Vec<T>
             patience: Duration::from_secs(60),
         });
         let world = world.expect("all ranks meet");
-        let part = Part::of(&world, &Mesh { first: 0, layout }, Device::Cpu).expect("groups");
+        let part = ModelPart::of(&world, &Mesh { first: 0, layout }, Device::Cpu).expect("groups");
         each(&part.expect("a rank of the mesh"))
     };
     thread::scope(|scope| {
@@ -116,7 +116,7 @@ const VACANT: [u32; 4] = [3, 29, 46, 47];
 
 fn draw(model: &Model, sampling: &Sampling) -> Result<Generated, Fault> {
     let prompts = prompts(&[&[5, 9, 31], &[17], &[40, 3, 3, 8, 22, 1, 19]]);
-    let request = Request {
+    let request = GenerationRequest {
         prompts: &prompts,
         rows: &[0, 1, 7],
         group: 3,
@@ -131,7 +131,7 @@ fn draw(model: &Model, sampling: &Sampling) -> Result<Generated, Fault> {
     Ok(drawn)
 }
 
-fn load_part(name: &str, dtype: Dtype, part: &Part) -> Model {
+fn load_part(name: &str, dtype: Dtype, part: &ModelPart) -> Model {
     let tests = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests");
     Model::load_part(&tests.join("fixtures").join(name), dtype, part).expect("a model")
 }
@@ -217,7 +217,7 @@ fn a_call_that_fails_or_is_stopped_does_so_on_all_ranks_and_leaves_nothing_behin
                 let _ = model.flat().shallow_clone().fill_(f64::NAN);
                 let failed = draw(&model, &sampling).err().map(|fault| fault.to_string());
                 model.flat().shallow_clone().copy_(&weights);
-                let request = Request {
+                let request = GenerationRequest {
                     prompts: &prompts(&[&[5, 9], &[17]]),
                     rows: &[0, 1],
                     group: 2,
@@ -226,12 +226,12 @@ fn a_call_that_fails_or_is_stopped_does_so_on_all_ranks_and_leaves_nothing_behin
                     max_rows: MAX_ROWS,
                     cache: CacheSize::UNLIMITED,
                 };
-                let ending = Ending {
+                let ending = TokenizerInfo {
                     eos: &[2],
-                    vacant: &[],
+                    padding_ids: &[],
                     decode: &letters,
                 };
-                let few = &mut |now: Progress| now.tokens < 7;
+                let few = &mut |now: GenerationProgress| now.tokens < 7;
                 let stopped = generate(&model, ending, &request, few);
                 Calls {
                     failed,

@@ -3,15 +3,15 @@
 use rlhf_kernels::attention::PAGE;
 use rlhf_runtime::batch::{EnvTokens, TokenBatch};
 use rlhf_runtime::generate::{
-    CacheSize, EngineLoad, Environment, Observation, Progress, Turn, converse,
+    CacheSize, EngineLoad, Environment, GenerationProgress, Observation, Turn, generate_episodes,
 };
 
 use super::*;
 
 const GROUP: usize = 3;
-const ENDING: Ending = Ending {
+const ENDING: TokenizerInfo = TokenizerInfo {
     eos: &[2, 3, 4, 5, 6, 7],
-    vacant: &[],
+    padding_ids: &[],
     decode: &letters,
 };
 
@@ -59,9 +59,9 @@ impl Environment for Echo {
     }
 }
 
-fn within_pages(now: Progress) -> bool {
+fn within_pages(now: GenerationProgress) -> bool {
     assert!(
-        now.cached.room <= now.cached.tokens + now.cached.sequences * (PAGE - 1),
+        now.cached.capacity <= now.cached.tokens + now.cached.sequences * (PAGE - 1),
         "{now:?}"
     );
     true
@@ -83,7 +83,7 @@ fn play_within(
         max_tokens: 30,
         ..Sampling::default()
     };
-    let request = Request {
+    let request = GenerationRequest {
         prompts: &prompts,
         rows: &[0, 1, 7],
         group: GROUP,
@@ -103,7 +103,7 @@ fn play_within(
     };
     let Generated {
         responses, logp, ..
-    } = converse(model, ENDING, &request, &mut echo, &mut within_pages)?;
+    } = generate_episodes(model, ENDING, &request, &mut echo, &mut within_pages)?;
     Ok((
         TokenBatch {
             prompts,
@@ -172,7 +172,7 @@ fn a_response_enters_when_another_ends_and_takes_its_pages() -> Outcome {
         max_tokens: 200,
         ..Sampling::default()
     };
-    let request = Request {
+    let request = GenerationRequest {
         prompts: &prompts,
         rows: &rows,
         group: 4,
@@ -181,8 +181,8 @@ fn a_response_enters_when_another_ends_and_takes_its_pages() -> Outcome {
         max_rows: 16,
         cache: CacheSize::UNLIMITED,
     };
-    let (mut looks, mut last) = (0, Progress::default());
-    let ending = Ending {
+    let (mut looks, mut last) = (0, GenerationProgress::default());
+    let ending = TokenizerInfo {
         eos: &[2, 3],
         ..ENDING
     };

@@ -1,6 +1,6 @@
 //! A model that follows another: small steps add up, in bf16 too.
 
-use rlhf_runtime::model::{Average, Dtype, Model};
+use rlhf_runtime::model::{Dtype, Ema, Model};
 use tch::Kind;
 
 use crate::{Outcome, folder};
@@ -13,7 +13,7 @@ fn many_small_steps_come_as_far_as_the_closed_form_says() -> Outcome {
         let start = model.flat().to_kind(Kind::Double);
         let mut toward = followed.flat().to_kind(Kind::Float);
         let _ = toward.g_add_scalar_(1.0);
-        let mut average = Average::new(&model);
+        let mut average = Ema::new(&model);
         for _ in 0..500 {
             average.step(&model, &toward, 1e-3);
         }
@@ -34,7 +34,7 @@ fn a_rate_of_one_takes_the_weights_as_they_are() -> Outcome {
     let model = followed.snapshot();
     let mut toward = followed.flat().copy();
     let _ = toward.g_mul_scalar_(3.0);
-    Average::new(&model).step(&model, &toward, 1.0);
+    Ema::new(&model).step(&model, &toward, 1.0);
     assert!(model.flat().equal(&toward));
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use rlhf_plan::shape::ModelShape;
-use rlhf_runtime::model::{Checkpoint, Config, Dtype, Model, Part, parameter_count};
+use rlhf_runtime::model::{Checkpoint, Config, Dtype, Model, ModelPart, parameter_count};
 use tch::{Kind, Tensor};
 
 use super::{FIXTURES, Outcome, apart, fixture, folder};
@@ -408,7 +408,7 @@ fn a_tied_model_takes_another_head_that_is_stored() -> Outcome {
     let found = Checkpoint::open(other.path(), None)?;
     let remark = found.remark().ok_or("a remark")?.to_string();
     assert!(remark.contains("`lm_head.weight` of its own"), "{remark}");
-    let model = found.language(Dtype::F32, &Part::whole())?;
+    let model = found.language(Dtype::F32, &ModelPart::whole())?;
     assert!(!model.config.tied);
     assert!(apart(&model.forward_logits(&f.sequence), &(tied * 2.0)) < 1e-4);
 

@@ -3,10 +3,10 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use rlhf_lang::graph::{Base, Lora};
 use rlhf_runtime::fault::Fault;
 use rlhf_runtime::model::{
-    AdamW, Checkpoint, Dtype, LivePass, Model, Part, ScalarPass, States, Values, WeightInit,
+    AdamW, BaseFormat, Checkpoint, Dtype, LivePass, LoraConfig, Model, ModelPart, ScalarPass,
+    ScalarValues, ValuedStates, WeightInit,
 };
 use tch::{Kind, Tensor};
 
@@ -18,12 +18,11 @@ const DRAWS: WeightInit = WeightInit {
     model: "policy",
 };
 
-fn lora(targets: &[&str]) -> Lora {
-    Lora {
+fn lora(targets: &[&str]) -> LoraConfig {
+    LoraConfig {
         rank: 4,
         alpha: 6.0,
         targets: targets.iter().map(|t| t.to_string()).collect(),
-        base: Base::Full,
     }
 }
 
@@ -64,13 +63,13 @@ fn language_steps(model: &mut Model) -> Result<Vec<f64>, Box<dyn std::error::Err
 
 fn classifier_steps(model: &mut Model) -> Result<Vec<f64>, Box<dyn std::error::Error>> {
     let Expected { rows, tensors, .. } = expected("llama-classifier")?;
-    let grads = Values {
+    let grads = ScalarValues {
         before: Tensor::zeros([0], (Kind::Float, tch::Device::Cpu)),
         after: tensors["weight_after"].shallow_clone(),
     };
     let mut adamw = adamw(model);
     let step = |_| {
-        ScalarPass::forward(model, &rows, States::After).backward(model, &grads);
+        ScalarPass::forward(model, &rows, ValuedStates::After).backward(model, &grads);
         adamw.step(model, 1e-2, Some(1.0))
     };
     Ok((0..3).map(step).collect())
@@ -82,7 +81,7 @@ fn saved(model: &Model) -> Result<HashMap<String, Tensor>, Box<dyn std::error::E
     model
         .adapters()
         .ok_or("adapters")?
-        .save(dir.path(), "org/base", Base::Full)?;
+        .save(dir.path(), "org/base", BaseFormat::Full)?;
     let tensors = Tensor::read_safetensors(dir.path().join("adapter_model.safetensors"))?;
     Ok(tensors.into_iter().collect())
 }
@@ -225,9 +224,9 @@ fn a_base_in_four_bits_trains_as_its_rounded_weights_do_in_full() -> Outcome {
         "qwen3-moe",
         "qwen3-5-moe",
     ] {
-        let part = Part {
-            base: Base::Nf4,
-            ..Part::whole()
+        let part = ModelPart {
+            base: BaseFormat::Nf4,
+            ..ModelPart::whole()
         };
         let mut small = Model::load_part(&folder(name), Dtype::F32, &part)?;
         let mut full = small.snapshot();
@@ -288,7 +287,7 @@ fn the_configuration_says_what_peft_needs() -> Outcome {
         model
             .adapters()
             .ok_or("adapters")?
-            .save(dir.path(), "org/base", Base::Full)?;
+            .save(dir.path(), "org/base", BaseFormat::Full)?;
         let text = std::fs::read_to_string(dir.path().join("adapter_config.json"))?;
         Ok(serde_json::from_str(&text)?)
     };
@@ -347,8 +346,9 @@ fn a_saved_adapter_on_its_base_is_the_merged_model() -> Outcome {
         model
             .adapters()
             .ok_or("adapters")?
-            .save(dir.path(), "base", Base::Full)?;
-        let again = with_adapter("llama-tied-gqa", dir.path())?.language(dtype, &Part::whole())?;
+            .save(dir.path(), "base", BaseFormat::Full)?;
+        let again =
+            with_adapter("llama-tied-gqa", dir.path())?.language(dtype, &ModelPart::whole())?;
         assert!(again.flat().equal(&merged(&model)));
     }
     // The head of a classifier comes from the adapter too.
@@ -357,9 +357,9 @@ fn a_saved_adapter_on_its_base_is_the_merged_model() -> Outcome {
     model
         .adapters()
         .ok_or("adapters")?
-        .save(dir.path(), "base", Base::Full)?;
+        .save(dir.path(), "base", BaseFormat::Full)?;
     let again = with_adapter("llama-classifier", dir.path())?;
-    let again = again.scalar(Dtype::F32, &DRAWS, &Part::whole())?;
+    let again = again.scalar(Dtype::F32, &DRAWS, &ModelPart::whole())?;
     assert!(again.flat().equal(&merged(&model)));
     Ok(())
 }
@@ -371,14 +371,14 @@ fn an_adapter_of_another_kind_or_model_is_refused() -> Outcome {
     model
         .adapters()
         .ok_or("adapters")?
-        .save(dir.path(), "base", Base::Full)?;
+        .save(dir.path(), "base", BaseFormat::Full)?;
     let path = dir.path().join("adapter_config.json");
     let sound = std::fs::read_to_string(&path)?;
     let refused = |from: &str, to: &str| -> Result<String, Box<dyn std::error::Error>> {
         assert!(sound.contains(from), "{from}");
         std::fs::write(&path, sound.replace(from, to))?;
         let opened = with_adapter("llama-tied-gqa", dir.path());
-        let read = opened.and_then(|c| c.language(Dtype::F32, &Part::whole()));
+        let read = opened.and_then(|c| c.language(Dtype::F32, &ModelPart::whole()));
         let fault = read.err().ok_or("refused")?;
         let said = fault.to_string();
         Ok(said.replace(&dir.path().display().to_string(), "DIR"))
@@ -424,7 +424,7 @@ fn an_adapter_of_another_kind_or_model_is_refused() -> Outcome {
     std::fs::write(&path, &sound)?;
     // Wider layers than the adapter's.
     let other = with_adapter("grpo_step", dir.path());
-    let fault = other.and_then(|c| c.language(Dtype::F32, &Part::whole()));
+    let fault = other.and_then(|c| c.language(Dtype::F32, &ModelPart::whole()));
     let fault = fault.err().ok_or("refused")?;
     assert!(fault.to_string().contains("has shape"), "{fault}");
     Ok(())
@@ -449,7 +449,7 @@ const ADAPTERS: [(&str, &str); 11] = [
 fn adapters_of_peft_give_its_logits() -> Outcome {
     for (base, name) in ADAPTERS {
         let dir = folder("adapters").join(name);
-        let model = with_adapter(base, &dir)?.language(Dtype::F32, &Part::whole())?;
+        let model = with_adapter(base, &dir)?.language(Dtype::F32, &ModelPart::whole())?;
         let theirs = Tensor::read_safetensors(dir.join("expected.safetensors"))?;
         let theirs: HashMap<_, _> = theirs.into_iter().collect();
         let Expected { sequence, .. } = expected(base)?;

@@ -111,7 +111,7 @@ fn micro_batches_gather_the_whole_batchs_gradient() -> Outcome {
                 routing.balance = 0.5;
             }
             let mut whole = RouterStats::default();
-            f.model.count(&rows, Packed::rows, &mut whole);
+            f.model.count_routing(&rows, Packed::rows, &mut whole);
             let offsets = rows.offsets();
             let size = rows.prompts.len() / cuts;
             for start in (0..rows.prompts.len()).step_by(size) {

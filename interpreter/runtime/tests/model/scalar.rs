@@ -4,7 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rlhf_runtime::batch::TokenBatch;
-use rlhf_runtime::model::{Dtype, HeadKind, Model, ScalarPass, States, Values, WeightInit};
+use rlhf_runtime::model::{
+    Dtype, HeadKind, Model, ScalarPass, ScalarValues, ValuedStates, WeightInit,
+};
 use tch::{Kind, Tensor};
 
 use super::checkpoint::{copied, edit_config, edit_weights};
@@ -26,15 +28,15 @@ fn values_and_scores_equal_transformers() -> Outcome {
     for name in CLASSIFIERS {
         let Expected { rows, tensors, .. } = expected(name)?;
         let model = scalar(&folder(name))?;
-        for states in [States::Before, States::After, States::All] {
+        for states in [ValuedStates::Before, ValuedStates::After, ValuedStates::All] {
             let scored = model.values(&rows, states);
             let live = ScalarPass::forward(&model, &rows, states).values();
             for found in [scored, live] {
-                if states != States::After {
+                if states != ValuedStates::After {
                     let off = apart(&found.before, &tensors["before"]);
                     assert!(off < 1e-5, "{name}: before {off}");
                 }
-                if states != States::Before {
+                if states != ValuedStates::Before {
                     let off = apart(&found.after, &tensors["after"]);
                     assert!(off < 1e-5, "{name}: after {off}");
                 }
@@ -49,11 +51,11 @@ fn gradients_of_every_weight_equal_autograds() -> Outcome {
     for name in CLASSIFIERS {
         let Expected { rows, tensors, .. } = expected(name)?;
         let mut model = scalar(&folder(name))?;
-        let grads = Values {
+        let grads = ScalarValues {
             before: tensors["weight_before"].shallow_clone(),
             after: tensors["weight_after"].shallow_clone(),
         };
-        ScalarPass::forward(&model, &rows, States::All).backward(&mut model, &grads);
+        ScalarPass::forward(&model, &rows, ValuedStates::All).backward(&mut model, &grads);
         let gradient = model.gradient().ok_or("there is a gradient")?;
         for parameter in &model.layout().parameters {
             let expected = &tensors[&format!("grad.{}", parameter.name)];
@@ -73,17 +75,18 @@ fn micro_batches_gather_the_whole_batchs_gradient() -> Outcome {
     let grads = |from: usize, to: usize| {
         let offsets = rows.offsets();
         let (low, high) = (offsets[from] as i64, offsets[to] as i64);
-        Values {
+        ScalarValues {
             before: before.narrow(0, low, high - low),
             after: after.narrow(0, from as i64, (to - from) as i64),
         }
     };
     let responses = rows.responses.len();
-    ScalarPass::forward(&whole, &rows, States::All).backward(&mut whole, &grads(0, responses));
+    ScalarPass::forward(&whole, &rows, ValuedStates::All)
+        .backward(&mut whole, &grads(0, responses));
     for prompt in 0..rows.prompts.len() {
         let part = rows.select_prompts(prompt..prompt + 1);
         let first = prompt * rows.group;
-        ScalarPass::forward(&cut, &part, States::All)
+        ScalarPass::forward(&cut, &part, ValuedStates::All)
             .backward(&mut cut, &grads(first, first + rows.group));
     }
     let (a, b) = (cut.gradient(), whole.gradient());
@@ -103,7 +106,7 @@ fn long_rows_score_as_plain_sequences() -> Outcome {
         responses: vec![ids(3, 200), ids(4, 1), ids(5, 90), ids(6, 2)],
         env_tokens: vec![],
     };
-    let found = model.values(&rows, States::All);
+    let found = model.values(&rows, ValuedStates::All);
     let offsets = rows.offsets();
     for (r, response) in rows.responses.iter().enumerate() {
         let prompt = &rows.prompts[r / 2];
@@ -114,7 +117,10 @@ fn long_rows_score_as_plain_sequences() -> Outcome {
                 responses: vec![vec![]],
                 env_tokens: vec![],
             };
-            let plain = model.values(&alone, States::After).after.double_value(&[0]);
+            let plain = model
+                .values(&alone, ValuedStates::After)
+                .after
+                .double_value(&[0]);
             let packed = if t < response.len() {
                 found.before.double_value(&[(offsets[r] + t) as i64])
             } else {
@@ -137,13 +143,13 @@ fn rows_without_a_token_have_a_score_and_no_value() -> Outcome {
         responses: vec![vec![], vec![]],
         env_tokens: vec![],
     };
-    let before = ScalarPass::forward(&model, &rows, States::Before);
+    let before = ScalarPass::forward(&model, &rows, ValuedStates::Before);
     assert_eq!(before.values().before.size(), [0]);
     let nothing = before.values();
     before.backward(&mut model, &nothing);
     assert!(model.gradient().is_none());
-    assert_eq!(model.values(&rows, States::All).after.size(), [2]);
-    assert_eq!(model.values(&rows, States::All).before.size(), [0]);
+    assert_eq!(model.values(&rows, ValuedStates::All).after.size(), [2]);
+    assert_eq!(model.values(&rows, ValuedStates::All).before.size(), [0]);
     Ok(())
 }
 
@@ -186,7 +192,7 @@ fn saving_and_loading_a_classifier_is_bit_for_bit() -> Outcome {
         assert!(model.flat().equal(again.flat()));
         let frozen = again.snapshot();
         let Expected { rows, .. } = expected("qwen2-classifier")?;
-        let numbers = |m: &Model| m.values(&rows, States::After).after;
+        let numbers = |m: &Model| m.values(&rows, ValuedStates::After).after;
         assert!(numbers(&frozen).equal(&numbers(&model)));
     }
     Ok(())
@@ -196,15 +202,15 @@ fn saving_and_loading_a_classifier_is_bit_for_bit() -> Outcome {
 fn bf16_follows_f32_and_gives_its_numbers_in_f32() -> Outcome {
     let Expected { rows, tensors, .. } = expected("llama-classifier")?;
     let mut half = Model::load_scalar(&folder("llama-classifier"), Dtype::Bf16, &DRAWS)?;
-    let found = half.values(&rows, States::All);
+    let found = half.values(&rows, ValuedStates::All);
     assert_eq!(found.after.kind(), Kind::Float);
     let off = relative(&found.after, &tensors["after"]);
     assert!(off < 0.05, "{off}");
-    let grads = Values {
+    let grads = ScalarValues {
         before: tensors["weight_before"].shallow_clone(),
         after: tensors["weight_after"].shallow_clone(),
     };
-    ScalarPass::forward(&half, &rows, States::All).backward(&mut half, &grads);
+    ScalarPass::forward(&half, &rows, ValuedStates::All).backward(&mut half, &grads);
     let gradient = half.gradient().ok_or("there is a gradient")?;
     for parameter in &half.layout().parameters {
         let expected = &tensors[&format!("grad.{}", parameter.name)];

@@ -7,7 +7,7 @@ use tch::{Device, Kind, Tensor};
 
 use super::messages::{Messages, Topic};
 use crate::fault::{Fault, Result};
-use crate::model::{Buffer, Config, Matrices};
+use crate::model::{Buffer, Config, ShardMap};
 use crate::rendezvous::Machines;
 
 /// Which rectangle goes from which rank to which.
@@ -22,7 +22,7 @@ impl Route {
         to: &Mesh,
         machines: &Machines,
     ) -> Result<Route> {
-        let matrices = Matrices::new(config);
+        let matrices = ShardMap::new(config);
         let sources = matrices.held(from, buffer);
         let targets = matrices.held(to, Buffer::Weights);
         Route::between(&sources, &targets, machines)

@@ -12,7 +12,7 @@ use rlhf_plan::program::CopyId;
 
 use super::*;
 use crate::exec::messages::HEADER;
-use crate::model::{Dtype, Model, ModelShard, Part};
+use crate::model::{Dtype, Model, ModelPart, ModelShard};
 
 const RANKS: usize = 8;
 
@@ -46,9 +46,9 @@ fn layouts() -> Vec<Mesh> {
 /// This rank's part of the model without a connection to the others, its weights read from the checkpoint.
 fn held(mesh: &Mesh, rank: usize) -> Option<Tensor> {
     let seat = mesh.seat(rank)?;
-    let part = Part {
+    let part = ModelPart {
         shard: ModelShard::at(mesh, seat),
-        ..Part::whole()
+        ..ModelPart::whole()
     };
     let model = Model::load_part(&fixture(), Dtype::F32, &part).expect("a model");
     Some(match mesh.layout.zero {
@@ -69,7 +69,7 @@ fn every_pair(world: Arc<dyn World>) {
     let config = Config::load(&fixture()).expect("a shape");
     let meshes = layouts();
     let own: Vec<Option<Tensor>> = meshes.iter().map(|mesh| held(mesh, rank)).collect();
-    let matrices = Matrices::new(&config);
+    let matrices = ShardMap::new(&config);
     for (i, from) in meshes.iter().enumerate() {
         for (j, to) in meshes.iter().enumerate() {
             let topic = Topic::Weights(CopyId((i * meshes.len() + j) as u32));

@@ -14,7 +14,7 @@ use crate::exec::export::{self, Export};
 use crate::exec::resume_state::{Beginning, Updates};
 use crate::fault::{Fault, Result};
 use crate::model::io::stored_state::shard_name;
-use crate::model::{ADAPTERS, AdapterMap, Bytes, Rectangle, write_tensors};
+use crate::model::{ADAPTERS, AdapterMap, LazyTensor, Rectangle, write_tensors};
 
 /// One directory of a save, as one rank sees it.
 pub struct Directory {
@@ -153,7 +153,7 @@ impl Directory {
                     )| {
                         (
                             rectangle.label(tensor),
-                            Bytes::fetched(*kind, &rectangle.shape(), || finite(numbers)),
+                            LazyTensor::fallible(*kind, &rectangle.shape(), || finite(numbers)),
                         )
                     },
                 );
@@ -166,7 +166,7 @@ impl Directory {
                 .as_ref()
                 .clone()
                 .over(whole(ADAPTERS, &[map.count])?.view(-1))
-                .save(dir, base, *held),
+                .save(dir, base, (*held).into()),
         }
     }
 

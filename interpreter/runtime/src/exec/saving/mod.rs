@@ -31,7 +31,7 @@ use super::resume_state::Beginning;
 use super::run_files::Record;
 use crate::events;
 use crate::fault::{Fault, Result};
-use crate::model::{Part, Replicas};
+use crate::model::{ModelPart, Replicas};
 use last::Answer;
 use pace::{Cost, Pace};
 use retention::Score;
@@ -304,7 +304,7 @@ impl Context<'_> {
         {
             return Ok(());
         }
-        let base = self.read(id, self.copies.dtype(copy), &Part::whole())?;
+        let base = self.read(id, self.copies.dtype(copy), &ModelPart::whole())?;
         let source = Source::of(self.job, id, &self.tokens[id.0 as usize]);
         directory::write_whole(out, &name, |dir| export::write(dir, &base, source)).map(drop)
     }

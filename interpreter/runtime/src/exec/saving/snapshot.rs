@@ -117,7 +117,7 @@ impl Context<'_> {
         let Some(lora) = &declared.lora else {
             return Ok(());
         };
-        let map = AdapterMap::new(&self.shape(id), lora, &declared.name)?;
+        let map = AdapterMap::new(&self.shape(id), &lora.into(), &declared.name)?;
         let parts = held.map(|model| {
             snapshot.add_parts(
                 model.owned_adapters(model.trained(), replicas),
@@ -156,8 +156,8 @@ impl Context<'_> {
                 held.optimizer.as_ref().map(|optimizer| optimizer.moments())
             {
                 buffers.extend([
-                    (model, held, MOMENTS[0], Buffer::First, first),
-                    (model, held, MOMENTS[1], Buffer::Second, second),
+                    (model, held, MOMENTS[0], Buffer::FirstMoment, first),
+                    (model, held, MOMENTS[1], Buffer::SecondMoment, second),
                 ]);
             }
         }

@@ -12,7 +12,7 @@ use super::{kernel_fault, room};
 use crate::batch::TokenBatch;
 use crate::fault::Result;
 use crate::generate::mixer::shape;
-use crate::model::{Packed, Sharing};
+use crate::model::{Packed, PrefixSharing};
 use crate::sizes::SIZES;
 
 impl Network<'_> {
@@ -24,7 +24,7 @@ impl Network<'_> {
             TokenBatch::unanswered(prompts.iter().map(|(_, tokens)| tokens.clone()).collect());
         for range in micro_batch::cut(&rows, Budget::tokens(SIZES.gpu_prefill_tokens), 1) {
             let part = rows.select_prompts(range.clone());
-            let packed = Packed::whole(&part, Sharing::Prompts).on(model.device());
+            let packed = Packed::whole(&part, PrefixSharing::Prompts).on(model.device());
             let places = self.places(&prompts[range.clone()]);
             let places = Tensor::from_slice(&places).to_device(model.device());
             let mut taken = vec![];

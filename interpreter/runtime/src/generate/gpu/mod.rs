@@ -18,9 +18,9 @@ use rlhf_kernels::sample::gpu::drawn;
 use rlhf_plan::kv_cache;
 use tch::{Device, Kind, Tensor};
 
-use super::backend::{Backend, Limits, Next, Step};
-use super::draws::Drawn;
-use super::{Request, mixer};
+use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest};
+use super::sampling::DrawResult;
+use super::{GenerationRequest, mixer};
 use crate::fault::{Fault, Result};
 use crate::model::Model;
 use network::{Network, Round};
@@ -49,7 +49,7 @@ pub(super) enum Turns {
 /// A model on a GPU with its cache.
 pub(super) struct Decoder<'a> {
     model: &'a Model,
-    request: &'a Request<'a>,
+    request: &'a GenerationRequest<'a>,
     turns: Turns,
     gpu: Gpu,
     slots: Slots,
@@ -79,7 +79,7 @@ impl<'a> Decoder<'a> {
     /// A decoder with its pool of KV pages, each of `page` tokens.
     pub(super) fn new(
         model: &'a Model,
-        request: &'a Request<'a>,
+        request: &'a GenerationRequest<'a>,
         page: usize,
         turns: Turns,
     ) -> Result<Self> {
@@ -147,11 +147,11 @@ impl<'a> Decoder<'a> {
 }
 
 impl Backend for Decoder<'_> {
-    fn limits(&self) -> Limits {
-        Limits {
+    fn limits(&self) -> BatchLimits {
+        BatchLimits {
             tokens: match self.turns {
-                Turns::One => self.request.at_a_time(),
-                Turns::Several => self.request.at_a_time().max(READING_ROWS),
+                Turns::One => self.request.max_running(),
+                Turns::Several => self.request.max_running().max(READING_ROWS),
             },
             repeats: match self.model.groups.stages.members().len() {
                 // A state cannot take back what was drawn behind the end of a turn.
@@ -161,11 +161,15 @@ impl Backend for Decoder<'_> {
                 // The first stage has to be told what the last one drew.
                 _ => 1,
             },
-            underway: 1,
+            in_flight: 1,
         }
     }
 
-    fn prefill(&mut self, prompts: &[(usize, Arc<[u32]>)], draws: &[Next]) -> Result<Vec<Drawn>> {
+    fn prefill(
+        &mut self,
+        prompts: &[(usize, Arc<[u32]>)],
+        draws: &[DrawRequest],
+    ) -> Result<Vec<DrawResult>> {
         let _range = nvtx::range("prefill");
         for (slot, prompt) in prompts {
             self.slots.pages.reserve(*slot, prompt.len());
@@ -194,7 +198,7 @@ impl Backend for Decoder<'_> {
         }
     }
 
-    fn step(&mut self, step: &Step) -> Result<Vec<Drawn>> {
+    fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>> {
         let _range = nvtx::range("decode round");
         for place in &step.places {
             self.slots
@@ -227,7 +231,7 @@ impl Backend for Decoder<'_> {
         }
     }
 
-    fn held(&self) -> usize {
+    fn allocated_tokens(&self) -> usize {
         self.slots.pages.held()
     }
 }
@@ -242,7 +246,7 @@ fn enough(all: usize, live: usize) -> usize {
 }
 
 /// Draws of some steps, read from the GPU: tokens and log-probabilities `[steps, rows]`.
-fn read(tokens: &Tensor, logps: &Tensor) -> Result<Vec<Drawn>> {
+fn read(tokens: &Tensor, logps: &Tensor) -> Result<Vec<DrawResult>> {
     let tokens = Vec::<i64>::try_from(tokens.to_device(Device::Cpu).view(-1))?;
     let logps = Vec::<f32>::try_from(logps.to_device(Device::Cpu).view(-1))?;
     Ok(tokens

@@ -18,8 +18,8 @@ use tch::{Kind, Tensor};
 use super::recording::{Buffers, Recording};
 use super::{kernel_fault, read, room};
 use crate::fault::Result;
-use crate::generate::backend::Step;
-use crate::generate::draws::Drawn;
+use crate::generate::backend::DecodeStep;
+use crate::generate::sampling::DrawResult;
 use crate::model::config::{Branches, Gate};
 use crate::model::ops::linear::{Projection, Term};
 use crate::model::params::weights::{Mlp, NormWeights};
@@ -28,7 +28,7 @@ use crate::model::{Layer, Model, embed_scale, gated_parts, logits_into};
 /// A model's part of decoding.
 pub(super) struct Network<'m> {
     pub(super) model: &'m Model,
-    pub(super) request: &'m crate::generate::Request<'m>,
+    pub(super) request: &'m crate::generate::GenerationRequest<'m>,
     pub(super) gpu: Gpu,
     /// Cosines and sines by position, and how much of a head is turned.
     pub(super) angles: &'m [(Tensor, usize)],
@@ -54,7 +54,7 @@ pub(super) struct Round<'r> {
 
 impl Network<'_> {
     /// Draws a token for each request from logits that are all there.
-    pub(super) fn draw(&self, logits: &Tensor, requests: &[Request]) -> Result<Vec<Drawn>> {
+    pub(super) fn draw(&self, logits: &Tensor, requests: &[Request]) -> Result<Vec<DrawResult>> {
         let (rows, device) = (requests.len() as i64, logits.device());
         let requests = kernel_fault(Requests::new(requests, 1, device))?;
         let step = Tensor::zeros([1], (Kind::Int64, device));
@@ -463,7 +463,7 @@ impl<'r> Round<'r> {
     pub(super) fn new(
         network: &Network,
         recording: &'r mut Recording,
-        step: &Step,
+        step: &DecodeStep,
     ) -> Result<Round<'r>> {
         recording.begin(network.slots, &step.places, step.repeats)?;
         if let Some(states) = network.states {
@@ -490,7 +490,7 @@ impl<'r> Round<'r> {
     }
 
     /// What its steps have drawn; nothing where others draw.
-    pub(super) fn drawn(&self) -> Result<Vec<Drawn>> {
+    pub(super) fn drawn(&self) -> Result<Vec<DrawResult>> {
         if !self.draws {
             return Ok(vec![]);
         }

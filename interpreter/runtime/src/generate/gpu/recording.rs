@@ -164,7 +164,7 @@ impl Buffers {
                 Gate::Plain(_) => inner,
             }),
             inner: buffer(inner),
-            narrowed: room(&[rows * model.widest_term()], kind, device),
+            narrowed: room(&[rows * model.max_term_rank()], kind, device),
             logits: room(
                 &[rows, vocabulary as i64],
                 logits_kind(kind, device),

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use rlhf_checkpoint::adapter::STACKED;
 use rlhf_checkpoint::{composite, files};
 use rlhf_inputs::progress;
-use rlhf_lang::graph::Base;
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};
@@ -17,12 +16,12 @@ use crate::model::io::tensor_file::SafetensorsFile;
 use crate::model::io::tensor_order::Order as _;
 use crate::model::io::weight_files::{Content, StoredTensor, WeightFiles};
 use crate::model::lora::merge_loss::MergeLoss;
-use crate::model::lora::peft::Changes;
+use crate::model::lora::peft::PeftAdapter;
 use crate::model::parallel::shard::ModelShard;
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::Parameter;
 use crate::model::params::{init, nf4};
-use crate::model::{Buffer, Dtype, HeadKind, Model, Part, WeightInit};
+use crate::model::{BaseFormat, Buffer, Dtype, HeadKind, Model, ModelPart, WeightInit};
 
 /// What wrappers put into the names of the modules in them: PyTorch's compiler, its ways to train on several devices,
 /// TRL's models with a value head, models with a vision tower.
@@ -52,7 +51,7 @@ pub struct Checkpoint {
     others: Vec<Home>,
     /// Whether the one of embedding and head that is missing is the other.
     twins: bool,
-    changes: Option<Changes>,
+    changes: Option<PeftAdapter>,
     /// Whether the adapter's factors are added to the weights.
     merges: bool,
     remark: Option<Fault>,
@@ -78,7 +77,7 @@ impl Checkpoint {
         checkpoint.settle_head()?;
         checkpoint.read_choice_biases()?;
         if let Some(adapter) = adapter {
-            let changes = Changes::open(adapter, &checkpoint.config)?;
+            let changes = PeftAdapter::open(adapter, &checkpoint.config)?;
             // What changes one of two tied matrices leaves the other as it is.
             checkpoint.config.tied &= !changes.parts_head(&checkpoint.config);
             checkpoint.changes = Some(changes);
@@ -130,8 +129,8 @@ impl Checkpoint {
     }
 
     /// The share of the adapter's change that merged weights lose in a model of this type and base, where that matters.
-    pub fn merge_loss(&self, dtype: Dtype, base: Base) -> Result<Option<f64>> {
-        let rounds = dtype == Dtype::Bf16 || base == Base::Nf4;
+    pub fn merge_loss(&self, dtype: Dtype, base: BaseFormat) -> Result<Option<f64>> {
+        let rounds = dtype == Dtype::Bf16 || base == BaseFormat::Nf4;
         let Some(changes) = self.changes.as_ref().filter(|_| self.merges && rounds) else {
             return Ok(None);
         };
@@ -161,7 +160,7 @@ impl Checkpoint {
     }
 
     /// The language model, or a part of it.
-    pub fn language(self, dtype: Dtype, part: &Part) -> Result<Model> {
+    pub fn language(self, dtype: Dtype, part: &ModelPart) -> Result<Model> {
         if self.config.head == HeadKind::Scalar {
             let class = classification(self.config.family);
             let dir = self.dir.display();
@@ -173,7 +172,7 @@ impl Checkpoint {
 
     /// The scalar model, or a part of it. The head of a sequence classifier is read; on the body of a language model a
     /// new one is drawn, unless the adapter has one. The language head is left out.
-    pub fn scalar(mut self, dtype: Dtype, draws: &WeightInit, part: &Part) -> Result<Model> {
+    pub fn scalar(mut self, dtype: Dtype, draws: &WeightInit, part: &ModelPart) -> Result<Model> {
         let stored = std::mem::replace(&mut self.config.head, HeadKind::Scalar);
         let head = format!("{SCALAR_HEAD}.weight");
         let is_changed = self.changes.as_ref().is_some_and(|c| c.replaces(&head));
@@ -231,15 +230,15 @@ impl Checkpoint {
         Ok(WeightFiles::of(layout, tensors, self.files, writers))
     }
 
-    fn model(&self, dtype: Dtype, part: &Part) -> Result<Model> {
+    fn model(&self, dtype: Dtype, part: &ModelPart) -> Result<Model> {
         self.filled(dtype, part, None)
     }
 
     /// The model with all that is stored; `drawn` is still to be made. Every other parameter is there in its shape.
-    fn filled(&self, dtype: Dtype, part: &Part, drawn: Option<&str>) -> Result<Model> {
+    fn filled(&self, dtype: Dtype, part: &ModelPart, drawn: Option<&str>) -> Result<Model> {
         self.check(drawn)?;
         let model = Model::blank(&self.config, dtype, part)?;
-        if part.base == Base::Full {
+        if part.base == BaseFormat::Full {
             self.fill(&model, Buffer::Weights, &model.flat)?;
             return Ok(model);
         }
@@ -273,7 +272,7 @@ impl Checkpoint {
             if last.0 != parameter.name {
                 last = (
                     parameter.name.clone(),
-                    self.parameter(parameter, model.dtype, Base::Full)?,
+                    self.parameter(parameter, model.dtype, BaseFormat::Full)?,
                 );
             }
             Ok(last.1.as_ref().map(|whole| wanted.of(whole)))
@@ -281,7 +280,12 @@ impl Checkpoint {
     }
 
     /// A whole parameter with the adapter's change, for a model that holds its layers as `base`.
-    fn parameter(&self, parameter: &Parameter, dtype: Dtype, base: Base) -> Result<Option<Tensor>> {
+    fn parameter(
+        &self,
+        parameter: &Parameter,
+        dtype: Dtype,
+        base: BaseFormat,
+    ) -> Result<Option<Tensor>> {
         let stored = self.base_parameter(parameter, dtype, base)?;
         match self.changes.as_ref().filter(|_| self.merges) {
             Some(changes) => stored
@@ -296,7 +300,7 @@ impl Checkpoint {
         &self,
         parameter: &Parameter,
         dtype: Dtype,
-        base: Base,
+        base: BaseFormat,
     ) -> Result<Option<Tensor>> {
         let replaced = self
             .changes
@@ -312,17 +316,23 @@ impl Checkpoint {
             (None, None) => return Ok(None),
         };
         // A model in four bits rounds the stored numbers itself.
-        let rounds_here = self.is_on_nf4() && (self.merges || base == Base::Full);
+        let rounds_here = self.is_on_nf4() && (self.merges || base == BaseFormat::Full);
         Ok(Some(if rounds_here {
-            self.held_in(Base::Nf4, parameter, stored, dtype)
+            self.held_in(BaseFormat::Nf4, parameter, stored, dtype)
         } else {
             stored
         }))
     }
 
     /// The values of a whole parameter in a model that holds its layers as `base`.
-    fn held_in(&self, base: Base, parameter: &Parameter, whole: Tensor, dtype: Dtype) -> Tensor {
-        if base == Base::Nf4 && parameter.name.starts_with(self.config.family.names.layer) {
+    fn held_in(
+        &self,
+        base: BaseFormat,
+        parameter: &Parameter,
+        whole: Tensor,
+        dtype: Dtype,
+    ) -> Tensor {
+        if base == BaseFormat::Nf4 && parameter.name.starts_with(self.config.family.names.layer) {
             nf4::rounded(parameter, whole, dtype.kind())
         } else {
             whole
@@ -557,17 +567,17 @@ impl Model {
     /// Reads a language model from a Hugging Face directory: `config.json` and its safetensors, whole or
     /// in shards.
     pub fn load(dir: &Path, dtype: Dtype) -> Result<Model> {
-        Model::load_part(dir, dtype, &Part::whole())
+        Model::load_part(dir, dtype, &ModelPart::whole())
     }
 
     /// Reads a part of a language model.
-    pub fn load_part(dir: &Path, dtype: Dtype, part: &Part) -> Result<Model> {
+    pub fn load_part(dir: &Path, dtype: Dtype, part: &ModelPart) -> Result<Model> {
         Checkpoint::open(dir, None)?.language(dtype, part)
     }
 
     /// Reads a scalar model.
     pub fn load_scalar(dir: &Path, dtype: Dtype, draws: &WeightInit) -> Result<Model> {
-        Checkpoint::open(dir, None)?.scalar(dtype, draws, &Part::whole())
+        Checkpoint::open(dir, None)?.scalar(dtype, draws, &ModelPart::whole())
     }
 }
 

@@ -13,7 +13,11 @@ use tch::{Kind, Tensor};
 use crate::fault::{Fault, Result};
 
 /// Writes a safetensors file of tensors that are made one at a time.
-pub(crate) fn write_tensors(dir: &Path, name: &str, tensors: Vec<(String, Bytes)>) -> Result<()> {
+pub(crate) fn write_tensors(
+    dir: &Path,
+    name: &str,
+    tensors: Vec<(String, LazyTensor)>,
+) -> Result<()> {
     let failure = OnceCell::new();
     let written = replace(dir, name, |path| {
         let format = HashMap::from([("format".to_string(), "pt".to_string())]);
@@ -71,31 +75,31 @@ fn unwritable(path: &Path, error: std::io::Error) -> Fault {
 }
 
 /// A tensor of a file, which is made when it is written.
-pub(crate) struct Bytes<'t> {
+pub(crate) struct LazyTensor<'t> {
     make: Box<dyn Fn() -> Result<Tensor> + 't>,
     stored: Stored,
     shape: Vec<usize>,
 }
 
-impl<'t> Bytes<'t> {
+impl<'t> LazyTensor<'t> {
     pub(crate) fn of(tensor: Tensor) -> Self {
-        Bytes::made(tensor.kind(), &tensor.size(), move || {
+        LazyTensor::new(tensor.kind(), &tensor.size(), move || {
             tensor.shallow_clone()
         })
     }
 
     /// A tensor of this type and shape, whose numbers `make` gives in order.
-    pub(crate) fn made(kind: Kind, shape: &[i64], make: impl Fn() -> Tensor + 't) -> Self {
-        Bytes::fetched(kind, shape, move || Ok(make()))
+    pub(crate) fn new(kind: Kind, shape: &[i64], make: impl Fn() -> Tensor + 't) -> Self {
+        LazyTensor::fallible(kind, shape, move || Ok(make()))
     }
 
-    /// [`Bytes::made`] for numbers that may fail to come; then the file is not written.
-    pub(crate) fn fetched(
+    /// [`LazyTensor::new`] for numbers that may fail to come; then the file is not written.
+    pub(crate) fn fallible(
         kind: Kind,
         shape: &[i64],
         make: impl Fn() -> Result<Tensor> + 't,
     ) -> Self {
-        Bytes {
+        LazyTensor {
             make: Box::new(make),
             stored: match kind {
                 Kind::BFloat16 => Stored::BF16,
@@ -111,7 +115,7 @@ impl<'t> Bytes<'t> {
 
 /// A tensor for the serializer, which expects no failure: the first one is kept beside it.
 struct Serialized<'t, 'f> {
-    bytes: Bytes<'t>,
+    bytes: LazyTensor<'t>,
     failure: &'f OnceCell<Fault>,
 }
 

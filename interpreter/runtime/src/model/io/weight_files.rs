@@ -8,7 +8,7 @@ use serde_json::json;
 use tch::{Kind, Tensor};
 
 use crate::fault::Result;
-use crate::model::io::save::{self, Bytes};
+use crate::model::io::save::{self, LazyTensor};
 use crate::model::io::tensor_file::SafetensorsFile;
 use crate::model::io::tensor_order::Order as _;
 use crate::model::params::map::ParameterMap;
@@ -159,7 +159,7 @@ impl WeightFiles {
         let tensors = self.files[file].iter().map(|t| {
             (
                 t.name.clone(),
-                Bytes::fetched(t.kind, &t.shape, move || numbers(t)),
+                LazyTensor::fallible(t.kind, &t.shape, move || numbers(t)),
             )
         });
         save::write_tensors(dir, &self.name(file), tensors.collect())

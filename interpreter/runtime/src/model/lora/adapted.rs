@@ -7,24 +7,23 @@ use std::path::Path;
 use std::rc::Rc;
 
 use rlhf_comm::Combine;
-use rlhf_lang::graph::Lora;
 use tch::{Device, Kind, Tensor};
 
 use crate::fault::Result;
 use crate::model::lora::adapters::{AdapterMap, Adapters, Target};
 use crate::model::lora::merge_loss::MergeLoss;
-use crate::model::lora::peft::Changes;
+use crate::model::lora::peft::PeftAdapter;
 use crate::model::ops::linear::Term;
 use crate::model::ops::wide;
 use crate::model::parallel::zero::{Storage, length};
 use crate::model::params::extent::Replication;
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::{Cursor, Parameter, Slot};
-use crate::model::{Config, Dtype, Model, WeightInit, unwind_if_lost};
+use crate::model::{Config, Dtype, LoraConfig, Model, WeightInit, unwind_if_lost};
 
 /// Adapters, and what a part of the model computes with of them.
 #[derive(Debug)]
-pub(crate) struct Adapted {
+pub(crate) struct LocalAdapters {
     pub(crate) adapters: Adapters,
     /// The terms of this part, then the head of a scalar model, in the model's type. A gradient has the same order.
     pub(crate) working: Tensor,
@@ -87,8 +86,8 @@ impl Link {
     }
 }
 
-impl Adapted {
-    fn new(adapters: Adapters, layout: &ParameterMap, like: (Kind, Device)) -> Adapted {
+impl LocalAdapters {
+    fn new(adapters: Adapters, layout: &ParameterMap, like: (Kind, Device)) -> LocalAdapters {
         let map = &adapters.map;
         let targets: HashMap<String, usize> = map
             .targets
@@ -146,7 +145,7 @@ impl Adapted {
                 ));
                 working
             });
-        Adapted {
+        LocalAdapters {
             working: Tensor::zeros([cursor.0], like),
             adapters,
             terms,
@@ -156,7 +155,7 @@ impl Adapted {
         }
     }
 
-    /// The term of the projection at a slot, in a buffer of the order of [`Adapted::working`].
+    /// The term of the projection at a slot, in a buffer of the order of [`LocalAdapters::working`].
     pub(crate) fn term(&self, slot: &Slot, buffer: &Tensor) -> Option<Term> {
         let [a, b] = self.terms.get(&slot.offset)?;
         Some(Term {
@@ -213,7 +212,7 @@ fn scalar_head(layout: &ParameterMap) -> Option<&Parameter> {
 impl Model {
     /// Puts new adapters on this part of a model of shape `whole`; see [`AdapterMap::new`]. From here on only they are
     /// trained. All ranks of the mesh take part.
-    pub fn adapt(&mut self, whole: &Config, lora: &Lora, draws: &WeightInit) -> Result<()> {
+    pub fn adapt(&mut self, whole: &Config, lora: &LoraConfig, draws: &WeightInit) -> Result<()> {
         let map = AdapterMap::new(whole, lora, draws.model)?;
         let numbers = Tensor::zeros([map.count], (wide(self.flat.kind()), self.device()));
         if let Some(head) = &map.head {
@@ -233,7 +232,7 @@ impl Model {
     /// model is that adapter's [unmerged](crate::model::Checkpoint::unmerged) base.
     pub fn continue_from(&mut self, dir: &Path) -> Result<()> {
         if let Some(adapted) = &self.adapted {
-            Changes::open(dir, &adapted.adapters.map.whole)?.continue_in(&adapted.adapters)?;
+            PeftAdapter::open(dir, &adapted.adapters.map.whole)?.continue_in(&adapted.adapters)?;
             adapted.refresh();
         }
         Ok(())
@@ -244,7 +243,7 @@ impl Model {
     pub fn adapt_frozen(
         &mut self,
         whole: &Config,
-        lora: &Lora,
+        lora: &LoraConfig,
         model: &str,
         dir: &Path,
     ) -> Result<()> {
@@ -253,13 +252,13 @@ impl Model {
         map.head = None;
         let numbers = Tensor::zeros([map.count], (wide(self.flat.kind()), Device::Cpu));
         let adapters = map.over(numbers);
-        Changes::open(dir, whole)?.continue_in(&adapters)?;
+        PeftAdapter::open(dir, whole)?.continue_in(&adapters)?;
         self.attach(adapters);
         Ok(())
     }
 
     fn attach(&mut self, adapters: Adapters) {
-        let adapted = Adapted::new(adapters, &self.layout, (self.flat.kind(), self.device()));
+        let adapted = LocalAdapters::new(adapters, &self.layout, (self.flat.kind(), self.device()));
         adapted.refresh();
         self.adapted = Some(Rc::new(adapted));
         self.view();
@@ -295,7 +294,7 @@ impl Model {
     }
 
     /// The most columns that the B of a term has.
-    pub fn widest_term(&self) -> i64 {
+    pub fn max_term_rank(&self) -> i64 {
         let terms = self
             .adapted
             .iter()
@@ -309,7 +308,7 @@ impl Model {
     }
 
     /// The gradient of the adapters over all rows and all parts, given that of this rank's terms. All ranks of the mesh take part.
-    pub(crate) fn adapters_gradient(&self, adapted: &Adapted, own: &Tensor) -> Tensor {
+    pub(crate) fn adapters_gradient(&self, adapted: &LocalAdapters, own: &Tensor) -> Tensor {
         let all = adapted.adapters.numbers.zeros_like();
         for link in adapted.links.iter().filter(|link| link.counted) {
             link.numbers
@@ -329,7 +328,7 @@ impl Model {
             }
             Some(_) => self
                 .zero_shards
-                .end_slot(&parameter.slot, Storage::Shared)
+                .end_slot(&parameter.slot, Storage::Sharded)
                 .view(&self.flat),
             None => return Some((at, self.flat.narrow(0, at, length(&own)))),
         };

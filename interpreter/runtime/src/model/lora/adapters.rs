@@ -5,7 +5,6 @@
 
 use rlhf_checkpoint::adapter::is_named;
 use rlhf_checkpoint::composite::module_name;
-use rlhf_lang::graph::Lora;
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};
@@ -13,6 +12,26 @@ use crate::model::names::Form;
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::{Cursor, Parameter, Slot};
 use crate::model::{Config, HeadKind, ModelShard, WeightInit};
+
+/// LoRA hyperparameters.
+#[derive(Clone, Debug)]
+pub struct LoraConfig {
+    /// Rows of A.
+    pub rank: usize,
+    /// Numerator of the scale `alpha / rank`.
+    pub alpha: f64,
+    /// Names of the target modules; empty for every linear layer of the body.
+    pub targets: Vec<String>,
+}
+
+/// Storage format of the matrices of a model's layers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BaseFormat {
+    /// The model's dtype.
+    Full,
+    /// 4-bit NormalFloat, frozen: QLoRA.
+    Nf4,
+}
 
 /// The adapters of a whole model.
 #[derive(Debug)]
@@ -26,7 +45,7 @@ pub struct Adapters {
 #[derive(Clone, Debug)]
 pub struct AdapterMap {
     pub(crate) rank: i64,
-    pub(crate) lora: Lora,
+    pub(crate) lora: LoraConfig,
     /// The shape of the whole model.
     pub(crate) whole: Config,
     pub(crate) targets: Vec<Target>,
@@ -54,7 +73,7 @@ pub(crate) struct Target {
 impl AdapterMap {
     /// For the linear layers that `lora` names, all of the body's where it names none. A name that no linear layer of
     /// `model` has is an error.
-    pub fn new(whole: &Config, lora: &Lora, model: &str) -> Result<AdapterMap> {
+    pub fn new(whole: &Config, lora: &LoraConfig, model: &str) -> Result<AdapterMap> {
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
         let linears = linears(whole, &layout);
         let mut cursor = Cursor(0);

@@ -24,7 +24,7 @@ use crate::model::{Adapters, Dtype};
 const WRAPPERS: [&str; 2] = ["modules_to_save", INNER];
 
 /// The changes of an adapter.
-pub(crate) struct Changes {
+pub(crate) struct PeftAdapter {
     pub(crate) adapter: Adapter,
     shard: SafetensorsFile,
     /// By the module's name in the model.
@@ -60,9 +60,9 @@ struct Block {
     parts: i64,
 }
 
-impl Changes {
+impl PeftAdapter {
     /// Reads which tensors the adapter in `dir` has for a model of this shape.
-    pub(crate) fn open(dir: &Path, config: &Config) -> Result<Changes> {
+    pub(crate) fn open(dir: &Path, config: &Config) -> Result<PeftAdapter> {
         let adapter = Adapter::load(dir)?;
         let path = dir.join(files::ADAPTER_WEIGHTS);
         if !path.is_file() {
@@ -70,7 +70,7 @@ impl Changes {
             return Err(Fault::new(message).help("save the adapter again as safetensors"));
         }
         let shard = SafetensorsFile::open(&path)?;
-        let mut changes = Changes {
+        let mut changes = PeftAdapter {
             adapter,
             latest: RefCell::default(),
             low_rank: BTreeMap::new(),

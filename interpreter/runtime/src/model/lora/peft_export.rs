@@ -9,17 +9,16 @@ use std::path::Path;
 use rlhf_checkpoint::adapter::{EXPERTS, INNER, PREFIX, ROUTER, STACKED, Training};
 use rlhf_checkpoint::composite::{DECODER, module_name};
 use rlhf_checkpoint::files;
-use rlhf_lang::graph::Base;
 use serde_json::{Value, json};
 use tch::Tensor;
 
 use crate::fault::Result;
 use crate::model::architecture::SCALAR_HEAD;
-use crate::model::io::save::{self, Bytes};
+use crate::model::io::save::{self, LazyTensor};
 use crate::model::io::tensor_order::Order as _;
 use crate::model::lora::adapters::{AdapterMap, Adapters, Target, linears};
 use crate::model::names::Form;
-use crate::model::{ModelShard, ParameterMap};
+use crate::model::{BaseFormat, ModelShard, ParameterMap};
 
 /// The place of an adapted matrix in an MoE layer. `layer` is the start of the layer's names, with its dot.
 #[derive(Clone, Copy)]
@@ -49,7 +48,7 @@ struct Targets<'t> {
 
 impl Adapters {
     /// Writes them into `dir`. `base` names the checkpoint under them, and `held` says how training held its matrices.
-    pub fn save(&self, dir: &Path, base: &str, held: Base) -> Result<()> {
+    pub fn save(&self, dir: &Path, base: &str, held: BaseFormat) -> Result<()> {
         let (map, targets) = (&self.map, self.map.peft_targets());
         let named = |module: &str, part: &str| format!("{PREFIX}{module}.{part}weight");
         let routers = targets
@@ -71,9 +70,9 @@ impl Adapters {
             };
             tensors.push((
                 named(&module, "lora_A."),
-                Bytes::of(target.a.view(&self.numbers)),
+                LazyTensor::of(target.a.view(&self.numbers)),
             ));
-            tensors.push((named(&module, "lora_B."), Bytes::of(b)));
+            tensors.push((named(&module, "lora_B."), LazyTensor::of(b)));
         }
         for (&(layer, index), stack) in &targets.stacks {
             let module = if targets.stacks.contains_key(&(layer, index + 1)) {
@@ -88,14 +87,17 @@ impl Adapters {
             ]);
         }
         if let Some(place) = &map.head {
-            tensors.push((named(SCALAR_HEAD, ""), Bytes::of(place.view(&self.numbers))));
+            tensors.push((
+                named(SCALAR_HEAD, ""),
+                LazyTensor::of(place.view(&self.numbers)),
+            ));
         }
         save::write_tensors(dir, files::ADAPTER_WEIGHTS, tensors)?;
-        if held == Base::Nf4 || !targets.stacks.is_empty() {
+        if held == BaseFormat::Nf4 || !targets.stacks.is_empty() {
             let training = Training {
                 rank: map.lora.rank,
                 targets: map.lora.targets.clone(),
-                is_on_nf4: held == Base::Nf4,
+                is_on_nf4: held == BaseFormat::Nf4,
             };
             save::write_text(dir, files::ADAPTER_TRAINING, &training.to_json())?;
         }
@@ -104,7 +106,7 @@ impl Adapters {
 
     /// A `[experts · r, in]` and B `[parts · out, r · experts]` of a stack in which each expert has `parts` matrices, where r is
     /// `parts` times the rank. An expert's B is block-diagonal; matrices that are no targets have zeros.
-    fn stacked<'s>(&'s self, stack: &'s Stack, parts: i64) -> [Bytes<'s>; 2] {
+    fn stacked<'s>(&'s self, stack: &'s Stack, parts: i64) -> [LazyTensor<'s>; 2] {
         let experts = self
             .map
             .whole
@@ -133,8 +135,8 @@ impl Adapters {
         };
         let ranks = experts * parts * rank;
         [
-            Bytes::made(like.0, &[ranks, inputs], a),
-            Bytes::made(like.0, &[parts * outputs, ranks], b),
+            LazyTensor::new(like.0, &[ranks, inputs], a),
+            LazyTensor::new(like.0, &[parts * outputs, ranks], b),
         ]
     }
 }

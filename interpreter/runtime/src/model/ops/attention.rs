@@ -13,7 +13,7 @@ use tch::{Device, Kind, Tensor};
 use crate::model::config::Config;
 use crate::model::ops::flash::Flash;
 use crate::model::ops::wide;
-use crate::model::{Model, Sharing};
+use crate::model::{Model, PrefixSharing};
 
 /// Most queries of one block along the sequence: bounds the scores of a long response.
 const QUERIES: i64 = 256;
@@ -237,13 +237,13 @@ impl Attention {
 impl Model {
     /// What the sequences of its passes share. The balance of experts counts every response's tokens, a gated delta
     /// layer hands its state on only where a branch ends, and a GPU without FlashAttention needs few and large blocks.
-    pub fn sharing(&self) -> Sharing {
+    pub fn sharing(&self) -> PrefixSharing {
         let takes_branches = self.device() == Device::Cpu
             || has_flash(&self.config, self.flat.kind(), self.device());
         if takes_branches && self.config.routing.is_none() && self.config.delta.is_none() {
-            Sharing::Beginnings
+            PrefixSharing::Prefixes
         } else {
-            Sharing::Prompts
+            PrefixSharing::Prompts
         }
     }
 }

@@ -29,7 +29,7 @@ pub struct Head<'m> {
 
 /// Per token, f32 at least, `[tokens]`.
 #[derive(Debug)]
-pub struct Scores {
+pub struct TokenScores {
     /// Log-probability of each target.
     pub logp: Tensor,
     /// Entropy of each distribution in nats, where asked for.
@@ -40,7 +40,7 @@ pub struct Scores {
 
 impl Head<'_> {
     /// Scores `targets` `[tokens]` under the hidden states that predict them `[tokens, hidden]`.
-    pub fn forward(&self, hidden: &Tensor, targets: &Tensor, want_entropy: bool) -> Scores {
+    pub fn forward(&self, hidden: &Tensor, targets: &Tensor, want_entropy: bool) -> TokenScores {
         if self.is_fused(hidden) {
             return expect_kernel(self.forward_fused(hidden, targets, want_entropy));
         }
@@ -58,7 +58,7 @@ impl Head<'_> {
                 entropies.push(mean.neg());
             }
         }
-        Scores {
+        TokenScores {
             logp: self.sum(joined(&logps, hidden.kind())),
             entropy: want_entropy.then(|| self.sum(joined(&entropies, hidden.kind()))),
             known: None,
@@ -107,7 +107,7 @@ impl Head<'_> {
         &self,
         hidden: &Tensor,
         targets: &Tensor,
-        scores: Scores,
+        scores: TokenScores,
         d_logp: &Tensor,
         d_entropy: Option<&Tensor>,
         mut d_weight: Option<Tensor>,

@@ -84,9 +84,12 @@ impl Mixture<'_> {
         let counts = counts(&flat, self.routing.experts);
         let here = self.here(&order, &counts);
         let gathered = x.index_select(0, &here.token);
-        let wide = per_expert(&gathered, &here.counts, &weights.wide, |rows, matrix| {
-            matrix.apply(rows, None)
-        });
+        let wide = per_expert(
+            &all_gather_rows,
+            &here.counts,
+            &weights.wide,
+            |rows, matrix| matrix.apply(rows, None),
+        );
         let inner = expect_kernel(variant(x).gate(self.gate, &wide));
         let out = per_expert(&inner, &here.counts, &weights.down, |rows, matrix| {
             matrix.apply(rows, None)
@@ -236,7 +239,7 @@ impl Mixture<'_> {
             &grads.down,
         );
         add_products(
-            &gathered,
+            &all_gather_rows,
             &d_wide,
             &routed.here.counts,
             &weights.wide,
@@ -373,7 +376,7 @@ impl RouterStats {
         all.extend(self.copies.iter().chain(&self.given));
         all.resize(1 + 2 * experts, 0.0);
         let numbers = Tensor::from_slice(&all);
-        groups.among_rows(&numbers);
+        groups.sum_over_rows(&numbers);
         // f64, one-dimensional and contiguous, as it was made.
         let all = Vec::<f64>::try_from(&numbers).unwrap_or(all);
         RouterStats {

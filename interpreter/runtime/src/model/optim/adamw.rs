@@ -1,7 +1,6 @@
 //! AdamW (Loshchilov and Hutter, 2019, arXiv:1711.05101) over a model's flat buffer, or its adapters'.
 
 use rlhf_kernels::adamw::{AdamW as Rule, Buffers, bytes};
-use rlhf_lang::graph::Moments;
 use tch::{Device, Kind, Tensor};
 
 use crate::fault::Result;
@@ -9,6 +8,15 @@ use crate::model::ops::{expect_kernel, variant, wide};
 use crate::model::params::gradients;
 use crate::model::params::offload::OffloadBuffer;
 use crate::model::{Buffer, Model};
+
+/// Storage format of the Adam moments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MomentFormat {
+    /// f32.
+    Full,
+    /// One byte each: 8-bit Adam.
+    Bytes,
+}
 
 /// Moments in f32 or in bytes, and f32 master weights where the model's own are narrower.
 ///
@@ -29,7 +37,7 @@ pub struct AdamW {
 impl AdamW {
     /// A fresh optimizer for what this rank updates of a model.
     pub fn new(model: &Model, betas: (f64, f64), eps: f64, weight_decay: f64) -> Self {
-        AdamW::with_moments(model, betas, eps, weight_decay, Moments::Full)
+        AdamW::with_moments(model, betas, eps, weight_decay, MomentFormat::Full)
     }
 
     /// The same with moments held so. Beside weights in f64, by which plans are compared, they are f64.
@@ -38,13 +46,13 @@ impl AdamW {
         betas: (f64, f64),
         eps: f64,
         weight_decay: f64,
-        moments: Moments,
+        moments: MomentFormat,
     ) -> Self {
         let (trained, kind) = (model.trained(), wide(model.trained().kind()));
         let spans = model.updated();
         let len = spans.iter().map(|s| s.len).sum::<i64>();
         let held = match (moments, kind) {
-            (Moments::Bytes, Kind::Float) => Kind::Uint8,
+            (MomentFormat::Bytes, Kind::Float) => Kind::Uint8,
             _ => kind,
         };
         let zeros = || Tensor::zeros([len], (held, trained.device()));
@@ -98,8 +106,8 @@ impl AdamW {
                 own.shallow_clone()
             }
         });
-        fill(model, Buffer::First, &moments[0])?;
-        fill(model, Buffer::Second, &moments[1])?;
+        fill(model, Buffer::FirstMoment, &moments[0])?;
+        fill(model, Buffer::SecondMoment, &moments[1])?;
         if is_in_bytes {
             let [first, second] = bytes::encoded(moments.each_ref());
             self.first.copy_(&first);

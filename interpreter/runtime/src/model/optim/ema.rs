@@ -12,16 +12,16 @@ use crate::model::params::offload::OffloadBuffer;
 /// The average in f32 where the model's own weights are narrower: a small step towards another model
 /// is less than the spacing of bf16 numbers and would be rounded away in every iteration.
 #[derive(Debug)]
-pub struct Average {
+pub struct Ema {
     exact: Option<Tensor>,
     offload_buffer: OffloadBuffer,
 }
 
-impl Average {
+impl Ema {
     /// Starts from a model's weights.
     pub fn new(model: &Model) -> Self {
         let flat = model.flat();
-        Average {
+        Ema {
             offload_buffer: OffloadBuffer::default(),
             exact: (flat.kind() == Kind::BFloat16).then(|| flat.to_kind(Kind::Float)),
         }

@@ -6,31 +6,33 @@ use std::sync::Arc;
 use rlhf_comm::Group;
 use tch::{Kind, Tensor};
 
-use crate::model::parallel::process_groups::{Coming, gathering, scattering};
+use crate::model::parallel::process_groups::{
+    PendingTensor, begin_all_gather_rows, begin_reduce_scatter_rows,
+};
 
 /// What becomes of this replica's part of a bucket's sum.
 #[derive(Debug)]
-pub(crate) enum Destination {
+pub(crate) enum GradDestination {
     /// It is added to these numbers.
-    Added(Tensor),
+    AddToShard(Tensor),
     /// It takes their place.
-    Own(Tensor),
+    Shard(Tensor),
     /// With the parts of the others it takes the place of the whole bucket.
-    Whole(Tensor),
+    Bucket(Tensor),
 }
 
 /// All replicas send the same buckets in the same order.
 #[derive(Debug)]
-pub(crate) struct ReplicaSums {
+pub(crate) struct GradReducer {
     replicas: Arc<dyn Group>,
     wire: Kind,
-    scattering: Option<(Coming, Destination)>,
-    gathering: Option<(Coming, Tensor)>,
+    scattering: Option<(PendingTensor, GradDestination)>,
+    gathering: Option<(PendingTensor, Tensor)>,
 }
 
-impl ReplicaSums {
-    pub(crate) fn new(replicas: Arc<dyn Group>, wire: Kind) -> ReplicaSums {
-        ReplicaSums {
+impl GradReducer {
+    pub(crate) fn new(replicas: Arc<dyn Group>, wire: Kind) -> GradReducer {
+        GradReducer {
             replicas,
             wire,
             scattering: None,
@@ -38,9 +40,9 @@ impl ReplicaSums {
         }
     }
 
-    /// Sends a bucket off, which nothing changes before [`ReplicaSums::finish`].
-    pub(crate) fn send(&mut self, bucket: &Tensor, to: Destination) {
-        let next = scattering(&*self.replicas, &bucket.to_kind(self.wire));
+    /// Sends a bucket off, which nothing changes before [`GradReducer::finish`].
+    pub(crate) fn send(&mut self, bucket: &Tensor, to: GradDestination) {
+        let next = begin_reduce_scatter_rows(&*self.replicas, &bucket.to_kind(self.wire));
         self.advance();
         self.scattering = Some((next, to));
     }
@@ -60,10 +62,13 @@ impl ReplicaSums {
         };
         let part = part.wait();
         match to {
-            Destination::Added(mut own) => own += part,
-            Destination::Own(mut own) => own.copy_(&part),
-            Destination::Whole(whole) => {
-                self.gathering = Some((gathering(&*self.replicas, &part, whole.size()[0]), whole))
+            GradDestination::AddToShard(mut own) => own += part,
+            GradDestination::Shard(mut own) => own.copy_(&part),
+            GradDestination::Bucket(whole) => {
+                self.gathering = Some((
+                    begin_all_gather_rows(&*self.replicas, &part, whole.size()[0]),
+                    whole,
+                ))
             }
         }
     }

@@ -9,7 +9,7 @@ use tch::Tensor;
 use crate::fault::Result;
 use crate::model::Model;
 use crate::model::io::rectangle::Rectangle;
-use crate::model::parallel::process_groups::{gathered, own_rows};
+use crate::model::parallel::process_groups::{all_gather_rows, own_rows};
 use crate::model::parallel::shard_map::{Buffer, Region};
 use crate::model::parallel::zero::{Storage, ZeroShards, length};
 use crate::model::params::weights::Parameter;
@@ -152,7 +152,7 @@ impl Model {
         };
         numbers
             .shallow_clone()
-            .copy_(&gathered(&*self.groups.all, &own, numbers.size()[0]));
+            .copy_(&all_gather_rows(&*self.groups.all, &own, numbers.size()[0]));
         Ok(())
     }
 
@@ -170,7 +170,7 @@ impl Model {
     fn regions(&self, shares: &ZeroShards, buffer: Buffer) -> Vec<Region> {
         let is_packed = buffer.is_optimizers() && self.zero_shards.zero() > 0;
         let spans = shares
-            .updated(Storage::Whole)
+            .updated(Storage::Replicated)
             .into_iter()
             .zip(shares.updated(shares.weights()));
         let (mut regions, mut packed) = (vec![], 0);

@@ -29,12 +29,12 @@ pub struct ProcessGroups {
 /// A failure of the connection to other ranks, on its way up through code that computes: a payload of an
 /// unwinding that ends at the call of the program.
 #[derive(Debug)]
-pub struct Lost(pub Broken);
+pub struct ConnectionLost(pub Broken);
 
 /// The result, or the end of this call.
 pub fn unwind_if_lost<T>(result: rlhf_comm::Result<T>) -> T {
     // Not a panic: nothing is printed, and the executor makes a diagnostic of it.
-    result.unwrap_or_else(|broken| std::panic::resume_unwind(Box::new(Lost(broken))))
+    result.unwrap_or_else(|broken| std::panic::resume_unwind(Box::new(ConnectionLost(broken))))
 }
 
 impl ProcessGroups {
@@ -96,7 +96,7 @@ impl ProcessGroups {
 
     /// The members of the first group whose ranks have issued different collectives, if there is one. All ranks of the mesh
     /// call this together.
-    pub fn out_of_step(&self) -> rlhf_comm::Result<Option<&[usize]>> {
+    pub fn mismatched_group(&self) -> rlhf_comm::Result<Option<&[usize]>> {
         let mut compared: Vec<&[usize]> = vec![];
         for group in [
             &self.tensor,
@@ -129,7 +129,7 @@ impl ProcessGroups {
     }
 
     /// What all replicas have, one after another.
-    pub fn joined(&self, own: &Tensor) -> rlhf_comm::Result<Tensor> {
+    pub fn concat_replicas(&self, own: &Tensor) -> rlhf_comm::Result<Tensor> {
         let data = &self.data;
         let (count, place) = (data.members().len(), data.place());
         if count == 1 {
@@ -152,7 +152,7 @@ impl ProcessGroups {
 
     /// Adds up numbers of all rows, of which each replica has its own and the others zeros, and only the last
     /// stage has any.
-    pub fn among_rows(&self, numbers: &Tensor) {
+    pub fn sum_over_rows(&self, numbers: &Tensor) {
         if self.rows.members().len() > 1 && numbers.numel() > 0 {
             unwind_if_lost(self.rows.all_reduce(numbers, Combine::Sum));
         }
@@ -167,9 +167,9 @@ pub(crate) fn own_rows(len: i64, place: i64, count: i64) -> Range<i64> {
 
 /// Rows that are on their way while this rank computes.
 #[derive(Debug)]
-pub(crate) struct Coming(Pending, Tensor);
+pub(crate) struct PendingTensor(Pending, Tensor);
 
-impl Coming {
+impl PendingTensor {
     pub(crate) fn wait(self) -> Tensor {
         unwind_if_lost(self.0.wait());
         self.1
@@ -177,27 +177,27 @@ impl Coming {
 }
 
 /// All `len` rows, given every member's own.
-pub(crate) fn gathered(group: &dyn Group, own: &Tensor, len: i64) -> Tensor {
+pub(crate) fn all_gather_rows(group: &dyn Group, own: &Tensor, len: i64) -> Tensor {
     let ((), whole) = gather_by(group, own, len, Group::all_gather);
     whole
 }
 
 /// The same beside computation.
-pub(crate) fn gathering(group: &dyn Group, own: &Tensor, len: i64) -> Coming {
+pub(crate) fn begin_all_gather_rows(group: &dyn Group, own: &Tensor, len: i64) -> PendingTensor {
     let (pending, whole) = gather_by(group, own, len, Group::begin_all_gather);
-    Coming(pending, whole)
+    PendingTensor(pending, whole)
 }
 
 /// The member's own rows of the sum of what all have.
-pub(crate) fn scattered(group: &dyn Group, whole: &Tensor) -> Tensor {
+pub(crate) fn reduce_scatter_rows(group: &dyn Group, whole: &Tensor) -> Tensor {
     let ((), own) = scatter_by(group, whole, Group::reduce_scatter);
     own
 }
 
 /// The same beside computation.
-pub(crate) fn scattering(group: &dyn Group, whole: &Tensor) -> Coming {
+pub(crate) fn begin_reduce_scatter_rows(group: &dyn Group, whole: &Tensor) -> PendingTensor {
     let (pending, own) = scatter_by(group, whole, Group::begin_reduce_scatter);
-    Coming(pending, own)
+    PendingTensor(pending, own)
 }
 
 /// A collective from one tensor into another.

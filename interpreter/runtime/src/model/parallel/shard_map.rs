@@ -14,7 +14,7 @@ use crate::model::params::map::ParameterMap;
 
 /// The matrices of a model, in the order of the whole one's layout.
 #[derive(Debug)]
-pub struct Matrices {
+pub struct ShardMap {
     whole: Config,
     numbers: HashMap<String, u32>,
 }
@@ -27,17 +27,20 @@ pub enum Buffer {
     /// The exact weights that an optimizer keeps of what its rank updates.
     Master,
     /// Its first moments.
-    First,
+    FirstMoment,
     /// Its second moments.
-    Second,
+    SecondMoment,
     /// The exact weights of an average.
-    Average,
+    Ema,
 }
 
 impl Buffer {
     /// Whether it has only what its rank updates, one span after another.
     pub(crate) fn is_optimizers(self) -> bool {
-        matches!(self, Buffer::Master | Buffer::First | Buffer::Second)
+        matches!(
+            self,
+            Buffer::Master | Buffer::FirstMoment | Buffer::SecondMoment
+        )
     }
 }
 
@@ -96,12 +99,12 @@ impl ParameterMap {
     }
 }
 
-impl Matrices {
+impl ShardMap {
     /// Those of a model of this shape.
-    pub fn new(whole: &Config) -> Matrices {
+    pub fn new(whole: &Config) -> ShardMap {
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
         let names = layout.parameters.into_iter().zip(0..);
-        Matrices {
+        ShardMap {
             whole: whole.clone(),
             numbers: names.map(|(parameter, i)| (parameter.name, i)).collect(),
         }
@@ -119,10 +122,10 @@ impl Matrices {
             let layout = ParameterMap::new(&self.whole, &ModelShard::at(mesh, seat));
             let shares = ZeroShards::new(&layout, seat.dp, mesh.layout.dp, mesh.layout.zero);
             let spans = match buffer {
-                Buffer::Weights | Buffer::Average => shares.spans(),
-                Buffer::Master | Buffer::First | Buffer::Second => {
+                Buffer::Weights | Buffer::Ema => shares.spans(),
+                Buffer::Master | Buffer::FirstMoment | Buffer::SecondMoment => {
                     let mut at = 0;
-                    let updated = shares.updated(Storage::Whole).into_iter();
+                    let updated = shares.updated(Storage::Replicated).into_iter();
                     let placed = updated.map(|(start, len)| {
                         at += len;
                         (start..start + len, at - len)

@@ -7,7 +7,7 @@ use rlhf_comm::{Combine, Group};
 use tch::Tensor;
 
 use crate::model::parallel::process_groups::{
-    ProcessGroups, gathered, own_rows, scattered, unwind_if_lost,
+    ProcessGroups, all_gather_rows, own_rows, reduce_scatter_rows, unwind_if_lost,
 };
 use crate::model::parallel::zero::length;
 
@@ -64,7 +64,7 @@ impl TensorParallel {
     pub fn enter(&self, own: &Tensor) -> Tensor {
         match self.part {
             None => own.shallow_clone(),
-            Some(_) => gathered(&*self.group, own, self.lines),
+            Some(_) => all_gather_rows(&*self.group, own, self.lines),
         }
     }
 
@@ -74,7 +74,7 @@ impl TensorParallel {
             return partial;
         }
         if self.part.is_some() {
-            return scattered(&*self.group, &partial);
+            return reduce_scatter_rows(&*self.group, &partial);
         }
         let partial = partial.contiguous();
         unwind_if_lost(self.group.all_reduce(&partial, Combine::Sum));

@@ -11,7 +11,9 @@ use tch::Tensor;
 
 use crate::model::Model;
 use crate::model::ops::linear::Projection;
-use crate::model::parallel::process_groups::{Coming, gathered, gathering, own_rows};
+use crate::model::parallel::process_groups::{
+    PendingTensor, all_gather_rows, begin_all_gather_rows, own_rows,
+};
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::{Layer, Parameter, Slot};
 use crate::watchdog;
@@ -20,9 +22,9 @@ use crate::watchdog;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Storage {
     /// All numbers, in the order of the layout.
-    Whole,
+    Replicated,
     /// The ends, then this replica's part of each layer.
-    Shared,
+    Sharded,
 }
 
 /// The parts of a model's buffer that replicas share.
@@ -37,20 +39,20 @@ pub(crate) struct ZeroShards {
 
 /// Weights of a layer, lent for its computation.
 #[derive(Debug)]
-pub(crate) enum Lent<'m> {
+pub(crate) enum LayerRef<'m> {
     /// They lie in the model's buffer.
-    Here(&'m Layer<Tensor, Projection>),
+    Local(&'m Layer<Tensor, Projection>),
     /// Gathered from all replicas.
     Gathered(Box<Layer<Tensor, Projection>>),
 }
 
-impl Deref for Lent<'_> {
+impl Deref for LayerRef<'_> {
     type Target = Layer<Tensor, Projection>;
 
     fn deref(&self) -> &Layer<Tensor, Projection> {
         match self {
-            Lent::Here(layer) => layer,
-            Lent::Gathered(layer) => layer,
+            LayerRef::Local(layer) => layer,
+            LayerRef::Gathered(layer) => layer,
         }
     }
 }
@@ -89,7 +91,7 @@ impl ZeroShards {
             .map(|(start, len)| {
                 let (whole, own) = (buffer.narrow(0, start, len), self.own(len));
                 (
-                    gathering(data, &whole.narrow(0, own.start, length(&own)), len),
+                    begin_all_gather_rows(data, &whole.narrow(0, own.start, length(&own)), len),
                     whole,
                 )
             });
@@ -100,11 +102,11 @@ impl ZeroShards {
 
     /// Neighbouring numbers of the layout that are in the weights' buffer, and where they begin there.
     pub(crate) fn spans(&self) -> Vec<(Range<i64>, i64)> {
-        if self.weights() == Storage::Whole {
+        if self.weights() == Storage::Replicated {
             return vec![(0..self.total, 0)];
         }
         let ends = self.ends().into_iter().map(|end| {
-            let at = self.end_at(end.start, Storage::Shared);
+            let at = self.end_at(end.start, Storage::Sharded);
             (end, at)
         });
         let layers = self.layers.iter().enumerate().map(|(i, layer)| {
@@ -117,24 +119,24 @@ impl ZeroShards {
     /// How weights lie.
     pub(crate) fn weights(&self) -> Storage {
         match self.zero {
-            3.. => Storage::Shared,
-            _ => Storage::Whole,
+            3.. => Storage::Sharded,
+            _ => Storage::Replicated,
         }
     }
 
     /// How gradients lie.
     pub(crate) fn gradients(&self) -> Storage {
         match self.zero {
-            2.. => Storage::Shared,
-            _ => Storage::Whole,
+            2.. => Storage::Sharded,
+            _ => Storage::Replicated,
         }
     }
 
     /// Numbers of a buffer.
     pub(crate) fn len(&self, storage: Storage) -> i64 {
         match storage {
-            Storage::Whole => self.total,
-            Storage::Shared => self.at(self.layers.len()),
+            Storage::Replicated => self.total,
+            Storage::Sharded => self.at(self.layers.len()),
         }
     }
 
@@ -163,7 +165,7 @@ impl ZeroShards {
     fn end_at(&self, offset: i64, storage: Storage) -> i64 {
         let [first, last] = self.ends();
         match storage {
-            Storage::Shared if offset >= last.start => offset - last.start + first.end,
+            Storage::Sharded if offset >= last.start => offset - last.start + first.end,
             _ => offset,
         }
     }
@@ -189,8 +191,8 @@ impl ZeroShards {
         let layers = self.layers.iter().enumerate().map(|(i, layer)| {
             let own = self.own(length(layer));
             match storage {
-                Storage::Whole => (layer.start + own.start, length(&own)),
-                Storage::Shared => (self.at(i), length(&own)),
+                Storage::Replicated => (layer.start + own.start, length(&own)),
+                Storage::Sharded => (self.at(i), length(&own)),
             }
         });
         ends.chain(layers).collect()
@@ -225,7 +227,10 @@ impl ZeroShards {
 
     /// The same, and in a whole buffer the layers too.
     fn buckets(&self, storage: Storage) -> Vec<(i64, i64)> {
-        let layers = self.layers.iter().filter(|_| storage == Storage::Whole);
+        let layers = self
+            .layers
+            .iter()
+            .filter(|_| storage == Storage::Replicated);
         self.end_buckets(storage)
             .into_iter()
             .chain(layers.map(|l| (l.start, length(l))))
@@ -235,7 +240,7 @@ impl ZeroShards {
     /// Which elements of a slot are in the weights' buffer, and where they begin there.
     pub(crate) fn piece(&self, slot: &Slot) -> Option<(Range<i64>, i64)> {
         let storage = self.weights();
-        let (Storage::Shared, Some(i)) = (storage, self.layer_of(slot)) else {
+        let (Storage::Sharded, Some(i)) = (storage, self.layer_of(slot)) else {
             return Some((0..slot.len(), self.end_at(slot.offset, storage)));
         };
         let (layer, own) = (&self.layers[i], self.own(length(&self.layers[i])));
@@ -245,10 +250,10 @@ impl ZeroShards {
     }
 
     /// All numbers of a layer, from the parts in a shared buffer.
-    fn gathering(&self, layer: usize, buffer: &Tensor, data: &dyn Group) -> Coming {
+    fn gathering(&self, layer: usize, buffer: &Tensor, data: &dyn Group) -> PendingTensor {
         let len = length(&self.layers[layer]);
         let own = buffer.narrow(0, self.at(layer), length(&self.own(len)));
-        gathering(data, &own, len)
+        begin_all_gather_rows(data, &own, len)
     }
 }
 
@@ -268,22 +273,22 @@ impl Model {
     pub(crate) fn layers(
         &self,
         order: impl Iterator<Item = usize>,
-    ) -> impl Iterator<Item = (usize, Lent<'_>)> {
+    ) -> impl Iterator<Item = (usize, LayerRef<'_>)> {
         let begun = order.map(|i| {
             watchdog::step();
             (
                 i,
-                self.is_shared().then(|| {
+                self.is_sharded().then(|| {
                     self.zero_shards
                         .gathering(i, &self.flat, &*self.groups.data)
                 }),
             )
         });
         one_ahead(begun).map(|(i, coming)| match coming {
-            None => (i, Lent::Here(&self.weights.layers[i])),
+            None => (i, LayerRef::Local(&self.weights.layers[i])),
             Some(coming) => (
                 i,
-                Lent::Gathered(Box::new(self.layer_in(
+                LayerRef::Gathered(Box::new(self.layer_in(
                     i,
                     &coming.wait(),
                     self.zero_shards.layers[i].start,
@@ -293,8 +298,8 @@ impl Model {
     }
 
     /// Whether replicas have a part of each layer only.
-    pub fn is_shared(&self) -> bool {
-        self.zero_shards.weights() == Storage::Shared && self.four_bits.is_none()
+    pub fn is_sharded(&self) -> bool {
+        self.zero_shards.weights() == Storage::Sharded && self.four_bits.is_none()
     }
 
     /// The same part of the model with all of its layers, for a call that reads them again and again.
@@ -309,7 +314,7 @@ impl Model {
         }
         for end in self.zero_shards.ends() {
             let (at, len) = (
-                self.zero_shards.end_at(end.start, Storage::Shared),
+                self.zero_shards.end_at(end.start, Storage::Sharded),
                 length(&end),
             );
             flat.narrow(0, end.start, len)
@@ -339,7 +344,7 @@ impl Model {
         let (slot, value) = (&parameter.slot, || parameter.extent.of(whole));
         match (&self.four_bits, self.zero_shards.layer_of(slot)) {
             (Some(layers), Some(_)) => layers.put(parameter, whole),
-            (None, Some(_)) if self.is_shared() => {
+            (None, Some(_)) if self.is_sharded() => {
                 if let Some((own, at)) = self.zero_shards.piece(slot) {
                     let part = value().reshape([-1]).narrow(0, own.start, length(&own));
                     self.flat.narrow(0, at, length(&own)).copy_(&part);
@@ -366,7 +371,7 @@ impl Model {
             let own = length(&shares.own(len));
             let part = master.narrow(0, at, own);
             flat.narrow(0, start, len)
-                .copy_(&gathered(&*self.groups.data, &part, len));
+                .copy_(&all_gather_rows(&*self.groups.data, &part, len));
             at += own;
         }
         // Parts of layers in a shared buffer are this replica's own.
@@ -378,7 +383,7 @@ impl Model {
     }
 
     /// Gives every replica the weights that the others have updated.
-    pub(crate) fn share_updates(&self) {
+    pub(crate) fn all_gather_weights(&self) {
         self.zero_shards.all_gather(&self.flat, &*self.groups.data);
     }
 }

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use rlhf_comm::Combine;
 use tch::Tensor;
 
-use crate::model::lora::adapted::Adapted;
+use crate::model::lora::adapted::LocalAdapters;
 use crate::model::ops::linear::GradBuffer;
 use crate::model::ops::{expect_kernel, variant, wide};
-use crate::model::parallel::grad_reduce::{Destination, ReplicaSums};
+use crate::model::parallel::grad_reduce::{GradDestination, GradReducer};
 use crate::model::parallel::process_groups::{ProcessGroups, unwind_if_lost};
 use crate::model::parallel::zero::{Storage, ZeroShards, length};
 use crate::model::params::extent::Replication;
@@ -36,7 +36,7 @@ pub(crate) enum Progress {
 pub(crate) struct Gradients {
     /// Those of the ends. Of a model with adapters they are for nobody, and tables have no rows.
     ends: Weights<Tensor>,
-    adapted: Option<Rc<Adapted>>,
+    adapted: Option<Rc<LocalAdapters>>,
     buffer: Tensor,
     storage: Storage,
     zero_shards: ZeroShards,
@@ -46,7 +46,7 @@ pub(crate) struct Gradients {
     open: Option<Tensor>,
     /// Whether whole layers are settled as they are finished.
     is_last: bool,
-    sums: ReplicaSums,
+    sums: GradReducer,
 }
 
 impl Gradients {
@@ -83,8 +83,8 @@ impl Gradients {
         }
         let layer = self.zero_shards.layer(index);
         let (buffer, start) = match self.storage {
-            Storage::Whole => (&self.buffer, 0),
-            Storage::Shared => (
+            Storage::Replicated => (&self.buffer, 0),
+            Storage::Sharded => (
                 &*self.open.insert(Tensor::zeros([length(layer)], like)),
                 layer.start,
             ),
@@ -111,14 +111,14 @@ impl Gradients {
             &self.groups,
         );
         match self.storage {
-            Storage::Whole => self.sum_in_place(whole),
-            Storage::Shared => {
+            Storage::Replicated => self.sum_in_place(whole),
+            Storage::Sharded => {
                 let own = self.buffer.narrow(
                     0,
                     self.zero_shards.at(index),
                     length(&self.zero_shards.own(length(&layer))),
                 );
-                self.sums.send(&whole, Destination::Added(own));
+                self.sums.send(&whole, GradDestination::AddToShard(own));
             }
         }
     }
@@ -134,12 +134,12 @@ impl Gradients {
             let own = self.zero_shards.own(bucket.size()[0]);
             self.sums.send(
                 &bucket,
-                Destination::Own(bucket.narrow(0, own.start, length(&own))),
+                GradDestination::Shard(bucket.narrow(0, own.start, length(&own))),
             );
         } else if self.zero_shards.count() > 1 && bucket.numel() > 0 {
             for piece in bucket.split(SIZES.bucket, 0) {
                 self.sums
-                    .send(&piece, Destination::Whole(piece.shallow_clone()));
+                    .send(&piece, GradDestination::Bucket(piece.shallow_clone()));
             }
         }
     }
@@ -174,7 +174,7 @@ impl Model {
             layout: self.layout.clone(),
             open: None,
             is_last: false,
-            sums: ReplicaSums::new(self.groups.data.clone(), self.flat.kind()),
+            sums: GradReducer::new(self.groups.data.clone(), self.flat.kind()),
         }
     }
 
@@ -194,7 +194,7 @@ impl Model {
     /// of the mesh calls this once, also one that has no pass.
     pub fn last_backward(&mut self, pass: impl FnOnce(&mut Model)) {
         let has_whole_layers =
-            self.adapted.is_none() && self.zero_shards.gradients() == Storage::Whole;
+            self.adapted.is_none() && self.zero_shards.gradients() == Storage::Replicated;
         if has_whole_layers && !self.groups.is_alone() && self.progress == Progress::Open {
             self.progress = Progress::Last;
         }
@@ -308,7 +308,7 @@ impl Model {
         let silent = self.layout.silent();
         let mut sum = 0.0;
         let spans = shares.updated(shares.gradients()).into_iter();
-        for ((start, len), (origin, _)) in spans.zip(shares.updated(Storage::Whole)) {
+        for ((start, len), (origin, _)) in spans.zip(shares.updated(Storage::Replicated)) {
             // In the order of the layout, in which another rank may speak for some of the numbers.
             let (mut at, end) = (origin, origin + len);
             for gap in silent.iter().filter(|g| g.end > origin && g.start < end) {

@@ -8,18 +8,18 @@ use tch::{Device, Tensor};
 use crate::batch::TokenBatch;
 use crate::model::Model;
 use crate::model::body::{Body, Tape};
-use crate::model::ops::lm_head::{Head, Scores};
+use crate::model::ops::lm_head::{Head, TokenScores};
 use crate::model::ops::moe::RouterStats;
 use crate::model::ops::norm::Passes as _;
 use crate::model::ops::wide;
 use crate::model::params::gradients::Gradients;
-use crate::model::passes::pack::{Packed, Sharing};
+use crate::model::passes::pack::{Packed, PrefixSharing};
 use crate::sizes::SIZES;
 
 impl Model {
     /// Log-probability of each response token at `temperature` (0 reads as 1), in the order of the
     /// rows, and the entropy of each distribution if wanted. Keeps nothing for a gradient.
-    pub fn score(&self, rows: &TokenBatch, temperature: f64, want_entropy: bool) -> Scores {
+    pub fn score(&self, rows: &TokenBatch, temperature: f64, want_entropy: bool) -> TokenScores {
         self.score_with_hidden(rows, temperature, want_entropy).0
     }
 
@@ -29,7 +29,7 @@ impl Model {
         rows: &TokenBatch,
         temperature: f64,
         want_entropy: bool,
-    ) -> (Scores, Tensor) {
+    ) -> (TokenScores, Tensor) {
         let (scores, hidden) = self.score_with_hidden(rows, temperature, want_entropy);
         (scores, self.states(hidden.as_ref(), rows.tokens() as i64))
     }
@@ -48,7 +48,7 @@ impl Model {
         rows: &TokenBatch,
         temperature: f64,
         want_entropy: bool,
-    ) -> (Scores, Option<Tensor>) {
+    ) -> (TokenScores, Option<Tensor>) {
         let packed = Packed::rows(rows, self.sharing()).on(self.device());
         let hidden = self.hidden(&packed, &packed.predicting);
         let scores = packed.scores(
@@ -57,7 +57,7 @@ impl Model {
             hidden.as_ref(),
             want_entropy,
         );
-        let scores = Scores {
+        let scores = TokenScores {
             logp: packed.per_token(&scores.logp),
             entropy: scores.entropy.map(|entropy| packed.per_token(&entropy)),
             known: None,
@@ -66,10 +66,10 @@ impl Model {
     }
 
     /// Counts in `router_stats` where the tokens of all rows, packed by `pack`, go among experts.
-    pub fn count(
+    pub fn count_routing(
         &self,
         rows: &TokenBatch,
-        pack: impl Fn(&TokenBatch, Sharing) -> Packed,
+        pack: impl Fn(&TokenBatch, PrefixSharing) -> Packed,
         router_stats: &mut RouterStats,
     ) {
         let packed = pack(rows, self.sharing()).on(self.device());
@@ -143,12 +143,12 @@ impl Packed {
         head: &Head,
         hidden: Option<&Tensor>,
         want_entropy: bool,
-    ) -> Scores {
+    ) -> TokenScores {
         match hidden {
             Some(hidden) => {
                 head.forward(&self.once(hidden), &self.once(&self.targets), want_entropy)
             }
-            None => Scores::none(model, self.distinct.size()[0], want_entropy),
+            None => TokenScores::none(model, self.distinct.size()[0], want_entropy),
         }
     }
 
@@ -262,7 +262,7 @@ pub struct LivePass {
     temperature: f64,
     trunk: Trunk,
     /// Of the distinct tokens.
-    scores: Scores,
+    scores: TokenScores,
     d_states: Option<Tensor>,
 }
 
@@ -302,7 +302,7 @@ impl LivePass {
         }
     }
 
-    /// This pass as one of several whose tokens [`Model::count`] counted in `whole`.
+    /// This pass as one of several whose tokens [`Model::count_routing`] counted in `whole`.
     pub fn part_of(mut self, whole: &RouterStats) -> Self {
         self.trunk.whole = Some(whole.clone());
         self
@@ -319,7 +319,7 @@ impl LivePass {
     }
 
     /// This pass with the loss's gradient with respect to [`LivePass::states`], if it has one.
-    pub fn through_states(self, d_states: Option<Tensor>) -> Self {
+    pub fn with_state_gradient(self, d_states: Option<Tensor>) -> Self {
         LivePass { d_states, ..self }
     }
 
@@ -380,12 +380,12 @@ impl LivePass {
     }
 }
 
-impl Scores {
+impl TokenScores {
     /// What a stage has that is not the last: zeros, to which the last one's numbers are added.
-    fn none(model: &Model, tokens: i64, want_entropy: bool) -> Scores {
+    fn none(model: &Model, tokens: i64, want_entropy: bool) -> TokenScores {
         let like = (wide(model.flat.kind()), model.flat.device());
         let zeros = || Tensor::zeros([tokens], like);
-        Scores {
+        TokenScores {
             logp: zeros(),
             entropy: want_entropy.then(zeros),
             known: None,

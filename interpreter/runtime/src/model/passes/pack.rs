@@ -12,12 +12,12 @@ use crate::batch::TokenBatch;
 
 /// What sequences have in common.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Sharing {
+pub enum PrefixSharing {
     /// The responses of a group have their prompt. Lines are in the order of the rows.
     #[default]
     Prompts,
     /// Any tokens that they begin with: a system message, the first words of responses.
-    Beginnings,
+    Prefixes,
 }
 
 /// Rows laid out for the decoder.
@@ -46,7 +46,7 @@ pub struct Packed {
 
 impl Packed {
     /// Packs prompts with their responses. A prompt none of whose responses has a token is left out.
-    pub fn rows(rows: &TokenBatch, sharing: Sharing) -> Packed {
+    pub fn rows(rows: &TokenBatch, sharing: PrefixSharing) -> Packed {
         let mut packing = Packing {
             sharing,
             ..Packing::default()
@@ -66,7 +66,7 @@ impl Packed {
     }
 
     /// Packs prompts with their responses, every token an input, so that each response has a last state.
-    pub fn whole(rows: &TokenBatch, sharing: Sharing) -> Packed {
+    pub fn whole(rows: &TokenBatch, sharing: PrefixSharing) -> Packed {
         let mut packing = Packing {
             sharing,
             ..Packing::default()
@@ -121,7 +121,7 @@ struct Packing {
     targets: Vec<i64>,
     last: Vec<i64>,
     branches: Vec<Branch>,
-    sharing: Sharing,
+    sharing: PrefixSharing,
     /// The line of a token after a line, or at the beginning.
     next: HashMap<(Option<usize>, u32), usize>,
 }
@@ -169,7 +169,7 @@ impl Packing {
             branch.before.push(parent.lines.start..after + 1);
         }
         for (position, id) in (branch.position() as i64..).zip(ids) {
-            if self.sharing == Sharing::Beginnings {
+            if self.sharing == PrefixSharing::Prefixes {
                 self.next.insert((after, id), branch.lines.end);
             }
             self.ids.push(id.into());
@@ -216,7 +216,7 @@ mod tests {
             responses: vec![vec![1, 2, 3], vec![4], vec![], vec![8, 9]],
             env_tokens: vec![],
         };
-        let packed = Packed::rows(&rows, Sharing::Prompts);
+        let packed = Packed::rows(&rows, PrefixSharing::Prompts);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
         assert_eq!(packed.positions, [0, 1, 2, 3, 0, 1]);
         assert_eq!(
@@ -236,7 +236,7 @@ mod tests {
             responses: vec![vec![1, 2, 3], vec![1, 4, 3], vec![8, 9], vec![8, 9]],
             env_tokens: vec![],
         };
-        let packed = Packed::rows(&rows, Sharing::Beginnings);
+        let packed = Packed::rows(&rows, PrefixSharing::Prefixes);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 4, 7, 8]);
         assert_eq!(packed.positions, [0, 1, 2, 3, 3, 1, 2]);
         assert_eq!(
@@ -255,7 +255,7 @@ mod tests {
             responses: vec![vec![1, 2], vec![], vec![], vec![8]],
             env_tokens: vec![],
         };
-        let packed = Packed::whole(&rows, Sharing::Prompts);
+        let packed = Packed::whole(&rows, PrefixSharing::Prompts);
         assert_eq!(Vec::<i64>::try_from(&packed.ids)?, [5, 6, 1, 2, 7, 8]);
         assert_eq!(packed.positions, [0, 1, 2, 3, 0, 1]);
         assert_eq!(Vec::<i64>::try_from(&packed.predicting)?, [1, 2, 4]);
@@ -271,6 +271,6 @@ mod tests {
             responses: vec![vec![], vec![]],
             env_tokens: vec![],
         };
-        assert!(Packed::rows(&rows, Sharing::Prompts).is_empty());
+        assert!(Packed::rows(&rows, PrefixSharing::Prompts).is_empty());
     }
 }

@@ -6,12 +6,12 @@ use crate::batch::TokenBatch;
 use crate::model::ops::moe::RouterStats;
 use crate::model::ops::wide;
 use crate::model::passes::language::Trunk;
-use crate::model::passes::pack::{Packed, Sharing};
+use crate::model::passes::pack::{Packed, PrefixSharing};
 use crate::model::{HeadKind, Model};
 
 /// Which states of a response are valued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum States {
+pub enum ValuedStates {
     /// Those before each token.
     Before,
     /// The one after the last token.
@@ -22,7 +22,7 @@ pub enum States {
 
 /// The numbers of a scalar model, f32 at least. Empty where they were not asked for.
 #[derive(Debug)]
-pub struct Values {
+pub struct ScalarValues {
     /// Of the state that predicts each response token, `[tokens]`.
     pub before: Tensor,
     /// Of the state after each response, `[responses]`; of a response without tokens it is the state
@@ -30,33 +30,33 @@ pub struct Values {
     pub after: Tensor,
 }
 
-impl States {
+impl ValuedStates {
     /// The rows packed so that these states are there.
-    pub fn packed(self, rows: &TokenBatch, sharing: Sharing) -> Packed {
+    pub fn packed(self, rows: &TokenBatch, sharing: PrefixSharing) -> Packed {
         match self {
-            States::Before => Packed::rows(rows, sharing),
-            States::After | States::All => Packed::whole(rows, sharing),
+            ValuedStates::Before => Packed::rows(rows, sharing),
+            ValuedStates::After | ValuedStates::All => Packed::whole(rows, sharing),
         }
     }
 
     /// The packed lines whose states are valued: those before tokens, then those after responses.
     fn lines(self, packed: &Packed) -> Tensor {
         match self {
-            States::Before => packed.predicting.shallow_clone(),
-            States::After => packed.last.shallow_clone(),
-            States::All => Tensor::cat(&[&packed.predicting, &packed.last], 0),
+            ValuedStates::Before => packed.predicting.shallow_clone(),
+            ValuedStates::After => packed.last.shallow_clone(),
+            ValuedStates::All => Tensor::cat(&[&packed.predicting, &packed.last], 0),
         }
     }
 
-    /// Numbers of lines in the order of [`States::lines`], cut in two.
-    fn split(self, numbers: &Tensor, responses: i64) -> Values {
+    /// Numbers of lines in the order of [`ValuedStates::lines`], cut in two.
+    fn split(self, numbers: &Tensor, responses: i64) -> ScalarValues {
         let (numbers, all) = (numbers.to_device(Device::Cpu), numbers.size()[0]);
         let tokens = match self {
-            States::Before => all,
-            States::After => 0,
-            States::All => all - responses,
+            ValuedStates::Before => all,
+            ValuedStates::After => 0,
+            ValuedStates::All => all - responses,
         };
-        Values {
+        ScalarValues {
             before: numbers.narrow(0, 0, tokens),
             after: numbers.narrow(0, tokens, all - tokens),
         }
@@ -66,7 +66,7 @@ impl States {
 impl Model {
     /// Values of the wanted states of each response, in the order of the rows. Keeps nothing for a
     /// gradient.
-    pub fn values(&self, rows: &TokenBatch, states: States) -> Values {
+    pub fn values(&self, rows: &TokenBatch, states: ValuedStates) -> ScalarValues {
         let packed = states.packed(rows, self.sharing()).on(self.device());
         let lines = states.lines(&packed);
         let numbers = self.numbers(self.hidden(&packed, &lines), lines.size()[0]);
@@ -91,7 +91,7 @@ impl Model {
 /// A forward pass of a scalar model whose numbers can be differentiated: see [`crate::model::LivePass`].
 #[derive(Debug)]
 pub struct ScalarPass {
-    states: States,
+    states: ValuedStates,
     responses: i64,
     trunk: Trunk,
     numbers: Tensor,
@@ -99,12 +99,17 @@ pub struct ScalarPass {
 
 impl ScalarPass {
     /// Runs the model over the rows.
-    pub fn forward(model: &Model, rows: &TokenBatch, states: States) -> Self {
+    pub fn forward(model: &Model, rows: &TokenBatch, states: ValuedStates) -> Self {
         ScalarPass::of_packed(model, rows, states.packed(rows, model.sharing()), states)
     }
 
-    /// Runs the model over rows that [`States::packed`] has packed.
-    pub fn of_packed(model: &Model, rows: &TokenBatch, packed: Packed, states: States) -> Self {
+    /// Runs the model over rows that [`ValuedStates::packed`] has packed.
+    pub fn of_packed(
+        model: &Model,
+        rows: &TokenBatch,
+        packed: Packed,
+        states: ValuedStates,
+    ) -> Self {
         let packed = packed.on(model.device());
         let lines = states.lines(&packed);
         let trunk = Trunk::forward(model, packed, lines);
@@ -117,7 +122,7 @@ impl ScalarPass {
         }
     }
 
-    /// This pass as one of several whose tokens [`Model::count`] counted in `whole`.
+    /// This pass as one of several whose tokens [`Model::count_routing`] counted in `whole`.
     pub fn part_of(mut self, whole: &RouterStats) -> Self {
         self.trunk.whole = Some(whole.clone());
         self
@@ -129,21 +134,21 @@ impl ScalarPass {
     }
 
     /// The numbers that were asked for.
-    pub fn values(&self) -> Values {
+    pub fn values(&self) -> ScalarValues {
         self.states.split(&self.numbers, self.responses)
     }
 
     /// Adds to the gradient of `model`, which must be as it was in the forward pass, given the loss's
     /// gradient with respect to each number, in the shapes of [`ScalarPass::values`].
-    pub fn backward(self, model: &mut Model, grads: &Values) {
+    pub fn backward(self, model: &mut Model, grads: &ScalarValues) {
         let trunk = self.trunk;
         if trunk.is_empty() {
             return;
         }
         let parts = match self.states {
-            States::Before => vec![&grads.before],
-            States::After => vec![&grads.after],
-            States::All => vec![&grads.before, &grads.after],
+            ValuedStates::Before => vec![&grads.before],
+            ValuedStates::After => vec![&grads.after],
+            ValuedStates::All => vec![&grads.before, &grads.after],
         };
         let kind = wide(model.flat.kind());
         let d_number = Tensor::cat(&parts, 0)

@@ -7,7 +7,7 @@ use rlhf_kernels::logp::Distributions;
 use rlhf_kernels::product::add_product;
 use tch::{Kind, Tensor};
 
-use super::{Head, Scores};
+use super::{Head, TokenScores};
 use crate::model::ops::{linear_backward, logits};
 use crate::model::parallel::process_groups::unwind_if_lost;
 use crate::sizes::SIZES;
@@ -32,7 +32,7 @@ impl Head<'_> {
         hidden: &Tensor,
         targets: &Tensor,
         want_entropy: bool,
-    ) -> Result<Scores, String> {
+    ) -> Result<TokenScores, String> {
         let lines = hidden.size()[0];
         let mut known = Known {
             distributions: Distributions::new(targets, self.temperature),
@@ -53,7 +53,7 @@ impl Head<'_> {
                 .join(among_ranks(Combine::Max), among_ranks(Combine::Sum))?;
         }
         let [logp, entropy] = known.distributions.scores()?;
-        Ok(Scores {
+        Ok(TokenScores {
             logp,
             entropy: want_entropy.then_some(entropy),
             known: Some(known),

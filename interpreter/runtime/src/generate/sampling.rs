@@ -11,10 +11,10 @@ use tch::{Device, Kind, Tensor};
 use crate::fault::{self, Result};
 
 /// A token, or why there is none.
-pub(super) type Drawn = std::result::Result<Draw, SampleError>;
+pub(super) type DrawResult = std::result::Result<Draw, SampleError>;
 
 /// Logits of which each rank of a group has those of some tokens.
-pub(super) struct Apart<'a> {
+pub(super) struct VocabParallelLogits<'a> {
     /// `[rows, tokens]`.
     pub(super) logits: &'a [f32],
     /// The tokens here.
@@ -25,9 +25,9 @@ pub(super) struct Apart<'a> {
     pub(super) group: &'a dyn Group,
 }
 
-impl Apart<'_> {
+impl VocabParallelLogits<'_> {
     /// A draw for each request, the same on every rank.
-    pub(super) fn draw(&self, rule: &Rule, requests: &[Request]) -> Result<Vec<Drawn>> {
+    pub(super) fn draw(&self, rule: &Rule, requests: &[Request]) -> Result<Vec<DrawResult>> {
         if rule.top_k.is_some() || rule.top_p.is_some() || rule.min_p.is_some() {
             let rows = self.whole_rows()?;
             let rows = floats(&rows)?;
@@ -85,7 +85,7 @@ fn floats(tensor: &Tensor) -> Result<&[f32]> {
 }
 
 /// Tells the members of a group what the last of them has drawn, without waiting for them.
-pub(super) fn tell(stages: &dyn Group, draws: &[Drawn]) -> Result<()> {
+pub(super) fn tell(stages: &dyn Group, draws: &[DrawResult]) -> Result<()> {
     let others = stages.members().len() - 1;
     if others == 0 {
         return Ok(());
@@ -99,14 +99,14 @@ pub(super) fn tell(stages: &dyn Group, draws: &[Drawn]) -> Result<()> {
 }
 
 /// What the last member of a group has told of so many draws.
-pub(super) fn told(stages: &dyn Group, count: usize) -> Result<Vec<Drawn>> {
+pub(super) fn told(stages: &dyn Group, count: usize) -> Result<Vec<DrawResult>> {
     let numbers = Tensor::empty([2 * count as i64], (Kind::Double, Device::Cpu));
     stages.receive(&numbers, stages.members().len() - 1)?;
     read(&numbers)
 }
 
 /// A draw as two numbers that can be added to zeros: a fault has a log-probability that no token has.
-fn written(draw: &Drawn) -> [f64; 2] {
+fn written(draw: &DrawResult) -> [f64; 2] {
     match draw {
         Ok(draw) => [f64::from(draw.token), f64::from(draw.logp)],
         Err(SampleError::NotFinite { token }) => [f64::from(*token), f64::NAN],
@@ -114,7 +114,7 @@ fn written(draw: &Drawn) -> [f64; 2] {
     }
 }
 
-fn read(numbers: &Tensor) -> Result<Vec<Drawn>> {
+fn read(numbers: &Tensor) -> Result<Vec<DrawResult>> {
     let numbers = Vec::<f64>::try_from(numbers)?;
     let draw = |pair: &[f64]| {
         let (token, logp) = (pair[0] as u32, pair[1]);

@@ -13,30 +13,32 @@ use std::sync::Arc;
 use rlhf_kernels::attention::{Prefix, TokenSlot};
 use rlhf_kernels::sample::SampleError;
 
-use super::backend::{Backend, Next, Step};
-use super::draws::{Drawn, tell, told};
+use super::backend::{Backend, DecodeStep, DrawRequest};
 use super::environment::{EngineLoad, Environment, Observation, Turn};
 use super::pool::{Candidate, PagePool};
-use super::{Cached, Ending, Generated, Progress, Request, data_row};
+use super::sampling::{DrawResult, tell, told};
+use super::{
+    CacheUsage, Generated, GenerationProgress, GenerationRequest, TokenizerInfo, data_row,
+};
 use crate::fault::{Fault, Result};
 use crate::model::Model;
 
 /// What stays the same during a call.
 #[derive(Clone, Copy)]
-pub(super) struct Call<'a> {
+pub(super) struct GenerationContext<'a> {
     pub model: &'a Model,
-    pub request: &'a Request<'a>,
+    pub request: &'a GenerationRequest<'a>,
     /// Tokens of a KV page.
     pub page: usize,
-    pub ending: Ending<'a>,
+    pub ending: TokenizerInfo<'a>,
     /// What may not be drawn as long as a response may not end.
     pub early: &'a [u32],
     pub grown: &'a dyn Fn(&[u32]),
 }
 
 /// The state of a call.
-pub(super) struct Engine<'a, 'p> {
-    call: Call<'a>,
+pub(super) struct Scheduler<'a, 'p> {
+    call: GenerationContext<'a>,
     backend: &'a mut dyn Backend,
     environment: Option<&'p mut dyn Environment>,
     sequences: Vec<Sequence>,
@@ -55,10 +57,10 @@ pub(super) struct Engine<'a, 'p> {
     ready: BTreeSet<usize>,
     /// Whether the last attempt at a step found no response with room for its next token.
     is_stalled: bool,
-    underway: VecDeque<(Work, Vec<Drawn>)>,
+    in_flight: VecDeque<(Work, Vec<DrawResult>)>,
     /// Tokens of all replies so far.
     replied: usize,
-    progress: Progress,
+    progress: GenerationProgress,
 }
 
 /// A response so far.
@@ -92,7 +94,7 @@ struct Prompt {
     group: usize,
     tokens: Arc<[u32]>,
     /// The first token of each response of the group, drawn while the logits are there; empty before that.
-    firsts: Vec<Drawn>,
+    firsts: Vec<DrawResult>,
     /// Whether its prefill has ended since it last got pages.
     is_computed: bool,
 }
@@ -103,15 +105,15 @@ enum Work {
     Step { drawing: Vec<usize>, repeats: usize },
 }
 
-impl<'a, 'p> Engine<'a, 'p> {
+impl<'a, 'p> Scheduler<'a, 'p> {
     pub(super) fn new(
-        call: Call<'a>,
+        call: GenerationContext<'a>,
         backend: &'a mut dyn Backend,
         environment: Option<&'p mut dyn Environment>,
     ) -> Self {
         let request = call.request;
         let rows = request.prompts.len() * request.group;
-        Engine {
+        Scheduler {
             call,
             backend,
             environment,
@@ -125,17 +127,20 @@ impl<'a, 'p> Engine<'a, 'p> {
             entering: vec![],
             ready: BTreeSet::new(),
             is_stalled: false,
-            underway: VecDeque::new(),
+            in_flight: VecDeque::new(),
             replied: 0,
-            progress: Progress {
+            progress: GenerationProgress {
                 rows,
-                ..Progress::default()
+                ..GenerationProgress::default()
             },
         }
     }
 
     /// Decodes until every response has ended, or `poll` says no.
-    pub(super) fn run(mut self, poll: &mut dyn FnMut(Progress) -> bool) -> Result<Generated> {
+    pub(super) fn run(
+        mut self,
+        poll: &mut dyn FnMut(GenerationProgress) -> bool,
+    ) -> Result<Generated> {
         if self.call.request.sampling.max_tokens == 0 {
             self.progress.done = self.progress.rows;
         }
@@ -145,12 +150,12 @@ impl<'a, 'p> Engine<'a, 'p> {
             self.admit();
             self.listen()?;
             self.start_entering()?;
-            if self.launch()? && self.underway.len() < self.backend.limits().underway {
+            if self.launch()? && self.in_flight.len() < self.backend.limits().in_flight {
                 continue;
             }
             if let Some((work, draws)) = self.land()? {
                 going = self.take(work, &draws).map(|()| {
-                    self.progress.cached.room = self.backend.held();
+                    self.progress.cached.capacity = self.backend.allocated_tokens();
                     poll(self.progress)
                 });
             }
@@ -181,7 +186,7 @@ impl<'a, 'p> Engine<'a, 'p> {
             .environment
             .as_ref()
             .and_then(|environment| environment.max_episodes());
-        let seats = seats.unwrap_or(request.at_a_time());
+        let seats = seats.unwrap_or(request.max_running());
         while self.entered < self.progress.rows && self.open() < seats {
             let s = self.entered;
             match &mut self.environment {
@@ -301,7 +306,7 @@ impl<'a, 'p> Engine<'a, 'p> {
         };
         let is_idle = (self.ready.is_empty() || self.is_stalled)
             && self.entering.is_empty()
-            && self.underway.is_empty();
+            && self.in_flight.is_empty();
         for (s, heard) in environment.observations(if is_idle {
             EngineLoad::Idle
         } else {
@@ -355,11 +360,11 @@ impl<'a, 'p> Engine<'a, 'p> {
         if !draws.is_empty() {
             tell(&*self.call.model.groups.stages, &draws)?;
         }
-        self.underway.push_back((work, draws));
+        self.in_flight.push_back((work, draws));
         Ok(true)
     }
 
-    fn prefill(&mut self) -> Result<(Work, Vec<Drawn>)> {
+    fn prefill(&mut self) -> Result<(Work, Vec<DrawResult>)> {
         let (new, size) = (
             std::mem::take(&mut self.uncomputed),
             self.call.request.group,
@@ -380,16 +385,16 @@ impl<'a, 'p> Engine<'a, 'p> {
     }
 
     /// Each token that a response has not read takes a row, the oldest response first. None where no response can run.
-    fn step(&mut self) -> Result<Option<(Work, Vec<Drawn>)>> {
+    fn step(&mut self) -> Result<Option<(Work, Vec<DrawResult>)>> {
         let (request, limits) = (self.call.request, self.backend.limits());
         let share = self
             .pool
             .running()
-            .min(request.at_a_time())
-            .div_ceil(limits.underway);
-        let mut step = Step {
+            .min(request.max_running())
+            .div_ceil(limits.in_flight);
+        let mut step = DecodeStep {
             repeats: limits.repeats,
-            ..Step::default()
+            ..DecodeStep::default()
         };
         let mut drawing = vec![];
         while drawing.len() < share
@@ -450,8 +455,8 @@ impl<'a, 'p> Engine<'a, 'p> {
     }
 
     /// The oldest work under way with its draws, on every stage.
-    fn land(&mut self) -> Result<Option<(Work, Vec<Drawn>)>> {
-        let Some((work, mut draws)) = self.underway.pop_front() else {
+    fn land(&mut self) -> Result<Option<(Work, Vec<DrawResult>)>> {
+        let Some((work, mut draws)) = self.in_flight.pop_front() else {
             return Ok(None);
         };
         let count = match &work {
@@ -464,7 +469,7 @@ impl<'a, 'p> Engine<'a, 'p> {
         Ok(Some((work, draws)))
     }
 
-    fn take(&mut self, work: Work, draws: &[Drawn]) -> Result<()> {
+    fn take(&mut self, work: Work, draws: &[DrawResult]) -> Result<()> {
         self.is_stalled = false;
         match work {
             Work::Prefill(prompts) => {
@@ -484,7 +489,7 @@ impl<'a, 'p> Engine<'a, 'p> {
     }
 
     /// Adds tokens to a response until its turn ends; later ones are dropped.
-    fn extend(&mut self, s: usize, draws: impl IntoIterator<Item = Drawn>) -> Result<()> {
+    fn extend(&mut self, s: usize, draws: impl IntoIterator<Item = DrawResult>) -> Result<()> {
         self.sequences[s].is_pinned = false;
         for draw in draws {
             let sequence = &mut self.sequences[s];
@@ -558,7 +563,7 @@ impl<'a, 'p> Engine<'a, 'p> {
 
 impl Sequence {
     /// Counts the next tokens of the context as cached.
-    fn read(&mut self, count: usize, progress: &mut Progress) {
+    fn read(&mut self, count: usize, progress: &mut GenerationProgress) {
         progress.cached.grow(self.cached, count);
         progress.recomputed += count.min(self.computed - self.cached);
         self.cached += count;
@@ -566,7 +571,7 @@ impl Sequence {
     }
 }
 
-impl Cached {
+impl CacheUsage {
     fn grow(&mut self, before: usize, more: usize) {
         self.sequences += usize::from(before == 0);
         self.tokens += more;
@@ -578,17 +583,17 @@ impl Cached {
     }
 }
 
-impl<'a> Call<'a> {
+impl<'a> GenerationContext<'a> {
     /// What decides the token at a position of response `s`, whose logits are in this line.
-    fn next(&self, line: usize, s: usize, position: usize) -> Next<'a> {
-        let Request {
+    fn next(&self, line: usize, s: usize, position: usize) -> DrawRequest<'a> {
+        let GenerationRequest {
             rows,
             group,
             sampling,
             ..
         } = *self.request;
         let is_early = position < sampling.min_tokens && !sampling.ignore_eos;
-        Next {
+        DrawRequest {
             line,
             row: rows[s / group],
             sample: (s % group) as u32,
@@ -596,14 +601,14 @@ impl<'a> Call<'a> {
             banned: if is_early {
                 self.early
             } else {
-                self.ending.vacant
+                self.ending.padding_ids
             },
             until: u32::MAX,
         }
     }
 
     fn explain(&self, fault: SampleError, s: usize, sequence: &Sequence) -> Fault {
-        let Request { rows, group, .. } = *self.request;
+        let GenerationRequest { rows, group, .. } = *self.request;
         let what = match fault {
             SampleError::NotFinite { token } => format!("the logit of token {token} is not finite"),
             SampleError::NothingLeft => "no token has a probability above 0".into(),
