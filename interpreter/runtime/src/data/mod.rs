@@ -1,4 +1,4 @@
-//! Which rows an iteration reads, and their cells as values.
+//! The data loader: the rows of each batch, and their cells as values.
 
 mod order;
 
@@ -11,7 +11,7 @@ use crate::value::{Data, Value};
 
 pub use order::{Order, batch_rows, batches, permutation};
 
-/// Some rows of some columns, as values over `axis`. Indices come from [`batch_rows`] or are below
+/// Loads `columns` at `rows`, as values over `axis`. Indices come from [`batch_rows`] or are below
 /// [`Table::rows`].
 pub fn values(
     table: &Table,

@@ -1,11 +1,10 @@
-//! Which rows a batch takes: a new order for every epoch, fixed by the seed.
+//! The batch sampler: a new shuffle for every epoch, fixed by the seed.
 
 use rlhf_inputs::rows::count as count_of;
 
 use crate::fault::{Fault, Result};
 
-/// Full batches in one epoch. The rows left over are not used in that epoch; the next one's order
-/// leaves out others.
+/// Full batches in one epoch. The remainder is dropped (`drop_last`); the next shuffle drops other rows.
 pub fn batches(rows: usize, batch: usize) -> usize {
     rows / batch.max(1)
 }
@@ -15,7 +14,7 @@ pub fn batches(rows: usize, batch: usize) -> usize {
 pub enum Order {
     /// A permutation that this seed and the epoch fix.
     Seeded(u64),
-    /// As the data has them.
+    /// File order, unshuffled.
     Data,
 }
 
@@ -73,7 +72,7 @@ impl SplitMix {
         z ^ (z >> 31)
     }
 
-    /// Uniform in 0..n, without bias: draws past the last whole multiple of n are thrown away.
+    /// A uniform draw from 0..n; rejection sampling avoids modulo bias.
     fn below(&mut self, n: u64) -> u64 {
         let limit = u64::MAX - u64::MAX % n;
         loop {

@@ -14,7 +14,7 @@ use crate::value::{Data, Shapes, Value, dims, numel, ragged_of, storage, to_bool
 /// Values and the lengths of their axes. Lists of one axis must have one length in all inputs; along a
 /// ragged axis each row has its own, the same in all inputs.
 pub fn read(graph: &Graph, inputs: &[(ValueId, Json)]) -> Result<Env> {
-    let mut lengths = Lengths {
+    let mut lengths = AxisLengths {
         graph,
         dense: HashMap::new(),
         ragged: HashMap::new(),
@@ -52,8 +52,8 @@ pub fn write(value: &Value, elem: Elem, shapes: &Shapes) -> Result<Json> {
         Data::Chat(v) => v.iter().map(|c| serde_json::json!(c)).collect(),
         Data::Json(v) => v.iter().map(|x| Json::clone(x)).collect(),
     };
-    let places = Places::new(&value.axes, shapes)?;
-    places.nest(&items, &mut Vec::new())
+    let index = StorageIndex::new(&value.axes, shapes)?;
+    index.nest(&items, &mut Vec::new())
 }
 
 fn number(x: f64, elem: Elem) -> Json {
@@ -68,14 +68,14 @@ fn number(x: f64, elem: Elem) -> Json {
     }
 }
 
-/// Lengths as they are found, each with the name of the input that had it first.
-struct Lengths<'g> {
+/// Axis lengths found so far, each with the name of the input that had it first.
+struct AxisLengths<'g> {
     graph: &'g Graph,
     dense: HashMap<AxisId, (usize, String)>,
     ragged: HashMap<AxisId, (Vec<Option<usize>>, String)>,
 }
 
-impl Lengths<'_> {
+impl AxisLengths<'_> {
     fn measure(
         &mut self,
         name: &str,
@@ -169,7 +169,7 @@ impl Lengths<'_> {
             }
             shapes.set_ragged(*axis, self.graph.axis(*axis).parents.clone(), offsets);
         }
-        // Where there are no rows at all, no list along the ragged axis was met.
+        // Without any rows, no list along the ragged axis was met.
         for (i, axis) in self.graph.axes.iter().enumerate() {
             let id = AxisId(i as u32);
             let empty = axis
@@ -184,17 +184,17 @@ impl Lengths<'_> {
     }
 }
 
-/// Where the elements of a value lie: coordinates over its axes to a position in storage.
-struct Places<'s> {
+/// Maps coordinates over a value's axes to positions in its storage.
+struct StorageIndex<'s> {
     axes: &'s [AxisId],
     shapes: &'s Shapes,
     own: Vec<AxisId>,
     sizes: Vec<i64>,
 }
 
-impl<'s> Places<'s> {
+impl<'s> StorageIndex<'s> {
     fn new(axes: &'s [AxisId], shapes: &'s Shapes) -> Result<Self> {
-        Ok(Places {
+        Ok(StorageIndex {
             axes,
             shapes,
             own: dims(axes, shapes),
@@ -275,9 +275,9 @@ impl<'s> Places<'s> {
 }
 
 fn value(name: &str, json: &Json, elem: Elem, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
-    let places = Places::new(axes, shapes)?;
+    let index = StorageIndex::new(axes, shapes)?;
     let mut leaves = vec![None; numel(axes, shapes)?];
-    places.leaves(json, &mut Vec::new(), &mut leaves)?;
+    index.leaves(json, &mut Vec::new(), &mut leaves)?;
     let of = |what: &'static str| {
         move |slot: &Option<(&Json, Vec<usize>)>| match slot {
             Some((json, at)) => Fault::new(format!(

@@ -1,4 +1,4 @@
-//! A pure expression over JSON: what `rlhf eval` computes.
+//! `rlhf eval`: the value and gradients of a pure expression over JSON inputs.
 
 mod json;
 
@@ -13,10 +13,10 @@ use crate::value::{Data, Value};
 
 pub use json::{read, write};
 
-/// What to evaluate.
+/// An expression with its inputs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct EvalRequest {
-    /// Holds the expression and the types of the inputs.
+    /// The graph with the expression and the types of the inputs.
     pub graph: Graph,
     /// The expression.
     pub root: ExprRef,
@@ -88,7 +88,7 @@ fn leaf(env: &mut Env, id: ValueId, graph: &Graph) -> Result<Tensor> {
     }
 }
 
-/// What the value has for every leaf; 0 where it does not depend on one.
+/// The value's gradient with respect to every leaf; 0 for a leaf it does not depend on.
 fn gradients_by(value: &Value, leaves: &[Tensor]) -> Result<Vec<Tensor>> {
     let zero = |leaf: &Tensor| -> Result<Tensor> { Ok(leaf.f_zeros_like()?.f_detach()?) };
     match &value.data {

@@ -19,7 +19,7 @@ use super::needed_rows::{self, Reached};
 use super::pass::Drawn;
 use super::train::Update;
 use super::{non_finite, outputs};
-use crate::expr::{self, Distributions, Env, Tape};
+use crate::expr::{self, Distributions, Env, VocabularyTape};
 use crate::fault::Result;
 use crate::model::Model;
 
@@ -140,7 +140,7 @@ impl Loss<'_> {
         let (graph, output) = (self.graph, ForwardOutput::Distribution);
         let leaves = self.bind(numbers)?;
         let head = self.reads_vocabulary().then(|| model.whole_head());
-        let tape = Rc::new(Tape::new(model.groups.all.clone()));
+        let tape = Rc::new(VocabularyTape::new(model.groups.all.clone()));
         self.env.tape = Some(tape.clone());
         let mut d_states = vec![];
         for (index, numbers) in numbers {
@@ -151,7 +151,7 @@ impl Loss<'_> {
                 let states = self.reached[*index].among_all(output, states)?;
                 let gradient = states.zeros_like();
                 let of = Distributions {
-                    slope: Some(gradient.shallow_clone()),
+                    grad: Some(gradient.shallow_clone()),
                     ..Distributions::new(&states, head, &model.config, forward)
                 };
                 self.env.insert_distributions(graph, value, of)?;

@@ -1,9 +1,8 @@
-//! Selections along an axis: `pick`, `top` and the rows of a part.
+//! Selections along an axis: `pick`, `top` (top-k) and the rows of a subset.
 //!
-//! All three are one thing: for each element of the result, which element of the operand it is. Numbers
-//! are gathered by those positions, so that gradients return to the elements that were chosen, and
-//! texts are taken by them. A ragged axis over the axis of the choice becomes the one of the chosen
-//! responses, with their lengths.
+//! All three are a gather: each element of the result has an index into the operand, so gradients flow
+//! back to the selected elements. Texts are gathered by the same indices. A ragged axis over the
+//! selection's axis becomes that of the selected responses, with their lengths.
 
 use std::cmp::Ordering;
 
@@ -17,10 +16,10 @@ use crate::value::{
     to_i64s, tokens_of_rows,
 };
 
-/// Which elements along an axis.
-struct Choice {
+/// Gather indices along one axis.
+struct GatherIndex {
     axis: AxisId,
-    /// Positions along `axis`, over the axis of what is chosen, where it has one, and any others.
+    /// Positions along `axis`, over the selection's new axis, if it has one, and any others.
     at: Value,
 }
 
@@ -32,22 +31,22 @@ impl Evaluation<'_> {
             return Err(super::missing_operand(1));
         };
         let (x, by) = (self.value(*x).clone(), self.value(*by).clone());
-        let choice = match expr.op {
+        let index = match expr.op {
             Op::Pick(axis) => picked(self.graph, axis, by, &self.shapes)?,
             Op::Top { into, .. } if self.shapes.part(into).is_some() => {
-                rows_left(into, &self.shapes)?
+                subset_rows(into, &self.shapes)?
             }
-            Op::Top { axis, into } => best(self.graph, (axis, into), &by, &self.shapes)?,
+            Op::Top { axis, into } => top_k(self.graph, (axis, into), &by, &self.shapes)?,
             Op::Restrict(part) => {
                 let of = self.graph.axis(part).of.unwrap_or(part);
                 if self.shapes.part(part).is_none() {
                     self.shapes.set_part(part, of, kept(self.graph, part, &by)?);
                 }
-                rows_left(part, &self.shapes)?
+                subset_rows(part, &self.shapes)?
             }
             _ => return Err(Fault::new("not a selection")),
         };
-        taken(self.graph, &x, &choice, &expr.ty.axes, &mut self.shapes)
+        gather(self.graph, &x, &index, &expr.ty.axes, &mut self.shapes)
     }
 }
 
@@ -60,7 +59,7 @@ pub fn responses(
     axes: &[AxisId],
     env: &mut Env,
 ) -> Result<Vec<usize>> {
-    let choice = match *by {
+    let index = match *by {
         Selection::Prompt { .. } | Selection::Steps { .. } => {
             return Err(Fault::new("not a choice of responses"));
         }
@@ -73,7 +72,7 @@ pub fn responses(
                 env.shapes
                     .set_part(into, axis, largest(graph, (axis, into), &by, &env.shapes)?);
             }
-            best(graph, (axis, into), &by, &env.shapes)?
+            top_k(graph, (axis, into), &by, &env.shapes)?
         }
     };
     let sizes = storage(of, &env.shapes)?;
@@ -81,11 +80,11 @@ pub fn responses(
         of.to_vec(),
         &arange(sizes.iter().product::<i64>() as usize)?.f_reshape(&sizes)?,
     );
-    let chosen = taken(graph, &all, &choice, axes, &mut env.shapes)?;
+    let chosen = gather(graph, &all, &index, axes, &mut env.shapes)?;
     Ok(chosen.numbers()?.into_iter().map(|i| i as usize).collect())
 }
 
-/// The positions at which a part's condition holds, no more than its limit.
+/// The positions at which a subset's condition holds, no more than its limit.
 pub(super) fn kept(graph: &Graph, part: AxisId, condition: &Value) -> Result<Vec<usize>> {
     let limit = match graph.axis(part).size {
         AxisSize::Subset(Some(limit)) => limit,
@@ -105,22 +104,22 @@ pub(super) fn largest(
     by: &Value,
     shapes: &Shapes,
 ) -> Result<Vec<usize>> {
-    let at = best(graph, axes, by, shapes)?.at.numbers()?;
+    let at = top_k(graph, axes, by, shapes)?.at.numbers()?;
     Ok(at.into_iter().map(|i| i as usize).collect())
 }
 
-fn rows_left(part: AxisId, shapes: &Shapes) -> Result<Choice> {
+fn subset_rows(part: AxisId, shapes: &Shapes) -> Result<GatherIndex> {
     let found = shapes
         .part(part)
         .ok_or_else(|| Fault::new(format!("the rows of axis {} are not known yet", part.0)))?;
     let kept: Vec<f64> = found.kept.iter().map(|r| *r as f64).collect();
-    Ok(Choice {
+    Ok(GatherIndex {
         axis: found.of,
         at: Value::num(vec![part], &Tensor::f_from_slice(&kept)?),
     })
 }
 
-fn picked(graph: &Graph, axis: AxisId, at: Value, shapes: &Shapes) -> Result<Choice> {
+fn picked(graph: &Graph, axis: AxisId, at: Value, shapes: &Shapes) -> Result<GatherIndex> {
     let (name, length) = (&graph.axis(axis).name, shapes.length(axis)?);
     for i in at.numbers()? {
         if !(i >= 0.0 && i < length as f64 && i.fract() == 0.0) {
@@ -130,16 +129,16 @@ fn picked(graph: &Graph, axis: AxisId, at: Value, shapes: &Shapes) -> Result<Cho
             )));
         }
     }
-    Ok(Choice { axis, at })
+    Ok(GatherIndex { axis, at })
 }
 
-/// Largest first, earlier first among equals; none comes last.
-fn best(
+/// Top-k indices: largest first, stable among equals; none comes last.
+fn top_k(
     graph: &Graph,
     (axis, into): (AxisId, AxisId),
     by: &Value,
     shapes: &Shapes,
-) -> Result<Choice> {
+) -> Result<GatherIndex> {
     let mut axes: Vec<AxisId> = by.axes.iter().copied().filter(|a| *a != axis).collect();
     let (length, count) = (shapes.length(axis)?, shapes.length(into)?);
     if count > length {
@@ -153,7 +152,7 @@ fn best(
     let numbers = to_f64s(&align(by, &order, shapes)?.tensor()?)?;
     let mut at = Vec::with_capacity(numbers.len() / length.max(1) * count);
     for row in numbers.chunks(length.max(1)) {
-        let mut places: Vec<usize> = (0..row.len()).collect();
+        let mut indices: Vec<usize> = (0..row.len()).collect();
         let rank = |i: usize| {
             if row[i].is_nan() {
                 (1, 0.0)
@@ -161,27 +160,26 @@ fn best(
                 (0, -row[i])
             }
         };
-        places.sort_by(|a, b| rank(*a).partial_cmp(&rank(*b)).unwrap_or(Ordering::Equal));
-        at.extend(places[..count].iter().map(|i| *i as f64));
+        indices.sort_by(|a, b| rank(*a).partial_cmp(&rank(*b)).unwrap_or(Ordering::Equal));
+        at.extend(indices[..count].iter().map(|i| *i as f64));
     }
     axes.push(into);
-    Ok(Choice {
+    Ok(GatherIndex {
         axis,
         at: Value::from_f64(axes, &at, shapes)?,
     })
 }
 
-/// The chosen elements of `x` over `axes`.
-fn taken(
+/// Gathers the selected elements of `x`, over `axes`.
+fn gather(
     graph: &Graph,
     x: &Value,
-    choice: &Choice,
+    index: &GatherIndex,
     axes: &[AxisId],
     shapes: &mut Shapes,
 ) -> Result<Value> {
-    let cut = ragged_of(&x.axes, shapes).map(|(_, ragged)| ragged.clone());
-    let Some(ragged) = cut else {
-        let positions = positions(&x.axes, choice, axes, shapes)?;
+    let Some(ragged) = ragged_of(&x.axes, shapes).map(|(_, ragged)| ragged.clone()) else {
+        let positions = positions(&x.axes, index, axes, shapes)?;
         return Ok(Value {
             axes: axes.to_vec(),
             data: x.data.take(&positions)?,
@@ -190,17 +188,17 @@ fn taken(
     let own = dims(&x.axes, shapes);
     let (Some(tokens), true) = (
         axes.last().copied(),
-        ragged.parents.contains(&choice.axis) && !own.contains(&choice.axis),
+        ragged.parents.contains(&index.axis) && !own.contains(&index.axis),
     ) else {
         return Err(Fault::new("a selection along an axis beside a ragged one"));
     };
-    // Which row each row of the result is, then which token each token.
+    // Source row of each result row, then source position of each token.
     let parents = graph.axis(tokens).parents.clone();
-    let rows = to_i64s(&positions(&ragged.parents, choice, &parents, shapes)?)?;
-    let (offsets, places) = tokens_of_rows(&ragged, &rows)?;
+    let rows = to_i64s(&positions(&ragged.parents, index, &parents, shapes)?)?;
+    let (offsets, indices) = tokens_of_rows(&ragged, &rows)?;
     let sizes = storage(&x.axes, shapes)?;
     let all = arange(sizes.iter().product::<i64>() as usize)?.f_reshape(&sizes)?;
-    let all = all.f_index_select(-1, &places)?;
+    let all = all.f_index_select(-1, &indices)?;
     shapes.set_ragged(tokens, parents, offsets);
     let found = Value {
         axes: own.into_iter().chain(ragged_axes(graph, tokens)).collect(),
@@ -209,16 +207,21 @@ fn taken(
     align(&found, axes, shapes)
 }
 
-/// A ragged axis with those it is ragged over, as they end a value.
+/// A ragged axis after its parents: the last axes of a value.
 fn ragged_axes(graph: &Graph, tokens: AxisId) -> Vec<AxisId> {
     let mut axes = graph.axis(tokens).parents.clone();
     axes.push(tokens);
     axes
 }
 
-/// For each element of the result over `axes`, its position in the storage of a value over `from`; no
+/// Flat indices into a value over `from`, one per element of the result over `axes`; no
 /// axis is ragged.
-fn positions(from: &[AxisId], choice: &Choice, axes: &[AxisId], shapes: &Shapes) -> Result<Tensor> {
+fn positions(
+    from: &[AxisId],
+    index: &GatherIndex,
+    axes: &[AxisId],
+    shapes: &Shapes,
+) -> Result<Tensor> {
     let sizes = storage(from, shapes)?;
     let mut total = Tensor::f_zeros(
         storage(axes, shapes)?.as_slice(),
@@ -226,8 +229,8 @@ fn positions(from: &[AxisId], choice: &Choice, axes: &[AxisId], shapes: &Shapes)
     )?;
     let mut stride = 1;
     for (axis, size) in from.iter().zip(&sizes).rev() {
-        let along = if *axis == choice.axis {
-            let at = match &choice.at.data {
+        let along = if *axis == index.axis {
+            let at = match &index.at.data {
                 Data::Num(t) => t.f_to_kind(Kind::Int64)?,
                 other => {
                     return Err(Fault::new(format!(
@@ -236,7 +239,7 @@ fn positions(from: &[AxisId], choice: &Choice, axes: &[AxisId], shapes: &Shapes)
                     )));
                 }
             };
-            align_tensor(&at, &choice.at.axes, axes, shapes)?
+            align_tensor(&at, &index.at.axes, axes, shapes)?
         } else {
             align_tensor(&arange(*size as usize)?, &[*axis], axes, shapes)?
         };

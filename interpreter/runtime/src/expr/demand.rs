@@ -1,7 +1,7 @@
-//! Which rows of the step an expression reads each value at.
+//! Row-level liveness: the rows of the step at which an expression reads each value.
 //!
-//! A loss over `rows D = B where …` reads what is over `B` at the rows of `D` alone, however late in the
-//! loss the restriction stands. What is never read needs no pass through a model.
+//! A loss over `rows D = B where …` reads values over `B` at the rows of `D` alone, however late in the
+//! loss the restriction stands. Rows that are never read need no forward pass.
 
 use std::collections::HashMap;
 
@@ -10,12 +10,12 @@ use rlhf_lang::graph::{AxisId, ExprRef, Graph, Op, Type, ValueId};
 use crate::fault::Result;
 use crate::value::Shapes;
 
-/// For each value that has the rows' axis or a part of it: whether each row is read.
+/// A mask of the rows read, for each value that has the row axis or a subset of it.
 pub type Demand = HashMap<ValueId, Vec<bool>>;
 
-/// What `roots` read, by rows of `rows`. The parts of the rows are known.
+/// The masks over `rows` of all values that `roots` read. Subsets must be known by now.
 pub fn demand(graph: &Graph, roots: &[ExprRef], rows: AxisId, shapes: &Shapes) -> Result<Demand> {
-    let reader = Reader {
+    let masks = RowMasks {
         graph,
         rows,
         shapes,
@@ -24,7 +24,7 @@ pub fn demand(graph: &Graph, roots: &[ExprRef], rows: AxisId, shapes: &Shapes) -
     let len = roots.iter().map(|r| r.0 as usize + 1).max().unwrap_or(0);
     let mut needed: Vec<Option<Vec<bool>>> = vec![None; len];
     for root in roots {
-        needed[root.0 as usize] = Some(reader.members(&graph.expr(*root).ty));
+        needed[root.0 as usize] = Some(masks.members(&graph.expr(*root).ty));
     }
     let mut found = Demand::new();
     // Operands precede their users.
@@ -34,11 +34,11 @@ pub fn demand(graph: &Graph, roots: &[ExprRef], rows: AxisId, shapes: &Shapes) -
         };
         let e = ExprRef(i as u32);
         if let Op::Value(value) = graph.expr(e).op
-            && reader.row_axis(&graph.expr(e).ty).is_some()
+            && masks.row_axis(&graph.expr(e).ty).is_some()
         {
             add(found.entry(value).or_default(), &own);
         }
-        for (arg, rows) in reader.operands(e, &own) {
+        for (arg, rows) in masks.operands(e, &own) {
             add(needed[arg.0 as usize].get_or_insert_default(), &rows);
         }
     }
@@ -50,14 +50,14 @@ fn add(all: &mut Vec<bool>, more: &[bool]) {
     all.iter_mut().zip(more).for_each(|(a, b)| *a |= *b);
 }
 
-struct Reader<'a> {
+struct RowMasks<'a> {
     graph: &'a Graph,
     rows: AxisId,
     shapes: &'a Shapes,
     all: Vec<bool>,
 }
 
-impl Reader<'_> {
+impl RowMasks<'_> {
     /// The operands of an expression and the rows each is read at, where `own` of its rows are read.
     fn operands(&self, e: ExprRef, own: &[bool]) -> Vec<(ExprRef, Vec<bool>)> {
         let expr = self.graph.expr(e);
@@ -87,7 +87,7 @@ impl Reader<'_> {
         ty.axes.iter().copied().find(of_rows)
     }
 
-    /// The rows that a value of this type has: all of them, or those of a part.
+    /// The rows that a value of this type has: all of them, or those of a subset.
     fn members(&self, ty: &Type) -> Vec<bool> {
         let positions = self
             .row_axis(ty)

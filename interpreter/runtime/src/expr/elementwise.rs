@@ -1,4 +1,4 @@
-//! Operations element by element, over the union of the operands' axes.
+//! Element-wise operations, broadcast over the union of the operands' axes.
 
 use std::sync::Arc;
 
@@ -8,13 +8,13 @@ use tch::Tensor;
 use crate::fault::{Fault, Result};
 use crate::value::{Data, Shapes, Value, align, align_tensor, storage, to_bools};
 
-/// Comparisons and connectives.
+/// True for comparisons, `and` and `or`.
 pub(super) fn gives_bool(op: Binary) -> bool {
     use Binary::*;
     matches!(op, Eq | Ne | Lt | Le | Gt | Ge | And | Or)
 }
 
-/// A unary or binary operation, a clamp or a selection, over `axes`.
+/// A unary or binary operation, a clamp or an `if`, over `axes`.
 pub(super) fn apply(op: &Op, args: &[&Value], axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     let operand = |i: usize| -> Result<&Value> {
         args.get(i)

@@ -1,4 +1,4 @@
-//! Where a value stopped being finite.
+//! Locates the first NaN or infinity of a value, for R401.
 
 use rlhf_lang::graph::{AxisId, Graph};
 
@@ -10,7 +10,7 @@ use crate::value::{Data, Shapes, Value, align, storage, to_f64s};
 pub struct NonFinite {
     /// The element.
     pub number: f64,
-    /// Where, counted from 1: `token 3 of response 17 of row 4`; empty for a value without axes.
+    /// Position, from 1: `token 3 of response 17 of row 4`; empty for a value without axes.
     pub place: String,
 }
 
@@ -67,7 +67,7 @@ pub fn require_finite(
     }
 }
 
-/// For each element in storage order, its position along `axis`.
+/// The position along `axis` of each element, in storage order.
 fn positions(axis: AxisId, axes: &[AxisId], shapes: &Shapes) -> Result<Vec<f64>> {
     let index_axes = match shapes.ragged(axis) {
         None => vec![axis],

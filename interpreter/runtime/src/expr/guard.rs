@@ -1,9 +1,9 @@
-//! `if` whose untaken branch cannot spoil a gradient.
+//! NaN-safe `if`: the untaken branch cannot poison the gradient.
 //!
 //! `where(c, a, b)` gives the untaken branch a gradient of 0, and 0 times the infinite derivative of
 //! an overflow is NaN. So the element-wise operations of a branch are computed again on operands whose
-//! gradient is cut at the elements the branch is not taken for: their values are the same, and what
-//! comes back there is dropped before it reaches a leaf.
+//! gradient is masked where the branch is not taken: the values are the same, and the masked
+//! gradient is dropped before it reaches a leaf.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -14,8 +14,8 @@ use super::{Evaluation, elementwise};
 use crate::fault::{Fault, Result};
 use crate::value::{Data, Value, align};
 
-/// How deep selections may lie in each other's branches and still be guarded one by one; below, the
-/// inner selection is an operand like any other. It bounds the work on shared branches.
+/// Nesting depth up to which each `if` is guarded separately; deeper, an
+/// inner `if` is an operand like any other. It bounds the work on shared branches.
 const MAX_DEPTH: usize = 4;
 
 /// The elements a branch is taken for.
@@ -74,7 +74,7 @@ impl Evaluation<'_> {
         while let Some(e) = stack.pop() {
             if self.inside(e, mask) && cone.insert(e) {
                 let args = &self.graph.expr(e).args;
-                // The branches of an inner selection are computed under its own masks.
+                // The branches of an inner `if` are computed under its own masks.
                 if self.graph.expr(e).op != Op::Select {
                     stack.extend(args);
                 }
@@ -89,7 +89,7 @@ impl Evaluation<'_> {
         }
         match done.remove(&root) {
             Some(value) => Ok(value),
-            None => self.cut(root, mask),
+            None => self.masked(root, mask),
         }
     }
 
@@ -127,20 +127,20 @@ impl Evaluation<'_> {
             .iter()
             .map(|a| match done.get(a) {
                 Some(value) => Ok(value.clone()),
-                None => self.cut(*a, mask),
+                None => self.masked(*a, mask),
             })
             .collect::<Result<Vec<_>>>()?;
         let args: Vec<&Value> = args.iter().collect();
         elementwise::apply(&expr.op, &args, mask.axes, shapes)
     }
 
-    /// An operand as it is, with its gradient cut where the mask is false.
-    fn cut(&self, e: ExprRef, mask: &Mask) -> Result<Value> {
+    /// An operand's value, detached where the mask is false.
+    fn masked(&self, e: ExprRef, mask: &Mask) -> Result<Value> {
         let value = self.value(e);
         if !self.live[e.0 as usize] {
             return Ok(value.clone());
         }
-        // Spread over all axes first: an element is cut for each of its uses on its own.
+        // Broadcast first, so that each use of an element is masked separately.
         let mut value = align(value, mask.axes, &self.shapes)?;
         if let Data::Num(t) = &value.data {
             value.data = Data::Num(t.f_where_self(mask.taken, &t.f_detach()?)?);

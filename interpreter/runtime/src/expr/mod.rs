@@ -1,7 +1,7 @@
-//! Evaluates the graph's expressions over named axes, with libtorch recording gradients.
+//! Evaluates the graph's expressions over named axes, with libtorch's autograd.
 //!
-//! Gradients flow from a root to every number in [`Env::values`] that requires them. An expression
-//! used several times is computed once.
+//! Gradients flow from a root to every tensor in [`Env::values`] that requires them. A shared
+//! subexpression is computed once.
 
 mod choose;
 mod conversations;
@@ -29,22 +29,22 @@ pub use choose::responses;
 pub use demand::{Demand, demand};
 pub use finite::{NonFinite, first_non_finite, require_finite};
 pub use rlhf_inputs::numbers::{last_number, parse_number};
-pub use vocabulary::{Distributions, Tape};
+pub use vocabulary::{Distributions, VocabularyTape};
 pub use weighted_terms::WeightedTerms;
 
-/// What an expression is evaluated over.
+/// The inputs of an evaluation.
 #[derive(Clone, Debug, Default)]
 pub struct Env {
     /// Lengths and offsets of the axes.
     pub shapes: Shapes,
-    /// What the nodes before produced; numbers that require a gradient are leaves.
+    /// Outputs of earlier nodes; tensors that require a gradient are autograd leaves.
     pub values: HashMap<ValueId, Value>,
-    /// What the iteration before handed on: one number or boolean per state, or per row.
+    /// States left by the previous iteration: one number or boolean per state, or per row.
     pub states: HashMap<StateId, Value>,
-    /// What the values stand for that passes over the whole vocabulary gave.
+    /// Hidden states and LM head behind each full-vocabulary output of a forward pass.
     pub distributions: HashMap<ValueId, Rc<Distributions>>,
-    /// In an update: the reductions over the vocabulary so far.
-    pub tape: Option<Rc<Tape>>,
+    /// Vocabulary reductions recorded so far; set during an update only.
+    pub tape: Option<Rc<VocabularyTape>>,
     /// The current iteration, from 1.
     pub iteration: f64,
     /// Iterations of the run.
@@ -52,7 +52,7 @@ pub struct Env {
 }
 
 impl Env {
-    /// The same over the `rows` of `axis`, in that order: a minibatch.
+    /// Selects a minibatch: the `rows` of `axis`, in that order.
     pub fn restrict(&self, axis: AxisId, rows: &[usize]) -> Result<Env> {
         let (shapes, values) = restrict(&self.shapes, &self.values, axis, rows)?;
         Ok(Env {
@@ -65,8 +65,8 @@ impl Env {
         })
     }
 
-    /// Fixes the rows of every part whose condition is known by now: of `rows … where …`, and of a `top`
-    /// along the rows. From then on a minibatch takes those of its rows that are left, whatever the
+    /// Fixes the rows of every subset (`rows … where …`, or `top` along the rows) whose condition is
+    /// known by now. From then on a minibatch takes the subset's rows that it contains, whatever the
     /// condition would say of the minibatch alone.
     pub fn settle(&mut self, graph: &Graph) -> Result<()> {
         for expr in &graph.exprs {
@@ -76,8 +76,8 @@ impl Env {
                 _ => continue,
             };
             let by = *expr.args.get(1).ok_or_else(|| missing_operand(1))?;
-            let one_a_row = graph.expr(by).ty.axes == [of];
-            if one_a_row && self.shapes.part(part).is_none() && self.knows(graph, by) {
+            let is_per_row = graph.expr(by).ty.axes == [of];
+            if is_per_row && self.shapes.part(part).is_none() && self.knows(graph, by) {
                 let by = eval(graph, by, self)?;
                 let kept = match expr.op {
                     Op::Restrict(_) => choose::kept(graph, part, &by)?,
@@ -111,7 +111,7 @@ pub fn eval(graph: &Graph, root: ExprRef, env: &Env) -> Result<Value> {
     Ok(values.remove(0))
 }
 
-/// The same, for a value that is kept: the axes that a selection makes are known to `env` afterwards.
+/// Evaluates an expression whose value is stored, and adds the axes made by its selections to `env`.
 pub fn eval_kept(graph: &Graph, root: ExprRef, env: &mut Env) -> Result<Value> {
     let (mut values, shapes) = evaluated(graph, &[root], env)?;
     env.shapes = shapes;
@@ -119,7 +119,7 @@ pub fn eval_kept(graph: &Graph, root: ExprRef, env: &mut Env) -> Result<Value> {
     Ok(values.remove(0))
 }
 
-/// The values of several expressions; what they share is computed once.
+/// The values of several expressions; shared subexpressions are computed once.
 pub fn eval_all(graph: &Graph, roots: &[ExprRef], env: &Env) -> Result<Vec<Value>> {
     Ok(evaluated(graph, roots, env)?.0)
 }
@@ -143,12 +143,12 @@ struct Evaluation<'a> {
     env: &'a Env,
     /// The axes of `env` and those that selections make.
     shapes: Shapes,
-    /// What the roots need.
+    /// True for the expressions that the roots depend on.
     needed: Vec<bool>,
-    /// A gradient can flow through the expression to a leaf.
+    /// True where a gradient can flow through the expression to a leaf.
     live: Vec<bool>,
     memo: Vec<Option<Value>>,
-    /// Expressions whose numbers are replaced by leaves of zeros, at which gradients stop.
+    /// Expressions whose values are replaced by leaves of zeros, at which gradients stop.
     leaves: Vec<ExprRef>,
 }
 
@@ -195,7 +195,7 @@ impl<'a> Evaluation<'a> {
                 let expr = self.graph.expr(e);
                 let value = match expr.op {
                     Op::OverVocabulary(..) => self.over_vocabulary(e),
-                    // What has the vocabulary is computed by the reduction over it.
+                    // Expressions with the vocabulary axis are computed inside their reduction.
                     Op::Vocabulary(_) => continue,
                     _ if expr
                         .args
@@ -221,7 +221,7 @@ impl<'a> Evaluation<'a> {
         Ok(())
     }
 
-    /// Only for expressions that [`Evaluation::run`] has passed.
+    /// The value of an expression that [`Evaluation::run`] has computed.
     fn value(&self, e: ExprRef) -> &Value {
         self.memo[e.0 as usize]
             .as_ref()
@@ -235,7 +235,7 @@ impl<'a> Evaluation<'a> {
                 Some(Data::Num(t)) => t.requires_grad(),
                 _ => false,
             },
-            Op::Vocabulary(_) => self.distributions(e).is_some_and(|of| of.slope.is_some()),
+            Op::Vocabulary(_) => self.distributions(e).is_some_and(|of| of.grad.is_some()),
             Op::Stop | Op::Len(_) | Op::Index(_) | Op::OnText(_) => false,
             Op::Unary(Unary::Not) => false,
             Op::Binary(op) if elementwise::gives_bool(*op) => false,
@@ -289,15 +289,25 @@ impl<'a> Evaluation<'a> {
                 reduce::reduce(arg(0)?, *op, removed, (*biased, share), axes, shapes)
             }
             Op::Shift { axis, by } => sequence::shift(arg(0)?, arg(1)?, *axis, *by, axes, shapes),
-            Op::First(axis) => sequence::end(arg(0)?, *axis, sequence::End::First, axes, shapes),
-            Op::Last(axis) => sequence::end(arg(0)?, *axis, sequence::End::Last, axes, shapes),
+            Op::First(axis) => sequence::end(arg(0)?, *axis, sequence::RowEnd::First, axes, shapes),
+            Op::Last(axis) => sequence::end(arg(0)?, *axis, sequence::RowEnd::Last, axes, shapes),
             Op::AtLast(axis) => sequence::at_last(arg(0)?, *axis, axes, shapes),
-            Op::SuffixSum(axis) => {
-                sequence::running_sum(arg(0)?, arg(1)?, *axis, sequence::End::Last, axes, shapes)
-            }
-            Op::PrefixSum(axis) => {
-                sequence::running_sum(arg(0)?, arg(1)?, *axis, sequence::End::First, axes, shapes)
-            }
+            Op::SuffixSum(axis) => sequence::running_sum(
+                arg(0)?,
+                arg(1)?,
+                *axis,
+                sequence::RowEnd::Last,
+                axes,
+                shapes,
+            ),
+            Op::PrefixSum(axis) => sequence::running_sum(
+                arg(0)?,
+                arg(1)?,
+                *axis,
+                sequence::RowEnd::First,
+                axes,
+                shapes,
+            ),
             Op::Regroup(steps) => steps::regroup(arg(0)?, *steps, axes, shapes),
             Op::AtSteps => steps::at_tokens(arg(0)?, arg(1)?, shapes),
             Op::Len(axis) => sequence::len(*axis, axes, shapes),
@@ -310,7 +320,7 @@ impl<'a> Evaluation<'a> {
             Op::Vocabulary(_) | Op::Likeliest(_) | Op::OverVocabulary(..) => {
                 Err(Fault::new("the vocabulary is never held whole"))
             }
-            // They make axes: `Evaluation::run`.
+            // Selections add axes, so `Evaluation::run` handles them.
             Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => {
                 Err(Fault::new("a selection is evaluated by itself"))
             }

@@ -1,4 +1,4 @@
-//! Reductions over any set of axes, ragged ones by segments.
+//! Reductions over any set of axes, segment reductions for ragged ones.
 //!
 //! Over no elements every reduction is 0 (`any` false, `all` true), so that a response without tokens
 //! adds nothing to a loss and never makes it NaN. `std` and `var` of one element are none unless biased.
@@ -11,7 +11,7 @@ use crate::value::{
     Data, Shapes, Value, align, arange, dims, ragged_of, storage, to_f64s, to_i64s,
 };
 
-/// `value` without `removed`, over `axes`. `share` is that of a quantile.
+/// Reduces `value` along `removed`; the result is over `axes`. `share` is a quantile's q.
 pub(super) fn reduce(
     value: &Value,
     op: Reduce,
@@ -61,7 +61,7 @@ pub(super) fn reduce(
     align(&result, axes, shapes)
 }
 
-/// 1 where a boolean is true, where a number or a text is not none, and for everything else.
+/// The mask that `count` sums: 1 for true, for a value that is not none, and for a conversation.
 fn present(value: &Value) -> Result<Tensor> {
     let from = |flags: Vec<f64>| -> Result<Tensor> { Ok(Tensor::f_from_slice(&flags)?) };
     match &value.data {
@@ -73,7 +73,7 @@ fn present(value: &Value) -> Result<Tensor> {
     }
 }
 
-/// The root, with a derivative of 0 at 0 where the true one is infinite.
+/// Square root, with a derivative of 0 at 0 where the true one is infinite.
 fn sqrt_with_flat_zero(x: &Tensor) -> Result<Tensor> {
     let zero = x.f_eq(0.0)?;
     Ok(x.f_masked_fill(&zero, 1.0)?
@@ -81,12 +81,12 @@ fn sqrt_with_flat_zero(x: &Tensor) -> Result<Tensor> {
         .f_masked_fill(&zero, 0.0)?)
 }
 
-/// The elements as `[kept…, elements]` and how the last dimension is put together.
+/// The input as `[kept…, elements]`, with the segments of its last dimension.
 struct Fold {
     x: Tensor,
-    /// For several results along the last dimension: which one each element belongs to.
+    /// Segment id of each element, if the last dimension has several results.
     segments: Option<Tensor>,
-    /// How many elements make each result: f64 `[results]`, or without dimensions.
+    /// Elements per result: f64 `[results]`, or a scalar.
     counts: Tensor,
     /// The axes that stay, in the order of the result's dimensions.
     kept: Vec<AxisId>,
@@ -98,13 +98,13 @@ impl Fold {
         let sizes = storage(axes, shapes)?;
         // Counting gives flat tensors.
         let x = x.f_reshape(&sizes)?;
-        let (gone, kept): (Vec<usize>, Vec<usize>) =
+        let (reduced, kept): (Vec<usize>, Vec<usize>) =
             (0..own.len()).partition(|i| removed.contains(&own[*i]));
         let product = |dims: &[usize]| dims.iter().map(|d| sizes[*d]).product::<i64>();
         let mut kept_axes: Vec<AxisId> = kept.iter().map(|i| own[*i]).collect();
         let mut lead: Vec<i64> = kept.iter().map(|i| sizes[*i]).collect();
         let mut order: Vec<i64> = kept.iter().map(|i| *i as i64).collect();
-        let gone_dims = gone.iter().map(|i| *i as i64);
+        let reduced_dims = reduced.iter().map(|i| *i as i64);
         let whole = |x: Tensor, lead: Vec<i64>, n: i64, kept: Vec<AxisId>| -> Result<Fold> {
             Ok(Fold {
                 x: reshape_last(&x, lead, n)?,
@@ -114,8 +114,8 @@ impl Fold {
             })
         };
         let Some((token_axis, ragged)) = ragged_of(axes, shapes) else {
-            order.extend(gone_dims);
-            return whole(x.f_permute(&order)?, lead, product(&gone), kept_axes);
+            order.extend(reduced_dims);
+            return whole(x.f_permute(&order)?, lead, product(&reduced), kept_axes);
         };
         let tokens = ragged.tokens() as i64;
         if !removed.contains(&token_axis) {
@@ -125,18 +125,18 @@ impl Fold {
                 ));
             }
             order.push(own.len() as i64);
-            order.extend(gone_dims);
+            order.extend(reduced_dims);
             lead.push(tokens);
             let kept = axes
                 .iter()
                 .filter(|a| !removed.contains(a))
                 .copied()
                 .collect();
-            return whole(x.f_permute(&order)?, lead, product(&gone), kept);
+            return whole(x.f_permute(&order)?, lead, product(&reduced), kept);
         }
-        order.extend(gone_dims);
+        order.extend(reduced_dims);
         order.push(own.len() as i64);
-        let copies = product(&gone);
+        let copies = product(&reduced);
         let x = x.f_permute(&order)?;
         let parents: Vec<AxisId> = ragged
             .parents
@@ -147,7 +147,7 @@ impl Fold {
         if parents.is_empty() {
             return whole(x, lead, copies * tokens, kept_axes);
         }
-        // Which result each row, then each token, belongs to.
+        // Segment id of each row, then of each token.
         let results = storage(&parents, shapes)?;
         let count: i64 = results.iter().product();
         let ids = Value::num(
@@ -189,8 +189,8 @@ impl Fold {
         })
     }
 
-    /// A result at each of its elements.
-    fn router_stats(&self, y: &Tensor) -> Result<Tensor> {
+    /// Broadcasts each result back to the elements of its segment.
+    fn broadcast(&self, y: &Tensor) -> Result<Tensor> {
         Ok(match &self.segments {
             None => y.f_unsqueeze(-1)?,
             Some(ids) => y.f_index_select(-1, ids)?,
@@ -202,7 +202,7 @@ impl Fold {
     }
 
     fn var(&self, biased: bool) -> Result<Tensor> {
-        let centred = self.x.f_sub(&self.router_stats(&self.mean()?)?)?;
+        let centred = self.x.f_sub(&self.broadcast(&self.mean()?)?)?;
         let squares = self.sum(&centred.f_square()?)?;
         // The mean of equal elements may be rounded, and their variance is 0 all the same.
         let x = self.x.f_detach()?;
@@ -219,7 +219,7 @@ impl Fold {
         Ok(squares.f_div(&free.f_masked_fill(&none, 1.0)?)?)
     }
 
-    /// Equal largest elements share the gradient.
+    /// Maximum; ties share the gradient.
     fn max(&self, x: &Tensor) -> Result<Tensor> {
         let Some(ids) = &self.segments else {
             let empty = x.size().last() == Some(&0);
@@ -231,7 +231,7 @@ impl Fold {
         };
         let best = self.largest(x, ids)?;
         let at = x
-            .f_eq_tensor(&self.router_stats(&best)?)?
+            .f_eq_tensor(&self.broadcast(&best)?)?
             .f_logical_and(&x.f_isfinite()?)?;
         let ties = self.sum(&at.f_to_kind(Kind::Double)?)?.f_clamp_min(1.0)?;
         let zero = Tensor::from(0.0);
@@ -240,7 +240,7 @@ impl Fold {
         Ok(best.f_add(&shared.f_sub(&shared.f_detach()?)?)?)
     }
 
-    /// The largest of each segment without a gradient; NaN where one is NaN, 0 where there is none.
+    /// Maximum of each segment, detached; NaN if an element is NaN, 0 for an empty segment.
     fn largest(&self, x: &Tensor, ids: &Tensor) -> Result<Tensor> {
         let (numbers, ids) = (to_f64s(x)?, to_i64s(ids)?);
         let result = self.results(x, 0.0)?;
@@ -259,7 +259,7 @@ impl Fold {
         Ok(Tensor::f_from_slice(&best)?.f_reshape(result.size())?)
     }
 
-    /// The two elements around it share the gradient. None where one element is.
+    /// Quantile, interpolated between two elements that share the gradient. None if any element is.
     fn quantile(&self, share: f64) -> Result<Tensor> {
         let numbers = to_f64s(&self.x)?;
         let width = self.x.size().last().copied().unwrap_or(0) as usize;
@@ -284,7 +284,7 @@ impl Fold {
         )
     }
 
-    /// None is never the largest; with nothing but none the index is 0.
+    /// Index of the first maximum. None never wins; if all elements are none the index is 0.
     fn argmax(&self) -> Result<Tensor> {
         if self.segments.is_some() {
             return Err(Fault::new("`argmax` takes one axis that is not ragged"));

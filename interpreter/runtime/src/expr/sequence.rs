@@ -1,4 +1,4 @@
-//! Operations along a sequence axis: each row by itself, no padding in what they return.
+//! Operations along a sequence axis: shifts and discounted sums per row, on packed tokens without padding.
 
 use std::sync::Arc;
 
@@ -10,28 +10,28 @@ use crate::value::{Data, Ragged, Shapes, Value, align, arange, dims, ragged_of, 
 
 /// One end of a row.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum RowEnd {
     First,
     Last,
 }
 
 /// A value as `[lead…, tokens]` with the rows of `axis` along the last dimension. An axis that is not
 /// ragged is one row.
-struct Rows {
+struct PackedRows {
     /// The axes of such a tensor.
     axes: Vec<AxisId>,
     ragged: Arc<Ragged>,
-    /// The axes of one number a row.
+    /// The axes of a value with one element per row.
     row_axes: Vec<AxisId>,
 }
 
-impl Rows {
+impl PackedRows {
     /// `axes` are those of the tensors to come; they contain `axis`.
-    fn new(axes: &[AxisId], axis: AxisId, shapes: &Shapes) -> Result<Rows> {
+    fn new(axes: &[AxisId], axis: AxisId, shapes: &Shapes) -> Result<PackedRows> {
         if let Some(ragged) = shapes.ragged(axis) {
             let mut row_axes = dims(axes, shapes);
             row_axes.extend(&ragged.parents);
-            return Ok(Rows {
+            return Ok(PackedRows {
                 axes: axes.to_vec(),
                 ragged: ragged.clone(),
                 row_axes,
@@ -46,7 +46,7 @@ impl Rows {
         let mut axes = row_axes.clone();
         axes.push(axis);
         let ragged = Arc::new(Ragged::new(vec![], vec![0, shapes.length(axis)?]));
-        Ok(Rows {
+        Ok(PackedRows {
             axes,
             ragged,
             row_axes,
@@ -57,12 +57,12 @@ impl Rows {
         align(x, &self.axes, shapes)?.tensor()
     }
 
-    /// Back from `[lead…, tokens]`.
+    /// Converts `[lead…, tokens]` to a value over `axes`.
     fn tokens(&self, t: &Tensor, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
         align(&Value::num(self.axes.clone(), t), axes, shapes)
     }
 
-    /// Back from `[lead…, rows]`.
+    /// Converts `[lead…, rows]` to a value over `axes`.
     fn per_row(&self, t: &Tensor, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
         let sizes = storage(&self.row_axes, shapes)?;
         align(
@@ -74,7 +74,7 @@ impl Rows {
 }
 
 /// Keeps booleans booleans through an operation on numbers.
-fn as_was(x: &Value, result: Value) -> Result<Value> {
+fn keep_bool(x: &Value, result: Value) -> Result<Value> {
     match &x.data {
         Data::Bool(_) => Ok(Value::bool(result.axes.clone(), &result.tensor()?)),
         _ => Ok(result),
@@ -90,7 +90,7 @@ pub(super) fn shift(
     axes: &[AxisId],
     shapes: &Shapes,
 ) -> Result<Value> {
-    let rows = Rows::new(axes, axis, shapes)?;
+    let rows = PackedRows::new(axes, axis, shapes)?;
     let mut from = Vec::with_capacity(rows.ragged.tokens());
     let mut inside = Vec::with_capacity(rows.ragged.tokens());
     for w in rows.ragged.offsets.windows(2) {
@@ -105,18 +105,18 @@ pub(super) fn shift(
     let (source, fill_at) = (rows.tensor(x, shapes)?, rows.tensor(fill, shapes)?);
     let moved = source.f_index_select(-1, &Tensor::f_from_slice(&from)?)?;
     let y = moved.f_where_self(&Tensor::f_from_slice(&inside)?, &fill_at)?;
-    as_was(x, rows.tokens(&y, axes, shapes)?)
+    keep_bool(x, rows.tokens(&y, axes, shapes)?)
 }
 
 /// The first or last element of each row; 0 for an empty row.
 pub(super) fn end(
     x: &Value,
     axis: AxisId,
-    which: End,
+    which: RowEnd,
     axes: &[AxisId],
     shapes: &Shapes,
 ) -> Result<Value> {
-    let rows = Rows::new(&x.axes, axis, shapes)?;
+    let rows = PackedRows::new(&x.axes, axis, shapes)?;
     let tensor = rows.tensor(x, shapes)?;
     // One more element, 0, which the empty rows read.
     let tokens = rows.ragged.tokens();
@@ -126,25 +126,25 @@ pub(super) fn end(
         .windows(2)
         .map(|w| match which {
             _ if w[0] == w[1] => tokens as i64,
-            End::First => w[0] as i64,
-            End::Last => w[1] as i64 - 1,
+            RowEnd::First => w[0] as i64,
+            RowEnd::Last => w[1] as i64 - 1,
         })
         .collect();
     let y = with_zero(&tensor)?.f_index_select(-1, &Tensor::f_from_slice(&at)?)?;
-    as_was(x, rows.per_row(&y, axes, shapes)?)
+    keep_bool(x, rows.per_row(&y, axes, shapes)?)
 }
 
 /// `x` on the last element of each row, 0 on the others.
 pub(super) fn at_last(x: &Value, axis: AxisId, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
-    let rows = Rows::new(axes, axis, shapes)?;
+    let rows = PackedRows::new(axes, axis, shapes)?;
     let mut last = vec![false; rows.ragged.tokens()];
     for w in rows.ragged.offsets.windows(2) {
         if w[1] > w[0] {
             last[w[1] - 1] = true;
         }
     }
-    let router_stats = rows.tensor(x, shapes)?;
-    let y = router_stats.f_where_self(&Tensor::f_from_slice(&last)?, &Tensor::from(0.0))?;
+    let per_token = rows.tensor(x, shapes)?;
+    let y = per_token.f_where_self(&Tensor::f_from_slice(&last)?, &Tensor::from(0.0))?;
     rows.tokens(&y, axes, shapes)
 }
 
@@ -183,22 +183,22 @@ pub(super) fn running_sum(
     x: &Value,
     decay: &Value,
     axis: AxisId,
-    from: End,
+    from: RowEnd,
     axes: &[AxisId],
     shapes: &Shapes,
 ) -> Result<Value> {
-    let rows = Rows::new(axes, axis, shapes)?;
+    let rows = PackedRows::new(axes, axis, shapes)?;
     let (x, decay) = (rows.tensor(x, shapes)?, rows.tensor(decay, shapes)?);
     let y = if x.requires_grad() || decay.requires_grad() {
-        recorded(&x, &decay, &rows.ragged, from)?
+        scan_with_grad(&x, &decay, &rows.ragged, from)?
     } else {
-        plain(&x, &decay, &rows.ragged, from)?
+        scan(&x, &decay, &rows.ragged, from)?
     };
     rows.tokens(&y, axes, shapes)
 }
 
-/// Without a gradient: one loop over the numbers.
-fn plain(x: &Tensor, decay: &Tensor, ragged: &Ragged, from: End) -> Result<Tensor> {
+/// The scan without autograd: one loop over the elements.
+fn scan(x: &Tensor, decay: &Tensor, ragged: &Ragged, from: RowEnd) -> Result<Tensor> {
     let (mut y, d) = (to_f64s(x)?, to_f64s(decay)?);
     let tokens = ragged.tokens();
     for start in (0..y.len()).step_by(tokens.max(1)) {
@@ -210,31 +210,31 @@ fn plain(x: &Tensor, decay: &Tensor, ragged: &Ragged, from: End) -> Result<Tenso
             };
             let row = start + w[0]..start + w[1];
             match from {
-                End::Last => row.rev().for_each(&mut step),
-                End::First => row.for_each(&mut step),
+                RowEnd::Last => row.rev().for_each(&mut step),
+                RowEnd::First => row.for_each(&mut step),
             }
         }
     }
     Ok(Tensor::f_from_slice(&y)?.f_reshape(x.size())?)
 }
 
-/// With a gradient: one libtorch step a position, over all rows at once.
-fn recorded(x: &Tensor, decay: &Tensor, ragged: &Ragged, from: End) -> Result<Tensor> {
+/// The scan with autograd: one libtorch step per position, batched over all rows.
+fn scan_with_grad(x: &Tensor, decay: &Tensor, ragged: &Ragged, from: RowEnd) -> Result<Tensor> {
     let lengths = ragged.lengths();
     let longest = lengths.iter().copied().max().unwrap_or(0);
     if longest == 0 {
         return Ok(x.shallow_clone());
     }
     // `[longest, rows]` of token positions, each row counted from the end where the sum starts, and
-    // for each token its place in that table.
+    // for each token its index in that table.
     let (count, beyond) = (ragged.rows(), ragged.tokens() as i64);
     let mut table = vec![beyond; longest * count];
     let mut place = vec![0i64; ragged.tokens()];
     for (row, w) in ragged.offsets.windows(2).enumerate() {
         for i in 0..lengths[row] {
             let token = match from {
-                End::Last => w[1] - 1 - i,
-                End::First => w[0] + i,
+                RowEnd::Last => w[1] - 1 - i,
+                RowEnd::First => w[0] + i,
             };
             table[i * count + row] = token as i64;
             place[token] = (i * count + row) as i64;

@@ -1,4 +1,4 @@
-//! Values per step between their two forms, and at the tokens of their steps.
+//! Values per reasoning step: ragged or one row per step, and broadcast to the steps' tokens.
 
 use rlhf_lang::graph::AxisId;
 use tch::{Kind, Tensor};
@@ -6,7 +6,7 @@ use tch::{Kind, Tensor};
 use crate::fault::{Fault, Result};
 use crate::value::{Shapes, Value, align, ragged_of};
 
-/// Both forms are stored alike.
+/// Converts between the ragged form and one row per step, which have the same storage.
 pub(super) fn regroup(x: &Value, steps: AxisId, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     let parents = &shapes.ragged(steps).ok_or_else(unknown)?.parents;
     let data = if axes.contains(&steps) {
@@ -20,7 +20,7 @@ pub(super) fn regroup(x: &Value, steps: AxisId, axes: &[AxisId], shapes: &Shapes
     })
 }
 
-/// `x` `[.., S]` at `step` `[.., T]`.
+/// Gathers `x` `[.., S]` at `step` `[.., T]`.
 pub(super) fn at_tokens(x: &Value, step: &Value, shapes: &Shapes) -> Result<Value> {
     let ((_, steps), (_, tokens)) = ragged_of(&x.axes, shapes)
         .zip(ragged_of(&step.axes, shapes))

@@ -1,8 +1,8 @@
-//! Reductions over the vocabulary, for a few tokens at a time.
+//! Chunked reductions over the vocabulary, such as a full KL, without materialising all logits.
 //!
-//! A pass leaves hidden states and its head. A reduction makes the logits of one chunk of tokens, computes all that is
-//! written between them and itself, and keeps one number per token. That number is a leaf of the loss; once its gradient is
-//! known, each chunk is computed again and differentiated. The ranks of an update share the tokens.
+//! A forward pass leaves hidden states and its LM head. A reduction computes the logits of one chunk of tokens, evaluates
+//! its formula on them, and keeps one value per token. That value is a leaf of the loss; once its gradient is
+//! known, each chunk is recomputed and differentiated. Tokens are sharded over the ranks of an update.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,57 +23,57 @@ use crate::value::{Data, Shapes, Value, align, arange, numel};
 /// The axes within a chunk: its tokens and the vocabulary.
 const AXES: [AxisId; 2] = [AxisId(0), AxisId(1)];
 
-/// The next-token distributions of a pass.
+/// The next-token distributions of a forward pass.
 #[derive(Debug)]
 pub struct Distributions {
     /// `[tokens, hidden]`, on the host, f32 at least.
     pub states: Tensor,
-    /// `[vocabulary, hidden]`
+    /// LM head, `[vocabulary, hidden]`.
     pub head: Tensor,
-    /// The bound c of logits x, which become c · tanh(x / c).
+    /// Logit soft-capping: x becomes cap · tanh(x / cap).
     pub cap: Option<f64>,
     pub temperature: f64,
-    /// Of a live pass: where this rank's share of the gradient of `states` is added.
-    pub slope: Option<Tensor>,
+    /// Accumulator for this rank's share of the gradient of `states`; set if the model is trained.
+    pub grad: Option<Tensor>,
 }
 
 impl Distributions {
-    /// Without a gradient. The tensors may be flat.
+    /// Distributions without a gradient. The tensors may be flat.
     pub fn new(states: &Tensor, head: &Tensor, config: &Config, forward: &Forward) -> Self {
-        let lines = |flat: &Tensor| {
+        let rows = |flat: &Tensor| {
             flat.reshape([(flat.numel() / config.hidden) as i64, config.hidden as i64])
         };
         Distributions {
-            states: lines(states),
-            head: lines(head),
+            states: rows(states),
+            head: rows(head),
             cap: config.logit_cap,
             temperature: forward.temperature,
-            slope: None,
+            grad: None,
         }
     }
 
-    fn hidden(&self, lines: &Tensor) -> Tensor {
+    fn hidden(&self, rows: &Tensor) -> Tensor {
         self.states
-            .index_select(0, lines)
+            .index_select(0, rows)
             .to_kind(self.head.kind())
             .to_device(self.head.device())
     }
 
     fn logp(&self, logits: &Tensor) -> Tensor {
-        let bounded = self
+        let softcapped = self
             .cap
             .map_or(logits.shallow_clone(), |cap| (logits / cap).tanh() * cap);
         let scaled = if self.temperature == 1.0 {
-            bounded
+            softcapped
         } else {
-            bounded / self.temperature
+            softcapped / self.temperature
         };
         scaled.log_softmax(1, None)
     }
 }
 
 impl Env {
-    /// The value holds each token's line of the hidden states, so selections and minibatches treat it like any other.
+    /// Stores distributions. Their value is each token's row in the hidden states, so selections and minibatches apply to it.
     pub fn insert_distributions(
         &mut self,
         graph: &Graph,
@@ -94,28 +94,28 @@ impl Env {
 
 /// The reductions of one update, which all its ranks evaluate in the same order.
 #[derive(Debug)]
-pub struct Tape {
+pub struct VocabularyTape {
     ranks: Arc<dyn Group>,
     reductions: RefCell<BTreeMap<ExprRef, Reduction>>,
 }
 
-impl Tape {
-    pub fn new(ranks: Arc<dyn Group>) -> Tape {
-        Tape {
+impl VocabularyTape {
+    pub fn new(ranks: Arc<dyn Group>) -> VocabularyTape {
+        VocabularyTape {
             ranks,
             reductions: RefCell::default(),
         }
     }
 
-    /// Adds this rank's share to the gradients of hidden states and of the head. Gives what has the gradient of `loss` with
-    /// respect to all other leaves, also through the reductions.
+    /// Adds this rank's share to the gradients of hidden states and of the LM head. Returns a surrogate with the gradient of
+    /// `loss` for all other leaves, through the reductions too.
     pub fn backward(
         &self,
         graph: &Graph,
         mut loss: Tensor,
         d_head: Option<&Tensor>,
     ) -> Result<Tensor> {
-        // A later one may read an earlier one.
+        // In reverse, since a reduction may read an earlier one.
         for reduction in self
             .reductions
             .borrow()
@@ -123,36 +123,36 @@ impl Tape {
             .rev()
             .filter(|r| r.result.requires_grad())
         {
-            // One that only a metric reads is then a part of the loss, too.
+            // Keeps a reduction that only a metric reads in the autograd graph.
             let with = &loss + reduction.result.sum(None) * 0.0;
-            let slope =
+            let grad =
                 Tensor::f_run_backward(&[with], &[&reduction.result], true, false)?.remove(0);
-            if slope.any().int64_value(&[]) == 0 {
+            if grad.any().int64_value(&[]) == 0 {
                 continue;
             }
-            for (operand, slope) in reduction.backward(graph, &slope, d_head)? {
-                self.sum(&slope);
-                loss = &loss + (operand * slope).sum(None);
+            for (operand, grad) in reduction.backward(graph, &grad, d_head)? {
+                self.sum(&grad);
+                loss = &loss + (operand * grad).sum(None);
             }
         }
         Ok(loss)
     }
 
-    /// Adds up the shares of all ranks.
-    pub fn sum(&self, numbers: &Tensor) {
-        if self.ranks.members().len() > 1 && numbers.numel() > 0 {
-            unwind_if_lost(self.ranks.all_reduce(numbers, Combine::Sum));
+    /// All-reduces the ranks' shares in place.
+    pub fn sum(&self, tensor: &Tensor) {
+        if self.ranks.members().len() > 1 && tensor.numel() > 0 {
+            unwind_if_lost(self.ranks.all_reduce(tensor, Combine::Sum));
         }
     }
 }
 
 #[derive(Debug)]
 struct Reduction {
-    /// What has the vocabulary, operands first, and last the reduction itself.
+    /// Expressions with the vocabulary axis, operands first, and last the reduction itself.
     parts: BTreeSet<ExprRef>,
-    /// The passes that it reads, with the line of each token.
+    /// The forward passes read, with each token's row of hidden states.
     sources: BTreeMap<ExprRef, (Rc<Distributions>, Tensor)>,
-    /// What else it reads, `[tokens]`.
+    /// Operands without the vocabulary axis, `[tokens]`.
     operands: BTreeMap<ExprRef, Tensor>,
     /// The tokens that this rank computes.
     own: std::ops::Range<usize>,
@@ -170,9 +170,9 @@ impl Evaluation<'_> {
         }
         let reduction = self.reduction(root)?;
         for (start, len) in reduction.chunks() {
-            let numbers =
+            let tensor =
                 tch::no_grad(|| reduction.of_chunk(self.graph, &reduction.leaves(start, len)))?;
-            reduction.result.narrow(0, start, len).copy_(&numbers);
+            reduction.result.narrow(0, start, len).copy_(&tensor);
         }
         let result = reduction.result.shallow_clone();
         if let Some(tape) = tape {
@@ -185,7 +185,7 @@ impl Evaluation<'_> {
         ))
     }
 
-    /// The pass below an `Op::Vocabulary`.
+    /// The distributions below an `Op::Vocabulary`.
     pub(super) fn distributions(&self, e: ExprRef) -> Option<&Rc<Distributions>> {
         let expr = self.graph.expr(e);
         match expr.op {
@@ -235,7 +235,7 @@ impl Evaluation<'_> {
 }
 
 impl Reduction {
-    /// The pass with the shortest head. Models of one tokenizer differ only in rows that no token has, which are left out.
+    /// The pass with the smallest LM head. Models of one tokenizer differ only in padding rows, which are left out.
     fn shortest(&self) -> &Distributions {
         self.sources
             .values()
@@ -248,7 +248,7 @@ impl Reduction {
         self.shortest().head.size()[0]
     }
 
-    /// Starts and lengths.
+    /// Start and length of each chunk of this rank's tokens.
     fn chunks(&self) -> impl Iterator<Item = (i64, i64)> {
         // A formula and its gradient hold about a dozen chunks, so on a CPU they are smaller than the head's. A GPU needs more
         // rows to be busy.
@@ -256,24 +256,24 @@ impl Reduction {
             Device::Cpu => SIZES.head_logits / 8,
             _ => SIZES.head_logits,
         };
-        let lines = (most / self.width()).max(1) as usize;
+        let rows = (most / self.width()).max(1) as usize;
         self.own
             .clone()
-            .step_by(lines)
-            .map(move |start| (start as i64, lines.min(self.own.end - start) as i64))
+            .step_by(rows)
+            .map(move |start| (start as i64, rows.min(self.own.end - start) as i64))
     }
 
     /// Logits `[len, vocabulary]` and operands `[len]` of a chunk.
     fn leaves(&self, start: i64, len: i64) -> BTreeMap<ExprRef, Tensor> {
         let (kind, device) = (self.shortest().states.kind(), self.shortest().head.device());
-        let sources = self.sources.iter().map(|(e, (of, lines))| {
+        let sources = self.sources.iter().map(|(e, (of, rows))| {
             let logits = logits(
-                &of.hidden(&lines.narrow(0, start, len)),
+                &of.hidden(&rows.narrow(0, start, len)),
                 &of.head.narrow(0, 0, self.width()),
             );
             (
                 *e,
-                logits.to_kind(kind).set_requires_grad(of.slope.is_some()),
+                logits.to_kind(kind).set_requires_grad(of.grad.is_some()),
             )
         });
         let operands = self.operands.iter().map(|(e, all)| {
@@ -290,11 +290,11 @@ impl Reduction {
         sources.chain(operands).collect()
     }
 
-    /// `[len]`
+    /// The reduction of one chunk, `[len]`.
     fn of_chunk(&self, graph: &Graph, leaves: &BTreeMap<ExprRef, Tensor>) -> Result<Tensor> {
-        let wide = |numbers| Value {
+        let wide = |tensor| Value {
             axes: AXES.into(),
-            data: Data::Num(numbers),
+            data: Data::Num(tensor),
         };
         let (mut values, mut shapes) = (BTreeMap::new(), Shapes::new());
         shapes.set(AXES[1], self.width() as usize);
@@ -352,24 +352,22 @@ impl Reduction {
         Err(Fault::new("the vocabulary is not reduced"))
     }
 
-    /// Gives each live operand with this rank's share of its gradient.
+    /// Returns each operand that requires a gradient, with this rank's share of it.
     fn backward(
         &self,
         graph: &Graph,
-        slope: &Tensor,
+        grad: &Tensor,
         d_head: Option<&Tensor>,
     ) -> Result<Vec<(&Tensor, Tensor)>> {
         let live = self.operands.iter().filter(|(_, all)| all.requires_grad());
-        let operands: BTreeMap<_, _> = live
-            .map(|(e, all)| (e, (all, slope.zeros_like())))
-            .collect();
+        let operands: BTreeMap<_, _> = live.map(|(e, all)| (e, (all, grad.zeros_like()))).collect();
         for (start, len) in self.chunks() {
             let leaves = self.leaves(start, len);
-            let numbers = self.of_chunk(graph, &leaves)?;
-            if !numbers.requires_grad() {
+            let tensor = self.of_chunk(graph, &leaves)?;
+            if !tensor.requires_grad() {
                 break;
             }
-            (slope.narrow(0, start, len).to_device(numbers.device()) * numbers)
+            (grad.narrow(0, start, len).to_device(tensor.device()) * tensor)
                 .sum(None)
                 .f_backward()?;
             for (e, gradient) in leaves
@@ -380,23 +378,21 @@ impl Reduction {
                 if let Some((_, all)) = operands.get(e) {
                     all.narrow(0, start, len).copy_(&gradient);
                 }
-                if let Some((of, lines)) = self.sources.get(e)
-                    && let Some(d_states) = &of.slope
+                if let Some((of, rows)) = self.sources.get(e)
+                    && let Some(d_states) = &of.grad
                 {
-                    let (lines, d_logits) = (
-                        lines.narrow(0, start, len),
-                        gradient.to_kind(of.head.kind()),
-                    );
+                    let (rows, d_logits) =
+                        (rows.narrow(0, start, len), gradient.to_kind(of.head.kind()));
                     let d_hidden = times(&d_logits, &of.head.narrow(0, 0, self.width()))
                         .to_device(Device::Cpu);
                     let _ = d_states.shallow_clone().index_add_(
                         0,
-                        &lines,
+                        &rows,
                         &d_hidden.to_kind(d_states.kind()),
                     );
                     if let Some(d_head) = d_head {
                         linear_backward(
-                            &of.hidden(&lines),
+                            &of.hidden(&rows),
                             &d_logits,
                             &mut d_head.narrow(0, 0, self.width()),
                         );

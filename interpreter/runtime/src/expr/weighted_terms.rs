@@ -1,4 +1,4 @@
-//! A loss as a weighted sum of local terms, which can be evaluated on a part of the minibatch.
+//! A loss as a weighted sum of local terms, for gradient accumulation over micro-batches.
 //!
 //! Above its [`Terms`] a loss is affine, so one backward pass over that upper part gives the weight of every element of every
 //! term, denominators included. The gradient at a response then needs only the terms at that response.
@@ -13,11 +13,11 @@ use super::{Env, Evaluation};
 use crate::fault::Result;
 use crate::value::{Data, Shapes, Value, align, restrict, storage};
 
-/// Everything that the terms of a loss read beside live numbers, over some part of the minibatch.
+/// The weights and constant inputs of a loss's terms, over a minibatch or a slice of it.
 #[derive(Clone, Debug)]
 pub struct WeightedTerms {
     terms: Terms,
-    /// The axes of that part.
+    /// Axis lengths of the slice.
     pub shapes: Shapes,
     constants: HashMap<ExprRef, Value>,
     /// d loss / d term; none for a term through which no gradient flows.
@@ -28,7 +28,7 @@ impl WeightedTerms {
     /// The weights and constants of the whole minibatch, whose values are in `env`.
     pub fn new(graph: &Graph, train: &Train, env: &Env) -> Result<WeightedTerms> {
         let (terms, mut env) = (Terms::of(graph, train), env.clone());
-        // No weight depends on the live numbers, so zeros stand for them.
+        // No weight depends on the model's outputs, so zeros stand in for them.
         for (_, id) in train.forwards.iter().flat_map(|forward| &forward.outputs) {
             let axes = graph.value(*id).ty.axes.clone();
             let zeros = Tensor::f_zeros(storage(&axes, &env.shapes)?, (Kind::Double, Device::Cpu))?;

@@ -1,4 +1,4 @@
-//! Where elements lie, and broadcasting by the names of axes.
+//! The storage layout of values, and broadcasting by axis name.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ pub fn numel(axes: &[AxisId], shapes: &Shapes) -> Result<usize> {
     Ok(storage(axes, shapes)?.iter().product::<i64>() as usize)
 }
 
-/// The value over more axes, or over the same in another order, in full storage form.
+/// Broadcasts or permutes a value to `axes`, in full storage form.
 pub fn align(value: &Value, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     let sizes = storage(axes, shapes)?;
     let full = |t: &Tensor| -> Result<Tensor> {
@@ -70,7 +70,7 @@ pub fn align(value: &Value, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     })
 }
 
-/// A tensor over `from` such that libtorch's own broadcasting puts it over `to`: missing axes have
+/// Reshapes a tensor over `from` so that libtorch broadcasts it over `to`: missing axes have
 /// size 1.
 pub(crate) fn align_tensor(
     t: &Tensor,

@@ -1,4 +1,4 @@
-//! Values over named axes: what flows between the calls of a program.
+//! Values over named axes: the tensors and texts passed between the calls of a program.
 //!
 //! Numbers are f64 throughout: a few bytes a token, and exact enough that a loss does not depend on
 //! the order in which its parts were summed. `none` is NaN.
@@ -20,7 +20,7 @@ pub(crate) use broadcast::{align_tensor, dims, ragged_of};
 pub use select::restrict;
 pub(crate) use select::tokens_of_rows;
 pub(crate) use shapes::arange;
-pub use shapes::{Part, Ragged, Shapes};
+pub use shapes::{Ragged, Shapes, Subset};
 
 /// Elements over named axes.
 ///
@@ -51,7 +51,7 @@ pub enum Data {
 }
 
 impl Clone for Data {
-    /// Tensors share their storage and their place in the gradient's history.
+    /// Tensors share their storage and their autograd history.
     fn clone(&self) -> Self {
         match self {
             Data::Num(t) => Data::Num(t.shallow_clone()),
@@ -179,7 +179,7 @@ impl Value {
 }
 
 impl Data {
-    /// What the elements are called in messages.
+    /// The element type's name in messages.
     pub fn kind(&self) -> &'static str {
         match self {
             Data::Num(_) => "numbers",
@@ -190,7 +190,7 @@ impl Data {
         }
     }
 
-    /// The elements at `index`, which holds positions in storage order; tensors take its shape.
+    /// Gathers the elements at `index`, which holds positions in storage order; tensors take its shape.
     pub(crate) fn take(&self, index: &Tensor) -> Result<Data> {
         Ok(match self {
             Data::Num(t) => Data::Num(take_tensor(t, index)?),

@@ -1,4 +1,4 @@
-//! A subset of the rows of everything: minibatches.
+//! Slicing all values by rows, for minibatches.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -11,9 +11,8 @@ use super::shapes::arange;
 use super::{Data, Ragged, Shapes, Value, storage, to_i64s};
 use crate::fault::{Fault, Result};
 
-/// The `rows` of `axis`, in that order, of every value that has it or a part of it; the others are kept
-/// as they are. Ragged axes over them keep the rows they have there whole, and a part keeps those of its
-/// rows that are left.
+/// Selects the `rows` of `axis`, in that order, from every value that has it or a subset of it; others
+/// are unchanged. Ragged axes keep the selected sequences whole, and a subset keeps its selected rows.
 pub fn restrict<K: Copy + Eq + Hash>(
     shapes: &Shapes,
     values: &HashMap<K, Value>,
@@ -30,7 +29,7 @@ pub fn restrict<K: Copy + Eq + Hash>(
     let mut indices = HashMap::new();
     for (own, positions) in &left {
         if let Some(parent) = shapes.part(*own).map(|p| p.of) {
-            // Where each row of the part now lies along what it is a part of.
+            // New position of each of the subset's rows along its parent axis.
             let kept = shapes.part(*own).map_or(&[][..], |p| &p.kept);
             let positions = positions.iter().map(|position| kept[*position]);
             let kept = match left.get(&parent) {
@@ -40,7 +39,7 @@ pub fn restrict<K: Copy + Eq + Hash>(
                         .filter_map(|row| place.get(&row).copied())
                         .collect()
                 }
-                // The restricted axis is the part itself.
+                // The restricted axis is the subset itself.
                 None => positions.collect(),
             };
             part.set_part(*own, parent, kept);
@@ -50,9 +49,11 @@ pub fn restrict<K: Copy + Eq + Hash>(
     }
     let mut tokens_of = HashMap::new();
     for (token_axis, ragged) in shapes.ragged_axes() {
-        let cut = ragged.parents.iter().enumerate();
-        let cut = cut.filter_map(|(at, p)| Some((at, indices.get(p)?))).next();
-        if let Some((at, index)) = cut {
+        let sliced = ragged.parents.iter().enumerate();
+        let sliced = sliced
+            .filter_map(|(at, p)| Some((at, indices.get(p)?)))
+            .next();
+        if let Some((at, index)) = sliced {
             let (offsets, tokens) = rows_of(ragged, at, index, shapes)?;
             part.set_ragged(token_axis, ragged.parents.clone(), offsets);
             tokens_of.insert(token_axis, tokens);
@@ -65,8 +66,7 @@ pub fn restrict<K: Copy + Eq + Hash>(
     Ok((part, values))
 }
 
-/// The tokens of some rows of a ragged axis: where each row then starts, and the place of every token
-/// among all.
+/// The tokens of some rows of a ragged axis: the new offsets, and the old index of every token.
 pub(crate) fn tokens_of_rows(ragged: &Ragged, rows: &[i64]) -> Result<(Vec<usize>, Tensor)> {
     let mut offsets = vec![0];
     let mut tokens: Vec<i64> = Vec::new();

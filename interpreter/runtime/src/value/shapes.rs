@@ -1,4 +1,4 @@
-//! How long every axis is now: a length for the others, offsets for the ragged ones.
+//! The current size of every axis: a length if dense, offsets (`cu_seqlens`) if ragged.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,33 +13,33 @@ use crate::fault::{Fault, Result};
 pub struct Shapes {
     dense: HashMap<AxisId, usize>,
     ragged: HashMap<AxisId, Arc<Ragged>>,
-    parts: HashMap<AxisId, Arc<Part>>,
+    parts: HashMap<AxisId, Arc<Subset>>,
 }
 
-/// A part of the rows: what `rows D = B where …` or a `top` along them kept.
+/// The rows kept by `rows D = B where …` or by a `top` along the rows.
 #[derive(Debug, PartialEq)]
-pub struct Part {
-    /// The axis it is a part of.
+pub struct Subset {
+    /// The parent axis.
     pub of: AxisId,
-    /// The positions that were kept along it. Steps have their row once each.
+    /// The positions that were kept along `of`. An axis of steps repeats a row once per step.
     pub kept: Vec<usize>,
-    /// The inverse of `kept`: the positions in the part of each row.
+    /// The inverse of `kept`: the positions in the subset of each row.
     of_row: HashMap<usize, Vec<usize>>,
 }
 
 /// A ragged axis: one row of its own length for every element of its parents.
 #[derive(Debug, PartialEq)]
 pub struct Ragged {
-    /// The axes it is ragged over, outermost first.
+    /// The parent axes, outermost first.
     pub parents: Vec<AxisId>,
-    /// Where each row starts in the flat storage, and the end: `rows + 1` numbers.
+    /// Start of each row in the packed storage, then the end: `rows + 1` entries.
     pub offsets: Vec<usize>,
     /// The row of each token.
     row_of: Vec<i64>,
 }
 
 impl Ragged {
-    /// `offsets` has one number more than the parents have elements.
+    /// `offsets` has one entry more than the parents have elements.
     pub fn new(parents: Vec<AxisId>, offsets: Vec<usize>) -> Ragged {
         let mut row_of = Vec::with_capacity(offsets.last().copied().unwrap_or(0));
         for (row, w) in offsets.windows(2).enumerate() {
@@ -74,43 +74,44 @@ impl Ragged {
 }
 
 impl Shapes {
-    /// No axis has a length yet.
+    /// Shapes without any axis.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Gives an axis that is not ragged its length.
+    /// Sets the length of a dense axis.
     pub fn set(&mut self, axis: AxisId, length: usize) {
         self.dense.insert(axis, length);
     }
 
-    /// Gives a ragged axis its rows. `offsets` has one number more than its parents have elements.
+    /// Sets the rows of a ragged axis. `offsets` has one entry more than its parents have elements.
     pub fn set_ragged(&mut self, axis: AxisId, parents: Vec<AxisId>, offsets: Vec<usize>) {
         self.ragged
             .insert(axis, Arc::new(Ragged::new(parents, offsets)));
     }
 
-    /// Gives a part of `of` the positions it keeps.
+    /// Sets the positions that a subset of `of` keeps.
     pub fn set_part(&mut self, axis: AxisId, of: AxisId, kept: Vec<usize>) {
         self.dense.insert(axis, kept.len());
         let mut of_row: HashMap<usize, Vec<usize>> = HashMap::new();
         for (position, row) in kept.iter().enumerate() {
             of_row.entry(*row).or_default().push(position);
         }
-        self.parts.insert(axis, Arc::new(Part { of, kept, of_row }));
+        self.parts
+            .insert(axis, Arc::new(Subset { of, kept, of_row }));
     }
 
-    /// What a part of an axis keeps; `None` for the others.
-    pub fn part(&self, axis: AxisId) -> Option<&Arc<Part>> {
+    /// The rows of a subset axis; `None` for other axes.
+    pub fn part(&self, axis: AxisId) -> Option<&Arc<Subset>> {
         self.parts.get(&axis)
     }
 
-    /// The positions of `rows` of an axis along it and along every part of it and of its parts: those
-    /// of a part that lie in `rows`, in the order of `rows`.
+    /// The positions of `rows` of an axis along it and along all its nested subsets: those
+    /// of a subset that lie in `rows`, in the order of `rows`.
     pub fn within(&self, axis: AxisId, rows: &[usize]) -> HashMap<AxisId, Vec<usize>> {
         let mut found = HashMap::from([(axis, rows.to_vec())]);
-        let mut parts: Vec<(&AxisId, &Arc<Part>)> = self.parts.iter().collect();
-        // A part of a part is declared after it.
+        let mut parts: Vec<(&AxisId, &Arc<Subset>)> = self.parts.iter().collect();
+        // A subset is declared after its parent.
         parts.sort_unstable_by_key(|(axis, _)| **axis);
         for (axis, part) in parts {
             if let Some(rows) = found.get(&part.of) {
@@ -126,7 +127,7 @@ impl Shapes {
         found
     }
 
-    /// The positions of an axis in terms of `origin`, which it is, or is a part of a part of.
+    /// The positions of an axis in terms of `origin`, which is the axis itself or an ancestor.
     pub fn positions(&self, axis: AxisId, origin: AxisId) -> Result<Vec<usize>> {
         if axis == origin {
             return Ok((0..self.length(axis)?).collect());
@@ -138,7 +139,7 @@ impl Shapes {
         Ok(part.kept.iter().map(|r| above[*r]).collect())
     }
 
-    /// The length of an axis that is not ragged.
+    /// The length of a dense axis.
     pub fn length(&self, axis: AxisId) -> Result<usize> {
         self.dense
             .get(&axis)
@@ -156,7 +157,7 @@ impl Shapes {
         self.dense.contains_key(&axis) || self.ragged.contains_key(&axis)
     }
 
-    /// All axes that are not ragged, with their lengths.
+    /// All dense axes, with their lengths.
     pub fn dense_axes(&self) -> impl Iterator<Item = (AxisId, usize)> + '_ {
         self.dense.iter().map(|(a, n)| (*a, *n))
     }
