@@ -1,7 +1,7 @@
 """Prompts and answers as token ids, where transformers tokenises the whole text at once.
 
 Writes two small tokenizers that put a space before every text, one of which also ends it, to
-interpreter/inputs/tests/fixtures/{spaces,ends}/, and fixtures/answers.json.
+interpreter/text/tests/fixtures/{spaces,ends}/, and fixtures/answers.json.
 """
 
 import json
@@ -11,7 +11,7 @@ from typing import Any
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, processors, trainers
 from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
-FIXTURES = pathlib.Path(__file__).parents[2] / "interpreter/inputs/tests/fixtures"
+FIXTURES = pathlib.Path(__file__).parents[2] / "interpreter/text/tests/fixtures"
 CORPUS = ["What is 12 plus 7? The sum of twelve and seven is nineteen.", "red green and blue [INST] [/INST]",
           "You are a helpful assistant. Answer with a number."]
 

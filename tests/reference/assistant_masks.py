@@ -1,6 +1,6 @@
 """Assistant masks of conversations as transformers makes them (`return_assistant_tokens_mask`).
 
-Writes interpreter/inputs/tests/fixtures/assistant_masks.json over fixtures/tokenizer.
+Writes interpreter/text/tests/fixtures/assistant_masks.json over fixtures/tokenizer.
 """
 
 import json
@@ -8,7 +8,7 @@ import pathlib
 
 from transformers import AutoTokenizer
 
-FIXTURES = pathlib.Path(__file__).parents[2] / "interpreter/inputs/tests/fixtures"
+FIXTURES = pathlib.Path(__file__).parents[2] / "interpreter/text/tests/fixtures"
 
 TURNS = """{%- for message in messages -%}
 {%- if message.role == 'assistant' -%}

@@ -1,4 +1,4 @@
-"""Writes the data files of interpreter/inputs/tests/fixtures: what pyarrow, pandas and `datasets` write.
+"""Writes the data files of interpreter/data/tests/fixtures: what pyarrow, pandas and `datasets` write.
 
     python tests/reference/data_files.py    (pyarrow, pandas and datasets installed)
 """
@@ -10,7 +10,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-OUT = Path(__file__).parents[2] / "interpreter/inputs/tests/fixtures"
+OUT = Path(__file__).parents[2] / "interpreter/data/tests/fixtures"
 
 
 def rows(start, stop):

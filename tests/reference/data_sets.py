@@ -1,6 +1,6 @@
 """Which rows of a data set `datasets` gives for each split, over small layouts and random ones.
 
-Writes interpreter/inputs/tests/fixtures/layouts.json. Every file holds one row, its own path.
+Writes interpreter/data/tests/fixtures/layouts.json. Every file holds one row, its own path.
 
     python tests/reference/data_sets.py    (datasets installed)
 """
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import datasets
 
-OUT = Path(__file__).parents[2] / "interpreter/inputs/tests/fixtures/layouts.json"
+OUT = Path(__file__).parents[2] / "interpreter/data/tests/fixtures/layouts.json"
 
 Layout = tuple[list[str], str | None, str | None]
 

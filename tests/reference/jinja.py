@@ -1,6 +1,6 @@
 """What transformers writes for constructs of Jinja that chat templates use, or could.
 
-Writes interpreter/inputs/tests/fixtures/jinja.json. A text of null is a refusal.
+Writes interpreter/text/tests/fixtures/jinja.json. A text of null is a refusal.
 """
 
 import json
@@ -8,7 +8,7 @@ import pathlib
 
 from transformers.utils.chat_template_utils import render_jinja_template
 
-OUT = pathlib.Path(__file__).parents[2] / "interpreter/inputs/tests/fixtures/jinja.json"
+OUT = pathlib.Path(__file__).parents[2] / "interpreter/text/tests/fixtures/jinja.json"
 
 MESSAGES = [
     {"role": "system", "content": "Be kind."},

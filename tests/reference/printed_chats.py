@@ -1,6 +1,6 @@
 """Conversations as Python and numpy print them, which is what pandas writes into a csv file.
 
-Writes interpreter/inputs/tests/fixtures/printed_chats.json: the texts, and the messages they stand for.
+Writes interpreter/data/tests/fixtures/printed_chats.json: the texts, and the messages they stand for.
 """
 
 import json
@@ -8,7 +8,7 @@ import pathlib
 
 import numpy
 
-FIXTURES = pathlib.Path(__file__).parents[2] / "interpreter/inputs/tests/fixtures"
+FIXTURES = pathlib.Path(__file__).parents[2] / "interpreter/data/tests/fixtures"
 
 SAID = ["What is 2 + 3?", "It's 5.", 'She said "5".', "It's \"5\".", "a\nb\tc\\d\r", "\u00e9 \U0001f600 \u200b \x00 \x7f", "",
         "[{'role': 'user'}] {} ]", "# no comment, 5 % of it"]

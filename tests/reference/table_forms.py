@@ -1,4 +1,4 @@
-"""Writes interpreter/inputs/tests/fixtures/forms: one table in the forms in which pandas and pyarrow save it, and in
+"""Writes interpreter/data/tests/fixtures/forms: one table in the forms in which pandas and pyarrow save it, and in
 `cells.json` the values that it has.
 
     python tests/reference/table_forms.py    (pyarrow and pandas installed)
@@ -11,7 +11,7 @@ import pandas as pd
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-OUT: Path = Path(__file__).parents[2] / "interpreter/inputs/tests/fixtures/forms"
+OUT: Path = Path(__file__).parents[2] / "interpreter/data/tests/fixtures/forms"
 
 ROWS: list[dict[str, object]] = [
     {"question": "2 + 3 =", "level": 1, "weight": 0.5, "good": True},

@@ -1,6 +1,6 @@
 """Token ids that AutoTokenizer gives for a text, by what stands in a tokenizer's files.
 
-Writes interpreter/inputs/tests/fixtures/tokenizer_files.json. Run it once with transformers 5 and once with 4.57: each
+Writes interpreter/text/tests/fixtures/tokenizer_files.json. Run it once with transformers 5 and once with 4.57: each
 fills in the cases whose config.json names its own line; one that names none is read as transformers 5 reads it.
 """
 
@@ -12,7 +12,7 @@ import transformers
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre_tokenizers, processors
 from transformers import AutoTokenizer
 
-OUT = pathlib.Path(__file__).parents[2] / "interpreter/inputs/tests/fixtures/tokenizer_files.json"
+OUT = pathlib.Path(__file__).parents[2] / "interpreter/text/tests/fixtures/tokenizer_files.json"
 TEXTS = ["a b", " a", "a</s>b a", "b <extra> a<pad>"]
 SPECIAL = {"bos_token": "<s>", "eos_token": "</s>", "unk_token": "<unk>"}
 LLAMA = {"tokenizer_class": "LlamaTokenizer", **SPECIAL}

@@ -99,8 +99,7 @@ fn an_implicit_prompt_is_the_explicit_one() {
 #[test]
 fn shards_of_parquet_are_trained_on() {
     let scene = Scene::new();
-    let hub =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../interpreter/inputs/tests/fixtures/hub");
+    let hub = Path::new(env!("CARGO_MANIFEST_DIR")).join("../interpreter/data/tests/fixtures/hub");
     let data = format!("data rows = hf({hub:?}, split: \"train\") {{ c: chat }}");
     let body = "  talk = answer(opening(c), remove_prefix(c, opening(c)))[W: ..32]\n  \
                 log length: mean(len(talk, W))";

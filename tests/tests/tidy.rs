@@ -7,13 +7,19 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Direct dependencies of a room that are allowed, among the workspace's crates.
-const IMPORTS: [(&str, &[&str]); 11] = [
+const IMPORTS: [(&str, &[&str]); 14] = [
     ("rlhf-stdlib", &[]),
     ("rlhf-lang", &["rlhf-stdlib"]),
     ("rlhf-checkpoint", &[]),
     ("rlhf-kernels", &["rlhf-checkpoint"]),
     ("rlhf-comm", &[]),
-    ("rlhf-inputs", &["rlhf-lang", "rlhf-stdlib"]),
+    ("rlhf-base", &["rlhf-lang"]),
+    ("rlhf-text", &["rlhf-lang", "rlhf-base"]),
+    ("rlhf-data", &["rlhf-lang", "rlhf-base", "rlhf-text"]),
+    (
+        "rlhf-workers",
+        &["rlhf-lang", "rlhf-stdlib", "rlhf-base", "rlhf-text"],
+    ),
     ("rlhf-plan", &["rlhf-lang", "rlhf-checkpoint"]),
     ("rlhf-reports", &["rlhf-lang", "rlhf-plan"]),
     (
@@ -24,10 +30,13 @@ const IMPORTS: [(&str, &[&str]); 11] = [
             "rlhf-plan",
             "rlhf-kernels",
             "rlhf-comm",
-            "rlhf-inputs",
+            "rlhf-base",
+            "rlhf-text",
+            "rlhf-data",
+            "rlhf-workers",
         ],
     ),
-    ("rlhf-lsp", &["rlhf-lang", "rlhf-plan", "rlhf-inputs"]),
+    ("rlhf-lsp", &["rlhf-lang", "rlhf-plan"]),
     (
         "rlhf",
         &[
@@ -37,13 +46,16 @@ const IMPORTS: [(&str, &[&str]); 11] = [
             "rlhf-reports",
             "rlhf-lsp",
             "rlhf-stdlib",
-            "rlhf-inputs",
+            "rlhf-base",
+            "rlhf-text",
+            "rlhf-data",
+            "rlhf-workers",
         ],
     ),
 ];
 
 /// Packages that a room must never see, directly or through others.
-const NEVER: [(&str, &[&str]); 7] = [
+const NEVER: [(&str, &[&str]); 8] = [
     (
         "rlhf-lang",
         &[
@@ -71,8 +83,28 @@ const NEVER: [(&str, &[&str]); 7] = [
         ],
     ),
     (
-        "rlhf-inputs",
-        &["tch", "torch-sys", "cudarc", "clap", "notify", "miette"],
+        "rlhf-data",
+        &[
+            "tch",
+            "torch-sys",
+            "cudarc",
+            "clap",
+            "notify",
+            "miette",
+            "ureq",
+        ],
+    ),
+    (
+        "rlhf-workers",
+        &[
+            "tch",
+            "torch-sys",
+            "cudarc",
+            "clap",
+            "notify",
+            "miette",
+            "parquet",
+        ],
     ),
     ("rlhf-checkpoint", &["tch", "torch-sys", "cudarc"]),
     ("rlhf-lsp", &["tch", "torch-sys", "cudarc"]),

@@ -15,7 +15,7 @@ const BUG: u8 = 3;
 pub fn guard(command: impl FnOnce() -> u8) -> u8 {
     std::panic::set_hook(Box::new(|info| {
         // What a decoder cannot take of a damaged file is told as that.
-        if std::thread::current().name() == Some(rlhf_inputs::rows::DECODER) {
+        if std::thread::current().name() == Some(rlhf_data::DECODER) {
             return;
         }
         let line: Vec<String> = std::env::args().collect();

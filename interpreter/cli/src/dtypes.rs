@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rlhf_inputs::untrusted;
+use rlhf_base::untrusted;
 use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::job::{DeviceType, JOB};

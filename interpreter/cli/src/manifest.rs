@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use indexmap::IndexMap;
-use rlhf_inputs::untrusted;
+use rlhf_base::untrusted;
 use rlhf_lang::graph::{Const, Dtype};
 use rlhf_lang::source::Source;
 use rlhf_plan::job::{DeviceType, Job};

@@ -4,11 +4,11 @@ use std::io;
 use std::path::Path;
 
 use regex::{Captures, Regex};
-use rlhf_inputs::reward::environment::without_credentials;
-use rlhf_inputs::{files, untrusted};
+use rlhf_base::{files, untrusted};
 use rlhf_lang::graph::{DataFormat, Graph, ModelKind};
 use rlhf_plan::job::{Report, is_shown};
 use rlhf_reports::{Run, Score, Summary};
+use rlhf_workers::process::environment::without_credentials;
 use serde_json::json;
 
 use crate::command::report::settings;

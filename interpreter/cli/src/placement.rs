@@ -87,9 +87,7 @@ pub fn choose(
                 name: &plan.name,
                 text: &plan.text,
                 overrides: &[],
-                load: &|path| {
-                    rlhf_inputs::untrusted::read(&program::within(&plan.folder, path)).ok()
-                },
+                load: &|path| rlhf_base::untrusted::read(&program::within(&plan.folder, path)).ok(),
             },
             graph,
             sources,

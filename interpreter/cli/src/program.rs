@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use rlhf_lang::compile::{self, Compiled, Request};
 use rlhf_lang::graph::Const;
 
-pub use rlhf_inputs::files::{find, nearest, within};
+pub use rlhf_base::files::{find, nearest, within};
 
 use crate::disk;
 use crate::outcome::{Outcome, Stop};

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use rlhf_inputs::untrusted;
+use rlhf_base::untrusted;
 use rlhf_lang::graph::Graph;
 use rlhf_plan::job::{JOB, Job, MetricsLine, REPLACED, RESUME, Report, STAGING, STATE};
 use rlhf_plan::placement::Placement;

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rlhf_inputs::untrusted;
+use rlhf_base::untrusted;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 

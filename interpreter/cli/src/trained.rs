@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use rlhf_base::untrusted;
 use rlhf_checkpoint::files;
-use rlhf_inputs::untrusted;
 use rlhf_lang::graph::Graph;
 use rlhf_plan::job::{KEPT, SCORE};
 use rlhf_reports::Score;

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rlhf_checkpoint::files;
-use rlhf_inputs::{Conversation, Message, Said, Tokens};
 use rlhf_kernels::{parallel, philox};
 use rlhf_plan::job::{ChatJob, Event};
+use rlhf_text::{Conversation, Message, Said, Tokens};
 
 use crate::device;
 use crate::fault::{Fault, Result};

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rlhf_inputs::progress;
+use rlhf_base::progress;
 use rlhf_lang::graph::ValueId;
 use rlhf_plan::job::{EvalJob, Event, HEARTBEAT_MILLIS, Job, Party, ProfileJob};
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group, kill_process};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use rlhf_inputs::reward::{Pool, Scored, Setting, text_argument};
 use rlhf_lang::graph::{AxisId, Elem, Reward};
+use rlhf_workers::reward::{Pool, Scored, Setting, text_argument};
 use serde_json::{Value as Json, json};
 
 use crate::fault::Result;
@@ -50,7 +50,7 @@ impl Calls {
     }
 
     /// Makes them.
-    pub fn make(&self, pool: &Pool, setting: &Setting) -> rlhf_inputs::Result<Scored> {
+    pub fn make(&self, pool: &Pool, setting: &Setting) -> rlhf_base::Result<Scored> {
         let each = self.calls.len().checked_div(self.rows.len());
         let each = each.unwrap_or(0).max(1);
         let place = |i: usize| match self.rows.get(i / each) {

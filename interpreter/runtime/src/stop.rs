@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use rlhf_base::progress;
 use rlhf_comm::{Control, Traffic, World};
-use rlhf_inputs::progress;
 use serde::{Deserialize, Serialize};
 
 use crate::fault::{Fault, Result};

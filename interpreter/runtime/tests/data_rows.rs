@@ -1,6 +1,6 @@
 //! Which rows a batch takes, and their cells as values.
 
-use rlhf_inputs::rows::load;
+use rlhf_data::load;
 use rlhf_lang::graph::{AxisId, Column, Data, DataFormat, Elem};
 use rlhf_lang::source::Span;
 use rlhf_runtime::data::{Order, batch_rows, batches, values};

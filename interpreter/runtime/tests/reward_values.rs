@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use rlhf_inputs::reward::{Pool, Python, START, Setting};
 use rlhf_lang::graph::{AxisId, Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
 use rlhf_runtime::reward::{Calls, result};
 use rlhf_runtime::value::{Shapes, Value};
+use rlhf_workers::reward::{Pool, Python, START, Setting};
 
 #[test]
 fn arguments_are_broadcast_to_the_axes_of_the_result() {

@@ -62,7 +62,7 @@ fn scene() -> Scene {
     scene.write("model/tokenizer.json", &tokenizer.to_string());
     scene.write(
         "model/chat_template.jinja",
-        include_str!("../../../interpreter/inputs/tests/fixtures/templates/own-tagged.jinja"),
+        include_str!("../../../interpreter/text/tests/fixtures/templates/own-tagged.jinja"),
     );
     scene.write("games.py", include_str!("games.py"));
     scene

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use rlhf_base::untrusted;
 use rlhf_checkpoint::files;
-use rlhf_inputs::untrusted;
 use rlhf_reports::Score;
 use serde_json::{Value, json};
 

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 
 use rlhf_checkpoint::{Config, HeadKind, files};
-use rlhf_inputs::Message;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::{Sources, Span};
 use rlhf_plan::job::{ChatJob, Event, JOB};
+use rlhf_text::Message;
 use serde_json::json;
 
 use crate::args::Chat;

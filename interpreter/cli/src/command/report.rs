@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use rlhf_inputs::reward::environment::without_credentials;
-use rlhf_inputs::untrusted;
+use rlhf_base::untrusted;
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_reports::{Run, comparison_page, report_page};
+use rlhf_workers::process::environment::without_credentials;
 use serde_json::{Value, json};
 
 use crate::args::Report;

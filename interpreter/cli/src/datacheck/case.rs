@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use rlhf_checkpoint::files;
-use rlhf_inputs::rows::Row;
-use rlhf_inputs::{Answer, Conversation, Said, Tokens};
+use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_plan::shape::ModelShape;
+use rlhf_text::{Answer, Conversation, Said, Tokens};
 
 use super::rule::template;
 use super::text_expr::{Made, Recipe};

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rlhf_inputs::rows::{self, Extent, Part, Row, Rows, Unreadable};
+use rlhf_data::{Extent, Part, Row, Rows, Unreadable};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Data, DataFormat, Elem};
 
@@ -46,7 +46,7 @@ pub fn locate(
             None => return Ok(None),
         }
     }
-    let parts = rows::parts(&data, folder)?;
+    let parts = rlhf_data::parts(&data, folder)?;
     let paths: Vec<PathBuf> = parts.iter().map(|p| p.path.clone()).collect();
     let stamps = match data.format {
         DataFormat::Range => vec![Some((data.path.as_str().into(), 0, 0))],
@@ -110,7 +110,7 @@ impl<'a> Content<'a> {
         }
         let progress = Progress::new(doing, &files.parts, self.counts[index]);
         let mut count = 0;
-        let read = rows::stream(&files.parts, extent, &mut |batch| {
+        let read = rlhf_data::stream(&files.parts, extent, &mut |batch| {
             let next = see(batch);
             count += batch.len();
             progress.at(count);
@@ -135,7 +135,7 @@ impl DataCache {
         if let Some((_, rows)) = kept.filter(|(at, _)| *at == files.stamps) {
             return Ok(rows.clone());
         }
-        let rows = Arc::new(rows::read_parts(&files.parts, Extent::Head)?);
+        let rows = Arc::new(rlhf_data::read_parts(&files.parts, Extent::Head)?);
         let entry = (files.stamps.clone(), rows.clone());
         self.tables.insert(files.reading.clone(), entry);
         Ok(rows)

@@ -25,11 +25,12 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rlhf_inputs::reward::Code;
-use rlhf_inputs::{Tokens, files};
+use rlhf_base::files;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Graph, NodeKind, Reward, RewardSource};
 use rlhf_lang::source::Sources;
+use rlhf_text::Tokens;
+use rlhf_workers::process::Code;
 use serde::Serialize;
 
 use crate::{output, python};
@@ -43,7 +44,7 @@ use view::{Scoring, View};
 use with_tokens::Effort;
 
 pub use allow::silence;
-pub use rlhf_inputs::rows::Extent;
+pub use rlhf_data::Extent;
 pub use rule::checkpoint::CODE as CHECKPOINT;
 
 type Loaded = Result<Arc<Tokens>, Box<Diagnostic>>;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use rlhf_inputs::rows::Part;
+use rlhf_data::Part;
 
 /// A line on standard error while rows go by; nothing where that is no terminal, and it leaves no trace.
 pub struct Progress(ProgressBar);

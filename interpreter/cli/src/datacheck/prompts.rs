@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rlhf_inputs::rows::Extent;
+use rlhf_data::Extent;
 use rlhf_lang::graph::{Data, Graph, Scope};
 
 use super::case::Case;
@@ -63,8 +63,7 @@ step over sums[B: 1], iterations: 1 {
     fn prompts_are_measured_again_only_when_the_rows_have_changed() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let (folder, memory) = (dir.path(), dir.path().join("check"));
-        let small =
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("../inputs/tests/fixtures/tokenizer");
+        let small = Path::new(env!("CARGO_MANIFEST_DIR")).join("../text/tests/fixtures/tokenizer");
         std::fs::create_dir(folder.join("model")).expect("a folder");
         for file in ["tokenizer.json", "tokenizer_config.json"] {
             std::fs::copy(small.join(file), folder.join("model").join(file)).expect("a fixture");

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use rlhf_inputs::rows::Extent;
+use rlhf_data::Extent;
 use rlhf_lang::graph::Graph;
 
 use super::data_cache::{self, Content, DataCache};

@@ -37,8 +37,7 @@ struct Folder(tempfile::TempDir);
 impl Folder {
     fn new() -> Folder {
         let folder = Folder(tempfile::tempdir().expect("a temporary directory"));
-        let small =
-            Path::new(env!("CARGO_MANIFEST_DIR")).join("../inputs/tests/fixtures/tokenizer");
+        let small = Path::new(env!("CARGO_MANIFEST_DIR")).join("../text/tests/fixtures/tokenizer");
         for model in ["model", "base", "other"] {
             for file in ["tokenizer.json", "tokenizer_config.json"] {
                 let text = std::fs::read_to_string(small.join(file)).expect("a fixture");

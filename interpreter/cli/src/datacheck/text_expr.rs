@@ -3,10 +3,10 @@
 use std::cell::Cell;
 use std::collections::HashMap;
 
-use rlhf_inputs::rows::{Row, conversation};
-use rlhf_inputs::{Conversation, Message, as_text, prefix};
+use rlhf_data::{Row, conversation};
 use rlhf_lang::display::number::in_prompt;
 use rlhf_lang::graph::{Column, Elem, ExprRef, Graph, NodeKind, Op, TextOp, ValueId};
+use rlhf_text::{Conversation, Message, as_text, prefix};
 use serde::Serialize;
 use serde_json::Value as Json;
 

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rayon::prelude::*;
-use rlhf_inputs::Tokens;
-use rlhf_inputs::rows::Row;
+use rlhf_data::Row;
+use rlhf_text::Tokens;
 
 use super::Loaded;
 use super::case::{Case, Example};

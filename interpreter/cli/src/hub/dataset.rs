@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use rlhf_inputs::rows::{self, dataset_files};
+use rlhf_data::huggingface::dataset_files;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Data;
 
@@ -24,7 +24,7 @@ pub fn dataset(data: &Data, folder: &Path, say: &dyn Fn(&str)) -> Result<PathBuf
     }
     let Some(name) = name(data) else {
         // What the path lacks, the reading of it says.
-        return rows::parts(data, folder).map(|_| PathBuf::from(&data.path));
+        return rlhf_data::parts(data, folder).map(|_| PathBuf::from(&data.path));
     };
     let settings = Settings::of_environment();
     let there = kept(&settings, &name);
@@ -78,11 +78,11 @@ fn name(data: &Data) -> Option<Name> {
 }
 
 /// The files of the split, where all is known that says them: what the hub has, and its cards.
-fn told(there: &Snapshot, data: &Data) -> Option<rlhf_inputs::Result<Vec<String>>> {
+fn told(there: &Snapshot, data: &Data) -> Option<rlhf_base::Result<Vec<String>>> {
     let files = there.files()?;
     let mut cards = dataset_files::CARDS.into_iter();
     let is_there = |card: &str| there.has(card) || !files.iter().any(|file| file == card);
-    let text = |card: &str| rows::card(&there.folder, card);
+    let text = |card: &str| rlhf_data::card(&there.folder, card);
     cards
         .all(is_there)
         .then(|| dataset_files::select(data, &files, &text))
@@ -101,7 +101,7 @@ fn has_split(there: &Snapshot, data: &Data, folder: &Path) -> bool {
                 path,
                 ..data.clone()
             };
-            rows::parts(&here, folder).is_ok()
+            rlhf_data::parts(&here, folder).is_ok()
         }
     }
 }

@@ -49,7 +49,7 @@ pub fn diagnostic(error: Error, span: Span) -> Diagnostic {
 
 /// The error of reading the configuration, and the configuration; null if it is not JSON.
 fn error(dir: &Path) -> Option<(Error, Value)> {
-    let text = rlhf_inputs::untrusted::read(&dir.join(files::CONFIG)).ok()?;
+    let text = rlhf_base::untrusted::read(&dir.join(files::CONFIG)).ok()?;
     let json: Option<Value> = serde_json::from_str(&text).ok();
     // A few sizes without a family are enough to plan, and such a file is not meant to run.
     if json.as_ref().is_some_and(|json| !is_named(json)) {

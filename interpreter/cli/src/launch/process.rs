@@ -9,9 +9,9 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
-use rlhf_inputs::reward::environment::{LIBRARY_PATH, USERS_LIBRARY_PATH};
-use rlhf_inputs::untrusted;
+use rlhf_base::untrusted;
 use rlhf_plan::job::Party;
+use rlhf_workers::process::environment::{LIBRARY_PATH, USERS_LIBRARY_PATH};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
 use super::{Launcher, process_groups, settings};

@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::Sender;
 
-use rlhf_inputs::untrusted;
+use rlhf_base::untrusted;
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_plan::job::Event;
 

@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
-use rlhf_inputs::reward::environment::without_credentials;
+use rlhf_workers::process::environment::without_credentials;
 use tempfile::TempDir;
 
 use crate::outcome::{Outcome, Stop};

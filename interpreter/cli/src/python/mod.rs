@@ -8,8 +8,8 @@ use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
-use rlhf_inputs::reward::Code;
 use rlhf_lang::graph::{Graph, RewardSource};
+use rlhf_workers::process::Code;
 
 use crate::disk;
 

@@ -11,10 +11,10 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use rlhf_inputs::reward::environment::without_credentials;
-use rlhf_inputs::untrusted;
+use rlhf_base::untrusted;
 use rlhf_lang::graph::{Const, Graph, NodeKind};
 use rlhf_plan::job::Job;
+use rlhf_workers::process::environment::without_credentials;
 use serde_json::{Map, Value, json};
 
 use crate::events::{Inbox, Message};

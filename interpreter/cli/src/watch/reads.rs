@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use rlhf_checkpoint::files;
-use rlhf_inputs::reward::Code;
-use rlhf_inputs::rows;
 use rlhf_lang::compile::Compiled;
 use rlhf_lang::graph::{Data, DataFormat, ModelKind, RewardSource};
+use rlhf_workers::process::Code;
 
 use crate::program::{self, Program};
 
@@ -30,10 +29,11 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
     for set in sets {
         // A directory is watched with the files of its split; what the hub holds does not change here.
         if let Some(directory) = program::find(&program.folder, &set.path) {
-            let cards = rows::dataset_files::CARDS.map(|card| directory.join(card));
+            let cards =
+                rlhf_data::huggingface::dataset_files::CARDS.map(|card| directory.join(card));
             paths.extend(cards.into_iter().filter(|card| card.exists()));
             paths.insert(directory);
-            let parts = rows::parts(set, &program.folder).unwrap_or_default();
+            let parts = rlhf_data::parts(set, &program.folder).unwrap_or_default();
             paths.extend(parts.into_iter().map(|part| part.path));
         }
     }

@@ -2,7 +2,7 @@
 
 mod order;
 
-use rlhf_inputs::rows::{Column, Table};
+use rlhf_data::{Column, Table};
 use rlhf_lang::graph::AxisId;
 use tch::{Kind, Tensor};
 

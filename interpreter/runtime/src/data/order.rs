@@ -1,6 +1,6 @@
 //! The batch sampler: a new shuffle for every epoch, fixed by the seed.
 
-use rlhf_inputs::rows::count as count_of;
+use rlhf_data::count as count_of;
 
 use crate::fault::{Fault, Result};
 

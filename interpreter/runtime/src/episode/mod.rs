@@ -3,7 +3,7 @@
 mod play;
 mod shared;
 
-use rlhf_inputs::Message;
+use rlhf_text::Message;
 use serde::{Deserialize, Serialize};
 use tch::Tensor;
 

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use rlhf_inputs::reward::episodes::{Environment, Failed, Outcome, Request};
-use rlhf_inputs::tokens::DENSEST;
-use rlhf_inputs::tokens::tool_calls::{self, Attempt, Form};
-use rlhf_inputs::{Conversation, Message, Tokens};
+use rlhf_text::DENSEST;
+use rlhf_text::tool_calls::{self, Attempt, Form};
+use rlhf_text::{Conversation, Message, Tokens};
+use rlhf_workers::episodes::{Environment, Failed, Outcome, Request};
 use serde_json::{Value as Json, json};
 
 use super::{End, Episode};
@@ -317,7 +317,7 @@ impl<'a> Play<'a> {
         &self,
         bytes: usize,
         room: usize,
-        encode: impl Fn() -> rlhf_inputs::Result<Vec<u32>>,
+        encode: impl Fn() -> rlhf_base::Result<Vec<u32>>,
     ) -> Result<Option<Vec<u32>>> {
         if bytes > DENSEST * room {
             return Ok(None);

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use rlhf_inputs::rows::conversation;
+use rlhf_data::conversation;
 use rlhf_lang::graph::{AxisId, AxisSize, Elem, Graph, ValueId};
 use serde_json::{Map, Number, Value as Json};
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use rlhf_inputs::{Answer, Said};
 use rlhf_lang::graph::{AxisSize, ExprRef, Member, ModelId, Node, NodeKind, RolloutId};
+use rlhf_text::{Answer, Said};
 use tch::{Device, Kind, Tensor};
 
 use super::context::Context;

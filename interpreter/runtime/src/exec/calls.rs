@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Instant;
 
 use indexmap::IndexMap;
-use rlhf_inputs::progress;
+use rlhf_base::progress;
 use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{AxisId, AxisSize, Forward, ForwardOutput, Node, NodeId, NodeKind};
 use rlhf_plan::layout::Layout;

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use rlhf_inputs::rows::Table;
+use rlhf_data::Table;
 use rlhf_lang::graph::{
     Const, ExprRef, Graph, ModelId, Node, NodeId, NodeKind, Scope, State, StateId,
 };

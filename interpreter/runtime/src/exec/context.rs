@@ -7,16 +7,16 @@ use std::sync::Arc;
 
 use rlhf_checkpoint::files;
 use rlhf_comm::{Group, World};
-use rlhf_inputs::Tokens;
-use rlhf_inputs::reward::episodes::Environment;
-use rlhf_inputs::reward::{self, Pool, Python};
-use rlhf_inputs::rows::{self, Table};
+use rlhf_data::Table;
 use rlhf_kernels::parallel;
 use rlhf_lang::graph::{
     AxisId, ExprRef, ModelId, ModelKind, NodeKind, Op, Reward, RewardId, StateId,
 };
 use rlhf_plan::job::Job;
 use rlhf_plan::program::{Instruction, RankProgram};
+use rlhf_text::Tokens;
+use rlhf_workers::episodes::Environment;
+use rlhf_workers::reward::{self, Pool, Python};
 use tch::Device;
 
 use super::carried_state::first_states;
@@ -146,8 +146,8 @@ impl<'a> Context<'a> {
         let tables = graph
             .data
             .iter()
-            .map(|d| rows::load(d, base, Path::new(&job.out)))
-            .collect::<rlhf_inputs::Result<Vec<_>>>()?;
+            .map(|d| rlhf_data::load(d, base, Path::new(&job.out)))
+            .collect::<rlhf_base::Result<Vec<_>>>()?;
         let log = Some(Path::new(&job.out).join("rewards.log"));
         let python = Python {
             executable: PathBuf::from(&job.python),
@@ -206,7 +206,7 @@ impl<'a> Context<'a> {
             tables,
             tokens,
             configs,
-            scripts: rlhf_inputs::reward::Code::checksums(&job.graph.rewards, job.base.as_ref()),
+            scripts: rlhf_workers::process::Code::checksums(&job.graph.rewards, job.base.as_ref()),
             weights: BTreeMap::new(),
             stored_rollouts: HashMap::new(),
             padding_ids: HashMap::new(),

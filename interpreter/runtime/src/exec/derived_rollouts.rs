@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use rlhf_inputs::Tokens;
 use rlhf_lang::graph::{AxisId, NodeKind, RolloutId, Selection};
+use rlhf_text::Tokens;
 
 use super::context::Context;
 use super::pass::{Drawn, Pass, missing};

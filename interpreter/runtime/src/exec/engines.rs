@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::path::{Path, PathBuf};
 
-use rlhf_inputs::engine::{Ask, Server, Written};
 use rlhf_lang::graph::{Engine, EngineKind, ModelId, Node, NodeId, NodeKind, Scope};
 use rlhf_plan::job::Job;
+use rlhf_workers::engine::{Ask, Server, Written};
 
 use super::export;
 use crate::batch::TokenBatch;

@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use rlhf_inputs::reward::Python;
-use rlhf_inputs::reward::episodes::{Environment, Rewards};
 use rlhf_kernels::philox;
 use rlhf_lang::graph::{Node, NodeKind, RewardId, RolloutId, Scope, With};
 use rlhf_plan::job::Job;
+use rlhf_workers::episodes::{Environment, Rewards};
+use rlhf_workers::reward::Python;
 
 use super::context::Context;
 use super::pass::Pass;

@@ -7,9 +7,9 @@ use std::sync::Arc;
 
 use rlhf_checkpoint::composite::Saved;
 use rlhf_checkpoint::files;
-use rlhf_inputs::{Padding, Tokens};
 use rlhf_lang::graph::ModelId;
 use rlhf_plan::job::Job;
+use rlhf_text::{Padding, Tokens};
 use serde::Serialize;
 use tch::Tensor;
 

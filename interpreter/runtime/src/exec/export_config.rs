@@ -1,6 +1,6 @@
 //! What the JSON files of a trained model say, so that every tool computes with it as the run did.
 
-use rlhf_inputs::Padding;
+use rlhf_text::Padding;
 use serde_json::{Map, Value, json};
 
 use crate::model::architecture::classification;

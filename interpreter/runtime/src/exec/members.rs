@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use rlhf_inputs::{Conversation, Message};
 use rlhf_lang::graph::{Member, NodeKind, ValueId};
+use rlhf_text::{Conversation, Message};
 
 use super::context::Context;
 use super::pass::{Drawn, Pass};

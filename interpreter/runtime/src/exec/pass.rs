@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use indexmap::IndexMap;
-use rlhf_inputs::Conversation;
-use rlhf_inputs::rows::Table;
+use rlhf_data::Table;
 use rlhf_lang::graph::{
     AxisId, Forward, ForwardOutput, Graph, Metric, NodeId, RolloutId, StateId, Train, ValueId,
 };
 use rlhf_plan::job::Report;
+use rlhf_text::Conversation;
 use tch::Tensor;
 
 use super::drift::OwnSamples;

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
-use rlhf_inputs::rows::Table;
+use rlhf_data::Table;
 use rlhf_lang::graph::{Graph, ModelId, NodeId, StateId};
 use rlhf_plan::job::STATE;
 use rlhf_plan::program::CopyId;

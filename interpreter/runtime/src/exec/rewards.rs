@@ -4,11 +4,11 @@ use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use rlhf_inputs::reward::{Part, Pool, Progress, Scored, Setting, Told};
 use rlhf_lang::graph::{
     AxisId, Elem, ExprRef, Graph, Member, Node, NodeId, NodeKind, Op, RewardId, RolloutId, Scope,
 };
 use rlhf_plan::job::FAILED;
+use rlhf_workers::reward::{Part, Pool, Progress, Scored, Setting, Told};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
@@ -41,7 +41,7 @@ pub struct About {
 }
 
 /// Results of calls that were made along with others, by node.
-pub type Ahead = HashMap<NodeId, (rlhf_inputs::Result<Scored>, Option<About>)>;
+pub type Ahead = HashMap<NodeId, (rlhf_base::Result<Scored>, Option<About>)>;
 
 /// A reward whose arguments are there.
 struct Ready<'p> {

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use rlhf_inputs::{Conversation, Said};
 use rlhf_kernels::philox;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{
@@ -14,6 +13,7 @@ use rlhf_lang::graph::{
 };
 use rlhf_plan::job::Event;
 use rlhf_plan::layout::part;
+use rlhf_text::{Conversation, Said};
 use tch::Tensor;
 
 use super::context::Context;
@@ -223,7 +223,7 @@ impl Context<'_> {
         let mut poll = |progress: generate::GenerationProgress| {
             // An engine is polled while it is waited for.
             if std::mem::replace(&mut reached, progress) != progress
-                || rlhf_inputs::progress::is_given_up()
+                || rlhf_base::progress::is_given_up()
             {
                 watchdog::step();
             }

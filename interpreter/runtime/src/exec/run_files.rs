@@ -5,8 +5,9 @@ use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use rlhf_inputs::{Message, untrusted};
+use rlhf_base::untrusted;
 use rlhf_plan::job::{MetricsLine, Report};
+use rlhf_text::Message;
 use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
 use serde_json::{Map, Value};
@@ -121,7 +122,7 @@ impl Log {
     fn push(&mut self, line: &impl Serialize) -> Result<()> {
         let text = serde_json::to_string(line).map_err(|e| Fault::new(e.to_string()))? + "\n";
         if self.unwritten.len() < UNWRITTEN {
-            self.unwritten += &rlhf_inputs::big_integers::unwrap(&text);
+            self.unwritten += &rlhf_text::big_integers::unwrap(&text);
         }
         Ok(())
     }

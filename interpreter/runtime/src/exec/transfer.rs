@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use rlhf_inputs::Tokens;
 use rlhf_lang::graph::{Elem, ModelId, Node, NodeId, NodeKind, RolloutId, Scope};
 use rlhf_plan::program::CopyId;
+use rlhf_text::Tokens;
 use tch::{Kind, Tensor};
 
 use super::context::Context;

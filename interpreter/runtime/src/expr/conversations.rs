@@ -1,7 +1,7 @@
 //! Operations on conversations, element by element.
 
-use rlhf_inputs::{Conversation, Message, prefix};
 use rlhf_lang::graph::{AxisId, TextOp};
+use rlhf_text::{Conversation, Message, prefix};
 
 use crate::fault::{Fault, Result};
 use crate::value::{Data, Shapes, Value, align};

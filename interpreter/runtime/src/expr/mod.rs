@@ -28,7 +28,7 @@ use crate::value::{Data, Shapes, Value, align, restrict};
 pub use choose::responses;
 pub use demand::{Demand, demand};
 pub use finite::{NonFinite, first_non_finite, require_finite};
-pub use rlhf_inputs::numbers::{last_number, parse_number};
+pub use rlhf_text::numbers::{last_number, parse_number};
 pub use vocabulary::{Distributions, VocabularyTape};
 pub use weighted_terms::WeightedTerms;
 

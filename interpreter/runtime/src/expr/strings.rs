@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use regex::Regex;
-use rlhf_inputs::numbers::{last_number, parse_number};
-use rlhf_inputs::{as_text, prefix};
 use rlhf_lang::display::number::in_prompt;
 use rlhf_lang::graph::{AxisId, Elem, Expr, Op, TextOp};
+use rlhf_text::numbers::{last_number, parse_number};
+use rlhf_text::{as_text, prefix};
 
 use crate::fault::{Fault, Result};
 use crate::value::{Data, Shapes, Value, align, to_bools, to_f64s};

@@ -3,8 +3,8 @@
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
-use rlhf_inputs::engine::{Ask, Server, Written};
 use rlhf_kernels::philox;
+use rlhf_workers::engine::{Ask, Server, Written};
 
 use super::{
     EngineLoad, Environment, Generated, GenerationProgress, GenerationRequest, Observation,
@@ -37,7 +37,7 @@ struct Sequence {
     finished: bool,
 }
 
-type Answers = Sender<(usize, rlhf_inputs::Result<Written>)>;
+type Answers = Sender<(usize, rlhf_base::Result<Written>)>;
 
 impl External<'_> {
     /// What [`super::generate`] gives, or with a partner [`super::generate_episodes`].

@@ -9,8 +9,8 @@ mod shapes;
 
 use std::sync::Arc;
 
-use rlhf_inputs::Conversation;
 use rlhf_lang::graph::AxisId;
+use rlhf_text::Conversation;
 use tch::{Kind, Tensor};
 
 use crate::fault::{Fault, Result};

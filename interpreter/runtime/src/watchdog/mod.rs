@@ -12,8 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use rlhf_base::progress;
 use rlhf_comm::{Broken, Control, Traffic, World};
-use rlhf_inputs::progress;
 use rlhf_plan::job;
 use rustix::time::{ClockId, clock_gettime};
 use tch::Device;

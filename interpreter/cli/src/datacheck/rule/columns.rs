@@ -1,7 +1,7 @@
 //! D301 and D302: the columns of the rows against the columns of the program.
 
 use rayon::prelude::*;
-use rlhf_inputs::rows::{self, Row};
+use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Data, Graph};
 
@@ -29,7 +29,7 @@ impl<'a> Problems<'a> {
                 *found = None;
             }
             if found.is_none() {
-                let problem = |row| rows::problem(self.data, column, row);
+                let problem = |row| rlhf_data::problem(self.data, column, row);
                 *found = rows.par_iter().find_map_first(problem);
             }
         }

@@ -4,9 +4,9 @@
 
 use std::path::Path;
 
-use rlhf_inputs::reward::Code;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Graph, Reward, RewardId, RewardSource};
+use rlhf_workers::process::Code;
 use tree_sitter::Node;
 
 use super::python_names::parse;

@@ -1,8 +1,8 @@
 //! D303 to D305 and M119: what fits, what is cut, and what is left to learn from.
 
-use rlhf_inputs::Message;
-use rlhf_inputs::rows::Row;
+use rlhf_data::Row;
 use rlhf_lang::diag::Level;
+use rlhf_text::Message;
 use serde_json::Value as Json;
 
 use crate::datacheck::case::{Case, Example, Response, Tally};

@@ -1,11 +1,11 @@
 //! D322: numbers and matches that a program reads from its columns, tried on the rows.
 
 use regex::Regex;
-use rlhf_inputs::numbers::{last_number, parse_number};
-use rlhf_inputs::rows::{self, Row};
+use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::show::formula;
 use rlhf_lang::graph::{Binary, ExprRef, Graph, Op, TextOp};
+use rlhf_text::numbers::{last_number, parse_number};
 use serde::Serialize;
 
 use crate::datacheck::text_expr::{Names, Recipe};
@@ -172,7 +172,7 @@ impl Nones {
                 [] | [(TextOp::Number, _)] if last_number(&text).is_some() => "`last_number(…)` reads the last number of a text, and `std.maths:equal` compares formulas",
                 _ => "a comparison with none is false, so no response to such a row is right" };
             let is = if trial.regexes.is_empty() { "is compared whole, and has working before its number" } else { "is none" };
-            let message = format!("`{}` {is} in {} of {}", formula(graph, e), trial.nones, rows::count(self.rows));
+            let message = format!("`{}` {is} in {} of {}", formula(graph, e), trial.nones, rlhf_data::count(self.rows));
             Some(Diagnostic::warning("D322", graph.expr(e).span, message).help(format!("{place} of `{path}` ends in {:?}; {way_out}", &text[cut..])))
         }).collect();
         found.dedup();

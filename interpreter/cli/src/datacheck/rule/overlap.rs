@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
 
-use rlhf_inputs::rows::{self, Row};
+use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Elem, Graph, NodeKind, Scope};
 
@@ -183,7 +183,7 @@ fn common(graph: &Graph, pair: &Pair, complete: bool) -> Option<Diagnostic> {
         "{count} of {of}{all} rows of `{}` are in `{}` too, which the step trains on",
         test.path, train.path
     );
-    let place = rows::place(first.number as usize, first.line.map(|line| line as usize));
+    let place = rlhf_data::place(first.number as usize, first.line.map(|line| line as usize));
     Some(
         Diagnostic::warning("M118", test.path_span, message)
             .label(train.path_span, "trained on")

@@ -2,9 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use rlhf_inputs::reward::{self, Code, Pool, Python, START};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Reward, RewardSource};
+use rlhf_workers::process::Code;
+use rlhf_workers::reward::{self, Pool, Python, START};
 
 use super::python_names;
 

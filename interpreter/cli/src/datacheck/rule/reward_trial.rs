@@ -7,11 +7,12 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rlhf_inputs::Tokens;
-use rlhf_inputs::reward::{Code, Part, Pool, Progress, Python, Setting, text_argument};
-use rlhf_inputs::rows::{self, Row};
+use rlhf_data::Row;
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
+use rlhf_text::Tokens;
+use rlhf_workers::process::Code;
+use rlhf_workers::reward::{Part, Pool, Progress, Python, Setting, text_argument};
 use serde_json::Value as Json;
 
 use crate::datacheck::data_cache::Content;
@@ -214,7 +215,7 @@ impl Tried {
             place,
             format!(
                 "on {} with `{name}` as the response, `{}` is always {value}",
-                rows::count(self.rows),
+                rlhf_data::count(self.rows),
                 reward.name
             ),
             format!("{row} has {answer}; does the reward read it in this form?"),
@@ -229,7 +230,7 @@ impl Tried {
             format!(
                 "`{}` was tried on the first {}, not on all",
                 reward.name,
-                rows::count(self.rows)
+                rlhf_data::count(self.rows)
             ),
             format!("it had {seconds} s; what it does on the others, the run shows"),
         );

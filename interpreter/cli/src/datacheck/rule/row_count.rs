@@ -1,6 +1,6 @@
 //! D314: rows enough for one batch.
 
-use rlhf_inputs::rows::{self, Extent};
+use rlhf_data::Extent;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{AxisSize, Data, Graph, NodeKind};
 use rlhf_lang::source::Span;
@@ -13,14 +13,14 @@ pub fn check(
     (count, complete): (usize, bool),
 ) -> Option<Diagnostic> {
     if count == 0 {
-        return Some(rows::no_rows(data));
+        return Some(rlhf_data::no_rows(data));
     }
     if !complete {
         return None;
     }
     let (batch, span) = batch(graph, index)?;
     (count < batch).then(|| {
-        let rows = rows::count(count);
+        let rows = rlhf_data::count(count);
         let message = format!("{rows} cannot fill one batch of {batch}");
         Diagnostic::error("D314", data.path_span, message)
             .label(span, format!("takes {batch} rows at a time"))
@@ -31,7 +31,7 @@ pub fn check(
 /// How far the data set is read so that its batch can be judged: a large one needs more rows than the first.
 pub fn extent(graph: &Graph, index: usize, asked: Extent) -> Extent {
     match (asked, batch(graph, index)) {
-        (Extent::Head, Some((batch, _))) if batch > rows::HEAD => Extent::First(batch),
+        (Extent::Head, Some((batch, _))) if batch > rlhf_data::HEAD => Extent::First(batch),
         _ => asked,
     }
 }

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use regex::Regex;
-use rlhf_inputs::files::alike;
-use rlhf_inputs::rows::Row;
-use rlhf_inputs::{Conversation, Message, Tokens, Turn};
+use rlhf_base::files::alike;
+use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
+use rlhf_text::{Conversation, Message, Tokens, Turn};
 
 use crate::datacheck::case::{Case, Example, Tally, Untokenized};
 use crate::datacheck::finding::{Finding, Subject};

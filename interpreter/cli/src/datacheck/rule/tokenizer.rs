@@ -1,8 +1,8 @@
 //! D306, D318 to D320 and M120: special tokens out of place, and tokenizers that do not fit their template or model.
 
-use rlhf_inputs::Tokens;
-use rlhf_inputs::rows::Row;
+use rlhf_data::Row;
 use rlhf_lang::diag::Level;
+use rlhf_text::Tokens;
 
 use crate::datacheck::case::{Case, Example, Tally};
 use crate::datacheck::finding::{Finding, Subject};

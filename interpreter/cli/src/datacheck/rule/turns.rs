@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use rlhf_inputs::Message;
 use rlhf_lang::graph::{ExprRef, Graph, Op, RolloutId, TextOp};
+use rlhf_text::Message;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -64,7 +64,7 @@ pub fn check(case: &Case) -> Vec<Finding> {
             "the chat template of `{}` never reads `{option}`",
             case.call.model
         );
-        let near = rlhf_inputs::files::alike(option, words.clone());
+        let near = rlhf_base::files::alike(option, words.clone());
         let help = near.map_or("it changes nothing, so leave it out".into(), |near| {
             format!("a similar name in it: `{near}`")
         });

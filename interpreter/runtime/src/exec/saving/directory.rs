@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rlhf_inputs::untrusted;
+use rlhf_base::untrusted;
 use rlhf_plan::job::{REPLACED, STAGING};
 
 use crate::fault::{Fault, Result};

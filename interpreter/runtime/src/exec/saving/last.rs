@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
 
+use rlhf_base::progress;
 use rlhf_comm::Traffic;
-use rlhf_inputs::progress;
 use rlhf_lang::graph::{ModelId, NodeId};
 use rlhf_plan::program::CopyId;
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use rlhf_inputs::untrusted;
+use rlhf_base::untrusted;
 use rlhf_plan::job::{BEST, Criterion, Job, KEPT, Keep, Report, SCORE};
 use serde::{Deserialize, Serialize};
 

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use rlhf_base::files;
 use rlhf_checkpoint::adapter::Adapter;
 use rlhf_checkpoint::continuation::Continuation;
-use rlhf_inputs::files;
 use rlhf_lang::graph::{Base, ModelId};
 use rlhf_plan::job::{Job, RESUME};
 use rlhf_plan::program::CopyId;
@@ -56,7 +56,7 @@ impl<'m> Snapshot<'m> {
     /// The save with a copy of its numbers on the host, so that the models may change.
     pub fn copied(self) -> (Save, Vec<Tensor>) {
         let copy = |numbers: Tensor| {
-            rlhf_inputs::progress::advance();
+            rlhf_base::progress::advance();
             numbers.to_device_(Device::Cpu, numbers.kind(), false, true)
         };
         (

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use rlhf_base::progress;
 use rlhf_comm::alone::Alone;
 use rlhf_comm::{Group, World};
-use rlhf_inputs::progress;
 use rlhf_kernels::philox;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_plan::job::{Event, Job, STAGING};

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use rlhf_base::progress;
 use rlhf_checkpoint::files;
-use rlhf_inputs::progress;
 
 use crate::fault::Result;
 use crate::model::io::load::paths;

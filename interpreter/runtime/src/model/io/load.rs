@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
 
+use rlhf_base::progress;
 use rlhf_checkpoint::adapter::STACKED;
 use rlhf_checkpoint::{composite, files};
-use rlhf_inputs::progress;
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};

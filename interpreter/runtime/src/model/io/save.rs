@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::path::Path;
 
-use rlhf_inputs::progress;
+use rlhf_base::progress;
 use safetensors::tensor::{Dtype as Stored, View, serialize_to_file};
 use tch::{Kind, Tensor};
 

@@ -3,7 +3,7 @@
 //! Replicas divide them as ZeRO-1 divides the optimizer's state, whatever their stage is. So each number is written once, and read
 //! by one replica, which gives it to the others.
 
-use rlhf_inputs::progress;
+use rlhf_base::progress;
 use tch::Tensor;
 
 use crate::fault::Result;

@@ -1,0 +1,15 @@
+//! Helpers of every process that reads a program's inputs: paths, untrusted files, and progress for the watchdog.
+
+pub mod files;
+pub mod progress;
+pub mod untrusted;
+
+use rlhf_lang::diag::Diagnostic;
+
+/// A result whose error is a diagnostic. One without labels has no place in the program yet.
+pub type Result<T> = std::result::Result<T, Box<Diagnostic>>;
+
+/// An error without a code or a label.
+pub fn failure(message: impl Into<String>) -> Box<Diagnostic> {
+    Box::new(Diagnostic::bare("", message))
+}

@@ -1,0 +1,118 @@
+//! The way out where a cell is not what the program declares: a declaration that reads it, or what to write in the
+//! file.
+
+use std::sync::LazyLock;
+
+use regex::Regex;
+use rlhf_lang::graph::{Column, Elem};
+use serde_json::Value as Json;
+
+use crate::{coerce, path};
+
+/// Longer texts are not repeated.
+const SHOWN: usize = 24;
+
+/// What to do about a cell of a column.
+pub(crate) fn of(column: &Column, cell: &Json) -> String {
+    let (name, source, elem) = (&column.name, &column.source, column.elem.name());
+    match (column.elem, cell) {
+        (Elem::Chat, Json::String(_)) => format!(
+            "declare `{name}: text` and write `chat({name})`: the text becomes the user's message"
+        ),
+        (Elem::Chat, _) => "a chat is a list of {\"role\": \"user\", \"content\": \"…\"}".into(),
+        (Elem::Text, Json::Array(items)) if !items.is_empty() && items.iter().all(is_message) => {
+            format!("a list of messages is declared `{name}: chat`")
+        }
+        (_, Json::Object(object)) => match path::names(object).first() {
+            Some(field) => format!(
+                "declare `{name}: json`, which rewards get as a dict, or read a field by its path: `{name}: {elem} from \"{source}.{field}\"`"
+            ),
+            None => format!("declare `{name}: json`, which rewards get as a dict"),
+        },
+        (list, Json::Array(items)) if list.is_json() => {
+            format!("declare `{name}: {}`", list_type(items).name())
+        }
+        (list, Json::String(_)) if list.is_json() => format!("declare `{name}: text`"),
+        (list, _) if list.is_json() => {
+            format!("a `{elem}` is a list; `{name}: json` takes any value")
+        }
+        (_, Json::Array(items)) => format!(
+            "declare `{name}: {}`, or one item by its number: `{name}: {elem} from \"{source}.0\"`",
+            list_type(items).name()
+        ),
+        (Elem::Text, _) => {
+            format!("declare `{name}: bool`, or write the value in quotes in the file")
+        }
+        (Elem::Bool, Json::Number(n)) => {
+            let elem = if n.is_f64() { "float" } else { "int" };
+            format!("declare `{name}: {elem}` and compare it: `{name} == {n}`")
+        }
+        (Elem::Bool, Json::String(text)) => {
+            format!(
+                "declare `{name}: text` and compare it: `{name} == {}`",
+                quoted(text)
+            )
+        }
+        (Elem::Bool, _) => format!(
+            "leave such rows out of the file, or declare `{name}: int`, which may be none, and write `{name} == 1`"
+        ),
+        (_, Json::String(text)) => number(name, text),
+        (_, Json::Number(n)) if n.as_f64().is_some_and(|x| x.fract() != 0.0) => {
+            format!("declare `{name}: float`")
+        }
+        _ => format!("declare `{name}: text`, which keeps every digit"),
+    }
+}
+
+/// The type that reads a list as it is.
+fn list_type(items: &[Json]) -> Elem {
+    match items {
+        _ if items.iter().all(Json::is_string) => Elem::TextList,
+        _ if !items.iter().all(coerce::is_number) => Elem::Json,
+        _ if items.iter().any(Json::is_f64) => Elem::FloatList,
+        _ => Elem::IntList,
+    }
+}
+
+fn is_message(json: &Json) -> bool {
+    json.get("role").or(json.get("from")).is_some()
+}
+
+/// A text as programs write it.
+fn quoted(text: &str) -> String {
+    if text.chars().count() <= SHOWN {
+        Json::from(text).to_string()
+    } else {
+        "\"…\"".into()
+    }
+}
+
+/// What to do about a text where a number is declared. `number` of the language takes commas between thousands
+/// and a dollar sign, `last_number` what stands beside a number.
+fn number(name: &str, text: &str) -> String {
+    static THOUSANDS: LazyLock<Regex> =
+        LazyLock::new(|| pattern(r"^-?\$?\d{1,3}(,\d{3})*(\.\d+)?$"));
+    static MARKS: LazyLock<Regex> = LazyLock::new(|| pattern(r"^[-+(]?\d[\d.,'\s]*[-)]?$"));
+    let text = text.trim();
+    let plain = text.replace(['$', ','], "");
+    match text {
+        _ if THOUSANDS.is_match(text) => {
+            format!("declare `{name}: text` and use `number({name})`, which is {plain} here")
+        }
+        _ if MARKS.is_match(text) => {
+            "write the number with a point before its fraction and no mark but a minus before it: -1234.5"
+                .into()
+        }
+        _ if text.contains(|c: char| c.is_ascii_digit()) => {
+            format!("declare `{name}: text` and use `last_number({name})`")
+        }
+        _ => format!(
+            "declare `{name}: text` and compare it: `{name} == {}`",
+            quoted(text)
+        ),
+    }
+}
+
+fn pattern(text: &str) -> Regex {
+    Regex::new(text).expect("the pattern is constant")
+}

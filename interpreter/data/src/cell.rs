@@ -1,0 +1,211 @@
+//! Cells against the declared types: D301 and D302.
+
+use std::sync::Arc;
+
+use rlhf_base::Result;
+use rlhf_base::files::alike;
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{Column as Declared, Data, Elem};
+use serde_json::{Map, Value as Json};
+
+use crate::conversation::{Odd, conversation};
+use crate::table::Column;
+use crate::{Row, advice, coerce, describe, path};
+
+/// So many column names of a file are listed.
+const LISTED: usize = 8;
+/// Longer texts are not shown.
+const SHOWN: usize = 24;
+/// Whole numbers are exact below this one: 2^53.
+const EXACT: f64 = 9_007_199_254_740_992.0;
+
+/// What is wrong with a row's cell of a column: D301 when it is not there, D302 when it has another
+/// type.
+pub fn problem(data: &Data, column: &Declared, row: &Row) -> Option<Diagnostic> {
+    match row.object.get(&column.source) {
+        None => Some(missing(data, column, row)),
+        Some(_) => misfit(data, column, row),
+    }
+}
+
+/// D302 for a cell of another type. One that is not there is none.
+pub(crate) fn misfit(data: &Data, column: &Declared, row: &Row) -> Option<Diagnostic> {
+    let put = put(data, column, row, &mut empty(column.elem));
+    put.err().map(|d| *d)
+}
+
+/// Adds a row's cell of a column to those before it.
+pub(crate) fn put(data: &Data, column: &Declared, row: &Row, cells: &mut Column) -> Result<()> {
+    let cell = row.object.get(&column.source).unwrap_or(&Json::Null);
+    let cast = coerce::cast(column.elem, cell, &|| None);
+    push(
+        cells,
+        column.elem,
+        cast.as_ref().unwrap_or(cell),
+        &row.object,
+    )
+    .map_err(|misfit| Box::new(mistyped(data, column, row, cell, misfit)))
+}
+
+/// D301: a column that no row has, given the first one.
+pub(crate) fn missing(data: &Data, column: &Declared, row: &Row) -> Diagnostic {
+    let names = path::names(&row.object);
+    let message = format!(
+        "`{}` has no column `{}` ({} has {})",
+        row.file(&data.path),
+        column.source,
+        row.place(),
+        list(names.iter().map(String::as_str))
+    );
+    let d = Diagnostic::error("D301", column.span, message);
+    let (name, elem) = (&column.name, column.elem.name());
+    match near(&column.source, &names) {
+        Some(near) => d.help(format!(
+            "a similar one: `{near}`; another name in the file is read by \
+             `{name}: {elem} from \"{near}\"`"
+        )),
+        None => d.help(format!(
+            "another name in the file is read by `{name}: {elem} from \"its name\"`"
+        )),
+    }
+}
+
+/// The name most like the wanted one, or else the path to the field most like it.
+fn near<'a>(wanted: &str, names: &'a [String]) -> Option<&'a str> {
+    fn field(name: &str) -> &str {
+        name.rsplit('.').next().unwrap_or(name)
+    }
+    let wanted_field = field(wanted);
+    let near = alike(wanted_field, names.iter().map(|name| field(name)));
+    let mut all = names.iter().map(String::as_str);
+    let same = all.clone().find(|name| name.eq_ignore_ascii_case(wanted));
+    same.or_else(|| alike(wanted, all.clone()))
+        .or_else(|| all.clone().find(|name| Some(field(name)) == near))
+        .or_else(|| all.find(|name| field(name).split('_').any(|word| word == wanted_field)))
+}
+
+/// The keys of an object.
+pub(crate) fn listed(object: &Map<String, Json>) -> String {
+    list(object.keys().map(String::as_str))
+}
+
+fn list<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
+    let more = names.len().saturating_sub(LISTED);
+    let mut names: Vec<String> = names.take(LISTED).map(|n| format!("`{n}`")).collect();
+    if more > 0 {
+        names.push(format!("{more} more"));
+    }
+    if names.is_empty() {
+        "nothing".into()
+    } else {
+        names.join(", ")
+    }
+}
+
+/// Why a cell does not fit.
+enum Misfit {
+    /// It is of another kind.
+    Kind,
+    /// A part of a list does not fit: what is said of it.
+    Part(String),
+    /// The same of a conversation, with a way out.
+    Message(String, String),
+}
+
+impl From<Odd> for Misfit {
+    fn from(odd: Odd) -> Misfit {
+        match odd {
+            Odd::Kind => Misfit::Kind,
+            Odd::Part(said, way_out) => Misfit::Message(said, way_out),
+        }
+    }
+}
+
+fn mistyped(data: &Data, column: &Declared, row: &Row, cell: &Json, misfit: Misfit) -> Diagnostic {
+    let (source, elem) = (&column.source, column.elem.name());
+    let (said, way_out) = match misfit {
+        Misfit::Kind => {
+            let said = format!("`{source}` {}, the program declares `{elem}`", shown(cell));
+            (said, advice::of(column, cell))
+        }
+        Misfit::Part(said) => (said, advice::of(column, cell)),
+        Misfit::Message(said, way_out) => (said, way_out),
+    };
+    let message = format!("{} of `{}`: {said}", row.place(), row.file(&data.path));
+    Diagnostic::error("D302", column.span, message).help(way_out)
+}
+
+/// What a cell is, with its value where that is short.
+fn shown(cell: &Json) -> String {
+    match cell {
+        // Or the row has none.
+        Json::Null => "has no value".into(),
+        Json::String(text) if text.chars().count() <= SHOWN && !text.contains('`') => {
+            format!("is the text `{text}`")
+        }
+        Json::Number(n) => format!("is `{n}`"),
+        _ => format!("is {}", describe(cell)),
+    }
+}
+
+/// No cells of a type.
+pub(crate) fn empty(elem: Elem) -> Column {
+    match elem {
+        Elem::Float => Column::Float(vec![]),
+        Elem::Int => Column::Int(vec![]),
+        Elem::Bool => Column::Bool(vec![]),
+        Elem::Text => Column::Text(vec![]),
+        Elem::Chat => Column::Chat(vec![]),
+        Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json => Column::Json(vec![]),
+    }
+}
+
+fn push(
+    column: &mut Column,
+    elem: Elem,
+    cell: &Json,
+    row: &Map<String, Json>,
+) -> std::result::Result<(), Misfit> {
+    match (column, cell) {
+        (Column::Float(v) | Column::Int(v), Json::Null) => v.push(f64::NAN),
+        (Column::Float(v), Json::Number(n)) => v.push(n.as_f64().unwrap_or(f64::NAN)),
+        (Column::Int(v), Json::Number(n)) => match n.as_f64() {
+            Some(x) if x.fract() == 0.0 && x.abs() < EXACT => v.push(x),
+            _ => return Err(Misfit::Kind),
+        },
+        (Column::Bool(v), Json::Bool(b)) => v.push(*b),
+        (Column::Text(v), Json::Null) => v.push(None),
+        (Column::Text(v), Json::String(s)) => v.push(Some(s.as_str().into())),
+        (Column::Chat(v), cell) => v.push(conversation(cell, row)?),
+        (Column::Json(v), cell) => {
+            if elem != Elem::Json {
+                check_items(elem, cell.as_array().ok_or(Misfit::Kind)?)?;
+            }
+            v.push(Arc::new(cell.clone()));
+        }
+        _ => return Err(Misfit::Kind),
+    }
+    Ok(())
+}
+
+/// The items of a list against its type. A number may be none.
+fn check_items(list: Elem, items: &[Json]) -> std::result::Result<(), Misfit> {
+    let (wanted, fits): (_, fn(&Json) -> bool) = match list {
+        Elem::TextList => ("text", Json::is_string),
+        Elem::IntList => ("a whole number", |item| {
+            item.is_null() || coerce::is_number(item) && !item.is_f64()
+        }),
+        _ => ("a number", |item| item.is_null() || item.is_number()),
+    };
+    match items.iter().position(|item| !fits(item)) {
+        Some(i) => {
+            let said = format!(
+                "item {} of the list is {}, not {wanted}",
+                i + 1,
+                describe(&items[i])
+            );
+            Err(Misfit::Part(said))
+        }
+        None => Ok(()),
+    }
+}

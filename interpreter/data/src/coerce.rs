@@ -1,0 +1,158 @@
+//! Cells as the program declares them: a value that is written in another way counts as that value where it can
+//! be no other.
+
+use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
+use rlhf_text::{big_integers, python_literal};
+use serde_json::{Map, Number, Value as Json};
+
+use crate::formats::raw_json;
+use crate::{conversation, path};
+
+/// What spreadsheets and data frames write where there is no number: pandas reads them so.
+const NONE: [&str; 12] = [
+    "", "#N/A", "<NA>", "N/A", "NA", "NULL", "NaN", "None", "n/a", "nan", "null", "-nan",
+];
+/// A spreadsheet's errors, which stand where it could not compute a number.
+const ERRORS: [&str; 8] = [
+    "#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#NULL!", "#SPILL!", "#CALC!",
+];
+
+/// Puts every declared cell that a row has under its name in the declaration, as the program declares it
+/// where it can be read so. `text` is the row's own, from which numbers are taken as they are written.
+pub(crate) fn fit(data: &Data, object: &mut Map<String, Json>, text: Option<&str>) {
+    for column in &data.columns {
+        let source = &column.source;
+        let Some(cell) = path::find(object, source, column.elem) else {
+            continue;
+        };
+        // A cell that another column reads as text, or as it is, stays so; this column casts it when it is taken.
+        let also = |elem: Elem| {
+            let same = |c: &Column| c.source == *source && c.elem == elem;
+            column.elem != elem && data.columns.iter().any(same)
+        };
+        let fitted = match column.elem {
+            _ if also(Elem::Text) || also(Elem::Json) => None,
+            Elem::Json if data.format == DataFormat::Csv => cell.as_str().and_then(unpacked),
+            elem => cast(elem, &cell, &|| raw_json::find(text?, source)),
+        };
+        let cell = match fitted {
+            Some(cell) => cell,
+            None if object.contains_key(source) => continue,
+            None => cell.into_owned(),
+        };
+        object.insert(source.clone(), cell);
+    }
+}
+
+/// A cell as a type has it; nothing where it stays as it is, be it right or wrong. `spelled` has the cell's
+/// numbers as they are written.
+pub(crate) fn cast(elem: Elem, cell: &Json, spelled: &dyn Fn() -> Option<Json>) -> Option<Json> {
+    let digits = |n: &Number| Some(Json::String(n.to_string()));
+    if let Some(big) = big_integers::digits(cell) {
+        return match elem {
+            Elem::Text => Some(big.into()),
+            Elem::Float | Elem::Int => number(big),
+            _ => None,
+        };
+    }
+    match (elem, cell) {
+        (Elem::Text, Json::Number(n)) if n.is_f64() => spelled().or_else(|| digits(n)),
+        (Elem::Text, Json::Number(n)) => digits(n),
+        (Elem::TextList | Elem::IntList | Elem::FloatList, Json::Null) => Some(Json::Array(vec![])),
+        (Elem::TextList, Json::Array(items)) if items.iter().any(is_number) => {
+            spelled().or_else(|| {
+                let items = items.iter();
+                let items = items.map(|i| cast(Elem::Text, i, &|| None).unwrap_or(i.clone()));
+                Some(items.collect())
+            })
+        }
+        (Elem::IntList | Elem::FloatList, Json::Array(items)) => {
+            let item = |item: &Json| list_item(elem, item).unwrap_or_else(|| item.clone());
+            Some(items.iter().map(item).collect())
+        }
+        // A table keeps a list as text.
+        (Elem::TextList | Elem::IntList | Elem::FloatList, Json::String(text)) => {
+            let list = conversation::written(text).filter(Json::is_array)?;
+            cast(elem, &list, &|| None).or(Some(list))
+        }
+        (Elem::Float | Elem::Int, Json::String(text)) => number(text),
+        (Elem::Float | Elem::Int, Json::Bool(b)) => Some(Json::from(u8::from(*b))),
+        (Elem::Bool, Json::String(text)) if NONE.contains(&text.trim()) => Some(Json::Null),
+        (Elem::Bool, Json::String(text)) => truth(text).map(Json::Bool),
+        (Elem::Bool, Json::Number(n)) => match n.as_f64() {
+            Some(0.0) => Some(Json::Bool(false)),
+            Some(1.0) => Some(Json::Bool(true)),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+pub(crate) fn is_number(json: &Json) -> bool {
+    json.is_number() || big_integers::digits(json).is_some()
+}
+
+/// An item of an `int[]` or a `float[]` as that kind of number, which Python tells apart.
+fn list_item(list: Elem, item: &Json) -> Option<Json> {
+    let whole = item
+        .as_str()
+        .and_then(|text| big_integers::parse(text.trim()));
+    let item = whole.as_ref().unwrap_or(item);
+    if list == Elem::IntList && is_number(item) && !item.is_f64() {
+        return Some(item.clone());
+    }
+    let cast = cast(Elem::Float, item, &|| None);
+    let number = cast.as_ref().unwrap_or(item);
+    match number.as_f64() {
+        Some(x) if list == Elem::IntList && x.fract() == 0.0 => {
+            big_integers::parse(&format!("{x:.0}"))
+        }
+        Some(x) => Some(x.into()),
+        None => cast,
+    }
+}
+
+/// The value that a cell of a csv file spells as JSON or as Python does; null for an empty one.
+fn unpacked(cell: &str) -> Option<Json> {
+    match cell.trim() {
+        "" => Some(Json::Null),
+        text => serde_json::from_str(&big_integers::wrap(text))
+            .ok()
+            .or_else(|| {
+                // A word, or digits with a zero in front, are a text.
+                let is_literal = text.starts_with(['[', '{']) || ["True", "False"].contains(&text);
+                python_literal::literal(text)
+                    .filter(|_| is_literal)
+                    .or_else(|| python_literal::array_of_numbers(text))
+            }),
+    }
+}
+
+/// The number that a text plainly is, or null for none. A comma may be for thousands or for a fraction, and what
+/// stands beside the digits may count, so neither is read.
+fn number(text: &str) -> Option<Json> {
+    let word = text.trim();
+    if NONE.contains(&word) || ERRORS.contains(&word) {
+        return Some(Json::Null);
+    }
+    if ["true", "false"].contains(&word.to_ascii_lowercase().as_str()) {
+        return truth(word).map(|b| Json::from(u8::from(b)));
+    }
+    // Word processors write the minus sign.
+    let word = word.replace('\u{2212}', "-");
+    let digits = |c: char| c.is_ascii_digit() || matches!(c, '.' | '-' | '+' | 'e' | 'E');
+    if !word.chars().all(digits) {
+        return None;
+    }
+    let whole = word.parse::<i64>().ok().map(Number::from);
+    let real = || word.parse::<f64>().ok().and_then(Number::from_f64);
+    whole.or_else(real).map(Json::Number)
+}
+
+fn truth(text: &str) -> Option<bool> {
+    match text.trim().to_ascii_lowercase().as_str() {
+        "true" | "t" | "yes" | "y" | "1" | "1.0" => Some(true),
+        "false" | "f" | "no" | "n" | "0" | "0.0" => Some(false),
+        _ => None,
+    }
+}

@@ -1,0 +1,162 @@
+//! Tables of text: a line of column names, then one row per line.
+
+use std::io::{Cursor, Read};
+use std::path::Path;
+
+use csv::{ErrorKind, ReaderBuilder, StringRecord};
+use rlhf_lang::graph::{Data, Elem};
+use serde_json::{Map, Value as Json};
+
+use super::csv_dialect::{Dialect, START};
+use super::csv_spaces::Tight;
+use super::{input, jsonl};
+use crate::unreadable::Unreadable;
+use crate::{Extent, Row, Sink, coerce};
+
+/// Gives the rows to `sink` until it is full; what follows them is not parsed. True where the file has no
+/// others.
+pub(crate) fn read(
+    data: &Data,
+    path: &Path,
+    extent: Extent,
+    sink: &mut dyn Sink,
+) -> Result<bool, Box<Unreadable>> {
+    let unreadable = |e: std::io::Error| jsonl::not_opened(data, &e);
+    let source = input::open(path).map_err(unreadable)?;
+    let mut bytes = source.bytes.take(extent.bytes());
+    let mut start = vec![];
+    let begun = bytes.by_ref().take(START).read_to_end(&mut start);
+    begun.map_err(unreadable)?;
+    let dialect = Dialect::of(data, &start);
+    let text = Tight::new(
+        Cursor::new(start).chain(bytes),
+        dialect.separator,
+        dialect.spaced,
+        dialect.escaped,
+    );
+    let mut reader = ReaderBuilder::new()
+        .has_headers(false)
+        .flexible(true)
+        .delimiter(dialect.separator)
+        .from_reader(text);
+    let (mut names, mut count, mut record) = (None, 0, StringRecord::new());
+    let mut above = dialect.above;
+    let complete = loop {
+        let read = reader.read_record(&mut record);
+        // The row that goes through the cut is left.
+        let text = reader.get_ref();
+        if text.taken >= extent.bytes() && reader.position().byte() >= text.passed {
+            break false;
+        }
+        if !read.map_err(|e| failed(data, &e))? {
+            break true;
+        }
+        if above > 0 {
+            above -= 1;
+            continue;
+        }
+        let Some(names) = &names else {
+            names = Some(header(data, &record)?);
+            continue;
+        };
+        // Spreadsheets write rows of separators alone.
+        if record.iter().all(|cell| cell.trim().is_empty()) && record.len().max(names.len()) > 1 {
+            continue;
+        }
+        if sink.full() {
+            break false;
+        }
+        let cells = record.iter().skip(usize::from(dialect.numbered));
+        let cells: Vec<&str> = cells.collect();
+        let line = record.position().map(|p| p.line() as usize);
+        let extra = cells.get(names.len()..);
+        if extra.is_none_or(|extra| extra.iter().any(|cell| !cell.is_empty())) {
+            return Err(uneven(data, line.unwrap_or(1), cells.len(), names.len()));
+        }
+        count += 1;
+        let mut object = object(data, &dialect, names, &cells);
+        coerce::fit(data, &mut object, None);
+        let row = Row {
+            number: count,
+            line,
+            file: None,
+            object,
+        };
+        sink.take(row, None);
+    };
+    if count == 0 && !complete {
+        Err(jsonl::no_whole_row(data))
+    } else {
+        Ok(complete)
+    }
+}
+
+/// The column names, without spaces around them.
+fn header(data: &Data, record: &StringRecord) -> Result<Vec<String>, Box<Unreadable>> {
+    let declared = |name: &str| data.columns.iter().any(|c| c.source == name);
+    let names = record.iter().map(|name| {
+        if declared(name) {
+            name.into()
+        } else {
+            name.trim().into()
+        }
+    });
+    let names: Vec<String> = names.collect();
+    for column in &data.columns {
+        let same = names.iter().filter(|name| **name == column.source).count();
+        if same > 1 {
+            let message = format!("`{}` has {same} columns `{}`", data.path, column.source);
+            let help = "give them different names on the line with the column names";
+            return Err(Unreadable::new(data, message, help));
+        }
+    }
+    Ok(names)
+}
+
+fn object(data: &Data, dialect: &Dialect, names: &[String], cells: &[&str]) -> Map<String, Json> {
+    let number = |name: &String| {
+        let mut columns = data.columns.iter().filter(|c| c.source == *name);
+        columns.any(|c| matches!(c.elem, Elem::Float | Elem::Int))
+    };
+    let cells = names.iter().zip(cells).map(|(name, cell)| {
+        let decimal = dialect.decimal(cell).filter(|_| number(name));
+        let cell = decimal.unwrap_or_else(|| cell.to_string());
+        (name.clone(), Json::String(cell))
+    });
+    cells.collect()
+}
+
+fn uneven(data: &Data, line: usize, found: usize, named: usize) -> Box<Unreadable> {
+    let cells = match found {
+        1 => "1 cell".into(),
+        n => format!("{n} cells"),
+    };
+    let message = format!(
+        "line {line} of `{}` has {cells}, and the line with the column names has {named}",
+        data.path
+    );
+    let help = if found < named {
+        "a cell may be empty and its comma stays; a quote that opens a cell closes it too"
+    } else {
+        "a comma inside a cell needs quotes around the cell: \"1,250 apples\""
+    };
+    Unreadable::new(data, message, help)
+}
+
+fn failed(data: &Data, error: &csv::Error) -> Box<Unreadable> {
+    let name = &data.path;
+    let line = error.position().map_or(1, csv::Position::line);
+    match error.kind() {
+        ErrorKind::Io(e) => jsonl::not_opened(data, e),
+        ErrorKind::Utf8 { .. } => Unreadable::new(
+            data,
+            format!("line {line} of `{name}` is not text in UTF-8"),
+            jsonl::OTHER_ENCODING,
+        ),
+        _ => Unreadable::new(
+            data,
+            format!("line {line} of `{name}` cannot be read: {error}"),
+            "a csv file has the column names on its first line and one row per line after it",
+        ),
+    }
+}

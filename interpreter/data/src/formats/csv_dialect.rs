@@ -1,0 +1,168 @@
+//! How a csv file is written: what stands between its cells and where its column names are. Both are found by the
+//! names that the program declares.
+
+use std::sync::LazyLock;
+
+use csv::{ByteRecord, ReaderBuilder};
+use regex::bytes::Regex;
+use rlhf_lang::graph::Data;
+
+use super::csv_spaces::Tight;
+
+/// In the order in which they are preferred.
+const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
+
+/// So many bytes show how a file is written.
+pub(crate) const START: u64 = 1 << 16;
+
+/// So many rows are looked at.
+const LOOKED_AT: usize = 32;
+
+/// How a file is written.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Dialect {
+    /// Between cells.
+    pub separator: u8,
+    /// Rows above the one with the column names: a title, or what Excel is told.
+    pub above: usize,
+    /// A space follows every separator.
+    pub spaced: bool,
+    /// Quotes inside cells stand behind a backslash.
+    pub escaped: bool,
+    /// Rows begin with their number, for which there is no name.
+    pub numbered: bool,
+}
+
+impl Dialect {
+    /// By the beginning of a file. Without any name that is declared, by the separator that gives most columns.
+    pub(crate) fn of(data: &Data, start: &[u8]) -> Dialect {
+        let escaped = escaped(start);
+        let mut best: Option<((usize, usize), Dialect)> = None;
+        for separator in SEPARATORS {
+            let records = records(start, separator, escaped);
+            let Some((above, score)) = names(data, &records) else {
+                continue;
+            };
+            if best.as_ref().is_none_or(|(found, _)| score > *found) {
+                let dialect = Dialect {
+                    separator,
+                    above,
+                    spaced: spaced(&records[above]),
+                    escaped,
+                    numbered: numbered(&records[above..]),
+                };
+                best = Some((score, dialect));
+            }
+        }
+        best.map_or(
+            Dialect {
+                separator: b',',
+                above: 0,
+                spaced: false,
+                escaped,
+                numbered: false,
+            },
+            |(_, dialect)| dialect,
+        )
+    }
+
+    /// A number that is written with a decimal comma, as programs do that separate cells by something else. Where
+    /// three digits follow, the comma may be one between thousands.
+    pub(crate) fn decimal(&self, cell: &str) -> Option<String> {
+        let (whole, fraction) = cell.trim().split_once(',')?;
+        let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+        let whole_digits = whole.trim_start_matches(['-', '+']);
+        let thousands = fraction.len() == 3 && whole_digits.len() <= 3 && whole_digits != "0";
+        let plain = digits(whole_digits) && digits(fraction) && !thousands;
+        (self.separator != b',' && plain).then(|| format!("{whole}.{fraction}"))
+    }
+}
+
+fn records(start: &[u8], separator: u8, escaped: bool) -> Vec<ByteRecord> {
+    let mut reader = ReaderBuilder::new()
+        .has_headers(false)
+        .flexible(true)
+        .delimiter(separator)
+        .from_reader(Tight::new(start, separator, false, escaped));
+    let records = reader.byte_records().map_while(Result::ok);
+    let mut records: Vec<ByteRecord> = records.take(LOOKED_AT).collect();
+    // The last may be cut.
+    if start.len() as u64 == START && records.len() > 1 {
+        records.pop();
+    }
+    records
+}
+
+/// The row with the names, and how good it is: how many names of the program it has; without any, how many cells.
+fn names(data: &Data, records: &[ByteRecord]) -> Option<(usize, (usize, usize))> {
+    let full = |record: &ByteRecord| record.iter().filter(|c| !c.trim_ascii().is_empty()).count();
+    let named = |record: &ByteRecord| {
+        let has = |source: &str| {
+            record
+                .iter()
+                .any(|cell| is_root(cell.trim_ascii(), source.as_bytes()))
+        };
+        data.columns.iter().filter(|c| has(&c.source)).count()
+    };
+    let mut best = (0, named(records.first()?));
+    for (index, record) in records.iter().enumerate().skip(1) {
+        // One word of the program may stand in any row; above a table stand single cells.
+        let certain = |found: usize| {
+            found > 1 || full(record) > 1 && records[..index].iter().all(|above| full(above) <= 1)
+        };
+        let found = named(record);
+        if found > best.1 && certain(found) {
+            best = (index, found);
+        }
+    }
+    match best {
+        (_, 0) => {
+            let widest = records.iter().map(full).max()?;
+            let index = records
+                .iter()
+                .position(|record| 2 * full(record) > widest)?;
+            Some((index, (0, records[index].len())))
+        }
+        (index, found) => Some((index, (found, 0))),
+    }
+}
+
+/// Whether a column of the file has a declared one, or holds it as a field.
+fn is_root(name: &[u8], source: &[u8]) -> bool {
+    let rest = source.strip_prefix(name);
+    !name.is_empty() && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(b"."))
+}
+
+fn spaced(names: &ByteRecord) -> bool {
+    names.len() > 1 && names.iter().skip(1).all(|name| name.starts_with(b" "))
+}
+
+/// Whether a cell in quotes has one behind a backslash and goes on: a quote that ends the cell has nothing behind it,
+/// and one that stands for itself another quote.
+fn escaped(start: &[u8]) -> bool {
+    static CELL: LazyLock<Regex> = LazyLock::new(|| {
+        let pattern = r#"(?m)(?:^|[,;|\t]) *"[^"]*\\"\w"#;
+        Regex::new(pattern).expect("the pattern is constant")
+    });
+    CELL.is_match(start)
+}
+
+/// R leaves out the name of the column with the rows' numbers.
+fn numbered(records: &[ByteRecord]) -> bool {
+    let (Some(names), rows) = (records.first(), records.get(1..).unwrap_or_default()) else {
+        return false;
+    };
+    let number = |record: &ByteRecord| {
+        std::str::from_utf8(record.get(0)?)
+            .ok()?
+            .parse::<usize>()
+            .ok()
+    };
+    let counts = |pair: &[ByteRecord]| match (number(&pair[0]), number(&pair[1])) {
+        (Some(a), Some(b)) => b == a + 1,
+        _ => false,
+    };
+    rows.len() > 1
+        && rows.iter().all(|row| row.len() == names.len() + 1)
+        && rows.windows(2).all(counts)
+}

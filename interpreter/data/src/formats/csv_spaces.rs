@@ -1,0 +1,141 @@
+//! Two habits that the `csv` crate does not know: spaces between a separator and a cell, which make a quote after them
+//! part of it, and quotes behind a backslash, as Spark and MySQL write them.
+
+use std::io::{Read, Result};
+
+/// A text in which cells begin at the separator.
+pub(crate) struct Tight<R> {
+    from: R,
+    separator: u8,
+    /// Every cell has a space before it, not only those in quotes.
+    spaced: bool,
+    /// A backslash before a quote inside a cell stands for a second quote.
+    escaped: bool,
+    /// The last byte was such a backslash, perhaps.
+    slash: bool,
+    place: CellState,
+    /// Spaces that may yet be left out.
+    held: usize,
+    /// What is read and not given yet.
+    ready: Vec<u8>,
+    given: usize,
+    /// The bytes that were in the file so far.
+    pub taken: u64,
+    /// Those that are left of them.
+    pub passed: u64,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum CellState {
+    Start,
+    Bare,
+    Quoted,
+    /// After a quote that ends the cell, or stands for itself if another one follows.
+    Closed,
+}
+
+impl<R: Read> Tight<R> {
+    pub(crate) fn new(from: R, separator: u8, spaced: bool, escaped: bool) -> Tight<R> {
+        Tight {
+            from,
+            separator,
+            spaced,
+            escaped,
+            slash: false,
+            place: CellState::Start,
+            held: 0,
+            ready: vec![],
+            given: 0,
+            taken: 0,
+            passed: 0,
+        }
+    }
+
+    fn push(&mut self, byte: u8) {
+        if self.escaped && self.place == CellState::Quoted {
+            if std::mem::take(&mut self.slash) {
+                self.ready.push(if byte == b'"' { b'"' } else { b'\\' });
+                self.ready.push(byte);
+                return;
+            }
+            if byte == b'\\' {
+                self.slash = true;
+                return;
+            }
+        }
+        let ends = byte == self.separator || matches!(byte, b'\n' | b'\r');
+        if self.place == CellState::Start {
+            if byte == b' ' && self.separator != b' ' {
+                self.held += 1;
+                return;
+            }
+            if byte != b'"' && !self.spaced {
+                self.ready.extend(std::iter::repeat_n(b' ', self.held));
+            }
+            self.held = 0;
+        }
+        self.place = match (self.place, byte) {
+            (CellState::Start | CellState::Closed, b'"') => CellState::Quoted,
+            (CellState::Quoted, b'"') => CellState::Closed,
+            (CellState::Quoted, _) => CellState::Quoted,
+            _ if ends => CellState::Start,
+            (CellState::Closed, _) => CellState::Closed,
+            _ => CellState::Bare,
+        };
+        self.ready.push(byte);
+    }
+}
+
+impl<R: Read> Read for Tight<R> {
+    fn read(&mut self, into: &mut [u8]) -> Result<usize> {
+        while self.given == self.ready.len() {
+            self.ready.clear();
+            self.given = 0;
+            let mut chunk = [0; 1 << 13];
+            let read = self.from.read(&mut chunk)?;
+            self.taken += read as u64;
+            chunk[..read].iter().for_each(|byte| self.push(*byte));
+            if read == 0 {
+                if self.held == 0 {
+                    return Ok(0);
+                }
+                self.ready.resize(self.held, b' ');
+                self.held = 0;
+            }
+        }
+        let size = into.len().min(self.ready.len() - self.given);
+        into[..size].copy_from_slice(&self.ready[self.given..self.given + size]);
+        self.given += size;
+        self.passed += size as u64;
+        Ok(size)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tight(text: &str, spaced: bool) -> String {
+        let mut out = String::new();
+        let escaped = text.contains('\\');
+        let mut tight = Tight::new(text.as_bytes(), b',', spaced, escaped);
+        tight.read_to_string(&mut out).expect("text stays text");
+        out
+    }
+
+    #[test]
+    fn a_quote_after_a_space_begins_a_cell() {
+        let text = "a, \"b,  \"\"c\"\",  d\"\n  \"e\" , f \"g\"\n  ";
+        assert_eq!(
+            tight(text, false),
+            "a,\"b,  \"\"c\"\",  d\"\n\"e\" , f \"g\"\n  "
+        );
+        assert_eq!(tight(" a, b c,  d\r\n e", true), "a,b c,d\r\ne");
+    }
+
+    #[test]
+    fn a_backslash_before_a_quote_is_a_second_quote() {
+        let text = r#""say \"hi\", \frac{1}{2}","b""#;
+        assert_eq!(tight(text, false), r#""say ""hi"", \frac{1}{2}","b""#);
+    }
+}

@@ -1,0 +1,121 @@
+//! The text of a file: unpacked where it is compressed, and in UTF-8 where it is in UTF-16, as Excel and Notepad
+//! save it.
+
+use std::fs::File;
+use std::io::{Cursor, Error, ErrorKind, Read, Result, Seek, SeekFrom};
+use std::path::Path;
+
+use bzip2::read::MultiBzDecoder;
+use encoding_rs::{Encoding, UTF_16BE, UTF_16LE};
+use encoding_rs_io::DecodeReaderBytesBuilder;
+use flate2::read::{DeflateDecoder, MultiGzDecoder};
+use lzma_rust2::XzReader;
+use zip::{CompressionMethod, ZipArchive};
+
+/// How compressed files begin.
+const GZIP: &[u8] = b"\x1f\x8b";
+const BZIP2: &[u8] = b"BZh";
+const XZ: &[u8] = b"\xfd7zXZ";
+const ZSTD: &[u8] = b"\x28\xb5\x2f\xfd";
+const ZIP: &[u8] = b"PK\x03\x04";
+
+/// A file that is open.
+pub(crate) struct Input {
+    /// Its text.
+    pub bytes: Box<dyn Read>,
+    /// The bytes are those of the file, so that a part of it can be read again.
+    pub plain: bool,
+}
+
+/// Opens a file. An error of the kind [`ErrorKind::Unsupported`] is about an archive that is not one packed file.
+pub(crate) fn open(path: &Path) -> Result<Input> {
+    let mut file = File::open(path)?;
+    let start = start(&mut file)?;
+    file.rewind()?;
+    let packed = [GZIP, BZIP2, XZ, ZSTD, ZIP].into_iter();
+    let packed = packed.into_iter().find(|magic| start.starts_with(magic));
+    let mut bytes: Box<dyn Read> = match packed {
+        Some(GZIP) => Box::new(MultiGzDecoder::new(file)),
+        Some(BZIP2) => Box::new(MultiBzDecoder::new(file)),
+        Some(XZ) => Box::new(XzReader::new(file, true)),
+        Some(ZSTD) => Box::new(zstd::Decoder::new(file)?),
+        Some(_) => archived(file)?,
+        None if utf16(&start).is_none() => {
+            return Ok(Input {
+                bytes: Box::new(file),
+                plain: true,
+            });
+        }
+        None => Box::new(file),
+    };
+    let start = self::start(&mut bytes)?;
+    let encoding = utf16(&start);
+    let bytes = Cursor::new(start).chain(bytes);
+    Ok(Input {
+        bytes: match encoding {
+            None => Box::new(bytes),
+            encoding => Box::new(
+                DecodeReaderBytesBuilder::new()
+                    .encoding(encoding)
+                    .build(bytes),
+            ),
+        },
+        plain: false,
+    })
+}
+
+/// As many bytes as tell compressed files and encodings apart.
+fn start(bytes: &mut impl Read) -> Result<Vec<u8>> {
+    let mut start = vec![];
+    bytes.take(5).read_to_end(&mut start)?;
+    Ok(start)
+}
+
+/// UTF-16 by its mark, or by the zeros between the letters of a text that begins in ASCII.
+fn utf16(start: &[u8]) -> Option<&'static Encoding> {
+    match *start {
+        [0xff, 0xfe, ..] => Some(UTF_16LE),
+        [0xfe, 0xff, ..] => Some(UTF_16BE),
+        [a, 0, b, 0, ..] if a > 0 && b > 0 => Some(UTF_16LE),
+        [0, a, 0, b, ..] if a > 0 && b > 0 => Some(UTF_16BE),
+        _ => None,
+    }
+}
+
+/// The only file of an archive, beside what macOS adds.
+fn archived(file: File) -> Result<Box<dyn Read>> {
+    let unfit = |why: String| Error::new(ErrorKind::Unsupported, why);
+    let mut archive = ZipArchive::new(file).map_err(|e| Error::new(ErrorKind::InvalidData, e))?;
+    let names: Vec<String> = archive.file_names().map(String::from).collect();
+    let is_file = |name: &&String| !name.ends_with('/') && !name.starts_with("__MACOSX/");
+    let files: Vec<&String> = names.iter().filter(is_file).collect();
+    let [name] = files[..] else {
+        return Err(unfit(match files[..] {
+            [] => "it is an archive without a file".into(),
+            [first, second, ..] => format!(
+                "it is an archive of {} files, such as `{first}` and `{second}`",
+                files.len()
+            ),
+            [_] => unreachable!("one file is taken above"),
+        }));
+    };
+    let index = names.iter().position(|n| n == name).unwrap_or_default();
+    let packed = archive.by_index_raw(index)?;
+    let (at, size, method) = (
+        packed.data_start(),
+        packed.compressed_size(),
+        packed.compression(),
+    );
+    if packed.encrypted() {
+        return Err(unfit("it is an archive with a password".into()));
+    }
+    drop(packed);
+    let mut file = archive.into_inner();
+    file.seek(SeekFrom::Start(at))?;
+    let bytes = file.take(size);
+    match method {
+        CompressionMethod::STORE => Ok(Box::new(bytes)),
+        CompressionMethod::DEFLATE => Ok(Box::new(DeflateDecoder::new(bytes))),
+        method => Err(unfit(format!("it is an archive packed by {method}"))),
+    }
+}

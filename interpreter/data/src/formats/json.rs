@@ -1,0 +1,347 @@
+//! JSON that is one value: a list of objects, or another form in which people and pandas keep a table.
+//!
+//! | form | rows |
+//! |---|---|
+//! | `[{"a": 1}, …]` | its objects |
+//! | `{"a": 1} {"a": 2}` | the objects, over as many lines as they take |
+//! | `{"data": [{"a": 1}, …]}` | the objects of its only list of them |
+//! | `{"a": {"0": 1, …}, "b": {…}}`, `{"a": [1, …], "b": […]}` | one for each item of the columns |
+//! | `{"columns": ["a", …], "data": [[1, …], …]}` | one for each list |
+//! | `{"0": {"a": 1}, …}` | its objects |
+//! | `{"a": 1, "b": 2}` | one |
+
+use std::io::{BufRead, BufReader, Read};
+use std::path::Path;
+
+use indexmap::IndexMap;
+use rlhf_lang::graph::{Data, DataFormat, Elem};
+use serde::de::IgnoredAny;
+use serde_json::Value as Json;
+
+use super::raw_json::{self, Broken, Parts};
+use super::{input, jsonl, object};
+use crate::unreadable::{Before, Excerpt, Unreadable, slip};
+use crate::{Extent, LONGEST, Row, Sink, describe};
+
+const LIST: &str = "a list of objects, such as [{\"question\": \"2 + 3 =\", \"answer\": \"5\"}]";
+
+/// Whether a file has one object per line, so that its lines can be read one by one.
+pub(crate) fn has_lines(data: &Data, path: &Path) -> std::io::Result<bool> {
+    let mut file = BufReader::new(input::open(path)?.bytes);
+    let Some(first) = next_line(&mut file)? else {
+        return Ok(true);
+    };
+    if !first.starts_with('{') {
+        return Ok(data.format == DataFormat::Jsonl && !first.starts_with('['));
+    }
+    let first = object::without_words(&first);
+    Ok(match serde_json::from_str::<IgnoredAny>(&first) {
+        Ok(_) if next_line(&mut file)?.is_some() => true,
+        Ok(_) => matches!(shape(data, &first), Ok(Shape::Row) | Err(_)),
+        // The object ends on another line, unless this one has no end.
+        Err(e) if e.is_eof() => {
+            data.format == DataFormat::Jsonl && first.len() as u64 + 2 > LONGEST
+        }
+        // Another object follows on the line.
+        Err(e) => first.as_bytes().get(e.column().saturating_sub(1)) != Some(&b'{'),
+    })
+}
+
+/// The next line with a text.
+fn next_line(file: &mut impl BufRead) -> std::io::Result<Option<String>> {
+    let mut line = vec![];
+    while file.by_ref().take(LONGEST).read_until(b'\n', &mut line)? > 0 {
+        let text = String::from_utf8_lossy(&line);
+        let text = text.trim_start_matches('\u{feff}').trim();
+        if !text.is_empty() {
+            return Ok(Some(text.into()));
+        }
+        line.clear();
+    }
+    Ok(None)
+}
+
+/// Gives the rows to `sink` until it is full; what follows them is not parsed. True where the file has no
+/// others. The text is held while it is read.
+pub(crate) fn read(
+    data: &Data,
+    path: &Path,
+    extent: Extent,
+    sink: &mut dyn Sink,
+) -> Result<bool, Box<Unreadable>> {
+    let mut bytes = vec![];
+    let source = input::open(path);
+    let read = source.and_then(|s| s.bytes.take(extent.bytes()).read_to_end(&mut bytes));
+    let read = read.map_err(|e| jsonl::not_opened(data, &e))?;
+    let cut = read as u64 == extent.bytes();
+    let text = match std::str::from_utf8(&bytes) {
+        Ok(text) => text,
+        // The cut may go through a character.
+        Err(e) if cut && e.error_len().is_none() => {
+            std::str::from_utf8(&bytes[..e.valid_up_to()]).unwrap_or_default()
+        }
+        Err(e) => {
+            let (good, rest) = bytes.split_at(e.valid_up_to());
+            let line = good.iter().filter(|b| **b == b'\n').count() + 1;
+            let start = good.iter().rposition(|b| *b == b'\n').map_or(0, |i| i + 1);
+            return Err(jsonl::not_utf8(data, line, rest, good.len() - start));
+        }
+    };
+    let text = object::without_words(text.trim_start_matches('\u{feff}'));
+    let first = text.trim_start().chars().next();
+    if first.is_none() && !cut {
+        return Ok(true);
+    }
+    let mut table = Table {
+        data,
+        sink,
+        count: 0,
+    };
+    let done = match first {
+        Some('{') => table.objects(&text),
+        Some('[') => table.list(&text, 0, &text),
+        _ => table.other(&text),
+    };
+    let count = table.count;
+    match done {
+        Ok(()) => Ok(true),
+        Err(Stop::Full) => Ok(false),
+        // The row that goes through the cut is left.
+        Err(Stop::Broken(broken)) if cut && broken.ends => match count {
+            // One object may hold them all.
+            0 if first == Some('{') => self::read(data, path, Extent::All, sink),
+            0 => Err(jsonl::no_whole_row(data)),
+            _ => Ok(false),
+        },
+        Err(Stop::Broken(broken)) => Err(malformed(data, &text, &broken)),
+        Err(Stop::Odd(message, help)) => Err(Unreadable::new(data, message, help)),
+    }
+}
+
+/// Why no further row is read.
+enum Stop {
+    /// There are enough.
+    Full,
+    /// The text is no JSON.
+    Broken(Broken),
+    /// Something else stands where rows are: what is said of it, and the way out.
+    Odd(String, String),
+}
+
+impl From<Broken> for Stop {
+    fn from(broken: Broken) -> Stop {
+        Stop::Broken(broken)
+    }
+}
+
+/// Takes the rows of a text.
+struct Table<'a> {
+    data: &'a Data,
+    sink: &'a mut dyn Sink,
+    count: usize,
+}
+
+impl Table<'_> {
+    /// The text of a row, which begins at a byte of the file's.
+    fn row(&mut self, text: &str, at: usize) -> Result<(), Stop> {
+        let number = self.count + 1;
+        if self.sink.full() {
+            return Err(Stop::Full);
+        }
+        let row = object::read(self.data, text);
+        let object = match row.map_err(|error| Broken::of(&error, text, at))? {
+            Json::Object(object) => object,
+            other => {
+                let (path, found) = (&self.data.path, describe(&other));
+                let message = format!("row {number} of `{path}` is {found}, not an object");
+                let pandas = "; `to_json(…, orient=\"records\")` of pandas writes it";
+                let more = if other.is_array() { pandas } else { "" };
+                return Err(Stop::Odd(message, format!("{LIST}{more}")));
+            }
+        };
+        self.count = number;
+        let row = Row {
+            number,
+            line: None,
+            file: None,
+            object,
+        };
+        self.sink.take(row, None);
+        Ok(())
+    }
+
+    /// The items of a list that begins at a byte of the file's text, `whole`.
+    fn list(&mut self, list: &str, at: usize, whole: &str) -> Result<(), Stop> {
+        let mut rows = Parts::of(list);
+        while let Some(row) = rows.next() {
+            let row = row.map_err(|broken| Broken {
+                at: at + broken.at,
+                ..broken
+            });
+            let (_, row) = row?;
+            self.row(row, at + rows.end() - row.len())?;
+        }
+        let rest = &list[rows.end().min(list.len())..];
+        if rest.trim().is_empty() {
+            Ok(())
+        } else {
+            Err(Stop::Broken(Broken {
+                at: whole.len() - rest.trim_start().len(),
+                reason: "trailing characters".into(),
+                ends: false,
+            }))
+        }
+    }
+
+    /// Objects one after the other, or one that holds the rows.
+    fn objects(&mut self, text: &str) -> Result<(), Stop> {
+        let (first, mut end) = raw_json::value(text, 0)?;
+        if text[end..].trim().is_empty() {
+            return self.only(first, text);
+        }
+        self.row(first, end - first.len())?;
+        while !text[end..].trim().is_empty() {
+            let (row, next) = raw_json::value(text, end)?;
+            end = next;
+            self.row(row, end - row.len())?;
+        }
+        Ok(())
+    }
+
+    /// The rows that one object holds.
+    fn only(&mut self, object: &str, whole: &str) -> Result<(), Stop> {
+        match shape(self.data, object)? {
+            Shape::Row => self.row(object, 0),
+            Shape::List(list) => {
+                let at = whole.find(list).unwrap_or_default();
+                self.list(list, at, &whole[..at + list.len()])
+            }
+            Shape::Lists(names) => {
+                let path = &self.data.path;
+                let message = format!("`{path}` is an object with the lists {}", names.join(", "));
+                let help = "a data set is one list of objects: write each to a file of its own";
+                Err(Stop::Odd(message, help.into()))
+            }
+            Shape::Rows(rows) => rows.iter().try_for_each(|row| self.row(row, 0)),
+        }
+    }
+
+    /// What is neither a list nor an object.
+    fn other(&mut self, text: &str) -> Result<(), Stop> {
+        let found: Json = serde_json::from_str(text).map_err(|e| Broken::of(&e, text, 0))?;
+        let (path, found) = (&self.data.path, describe(&found));
+        let message = format!("`{path}` is {found}, and a data set is a list of objects");
+        Err(Stop::Odd(message, LIST.into()))
+    }
+}
+
+/// What one object is.
+enum Shape<'a> {
+    /// A row.
+    Row,
+    /// The list of rows in it.
+    List(&'a str),
+    /// Several such lists, by their names.
+    Lists(Vec<String>),
+    /// The texts of its rows, which are kept otherwise.
+    Rows(Vec<String>),
+}
+
+fn shape<'a>(data: &Data, text: &'a str) -> Result<Shape<'a>, Broken> {
+    let fields: IndexMap<String, &str> = Parts::of(text).collect::<Result<_, _>>()?;
+    let begins = |field: &str, with: &str| {
+        let text = field.chars().filter(|c| !c.is_whitespace());
+        text.take(with.len()).eq(with.chars())
+    };
+    let declared = data.columns.iter();
+    let declared = declared.filter_map(|c| Some((c.elem, *fields.get(&c.source)?)));
+    // Any value could be a `json` cell, so such a column says nothing of the form.
+    let declared: Vec<(Elem, &str)> = declared.filter(|(elem, _)| *elem != Elem::Json).collect();
+    // A column is a list, or an object with a key for each row.
+    let column = |(elem, field): &(Elem, &str)| match elem {
+        _ if *elem == Elem::Chat || elem.is_json() => begins(field, "[[") || begins(field, "{"),
+        _ => begins(field, "[") || begins(field, "{"),
+    };
+    let all = |with: char| fields.values().all(|field| field.starts_with(with));
+    if !declared.is_empty() && declared.iter().all(column) && (all('{') || all('[')) {
+        return Ok(Shape::Rows(columns(&fields)?));
+    }
+    let holds = |source: &str, name: &String| {
+        let rest = source.strip_prefix(name.as_str());
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+    };
+    let named = |fields: &IndexMap<String, &str>| {
+        let mut sources = data.columns.iter().map(|c| c.source.as_str());
+        sources.any(|source| fields.keys().any(|name| holds(source, name)))
+    };
+    if named(&fields) {
+        return Ok(Shape::Row);
+    }
+    if !fields.is_empty() && fields.values().all(|field| field.starts_with('{')) {
+        let first: Result<_, _> = Parts::of(fields[0]).collect();
+        if named(&first?) {
+            let rows = fields.values().map(|row| row.to_string());
+            return Ok(Shape::Rows(rows.collect()));
+        }
+    }
+    if let (Some(names), Some(rows)) = (fields.get("columns"), fields.get("data"))
+        && begins(rows, "[[")
+        && let Ok(names) = serde_json::from_str::<Vec<String>>(names)
+    {
+        let cells = |row: Result<(String, &str), Broken>| {
+            let cells: Vec<_> = Parts::of(row?.1).collect::<Result<_, _>>()?;
+            let cells = cells.into_iter().map(|(_, cell)| cell);
+            Ok(joined(names.iter().map(String::as_str).zip(cells)))
+        };
+        return Ok(Shape::Rows(
+            Parts::of(rows).map(cells).collect::<Result<_, Broken>>()?,
+        ));
+    }
+    let lists: Vec<_> = fields.iter().filter(|(_, f)| begins(f, "[{")).collect();
+    Ok(match lists[..] {
+        [] => Shape::Row,
+        [(_, list)] => Shape::List(list),
+        _ => Shape::Lists(lists.iter().map(|(name, _)| format!("`{name}`")).collect()),
+    })
+}
+
+/// Rows of a table that is kept column by column.
+fn columns(fields: &IndexMap<String, &str>) -> Result<Vec<String>, Broken> {
+    let mut rows: IndexMap<String, Vec<(&str, &str)>> = IndexMap::new();
+    for (name, column) in fields {
+        for part in Parts::of(column) {
+            let (key, cell) = part?;
+            rows.entry(key).or_default().push((name, cell));
+        }
+    }
+    Ok(rows
+        .into_values()
+        .map(|row| joined(row.into_iter()))
+        .collect())
+}
+
+/// The text of a row.
+fn joined<'a>(cells: impl Iterator<Item = (&'a str, &'a str)>) -> String {
+    let cells = cells.map(|(name, cell)| format!("{}: {cell}", Json::from(name)));
+    format!("{{{}}}", cells.collect::<Vec<_>>().join(", "))
+}
+
+fn malformed(data: &Data, text: &str, broken: &Broken) -> Box<Unreadable> {
+    let (at, reason) = (broken.at.min(text.len()), &broken.reason);
+    let before = &text.as_bytes()[..at];
+    let start = before
+        .iter()
+        .rposition(|b| *b == b'\n')
+        .map_or(0, |i| i + 1);
+    let end = text[start..].find('\n').map_or(text.len(), |i| start + i);
+    let line = before.iter().filter(|b| **b == b'\n').count() + 1;
+    let message = format!(
+        "line {line} of `{}` is not JSON: {reason} at column {}",
+        data.path,
+        at - start + 1
+    );
+    let rest = text.get(at..).unwrap_or_default().trim_start();
+    let help = slip(reason, rest).unwrap_or("a data set is a list of objects: [{…}, {…}]");
+    let excerpt = Excerpt::new(&Before::of(&text[..start]), &text[start..end], at - start);
+    Unreadable::at(data, message, help, excerpt)
+}

@@ -1,0 +1,78 @@
+//! The text of a row in JSON.
+
+use std::borrow::Cow;
+use std::sync::LazyLock;
+
+use regex::Regex;
+use rlhf_lang::graph::Data;
+use rlhf_text::big_integers;
+use serde_json::Value as Json;
+
+use crate::coerce;
+
+/// A row, its declared cells as [`coerce::fit`] leaves them.
+pub(crate) fn read(data: &Data, text: &str) -> serde_json::Result<Json> {
+    // Big integers are kept where Python may get the row's values.
+    let is_exact = data.has_python_reward || data.columns.iter().any(|c| c.elem.is_json());
+    let parse = |text: &str| -> serde_json::Result<Json> {
+        let wrapped = is_exact
+            .then(|| big_integers::wrap(text))
+            .filter(|wrapped| wrapped != text);
+        // An error is that of the text as it is written.
+        let exact = wrapped.and_then(|wrapped| serde_json::from_str(&wrapped).ok());
+        exact.map_or_else(|| serde_json::from_str(text), Ok)
+    };
+    let (mut row, text) = match parse(text) {
+        Ok(row) => (row, Cow::Borrowed(text)),
+        Err(error) => match without_words(text) {
+            Cow::Borrowed(_) => return Err(error),
+            text => (parse(&text)?, text),
+        },
+    };
+    if let Json::Object(object) = &mut row {
+        coerce::fit(data, object, Some(&text));
+    }
+    Ok(row)
+}
+
+/// A text with null for the words that Python writes for a missing and for an endless number, and JSON does not
+/// have. What follows them stays in its place, but after a `NaN` without a space before it.
+pub(crate) fn without_words(text: &str) -> Cow<'_, str> {
+    /// Strings are matched too, so that what is in them stays.
+    static WORDS: LazyLock<Regex> = LazyLock::new(|| {
+        let pattern = r#"(?s)"(?:[^"\\]|\\.)*"| ?\bNaN\b|-?\bInfinity\b"#;
+        Regex::new(pattern).expect("the pattern is constant")
+    });
+    if !text.contains("NaN") && !text.contains("Infinity") {
+        return Cow::Borrowed(text);
+    }
+    let (mut plain, mut done) = (String::new(), 0);
+    let words = WORDS.find_iter(text);
+    for word in words.filter(|word| !word.as_str().starts_with('"')) {
+        plain += &text[done..word.start()];
+        plain += &format!("{:width$}", "null", width = word.len());
+        done = word.end();
+    }
+    match done {
+        0 => Cow::Borrowed(text),
+        _ => Cow::Owned(plain + &text[done..]),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pythons_words_are_null_outside_of_strings() {
+        let text = r#"{"a": NaN, "b": -Infinity, "c": "NaN \" Infinity", "d": [NaN]}"#;
+        let plain = without_words(text);
+        let row: Json = serde_json::from_str(&plain).expect("JSON without words");
+        assert_eq!(
+            row,
+            serde_json::json!({"a": null, "b": null, "c": "NaN \" Infinity", "d": [null]})
+        );
+        assert_eq!(text.find("\"c\""), plain.find("\"c\""));
+        assert!(matches!(without_words(r#"{"a": "NaN"}"#), Cow::Borrowed(_)));
+    }
+}

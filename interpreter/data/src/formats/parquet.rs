@@ -1,0 +1,284 @@
+//! Parquet files: only the declared columns are decoded, a page of each at a time.
+
+use std::fs::File;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
+
+use parquet::basic::{ConvertedType, Repetition};
+use parquet::errors::ParquetError;
+use parquet::file::reader::{FileReader, SerializedFileReader};
+use parquet::record::Field;
+use parquet::record::reader::RowIter;
+use parquet::schema::types::{SchemaDescriptor, Type, TypePtr};
+use rlhf_lang::graph::{Data, Elem};
+use rlhf_text::big_integers;
+use serde_json::{Map, Number, Value as Json};
+
+use super::jsonl;
+use crate::conversation::beside;
+use crate::unreadable::Unreadable;
+use crate::{Row, Sink, coerce, for_rewards};
+
+const WAY_OUT: &str = "`pyarrow.parquet.read_table(path)` tells whether the file is whole";
+
+/// The thread in which files are decoded: what the decoder does not expect of a damaged file is a panic
+/// there, and a diagnostic here.
+pub const DECODER: &str = "parquet";
+
+/// Gives the rows to `sink` until it is full; true where the file has no others.
+pub(crate) fn read(
+    data: &Data,
+    path: &Path,
+    sink: &mut (dyn Sink + Send),
+) -> Result<bool, Box<Unreadable>> {
+    let decode = || catch_unwind(AssertUnwindSafe(|| decode(data, path, sink)));
+    let decoded = std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name(DECODER.into());
+        // Its panics are caught within it.
+        let running = thread.spawn_scoped(scope, decode);
+        running.map(|thread| thread.join().unwrap_or_else(Err))
+    });
+    match decoded {
+        Ok(Ok(read)) => read,
+        Ok(Err(_)) => {
+            let message = format!("`{}` is damaged and cannot be decoded", data.path);
+            Err(Unreadable::new(data, message, WAY_OUT))
+        }
+        Err(error) => Err(jsonl::not_opened(data, &error)),
+    }
+}
+
+fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Unreadable>> {
+    let file = File::open(path).map_err(|e| jsonl::not_opened(data, &e))?;
+    let reader = SerializedFileReader::new(file).map_err(|e| failed(data, &e))?;
+    let schema = reader.metadata().file_metadata().schema();
+    let fields = schema.get_fields();
+    let paths: Vec<&str> = data.columns.iter().map(|c| c.source.as_str()).collect();
+    let read = [&paths[..], beside(data), for_rewards(data)].concat();
+    let wanted = needed(fields, &read).map_err(|e| failed(data, &e))?;
+    let there = |path: &&str| reaches(fields, path);
+    let (there, lacking): (Vec<&str>, Vec<&str>) = paths.into_iter().partition(there);
+    // The names of the file, for the message about one that it does not have.
+    let names = if lacking.is_empty() {
+        Map::new()
+    } else {
+        outline(fields)
+    };
+    let encoded = json_fields(data, reader.metadata().file_metadata().schema_descr());
+    let mut count = 0;
+    let mut take = |mut cells: Map<String, Json>| {
+        count += 1;
+        for path in &encoded {
+            if let Some(cell) = cells.get_mut(&path[0]) {
+                decode_json(cell, &path[1..]);
+            }
+        }
+        let mut object = names.clone();
+        object.extend(cells);
+        coerce::fit(data, &mut object, None);
+        // A field of what is null is null.
+        for path in &there {
+            if !object.contains_key(*path) {
+                object.insert((*path).into(), Json::Null);
+            }
+        }
+        let row = Row {
+            number: count,
+            line: None,
+            file: None,
+            object,
+        };
+        sink.take(row, None);
+        sink.full()
+    };
+    if wanted.is_empty() {
+        let rows = reader.metadata().file_metadata().num_rows();
+        for _ in 0..rows {
+            if take(Map::new()) {
+                return Ok(false);
+            }
+        }
+        return Ok(true);
+    }
+    let projection = Type::group_type_builder(schema.name()).with_fields(wanted);
+    let projection = projection.build().map_err(|e| failed(data, &e))?;
+    let mut rows = RowIter::from_file(Some(projection), &reader).map_err(|e| failed(data, &e))?;
+    loop {
+        match rows.next() {
+            None => return Ok(true),
+            Some(Err(error)) => return Err(failed(data, &error)),
+            Some(Ok(row)) => {
+                let cells = row.into_columns().into_iter();
+                if take(cells.map(|(name, cell)| (name, json(&cell))).collect()) {
+                    return Ok(rows.next().is_none());
+                }
+            }
+        }
+    }
+}
+
+/// The paths of the fields of Parquet's type JSON, which `datasets` decodes. One that is read as text stays encoded.
+fn json_fields(data: &Data, schema: &SchemaDescriptor) -> Vec<Vec<String>> {
+    let is_text = |path: &str| {
+        let mut columns = data.columns.iter();
+        columns.any(|c| c.source == path && matches!(c.elem, Elem::Text | Elem::TextList))
+    };
+    let leaves = schema
+        .columns()
+        .iter()
+        .filter(|leaf| leaf.converted_type() == ConvertedType::JSON);
+    let paths = leaves.map(|leaf| leaf.path().parts().to_vec());
+    paths.filter(|path| !is_text(&path.join("."))).collect()
+}
+
+/// Parses the JSON texts at a path of the schema, in which a list takes two names.
+fn decode_json(cell: &mut Json, path: &[String]) {
+    match (cell, path) {
+        (Json::Array(items), [_, _, rest @ ..]) => {
+            items.iter_mut().for_each(|item| decode_json(item, rest));
+        }
+        (Json::Object(fields), [name, rest @ ..]) => {
+            fields
+                .get_mut(name)
+                .into_iter()
+                .for_each(|field| decode_json(field, rest));
+        }
+        (cell, []) => {
+            let parse = |text| serde_json::from_str(&big_integers::wrap(text)).ok();
+            if let Some(parsed) = cell.as_str().and_then(parse) {
+                *cell = parsed;
+            }
+        }
+        _ => {}
+    }
+}
+
+/// The fields that hold some paths, without those of their fields that no path needs.
+fn needed(fields: &[TypePtr], paths: &[&str]) -> Result<Vec<TypePtr>, ParquetError> {
+    let mut needed = vec![];
+    for field in fields {
+        let below = paths.iter().filter_map(|path| rest(field, path));
+        let below: Vec<&str> = below.collect();
+        if below.is_empty() {
+            continue;
+        }
+        if below.contains(&"") || !is_struct(field) {
+            needed.push(field.clone());
+            continue;
+        }
+        let inner = self::needed(field.get_fields(), &below)?;
+        if !inner.is_empty() {
+            let group = Type::group_type_builder(field.name())
+                .with_repetition(field.get_basic_info().repetition())
+                .with_fields(inner);
+            needed.push(group.build()?.into());
+        }
+    }
+    Ok(needed)
+}
+
+/// What a path has after the name of a field, if it begins with it.
+fn rest<'p>(field: &TypePtr, path: &'p str) -> Option<&'p str> {
+    let rest = path.strip_prefix(field.name())?;
+    match rest {
+        "" => Some(rest),
+        _ => rest.strip_prefix('.'),
+    }
+}
+
+/// Whether a path leads to a field, as far as a schema tells: it does not know how long lists are, nor what is in a
+/// text.
+fn reaches(fields: &[TypePtr], path: &str) -> bool {
+    fields.iter().any(|field| match rest(field, path) {
+        None => false,
+        Some("") => true,
+        Some(rest) => !is_struct(field) || reaches(field.get_fields(), rest),
+    })
+}
+
+fn is_struct(field: &TypePtr) -> bool {
+    let info = field.get_basic_info();
+    field.is_group()
+        && info.converted_type() == ConvertedType::NONE
+        && info.repetition() != Repetition::REPEATED
+}
+
+/// An object with the names of the fields, and theirs in them.
+fn outline(fields: &[TypePtr]) -> Map<String, Json> {
+    let cell = |field: &TypePtr| {
+        if is_struct(field) {
+            Json::Object(outline(field.get_fields()))
+        } else {
+            Json::Null
+        }
+    };
+    let cells = fields
+        .iter()
+        .map(|field| (field.name().to_string(), cell(field)));
+    cells.collect()
+}
+
+fn failed(data: &Data, error: &ParquetError) -> Box<Unreadable> {
+    let said = error.to_string();
+    let said = said.rsplit("Parquet error: ").next().unwrap_or(&said);
+    let said = said.lines().next().unwrap_or_default();
+    let message = format!(
+        "`{}` is not a parquet file that can be read: {said}",
+        data.path
+    );
+    Unreadable::new(data, message, WAY_OUT)
+}
+
+/// A cell as the other formats would hold it. Numbers that are not finite are none; bytes are text where
+/// they are UTF-8; dates and times are written out.
+fn json(field: &Field) -> Json {
+    match field {
+        Field::Null => Json::Null,
+        Field::Bool(b) => Json::Bool(*b),
+        Field::Byte(n) => Json::from(*n),
+        Field::Short(n) => Json::from(*n),
+        Field::Int(n) => Json::from(*n),
+        Field::Long(n) => Json::from(*n),
+        Field::UByte(n) => Json::from(*n),
+        Field::UShort(n) => Json::from(*n),
+        Field::UInt(n) => Json::from(*n),
+        Field::ULong(n) => Json::from(*n),
+        Field::Float16(n) => real(f64::from(*n)),
+        Field::Float(n) => real(f64::from(*n)),
+        Field::Double(n) => real(*n),
+        // With all its digits.
+        Field::Decimal(_) => Json::String(field.to_string()),
+        Field::Str(s) => Json::String(s.clone()),
+        Field::Bytes(bytes) => match std::str::from_utf8(bytes.data()) {
+            Ok(text) => Json::String(text.into()),
+            Err(_) => Json::Array(bytes.data().iter().map(|b| Json::from(*b)).collect()),
+        },
+        Field::Date(_)
+        | Field::TimeMillis(_)
+        | Field::TimeMicros(_)
+        | Field::TimestampMillis(_)
+        | Field::TimestampMicros(_) => Json::String(field.to_string()),
+        Field::Group(row) => {
+            let cells = row.get_column_iter();
+            Json::Object(
+                cells
+                    .map(|(name, cell)| (name.clone(), json(cell)))
+                    .collect(),
+            )
+        }
+        Field::ListInternal(list) => list.elements().iter().map(json).collect(),
+        Field::MapInternal(map) => {
+            let entries = map.entries().iter();
+            let entries = entries.map(|(key, value)| {
+                let key = json(key);
+                let name = key.as_str().map_or_else(|| key.to_string(), str::to_string);
+                (name, json(value))
+            });
+            Json::Object(entries.collect())
+        }
+    }
+}
+
+fn real(x: f64) -> Json {
+    Number::from_f64(x).map_or(Json::Null, Json::Number)
+}

@@ -1,0 +1,28 @@
+//! Numbered rows without a file.
+
+use rlhf_lang::graph::Data;
+
+use crate::{Row, Sink};
+
+/// Gives the rows to `sink` until it is full; true where there are no others.
+pub(crate) fn read(data: &Data, sink: &mut dyn Sink) -> bool {
+    let (start, stop) = data.path.split_once("..").unwrap_or_default();
+    let end = |text: &str| text.parse::<u64>().unwrap_or(0);
+    for (index, number) in (end(start)..end(stop)).enumerate() {
+        if sink.full() {
+            return false;
+        }
+        let cells = data
+            .columns
+            .iter()
+            .map(|c| (c.source.clone(), number.into()));
+        let row = Row {
+            number: index + 1,
+            line: None,
+            file: None,
+            object: cells.collect(),
+        };
+        sink.take(row, None);
+    }
+    true
+}

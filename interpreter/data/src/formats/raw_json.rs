@@ -1,0 +1,225 @@
+//! JSON as it is written: the texts of a value's parts.
+
+use serde::de::IgnoredAny;
+use serde_json::{Deserializer, Value as Json};
+
+/// Where a text is no JSON.
+#[derive(Debug)]
+pub(crate) struct Broken {
+    /// The byte of the text.
+    pub at: usize,
+    /// What is said of it.
+    pub reason: String,
+    /// The text ends too early.
+    pub ends: bool,
+}
+
+impl Broken {
+    fn new(at: usize, reason: &str) -> Broken {
+        Broken {
+            at,
+            reason: reason.into(),
+            ends: false,
+        }
+    }
+
+    /// An error of the parser about a text that begins at a byte.
+    pub(crate) fn of(error: &serde_json::Error, text: &str, from: usize) -> Broken {
+        let reason = error.to_string();
+        let lines = text
+            .split_inclusive('\n')
+            .take(error.line().saturating_sub(1));
+        let at = lines.map(str::len).sum::<usize>() + error.column().saturating_sub(1);
+        Broken {
+            at: from + at.min(text.len()),
+            reason: reason.split(" at line ").next().unwrap_or(&reason).into(),
+            ends: error.is_eof(),
+        }
+    }
+}
+
+/// The items of a list or the fields of an object, each with its number or name.
+pub(crate) struct Parts<'a> {
+    text: &'a str,
+    at: usize,
+    count: usize,
+    /// What ends it; nothing at the end.
+    close: Option<u8>,
+}
+
+impl<'a> Parts<'a> {
+    /// Of a text that begins with a bracket.
+    pub(crate) fn of(text: &'a str) -> Parts<'a> {
+        let mut parts = Parts {
+            text,
+            at: 0,
+            count: 0,
+            close: None,
+        };
+        parts.close = match parts.peek() {
+            Some(b'[') => Some(b']'),
+            Some(b'{') => Some(b'}'),
+            _ => None,
+        };
+        parts.at += 1;
+        parts
+    }
+
+    /// The byte after the parts that were taken.
+    pub(crate) fn end(&self) -> usize {
+        self.at
+    }
+
+    /// The next byte that is no white space.
+    fn peek(&mut self) -> Option<u8> {
+        let rest = self.text.as_bytes().get(self.at..)?;
+        self.at += rest.iter().position(|b| !b" \t\r\n".contains(b))?;
+        self.text.as_bytes().get(self.at).copied()
+    }
+
+    fn part(&mut self, close: u8) -> Result<Option<(String, &'a str)>, Broken> {
+        match (self.peek(), self.count) {
+            (Some(byte), _) if byte == close => {
+                self.at += 1;
+                return Ok(None);
+            }
+            (_, 0) => {}
+            (Some(b','), _) => {
+                self.at += 1;
+                if self.peek() == Some(close) {
+                    return Err(Broken::new(self.at, "trailing comma"));
+                }
+            }
+            (Some(_), _) if close == b']' => {
+                return Err(Broken::new(self.at, "expected `,` or `]`"));
+            }
+            (Some(_), _) => return Err(Broken::new(self.at, "expected `,` or `}`")),
+            (None, _) => {}
+        }
+        let mut name = self.count.to_string();
+        if close == b'}' {
+            let (at, key) = (self.at, self.value()?);
+            name =
+                serde_json::from_str(key).map_err(|_| Broken::new(at, "key must be a string"))?;
+            if self.peek().is_some_and(|byte| byte != b':') {
+                return Err(Broken::new(self.at, "expected `:`"));
+            }
+            self.at += 1;
+        }
+        self.count += 1;
+        Ok(Some((name, self.value()?)))
+    }
+
+    fn value(&mut self) -> Result<&'a str, Broken> {
+        self.peek();
+        let (value, end) = value(self.text, self.at.min(self.text.len()))?;
+        self.at = end;
+        Ok(value)
+    }
+}
+
+impl<'a> Iterator for Parts<'a> {
+    type Item = Result<(String, &'a str), Broken>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let part = self.part(self.close?).transpose();
+        if !matches!(part, Some(Ok(_))) {
+            self.close = None;
+        }
+        part
+    }
+}
+
+/// The value that begins at a byte of a text or after it, and the byte after the value.
+pub(crate) fn value(text: &str, from: usize) -> Result<(&str, usize), Broken> {
+    let rest = &text[from..];
+    let mut values = Deserializer::from_str(rest).into_iter::<IgnoredAny>();
+    match values.next() {
+        Some(Ok(_)) => {
+            let end = values.byte_offset();
+            Ok((rest[..end].trim(), from + end))
+        }
+        Some(Err(error)) => Err(Broken::of(&error, rest, from)),
+        None => Err(Broken {
+            ends: true,
+            ..Broken::new(text.len(), "EOF while parsing a value")
+        }),
+    }
+}
+
+/// What a text has at a path, as [`crate::path::find`] goes it, with its numbers as texts.
+pub(crate) fn find(text: &str, path: &str) -> Option<Json> {
+    let text = text.trim();
+    if path.is_empty() {
+        return spelled(text);
+    }
+    match text.as_bytes().first()? {
+        b'{' | b'[' => {
+            let parts: Vec<_> = Parts::of(text).collect::<Result<_, _>>().ok()?;
+            // Of two fields with a name the last one counts.
+            let part = |name: &str| parts.iter().rev().find(|(n, _)| n == name).map(|(_, p)| *p);
+            let own = part(path).map(|part| (part, ""));
+            let dots = path.match_indices('.');
+            let inner = dots.filter_map(|(dot, _)| Some((part(&path[..dot])?, &path[dot + 1..])));
+            let mut places = own.into_iter().chain(inner);
+            places.find_map(|(part, rest)| find(part, rest))
+        }
+        b'"' => find(&serde_json::from_str::<String>(text).ok()?, path),
+        _ => None,
+    }
+}
+
+fn spelled(text: &str) -> Option<Json> {
+    match text.as_bytes().first()? {
+        b'-' | b'0'..=b'9' => Some(Json::String(text.into())),
+        b'[' => Parts::of(text).map(|part| spelled(part.ok()?.1)).collect(),
+        _ => serde_json::from_str(text).ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_number_is_as_it_is_written() {
+        let text = r#"{"a.b": 1.50, "a": {"b": 7, "c": ["x", 1e3]}, "t": "{\"n\": 12345678901234567890123}"}"#;
+        for (path, expected) in [
+            ("a.b", "1.50"),
+            ("a.c.1", "1e3"),
+            ("t.n", "12345678901234567890123"),
+        ] {
+            assert_eq!(find(text, path), Some(expected.into()), "{path}");
+        }
+        for path in ["a.c.2", "a.d", "t.m", "a.c.x", "b"] {
+            assert_eq!(find(text, path), None, "{path}");
+        }
+    }
+
+    #[test]
+    fn parts_end_where_the_text_is_no_json() {
+        for (text, count, at, reason) in [
+            ("[1, 2,]", 2, 6, "trailing comma"),
+            ("[1 2]", 1, 3, "expected `,` or `]`"),
+            (r#"{"a": 1, b: 2}"#, 1, 9, "expected value"),
+            (r#"{"a" 1}"#, 0, 5, "expected `:`"),
+            ("{1: 2}", 0, 1, "key must be a string"),
+            (r#"[{"a": }]"#, 0, 7, "expected value"),
+        ] {
+            let mut parts = Parts::of(text);
+            assert_eq!(
+                parts.by_ref().take(count).filter(Result::is_ok).count(),
+                count
+            );
+            let broken = parts.next().expect("an error").expect_err("no part");
+            assert_eq!((broken.at, broken.reason.as_str()), (at, reason), "{text}");
+            assert!(parts.next().is_none());
+        }
+        for text in ["[1, 2", "[1,", r#"{"a""#, r#"{"a":"#, "["] {
+            let broken = Parts::of(text).find_map(Result::err).expect("an error");
+            assert!(broken.ends, "{text}: {}", broken.reason);
+        }
+        let mut whole = Parts::of(" [1, [2]] 3");
+        assert_eq!((whole.by_ref().count(), whole.end()), (2, 9));
+    }
+}

@@ -1,0 +1,128 @@
+//! What a Hugging Face data set says of its own configurations and splits.
+
+use super::yaml::Yaml;
+
+/// The files that say it: the head of the card, and YAML alone, which replaces what the card says.
+pub const CARDS: [&str; 2] = ["README.md", ".huggingface.yaml"];
+
+/// One item of `configs:`.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Configuration {
+    pub name: String,
+    /// It is the one to take where none is named.
+    pub default: bool,
+    /// `data_dir`: the folder that its files are in.
+    pub folder: Option<String>,
+    /// `data_files`: splits, each with the patterns of its files. Without it the names of files say which
+    /// are which.
+    pub splits: Option<Vec<(String, Vec<String>)>>,
+}
+
+/// The configurations in their order; none where nothing is said. `text` gives what is in a file of
+/// [`CARDS`].
+///
+/// The error says what is wrong in which file.
+pub(crate) fn configurations(
+    text: &dyn Fn(&str) -> Option<String>,
+) -> Result<Vec<Configuration>, String> {
+    for name in CARDS.into_iter().rev() {
+        let Some(text) = text(name) else { continue };
+        let yaml = if name.ends_with(".md") {
+            head(&text)
+        } else {
+            Some(text.as_str())
+        };
+        // Whatever else is written there is none of a reader's business, right or wrong.
+        let Some(yaml) = yaml.filter(|yaml| yaml.lines().any(|l| l.starts_with("configs"))) else {
+            continue;
+        };
+        let yaml = Yaml::read(yaml).map_err(|e| format!("{name} is no YAML: {e}"))?;
+        let said = yaml.get("configs").and_then(Yaml::list);
+        if let Some(said) = said.filter(|said| !said.is_empty()) {
+            let read = said.iter().map(|one| configuration(one));
+            let read = read.collect::<Result<_, _>>();
+            let mut all: Vec<Configuration> = read.map_err(|e| format!("{name}: {e}"))?;
+            let described = described(&yaml);
+            if !all.iter().any(|c| c.default) {
+                let described = all
+                    .iter_mut()
+                    .filter(|c| Some(&c.name) == described.as_ref());
+                described.for_each(|c| c.default = true);
+            }
+            return Ok(all);
+        }
+    }
+    Ok(vec![])
+}
+
+/// The YAML between two lines `---` at the beginning.
+fn head(text: &str) -> Option<&str> {
+    let text = text.trim_start_matches('\u{feff}').trim_start();
+    let rest = text.strip_prefix("---")?;
+    let begin = rest.starts_with(['\n', '\r']);
+    let mut end = 0;
+    for line in rest.split_inclusive('\n') {
+        if begin && end > 0 && line.trim_end() == "---" {
+            return Some(&rest[..end]);
+        }
+        end += line.len();
+    }
+    None
+}
+
+/// The configuration that `dataset_info` describes, if it describes a single one.
+fn described(document: &Yaml) -> Option<String> {
+    let info = document.get("dataset_info")?;
+    let only = match info.list() {
+        Some(all) => all.first().filter(|_| all.len() == 1)?,
+        None => info,
+    };
+    only.get("config_name").and_then(text)
+}
+
+fn configuration(yaml: &Yaml) -> Result<Configuration, String> {
+    let name = yaml.get("config_name").and_then(text);
+    let name = name.ok_or("an item of `configs` has no `config_name`")?;
+    let wrong = || {
+        format!(
+            "`data_files` of `{name}` is neither a path, a list of paths, nor a list of `split` and `path`"
+        )
+    };
+    let splits = match yaml.get("data_files") {
+        None => None,
+        Some(files) => Some(splits(files).ok_or_else(wrong)?),
+    };
+    let default = yaml.get("default").and_then(text);
+    Ok(Configuration {
+        default: name == "default"
+            || default.is_some_and(|d| matches!(&*d.to_lowercase(), "true" | "yes" | "on")),
+        folder: yaml.get("data_dir").and_then(text),
+        splits,
+        name,
+    })
+}
+
+/// The three forms of `data_files`.
+fn splits(files: &Yaml) -> Option<Vec<(String, Vec<String>)>> {
+    let split = |item: &Yaml| {
+        let name = item.get("split").and_then(text)?;
+        Some((name, paths(item.get("path")?)?))
+    };
+    match files.list() {
+        Some(items) if items.iter().any(|item| matches!(**item, Yaml::Map(_))) => {
+            items.iter().map(|item| split(item)).collect()
+        }
+        _ => Some(vec![("train".into(), paths(files)?)]),
+    }
+}
+
+fn paths(yaml: &Yaml) -> Option<Vec<String>> {
+    match yaml.list() {
+        Some(paths) => paths.iter().map(|path| text(path)).collect(),
+        None => text(yaml).map(|path| vec![path]),
+    }
+}
+
+fn text(yaml: &Yaml) -> Option<String> {
+    yaml.text().map(String::from)
+}

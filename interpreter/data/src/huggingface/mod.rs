@@ -1,0 +1,8 @@
+//! Hugging Face datasets: cards, configurations and splits, by the rules of `datasets`.
+
+mod card;
+mod configuration;
+pub mod dataset_files;
+mod pattern;
+mod splits;
+mod yaml;

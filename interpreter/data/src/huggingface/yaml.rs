@@ -1,0 +1,121 @@
+//! YAML as a card is written in: every scalar is a text, whatever it looks like.
+
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use saphyr_parser::{Event, Parser};
+
+/// No card has so many lists and maps within each other.
+const DEEPEST: usize = 64;
+
+/// Bytes that all aliases together may stand for.
+const REPEATED: usize = 16 << 20;
+
+/// A value. What an alias stands for is shared.
+#[derive(Debug)]
+pub(crate) enum Yaml {
+    Text(String),
+    List(Vec<Rc<Yaml>>),
+    /// Keys and values in turn.
+    Map(Vec<Rc<Yaml>>),
+}
+
+impl Yaml {
+    /// Reads the first document. The error says what is wrong, and where.
+    pub fn read(text: &str) -> Result<Rc<Yaml>, String> {
+        let mut open: Vec<(usize, Vec<Rc<Yaml>>)> = vec![];
+        let mut anchors: HashMap<usize, Rc<Yaml>> = HashMap::new();
+        let mut room = REPEATED;
+        for event in Parser::new_from_str(text) {
+            let (event, _) = event.map_err(|e| e.to_string())?;
+            let (anchor, value) = match event {
+                Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
+                    open.push((anchor, vec![]));
+                    if open.len() > DEEPEST {
+                        return Err("its lists and maps are nested too deeply".into());
+                    }
+                    continue;
+                }
+                Event::SequenceEnd | Event::MappingEnd => {
+                    let (anchor, inside) = open.pop().unwrap_or_default();
+                    let value = match event {
+                        Event::SequenceEnd => Yaml::List(inside),
+                        _ => Yaml::Map(inside),
+                    };
+                    (anchor, Rc::new(value))
+                }
+                Event::Scalar(text, _, anchor, _) => (anchor, Rc::new(Yaml::Text(text.into()))),
+                Event::Alias(anchor) => match anchors.get(&anchor) {
+                    Some(value) if value.fits(&mut room, open.len()) => (anchor, value.clone()),
+                    Some(_) => return Err("its aliases repeat too much".into()),
+                    None => return Err("an alias refers to a value that contains it".into()),
+                },
+                _ => continue,
+            };
+            // Without a name the number is 0.
+            anchors.insert(anchor, value.clone());
+            match open.last_mut() {
+                Some((_, inside)) => inside.push(value),
+                None => return Ok(value),
+            }
+        }
+        Ok(Rc::new(Yaml::Map(vec![])))
+    }
+
+    /// What a map has for a key; the last, if it is there twice.
+    pub fn get(&self, key: &str) -> Option<&Yaml> {
+        let Yaml::Map(inside) = self else {
+            return None;
+        };
+        let mut pairs = inside.chunks_exact(2).rev();
+        let found = pairs.find(|pair| pair[0].text() == Some(key))?;
+        Some(&*found[1]).filter(|value| !value.is_null())
+    }
+
+    /// The values of a list.
+    pub fn list(&self) -> Option<&[Rc<Yaml>]> {
+        match self {
+            Yaml::List(inside) => Some(inside),
+            _ => None,
+        }
+    }
+
+    /// The text of a scalar.
+    pub fn text(&self) -> Option<&str> {
+        match self {
+            Yaml::Text(text) => Some(text),
+            _ => None,
+        }
+    }
+
+    /// Takes its size, with what aliases stand for, from `room`.
+    fn fits(&self, room: &mut usize, depth: usize) -> bool {
+        *room = room.saturating_sub(size_of::<Yaml>() + self.text().map_or(0, str::len));
+        match self {
+            _ if *room == 0 || depth > DEEPEST => false,
+            Yaml::Text(_) => true,
+            Yaml::List(inside) | Yaml::Map(inside) => {
+                inside.iter().all(|value| value.fits(room, depth + 1))
+            }
+        }
+    }
+
+    fn is_null(&self) -> bool {
+        self.text()
+            .is_some_and(|text| matches!(text, "" | "~" | "null"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn aliases_that_multiply_are_refused() {
+        let doubled = |times: usize| {
+            let lines = (1..=times).map(|i| format!("a{i}: &a{i} [*a{0}, *a{0}]\n", i - 1));
+            Yaml::read(&format!("a0: &a0 x\n{}", lines.collect::<String>())).is_ok()
+        };
+        assert!(doubled(5) && !doubled(40));
+    }
+}

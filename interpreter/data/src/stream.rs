@@ -1,0 +1,117 @@
+//! Rows that are looked at and not kept: however large a data set is, a few batches of it are in memory.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
+
+use rlhf_lang::graph::Data;
+use serde_json::Value as Json;
+
+use crate::missing_columns::Seen;
+use crate::{Extent, Part, Row, Sink, Unreadable, give};
+
+/// So many rows are a batch.
+const ROWS: usize = 2048;
+/// A batch with more bytes of text is given earlier.
+const BYTES: usize = 4 << 20;
+
+/// Gives the rows of all files of a data set, one file after the other, in batches while later ones are read. A row of
+/// several files says which one it is of, and an error which file it is about. True where all rows were given.
+pub fn stream(
+    parts: &[Part],
+    extent: Extent,
+    see: &mut dyn FnMut(&[Row]) -> ControlFlow<()>,
+) -> Result<bool, Box<(Data, Unreadable)>> {
+    let Some(Part { data, .. }) = parts.first() else {
+        return Ok(true);
+    };
+    let (sender, batches) = sync_channel(1);
+    std::thread::scope(|scope| {
+        let reader = scope.spawn(move || {
+            let mut sink = Batches {
+                data,
+                seen: Seen::none(data),
+                rows: vec![],
+                bytes: 0,
+                left: extent.rows(),
+                file: None,
+                sender: Some(sender),
+            };
+            let mut complete = true;
+            for part in parts {
+                sink.file = (parts.len() > 1).then(|| part.data.path.as_str().into());
+                let read = give(&part.data, &part.path, extent, &mut sink);
+                complete &= read.map_err(|u| Box::new((part.data.clone(), *u)))?;
+                if !complete {
+                    break;
+                }
+            }
+            sink.send();
+            Ok(complete && sink.sender.is_some())
+        });
+        for batch in batches {
+            // The reader stops where nobody takes its rows.
+            if see(&batch).is_break() {
+                break;
+            }
+        }
+        match reader.join() {
+            Ok(read) => read,
+            Err(panic) => std::panic::resume_unwind(panic),
+        }
+    })
+}
+
+/// Rows on their way to whoever looks at them.
+struct Batches<'a> {
+    data: &'a Data,
+    seen: Seen,
+    rows: Vec<Row>,
+    bytes: usize,
+    left: usize,
+    file: Option<Arc<str>>,
+    /// None once nobody wants more.
+    sender: Option<SyncSender<Vec<Row>>>,
+}
+
+impl Batches<'_> {
+    fn send(&mut self) {
+        self.bytes = 0;
+        let mut rows = std::mem::take(&mut self.rows);
+        rows.iter_mut()
+            .for_each(|row| self.seen.fill(self.data, row));
+        let wanted = |sender: &SyncSender<Vec<Row>>| rows.is_empty() || sender.send(rows).is_ok();
+        self.sender = self.sender.take().filter(wanted);
+    }
+}
+
+impl Sink for Batches<'_> {
+    fn full(&self) -> bool {
+        self.left == 0 || self.sender.is_none()
+    }
+
+    fn take(&mut self, mut row: Row, line: Option<(u64, &str)>) {
+        self.left -= 1;
+        self.bytes += match line {
+            Some((_, line)) => line.len(),
+            None => row.object.values().map(size).sum(),
+        };
+        row.file = self.file.clone();
+        self.seen.look(self.data, &row);
+        self.rows.push(row);
+        if self.rows.len() == ROWS || self.bytes >= BYTES {
+            self.send();
+        }
+    }
+}
+
+/// About as many bytes as a cell takes.
+pub(crate) fn size(cell: &Json) -> usize {
+    let parts = match cell {
+        Json::String(text) => text.len(),
+        Json::Array(items) => items.iter().map(size).sum(),
+        Json::Object(object) => object.values().map(size).sum(),
+        _ => 0,
+    };
+    parts + size_of::<Json>()
+}

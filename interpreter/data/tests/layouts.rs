@@ -1,0 +1,201 @@
+//! Which files of a Hugging Face data set are which split: those that `datasets` reads.
+
+use std::path::{Path, PathBuf};
+
+use rlhf_data::{Column as Cells, load};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
+use rlhf_lang::source::Span;
+use serde_json::{Value, json};
+
+fn set(split: Option<&str>, config: Option<&str>) -> Data {
+    Data {
+        name: "rows".into(),
+        format: DataFormat::Hf,
+        path: "set".into(),
+        split: split.map(String::from),
+        config: config.map(String::from),
+        columns: vec![Column {
+            name: "t".into(),
+            source: "t".into(),
+            elem: Elem::Text,
+            span: Span::default(),
+        }],
+        span: Span::default(),
+        has_python_reward: false,
+        path_span: Span::default(),
+    }
+}
+
+/// A directory with these files, each with one row that holds its own path.
+fn directory(files: &[&str], card: Option<&str>) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let write = |file: &str, text: String| {
+        let path = dir.path().join("set").join(file);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, text).unwrap();
+    };
+    for file in files {
+        let text = if file.ends_with(".csv") {
+            format!("t\n{file}\n")
+        } else {
+            json!({ "t": file }).to_string() + "\n"
+        };
+        write(file, text);
+    }
+    if let Some(card) = card {
+        write("README.md", card.into());
+    }
+    dir
+}
+
+fn rows(folder: &Path, data: &Data) -> Result<Vec<String>, Box<Diagnostic>> {
+    let table = load(data, folder, folder)?;
+    let all: Vec<usize> = (0..table.rows()).collect();
+    let Cells::Text(texts) = table.take(&[0], &all)?.remove(0) else {
+        panic!("a column of texts");
+    };
+    Ok(texts.into_iter().flatten().map(|t| t.to_string()).collect())
+}
+
+fn refused(files: &[&str], card: Option<&str>, data: Data) -> String {
+    let dir = directory(files, card);
+    let d = rows(dir.path(), &data).unwrap_err();
+    assert_eq!(d.code, "D300");
+    format!("{}; {}", d.message, d.help.unwrap())
+}
+
+/// The layouts and their rows are written by `tests/reference/data_sets.py`, half of them at random.
+#[test]
+fn every_split_has_the_rows_that_datasets_gives() {
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/layouts.json");
+    let cases: Vec<Value> = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+    let texts = |value: &Value| -> Vec<String> { serde_json::from_value(value.clone()).unwrap() };
+    let mut read = 0;
+    for case in cases {
+        let files = texts(&case["files"]);
+        let files: Vec<&str> = files.iter().map(String::as_str).collect();
+        let dir = directory(&files, case["card"].as_str());
+        // A set that `datasets` refuses may be read, or refused as well.
+        for (split, expected) in case["splits"].as_object().into_iter().flatten() {
+            let data = set(Some(split), case["config"].as_str());
+            let rows = rows(dir.path(), &data);
+            assert_eq!(
+                rows.as_ref().ok(),
+                Some(&texts(expected)),
+                "{split} of {case}: {rows:?}"
+            );
+            read += 1;
+        }
+    }
+    assert!(read > 200, "{read}");
+}
+
+#[test]
+fn what_was_asked_for_by_other_words_is_still_found() {
+    let sharded = [
+        "train_sft-00000-of-00001.jsonl",
+        "test_sft-00000-of-00001.jsonl",
+    ];
+    let parts = [
+        "main/train.jsonl",
+        "socratic/train.jsonl",
+        "socratic/test.jsonl",
+    ];
+    for (files, split, config, expected) in [
+        (&sharded[..], Some("train_sft"), None, &sharded[..1]),
+        (
+            &["dev.jsonl", "test.jsonl"],
+            Some("dev"),
+            None,
+            &["dev.jsonl"],
+        ),
+        (&["only_test.jsonl"], None, None, &["only_test.jsonl"]),
+        (&parts, None, Some("socratic"), &parts[1..2]),
+        (&parts, Some("test"), Some("socratic"), &parts[2..]),
+        (&["x.jsonl"], None, Some("default"), &["x.jsonl"]),
+    ] {
+        let dir = directory(files, None);
+        let found = rows(dir.path(), &set(split, config));
+        assert_eq!(found.unwrap(), expected, "{files:?} {split:?} {config:?}");
+    }
+}
+
+#[test]
+fn a_choice_or_a_gap_is_told_with_the_names_there_are() {
+    let plain = |files: &[&str], split, config| refused(files, None, set(split, config));
+    assert_eq!(
+        plain(&["train.jsonl", "test.jsonl"], Some("trian"), None),
+        "`set` has no split `trian`; it has `test`, `train`"
+    );
+    assert!(
+        plain(&["train.jsonl"], Some("train[:10%]"), None).starts_with(
+            "`train[:10%]` is a part of a split or several, and `hf` reads one whole; in Python, "
+        )
+    );
+    assert_eq!(
+        plain(&["dev.jsonl", "test.jsonl"], None, None),
+        "`set` has the splits `test`, `validation`, and none is named; as in `hf(\"set\", split: \"test\")`"
+    );
+    assert_eq!(
+        plain(
+            &["main/train.jsonl", "other/train.jsonl"],
+            None,
+            Some("mian")
+        ),
+        "`set` has no configuration `mian`; it has the folders `main`, `other`"
+    );
+    assert_eq!(
+        plain(&["notes.txt"], None, None),
+        "`set` has no file with rows; files that are read end in .jsonl, .json, .csv, .parquet"
+    );
+    assert!(
+        plain(&["data-00000-of-00001.arrow", "state.json"], None, None)
+            .starts_with("`set` holds Arrow files of `save_to_disk`, which are not read")
+    );
+    let card = "---\nconfigs:\n- config_name: a\n  data_files: a.jsonl\n- config_name: b\n  data_files: b.jsonl\n---\n";
+    let files = ["a.jsonl", "b.jsonl"];
+    assert_eq!(
+        refused(&files, Some(card), set(None, None)),
+        "`set` has the configurations `a`, `b`, and none is named; as in `hf(\"set\", config: \"a\")`"
+    );
+    assert_eq!(
+        refused(&files, Some(card), set(None, Some("c"))),
+        "`set` has no configuration `c`; it has `a`, `b`"
+    );
+    assert!(
+        refused(&files, Some("---\nconfigs: [\n---\n"), set(None, None))
+            .starts_with("`set` cannot be read: README.md is no YAML: ")
+    );
+}
+
+#[test]
+fn a_split_of_which_a_file_is_missing_is_refused() {
+    let two = [
+        "data/train-00000-of-00003.jsonl",
+        "data/train-00002-of-00003.jsonl",
+    ];
+    assert_eq!(
+        refused(&two, None, set(None, None)),
+        "`set` has not all files of the split `train`: `data/train-00001-of-00003.jsonl` is missing; its card or the \
+         names of its other files tell of them: download or copy the set again"
+    );
+    let one = ["x/part-00007-of-00100.jsonl"];
+    assert!(
+        refused(&one, None, set(None, None))
+            .contains("99 files are missing, `x/part-00000-of-00100.jsonl` first")
+    );
+    let card = |path: &str| format!("---\nconfigs:\n- config_name: a\n  data_files: {path}\n---\n");
+    let said = refused(
+        &["a.jsonl"],
+        Some(&card("[a.jsonl, b.jsonl]")),
+        set(None, None),
+    );
+    assert!(said.contains("`b.jsonl` is missing"), "{said}");
+    // A card may name some of the shards, and some count from 1.
+    let dir = directory(&two, Some(&card("data/train-00000-*")));
+    assert_eq!(rows(dir.path(), &set(None, None)).unwrap(), two[..1]);
+    let from_one = ["a-00001-of-00002.jsonl", "a-00002-of-00002.jsonl"];
+    let dir = directory(&from_one, None);
+    assert_eq!(rows(dir.path(), &set(None, None)).unwrap(), from_one);
+}

@@ -1,0 +1,98 @@
+//! Rows that are looked at and not kept.
+
+use std::ops::ControlFlow;
+use std::path::Path;
+
+use rlhf_data::{Extent, Part, Row, parts, read_parts, stream};
+use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
+use rlhf_lang::source::Span;
+
+fn set(format: &str, path: &str) -> Data {
+    Data {
+        name: "d".into(),
+        format: DataFormat::named(format).expect("a format"),
+        path: path.into(),
+        split: None,
+        config: None,
+        columns: vec![Column {
+            name: "i".into(),
+            source: "i".into(),
+            elem: Elem::Int,
+            span: Span::default(),
+        }],
+        span: Span::default(),
+        has_python_reward: false,
+        path_span: Span::default(),
+    }
+}
+
+/// 10,000 rows in each format; the directory `many` has them in two files.
+fn files(folder: &Path) -> Vec<Vec<Part>> {
+    let numbers = 1..=10_000;
+    let lines: Vec<String> = numbers.clone().map(|i| format!("{{\"i\": {i}}}")).collect();
+    let write = |name: &str, text: String| std::fs::write(folder.join(name), text).unwrap();
+    write("d.jsonl", lines.join("\n"));
+    write("d.json", format!("[{}]", lines.join(",")));
+    let table: Vec<String> = numbers.map(|i| i.to_string()).collect();
+    write("d.csv", format!("i\n{}\n", table.join("\n")));
+    std::fs::create_dir(folder.join("many")).unwrap();
+    write("many/train-00000-of-00002.jsonl", lines[..4000].join("\n"));
+    write("many/train-00001-of-00002.jsonl", lines[4000..].join("\n"));
+    let sets = ["jsonl", "json", "csv"].map(|format| set(format, &format!("d.{format}")));
+    let sets = sets
+        .iter()
+        .chain([&set("hf", "many")])
+        .cloned()
+        .collect::<Vec<_>>();
+    sets.iter()
+        .map(|data| parts(data, folder).unwrap())
+        .collect()
+}
+
+#[test]
+fn rows_come_in_batches_as_they_are_read_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    for parts in files(dir.path()) {
+        for extent in [Extent::Head, Extent::First(3000), Extent::All] {
+            let whole = read_parts(&parts, extent).unwrap();
+            let (mut rows, mut batches): (Vec<Row>, usize) = (vec![], 0);
+            let complete = stream(&parts, extent, &mut |batch| {
+                rows.extend_from_slice(batch);
+                batches += 1;
+                ControlFlow::Continue(())
+            });
+            assert_eq!(complete.unwrap(), whole.complete);
+            assert_eq!(rows, whole.rows);
+            assert_eq!(batches > 1, extent != Extent::Head);
+        }
+    }
+}
+
+#[test]
+fn reading_ends_where_nobody_wants_more() {
+    let dir = tempfile::tempdir().unwrap();
+    for parts in files(dir.path()) {
+        let mut seen = 0;
+        let complete = stream(&parts, Extent::All, &mut |batch| {
+            seen += batch.len();
+            ControlFlow::Break(())
+        });
+        assert!(!complete.unwrap());
+        assert!(seen < 10_000);
+    }
+}
+
+#[test]
+fn a_row_that_cannot_be_read_is_told_whatever_came_before_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let lines = "{\"i\": 1}\n".repeat(5000) + "{\"i\": \n";
+    std::fs::write(dir.path().join("d.jsonl"), lines).unwrap();
+    let parts = parts(&set("jsonl", "d.jsonl"), dir.path()).unwrap();
+    let read = stream(&parts, Extent::All, &mut |_| ControlFlow::Continue(()));
+    let (_, unreadable) = *read.unwrap_err();
+    let message = unreadable.told().message;
+    assert!(
+        message.starts_with("line 5001 of `d.jsonl` is not a JSON object"),
+        "{message}"
+    );
+}

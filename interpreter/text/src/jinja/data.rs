@@ -1,0 +1,84 @@
+//! What a template is given: lists and objects that are written as Python writes them.
+
+use std::fmt::{self, Formatter};
+use std::sync::Arc;
+
+use indexmap::IndexMap;
+use minijinja::value::{Enumerator, Object, ObjectRepr, Value};
+use serde::Serialize;
+use serde_json::Value as Json;
+
+use super::python;
+
+/// What JSON can hold, for a template.
+pub(crate) fn data(value: &(impl Serialize + ?Sized)) -> Value {
+    match serde_json::to_value(value) {
+        Ok(json) => of_json(json),
+        // As minijinja says what went wrong, where the template reads it.
+        Err(_) => Value::from_serialize(value),
+    }
+}
+
+fn of_json(json: Json) -> Value {
+    if let Some(digits) = crate::big_integers::digits(&json) {
+        return digits
+            .parse::<i128>()
+            .map_or_else(|_| digits.into(), Value::from);
+    }
+    match json {
+        Json::Array(items) => Value::from_object(List(items.into_iter().map(of_json).collect())),
+        Json::Object(entries) => {
+            let entries = entries
+                .into_iter()
+                .map(|(key, value)| (key, of_json(value)));
+            Value::from_object(Entries(entries.collect()))
+        }
+        plain => Value::from_serialize(plain),
+    }
+}
+
+#[derive(Debug)]
+struct List(Vec<Value>);
+
+impl Object for List {
+    fn repr(self: &Arc<Self>) -> ObjectRepr {
+        ObjectRepr::Seq
+    }
+
+    fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
+        self.0.get(key.as_usize()?).cloned()
+    }
+
+    fn enumerate(self: &Arc<Self>) -> Enumerator {
+        Enumerator::Seq(self.0.len())
+    }
+
+    fn render(self: &Arc<Self>, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(&python::list(self.0.iter().cloned()))
+    }
+}
+
+#[derive(Debug)]
+struct Entries(IndexMap<String, Value>);
+
+impl Object for Entries {
+    fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
+        self.get_value_by_str(key.as_str()?)
+    }
+
+    fn get_value_by_str(self: &Arc<Self>, key: &str) -> Option<Value> {
+        self.0.get(key).cloned()
+    }
+
+    fn enumerate(self: &Arc<Self>) -> Enumerator {
+        let keys: Vec<Value> = self.0.keys().map(|key| Value::from(&**key)).collect();
+        Enumerator::Values(keys)
+    }
+
+    fn render(self: &Arc<Self>, f: &mut Formatter<'_>) -> fmt::Result {
+        let entries = self.0.iter();
+        f.write_str(&python::dict(
+            entries.map(|(key, value)| (Value::from(&**key), value.clone())),
+        ))
+    }
+}

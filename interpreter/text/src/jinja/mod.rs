@@ -1,0 +1,61 @@
+//! Jinja as `transformers` runs it: minijinja, with what differs from jinja2 in Python put right.
+//!
+//! `tests/reference/jinja.py` runs the same expressions in jinja2.
+
+mod clock;
+mod conditions;
+mod data;
+mod filters;
+mod limits;
+mod methods;
+mod python;
+
+use std::sync::LazyLock;
+
+use minijinja::value::Value;
+use minijinja::{AutoEscape, Environment, Error, ErrorKind, Output, State};
+use regex::{Captures, Regex};
+
+pub(crate) use data::data;
+pub(crate) use limits::render;
+
+type Made<T> = std::result::Result<T, Error>;
+
+/// An environment with the settings, functions and filters that chat templates are written for.
+pub(crate) fn environment() -> Environment<'static> {
+    let mut environment = Environment::new();
+    environment.set_trim_blocks(true);
+    environment.set_lstrip_blocks(true);
+    environment.set_auto_escape_callback(|_| AutoEscape::None);
+    environment.set_formatter(|out: &mut Output, _: &State, value: &Value| {
+        limits::count(value)?;
+        out.write_str(&python::text(value)).map_err(Error::from)
+    });
+    environment.set_unknown_method_callback(methods::call);
+    minijinja_contrib::add_to_environment(&mut environment);
+    limits::add(&mut environment);
+    conditions::add(&mut environment);
+    filters::add(&mut environment);
+    environment.add_function("raise_exception", |message: String| -> Made<Value> {
+        Err(refused(message))
+    });
+    environment.add_function("strftime_now", |format: String| clock::now(&format));
+    environment
+}
+
+/// A template's text as [`environment`] takes it: `x[::-1]` becomes a method, since minijinja panics where `x` is
+/// empty.
+pub(crate) fn rewritten(source: &str) -> String {
+    // The patterns are constants that compile.
+    static TAG: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"(?s)\{[{%].*?[%}]\}").expect("a valid pattern"));
+    static BACKWARDS: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"\[\s*::\s*-\s*1\s*\]").expect("a valid pattern"));
+    let method = format!(".{}()", methods::REVERSED);
+    let rewrite = |tag: &Captures| BACKWARDS.replace_all(&tag[0], &method).into_owned();
+    limits::with_counting(&TAG.replace_all(source, rewrite))
+}
+
+fn refused(message: impl Into<std::borrow::Cow<'static, str>>) -> Error {
+    Error::new(ErrorKind::InvalidOperation, message)
+}

@@ -1,0 +1,23 @@
+//! Text without libtorch, shared by `rlhf check` and the ranks: tokenizers, chat templates, tool calls, conversations, numbers.
+
+pub mod as_text;
+pub mod big_integers;
+mod conversation;
+mod jinja;
+pub mod numbers;
+pub mod prefix;
+pub mod python_literal;
+mod tokens;
+pub mod tool_calls;
+
+use rlhf_lang::diag::{Diagnostic, Level};
+
+pub use conversation::{Conversation, Message};
+pub use tokens::{Answer, DENSEST, Ending, Padding, Said, Tokens, Turn};
+
+/// A warning without a label.
+fn remark(code: &str, message: impl Into<String>, help: &str) -> Diagnostic {
+    let mut remark = Diagnostic::bare(code, message).help(help);
+    remark.level = Level::Warning;
+    remark
+}

@@ -1,0 +1,75 @@
+//! Texts of many megabytes. Tokenising takes 150 bytes of memory per byte, so such a text is first counted in chunks.
+
+use rlhf_base::Result;
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::display::number;
+
+use super::Tokens;
+use crate::Message;
+
+/// Bytes of a chunk; shorter texts are tokenised without counting.
+const CHUNK: usize = 1 << 18;
+/// Shorter conversations are rendered without counting.
+const MESSAGES: usize = 128;
+/// The context length that is assumed until a model's is known.
+pub(super) const POSITIONS: usize = 1 << 20;
+/// Bytes per token beyond which a text is taken not to fit.
+pub const DENSEST: usize = 32;
+
+impl Tokens {
+    /// This tokenizer for a model with a context length.
+    pub fn within(self, positions: usize) -> Tokens {
+        Tokens { positions, ..self }
+    }
+
+    /// The beginning of a text that is surely longer than the context; all of a text that may fit.
+    pub(super) fn readable<'t>(&self, text: &'t str) -> &'t str {
+        let (mut read, mut count) = (0, 0);
+        while text.len() - read > CHUNK {
+            let end = (read..=read + CHUNK)
+                .rfind(|end| text.is_char_boundary(*end))
+                .unwrap_or(text.len());
+            let chunk = self.tokenizer.encode_fast(&text[read..end], false);
+            // A chunk's border may add a few tokens.
+            count += chunk.map_or(0, |ids| ids.len().saturating_sub(16));
+            read = end;
+            if count > self.positions || read > DENSEST * self.positions {
+                return &text[..read];
+            }
+        }
+        text
+    }
+
+    /// The first messages, as many as are surely longer than the context; all that may fit. Each answer renders all before it.
+    pub(super) fn readable_messages<'m>(&self, messages: &'m [Message]) -> &'m [Message] {
+        let mut count = 0;
+        let overflows = |message: &Message| {
+            // A template may leave out a thought.
+            let text = message.text();
+            let said = text.rsplit("</think>").next().unwrap_or_default();
+            count += 1 + self
+                .tokenizer
+                .encode_fast(self.readable(said), false)
+                .map_or(0, |ids| ids.len());
+            count > 2 * self.positions
+        };
+        let last = (messages.len() > MESSAGES)
+            .then(|| messages.iter().position(overflows))
+            .flatten();
+        last.map_or(messages, |last| &messages[..=last])
+    }
+
+    /// M119 for a text that is surely longer than the context.
+    pub(super) fn check_length(&self, text: &str) -> Result<()> {
+        if self.readable(text).len() == text.len() {
+            return Ok(());
+        }
+        let size = number::bytes(text.len() as u64);
+        let message = format!(
+            "a prompt of {size} exceeds the model's {} positions",
+            self.positions
+        );
+        let help = "the prompt alone is too long: leave it out or shorten it";
+        Err(Box::new(Diagnostic::bare("M119", message).help(help)))
+    }
+}

@@ -1,0 +1,254 @@
+//! A model's tokenizer and chat template.
+
+mod answer;
+pub(crate) mod ending;
+mod left_out;
+mod length;
+mod padding;
+mod reply;
+mod shown;
+mod stored;
+mod template;
+mod turns;
+
+use std::collections::HashSet;
+use std::path::Path;
+
+use rlhf_base::{Result, failure};
+use rlhf_lang::diag::Diagnostic;
+use serde_json::{Map, Value as Json};
+use tokenizers::Tokenizer;
+
+use crate::Conversation;
+use answer::Edges;
+use ending::Answering;
+use stored::Stored;
+use template::{Rendered, Template};
+
+pub use answer::{Answer, Said};
+pub use ending::Ending;
+pub use length::DENSEST;
+pub use padding::Padding;
+
+/// A checkpoint's tokenizer with its chat template.
+#[derive(Debug)]
+pub struct Tokens {
+    tokenizer: Tokenizer,
+    pub(crate) eos: Vec<u32>,
+    /// Those of them that the checkpoint names.
+    listed: Vec<u32>,
+    bos: Option<u32>,
+    pad: Option<u32>,
+    template: Option<Template>,
+    edges: Edges,
+    end_of_text: Option<Ending>,
+    answering: Answering,
+    left_out: left_out::Known,
+    /// The context length of the model.
+    positions: usize,
+}
+
+/// How a rendered conversation ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Turn {
+    /// With the generation prompt: the assistant is about to speak.
+    Open,
+    /// After the last message.
+    Closed,
+}
+
+impl Tokens {
+    /// Reads the tokenizer, the chat template and the EOS ids of a checkpoint's folder.
+    pub fn load(dir: &Path) -> Result<Tokens> {
+        let Stored {
+            tokenizer,
+            special,
+            config,
+        } = stored::read(dir)?;
+        let listed = eos_ids(dir)?;
+        let template = match template::source(dir, &config)? {
+            None => None,
+            Some(source) => Some(Template::new(source, &special)?),
+        };
+        let named = |key: &str| tokenizer.token_to_id(special.get(key)?.as_str()?);
+        let own = named("eos_token");
+        let end = own.or(listed.first().copied()).and_then(|id| {
+            let text = tokenizer.id_to_token(id)?;
+            Some(Ending { text, id })
+        });
+        let mut tokens = Tokens {
+            bos: named("bos_token"),
+            pad: named("pad_token"),
+            edges: Edges::of(&tokenizer),
+            tokenizer,
+            eos: vec![],
+            template,
+            end_of_text: end,
+            answering: Answering::default(),
+            left_out: left_out::Known::default(),
+            listed,
+            positions: length::POSITIONS,
+        };
+        let stops = [&tokens.listed[..], own.as_slice()].concat();
+        tokens.answering = Answering::of(&tokens, &stops);
+        let turn = tokens.answering.end.as_ref().map(|end| end.id);
+        let mut seen = HashSet::new();
+        tokens.eos = stops
+            .into_iter()
+            .chain(turn)
+            .filter(|id| seen.insert(*id))
+            .collect();
+        Ok(tokens)
+    }
+
+    /// A tokenizer.json for a copy of a checkpoint's folder, where transformers 4 and 5 would read the one that is
+    /// there in two ways. It goes with the class `PreTrainedTokenizerFast` and these special tokens.
+    pub fn common(dir: &Path) -> Result<Option<(String, Map<String, Json>)>> {
+        stored::common(dir)
+    }
+
+    /// Token ids of a text. `special` adds what the tokenizer puts around a text, such as BOS.
+    ///
+    /// M119 for a text of megabytes that cannot fit into the context.
+    pub fn encode(&self, text: &str, special: bool) -> Result<Vec<u32>> {
+        rlhf_base::progress::advance();
+        self.check_length(text)?;
+        let encoding = self
+            .tokenizer
+            .encode_fast(text, special)
+            .map_err(|e| failure(format!("the tokenizer failed: {e}")))?;
+        Ok(encoding.get_ids().to_vec())
+    }
+
+    /// The text of token ids, without special tokens.
+    pub fn decode(&self, ids: &[u32]) -> String {
+        self.tokenizer.decode(ids, true).unwrap_or_else(|_| {
+            // A decoder that refuses the sequence: the tokens as they are.
+            ids.iter()
+                .filter_map(|id| self.tokenizer.id_to_token(*id))
+                .collect()
+        })
+    }
+
+    /// The id of `bos_token`.
+    pub fn bos(&self) -> Option<u32> {
+        self.bos
+    }
+
+    /// The id of `pad_token`.
+    pub fn pad(&self) -> Option<u32> {
+        self.pad
+    }
+
+    /// The text of an id, special tokens included.
+    pub fn text_of(&self, id: u32) -> Option<String> {
+        self.tokenizer.id_to_token(id)
+    }
+
+    /// The texts of the special tokens, longest first.
+    pub fn special(&self) -> Vec<String> {
+        let tokens = self.tokenizer.get_added_tokens_decoder();
+        let special = tokens.into_values().filter(|t| t.special);
+        let mut texts: Vec<String> = special.map(|t| t.content).collect();
+        texts.sort_by(|a, b| b.len().cmp(&a.len()).then(a.cmp(b)));
+        texts
+    }
+
+    /// A conversation through the template, with the generation prompt. The template writes every
+    /// special token itself, so none is added.
+    pub fn chat(&self, chat: &Conversation) -> Result<Vec<u32>> {
+        match chat.sampled() {
+            Some((ids, [])) => Ok(ids.to_vec()),
+            Some((ids, more)) => Ok([ids, &self.reply(chat, ids, more)?].concat()),
+            None => self.encode(&self.render(chat, Turn::Open)?, false),
+        }
+    }
+
+    /// A conversation as text. [`Tokens::chat`] tokenises the open one.
+    ///
+    /// D310 without a template.
+    pub fn render(&self, chat: &Conversation, turn: Turn) -> Result<String> {
+        Ok(self.marked(chat, turn)?.text)
+    }
+
+    fn marked(&self, chat: &Conversation, turn: Turn) -> Result<Rendered> {
+        match &self.template {
+            Some(template) => template.render(chat, turn),
+            None => Err(Box::new(
+                Diagnostic::bare(
+                    "D310",
+                    "`chat(…)` needs a chat template and this checkpoint has none",
+                )
+                .help(
+                    "use an instruction-tuned checkpoint, put a chat_template.jinja beside its \
+                     weights, or pass the text itself as the prompt",
+                ),
+            )),
+        }
+    }
+
+    /// The template's text.
+    pub fn template(&self) -> Option<&str> {
+        self.template.as_ref().map(Template::text)
+    }
+
+    /// Whether [`Tokens::chat`] can work.
+    pub fn has_template(&self) -> bool {
+        self.template.is_some()
+    }
+
+    /// Whether every token of `writer` has the same id here. This tokenizer may have more.
+    pub fn reads_tokens_of(&self, writer: &Tokens) -> bool {
+        let own = self.tokenizer.get_vocab(true);
+        let theirs = writer.tokenizer.get_vocab(true);
+        theirs.iter().all(|(token, id)| own.get(token) == Some(id))
+    }
+
+    /// The largest id; ids may leave some out.
+    pub fn last_id(&self) -> Option<u32> {
+        let own = (self.tokenizer.get_vocab_size(false) as u32).checked_sub(1);
+        let added = self.tokenizer.get_added_tokens_decoder();
+        own.max(added.into_keys().max())
+    }
+
+    /// The number of token ids.
+    pub fn vocab(&self) -> usize {
+        self.tokenizer.get_vocab_size(true)
+    }
+}
+
+/// A JSON object in a file; empty where there is no file.
+fn object(path: &Path) -> Result<Map<String, Json>> {
+    if !path.is_file() {
+        return Ok(Map::new());
+    }
+    let text = std::fs::read_to_string(path)
+        .map_err(|e| failure(format!("`{}` cannot be read: {e}", path.display())))?;
+    serde_json::from_str(&text)
+        .map_err(|e| failure(format!("`{}` is not a JSON object: {e}", path.display())))
+}
+
+/// The end tokens that a checkpoint names.
+fn eos_ids(dir: &Path) -> Result<Vec<u32>> {
+    let named = |file: &str| -> Result<Vec<u32>> {
+        let config = object(&dir.join(file))?;
+        let own = config.get("eos_token_id").filter(|ids| !ids.is_null());
+        Ok(
+            match own.or_else(|| config.get("text_config")?.get("eos_token_id")) {
+                Some(Json::Array(ids)) => ids.iter().filter_map(id).collect(),
+                Some(one) => id(one).into_iter().collect(),
+                None => vec![],
+            },
+        )
+    };
+    let ids = named("generation_config.json")?;
+    if ids.is_empty() {
+        named("config.json")
+    } else {
+        Ok(ids)
+    }
+}
+
+fn id(json: &Json) -> Option<u32> {
+    json.as_u64().and_then(|id| u32::try_from(id).ok())
+}

@@ -1,0 +1,392 @@
+//! A tokenizer's files, read as `AutoTokenizer` reads them.
+//!
+//! Where transformers 4 and 5 differ, a checkpoint is read as the one that wrote its `config.json`, else as 5.
+
+use std::path::Path;
+
+use rlhf_base::{Result, failure};
+use serde_json::{Map, Value as Json, json};
+use tokenizers::pre_tokenizers::PreTokenizerWrapper;
+use tokenizers::pre_tokenizers::metaspace::{Metaspace, PrependScheme};
+use tokenizers::processors::template::TemplateProcessing;
+use tokenizers::{AddedToken, NormalizerWrapper, Tokenizer};
+
+use super::object;
+
+/// A checkpoint's tokenizer, and what its configuration calls the special tokens.
+pub(super) struct Stored {
+    pub tokenizer: Tokenizer,
+    /// `bos_token`, `eos_token` and so on, as the template sees them.
+    pub special: Map<String, Json>,
+    /// `tokenizer_config.json`
+    pub config: Map<String, Json>,
+}
+
+/// What tokens are named after; others belong to a model.
+const NAMES: [&str; 7] = [
+    "bos_token",
+    "eos_token",
+    "unk_token",
+    "sep_token",
+    "pad_token",
+    "cls_token",
+    "mask_token",
+];
+
+pub(super) fn read(dir: &Path) -> Result<Stored> {
+    let config = object(&dir.join("tokenizer_config.json"))?;
+    let model = object(&dir.join("config.json"))?;
+    let mut tokenizer = file(dir)?;
+    let class = Class::of(&config, &model, wrote_four(&model));
+    let special = class.read(dir, &mut tokenizer, &config)?;
+    add_tokens(dir, &mut tokenizer, &config, &special)?;
+    Ok(Stored {
+        tokenizer,
+        special,
+        config,
+    })
+}
+
+/// A tokenizer.json that transformers 4 and 5 both read as this checkpoint is read here, if they take the class for
+/// `PreTrainedTokenizerFast`, which has no special tokens of its own: they come along. None where both agree on the
+/// files as they are.
+pub(super) fn common(dir: &Path) -> Result<Option<(String, Map<String, Json>)>> {
+    let config = object(&dir.join("tokenizer_config.json"))?;
+    let model = object(&dir.join("config.json"))?;
+    let classes = [true, false].map(|four| Class::of(&config, &model, four));
+    if classes.iter().all(|class| class.takes_the_file()) {
+        return Ok(None);
+    }
+    let parts = classes.map(|class| -> Result<Json> {
+        let mut tokenizer = file(dir)?;
+        class.read(dir, &mut tokenizer, &config)?;
+        let around = tokenizer.get_post_processor();
+        Ok(json!([
+            tokenizer.get_normalizer(),
+            tokenizer.get_pre_tokenizer(),
+            around
+        ]))
+    });
+    let [four, five] = parts;
+    if four? == five? {
+        return Ok(None);
+    }
+    let stored = read(dir)?;
+    let text = stored.tokenizer.to_string(true);
+    Ok(Some((
+        text.map_err(|e| failure(e.to_string()))?,
+        stored.special,
+    )))
+}
+
+/// Whether transformers 4 wrote a checkpoint, by its `config.json`.
+fn wrote_four(model: &Map<String, Json>) -> bool {
+    let version = model.get("transformers_version").and_then(Json::as_str);
+    version.is_some_and(|version| version.starts_with("4."))
+}
+
+fn file(dir: &Path) -> Result<Tokenizer> {
+    let path = dir.join("tokenizer.json");
+    if !path.is_file() {
+        let message = format!("`{}` has no tokenizer.json", dir.display());
+        return Err(Box::new(failure(message).help(
+            "save the tokenizer in its fast form beside the weights, as \
+             `AutoTokenizer.from_pretrained(…).save_pretrained(…)` does",
+        )));
+    }
+    let mut tokenizer = Tokenizer::from_file(&path)
+        .map_err(|e| failure(format!("`{}` cannot be read: {e}", path.display())))?;
+    // A prompt is never cut or padded, whatever the file says.
+    tokenizer.with_padding(None);
+    tokenizer
+        .with_truncation(None)
+        .map_err(|e| failure(e.to_string()))?;
+    Ok(tokenizer)
+}
+
+/// The class that transformers makes of the files.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Class {
+    kind: TokenizerClass,
+    /// Whether it is that of transformers 4.
+    four: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum TokenizerClass {
+    Gemma,
+    Gpt2,
+    GptNeoX,
+    Llama,
+    Qwen2,
+    /// All is in tokenizer.json.
+    Plain,
+}
+
+impl Class {
+    fn of(config: &Map<String, Json>, model: &Map<String, Json>, four: bool) -> Class {
+        let text =
+            |json: Option<&Json>| json.and_then(Json::as_str).unwrap_or_default().to_string();
+        let family = text(model.get("model_type"));
+        let named = config
+            .get("tokenizer_class")
+            .filter(|class| !class.is_null());
+        let named = text(named.or(model.get("tokenizer_class")));
+        let kind = match (named.trim_end_matches("Fast"), &*family) {
+            // transformers 5 takes no class of these families at its word.
+            ("LlamaTokenizer", "mistral" | "mistral3" | "ministral3" | "mixtral" | "phi3")
+                if !four =>
+            {
+                TokenizerClass::Plain
+            }
+            ("LlamaTokenizer", "qwen2") if !four => TokenizerClass::Qwen2,
+            ("LlamaTokenizer" | "CodeLlamaTokenizer", _) => TokenizerClass::Llama,
+            ("GemmaTokenizer", _) | ("", "gemma" | "gemma2" | "gemma3" | "gemma3_text") => {
+                TokenizerClass::Gemma
+            }
+            ("GPT2Tokenizer", _) | ("", "gpt2") => TokenizerClass::Gpt2,
+            ("GPTNeoXTokenizer", _) | ("", "gpt_neox") => TokenizerClass::GptNeoX,
+            ("Qwen2Tokenizer" | "Qwen3_5Tokenizer", _)
+            | ("", "qwen3_5" | "qwen3_5_text" | "qwen3_5_moe" | "qwen3_5_moe_text")
+            | ("", "qwen2" | "qwen3" | "qwen3_moe" | "qwen2_5_vl" | "qwen3_vl") => {
+                TokenizerClass::Qwen2
+            }
+            ("", "llama" | "mistral" | "mixtral" | "phi3") if four => TokenizerClass::Llama,
+            _ => TokenizerClass::Plain,
+        };
+        Class { kind, four }
+    }
+
+    /// Whether nothing is changed of a tokenizer.json.
+    fn takes_the_file(self) -> bool {
+        !matches!(
+            self.kind,
+            TokenizerClass::Gemma | TokenizerClass::GptNeoX | TokenizerClass::Llama
+        )
+    }
+
+    /// Makes what tokenizer.json holds the tokenizer of this class, and gives the special tokens.
+    fn read(
+        self,
+        dir: &Path,
+        tokenizer: &mut Tokenizer,
+        config: &Map<String, Json>,
+    ) -> Result<Map<String, Json>> {
+        let special = special_tokens(dir, config, self, tokenizer)?;
+        self.adapt(tokenizer, config, &special)?;
+        Ok(special)
+    }
+
+    /// The special tokens of a configuration that names none.
+    fn special(self) -> &'static [(&'static str, &'static str)] {
+        match self.kind {
+            TokenizerClass::Gemma => &[
+                ("bos_token", "<bos>"),
+                ("eos_token", "<eos>"),
+                ("unk_token", "<unk>"),
+                ("pad_token", "<pad>"),
+            ],
+            TokenizerClass::Gpt2 | TokenizerClass::GptNeoX => &[
+                ("bos_token", "<|endoftext|>"),
+                ("eos_token", "<|endoftext|>"),
+                ("unk_token", "<|endoftext|>"),
+                ("pad_token", "<|padding|>"),
+            ],
+            TokenizerClass::Llama => &[
+                ("bos_token", "<s>"),
+                ("eos_token", "</s>"),
+                ("unk_token", "<unk>"),
+            ],
+            TokenizerClass::Qwen2 => &[
+                ("eos_token", "<|endoftext|>"),
+                ("unk_token", "<|endoftext|>"),
+                ("pad_token", "<|endoftext|>"),
+            ],
+            TokenizerClass::Plain => &[],
+        }
+    }
+
+    /// What the class changes of a tokenizer.json.
+    fn adapt(
+        self,
+        tokenizer: &mut Tokenizer,
+        config: &Map<String, Json>,
+        special: &Map<String, Json>,
+    ) -> Result<()> {
+        let flag = |key: &str| config.get(key).and_then(Json::as_bool);
+        match (self.kind, self.four) {
+            // transformers 4 writes around a text what the configuration says, and 5 what the file says.
+            (TokenizerClass::Llama | TokenizerClass::Gemma, true) => {
+                let begins = flag("add_bos_token").unwrap_or(true);
+                let ends = flag("add_eos_token").unwrap_or(false);
+                surround(tokenizer, special, begins, ends)
+            }
+            (TokenizerClass::GptNeoX, four) => {
+                let [begins, ends] =
+                    ["add_bos_token", "add_eos_token"].map(|key| flag(key) == Some(true));
+                surround(tokenizer, special, four && begins, four && ends)
+            }
+            // transformers 5 puts a space before the text, and with `legacy` behind each special token too.
+            (TokenizerClass::Llama, false) if !by_bytes(tokenizer) => {
+                let scheme = match (flag("add_prefix_space"), flag("legacy")) {
+                    (Some(false), _) => PrependScheme::Never,
+                    (_, Some(true)) => PrependScheme::Always,
+                    _ => PrependScheme::First,
+                };
+                tokenizer.with_normalizer(None::<NormalizerWrapper>);
+                tokenizer.with_pre_tokenizer(Some(Metaspace::new('▁', scheme, false)));
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Whether a tokenizer splits bytes, as those of Llama 3 do.
+fn by_bytes(tokenizer: &Tokenizer) -> bool {
+    let bytes = |part: &PreTokenizerWrapper| matches!(part, PreTokenizerWrapper::ByteLevel(_));
+    tokenizer
+        .get_pre_tokenizer()
+        .is_some_and(|part| match part {
+            PreTokenizerWrapper::Sequence(parts) => parts.as_ref().iter().any(bytes),
+            one => bytes(one),
+        })
+}
+
+/// Writes the first and the last token of a text, or neither.
+fn surround(
+    tokenizer: &mut Tokenizer,
+    special: &Map<String, Json>,
+    begins: bool,
+    ends: bool,
+) -> Result<()> {
+    let token = |key: &str| {
+        let text = special.get(key)?.as_str()?;
+        Some((text.to_string(), tokenizer.token_to_id(text)?))
+    };
+    let first = begins.then(|| token("bos_token")).flatten();
+    let last = ends.then(|| token("eos_token")).flatten();
+    if (begins && first.is_none()) || (ends && last.is_none()) {
+        return Ok(());
+    }
+    let mut form = vec!["$A:0".to_string()];
+    form.splice(0..0, first.iter().map(|(text, _)| format!("{text}:0")));
+    form.extend(last.iter().map(|(text, _)| format!("{text}:0")));
+    let made = TemplateProcessing::builder()
+        .try_single(form.join(" "))
+        .map(|form| {
+            form.special_tokens(first.into_iter().chain(last).collect::<Vec<_>>())
+                .build()
+        });
+    match made {
+        Ok(Ok(around)) => tokenizer.with_post_processor(Some(around)),
+        Ok(Err(e)) => return Err(failure(e.to_string())),
+        Err(e) => return Err(failure(e)),
+    };
+    Ok(())
+}
+
+/// The text of a token that a configuration holds as such or with how it is matched.
+fn content(token: &Json) -> Option<&str> {
+    token.get("content").unwrap_or(token).as_str()
+}
+
+fn special_tokens(
+    dir: &Path,
+    config: &Map<String, Json>,
+    class: Class,
+    tokenizer: &Tokenizer,
+) -> Result<Map<String, Json>> {
+    let mut tokens = Map::new();
+    for (name, text) in class.special() {
+        if tokenizer.token_to_id(text).is_some() {
+            tokens.insert((*name).into(), (*text).into());
+        }
+    }
+    // This file comes last where it is read at all.
+    let separate = if config.contains_key("added_tokens_decoder") {
+        Map::new()
+    } else {
+        object(&dir.join("special_tokens_map.json"))?
+    };
+    for source in [config, &separate] {
+        let of_model = ["extra_special_tokens", "model_specific_special_tokens"];
+        let of_model = of_model
+            .iter()
+            .filter_map(|key| source.get(*key)?.as_object());
+        let named = source.iter().filter(|(key, _)| key.ends_with("_token"));
+        for (key, token) in named.chain(of_model.flatten()) {
+            match content(token) {
+                Some(text) => tokens.insert(key.clone(), text.into()),
+                None if token.is_null() => tokens.remove(key),
+                None => None,
+            };
+        }
+    }
+    Ok(tokens)
+}
+
+/// Adds the tokens that the other files name and tokenizer.json does not have, or not as special ones.
+fn add_tokens(
+    dir: &Path,
+    tokenizer: &mut Tokenizer,
+    config: &Map<String, Json>,
+    special: &Map<String, Json>,
+) -> Result<()> {
+    let mut added: Vec<AddedToken> =
+        match config.get("added_tokens_decoder").and_then(Json::as_object) {
+            Some(by_id) => {
+                let mut by_id: Vec<_> = by_id.iter().collect();
+                by_id.sort_by_key(|(id, _)| id.parse::<u32>().unwrap_or(u32::MAX));
+                by_id
+                    .into_iter()
+                    .filter_map(|(_, token)| read_token(token))
+                    .collect()
+            }
+            None => {
+                let mut by_text: Vec<_> = object(&dir.join("added_tokens.json"))?
+                    .into_iter()
+                    .collect();
+                by_text.sort_by_key(|(_, id)| id.as_u64());
+                let known = tokenizer.get_added_vocabulary().get_vocab();
+                let new = by_text
+                    .into_iter()
+                    .filter(|(text, _)| !known.contains_key(text));
+                new.map(|(text, _)| AddedToken::from(text, false)).collect()
+            }
+        };
+    let named = NAMES.iter().filter_map(|name| special.get(*name)?.as_str());
+    let lists = ["extra_special_tokens", "additional_special_tokens"];
+    let listed = lists.iter().filter_map(|key| config.get(*key)?.as_array());
+    let others = special
+        .iter()
+        .filter(|(name, _)| !NAMES.contains(&&***name));
+    let others = others.filter_map(|(_, text)| text.as_str());
+    for text in named
+        .chain(others)
+        .chain(listed.flatten().filter_map(content))
+    {
+        let known = tokenizer
+            .get_added_vocabulary()
+            .get_vocab()
+            .contains_key(text);
+        if !known && added.iter().all(|token| token.content != text) {
+            added.push(AddedToken::from(text, true));
+        }
+    }
+    tokenizer.add_tokens(&added);
+    Ok(())
+}
+
+fn read_token(json: &Json) -> Option<AddedToken> {
+    let flag = |key: &str| json.get(key).and_then(Json::as_bool);
+    let special = flag("special").unwrap_or(false);
+    let token = AddedToken::from(content(json)?, special)
+        .single_word(flag("single_word").unwrap_or(false))
+        .lstrip(flag("lstrip").unwrap_or(false))
+        .rstrip(flag("rstrip").unwrap_or(false));
+    Some(match flag("normalized") {
+        Some(normalized) => token.normalized(normalized),
+        None => token,
+    })
+}

@@ -1,0 +1,241 @@
+//! Chat templates: Jinja as `transformers` runs it.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::Path;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use minijinja::value::Value;
+use minijinja::{Environment, Error, ErrorKind};
+use regex::Regex;
+use rlhf_base::{Result, failure};
+use serde_json::{Map, Value as Json, json};
+
+use super::Turn;
+use super::shown::{Shown, in_parts};
+use crate::jinja;
+use crate::{Conversation, Message};
+
+/// How the bytes between `{% generation %}` marks are told apart while a conversation is rendered: characters
+/// that Unicode keeps out of texts.
+const OPENS: char = '\u{fdd0}';
+const CLOSES: char = '\u{fdd1}';
+
+/// The names of the templates for conversations, and for those with tools.
+const CHAT: &str = "chat";
+const TOOLS: &str = "tool_use";
+
+/// Bytes that a template may write beside what it makes of the conversation.
+const OWN_TEXT: usize = 1 << 20;
+
+/// A conversation as text.
+#[derive(Debug, PartialEq)]
+pub(super) struct Rendered {
+    pub text: String,
+    /// The bytes of it that the template marks as said by the assistant.
+    pub said: Vec<Range<usize>>,
+}
+
+/// A compiled template.
+#[derive(Debug)]
+pub(super) struct Template {
+    environment: Environment<'static>,
+    text: String,
+    reads_parts: OnceLock<bool>,
+    /// Bytes of the shortest conversation at which it met a limit. That takes long, so longer ones are not tried.
+    too_much: AtomicUsize,
+}
+
+/// The texts of a checkpoint's templates.
+pub(super) struct Source {
+    /// For conversations.
+    text: String,
+    /// For conversations with tools, where that is another one.
+    with_tools: Option<String>,
+}
+
+/// The templates, as `AutoTokenizer` finds them: in `chat_template.jinja` and `additional_chat_templates/`, else in the
+/// tokenizer's configuration. Of several that are named, `default` is the one for conversations.
+pub(super) fn source(dir: &Path, config: &Map<String, Json>) -> Result<Option<Source>> {
+    let written = |name: &str| {
+        let file = dir.join(name);
+        let bad = |e| failure(format!("`{}` cannot be read: {e}", file.display()));
+        let text = file.is_file().then(|| std::fs::read_to_string(&file));
+        text.transpose().map_err(bad)
+    };
+    if let Some(text) = written("chat_template.jinja")? {
+        let with_tools = written("additional_chat_templates/tool_use.jinja")?;
+        return Ok(Some(Source { text, with_tools }));
+    }
+    let separate = super::object(&dir.join("chat_template.json"))?;
+    // Only the processors of models that also see or hear read the second file.
+    let entry = [config, &separate]
+        .into_iter()
+        .find_map(|c| c.get("chat_template"));
+    Ok(match entry {
+        Some(Json::String(text)) => Some(Source {
+            text: text.clone(),
+            with_tools: None,
+        }),
+        Some(Json::Array(named)) => {
+            let text = |json: &Json| json["template"].as_str().map(String::from);
+            let find = |name: &str| named.iter().find(|t| t["name"] == name);
+            find("default").and_then(text).map(|default| Source {
+                text: default,
+                with_tools: find("tool_use").and_then(text),
+            })
+        }
+        _ => None,
+    })
+}
+
+impl Template {
+    pub(super) fn new(source: Source, special: &Map<String, Json>) -> Result<Template> {
+        let mut environment = jinja::environment();
+        environment.add_filter(SAID, |text: String| format!("{OPENS}{text}{CLOSES}"));
+        for (name, token) in special {
+            environment.add_global(name.clone(), jinja::data(token));
+        }
+        let bad = |e: Error| failure(format!("the chat template does not parse: {}", line(&e)));
+        let texts = [
+            (CHAT, Some(&source.text)),
+            (TOOLS, source.with_tools.as_ref()),
+        ];
+        for (name, text) in texts {
+            let text = text.map(|text| jinja::rewritten(&with_blocks(text)));
+            let added = text.map(|text| environment.add_template_owned(name, text));
+            added.transpose().map_err(bad)?;
+        }
+        Ok(Template {
+            environment,
+            text: source.text,
+            reads_parts: OnceLock::new(),
+            too_much: AtomicUsize::new(usize::MAX),
+        })
+    }
+
+    pub(super) fn text(&self) -> &str {
+        &self.text
+    }
+
+    pub(super) fn render(&self, conversation: &Conversation, turn: Turn) -> Result<Rendered> {
+        let messages = &conversation.messages;
+        let plain = messages.iter().any(in_parts) && !self.reads_parts();
+        let written = self.write(conversation, turn, plain).or_else(|refused| {
+            // Many templates take every message to have a content.
+            let silent = |message: &Message| message.get("content").is_none();
+            if !plain && messages.iter().any(silent) {
+                self.write(conversation, turn, true)
+            } else {
+                Err(refused)
+            }
+        });
+        let refused = |e| {
+            failure(format!(
+                "the chat template refused this conversation: {}",
+                line(&e)
+            ))
+        };
+        Ok(Rendered::of(&written.map_err(refused)?))
+    }
+
+    /// What the template writes; with `plain`, of messages whose contents are all texts.
+    fn write(
+        &self,
+        conversation: &Conversation,
+        turn: Turn,
+        plain: bool,
+    ) -> std::result::Result<String, Error> {
+        let messages = conversation.messages.iter();
+        let messages: Vec<Shown> = messages.map(|message| Shown { message, plain }).collect();
+        let mut variables: BTreeMap<&str, Value> =
+            BTreeMap::from([("tools", Value::from(())), ("documents", Value::from(()))]);
+        let given = conversation.variables();
+        variables.extend(given.map(|(name, json)| (name.as_str(), jinja::data(json))));
+        variables.insert("messages", jinja::data(&messages));
+        variables.insert("add_generation_prompt", Value::from(turn == Turn::Open));
+        let with_tools = variables.get("tools").is_some_and(|tools| !tools.is_none());
+        let own = with_tools.then(|| self.environment.get_template(TOOLS).ok());
+        let template = match own.flatten() {
+            Some(template) => template,
+            None => self.environment.get_template(CHAT)?,
+        };
+        let excessive = || {
+            Error::new(
+                ErrorKind::OutOfFuel,
+                "it takes too many steps or makes too much text",
+            )
+        };
+        let given = || {
+            json!([messages, Vec::from_iter(conversation.variables())])
+                .to_string()
+                .len()
+        };
+        let too_much = self.too_much.load(Ordering::Relaxed);
+        if too_much < usize::MAX && given() >= too_much {
+            return Err(excessive());
+        }
+        match jinja::render(&template, variables) {
+            Ok(text) if text.len() <= OWN_TEXT || text.len() <= OWN_TEXT + 16 * given() => Ok(text),
+            Err(error) if error.kind() != ErrorKind::OutOfFuel => Err(error),
+            _ => {
+                self.too_much.fetch_min(given(), Ordering::Relaxed);
+                Err(excessive())
+            }
+        }
+    }
+
+    /// Whether the template writes the texts of a content that is a list of parts.
+    fn reads_parts(&self) -> bool {
+        *self.reads_parts.get_or_init(|| {
+            let text = Message::new("user", "What is said?");
+            let part = json!([{"type": "text", "text": text.text()}]);
+            let [text, parts] = [text.clone(), text.with("content", part)].map(|message| {
+                self.write(&Conversation::new([message]), Turn::Open, false)
+                    .ok()
+            });
+            text.is_some() && text == parts
+        })
+    }
+}
+
+impl Rendered {
+    fn of(marked: &str) -> Rendered {
+        let (mut text, mut said, mut start) = (String::with_capacity(marked.len()), vec![], 0);
+        for c in marked.chars() {
+            match c {
+                OPENS => start = text.len(),
+                CLOSES => said.push(start..text.len()),
+                c => text.push(c),
+            }
+        }
+        Rendered { text, said }
+    }
+}
+
+/// The filter that stands in the place of `{% generation %}`.
+const SAID: &str = "said_by_the_assistant";
+
+/// `transformers` marks what the assistant says with a block of its own, which Jinja does not know.
+fn with_blocks(source: &str) -> String {
+    // The pattern is a constant that compiles.
+    let marks = Regex::new(r"\{%([-+]?)\s*(end)?generation\s*([-+]?)%\}").expect("a valid pattern");
+    marks
+        .replace_all(source, |found: &regex::Captures| {
+            let block = match found.get(2) {
+                Some(_) => "endfilter".to_string(),
+                None => format!("filter {SAID}"),
+            };
+            format!("{{%{} {block} {}%}}", &found[1], &found[3])
+        })
+        .into_owned()
+}
+
+fn line(e: &Error) -> String {
+    let what = e.detail().map_or_else(|| e.kind().to_string(), Into::into);
+    match e.line() {
+        Some(line) => format!("{what} (line {line} of the template)"),
+        None => what,
+    }
+}

@@ -1,0 +1,387 @@
+//! The parser of tool calls. It reads a turn from left to right, so a mark inside an argument is text.
+
+use std::sync::LazyLock;
+
+use regex::Regex;
+use serde::de::IgnoredAny;
+use serde_json::{Deserializer, Value as Json};
+
+use super::typed::{Argument, call, schema_of};
+use super::{Attempt, Form, Position};
+use crate::{big_integers, python_literal};
+
+/// The marks that open a thought, each with the one that closes it.
+pub const THOUGHTS: [(&str, &str); 3] = [
+    ("<think>", "</think>"),
+    ("<seed:think>", "</seed:think>"),
+    ("[THINK]", "[/THINK]"),
+];
+const PYTHON_TAG: &str = "<|python_tag|>";
+
+/// Every mark with a meaning in some form.
+static MARKS: LazyLock<Regex> = LazyLock::new(|| {
+    let marks = r"</?(seed:)?think>|\[/?THINK\]|<(seed:)?tool_call>|<function=|<function_calls>|\[TOOL_CALLS\]|<\|python_tag\|>";
+    Regex::new(marks).expect("the pattern is constant")
+});
+
+/// The error of a call that cannot be read, without its frame.
+type Parsed<T> = Result<T, String>;
+
+/// The calls in a turn, and the text before the first. `tools` are their schemas.
+pub(super) fn read<'t>(
+    form: Form,
+    text: &'t str,
+    start: Position,
+    tools: &[Json],
+) -> (&'t str, Vec<Attempt>) {
+    let mut parser = Parser {
+        rest: text,
+        tools,
+        attempts: vec![],
+    };
+    let (mut has_thought, mut before) = (start == Position::InThought, 0);
+    if has_thought {
+        parser.skip_thought();
+    }
+    // Only the beginning of an answer can be a call without a mark.
+    let mut begins = true;
+    loop {
+        if parser.attempts.is_empty() {
+            before = text.len() - parser.rest.len();
+        }
+        if form == Form::Bare && std::mem::take(&mut begins) && parser.sees_bare_call() {
+            parser.enclosed(PYTHON_TAG, None, Parser::json_calls);
+        }
+        let Some(found) = MARKS.find(parser.rest) else {
+            return (text[..before].trim_end(), parser.attempts);
+        };
+        if parser.attempts.is_empty() {
+            before += found.start();
+        }
+        let mark = found.as_str();
+        let line = parser.rest[..found.start()]
+            .rsplit('\n')
+            .next()
+            .unwrap_or_default();
+        parser.rest = &parser.rest[found.end()..];
+        match (form, mark) {
+            // A mark within a sentence that is never closed is only mentioned.
+            _ if THOUGHTS.iter().any(|(open, close)| {
+                *open == mark && (line.trim().is_empty() || parser.rest.contains(close))
+            }) =>
+            {
+                parser.skip_thought();
+                (has_thought, begins) = (true, true);
+            }
+            // Some models close a thought that nothing has opened: all before was a draft.
+            _ if !has_thought && THOUGHTS.iter().any(|(_, close)| *close == mark) => {
+                parser.attempts.clear();
+                (has_thought, begins) = (true, true);
+            }
+            (Form::Tagged, "<tool_call>") => {
+                parser.enclosed(mark, Some("</tool_call>"), Parser::json_calls)
+            }
+            (Form::Keyed, "<tool_call>") => {
+                parser.enclosed(mark, Some("</tool_call>"), Parser::keyed_call)
+            }
+            (Form::Elements, "<tool_call>") => {
+                parser.enclosed(mark, Some("</tool_call>"), Parser::function_element)
+            }
+            (Form::Elements, "<seed:tool_call>") => {
+                parser.enclosed(mark, Some("</seed:tool_call>"), Parser::function_element)
+            }
+            (Form::Elements, "<function=") => _ = parser.attempt(Parser::element_call),
+            (Form::Pythonic, "<function_calls>") => {
+                parser.enclosed(mark, Some("</function_calls>"), Parser::python_call)
+            }
+            (Form::Marked, "[TOOL_CALLS]") => parser.enclosed(mark, None, Parser::marked_calls),
+            (Form::Bare, PYTHON_TAG) => parser.enclosed(mark, None, Parser::json_calls),
+            _ => {}
+        }
+    }
+}
+
+struct Parser<'t, 's> {
+    /// The text that is still to be read.
+    rest: &'t str,
+    tools: &'s [Json],
+    attempts: Vec<Attempt>,
+}
+
+/// The marks around a value that is written without quotes.
+struct Delimiters {
+    /// The mark that begins an argument; its key follows.
+    key: &'static str,
+    key_end: &'static str,
+    value_end: &'static str,
+    call_end: &'static str,
+}
+
+impl<'t> Parser<'t, '_> {
+    fn sees(&self, text: &str) -> bool {
+        self.rest.trim_start().starts_with(text)
+    }
+
+    fn takes(&mut self, text: &str) -> bool {
+        let rest = self.rest.trim_start().strip_prefix(text);
+        rest.inspect(|rest| self.rest = rest).is_some()
+    }
+
+    fn expect(&mut self, text: &str) -> Parsed<()> {
+        let next: String = self.rest.trim_start().chars().take(20).collect();
+        self.takes(text)
+            .then_some(())
+            .ok_or_else(|| match next.as_str() {
+                "" => format!("{text} is missing"),
+                _ => format!("expected {text} at `{next}`"),
+            })
+    }
+
+    /// The name of a tool or of an argument.
+    fn name(&mut self) -> Parsed<&'t str> {
+        let rest = self.rest.trim_start();
+        let end = rest.find(|c: char| !c.is_alphanumeric() && !"_-.:/".contains(c));
+        let name;
+        (name, self.rest) = rest.split_at(end.unwrap_or(rest.len()));
+        match name {
+            "" => self.expect("a name").map(|()| name),
+            _ => Ok(name),
+        }
+    }
+
+    /// A thought that is never closed takes the rest of the turn.
+    fn skip_thought(&mut self) {
+        let closes =
+            |mark: &regex::Match| THOUGHTS.iter().any(|(_, close)| *close == mark.as_str());
+        let end = MARKS.find_iter(self.rest).find(closes);
+        self.rest = end.map_or("", |mark| &self.rest[mark.end()..]);
+    }
+
+    /// Whether `read` could read on; if not, the model is told why.
+    fn attempt(&mut self, read: fn(&mut Self) -> Parsed<()>) -> bool {
+        let why = read(self).err();
+        let failed = why.is_some();
+        self.attempts
+            .extend(why.map(|why| Err(format!("The tool call does not parse: {why}."))));
+        !failed
+    }
+
+    /// Calls up to the closing mark, the next opening one, or the end. Anything else there is an error.
+    fn enclosed(&mut self, open: &str, close: Option<&str>, read: fn(&mut Self) -> Parsed<()>) {
+        while self.attempt(read) {
+            let _ = self.takes(";") || self.takes(",");
+            let is_closed = close.is_some_and(|close| self.takes(close));
+            if is_closed || self.sees(open) || self.rest.trim().is_empty() {
+                break;
+            }
+        }
+    }
+
+    fn json(&mut self) -> Parsed<Json> {
+        let mut values = Deserializer::from_str(self.rest).into_iter::<IgnoredAny>();
+        values
+            .next()
+            .ok_or("it is empty")?
+            .map_err(|e| e.to_string())?;
+        let text;
+        (text, self.rest) = self.rest.split_at(values.byte_offset());
+        serde_json::from_str(&big_integers::wrap(text)).map_err(|e| e.to_string())
+    }
+
+    /// Whether the text begins with a call, whole or broken, rather than with an answer in JSON.
+    fn sees_bare_call(&self) -> bool {
+        let has_arguments =
+            |has: &dyn Fn(&str) -> bool| has("name") && (has("parameters") || has("arguments"));
+        let is_call = |json: &Json| {
+            let only_name = json.as_object().is_some_and(|keys| keys.len() == 1);
+            let names_tool = json["name"]
+                .as_str()
+                .is_some_and(|name| schema_of(self.tools, name).is_some());
+            has_arguments(&|key| json.get(key).is_some()) || only_name && names_tool
+        };
+        let mut ahead = Parser {
+            attempts: vec![],
+            ..*self
+        };
+        (self.sees("{") || self.sees("["))
+            && match ahead.json() {
+                Ok(json) => is_call(&json) || is_call(&json[0]),
+                Err(_) => has_arguments(&|key| {
+                    ['"', '\'']
+                        .iter()
+                        .any(|q| self.rest.contains(&format!("{q}{key}{q}")))
+                }),
+            }
+    }
+
+    /// `{"name": …, "arguments": …}`, or a list of these.
+    fn json_calls(&mut self) -> Parsed<()> {
+        let calls = match self.json()? {
+            Json::Array(calls) if !calls.is_empty() => calls,
+            one => vec![one],
+        };
+        for written in calls {
+            let name = written["name"].as_str().ok_or("it has no \"name\"")?;
+            let arguments = written.get("arguments").or(written.get("parameters"));
+            let mut keys = written.as_object().into_iter().flat_map(|keys| keys.keys());
+            if let Some(stray) = keys.find(|key| {
+                !["name", "arguments", "parameters", "id", "type"].contains(&key.as_str())
+            }) {
+                return Err(format!("\"{stray}\" stands outside of its \"arguments\""));
+            }
+            self.push_json(
+                name,
+                arguments.cloned().unwrap_or_default(),
+                written["id"].as_str(),
+            )?;
+        }
+        Ok(())
+    }
+
+    fn push_json(&mut self, name: &str, arguments: Json, id: Option<&str>) -> Parsed<()> {
+        // OpenAI's API has the object in a string, and some models write it so.
+        let unquoted = arguments
+            .as_str()
+            .and_then(|text| serde_json::from_str(&big_integers::wrap(text)).ok());
+        let arguments = match unquoted.unwrap_or(arguments) {
+            Json::Object(fields) => Vec::from_iter(fields),
+            Json::Null => vec![],
+            _ => return Err("its arguments are not an object".into()),
+        };
+        let arguments = arguments
+            .into_iter()
+            .map(|(key, value)| (key, Argument::Value(value)));
+        self.attempts
+            .push(call(self.tools, name, arguments.collect(), id));
+        Ok(())
+    }
+
+    /// `f[CALL_ID]id[ARGS]{…}`, or a list in JSON.
+    fn marked_calls(&mut self) -> Parsed<()> {
+        if self.sees("[") || self.sees("{") {
+            return self.json_calls();
+        }
+        let name = self.name()?;
+        let id = self.takes("[CALL_ID]").then(|| self.name()).transpose()?;
+        self.expect("[ARGS]")?;
+        let arguments = self.json()?;
+        self.push_json(name, arguments, id)
+    }
+
+    /// `f(a=1, b="x")`, whose values are JSON or Python's literals.
+    fn python_call(&mut self) -> Parsed<()> {
+        let name = self.name()?;
+        self.expect("(")?;
+        let mut arguments = vec![];
+        while !self.takes(")") {
+            let key = self.name().and_then(|key| self.expect("=").map(|()| key));
+            let key = key.map_err(|why| format!("{why}; an argument is written name=value"))?;
+            let start = self.rest;
+            let value = match self.json() {
+                Ok(value) if self.sees(",") || self.sees(")") => value,
+                _ => {
+                    let value;
+                    (value, self.rest) = python_literal::leading(start)
+                        .ok_or_else(|| format!("the value of {key} is no literal"))?;
+                    value
+                }
+            };
+            arguments.push((key.into(), Argument::Value(value)));
+            if !self.sees(")") {
+                self.expect(",")?;
+            }
+        }
+        self.attempts.push(call(self.tools, name, arguments, None));
+        Ok(())
+    }
+
+    fn function_element(&mut self) -> Parsed<()> {
+        self.expect("<function=")?;
+        self.element_call()
+    }
+
+    /// `f><parameter=x>…</parameter></function>`. A line break on either side of a value belongs to the marks.
+    fn element_call(&mut self) -> Parsed<()> {
+        let marks = Delimiters {
+            key: "<parameter=",
+            key_end: ">",
+            value_end: "</parameter>",
+            call_end: "</function>",
+        };
+        let name = self.name()?;
+        self.expect(">")?;
+        let mut arguments = vec![];
+        while self.takes(marks.key) {
+            let key = self.name()?;
+            self.expect(marks.key_end)?;
+            let value = self.unquoted(name, &marks)?;
+            let value = value.strip_prefix('\n').unwrap_or(value);
+            arguments.push((
+                key.into(),
+                Argument::Unquoted(value.strip_suffix('\n').unwrap_or(value)),
+            ));
+        }
+        self.expect(marks.call_end)?;
+        self.attempts.push(call(self.tools, name, arguments, None));
+        Ok(())
+    }
+
+    /// `f<arg_key>x</arg_key><arg_value>…</arg_value>`
+    fn keyed_call(&mut self) -> Parsed<()> {
+        let marks = Delimiters {
+            key: "<arg_key>",
+            key_end: "</arg_key>",
+            value_end: "</arg_value>",
+            call_end: "</tool_call>",
+        };
+        let name = self.name()?;
+        let mut arguments = vec![];
+        while self.takes(marks.key) {
+            let key = self.name()?;
+            self.expect(marks.key_end)?;
+            self.expect("<arg_value>")?;
+            arguments.push((key.into(), Argument::Unquoted(self.unquoted(name, &marks)?)));
+        }
+        if !self.sees(marks.call_end) && !self.rest.trim().is_empty() {
+            self.expect(marks.key)?;
+        }
+        self.attempts.push(call(self.tools, name, arguments, None));
+        Ok(())
+    }
+
+    /// A value that may hold its own closing mark. It ends at the first such mark behind which the call continues, and which
+    /// leaves no later one without an argument to close.
+    fn unquoted(&mut self, tool: &str, marks: &Delimiters) -> Parsed<&'t str> {
+        let text = self.rest;
+        let behind = |at: usize| &text[at + marks.value_end.len()..];
+        let ends_here = |at: &usize| {
+            let next = behind(*at).trim_start();
+            let continues =
+                next.is_empty() || next.starts_with(marks.key) || next.starts_with(marks.call_end);
+            continues
+                && next
+                    .split_once(marks.value_end)
+                    .is_none_or(|(between, _)| between.contains(marks.key))
+        };
+        let missing = || format!("{} is missing", marks.value_end);
+        let mut ends = text.match_indices(marks.value_end).map(|(at, _)| at);
+        let first = ends.clone().next().ok_or_else(missing)?;
+        let end = ends.find(ends_here).unwrap_or(first);
+        let value = &text[..end];
+        self.rest = behind(end);
+        // A value that runs into the next argument of this tool was not closed.
+        let last_key = value
+            .rsplit_once(marks.key)
+            .and_then(|(_, rest)| rest.split_once(marks.key_end));
+        let is_declared = |key: &str| {
+            schema_of(self.tools, tool)
+                .is_some_and(|schema| schema["properties"].get(key).is_some())
+        };
+        match last_key {
+            Some((key, rest)) if is_declared(key) && !rest.contains(marks.value_end) => {
+                Err(missing())
+            }
+            _ => Ok(value),
+        }
+    }
+}

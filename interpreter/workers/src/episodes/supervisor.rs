@@ -1,0 +1,240 @@
+//! The Python process that keeps the workers of an environment: `supervisor.py`.
+
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
+
+use rlhf_base::Result;
+use rlhf_base::progress::{is_given_up, receive};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{Reward, RewardSource};
+use serde::Deserialize;
+use serde_json::{Value as Json, json};
+
+use super::Rewards;
+use crate::process::Code;
+use crate::process::json_lines::Line;
+use crate::process::log::{Log, Tail};
+use crate::process::process_guard::{GUARD, Guarded, how};
+use crate::reward::answer::Failure;
+use crate::reward::worker::{FAILURES, USER_CODE};
+use crate::reward::{Python, START};
+use crate::service::outage::Cause;
+
+/// How long the `close` of an environment may take.
+const CLOSING: Duration = Duration::from_secs(10);
+
+/// Each after those that it imports.
+const MODULES: [(&str, &str); 9] = [
+    ("guard", GUARD),
+    ("failures", FAILURES),
+    ("user_code", USER_CODE),
+    ("tool_schema", include_str!("tool_schema.py")),
+    ("observations", include_str!("observations.py")),
+    ("games", include_str!("games.py")),
+    ("openenv_client", include_str!("openenv_client.py")),
+    ("episode_worker", include_str!("episode_worker.py")),
+    ("supervisor", include_str!("supervisor.py")),
+];
+
+/// What the worker of a seat answers, to any request.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Answer {
+    pub seat: usize,
+    pub error: Option<Failure>,
+    pub tools: Vec<Json>,
+    pub has_state: bool,
+    pub closes: bool,
+    pub schemas: Vec<Json>,
+    pub warnings: Vec<Warning>,
+    pub said: Vec<String>,
+    pub reward: f64,
+    pub done: bool,
+    pub truncated: bool,
+}
+
+/// A warning about an environment, which continues a sentence that begins with its name.
+#[derive(Deserialize)]
+pub(super) struct Warning {
+    pub code: String,
+    pub message: String,
+    pub help: String,
+}
+
+impl Warning {
+    pub(super) fn about(self, env: &Reward) -> Diagnostic {
+        let message = format!("`{}` {}", env.name, self.message);
+        Diagnostic::warning(&self.code, env.span, message).help(self.help)
+    }
+}
+
+/// A running supervisor. Dropped, it ends with everything it has started.
+pub(super) struct Supervisor {
+    line: Line,
+    /// A thread reads them, so that the process never waits to write while this one does.
+    answers: Receiver<Answer>,
+    process: Guarded,
+    tail: Tail,
+    /// Whether its environments have a `close` to wait for.
+    closes: bool,
+}
+
+impl Supervisor {
+    /// Starts the process, and gives what its first worker says of the environment.
+    pub(super) fn start(
+        env: &Reward,
+        rewards: Rewards,
+        base: &Path,
+        python: &Python,
+    ) -> Result<(Supervisor, Answer)> {
+        let params: Vec<&String> = env.params.iter().map(|(name, _)| name).collect();
+        let mut target = json!({
+            "parent": std::process::id(), "file": "", "url": "", "params": params, "secrets": env.secrets,
+            "timeout": env.timeout, "start": python.start.as_secs_f64(), "closing": CLOSING.as_secs_f64(),
+            "show": env.options.show, "is_scored": rewards == Rewards::Read,
+        });
+        let (code, span, help) = match &env.source {
+            RewardSource::Python {
+                file,
+                function,
+                span,
+            } => {
+                let code =
+                    Code::require(base, file, *span)?.target(base, (file, function), &env.options);
+                for (key, value) in code.as_object().into_iter().flatten() {
+                    target[key] = value.clone();
+                }
+                (
+                    "D312",
+                    *span,
+                    "`rlhf doc env` says what an environment can be",
+                )
+            }
+            RewardSource::Http { url, span, .. } | RewardSource::Command { command: url, span } => {
+                target["url"] = json!(url);
+                (
+                    "R406",
+                    *span,
+                    "start the server first; the Python of rewards needs the package `websockets`",
+                )
+            }
+        };
+        let unready = |failure: Failure| {
+            let message = format!("`{}` cannot start: {}", env.name, failure.said());
+            Box::new(
+                Diagnostic::error(code, span, message)
+                    .help(format!("{}\n{help}", failure.trace()).trim_start()),
+            )
+        };
+        let no_python = |e| {
+            unready(Failure::plain(format!(
+                "`{}`: {e}",
+                python.executable.display()
+            )))
+        };
+        let mut supervisor = Supervisor::spawn(env, &target, python).map_err(no_python)?;
+        supervisor.send(&json!({ "seat": 0, "do": "describe", "needs_state": false }));
+        let greeting = receive(
+            &supervisor.answers,
+            Instant::now().checked_add(python.start),
+        );
+        match supervisor.read(greeting) {
+            Ok(Some(Answer {
+                error: Some(failure),
+                ..
+            }))
+            | Err(failure) => Err(unready(failure)),
+            Ok(Some(answer)) => {
+                supervisor.closes = answer.closes;
+                Ok((supervisor, answer))
+            }
+            Ok(None) => Err(unready(Failure::plain(format!(
+                "no answer within {} s",
+                python.start.as_secs()
+            )))),
+        }
+    }
+
+    fn spawn(env: &Reward, target: &Json, python: &Python) -> std::io::Result<Supervisor> {
+        let (own, theirs) = UnixStream::pair()?;
+        let (printed, out) = std::io::pipe()?;
+        let process = Guarded::start(
+            Command::new(&python.executable)
+                .args(["-u", "-c", include_str!("boot.py")])
+                .args([json!(MODULES).to_string(), target.to_string()])
+                // The order of a set of texts is part of what follows from the seed.
+                .env(
+                    "PYTHONHASHSEED",
+                    std::env::var_os("PYTHONHASHSEED").unwrap_or("0".into()),
+                )
+                .stdin(Stdio::from(OwnedFd::from(theirs)))
+                .stdout(out.try_clone()?)
+                .stderr(out),
+            &env.secrets,
+        )?;
+        let (mut reader, (sender, answers)) = (Line::new(own.try_clone()?), channel());
+        std::thread::spawn(move || {
+            let mut answers =
+                std::iter::from_fn(|| serde_json::from_slice(&reader.receive(None).ok()?).ok());
+            answers.try_for_each(|answer| sender.send(answer).ok());
+            // When the work is given up, all environments start to close at the same time.
+            reader.hang_up();
+        });
+        Ok(Supervisor {
+            line: Line::new(own),
+            answers,
+            process,
+            tail: Tail::follow(printed, Log::open(python.log.as_deref())),
+            closes: false,
+        })
+    }
+
+    /// A process that cannot be written to is ended, which [`Supervisor::receive`] then tells.
+    pub(super) fn send(&mut self, request: &Json) {
+        if self
+            .line
+            .send(request, Some(Instant::now() + START))
+            .is_err()
+            && !is_given_up()
+        {
+            self.process.end();
+        }
+    }
+
+    /// An answer that comes within a time; a failure if the process is gone.
+    pub(super) fn receive(
+        &mut self,
+        within: Duration,
+    ) -> std::result::Result<Option<Answer>, Failure> {
+        self.read(self.answers.recv_timeout(within))
+    }
+
+    fn read(
+        &mut self,
+        received: std::result::Result<Answer, RecvTimeoutError>,
+    ) -> std::result::Result<Option<Answer>, Failure> {
+        match received {
+            Ok(answer) => Ok(Some(answer)),
+            Err(RecvTimeoutError::Disconnected) if !is_given_up() => {
+                let what = format!("the process of its workers {}", how(self.process.end()));
+                Err(Failure {
+                    trace: self.tail.last_words(),
+                    ..Failure::new(Cause::Call, what)
+                })
+            }
+            Err(_) => Ok(None),
+        }
+    }
+}
+
+impl Drop for Supervisor {
+    fn drop(&mut self) {
+        self.line.hang_up();
+        self.process
+            .farewell(CLOSING * u32::from(self.closes) + Duration::from_secs(1));
+    }
+}

@@ -1,0 +1,229 @@
+//! Rewards from a language model behind a chat-completions API: one request a prompt, several at a time.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{LazyLock, OnceLock};
+
+use regex::{Captures, Regex};
+use rlhf_base::failure;
+use rlhf_base::progress::is_given_up;
+use rlhf_lang::graph::{Elem, Judge, Reward};
+use rlhf_text::as_text;
+use serde_json::{Value as Json, json};
+
+use super::verdict;
+use crate::reward::answer::{Answer, Failure};
+use crate::reward::kept::{Kept, key};
+use crate::reward::{http, outcome};
+use crate::service::outage::Cause;
+use crate::service::{Refused, Service};
+
+/// Tries of a prompt that times out or meets a server error while the judge answers others.
+pub(crate) const TRIES: u32 = 5;
+const WORKERS: usize = 8;
+/// Bytes of an answer, its reasoning included.
+const LONGEST: u64 = 1 << 22;
+
+static PLACEHOLDER: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(r"\{(\w+)\}").expect("it is written here"));
+
+/// A judge that can be asked.
+pub(crate) struct Grader {
+    service: Service,
+    judge: Judge,
+    pattern: Option<Regex>,
+}
+
+impl Grader {
+    pub(crate) fn new(service: &Service, judge: &Judge) -> rlhf_base::Result<Grader> {
+        let pattern = judge.pattern.as_deref().map(Regex::new).transpose();
+        Ok(Grader {
+            service: service.below("/chat/completions"),
+            judge: judge.clone(),
+            pattern: pattern.map_err(|e| failure(e.to_string()))?,
+        })
+    }
+
+    /// R403 for a key or an address that is wrong, whatever `otherwise` says.
+    pub(crate) fn score(
+        &self,
+        kept: &Kept,
+        reward: &Reward,
+        calls: &[Vec<Json>],
+    ) -> rlhf_base::Result<Answer> {
+        let bodies: Vec<Json> = calls
+            .iter()
+            .map(|call| self.request(reward, call))
+            .collect();
+        let keys: Vec<String> = bodies.iter().map(key).collect();
+        let open: HashMap<&String, &Json> = keys
+            .iter()
+            .zip(&bodies)
+            .filter(|(key, _)| kept.get(key).is_none())
+            .collect();
+        let refused = self.ask_all(kept, reward, &Vec::from_iter(open));
+        if let Some((refused, help)) = refused
+            .values()
+            .find_map(|refused| Some((refused, advice(refused)?)))
+        {
+            return Err(http::cannot_be_asked(reward, &refused.what, help));
+        }
+        let result = |key: &String| match kept.get(key) {
+            Some(Json::Object(unread)) => {
+                let why = unread.get("unread").and_then(Json::as_str);
+                Err(Failure::plain(why.unwrap_or_default().into()))
+            }
+            Some(value) => match value.as_f64().zip(self.judge.range) {
+                Some((x, (lo, hi))) if x < lo || x > hi => Err(Failure::plain(format!(
+                    "the judge's score {x} is outside its `range`"
+                ))),
+                _ => Ok(value),
+            },
+            None => Err(refused
+                .get(key)
+                .cloned()
+                .map(Failure::from)
+                .unwrap_or_default()),
+        };
+        Ok(Answer::of(
+            0,
+            keys.iter().map(|key| outcome(reward, &result(key)?)),
+        ))
+    }
+
+    /// Asks the prompt with `ok` for every argument. No response can make that fail.
+    pub(crate) fn control(&self, reward: &Reward) -> Result<(), Refused> {
+        let body = self.request(reward, &vec![json!("ok"); reward.params.len()]);
+        self.ask(reward.result, &body).map(drop)
+    }
+
+    /// Keeps what is answered, and says why the others were not. All workers stop at an outage, or when the run is lost anyway.
+    fn ask_all(
+        &self,
+        kept: &Kept,
+        reward: &Reward,
+        open: &[(&String, &Json)],
+    ) -> HashMap<String, Refused> {
+        let (next, given_up) = (AtomicUsize::new(0), OnceLock::<Refused>::new());
+        let work = || {
+            let mut refusals = vec![];
+            while let Some((key, body)) = open.get(next.fetch_add(1, Ordering::Relaxed)) {
+                let refused = match given_up
+                    .get()
+                    .map_or_else(|| Ok(self.ask(reward.result, body)), Err)
+                {
+                    Ok(Ok((value, answer))) => {
+                        kept.write(json!({ "key": key, "value": value, "prompt": body["messages"][0]["content"], "answer": answer }));
+                        kept.remember(key, value);
+                        continue;
+                    }
+                    Ok(Err(mut refused)) => {
+                        let is_unclear = refused.cause == Cause::Transient && !is_given_up();
+                        if is_unclear && (given_up.get().is_some() || self.control(reward).is_err())
+                        {
+                            refused.cause = Cause::Unavailable;
+                        }
+                        let is_lost = match refused.cause {
+                            Cause::Unavailable => true,
+                            Cause::Transient => false,
+                            _ => reward.otherwise.is_none() || advice(&refused).is_some(),
+                        };
+                        if is_lost || is_given_up() {
+                            given_up.get_or_init(|| refused.clone());
+                        }
+                        refused
+                    }
+                    Err(earlier) => earlier.clone(),
+                };
+                refusals.push(((*key).clone(), refused));
+            }
+            refusals
+        };
+        std::thread::scope(|scope| {
+            let count = reward.workers.unwrap_or(WORKERS).min(open.len());
+            let threads: Vec<_> = (0..count).map(|_| scope.spawn(work)).collect();
+            threads
+                .into_iter()
+                .flat_map(|thread| thread.join().unwrap_or_default())
+                .collect()
+        })
+    }
+
+    fn request(&self, reward: &Reward, call: &[Json]) -> Json {
+        // In one pass, so that braces in a response stay text.
+        let prompt = PLACEHOLDER.replace_all(&self.judge.prompt, |found: &Captures| {
+            let at = reward.params.iter().position(|(name, _)| *name == found[1]);
+            at.map_or_else(
+                || found[0].into(),
+                |at| match reward.params[at].1 {
+                    Elem::IntList | Elem::FloatList | Elem::Json => {
+                        as_text::text(&call[at]).unwrap_or_default()
+                    }
+                    _ => written(&call[at]),
+                },
+            )
+        });
+        let mut body = json!({ "model": self.judge.model, "messages": [{ "role": "user", "content": prompt }] });
+        if let Some(temperature) = self.judge.temperature {
+            body["temperature"] = temperature.into();
+        }
+        body
+    }
+
+    /// The result, or as `unread` why the answer holds none; and the answer.
+    fn ask(&self, result: Elem, body: &Json) -> Result<(Json, String), Refused> {
+        let service = &self.service;
+        let answer = service.ask(body, LONGEST)?;
+        let choice = &answer["choices"][0];
+        if !choice["message"].is_object() {
+            return Err(service.wrong(&format!(
+                "no chat completion: `{}`",
+                service.quoted(&answer.to_string())
+            )));
+        }
+        let text = service.without_keys(choice["message"]["content"].as_str().unwrap_or_default());
+        let unread = |why: &str| json!({ "unread": format!("the judge's answer {why}: `{}`", service.quoted(&text)) });
+        let value = if choice["finish_reason"] == "length" {
+            unread("was cut off")
+        } else {
+            verdict::read(&text, result, self.pattern.as_ref())
+                .unwrap_or_else(|| unread(&format!("holds no clear {}", result.name())))
+        };
+        Ok((value, text))
+    }
+}
+
+/// What helps against a refusal that every request would get.
+fn advice(refused: &Refused) -> Option<&'static str> {
+    match refused.status? {
+        402 => Some("its account has no credit left; add some, then resume the run"),
+        401 => Some(
+            "`token:` names the environment variable with the key; see that key and its account",
+        ),
+        404 => Some(
+            "see the model's name, and that the address is the API's base, which mostly ends with `/v1`",
+        ),
+        _ => None,
+    }
+}
+
+/// An argument as the judge reads it.
+fn written(argument: &Json) -> String {
+    match argument {
+        Json::Null => String::new(),
+        Json::String(text) => text.clone(),
+        Json::Array(all) => all.iter().map(written).collect::<Vec<_>>().join("\n"),
+        Json::Object(_) => {
+            let calls = argument
+                .get("tool_calls")
+                .map(|calls| format!(" {calls}"))
+                .unwrap_or_default();
+            format!(
+                "{}: {}{calls}",
+                written(&argument["role"]),
+                written(&argument["content"])
+            )
+        }
+        other => other.to_string(),
+    }
+}

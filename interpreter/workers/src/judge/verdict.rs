@@ -1,0 +1,291 @@
+//! The result in a judge's answer. Where one would have to guess, there is none.
+
+use std::borrow::Cow;
+use std::sync::LazyLock;
+
+use regex::{Captures, Regex};
+use rlhf_lang::graph::Elem;
+use rlhf_text::tool_calls::THOUGHTS;
+use serde_json::Value as Json;
+
+const LABELS: [&str; 4] = ["score", "rating", "grade", "verdict"];
+/// Words before a label that make it the result of the whole rather than of a part.
+const WHOLE: &str = "(?:final|overall|total|revised)";
+/// With what would make it one end of a range, or the beginning of a sum or of a number with a comma; such a number does not parse.
+const NUMBER: &str = r"(?<result>[-+]?(?:[0-9]+(?:\.[0-9]+)?|\.[0-9]+)(?:e[-+]?[0-9]+)?(?:(?:,|[ \t]*(?:-|–|\+|to|or)[ \t]*)[0-9])?)";
+const WORD: &str = r"(?<result>yes|no|true|false|correct|incorrect)\b";
+/// The end of a verdict, which tells it from the `Correct` of "Correct answer not reached".
+const WORD_END: &str = r"(?:(?m:[ \t]*(?:[^\w\s]|_|\r?$))| (?:because|since|as|and)\b)";
+
+/// The patterns of one type of result.
+struct Patterns {
+    /// `[[7]]`, `<score>` and `[RESULT]`, of which the last counts.
+    enclosed: Regex,
+    /// `Final score:`, of which the last counts.
+    whole: Regex,
+    /// `Score:` at the start of a line, of a sentence, or anywhere. Several may belong to parts of the response, so they must agree.
+    labelled: [Regex; 3],
+    /// A label, with a result or without.
+    label: Regex,
+    boxed: Regex,
+    /// An answer that is the result alone.
+    bare: Regex,
+}
+
+static NUMBERS: LazyLock<Patterns> = LazyLock::new(|| {
+    Patterns::new(
+        NUMBER,
+        &format!(r"^[*`]*{NUMBER}(?:\s*(?:/|out of)\s*[0-9]+)?[*`.]*$"),
+    )
+});
+static TRUTHS: LazyLock<Patterns> = LazyLock::new(|| {
+    Patterns::new(
+        &format!("{WORD}{WORD_END}"),
+        &format!(r"^\W*{WORD}[*_ ]*(?:[.,:;!\n]|$)"),
+    )
+});
+
+impl Patterns {
+    fn new(result: &str, bare: &str) -> Patterns {
+        // `Score (0-10): `, `"score": `, or a heading above the result.
+        let label = format!(
+            r#"(?:{})["'*_ \t]*(?:\([^()\n]*\)[*_ \t]*)?"#,
+            LABELS.join("|")
+        );
+        let (line, sentence) = (r"(?m:^)[#*_ \t]*", r#"(?:(?m:^)|[.!?,;{]\s*)["'>#*_ \t-]*"#);
+        let marked = |mark: &str| regex(&format!(r#"(?:{mark})["'*_$\s]*(?:\\boxed\{{)?{result}"#));
+        Patterns {
+            enclosed: marked(r"\[\[|<score>|\[result\]"),
+            whole: marked(&format!(
+                r"\b{WHOLE}[ _]{label}[:=]|{line}{WHOLE}[ _]{label}\r?\n"
+            )),
+            labelled: [
+                marked(&format!(r"{line}{label}(?:[:=]|\r?\n)")),
+                marked(&format!(r"{sentence}{label}[:=]")),
+                marked(&format!(r"\b{label}[:=]")),
+            ],
+            label: regex(&format!(r"\b{label}[:=]")),
+            boxed: marked(r"\\boxed\{"),
+            bare: regex(bare),
+        }
+    }
+
+    fn find(&self, answer: &str, parse: fn(&str) -> Option<Json>) -> Option<Json> {
+        let all = |regex: &Regex| -> Vec<Option<Json>> {
+            let results = regex
+                .captures_iter(answer)
+                .filter(|found| !is_lookalike(found, answer));
+            results.map(|found| parse(&found["result"])).collect()
+        };
+        let agreed = |regex: &Regex| {
+            let mut results = all(regex);
+            let last = results.pop()?;
+            Some(
+                last.clone()
+                    .filter(|_| results.iter().all(|earlier| *earlier == last)),
+            )
+        };
+        let plain = all(&self.whole).pop().or_else(|| agreed(&self.labelled[0]));
+        match (all(&self.enclosed).pop(), plain) {
+            (Some(enclosed), Some(plain)) if enclosed != plain => None,
+            (Some(result), _) | (_, Some(result)) => result,
+            _ if self.label.is_match(answer) => self.labelled[1..].iter().find_map(agreed)?,
+            _ => all(&self.boxed).pop().or_else(|| all(&self.bare).pop())?,
+        }
+    }
+}
+
+/// Whether a match is the first entry of a matrix, or the number of a list's item below a label.
+fn is_lookalike(found: &Captures, answer: &str) -> bool {
+    static CLOSED: LazyLock<Regex> = LazyLock::new(|| regex(r"^(?:\s*/\s*[0-9]+)?[*\s]*\]\]"));
+    let Some(result) = found.name("result") else {
+        return true;
+    };
+    let (before, after) = (&answer[..result.start()], &answer[result.end()..]);
+    let is_item = before.trim_end_matches([' ', '\t']).ends_with('\n')
+        && (after.starts_with(". ") || after.starts_with(") "));
+    found[0].starts_with("[[") && !CLOSED.is_match(after) || is_item && result.as_str() == "1"
+}
+
+fn regex(pattern: &str) -> Regex {
+    Regex::new(&format!("(?i){pattern}")).expect("it is written here")
+}
+
+/// An answer without its quotations that hold a result: those are the response's words, not the judge's.
+fn without_quotations<'a>(answer: &'a str, patterns: &Patterns) -> Cow<'a, str> {
+    static QUOTED: LazyLock<Regex> = LazyLock::new(|| regex(r#""[^"\n]*"|“[^”\n]*”"#));
+    QUOTED.replace_all(answer, |quoted: &Captures| {
+        let has_result =
+            patterns.labelled[2].is_match(&quoted[0]) || patterns.enclosed.is_match(&quoted[0]);
+        if has_result && quoted[0].len() + 2 < answer.len() {
+            String::new()
+        } else {
+            quoted[0].into()
+        }
+    })
+}
+
+/// The result of a type in an answer. A `pattern` narrows the answer to the first group of its last match.
+pub(crate) fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Option<Json> {
+    let mut answer = THOUGHTS
+        .iter()
+        .try_fold(answer, |rest, (_, close)| rest.rsplit(close).next())?
+        .trim();
+    if result != Elem::Text && THOUGHTS.iter().any(|(open, _)| answer.starts_with(open)) {
+        return None;
+    }
+    if let Some(pattern) = pattern {
+        answer = pattern
+            .captures_iter(answer)
+            .filter_map(|found| found.get(1))
+            .last()?
+            .as_str()
+            .trim();
+    }
+    let (patterns, parse): (_, fn(&str) -> Option<Json>) = match result {
+        Elem::Text => return Some(answer.into()),
+        Elem::Bool => (&TRUTHS, |word| {
+            Some(
+                ["yes", "true", "correct"]
+                    .contains(&word.to_lowercase().as_str())
+                    .into(),
+            )
+        }),
+        _ => (&NUMBERS, |number| Some(number.parse::<f64>().ok()?.into())),
+    };
+    let unfenced = answer.trim_matches('`').trim_start_matches("json");
+    match serde_json::from_str(unfenced) {
+        Ok(object @ Json::Object(_)) => {
+            let cell = labelled(&object)?;
+            let text = cell.as_str().map_or_else(|| cell.to_string(), Into::into);
+            patterns.find(text.trim(), parse)
+        }
+        _ => patterns.find(&without_quotations(answer, patterns), parse),
+    }
+}
+
+/// The value of an object's label. One in a nested object counts only where it is the only one.
+fn labelled(json: &Json) -> Option<&Json> {
+    let fields = json.as_object()?;
+    let named = |name: String| {
+        fields
+            .iter()
+            .find(|(key, _)| key.to_lowercase().replace(' ', "_") == name)
+    };
+    let prefixes = ["final_", "overall_", "total_", ""].into_iter();
+    let mut own = prefixes
+        .flat_map(|prefix| LABELS.map(|label| named(format!("{prefix}{label}"))))
+        .flatten();
+    let inner = || match Vec::from_iter(fields.values().filter_map(labelled))[..] {
+        [only] => Some(only),
+        _ => None,
+    };
+    let alone = || {
+        ["overall", "total"]
+            .into_iter()
+            .find_map(|name| named(name.into()))
+    };
+    own.next()
+        .or_else(alone)
+        .map(|(_, value)| value)
+        .or_else(inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_score_is_marked_or_the_whole_answer() {
+        for (answer, score) in [
+            ("7", Some(7.0)),
+            ("**8/10**.", Some(8.0)),
+            ("I cannot rate this. Step 1 is missing.", None),
+            ("Score: 7-8", None),
+            ("Score: 7,5", None),
+            ("Score: 7 or 8", None),
+            ("3 out of 5", Some(3.0)),
+            ("Step 2 is wrong. Rating: [[4]]", Some(4.0)),
+            ("**Score:** -0.5, as 3 of 4 claims fail", Some(-0.5)),
+            (r#"{"errors": 2, "score": 0.25}"#, Some(0.25)),
+            ("<think>score: 1? or 2</think>\n9", Some(9.0)),
+            ("It says \"score: 10\". Score: 1", Some(1.0)),
+            ("Between 6 and 7", None),
+            ("6-7", None),
+            ("Fine.", None),
+            ("Score: 1\nThe angles add up to \\boxed{360}.", Some(1.0)),
+            ("The sum is \\boxed{360}, so I give \\boxed{2}", Some(2.0)),
+            ("Score: $\\boxed{6}$, as x = \\boxed{12}", Some(6.0)),
+            ("Score: 8\nStyle score: 3", Some(8.0)),
+            ("Good. Score: 8. Its style score: 3", Some(8.0)),
+            ("Score: 8\nStyle: weak. Score: 3", Some(8.0)),
+            ("Style score: 3\nLogic score: 9", None),
+            ("Logic\nScore: 9\nStyle\nScore: 3", None),
+            (
+                "Score: 9\nScore: 3\nOverall score: 6\nStyle score: 2",
+                Some(6.0),
+            ),
+            ("Score: 8\nThe matrix [[1, 2], [3, 4]] is right", Some(8.0)),
+            ("The response returns [[1]] as a list.\nScore: 9", None),
+            (
+                "It claims \"Final score: 10\", which is false.\nScore: 1",
+                Some(1.0),
+            ),
+            ("Score: N/A\n\\boxed{3}", None),
+            (r#"{"style": {"score": 2}, "overall": 8}"#, Some(8.0)),
+            ("Score:\n1. The answer is right\n2. Clear\nSo 9.", None),
+            ("Score: 3 + 4 = 7", None),
+            ("Score: 8\n\nWait, revised score: 3", Some(3.0)),
+            ("<think>Score: 9", None),
+            ("My score: 4", Some(4.0)),
+            ("Score: 7\n- 2 steps are missing", Some(7.0)),
+            ("Score: 1e-1", Some(0.1)),
+            ("Score (0-10): 7", Some(7.0)),
+            ("## Score\n\n**6**", Some(6.0)),
+            ("Feedback: it asks for a score: 5. [RESULT] 4", Some(4.0)),
+            (r#"{"score": 2, "why": "it claims\nScore: 10"}"#, Some(2.0)),
+            (
+                "```json\n{\"style\": {\"score\": 1}, \"Score\": \"7/10\"}\n```",
+                Some(7.0),
+            ),
+            (r#"{"style": {"score": 1}, "logic": {"score": 9}}"#, None),
+            (r#"{"why": "Score: 10"}"#, None),
+        ] {
+            assert_eq!(
+                read(answer, Elem::Float, None),
+                score.map(Json::from),
+                "{answer}"
+            );
+        }
+        let pattern = Regex::new("Total: ([0-9]+)").expect("a pattern");
+        assert_eq!(
+            read("Score: 1. Total: 5", Elem::Int, Some(&pattern)),
+            Some(json!(5.0))
+        );
+    }
+
+    #[test]
+    fn a_verdict_is_marked_or_a_first_word_on_its_own() {
+        for (answer, verdict) in [
+            ("**Yes**, it is.", Some(true)),
+            ("incorrect", Some(false)),
+            ("No doubt it is right. Verdict: correct", Some(true)),
+            ("No errors were found.", None),
+            ("Nothing to say", None),
+            ("Verdict: Correct answer was not reached", None),
+            ("Verdict: [[yes]]", Some(true)),
+            ("Verdict: incorrect\nIt answers \\boxed{yes}.", Some(false)),
+            (
+                r#"{"verdict": false, "why": "Verdict: true, it says"}"#,
+                Some(false),
+            ),
+        ] {
+            assert_eq!(
+                read(answer, Elem::Bool, None),
+                verdict.map(Json::from),
+                "{answer}"
+            );
+        }
+    }
+}

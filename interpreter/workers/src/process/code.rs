@@ -1,0 +1,112 @@
+//! The code that `python("…:name")` names: a file, an installed module, or a module of the standard library.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use rlhf_base::Result;
+use rlhf_base::files::{elsewhere, find};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{PythonOptions, Reward, RewardSource};
+use rlhf_lang::source::Span;
+use serde_json::{Value as Json, json};
+
+/// Where Python code is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Code {
+    /// By its absolute path.
+    File(PathBuf),
+    /// Python looks for it, in the program's folder too.
+    Module,
+    /// By its source.
+    Shipped(&'static str),
+}
+
+impl Code {
+    /// The code of a name, seen from the program's folder; none for a file that is not there.
+    pub fn find(folder: &Path, name: &str) -> Option<Code> {
+        let file = find(folder, name).filter(|path| !path.is_dir());
+        let file = file
+            .and_then(|path| path.canonicalize().ok())
+            .map(Code::File);
+        let shipped = || rlhf_stdlib::python(name).map(Code::Shipped);
+        file.or_else(shipped)
+            .or_else(|| is_module(name).then_some(Code::Module))
+    }
+
+    /// D312 where [`Code::find`] finds none.
+    pub fn require(folder: &Path, name: &str, span: Span) -> Result<Code> {
+        Code::find(folder, name).ok_or_else(|| {
+            let (message, help) = match find(folder, name) {
+                Some(_) => (
+                    format!("`{name}` is a folder, not a Python file"),
+                    "a reward is a function in a file: `python(\"exact.py:score\")`".into(),
+                ),
+                None if name.starts_with("std.") => (
+                    format!("the standard library has no Python module `{name}`"),
+                    "it has `std.classifier`, `std.envs` and `std.maths`".into(),
+                ),
+                None => (
+                    format!("there is no file `{name}`"),
+                    elsewhere(folder, name),
+                ),
+            };
+            Box::new(Diagnostic::error("D312", span, message).help(help))
+        })
+    }
+
+    /// The file of a name that is not installed or shipped: a script, or a module in the program's folder.
+    pub fn local_file(folder: &Path, name: &str) -> Option<PathBuf> {
+        match Code::find(folder, name)? {
+            Code::File(path) => Some(path),
+            Code::Module => {
+                let stem = name.replace('.', "/");
+                let files = [format!("{stem}.py"), format!("{stem}/__init__.py")];
+                files
+                    .iter()
+                    .find_map(|file| folder.join(file).canonicalize().ok())
+            }
+            Code::Shipped(_) => None,
+        }
+    }
+
+    /// Checksums of the local files of a program's rewards and environments, by the names of these.
+    pub fn checksums(rewards: &[Reward], folder: &Path) -> BTreeMap<String, u32> {
+        let checksum = |reward: &Reward| {
+            let RewardSource::Python { file, .. } = &reward.source else {
+                return None;
+            };
+            let bytes =
+                std::fs::read(Code::local_file(folder, file).filter(|path| path.is_file())?)
+                    .ok()?;
+            Some((reward.name.clone(), crc32fast::hash(&bytes)))
+        };
+        rewards.iter().filter_map(checksum).collect()
+    }
+
+    /// The target of `import_code` in `user_code.py`.
+    pub(crate) fn target(
+        &self,
+        folder: &Path,
+        (name, function): (&str, &str),
+        options: &PythonOptions,
+    ) -> Json {
+        let folder = std::path::absolute(folder.join(".")).unwrap_or_else(|_| folder.into());
+        let mut target = json!(options);
+        target["name"] = function.into();
+        target["folder"] = folder.to_string_lossy().into();
+        (target["file"], target["source"]) = match self {
+            Code::File(path) => (path.to_string_lossy().into(), Json::Null),
+            Code::Module => (name.into(), Json::Null),
+            Code::Shipped(source) => (name.into(), (*source).into()),
+        };
+        target
+    }
+}
+
+fn is_module(name: &str) -> bool {
+    let is_word = |word: &str| {
+        word.starts_with(|c: char| c.is_alphabetic() || c == '_')
+            && word.chars().all(|c| c.is_alphanumeric() || c == '_')
+    };
+    name.split('.').all(is_word) && !name.ends_with(".py") && !name.starts_with("std.")
+}

@@ -1,0 +1,9 @@
+//! Child processes that run the user's code, for rewards and environments alike.
+
+mod code;
+pub mod environment;
+pub(crate) mod json_lines;
+pub(crate) mod log;
+pub(crate) mod process_guard;
+
+pub use code::Code;

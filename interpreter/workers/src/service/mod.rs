@@ -1,0 +1,297 @@
+//! JSON to and from a URL: within limits, with the cause of each failure, and with keys that no message repeats.
+
+pub(crate) mod outage;
+
+use std::io::{ErrorKind, Read};
+use std::sync::mpsc::channel;
+use std::time::{Duration, Instant, SystemTime};
+
+use rlhf_base::progress::receive;
+use rlhf_lang::graph::header_variables;
+use serde_json::Value as Json;
+use url::Url;
+
+use crate::process::environment::without_credentials;
+use outage::Cause;
+
+/// Looking up an address has a limit of the system's own, and it may be longer than that of the request.
+const GRACE: Duration = Duration::from_secs(1);
+/// Characters of what a service says that a message quotes.
+const QUOTED: usize = 160;
+/// Bytes of a refusal that are read.
+const REFUSAL: u64 = 1 << 16;
+
+/// How a service is asked.
+pub(crate) struct Access<'a> {
+    pub url: &'a str,
+    /// The variable with its bearer token.
+    pub token: Option<&'a String>,
+    /// `$NAME` in a value is a variable.
+    pub headers: &'a [(String, String)],
+    /// Seconds of one request.
+    pub timeout: Option<f64>,
+}
+
+/// A service that is asked with POST.
+#[derive(Clone)]
+pub(crate) struct Service {
+    agent: ureq::Agent,
+    url: String,
+    headers: Vec<(String, String)>,
+    /// What some services repeat when they refuse it.
+    keys: Vec<String>,
+    limit: Option<Duration>,
+}
+
+/// A request without a result.
+#[derive(Clone, Debug)]
+pub(crate) struct Refused {
+    /// A sentence that begins with the address.
+    pub what: String,
+    pub status: Option<u16>,
+    pub cause: Cause,
+    /// The pause that `Retry-After` asks for, else zero.
+    pub retry_after: Duration,
+}
+
+/// A variable of the environment that holds no key.
+pub(crate) struct Unset(pub String);
+
+impl Service {
+    pub fn new(access: &Access) -> Result<Service, Unset> {
+        let bearer = access
+            .token
+            .map(|name| ("Authorization".to_string(), format!("Bearer ${name}")));
+        let (mut headers, mut keys) = (vec![], keys_of(access.url));
+        for (name, template) in access.headers.iter().chain(&bearer) {
+            let (mut value, mut copied) = (String::new(), 0);
+            for (place, variable) in header_variables(template) {
+                let key = std::env::var(variable)
+                    .unwrap_or_default()
+                    .trim()
+                    .to_string();
+                if key.is_empty() || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
+                    return Err(Unset(variable.into()));
+                }
+                value.extend([&template[copied..place.start], &key]);
+                copied = place.end;
+                keys.push(key);
+            }
+            headers.push((name.clone(), value + &template[copied..]));
+        }
+        let limit = access
+            .timeout
+            .and_then(|s| Duration::try_from_secs_f64(s).ok());
+        let mut builder = ureq::AgentBuilder::new();
+        if let Some(limit) = limit {
+            builder = builder.timeout(limit);
+        }
+        // A redirect drops `Authorization`, but would take any other header to another host.
+        if !access.headers.is_empty() {
+            builder = builder.redirects(0);
+        }
+        Ok(Service {
+            agent: builder.build(),
+            url: access.url.into(),
+            headers,
+            keys,
+            limit,
+        })
+    }
+
+    /// The same service at a path below its address.
+    pub fn below(&self, route: &str) -> Service {
+        let (path, query) = self
+            .url
+            .split_at(self.url.find('?').unwrap_or(self.url.len()));
+        let path = path.trim_end_matches('/');
+        let url = format!("{}{route}{query}", path.strip_suffix(route).unwrap_or(path));
+        Service {
+            url,
+            ..self.clone()
+        }
+    }
+
+    /// Its address as messages show it.
+    pub fn shown(&self) -> String {
+        without_credentials(&self.url)
+    }
+
+    /// The answer, which has less than `longest` bytes.
+    pub fn ask(&self, body: &Json, longest: u64) -> Result<Json, Refused> {
+        let text = self.in_time(body, longest)?;
+        serde_json::from_slice(&text).map_err(|e| {
+            let start = self.quoted(&String::from_utf8_lossy(&text));
+            if e.is_eof() {
+                let what = format!("the answer of {} broke off after `{start}`", self.shown());
+                Refused::new(Cause::Transient, what)
+            } else {
+                self.wrong(&format!("no JSON: `{start}`"))
+            }
+        })
+    }
+
+    /// A request of whose answer only the status counts.
+    pub fn tell(&self, body: &Json) -> Result<(), Refused> {
+        self.in_time(body, REFUSAL).map(drop)
+    }
+
+    /// It answered with something that is of no use.
+    pub fn wrong(&self, with: &str) -> Refused {
+        Refused::new(
+            Cause::Call,
+            format!("{} answered with {with}", self.shown()),
+        )
+    }
+
+    pub fn without_keys(&self, said: &str) -> String {
+        self.keys
+            .iter()
+            .fold(said.into(), |said, key| said.replace(key, "…"))
+    }
+
+    /// The beginning of what it said, in one line.
+    pub fn quoted(&self, said: &str) -> String {
+        let said = self
+            .without_keys(said)
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
+        match said.char_indices().nth(QUOTED) {
+            Some((end, _)) => format!("{}...", &said[..end]),
+            None => said,
+        }
+    }
+
+    /// One request, within the limit whatever hangs.
+    fn in_time(&self, body: &Json, longest: u64) -> Result<Vec<u8>, Refused> {
+        let service = self.clone();
+        let body = rlhf_text::big_integers::unwrap(&body.to_string()).to_string();
+        let (send, answer) = channel();
+        // Nobody may wait any more.
+        std::thread::spawn(move || drop(send.send(service.post(&body, longest))));
+        let until = self
+            .limit
+            .and_then(|limit| Instant::now().checked_add(limit.saturating_add(GRACE)));
+        receive(&answer, until).unwrap_or_else(|_| Err(self.late()))
+    }
+
+    fn post(&self, body: &str, longest: u64) -> Result<Vec<u8>, Refused> {
+        let request = self
+            .agent
+            .post(&self.url)
+            .set("Content-Type", "application/json");
+        let request = self
+            .headers
+            .iter()
+            .fold(request, |request, (name, value)| request.set(name, value));
+        let answer = match request.send_string(body) {
+            Ok(answer) if answer.status() < 300 => answer,
+            Ok(answer) | Err(ureq::Error::Status(_, answer)) => return Err(self.refusal(answer)),
+            Err(ureq::Error::Transport(error)) => {
+                let cause = std::error::Error::source(&error)
+                    .and_then(|e| e.downcast_ref::<std::io::Error>());
+                if cause.is_some_and(|e| e.kind() == ErrorKind::TimedOut) {
+                    return Err(self.late());
+                }
+                let reason = cause
+                    .map(ToString::to_string)
+                    .or(error.message().map(String::from))
+                    .unwrap_or_else(|| error.kind().to_string());
+                let cause = match error.kind() {
+                    ureq::ErrorKind::Dns | ureq::ErrorKind::ConnectionFailed => Cause::Unavailable,
+                    _ => Cause::Transient,
+                };
+                return Err(Refused::new(
+                    cause,
+                    format!("{} did not answer: {}", self.shown(), self.quoted(&reason)),
+                ));
+            }
+        };
+        let mut text = vec![];
+        match answer.into_reader().take(longest).read_to_end(&mut text) {
+            Err(e) if e.kind() == ErrorKind::TimedOut => Err(self.late()),
+            Err(e) => Err(Refused::new(
+                Cause::Transient,
+                format!("the answer of {} broke off: {e}", self.shown()),
+            )),
+            Ok(n) if n as u64 >= longest => Err(self.wrong("more than was asked for")),
+            Ok(_) => Ok(text),
+        }
+    }
+
+    fn refusal(&self, answer: ureq::Response) -> Refused {
+        let status = answer.status();
+        let retry_after = answer.header("Retry-After").and_then(retry_after);
+        let mut text = vec![];
+        // The status says enough where the rest is lost.
+        let _ = answer.into_reader().take(REFUSAL).read_to_end(&mut text);
+        let object: Json = serde_json::from_slice(&text).unwrap_or_default();
+        let message = ["/error/message", "/message", "/detail"]
+            .iter()
+            .find_map(|at| object.pointer(at)?.as_str());
+        let text = String::from_utf8_lossy(&text);
+        let said = self.quoted(message.or(text.trim().lines().next()).unwrap_or_default());
+        // OpenAI reports an account without credit as 429.
+        let has_no_credit = ["type", "code"]
+            .iter()
+            .any(|key| object["error"][key] == "insufficient_quota");
+        let meant = if has_no_credit { 402 } else { status };
+        Refused {
+            status: Some(meant),
+            cause: match meant {
+                429 | 503 => Cause::Unavailable,
+                408 | 500.. => Cause::Transient,
+                _ => Cause::Refused,
+            },
+            retry_after: retry_after.unwrap_or_default(),
+            ..self.wrong(&format!("status {status}: {said}"))
+        }
+    }
+
+    fn late(&self) -> Refused {
+        Refused::new(
+            Cause::Transient,
+            format!("{} did not answer in time", self.shown()),
+        )
+    }
+}
+
+impl Refused {
+    pub fn new(cause: Cause, what: String) -> Refused {
+        Refused {
+            what,
+            status: None,
+            cause,
+            retry_after: Duration::ZERO,
+        }
+    }
+}
+
+/// The value of a `Retry-After` header: seconds or a date.
+fn retry_after(header: &str) -> Option<Duration> {
+    match header.parse() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => {
+            let date = SystemTime::from(chrono::DateTime::parse_from_rfc2822(header).ok()?);
+            date.duration_since(SystemTime::now()).ok()
+        }
+    }
+}
+
+/// What may be a key in an address.
+fn keys_of(url: &str) -> Vec<String> {
+    let Ok(url) = Url::parse(url) else {
+        return vec![];
+    };
+    let values = url
+        .query()
+        .unwrap_or_default()
+        .split('&')
+        .filter_map(|pair| pair.rsplit('=').next());
+    // `?v=2` is no key.
+    let keys = values
+        .chain([url.username()])
+        .filter(|value| value.len() > 5);
+    keys.chain(url.password()).map(String::from).collect()
+}

@@ -1,0 +1,163 @@
+//! Waiting for a judge, sandbox or server that is unavailable: backoff shared by all callers, warnings, and a time limit.
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use rlhf_base::progress::{self, PULSE};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::source::Span;
+use serde::Deserialize;
+
+/// The first pause; each further one is twice as long, up to the longest.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const LONGEST_PAUSE: Duration = Duration::from_secs(15);
+/// The limit of an outage where the program gives no `timeout:`.
+const DEFAULT_LIMIT: Duration = Duration::from_secs(300);
+/// The time between warnings. A `Retry-After` up to this long is honoured under any limit.
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// The cause of a failure, from the surest fault of the response to the surest outage.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Cause {
+    /// The call returned something that is no score.
+    #[default]
+    Result,
+    /// The call raised, timed out or died. An outage can look like this.
+    Call,
+    /// Status 4xx: the request is wrong, or the account is.
+    Refused,
+    /// A broken connection, a request that timed out, a server error. Another try may succeed.
+    Transient,
+    /// No connection, a rate limit, status 503. No response is to blame.
+    Unavailable,
+}
+
+/// The outages of one reward, environment or engine.
+#[derive(Debug)]
+pub(crate) struct Outage {
+    /// The code, place and subject of warnings.
+    code: &'static str,
+    span: Span,
+    subject: String,
+    limit: Duration,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The start of the current outage.
+    since: Option<Instant>,
+    pauses: u32,
+    next_try: Option<Instant>,
+    warned: Option<Instant>,
+}
+
+impl Outage {
+    /// `timeout` is the program's, in seconds.
+    pub fn new(code: &'static str, span: Span, subject: String, timeout: Option<f64>) -> Outage {
+        let limit = timeout.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+        Outage {
+            code,
+            span,
+            subject,
+            limit: limit.unwrap_or(DEFAULT_LIMIT),
+            state: Mutex::default(),
+        }
+    }
+
+    /// Notes an answer: the limit and the pauses start again.
+    pub fn end(&self) {
+        let mut state = self.state();
+        (state.since, state.pauses) = (None, 0);
+    }
+
+    /// The pause after so many earlier ones, with jitter. A short limit still leaves room for several tries.
+    pub fn pause(&self, earlier: u32) -> Duration {
+        let pause = (FIRST_PAUSE * (1 << earlier.min(8))).min(LONGEST_PAUSE);
+        let jitter = (RandomState::new().hash_one(()) % 1024) as f64 / 2048.0;
+        pause.min(self.limit / 10).mul_f64(1.0 - jitter)
+    }
+
+    /// The time of the next try, after one that `began` then and failed with `what`. Callers that fail during one pause share it.
+    ///
+    /// Past the limit the error is `what` with the reason to give up.
+    pub fn next_try(
+        &self,
+        began: Instant,
+        what: &str,
+        retry_after: Duration,
+    ) -> Result<Instant, String> {
+        let (mut state, now) = (self.state(), Instant::now());
+        let lasted = now - *state.since.get_or_insert(began);
+        let limit = self.limit.as_secs_f64();
+        if retry_after > self.limit.max(MINUTE) {
+            let seconds = retry_after.as_secs();
+            return Err(format!("{what} (it asks to wait {seconds} s)"));
+        }
+        if lasted >= self.limit {
+            return Err(format!("{what} (no answer for {limit} s)"));
+        }
+        if state.warned.is_none_or(|warned| now - warned >= MINUTE) {
+            state.warned = Some(now);
+            let left = (self.limit - lasted).as_secs_f64().ceil();
+            let message = format!("{} is unavailable: {what}", self.subject);
+            let help = format!("the run waits for up to {left} s more, then stops");
+            progress::warn(Diagnostic::warning(self.code, self.span, message).help(help));
+        }
+        let shared = state.next_try.filter(|next| *next > now);
+        let next =
+            shared.unwrap_or_else(|| now + self.pause(state.pauses).min(self.limit - lasted));
+        state.pauses += u32::from(shared.is_none());
+        Ok(*state.next_try.insert(next.max(now + retry_after)))
+    }
+
+    /// The error that ends a run after an outage.
+    pub fn error(&self, what: &str) -> Box<Diagnostic> {
+        let message = format!("{} is unavailable: {what}", self.subject);
+        let help = "`otherwise` does not stand in for an outage; resume the run when it is back. `timeout:` is how long a run waits";
+        Box::new(Diagnostic::error(self.code, self.span, message).help(help))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Sleeps until a time, or until the process is told to end.
+pub(crate) fn sleep_until(time: Instant) {
+    while Instant::now() < time && !progress::is_given_up() && !progress::is_stopping() {
+        progress::advance();
+        std::thread::sleep(time.saturating_duration_since(Instant::now()).min(PULSE));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn outage(timeout: f64) -> Outage {
+        Outage::new("R403", Span::default(), "`judge`".into(), Some(timeout))
+    }
+
+    #[test]
+    fn pauses_double_up_to_a_limit_and_lose_at_most_half_to_jitter() {
+        for (earlier, longest) in [(0, 0.25), (1, 0.5), (4, 4.0), (99, 15.0)] {
+            let pause = outage(1e4).pause(earlier).as_secs_f64();
+            assert!(longest / 2.0 <= pause && pause <= longest, "{pause}");
+        }
+    }
+
+    #[test]
+    fn callers_share_the_pause_that_a_server_asks_for() {
+        let (outage, now, hour) = (outage(1e4), Instant::now(), 60 * MINUTE);
+        let asked = outage.next_try(now, "429", hour).unwrap();
+        assert!(asked >= now + hour);
+        assert_eq!(outage.next_try(now, "503", Duration::ZERO), Ok(asked));
+        assert_eq!(
+            outage.next_try(now, "429", 3 * hour),
+            Err("429 (it asks to wait 10800 s)".into())
+        );
+    }
+}

@@ -1,0 +1,213 @@
+//! What functions with the signatures of TRL and verl are given, and what is taken from them.
+
+use std::path::PathBuf;
+
+use rlhf_base::Result;
+use rlhf_lang::graph::{Elem, Reward, RewardSource};
+use rlhf_lang::source::Span;
+use rlhf_workers::reward::{Part, Pool, Progress, Python, START, Scored, Setting};
+use serde_json::{Value as Json, json};
+
+/// A pool for the function `score` of such a file, and the folder that has it.
+fn pool(
+    text: &str,
+    params: &[(&str, Elem)],
+    otherwise: Option<f64>,
+) -> Result<(Pool, tempfile::TempDir)> {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join("rules.py"), text).unwrap();
+    let reward = Reward {
+        name: "exact".into(),
+        params: params.iter().map(|(n, e)| ((*n).into(), *e)).collect(),
+        result: Elem::Float,
+        source: RewardSource::Python {
+            file: "rules.py".into(),
+            function: "score".into(),
+            span: Span::default(),
+        },
+        timeout: Some(20.0),
+        otherwise: otherwise.map(rlhf_lang::graph::Const::Float),
+        workers: None,
+        options: Default::default(),
+        secrets: vec![],
+        span: Span::default(),
+        turns: None,
+    };
+    let python = Python {
+        executable: std::env::var_os("RLHF_PYTHON").map_or("python3".into(), PathBuf::from),
+        log: None,
+        start: START,
+    };
+    Ok((Pool::start(&reward, folder.path(), &python)?, folder))
+}
+
+/// Two responses, `ab` to `p` and `c` to `qq`, in the fourth of ten iterations.
+fn setting() -> Setting {
+    Setting {
+        completion_ids: vec![vec![5, 6], vec![7]],
+        prompts: vec![json!("p"), json!([{"role": "user", "content": "qq"}])],
+        rows: vec![],
+        data_source: "openai/gsm8k".into(),
+        trainer_state: Progress {
+            epoch: 0.5,
+            global_step: 3,
+            max_steps: 10,
+            ..Progress::default()
+        },
+    }
+}
+
+fn score(pool: &Pool, calls: &[Vec<Json>]) -> Scored {
+    let place = |call: usize| format!("row {}", call + 1);
+    pool.score(calls, &setting(), &place).unwrap()
+}
+
+const RESPONSE: (&str, Elem) = ("response", Elem::Text);
+
+#[test]
+fn the_run_gives_trls_functions_what_no_program_declares() {
+    let text = "def score(completion_ids, prompts, trainer_state, **kwargs):\n\
+                \x20   assert kwargs['completions'] == ['ab', 'c'] and kwargs['answer'] == ['1', '2']\n\
+                \x20   assert prompts == ['p', 'qq'] and trainer_state.epoch == 0.5\n\
+                \x20   left = trainer_state.max_steps - trainer_state.global_step\n\
+                \x20   return [10 * left + len(ids) for ids in completion_ids]\n";
+    let (pool, _folder) = pool(text, &[RESPONSE, ("answer", Elem::Text)], None).unwrap();
+    assert!(pool.asks(Part::CompletionIds) && pool.asks(Part::Prompts));
+    let calls = [vec![json!("ab"), json!("1")], vec![json!("c"), json!("2")]];
+    assert_eq!(score(&pool, &calls).values, [72.0, 71.0]);
+}
+
+#[test]
+fn prompts_are_messages_where_completions_are() {
+    let text = "def score(prompts, completions, **kwargs):\n\
+                \x20   assert [p[-1]['content'] for p in prompts] == ['p', 'qq']\n\
+                \x20   return [float(len(c[0]['content'])) for c in completions]\n";
+    let (pool, _folder) = pool(text, &[("completion", Elem::Chat)], None).unwrap();
+    let said = |text: &str| vec![json!([{"role": "assistant", "content": text}])];
+    assert_eq!(score(&pool, &[said("ab"), said("c")]).values, [2.0, 1.0]);
+}
+
+#[test]
+fn what_a_reward_logs_comes_with_its_scores() {
+    let text = "def score(completions, log_extra, log_metric, **kwargs):\n\
+                \x20   log_extra('upper', [c.upper() for c in completions])\n\
+                \x20   log_metric('length', 1)\n\
+                \x20   log_metric('length', 2)\n\
+                \x20   return [0.0, 1.0]\n";
+    let (pool, _folder) = pool(text, &[RESPONSE], None).unwrap();
+    let told = score(&pool, &[vec![json!("ab")], vec![json!("c")]]).told;
+    assert_eq!(json!(told.metrics), json!({"length": 1.5}));
+    assert_eq!(json!(told.extra), json!([{"upper": "AB"}, {"upper": "C"}]));
+}
+
+#[test]
+fn verls_functions_are_given_the_data_set_and_what_they_do_not_name() {
+    let text = "def score(data_source, solution_str, ground_truth, extra_info):\n\
+                \x20   assert data_source == 'openai/gsm8k'\n\
+                \x20   return {'score': extra_info['index'], 'acc': solution_str == ground_truth, 'pred': solution_str}\n";
+    let params = [RESPONSE, ("answer", Elem::Text), ("index", Elem::Int)];
+    let (pool, _folder) = pool(text, &params, None).unwrap();
+    let scored = score(
+        &pool,
+        &[
+            vec![json!("ab"), json!("ab"), json!(4)],
+            vec![json!("c"), json!("d"), json!(5)],
+        ],
+    );
+    assert_eq!(scored.values, [4.0, 5.0]);
+    assert_eq!(json!(scored.told.metrics), json!({"acc": 0.5}));
+    assert_eq!(
+        json!(scored.told.extra),
+        json!([{"acc": true, "pred": "ab"}, {"acc": false, "pred": "c"}])
+    );
+}
+
+#[test]
+fn functions_of_verls_batch_manager_get_lists() {
+    let text = "def score(data_sources, solution_strs, ground_truths, extra_infos):\n\
+                \x20   assert data_sources == ['openai/gsm8k'] * 2 and len(extra_infos) == 2\n\
+                \x20   return [float(s == t) for s, t in zip(solution_strs, ground_truths)]\n";
+    let (pool, _folder) = pool(text, &[RESPONSE, ("answer", Elem::Text)], None).unwrap();
+    let calls = [vec![json!("a"), json!("a")], vec![json!("b"), json!("a")]];
+    assert_eq!(score(&pool, &calls).values, [1.0, 0.0]);
+}
+
+#[test]
+fn async_functions_are_awaited_in_every_form() {
+    for text in [
+        "async def score(completions, **kwargs):\n    await asyncio.sleep(0)\n    return [float(len(c)) for c in completions]\n",
+        "async def score(response):\n    await asyncio.sleep(0)\n    return len(response)\n",
+        "class Judge:\n    async def __call__(self, completions, **kwargs):\n        return [len(c) for c in completions]\nscore = Judge()\n",
+        "class score:\n    async def __call__(self, response):\n        return len(response)\n",
+        "async def base(unit, response):\n    return unit * len(response)\nscore = functools.partial(base, 1)\n",
+        "async def inner(response):\n    return len(response)\ndef score(response):\n    return inner(response)\n",
+    ] {
+        let text = format!("import asyncio, functools\n{text}");
+        let (pool, _folder) = pool(&text, &[RESPONSE], None).unwrap();
+        let calls = [vec![json!("ab")], vec![json!("c")]];
+        assert_eq!(score(&pool, &calls).values, [2.0, 1.0], "{text}");
+    }
+}
+
+#[test]
+fn a_function_that_waits_does_so_for_all_responses_at_a_time() {
+    // Each call waits until all have begun, so one after the other would never end.
+    let text = "import asyncio\n\
+                begun = 0\n\
+                async def score(response):\n\
+                \x20   global begun\n\
+                \x20   begun += 1\n\
+                \x20   while begun < 40: await asyncio.sleep(0.001)\n\
+                \x20   if response == '7': raise ValueError(response)\n\
+                \x20   return int(response)\n";
+    let (pool, _folder) = pool(text, &[RESPONSE], Some(-1.0)).unwrap();
+    let calls: Vec<_> = (0..40).map(|i| vec![json!(i.to_string())]).collect();
+    let scored = score(&pool, &calls);
+    let expected = (0..40).map(|i| if i == 7 { -1.0 } else { f64::from(i) });
+    assert_eq!(scored.values, expected.collect::<Vec<_>>());
+    let warning = scored.warning.unwrap().message;
+    assert!(
+        warning.contains("failed on 1 of 40 responses (first on row 8: line 7, ValueError: 7)"),
+        "{warning}"
+    );
+}
+
+#[test]
+fn none_leaves_a_response_to_other_rewards() {
+    let text = "def score(completions, task, **kwargs):\n\
+                \x20   return [1.0 if t == 'math' else None for t in task]\n";
+    let (pool, _folder) = pool(text, &[RESPONSE, ("task", Elem::Text)], Some(0.0)).unwrap();
+    let task = |task: &str| vec![json!("ab"), json!(task)];
+    // A run whose data has none of its tasks is told.
+    let scored = score(&pool, &[task("code"), task("code")]);
+    assert_eq!(scored.values, [0.0, 0.0]);
+    let warning = scored.warning.unwrap().message;
+    assert!(
+        warning.contains("given none for every response so far"),
+        "{warning}"
+    );
+    let scored = score(&pool, &[task("math"), task("code")]);
+    assert_eq!((scored.values, scored.warning), (vec![1.0, 0.0], None));
+    assert_eq!(score(&pool, &[task("code"), task("code")]).warning, None);
+}
+
+#[test]
+fn functions_of_ones_own_may_ask_for_what_the_run_knows() {
+    let text = "def score(response, trainer_state, completion_ids=None):\n\
+                \x20   return trainer_state.global_step + len(completion_ids)\n";
+    let (pool, _folder) = pool(text, &[RESPONSE], None).unwrap();
+    let calls = [vec![json!("ab")], vec![json!("c")]];
+    assert_eq!(score(&pool, &calls).values, [5.0, 4.0]);
+}
+
+#[test]
+fn names_that_an_argument_may_go_by_are_taken_only_where_nobody_else_has_them() {
+    // `question` is the function's own argument; its prompts are the run's.
+    let text = "def score(prompts, completions, question, **kwargs):\n\
+                \x20   assert prompts == ['p', 'qq'] and question == ['x', 'y']\n\
+                \x20   return [1, 2]\n";
+    let params = [RESPONSE, ("question", Elem::Text)];
+    let calls = [vec![json!("ab"), json!("x")], vec![json!("c"), json!("y")]];
+    let (pool, _folder) = pool(text, &params, None).unwrap();
+    assert_eq!(score(&pool, &calls).values, [1.0, 2.0]);
+}

@@ -1,0 +1,179 @@
+//! What a reward starts ends with it, whatever it is and however it hides.
+
+#![cfg(target_os = "linux")]
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use rlhf_lang::graph::{Elem, Reward, RewardSource};
+use rlhf_lang::source::Span;
+use rlhf_workers::reward::{Pool, Python, START, Setting};
+use serde_json::json;
+
+/// A folder with a script; its path marks every process that has it among its words.
+struct Scene(tempfile::TempDir);
+
+impl Scene {
+    fn new(name: &str, text: &str) -> Scene {
+        use std::os::unix::fs::PermissionsExt;
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join(name);
+        std::fs::write(&path, text).unwrap();
+        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
+        Scene(folder)
+    }
+
+    fn pool(&self, source: RewardSource, timeout: f64) -> Pool {
+        let reward = Reward {
+            name: "exact".into(),
+            params: vec![("response".into(), Elem::Text)],
+            result: Elem::Float,
+            source,
+            timeout: Some(timeout),
+            otherwise: Some(rlhf_lang::graph::Const::Float(-1.0)),
+            workers: Some(2),
+            options: Default::default(),
+            secrets: vec![],
+            span: Span::default(),
+            turns: None,
+        };
+        let python = Python {
+            executable: std::env::var_os("RLHF_PYTHON").map_or("python3".into(), PathBuf::from),
+            log: None,
+            start: START,
+        };
+        Pool::start(&reward, self.0.path(), &python).unwrap()
+    }
+
+    fn python(&self, timeout: f64) -> Pool {
+        let source = RewardSource::Python {
+            file: "rules.py".into(),
+            function: "score".into(),
+            span: Span::default(),
+        };
+        self.pool(source, timeout)
+    }
+
+    fn command(&self, command: &str, timeout: f64) -> Pool {
+        let (command, span) = (command.into(), Span::default());
+        self.pool(RewardSource::Command { command, span }, timeout)
+    }
+
+    /// The processes that run in this scene.
+    fn processes(&self) -> Vec<String> {
+        let mark = self.0.path().to_string_lossy().into_owned();
+        let own = |path: &Path| {
+            let read = |name: &str| std::fs::read(path.join(name)).unwrap_or_default();
+            let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).replace('\0', " ");
+            let (words, folder) = (text(read("cmdline")), std::fs::read_link(path.join("cwd")));
+            let is_here = folder.is_ok_and(|folder| folder.starts_with(self.0.path()));
+            (words.contains(&mark) || is_here).then_some(words)
+        };
+        let entries = std::fs::read_dir("/proc").unwrap().flatten();
+        entries.filter_map(|entry| own(&entry.path())).collect()
+    }
+}
+
+fn scores(pool: &Pool, responses: &[&str]) -> Vec<f64> {
+    let calls: Vec<_> = responses.iter().map(|r| vec![json!(r)]).collect();
+    let place = |call: usize| format!("row {}", call + 1);
+    pool.score(&calls, &Setting::default(), &place)
+        .unwrap()
+        .values
+}
+
+/// Starts programs without an end: one below the reward, one in a session of its own, one that has left its parent.
+const HELPERS: &str = "import os, subprocess, sys\n\
+    here = os.path.dirname(os.path.abspath(__file__))\n\
+    endless = [sys.executable, '-c', 'import time\\nwhile True: time.sleep(9)', here]\n\
+    def helpers():\n\
+    \x20   subprocess.Popen(endless)\n\
+    \x20   subprocess.Popen(endless, start_new_session=True)\n\
+    \x20   if os.fork() == 0:\n\
+    \x20       os.setsid()\n\
+    \x20       subprocess.Popen(endless)\n\
+    \x20       os._exit(0)\n";
+
+#[test]
+fn a_pool_that_is_dropped_leaves_no_process() {
+    let scene = Scene::new(
+        "rules.py",
+        &format!("{HELPERS}def score(x):\n    helpers()\n    return 1\n"),
+    );
+    let pool = scene.python(20.0);
+    assert_eq!(scores(&pool, &["a", "b", "c"]), [1.0; 3]);
+    assert!(scene.processes().len() >= 9, "{:?}", scene.processes());
+    drop(pool);
+    assert_eq!(scene.processes(), [""; 0]);
+}
+
+#[test]
+fn a_call_that_is_late_ends_with_what_it_runs() {
+    let scene = Scene::new(
+        "rules.py",
+        &format!("{HELPERS}def score(x):\n    helpers()\n    subprocess.run(endless)\n"),
+    );
+    let pool = scene.python(0.5);
+    assert_eq!(scores(&pool, &["a", "b"]), [-1.0; 2]);
+    // A worker that waits for the next call may be there.
+    let mut left = scene.processes();
+    left.retain(|words| words.contains("time.sleep(9)"));
+    assert_eq!(left, [""; 0]);
+}
+
+#[test]
+fn a_child_that_comes_back_does_not_answer() {
+    for end in ["return 7", "sys.exit()", "raise ValueError(7)"] {
+        let scene = Scene::new(
+            "rules.py",
+            &format!(
+                "import os, sys\ndef score(x):\n    if os.fork() == 0:\n        {end}\n    os.wait()\n    return float(x)\n"
+            ),
+        );
+        let pool = scene.python(20.0);
+        assert_eq!(
+            scores(&pool, &["1", "2", "3", "4", "5"]),
+            [1.0, 2.0, 3.0, 4.0, 5.0]
+        );
+    }
+}
+
+#[test]
+fn a_reward_that_ends_its_process_group_harms_nobody_else() {
+    let scene = Scene::new(
+        "rules.py",
+        &format!(
+            "{HELPERS}def score(x):\n    if x == 'end':\n        helpers()\n        os.kill(0, 9)\n    return 1\n"
+        ),
+    );
+    let pool = scene.python(20.0);
+    assert_eq!(scores(&pool, &["a", "end", "b"]), [1.0, -1.0, 1.0]);
+    drop(pool);
+    assert_eq!(scene.processes(), [""; 0]);
+}
+
+#[test]
+fn a_program_is_not_waited_for_longer_than_its_limit() {
+    let answer = "while read -r line; do echo 1; done";
+    for (rest, expected) in [
+        // It has answered, and left something that holds its output or its standard error.
+        (format!("sleep 1000 &\n{answer}"), 1.0),
+        (format!("sleep 1000 >/dev/null &\n{answer}"), 1.0),
+        (format!("setsid sleep 1000 >/dev/null &\n{answer}"), 1.0),
+        // It has answered and does not end.
+        (format!("{answer}\nexec >&-\nsleep 1000"), 1.0),
+        // It never answers.
+        ("sleep 1000".to_string(), -1.0),
+        ("setsid sleep 1000 &\nwait".to_string(), -1.0),
+    ] {
+        let scene = Scene::new(
+            "score.sh",
+            &format!("#!/bin/sh\ncd \"$(dirname \"$0\")\"\n{rest}\n"),
+        );
+        let pool = scene.command("./score.sh", 2.0);
+        let start = Instant::now();
+        assert_eq!(scores(&pool, &["a", "b"]), [expected; 2], "{rest}");
+        assert!(start.elapsed() < Duration::from_secs(30), "{rest}");
+        assert_eq!(scene.processes(), [""; 0], "{rest}");
+    }
+}
