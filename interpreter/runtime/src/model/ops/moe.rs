@@ -84,12 +84,9 @@ impl Mixture<'_> {
         let counts = counts(&flat, self.routing.experts);
         let here = self.here(&order, &counts);
         let gathered = x.index_select(0, &here.token);
-        let wide = per_expert(
-            &all_gather_rows,
-            &here.counts,
-            &weights.wide,
-            |rows, matrix| matrix.apply(rows, None),
-        );
+        let wide = per_expert(&gathered, &here.counts, &weights.wide, |rows, matrix| {
+            matrix.apply(rows, None)
+        });
         let inner = expect_kernel(variant(x).gate(self.gate, &wide));
         let out = per_expert(&inner, &here.counts, &weights.down, |rows, matrix| {
             matrix.apply(rows, None)
@@ -239,7 +236,7 @@ impl Mixture<'_> {
             &grads.down,
         );
         add_products(
-            &all_gather_rows,
+            &gathered,
             &d_wide,
             &routed.here.counts,
             &weights.wide,
