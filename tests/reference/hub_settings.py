@@ -1,6 +1,6 @@
 """What huggingface_hub takes the variables of the environment for.
 
-    python tests/reference/hub_settings.py interpreter/cli/tests/fixtures/hub_settings.json
+    python tests/reference/hub_settings.py interpreter/hub/tests/fixtures/hub_settings.json
 """
 
 import json

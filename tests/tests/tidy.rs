@@ -7,7 +7,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Direct dependencies of a room that are allowed, among the workspace's crates.
-const IMPORTS: [(&str, &[&str]); 14] = [
+const IMPORTS: &[(&str, &[&str])] = &[
     ("rlhf-stdlib", &[]),
     ("rlhf-lang", &["rlhf-stdlib"]),
     ("rlhf-checkpoint", &[]),
@@ -36,6 +36,23 @@ const IMPORTS: [(&str, &[&str]); 14] = [
             "rlhf-workers",
         ],
     ),
+    (
+        "rlhf-hub",
+        &["rlhf-lang", "rlhf-checkpoint", "rlhf-base", "rlhf-data"],
+    ),
+    (
+        "rlhf-check",
+        &[
+            "rlhf-lang",
+            "rlhf-checkpoint",
+            "rlhf-plan",
+            "rlhf-base",
+            "rlhf-text",
+            "rlhf-data",
+            "rlhf-workers",
+            "rlhf-hub",
+        ],
+    ),
     ("rlhf-lsp", &["rlhf-lang", "rlhf-plan"]),
     (
         "rlhf",
@@ -44,6 +61,8 @@ const IMPORTS: [(&str, &[&str]); 14] = [
             "rlhf-checkpoint",
             "rlhf-plan",
             "rlhf-reports",
+            "rlhf-hub",
+            "rlhf-check",
             "rlhf-lsp",
             "rlhf-stdlib",
             "rlhf-base",
@@ -175,7 +194,7 @@ fn reachable(all: &BTreeMap<String, BTreeSet<String>>, from: &str) -> BTreeSet<S
 #[test]
 fn every_room_sees_only_what_the_table_allows() {
     let all = dependencies();
-    for (room, allowed) in IMPORTS {
+    for (room, allowed) in IMPORTS.iter().copied() {
         let found: Vec<&String> = all[room]
             .iter()
             .filter(|d| IMPORTS.iter().any(|(name, _)| name == d))

@@ -1,5 +1,6 @@
 //! Helpers of every process that reads a program's inputs: paths, untrusted files, and progress for the watchdog.
 
+pub mod disk;
 pub mod files;
 pub mod progress;
 pub mod untrusted;

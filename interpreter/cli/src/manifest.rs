@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
-use crate::disk;
 use crate::launch::LIBTORCH;
 use crate::program::Program;
+use rlhf_base::disk;
 
 pub const FILE: &str = "manifest.json";
 

@@ -12,11 +12,11 @@ use rlhf_workers::process::environment::without_credentials;
 use serde_json::json;
 
 use crate::command::report::settings;
-use crate::disk;
-use crate::hub::{Name, RepoKind};
 use crate::manifest::Manifest;
 use crate::resume;
 use crate::trained::{self, Trained};
+use rlhf_base::disk;
+use rlhf_hub::{Name, RepoKind};
 
 pub const FILE: &str = "README.md";
 

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use crate::disk;
 use crate::outcome::{Outcome, Stop};
+use rlhf_base::disk;
 
 /// Refuses what cannot be written, and to write over what is no earlier output: a program that holds its plan, say.
 pub fn spare(path: Option<&Path>, what: &str, is_ours: impl Fn(&str) -> bool) -> Outcome<()> {

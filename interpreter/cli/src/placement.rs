@@ -16,14 +16,14 @@ use rlhf_plan::shape::ModelShape;
 
 use crate::args::Plan;
 use crate::cluster;
-use crate::datacheck::{self, Scripts};
-use crate::hub;
 use crate::launch::LauncherEnv;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::plan_fingerprint;
 use crate::planning::{self, Expected};
 use crate::program::{self, Program};
+use rlhf_check::{self as datacheck, Scripts};
+use rlhf_hub as hub;
 
 /// What `--plan` says instead of a file for the plan that a search finds.
 pub const AUTO: &str = "auto";

@@ -17,10 +17,10 @@ use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
 use crate::args::PlanFor;
-use crate::datacheck::{self, Scripts};
 use crate::dtypes;
-use crate::hub::{self, Parts};
 use crate::outcome::{Outcome, Stop};
+use rlhf_check::{self as datacheck, Scripts};
+use rlhf_hub::{self as hub, Parts};
 
 /// Tokens of a prompt where nothing says how long they are.
 const PROMPT: f64 = 128.0;
@@ -35,7 +35,13 @@ pub fn shapes(graph: &Graph, folder: &Path, say: &dyn Fn(&str)) -> Outcome<Vec<M
             | ModelKind::Scalar {
                 checkpoint, span, ..
             } => {
-                let found = hub::resolve(checkpoint, *span, folder, Parts::Config, say);
+                let found = hub::resolve(
+                    checkpoint,
+                    *span,
+                    folder,
+                    Parts::Config,
+                    &crate::progress::Bars(say),
+                );
                 match found {
                     Ok(directory) => declared(&directory, model, folder)?,
                     // PPO is planned before its reward model is trained.
@@ -44,7 +50,13 @@ pub fn shapes(graph: &Graph, folder: &Path, say: &dyn Fn(&str)) -> Outcome<Vec<M
                             Some(first) => (*first, graph.models[0].name.as_str()),
                             None => {
                                 let own = Parts::Config;
-                                let usual = hub::resolve(hub::USUAL, *span, folder, own, say);
+                                let usual = hub::resolve(
+                                    hub::USUAL,
+                                    *span,
+                                    folder,
+                                    own,
+                                    &crate::progress::Bars(say),
+                                );
                                 let usual = usual.map_err(Stop::Failed)?;
                                 (shape(&usual, *span)?, hub::USUAL)
                             }

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use rlhf_plan::estimate::machine::{FORMAT_VERSION, Machine};
 
-use crate::disk;
-use crate::disk::parent;
 use crate::gpus::Gpu;
 use crate::machine;
 use crate::outcome::{Outcome, Stop};
+use rlhf_base::disk;
+use rlhf_base::disk::parent;
 
 /// Where the profile of this machine's cores is kept; none where the user has no cache directory. Machines that share a
 /// home have one each.

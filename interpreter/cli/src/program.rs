@@ -7,9 +7,9 @@ use rlhf_lang::graph::Const;
 
 pub use rlhf_base::files::{find, nearest, within};
 
-use crate::disk;
 use crate::outcome::{Outcome, Stop};
 use crate::shipped_data;
+use rlhf_base::disk;
 
 /// Params and their values, as given.
 pub type Overrides = Vec<(String, String)>;

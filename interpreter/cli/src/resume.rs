@@ -11,11 +11,11 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::args::Run;
-use crate::disk;
 use crate::manifest::{self, Manifest, StoredLibrary};
 use crate::outcome::{Outcome, Stop};
 use crate::program::{self, Overrides, Program};
 use crate::rundir::{self, unreadable};
+use rlhf_base::disk;
 
 /// A run as its directory has it.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::disk;
+use rlhf_base::disk;
 
 /// The folder from which a shipped program reads its data. Files of these names in the working directory are the user's
 /// own and come first.

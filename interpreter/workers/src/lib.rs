@@ -5,5 +5,6 @@ pub mod episodes;
 mod failure_counts;
 mod judge;
 pub mod process;
+pub mod python;
 pub mod reward;
 mod service;

@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use crate::args::{Benchmark, DeviceArg, Report};
 use crate::outcome::{Outcome, Stop};
 use crate::trained::{self, Trained};
-use crate::{disk, python};
+use rlhf_base::disk;
+use rlhf_workers::python;
 
 /// `python -m lm_eval`, but that the working directory is not searched for packages. 127 where it is missing.
 const HARNESS: &str = "import importlib.util, runpy, sys

@@ -13,11 +13,11 @@ use rlhf_text::Message;
 use serde_json::json;
 
 use crate::args::Chat;
-use crate::hub::{self, Parts};
 use crate::launch::{Launcher, Running};
 use crate::outcome::{Outcome, Stop};
 use crate::report::{self, Format};
 use crate::{dtypes, events, machine, output};
+use rlhf_hub::{self as hub, Parts};
 
 /// Talks until the input ends. Exit code 1 if a message could not be answered.
 pub fn chat(args: &Chat) -> Outcome<u8> {
@@ -106,8 +106,14 @@ fn checkpoint(word: &str) -> Outcome<String> {
 
 fn job(args: &Chat, name: &str) -> Outcome<ChatJob> {
     let here = Path::new(".");
-    let say = |line: &str| output::err(&format!("{line}\n"));
-    let dir = hub::resolve(name, Span::default(), here, Parts::All, &say).map_err(|mut d| {
+    let dir = hub::resolve(
+        name,
+        Span::default(),
+        here,
+        Parts::All,
+        &crate::progress::STDERR,
+    )
+    .map_err(|mut d| {
         // There is no program to point into.
         d.labels.clear();
         Stop::Failed(d)

@@ -15,17 +15,18 @@ use rlhf_plan::estimate::cluster::Cluster;
 
 use crate::args::{Check, Deny};
 use crate::cluster;
-use crate::datacheck::{self, Extent, Scripts, Session};
-use crate::disk::replace;
 use crate::events::{Inbox, Message};
-use crate::hub::{self, HubModel};
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::placement;
 use crate::program::{self, Overrides, Program};
+use crate::progress::STDERR;
 use crate::report::{self, Format};
 use crate::terminal;
 use crate::watch::{self, Watch};
+use rlhf_base::disk::replace;
+use rlhf_check::{self as datacheck, Extent, Scripts, Session};
+use rlhf_hub::{self as hub, HubModel};
 
 /// Checks every file. The exit code is 2 when one of them is not there, and else 1 when one has an error (or,
 /// when asked, a warning).
@@ -128,7 +129,7 @@ impl Job<'_> {
         for model in HubModel::all(graph, folder) {
             let id = &model.id;
             if scripts(self.args) == Scripts::Run && !unreachable.contains_key(id) {
-                match model.preview(&|line| output::err(&format!("{line}\n"))) {
+                match model.preview(&STDERR) {
                     Ok(()) => continue,
                     Err(mut failure) if failure.lacks_files => {
                         failure.diagnostic.code = datacheck::CHECKPOINT.into();
@@ -159,10 +160,10 @@ impl Job<'_> {
         let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
         if let Some(graph) = &compiled.graph {
             if self.args.format == Format::Human && scripts(self.args) == Scripts::Run {
-                datacheck::announce_scripts(graph, &program.folder);
+                datacheck::announce_scripts(graph, &program.folder, &STDERR);
             }
             let mut session = self.data.borrow_mut();
-            let data = session.check(graph, &program.folder, extent, &mut sources);
+            let data = session.check(graph, &program.folder, extent, &mut sources, &STDERR);
             diagnostics.extend(data);
             let on = (self.cluster.as_ref(), scripts(self.args));
             let plan = placement::check(graph, &program.folder, &sources, on);

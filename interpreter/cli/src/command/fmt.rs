@@ -7,11 +7,11 @@ use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::source::{Source, Sources};
 
 use crate::args::Fmt;
-use crate::disk::replace;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::program::Program;
 use crate::report::{self, Format};
+use rlhf_base::disk::replace;
 
 /// Formats files in place, or tells which are not formatted.
 pub fn fmt(args: &Fmt) -> Outcome<u8> {

@@ -6,10 +6,10 @@ use std::path::Path;
 use rlhf_lang::compile::Compiled;
 use rlhf_lsp::Options;
 
-use crate::datacheck::{Extent, Scripts, Session};
-use crate::disk;
 use crate::outcome::{Outcome, Stop};
 use crate::placement;
+use rlhf_base::disk;
+use rlhf_check::{Extent, Scripts, Session};
 
 /// Serves an editor until it says goodbye.
 pub fn lsp() -> Outcome<u8> {
@@ -18,7 +18,7 @@ pub fn lsp() -> Outcome<u8> {
         let mut sources = compiled.sources.clone();
         let found = compiled.graph.as_ref().map_or(vec![], |graph| {
             let mut session = session.borrow_mut();
-            let mut found = session.check(graph, folder, Extent::Head, &mut sources);
+            let mut found = session.check(graph, folder, Extent::Head, &mut sources, &());
             found.extend(placement::check(
                 graph,
                 folder,

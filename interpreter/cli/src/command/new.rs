@@ -8,10 +8,10 @@ use rlhf_lang::compile::Compiled;
 use rlhf_lang::graph::{DataFormat, RewardSource};
 
 use crate::args::New;
-use crate::disk;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
 use crate::program::{self, Program};
+use rlhf_base::disk;
 
 /// Copies a program together with the files that it names, or lists the programs there are.
 pub fn new(args: &New) -> Outcome<u8> {

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use rlhf_lang::diag::Diagnostic;
 
-use crate::python;
+use rlhf_workers::python;
 
 /// The libtorch that ranks are built for.
 pub const LIBTORCH: &str = "2.11";

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use rlhf_plan::job::Party;
 
-use crate::disk;
+use rlhf_base::disk;
 
 /// Name, value, and other names by which the user may have decided the same.
 const SETTINGS: [(&str, &str, &[&str]); 6] = [

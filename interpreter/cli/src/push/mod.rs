@@ -10,9 +10,10 @@ use std::thread::JoinHandle;
 use rlhf_workers::process::environment::without_credentials;
 use tempfile::TempDir;
 
+use crate::model_card;
 use crate::outcome::{Outcome, Stop};
 use crate::trained::Trained;
-use crate::{model_card, python};
+use rlhf_workers::python;
 
 const UPLOAD: &str = include_str!("upload.py");
 

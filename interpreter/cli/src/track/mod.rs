@@ -18,8 +18,8 @@ use rlhf_workers::process::environment::without_credentials;
 use serde_json::{Map, Value, json};
 
 use crate::events::{Inbox, Message};
-use crate::python;
 use crate::terminal::Terminal;
+use rlhf_workers::python;
 
 const TRACKER: &str = include_str!("tracker.py");
 
@@ -134,7 +134,7 @@ fn follow(
     lines: Receiver<String>,
     say: &dyn Fn(&str),
 ) -> std::io::Result<ExitStatus> {
-    untrusted::folder(&crate::disk::parent(log))?;
+    untrusted::folder(&rlhf_base::disk::parent(log))?;
     // Where those write that keep files in the run's directory.
     untrusted::folder(&log.with_extension(""))?;
     let mut child = Command::new(python::with_package(name))

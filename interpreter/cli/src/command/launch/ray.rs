@@ -10,7 +10,7 @@ use super::environment::Environment;
 use super::{Directory, NOTICE, Order, checked, executable};
 use crate::args::Ray;
 use crate::outcome::{Outcome, Stop};
-use crate::python;
+use rlhf_workers::python;
 
 const DRIVER: &str = include_str!("ray.py");
 

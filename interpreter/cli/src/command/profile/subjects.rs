@@ -5,10 +5,9 @@ use std::path::{Path, PathBuf};
 use rlhf_lang::graph::{Dtype, Graph, ModelId, ModelKind};
 use rlhf_plan::estimate::work;
 
-use crate::hub::{self, Parts};
 use crate::outcome::{Outcome, Stop};
-use crate::output;
 use crate::program;
+use rlhf_hub::{self as hub, Parts};
 
 /// The shape that counts where no program is named.
 const SMOLLM2: &str = include_str!("smollm2.json");
@@ -56,9 +55,14 @@ fn models(graph: &Graph, folder: &Path, usual: Dtype) -> Outcome<Vec<(String, Dt
         let Some(checkpoint) = origin.kind.checkpoint() else {
             continue;
         };
-        let say = |line: &str| output::err(&format!("{line}\n"));
-        let directory = hub::resolve(checkpoint, model.span, folder, Parts::Shape, &say)
-            .map_err(Stop::Failed)?;
+        let directory = hub::resolve(
+            checkpoint,
+            model.span,
+            folder,
+            Parts::Shape,
+            &crate::progress::STDERR,
+        )
+        .map_err(Stop::Failed)?;
         let shape = std::fs::read_to_string(directory.join("config.json")).unwrap_or_default();
         let dtype = work::dtype(graph, ModelId(index as u32), usual);
         if !found.iter().any(|(_, s, d)| (s, d) == (&shape, &dtype)) {

@@ -13,7 +13,6 @@ use rlhf_reports::{Run, curves_svg};
 
 use super::heartbeat::{HEARTBEAT, Heartbeat, Silence};
 use super::publish::{self, Pushing};
-use crate::disk;
 use crate::events::{Inbox, Message};
 use crate::launch::{Cause, Launcher, Ranks, Share, Verb};
 use crate::manifest::{Manifest, RunOutcome};
@@ -21,6 +20,7 @@ use crate::outcome::{Outcome, Stop};
 use crate::resume;
 use crate::terminal::{Terminal, summary};
 use crate::track::Trackers;
+use rlhf_base::disk;
 
 /// What a shell gives a command that an interrupt ended.
 pub const INTERRUPTED: u8 = 130;

@@ -22,10 +22,8 @@ use rlhf_plan::job::DeviceType;
 use rlhf_plan::placement::Placement;
 
 use crate::args::{Plan, Run};
-use crate::datacheck::{self, Extent};
 use crate::dtypes;
 use crate::events::Inbox;
-use crate::hub::HubModel;
 use crate::launch::LauncherEnv;
 use crate::outcome::{Outcome, Stop};
 use crate::output;
@@ -38,6 +36,8 @@ use crate::shipped_data;
 use crate::watch;
 use follow::Ended;
 use prepare::{is_first, start};
+use rlhf_check::{self as datacheck, Extent};
+use rlhf_hub::HubModel;
 
 /// Compiles, finds the models, makes the run directory, starts the rank and follows it to its end.
 pub fn run(args: &Run) -> Outcome<u8> {
@@ -203,10 +203,18 @@ impl Examined {
                     }
                 };
                 let models = HubModel::all(graph, &program.folder);
-                unavailable = models.iter().find_map(|model| model.preview(&say).err());
+                unavailable = models
+                    .iter()
+                    .find_map(|model| model.preview(&crate::progress::Bars(say)).err());
             }
             datacheck::settle_tokenizers(graph, &program.folder);
-            let head = datacheck::check(graph, &program.folder, Extent::Head, &mut sources);
+            let head = datacheck::Session::new(datacheck::Scripts::Run).check(
+                graph,
+                &program.folder,
+                Extent::Head,
+                &mut sources,
+                &(),
+            );
             diagnostics.extend(head);
             placement = match &earlier {
                 Some(earlier) if args.plan == Plan::default() => Some(earlier.placement(graph)?),

@@ -13,9 +13,9 @@ use rlhf_plan::job::{DeviceType, Job};
 use rlhf_plan::shape::ModelShape;
 
 use crate::gpus;
-use crate::hub::{self, Parts};
 use crate::machine;
 use crate::outcome::{Outcome, Stop};
+use rlhf_hub::{self as hub, Parts};
 
 /// The directory of every model's checkpoint, in the graph's order: of its base where it is an adapter. A run that
 /// resumes has those that it began with, whatever its names stand for by now.
@@ -45,7 +45,13 @@ pub fn checkpoints(
                 },
                 None,
             ) => {
-                let now = hub::resolve(checkpoint, *span, folder, parts, say);
+                let now = hub::resolve(
+                    checkpoint,
+                    *span,
+                    folder,
+                    parts,
+                    &crate::progress::Bars(say),
+                );
                 let now = now.map_err(Stop::Failed)?;
                 if let Some(began) = began {
                     let (began, now) = (began.display(), now.display());
@@ -81,7 +87,8 @@ pub fn adapters(graph: &Graph, folder: &Path, earlier: Option<&Job>) -> Vec<Opti
 /// then on.
 pub fn datasets(graph: &mut Graph, folder: &Path, say: &dyn Fn(&str)) -> Outcome<()> {
     for data in graph.data.iter_mut().filter(|d| d.format == DataFormat::Hf) {
-        let directory = hub::dataset(data, folder, say).map_err(Stop::Failed)?;
+        let directory =
+            hub::dataset(data, folder, &crate::progress::Bars(say)).map_err(Stop::Failed)?;
         let directory = std::path::absolute(&directory).unwrap_or(directory);
         data.path = directory.display().to_string();
     }

@@ -17,8 +17,6 @@ use super::publish::Pushing;
 use super::{Checked, continuation, keep, models, show};
 use crate::args::Run;
 use crate::cluster;
-use crate::datacheck;
-use crate::disk;
 use crate::dtypes;
 use crate::launch::{Launcher, LauncherEnv, Share};
 use crate::machine;
@@ -26,11 +24,13 @@ use crate::manifest::Manifest;
 use crate::outcome::{Outcome, Stop};
 use crate::placement;
 use crate::planning;
-use crate::python;
 use crate::resume::StoredRun;
 use crate::rundir;
 use crate::terminal::{Mode, Terminal};
 use crate::track;
+use rlhf_base::disk;
+use rlhf_check as datacheck;
+use rlhf_workers::python;
 
 /// Finds the models and the data, checks that they fit, and writes everything that the ranks need.
 pub(super) fn start(

@@ -1,0 +1,55 @@
+//! The tokenizer of an `answer` that models with different vocabularies score.
+//!
+//! It is that of the first model that scores the answer. If that is a teacher with further tokens, the student could not read
+//! them, so the student's is taken.
+
+use std::borrow::Cow;
+use std::path::{Path, PathBuf};
+
+use rlhf_checkpoint::files;
+use rlhf_lang::graph::{Graph, ModelId, NodeKind};
+
+use super::{Loaded, view};
+use rlhf_hub as hub;
+
+/// The graph in which every `answer` has the tokenizer that all its readers understand, where there is one.
+pub(super) fn settled<'g>(
+    graph: &'g Graph,
+    folder: &Path,
+    load: &mut dyn FnMut(&PathBuf) -> Loaded,
+) -> Cow<'g, Graph> {
+    let nodes = || graph.dag.order().map(|id| (id, &graph.dag.node(id).kind));
+    let mut has_fewer_tokens = |reader: ModelId, writer: ModelId| {
+        let local = |model| hub::local(view::checkpoint(graph, model)?, folder);
+        let (reader, writer) = (local(reader)?, local(writer)?);
+        // Loading takes time, and nearly all pairs are copies of one tokenizer.
+        if sizes(&reader) == sizes(&writer) {
+            return None;
+        }
+        let (reader, writer) = (load(&reader).ok()?, load(&writer).ok()?);
+        Some(writer.reads_tokens_of(&reader) && !reader.reads_tokens_of(&writer))
+    };
+    let mut settled = Cow::Borrowed(graph);
+    for (id, kind) in nodes() {
+        let &NodeKind::Answer {
+            model: mut writer, ..
+        } = kind
+        else {
+            continue;
+        };
+        let forwards = nodes().flat_map(|(_, kind)| kind.forwards());
+        for forward in forwards.filter(|forward| graph.maker(forward.rollout) == Some(kind)) {
+            if forward.model != writer && has_fewer_tokens(forward.model, writer) == Some(true) {
+                writer = forward.model;
+                settled.to_mut().dag.set_tokenizer(id, writer);
+            }
+        }
+    }
+    settled
+}
+
+/// Lengths of the files that name tokens.
+fn sizes(dir: &Path) -> Vec<Option<u64>> {
+    let size = |file| Some(dir.join(file).metadata().ok()?.len());
+    files::untouched().map(size).collect()
+}

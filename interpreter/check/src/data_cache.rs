@@ -1,0 +1,152 @@
+//! The data sets of a check: where their files are, and their rows, read when a rule asks for them.
+
+use std::collections::HashMap;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rlhf_data::{Extent, Part, Row, Rows, Unreadable};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{Data, DataFormat, Elem};
+
+use super::result_cache::stamp;
+use rlhf_hub as hub;
+use rlhf_hub::progress::{Observer, Task};
+
+/// What tells whether a file is the same; none of a file that is not there.
+pub type Stamp = Option<(PathBuf, u64, u128)>;
+
+/// Files as they are read: where they are, their source, their columns and how far.
+pub type Reading = (Vec<PathBuf>, DataFormat, Vec<(String, Elem)>, Extent);
+
+/// A data set's files.
+pub struct Files {
+    reading: Reading,
+    parts: Vec<Part>,
+    /// When they were written.
+    pub stamps: Vec<Stamp>,
+}
+
+/// What tells whether files are still the same, of each data set.
+pub fn stamps(files: &[Option<Files>]) -> Vec<Vec<Stamp>> {
+    let of = |f: &Option<Files>| f.as_ref().map_or(vec![], |f| f.stamps.clone());
+    files.iter().map(of).collect()
+}
+
+/// The files of a data set; none of one on the hub that is not on this machine.
+pub fn locate(
+    data: &Data,
+    folder: &Path,
+    extent: Extent,
+) -> Result<Option<Files>, Box<Diagnostic>> {
+    let mut data = data.clone();
+    if data.format == DataFormat::Hf {
+        match hub::local_dataset(&data, folder) {
+            Some(directory) => data.path = directory.display().to_string(),
+            None => return Ok(None),
+        }
+    }
+    let parts = rlhf_data::parts(&data, folder)?;
+    let paths: Vec<PathBuf> = parts.iter().map(|p| p.path.clone()).collect();
+    let stamps = match data.format {
+        DataFormat::Range => vec![Some((data.path.as_str().into(), 0, 0))],
+        _ => paths.iter().map(|p| stamp(p)).collect(),
+    };
+    // Cells of a csv file are read as the program declares them.
+    let columns = data.columns.iter().map(|c| (c.source.clone(), c.elem));
+    Ok(Some(Files {
+        reading: (paths, data.format, columns.collect(), extent),
+        parts,
+        stamps,
+    }))
+}
+
+/// First rows that were read before.
+#[derive(Debug, Default)]
+pub struct DataCache {
+    /// With when their files were written.
+    pub tables: HashMap<Reading, (Vec<Stamp>, Arc<Rows>)>,
+}
+
+/// The rows of the data sets of one check. Nothing is read before a rule asks for it.
+pub struct Content<'a> {
+    data_cache: &'a mut DataCache,
+    files: &'a [Option<Files>],
+    /// The rows that each data set was found to have.
+    counts: Vec<Option<usize>>,
+    /// Receiver of the progress of a pass over all rows.
+    pub observer: &'a dyn Observer,
+}
+
+/// Rows were read; true where the data set has no others. Else the file that cannot be read.
+type Read = Result<bool, Box<(Data, Unreadable)>>;
+
+impl<'a> Content<'a> {
+    /// Cached rows of other files are dropped.
+    pub fn new(data_cache: &'a mut DataCache, files: &'a [Option<Files>]) -> Content<'a> {
+        let asked = |reading: &Reading| files.iter().flatten().any(|f| f.reading == *reading);
+        data_cache.tables.retain(|reading, _| asked(reading));
+        let counts = vec![None; files.len()];
+        Content {
+            data_cache,
+            files,
+            counts,
+            observer: &(),
+        }
+    }
+
+    /// Gives the rows of a data set, a batch at a time; `doing` says what is done with them where that takes long. None of
+    /// a data set that is not on this machine.
+    pub fn each(
+        &mut self,
+        index: usize,
+        doing: &str,
+        see: &mut dyn FnMut(&[Row]) -> ControlFlow<()>,
+    ) -> Option<Read> {
+        let files = self.files.get(index)?.as_ref()?;
+        let extent = files.reading.3;
+        if extent == Extent::Head {
+            return Some(self.data_cache.head(files).map(|rows| {
+                let _ = see(&rows.rows);
+                rows.complete
+            }));
+        }
+        let name = files.parts.first().map_or("", |part| &part.data.path);
+        let label = &match files.parts.len() {
+            0 | 1 => format!("{doing} `{name}`"),
+            n => format!("{doing} `{name}` and {} more", n - 1),
+        };
+        let total = self.counts[index].map(|rows| rows as u64);
+        let progress = self.observer.begin(Task::Rows { label, total });
+        let mut count = 0;
+        let read = rlhf_data::stream(&files.parts, extent, &mut |batch| {
+            let next = see(batch);
+            count += batch.len();
+            progress.advance(batch.len() as i64);
+            next
+        });
+        if let Ok(true) = read {
+            self.counts[index] = Some(count);
+        }
+        Some(read)
+    }
+
+    /// The first rows of a data set, where they can be read.
+    pub fn head(&mut self, index: usize) -> Option<Arc<Rows>> {
+        let files = self.files.get(index)?.as_ref()?;
+        self.data_cache.head(files).ok()
+    }
+}
+
+impl DataCache {
+    fn head(&mut self, files: &Files) -> Result<Arc<Rows>, Box<(Data, Unreadable)>> {
+        let kept = self.tables.get(&files.reading);
+        if let Some((_, rows)) = kept.filter(|(at, _)| *at == files.stamps) {
+            return Ok(rows.clone());
+        }
+        let rows = Arc::new(rlhf_data::read_parts(&files.parts, Extent::Head)?);
+        let entry = (files.stamps.clone(), rows.clone());
+        self.tables.insert(files.reading.clone(), entry);
+        Ok(rows)
+    }
+}

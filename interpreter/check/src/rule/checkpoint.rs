@@ -1,0 +1,81 @@
+//! D315: checkpoints that are not there, or whose model does not run as the program declares it.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use rlhf_checkpoint::adapter::Adapter;
+use rlhf_checkpoint::architecture::classification;
+use rlhf_checkpoint::{Config, HeadKind};
+use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::graph::{Graph, Init, Model, ModelKind};
+use rlhf_lang::source::Span;
+
+pub use rlhf_hub::unloadable::CODE;
+use rlhf_hub::{self as hub, Parts, unloadable};
+
+/// Everything that is wrong with the checkpoints that are on this machine, in a directory or in the cache; the hub is not asked.
+pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
+    let (mut found, mut loads) = (vec![], BTreeMap::new());
+    for model in &graph.models {
+        let Some((checkpoint, span)) = model.kind.checkpoint_at() else {
+            continue;
+        };
+        let is_sound = *loads.entry(checkpoint).or_insert_with(|| {
+            let wrong = of(checkpoint, span, folder);
+            found.extend(wrong.clone());
+            wrong.is_none()
+        });
+        if is_sound {
+            found.extend(declaration(model, checkpoint, span, folder));
+            found.extend(super::adapter::check(model, span, folder));
+        }
+    }
+    found
+}
+
+fn of(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
+    if let Some(Err(error)) = hub::adapter(checkpoint, folder).map(|dir| Adapter::load(&dir)) {
+        return Some(unloadable::diagnostic(error, span));
+    }
+    // This comes before missing files: converting a tokenizer does not help a family that does not load.
+    let refusal = hub::outline(checkpoint, folder)
+        .and_then(|dir| unloadable::refusal(checkpoint, &dir, span));
+    refusal.or_else(|| {
+        // What of a checkpoint is there can be checked; the run says what is missing.
+        let mut d = *hub::here(checkpoint, span, folder, Parts::Shape)
+            .err()
+            .filter(|_| hub::local(checkpoint, folder).is_none())?;
+        d.code = CODE.into();
+        // An earlier run may still have to make it.
+        d.level = Level::Warning;
+        Some(d)
+    })
+}
+
+/// The error for a model that asks for a part that its checkpoint does not have.
+fn declaration(model: &Model, checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
+    let config = Config::load(&hub::outline(checkpoint, folder)?).ok()?;
+    let reads_language_head =
+        matches!(model.kind, ModelKind::Causal { .. }) && model.init == Init::Checkpoint;
+    let (message, help) = if reads_language_head && config.head == HeadKind::Scalar {
+        let class = classification(config.family);
+        (
+            format!("`{checkpoint}` is a {class}, without a language head"),
+            "`scalar(…)` reads it",
+        )
+    } else if let Some(weight) = model
+        .balance
+        .filter(|weight| *weight > 0.0 && config.routing.is_none())
+    {
+        (
+            format!(
+                "`{}` has `balance: {weight}`, and `{checkpoint}` has no experts",
+                model.name
+            ),
+            "the load-balancing loss is for an MoE: leave the option out, or make it 0",
+        )
+    } else {
+        return None;
+    };
+    Some(Diagnostic::error(CODE, span, message).help(help))
+}

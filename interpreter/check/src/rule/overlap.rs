@@ -1,0 +1,194 @@
+//! M118: rows that are both trained on and evaluated on.
+
+use std::collections::{BTreeSet, HashSet};
+use std::hash::{BuildHasher, RandomState};
+
+use rlhf_data::Row;
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{Elem, Graph, NodeKind, Scope};
+
+use crate::text_expr::Recipe;
+use crate::view::View;
+
+/// One data set as the step or an evaluation reads it.
+struct Use<'a> {
+    data: usize,
+    scope: Scope,
+    /// The columns in use, by their names in the file.
+    columns: BTreeSet<&'a str>,
+}
+
+/// The rows of each evaluation's data set that the step reads too: equal in every column that both use.
+/// Where both read one file, the program alone shows it, and nothing is said here.
+pub struct Overlap<'a> {
+    graph: &'a Graph,
+    pairs: Vec<Pair<'a>>,
+    /// Whether all of a data set was read; none where it could not be.
+    complete: Vec<Option<bool>>,
+    state: RandomState,
+}
+
+/// An evaluation's data set and one of the step, with digests of their rows: other rows are told apart well enough,
+/// and a text is not kept.
+struct Pair<'a> {
+    test: usize,
+    train: usize,
+    columns: Vec<&'a str>,
+    held: Vec<Mark>,
+    trained: HashSet<u64>,
+}
+
+/// A held-out row.
+struct Mark {
+    /// None where it lacks a column.
+    digest: Option<u64>,
+    number: u32,
+    line: Option<u32>,
+}
+
+impl<'a> Overlap<'a> {
+    /// Of no rows yet.
+    pub fn new(graph: &'a Graph, view: &'a View) -> Overlap<'a> {
+        let (mut trained, mut held) = (vec![], vec![]);
+        for id in graph.dag.order() {
+            let node = graph.dag.node(id);
+            let NodeKind::Load { data, columns, .. } = &node.kind else {
+                continue;
+            };
+            let data = data.0 as usize;
+            let names = columns.iter().map(|(c, _)| &graph.data[data].columns[*c]);
+            let read = Use {
+                data,
+                scope: node.scope,
+                columns: names.map(|c| c.source.as_str()).collect(),
+            };
+            match node.scope {
+                Scope::Step => trained.push(read),
+                Scope::Eval(_) => held.push(read),
+            }
+        }
+        let mut pairs: Vec<Pair> = vec![];
+        for test in &held {
+            for train in &trained {
+                let (test_data, train_data) = (test.data, train.data);
+                let known = |p: &Pair| (p.test, p.train) == (test_data, train_data);
+                let Some(columns) = shared(graph, view, test, train) else {
+                    continue;
+                };
+                if !same_file(graph, test_data, train_data) && !pairs.iter().any(known) {
+                    pairs.push(Pair {
+                        test: test_data,
+                        train: train_data,
+                        columns,
+                        held: vec![],
+                        trained: HashSet::new(),
+                    });
+                }
+            }
+        }
+        Overlap {
+            graph,
+            pairs,
+            complete: vec![None; graph.data.len()],
+            state: RandomState::new(),
+        }
+    }
+
+    /// Looks at the next rows of a data set.
+    pub fn see(&mut self, data: usize, rows: &[Row]) {
+        for pair in &mut self.pairs {
+            let digest = |row: &Row| -> Option<u64> {
+                let cells = pair.columns.iter().map(|c| row.object.get(*c));
+                let cells: Option<Vec<_>> = cells.collect();
+                let text = serde_json::to_string(&cells?).ok()?;
+                Some(self.state.hash_one(text))
+            };
+            if pair.train == data {
+                pair.trained.extend(rows.iter().filter_map(digest));
+            }
+            if pair.test == data {
+                pair.held.extend(rows.iter().map(|row| Mark {
+                    digest: digest(row),
+                    number: row.number as u32,
+                    line: row.line.map(|line| line as u32),
+                }));
+            }
+        }
+    }
+
+    /// A data set was read, `complete` where all of it was.
+    pub fn read(&mut self, data: usize, complete: bool) {
+        self.complete[data] = Some(complete);
+    }
+
+    /// One warning for each pair of data sets.
+    pub fn found(self) -> Vec<Diagnostic> {
+        let pairs = self.pairs.iter();
+        let found = pairs.filter_map(|pair| {
+            self.complete[pair.train]?;
+            common(self.graph, pair, self.complete[pair.test]?)
+        });
+        found.collect()
+    }
+}
+
+/// The columns that both use, where they tell rows apart: other questions may have the same answer, so
+/// all that a prompt is made of is among them. Where that is not known, they are all the columns that
+/// either uses, more than one, and one of them is a text.
+fn shared<'a>(graph: &Graph, view: &View, test: &Use<'a>, train: &Use<'a>) -> Option<Vec<&'a str>> {
+    let both: Vec<&str> = test.columns.intersection(&train.columns).copied().collect();
+    let prompts = [told(view, test), told(view, train)].concat();
+    let enough = if !prompts.is_empty() {
+        prompts.iter().all(|column| both.contains(column))
+    } else {
+        let columns = graph.data[test.data].columns.iter();
+        let mut texts = columns.filter(|c| matches!(c.elem, Elem::Text | Elem::Chat));
+        test.columns == train.columns
+            && both.len() > 1
+            && texts.any(|c| both.contains(&c.source.as_str()))
+    };
+    (enough && !both.is_empty()).then_some(both)
+}
+
+/// The columns of which the prompts are made; of which the responses are, where no prompt reads any.
+fn told<'v>(view: &'v View, of: &Use) -> Vec<&'v str> {
+    let calls = view.calls.iter().filter(|c| c.scope == of.scope);
+    let read = |recipe: Option<&'v Recipe>| {
+        let recipe = recipe.filter(|r| r.data() == Some(of.data));
+        recipe.map_or(vec![], Recipe::columns)
+    };
+    let prompts = calls.clone().flat_map(|c| read(c.prompt.as_ref()));
+    let prompts: Vec<&str> = prompts.collect();
+    if !prompts.is_empty() {
+        prompts
+    } else {
+        // A prompt that is not known may read any column.
+        let constant = calls.filter(|c| c.prompt.is_some());
+        constant.flat_map(|c| read(c.response.as_ref())).collect()
+    }
+}
+
+fn same_file(graph: &Graph, a: usize, b: usize) -> bool {
+    let (a, b) = (&graph.data[a], &graph.data[b]);
+    (&a.path, &a.split, &a.config) == (&b.path, &b.split, &b.config)
+}
+
+fn common(graph: &Graph, pair: &Pair, complete: bool) -> Option<Diagnostic> {
+    let twice = |mark: &&Mark| mark.digest.is_some_and(|d| pair.trained.contains(&d));
+    let first = pair.held.iter().find(twice)?;
+    let count = pair.held.iter().filter(twice).count();
+    let (test, train) = (&graph.data[pair.test], &graph.data[pair.train]);
+    let (all, of) = (pair.held.len(), if complete { "" } else { "the first " });
+    let message = format!(
+        "{count} of {of}{all} rows of `{}` are in `{}` too, which the step trains on",
+        test.path, train.path
+    );
+    let place = rlhf_data::place(first.number as usize, first.line.map(|line| line as usize));
+    Some(
+        Diagnostic::warning("M118", test.path_span, message)
+            .label(train.path_span, "trained on")
+            .help(format!(
+                "the first is {place}; leave them out of one of the files"
+            )),
+    )
+}

@@ -1,0 +1,272 @@
+//! From the name of a checkpoint or a data set to a directory on this machine: a local directory, the
+//! Hugging Face cache, or a download into it.
+
+mod adapter;
+mod blob;
+mod cache;
+mod dataset;
+mod directory;
+mod fetch;
+mod local;
+mod name;
+mod preview;
+pub mod progress;
+mod proxy;
+mod refused;
+mod remote;
+mod settings;
+pub mod unloadable;
+mod web;
+
+use std::path::{Path, PathBuf};
+
+use rlhf_checkpoint::Error;
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::source::Span;
+
+use cache::{CachedRepo, Snapshot};
+use fetch::Weights;
+pub use name::{Name, RepoKind};
+pub use preview::HubModel;
+use preview::Unavailable;
+use progress::Observer;
+use rlhf_base::files;
+use settings::Settings;
+
+pub use dataset::{dataset, local_dataset};
+pub use directory::Parts;
+pub use local::{local, outline};
+
+/// The model that the shipped programs train.
+pub const USUAL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
+
+/// Finds or fetches the parts of a checkpoint, unless its model does not load. `observer` is told what takes time.
+pub fn resolve(
+    checkpoint: &str,
+    span: Span,
+    folder: &Path,
+    parts: Parts,
+    observer: &dyn Observer,
+) -> Result<PathBuf, Box<Diagnostic>> {
+    let directory = match here(checkpoint, span, folder, parts)? {
+        Some(path) if adapter::is_adapter(&path) => {
+            return under(&path, span, folder, parts, observer);
+        }
+        Some(path) => path,
+        None => from_hub(checkpoint, span, (parts, Weights::Fetch), observer)
+            .map_err(|e| e.diagnostic)?,
+    };
+    match unloadable::refusal(checkpoint, &directory, span) {
+        Some(refusal) => Err(Box::new(refusal)),
+        None => Ok(directory),
+    }
+}
+
+/// Whether a checkpoint is an id of the hub rather than a path.
+fn is_id(checkpoint: &str, folder: &Path) -> bool {
+    !is_path(checkpoint)
+        && files::find(folder, checkpoint).is_none()
+        && Name::parse(checkpoint, RepoKind::Model).is_some()
+}
+
+/// The snapshot of a checkpoint that is no directory here.
+fn from_hub(
+    checkpoint: &str,
+    span: Span,
+    (parts, weights): (Parts, Weights),
+    observer: &dyn Observer,
+) -> Result<PathBuf, Unavailable> {
+    let name = Name::parse(checkpoint, RepoKind::Model).ok_or_else(|| {
+        let help = "a Hugging Face id is `organisation/model`; a directory is given as \
+                    `base=path/to/directory`";
+        let why = format!("`{checkpoint}` is neither a directory nor a Hugging Face id");
+        Unavailable {
+            diagnostic: wrong(span, why.clone(), help.into()),
+            lacks_files: false,
+            why,
+        }
+    })?;
+    let settings = Settings::of_environment();
+    let refused = match fetch::resolve(&settings, &name, (parts, weights), observer) {
+        Ok(directory) => return Ok(directory),
+        Err(refused) => refused,
+    };
+    let cached = match (&settings.cache, kept(&settings, &name)) {
+        (None, _) => "no cache directory".to_string(),
+        (Some(root), None) => format!("not in the cache ({})", root.display()),
+        (Some(root), Some(there)) => {
+            let missing = list(&directory::missing(&there.folder, parts));
+            format!("in the cache ({}) there is {missing}", root.display())
+        }
+    };
+    let mut help = refused.help.unwrap_or_else(|| {
+        format!(
+            "give a local directory instead, such as `base=path/to/directory`, or set HF_ENDPOINT to a \
+             mirror that can be reached; {cached}"
+        )
+    });
+    if let Some(path) = rebuilt().filter(|_| checkpoint == USUAL) {
+        help += &format!(
+            "; an earlier set-up made one like it: `base={}`",
+            path.display()
+        );
+    }
+    let message = format!(
+        "`{checkpoint}` is not on this machine and cannot be downloaded: {}",
+        refused.what
+    );
+    Err(Unavailable {
+        diagnostic: wrong(span, message, help),
+        lacks_files: refused.lacks_files,
+        why: refused.what,
+    })
+}
+
+/// What the cache has under a name.
+fn kept(settings: &Settings, name: &Name) -> Option<Snapshot> {
+    CachedRepo::new(settings.cache.as_deref()?, name).snapshot()
+}
+
+/// The model that earlier versions put into a checkout, with rounded weights.
+fn rebuilt() -> Option<PathBuf> {
+    let root = PathBuf::from(std::env::var_os("RLHF_ROOT")?);
+    let path = root.join(".cache/models/SmolLM2-135M-Instruct");
+    directory::missing(&path, Parts::All)
+        .is_empty()
+        .then_some(path)
+}
+
+/// Whether a directory has these parts of a checkpoint.
+pub fn serves(directory: &Path, parts: Parts) -> bool {
+    directory::missing(directory, parts).is_empty()
+}
+
+/// The directory that a checkpoint names, an adapter's too; none where the name is one of the hub. Nothing is
+/// fetched.
+pub fn here(
+    checkpoint: &str,
+    span: Span,
+    folder: &Path,
+    parts: Parts,
+) -> Result<Option<PathBuf>, Box<Diagnostic>> {
+    let expanded = home(checkpoint);
+    if let Some(path) = files::find(folder, &expanded) {
+        if adapter::is_adapter(&path) {
+            return Ok(Some(path));
+        }
+        let missing = directory::missing(&path, parts);
+        if missing.is_empty() {
+            return Ok(Some(path));
+        }
+        let missing = list(&missing);
+        let message = format!("`{checkpoint}` is not a complete checkpoint: {missing}");
+        return Err(wrong(span, message, directory::advice(&path)));
+    }
+    if !is_path(checkpoint) {
+        return Ok(None);
+    }
+    let near = files::nearest(&files::within(folder, &expanded));
+    let near = near.or_else(|| files::nearest(Path::new(&expanded)));
+    let run = checkpoint
+        .strip_prefix("runs/")
+        .and_then(|r| r.split('/').next());
+    let help = match (near, run) {
+        (Some(near), _) => format!("a similar name is there: `{}`", near.display()),
+        (None, Some(run)) => {
+            format!("an earlier run leaves it: `rlhf run PROGRAM --out runs/{run}`")
+        }
+        (None, None) => "a checkpoint is a directory with config.json, model.safetensors and \
+                         tokenizer.json, or a Hugging Face id"
+            .into(),
+    };
+    Err(wrong(span, format!("no directory `{checkpoint}`"), help))
+}
+
+fn wrong(span: Span, message: String, help: String) -> Box<Diagnostic> {
+    Box::new(Diagnostic::error("", span, message).help(help))
+}
+
+/// The directory of a PEFT adapter that a checkpoint names, if it is one.
+pub fn adapter(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
+    let path = files::find(folder, &home(checkpoint))?;
+    adapter::is_adapter(&path).then_some(path)
+}
+
+/// The checkpoint under an adapter.
+fn under(
+    path: &Path,
+    span: Span,
+    folder: &Path,
+    parts: Parts,
+    observer: &dyn Observer,
+) -> Result<PathBuf, Box<Diagnostic>> {
+    let unusable = |why: Error| {
+        let shown = path.display();
+        let message = format!("the adapter `{shown}` cannot be used: {}", why.message);
+        let d = Diagnostic::error("", span, message);
+        Box::new(match why.help {
+            Some(help) => d.help(help),
+            None => d,
+        })
+    };
+    let base = adapter::base(path).map_err(unusable)?;
+    if adapter(&base, folder).is_some() {
+        let error = Error::new(format!("`{base}` is an adapter as well"));
+        return Err(unusable(error.help("merge that one into its base first")));
+    }
+    resolve(&base, span, folder, parts, observer)
+}
+
+/// `~/` is the home directory: the shell does not expand it after `base=`.
+fn home(checkpoint: &str) -> String {
+    match (checkpoint.strip_prefix("~/"), std::env::var("HOME")) {
+        (Some(rest), Ok(home)) => format!("{home}/{rest}"),
+        _ => checkpoint.into(),
+    }
+}
+
+fn is_path(checkpoint: &str) -> bool {
+    // A revision, as in `org/set@refs/convert/parquet`, may have slashes of its own.
+    let checkpoint = checkpoint.split('@').next().unwrap_or(checkpoint);
+    checkpoint.starts_with(['.', '/', '~'])
+        || checkpoint.ends_with('/')
+        || checkpoint.matches('/').count() > 1
+        // Where runs leave their models.
+        || checkpoint.starts_with("runs/")
+        // `models/mine` where `models` is a folder here: a path with a slip in it.
+        || checkpoint
+            .split_once('/')
+            .is_some_and(|(first, _)| Path::new(first).is_dir())
+}
+
+fn list(missing: &[String]) -> String {
+    format!("no {}", missing.join(", no "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_told_from_hub_ids() {
+        for path in ["./x", "/x", "~/x", "a/b/c", "models/", "runs/mine"] {
+            assert!(is_path(path), "{path}");
+        }
+        assert!(!is_path("HuggingFaceTB/SmolLM2-135M-Instruct"));
+        assert!(!is_path("gpt2"));
+    }
+
+    #[test]
+    fn an_incomplete_directory_says_what_is_missing() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        std::fs::write(dir.path().join("config.json"), "{}").expect("a small file");
+        let name = dir.path().display().to_string();
+        let error = resolve(&name, Span::default(), Path::new("."), Parts::All, &());
+        let message = error.expect_err("the directory has no weights").message;
+        assert!(
+            message.contains("no weights (model.safetensors, or ")
+                && message.ends_with("no tokenizer.json"),
+            "{message}"
+        );
+    }
+}

@@ -1,0 +1,192 @@
+//! What the environment says of the hub. It is read as huggingface_hub reads it (its `constants.py` and
+//! `utils/_auth.py`), so that a cache, a token and limits serve both.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use regex::{Captures, Regex};
+
+const ENDPOINT: &str = "https://huggingface.co";
+/// Where nothing is said.
+const LIMIT: Duration = Duration::from_secs(10);
+
+/// What holds for all that is asked of the hub.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// Its address, without a slash at the end.
+    pub endpoint: String,
+    /// The variable that forbids asking it.
+    pub offline: Option<&'static str>,
+    /// Where files are kept.
+    pub cache: Option<PathBuf>,
+    /// Who asks.
+    pub token: Option<Token>,
+    /// How long an answer about files may take.
+    pub answer: Duration,
+    /// How long nothing may come in the middle of a file.
+    pub silence: Duration,
+}
+
+/// The key of an account.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Token {
+    /// What is sent.
+    pub text: String,
+    /// The variable or the file that it is from.
+    pub source: String,
+}
+
+/// Gives the value of a variable that is set and not empty.
+type Variables<'v> = &'v dyn Fn(&str) -> Option<String>;
+
+impl Settings {
+    /// Those of this process.
+    pub fn of_environment() -> Settings {
+        Settings::read(&|name| {
+            let set = std::env::var(name).ok().filter(|v| !v.is_empty());
+            set.or_else(|| match name {
+                // The user's entry in the system's list counts where nothing is set.
+                "HOME" => Some(std::env::home_dir()?.to_str()?.into()),
+                _ => None,
+            })
+        })
+    }
+
+    fn read(variables: Variables) -> Settings {
+        let path = |name: &str| Some(expanded(&variables(name)?, variables));
+        let home = path("HF_HOME").or_else(|| {
+            let caches = path("XDG_CACHE_HOME");
+            let caches = caches.or_else(|| Some(Path::new(&variables("HOME")?).join(".cache")));
+            Some(caches?.join("huggingface"))
+        });
+        let cache = path("HF_HUB_CACHE").or_else(|| path("HUGGINGFACE_HUB_CACHE"));
+        let cache = cache.or_else(|| Some(home.as_ref()?.join("hub")));
+        // The first that is set decides, also where it says no.
+        let offline = ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"]
+            .into_iter()
+            .find(|name| variables(name).is_some());
+        let endpoint = variables("HF_ENDPOINT").unwrap_or_else(|| ENDPOINT.into());
+        let kept = path("HF_TOKEN_PATH").or_else(|| Some(home?.join("token")));
+        Settings {
+            endpoint: endpoint.trim_end_matches('/').into(),
+            offline: offline.filter(|name| is_true(name, variables)),
+            cache: cache.and_then(|path| std::path::absolute(path).ok()),
+            token: if is_true("HF_HUB_DISABLE_IMPLICIT_TOKEN", variables) {
+                None
+            } else {
+                token(kept.as_deref(), variables)
+            },
+            answer: seconds("HF_HUB_ETAG_TIMEOUT", variables),
+            silence: seconds("HF_HUB_DOWNLOAD_TIMEOUT", variables),
+        }
+    }
+}
+
+fn is_true(name: &str, variables: Variables) -> bool {
+    let value = variables(name).unwrap_or_default().to_uppercase();
+    ["1", "ON", "YES", "TRUE"].contains(&value.as_str())
+}
+
+fn seconds(name: &str, variables: Variables) -> Duration {
+    let said = variables(name).and_then(|v| v.trim().parse().ok());
+    let said = said.filter(|seconds| *seconds > 0);
+    said.map_or(LIMIT, Duration::from_secs)
+}
+
+/// The token of a variable, or else what `hf auth login` has kept.
+fn token(kept: Option<&Path>, variables: Variables) -> Option<Token> {
+    let token = |text: String, source: String| {
+        let text = text.replace(['\r', '\n'], "").trim().to_string();
+        (!text.is_empty()).then_some(Token { text, source })
+    };
+    let names = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"];
+    if let Some(name) = names.into_iter().find(|name| variables(name).is_some())
+        && let Some(token) = token(variables(name)?, name.into())
+    {
+        return Some(token);
+    }
+    let kept = kept?;
+    token(
+        std::fs::read_to_string(kept).ok()?,
+        kept.display().to_string(),
+    )
+}
+
+/// A path with `~`, `$NAME` and `${NAME}` as Python's `expanduser` and `expandvars` write them out. A variable that is
+/// not set stays as it is.
+fn expanded(text: &str, variables: Variables) -> PathBuf {
+    let home = || variables("HOME");
+    let text = match text.strip_prefix('~') {
+        Some(rest) if rest.is_empty() || rest.starts_with('/') => {
+            home().map_or_else(|| text.into(), |home| home + rest)
+        }
+        _ => text.to_string(),
+    };
+    let Ok(names) = Regex::new(r"\$(?:\{([^}]*)\}|([A-Za-z0-9_]+))") else {
+        return text.into();
+    };
+    let value = |found: &Captures| {
+        let name = found.get(1).or_else(|| found.get(2));
+        let value = name.and_then(|name| variables(name.as_str()));
+        value.unwrap_or_else(|| found[0].into())
+    };
+    names.replace_all(&text, value).into_owned().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+
+    use serde::Deserialize;
+
+    use super::*;
+
+    #[derive(Deserialize)]
+    struct Case {
+        set: HashMap<String, String>,
+        cache: PathBuf,
+        offline: bool,
+        endpoint: String,
+        token: Option<String>,
+        answer: u64,
+        silence: u64,
+    }
+
+    fn read(set: &HashMap<String, String>) -> Settings {
+        Settings::read(&|name| match name {
+            "HOME" => Some("/home/me".into()),
+            _ => set.get(name).filter(|v| !v.is_empty()).cloned(),
+        })
+    }
+
+    /// `tests/reference/hub_settings.py` wrote the fixture.
+    #[test]
+    fn variables_mean_what_they_mean_to_huggingface_hub() {
+        let cases = include_str!("../tests/fixtures/hub_settings.json");
+        let cases: Vec<Case> = serde_json::from_str(cases).expect("the fixture is JSON");
+        assert!(cases.len() > 30);
+        for case in cases {
+            let settings = read(&case.set);
+            let token = settings.token.map(|token| format!("Bearer {}", token.text));
+            assert_eq!(settings.cache, Some(case.cache), "{:?}", case.set);
+            assert_eq!(settings.offline.is_some(), case.offline, "{:?}", case.set);
+            assert_eq!(settings.endpoint, case.endpoint);
+            assert_eq!(token, case.token, "{:?}", case.set);
+            assert_eq!(settings.answer.as_secs(), case.answer);
+            assert_eq!(settings.silence.as_secs(), case.silence);
+        }
+    }
+
+    #[test]
+    fn a_token_may_come_from_a_file() {
+        let folder = tempfile::tempdir().expect("a temporary directory");
+        std::fs::write(folder.path().join("token"), "kept\n").expect("a small file");
+        let home = folder.path().display().to_string();
+        let mut set = HashMap::from([("HF_HOME".to_string(), home)]);
+        let token = read(&set).token.expect("it is in the file");
+        assert_eq!(token.text, "kept");
+        assert!(token.source.ends_with("/token"), "{}", token.source);
+        set.insert("HF_TOKEN_PATH".into(), "/nowhere".into());
+        assert_eq!(read(&set).token, None);
+    }
+}

@@ -1,0 +1,144 @@
+//! Which Python runs the user's code: rewards, trackers, the driver of Ray.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::env;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::{Mutex, PoisonError};
+use std::time::SystemTime;
+
+use crate::process::Code;
+use rlhf_lang::graph::{Graph, RewardSource};
+
+use rlhf_base::disk;
+
+const MISSING: &str = include_str!("missing.py");
+
+/// What rewards may import of the packages that `setup/complete` installs.
+const WHOLE_SET: &str = "torch transformers tokenizers safetensors numpy huggingface_hub sympy mpmath networkx jinja2 regex \
+                         yaml tqdm httpx filelock fsspec packaging typing_extensions markupsafe rich typer";
+
+/// The user's: `RLHF_PYTHON`, else that of the active environment, else `python3`.
+pub fn of_user() -> String {
+    let active = || {
+        ["VIRTUAL_ENV", "CONDA_PREFIX"]
+            .into_iter()
+            .find_map(|name| within(&disk::path_from_env(name)?.join("bin")))
+    };
+    let named = disk::path_from_env("RLHF_PYTHON").map(|path| path.display().to_string());
+    named.or_else(active).unwrap_or_else(|| "python3".into())
+}
+
+/// That of the environment that `rlhf` is installed in, or of the checkout that it was built in.
+pub fn own() -> Option<String> {
+    let installed = || within(env::current_exe().ok()?.canonicalize().ok()?.parent()?);
+    installed().or_else(|| within(&disk::path_from_env("RLHF_ROOT")?.join(".venv/bin")))
+}
+
+/// The Python that runs a package: the user's, unless only rlhf's own environment has it.
+pub fn with_package(package: &str) -> String {
+    choose(&[package.into()])
+}
+
+/// The Python for the rewards of a program: the user's, unless rlhf's own environment has all of their imports that
+/// the user's has, and more. None of the user's code runs for this.
+pub fn for_rewards(graph: &Graph, folder: &Path) -> String {
+    type Scripts = Vec<(PathBuf, Option<SystemTime>)>;
+    // Checking, planning and running all ask, and an answer takes the start of a Python.
+    static CHOSEN: Mutex<BTreeMap<Scripts, String>> = Mutex::new(BTreeMap::new());
+    let scripts = graph
+        .rewards
+        .iter()
+        .filter_map(|reward| match &reward.source {
+            RewardSource::Python { file, .. } => Some(file),
+            _ => None,
+        })
+        .flat_map(
+            |name| match (Code::local_file(folder, name), Code::find(folder, name)) {
+                (Some(script), _) => vec![script],
+                (_, Some(Code::Module)) => {
+                    Vec::from_iter(name.split('.').next().map(PathBuf::from))
+                }
+                _ if name == "std.classifier" => vec!["torch".into(), "transformers".into()],
+                _ => vec![],
+            },
+        );
+    let stamped = scripts.map(|path| {
+        let modified = path.metadata().and_then(|m| m.modified()).ok();
+        (path, modified)
+    });
+    let mut chosen = CHOSEN.lock().unwrap_or_else(PoisonError::into_inner);
+    let python = chosen
+        .entry(stamped.collect())
+        .or_insert_with_key(|scripts| {
+            let needs: Vec<OsString> = scripts.iter().map(|(path, _)| path.into()).collect();
+            choose(&needs)
+        });
+    python.clone()
+}
+
+/// `needs` are names of packages and absolute paths of scripts.
+fn choose(needs: &[OsString]) -> String {
+    let user = of_user();
+    // A checkout that was given a libtorch has no environment until a reward needs one.
+    let can_complete = disk::path_from_env("RLHF_ROOT").is_some()
+        && (own().is_some() || disk::path_from_env("LIBTORCH").is_some());
+    if needs.is_empty()
+        || disk::path_from_env("RLHF_PYTHON").is_some()
+        || own().is_none() && !can_complete
+    {
+        return user;
+    }
+    let lacks = match missing(Command::new(&user), needs) {
+        Some(lacks) if lacks.is_empty() => return user,
+        Some(lacks) => lacks,
+        None => return own().unwrap_or(user),
+    };
+    let mut bare = Command::new(&user);
+    bare.arg("-S");
+    let Some(own_lacks) = missing(own().map_or(bare, Command::new), needs) else {
+        return user;
+    };
+    let (to_install, left): (BTreeSet<String>, _) = own_lacks
+        .into_iter()
+        .partition(|name| can_complete && WHOLE_SET.split(' ').any(|known| known == name));
+    // What neither has may be optional, or on a path that the script adds itself.
+    let is_better = left.is_subset(&lacks) && left != lacks;
+    if is_better && (to_install.is_empty() || complete_checkout(&to_install)) {
+        own().unwrap_or(user)
+    } else {
+        user
+    }
+}
+
+/// The packages that a Python lacks; none for a Python that does not start or is too old.
+fn missing(mut command: Command, needs: &[OsString]) -> Option<BTreeSet<String>> {
+    command
+        .args(["-c", MISSING])
+        .args(needs)
+        .stdin(Stdio::null());
+    let output = command
+        .output()
+        .ok()
+        .filter(|output| output.status.success())?;
+    // Whatever a site's own start-up prints comes before.
+    serde_json::from_str(String::from_utf8_lossy(&output.stdout).lines().last()?).ok()
+}
+
+/// A checkout without a GPU has little more than libtorch until something needs the rest.
+fn complete_checkout(packages: &BTreeSet<String>) -> bool {
+    disk::path_from_env("RLHF_ROOT").is_some_and(|root| {
+        let mut command = Command::new(root.join("setup/complete"));
+        command
+            .args(packages)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null());
+        command.status().is_ok_and(|status| status.success())
+    })
+}
+
+fn within(folder: &Path) -> Option<String> {
+    let path = folder.join("python3");
+    path.is_file().then(|| path.display().to_string())
+}
