@@ -6,7 +6,7 @@
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Dtype, Graph, ModelKind, Scope};
 use rlhf_lang::source::Span;
-use rlhf_plan::estimate::work::{Cuts, Lengths, Workload};
+use rlhf_plan::estimate::work::{MeanLengths, PassLimits, Workload};
 use sha2::{Digest, Sha256};
 
 /// What that line begins with.
@@ -62,12 +62,12 @@ fn marks(graph: &Graph) -> Vec<(String, String)> {
         // Marks are of the program, whatever the device.
         dtype: Dtype::F32,
         // How long texts are is a matter of the data.
-        lengths: Lengths {
+        lengths: MeanLengths {
             prompt: 1.0,
             response: None,
         },
         rewards: &[],
-        cuts: Cuts::OWN,
+        limits: PassLimits::OWN,
     };
     let mark = |id| {
         let model = workload.model(id).map(|id| {

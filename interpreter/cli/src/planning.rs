@@ -9,9 +9,9 @@ use rlhf_lang::source::Span;
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::cost::Costs;
 use rlhf_plan::estimate::forecast::Forecast;
-use rlhf_plan::estimate::search::{Budget, search};
+use rlhf_plan::estimate::search::{SearchBudget, search};
 use rlhf_plan::estimate::simulate::Calls;
-use rlhf_plan::estimate::work::{Batch, Cuts, Lengths, Work, Workload};
+use rlhf_plan::estimate::work::{Batch, MeanLengths, PassLimits, Work, Workload};
 use rlhf_plan::kv_cache::CacheBudget;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
@@ -82,7 +82,7 @@ pub fn shapes(graph: &Graph, folder: &Path, say: &dyn Fn(&str)) -> Outcome<Vec<M
 #[derive(Clone, Debug)]
 pub struct Expected {
     /// How long prompts and responses are.
-    pub lengths: Lengths,
+    pub lengths: MeanLengths,
     /// Seconds that each reward takes for one response.
     rewards: Vec<f64>,
 }
@@ -132,7 +132,7 @@ impl Expected {
             None => datacheck::prompt_tokens(graph, folder),
         };
         Expected {
-            lengths: Lengths {
+            lengths: MeanLengths {
                 prompt: prompt.unwrap_or(PROMPT),
                 response: None,
             },
@@ -168,7 +168,7 @@ pub fn sizing(
     available.device.memory = free.unwrap_or(cluster.device.memory);
     let calls = calls(graph, shapes, &expected, &available);
     let (mut costs, pass_tokens) = (calls.costs, pass_tokens(&calls));
-    costs.workload.cuts.training = pass_tokens as f64;
+    costs.workload.limits.training = pass_tokens as f64;
     let calls = Calls::new(costs);
     Sizing {
         forecast: Forecast {
@@ -191,7 +191,7 @@ pub fn best(
     let shapes = shapes(graph, folder, say)?;
     let expected = Expected::of(graph, folder, Scripts::Run);
     let calls = calls(graph, &shapes, &expected, cluster);
-    let found = search(&calls, &[], &Budget::default());
+    let found = search(&calls, &[], &SearchBudget::default());
     // What does not fit is said of the plan that the run then has.
     Ok(found.map_or_else(
         |_| Placement::widest(graph, cluster.ranks()),
@@ -233,7 +233,7 @@ pub fn calls<'g>(
         dtype: dtypes::planned(cluster),
         lengths: expected.lengths,
         rewards: &expected.rewards,
-        cuts: Cuts::of(graph),
+        limits: PassLimits::of(graph),
     };
     Calls::new(Costs { workload, cluster })
 }

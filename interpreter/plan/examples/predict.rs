@@ -14,7 +14,7 @@ use rlhf_plan::estimate::cost::Costs;
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::machine::Machine;
 use rlhf_plan::estimate::simulate::Calls;
-use rlhf_plan::estimate::work::{Cuts, Lengths, Workload};
+use rlhf_plan::estimate::work::{MeanLengths, PassLimits, Workload};
 use rlhf_plan::layout::Layout;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
@@ -43,12 +43,12 @@ fn main() -> Outcome<()> {
                 graph: &graph,
                 shapes: &shapes,
                 dtype: Dtype::F32,
-                lengths: Lengths {
+                lengths: MeanLengths {
                     prompt: prompt.parse()?,
                     response: None,
                 },
                 rewards: &[],
-                cuts: Cuts::OWN,
+                limits: PassLimits::OWN,
             },
             cluster: &cluster,
         });

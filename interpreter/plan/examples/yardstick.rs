@@ -10,9 +10,9 @@ use rlhf_lang::graph::{Dtype, Graph};
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::cost::Costs;
 use rlhf_plan::estimate::forecast::Forecast;
-use rlhf_plan::estimate::search::{Budget, search};
+use rlhf_plan::estimate::search::{SearchBudget, search};
 use rlhf_plan::estimate::simulate::Calls;
-use rlhf_plan::estimate::work::{Cuts, Lengths, Work, Workload};
+use rlhf_plan::estimate::work::{MeanLengths, PassLimits, Work, Workload};
 use rlhf_plan::layout::{Layout, Mesh, Offload};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
@@ -114,17 +114,17 @@ impl Job {
             graph: &graph,
             shapes: &shapes,
             dtype: Dtype::Bf16,
-            lengths: Lengths {
+            lengths: MeanLengths {
                 prompt: 128.0,
                 response: None,
             },
             rewards: &[],
             // That system computes a minibatch at once, or in as many parts as its pipeline wants.
-            cuts: Cuts {
+            limits: PassLimits {
                 training: f64::INFINITY,
                 scoring: f64::INFINITY,
                 decoding: f64::INFINITY,
-                looks: 0.0,
+                extra_forwards: 0.0,
             },
         };
         let costs = Costs {
@@ -249,7 +249,11 @@ fn main() {
         for size in LENGTHS {
             let (heuristic, searched) = job.with(size, fit, |calls| {
                 let heuristic = job.heuristic(calls);
-                let found = search(calls, std::slice::from_ref(&heuristic), &Budget::default());
+                let found = search(
+                    calls,
+                    std::slice::from_ref(&heuristic),
+                    &SearchBudget::default(),
+                );
                 let seconds = Forecast::new(calls, &heuristic).seconds;
                 (seconds, found.map_or(f64::NAN, |f| f.best.seconds))
             });

@@ -16,7 +16,7 @@ pub struct CopyId(pub u32);
 /// One set of a model's weights, laid out in one way. Calls whose weights lie alike share a copy, if they want them of
 /// the same age.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Copy {
+pub struct WeightCopy {
     /// Whose weights.
     pub model: ModelId,
     /// Where and how they lie; the other settings are those of the model's training where that shares the
@@ -28,10 +28,10 @@ pub struct Copy {
     pub late: bool,
 }
 
-impl Copy {
+impl WeightCopy {
     /// A model's weights as they are.
-    fn of(model: ModelId, mesh: Mesh) -> Copy {
-        Copy {
+    fn of(model: ModelId, mesh: Mesh) -> WeightCopy {
+        WeightCopy {
             model,
             mesh,
             exact: false,
@@ -43,7 +43,7 @@ impl Copy {
 /// All copies of a placement.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Copies {
-    pub all: Vec<Copy>,
+    pub all: Vec<WeightCopy>,
     /// The copy that a call reads or changes, by node.
     pub of: BTreeMap<u32, CopyId>,
     /// The copy that a blend moves towards, by node.
@@ -70,22 +70,22 @@ impl Copies {
                 continue;
             };
             let mesh = Mesh {
-                layout: held(graph, model, mesh.layout),
+                layout: storage_layout(graph, model, mesh.layout),
                 ..*mesh
             };
-            let copy = copies.shared(Copy {
+            let copy = copies.shared(WeightCopy {
                 late: samples_late(graph, node),
-                ..Copy::of(model, mesh)
+                ..WeightCopy::of(model, mesh)
             });
             copies.of.insert(id.0, copy);
-            let lies = &mut copies.all[copy.0 as usize].mesh;
-            let leaves = lies.layout.offload;
+            let target = &mut copies.all[copy.0 as usize].mesh;
+            let offload = target.layout.offload;
             if trains {
-                lies.layout = mesh.layout;
+                target.layout = mesh.layout;
                 copies.source.insert(model, copy);
             }
             // One call that wants the weights out of the way is enough.
-            lies.layout.offload = lies.layout.offload.or(leaves).or(mesh.layout.offload);
+            target.layout.offload = target.layout.offload.or(offload).or(mesh.layout.offload);
         }
         for id in &nodes {
             if let NodeKind::Blend { model, toward, .. } = graph.dag.node(*id).kind {
@@ -95,15 +95,15 @@ impl Copies {
         copies
     }
 
-    pub fn get(&self, id: CopyId) -> &Copy {
+    pub fn get(&self, id: CopyId) -> &WeightCopy {
         &self.all[id.0 as usize]
     }
 
     /// The copy that is like this one and lies like it, made if there is none.
-    fn shared(&mut self, wanted: Copy) -> CopyId {
-        let alike = |c: &Copy| {
+    fn shared(&mut self, wanted: WeightCopy) -> CopyId {
+        let alike = |c: &WeightCopy| {
             let mesh = wanted.mesh;
-            c.mesh.lies_like(&mesh) && Copy { mesh, ..*c } == wanted
+            c.mesh.shards_like(&mesh) && WeightCopy { mesh, ..*c } == wanted
         };
         let known = self.all.iter().position(alike);
         let index = known.unwrap_or_else(|| {
@@ -116,7 +116,7 @@ impl Copies {
     /// An average moves where its model's first copy lies, which the others follow from then on.
     fn blend(&mut self, id: NodeId, model: ModelId, toward: ModelId) {
         let first = |of: ModelId| {
-            let own = |c: &Copy| c.model == of && !c.exact && !c.late;
+            let own = |c: &WeightCopy| c.model == of && !c.exact && !c.late;
             let found = self.all.iter().position(own);
             found.map(|i| CopyId(i as u32))
         };
@@ -125,16 +125,16 @@ impl Copies {
         let moved = first(model).unwrap_or_else(|| {
             // Nothing reads the average yet: it is kept beside what it follows.
             let mesh = near.map_or(Mesh::default(), |c| self.get(c).mesh);
-            self.shared(Copy::of(model, mesh))
+            self.shared(WeightCopy::of(model, mesh))
         });
         let mesh = self.get(moved).mesh;
-        let alike = near.filter(|c| self.get(*c).mesh.lies_like(&mesh));
+        let alike = near.filter(|c| self.get(*c).mesh.shards_like(&mesh));
         let target = alike.unwrap_or_else(|| {
             let mut mesh = mesh;
             mesh.layout.offload = None;
-            self.shared(Copy {
+            self.shared(WeightCopy {
                 exact: trained.is_some(),
-                ..Copy::of(toward, mesh)
+                ..WeightCopy::of(toward, mesh)
             })
         });
         self.of.insert(id.0, moved);
@@ -144,13 +144,14 @@ impl Copies {
 
     /// Whether some ranks sample with late weights while others hold those that change.
     pub fn overlap(&self) -> bool {
-        let source = |copy: &Copy| Some(self.get(*self.source.get(&copy.model)?).mesh.ranks());
+        let source =
+            |copy: &WeightCopy| Some(self.get(*self.source.get(&copy.model)?).mesh.ranks());
         let mut late = self.all.iter().filter(|c| c.late);
         late.any(|copy| source(copy) != Some(copy.mesh.ranks()))
     }
 
     /// Whether a call needs what leaves the device between calls.
-    pub fn brings_back(&self, id: CopyId, trains: bool) -> bool {
+    pub fn needs_reload(&self, id: CopyId, trains: bool) -> bool {
         match self.get(id).mesh.layout.offload {
             None => false,
             Some(Offload::Host) => true,
@@ -172,7 +173,7 @@ pub(crate) fn samples_late(graph: &Graph, node: &Node) -> bool {
 
 /// How a model is held for a call. Every rank has all adapters, which are small. So of an adapted model, and of the frozen
 /// copy that its base serves as, replicas can share the base alone, and one in four bits they do not.
-pub(crate) fn held(graph: &Graph, model: ModelId, mut layout: Layout) -> Layout {
+pub(crate) fn storage_layout(graph: &Graph, model: ModelId, mut layout: Layout) -> Layout {
     if graph
         .lora(model)
         .is_some_and(|lora| layout.zero < 3 || lora.base == Base::Nf4)

@@ -22,7 +22,7 @@ pub enum Coupling {
 
 /// The live numbers that one element of an expression is computed from.
 #[derive(Clone, Copy)]
-struct Reach {
+struct Dependence {
     over: Coupling,
     /// One of the passes that they come from, and its rollout.
     pass: (usize, RolloutId),
@@ -43,14 +43,14 @@ pub struct Terms {
 impl Coupling {
     /// The widest reach of any operation in the loss that is not affine in live numbers.
     pub fn of(graph: &Graph, train: &Train) -> Coupling {
-        Walk::of_loss(graph, train).widest
+        Analysis::of_loss(graph, train).widest
     }
 }
 
 impl Terms {
     /// The terms of a training's loss.
     pub fn of(graph: &Graph, train: &Train) -> Terms {
-        let mut walk = Walk::of_loss(graph, train);
+        let mut analysis = Analysis::of_loss(graph, train);
         let mut found = Terms::default();
         // Each expression with whether it lies within a term.
         let (mut open, mut seen) = (vec![(train.loss, false)], BTreeSet::new());
@@ -58,14 +58,14 @@ impl Terms {
             if !seen.insert((e.0, is_within)) {
                 continue;
             }
-            let Some(reach) = walk.reach(e) else {
+            let Some(dependence) = analysis.dependence(e) else {
                 found.constants.extend(is_within.then_some(e));
                 continue;
             };
-            let (expr, is_local) = (graph.expr(e), reach.over <= walk.widest);
+            let (expr, is_local) = (graph.expr(e), dependence.over <= analysis.widest);
             found
                 .terms
-                .extend((is_local && !is_within).then_some((e, reach.pass.0)));
+                .extend((is_local && !is_within).then_some((e, dependence.pass.0)));
             found.has_branches |= !is_local && expr.op == Op::Select;
             open.extend(expr.args.iter().map(|arg| (*arg, is_local)));
         }
@@ -73,27 +73,27 @@ impl Terms {
     }
 }
 
-struct Walk<'g> {
+struct Analysis<'g> {
     graph: &'g Graph,
     train: &'g Train,
-    known: HashMap<ExprRef, Option<Reach>>,
+    known: HashMap<ExprRef, Option<Dependence>>,
     widest: Coupling,
 }
 
-impl<'g> Walk<'g> {
-    fn of_loss(graph: &'g Graph, train: &'g Train) -> Walk<'g> {
-        let mut walk = Walk {
+impl<'g> Analysis<'g> {
+    fn of_loss(graph: &'g Graph, train: &'g Train) -> Analysis<'g> {
+        let mut analysis = Analysis {
             graph,
             train,
             known: HashMap::new(),
             widest: Coupling::Response,
         };
-        walk.reach(train.loss);
-        walk
+        analysis.dependence(train.loss);
+        analysis
     }
 
     /// None of what is known before the passes.
-    fn reach(&mut self, e: ExprRef) -> Option<Reach> {
+    fn dependence(&mut self, e: ExprRef) -> Option<Dependence> {
         if !self.known.contains_key(&e) {
             let found = self.of(self.graph.expr(e));
             self.known.insert(e, found);
@@ -101,11 +101,11 @@ impl<'g> Walk<'g> {
         self.known[&e]
     }
 
-    fn of(&mut self, expr: &Expr) -> Option<Reach> {
-        let args: Vec<Option<Reach>> = match expr.op {
+    fn of(&mut self, expr: &Expr) -> Option<Dependence> {
+        let args: Vec<Option<Dependence>> = match expr.op {
             Op::Len(_) | Op::Index(_) => {
                 // Lengths are constants, unless a selection below depends on live numbers, which widens the coupling.
-                expr.args.iter().for_each(|arg| _ = self.reach(*arg));
+                expr.args.iter().for_each(|arg| _ = self.dependence(*arg));
                 return None;
             }
             Op::Value(value) => {
@@ -113,36 +113,36 @@ impl<'g> Walk<'g> {
                 let pass = forwards
                     .iter()
                     .position(|f| f.outputs.iter().any(|(_, own)| *own == value))?;
-                return Some(Reach {
+                return Some(Dependence {
                     over: Coupling::Response,
                     pass: (pass, forwards[pass].rollout),
                 });
             }
-            _ => expr.args.iter().map(|arg| self.reach(*arg)).collect(),
+            _ => expr.args.iter().map(|arg| self.dependence(*arg)).collect(),
         };
-        let mut reach = args.iter().flatten().copied().reduce(|a, b| {
+        let mut dependence = args.iter().flatten().copied().reduce(|a, b| {
             let both = if a.pass == b.pass {
                 Coupling::Response
             } else {
                 Coupling::Row
             };
-            Reach {
+            Dependence {
                 over: both.max(a.over).max(b.over),
                 ..a
             }
         })?;
-        reach.over = reach.over.max(self.mixed(&expr.op, reach.pass.1));
+        dependence.over = dependence.over.max(self.mixed(&expr.op, dependence.pass.1));
         if self.has_live_lengths(expr, &args) {
-            reach.over = Coupling::All;
+            dependence.over = Coupling::All;
         }
         if !is_affine(&expr.op, &args) {
-            self.widest = self.widest.max(reach.over);
+            self.widest = self.widest.max(dependence.over);
         }
-        Some(reach)
+        Some(dependence)
     }
 
     /// Whether live numbers choose which responses a selection keeps. Their lengths then enter the denominators of all rows.
-    fn has_live_lengths(&self, expr: &Expr, args: &[Option<Reach>]) -> bool {
+    fn has_live_lengths(&self, expr: &Expr, args: &[Option<Dependence>]) -> bool {
         let is_ragged = |axis: &AxisId| matches!(self.graph.axis(*axis).size, AxisSize::Ragged(_));
         match expr.op {
             Op::Pick(_) | Op::Top { .. } => args[1].is_some() && expr.ty.axes.iter().any(is_ragged),
@@ -178,7 +178,7 @@ impl<'g> Walk<'g> {
 }
 
 /// Whether its derivatives are the same whatever the live operands are.
-fn is_affine(op: &Op, args: &[Option<Reach>]) -> bool {
+fn is_affine(op: &Op, args: &[Option<Dependence>]) -> bool {
     match op {
         Op::Unary(Unary::Neg)
         | Op::Binary(Binary::Add | Binary::Sub)

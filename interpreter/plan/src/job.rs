@@ -16,7 +16,7 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Dtype, Graph};
 use serde::{Deserialize, Serialize};
 
-use crate::estimate::machine::Shared;
+use crate::estimate::machine::Measurement;
 use crate::kv_cache::CacheBudget;
 use crate::placement::Placement;
 
@@ -328,7 +328,7 @@ pub enum Event {
         finished: bool,
     },
     /// The result of a [`ProfileJob`]: all that the ranks have measured together.
-    Measured(Shared),
+    Measured(Measurement),
     /// The run is over, in good order.
     Done {
         /// Iterations completed.

@@ -245,12 +245,12 @@ pub struct Coordinates {
 impl Mesh {
     /// Whether every rank holds the same part of a model in both, so that one copy of its weights serves
     /// both.
-    pub fn lies_like(&self, other: &Mesh) -> bool {
-        let cut = |mesh: &Mesh| {
+    pub fn shards_like(&self, other: &Mesh) -> bool {
+        let sharding = |mesh: &Mesh| {
             let Layout { dp, tp, pp, ep, .. } = mesh.layout;
             (mesh.first, dp, tp, pp, ep, mesh.layout.zero == 3)
         };
-        cut(self) == cut(other)
+        sharding(self) == sharding(other)
     }
 
     /// All of its ranks.
@@ -259,7 +259,7 @@ impl Mesh {
     }
 
     /// The place of a rank of the run, if it has one.
-    pub fn seat(&self, rank: usize) -> Option<Coordinates> {
+    pub fn coordinates(&self, rank: usize) -> Option<Coordinates> {
         let Layout { dp, tp, .. } = self.layout;
         let at = rank
             .checked_sub(self.first)
@@ -272,27 +272,30 @@ impl Mesh {
     }
 
     /// The rank at a place.
-    pub fn rank(&self, seat: Coordinates) -> usize {
+    pub fn rank(&self, coords: Coordinates) -> usize {
         let Layout { dp, tp, .. } = self.layout;
-        self.first + (seat.pp * dp + seat.dp) * tp + seat.tp
+        self.first + (coords.pp * dp + coords.dp) * tp + coords.tp
     }
 
     /// The ranks that hold the other parts of the same layers for the same rows, this one among them.
-    pub fn tensor_group(&self, seat: Coordinates) -> Vec<usize> {
+    pub fn tensor_group(&self, coords: Coordinates) -> Vec<usize> {
         let tp = 0..self.layout.tp;
-        tp.map(|tp| self.rank(Coordinates { tp, ..seat })).collect()
+        tp.map(|tp| self.rank(Coordinates { tp, ..coords }))
+            .collect()
     }
 
     /// The ranks that hold the same parameters.
-    pub fn data_group(&self, seat: Coordinates) -> Vec<usize> {
+    pub fn data_group(&self, coords: Coordinates) -> Vec<usize> {
         let dp = 0..self.layout.dp;
-        dp.map(|dp| self.rank(Coordinates { dp, ..seat })).collect()
+        dp.map(|dp| self.rank(Coordinates { dp, ..coords }))
+            .collect()
     }
 
     /// The ranks of the same rows and the same part of a layer, first stage first.
-    pub fn stage_group(&self, seat: Coordinates) -> Vec<usize> {
+    pub fn stage_group(&self, coords: Coordinates) -> Vec<usize> {
         let pp = 0..self.layout.pp;
-        pp.map(|pp| self.rank(Coordinates { pp, ..seat })).collect()
+        pp.map(|pp| self.rank(Coordinates { pp, ..coords }))
+            .collect()
     }
 }
 
@@ -306,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_rank_has_one_seat_and_groups_hold_it() {
+    fn every_rank_has_coordinates_and_is_in_its_groups() {
         let layout = Layout {
             dp: 3,
             tp: 2,
@@ -315,18 +318,18 @@ mod tests {
         };
         let mesh = Mesh { first: 5, layout };
         assert_eq!(mesh.ranks(), 5..17);
-        assert_eq!((mesh.seat(4), mesh.seat(17)), (None, None));
+        assert_eq!((mesh.coordinates(4), mesh.coordinates(17)), (None, None));
         for rank in mesh.ranks() {
-            let seat = mesh.seat(rank).expect("a rank of the mesh");
-            assert_eq!(mesh.rank(seat), rank);
-            assert_eq!(mesh.tensor_group(seat)[seat.tp], rank);
-            assert_eq!(mesh.data_group(seat)[seat.dp], rank);
-            assert_eq!(mesh.stage_group(seat)[seat.pp], rank);
+            let coords = mesh.coordinates(rank).expect("a rank of the mesh");
+            assert_eq!(mesh.rank(coords), rank);
+            assert_eq!(mesh.tensor_group(coords)[coords.tp], rank);
+            assert_eq!(mesh.data_group(coords)[coords.dp], rank);
+            assert_eq!(mesh.stage_group(coords)[coords.pp], rank);
         }
-        let seat = mesh.seat(5).expect("the first rank");
-        assert_eq!(mesh.tensor_group(seat), [5, 6]);
-        assert_eq!(mesh.data_group(seat), [5, 7, 9]);
-        assert_eq!(mesh.stage_group(seat), [5, 11]);
+        let coords = mesh.coordinates(5).expect("the first rank");
+        assert_eq!(mesh.tensor_group(coords), [5, 6]);
+        assert_eq!(mesh.data_group(coords), [5, 7, 9]);
+        assert_eq!(mesh.stage_group(coords), [5, 11]);
     }
 
     #[test]

@@ -27,11 +27,11 @@ pub(crate) struct Lowering<'g> {
     /// Neighbouring ranks that take part in the same calls and so need the same; rank 0 alone.
     sections: Vec<Range<usize>>,
     /// The step, then the evaluations.
-    parts: Vec<Part>,
+    parts: Vec<ScopePlan>,
 }
 
 /// The step or an evaluation.
-struct Part {
+struct ScopePlan {
     order: Vec<NodeId>,
     /// What moves before a node runs, in the order of the nodes.
     moves: Vec<(NodeId, CopyId, CopyId)>,
@@ -72,26 +72,26 @@ impl<'g> Lowering<'g> {
     }
 
     fn sections(&self) -> Vec<Range<usize>> {
-        let mut cuts = BTreeSet::from([0, 1, self.placement.ranks]);
+        let mut bounds = BTreeSet::from([0, 1, self.placement.ranks]);
         for id in self.graph.dag.order() {
             if let Some(mesh) = self.mesh(id) {
-                cuts.extend([mesh.ranks().start, mesh.ranks().end]);
+                bounds.extend([mesh.ranks().start, mesh.ranks().end]);
             }
         }
-        let cuts: Vec<usize> = cuts
+        let bounds: Vec<usize> = bounds
             .into_iter()
             .filter(|c| *c <= self.placement.ranks)
             .collect();
-        cuts.windows(2).map(|pair| pair[0]..pair[1]).collect()
+        bounds.windows(2).map(|pair| pair[0]..pair[1]).collect()
     }
 
-    fn part(&self, scope: Scope) -> Part {
+    fn part(&self, scope: Scope) -> ScopePlan {
         let order = self.graph.order(scope);
         let needed = self
             .sections
             .iter()
             .map(|section| self.needed(&order, scope, section.start));
-        Part {
+        ScopePlan {
             needed: needed.collect(),
             moves: self.moves(&order),
             order,
@@ -177,12 +177,12 @@ impl<'g> Lowering<'g> {
         }
     }
 
-    fn list(&self, part: &Part, rank: usize) -> Vec<Instruction> {
+    fn list(&self, part: &ScopePlan, rank: usize) -> Vec<Instruction> {
         let section = self.sections.iter().position(|s| s.contains(&rank));
         let Some(needed) = section.map(|s| &part.needed[s]) else {
             return vec![];
         };
-        let mut list = List {
+        let mut list = ListBuilder {
             lowering: self,
             rank,
             has: vec![false; needed.len()],
@@ -230,7 +230,13 @@ impl<'g> Lowering<'g> {
     }
 
     /// The messages with a node's results that this rank of its mesh sends.
-    fn sends(&self, part: &Part, id: NodeId, rank: usize, instructions: &mut Vec<Instruction>) {
+    fn sends(
+        &self,
+        part: &ScopePlan,
+        id: NodeId,
+        rank: usize,
+        instructions: &mut Vec<Instruction>,
+    ) {
         let Some(mesh) = self.mesh(id) else {
             return;
         };
@@ -244,7 +250,7 @@ impl<'g> Lowering<'g> {
 
     /// The ranks of a mesh that send results to a rank in turn: those of its machine, where there are any.
     fn senders(&self, mesh: &Mesh, to: usize) -> Range<usize> {
-        let near = both(&mesh.ranks(), &self.machine(to));
+        let near = intersection(&mesh.ranks(), &self.machine(to));
         if near.is_empty() { mesh.ranks() } else { near }
     }
 
@@ -273,7 +279,10 @@ impl<'g> Lowering<'g> {
             let wait = (turn + count - among.start % count) % count;
             (among.start + wait..among.end).step_by(count)
         };
-        let near = turns(self.senders(mesh, rank), both(section, &self.machine(rank)));
+        let near = turns(
+            self.senders(mesh, rank),
+            intersection(section, &self.machine(rank)),
+        );
         let own: BTreeSet<usize> = near.chain(turns(mesh.ranks(), section.clone())).collect();
         own.into_iter()
             .filter(move |to| self.sender(mesh, *to) == rank)
@@ -315,10 +324,10 @@ impl<'g> Lowering<'g> {
             Instruction::Call(id) => {
                 let trains = matches!(self.graph.dag.node(*id).kind, NodeKind::Train(_));
                 let reads = [self.copies.of.get(&id.0), self.copies.toward.get(&id.0)];
-                reads.contains(&Some(&copy)) && self.copies.brings_back(copy, trains)
+                reads.contains(&Some(&copy)) && self.copies.needs_reload(copy, trains)
             }
             Instruction::Reallocate { from, to } => {
-                (*from == copy || *to == copy) && self.copies.brings_back(copy, false)
+                (*from == copy || *to == copy) && self.copies.needs_reload(copy, false)
             }
             _ => false,
         }
@@ -326,12 +335,12 @@ impl<'g> Lowering<'g> {
 }
 
 /// What two ranges have in common.
-fn both(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
+fn intersection(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
     a.start.max(b.start)..a.end.min(b.end)
 }
 
 /// A list that is being written.
-struct List<'l, 'g> {
+struct ListBuilder<'l, 'g> {
     lowering: &'l Lowering<'g>,
     rank: usize,
     /// The results that are there, by node.
@@ -339,7 +348,7 @@ struct List<'l, 'g> {
     instructions: Vec<Instruction>,
 }
 
-impl List<'_, '_> {
+impl ListBuilder<'_, '_> {
     /// Runs a node after getting what it needs.
     fn call(&mut self, id: NodeId) {
         for input in self.lowering.needs.inputs(id) {

@@ -78,7 +78,7 @@ impl Budget {
 
 /// The micro-batches of one replica with `stages` pipeline stages, as ranges of its responses. Each is a run of whole groups, or a
 /// part of a group that exceeds the budget alone; every part includes the prompt.
-pub fn cut(
+pub fn split(
     rows: &impl Lengths,
     budget: Budget,
     stages: usize,
@@ -98,21 +98,21 @@ pub fn cut(
         if is_whole {
             group * fitting(prompt..count, tokens, |p| rows.row(p))
         } else {
-            let room = tokens.saturating_sub(rows.prompt(prompt));
-            fitting(start..(prompt + 1) * group, room, |r| rows.response(r))
+            let capacity = tokens.saturating_sub(rows.prompt(prompt));
+            fitting(start..(prompt + 1) * group, capacity, |r| rows.response(r))
         }
     };
     let from = move |start: usize| (start / group < count).then(|| start..end_of(start));
     std::iter::successors(from(0), move |last| from(last.end))
 }
 
-/// The end of the longest prefix of `items` whose sizes fit in `room`; one item at least.
-fn fitting(items: Range<usize>, room: usize, size: impl Fn(usize) -> usize) -> usize {
+/// The end of the longest prefix of `items` whose sizes fit in `capacity`; one item at least.
+fn fitting(items: Range<usize>, capacity: usize, size: impl Fn(usize) -> usize) -> usize {
     let mut used = size(items.start);
     let mut later = items.start + 1..items.end;
     let overflows = |item: &usize| {
         used = used.saturating_add(size(*item));
-        used > room
+        used > capacity
     };
     later.find(overflows).unwrap_or(items.end)
 }
@@ -147,12 +147,14 @@ impl Schedule {
         };
         for (index, prompts) in balanced(&sizes, layout.dp).into_iter().enumerate() {
             let rows = Selected { all, prompts };
-            let mut cuts: Vec<_> = cut(&rows, budget, layout.pp).collect();
-            schedule.has_whole_groups &= cuts.iter().all(|cut| cut.end.is_multiple_of(all.group()));
-            cuts.retain(|cut| cut.clone().any(|r| has_output(rows.among_all(r))));
-            schedule.most = schedule.most.max(cuts.len());
+            let mut ranges: Vec<_> = split(&rows, budget, layout.pp).collect();
+            schedule.has_whole_groups &= ranges
+                .iter()
+                .all(|range| range.end.is_multiple_of(all.group()));
+            ranges.retain(|range| range.clone().any(|r| has_output(rows.among_all(r))));
+            schedule.most = schedule.most.max(ranges.len());
             if index == replica {
-                (schedule.prompts, schedule.micro_batches) = (rows.prompts, cuts);
+                (schedule.prompts, schedule.micro_batches) = (rows.prompts, ranges);
             }
         }
         schedule
@@ -238,14 +240,14 @@ mod tests {
         }
     }
 
-    fn cuts(rows: &Table, budget: Budget, stages: usize) -> Vec<Range<usize>> {
-        cut(rows, budget, stages).collect()
+    fn ranges(rows: &Table, budget: Budget, stages: usize) -> Vec<Range<usize>> {
+        split(rows, budget, stages).collect()
     }
 
     #[test]
-    fn only_a_group_that_is_too_long_alone_is_cut() {
+    fn only_a_group_that_is_too_long_alone_is_split() {
         let rows = Table(vec![(1, vec![1, 1]), (1, vec![1, 0]), (2, vec![4, 4])]);
-        let of = |tokens| cuts(&rows, Budget::tokens(tokens), 1);
+        let of = |tokens| ranges(&rows, Budget::tokens(tokens), 1);
         assert_eq!(of(100), vec![0..6]);
         assert_eq!(of(10), [0..4, 4..6]);
         assert_eq!(of(9), [0..4, 4..5, 5..6]);
@@ -254,21 +256,21 @@ mod tests {
             whole_groups: true,
             ..Budget::tokens(1)
         };
-        assert_eq!(cuts(&rows, whole, 1), [0..2, 2..4, 4..6]);
-        assert!(cuts(&Table(vec![]), whole, 2).is_empty());
+        assert_eq!(ranges(&rows, whole, 1), [0..2, 2..4, 4..6]);
+        assert!(ranges(&Table(vec![]), whole, 2).is_empty());
     }
 
     #[test]
     fn a_pipeline_gets_micro_batches_to_fill_it() {
         let rows = Table(vec![(2, vec![2]); 8]);
         let budget = Budget::tokens(100);
-        assert_eq!(cuts(&rows, budget, 1).len(), 1);
-        assert_eq!(cuts(&rows, budget, 2), [0..2, 2..4, 4..6, 6..8]);
+        assert_eq!(ranges(&rows, budget, 1).len(), 1);
+        assert_eq!(ranges(&rows, budget, 2), [0..2, 2..4, 4..6, 6..8]);
         let three = Budget {
             prompts: Some(3),
             ..budget
         };
-        assert_eq!(cuts(&rows, three, 1), [0..3, 3..6, 6..8]);
+        assert_eq!(ranges(&rows, three, 1), [0..3, 3..6, 6..8]);
     }
 
     #[test]

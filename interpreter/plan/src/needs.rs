@@ -24,7 +24,7 @@ pub struct Needs {
 impl Needs {
     /// Reads a graph.
     pub fn of(graph: &Graph) -> Needs {
-        let makers = Makers::of(graph);
+        let producers = Producers::of(graph);
         let nodes: Vec<NodeId> = graph.dag.order().collect();
         let mut needs = Needs {
             inputs: vec![vec![]; nodes.len()],
@@ -41,12 +41,12 @@ impl Needs {
             };
             let values = node.kind.values();
             let own = values.iter().flat_map(|v| &graph.value(*v).ty.axes);
-            let rollout = node.kind.rollout().map(|r| makers.axes_of(r));
+            let rollout = node.kind.rollout().map(|r| producers.axes_of(r));
             let own = own.copied().chain(rollout.into_iter().flatten()).collect();
-            let mut lengths = makers.lengths(own);
+            let mut lengths = producers.lengths(own);
             // Responses are sent without their prompts.
             if let NodeKind::Generate { prompt, .. } = &node.kind {
-                lengths.extend(makers.read(*prompt));
+                lengths.extend(producers.read(*prompt));
             }
             let read = graph
                 .dag
@@ -54,14 +54,16 @@ impl Needs {
                 .filter(|(_, edge)| !matches!(edge, Edge::Version(_)));
             let mut inputs: BTreeSet<NodeId> = read.map(|(from, _)| from).collect();
             for root in node.kind.exprs() {
-                inputs.extend(makers.read(root));
+                inputs.extend(producers.read(root));
             }
             inputs.extend(&lengths);
             needs.inputs[id.0 as usize] = before(inputs);
             needs.lengths[id.0 as usize] = before(lengths);
             earlier.insert(id);
         }
-        needs.reported = scopes(graph).map(|scope| makers.reported(scope)).collect();
+        needs.reported = scopes(graph)
+            .map(|scope| producers.reported(scope))
+            .collect();
         needs
     }
 
@@ -130,7 +132,7 @@ pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
 }
 
 /// Who makes what.
-struct Makers<'g> {
+struct Producers<'g> {
     graph: &'g Graph,
     values: BTreeMap<ValueId, NodeId>,
     rollouts: BTreeMap<RolloutId, NodeId>,
@@ -141,9 +143,9 @@ struct Makers<'g> {
     parts: BTreeMap<AxisId, BTreeSet<ValueId>>,
 }
 
-impl<'g> Makers<'g> {
-    fn of(graph: &'g Graph) -> Makers<'g> {
-        let mut makers = Makers {
+impl<'g> Producers<'g> {
+    fn of(graph: &'g Graph) -> Producers<'g> {
+        let mut producers = Producers {
             graph,
             values: BTreeMap::new(),
             rollouts: BTreeMap::new(),
@@ -153,23 +155,23 @@ impl<'g> Makers<'g> {
         };
         for id in graph.dag.order() {
             let kind = &graph.dag.node(id).kind;
-            makers
+            producers
                 .values
                 .extend(kind.values().into_iter().map(|v| (v, id)));
             if let NodeKind::Load { axis, .. } = kind {
-                makers.loads.insert(*axis, id);
+                producers.loads.insert(*axis, id);
             }
             if let Some(rollout) = kind.rollout() {
-                makers.rollouts.insert(rollout, id);
+                producers.rollouts.insert(rollout, id);
                 let tokens = graph.rollout(rollout).tokens;
                 let mut made = vec![tokens];
                 if let NodeKind::Select { from, .. } = kind {
                     let rows = graph.rollout(rollout).rows;
                     made.extend([rows].into_iter().chain(graph.steps(rows)));
-                    made.retain(|axis| !makers.axes_of(*from).contains(axis));
+                    made.retain(|axis| !producers.axes_of(*from).contains(axis));
                 }
                 made.into_iter()
-                    .for_each(|axis| makers.tokens.entry(axis).or_default().push(id));
+                    .for_each(|axis| producers.tokens.entry(axis).or_default().push(id));
             }
         }
         for expr in &graph.exprs {
@@ -179,11 +181,11 @@ impl<'g> Makers<'g> {
                 _ => continue,
             };
             if let Some(by) = expr.args.get(1) {
-                let (values, _) = makers.parts_of(*by);
-                makers.parts.entry(part).or_default().extend(values);
+                let (values, _) = producers.parts_of(*by);
+                producers.parts.entry(part).or_default().extend(values);
             }
         }
-        makers
+        producers
     }
 
     /// The values and the axes among the parts of an expression.

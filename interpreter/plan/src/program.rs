@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use rlhf_lang::graph::{Graph, NodeId, NodeKind};
 use serde::{Deserialize, Serialize};
 
-pub use crate::copies::{Copy, CopyId};
+pub use crate::copies::{CopyId, WeightCopy};
 use crate::layout::Mesh;
 use crate::lower::Lowering;
 use crate::placement::Placement;
@@ -21,7 +21,7 @@ pub struct RankProgram {
     /// How many there are.
     pub ranks: usize,
     /// The copies of weights of the whole run; a rank holds its part of those whose mesh it is in.
-    pub copies: Vec<Copy>,
+    pub copies: Vec<WeightCopy>,
     /// The copy that a call reads or changes, by node: of a blend, the one that moves.
     pub copy_of: BTreeMap<u32, CopyId>,
     /// The copy that a blend moves towards, by node. It lies as the one that moves.
@@ -112,7 +112,7 @@ impl RankProgram {
     }
 
     /// A copy. Ids come only from this program.
-    pub fn copy(&self, id: CopyId) -> &Copy {
+    pub fn copy(&self, id: CopyId) -> &WeightCopy {
         &self.copies[id.0 as usize]
     }
 }

@@ -122,10 +122,10 @@ impl Moves {
         let mut traffic = Traffic::default();
         let sent = self.rounds.iter().flatten().filter(|t| t.from != t.to);
         for transfer in sent {
-            let numbers: u64 = transfer.pieces.iter().map(Piece::size).sum();
-            traffic.ranks += numbers;
+            let elements: u64 = transfer.pieces.iter().map(Piece::size).sum();
+            traffic.ranks += elements;
             if machine_of(transfer.from) != machine_of(transfer.to) {
-                traffic.machines += numbers;
+                traffic.machines += elements;
             }
         }
         traffic
@@ -139,7 +139,7 @@ pub fn moves(
     targets: &[Holding],
     machine_of: &dyn Fn(usize) -> usize,
 ) -> Result<Moves, Gap> {
-    let mut choice = Choice {
+    let mut choice = SenderChoice {
         machine_of,
         sent: BTreeMap::new(),
         fetched: BTreeMap::new(),
@@ -172,9 +172,9 @@ pub fn lower_bound(
 ) -> Traffic {
     let mut traffic = Traffic::default();
     for cell in cells(sources, targets) {
-        let has: BTreeSet<usize> = cell.has.iter().map(|spot| spot.rank).collect();
+        let has: BTreeSet<usize> = cell.has.iter().map(|location| location.rank).collect();
         let near: BTreeSet<usize> = has.iter().map(|rank| machine_of(*rank)).collect();
-        let needs = cell.needs.iter().map(|spot| spot.rank);
+        let needs = cell.needs.iter().map(|location| location.rank);
         let lacks: Vec<usize> = needs.filter(|rank| !has.contains(rank)).collect();
         let machines: BTreeSet<usize> = lacks.iter().map(|rank| machine_of(*rank)).collect();
         let size = area(&cell.rows, &cell.columns);
@@ -194,14 +194,14 @@ struct Cell {
     rows: Range<u64>,
     columns: Range<u64>,
     /// Where the sources have it, by rank.
-    has: Vec<Spot>,
+    has: Vec<Location>,
     /// Where the targets want it, by rank.
-    needs: Vec<Spot>,
+    needs: Vec<Location>,
 }
 
 /// A rectangle's place in a rank's buffer.
 #[derive(Clone, Copy)]
-struct Spot {
+struct Location {
     rank: usize,
     at: u64,
     pitch: u64,
@@ -220,8 +220,8 @@ fn cells<'h>(sources: &'h [Holding], targets: &'h [Holding]) -> impl Iterator<It
     }
     matrices.into_iter().flat_map(|(matrix, sides)| {
         let tiles = || sides.iter().flatten().map(|(_, tile)| *tile);
-        let rows = cuts(tiles().map(|tile| &tile.rows));
-        let columns = cuts(tiles().map(|tile| &tile.columns));
+        let rows = bounds(tiles().map(|tile| &tile.rows));
+        let columns = bounds(tiles().map(|tile| &tile.columns));
         let across = columns.len().saturating_sub(1);
         let mut cells: Vec<Cell> = vec![];
         for row in rows.windows(2) {
@@ -239,14 +239,14 @@ fn cells<'h>(sources: &'h [Holding], targets: &'h [Holding]) -> impl Iterator<It
                     for column in within(&columns, &tile.columns) {
                         let cell = &mut cells[row * across + column];
                         let down = (cell.rows.start - tile.rows.start) * tile.pitch;
-                        let spot = Spot {
+                        let location = Location {
                             rank: *rank,
                             at: tile.at + down + cell.columns.start - tile.columns.start,
                             pitch: tile.pitch,
                         };
                         match side {
-                            0 => cell.has.push(spot),
-                            _ => cell.needs.push(spot),
+                            0 => cell.has.push(location),
+                            _ => cell.needs.push(location),
                         }
                     }
                 }
@@ -254,31 +254,32 @@ fn cells<'h>(sources: &'h [Holding], targets: &'h [Holding]) -> impl Iterator<It
         }
         cells.retain(|cell| !cell.needs.is_empty());
         for cell in &mut cells {
-            cell.has.sort_by_key(|spot| spot.rank);
-            cell.needs.sort_by_key(|spot| spot.rank);
+            cell.has.sort_by_key(|location| location.rank);
+            cell.needs.sort_by_key(|location| location.rank);
         }
         cells
     })
 }
 
 /// Where ranges begin and end.
-fn cuts<'t>(ranges: impl Iterator<Item = &'t Range<u64>>) -> Vec<u64> {
-    let mut cuts: Vec<u64> = ranges.flat_map(|range| [range.start, range.end]).collect();
-    cuts.sort_unstable();
-    cuts.dedup();
-    cuts
+fn bounds<'t>(ranges: impl Iterator<Item = &'t Range<u64>>) -> Vec<u64> {
+    let mut bounds: Vec<u64> = ranges.flat_map(|range| [range.start, range.end]).collect();
+    bounds.sort_unstable();
+    bounds.dedup();
+    bounds
 }
 
 /// The intervals between cuts that lie in a range, which begins and ends at cuts.
-fn within(cuts: &[u64], range: &Range<u64>) -> Range<usize> {
-    cuts.partition_point(|cut| *cut < range.start)..cuts.partition_point(|cut| *cut < range.end)
+fn within(bounds: &[u64], range: &Range<u64>) -> Range<usize> {
+    bounds.partition_point(|bound| *bound < range.start)
+        ..bounds.partition_point(|bound| *bound < range.end)
 }
 
 /// Pieces by sender and receiver.
 type Transfers = BTreeMap<(usize, usize), Vec<Piece>>;
 
 /// Who sends what, decided cell by cell so that the load is even.
-struct Choice<'m> {
+struct SenderChoice<'m> {
     machine_of: &'m dyn Fn(usize) -> usize,
     /// Numbers that a rank sends, by rank.
     sent: BTreeMap<usize, u64>,
@@ -287,35 +288,35 @@ struct Choice<'m> {
     rounds: [Transfers; 2],
 }
 
-impl Choice<'_> {
+impl SenderChoice<'_> {
     fn cell(&mut self, cell: &Cell) -> Result<(), Gap> {
-        let mut lacking: BTreeMap<usize, Vec<&Spot>> = BTreeMap::new();
-        for spot in &cell.needs {
-            match cell.has.iter().find(|own| own.rank == spot.rank) {
-                Some(own) => self.send(0, cell, own, spot),
+        let mut lacking: BTreeMap<usize, Vec<&Location>> = BTreeMap::new();
+        for location in &cell.needs {
+            match cell.has.iter().find(|own| own.rank == location.rank) {
+                Some(own) => self.send(0, cell, own, location),
                 None => {
-                    let machine = (self.machine_of)(spot.rank);
-                    lacking.entry(machine).or_default().push(spot);
+                    let machine = (self.machine_of)(location.rank);
+                    lacking.entry(machine).or_default().push(location);
                 }
             }
         }
-        for (machine, spots) in lacking {
-            let is_near = |spot: &&Spot| (self.machine_of)(spot.rank) == machine;
-            let near: Vec<&Spot> = cell.has.iter().filter(is_near).collect();
+        for (machine, locations) in lacking {
+            let is_near = |location: &&Location| (self.machine_of)(location.rank) == machine;
+            let near: Vec<&Location> = cell.has.iter().filter(is_near).collect();
             if !near.is_empty() {
-                for spot in spots {
+                for location in locations {
                     if let Some(from) = least(&self.sent, near.iter().copied()) {
-                        self.send(0, cell, from, spot);
+                        self.send(0, cell, from, location);
                     }
                 }
                 continue;
             }
-            let first = least(&self.fetched, spots.iter().copied());
+            let first = least(&self.fetched, locations.iter().copied());
             let from = least(&self.sent, cell.has.iter());
             // Spots are never none: their machine is listed because of them.
             let (Some(first), Some(from)) = (first, from) else {
                 return Err(Gap {
-                    rank: spots.first().map_or(0, |spot| spot.rank),
+                    rank: locations.first().map_or(0, |location| location.rank),
                     matrix: cell.matrix,
                     rows: cell.rows.clone(),
                     columns: cell.columns.clone(),
@@ -323,14 +324,17 @@ impl Choice<'_> {
             };
             *self.fetched.entry(first.rank).or_default() += area(&cell.rows, &cell.columns);
             self.send(0, cell, from, first);
-            for spot in spots.iter().filter(|spot| spot.rank != first.rank) {
-                self.send(1, cell, first, spot);
+            for location in locations
+                .iter()
+                .filter(|location| location.rank != first.rank)
+            {
+                self.send(1, cell, first, location);
             }
         }
         Ok(())
     }
 
-    fn send(&mut self, round: usize, cell: &Cell, from: &Spot, to: &Spot) {
+    fn send(&mut self, round: usize, cell: &Cell, from: &Location, to: &Location) {
         if from.rank != to.rank {
             *self.sent.entry(from.rank).or_default() += area(&cell.rows, &cell.columns);
         }
@@ -350,9 +354,14 @@ impl Choice<'_> {
 /// The spot whose rank has the least to do so far, the lowest rank among equals.
 fn least<'s>(
     load: &BTreeMap<usize, u64>,
-    spots: impl Iterator<Item = &'s Spot>,
-) -> Option<&'s Spot> {
-    spots.min_by_key(|spot| (load.get(&spot.rank).copied().unwrap_or(0), spot.rank))
+    locations: impl Iterator<Item = &'s Location>,
+) -> Option<&'s Location> {
+    locations.min_by_key(|location| {
+        (
+            load.get(&location.rank).copied().unwrap_or(0),
+            location.rank,
+        )
+    })
 }
 
 /// Pieces that lie side by side in both buffers become one.

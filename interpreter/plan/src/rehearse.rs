@@ -46,13 +46,16 @@ pub fn rehearse(
         return Ok(Rehearsal::default());
     };
     let nodes = graph.dag.order().count();
-    let mut stage = Stage {
+    let mut dry_run = DryRun {
         graph,
         placement,
         programs,
         needs: Needs::of(graph),
         has: vec![vec![false; nodes]; programs.len()],
-        away: programs.iter().map(|p| stored(first, p.rank)).collect(),
+        offloaded: programs
+            .iter()
+            .map(|p| initially_offloaded(first, p.rank))
+            .collect(),
         versions: vec![0; first.copies.len()],
         newest: vec![0; graph.models.len()],
         started: vec![0; graph.models.len()],
@@ -61,21 +64,21 @@ pub fn rehearse(
     let is_late = first.copies.iter().any(|copy| copy.late);
     for _ in 0..2 + usize::from(is_late) {
         for index in 0..graph.evals.len() {
-            stage.run(Scope::Eval(index as u32))?;
+            dry_run.run(Scope::Eval(index as u32))?;
         }
-        stage.run(Scope::Step)?;
+        dry_run.run(Scope::Step)?;
     }
-    Ok(stage.count)
+    Ok(dry_run.count)
 }
 
 /// Whether a rank begins without a copy's weights on its device, by copy.
-fn stored(program: &RankProgram, rank: usize) -> Vec<bool> {
+fn initially_offloaded(program: &RankProgram, rank: usize) -> Vec<bool> {
     let copies = program.copies.iter().map(|c| c.mesh);
-    let away = |m: Mesh| m.layout.offload == Some(Offload::Host) && m.ranks().contains(&rank);
-    copies.map(away).collect()
+    let offloaded = |m: Mesh| m.layout.offload == Some(Offload::Host) && m.ranks().contains(&rank);
+    copies.map(offloaded).collect()
 }
 
-struct Stage<'a> {
+struct DryRun<'a> {
     graph: &'a Graph,
     placement: &'a Placement,
     programs: &'a [RankProgram],
@@ -83,7 +86,7 @@ struct Stage<'a> {
     /// The results that a rank has, by rank and node.
     has: Vec<Vec<bool>>,
     /// Whether a copy is in host memory, by rank and copy.
-    away: Vec<Vec<bool>>,
+    offloaded: Vec<Vec<bool>>,
     /// How often the weights of a copy have changed, by copy.
     versions: Vec<usize>,
     /// How often a model has changed.
@@ -94,9 +97,9 @@ struct Stage<'a> {
 }
 
 /// The ranks that are in one range or the other.
-struct Group(Range<usize>, Range<usize>);
+struct Participants(Range<usize>, Range<usize>);
 
-impl Group {
+impl Participants {
     fn contains(&self, rank: usize) -> bool {
         self.0.contains(&rank) || self.1.contains(&rank)
     }
@@ -117,7 +120,7 @@ impl Group {
 }
 
 /// The ranks of one list: where each is, and what is under way.
-struct Course<'a> {
+struct ScopeState<'a> {
     scope: Scope,
     lists: Vec<&'a [Instruction]>,
     at: Vec<usize>,
@@ -131,13 +134,13 @@ struct Course<'a> {
     waiting: HashSet<(NodeId, usize, usize)>,
 }
 
-impl<'a> Stage<'a> {
+impl<'a> DryRun<'a> {
     fn run(&mut self, scope: Scope) -> Result<(), Mismatch> {
         let list = |p: &'a RankProgram| match scope {
             Scope::Step => p.step.as_slice(),
             Scope::Eval(index) => p.evals.get(index as usize).map_or(&[][..], Vec::as_slice),
         };
-        let mut course = Course {
+        let mut state = ScopeState {
             scope,
             lists: self.programs.iter().map(list).collect(),
             at: vec![0; self.programs.len()],
@@ -148,26 +151,26 @@ impl<'a> Stage<'a> {
         };
         self.has.iter_mut().for_each(|has| has.fill(false));
         self.started.clone_from(&self.newest);
-        while let Some(rank) = course.ready.pop_front() {
-            while let Some(instruction) = course.current(rank) {
-                if !self.advance(&mut course, rank, instruction)? {
+        while let Some(rank) = state.ready.pop_front() {
+            while let Some(instruction) = state.current(rank) {
+                if !self.advance(&mut state, rank, instruction)? {
                     break;
                 }
-                course.at[rank] += 1;
+                state.at[rank] += 1;
                 self.count.instructions += 1;
             }
         }
-        let stuck = (0..course.at.len()).find(|rank| course.current(*rank).is_some());
+        let stuck = (0..state.at.len()).find(|rank| state.current(*rank).is_some());
         if let Some(rank) = stuck {
-            return Err(self.stuck(&course, rank));
+            return Err(self.stuck(&state, rank));
         }
-        self.complete(&course)
+        self.complete(&state)
     }
 
     /// Does an instruction; false when the rank has to wait at it.
     fn advance(
         &mut self,
-        course: &mut Course,
+        state: &mut ScopeState,
         rank: usize,
         instruction: Instruction,
     ) -> Result<bool, Mismatch> {
@@ -176,15 +179,15 @@ impl<'a> Stage<'a> {
             Instruction::Send { node, to } => {
                 self.count.messages += 1;
                 let message = (node, rank, to);
-                course.sent.insert(message);
-                if course.waiting.remove(&message) {
-                    course.ready.push_back(to);
+                state.sent.insert(message);
+                if state.waiting.remove(&message) {
+                    state.ready.push_back(to);
                 }
             }
             Instruction::Receive { node, from } => {
                 let message = (node, from, rank);
-                if !course.sent.remove(&message) {
-                    course.waiting.insert(message);
+                if !state.sent.remove(&message) {
+                    state.waiting.insert(message);
                     return Ok(false);
                 }
                 self.has[rank][node.0 as usize] = true;
@@ -192,22 +195,22 @@ impl<'a> Stage<'a> {
             Instruction::Offload(copy) => {
                 // An optimizer's state may be away while others read the weights.
                 let layout = self.programs[rank].copy(copy).mesh.layout;
-                self.away[rank][copy.0 as usize] = layout.offload == Some(Offload::Host);
+                self.offloaded[rank][copy.0 as usize] = layout.offload == Some(Offload::Host);
             }
-            Instruction::Reload(copy) => self.away[rank][copy.0 as usize] = false,
+            Instruction::Reload(copy) => self.offloaded[rank][copy.0 as usize] = false,
             Instruction::Call(_) | Instruction::Reallocate { .. } => {
                 let group = self.group(instruction, rank);
-                let arrived = course.arrived.entry(instruction).or_default();
+                let arrived = state.arrived.entry(instruction).or_default();
                 *arrived += 1;
                 if *arrived < group.len() {
                     return Ok(false);
                 }
-                course.arrived.remove(&instruction);
-                self.together(course.scope, instruction, &group)?;
+                state.arrived.remove(&instruction);
+                self.run_collective(state.scope, instruction, &group)?;
                 for other in group.ranks().filter(|other| *other != rank) {
-                    course.at[other] += 1;
+                    state.at[other] += 1;
                     self.count.instructions += 1;
-                    course.ready.push_back(other);
+                    state.ready.push_back(other);
                 }
             }
         }
@@ -215,18 +218,18 @@ impl<'a> Stage<'a> {
     }
 
     /// The ranks that do an instruction together.
-    fn group(&self, instruction: Instruction, rank: usize) -> Group {
+    fn group(&self, instruction: Instruction, rank: usize) -> Participants {
         let alone = rank..rank + 1;
         match instruction {
             Instruction::Call(id) => {
                 let ranks = self.mesh(id).map_or(alone, Mesh::ranks);
-                Group(ranks.clone(), ranks)
+                Participants(ranks.clone(), ranks)
             }
             Instruction::Reallocate { from, to } => {
                 let ranks = |copy| self.programs[0].copy(copy).mesh.ranks();
-                Group(ranks(from), ranks(to))
+                Participants(ranks(from), ranks(to))
             }
-            _ => Group(alone.clone(), alone),
+            _ => Participants(alone.clone(), alone),
         }
     }
 
@@ -272,11 +275,11 @@ impl<'a> Stage<'a> {
             Instruction::Reallocate { from, to } => [Some(from), Some(to)],
             _ => [None, None],
         };
-        let away = copies
+        let offloaded = copies
             .into_iter()
             .flatten()
-            .find(|c| self.away[rank][c.0 as usize]);
-        if let Some(copy) = away {
+            .find(|c| self.offloaded[rank][c.0 as usize]);
+        if let Some(copy) = offloaded {
             let model = self.model(self.programs[0].copy(copy).model);
             let place = self.place(instruction);
             let message = format!("rank {rank} comes to {place} with `{model}` in host memory");
@@ -286,11 +289,11 @@ impl<'a> Stage<'a> {
     }
 
     /// What a collective does to results and to weights, once all of its ranks are there.
-    fn together(
+    fn run_collective(
         &mut self,
         scope: Scope,
         instruction: Instruction,
-        group: &Group,
+        group: &Participants,
     ) -> Result<(), Mismatch> {
         let id = match instruction {
             Instruction::Call(id) => id,
@@ -312,10 +315,10 @@ impl<'a> Stage<'a> {
         // model once.
         let began = self.started[model.0 as usize];
         let wanted = began.saturating_sub(usize::from(program.copy(*copy).late));
-        self.is_new(id, group, *copy, wanted)?;
+        self.check_version(id, group, *copy, wanted)?;
         if let Some(toward) = program.toward.get(&id.0) {
             let followed = program.copy(*toward).model;
-            self.is_new(id, group, *toward, self.newest[followed.0 as usize])?;
+            self.check_version(id, group, *toward, self.newest[followed.0 as usize])?;
         }
         if self.graph.dag.node(id).kind.changes().is_some() && scope == Scope::Step {
             self.newest[model.0 as usize] += 1;
@@ -324,10 +327,10 @@ impl<'a> Stage<'a> {
         Ok(())
     }
 
-    fn is_new(
+    fn check_version(
         &self,
         id: NodeId,
-        group: &Group,
+        group: &Participants,
         copy: CopyId,
         wanted: usize,
     ) -> Result<(), Mismatch> {
@@ -343,8 +346,8 @@ impl<'a> Stage<'a> {
     }
 
     /// Nothing is left under way, and everything was done.
-    fn complete(&self, course: &Course) -> Result<(), Mismatch> {
-        if let Some((node, from, to)) = course.sent.iter().min() {
+    fn complete(&self, state: &ScopeState) -> Result<(), Mismatch> {
+        if let Some((node, from, to)) = state.sent.iter().min() {
             let name = self.name(*node);
             let message =
                 format!("rank {from} sends `{name}` to rank {to}, which never receives it");
@@ -355,7 +358,7 @@ impl<'a> Stage<'a> {
             return Err(self.fault(vec![*from, *to], message, &[send]));
         }
         let lacks = |rank: usize, id: &NodeId| !self.has[rank][id.0 as usize];
-        for id in self.graph.order(course.scope) {
+        for id in self.graph.order(state.scope) {
             let everywhere = matches!(self.graph.dag.node(id).kind, NodeKind::Next { .. });
             let ranks = match self.mesh(id) {
                 Some(mesh) => mesh.ranks(),
@@ -367,7 +370,7 @@ impl<'a> Stage<'a> {
                 return Err(self.fault(vec![rank], message, &[Instruction::Call(id)]));
             }
         }
-        let reported = self.needs.reported(course.scope);
+        let reported = self.needs.reported(state.scope);
         if let Some(id) = reported.iter().find(|id| lacks(0, id)) {
             let message = format!("rank 0 reports `{}` and does not get it", self.name(*id));
             return Err(self.fault(vec![0], message, &[Instruction::Call(*id)]));
@@ -376,12 +379,12 @@ impl<'a> Stage<'a> {
     }
 
     /// Who waits for whom, until someone occurs twice or has nothing left to do.
-    fn stuck(&self, course: &Course, first: usize) -> Mismatch {
+    fn stuck(&self, state: &ScopeState, first: usize) -> Mismatch {
         let mut ranks = vec![];
         let mut instructions = vec![];
         let mut message = format!("rank {first}");
         let mut rank = first;
-        while let Some(instruction) = course.current(rank) {
+        while let Some(instruction) = state.current(rank) {
             ranks.push(rank);
             instructions.push(instruction);
             let for_whom = match instruction {
@@ -389,7 +392,7 @@ impl<'a> Stage<'a> {
                 _ => {
                     let group = self.group(instruction, rank);
                     let mut ranks = group.ranks();
-                    let late = ranks.find(|r| course.current(*r) != Some(instruction));
+                    let late = ranks.find(|r| state.current(*r) != Some(instruction));
                     late.unwrap_or(rank)
                 }
             };
@@ -469,7 +472,7 @@ impl<'a> Stage<'a> {
     }
 }
 
-impl Course<'_> {
+impl ScopeState<'_> {
     fn current(&self, rank: usize) -> Option<Instruction> {
         self.lists[rank].get(self.at[rank]).copied()
     }

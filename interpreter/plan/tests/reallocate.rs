@@ -20,8 +20,8 @@ fn parts(count: u64, parts: usize, index: usize) -> Range<u64> {
 fn holdings(mesh: &Mesh, layers: usize, matrices: &[Matrix]) -> Vec<Holding> {
     let Layout { tp, pp, .. } = mesh.layout;
     let holding = |rank: usize| {
-        let seat = mesh.seat(rank).expect("a rank of the mesh");
-        let stage = part(layers, pp, seat.pp);
+        let coords = mesh.coordinates(rank).expect("a rank of the mesh");
+        let stage = part(layers, pp, coords.pp);
         let mut at = 0;
         let mut tiles = vec![];
         for (index, (layer, rows, columns, by_rows)) in matrices.iter().enumerate() {
@@ -29,8 +29,8 @@ fn holdings(mesh: &Mesh, layers: usize, matrices: &[Matrix]) -> Vec<Holding> {
                 continue;
             }
             let (rows, columns) = match by_rows {
-                true => (parts(*rows, tp, seat.tp), 0..*columns),
-                false => (0..*rows, parts(*columns, tp, seat.tp)),
+                true => (parts(*rows, tp, coords.tp), 0..*columns),
+                false => (0..*rows, parts(*columns, tp, coords.tp)),
             };
             let pitch = columns.end - columns.start;
             let size = (rows.end - rows.start) * pitch;

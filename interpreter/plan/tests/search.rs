@@ -8,9 +8,9 @@ use rlhf_lang::source::Sources;
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::cost::Costs;
 use rlhf_plan::estimate::forecast::Forecast;
-use rlhf_plan::estimate::search::{Budget, Found, search};
+use rlhf_plan::estimate::search::{SearchBudget, SearchResult, search};
 use rlhf_plan::estimate::simulate::{Calls, Times, length};
-use rlhf_plan::estimate::work::{Cuts, Lengths, Workload};
+use rlhf_plan::estimate::work::{MeanLengths, PassLimits, Workload};
 use rlhf_plan::kv_cache::CacheBudget;
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_plan::placement::Placement;
@@ -84,12 +84,12 @@ fn with<T>(graph: &Graph, shape: ModelShape, cluster: &Cluster, then: impl Fn(&C
         graph,
         shapes: &shapes,
         dtype: Dtype::Bf16,
-        lengths: Lengths {
+        lengths: MeanLengths {
             prompt: 256.0,
             response: None,
         },
         rewards: &[],
-        cuts: Cuts::OWN,
+        limits: PassLimits::OWN,
     };
     then(&Calls::new(Costs { workload, cluster }))
 }
@@ -98,10 +98,10 @@ fn cluster(text: &str) -> Cluster {
     Cluster::read(text).expect("a known kind")
 }
 
-type Searched = Result<Found, Box<Forecast>>;
+type Searched = Result<SearchResult, Box<Forecast>>;
 
 fn found(graph: &Graph, shape: ModelShape, cluster: &Cluster, plans: usize) -> Searched {
-    let budget = Budget { plans, seed: 1 };
+    let budget = SearchBudget { plans, seed: 1 };
     with(graph, shape, cluster, |calls| search(calls, &[], &budget))
 }
 
@@ -191,7 +191,7 @@ impl Times for Fixed {
         self.0[call]
     }
 
-    fn moving(&self, _: ModelId, from: &Mesh, to: &Mesh) -> f64 {
+    fn reshard(&self, _: ModelId, from: &Mesh, to: &Mesh) -> f64 {
         if from == to { 0.0 } else { self.1 }
     }
 }
@@ -357,7 +357,7 @@ fn a_search_loses_to_no_plan_that_it_was_given_and_fits() {
         let (given, best) = with(&graph, shape, &cluster, |calls| {
             let layout: Layout = format!("t8p{}rc", cluster.nodes).parse().expect("a layout");
             let placement = Placement::symmetric(&graph, layout);
-            let budget = Budget {
+            let budget = SearchBudget {
                 plans: 5_000,
                 seed: 0,
             };

@@ -50,7 +50,7 @@ const TEXT: usize = 20;
 const BAR: usize = 30;
 const GAP: usize = 14;
 /// Pixels of a plot on a phone, on a tablet and on a wide screen; the styles change at the same widths.
-const ROOMS: [f64; 3] = [330.0, 660.0, 1000.0];
+const PLOT_WIDTHS: [f64; 3] = [330.0, 660.0, 1000.0];
 /// Pixels of a letter in a piece, and those beside the text.
 const LETTER: f64 = 7.0;
 const PADDING: f64 = 14.0;
@@ -71,7 +71,7 @@ impl Bars {
             };
             format!(
                 "<text class=\"tick\" x=\"{}\" y=\"12\" text-anchor=\"{anchor}\">{}</text>\n",
-                places(*at),
+                percentage(*at),
                 escaped(text)
             )
         });
@@ -90,7 +90,7 @@ impl Row {
                 "<line class=\"grid\" x1=\"{x}\" x2=\"{x}\" y1=\"{}\" y2=\"{}\"/>",
                 bar - 3,
                 bar + BAR + 3,
-                x = places(*at)
+                x = percentage(*at)
             )
         });
         let inside: String = grid
@@ -103,7 +103,7 @@ impl Row {
             escaped(&self.name),
             escaped(&self.detail),
             escaped(&self.note),
-            places(self.track),
+            percentage(self.track),
             text = top + 13,
         )
     }
@@ -113,9 +113,9 @@ impl Piece {
     /// A drawing in the drawing, which cuts off what is too long.
     fn element(&self, y: usize) -> String {
         let part = self.to - self.from;
-        let named = room(part, self.name.chars().count());
-        let short = room(part, self.short.chars().count());
-        let name = if named < ROOMS.len() {
+        let named = first_fitting(part, self.name.chars().count());
+        let short = first_fitting(part, self.short.chars().count());
+        let name = if named < PLOT_WIDTHS.len() {
             format!(
                 "<text class=\"on{}\" x=\"7\" y=\"20\">{}</text>",
                 ["", " from1", " from2"][named],
@@ -137,24 +137,27 @@ impl Piece {
         format!(
             "<svg x=\"{}\" y=\"{y}\" width=\"{}\" height=\"{BAR}\"><title>{}</title>\
              <rect class=\"piece {}\" width=\"100%\" height=\"100%\" rx=\"3\"/>{name}{instead}</svg>\n",
-            places(self.from),
-            places(part),
+            percentage(self.from),
+            percentage(part),
             escaped(&self.title),
             self.class,
         )
     }
 }
 
-/// The first of [`ROOMS`] in which a piece that takes `part` of the plot has room for a text.
-fn room(part: f64, letters: usize) -> usize {
+/// The first of [`PLOT_WIDTHS`] in which a piece that takes `part` of the plot has room for a text.
+fn first_fitting(part: f64, letters: usize) -> usize {
     // A short text stands in the middle and needs less beside it.
     let padding = if letters <= 4 { 3.0 } else { PADDING };
     let needed = letters as f64 * LETTER + padding;
-    let fits = |room: &f64| room * part >= needed;
-    ROOMS.iter().position(fits).unwrap_or(ROOMS.len())
+    let fits = |width: &f64| width * part >= needed;
+    PLOT_WIDTHS
+        .iter()
+        .position(fits)
+        .unwrap_or(PLOT_WIDTHS.len())
 }
 
 /// A part as a percentage, to a tenth of a pixel.
-fn places(part: f64) -> String {
+fn percentage(part: f64) -> String {
     format!("{:.2}%", part * 100.0)
 }

@@ -9,7 +9,7 @@ use crate::iteration::{Block, Iteration};
 use crate::timeline::class;
 
 /// A column: its head, its class, and what it says of a call.
-type Column = (&'static str, &'static str, fn(&Row) -> String);
+type Column = (&'static str, &'static str, fn(&CallRow) -> String);
 
 const NAMES: &[Column] = &[
     ("#", "n", |row| row.number.to_string()),
@@ -42,11 +42,11 @@ pub fn table(iteration: &Iteration, forecast: Option<&Iteration>) -> String {
     let whole = iteration.devices as f64 * iteration.seconds;
     let names = planned.names();
     let calls = names.iter().enumerate().map(|(i, name)| {
-        let call = Call::of(iteration, name);
-        let row = Row {
+        let call = CallTotals::of(iteration, name);
+        let row = CallRow {
             number: i + 1,
             share: (call.work > 0.0).then(|| call.work / whole),
-            planned: Call::of(planned, name),
+            planned: CallTotals::of(planned, name),
             call,
         };
         columns.iter().map(|(_, _, cell)| cell(&row)).collect()
@@ -62,16 +62,16 @@ pub fn table(iteration: &Iteration, forecast: Option<&Iteration>) -> String {
 }
 
 /// A call as it went, and as it was planned.
-struct Row<'a> {
+struct CallRow<'a> {
     number: usize,
-    call: Call<'a>,
-    planned: Call<'a>,
+    call: CallTotals<'a>,
+    planned: CallTotals<'a>,
     /// Of all devices' time, 0 to 1; none of a call that was not measured.
     share: Option<f64>,
 }
 
 /// All that an iteration does under one name.
-struct Call<'a> {
+struct CallTotals<'a> {
     name: &'a str,
     kind: Option<Activity>,
     layout: &'a str,
@@ -82,11 +82,11 @@ struct Call<'a> {
     work: f64,
 }
 
-impl<'a> Call<'a> {
-    fn of(iteration: &'a Iteration, name: &'a str) -> Call<'a> {
+impl<'a> CallTotals<'a> {
+    fn of(iteration: &'a Iteration, name: &'a str) -> CallTotals<'a> {
         let blocks = || iteration.blocks.iter().filter(|b| b.name == name);
         let seconds = |b: &Block| b.end - b.start;
-        Call {
+        CallTotals {
             name,
             kind: blocks().next().and_then(|b| b.kind),
             layout: blocks().next().map_or("", |b| &b.layout),

@@ -1,11 +1,11 @@
 //! A plan in one sentence.
 
 use rlhf_lang::display::number::{bytes_of, duration, percent};
-use rlhf_plan::estimate::forecast::{Basis, Forecast, Held};
+use rlhf_plan::estimate::forecast::{Basis, Forecast};
 
 /// `19.8 s per iteration, 83 % busy, peak 71 of 80 GB (estimated)`.
 pub fn headline(forecast: &Forecast) -> String {
-    let memory = peak(forecast).map(|held| {
+    let memory = forecast.peak().map(|held| {
         let memory = bytes_of(held.total(), forecast.device_memory);
         format!(", peak {memory}")
     });
@@ -19,9 +19,4 @@ pub fn headline(forecast: &Forecast) -> String {
         percent(forecast.busy),
         memory.unwrap_or_default()
     )
-}
-
-/// The devices that hold most.
-pub fn peak(forecast: &Forecast) -> Option<&Held> {
-    forecast.memory.iter().max_by_key(|held| held.total())
 }

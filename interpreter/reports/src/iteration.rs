@@ -91,13 +91,14 @@ impl Iteration {
             .blocks
             .iter()
             .filter(|b| b.kind != Some(Activity::Move));
-        let cuts: BTreeSet<usize> = calls
+        let bounds: BTreeSet<usize> = calls
             .flat_map(|b| [b.first, b.first + b.count])
             .chain([0])
-            .filter(|cut| *cut < self.devices)
+            .filter(|bound| *bound < self.devices)
             .collect();
-        let ends = cuts.iter().skip(1).copied().chain([self.devices]);
-        cuts.iter()
+        let ends = bounds.iter().skip(1).copied().chain([self.devices]);
+        bounds
+            .iter()
             .zip(ends)
             .map(|(first, end)| Group {
                 first: *first,

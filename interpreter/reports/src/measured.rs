@@ -15,7 +15,7 @@ use crate::run::Run;
 const VISIBLE: f64 = 1e-3;
 
 /// The iteration that stands for a run.
-pub struct Typical {
+pub struct MedianIteration {
     /// Its number, from 1.
     pub number: usize,
     /// Of how many it is the median.
@@ -31,7 +31,7 @@ pub struct Typical {
 }
 
 /// The iteration that took the median time, of those under the last plan; none where no iteration has ended.
-pub fn typical(run: &Run) -> Option<Typical> {
+pub fn median_iteration(run: &Run) -> Option<MedianIteration> {
     let steps = run.steps.iter().filter(|r| r.total_seconds.is_finite());
     let mut steps: Vec<&Report> = steps.collect();
     let is_late = |r: &&Report| r.iteration > run.since;
@@ -48,7 +48,7 @@ pub fn typical(run: &Run) -> Option<Typical> {
     };
     let drawn = |name: &String| blocks.iter().any(|b| b.name == *name);
     let left_out = median.seconds.iter().filter(|(name, _)| !drawn(name));
-    Some(Typical {
+    Some(MedianIteration {
         number: median.iteration,
         of: steps.len(),
         seconds: median.total_seconds,
@@ -194,7 +194,7 @@ mod tests {
                 since,
                 ..Run::default()
             };
-            typical(&run).map(|t| (t.number, t.of))
+            median_iteration(&run).map(|t| (t.number, t.of))
         };
         assert_eq!(after(0), Some((2, 3)));
         assert_eq!(after(2), Some((3, 1)));
@@ -214,7 +214,7 @@ mod tests {
             steps: steps.into(),
             ..Run::default()
         };
-        let typical = typical(&run).expect("three iterations have ended");
+        let typical = median_iteration(&run).expect("three iterations have ended");
         assert_eq!(typical.seconds, 5.0);
         assert_eq!(typical.left_out, [("next beta".to_string(), 1e-5)]);
         assert_eq!(typical.iteration.names(), ["roll", "train policy"]);

@@ -1,7 +1,7 @@
 //! What devices hold, against what they have.
 
 use rlhf_lang::display::number::{bytes, bytes_of, devices, number};
-use rlhf_plan::estimate::forecast::{Forecast, Held};
+use rlhf_plan::estimate::forecast::{Forecast, PeakMemory};
 
 use crate::bars::{Bars, Piece, Row};
 use crate::scale;
@@ -10,7 +10,7 @@ use crate::scale;
 pub const PARTS: [&str; 4] = ["weights", "gradients", "optimizer", "activations"];
 
 /// Bytes of [`PARTS`].
-fn sizes(held: &Held) -> [u64; 4] {
+fn sizes(held: &PeakMemory) -> [u64; 4] {
     [
         held.weights,
         held.gradients,
@@ -21,10 +21,10 @@ fn sizes(held: &Held) -> [u64; 4] {
 
 /// A row for all devices that hold alike. What reaches past the background does not fit.
 pub fn bars(forecast: &Forecast) -> Bars {
-    let most = forecast.memory.iter().map(Held::total);
+    let most = forecast.memory.iter().map(PeakMemory::total);
     let whole = most.chain([forecast.device_memory, 1]).max().unwrap_or(1) as f64;
     let unit = if whole < 1e9 { 1e6 } else { 1e9 };
-    let row = |held: &Held| {
+    let row = |held: &PeakMemory| {
         let mut below = 0;
         let pieces = PARTS.iter().zip(sizes(held)).map(|(name, size)| {
             let from = below as f64 / whole;

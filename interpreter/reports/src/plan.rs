@@ -5,7 +5,7 @@ use rlhf_lang::display::number::{bytes_of, duration, percent};
 use rlhf_plan::estimate::forecast::{Basis, Forecast, RunnerUp};
 
 use crate::document::{self, section};
-use crate::headline::{headline, peak};
+use crate::headline::headline;
 use crate::iteration::Iteration;
 use crate::{calls, timeline};
 
@@ -52,7 +52,7 @@ fn about(forecast: &Forecast) -> String {
 }
 
 fn sentence(forecast: &Forecast) -> Vec<(String, &'static str)> {
-    let memory = peak(forecast).map(|held| {
+    let memory = forecast.peak().map(|held| {
         let memory = bytes_of(held.total(), forecast.device_memory);
         (memory, "at the peak")
     });

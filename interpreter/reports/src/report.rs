@@ -4,9 +4,8 @@ use rlhf_lang::display::number::{bytes_of, count, duration, percent};
 use rlhf_plan::estimate::forecast::Basis;
 
 use crate::document::{self, section};
-use crate::headline::peak;
 use crate::iteration::Iteration;
-use crate::measured::{Typical, typical};
+use crate::measured::{MedianIteration, median_iteration};
 use crate::metrics::{Series, series};
 use crate::responses::responses;
 use crate::run::Run;
@@ -20,7 +19,7 @@ const MARKS: usize = 40;
 /// The page of a run: what it learnt, what it wrote, and where its time went beside what was expected. It needs nothing
 /// besides itself.
 pub fn report_page(run: &Run) -> String {
-    let typical = typical(run);
+    let typical = median_iteration(run);
     let body = [
         head(run, typical.as_ref()),
         curves(run),
@@ -41,7 +40,7 @@ pub fn report_page(run: &Run) -> String {
 /// How far an estimate may be off before the page says how to better it.
 const FAR: f64 = 0.5;
 
-fn head(run: &Run, typical: Option<&Typical>) -> String {
+fn head(run: &Run, typical: Option<&MedianIteration>) -> String {
     let end = run.end.as_ref().map(|end| format!(" {end}"));
     let end = end.unwrap_or_default();
     let Some(typical) = typical else {
@@ -54,7 +53,7 @@ fn head(run: &Run, typical: Option<&Typical>) -> String {
     };
     let iteration = &typical.iteration;
     let memory = run.forecast.as_ref().and_then(|forecast| {
-        let memory = bytes_of(peak(forecast)?.total(), forecast.device_memory);
+        let memory = bytes_of(forecast.peak()?.total(), forecast.device_memory);
         Some((memory, "expected"))
     });
     let time = typical.seconds;
@@ -134,7 +133,7 @@ fn curves(run: &Run) -> String {
 }
 
 /// The measured time line above the expected one, on one axis, and the calls of both.
-fn times(typical: &Typical) -> String {
+fn times(typical: &MedianIteration) -> String {
     let measured = &typical.iteration;
     let expected = typical.expected.as_ref();
     let longest = expected.map_or(0.0, |e| e.seconds).max(measured.seconds);

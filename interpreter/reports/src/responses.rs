@@ -50,14 +50,14 @@ fn card(sample: &Sample, calls: &[&str]) -> String {
     let reward = sample
         .reward
         .map(|r| format!("reward <b>{}</b>", metric(r)));
-    let cut = (!sample.finished).then(|| match &sample.end {
+    let truncated = (!sample.finished).then(|| match &sample.end {
         Some(end) => format!("unfinished: {}", escaped(end)),
         None => "cut off".into(),
     });
     let facts = [
         Some(format!("iteration {}", sample.iteration)),
         (calls.len() > 1).then(|| format!("<bdi>{}</bdi>", escaped(&sample.call))),
-        cut,
+        truncated,
         reward,
     ];
     let facts: Vec<String> = facts.into_iter().flatten().collect();

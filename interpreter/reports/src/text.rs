@@ -26,7 +26,7 @@ pub fn timeline(forecast: &Forecast, width: usize) -> String {
         + 2;
     let plot = width.saturating_sub(margin).max(LEAST);
     let names = iteration.names();
-    let drawn: Vec<Drawn> = groups
+    let drawn: Vec<TextRow> = groups
         .iter()
         .map(|group| draw(&iteration, &iteration.blocks_of(*group), &names, plot))
         .collect();
@@ -43,7 +43,7 @@ pub fn timeline(forecast: &Forecast, width: usize) -> String {
 }
 
 /// One line of the time line.
-struct Drawn {
+struct TextRow {
     text: String,
     /// Calls that are there as numbers.
     numbered: Vec<usize>,
@@ -51,7 +51,7 @@ struct Drawn {
     left_out: Vec<usize>,
 }
 
-fn draw(iteration: &Iteration, blocks: &[&Block], names: &[&str], plot: usize) -> Drawn {
+fn draw(iteration: &Iteration, blocks: &[&Block], names: &[&str], plot: usize) -> TextRow {
     let mut cells = vec![' '; plot];
     let mut numbered = vec![];
     let mut left_out = vec![];
@@ -71,7 +71,7 @@ fn draw(iteration: &Iteration, blocks: &[&Block], names: &[&str], plot: usize) -
             }
         }
     }
-    Drawn {
+    TextRow {
         text: cells.into_iter().collect(),
         numbered,
         left_out,
@@ -115,9 +115,9 @@ fn axis(seconds: f64, plot: usize) -> String {
 }
 
 /// What the numbers and the shades stand for, in lines of at most `width`.
-fn key(iteration: &Iteration, names: &[&str], drawn: &[Drawn], width: usize) -> Vec<String> {
+fn key(iteration: &Iteration, names: &[&str], drawn: &[TextRow], width: usize) -> Vec<String> {
     let any =
-        |n: &usize, of: fn(&Drawn) -> &Vec<usize>| drawn.iter().any(|row| of(row).contains(n));
+        |n: &usize, of: fn(&TextRow) -> &Vec<usize>| drawn.iter().any(|row| of(row).contains(n));
     let all = 0..names.len();
     let mut entries: Vec<String> = all
         .clone()

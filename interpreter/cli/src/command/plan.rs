@@ -12,7 +12,7 @@ use rlhf_lang::source::Sources;
 use rlhf_plan::estimate::advice;
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::forecast::{Forecast, RunnerUp};
-use rlhf_plan::estimate::search::{Budget, Found, search};
+use rlhf_plan::estimate::search::{SearchBudget, SearchResult, search};
 use rlhf_plan::job::DeviceType;
 use rlhf_plan::placement::Placement;
 use rlhf_reports::{PlanPage, headline, plan_page, svg, timeline};
@@ -91,7 +91,7 @@ fn find(
     program: &Program,
     graph: &mut Graph,
     sources: &mut Sources,
-) -> Outcome<Option<(Found, Dtype)>> {
+) -> Outcome<Option<(SearchResult, Dtype)>> {
     let own = graph.place.clone();
     let searches = args.plan.plan.as_deref() == Some(Path::new(placement::AUTO));
     let given = if !searches && (args.plan.layout.is_some() || args.plan.plan.is_some()) {
@@ -133,7 +133,7 @@ fn find(
         report::print(Format::Human, sources, &problems);
         return Ok(best.filter(|_| sound(&problems)).map(|best| {
             (
-                Found {
+                SearchResult {
                     best,
                     placement,
                     runners_up: vec![],
@@ -146,9 +146,9 @@ fn find(
     let own = own.filter(|own| own.cluster.devices() == cluster.ranks());
     let own = own.and_then(|place| Placement::of(graph, &place).ok());
     let known: Vec<Placement> = own.into_iter().collect();
-    let budget = Budget {
+    let budget = SearchBudget {
         seed: args.seed,
-        ..Budget::default()
+        ..SearchBudget::default()
     };
     let waiting = ProgressBar::new_spinner();
     waiting.set_message(format!("looking for the fastest plan on {cluster}"));
@@ -190,7 +190,7 @@ fn devices(args: &PlanFor, graph: &Graph, ranks: Option<usize>) -> Outcome<Clust
 }
 
 /// Writes the files that were asked for, and the plan to the terminal.
-fn tell(args: &PlanFor, graph: &Graph, found: &Found, dtype: Dtype) -> Outcome<u8> {
+fn tell(args: &PlanFor, graph: &Graph, found: &SearchResult, dtype: Dtype) -> Outcome<u8> {
     let best = &found.best;
     let source = format!(
         "// Written by `rlhf plan` for {}: {}.\n// Edit freely: `rlhf plan --plan` says what a change does.\n{}{}{}",
@@ -249,7 +249,7 @@ fn is_plan(text: &str) -> bool {
 }
 
 /// The plan for people, its headline last.
-fn told(found: &Found, changed: Option<&str>) -> String {
+fn told(found: &SearchResult, changed: Option<&str>) -> String {
     let best = &found.best;
     let width = console::Term::stdout().size_checked();
     let width = width.map_or(100, |(_, columns)| usize::from(columns).min(120));

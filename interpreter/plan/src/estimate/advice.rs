@@ -8,9 +8,9 @@ use rlhf_lang::graph::{Dtype, Graph, Model, Node, NodeKind};
 use rlhf_lang::source::Span;
 
 use crate::estimate::cluster::DeviceSpec;
-use crate::estimate::forecast::{Activity, Forecast, Held};
+use crate::estimate::forecast::{Activity, Forecast, PeakMemory};
 use crate::estimate::memory;
-use crate::estimate::search::{Budget, Found, search};
+use crate::estimate::search::{SearchBudget, SearchResult, search};
 use crate::estimate::simulate::{Call, Calls, Times};
 use crate::estimate::work::Work;
 use crate::layout::{Layout, Mesh, Offload};
@@ -43,15 +43,15 @@ pub fn check(calls: &Calls, placement: &Placement, forecast: &Forecast) -> Vec<D
 }
 
 /// P216 alone: what the best plan cannot mend.
-pub fn rewards(calls: &Calls, found: &Found) -> Vec<Diagnostic> {
+pub fn rewards(calls: &Calls, found: &SearchResult) -> Vec<Diagnostic> {
     Advice::new(calls, &found.placement, &found.best).rewards()
 }
 
 /// Whether any plan fits, in some hundredths of a second; as [`search`] says it.
-pub fn soon(calls: &Calls) -> Result<Found, Box<Forecast>> {
-    let budget = Budget {
+pub fn soon(calls: &Calls) -> Result<SearchResult, Box<Forecast>> {
+    let budget = SearchBudget {
         plans: TRIED,
-        ..Budget::default()
+        ..SearchBudget::default()
     };
     search(calls, &[], &budget)
 }
@@ -159,7 +159,7 @@ impl<'a> Advice<'a> {
     }
 
     /// P211: not even one response has room for its keys and values.
-    fn cache(&self, call: &Call, held: &Held) -> Option<Diagnostic> {
+    fn cache(&self, call: &Call, held: &PeakMemory) -> Option<Diagnostic> {
         let mesh = self
             .placement
             .mesh(call.node)
@@ -171,31 +171,31 @@ impl<'a> Advice<'a> {
         let shape = &self.calls.costs.workload.shapes[model.0 as usize];
         let tokens = batch.prompt + batch.response;
         let width = self.calls.width(call);
-        let each = tokens * memory::cached(shape, &mesh.layout, width) as f64;
+        let each = tokens * memory::kv_bytes_per_token(shape, &mesh.layout, width) as f64;
         let resident = held.total() - held.activations;
         // Where the weights alone are too large, they are what to speak of.
-        let room = self.forecast.device_memory.checked_sub(resident)?;
+        let available = self.forecast.device_memory.checked_sub(resident)?;
         let freed = if self.calls.costs.cluster.device.is_host() {
             0
         } else {
             held.gradients
         };
-        let room = (room + freed) as f64;
-        (room < each).then(|| {
+        let available = (available + freed) as f64;
+        (available < each).then(|| {
             let message = format!(
                 "the cache of `{name}` holds {:.1} responses of {tokens:.0} tokens",
-                (10.0 * room / each).floor() / 10.0
+                (10.0 * available / each).floor() / 10.0
             );
             Diagnostic::error("P211", self.at(name, "on"), message).help(format!(
                 "one takes {} on each device, and {} are free beside the weights; `tp` or `pp` divides it",
                 number::bytes(each as u64),
-                number::bytes(room as u64)
+                number::bytes(available as u64)
             ))
         })
     }
 
     /// A call on full devices that the plan says nothing of, though it does of others.
-    fn left_out(&self, held: &Held) -> Option<&str> {
+    fn left_out(&self, held: &PeakMemory) -> Option<&str> {
         let lines = &self.graph.place.as_ref()?.calls;
         let open = self.calls.all().iter().filter(|call| {
             let mesh = self.placement.mesh(call.node);
@@ -275,7 +275,7 @@ impl<'a> Advice<'a> {
                 .filter(|s| (s.first..s.first + s.count).contains(&device));
             own.map(|s| s.end - s.start).sum()
         };
-        let idle = |held: &&Held| 1.0 - busy(held.first) / self.forecast.seconds > IDLE;
+        let idle = |held: &&PeakMemory| 1.0 - busy(held.first) / self.forecast.seconds > IDLE;
         let worst = self.forecast.memory.iter().filter(idle);
         let Some(held) = worst.max_by_key(|held| held.count) else {
             return vec![];
@@ -389,7 +389,7 @@ fn span(graph: &Graph, name: &str) -> Option<Span> {
 }
 
 /// What fills a device.
-fn parts(held: &Held) -> String {
+fn parts(held: &PeakMemory) -> String {
     let parts = [
         ("weights", held.weights),
         ("gradients", held.gradients),

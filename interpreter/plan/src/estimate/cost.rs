@@ -17,7 +17,7 @@ use crate::shape::ModelShape;
 /// Attention reaches less of the peak than matrix products do.
 const ATTENTION: f64 = 0.6;
 /// Numbers of the residual stream that a layer reads and writes beside its matrix products: two norms, two sums.
-const STREAM: f64 = 10.0;
+const RESIDUAL: f64 = 10.0;
 /// Bytes that a logit costs: written, read for its maximum, its sum and the token's own.
 const LOGIT: f64 = 16.0;
 
@@ -32,7 +32,7 @@ pub struct Costs<'w> {
 
 /// A model as one call sees it.
 #[derive(Clone, Copy)]
-struct Seen<'c> {
+struct CallCost<'c> {
     costs: &'c Costs<'c>,
     shape: &'c ModelShape,
     dtype: Dtype,
@@ -45,7 +45,7 @@ impl Costs<'_> {
     /// Seconds that a call of a model takes on a mesh.
     pub fn seconds(&self, work: Work, model: ModelId, mesh: &Mesh) -> f64 {
         let (graph, shape) = (self.workload.graph, &self.workload.shapes[model.0 as usize]);
-        let seen = Seen {
+        let cost = CallCost {
             costs: self,
             shape,
             adapters: graph
@@ -55,15 +55,15 @@ impl Costs<'_> {
                 .map(|lora| super::memory::adapters(shape, lora) as f64),
             dtype: self.workload.dtype(model),
             mesh: Mesh {
-                layout: crate::copies::held(graph, model, mesh.layout),
+                layout: crate::copies::storage_layout(graph, model, mesh.layout),
                 ..*mesh
             },
         };
         let dp = mesh.layout.dp;
         match work {
-            Work::Generate(batch) => seen.generate(batch.own(dp)),
-            Work::Score(batch, head) => seen.score(batch.own(dp), head),
-            Work::Train(batch, head, updates) => updates * seen.update(batch.own(dp), head),
+            Work::Generate(batch) => cost.generate(batch.own(dp)),
+            Work::Score(batch, head) => cost.score(batch.own(dp), head),
+            Work::Train(batch, head, updates) => updates * cost.update(batch.own(dp), head),
             Work::Reward(seconds) => seconds,
         }
     }
@@ -86,23 +86,23 @@ impl Costs<'_> {
 
 /// How much a pass of one layer or head computes.
 #[derive(Clone, Copy)]
-struct Pass {
+struct PassWork {
     /// Tokens, or responses that get their next one.
     tokens: f64,
     /// Tokens that attend to each other.
     pairs: f64,
 }
 
-impl Pass {
-    fn of(batch: &Batch) -> Pass {
-        Pass {
+impl PassWork {
+    fn of(batch: &Batch) -> PassWork {
+        PassWork {
             tokens: batch.tokens(),
             pairs: batch.pairs(),
         }
     }
 }
 
-impl Seen<'_> {
+impl CallCost<'_> {
     fn layout(&self) -> &Layout {
         &self.mesh.layout
     }
@@ -112,7 +112,7 @@ impl Seen<'_> {
     }
 
     /// Bytes of a number.
-    fn width(&self) -> f64 {
+    fn element_size(&self) -> f64 {
         match self.dtype {
             Dtype::F32 => 4.0,
             Dtype::Bf16 => 2.0,
@@ -130,51 +130,51 @@ impl Seen<'_> {
     }
 
     /// An operation of one rank, corrected by what was measured on the whole model.
-    fn corrected(&self, op: Op, pass: Pass, tp: f64) -> f64 {
+    fn corrected(&self, op: Op, pass: PassWork, tp: f64) -> f64 {
         let raw = self.raw(self.shape, op, pass, tp);
         let profile = self.costs.cluster.device.profile.as_ref();
         let correction = profile.and_then(|profile| {
             let model = (self.shape, self.dtype);
             profile.correction(op, model, pass.tokens, |point| {
-                let like = Pass {
+                let like = PassWork {
                     tokens: point.size,
                     pairs: point.size * point.context,
                 };
                 let dtype = point.dtype;
-                Seen { dtype, ..*self }.raw(&point.shape, op, like, 1.0)
+                CallCost { dtype, ..*self }.raw(&point.shape, op, like, 1.0)
             })
         });
         raw * correction.unwrap_or(1.0)
     }
 
     /// What the device's description promises.
-    fn raw(&self, shape: &ModelShape, op: Op, pass: Pass, tp: f64) -> f64 {
+    fn raw(&self, shape: &ModelShape, op: Op, pass: PassWork, tp: f64) -> f64 {
         let device = &self.costs.cluster.device;
         let (hidden, bandwidth) = (shape.hidden as f64, device.bandwidth);
         let heads = (shape.heads * shape.head_dim) as f64;
         let kv = (shape.kv_heads * shape.head_dim) as f64;
-        let Pass { tokens, pairs } = pass;
+        let PassWork { tokens, pairs } = pass;
         match op {
             Op::Forward | Op::Prefill | Op::Decode => {
                 let product = 2.0 * tokens * shape.active() / tp / self.flops();
-                let reading = shape.read(tokens) * self.width() / tp / bandwidth;
+                let reading = shape.read(tokens) * self.element_size() / tp / bandwidth;
                 let attending = shape.attention_layers() as f64 / shape.layers as f64;
                 let attention = attending
                     * match op {
                         // Keys and values of all earlier tokens are read for one new one.
                         Op::Decode => {
                             let shared = tp.min(shape.kv_heads as f64);
-                            pairs * 2.0 * kv * self.width() / shared / bandwidth
+                            pairs * 2.0 * kv * self.element_size() / shared / bandwidth
                         }
                         _ => 4.0 * pairs * heads / tp / (self.flops() * ATTENTION),
                     };
-                let stream = if self.layout().sp {
-                    STREAM * hidden / tp
+                let residual = if self.layout().sp {
+                    RESIDUAL * hidden / tp
                 } else {
-                    STREAM * hidden
+                    RESIDUAL * hidden
                 };
                 let inner = (3.0 * shape.intermediate as f64 + 4.0 * (heads + kv)) / tp;
-                let rest = tokens * (stream + inner) * self.width() / bandwidth;
+                let rest = tokens * (residual + inner) * self.element_size() / bandwidth;
                 // A step of decoding reads and writes every state.
                 let states = if op == Op::Decode {
                     tokens * 8.0 * shape.state() as f64 / shape.layers as f64 / tp / bandwidth
@@ -187,7 +187,7 @@ impl Seen<'_> {
             Op::Head | Op::Sample => {
                 let logits = tokens * shape.vocab as f64 / tp;
                 let product = 2.0 * logits * hidden / self.flops();
-                let reading = shape.vocab as f64 / tp * hidden * self.width() / bandwidth;
+                let reading = shape.vocab as f64 / tp * hidden * self.element_size() / bandwidth;
                 product.max(reading) + logits * LOGIT / bandwidth
             }
             Op::HeadBackward => 2.0 * self.raw(shape, Op::Head, pass, tp),
@@ -210,11 +210,11 @@ impl Seen<'_> {
     }
 
     /// An operation of a layer, with both meetings of its tensor-parallel ranks.
-    fn layer(&self, op: Op, pass: Pass) -> f64 {
+    fn layer(&self, op: Op, pass: PassWork) -> f64 {
         let device = &self.costs.cluster.device;
-        let bytes = pass.tokens * self.shape.hidden as f64 * self.width();
-        let meetings = 2.0 * all_reduce(bytes, self.tp(), self.link(&self.tensor()));
-        let seconds = self.corrected(op, pass, self.tp()) + meetings;
+        let bytes = pass.tokens * self.shape.hidden as f64 * self.element_size();
+        let all_reduces = 2.0 * all_reduce(bytes, self.tp(), self.link(&self.tensor()));
+        let seconds = self.corrected(op, pass, self.tp()) + all_reduces;
         let host = match (self.layout().tp, &device.profile) {
             // What was measured had to be launched, too.
             (_, Some(_)) => 0.0,
@@ -225,23 +225,23 @@ impl Seen<'_> {
     }
 
     /// What a stage sends the next one.
-    fn handover(&self, tokens: f64) -> f64 {
+    fn stage_transfer(&self, tokens: f64) -> f64 {
         if self.layout().pp == 1 {
             return 0.0;
         }
         let link = self.link(&self.mesh.ranks());
         let shared = if self.layout().sp { self.tp() } else { 1.0 };
-        let bytes = tokens * self.shape.hidden as f64 * self.width() / shared;
+        let bytes = tokens * self.shape.hidden as f64 * self.element_size() / shared;
         link.latency + bytes / link.bandwidth
     }
 
     /// Seconds of `batches` micro-batches that follow each other through all stages, of which a layer and the head
     /// take so long.
-    fn pipeline(&self, batches: f64, layer: f64, head: f64, handover: f64) -> f64 {
+    fn pipeline(&self, batches: f64, layer: f64, head: f64, stage_transfer: f64) -> f64 {
         let (pp, layers) = (self.layout().pp, self.shape.layers as usize);
         let stage = |i: usize| {
             let own = part(layers, pp, i).len() as f64 * layer;
-            own + if i + 1 == pp { head } else { handover }
+            own + if i + 1 == pp { head } else { stage_transfer }
         };
         let all: f64 = (0..pp).map(stage).sum();
         let slowest = (0..pp).map(stage).fold(0.0, f64::max);
@@ -249,8 +249,8 @@ impl Seen<'_> {
     }
 
     fn generate(&self, batch: Batch) -> f64 {
-        let (cuts, layout) = (&self.costs.workload.cuts, self.layout());
-        let together = batch.together(layout, cuts);
+        let (limits, layout) = (&self.costs.workload.limits, self.layout());
+        let together = batch.together(layout, limits);
         let waves = (batch.prompts / together.prompts).ceil().max(1.0);
         let live = batch.responses() / waves;
 
@@ -258,35 +258,36 @@ impl Seen<'_> {
             group: 0.0,
             ..batch
         };
-        let prompts = prompts.micro_batches(cuts.of_scoring(&batch, layout), layout.pp);
+        let prompts = prompts.micro_batches(limits.of_scoring(&batch, layout), layout.pp);
         let prefill = self.passes(Op::Prefill, &prompts, None);
 
-        let lots = (layout.pp as f64).min(live);
+        let decode_batches = (layout.pp as f64).min(live);
         let context = batch.prompt + batch.response / 2.0;
-        let each = Pass {
-            tokens: live / lots,
-            pairs: live / lots * context,
+        let each = PassWork {
+            tokens: live / decode_batches,
+            pairs: live / decode_batches * context,
         };
         let layer = self.layer(Op::Decode, each);
         let sample = self.corrected(Op::Sample, each, self.tp());
         // While one lot is at the last stage, the others are at the stages before.
-        let step = self.pipeline(1.0, layer, sample, self.handover(each.tokens));
-        let busy = lots * (self.pipeline(2.0, layer, sample, self.handover(each.tokens)) - step);
-        self.gathering(1.0) + prefill + waves * batch.response * step.max(busy)
+        let step = self.pipeline(1.0, layer, sample, self.stage_transfer(each.tokens));
+        let busy = decode_batches
+            * (self.pipeline(2.0, layer, sample, self.stage_transfer(each.tokens)) - step);
+        self.all_gather(1.0) + prefill + waves * batch.response * step.max(busy)
     }
 
     fn score(&self, batch: Batch, head: Head) -> f64 {
-        let (cuts, layout) = (&self.costs.workload.cuts, self.layout());
-        let micro = batch.micro_batches(cuts.of_scoring(&batch, layout), layout.pp);
-        self.gathering(micro.count) + self.passes(Op::Forward, &micro, Some(head))
+        let (limits, layout) = (&self.costs.workload.limits, self.layout());
+        let micro = batch.micro_batches(limits.of_scoring(&batch, layout), layout.pp);
+        self.all_gather(micro.count) + self.passes(Op::Forward, &micro, Some(head))
     }
 
     /// Forward passes over rows in micro-batches.
     fn passes(&self, op: Op, micro: &MicroBatches, head: Option<Head>) -> f64 {
         let (count, each) = (micro.count, micro.mean);
-        let layer = self.layer(op, Pass::of(&each));
+        let layer = self.layer(op, PassWork::of(&each));
         let head = self.head(Op::Head, &each, head);
-        self.pipeline(count, layer, head, self.handover(each.tokens()))
+        self.pipeline(count, layer, head, self.stage_transfer(each.tokens()))
     }
 
     /// Only what follows a response's tokens has logits.
@@ -294,32 +295,32 @@ impl Seen<'_> {
         match head {
             Some(Head::Vocabulary) => {
                 let tokens = batch.prompts * batch.group * batch.response;
-                self.corrected(op, Pass { tokens, pairs: 0.0 }, self.tp())
+                self.corrected(op, PassWork { tokens, pairs: 0.0 }, self.tp())
             }
             _ => 0.0,
         }
     }
 
     fn update(&self, batch: Batch, head: Head) -> f64 {
-        let (cuts, layout) = (&self.costs.workload.cuts, self.layout());
-        let micro = batch.micro_batches(cuts.of_training(self.shape, layout), layout.pp);
+        let (limits, layout) = (&self.costs.workload.limits, self.layout());
+        let micro = batch.micro_batches(limits.of_training(self.shape, layout), layout.pp);
         let (count, each) = (micro.count, micro.mean);
-        let forward = self.layer(Op::Forward, Pass::of(&each));
+        let forward = self.layer(Op::Forward, PassWork::of(&each));
         // Half of the way back is for the gradients of weights.
         let back = if self.adapters.is_some() { 0.5 } else { 1.0 };
-        let backward = back * self.layer(Op::Backward, Pass::of(&each));
+        let backward = back * self.layer(Op::Backward, PassWork::of(&each));
         let again = if layout.recompute { forward } else { 0.0 };
         let heads = self.head(Op::Head, &each, Some(head))
             + back * self.head(Op::HeadBackward, &each, Some(head));
-        let handover = 2.0 * self.handover(each.tokens());
-        let mut seconds = self.pipeline(count, forward + again + backward, heads, handover);
+        let stage_transfer = 2.0 * self.stage_transfer(each.tokens());
+        let mut seconds = self.pipeline(count, forward + again + backward, heads, stage_transfer);
         if count > 1.0 {
-            let look = self.passes(Op::Forward, &micro, Some(head));
-            seconds += cuts.looks * look;
+            let extra = self.passes(Op::Forward, &micro, Some(head));
+            seconds += limits.extra_forwards * extra;
         }
         let held = self.shape.parameters() as f64 / (self.tp() * layout.pp as f64);
         let dp = layout.dp as f64;
-        let (updated, summing) = match self.adapters {
+        let (updated, gradient_sync) = match self.adapters {
             Some(all) => (
                 all,
                 all_reduce(
@@ -334,25 +335,25 @@ impl Seen<'_> {
                 all_reduce(4.0 * held, dp, self.link(&self.replicas())),
             ),
         };
-        let optimizer = Pass {
+        let optimizer = PassWork {
             tokens: updated,
             pairs: 0.0,
         };
         seconds
-            + summing
-            + self.gathering(2.0 * count)
+            + gradient_sync
+            + self.all_gather(2.0 * count)
             + self.corrected(Op::Optimizer, optimizer, 1.0)
     }
 
     /// Bringing the weights together that replicas share, so many times.
-    fn gathering(&self, times: f64) -> f64 {
+    fn all_gather(&self, times: f64) -> f64 {
         let Layout {
             dp, tp, pp, zero, ..
         } = *self.layout();
         if zero < 3 || dp == 1 {
             return 0.0;
         }
-        let held = self.shape.parameters() as f64 * self.width() / (tp * pp) as f64;
+        let held = self.shape.parameters() as f64 * self.element_size() / (tp * pp) as f64;
         times * all_reduce(held, dp as f64, self.link(&self.replicas())) / 2.0
     }
 }

@@ -44,7 +44,7 @@ impl Decoding {
         };
         let (shape, width) = (&workload.shapes[model.0 as usize], calls.width(call));
         let own = batch.own(layout.dp);
-        let rows = own.together(layout, &workload.cuts).responses().round();
+        let rows = own.together(layout, &workload.limits).responses().round();
         let episodes = with
             .as_ref()
             .and_then(|with| graph.rewards[with.env.0 as usize].workers);
@@ -84,7 +84,7 @@ impl Decoding {
                     memory::prefill(shape, 1, layout, width)
                 },
             ),
-            token: memory::cached(shape, layout, width),
+            token: memory::kv_bytes_per_token(shape, layout, width),
             state: product(&[shape.state().div_ceil((layout.tp * layout.pp) as u64), F32]),
             least: size(1, 1),
             wanted: size(prompts, responses),
@@ -96,13 +96,13 @@ impl Decoding {
         self.bytes(self.least)
     }
 
-    /// The largest cache in `room` bytes, and that of one response at least. Recurrent states take half of it at most.
-    pub fn capacity(&self, room: u64) -> CacheSize {
+    /// The largest cache in `available` bytes, and that of one response at least. Recurrent states take half of it at most.
+    pub fn capacity(&self, available: u64) -> CacheSize {
         let sequences = match self.state {
             0 => usize::MAX,
-            _ if self.bytes(self.wanted) <= room => self.wanted.sequences,
+            _ if self.bytes(self.wanted) <= available => self.wanted.sequences,
             state => {
-                let most = (room / 2).min(room.saturating_sub(self.bytes(CacheSize {
+                let most = (available / 2).min(available.saturating_sub(self.bytes(CacheSize {
                     sequences: 0,
                     ..self.least
                 })));
@@ -112,7 +112,7 @@ impl Decoding {
                     .max(self.least.sequences)
             }
         };
-        let left = room.saturating_sub(product(&[sequences as u64, self.state]));
+        let left = available.saturating_sub(product(&[sequences as u64, self.state]));
         CacheSize {
             tokens: ((left / self.token.max(1)) as usize).max(self.least.tokens),
             sequences,

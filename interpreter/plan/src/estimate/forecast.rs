@@ -36,7 +36,7 @@ pub struct Forecast {
     /// Calls and moves of weights, by when they start.
     pub spans: Vec<Interval>,
     /// What each device holds, neighbours that hold alike together.
-    pub memory: Vec<Held>,
+    pub memory: Vec<PeakMemory>,
     /// Whether times were measured on such a device.
     pub basis: Basis,
     /// The plan as one would write it.
@@ -80,7 +80,7 @@ pub enum Activity {
 
 /// What some devices hold at most, in bytes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Held {
+pub struct PeakMemory {
     /// The first device.
     pub first: usize,
     /// Devices that hold alike.
@@ -97,7 +97,7 @@ pub struct Held {
     pub largest: String,
 }
 
-impl Held {
+impl PeakMemory {
     /// All of it.
     pub fn total(&self) -> u64 {
         [self.gradients, self.optimizer, self.activations]
@@ -132,8 +132,8 @@ impl Forecast {
     }
 
     /// What a device holds.
-    pub fn of(&self, device: usize) -> Option<&Held> {
-        let has = |held: &&Held| (held.first..held.first + held.count).contains(&device);
+    pub fn of(&self, device: usize) -> Option<&PeakMemory> {
+        let has = |held: &&PeakMemory| (held.first..held.first + held.count).contains(&device);
         self.memory.iter().find(has)
     }
 
@@ -179,9 +179,9 @@ impl Forecast {
             .iter()
             .map(|t| (t.end - t.start) * t.devices.len() as f64)
             .sum();
-        let mut memory: Vec<Held> = vec![];
+        let mut memory: Vec<PeakMemory> = vec![];
         for share in occupancy.shares {
-            let held = Held {
+            let held = PeakMemory {
                 first: share.devices.start,
                 count: share.devices.len(),
                 weights: share.memory.weights,
@@ -222,14 +222,14 @@ impl Forecast {
     }
 
     /// What the fullest device holds at most.
-    pub fn peak(&self) -> Option<&Held> {
+    pub fn peak(&self) -> Option<&PeakMemory> {
         self.memory.iter().max_by_key(|held| held.total())
     }
 }
 
-impl Held {
-    fn is_like(&self, other: &Held) -> bool {
-        let own = |held: &Held| Held {
+impl PeakMemory {
+    fn is_like(&self, other: &PeakMemory) -> bool {
+        let own = |held: &PeakMemory| PeakMemory {
             first: 0,
             count: 0,
             ..held.clone()

@@ -18,12 +18,12 @@ pub struct Machine {
     /// Cores.
     pub cores: usize,
     /// What ranks measured that shared it, by their number.
-    pub shared: Vec<Shared>,
+    pub shared: Vec<Measurement>,
 }
 
 /// What each of some ranks measured while all were busy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Shared {
+pub struct Measurement {
     /// Ranks.
     pub ranks: usize,
     /// Threads of each.
@@ -44,7 +44,7 @@ impl Machine {
             [p.size, p.context, p.seconds].into_iter().all(is_amount) && p.shape.is_sound()
         };
         let is_link = |link: Link| is_amount(link.latency) && link.bandwidth >= 1.0;
-        let is_shared = |s: &Shared| {
+        let is_shared = |s: &Measurement| {
             is_amount(s.process as f64)
                 && s.link.is_none_or(is_link)
                 && s.profile.points.iter().all(is_point)
@@ -55,7 +55,7 @@ impl Machine {
     /// With newer measurements of the same machine. Older ones of other models and types stay.
     pub fn updated(self, mut newer: Machine) -> Machine {
         for new in &mut newer.shared {
-            let as_many = |old: &&Shared| (old.ranks, old.threads) == (new.ranks, new.threads);
+            let as_many = |old: &&Measurement| (old.ranks, old.threads) == (new.ranks, new.threads);
             let before = self.shared.iter().find(as_many);
             let before = before.map_or(&[][..], |old| &old.profile.points);
             let points = &mut new.profile.points;
@@ -72,7 +72,7 @@ impl Machine {
     /// Devices of which each rank has one of its own, as they were measured.
     pub fn measured(&self, mut cluster: Cluster) -> Cluster {
         let ranks = cluster.devices;
-        let nearest = |s: &&Shared| s.ranks.abs_diff(ranks);
+        let nearest = |s: &&Measurement| s.ranks.abs_diff(ranks);
         if let Some(shared) = self.shared.iter().min_by_key(nearest) {
             cluster.device.profile = Some(shared.profile.clone());
             cluster.device.process = shared.process;
@@ -138,7 +138,7 @@ mod tests {
             "intermediate_size": 8, "vocab_size": 8,
         });
         let shape = ModelShape::from_config(&config).expect("all sizes");
-        let shared = |ranks: usize| Shared {
+        let shared = |ranks: usize| Measurement {
             ranks,
             threads: 4 / ranks,
             link: (ranks > 1).then_some(Link {

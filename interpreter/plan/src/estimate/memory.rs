@@ -70,15 +70,20 @@ pub fn parameters(kind: &ModelKind, shape: &ModelShape) -> u64 {
 }
 
 /// What a device holds of a copy of a model from beginning to end, in a layout.
-pub(crate) fn held(workload: &Workload, id: ModelId, layout: &Layout, role: Role) -> Memory {
+pub(crate) fn static_memory(
+    workload: &Workload,
+    id: ModelId,
+    layout: &Layout,
+    role: Role,
+) -> Memory {
     let graph = workload.graph;
     let shape = &workload.shapes[id.0 as usize];
     let declared = graph.model(id);
     let dtype = workload.dtype(id);
-    let layout = &crate::copies::held(graph, id, *layout);
+    let layout = &crate::copies::storage_layout(graph, id, *layout);
     let count = share(parameters(graph.head(id), shape), shape, layout);
     let trained = match (role, &declared.optim) {
-        (Role::Follows, _) => Trained::Followed,
+        (Role::Ema, _) => Trained::Ema,
         (Role::Trained, Some(optim)) => Trained::By(optim.moments),
         _ => Trained::Not,
     };
@@ -92,13 +97,13 @@ pub(crate) fn held(workload: &Workload, id: ModelId, layout: &Layout, role: Role
         let base = resident(ends, dtype, Trained::Not)
             .weights
             .saturating_add(layers.div_ceil(replicas as u64));
-        let numbers = adapters(shape, lora);
+        let elements = adapters(shape, lora);
         let own = match declared.kind {
             ModelKind::Frozen(of) if workload.shapes[of.0 as usize].passes.starts_from_adapter => {
-                terms(numbers, dtype, trained, layout)
+                adapter_shard(elements, dtype, trained, layout)
             }
             ModelKind::Frozen(_) => Memory::default(),
-            _ => adapted(numbers, dtype, trained, layout),
+            _ => adapted(elements, dtype, trained, layout),
         };
         let borrowed = if role == Role::Borrows { 0 } else { base };
         return Memory {
@@ -138,18 +143,18 @@ pub(crate) fn has_frozen_base(workload: &Workload, id: ModelId) -> bool {
 }
 
 /// This device's part of so many numbers of adapters as passes read it, padded to half as many again.
-fn terms(numbers: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
+fn adapter_shard(elements: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
     resident(
-        (numbers.saturating_mul(3) / 2).div_ceil(layout.pp as u64),
+        (elements.saturating_mul(3) / 2).div_ceil(layout.pp as u64),
         dtype,
         trained,
     )
 }
 
-/// So many numbers of adapters: all of them in f32, and their [`terms`].
-fn adapted(numbers: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
-    let all = resident(numbers, Dtype::F32, trained);
-    let part = terms(numbers, dtype, trained, layout);
+/// So many numbers of adapters: all of them in f32, and their [`adapter_shard`].
+fn adapted(elements: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
+    let all = resident(elements, Dtype::F32, trained);
+    let part = adapter_shard(elements, dtype, trained, layout);
     Memory {
         weights: all.weights.saturating_add(part.weights),
         gradients: all.gradients.saturating_add(part.gradients),
@@ -167,7 +172,7 @@ pub(crate) enum Role {
     /// An optimizer changes it.
     Trained,
     /// It moves towards another model.
-    Follows,
+    Ema,
 }
 
 /// The numbers that the fullest device has of so many: those of its stage, divided among tensor-parallel ranks. The
@@ -190,20 +195,28 @@ fn tables(shape: &ModelShape) -> u64 {
 }
 
 /// Bytes that the passes of a call need beside the weights, in a layout. An activation has `width` bytes.
-pub(crate) fn needed(
+pub(crate) fn activation_bytes(
     workload: &Workload,
     model: ModelId,
     work: Work,
     layout: &Layout,
     width: u64,
 ) -> u64 {
-    let (shape, cuts) = (&workload.shapes[model.0 as usize], &workload.cuts);
+    let (shape, limits) = (&workload.shapes[model.0 as usize], &workload.limits);
     let (batch, head, kind, budget) = match work {
         Work::Reward(_) | Work::Generate(_) => return 0,
-        Work::Score(batch, head) => (batch, head, Pass::Scoring, cuts.of_scoring(&batch, layout)),
-        Work::Train(batch, head, _) => {
-            (batch, head, Pass::Training, cuts.of_training(shape, layout))
-        }
+        Work::Score(batch, head) => (
+            batch,
+            head,
+            PassKind::Scoring,
+            limits.of_scoring(&batch, layout),
+        ),
+        Work::Train(batch, head, _) => (
+            batch,
+            head,
+            PassKind::Training,
+            limits.of_training(shape, layout),
+        ),
     };
     let tokens = largest_pass(&batch.own(layout.dp), budget, layout.pp);
     pass(shape, tokens, head, kind, layout, width)
@@ -229,20 +242,20 @@ fn weight_width(workload: &Workload, model: ModelId) -> u64 {
 
 /// Bytes of the layers that replicas exchange during a pass: two gathered ones under ZeRO-3, and the gradient of one in f32 with
 /// two being reduced from ZeRO-2 on.
-fn in_flight(workload: &Workload, model: ModelId, kind: Pass, layout: &Layout) -> u64 {
+fn in_flight(workload: &Workload, model: ModelId, kind: PassKind, layout: &Layout) -> u64 {
     let shape = &workload.shapes[model.0 as usize];
     let layer = (shape.parameters().saturating_sub(tables(shape)) / shape.layers.max(1))
         .div_ceil(layout.tp as u64);
     let (zero, weight) = (
-        crate::copies::held(workload.graph, model, *layout).zero,
+        crate::copies::storage_layout(workload.graph, model, *layout).zero,
         weight_width(workload, model),
     );
     let weights = if zero == 3 { 2 * weight } else { 0 };
     let gradients = match (kind, zero) {
         _ if has_frozen_base(workload, model) => 0,
-        (Pass::Scoring, _) => 0,
-        (Pass::Training, 0 | 1) => 2 * weight,
-        (Pass::Training, _) => F32 + 2 * weight,
+        (PassKind::Scoring, _) => 0,
+        (PassKind::Training, 0 | 1) => 2 * weight,
+        (PassKind::Training, _) => F32 + 2 * weight,
     };
     product(&[u64::from(layout.dp > 1), layer, weights + gradients])
 }
@@ -250,7 +263,8 @@ fn in_flight(workload: &Workload, model: ModelId, kind: Pass, layout: &Layout) -
 /// Bytes of the weights that replicas gather under ZeRO-3 for as long as they decode.
 pub(super) fn gathered(workload: &Workload, model: ModelId, layout: &Layout) -> u64 {
     let shape = &workload.shapes[model.0 as usize];
-    let is_sharded = layout.dp > 1 && crate::copies::held(workload.graph, model, *layout).zero == 3;
+    let is_sharded =
+        layout.dp > 1 && crate::copies::storage_layout(workload.graph, model, *layout).zero == 3;
     product(&[
         is_sharded.into(),
         weight_width(workload, model),
@@ -260,7 +274,14 @@ pub(super) fn gathered(workload: &Workload, model: ModelId, layout: &Layout) -> 
 
 /// Activations of a prefill pass over `tokens`.
 pub(super) fn prefill(shape: &ModelShape, tokens: u64, layout: &Layout, width: u64) -> u64 {
-    pass(shape, tokens, Head::Scalar, Pass::Scoring, layout, width)
+    pass(
+        shape,
+        tokens,
+        Head::Scalar,
+        PassKind::Scoring,
+        layout,
+        width,
+    )
 }
 
 /// Numbers in the adapters of a model: rank · (in + out) for each adapted layer. A target by a name of
@@ -303,14 +324,14 @@ pub(crate) fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
 enum Trained {
     Not,
     /// All weights, by `next` rather than by an optimizer.
-    Followed,
+    Ema,
     /// All weights, by an optimizer.
     By(Moments),
 }
 
 /// What a pass keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Pass {
+enum PassKind {
     /// One layer's activations at a time.
     Scoring,
     /// Every layer's, for the way back.
@@ -329,7 +350,7 @@ fn resident(parameters: u64, dtype: Dtype, trained: Trained) -> Memory {
     let gradient = parameters.saturating_mul(F32);
     let (weights, gradients, optimizer) = match trained {
         Trained::Not => (weights, 0, 0),
-        Trained::Followed => (weights, 0, parameters.saturating_mul(master)),
+        Trained::Ema => (weights, 0, parameters.saturating_mul(master)),
         Trained::By(moments) => {
             let each = match moments {
                 Moments::Full => F32,
@@ -351,7 +372,7 @@ fn resident(parameters: u64, dtype: Dtype, trained: Trained) -> Memory {
 }
 
 /// Bytes of one token's keys and values in all layers of a device.
-pub(crate) fn cached(shape: &ModelShape, layout: &Layout, width: u64) -> u64 {
+pub(crate) fn kv_bytes_per_token(shape: &ModelShape, layout: &Layout, width: u64) -> u64 {
     let heads = shape.kv_heads.div_ceil(layout.tp as u64);
     let layers = shape.attention_layers().div_ceil(layout.pp as u64);
     product(&[2, layers, heads, shape.head_dim, width])
@@ -362,18 +383,18 @@ fn pass(
     shape: &ModelShape,
     tokens: u64,
     head: Head,
-    kind: Pass,
+    kind: PassKind,
     layout: &Layout,
     width: u64,
 ) -> u64 {
     let vocab = shape.vocab.div_ceil(layout.tp as u64);
-    let lines = (HEAD_LOGITS / vocab.max(1)).max(1).min(tokens);
+    let rows = (HEAD_LOGITS / vocab.max(1)).max(1).min(tokens);
     let kept = match (kind, layout.recompute) {
-        (Pass::Training, false) => product(&[tokens, vocab]).min(KEPT_LOGITS),
+        (PassKind::Training, false) => product(&[tokens, vocab]).min(KEPT_LOGITS),
         _ => 0,
     };
     let logits = match head {
-        Head::Vocabulary => product(&[lines, vocab, F32, 3]).saturating_add(kept * F32),
+        Head::Vocabulary => product(&[rows, vocab, F32, 3]).saturating_add(kept * F32),
         Head::Scalar => 0,
     };
     // The head's buffers are free again when the backward pass reaches the layers.
@@ -382,7 +403,7 @@ fn pass(
 }
 
 /// Bytes per token of the temporary tensors in one layer: of its mixer or its MLP, whichever has more.
-fn transient(shape: &ModelShape, kind: Pass, layout: &Layout, width: u64) -> u64 {
+fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) -> u64 {
     let (queries, keys) = (
         product(&[shape.heads, shape.head_dim]),
         product(&[shape.kv_heads, shape.head_dim]),
@@ -390,42 +411,42 @@ fn transient(shape: &ModelShape, kind: Pass, layout: &Layout, width: u64) -> u64
     // Every expert of a token gets a copy of it, and the outputs are weighted in f32.
     let copies = product(&[shape.passes.chosen_experts, shape.hidden]);
     let delta = product(&[shape.mixers.map_or(0, |mixers| mixers.transient), F32]);
-    let sum = |terms: &[[u64; 2]]| {
-        terms
+    let sum = |adapter_shard: &[[u64; 2]]| {
+        adapter_shard
             .iter()
             .map(|term| product(term))
             .fold(0, u64::saturating_add)
     };
     let tp = layout.tp as u64;
     let (attention, mlp, experts, delta) = match kind {
-        Pass::Scoring => (
+        PassKind::Scoring => (
             sum(&[[queries, width], [keys, 5 * width]]),
             sum(&[[shape.intermediate, width]]),
             sum(&[[copies, 3 * width + F32]]),
             delta / 2,
         ),
         // FlashAttention sums the gradient of the queries in f32, and has those of keys and values per query head.
-        Pass::Training => (
+        PassKind::Training => (
             sum(&[[queries, 6 * width + F32], [keys, 8 * width]]),
             sum(&[[shape.intermediate, 4 * width]]),
             sum(&[[copies, 4 * width]]),
             delta,
         ),
     };
-    let stream = sum(&[[shape.hidden, 4 * width]]);
+    let residual = sum(&[[shape.hidden, 4 * width]]);
     let largest = attention
         .max(delta)
         .div_ceil(tp)
         .max(mlp.div_ceil(tp).saturating_add(experts));
-    largest.saturating_add(stream)
+    largest.saturating_add(residual)
 }
 
 /// Activations that the layers keep.
-fn body(shape: &ModelShape, tokens: u64, kind: Pass, layout: &Layout) -> u64 {
+fn body(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &Layout) -> u64 {
     let (tp, pp) = (layout.tp as u64, layout.pp as u64);
     // A layer keeps for the backward pass: the inputs of its norms, queries, keys and values, attention's output, gate and up.
     // The rest is computed again.
-    let stream = product(&[2 + shape.passes.branch_norms, shape.hidden]);
+    let residual = product(&[2 + shape.passes.branch_norms, shape.hidden]);
     let attention = product(&[
         2,
         shape.heads.saturating_add(shape.kv_heads),
@@ -440,20 +461,20 @@ fn body(shape: &ModelShape, tokens: u64, kind: Pass, layout: &Layout) -> u64 {
     .fold(0, u64::saturating_add)
     .div_ceil(tp);
     let layer = if layout.sp {
-        stream.div_ceil(tp)
+        residual.div_ceil(tp)
     } else {
-        stream
+        residual
     }
     .saturating_add(inner);
     // The first stage keeps as many micro-batches as there are stages, of its own layers each.
     let kept = product(&[shape.layers.div_ceil(pp), pp]);
-    let numbers = match (kind, layout.recompute) {
-        (Pass::Scoring, _) => layer,
-        (Pass::Training, false) => layer.saturating_mul(kept),
+    let elements = match (kind, layout.recompute) {
+        (PassKind::Scoring, _) => layer,
+        (PassKind::Training, false) => layer.saturating_mul(kept),
         // The input of every layer, and all of one.
-        (Pass::Training, true) => layer.saturating_add(product(&[kept, shape.hidden])),
+        (PassKind::Training, true) => layer.saturating_add(product(&[kept, shape.hidden])),
     };
-    product(&[tokens, numbers])
+    product(&[tokens, elements])
 }
 
 pub(super) fn product(factors: &[u64]) -> u64 {
@@ -502,9 +523,9 @@ mod tests {
         );
         let frozen = resident(10, Dtype::Bf16, Trained::Not);
         assert_eq!(frozen.total(), 20);
-        let followed = resident(10, Dtype::Bf16, Trained::Followed);
-        assert_eq!((followed.weights, followed.optimizer), (20, 40));
-        assert_eq!(resident(10, Dtype::F32, Trained::Followed).total(), 40);
+        let ema = resident(10, Dtype::Bf16, Trained::Ema);
+        assert_eq!((ema.weights, ema.optimizer), (20, 40));
+        assert_eq!(resident(10, Dtype::F32, Trained::Ema).total(), 40);
     }
 
     #[test]
@@ -565,7 +586,7 @@ mod tests {
                 &huge,
                 2048,
                 Head::Vocabulary,
-                Pass::Training,
+                PassKind::Training,
                 &Layout::default(),
                 4
             ),
@@ -580,14 +601,14 @@ mod tests {
         let of = |shape, kind| pass(shape, 10, Head::Vocabulary, kind, &Layout::default(), 4);
         let layer = 2 * 8 + 2 * 8 + 2 * 4 + 2 * 16;
         let scoring = 10 * layer * 4 + 10 * 100 * 4 * 3;
-        assert_eq!(of(&SMALL, Pass::Scoring), scoring);
+        assert_eq!(of(&SMALL, PassKind::Scoring), scoring);
         let training = 10 * layer * 3 * 4 + 10 * 100 * 4 * (3 + 1);
-        assert_eq!(of(&SMALL, Pass::Training), training);
+        assert_eq!(of(&SMALL, PassKind::Training), training);
         let wide = ModelShape {
             vocab: HEAD_LOGITS,
             ..SMALL
         };
-        let logits = of(&wide, Pass::Scoring) - 10 * layer * 4;
+        let logits = of(&wide, PassKind::Scoring) - 10 * layer * 4;
         assert_eq!(logits, HEAD_LOGITS * 4 * 3, "one line at a time");
     }
 }

@@ -7,7 +7,7 @@ use crate::placement::Placement;
 
 const SIZES: [usize; 7] = [32768, 16384, 8192, 4096, 2048, 1024, 512];
 /// A processor multiplies no faster in larger passes.
-const ON_PROCESSORS: usize = 4096;
+const MAX_CPU_TOKENS: usize = 4096;
 /// Room that a pass larger than planned must have, over its estimate.
 const MARGIN: f64 = 1.5;
 /// The part of the free memory that a pass may fill before it recomputes its activations.
@@ -16,21 +16,21 @@ const FULL: f64 = 0.95;
 impl Calls<'_> {
     /// As many as `free` bytes per device allow; what plans count on where none do.
     pub fn pass_tokens(&self, placement: &Placement, free: u64) -> usize {
-        let room = self.room(placement, free);
+        let headroom = self.headroom(placement, free);
         let fits = |tokens: &usize| {
             if *tokens <= MICRO_TOKENS {
-                return self.training(placement, *tokens, |batch, _| batch) <= room;
+                return self.training(placement, *tokens, |batch, _| batch) <= headroom;
             }
             // Prompts may be longer than expected, so the pass counts as full.
             let full = |batch, replicas| Batch {
                 prompts: (tokens * replicas) as f64,
                 ..batch
             };
-            MARGIN * self.training(placement, *tokens, full) <= room
+            MARGIN * self.training(placement, *tokens, full) <= headroom
         };
         SIZES
             .into_iter()
-            .filter(|tokens| !self.costs.cluster.device.is_host() || *tokens <= ON_PROCESSORS)
+            .filter(|tokens| !self.costs.cluster.device.is_host() || *tokens <= MAX_CPU_TOKENS)
             .find(fits)
             .unwrap_or(MICRO_TOKENS)
     }
@@ -38,7 +38,7 @@ impl Calls<'_> {
     /// Tokens of the largest training pass whose activations fit in `free` bytes per device. A prompt much longer than those
     /// that the plan was made for can exceed it.
     pub fn recompute_above(&self, placement: &Placement, free: u64) -> usize {
-        let room = FULL * self.room(placement, free);
+        let headroom = FULL * self.headroom(placement, free);
         let fits = |tokens: usize| {
             let one = Batch {
                 prompts: 1.0,
@@ -46,7 +46,7 @@ impl Calls<'_> {
                 prompt: 0.0,
                 response: tokens as f64,
             };
-            self.training(placement, tokens, |_, _| one) <= room
+            self.training(placement, tokens, |_, _| one) <= headroom
         };
         // Binary search, bit by bit.
         (0..30).rev().fold(0, |most, bit| {
@@ -59,7 +59,7 @@ impl Calls<'_> {
     }
 
     /// Bytes that the fullest device has left beside what is resident.
-    fn room(&self, placement: &Placement, free: u64) -> f64 {
+    fn headroom(&self, placement: &Placement, free: u64) -> f64 {
         let shares = self.memory_of(placement).shares;
         let resident = shares
             .iter()
@@ -78,14 +78,14 @@ impl Calls<'_> {
         rows: impl Fn(Batch, usize) -> Batch,
     ) -> f64 {
         let mut workload = self.costs.workload;
-        workload.cuts.training = tokens as f64;
+        workload.limits.training = tokens as f64;
         let calls = self.all().iter().zip(self.meshes(placement));
         let needs = calls.filter_map(|(call, mesh)| {
             let Work::Train(batch, head, updates) = call.longest else {
                 return None;
             };
             let work = Work::Train(rows(batch, mesh.layout.dp), head, updates);
-            Some(memory::needed(
+            Some(memory::activation_bytes(
                 &workload,
                 call.model?,
                 work,

@@ -11,40 +11,42 @@ use crate::layout::{Coordinates, Mesh};
 
 /// Seconds until every rank of `to` has its part of weights of so many bytes that lie like `from`.
 pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
-    if from.lies_like(to) {
+    if from.shards_like(to) {
         return 0.0;
     }
     let machine = |rank: usize| rank / cluster.devices;
     // Replicas hold alike, so a seat stands for all of them.
     let mut sources: BTreeMap<usize, Vec<Coordinates>> = BTreeMap::new();
     for rank in from.ranks() {
-        if let Some(seat) = from.seat(rank) {
-            let seats = sources.entry(machine(rank)).or_default();
-            let alike = |s: &Coordinates| (s.pp, s.tp) == (seat.pp, seat.tp);
-            if !seats.iter().any(alike) {
-                seats.push(seat);
+        if let Some(coords) = from.coordinates(rank) {
+            let shards = sources.entry(machine(rank)).or_default();
+            let alike = |s: &Coordinates| (s.pp, s.tp) == (coords.pp, coords.tp);
+            if !shards.iter().any(alike) {
+                shards.push(coords);
             }
         }
     }
     let mut near: f64 = 0.0;
     let mut entering: BTreeMap<usize, Vec<(Coordinates, f64)>> = BTreeMap::new();
     for rank in to.ranks() {
-        let Some(seat) = to.seat(rank) else {
+        let Some(coords) = to.coordinates(rank) else {
             continue;
         };
-        let wanted = area(to, seat);
-        let own = from.seat(rank).map_or(0.0, |s| both(from, s, to, seat));
+        let wanted = area(to, coords);
+        let own = from
+            .coordinates(rank)
+            .map_or(0.0, |s| both(from, s, to, coords));
         let here = sources.get(&machine(rank));
         let here: f64 = here
             .into_iter()
             .flatten()
-            .map(|s| both(from, *s, to, seat))
+            .map(|s| both(from, *s, to, coords))
             .sum();
         near = near.max(wanted - own);
         let entered = entering.entry(machine(rank)).or_default();
-        let alike = |(s, _): &(Coordinates, f64)| (s.pp, s.tp) == (seat.pp, seat.tp);
+        let alike = |(s, _): &(Coordinates, f64)| (s.pp, s.tp) == (coords.pp, coords.tp);
         if !entered.iter().any(alike) {
-            entered.push((seat, wanted - here));
+            entered.push((coords, wanted - here));
         }
     }
     let entered = |parts: &Vec<(Coordinates, f64)>| parts.iter().map(|(_, part)| part).sum::<f64>();
@@ -64,8 +66,8 @@ pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
 }
 
 /// The part of a model that a seat holds, 0 to 1.
-fn area(mesh: &Mesh, seat: Coordinates) -> f64 {
-    both(mesh, seat, mesh, seat)
+fn area(mesh: &Mesh, coords: Coordinates) -> f64 {
+    both(mesh, coords, mesh, coords)
 }
 
 /// The part of a model that two seats have in common.

@@ -4,7 +4,7 @@
 //! before it and what it reads is there. An iteration ends when all ranks have; where some sample with late weights,
 //! it overlaps the next, and its time is the one from each to the next.
 
-mod holding;
+mod occupancy;
 
 use std::ops::Range;
 
@@ -20,8 +20,8 @@ use crate::estimate::work::Work;
 use crate::layout::{Mesh, Offload};
 use crate::needs::Needs;
 use crate::placement::Placement;
-use holding::{Eval, evals};
-pub use holding::{Occupancy, Share};
+use occupancy::{Eval, evals};
+pub use occupancy::{Occupancy, RangeMemory};
 
 /// What a plan places of a program's step, in the order in which ranks run it.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ pub struct Calls<'w> {
     pub costs: Costs<'w>,
     all: Vec<Call>,
     /// Models that follow others: the model, and what it follows.
-    followers: Vec<(ModelId, ModelId)>,
+    emas: Vec<(ModelId, ModelId)>,
     /// The calls whose results the next iteration reads as states.
     carried: Vec<usize>,
     evals: Vec<Eval>,
@@ -70,21 +70,22 @@ impl<'w> Calls<'w> {
         let graph = workload.graph;
         let needs = Needs::of(graph);
         let mut all: Vec<Call> = vec![];
-        let (mut followers, mut carried) = (vec![], vec![]);
+        let (mut emas, mut carried) = (vec![], vec![]);
         // The calls that a node's results depend on, by node.
-        let mut behind: Vec<Vec<usize>> = vec![vec![]; graph.dag.order().count()];
+        let mut upstream: Vec<Vec<usize>> = vec![vec![]; graph.dag.order().count()];
         for id in graph.order(Scope::Step) {
             if let NodeKind::Blend { model, toward, .. } = graph.dag.node(id).kind {
-                followers.push((model, toward));
+                emas.push((model, toward));
             }
             let read = needs.inputs(id).iter();
-            let mut earlier: Vec<usize> = read.flat_map(|n| behind[n.0 as usize].clone()).collect();
+            let mut earlier: Vec<usize> =
+                read.flat_map(|n| upstream[n.0 as usize].clone()).collect();
             earlier.sort_unstable();
             earlier.dedup();
             if let NodeKind::Next { .. } = graph.dag.node(id).kind {
                 carried.extend(&earlier);
             }
-            behind[id.0 as usize] = match workload.of(id) {
+            upstream[id.0 as usize] = match workload.of(id) {
                 Some(work) => {
                     all.push(Call {
                         node: id,
@@ -103,7 +104,7 @@ impl<'w> Calls<'w> {
             costs,
             evals: evals(&costs, &all),
             all,
-            followers,
+            emas,
             carried,
         }
     }
@@ -151,7 +152,7 @@ impl<'w> Calls<'w> {
             let mesh = &meshes[i];
             let devices = mesh.ranks();
             let moved = |tasks: &[Task], model, source: &Mesh| {
-                let moving = times.moving(model, source, mesh);
+                let moving = times.reshard(model, source, mesh);
                 let from = source.ranks();
                 let start = free(tasks, busy, &devices).max(free(tasks, busy, &from));
                 let (moves, devices) = (Some(model), devices.clone());
@@ -167,7 +168,7 @@ impl<'w> Calls<'w> {
             let source = call.model.and_then(|model| self.source(model, meshes));
             let source = call.model.zip(source);
             if let Some((model, source)) = source.filter(|_| !call.late) {
-                let is_fresh = |(m, f): &(ModelId, Mesh)| *m == model && f.lies_like(mesh);
+                let is_fresh = |(m, f): &(ModelId, Mesh)| *m == model && f.shards_like(mesh);
                 if !fresh.iter().any(is_fresh) {
                     fresh.push((model, *mesh));
                     tasks.extend(moved(&tasks, model, &source));
@@ -188,7 +189,7 @@ impl<'w> Calls<'w> {
             if let Some((model, source)) = source.filter(|_| call.late) {
                 // Late weights follow when the last call has read them.
                 let reads =
-                    |(c, m): (&Call, &Mesh)| c.late && c.model == call.model && m.lies_like(mesh);
+                    |(c, m): (&Call, &Mesh)| c.late && c.model == call.model && m.shards_like(mesh);
                 let mut later = self.all.iter().zip(meshes).skip(i + 1);
                 if !later.any(reads) {
                     tasks.extend(moved(&tasks, model, &source));
@@ -215,7 +216,7 @@ impl<'w> Calls<'w> {
             }
             // Every rank computes the states, and an average waits for what it follows.
             busy.extend(self.carried.iter().map(|call| (all.clone(), ends(*call))));
-            for (model, toward) in &self.followers {
+            for (model, toward) in &self.emas {
                 let trains = |c: &Call| c.model == Some(*toward) && c.trains();
                 let train = self.all.iter().position(trains);
                 if let Some((at, train)) = self.source(*model, meshes).zip(train) {
@@ -237,7 +238,7 @@ impl<'w> Calls<'w> {
             return Some(meshes[at]);
         }
         // An average moves where its model's first copy lies, and else beside what it follows.
-        let (_, toward) = self.followers.iter().find(|(m, _)| *m == model)?;
+        let (_, toward) = self.emas.iter().find(|(m, _)| *m == model)?;
         let first = |model| {
             let own = |c: &Call| c.model == Some(model) && !c.late;
             self.all.iter().position(own).map(|at| meshes[at])
@@ -284,7 +285,7 @@ impl<'w> Calls<'w> {
     }
 
     fn held(&self, model: ModelId, mesh: &Mesh, role: Role) -> Memory {
-        memory::held(&self.costs.workload, model, &mesh.layout, role)
+        memory::static_memory(&self.costs.workload, model, &mesh.layout, role)
     }
 }
 
@@ -293,7 +294,7 @@ pub trait Times {
     /// Seconds of a call on a mesh.
     fn call(&self, call: usize, mesh: &Mesh) -> f64;
     /// Seconds until weights that lie in one way lie in another.
-    fn moving(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64;
+    fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64;
 }
 
 impl Times for Calls<'_> {
@@ -306,7 +307,7 @@ impl Times for Calls<'_> {
         }
     }
 
-    fn moving(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
+    fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
         let Costs { workload, cluster } = &self.costs;
         let Some(lora) = &workload.graph.model(model).lora else {
             return reallocation_cost::seconds(from, to, self.bytes(model), cluster);

@@ -19,16 +19,16 @@ pub struct Workload<'g> {
     /// The type of models that do not say.
     pub dtype: Dtype,
     /// How long prompts and responses are.
-    pub lengths: Lengths,
+    pub lengths: MeanLengths,
     /// Seconds that each external reward takes for one response, in the graph's order; 0 where nobody knows.
     pub rewards: &'g [f64],
     /// How passes are cut.
-    pub cuts: Cuts,
+    pub limits: PassLimits,
 }
 
 /// Tokens of a prompt and of a response, on average.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Lengths {
+pub struct MeanLengths {
     /// Of a prompt.
     pub prompt: f64,
     /// Of a response; the program's limit where nothing is said.
@@ -37,7 +37,7 @@ pub struct Lengths {
 
 /// How the executor cuts passes where a layout does not say.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Cuts {
+pub struct PassLimits {
     /// Tokens of a micro-batch in training.
     pub training: f64,
     /// Tokens of a micro-batch where no gradient is wanted.
@@ -45,10 +45,10 @@ pub struct Cuts {
     /// Responses decoded together.
     pub decoding: f64,
     /// Passes that look at a minibatch of several micro-batches before its gradient is computed.
-    pub looks: f64,
+    pub extra_forwards: f64,
 }
 
-impl Cuts {
+impl PassLimits {
     /// The budget of a training micro-batch.
     pub(crate) fn of_training(&self, shape: &ModelShape, layout: &Layout) -> Budget {
         Budget {
@@ -63,19 +63,19 @@ impl Cuts {
     }
 
     /// Those of the interpreter.
-    pub const OWN: Cuts = Cuts {
+    pub const OWN: PassLimits = PassLimits {
         training: crate::estimate::memory::MICRO_TOKENS as f64,
         scoring: crate::estimate::memory::SCORING_TOKENS as f64,
         decoding: crate::estimate::memory::DECODING_ROWS as f64,
-        looks: 1.0,
+        extra_forwards: 1.0,
     };
 
     /// The same for a program, most of whose losses need no look ahead.
-    pub fn of(graph: &Graph) -> Cuts {
-        let looks = |id| matches!(&graph.dag.node(id).kind, NodeKind::Train(train) if Coupling::of(graph, train) == Coupling::All);
-        Cuts {
-            looks: graph.dag.order().any(looks).into(),
-            ..Cuts::OWN
+    pub fn of(graph: &Graph) -> PassLimits {
+        let extra_forwards = |id| matches!(&graph.dag.node(id).kind, NodeKind::Train(train) if Coupling::of(graph, train) == Coupling::All);
+        PassLimits {
+            extra_forwards: graph.dag.order().any(extra_forwards).into(),
+            ..PassLimits::OWN
         }
     }
 }
@@ -118,8 +118,8 @@ impl Batch {
     }
 
     /// The rows that a replica with these prompts decodes at a time, if memory allows.
-    pub fn together(&self, layout: &Layout, cuts: &Cuts) -> Batch {
-        let most = layout.decode.map_or(cuts.decoding, |n| n as f64);
+    pub fn together(&self, layout: &Layout, limits: &PassLimits) -> Batch {
+        let most = layout.decode.map_or(limits.decoding, |n| n as f64);
         Batch {
             prompts: self.prompts.min(most / self.group.max(1.0)),
             ..*self
@@ -129,7 +129,7 @@ impl Batch {
     /// A replica's rows as the runtime cuts them.
     pub(crate) fn micro_batches(&self, budget: Budget, stages: usize) -> MicroBatches {
         let group = micro_batch::Lengths::group(self) as f64;
-        let first = micro_batch::cut(self, budget, stages).next();
+        let first = micro_batch::split(self, budget, stages).next();
         let first = first.map_or(group, |range| range.len() as f64);
         // All rows are alike, so the first micro-batch tells the others.
         let (prompts, parts) = ((first / group).ceil(), (group / first).ceil());

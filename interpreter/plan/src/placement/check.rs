@@ -18,7 +18,7 @@ impl Placement {
             let (Some(mesh), Some(model)) = (self.mesh(id), model(kind)) else {
                 continue;
             };
-            let call = Call::of(graph, graph.dag.node(id), mesh.layout);
+            let call = PlacedCall::of(graph, graph.dag.node(id), mesh.layout);
             let mut problems = vec![call.replicas(graph)];
             if let Some(shape) = shapes.get(model.0 as usize) {
                 let name = &graph.model(model).name;
@@ -44,16 +44,16 @@ impl Placement {
 }
 
 /// A call with its layout, and where that is written.
-struct Call<'g> {
+struct PlacedCall<'g> {
     node: &'g Node,
     placed: Option<&'g Placed>,
     layout: Layout,
 }
 
-impl<'g> Call<'g> {
-    fn of(graph: &'g Graph, node: &'g Node, layout: Layout) -> Call<'g> {
+impl<'g> PlacedCall<'g> {
+    fn of(graph: &'g Graph, node: &'g Node, layout: Layout) -> PlacedCall<'g> {
         let lines = graph.place.iter().flat_map(|p| &p.calls);
-        Call {
+        PlacedCall {
             node,
             placed: lines.into_iter().find(|c| c.name == node.name),
             layout,

@@ -91,7 +91,7 @@ pub(crate) fn model(kind: &NodeKind) -> Option<ModelId> {
 /// A call's ranks, with what of a layout concerns it.
 pub(crate) fn mesh(kind: &NodeKind, first: usize, layout: Layout) -> Mesh {
     let Layout { dp, tp, pp, ep, .. } = layout;
-    let cut = Layout {
+    let sharding = Layout {
         dp,
         tp,
         pp,
@@ -105,14 +105,14 @@ pub(crate) fn mesh(kind: &NodeKind, first: usize, layout: Layout) -> Mesh {
     let layout = match kind {
         NodeKind::Generate { .. } => Layout {
             decode: layout.decode,
-            ..cut
+            ..sharding
         },
         NodeKind::Forward(_) => Layout {
             micro: layout.micro,
-            ..cut
+            ..sharding
         },
         NodeKind::Train(_) => Layout {
-            sp: cut.sp,
+            sp: sharding.sp,
             decode: None,
             ..layout
         },

@@ -1,7 +1,7 @@
 //! Plans of PPO as a planner might find them, on machines of several sizes.
 
 use rlhf_plan::estimate::forecast::{
-    Activity, Basis, FORMAT_VERSION, Forecast, Held, Interval, RunnerUp,
+    Activity, Basis, FORMAT_VERSION, Forecast, Interval, PeakMemory, RunnerUp,
 };
 
 /// Six calls on eight devices: the responses are sampled by all, read and learnt from by halves.
@@ -170,9 +170,9 @@ fn span(
     }
 }
 
-fn held(first: usize, count: usize, gigabytes: [f64; 4], largest: &str) -> Held {
+fn held(first: usize, count: usize, gigabytes: [f64; 4], largest: &str) -> PeakMemory {
     let [weights, gradients, optimizer, activations] = gigabytes.map(|g| (g * 1e9) as u64);
-    Held {
+    PeakMemory {
         first,
         count,
         weights,

@@ -165,7 +165,7 @@ impl Copies {
         let copies = self.program.copies.iter().zip(&self.held);
         let own = copies
             .filter(|(c, _)| c.model == model && (!c.exact || self.adapted.contains_key(&model)));
-        let mut alike = own.filter(|(c, _)| c.mesh.lies_like(mesh));
+        let mut alike = own.filter(|(c, _)| c.mesh.shards_like(mesh));
         alike.find_map(|(_, held)| Some(&held.as_ref()?.model))
     }
 

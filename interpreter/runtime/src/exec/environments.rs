@@ -29,7 +29,10 @@ pub(super) fn start(
             engine,
             ..
         } = &job.graph.dag.node(id).kind
-            && let Some(seat) = job.placement.mesh(id).and_then(|mesh| mesh.seat(rank))
+            && let Some(seat) = job
+                .placement
+                .mesh(id)
+                .and_then(|mesh| mesh.coordinates(rank))
             && (seat.tp, seat.pp) == (0, 0)
             && (engine.is_none() || seat.dp == 0)
             && !started.contains_key(env)

@@ -237,7 +237,7 @@ impl Context<'_> {
         let mut donors = loaded.iter().filter(holds_base);
         let lies_alike = |other: &CopyId| {
             self.program.copy(*other).model == root
-                && self.program.copy(*other).mesh.lies_like(&copy.mesh)
+                && self.program.copy(*other).mesh.shards_like(&copy.mesh)
         };
         // Then `load` takes or shares the weights that are on this rank.
         let is_here =

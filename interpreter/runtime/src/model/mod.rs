@@ -140,7 +140,7 @@ impl ModelPart {
         device: Device,
     ) -> rlhf_comm::Result<Option<ModelPart>> {
         let groups = ProcessGroups::new(world, mesh)?;
-        let seat = mesh.seat(world.rank());
+        let seat = mesh.coordinates(world.rank());
         Ok(groups.zip(seat).map(|(groups, seat)| ModelPart {
             shard: ModelShard::at(mesh, seat),
             groups,

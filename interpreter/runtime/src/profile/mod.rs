@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use rlhf_kernels::parallel;
 use rlhf_lang::graph;
-use rlhf_plan::estimate::machine::Shared;
+use rlhf_plan::estimate::machine::Measurement;
 use rlhf_plan::estimate::profile::{Op, Point, Profile};
 use rlhf_plan::job::{Event, Party, ProfileJob};
 use rlhf_plan::shape::ModelShape;
@@ -66,7 +66,7 @@ pub fn run(job: &ProfileJob, party: Option<&Party>, emit: Emit) -> Result<()> {
         }
     }
     if world.rank() == 0 {
-        emit(Event::Measured(Shared {
+        emit(Event::Measured(Measurement {
             ranks: world.size(),
             threads: job.threads,
             link,

@@ -8,7 +8,7 @@ use std::path::Path;
 use indicatif::ProgressBar;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::display::number;
-use rlhf_plan::estimate::machine::{FORMAT_VERSION, Machine, Shared};
+use rlhf_plan::estimate::machine::{FORMAT_VERSION, Machine, Measurement};
 use rlhf_plan::job::{DeviceType, Event, ProfileJob};
 
 use crate::args::Profile;
@@ -111,7 +111,7 @@ fn measure(
     job: &ProfileJob,
     out: &Path,
     inbox: &mut Inbox,
-) -> Outcome<Option<Shared>> {
+) -> Outcome<Option<Measurement>> {
     let failed = |e: std::io::Error| {
         Stop::failed(
             format!("`{}` cannot be started: {e}", launcher.rank.display()),

@@ -2,7 +2,7 @@
 
 use rlhf_lang::display::number;
 use rlhf_lang::graph::Dtype;
-use rlhf_plan::estimate::machine::{Machine, Shared};
+use rlhf_plan::estimate::machine::{Machine, Measurement};
 use rlhf_plan::estimate::profile::{Op, Point};
 use rlhf_plan::job::DeviceType;
 use rlhf_plan::shape::ModelShape;
@@ -66,7 +66,7 @@ struct Speeds {
 }
 
 impl Speeds {
-    fn of(shared: &Shared, shape: &ModelShape) -> Speeds {
+    fn of(shared: &Measurement, shape: &ModelShape) -> Speeds {
         let own = |op: Op| {
             let points = shared.profile.points.iter();
             points.filter(move |p| p.op == op && p.shape == *shape)

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_lang::diag::Level;
 use rlhf_lang::display::number;
-use rlhf_plan::estimate::forecast::{Basis, Forecast, Held};
+use rlhf_plan::estimate::forecast::{Basis, Forecast, PeakMemory};
 use rlhf_plan::estimate::simulate::Calls;
 use rlhf_plan::job::{DeviceType, JOB, Job, RESUME};
 use rlhf_plan::program::RankProgram;
@@ -113,7 +113,7 @@ pub(super) fn start(
     let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.into());
     let text = |path: PathBuf| path.display().to_string();
     let counted: Vec<u64> = (0..ranks)
-        .map(|rank| forecast.of(rank).map_or(0, Held::total))
+        .map(|rank| forecast.of(rank).map_or(0, PeakMemory::total))
         .collect();
     let job = Job {
         snapshot_memory: snapshot_memory(*device, &counted, share.beside),

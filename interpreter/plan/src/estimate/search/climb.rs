@@ -1,29 +1,29 @@
 //! Improving a plan call by call.
 
-use super::Budget;
+use super::SearchBudget;
 use super::price::{Price, Prices};
 use crate::layout::Mesh;
 
 /// How often a plan may be looked at.
 const SEEN: f64 = 100.0;
 /// Plans from which the search goes on.
-const BEGINS: usize = 8;
+const STARTS: usize = 8;
 
 /// The best plan that can be reached from any beginning by giving single calls other meshes, and again after some
 /// calls were given any.
-pub fn climb(prices: &Prices, begins: &[Vec<Mesh>], budget: &Budget) -> Price {
+pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> Price {
     // Of few plans each is soon seen.
     let all = prices.options.iter().map(|of| of.len() as f64);
     let mut left = (all.product::<f64>() * SEEN).min(budget.plans as f64) as usize;
-    let mut starts: Vec<Price> = begins.iter().map(|meshes| prices.of(meshes)).collect();
+    let mut starts: Vec<Price> = initial.iter().map(|meshes| prices.of(meshes)).collect();
     starts.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
-    starts.truncate(BEGINS);
+    starts.truncate(STARTS);
     if starts.is_empty() {
         // What cuts models most needs least memory.
         let pieces = |mesh: &&Mesh| mesh.layout.tp * mesh.layout.pp;
         let most = |of: &Vec<Mesh>| of.iter().max_by_key(pieces).copied();
-        let cut = prices.options.iter().map(|of| most(of).unwrap_or_default());
-        starts.push(prices.of(&cut.collect::<Vec<Mesh>>()));
+        let sharded = prices.options.iter().map(|of| most(of).unwrap_or_default());
+        starts.push(prices.of(&sharded.collect::<Vec<Mesh>>()));
     }
     let mut reached: Vec<Price> = starts
         .into_iter()

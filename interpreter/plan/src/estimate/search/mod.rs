@@ -17,17 +17,17 @@ use rlhf_lang::display::number::duration;
 
 /// How much a search may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Budget {
+pub struct SearchBudget {
     /// Plans that are simulated at most.
     pub plans: usize,
     /// Where the search begins anew depends on it.
     pub seed: u64,
 }
 
-impl Default for Budget {
+impl Default for SearchBudget {
     /// Seconds on one core.
     fn default() -> Self {
-        Budget {
+        SearchBudget {
             plans: 300_000,
             seed: 0,
         }
@@ -36,7 +36,7 @@ impl Default for Budget {
 
 /// What a search found.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Found {
+pub struct SearchResult {
     /// The best plan.
     pub placement: Placement,
     /// What it does.
@@ -49,13 +49,17 @@ pub struct Found {
 
 /// Finds a plan that is at least as fast as all of `known` that fit. Where none fits, the error is what the plan that
 /// lacks the least memory would do.
-pub fn search(calls: &Calls, known: &[Placement], budget: &Budget) -> Result<Found, Box<Forecast>> {
+pub fn search(
+    calls: &Calls,
+    known: &[Placement],
+    budget: &SearchBudget,
+) -> Result<SearchResult, Box<Forecast>> {
     let prices = Prices::new(calls);
     let symmetric = symmetric(&prices);
     let known: Vec<Vec<Mesh>> = known.iter().map(|p| calls.meshes(p)).collect();
-    let mut begins: Vec<Vec<Mesh>> = known.clone();
-    begins.extend(symmetric.iter().map(|(_, meshes)| meshes.clone()));
-    let mut best = climb::climb(&prices, &begins, budget);
+    let mut initial: Vec<Vec<Mesh>> = known.clone();
+    initial.extend(symmetric.iter().map(|(_, meshes)| meshes.clone()));
+    let mut best = climb::climb(&prices, &initial, budget);
     let mut left = 1.0 - prices.least() / best.seconds;
     if calls.costs.cluster.ranks() <= exact::FEW {
         let proven = exact::exact(&prices, best, budget.plans / 10);
@@ -68,7 +72,7 @@ pub fn search(calls: &Calls, known: &[Placement], budget: &Budget) -> Result<Fou
         return Err(Box::new(forecast));
     }
     let runners_up = runners_up(&prices, &symmetric, &known, &forecast);
-    Ok(Found {
+    Ok(SearchResult {
         placement,
         best: forecast,
         runners_up,
@@ -79,7 +83,7 @@ pub fn search(calls: &Calls, known: &[Placement], budget: &Budget) -> Result<Fou
 /// One layout for all calls on all devices, wherever every call can have it.
 fn symmetric(prices: &Prices) -> Vec<(Layout, Vec<Mesh>)> {
     let ranks = prices.calls.costs.cluster.ranks();
-    let cut = |mesh: &Mesh| {
+    let sharding = |mesh: &Mesh| {
         let Layout { dp, tp, pp, .. } = mesh.layout;
         (dp, tp, pp)
     };
@@ -100,7 +104,7 @@ fn symmetric(prices: &Prices) -> Vec<(Layout, Vec<Mesh>)> {
         let own = |options: &Vec<Mesh>| {
             let mut alike = options.iter();
             alike
-                .find(|m| m.first == 0 && cut(m) == cut(wanted))
+                .find(|m| m.first == 0 && sharding(m) == sharding(wanted))
                 .copied()
         };
         let all = prices.options.iter().zip(prices.calls.all());
@@ -168,11 +172,11 @@ fn runners_up(
         .iter()
         .map(|(layout, meshes)| {
             let price = prices.of(meshes);
-            let cut = meshes.iter().map(|mesh| Mesh {
+            let sharding = meshes.iter().map(|mesh| Mesh {
                 layout: *layout,
                 ..*mesh
             });
-            let more = added(&cut.collect::<Vec<_>>(), &price.meshes);
+            let more = added(&sharding.collect::<Vec<_>>(), &price.meshes);
             (format!("{layout} for every call{more}"), price)
         })
         .collect();

@@ -186,12 +186,12 @@ impl Times for Prices<'_> {
         seconds
     }
 
-    fn moving(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
+    fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
         let key = (model, *from, *to);
         if let Some(known) = self.moving.borrow().get(&key) {
             return *known;
         }
-        let seconds = self.calls.moving(model, from, to);
+        let seconds = self.calls.reshard(model, from, to);
         self.moving.borrow_mut().insert(key, seconds);
         seconds
     }

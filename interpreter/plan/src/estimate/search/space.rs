@@ -54,7 +54,7 @@ pub fn options(calls: &Calls, call: &Call) -> Vec<Mesh> {
                 let first = devices.start;
                 let mesh = Mesh { first, layout };
                 let seconds = |mesh: &Mesh| calls.costs.seconds(call.work, model, mesh);
-                let whole = at_once(call, mesh).filter(|whole| seconds(whole) < seconds(&mesh));
+                let whole = unsplit(call, mesh).filter(|whole| seconds(whole) < seconds(&mesh));
                 found.push(whole.unwrap_or(mesh));
             }
         }
@@ -63,7 +63,7 @@ pub fn options(calls: &Calls, call: &Call) -> Vec<Mesh> {
 }
 
 /// A mesh on which training computes its minibatch in one piece: one that has several is looked at first.
-fn at_once(call: &Call, mesh: Mesh) -> Option<Mesh> {
+fn unsplit(call: &Call, mesh: Mesh) -> Option<Mesh> {
     let Work::Train(batch, ..) = call.work else {
         return None;
     };
@@ -107,7 +107,7 @@ fn divisors(n: usize) -> impl Iterator<Item = usize> {
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Savings {
     /// Training that would compute its minibatches in one piece cuts them.
-    cut: bool,
+    split: bool,
     /// Activations are computed again.
     recompute: bool,
     /// What replicas of trained models share beside the optimizer: gradients with 2, also weights with 3.
@@ -121,7 +121,7 @@ pub struct Savings {
 impl Savings {
     /// Everything at once.
     pub const MOST: Savings = Savings {
-        cut: true,
+        split: true,
         recompute: true,
         zero: 3,
         frozen: true,
@@ -132,7 +132,7 @@ impl Savings {
     pub fn all() -> impl Iterator<Item = Savings> {
         [1, 2, 3].into_iter().flat_map(|zero| {
             (0..16).map(move |flags| Savings {
-                cut: flags & 1 > 0,
+                split: flags & 1 > 0,
                 recompute: flags & 2 > 0,
                 zero,
                 frozen: flags & 4 > 0,
@@ -143,7 +143,7 @@ impl Savings {
 
     /// A call's mesh with these savings; `frozen` says that nothing trains its model.
     pub fn of(self, call: &Call, frozen: bool, mut mesh: Mesh) -> Mesh {
-        if self.cut && at_once(call, mesh) == Some(mesh) {
+        if self.split && unsplit(call, mesh) == Some(mesh) {
             mesh.layout.micro = None;
         }
         let layout = &mut mesh.layout;

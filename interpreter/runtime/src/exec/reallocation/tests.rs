@@ -45,7 +45,7 @@ fn layouts() -> Vec<Mesh> {
 
 /// This rank's part of the model without a connection to the others, its weights read from the checkpoint.
 fn held(mesh: &Mesh, rank: usize) -> Option<Tensor> {
-    let seat = mesh.seat(rank)?;
+    let seat = mesh.coordinates(rank)?;
     let part = ModelPart {
         shard: ModelShard::at(mesh, seat),
         ..ModelPart::whole()

@@ -22,7 +22,7 @@ impl Network<'_> {
         let (model, mut last) = (self.model, vec![]);
         let rows =
             TokenBatch::unanswered(prompts.iter().map(|(_, tokens)| tokens.clone()).collect());
-        for range in micro_batch::cut(&rows, Budget::tokens(SIZES.gpu_prefill_tokens), 1) {
+        for range in micro_batch::split(&rows, Budget::tokens(SIZES.gpu_prefill_tokens), 1) {
             let part = rows.select_prompts(range.clone());
             let packed = Packed::whole(&part, PrefixSharing::Prompts).on(model.device());
             let places = self.places(&prompts[range.clone()]);

@@ -53,12 +53,12 @@ impl ProcessGroups {
         let mut found: [Option<Arc<dyn Group>>; 4] = [None, None, None, None];
         for rank in mesh.ranks() {
             // Ranks of a mesh have seats.
-            let Some(seat) = mesh.seat(rank) else {
+            let Some(seat) = mesh.coordinates(rank) else {
                 continue;
             };
             let rows = mesh
                 .ranks()
-                .filter(|r| mesh.seat(*r).map(|s| s.tp) == Some(seat.tp));
+                .filter(|r| mesh.coordinates(*r).map(|s| s.tp) == Some(seat.tp));
             let groups = [
                 mesh.tensor_group(seat),
                 mesh.data_group(seat),

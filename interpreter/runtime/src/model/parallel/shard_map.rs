@@ -118,7 +118,7 @@ impl ShardMap {
 
     fn held_by(&self, mesh: &Mesh, rank: usize, buffer: Buffer) -> Holding {
         let mut tiles = vec![];
-        if let Some(seat) = mesh.seat(rank) {
+        if let Some(seat) = mesh.coordinates(rank) {
             let layout = ParameterMap::new(&self.whole, &ModelShard::at(mesh, seat));
             let shares = ZeroShards::new(&layout, seat.dp, mesh.layout.dp, mesh.layout.zero);
             let spans = match buffer {

@@ -24,7 +24,7 @@ const HOST_SHARE: f64 = 0.5;
 #[derive(Clone, Debug)]
 pub struct Occupancy {
     /// The peak of each device.
-    pub shares: Vec<Share>,
+    pub shares: Vec<RangeMemory>,
     /// Capacity of the KV cache of each `generate` call, by node.
     pub caches: BTreeMap<u32, CacheBudget>,
     /// The meshes of the step's calls, with `decode` lowered to as many responses as the cache holds on average.
@@ -33,7 +33,7 @@ pub struct Occupancy {
 
 /// What neighbouring devices hold.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Share {
+pub struct RangeMemory {
     /// The devices.
     pub devices: Range<usize>,
     /// Of all copies, and of the call that needs most.
@@ -43,17 +43,17 @@ pub struct Share {
 }
 
 /// One set of weights on a mesh.
-struct Held {
+struct PlacedCopy {
     model: ModelId,
     mesh: Mesh,
     role: Role,
     late: bool,
 }
 
-impl Held {
+impl PlacedCopy {
     /// Whether a call on a mesh reads or changes it.
     fn serves(&self, call: &Call, mesh: &Mesh) -> bool {
-        Some(self.model) == call.model && self.late == call.late && self.mesh.lies_like(mesh)
+        Some(self.model) == call.model && self.late == call.late && self.mesh.shards_like(mesh)
     }
 }
 
@@ -120,14 +120,14 @@ impl Calls<'_> {
             }
             None => eval.alone,
         });
-        self.held_by(meshes, &evals.collect::<Vec<_>>())
+        self.occupancy(meshes, &evals.collect::<Vec<_>>())
     }
 
     /// What every device holds at most under a placement.
     pub fn memory_of(&self, placement: &Placement) -> Occupancy {
         let mesh = |eval: &Eval| placement.mesh(eval.call.node).copied();
         let evals = self.evals.iter().map(|e| mesh(e).unwrap_or(e.alone));
-        self.held_by(&self.meshes(placement), &evals.collect::<Vec<_>>())
+        self.occupancy(&self.meshes(placement), &evals.collect::<Vec<_>>())
     }
 
     /// The calls of evaluations that run like none of the step, and where a search has them run.
@@ -136,20 +136,20 @@ impl Calls<'_> {
         alone.map(|eval| (eval.call.node, eval.alone))
     }
 
-    fn held_by(&self, meshes: &[Mesh], evals: &[Mesh]) -> Occupancy {
+    fn occupancy(&self, meshes: &[Mesh], evals: &[Mesh]) -> Occupancy {
         let evals = self.evals.iter().map(|eval| &eval.call).zip(evals);
         let calls: Vec<(&Call, &Mesh)> = self.all.iter().zip(meshes).chain(evals).collect();
         let copies = self.copies(&calls);
-        let weights: Vec<Weights> = copies.iter().map(|copy| self.weights(copy)).collect();
-        let mut cuts: Vec<usize> = calls
+        let weights: Vec<CopyMemory> = copies.iter().map(|copy| self.weights(copy)).collect();
+        let mut bounds: Vec<usize> = calls
             .iter()
             .flat_map(|(_, mesh)| [mesh.ranks().start, mesh.ranks().end])
             .chain([0, self.costs.cluster.ranks()])
             .collect();
-        cuts.sort_unstable();
-        cuts.dedup();
+        bounds.sort_unstable();
+        bounds.dedup();
         let resident = |pair: &[usize]| resident(pair[0]..pair[1], &weights);
-        let mut shares: Vec<Share> = cuts.windows(2).map(resident).collect();
+        let mut shares: Vec<RangeMemory> = bounds.windows(2).map(resident).collect();
 
         let (workload, device) = (&self.costs.workload, &self.costs.cluster.device);
         let (mut needs, mut caches, mut effective) = (vec![], BTreeMap::new(), meshes.to_vec());
@@ -158,29 +158,29 @@ impl Calls<'_> {
                 continue;
             };
             let copy = copies.iter().position(|c| c.serves(call, mesh));
-            let mut need = Need {
+            let mut need = CallMemory {
                 call: call.node,
                 devices: mesh.ranks(),
-                own: memory::needed(
+                own: memory::activation_bytes(
                     workload,
                     model,
                     call.longest,
                     &mesh.layout,
                     self.width(call),
                 ),
-                back: copy.map_or(Memory::default(), |c| weights[c].back_for(call)),
+                reloaded: copy.map_or(Memory::default(), |c| weights[c].reloaded_for(call)),
                 frees_gradients: false,
             };
             if let (Work::Generate(usual), Some(decoding)) =
                 (call.work, Decoding::of(self, call, &mesh.layout))
             {
                 need.frees_gradients = !device.is_host();
-                let capacity = decoding.capacity(self.cache_room(&shares, &need, &decoding));
+                let capacity = decoding.capacity(self.cache_bytes(&shares, &need, &decoding));
                 need.own = decoding.peak(capacity);
                 caches.insert(call.node.0, decoding.budget(capacity));
                 let cap = usual
                     .own(mesh.layout.dp)
-                    .together(&mesh.layout, &workload.cuts)
+                    .together(&mesh.layout, &workload.limits)
                     .responses();
                 let running = decoding
                     .concurrency(capacity, &usual)
@@ -207,11 +207,15 @@ impl Calls<'_> {
     }
 
     /// Bytes that a KV cache may take on each device of a call, given what is resident on all devices.
-    fn cache_room(&self, shares: &[Share], need: &Need, decoding: &Decoding) -> u64 {
+    fn cache_bytes(&self, shares: &[RangeMemory], need: &CallMemory, decoding: &Decoding) -> u64 {
         let cluster = self.costs.cluster;
-        let beside = [need.back.total(), decoding.buffers, cluster.device.process];
+        let beside = [
+            need.reloaded.total(),
+            decoding.buffers,
+            cluster.device.process,
+        ];
         let memory = cluster.device.memory as f64;
-        let free = |share: &Share| {
+        let free = |share: &RangeMemory| {
             let resident = share.memory.total() - need.freed(&share.memory);
             memory - resident as f64 - beside.iter().map(|bytes| *bytes as f64).sum::<f64>()
         };
@@ -246,23 +250,23 @@ impl Calls<'_> {
     }
 
     /// What a device holds of a set of weights all the time, and what it puts away between calls.
-    fn weights(&self, copy: &Held) -> Weights {
+    fn weights(&self, copy: &PlacedCopy) -> CopyMemory {
         let mut memory = self.held(copy.model, &copy.mesh, copy.role);
         let is_host = self.costs.cluster.device.is_host();
-        let mut away = Memory::default();
+        let mut offloaded = Memory::default();
         let offload = copy.mesh.layout.offload.filter(|_| !is_host);
         if offload.is_some() {
-            away.optimizer = std::mem::take(&mut memory.optimizer);
+            offloaded.optimizer = std::mem::take(&mut memory.optimizer);
         }
         if offload == Some(Offload::Host)
             && !memory::has_frozen_base(&self.costs.workload, copy.model)
         {
-            away.weights = std::mem::take(&mut memory.weights);
+            offloaded.weights = std::mem::take(&mut memory.weights);
         }
-        Weights {
+        CopyMemory {
             devices: copy.mesh.ranks(),
             memory,
-            away,
+            offloaded,
         }
     }
 
@@ -286,8 +290,8 @@ impl Calls<'_> {
     }
 
     /// All sets of weights; calls whose weights lie alike share one.
-    fn copies(&self, calls: &[(&Call, &Mesh)]) -> Vec<Held> {
-        let mut copies: Vec<Held> = vec![];
+    fn copies(&self, calls: &[(&Call, &Mesh)]) -> Vec<PlacedCopy> {
+        let mut copies: Vec<PlacedCopy> = vec![];
         for (call, mesh) in calls {
             let Some(model) = call.model else {
                 continue;
@@ -301,7 +305,7 @@ impl Calls<'_> {
                     let offload = known.mesh.layout.offload.or(mesh.layout.offload);
                     known.mesh.layout.offload = offload;
                 }
-                None => copies.push(Held {
+                None => copies.push(PlacedCopy {
                     model,
                     mesh: **mesh,
                     role,
@@ -309,15 +313,16 @@ impl Calls<'_> {
                 }),
             }
         }
-        for (model, _) in &self.followers {
+        for (model, _) in &self.emas {
             if let Some(first) = copies.iter_mut().find(|c| c.model == *model && !c.late) {
-                first.role = Role::Follows;
+                first.role = Role::Ema;
             }
         }
         let workload = &self.costs.workload;
         // Copies that lie alike have one frozen base, which is counted with the trained one, or else with the first.
-        let base = |copy: &Held| {
-            let layout = crate::copies::held(workload.graph, copy.model, copy.mesh.layout);
+        let base = |copy: &PlacedCopy| {
+            let layout =
+                crate::copies::storage_layout(workload.graph, copy.model, copy.mesh.layout);
             let origin = workload.graph.head(copy.model);
             memory::has_frozen_base(workload, copy.model).then_some((
                 origin,
@@ -336,7 +341,7 @@ impl Calls<'_> {
             };
             if bases
                 .iter()
-                .any(|(known, lies)| std::ptr::eq(*known, origin) && lies.lies_like(&mesh))
+                .any(|(known, other)| std::ptr::eq(*known, origin) && other.shards_like(&mesh))
             {
                 copies[i].role = Role::Borrows;
             }
@@ -347,17 +352,17 @@ impl Calls<'_> {
 }
 
 /// A set of weights on its devices.
-struct Weights {
+struct CopyMemory {
     devices: Range<usize>,
     memory: Memory,
-    away: Memory,
+    offloaded: Memory,
 }
 
-impl Weights {
+impl CopyMemory {
     /// The offloaded memory that a call brings back. An optimizer that is offloaded alone returns for training only.
-    fn back_for(&self, call: &Call) -> Memory {
-        if call.trains() || self.away.weights > 0 {
-            self.away
+    fn reloaded_for(&self, call: &Call) -> Memory {
+        if call.trains() || self.offloaded.weights > 0 {
+            self.offloaded
         } else {
             Memory::default()
         }
@@ -365,18 +370,18 @@ impl Weights {
 }
 
 /// What a call needs beside weights.
-struct Need {
+struct CallMemory {
     call: NodeId,
     devices: Range<usize>,
     /// Activations, caches and logits.
     own: u64,
     /// What had left the device.
-    back: Memory,
+    reloaded: Memory,
     /// Whether gradients give up their memory for it. They are zeros between updates.
     frees_gradients: bool,
 }
 
-impl Need {
+impl CallMemory {
     /// Bytes of the `resident` memory that are free during the call.
     fn freed(&self, resident: &Memory) -> u64 {
         if self.frees_gradients {
@@ -388,7 +393,7 @@ impl Need {
 }
 
 /// The memory that devices in the same meshes hold between calls.
-fn resident(devices: Range<usize>, weights: &[Weights]) -> Share {
+fn resident(devices: Range<usize>, weights: &[CopyMemory]) -> RangeMemory {
     let mut memory = Memory::default();
     for own in weights
         .iter()
@@ -398,25 +403,25 @@ fn resident(devices: Range<usize>, weights: &[Weights]) -> Share {
         memory.gradients += own.memory.gradients;
         memory.optimizer += own.memory.optimizer;
     }
-    Share {
+    RangeMemory {
         devices,
         memory,
         largest: None,
     }
 }
 
-impl Share {
+impl RangeMemory {
     /// Adds the call on these devices that needs most beyond the resident memory.
-    fn add_largest(&mut self, needs: &[Need]) {
+    fn add_largest(&mut self, needs: &[CallMemory]) {
         let here = needs
             .iter()
             .filter(|need| need.devices.contains(&self.devices.start));
         let beyond = here.map(|need| (need, need.own.saturating_sub(need.freed(&self.memory))));
         if let Some((need, own)) =
-            beyond.max_by_key(|(need, own)| own.saturating_add(need.back.total()))
+            beyond.max_by_key(|(need, own)| own.saturating_add(need.reloaded.total()))
         {
-            self.memory.weights += need.back.weights;
-            self.memory.optimizer += need.back.optimizer;
+            self.memory.weights += need.reloaded.weights;
+            self.memory.optimizer += need.reloaded.optimizer;
             self.memory.activations = own;
             self.largest = Some(need.call);
         }
