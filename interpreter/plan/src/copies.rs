@@ -1,4 +1,4 @@
-//! The copies of every model's weights that a placement asks for, and which of them changes.
+//! The weight copies that a placement needs, and the source copy of each model, which is the one that is updated.
 
 use std::collections::BTreeMap;
 
@@ -13,23 +13,21 @@ use crate::placement::Placement;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CopyId(pub u32);
 
-/// One set of a model's weights, laid out in one way. Calls whose weights lie alike share a copy, if they want them of
-/// the same age.
+/// A model's weights in one sharding. Calls share a copy if they need the same sharding and the same staleness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WeightCopy {
-    /// Whose weights.
+    /// The model.
     pub model: ModelId,
-    /// Where and how they lie; the other settings are those of the model's training where that shares the
-    /// copy, else of the first call that reads it.
+    /// Ranks and sharding. Other settings come from the model's `train` call if it shares the copy, else from its first reader.
     pub mesh: Mesh,
-    /// Held in f32 whatever the model's type is: the exact weights that an average moves towards.
+    /// Stored in f32 whatever the model's dtype: the master weights that an EMA moves towards.
     pub exact: bool,
-    /// Follows the copy that changes one iteration late: what a `generate` with `stale` samples with.
+    /// Stale: lags the source copy by one iteration, for a `generate` with `stale`.
     pub late: bool,
 }
 
 impl WeightCopy {
-    /// A model's weights as they are.
+    /// A copy that is neither stale nor forced to f32.
     fn of(model: ModelId, mesh: Mesh) -> WeightCopy {
         WeightCopy {
             model,
@@ -44,11 +42,11 @@ impl WeightCopy {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Copies {
     pub all: Vec<WeightCopy>,
-    /// The copy that a call reads or changes, by node.
+    /// The copy that a call reads or updates, by node.
     pub of: BTreeMap<u32, CopyId>,
-    /// The copy that a blend moves towards, by node.
+    /// The target of an EMA update, by node.
     pub toward: BTreeMap<u32, CopyId>,
-    /// The copy that changes, by model: the others follow it.
+    /// The copy that is updated, by model; the others are resharded from it.
     pub source: BTreeMap<ModelId, CopyId>,
 }
 
@@ -84,7 +82,7 @@ impl Copies {
                 target.layout = mesh.layout;
                 copies.source.insert(model, copy);
             }
-            // One call that wants the weights out of the way is enough.
+            // One call that asks for offloading is enough.
             target.layout.offload = target.layout.offload.or(offload).or(mesh.layout.offload);
         }
         for id in &nodes {
@@ -99,7 +97,7 @@ impl Copies {
         &self.all[id.0 as usize]
     }
 
-    /// The copy that is like this one and lies like it, made if there is none.
+    /// Finds or adds the copy with these settings and this sharding.
     fn shared(&mut self, wanted: WeightCopy) -> CopyId {
         let alike = |c: &WeightCopy| {
             let mesh = wanted.mesh;
@@ -113,7 +111,7 @@ impl Copies {
         CopyId(index as u32)
     }
 
-    /// An average moves where its model's first copy lies, which the others follow from then on.
+    /// Places an EMA update on its model's first copy, which becomes the source copy.
     fn blend(&mut self, id: NodeId, model: ModelId, toward: ModelId) {
         let first = |of: ModelId| {
             let own = |c: &WeightCopy| c.model == of && !c.exact && !c.late;
@@ -123,7 +121,7 @@ impl Copies {
         let trained = self.source.get(&toward).copied();
         let near = trained.or(first(toward));
         let moved = first(model).unwrap_or_else(|| {
-            // Nothing reads the average yet: it is kept beside what it follows.
+            // No call reads the EMA yet, so it is stored beside its target.
             let mesh = near.map_or(Mesh::default(), |c| self.get(c).mesh);
             self.shared(WeightCopy::of(model, mesh))
         });
@@ -142,7 +140,7 @@ impl Copies {
         self.source.insert(model, moved);
     }
 
-    /// Whether some ranks sample with late weights while others hold those that change.
+    /// Whether a stale copy is on other ranks than its source, so that iterations overlap.
     pub fn overlap(&self) -> bool {
         let source =
             |copy: &WeightCopy| Some(self.get(*self.source.get(&copy.model)?).mesh.ranks());
@@ -150,7 +148,7 @@ impl Copies {
         late.any(|copy| source(copy) != Some(copy.mesh.ranks()))
     }
 
-    /// Whether a call needs what leaves the device between calls.
+    /// Whether a call needs the offloaded part of a copy.
     pub fn needs_reload(&self, id: CopyId, trains: bool) -> bool {
         match self.get(id).mesh.layout.offload {
             None => false,
@@ -160,8 +158,7 @@ impl Copies {
     }
 }
 
-/// Whether a call samples with the weights from before the latest training. An evaluation wants the newest, and what never
-/// changes has no age.
+/// Whether a call samples with stale weights. Evaluations use the newest, and a frozen model is never stale.
 pub(crate) fn samples_late(graph: &Graph, node: &Node) -> bool {
     match node.kind {
         NodeKind::Generate { model, stale, .. } => {
@@ -171,8 +168,8 @@ pub(crate) fn samples_late(graph: &Graph, node: &Node) -> bool {
     }
 }
 
-/// How a model is held for a call. Every rank has all adapters, which are small. So of an adapted model, and of the frozen
-/// copy that its base serves as, replicas can share the base alone, and one in four bits they do not.
+/// The layout of a model's stored weights. LoRA adapters are small and replicated, so of a LoRA model and of its frozen
+/// reference ZeRO shards only the base, and not an NF4 one.
 pub(crate) fn storage_layout(graph: &Graph, model: ModelId, mut layout: Layout) -> Layout {
     if graph
         .lora(model)

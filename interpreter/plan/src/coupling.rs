@@ -1,7 +1,7 @@
-//! Which live numbers the gradient of a loss at one of them depends on.
+//! Coupling of a loss: which live values (outputs of the training forward passes) the gradient at one of them depends on.
 //!
-//! A micro-batch that holds all of those can be differentiated before the others are computed. Sums and means couple nothing:
-//! their denominators follow from lengths.
+//! A micro-batch that holds all of them can run its backward pass before the others are computed. Sums and means couple
+//! nothing: their denominators follow from lengths.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -9,46 +9,46 @@ use rlhf_lang::graph::{
     AxisId, AxisSize, Binary, Expr, ExprRef, Graph, Op, Reduce, RolloutId, Train, Unary,
 };
 
-/// From few to many.
+/// The extent of a coupling, narrowest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Coupling {
-    /// Those of one response in one pass, as in SFT, PPO and GRPO.
+    /// One response in one forward pass, as in SFT, PPO and GRPO.
     Response,
-    /// Those of one row of the data, as in DPO.
+    /// One row of the data, as in DPO.
     Row,
-    /// Any of the minibatch.
+    /// The whole minibatch.
     All,
 }
 
-/// The live numbers that one element of an expression is computed from.
+/// The live values that one element of an expression depends on.
 #[derive(Clone, Copy)]
 struct Dependence {
     over: Coupling,
-    /// One of the passes that they come from, and its rollout.
+    /// One of their forward passes, and its rollout.
     pass: (usize, RolloutId),
 }
 
-/// A loss as a weighted sum of local terms. The weights do not depend on live numbers, so they are computed once per minibatch,
+/// A loss as a weighted sum of local terms. The weights do not depend on live values, so they are computed once per minibatch,
 /// and each micro-batch evaluates the terms on its own rows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Terms {
     /// The largest subexpressions that stay within the loss's coupling, each with a forward pass that it reads.
     pub terms: Vec<(ExprRef, usize)>,
-    /// The operands within the terms that no live number enters. They may read the whole minibatch, as `mean(r)` does.
+    /// The operands within the terms that depend on no live value. They may read the whole minibatch, as `mean(r)` does.
     pub constants: Vec<ExprRef>,
     /// Whether an `if` encloses terms. An element with weight 0 may then be in an untaken branch, and not finite.
     pub has_branches: bool,
 }
 
 impl Coupling {
-    /// The widest reach of any operation in the loss that is not affine in live numbers.
+    /// The widest dependence of any operation in the loss that is not affine in live values.
     pub fn of(graph: &Graph, train: &Train) -> Coupling {
         Analysis::of_loss(graph, train).widest
     }
 }
 
 impl Terms {
-    /// The terms of a training's loss.
+    /// Decomposes the loss of a `train` block.
     pub fn of(graph: &Graph, train: &Train) -> Terms {
         let mut analysis = Analysis::of_loss(graph, train);
         let mut found = Terms::default();
@@ -92,7 +92,7 @@ impl<'g> Analysis<'g> {
         analysis
     }
 
-    /// None of what is known before the passes.
+    /// Memoised dependence of an expression; `None` if it is known before the forward passes.
     fn dependence(&mut self, e: ExprRef) -> Option<Dependence> {
         if !self.known.contains_key(&e) {
             let found = self.of(self.graph.expr(e));
@@ -104,7 +104,7 @@ impl<'g> Analysis<'g> {
     fn of(&mut self, expr: &Expr) -> Option<Dependence> {
         let args: Vec<Option<Dependence>> = match expr.op {
             Op::Len(_) | Op::Index(_) => {
-                // Lengths are constants, unless a selection below depends on live numbers, which widens the coupling.
+                // Lengths are constants, unless a selection below depends on live values, which widens the coupling.
                 expr.args.iter().for_each(|arg| _ = self.dependence(*arg));
                 return None;
             }
@@ -141,7 +141,7 @@ impl<'g> Analysis<'g> {
         Some(dependence)
     }
 
-    /// Whether live numbers choose which responses a selection keeps. Their lengths then enter the denominators of all rows.
+    /// Whether live values choose which responses a selection keeps. Their lengths then enter the denominators of all rows.
     fn has_live_lengths(&self, expr: &Expr, args: &[Option<Dependence>]) -> bool {
         let is_ragged = |axis: &AxisId| matches!(self.graph.axis(*axis).size, AxisSize::Ragged(_));
         match expr.op {
@@ -151,7 +151,7 @@ impl<'g> Analysis<'g> {
         }
     }
 
-    /// How far apart the elements are that an operation brings together.
+    /// The coupling among the elements that an operation combines.
     fn mixed(&self, op: &Op, rollout: RolloutId) -> Coupling {
         let rollout = self.graph.rollout(rollout);
         let along = |axis: &AxisId| match *axis {
@@ -177,7 +177,7 @@ impl<'g> Analysis<'g> {
     }
 }
 
-/// Whether its derivatives are the same whatever the live operands are.
+/// Whether an operation's derivatives are independent of its live operands.
 fn is_affine(op: &Op, args: &[Option<Dependence>]) -> bool {
     match op {
         Op::Unary(Unary::Neg)

@@ -1,13 +1,13 @@
-//! What the command line tells a rank, and what a rank tells back.
+//! The protocol between the command line and its ranks, and the file names of a run directory.
 //!
-//! A rank is started with the path of a [`Job`] as JSON. It writes one [`Event`] a line on standard
-//! output and leaves standard error to libraries. The line `stop` on its standard input, or the end of
-//! that input, ends the run: calls that have changed no model are given up, and the state is saved.
+//! A rank is started with the path of a [`Job`] as JSON. It writes one [`Event`] per line on standard output and leaves
+//! standard error to libraries. The line `stop` on its standard input, or EOF, ends the run: calls that have changed no model
+//! are cancelled, and the state is saved.
 //!
-//! Of several ranks every one is told the same job and its [`Party`], and `stop` reaches them one after
-//! another. Rank 0 speaks for all: what it says of iterations is shown, and when it says [`Event::Done`] the
-//! others have a few seconds to end. Of the others only errors count, and [`Event::Progress`], which tells
-//! where they were. When the input of a rank of several ends, its starter is gone: it ends within seconds.
+//! With several ranks each gets the same job and its own [`Party`], and `stop` reaches them one after another. Only rank 0's
+//! iterations are shown, and after its [`Event::Done`] the others have a few seconds to exit. Of the others only errors count,
+//! and [`Event::Progress`], which locates a failure. EOF on the input of one of several ranks means that its launcher is gone:
+//! it exits within seconds.
 
 use std::collections::BTreeMap;
 
@@ -20,11 +20,11 @@ use crate::estimate::machine::Measurement;
 use crate::kv_cache::CacheBudget;
 use crate::placement::Placement;
 
-/// What ranks compute on.
+/// The kind of device that ranks compute on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeviceType {
-    /// The processor.
+    /// The CPU.
     #[default]
     Cpu,
     /// NVIDIA GPUs, one per rank.
@@ -36,7 +36,7 @@ pub enum DeviceType {
 pub struct Job {
     /// The checked program.
     pub graph: Graph,
-    /// Where every call runs. Each rank derives its own instructions from it.
+    /// The mesh of every call. Each rank derives its own instructions from it.
     pub placement: Placement,
     /// The directory of each model's checkpoint, by model; a frozen model has its origin's.
     pub checkpoints: Vec<String>,
@@ -50,39 +50,37 @@ pub struct Job {
     pub out: String,
     /// Seeds sampling and shuffling.
     pub seed: u64,
-    /// Where a run that resumes finds what it needs; none for a new one.
+    /// The directory of the resume state; none for a new run.
     #[serde(default)]
     pub resume: Option<String>,
     /// Stops after so many iterations, whatever the program says. The schedules do not change.
     pub iterations: Option<usize>,
-    /// What models are on.
+    /// The device of all models.
     #[serde(default)]
     pub device: DeviceType,
-    /// Bytes that the plan counts on, by rank: what a rank says that runs out of memory.
+    /// Bytes that the plan expects, by rank, for out-of-memory messages.
     #[serde(default)]
     pub counted: Vec<u64>,
-    /// Tokens of a micro-batch in training. Ranks take the least that any was told.
+    /// Tokens of a training micro-batch. Ranks use the minimum over all jobs.
     #[serde(default = "pass_tokens")]
     pub pass_tokens: usize,
-    /// Tokens above which a training pass recomputes its activations, whatever its layout says, since they would not fit. Ranks
-    /// take the least that any was told.
+    /// Tokens above which a training pass recomputes its activations whatever its layout says, since they would not fit. Ranks
+    /// use the minimum over all jobs.
     #[serde(default)]
     pub recompute_above: Option<usize>,
-    /// Capacity of the KV cache of each `generate` call, by node; unlimited where none is given. Ranks take the least that any
-    /// was told.
+    /// Capacity of the KV cache of each `generate` call, by node; unlimited if absent. Ranks use the minimum over all jobs.
     #[serde(default)]
     pub kv_caches: BTreeMap<u32, CacheBudget>,
     /// Threads of libtorch and of the kernels.
     pub threads: usize,
-    /// Parameter type of models that do not say.
+    /// Parameter dtype of models that declare none.
     pub dtype: Dtype,
     /// The Python that runs rewards.
     pub python: String,
     /// Seconds without progress on any rank after which the run ends.
     #[serde(default = "patience")]
     pub patience: f64,
-    /// Computes in f64, whatever the program says: for tests that compare plans, of which nothing but the order
-    /// of sums differs.
+    /// Computes in f64, whatever the program says: for tests that compare plans, which differ only in the order of sums.
     #[serde(default)]
     pub exact: bool,
     /// Whether the run writes neither models nor a resume state.
@@ -97,57 +95,57 @@ pub struct Job {
     /// Whether the run resumes although a checkpoint that it reads has other weights than before.
     #[serde(default)]
     pub allows_other_weights: bool,
-    /// Which checkpoints stay beside the newest.
+    /// Checkpoint retention.
     #[serde(default)]
     pub keep: Keep,
-    /// The trackers that the command line feeds, by name. Ranks keep them for a run that resumes.
+    /// The experiment trackers that the command line feeds, by name. Ranks store them in the resume state.
     #[serde(default)]
     pub trackers: Vec<String>,
 }
 
-/// Which checkpoints of a run stay when newer ones are saved.
+/// Checkpoint retention: the checkpoints that stay when newer ones are saved.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keep {
-    /// So many of the latest, as `checkpoint-<iteration>`.
+    /// Number of latest checkpoints, kept as `checkpoint-<iteration>`.
     pub last: usize,
     /// The best by an evaluation, as [`BEST`].
     pub best: Option<Criterion>,
 }
 
-/// What makes one checkpoint better than another.
+/// The criterion for the best checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Criterion {
     /// A higher value of this metric of an evaluation.
     Max(String),
-    /// A lower one.
+    /// A lower value of this metric of an evaluation.
     Min(String),
 }
 
 /// The folder in a run directory with the models that were evaluated best.
 pub const BEST: &str = "checkpoint-best";
-/// In [`BEST`]: its value and its iteration.
+/// The file in [`BEST`] with its metric value and iteration.
 pub const SCORE: &str = "score.json";
-/// What the names of kept checkpoints begin with. No model's name has a hyphen.
+/// Name prefix of kept checkpoints. No model's name has a hyphen.
 pub const KEPT: &str = "checkpoint-";
 
-/// The folder in a run directory with all that the run needs to go on; a run that has done all iterations has none. No
-/// model can have this name.
+/// The folder in a run directory with the resume state; a run that has done all iterations has none. No model can have this
+/// name.
 pub const RESUME: &str = "resume-state";
 
-/// In [`RESUME`]: everything but tensors.
+/// The file in [`RESUME`] with everything but tensors.
 pub const STATE: &str = "state.json";
 
-/// The beginning of the names of directories in a run directory that are being written or removed.
+/// Name prefix of directories in a run directory that are being written or removed.
 pub const STAGING: &str = ".saving-";
 
 /// The extension that a directory has while another one takes its place, on a file system that cannot exchange two names.
 pub const REPLACED: &str = "old";
 
-/// The file with what the ranks of a run are told: in the run directory, and in [`RESUME`] as it was when that was kept.
+/// The file with the [`Job`]: in the run directory, and in [`RESUME`] as of that save.
 pub const JOB: &str = "job.json";
 
-/// What runs had that do not say.
+/// The default of [`Job::pass_tokens`], for jobs stored without it.
 pub fn pass_tokens() -> usize {
     crate::estimate::memory::MICRO_TOKENS
 }
@@ -165,20 +163,20 @@ pub fn stall_warning(patience: f64) -> f64 {
 /// The pause between two [`Event::Alive`], in milliseconds.
 pub const HEARTBEAT_MILLIS: u64 = 500;
 
-/// A rank's part in a run of several, as it is told on its command line:
-/// `rlhf-rank run JOB.json --rank 1 --ranks 4 --meet 127.0.0.1:29500`. Without these it is alone.
+/// Rank, world size and rendezvous address, from a rank's command line: `rlhf-rank run JOB.json --rank 1 --ranks 4 --meet
+/// 127.0.0.1:29500`. Without them the rank runs alone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Party {
     /// This rank.
     pub rank: usize,
-    /// How many there are.
+    /// World size.
     pub ranks: usize,
-    /// Where they meet, `host:port`: rank 0 listens there.
+    /// Rendezvous address, `host:port`: rank 0 listens there.
     pub meet: String,
 }
 
 impl Party {
-    /// The words of the command line that say it.
+    /// The command-line arguments that encode it.
     pub fn words(&self) -> [String; 6] {
         let Party { rank, ranks, meet } = self;
         [
@@ -192,7 +190,7 @@ impl Party {
         .map(str::to_string)
     }
 
-    /// Reads what [`Party::words`] gives; none where there is nothing. The error says what is wrong.
+    /// Parses [`Party::words`]; `None` for no arguments.
     pub fn read(words: &[String]) -> Result<Option<Party>, String> {
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         let number = |text: &str| {
@@ -221,7 +219,7 @@ pub struct EvalJob {
     pub graph: Graph,
     /// The expression.
     pub root: rlhf_lang::graph::ExprRef,
-    /// Nested lists, one an input.
+    /// Nested lists, one per input.
     pub inputs: Vec<serde_json::Value>,
     /// The inputs with respect to which gradients are wanted.
     pub grad: Vec<rlhf_lang::graph::ValueId>,
@@ -235,33 +233,33 @@ pub struct ChatJob {
     pub checkpoint: String,
     /// The directory of a PEFT adapter on it.
     pub adapter: Option<String>,
-    /// What the model is on.
+    /// The model's device.
     pub device: DeviceType,
-    /// The type of its weights.
+    /// The dtype of the weights.
     pub dtype: Dtype,
     /// Threads of libtorch and of the kernels.
     pub threads: usize,
     /// Divides the logits; 0 takes the likeliest token.
     pub temperature: f64,
-    /// The most tokens of an answer.
+    /// Maximum tokens per answer.
     pub max_tokens: usize,
     /// Seeds sampling.
     pub seed: u64,
 }
 
-/// A request to measure how long models take on this machine. Several ranks are told the same and a [`Party`].
+/// A request to profile models on this machine. Several ranks get the same one and a [`Party`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ProfileJob {
-    /// Directories with a `config.json`, and the type of weights of its shape. No weights are read.
+    /// Directories with a `config.json`, each with the dtype to measure in. No weights are read.
     pub models: Vec<(String, Dtype)>,
-    /// What is measured.
+    /// The device to profile.
     #[serde(default)]
     pub device: DeviceType,
     /// Threads of libtorch and of the kernels.
     pub threads: usize,
 }
 
-/// What a rank reports, one JSON object per line.
+/// An event of a rank, one JSON object per line.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
 pub enum Event {
@@ -270,7 +268,7 @@ pub enum Event {
         /// One line.
         text: String,
     },
-    /// The rank's process is not frozen.
+    /// A heartbeat: the rank's process is not frozen.
     Alive,
     /// Loading is over.
     Ready {
@@ -298,15 +296,15 @@ pub enum Event {
     Saved {
         /// The iteration it holds.
         iteration: usize,
-        /// Its directory.
+        /// The checkpoint's directory.
         path: String,
     },
-    /// Something the user should see: a warning, or the error that ended the run.
+    /// A warning, or the error that ended the run.
     Diagnostic(Diagnostic),
-    /// Other ranks do not answer: whatever this one says from here on follows from their failure, and is
-    /// shown only when nothing is known of that.
+    /// Other ranks do not answer. Later errors of this rank follow from their failure, and are shown only if its cause is
+    /// unknown.
     Lost {
-        /// What the connection says, in one line.
+        /// The communication error, in one line.
         text: String,
     },
     /// The result of an [`EvalJob`].
@@ -322,12 +320,12 @@ pub enum Event {
         /// Whole characters.
         text: String,
     },
-    /// That answer is over.
+    /// The answer in a [`ChatJob`] is complete.
     Answered {
-        /// The model ended it, not a limit.
+        /// Ended by the model rather than truncated.
         finished: bool,
     },
-    /// The result of a [`ProfileJob`]: all that the ranks have measured together.
+    /// The result of a [`ProfileJob`], over all ranks.
     Measured(Measurement),
     /// The run is over, in good order.
     Done {
@@ -338,22 +336,22 @@ pub enum Event {
         /// Nothing of the program is left to do, so the resume state is no longer needed.
         #[serde(default)]
         complete: bool,
-        /// Largest resident memory, in bytes.
+        /// Peak resident memory, in bytes.
         peak_memory: u64,
     },
 }
 
-/// The metric of every external reward and environment, behind its name and a slash: the share of its calls that failed.
+/// The metric `NAME/failed` of every external reward and environment: the fraction of its calls that failed.
 pub const FAILED: &str = "failed";
 
-/// Whether a metric is worth showing: a share of failed calls is not while it is 0 in all `reports`.
+/// Whether a metric is worth showing: a failure rate is not while it is 0 in all `reports`.
 pub fn is_shown<'r>(name: &str, reports: impl IntoIterator<Item = &'r Report>) -> bool {
     let has_failures = |r: &Report| r.metrics.get(name).copied().flatten() > Some(0.0);
     name.rsplit_once('/').is_none_or(|(_, last)| last != FAILED)
         || reports.into_iter().any(has_failures)
 }
 
-/// The numbers of one iteration or evaluation.
+/// The metrics and timings of one iteration or evaluation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Report {
     /// Iteration, from 1; an evaluation before training has 0.
@@ -363,17 +361,17 @@ pub struct Report {
     pub metrics: IndexMap<String, Option<f64>>,
     /// Seconds by call.
     pub seconds: IndexMap<String, f64>,
-    /// Seconds in all.
+    /// Total seconds.
     pub total_seconds: f64,
     /// Tokens that were sampled.
     pub sampled_tokens: usize,
-    /// Bytes of weights that went from rank to rank.
+    /// Bytes of weights resharded between ranks.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub moved_bytes: u64,
-    /// Bytes that are taken on the GPU of rank 0 after the iteration; absent on processors.
+    /// Bytes in use on the GPU of rank 0 after the iteration; absent on CPUs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu_memory: Option<u64>,
-    /// The part of the iteration, 0 to 1, in which that GPU computed; absent too where NVIDIA's management library is.
+    /// Utilisation of rank 0's GPU during the iteration, 0 to 1; absent on CPUs and without NVML.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu_utilisation: Option<f64>,
 }

@@ -54,7 +54,7 @@ pub fn gpu_page(limit: usize) -> usize {
     (limit.min(4 * LARGEST_PAGE).next_power_of_two() / 4).max(SMALLEST_PAGE)
 }
 
-/// How many of `prompts` the cache has room for beside `responses` running ones, in groups of `group`.
+/// The number of `prompts` that stay cached beside `responses` running ones, in groups of `group`.
 pub fn live_prompts(prompts: usize, group: usize, responses: usize) -> usize {
     let groups = responses.div_ceil(group.max(1));
     prompts

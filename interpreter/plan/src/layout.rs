@@ -1,4 +1,4 @@
-//! How the devices of one call share its work, and which rank does what.
+//! Parallel layouts (dp, tp, pp, ep, ZeRO) and the device mesh of a call.
 
 use std::fmt;
 use std::ops::Range;
@@ -9,34 +9,33 @@ use serde::{Deserialize, Serialize};
 /// The most devices that a plan is made for.
 pub(crate) const MAX_DEVICES: usize = 1 << 16;
 
-/// How a call is cut. Nothing here can change a number beyond the order of additions.
+/// The parallelism of a call. No setting changes a result beyond the order of additions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Layout {
     /// Data-parallel replicas: each computes its part of the rows.
     pub dp: usize,
-    /// Tensor-parallel ranks: each holds a part of every layer.
+    /// Tensor-parallel size: each rank holds a shard of every layer.
     pub tp: usize,
     /// Pipeline stages: each holds some of the layers.
     pub pp: usize,
-    /// Parts that the experts of a layer are divided into among the tensor-parallel ranks; divides `tp`.
-    /// With 1 every rank holds a slice of each expert.
+    /// Expert-parallel size: MoE experts are divided among the tensor-parallel ranks, so it divides `tp`. With 1 every rank
+    /// holds a shard of each expert.
     pub ep: usize,
-    /// Whether the tensor-parallel ranks share the tokens, too, where activations would be repeated.
+    /// Sequence parallelism: activations that tensor-parallel ranks would replicate are sharded by token.
     pub sp: bool,
-    /// What the replicas share (Rajbhandari et al., 2020): 0 nothing, 1 the optimizer's state, 2 also
-    /// gradients, 3 also weights.
+    /// ZeRO stage (Rajbhandari et al., 2020): 0 shards nothing, 1 the optimizer state, 2 also gradients, 3 also weights.
     pub zero: u8,
     /// Prompts in a micro-batch; without it a micro-batch has as many as fit a budget of tokens.
     pub micro: Option<usize>,
     /// Responses that are decoded together.
     pub decode: Option<usize>,
-    /// Whether activations are computed again in the backward pass rather than kept.
+    /// Activation checkpointing: activations are recomputed in the backward pass.
     pub recompute: bool,
-    /// What leaves the device between calls.
+    /// State that is offloaded between calls.
     pub offload: Option<Offload>,
 }
 
-/// What is kept in host memory while no call needs it.
+/// State that is kept in host memory while no call needs it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Offload {
@@ -65,13 +64,13 @@ impl Default for Layout {
 }
 
 impl Layout {
-    /// Ranks it takes.
+    /// Number of ranks.
     pub fn ranks(&self) -> usize {
         self.dp * self.tp * self.pp
     }
 }
 
-/// The numbers of a layout's short form, each after its letter, in the order in which they are written.
+/// The numeric settings of a layout's short form, by letter, in written order.
 const NUMBERS: [(char, &str); 7] = [
     ('d', "dp"),
     ('t', "tp"),
@@ -82,7 +81,7 @@ const NUMBERS: [(char, &str); 7] = [
     ('g', "decode"),
 ];
 
-/// What a layout's short form has without a number.
+/// The flags of a layout's short form.
 const WORDS: [(&str, &str); 4] = [
     ("sp", "sp"),
     ("rc", "recompute"),
@@ -90,12 +89,12 @@ const WORDS: [(&str, &str); 4] = [
     ("oo", "offload: optimizer"),
 ];
 
-/// No setting of a layout is larger.
+/// Upper limit of every setting.
 const LARGEST: usize = 1_000_000;
 
-/// `d4t2p1`: dp 4, tp 2, pp 1. Then what else is set: `e2` ep, `z1` zero, `m8` micro, `g16` decode (how
-/// many responses are generated together), `sp`, `rc` recompute, `oh` and `oo` offload to the host the
-/// weights or the optimizer. So `d4t2p1z1m8rc` is `{ dp: 4, tp: 2, zero: 1, micro: 8, recompute: true }`.
+/// `d4t2p1`: dp 4, tp 2, pp 1. Other settings follow: `e2` ep, `z1` zero, `m8` micro, `g16` decode (responses generated
+/// together), `sp`, `rc` recompute, `oh` and `oo` offload of the weights or the optimizer. So `d4t2p1z1m8rc` is `{ dp: 4, tp:
+/// 2, zero: 1, micro: 8, recompute: true }`.
 impl fmt::Display for Layout {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         write!(f, "d{}t{}p{}", self.dp, self.tp, self.pp)?;
@@ -123,8 +122,7 @@ impl fmt::Display for Layout {
     }
 }
 
-/// Reads what [`Layout`] prints, in any order; what is left out is as on one device. The error says what
-/// is wrong and what would do.
+/// Parses the short form, in any order; omitted settings are as on one device. The error names the fault and a valid form.
 impl FromStr for Layout {
     type Err = String;
 
@@ -167,7 +165,7 @@ impl FromStr for Layout {
 
 const EXAMPLE: &str = "`d4t2p1` is dp 4, tp 2, pp 1";
 
-/// A letter with its number, and what follows.
+/// Parses a letter with its number, and returns the rest.
 fn numbered(text: &str) -> Result<(&'static str, usize, &str), String> {
     let letter = text.chars().next().unwrap_or_default();
     let Some((_, name)) = NUMBERS.iter().find(|(known, _)| *known == letter) else {
@@ -180,7 +178,7 @@ fn numbered(text: &str) -> Result<(&'static str, usize, &str), String> {
             words.join(", ")
         ));
     };
-    // The letter is one of ASCII.
+    // The letter is ASCII.
     let digits = &text[1..];
     let end = digits
         .find(|c: char| !c.is_ascii_digit())
@@ -222,29 +220,28 @@ impl Layout {
     }
 }
 
-/// A layout on neighbouring ranks. Tensor-parallel ranks are neighbours, then come replicas, then stages.
+/// A device mesh: a layout on consecutive ranks, ordered tp (innermost), dp, pp.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Mesh {
     /// The first rank.
     pub first: usize,
-    /// How they share the work.
+    /// The parallelism.
     pub layout: Layout,
 }
 
-/// A rank's place in a mesh.
+/// A rank's coordinates in a mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Coordinates {
-    /// Which replica it belongs to.
+    /// Data-parallel rank.
     pub dp: usize,
-    /// Which part of a layer it holds.
+    /// Tensor-parallel rank.
     pub tp: usize,
-    /// Which stage it computes.
+    /// Pipeline stage.
     pub pp: usize,
 }
 
 impl Mesh {
-    /// Whether every rank holds the same part of a model in both, so that one copy of its weights serves
-    /// both.
+    /// Whether both meshes give every rank the same shard of a model, so that one weight copy serves both.
     pub fn shards_like(&self, other: &Mesh) -> bool {
         let sharding = |mesh: &Mesh| {
             let Layout { dp, tp, pp, ep, .. } = mesh.layout;
@@ -253,12 +250,12 @@ impl Mesh {
         sharding(self) == sharding(other)
     }
 
-    /// All of its ranks.
+    /// The global ranks of the mesh.
     pub fn ranks(&self) -> Range<usize> {
         self.first..self.first + self.layout.ranks()
     }
 
-    /// The place of a rank of the run, if it has one.
+    /// The coordinates of a global rank, if it is in the mesh.
     pub fn coordinates(&self, rank: usize) -> Option<Coordinates> {
         let Layout { dp, tp, .. } = self.layout;
         let at = rank
@@ -271,27 +268,27 @@ impl Mesh {
         })
     }
 
-    /// The rank at a place.
+    /// The global rank at these coordinates.
     pub fn rank(&self, coords: Coordinates) -> usize {
         let Layout { dp, tp, .. } = self.layout;
         self.first + (coords.pp * dp + coords.dp) * tp + coords.tp
     }
 
-    /// The ranks that hold the other parts of the same layers for the same rows, this one among them.
+    /// The tensor-parallel group of a rank.
     pub fn tensor_group(&self, coords: Coordinates) -> Vec<usize> {
         let tp = 0..self.layout.tp;
         tp.map(|tp| self.rank(Coordinates { tp, ..coords }))
             .collect()
     }
 
-    /// The ranks that hold the same parameters.
+    /// The data-parallel group of a rank.
     pub fn data_group(&self, coords: Coordinates) -> Vec<usize> {
         let dp = 0..self.layout.dp;
         dp.map(|dp| self.rank(Coordinates { dp, ..coords }))
             .collect()
     }
 
-    /// The ranks of the same rows and the same part of a layer, first stage first.
+    /// The pipeline-parallel group of a rank, first stage first.
     pub fn stage_group(&self, coords: Coordinates) -> Vec<usize> {
         let pp = 0..self.layout.pp;
         pp.map(|pp| self.rank(Coordinates { pp, ..coords }))
@@ -299,7 +296,7 @@ impl Mesh {
     }
 }
 
-/// `count` things in `parts` neighbouring parts whose sizes differ by one at most: the `index`-th.
+/// The `index`-th of `parts` consecutive ranges over `count` items, whose sizes differ by at most one.
 pub fn part(count: usize, parts: usize, index: usize) -> Range<usize> {
     count * index / parts..count * (index + 1) / parts
 }

@@ -1,4 +1,4 @@
-//! Where each call runs, what it needs, and the instruction list that a rank executes.
+//! Placement of calls on ranks, the instruction list of each rank, and the cost model.
 //!
 //! Pure: no files, no clock, no libtorch. The same graph gives the same plan on every rank.
 

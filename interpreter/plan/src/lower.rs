@@ -1,9 +1,8 @@
-//! From a placement to the list of every rank.
+//! Lowering of a placement to the instruction list of every rank.
 //!
-//! All ranks walk the graph's one order of calls, and each writes down its part. A call is preceded by what
-//! it needs and the rank does not have, and followed by the messages to ranks outside its mesh. So a rank
-//! receives as late as it can, meshes that are disjoint overlap, and whatever anyone waits for comes from an
-//! earlier place in the one order: no list can wait for another in a circle.
+//! All ranks walk the calls in one global order, and each records its part. A call is preceded by the inputs that the rank
+//! lacks, and followed by sends to ranks outside its mesh. So a rank receives as late as it can, disjoint meshes overlap, and
+//! every wait is for something earlier in that order: the lists cannot deadlock.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -16,7 +15,7 @@ use crate::needs::{Needs, scopes};
 use crate::placement::Placement;
 use crate::program::{Instruction, RankProgram};
 
-/// What the lists of all ranks share.
+/// The analysis that the lists of all ranks share.
 pub(crate) struct Lowering<'g> {
     graph: &'g Graph,
     placement: &'g Placement,
@@ -24,16 +23,16 @@ pub(crate) struct Lowering<'g> {
     needs: Needs,
     /// The condition by which all ranks decide whether to read another batch.
     refill: Option<NodeId>,
-    /// Neighbouring ranks that take part in the same calls and so need the same; rank 0 alone.
+    /// Ranges of ranks that take part in the same calls and so need the same results; rank 0 is a range of its own.
     sections: Vec<Range<usize>>,
     /// The step, then the evaluations.
     parts: Vec<ScopePlan>,
 }
 
-/// The step or an evaluation.
+/// The lowered step or evaluation.
 struct ScopePlan {
     order: Vec<NodeId>,
-    /// What moves before a node runs, in the order of the nodes.
+    /// Reallocations as (node they precede, source, target), in node order.
     moves: Vec<(NodeId, CopyId, CopyId)>,
     /// Whether a section needs the result of a node, by section and by node.
     needed: Vec<Vec<bool>>,
@@ -58,7 +57,7 @@ impl<'g> Lowering<'g> {
         lowering
     }
 
-    /// The ranks that run a node together; `None` for what every rank computes that needs it.
+    /// The ranks that run a node together; `None` if each rank that needs the result computes it.
     fn mesh(&self, id: NodeId) -> Option<&Mesh> {
         match &self.graph.dag.node(id).kind {
             NodeKind::Blend { .. } => Some(&self.copies.get(*self.copies.of.get(&id.0)?).mesh),
@@ -106,11 +105,11 @@ impl<'g> Lowering<'g> {
                 needed[id.0 as usize] = true;
             }
         }
-        // What a node reads stands before it, so one walk back finds everything.
+        // Inputs precede their readers, so one reverse pass finds everything.
         for id in order.iter().rev() {
             let kind = &self.graph.dag.node(*id).kind;
             let takes_part = self.mesh(*id).is_some() && self.runs(*id, rank);
-            // States are the same everywhere, and so is the place in the data.
+            // States and the data cursor are replicated on all ranks.
             if takes_part || self.refill == Some(*id) || matches!(kind, NodeKind::Next { .. }) {
                 needed[id.0 as usize] = true;
             }
@@ -123,7 +122,7 @@ impl<'g> Lowering<'g> {
                 reads.iter().for_each(|read| needed[read.0 as usize] = true);
             }
         }
-        // The rows that a rank works on are part of everything it does.
+        // A rank with any work needs the loaded rows.
         let any = order.iter().any(|id| needed[id.0 as usize]);
         for id in order {
             if any && matches!(self.graph.dag.node(*id).kind, NodeKind::Load { .. }) {
@@ -137,9 +136,8 @@ impl<'g> Lowering<'g> {
         self.graph.dag.order().count()
     }
 
-    /// Copies that a call reads follow the one that changes just before their first use. Late ones do so just after
-    /// their last: then whoever samples with them waits for the training of the iteration before, and goes on beside
-    /// that of this one.
+    /// Schedules reallocations. A copy is refreshed just before its first use, a stale one just after its last: its ranks then
+    /// wait for the training of the previous iteration, and sample during that of this one.
     fn moves(&self, order: &[NodeId]) -> Vec<(NodeId, CopyId, CopyId)> {
         let of = |id: &NodeId| self.copies.of.get(&id.0).copied();
         let is_late = |copy: &CopyId| self.copies.get(*copy).late;
@@ -201,7 +199,7 @@ impl<'g> Lowering<'g> {
                 continue;
             }
             if self.refill == Some(*id) {
-                // The list is repeated up to here, so all that was sent is taken before.
+                // A refill repeats the list up to here, so all pending messages are received first.
                 let earlier = part.order.iter().take_while(|earlier| *earlier != id);
                 earlier
                     .filter(|earlier| needed[earlier.0 as usize])
@@ -216,11 +214,11 @@ impl<'g> Lowering<'g> {
                 .iter()
                 .all(|input| list.has[input.0 as usize])
             {
-                // It costs next to nothing and waits for nobody.
+                // The node is cheap and its inputs are present, so it runs at once.
                 list.call(*id);
             }
         }
-        // What the next iteration reads, and then what nothing but reports do.
+        // States for the next iteration first, then results that are only logged.
         let next = |id: &&NodeId| matches!(self.graph.dag.node(**id).kind, NodeKind::Next { .. });
         let left = part.order.iter().filter(|id| needed[id.0 as usize]);
         for id in left.clone().filter(next).chain(left) {
@@ -229,7 +227,7 @@ impl<'g> Lowering<'g> {
         self.with_offloads(list.instructions, rank)
     }
 
-    /// The messages with a node's results that this rank of its mesh sends.
+    /// Appends the sends of a node's results that fall to this rank of its mesh.
     fn sends(
         &self,
         part: &ScopePlan,
@@ -248,7 +246,7 @@ impl<'g> Lowering<'g> {
         }
     }
 
-    /// The ranks of a mesh that send results to a rank in turn: those of its machine, where there are any.
+    /// The ranks of a mesh that serve a receiver round-robin: those on its machine, if there are any.
     fn senders(&self, mesh: &Mesh, to: usize) -> Range<usize> {
         let near = intersection(&mesh.ranks(), &self.machine(to));
         if near.is_empty() { mesh.ranks() } else { near }
@@ -266,8 +264,8 @@ impl<'g> Lowering<'g> {
         from.start + to % from.len()
     }
 
-    /// Those of a section to whom this rank of a mesh sends. The turns are counted off rather than tried, so
-    /// that the work of all ranks grows with the messages.
+    /// The ranks of a section that this rank of a mesh sends to. They are computed rather than searched, so that the work of
+    /// all ranks is linear in the messages.
     fn receivers(
         &self,
         mesh: &Mesh,
@@ -288,7 +286,7 @@ impl<'g> Lowering<'g> {
             .filter(move |to| self.sender(mesh, *to) == rank)
     }
 
-    /// Adds what brings copies back before their first use and puts them away after their last.
+    /// Inserts a reload before each copy's first use and an offload after its last.
     fn with_offloads(&self, list: Vec<Instruction>, rank: usize) -> Vec<Instruction> {
         let mut before: Vec<Vec<CopyId>> = vec![vec![]; list.len()];
         let mut after = before.clone();
@@ -301,7 +299,7 @@ impl<'g> Lowering<'g> {
                 (list.iter().position(uses), list.iter().rposition(uses))
             {
                 before[first].push(copy);
-                // Others wait for the messages that follow a call.
+                // Other ranks wait for the sends after a call, so these go first.
                 let sends = list[last + 1..].iter();
                 let sends = sends
                     .take_while(|i| matches!(i, Instruction::Send { .. }))
@@ -318,7 +316,7 @@ impl<'g> Lowering<'g> {
         all
     }
 
-    /// Whether an instruction needs what of a copy leaves the device between calls.
+    /// Whether an instruction needs the offloaded part of a copy.
     fn uses(&self, instruction: &Instruction, copy: CopyId) -> bool {
         match instruction {
             Instruction::Call(id) => {
@@ -334,22 +332,21 @@ impl<'g> Lowering<'g> {
     }
 }
 
-/// What two ranges have in common.
 fn intersection(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
     a.start.max(b.start)..a.end.min(b.end)
 }
 
-/// A list that is being written.
+/// The instruction list of one rank, under construction.
 struct ListBuilder<'l, 'g> {
     lowering: &'l Lowering<'g>,
     rank: usize,
-    /// The results that are there, by node.
+    /// Whether a result is present, by node.
     has: Vec<bool>,
     instructions: Vec<Instruction>,
 }
 
 impl ListBuilder<'_, '_> {
-    /// Runs a node after getting what it needs.
+    /// Emits a call, after its inputs.
     fn call(&mut self, id: NodeId) {
         for input in self.lowering.needs.inputs(id) {
             self.get(*input);
@@ -358,7 +355,7 @@ impl ListBuilder<'_, '_> {
         self.instructions.push(Instruction::Call(id));
     }
 
-    /// Makes sure that a node's results are there.
+    /// Computes or receives a node's results, unless they are present.
     fn get(&mut self, id: NodeId) {
         if self.has[id.0 as usize] {
             return;
@@ -370,7 +367,7 @@ impl ListBuilder<'_, '_> {
             self.get(*read);
         }
         self.has[id.0 as usize] = true;
-        // What this rank does not run has a mesh that it is not in.
+        // A node that this rank does not run always has a mesh.
         if let Some(mesh) = self.lowering.mesh(id) {
             let from = self.lowering.sender(mesh, self.rank);
             let node = id;

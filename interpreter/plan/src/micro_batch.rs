@@ -1,6 +1,6 @@
-//! How rows are divided among data-parallel replicas and cut into micro-batches.
+//! Division of rows among data-parallel replicas and into micro-batches.
 //!
-//! The runtime runs exactly these passes and the planner prices them, so no other code cuts rows. Every replica knows all
+//! The runtime runs exactly these passes and the planner prices them, so no other code splits rows. Every replica knows all
 //! lengths, and derives the same number of passes without communication.
 
 use std::cmp::Reverse;
@@ -66,8 +66,8 @@ impl Budget {
         }
     }
 
-    /// The limit of passes without a gradient, which need little memory per token. Every part of a group computes the prompt
-    /// again, so they leave the responses as much room as the `longest_prompt` takes, up to `tokens`.
+    /// The limit of passes without a gradient, which need little memory per token. Every part of a group recomputes the prompt,
+    /// so the responses get as many tokens as the `longest_prompt` has, up to `tokens`.
     pub fn of_scoring(layout: &Layout, tokens: usize, longest_prompt: usize) -> Budget {
         Budget::of(
             layout,
@@ -192,7 +192,7 @@ impl<L: Lengths> Lengths for Selected<'_, L> {
     }
 }
 
-/// Items of these sizes in `parts` parts: largest first, each to the part that has least. Within a part they keep their order.
+/// Partitions items greedily: largest first, each to the lightest part. Within a part they keep their order.
 fn balanced(sizes: &[usize], parts: usize) -> Vec<Vec<usize>> {
     let mut order: Vec<usize> = (0..sizes.len()).collect();
     order.sort_by_key(|i| (Reverse(sizes[*i]), *i));

@@ -1,7 +1,7 @@
-//! What has to be known before a node runs, and what rank 0 reads to report.
+//! Data dependencies of nodes, and the results that rank 0 logs.
 //!
-//! The graph's edges say which results a node reads. On a rank that did not compute everything the lengths
-//! of axes count, too: per-token numbers mean nothing without the rollout whose tokens they belong to.
+//! The graph's edges say which results a node reads. A rank that did not compute everything also needs the lengths of axes:
+//! per-token values mean nothing without the rollout whose tokens they belong to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,19 +10,19 @@ use rlhf_lang::graph::{
     ValueId,
 };
 
-/// What the nodes of a graph need, by node.
+/// The dependencies of a graph's nodes, by node.
 #[derive(Debug)]
 pub struct Needs {
-    /// What a node reads.
+    /// The nodes whose results a node reads.
     inputs: Vec<Vec<NodeId>>,
-    /// What gives the axes of its results their lengths: whoever gets the results needs these, too.
+    /// The nodes that give a node's results their axis lengths; a receiver needs them too.
     lengths: Vec<Vec<NodeId>>,
-    /// What rank 0 reads of the step and of every evaluation.
+    /// The nodes that rank 0 logs, for the step and for each evaluation.
     reported: Vec<Vec<NodeId>>,
 }
 
 impl Needs {
-    /// Reads a graph.
+    /// Analyses a graph.
     pub fn of(graph: &Graph) -> Needs {
         let producers = Producers::of(graph);
         let nodes: Vec<NodeId> = graph.dag.order().collect();
@@ -72,13 +72,13 @@ impl Needs {
         &self.inputs[id.0 as usize]
     }
 
-    /// The nodes whose results whoever gets a node's results needs beside them.
+    /// The nodes that a receiver of a node's results needs for their axis lengths.
     pub fn lengths(&self, id: NodeId) -> &[NodeId] {
         &self.lengths[id.0 as usize]
     }
 
-    /// The nodes whose results rank 0 reports: what is logged, what training says, and for `samples.jsonl`
-    /// the responses of the step with their prompts and rewards.
+    /// The nodes whose results rank 0 reports: logged metrics, training statistics, and for `samples.jsonl` the responses of
+    /// the step with their prompts and rewards.
     pub fn reported(&self, scope: Scope) -> &[NodeId] {
         match scope {
             Scope::Step => &self.reported[0],
@@ -93,8 +93,8 @@ pub(crate) fn scopes(graph: &Graph) -> impl Iterator<Item = Scope> {
     std::iter::once(Scope::Step).chain(evals)
 }
 
-/// The value that `samples.jsonl` shows as the reward of a rollout's responses: what the metric named
-/// `reward` averages, else the first external reward, else the first number bound to every response.
+/// The value that `samples.jsonl` shows as the reward of a rollout's responses: the one that the metric `reward` averages, else
+/// the first external reward, else the first number bound per response.
 pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
     let declared = graph.rollout(rollout);
     let axes = [Some(declared.rows), declared.over, declared.group];
@@ -131,13 +131,13 @@ pub fn reward(graph: &Graph, rollout: RolloutId) -> Option<ValueId> {
     logged().or_else(external).or_else(bound)
 }
 
-/// Who makes what.
+/// The node that produces each value, rollout and axis.
 struct Producers<'g> {
     graph: &'g Graph,
     values: BTreeMap<ValueId, NodeId>,
     rollouts: BTreeMap<RolloutId, NodeId>,
-    /// Whoever gives an axis its length: the nodes that load its rows or make its tokens, and the values by
-    /// which a part of the rows is chosen.
+    /// Sources of an axis's length: the nodes that load its rows or produce its tokens, and the values that select a subset of
+    /// rows.
     loads: BTreeMap<AxisId, NodeId>,
     tokens: BTreeMap<AxisId, Vec<NodeId>>,
     parts: BTreeMap<AxisId, BTreeSet<ValueId>>,
@@ -188,7 +188,7 @@ impl<'g> Producers<'g> {
         producers
     }
 
-    /// The values and the axes among the parts of an expression.
+    /// The values and the axes that occur in an expression.
     fn parts_of(&self, root: ExprRef) -> (BTreeSet<ValueId>, BTreeSet<AxisId>) {
         let (mut values, mut axes) = (BTreeSet::new(), BTreeSet::new());
         let (mut seen, mut open) = (BTreeSet::from([root]), vec![root]);
@@ -243,7 +243,7 @@ impl<'g> Producers<'g> {
         let order = self.graph.order(scope);
         for id in &order {
             match &self.graph.dag.node(*id).kind {
-                // A reward may have more to tell than its scores.
+                // A reward may report details beside its scores.
                 NodeKind::Train(_) | NodeKind::Load { .. } | NodeKind::Reward { .. } => {
                     nodes.insert(*id);
                 }

@@ -13,25 +13,24 @@ use crate::layout::Mesh;
 use crate::lower::Lowering;
 use crate::placement::Placement;
 
-/// What one rank does: the step in every iteration, an evaluation when it is due.
+/// The instructions of one rank: the step for every iteration, and the evaluations.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RankProgram {
     /// This rank.
     pub rank: usize,
-    /// How many there are.
+    /// World size.
     pub ranks: usize,
-    /// The copies of weights of the whole run; a rank holds its part of those whose mesh it is in.
+    /// All weight copies of the run; a rank holds a shard of those whose mesh it is in.
     pub copies: Vec<WeightCopy>,
-    /// The copy that a call reads or changes, by node: of a blend, the one that moves.
+    /// The copy that a call reads or updates, by node; for an EMA update, the EMA's.
     pub copy_of: BTreeMap<u32, CopyId>,
-    /// The copy that a blend moves towards, by node. It lies as the one that moves.
+    /// The target of an EMA update, by node. It is sharded like the EMA.
     pub toward: BTreeMap<u32, CopyId>,
     /// One iteration.
     pub step: Vec<Instruction>,
-    /// One list an evaluation, in the graph's order.
+    /// One list per evaluation, in the graph's order.
     pub evals: Vec<Vec<Instruction>>,
-    /// Whether ranks begin an iteration while others train in the one before: some sample with late weights and others
-    /// hold those that change.
+    /// Whether iterations overlap: some ranks sample with stale weights while others train on the iteration before.
     pub overlaps: bool,
 }
 
@@ -42,29 +41,29 @@ pub enum Instruction {
     Call(NodeId),
     /// Sends the results of a node to a rank outside its mesh, and does not wait for it.
     Send {
-        /// Whose results.
+        /// The node that produced the results.
         node: NodeId,
-        /// Who gets them.
+        /// The receiving rank.
         to: usize,
     },
     /// Waits for the results of a node that ran elsewhere.
     Receive {
-        /// Whose results.
+        /// The node that produced the results.
         node: NodeId,
-        /// Who sends them.
+        /// The sending rank.
         from: usize,
     },
-    /// Gives a copy the weights that another has now. All ranks of both take part; nothing moves when `to`
-    /// is as new as `from`. A late copy gets them after its last use, for the next iteration.
+    /// Reshards weights from one copy to another, on all ranks of both; a no-op when `to` is as new as `from`. A stale copy is
+    /// refreshed after its last use, for the next iteration.
     Reallocate {
-        /// The copy that changed.
+        /// The source copy.
         from: CopyId,
-        /// The copy that follows it.
+        /// The target copy.
         to: CopyId,
     },
-    /// Moves to host memory what of a copy leaves the device between calls.
+    /// Moves the offloaded part of a copy to host memory.
     Offload(CopyId),
-    /// Brings it back.
+    /// Moves the offloaded part of a copy back to the device.
     Reload(CopyId),
 }
 
@@ -74,7 +73,7 @@ impl RankProgram {
         Lowering::new(graph, placement).program(rank)
     }
 
-    /// The programs of all ranks, in their order; what they share is worked out once.
+    /// The programs of all ranks, in rank order, from one shared lowering.
     pub fn all(graph: &Graph, placement: &Placement) -> Vec<RankProgram> {
         let lowering = Lowering::new(graph, placement);
         (0..placement.ranks)
@@ -87,18 +86,18 @@ impl RankProgram {
         RankProgram::new(graph, &Placement::single(graph), 0)
     }
 
-    /// The ranks that run a node together; `None` for what every rank computes that needs it.
+    /// The ranks that run a node together; `None` if each rank that needs the result computes it.
     pub fn mesh<'a>(&'a self, placement: &'a Placement, node: NodeId) -> Option<&'a Mesh> {
         if self.toward.contains_key(&node.0) {
-            // An average moves where its weights lie.
+            // An EMA update runs on the mesh of its weights.
             Some(&self.copy(*self.copy_of.get(&node.0)?).mesh)
         } else {
             placement.mesh(node)
         }
     }
 
-    /// The place in the step's list from which on it serves reports alone: neither another rank nor the next iteration
-    /// reads what comes there.
+    /// The index in the step's list from which instructions serve only logging: neither another rank nor the next iteration
+    /// reads their results.
     pub fn reports(&self, graph: &Graph, placement: &Placement) -> usize {
         let is_shared = |instruction: &Instruction| match instruction {
             Instruction::Receive { .. } => false,

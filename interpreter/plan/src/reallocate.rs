@@ -1,8 +1,8 @@
-//! Which rectangle of which matrix goes from which rank to which, when a model changes its layout.
+//! Weight resharding: which block of which matrix goes from which rank to which when a model changes its layout.
 //!
-//! A rank takes what it has from itself, then from a rank of its machine. What no rank of a machine has
-//! enters it once, at a rank that needs it, and is passed on from there. So the numbers on the wire are as few as they can
-//! be: every rank gets each number that it lacks once, and every machine each number that it lacks.
+//! A rank copies from itself first, then from a rank of its machine. A block that a machine lacks enters it once, at a rank
+//! that needs it, and is forwarded from there. So traffic is minimal: every rank, and every machine, receives each missing
+//! element once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,85 +11,84 @@ use std::ops::Range;
 /// A rectangle of a matrix in a rank's buffer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tile {
-    /// Which matrix of the model.
+    /// Index of the matrix in the model.
     pub matrix: u32,
-    /// Its rows.
+    /// Row range in the matrix.
     pub rows: Range<u64>,
-    /// Its columns.
+    /// Column range in the matrix.
     pub columns: Range<u64>,
-    /// The element of the buffer that holds its first number.
+    /// Offset of the first element in the buffer.
     pub at: u64,
-    /// Elements from a row to the next one there.
+    /// Row stride in that buffer, in elements.
     pub pitch: u64,
 }
 
-/// What a rank holds of a model, or is to hold.
+/// A rank's shard of a model, before or after resharding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holding {
     /// The rank.
     pub rank: usize,
-    /// Its tiles, none of which overlaps another.
+    /// Disjoint tiles.
     pub tiles: Vec<Tile>,
 }
 
-/// A rectangle that moves.
+/// A rectangle that is transferred.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Piece {
-    /// Which matrix of the model.
+    /// Index of the matrix in the model.
     pub matrix: u32,
-    /// Its rows.
+    /// Row range in the matrix.
     pub rows: Range<u64>,
-    /// Its columns.
+    /// Column range in the matrix.
     pub columns: Range<u64>,
-    /// Its first number in the sender's buffer.
+    /// Offset of the first element in the sender's buffer.
     pub from_at: u64,
-    /// Elements from a row to the next one there.
+    /// Row stride in that buffer, in elements.
     pub from_pitch: u64,
-    /// Its first number in the receiver's new buffer.
+    /// Offset of the first element in the receiver's new buffer.
     pub to_at: u64,
-    /// Elements from a row to the next one there.
+    /// Row stride in that buffer, in elements.
     pub to_pitch: u64,
 }
 
-/// Everything that goes from one rank to another in a round.
+/// The pieces that one rank sends to another in a round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transfer {
-    /// Who has it.
+    /// The sending rank.
     pub from: usize,
-    /// Who needs it: the same rank for a copy within its memory.
+    /// The receiving rank; equal to `from` for a local copy.
     pub to: usize,
-    /// What moves, by matrix, row and column.
+    /// Pieces, sorted by matrix, row and column.
     pub pieces: Vec<Piece>,
 }
 
-/// A reallocation.
+/// A resharding plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Moves {
-    /// Transfers that can run at once, sorted by sender and receiver. The first round reads the buffers of
-    /// the sources; the second, which may be missing, passes on from the targets' buffers what the first one
-    /// brought there.
+    /// Rounds of concurrent transfers, sorted by sender and receiver. The first reads the sources' buffers; the optional second
+    /// forwards from the targets' buffers what the first delivered.
     pub rounds: Vec<Vec<Transfer>>,
 }
 
-/// Numbers on the wire.
+/// Elements transferred.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// From a rank to another.
+    /// Elements sent between ranks.
     pub ranks: u64,
-    /// Those of them that go from a machine to another.
+    /// Elements sent between machines; part of `ranks`.
     pub machines: u64,
 }
 
-/// A number that is needed and that no source has.
+/// A block that a target needs and no source has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gap {
-    /// Who needs it.
+    /// The target rank.
     pub rank: usize,
-    /// Which matrix of the model.
+    /// Index of the matrix in the model.
     pub matrix: u32,
-    /// Its rows.
+    /// Row range in the matrix.
     pub rows: Range<u64>,
-    /// Its columns.
+    /// Column range in the matrix.
     pub columns: Range<u64>,
 }
 
@@ -117,7 +116,7 @@ impl Piece {
 }
 
 impl Moves {
-    /// Numbers that leave a rank, and those that leave a machine.
+    /// Counts the elements that leave a rank, and those that leave a machine.
     pub fn traffic(&self, machine_of: &dyn Fn(usize) -> usize) -> Traffic {
         let mut traffic = Traffic::default();
         let sent = self.rounds.iter().flatten().filter(|t| t.from != t.to);
@@ -132,8 +131,8 @@ impl Moves {
     }
 }
 
-/// How the targets get what they need from the sources, whose tiles may overlap as those of replicas do.
-/// The same holdings give the same moves on every rank.
+/// Plans the transfers from `sources`, whose tiles may overlap as those of replicas do, to `targets`. Deterministic, so every
+/// rank derives the same plan.
 pub fn moves(
     sources: &[Holding],
     targets: &[Holding],
@@ -163,8 +162,7 @@ pub fn moves(
     Ok(Moves { rounds })
 }
 
-/// The least that any reallocation sends: each number that a rank lacks reaches it once, and each number that
-/// no rank of a machine has enters that machine once.
+/// The minimum traffic of any resharding: each missing element reaches a rank once, and a machine once.
 pub fn lower_bound(
     sources: &[Holding],
     targets: &[Holding],
@@ -188,18 +186,18 @@ fn area(rows: &Range<u64>, columns: &Range<u64>) -> u64 {
     (rows.end - rows.start) * (columns.end - columns.start)
 }
 
-/// A rectangle that no tile cuts further.
+/// A rectangle that no tile boundary crosses.
 struct Cell {
     matrix: u32,
     rows: Range<u64>,
     columns: Range<u64>,
-    /// Where the sources have it, by rank.
+    /// Locations in the sources, sorted by rank.
     has: Vec<Location>,
-    /// Where the targets want it, by rank.
+    /// Locations in the targets, sorted by rank.
     needs: Vec<Location>,
 }
 
-/// A rectangle's place in a rank's buffer.
+/// A rectangle's offset and row stride in a rank's buffer.
 #[derive(Clone, Copy)]
 struct Location {
     rank: usize,
@@ -261,7 +259,7 @@ fn cells<'h>(sources: &'h [Holding], targets: &'h [Holding]) -> impl Iterator<It
     })
 }
 
-/// Where ranges begin and end.
+/// The sorted, distinct ends of ranges.
 fn bounds<'t>(ranges: impl Iterator<Item = &'t Range<u64>>) -> Vec<u64> {
     let mut bounds: Vec<u64> = ranges.flat_map(|range| [range.start, range.end]).collect();
     bounds.sort_unstable();
@@ -269,7 +267,7 @@ fn bounds<'t>(ranges: impl Iterator<Item = &'t Range<u64>>) -> Vec<u64> {
     bounds
 }
 
-/// The intervals between cuts that lie in a range, which begins and ends at cuts.
+/// Indices of the intervals between `bounds` that a range covers; its ends are among the bounds.
 fn within(bounds: &[u64], range: &Range<u64>) -> Range<usize> {
     bounds.partition_point(|bound| *bound < range.start)
         ..bounds.partition_point(|bound| *bound < range.end)
@@ -278,12 +276,12 @@ fn within(bounds: &[u64], range: &Range<u64>) -> Range<usize> {
 /// Pieces by sender and receiver.
 type Transfers = BTreeMap<(usize, usize), Vec<Piece>>;
 
-/// Who sends what, decided cell by cell so that the load is even.
+/// Chooses senders cell by cell, balancing the load.
 struct SenderChoice<'m> {
     machine_of: &'m dyn Fn(usize) -> usize,
-    /// Numbers that a rank sends, by rank.
+    /// Elements sent, by rank.
     sent: BTreeMap<usize, u64>,
-    /// Numbers that a rank gets from other machines, by rank.
+    /// Elements received from other machines, by rank.
     fetched: BTreeMap<usize, u64>,
     rounds: [Transfers; 2],
 }
@@ -313,7 +311,7 @@ impl SenderChoice<'_> {
             }
             let first = least(&self.fetched, locations.iter().copied());
             let from = least(&self.sent, cell.has.iter());
-            // Spots are never none: their machine is listed because of them.
+            // `locations` is never empty, so only a source can be missing.
             let (Some(first), Some(from)) = (first, from) else {
                 return Err(Gap {
                     rank: locations.first().map_or(0, |location| location.rank),
@@ -351,7 +349,7 @@ impl SenderChoice<'_> {
     }
 }
 
-/// The spot whose rank has the least to do so far, the lowest rank among equals.
+/// The location whose rank has the least load so far, the lowest rank among equals.
 fn least<'s>(
     load: &BTreeMap<usize, u64>,
     locations: impl Iterator<Item = &'s Location>,
@@ -364,7 +362,7 @@ fn least<'s>(
     })
 }
 
-/// Pieces that lie side by side in both buffers become one.
+/// Coalesces pieces that are adjacent in both buffers.
 fn joined(mut pieces: Vec<Piece>) -> Vec<Piece> {
     pieces.sort_by_key(|p| (p.matrix, p.rows.start, p.columns.start));
     let mut pieces = merged(pieces, |a, b| {
@@ -388,7 +386,7 @@ fn joined(mut pieces: Vec<Piece>) -> Vec<Piece> {
     pieces
 }
 
-/// Lets a piece take in the next one where `join` does so.
+/// Merges each piece into its predecessor where `join` succeeds.
 fn merged(pieces: Vec<Piece>, join: impl Fn(&mut Piece, &Piece) -> Option<()>) -> Vec<Piece> {
     let mut merged: Vec<Piece> = Vec::with_capacity(pieces.len());
     for piece in pieces {

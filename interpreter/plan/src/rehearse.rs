@@ -1,8 +1,7 @@
-//! A run of all ranks' lists against each other, without values, before anything starts.
+//! A dry run of all ranks' instruction lists, without values, before anything starts.
 //!
-//! Whatever could make ranks wait for each other for ever, or read what is not there, shows here: with lists
-//! that [`RankProgram`] derives it never does, and a list from elsewhere has to prove itself. The work grows with
-//! the number of instructions.
+//! It finds deadlocks and reads of missing or outdated results. Lists that [`RankProgram`] derives never have them; a list from
+//! elsewhere must pass. The work is linear in the number of instructions.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
@@ -17,7 +16,7 @@ use crate::needs::Needs;
 use crate::placement::Placement;
 use crate::program::{Instruction, RankProgram};
 
-/// What a rehearsal that came to its end has counted, over all iterations and their evaluations.
+/// Counts of a completed dry run, over all iterations and their evaluations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rehearsal {
     /// Instructions of all ranks.
@@ -26,7 +25,7 @@ pub struct Rehearsal {
     pub messages: usize,
 }
 
-/// Why the lists do not fit together.
+/// An inconsistency between the ranks' lists.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mismatch {
     /// The ranks whose instructions are at fault, in the order in which the message names them.
@@ -35,8 +34,7 @@ pub struct Mismatch {
     pub diagnostic: Box<Diagnostic>,
 }
 
-/// Runs the programs of all ranks, in their order, through two iterations with the evaluations around them; through a
-/// third where weights are read an iteration late.
+/// Simulates the programs of all ranks, in rank order, for two iterations with their evaluations; for three with stale weights.
 pub fn rehearse(
     graph: &Graph,
     placement: &Placement,
@@ -71,7 +69,7 @@ pub fn rehearse(
     Ok(dry_run.count)
 }
 
-/// Whether a rank begins without a copy's weights on its device, by copy.
+/// Whether a copy's weights start in host memory on a rank, by copy.
 fn initially_offloaded(program: &RankProgram, rank: usize) -> Vec<bool> {
     let copies = program.copies.iter().map(|c| c.mesh);
     let offloaded = |m: Mesh| m.layout.offload == Some(Offload::Host) && m.ranks().contains(&rank);
@@ -87,16 +85,16 @@ struct DryRun<'a> {
     has: Vec<Vec<bool>>,
     /// Whether a copy is in host memory, by rank and copy.
     offloaded: Vec<Vec<bool>>,
-    /// How often the weights of a copy have changed, by copy.
+    /// Weight version, by copy.
     versions: Vec<usize>,
-    /// How often a model has changed.
+    /// Latest version, by model.
     newest: Vec<usize>,
-    /// The same when the list began.
+    /// Version at the start of the current list, by model.
     started: Vec<usize>,
     count: Rehearsal,
 }
 
-/// The ranks that are in one range or the other.
+/// The union of two rank ranges.
 struct Participants(Range<usize>, Range<usize>);
 
 impl Participants {
@@ -119,18 +117,18 @@ impl Participants {
     }
 }
 
-/// The ranks of one list: where each is, and what is under way.
+/// The program counters and pending messages of all ranks in one scope.
 struct ScopeState<'a> {
     scope: Scope,
     lists: Vec<&'a [Instruction]>,
     at: Vec<usize>,
-    /// Ranks that can go on.
+    /// Ranks that are not blocked.
     ready: VecDeque<usize>,
-    /// Ranks that have come to a collective, by instruction.
+    /// Number of ranks that have reached a collective, by instruction.
     arrived: HashMap<Instruction, usize>,
-    /// Messages that nobody has taken yet: whose results, from whom, to whom.
+    /// Messages in flight: node, sender, receiver.
     sent: HashSet<(NodeId, usize, usize)>,
-    /// Ranks that wait for such a message.
+    /// Blocked receives: node, sender, receiver.
     waiting: HashSet<(NodeId, usize, usize)>,
 }
 
@@ -167,7 +165,7 @@ impl<'a> DryRun<'a> {
         self.complete(&state)
     }
 
-    /// Does an instruction; false when the rank has to wait at it.
+    /// Executes an instruction; false when the rank blocks on it.
     fn advance(
         &mut self,
         state: &mut ScopeState,
@@ -193,7 +191,7 @@ impl<'a> DryRun<'a> {
                 self.has[rank][node.0 as usize] = true;
             }
             Instruction::Offload(copy) => {
-                // An optimizer's state may be away while others read the weights.
+                // The optimizer state may be offloaded while other calls read the weights.
                 let layout = self.programs[rank].copy(copy).mesh.layout;
                 self.offloaded[rank][copy.0 as usize] = layout.offload == Some(Offload::Host);
             }
@@ -217,7 +215,7 @@ impl<'a> DryRun<'a> {
         Ok(true)
     }
 
-    /// The ranks that do an instruction together.
+    /// The ranks that execute an instruction together.
     fn group(&self, instruction: Instruction, rank: usize) -> Participants {
         let alone = rank..rank + 1;
         match instruction {
@@ -237,7 +235,7 @@ impl<'a> DryRun<'a> {
         self.programs[0].mesh(self.placement, id)
     }
 
-    /// Whether a rank has what an instruction reads.
+    /// Checks that a rank has an instruction's inputs and weights.
     fn prepared(&self, rank: usize, instruction: Instruction) -> Result<(), Mismatch> {
         let (reads, what): (&[NodeId], _) = match instruction {
             Instruction::Call(id) => (self.needs.inputs(id), Some(id)),
@@ -288,7 +286,7 @@ impl<'a> DryRun<'a> {
         Ok(())
     }
 
-    /// What a collective does to results and to weights, once all of its ranks are there.
+    /// Applies a collective to results and weight versions, once all of its ranks have arrived.
     fn run_collective(
         &mut self,
         scope: Scope,
@@ -311,8 +309,7 @@ impl<'a> DryRun<'a> {
             return Ok(());
         };
         let model = program.copy(*copy).model;
-        // The step reads what it began with; an evaluation what the last step left, which is the same. A step changes a
-        // model once.
+        // The step reads the version it began with, and so does an evaluation. A step updates a model once.
         let began = self.started[model.0 as usize];
         let wanted = began.saturating_sub(usize::from(program.copy(*copy).late));
         self.check_version(id, group, *copy, wanted)?;
@@ -345,7 +342,7 @@ impl<'a> DryRun<'a> {
         Err(self.fault(group.ranks().collect(), message, &[Instruction::Call(id)]))
     }
 
-    /// Nothing is left under way, and everything was done.
+    /// Checks that no message is in flight and no call was skipped.
     fn complete(&self, state: &ScopeState) -> Result<(), Mismatch> {
         if let Some((node, from, to)) = state.sent.iter().min() {
             let name = self.name(*node);
@@ -378,7 +375,7 @@ impl<'a> DryRun<'a> {
         Ok(())
     }
 
-    /// Who waits for whom, until someone occurs twice or has nothing left to do.
+    /// Describes a deadlock: follows the waits until a rank repeats or has finished.
     fn stuck(&self, state: &ScopeState, first: usize) -> Mismatch {
         let mut ranks = vec![];
         let mut instructions = vec![];
@@ -447,7 +444,7 @@ impl<'a> DryRun<'a> {
         }
     }
 
-    /// Where ranks meet, in words.
+    /// Names an instruction for a message.
     fn place(&self, instruction: Instruction) -> String {
         match instruction {
             Instruction::Reallocate { to, .. } => {

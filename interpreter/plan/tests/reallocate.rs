@@ -1,4 +1,4 @@
-//! Reallocations give every rank its new buffer and send no number twice.
+//! Resharding gives every rank its new buffer and sends no element twice.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use rlhf_plan::layout::{Layout, Mesh, part};
 use rlhf_plan::reallocate::{Gap, Holding, Moves, Tile, Traffic, lower_bound, moves};
 
-/// A matrix: which layer it is of, its rows and columns, and whether tensor parallelism cuts its rows.
+/// A matrix: its layer, its rows and columns, and whether tensor parallelism shards its rows.
 type Matrix = (usize, u64, u64, bool);
 
 fn parts(count: u64, parts: usize, index: usize) -> Range<u64> {
@@ -16,7 +16,7 @@ fn parts(count: u64, parts: usize, index: usize) -> Range<u64> {
     part.start as u64..part.end as u64
 }
 
-/// What the ranks of a mesh hold of a model, each in one buffer without gaps.
+/// The shards of a model on the ranks of a mesh, each in one contiguous buffer.
 fn holdings(mesh: &Mesh, layers: usize, matrices: &[Matrix]) -> Vec<Holding> {
     let Layout { tp, pp, .. } = mesh.layout;
     let holding = |rank: usize| {
@@ -78,7 +78,7 @@ fn buffer(holding: &Holding, filled: bool) -> Vec<u64> {
     buffer
 }
 
-/// Does what the moves say.
+/// Executes the transfers.
 fn carry_out(moves: &Moves, sources: &[Holding], targets: &[Holding]) -> Vec<Vec<u64>> {
     let old: Vec<Vec<u64>> = sources.iter().map(|h| buffer(h, true)).collect();
     let mut new: Vec<Vec<u64>> = targets.iter().map(|h| buffer(h, false)).collect();
@@ -109,7 +109,7 @@ fn carry_out(moves: &Moves, sources: &[Holding], targets: &[Holding]) -> Vec<Vec
     new
 }
 
-/// The same bound, counted number by number.
+/// The lower bound, counted element by element.
 fn counted(sources: &[Holding], targets: &[Holding], machine: usize) -> Traffic {
     let numbers = |h: &Holding| -> BTreeSet<u64> {
         h.tiles
@@ -197,7 +197,7 @@ fn neighbouring_pieces_are_one() {
 }
 
 #[test]
-fn a_number_that_no_rank_has_is_named() {
+fn an_element_that_no_rank_has_is_named() {
     let matrices = [(0, 4, 4, true)];
     let half = holdings(&replicas(1, 2, 0), 1, &matrices);
     let whole = holdings(&replicas(1, 1, 5), 1, &matrices);

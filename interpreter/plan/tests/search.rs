@@ -1,4 +1,4 @@
-//! The search against trying everything, and what must hold whatever the numbers are.
+//! The search against brute force, and invariants of the cost model.
 
 use proptest::prelude::*;
 use rlhf_lang::compile::{Request, compile};
@@ -212,7 +212,7 @@ fn late_weights_let_devices_sample_while_others_train() {
     // One after the other, and a move where the trained weights are elsewhere.
     assert_eq!(seconds(&prompt, [0, 1, 1], [10.0, 2.0, 6.0]), 19.0);
     assert_eq!(seconds(&late, [0, 0, 0], [10.0, 2.0, 6.0]), 18.0);
-    // Whoever has more to do sets the pace: the first device, then the second.
+    // The busier device sets the period: the first, then the second.
     assert_eq!(seconds(&late, [0, 1, 1], [10.0, 2.0, 6.0]), 11.0);
     assert_eq!(seconds(&late, [0, 1, 1], [4.0, 2.0, 6.0]), 9.0);
     // Through the third device a rollout is on its way for 27 seconds, and the second one after it waits for that.

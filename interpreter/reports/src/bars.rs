@@ -1,46 +1,46 @@
-//! Rows of labelled pieces over one axis: what time lines and memory are drawn with.
+//! Stacked horizontal bar charts, for timelines and memory.
 //!
-//! Places are percentages and letters have a fixed size, so the same drawing fills a phone and a wide screen and is
-//! readable on both. A piece shows its name where there is room, else a shorter one, else nothing; which of them it shows
-//! at which width is decided by the classes `from1`, `from2`, `to1` and `to2` in the styles.
+//! Positions are percentages and the font size is fixed, so one drawing is readable on a phone and on a wide screen. A piece
+//! shows its name if it fits, else a shorter one, else nothing; the CSS classes `from1`, `from2`, `to1` and `to2` choose by
+//! width.
 
 use rlhf_lang::display::markup::escaped;
 
-/// Rows, one above the other.
+/// A chart of rows over one axis.
 pub struct Bars {
-    /// Places on the axis, 0 to 1, and what is written there.
+    /// Tick positions, 0 to 1, with their labels.
     pub ticks: Vec<(f64, String)>,
-    /// From top to bottom.
+    /// Rows, from top to bottom.
     pub rows: Vec<Row>,
 }
 
 /// One bar with a line of text above it.
 pub struct Row {
-    /// At the left: whose bar it is.
+    /// Label at the left.
     pub name: String,
-    /// After the name, where there is more room than on a phone.
+    /// Text after the name, hidden on a phone.
     pub detail: String,
-    /// At the right: what it comes to.
+    /// Total at the right.
     pub note: String,
-    /// How far the background reaches, 0 to 1.
+    /// Width of the background, 0 to 1.
     pub track: f64,
-    /// Later ones are drawn over earlier ones.
+    /// Segments; later ones are drawn over earlier ones.
     pub pieces: Vec<Piece>,
 }
 
-/// A part of a bar.
+/// A segment of a bar.
 pub struct Piece {
-    /// Where it begins, 0 to 1.
+    /// Start, 0 to 1.
     pub from: f64,
-    /// Where it ends, 0 to 1.
+    /// End, 0 to 1.
     pub to: f64,
-    /// Its colour, by name in the styles.
+    /// CSS class of the colour.
     pub class: &'static str,
-    /// Written into it where there is room.
+    /// Label, shown if it fits.
     pub name: String,
-    /// Stands for the name where there is less.
+    /// Shorter label, shown if the name does not fit.
     pub short: String,
-    /// Shown when a pointer rests on it.
+    /// Tooltip.
     pub title: String,
 }
 
@@ -49,19 +49,19 @@ const AXIS: usize = 22;
 const TEXT: usize = 20;
 const BAR: usize = 30;
 const GAP: usize = 14;
-/// Pixels of a plot on a phone, on a tablet and on a wide screen; the styles change at the same widths.
+/// Plot widths in pixels on a phone, a tablet and a wide screen; the CSS breakpoints are the same.
 const PLOT_WIDTHS: [f64; 3] = [330.0, 660.0, 1000.0];
-/// Pixels of a letter in a piece, and those beside the text.
+/// Pixels per character of a label, and of its padding.
 const LETTER: f64 = 7.0;
 const PADDING: f64 = 14.0;
 
 impl Bars {
-    /// Pixels from top to bottom.
+    /// Height in pixels.
     pub fn height(&self) -> usize {
         AXIS + self.rows.len() * (TEXT + BAR + GAP)
     }
 
-    /// The elements of a drawing that is as wide as what contains it.
+    /// The SVG elements of the chart, as wide as their container.
     pub fn elements(&self) -> String {
         let ticks = self.ticks.iter().map(|(at, text)| {
             let anchor = match *at {
@@ -110,7 +110,7 @@ impl Row {
 }
 
 impl Piece {
-    /// A drawing in the drawing, which cuts off what is too long.
+    /// A nested `<svg>`, which clips a label that is too long.
     fn element(&self, y: usize) -> String {
         let part = self.to - self.from;
         let named = first_fitting(part, self.name.chars().count());
@@ -145,9 +145,9 @@ impl Piece {
     }
 }
 
-/// The first of [`PLOT_WIDTHS`] in which a piece that takes `part` of the plot has room for a text.
+/// Index of the first of [`PLOT_WIDTHS`] at which a label fits a piece that takes `part` of the plot.
 fn first_fitting(part: f64, letters: usize) -> usize {
-    // A short text stands in the middle and needs less beside it.
+    // A short label is centred and needs less padding.
     let padding = if letters <= 4 { 3.0 } else { PADDING };
     let needed = letters as f64 * LETTER + padding;
     let fits = |width: &f64| width * part >= needed;
@@ -157,7 +157,7 @@ fn first_fitting(part: f64, letters: usize) -> usize {
         .unwrap_or(PLOT_WIDTHS.len())
 }
 
-/// A part as a percentage, to a tenth of a pixel.
+/// A fraction as a percentage, to a tenth of a pixel.
 fn percentage(part: f64) -> String {
     format!("{:.2}%", part * 100.0)
 }

@@ -8,7 +8,7 @@ use crate::document;
 use crate::iteration::{Block, Iteration};
 use crate::timeline::class;
 
-/// A column: its head, its class, and what it says of a call.
+/// A column: its header, its CSS class, and its cell for a call.
 type Column = (&'static str, &'static str, fn(&CallRow) -> String);
 
 const NAMES: &[Column] = &[
@@ -31,8 +31,8 @@ const SHARE: &[Column] = &[("Share", "n", |row| {
     row.share.map_or_else(|| "–".into(), percent)
 })];
 
-/// A row for every call, and one for the time that devices wait. Shares are of all devices' time, so they add up to
-/// the whole. With a forecast, what was expected stands beside it.
+/// A row per call, and one for idle time. Shares are of total device time, so they add up to 100 %. With a forecast, the
+/// expected time stands beside the measured one.
 pub fn table(iteration: &Iteration, forecast: Option<&Iteration>) -> String {
     // On one device there is nothing to place.
     let places = if iteration.devices > 1 { PLACES } else { &[] };
@@ -61,16 +61,16 @@ pub fn table(iteration: &Iteration, forecast: Option<&Iteration>) -> String {
     document::table(&heads, &calls.chain([wait]).collect::<Vec<_>>())
 }
 
-/// A call as it went, and as it was planned.
+/// A call as measured and as planned.
 struct CallRow<'a> {
     number: usize,
     call: CallTotals<'a>,
     planned: CallTotals<'a>,
-    /// Of all devices' time, 0 to 1; none of a call that was not measured.
+    /// Share of total device time, 0 to 1; none if the call was not measured.
     share: Option<f64>,
 }
 
-/// All that an iteration does under one name.
+/// The totals of an iteration's blocks of one name.
 struct CallTotals<'a> {
     name: &'a str,
     kind: Option<Activity>,
@@ -78,7 +78,7 @@ struct CallTotals<'a> {
     /// The first device and the one after the last.
     devices: (usize, usize),
     seconds: f64,
-    /// Seconds times devices.
+    /// Device-seconds.
     work: f64,
 }
 

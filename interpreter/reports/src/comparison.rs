@@ -11,15 +11,15 @@ use crate::metrics::{Series, series};
 use crate::run::Run;
 use crate::summary::Summary;
 
-/// Classes that colour a run; further runs take them again.
+/// CSS classes that colour runs; further runs reuse them.
 const COLOURS: [&str; 8] = [
     "run0", "run1", "run2", "run3", "run4", "run5", "run6", "run7",
 ];
 
-/// In the place of what a run does not have.
+/// Placeholder for a missing value.
 const ABSENT: &str = "–";
 
-/// What differs between runs, and every metric of all of them in one figure.
+/// The settings that differ between runs, and one figure per metric with all runs overlaid.
 pub fn comparison_page(runs: &[Run]) -> String {
     let names: Vec<&str> = runs.iter().map(|run| run.name.as_str()).collect();
     let title = names.join(" · ");
@@ -44,7 +44,7 @@ pub fn comparison_page(runs: &[Run]) -> String {
 struct Metrics(Vec<(Vec<Series>, Vec<Series>)>);
 
 impl Metrics {
-    /// Those that lead in any run, and the others.
+    /// The names of the metrics that lead in any run, and of the others.
     fn names(&self) -> (Vec<&str>, Vec<&str>) {
         let leading = distinct(
             self.0
@@ -61,7 +61,7 @@ impl Metrics {
         (leading, others)
     }
 
-    /// One entry per run.
+    /// The series of a metric, by run.
     fn named(&self, name: &str) -> impl Iterator<Item = Option<&Series>> {
         self.0
             .iter()

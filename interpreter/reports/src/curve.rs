@@ -1,13 +1,13 @@
-//! A metric over the iterations of a run.
+//! The plot of a metric over the iterations of a run.
 
 use rlhf_lang::display::markup::escaped;
 
 use crate::metrics::Series;
 use crate::scale;
 
-/// More pieces than this cannot be told apart in a curve.
+/// Maximum of buckets that a curve is downsampled to.
 const PIECES: usize = 240;
-/// Fewer points than this are worth a dot each, and need no average.
+/// Below this many points each gets a dot, and there is no moving average.
 pub const FEW: usize = 12;
 /// The upper edge and the height of the plot within the figure, in percent.
 const TOP: f64 = 4.0;
@@ -28,7 +28,7 @@ pub fn figure(series: &Series, (first, last): (f64, f64), marks: &[f64], left: f
     )
 }
 
-/// The same figure without its caption, for an `<svg>` of this size in pixels. Nothing is stretched, which only browsers
+/// The plot of [`figure`] without its caption, for an `<svg>` of this size in pixels. Nothing is stretched, which only browsers
 /// would draw well.
 pub fn panel(
     series: &Series,
@@ -64,7 +64,7 @@ pub fn overlaid(name: &str, runs: &[(&str, &Series)], iterations: (f64, f64), le
 
 /// The ranges of a figure.
 struct Plot {
-    /// What they map to: in a page, a square of 1000 that is stretched to its place.
+    /// Size of the drawing area; in a page, a square of 1000 that is stretched to fit.
     size: (f64, f64),
     values: (f64, f64),
     iterations: (f64, f64),
@@ -125,7 +125,7 @@ impl Plot {
         }
     }
 
-    /// The plot is stretched to its place, which would make ellipses of circles; ends of lines stay round.
+    /// Draws dots as round line caps, since stretching the plot would turn circles into ellipses.
     fn dots(&self, class: &str, points: &[(f64, f64)]) -> String {
         let dots: String = points
             .iter()
@@ -190,7 +190,7 @@ fn axes(
     values.chain(iterations).collect()
 }
 
-/// The mean of every point with its neighbours, a twentieth of the run to each side: it does not lag behind.
+/// A centred moving average, 5 % of the run to each side, so it does not lag.
 fn smooth(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
     let side = (points.len() / 20).max(1);
     let mut sums = vec![0.0];
@@ -205,7 +205,7 @@ fn smooth(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
     means.collect()
 }
 
-/// The lowest and the highest point of every piece, so that no spike is lost.
+/// Downsamples to the minimum and maximum of every bucket, so that no spike is lost.
 fn range(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
     let size = points.len().div_ceil(PIECES).max(1);
     let ends = points.chunks(size).flat_map(|part| {
@@ -219,7 +219,7 @@ fn range(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
     ends.collect()
 }
 
-/// The last point of every piece.
+/// Downsamples to the last point of every bucket.
 fn last_of_each(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
     let size = points.len().div_ceil(PIECES).max(1);
     let pieces = points.chunks(size);

@@ -1,4 +1,4 @@
-//! What all pages have in common: the frame, its styles, and the sections that plans and runs share.
+//! The HTML frame and styles of all pages, and the sections that plans and runs share.
 
 use rlhf_lang::display::markup::escaped;
 use rlhf_lang::display::number;
@@ -9,8 +9,8 @@ use crate::iteration::Iteration;
 use crate::memory;
 use crate::timeline::class;
 
-/// A whole page. The policy in its head allows no scripts and no addresses: what a model wrote stays text, even if
-/// this crate failed to escape it.
+/// A whole page. Its content security policy allows no scripts and no URLs: model output stays text, even if this crate failed
+/// to escape it.
 pub fn document(title: &str, body: &str) -> String {
     format!(
         "<!DOCTYPE html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\"/>\n\
@@ -24,8 +24,7 @@ pub fn document(title: &str, body: &str) -> String {
     )
 }
 
-/// The head of a page: what it is about, its one sentence, and where the numbers come from.
-/// Numbers in the sentence stand out from their words.
+/// The page header: its subject, a headline with its numbers in bold, and their source.
 pub fn head(about: &str, sentence: &[(String, &str)], source: &str) -> String {
     let sentence: Vec<String> = sentence
         .iter()
@@ -41,7 +40,7 @@ pub fn head(about: &str, sentence: &[(String, &str)], source: &str) -> String {
     )
 }
 
-/// A part of the page with a line that says how to read it. `content` is markup, the others are text.
+/// A section with an explanatory note. `content` is markup, the others are text.
 pub fn section(title: &str, note: &str, content: &str) -> String {
     let note = match note {
         "" => String::new(),
@@ -63,7 +62,7 @@ pub fn drawing(bars: &Bars, label: &str) -> String {
     )
 }
 
-/// Colours and what they stand for.
+/// A legend of CSS classes and their labels.
 pub fn legend(entries: &[(&str, &str)]) -> String {
     let entries: String = entries
         .iter()
@@ -72,7 +71,7 @@ pub fn legend(entries: &[(&str, &str)]) -> String {
     format!("<ul class=\"legend\">{entries}</ul>\n")
 }
 
-/// The kinds of calls that an iteration has.
+/// The legend of the kinds of calls in an iteration.
 pub fn kinds(iteration: &Iteration) -> String {
     let names = [
         ("generate", "generates"),
@@ -107,7 +106,7 @@ pub fn table(columns: &[(&str, &str)], rows: &[Vec<String>]) -> String {
     format!("<table>\n<thead><tr>{heads}</tr></thead>\n<tbody>\n{rows}</tbody>\n</table>\n")
 }
 
-/// What devices hold; nothing where it is not known.
+/// The section on memory per device; empty if it is unknown.
 pub fn memory(forecast: &Forecast) -> String {
     if forecast.memory.is_empty() {
         return String::new();

@@ -4,22 +4,22 @@ use std::collections::BTreeSet;
 
 use rlhf_plan::estimate::forecast::{Activity, Forecast, Interval};
 
-/// What every device does while an iteration lasts.
+/// The timeline of one iteration on all devices.
 pub struct Iteration {
-    /// Devices in all.
+    /// Number of devices.
     pub devices: usize,
-    /// Seconds it takes; with calls that run into the next iteration, until the last of them ends.
+    /// Duration in seconds; with calls that run into the next iteration, until the last of them ends.
     pub seconds: f64,
-    /// Calls and moves, by when they start.
+    /// Calls and weight transfers, by start time.
     pub blocks: Vec<Block>,
 }
 
-/// Something that neighbouring devices do together.
+/// A call or a weight transfer on a range of devices.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Block {
     /// `roll`, `train policy`, `move policy`.
     pub name: String,
-    /// What it does, where that is known.
+    /// The kind of work, if known.
     pub kind: Option<Activity>,
     /// The first device.
     pub first: usize,
@@ -33,7 +33,7 @@ pub struct Block {
     pub end: f64,
 }
 
-/// Neighbouring devices that take part in the same calls.
+/// A range of devices that take part in the same calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Group {
     /// The first device.
@@ -78,14 +78,14 @@ impl Iteration {
         }
     }
 
-    /// Names in the order in which they begin, each once. A call's place here is its number in every drawing.
+    /// Distinct names by start time. A call's index here is its number in every drawing.
     pub fn names(&self) -> Vec<&str> {
         let mut seen = BTreeSet::new();
         let names = self.blocks.iter().map(|b| b.name.as_str());
         names.filter(|name| seen.insert(*name)).collect()
     }
 
-    /// Devices that do the same, together. Moves part no group: they are short, and each concerns other devices.
+    /// Groups devices by their calls. Weight transfers split no group: they are short, and each involves other devices.
     pub fn groups(&self) -> Vec<Group> {
         let calls = self
             .blocks
@@ -107,7 +107,7 @@ impl Iteration {
             .collect()
     }
 
-    /// What a group does; moves first, so that calls are drawn over them.
+    /// The blocks of a group; transfers first, so that calls are drawn over them.
     pub fn blocks_of(&self, group: Group) -> Vec<&Block> {
         let touches =
             |b: &&Block| b.first < group.first + group.count && group.first < b.first + b.count;
@@ -120,7 +120,7 @@ impl Iteration {
         blocks
     }
 
-    /// The part of the iteration that a group works, 0 to 1. What overlaps counts once.
+    /// Utilisation of a group, 0 to 1. Overlapping blocks count once.
     pub fn busy(&self, group: Group) -> f64 {
         let mut blocks = self.blocks_of(group);
         blocks.sort_by(|a, b| a.start.total_cmp(&b.start));
@@ -131,7 +131,7 @@ impl Iteration {
         self.part(busy)
     }
 
-    /// The same, averaged over all devices.
+    /// Utilisation, averaged over all devices.
     pub fn busy_on_average(&self) -> f64 {
         let groups = self.groups().into_iter();
         let busy: f64 = groups.map(|g| self.busy(g) * g.count as f64).sum();

@@ -1,7 +1,7 @@
-//! How plans and finished runs are drawn: text for a terminal, pictures, and pages for a browser.
+//! Rendering of plans and finished runs: terminal text, SVG images and HTML pages.
 //!
-//! Pure: forecasts and the parsed lines of a run come in, strings go out. A page needs nothing besides itself: no
-//! network, no scripts, no fonts. It shows what models wrote, so its own policy forbids scripts altogether.
+//! Pure: forecasts and the parsed lines of a run come in, strings go out. A page is self-contained: no network, no scripts, no
+//! fonts. It shows model output, so its content security policy forbids scripts altogether.
 
 mod bars;
 mod calls;

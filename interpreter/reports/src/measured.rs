@@ -1,7 +1,7 @@
-//! A time line from what a run has measured.
+//! The timeline of a measured iteration.
 //!
-//! A run writes down how long every call took, not when it began. Where it began follows from the forecast: which
-//! devices a call has, and which calls came before it.
+//! A run logs the duration of every call, not its start. Starts are derived from the forecast: a call's devices, and the calls
+//! before it.
 
 use std::collections::BTreeMap;
 
@@ -11,22 +11,22 @@ use rlhf_plan::job::Report;
 use crate::iteration::{Block, Iteration};
 use crate::run::Run;
 
-/// Without a forecast, smaller parts of an iteration are listed, not drawn.
+/// Fraction of an iteration below which, without a forecast, a call is listed rather than drawn.
 const VISIBLE: f64 = 1e-3;
 
-/// The iteration that stands for a run.
+/// The iteration of median duration, which represents a run.
 pub struct MedianIteration {
-    /// Its number, from 1.
+    /// Iteration, from 1.
     pub number: usize,
-    /// Of how many it is the median.
+    /// Number of iterations that it is the median of.
     pub of: usize,
     /// Seconds that it took.
     pub seconds: f64,
-    /// What it did.
+    /// The measured timeline.
     pub iteration: Iteration,
-    /// What it was expected to do; none without a forecast, or with that of another program.
+    /// The forecast timeline; none without a forecast, or with that of another program.
     pub expected: Option<Iteration>,
-    /// Calls that are not drawn, with their seconds: without a place in the forecast, or else too short.
+    /// Calls that are not drawn, with their seconds: absent from the forecast, or too short.
     pub left_out: Vec<(String, f64)>,
 }
 
@@ -64,8 +64,8 @@ pub fn median_iteration(run: &Run) -> Option<MedianIteration> {
     })
 }
 
-/// The calls of a forecast with measured lengths. Each waits for its devices and for all calls that had ended when it
-/// was expected to begin: its inputs are among them.
+/// The calls of a forecast with measured durations. Each waits for its devices and for all calls that were forecast to end
+/// before its start: its inputs are among them.
 fn after(expected: &Iteration, measured: &Report) -> Vec<Block> {
     let calls = &expected.blocks;
     let mut whole: BTreeMap<&str, f64> = BTreeMap::new();
@@ -198,7 +198,7 @@ mod tests {
         };
         assert_eq!(after(0), Some((2, 3)));
         assert_eq!(after(2), Some((3, 1)));
-        // It has gone on, and no iteration has ended since.
+        // The run has resumed, and no iteration has ended since.
         assert_eq!(after(3), Some((2, 3)));
     }
 

@@ -1,4 +1,4 @@
-//! What devices hold, against what they have.
+//! The chart of peak memory against device capacity.
 
 use rlhf_lang::display::number::{bytes, bytes_of, devices, number};
 use rlhf_plan::estimate::forecast::{Forecast, PeakMemory};
@@ -6,7 +6,7 @@ use rlhf_plan::estimate::forecast::{Forecast, PeakMemory};
 use crate::bars::{Bars, Piece, Row};
 use crate::scale;
 
-/// The parts of a device's memory, from what is always there to what comes and goes. Their names are their colours'.
+/// Memory categories, from static to transient. Their names are also their CSS classes.
 pub const PARTS: [&str; 4] = ["weights", "gradients", "optimizer", "activations"];
 
 /// Bytes of [`PARTS`].
@@ -19,7 +19,7 @@ fn sizes(held: &PeakMemory) -> [u64; 4] {
     ]
 }
 
-/// A row for all devices that hold alike. What reaches past the background does not fit.
+/// A row per range of devices with equal usage. A bar that exceeds its background does not fit.
 pub fn bars(forecast: &Forecast) -> Bars {
     let most = forecast.memory.iter().map(PeakMemory::total);
     let whole = most.chain([forecast.device_memory, 1]).max().unwrap_or(1) as f64;

@@ -1,4 +1,4 @@
-//! The metrics of a run as series, those that everyone asks for first.
+//! The metrics of a run as series, the headline ones first.
 
 use std::collections::BTreeSet;
 
@@ -11,9 +11,9 @@ use crate::run::Run;
 pub struct Series {
     /// The name it is logged under.
     pub name: String,
-    /// Iteration and value; what is none or not finite is left out.
+    /// Iteration and value of training steps; missing and non-finite values are left out.
     pub steps: Vec<(f64, f64)>,
-    /// The same of evaluations.
+    /// Iteration and value of evaluations.
     pub evals: Vec<(f64, f64)>,
 }
 
@@ -66,10 +66,10 @@ pub fn series(run: &Run) -> (Vec<Series>, Vec<Series>) {
     )
 }
 
-/// Words of a name that belong to a topic, the surest first.
+/// Keywords of a topic in metric names, the most reliable first.
 type Topic = &'static [&'static str];
 
-/// What a run is judged by: reward, distance from the reference, length of responses, loss.
+/// Headline topics: reward, KL to the reference, response length, loss.
 const TOPICS: [Topic; 4] = [
     &["reward", "rewards", "score", "accuracy", "correct"],
     &["kl"],

@@ -1,4 +1,4 @@
-//! `curves.svg`: the curves of a run's page as one picture.
+//! `curves.svg`: the curves of a run's page as one image.
 
 use rlhf_lang::display::markup::escaped;
 
@@ -7,13 +7,13 @@ use crate::metrics::series;
 use crate::run::Run;
 
 const COLUMNS: usize = 3;
-/// Of a panel with its caption, in pixels.
+/// Size of a panel with its caption, in pixels.
 const WIDTH: usize = 330;
 const HEIGHT: usize = 210;
 const MARGIN: usize = 16;
 const CAPTION: usize = 30;
 
-/// Without variables, which image viewers do not know.
+/// CSS without variables, which image viewers do not support.
 const STYLE: &str = "polyline,path{fill:none;stroke:#3b82d0;stroke-width:2;stroke-linejoin:round;stroke-linecap:round}\
                      .raw{stroke-width:1;opacity:.4}.eval{stroke:#e07020}.dot{stroke-width:7}";
 

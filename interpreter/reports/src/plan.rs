@@ -9,18 +9,18 @@ use crate::headline::headline;
 use crate::iteration::Iteration;
 use crate::{calls, timeline};
 
-/// What the page of a plan shows.
+/// The content of a plan's page.
 #[derive(Clone, Copy, Debug)]
 pub struct PlanPage<'a> {
-    /// What the plan is expected to do.
+    /// The plan's forecast.
     pub forecast: &'a Forecast,
     /// Plans that lost, the best first.
     pub runners_up: &'a [RunnerUp],
-    /// The program's graph as SVG, or nothing. It stands in the page as it is.
+    /// The program's graph as SVG, or empty. It is embedded unescaped.
     pub graph: &'a str,
 }
 
-/// A page that needs nothing besides itself.
+/// Renders a plan as a self-contained HTML page.
 pub fn plan_page(page: &PlanPage) -> String {
     let forecast = page.forecast;
     let iteration = Iteration::from(forecast);

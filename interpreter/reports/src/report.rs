@@ -13,11 +13,10 @@ use crate::scores::scores;
 use crate::summary::Summary;
 use crate::{calls, curve, timeline};
 
-/// More evaluations than this are no landmarks.
+/// Maximum of evaluations that are marked in the curves.
 const MARKS: usize = 40;
 
-/// The page of a run: what it learnt, what it wrote, and where its time went beside what was expected. It needs nothing
-/// besides itself.
+/// Renders a run as a self-contained HTML page: curves, responses, and the measured timeline beside the forecast.
 pub fn report_page(run: &Run) -> String {
     let typical = median_iteration(run);
     let body = [
@@ -37,7 +36,7 @@ pub fn report_page(run: &Run) -> String {
     document::document(&run.name, &body.concat())
 }
 
-/// How far an estimate may be off before the page says how to better it.
+/// Relative error of an estimate above which the page suggests `rlhf profile`.
 const FAR: f64 = 0.5;
 
 fn head(run: &Run, typical: Option<&MedianIteration>) -> String {
@@ -97,7 +96,7 @@ fn head(run: &Run, typical: Option<&MedianIteration>) -> String {
     document::head(&run.name, &sentence, &source)
 }
 
-/// The metrics everyone asks for, then all others, smaller.
+/// The headline metrics, then all others, smaller.
 fn curves(run: &Run) -> String {
     let (leading, others) = series(run);
     let Some(iterations) = run.iterations() else {
@@ -132,7 +131,7 @@ fn curves(run: &Run) -> String {
     section("Metrics", Summary::RULE, &content)
 }
 
-/// The measured time line above the expected one, on one axis, and the calls of both.
+/// The measured timeline above the forecast one, on one axis, and the calls of both.
 fn times(typical: &MedianIteration) -> String {
     let measured = &typical.iteration;
     let expected = typical.expected.as_ref();

@@ -1,4 +1,4 @@
-//! Prompts, responses and rewards to read.
+//! The section with sampled prompts, responses and rewards.
 
 use rlhf_lang::display::markup::escaped;
 use rlhf_lang::display::number::metric;
@@ -7,10 +7,10 @@ use serde_json::Value;
 use crate::document::section;
 use crate::samples::{Sample, Samples};
 
-/// Letters of a text that are seen without unfolding it, and lines.
+/// Characters and lines of a text that are shown collapsed.
 const SEEN: usize = 320;
 const LINES: usize = 8;
-/// Letters that a page holds of one text.
+/// Characters of a text after which it is truncated.
 const KEPT: usize = 20_000;
 
 /// Responses of the first and the last iteration side by side, then the best and the worst; nothing where a run has
@@ -73,7 +73,7 @@ fn card(sample: &Sample, calls: &[&str]) -> String {
     )
 }
 
-/// The messages of an episode, the model's with their calls and what they earned.
+/// The messages of an episode, the assistant's with their tool calls and turn rewards.
 fn turns(sample: &Sample) -> String {
     let mut rewards = sample.turn_rewards.iter();
     let turn = |message: &Value| {
@@ -102,7 +102,7 @@ fn turns(sample: &Sample) -> String {
     sample.messages.iter().map(turn).collect()
 }
 
-/// A text, or messages with who says them.
+/// A prompt: text, or messages with their roles.
 fn prompt(prompt: &Value) -> String {
     let message = |message: &Value| {
         let (role, content) = (message.get("role")?.as_str()?, message.get("content")?);
@@ -125,7 +125,7 @@ fn prompt(prompt: &Value) -> String {
     }
 }
 
-/// A text in its own direction; a long one begins, and unfolds.
+/// A text in its own writing direction; a long one is collapsed.
 fn folded(text: &str) -> String {
     // White space around a text is rarely what one looks for, and moves its first line.
     let text = match text.trim() {
@@ -143,7 +143,7 @@ fn folded(text: &str) -> String {
         .nth(LINES - 1)
         .map_or(text.len(), |(at, _)| at);
     let seen = end(SEEN).min(lines);
-    // What is hidden should be worth the click.
+    // A short remainder is not worth collapsing.
     if text[seen..].chars().nth(40).is_none() {
         return format!("<p dir=\"auto\">{}</p>", escaped(text));
     }

@@ -1,4 +1,4 @@
-//! A finished run, as its directory tells it.
+//! A finished run, as read from its directory.
 
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::job::{MetricsLine, Report};
@@ -6,35 +6,34 @@ use rlhf_plan::job::{MetricsLine, Report};
 use crate::samples::{Sample, Samples};
 use crate::scores::Score;
 
-/// What a run left, and what was expected of it.
+/// The results of a run, and its forecast.
 #[derive(Clone, Debug, Default)]
 pub struct Run {
-    /// What the page is called: `runs/grpo-1`.
+    /// The page's title: `runs/grpo-1`.
     pub name: String,
-    /// The numbers of every iteration.
+    /// The report of every iteration.
     pub steps: Vec<Report>,
-    /// The numbers of every evaluation.
+    /// The report of every evaluation.
     pub evals: Vec<Report>,
-    /// What was measured of its models afterwards.
+    /// Benchmark scores of its models.
     pub scores: Vec<Score>,
     /// The responses worth reading.
     pub samples: Samples,
-    /// The iteration after which it went on last, perhaps under another plan; 0 for a run that never ended early.
+    /// The iteration after which it last resumed, perhaps under another plan; 0 if it never did.
     pub since: usize,
-    /// What its plan was expected to do, where it had one.
+    /// The forecast of its plan, if there is one.
     pub forecast: Option<Forecast>,
-    /// The program's graph as SVG, or nothing. It stands in the page as it is.
+    /// The program's graph as SVG, or empty. It is embedded unescaped.
     pub graph: String,
-    /// How it ended, as a sentence, if it did not do all it was to do.
+    /// A sentence on how it ended, if it did not complete.
     pub end: Option<String>,
-    /// What it was started with, by name: the program, its params, the seed.
+    /// Start settings by name: the program, its params, the seed.
     pub settings: Vec<(String, String)>,
 }
 
 impl Run {
-    /// A run from the lines of its `metrics.jsonl` and `samples.jsonl`, without forecast and graph. Lines that cannot
-    /// be read are left out: a run that was killed leaves half of one. A run that went on after an earlier end has
-    /// written some iterations twice; the later ones count.
+    /// Parses the lines of `metrics.jsonl` and `samples.jsonl`, without forecast and graph. Unreadable lines are skipped: a
+    /// killed run leaves half of one. A resumed run may have logged an iteration twice; the later line counts.
     pub fn read<M: AsRef<str>, S: AsRef<str>>(
         name: &str,
         metrics: impl IntoIterator<Item = M>,
@@ -61,7 +60,7 @@ impl Run {
 }
 
 fn in_order(mut reports: Vec<Report>) -> Vec<Report> {
-    // Sorting keeps the order of equals, so that, turned round, the latest of them comes first and stays.
+    // The sort is stable, so after reversing the latest of equal iterations comes first and stays.
     reports.sort_by_key(|r| std::cmp::Reverse(r.iteration));
     reports.reverse();
     reports.dedup_by_key(|r| r.iteration);

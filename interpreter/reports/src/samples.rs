@@ -1,11 +1,11 @@
-//! Which of many thousand responses are worth reading.
+//! Selection of a few responses worth reading, from any number.
 
 use std::cmp::Ordering;
 
 use serde::Deserialize;
 use serde_json::Value;
 
-/// Responses in each choice.
+/// Responses per selection.
 const SHOWN: usize = 4;
 
 /// A line of `samples.jsonl`.
@@ -21,15 +21,15 @@ pub struct Sample {
     pub prompt: Value,
     /// The response.
     pub response: String,
-    /// All that follows the prompt, of an episode.
+    /// The messages after the prompt, for an episode.
     #[serde(default)]
     pub messages: Vec<Value>,
-    /// What each of its turns earned.
+    /// The reward of each turn.
     #[serde(default)]
     pub turn_rewards: Vec<f64>,
-    /// Why it ended.
+    /// The finish reason.
     pub end: Option<String>,
-    /// Ended by itself rather than by the limit.
+    /// Ended by itself rather than truncated.
     pub finished: bool,
     /// The program's reward, where it has one.
     pub reward: Option<f64>,
@@ -46,12 +46,12 @@ pub struct Samples {
 }
 
 impl Samples {
-    /// Of the first iteration, one a prompt.
+    /// Responses of the first iteration, one per prompt.
     pub fn first(&self) -> Vec<&Sample> {
         one_a_prompt(&self.first)
     }
 
-    /// Of the last iteration, one a prompt; nothing where it is the first, too.
+    /// Responses of the last iteration, one per prompt; none if it is also the first.
     pub fn last(&self) -> Vec<&Sample> {
         one_a_prompt(&self.last)
     }
@@ -71,7 +71,7 @@ impl Samples {
         reward(&self.best) != reward(&self.worst)
     }
 
-    /// Calls that sampled what is kept; a call sampled in the first iteration samples in all.
+    /// The `generate` calls of the run; one that samples in the first iteration samples in all.
     pub fn calls(&self) -> Vec<&str> {
         let mut calls: Vec<&str> = self.first.iter().map(|s| s.call.as_str()).collect();
         calls.sort_unstable();
@@ -108,7 +108,7 @@ impl FromIterator<Sample> for Samples {
     }
 }
 
-/// `kept` with a sample of the same iteration, or the sample alone.
+/// Appends a sample; one of another iteration replaces those kept.
 fn with(mut kept: Vec<Sample>, sample: Sample) -> Vec<Sample> {
     if kept
         .first()
@@ -120,7 +120,7 @@ fn with(mut kept: Vec<Sample>, sample: Sample) -> Vec<Sample> {
     kept
 }
 
-/// `kept` with a sample in its place, if it has one: one a prompt, and the latest of equals.
+/// Inserts a sample into a top list by reward: one per prompt, and the latest of equals.
 fn ranked(mut kept: Vec<Sample>, sample: &Sample, order: fn(f64, f64) -> Ordering) -> Vec<Sample> {
     let reward = |s: &Sample| s.reward.filter(|r| r.is_finite());
     let Some(new) = reward(sample) else {

@@ -1,4 +1,4 @@
-//! From values to places on an axis.
+//! Ranges and ticks of an axis.
 
 use rlhf_lang::display::number::number;
 

@@ -1,4 +1,4 @@
-//! What lm-evaluation-harness has measured of a run's models.
+//! Benchmark scores of a run's models, from lm-evaluation-harness.
 
 use rlhf_lang::display::markup::escaped;
 use serde::{Deserialize, Serialize};
@@ -11,14 +11,14 @@ pub struct Score {
     /// `policy after iteration 30`
     pub model: String,
     pub task: String,
-    /// With its filter, where it has one.
+    /// The metric, with its filter if it has one.
     pub metric: String,
-    /// Examples in each prompt.
+    /// Few-shot examples per prompt.
     pub shots: Option<u64>,
     /// Questions that were asked.
     pub samples: Option<u64>,
     pub value: f64,
-    /// Its standard error.
+    /// Standard error of the value.
     pub error: Option<f64>,
 }
 
@@ -26,7 +26,7 @@ impl Score {
     /// The names of [`Score::cells`].
     pub const COLUMNS: [&str; 6] = ["model", "task", "metric", "shots", "samples", "value"];
 
-    /// As text, with the harness's four decimals.
+    /// The cells of the score's row, with the harness's four decimals.
     pub fn cells(&self) -> Vec<String> {
         let count = |n: Option<u64>| n.map(|n| n.to_string()).unwrap_or_default();
         let error = self

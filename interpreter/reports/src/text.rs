@@ -1,4 +1,4 @@
-//! The time line of a plan for a terminal.
+//! The timeline of a plan for a terminal.
 
 use rlhf_lang::display::number::{duration, number, range};
 use rlhf_plan::estimate::forecast::{Activity, Forecast};
@@ -6,9 +6,9 @@ use rlhf_plan::estimate::forecast::{Activity, Forecast};
 use crate::iteration::{Block, Iteration};
 use crate::scale;
 
-/// The head of the column of devices.
+/// Header of the device column.
 const HEAD: &str = "devices";
-/// Fewer columns than this tell nothing apart.
+/// Minimum width of the plot, in columns.
 const LEAST: usize = 24;
 
 /// A line for every group of devices that do the same, under an axis in seconds. Readable without colour: calls carry
@@ -42,12 +42,12 @@ pub fn timeline(forecast: &Forecast, width: usize) -> String {
     lines.collect()
 }
 
-/// One line of the time line.
+/// One line of the timeline.
 struct TextRow {
     text: String,
-    /// Calls that are there as numbers.
+    /// Calls that are labelled by number.
     numbered: Vec<usize>,
-    /// Calls that are too short to be there.
+    /// Calls that are too short to draw.
     left_out: Vec<usize>,
 }
 
@@ -78,7 +78,7 @@ fn draw(iteration: &Iteration, blocks: &[&Block], names: &[&str], plot: usize) -
     }
 }
 
-/// `█ roll ████▌`, or `█3█▌` where the name has no room; and whether it had.
+/// `█ roll ████▌`, or `█3█▌` if the name does not fit; and whether it did.
 fn bar(name: &str, number: usize, width: usize) -> (Vec<char>, bool) {
     let mut cells = vec!['█'; width];
     // The half block keeps calls apart that follow each other.
@@ -114,7 +114,7 @@ fn axis(seconds: f64, plot: usize) -> String {
     cells.into_iter().collect()
 }
 
-/// What the numbers and the shades stand for, in lines of at most `width`.
+/// The legend of numbers and shades, in lines of at most `width`.
 fn key(iteration: &Iteration, names: &[&str], drawn: &[TextRow], width: usize) -> Vec<String> {
     let any =
         |n: &usize, of: fn(&TextRow) -> &Vec<usize>| drawn.iter().any(|row| of(row).contains(n));
@@ -165,7 +165,7 @@ fn wrapped(entries: &[String], width: usize) -> Vec<String> {
     lines
 }
 
-/// A name can change neither the line nor the colour of a terminal.
+/// Blanks control characters, so that a name cannot move the cursor or change colours.
 fn plain(name: &str) -> String {
     let plain = |c: char| if c.is_control() { ' ' } else { c };
     name.chars().map(plain).collect()

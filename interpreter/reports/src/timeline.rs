@@ -1,4 +1,4 @@
-//! The time line as a picture.
+//! The timeline as an SVG image.
 
 use rlhf_lang::display::markup::escaped;
 use rlhf_lang::display::number::{devices, duration, number, percent};
@@ -9,16 +9,16 @@ use crate::headline::headline;
 use crate::iteration::{Block, Group, Iteration};
 use crate::scale;
 
-/// Pixels of the stand-alone picture, and around it.
+/// Width and margin of the stand-alone image, in pixels.
 const WIDTH: usize = 960;
 const MARGIN: usize = 24;
-/// Pixels above the time line, and of a line of the list below it.
+/// Pixels above the timeline, and per line of the legend below it.
 const TOP: usize = 64;
 const LINE: usize = 20;
-/// Calls beside each other in that list.
+/// Columns of the legend.
 const COLUMNS: usize = 3;
 
-/// The time line as a picture that needs nothing else, in the colours of whoever looks at it: light or dark.
+/// Renders the timeline as a self-contained SVG that follows the viewer's light or dark theme.
 pub fn svg(forecast: &Forecast) -> String {
     let iteration = Iteration::from(forecast);
     let names = iteration.names();
@@ -94,7 +94,7 @@ pub fn bars(iteration: &Iteration, names: &[&str], seconds: f64) -> Bars {
         ticks: scale::ticks(0.0, seconds)
             .into_iter()
             .map(|(tick, text)| (tick / seconds, text))
-            // The last label is the whole; others leave it room on a phone, too.
+            // The last label is the total; no other may overlap it on a phone.
             .filter(|(at, _)| *at < 0.86)
             .chain(end)
             .collect(),
@@ -102,7 +102,7 @@ pub fn bars(iteration: &Iteration, names: &[&str], seconds: f64) -> Bars {
     }
 }
 
-/// What a kind of call is coloured as.
+/// The CSS class of a kind of call.
 pub fn class(kind: Option<Activity>) -> &'static str {
     match kind {
         Some(Activity::Generate) => "generate",
@@ -128,7 +128,7 @@ fn title(block: &Block) -> String {
     )
 }
 
-/// A name that has room in its column.
+/// Truncates a name to its legend column.
 fn shortened(name: &str) -> String {
     if name.chars().count() > 26 {
         name.chars().take(25).chain(['…']).collect()

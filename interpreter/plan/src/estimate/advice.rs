@@ -1,4 +1,4 @@
-//! What a plan does badly on the devices that it is for.
+//! Diagnostics of a plan on its cluster: out of memory, idle devices, slow resharding, offloading and rewards.
 
 use std::ops::Range;
 
@@ -16,23 +16,21 @@ use crate::estimate::work::Work;
 use crate::layout::{Layout, Mesh, Offload};
 use crate::placement::Placement;
 
-/// Plans that [`soon`] tries.
+/// Plans that [`quick_search`] tries.
 const TRIED: usize = 2_000;
 
-/// The part of an iteration that devices may idle, that one move of weights may take, that a reward may, and that
-/// bringing back weights may, before it is worth a word.
+/// Thresholds, as fractions of an iteration: idle devices, a reward, one resharding, and reloading offloaded state.
 const IDLE: f64 = 0.5;
 const SCORING: f64 = 0.1;
 const MOVING: f64 = 0.1;
 const RELOADING: f64 = 0.05;
 
-/// P201, P208, P209, P211, P213 and P216: what needs the shapes of the models and the devices.
-/// `forecast` is what the placement does.
+/// P201, P208, P209, P211, P213 and P216: the checks that need model shapes and devices. `forecast` is the placement's.
 pub fn check(calls: &Calls, placement: &Placement, forecast: &Forecast) -> Vec<Diagnostic> {
     let own = Advice::new(calls, placement, forecast);
     let full = own.full();
     if !full.is_empty() {
-        // What does not run is not slow.
+        // Speed is irrelevant for a plan that does not fit.
         return full;
     }
     let mut found = own.idle();
@@ -42,12 +40,12 @@ pub fn check(calls: &Calls, placement: &Placement, forecast: &Forecast) -> Vec<D
     found
 }
 
-/// P216 alone: what the best plan cannot mend.
+/// P216 alone: a slow reward, which no plan can fix.
 pub fn rewards(calls: &Calls, found: &SearchResult) -> Vec<Diagnostic> {
     Advice::new(calls, &found.placement, &found.best).rewards()
 }
 
-/// Whether any plan fits, in some hundredths of a second; as [`search`] says it.
+/// A [`search`] of some hundredths of a second, to learn whether any plan fits.
 pub fn soon(calls: &Calls) -> Result<SearchResult, Box<Forecast>> {
     let budget = SearchBudget {
         plans: TRIED,
@@ -56,7 +54,7 @@ pub fn soon(calls: &Calls) -> Result<SearchResult, Box<Forecast>> {
     search(calls, &[], &budget)
 }
 
-/// P201 where nothing that a search tried fits, and this comes closest.
+/// P201 for a search in which no plan fits; `least` comes closest.
 pub fn too_small(graph: &Graph, least: &Forecast) -> Diagnostic {
     let Some(held) = least.peak() else {
         return Diagnostic::bare("P201", format!("{} has no devices", least.cluster));
@@ -64,7 +62,7 @@ pub fn too_small(graph: &Graph, least: &Forecast) -> Diagnostic {
     let resident = held.total() - held.activations;
     let trains = |node: &&Node| matches!(node.kind, NodeKind::Train(_));
     let mut nodes = graph.dag.order().map(|id| graph.dag.node(id));
-    // Gradients and optimizers belong to training, whatever call needs most beside them.
+    // Gradients and optimizer state are blamed on training, whichever call has the largest activations.
     let trained = nodes.find(trains).filter(|_| resident > held.activations);
     let place = trained.map(|n| n.span).or(span(graph, &held.largest));
     let message = format!(
@@ -110,7 +108,7 @@ impl<'a> Advice<'a> {
         }
     }
 
-    /// Where a setting of a call's line stands; the call itself where the program has no plan.
+    /// The span of a setting in a call's line, or of the call if the program has no plan.
     fn at(&self, name: &str, setting: &str) -> Span {
         let lines = self.graph.place.iter().flat_map(|p| &p.calls);
         let line = lines.into_iter().find(|line| line.name == name);
@@ -158,7 +156,7 @@ impl<'a> Advice<'a> {
         vec![found]
     }
 
-    /// P211: not even one response has room for its keys and values.
+    /// P211: the KV cache cannot hold one response.
     fn cache(&self, call: &Call, held: &PeakMemory) -> Option<Diagnostic> {
         let mesh = self
             .placement
@@ -173,7 +171,7 @@ impl<'a> Advice<'a> {
         let width = self.calls.width(call);
         let each = tokens * memory::kv_bytes_per_token(shape, &mesh.layout, width) as f64;
         let resident = held.total() - held.activations;
-        // Where the weights alone are too large, they are what to speak of.
+        // Weights that do not fit by themselves are reported as P201.
         let available = self.forecast.device_memory.checked_sub(resident)?;
         let freed = if self.calls.costs.cluster.device.is_host() {
             0
@@ -194,7 +192,7 @@ impl<'a> Advice<'a> {
         })
     }
 
-    /// A call on full devices that the plan says nothing of, though it does of others.
+    /// A replicated call on the full devices that the plan omits, though it names others.
     fn left_out(&self, held: &PeakMemory) -> Option<&str> {
         let lines = &self.graph.place.as_ref()?.calls;
         let open = self.calls.all().iter().filter(|call| {
@@ -258,7 +256,7 @@ impl<'a> Advice<'a> {
         })
     }
 
-    /// Whether another plan fits.
+    /// A hint, if another plan fits.
     fn found(&self) -> Option<String> {
         let found = soon(self.calls).ok()?;
         let peak = found.best.peak()?.total();
@@ -291,7 +289,7 @@ impl<'a> Advice<'a> {
         vec![d.help("`rlhf plan` finds what they could do")]
     }
 
-    /// P209: weights that take long from one layout to another.
+    /// P209: slow weight resharding.
     fn moving(&self) -> Vec<Diagnostic> {
         let all = self.forecast.seconds;
         let moves = self
@@ -307,7 +305,7 @@ impl<'a> Advice<'a> {
                 duration(span.end - span.start),
                 duration(all)
             );
-            // The call that needs it follows on the same devices.
+            // The call that needs the weights follows on the same devices.
             let calls = self
                 .forecast
                 .spans
@@ -315,7 +313,7 @@ impl<'a> Advice<'a> {
                 .filter(|s| s.kind != Activity::Move);
             let mut calls = calls.filter(|s| s.first == span.first);
             let first = calls.clone().next();
-            // Late weights are for the next iteration.
+            // Stale weights are for the next iteration.
             let at = calls.find(|s| s.start >= span.end).or(first);
             let at = at.map(|s| self.at(&s.name, "on"));
             let d = Diagnostic::hint("P209", at.unwrap_or_default(), message);
@@ -324,7 +322,7 @@ impl<'a> Advice<'a> {
         .collect()
     }
 
-    /// P213: weights that are brought back while others wait.
+    /// P213: slow reloading of offloaded state.
     fn reloading(&self) -> Vec<Diagnostic> {
         let mut found = vec![];
         for (i, call) in self.calls.all().iter().enumerate() {
@@ -382,13 +380,13 @@ impl<'a> Advice<'a> {
     }
 }
 
-/// Where a call of this name is.
+/// The span of the call with this name.
 fn span(graph: &Graph, name: &str) -> Option<Span> {
     let mut nodes = graph.dag.order().map(|id| graph.dag.node(id));
     nodes.find(|n| n.name == name).map(|n| n.span)
 }
 
-/// What fills a device.
+/// A device's memory by purpose, as text.
 fn parts(held: &PeakMemory) -> String {
     let parts = [
         ("weights", held.weights),

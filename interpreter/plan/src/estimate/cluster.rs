@@ -8,47 +8,47 @@ use serde::{Deserialize, Serialize};
 use crate::estimate::profile::Profile;
 use crate::layout::MAX_DEVICES;
 
-/// Machines that are alike, each with as many devices.
+/// Identical machines, each with the same number of devices.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Cluster {
     /// Machines.
     pub nodes: usize,
-    /// Devices of each.
+    /// Devices per machine.
     pub devices: usize,
-    /// What a device is.
+    /// The kind of device.
     pub device: DeviceSpec,
 }
 
-/// A device, and how it reaches others.
+/// The specification of a device and its interconnects.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DeviceSpec {
     /// `h100-80g`
     pub name: String,
-    /// Floating-point operations a second of dense matrix products in bf16.
+    /// Peak FLOP/s of dense matmuls in bf16.
     pub flops: f64,
-    /// The speed in f32 as a part of that. A GPU's tensor cores take no f32.
+    /// Peak in f32 as a fraction of `flops`. A GPU's tensor cores take no f32.
     #[serde(default = "half")]
     pub f32_share: f64,
-    /// The part of them that the large products of a layer reach.
+    /// Fraction of the peak that the large matmuls of a layer reach.
     pub efficiency: f64,
     /// Bytes of memory.
     pub memory: u64,
-    /// Bytes per second from and to it.
+    /// Memory bandwidth, bytes per second.
     pub bandwidth: f64,
-    /// Seconds that the host needs to start the operations of one layer, which the device cannot undercut.
+    /// Launch overhead of one layer's kernels, in seconds: a lower bound on the layer's time.
     pub launch: f64,
-    /// The same for an operation in which several devices take part.
+    /// Launch overhead of a collective, in seconds.
     pub meet: f64,
-    /// To devices of the same machine.
+    /// Intra-node link.
     pub inside: Link,
-    /// To devices of other machines.
+    /// Inter-node link.
     pub between: Link,
-    /// Bytes per second from and to the memory of the host.
+    /// Host-device bandwidth, bytes per second.
     pub host: f64,
     /// Bytes of memory that a rank takes before it holds a model.
     #[serde(default)]
     pub process: u64,
-    /// What was measured on such a device, which then counts more than the numbers above.
+    /// Measurements on such a device, which take precedence over the specification.
     #[serde(default)]
     pub profile: Option<Profile>,
 }
@@ -57,21 +57,21 @@ fn half() -> f64 {
     0.5
 }
 
-/// A way between devices.
+/// An interconnect between devices.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Link {
     /// Bytes per second that one device sends, while the others send, too.
     pub bandwidth: f64,
-    /// Seconds until a small message is there.
+    /// Latency of a small message, in seconds.
     pub latency: f64,
 }
 
 const GB: f64 = 1e9;
 
-/// The kinds that are known by name: memory in GB, bf16 and f32 TFLOP/s, memory bandwidth in GB/s, and the bandwidths of
-/// NVLink (one direction, as all-reduces reach it), of the network and of the host link in GB/s.
+/// Known devices: memory in GB, bf16 and f32 TFLOP/s, memory bandwidth in GB/s, and the bandwidths of NVLink (one direction, as
+/// all-reduces reach it), of the network and of the host link in GB/s.
 ///
-/// Peaks are the vendor's for dense products; the network is one 200 Gb/s (A100) or 400 Gb/s adapter a device.
+/// Peaks are the vendor's for dense matmuls; the network is one 200 Gb/s (A100) or 400 Gb/s adapter per device.
 const KINDS: [(&str, [f64; 7]); 5] = [
     ("a100-80g", [80.0, 312.0, 19.5, 2039.0, 230.0, 25.0, 20.0]),
     ("h100-80g", [80.0, 989.0, 67.0, 3350.0, 360.0, 50.0, 45.0]),
@@ -82,7 +82,7 @@ const KINDS: [(&str, [f64; 7]); 5] = [
 ];
 
 impl DeviceSpec {
-    /// A kind that is known by name.
+    /// Looks up a known device by name.
     pub fn named(name: &str) -> Option<DeviceSpec> {
         let (name, [memory, flops, f32_flops, bandwidth, inside, between, host]) =
             KINDS.into_iter().find(|(known, _)| *known == name)?;
@@ -97,13 +97,13 @@ impl DeviceSpec {
             efficiency: 0.55,
             memory: (memory * GB) as u64,
             bandwidth: bandwidth * GB,
-            // Decoding replays a captured graph, and long passes hide what is left.
+            // Decoding replays a CUDA graph, and long passes hide the remaining overhead.
             launch: 40e-6,
             meet: 5e-6,
             inside: link(inside, 8e-6),
             between: link(between, 20e-6),
             host: host * GB,
-            // CUDA's context and the workspaces of its libraries; a processor's is in what the system has left.
+            // The CUDA context and library workspaces; on a CPU the free memory already accounts for the process.
             process: if name == DeviceSpec::HOST {
                 0
             } else {
@@ -113,7 +113,7 @@ impl DeviceSpec {
         })
     }
 
-    /// The known kind of a product as its maker names it, such as `NVIDIA H100 80GB HBM3`.
+    /// Looks up a known device by its product name, such as `NVIDIA H100 80GB HBM3`.
     pub fn like(product: &str) -> Option<DeviceSpec> {
         let product = product.to_lowercase();
         let (name, _) = KINDS.iter().find(|(name, _)| {
@@ -126,7 +126,7 @@ impl DeviceSpec {
     /// The kind whose devices are a machine's own cores.
     pub const HOST: &str = "cpu";
 
-    /// So many cores of a processor as one device.
+    /// `count` CPU cores as one device.
     pub fn cores(count: f64) -> DeviceSpec {
         // It is in the table.
         let mut device = DeviceSpec::named(DeviceSpec::HOST).expect("a kind");
@@ -135,20 +135,20 @@ impl DeviceSpec {
         device
     }
 
-    /// Whether its memory is the host's: nothing can leave it, and checkpoints are put together there.
+    /// Whether the device's memory is host memory: nothing can be offloaded, and checkpoints are gathered there.
     pub fn is_host(&self) -> bool {
         self.name == DeviceSpec::HOST
     }
 
-    /// All names.
+    /// The names of all known devices.
     pub fn names() -> String {
         KINDS.map(|(name, _)| name).join(", ")
     }
 }
 
 impl Cluster {
-    /// Reads `2x8:h100-80g`, `8:a100-80g` or `h200`: machines, devices of each, and their kind. The error says
-    /// what would do.
+    /// Parses `2x8:h100-80g`, `8:a100-80g` or `h200`: machines, devices per machine, and their kind. The error suggests a valid
+    /// form.
     pub fn read(text: &str) -> Result<Cluster, String> {
         let is_size =
             |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_digit() || c == 'x');
@@ -178,12 +178,12 @@ impl Cluster {
         })
     }
 
-    /// All devices.
+    /// Total number of devices.
     pub fn ranks(&self) -> usize {
         self.nodes * self.devices
     }
 
-    /// The slowest link among neighbouring devices.
+    /// The slowest link within a range of devices.
     pub fn link(&self, devices: &Range<usize>) -> Link {
         if self.is_one_machine(devices) {
             self.device.inside
@@ -192,25 +192,25 @@ impl Cluster {
         }
     }
 
-    /// Whether neighbouring devices are in one machine.
+    /// Whether a range of devices lies in one machine.
     pub fn is_one_machine(&self, devices: &Range<usize>) -> bool {
         devices.start / self.devices == devices.end.saturating_sub(1) / self.devices
     }
 }
 
-/// As [`Cluster::read`] takes it.
+/// The form that [`Cluster::read`] parses.
 impl fmt::Display for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         write!(f, "{}x{}:{}", self.nodes, self.devices, self.device.name)
     }
 }
 
-/// Where times come from.
+/// The source of a forecast's times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Basis {
-    /// From the device's description.
+    /// The device's specification.
     Estimated,
-    /// From a profile of such a device.
+    /// A profile of such a device.
     Measured,
 }

@@ -1,8 +1,8 @@
-//! How long a call takes in a layout.
+//! The time of a call in a layout: a roofline model.
 //!
-//! Matrix products take their operations at the part of the peak that they reach, or the reading of their weights
-//! where that is longer; everything else takes its bytes. What ranks tell each other is added, not hidden. A device's
-//! profile corrects what a layer, a head and the optimizer take.
+//! A matmul takes its FLOPs at the achieved fraction of the peak, or the time to read its weights if that is longer; everything
+//! else is memory-bound. Communication is added, not overlapped. A device's profile corrects the times of a layer, a head and
+//! the optimizer.
 
 use std::ops::Range;
 
@@ -14,9 +14,9 @@ use crate::estimate::work::{Batch, Head, MicroBatches, Work, Workload};
 use crate::layout::{Layout, Mesh, part};
 use crate::shape::ModelShape;
 
-/// Attention reaches less of the peak than matrix products do.
+/// Efficiency of attention relative to matmuls.
 const ATTENTION: f64 = 0.6;
-/// Numbers of the residual stream that a layer reads and writes beside its matrix products: two norms, two sums.
+/// Reads and writes of the residual per layer, beside its matmuls: two norms, two additions.
 const RESIDUAL: f64 = 10.0;
 /// Bytes that a logit costs: written, read for its maximum, its sum and the token's own.
 const LOGIT: f64 = 16.0;
@@ -24,20 +24,20 @@ const LOGIT: f64 = 16.0;
 /// The costs of a workload on a cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct Costs<'w> {
-    /// What is computed.
+    /// The program and its sizes.
     pub workload: Workload<'w>,
-    /// On what.
+    /// The devices.
     pub cluster: &'w Cluster,
 }
 
-/// A model as one call sees it.
+/// The cost model of one call: a model on a mesh.
 #[derive(Clone, Copy)]
 struct CallCost<'c> {
     costs: &'c Costs<'c>,
     shape: &'c ModelShape,
     dtype: Dtype,
     mesh: Mesh,
-    /// Numbers of its adapters, where only those are trained.
+    /// Number of LoRA parameters, if only those are trained.
     adapters: Option<f64>,
 }
 
@@ -68,7 +68,7 @@ impl Costs<'_> {
         }
     }
 
-    /// Whether the times of a model's calls were measured, in its own type.
+    /// Whether a model's times were measured, in its own dtype.
     pub fn basis(&self, model: ModelId) -> Basis {
         let shape = &self.workload.shapes[model.0 as usize];
         let dtype = self.workload.dtype(model);
@@ -84,12 +84,12 @@ impl Costs<'_> {
     }
 }
 
-/// How much a pass of one layer or head computes.
+/// The size of one pass through a layer or the head.
 #[derive(Clone, Copy)]
 struct PassWork {
-    /// Tokens, or responses that get their next one.
+    /// Tokens; in decoding, one per running response.
     tokens: f64,
-    /// Tokens that attend to each other.
+    /// Query-key pairs of attention.
     pairs: f64,
 }
 
@@ -111,7 +111,6 @@ impl CallCost<'_> {
         self.layout().tp as f64
     }
 
-    /// Bytes of a number.
     fn element_size(&self) -> f64 {
         match self.dtype {
             Dtype::F32 => 4.0,
@@ -119,7 +118,7 @@ impl CallCost<'_> {
         }
     }
 
-    /// Operations a second in this type.
+    /// Achieved FLOP/s in the model's dtype.
     fn flops(&self) -> f64 {
         let device = &self.costs.cluster.device;
         let speed = match self.dtype {
@@ -129,7 +128,7 @@ impl CallCost<'_> {
         device.flops * device.efficiency * speed
     }
 
-    /// An operation of one rank, corrected by what was measured on the whole model.
+    /// Seconds of an operation on one rank, corrected by the profile of the unsharded model.
     fn corrected(&self, op: Op, pass: PassWork, tp: f64) -> f64 {
         let raw = self.raw(self.shape, op, pass, tp);
         let profile = self.costs.cluster.device.profile.as_ref();
@@ -147,7 +146,7 @@ impl CallCost<'_> {
         raw * correction.unwrap_or(1.0)
     }
 
-    /// What the device's description promises.
+    /// Roofline seconds of an operation, from the device's specification.
     fn raw(&self, shape: &ModelShape, op: Op, pass: PassWork, tp: f64) -> f64 {
         let device = &self.costs.cluster.device;
         let (hidden, bandwidth) = (shape.hidden as f64, device.bandwidth);
@@ -161,7 +160,7 @@ impl CallCost<'_> {
                 let attending = shape.attention_layers() as f64 / shape.layers as f64;
                 let attention = attending
                     * match op {
-                        // Keys and values of all earlier tokens are read for one new one.
+                        // Each new token reads the whole KV cache.
                         Op::Decode => {
                             let shared = tp.min(shape.kv_heads as f64);
                             pairs * 2.0 * kv * self.element_size() / shared / bandwidth
@@ -175,7 +174,7 @@ impl CallCost<'_> {
                 };
                 let inner = (3.0 * shape.intermediate as f64 + 4.0 * (heads + kv)) / tp;
                 let rest = tokens * (residual + inner) * self.element_size() / bandwidth;
-                // A step of decoding reads and writes every state.
+                // A decode step reads and writes every recurrent state.
                 let states = if op == Op::Decode {
                     tokens * 8.0 * shape.state() as f64 / shape.layers as f64 / tp / bandwidth
                 } else {
@@ -196,7 +195,7 @@ impl CallCost<'_> {
         }
     }
 
-    /// The ranks of a tensor-parallel group, of all replicas, and of two stages.
+    /// The ranks of the first tensor-parallel group.
     fn tensor(&self) -> Range<usize> {
         self.mesh.first..self.mesh.first + self.layout().tp
     }
@@ -209,14 +208,14 @@ impl CallCost<'_> {
         self.costs.cluster.link(ranks)
     }
 
-    /// An operation of a layer, with both meetings of its tensor-parallel ranks.
+    /// Seconds of a layer's operation, with its two tensor-parallel all-reduces.
     fn layer(&self, op: Op, pass: PassWork) -> f64 {
         let device = &self.costs.cluster.device;
         let bytes = pass.tokens * self.shape.hidden as f64 * self.element_size();
         let all_reduces = 2.0 * all_reduce(bytes, self.tp(), self.link(&self.tensor()));
         let seconds = self.corrected(op, pass, self.tp()) + all_reduces;
         let host = match (self.layout().tp, &device.profile) {
-            // What was measured had to be launched, too.
+            // Measured times include the launch overhead.
             (_, Some(_)) => 0.0,
             (1, None) => device.launch,
             _ => device.launch + 2.0 * device.meet,
@@ -224,7 +223,7 @@ impl CallCost<'_> {
         seconds.max(host)
     }
 
-    /// What a stage sends the next one.
+    /// Seconds to send activations to the next pipeline stage.
     fn stage_transfer(&self, tokens: f64) -> f64 {
         if self.layout().pp == 1 {
             return 0.0;
@@ -235,8 +234,7 @@ impl CallCost<'_> {
         link.latency + bytes / link.bandwidth
     }
 
-    /// Seconds of `batches` micro-batches that follow each other through all stages, of which a layer and the head
-    /// take so long.
+    /// Seconds of `batches` micro-batches through all pipeline stages, given the seconds of a layer, the head and a transfer.
     fn pipeline(&self, batches: f64, layer: f64, head: f64, stage_transfer: f64) -> f64 {
         let (pp, layers) = (self.layout().pp, self.shape.layers as usize);
         let stage = |i: usize| {
@@ -269,7 +267,7 @@ impl CallCost<'_> {
         };
         let layer = self.layer(Op::Decode, each);
         let sample = self.corrected(Op::Sample, each, self.tp());
-        // While one lot is at the last stage, the others are at the stages before.
+        // While one decode batch is at the last stage, the others are at earlier stages.
         let step = self.pipeline(1.0, layer, sample, self.stage_transfer(each.tokens));
         let busy = decode_batches
             * (self.pipeline(2.0, layer, sample, self.stage_transfer(each.tokens)) - step);
@@ -282,7 +280,7 @@ impl CallCost<'_> {
         self.all_gather(micro.count) + self.passes(Op::Forward, &micro, Some(head))
     }
 
-    /// Forward passes over rows in micro-batches.
+    /// Seconds of the forward passes of all micro-batches.
     fn passes(&self, op: Op, micro: &MicroBatches, head: Option<Head>) -> f64 {
         let (count, each) = (micro.count, micro.mean);
         let layer = self.layer(op, PassWork::of(&each));
@@ -290,7 +288,7 @@ impl CallCost<'_> {
         self.pipeline(count, layer, head, self.stage_transfer(each.tokens()))
     }
 
-    /// Only what follows a response's tokens has logits.
+    /// Seconds of the LM head, which computes logits for response tokens only.
     fn head(&self, op: Op, batch: &Batch, head: Option<Head>) -> f64 {
         match head {
             Some(Head::Vocabulary) => {
@@ -306,7 +304,7 @@ impl CallCost<'_> {
         let micro = batch.micro_batches(limits.of_training(self.shape, layout), layout.pp);
         let (count, each) = (micro.count, micro.mean);
         let forward = self.layer(Op::Forward, PassWork::of(&each));
-        // Half of the way back is for the gradients of weights.
+        // LoRA skips the weight gradients, which are half of the backward pass.
         let back = if self.adapters.is_some() { 0.5 } else { 1.0 };
         let backward = back * self.layer(Op::Backward, PassWork::of(&each));
         let again = if layout.recompute { forward } else { 0.0 };
@@ -329,7 +327,7 @@ impl CallCost<'_> {
                     self.link(&self.mesh.ranks()),
                 ),
             ),
-            // Replicas that share the optimizer send each other half as much, and then the weights.
+            // With ZeRO a reduce-scatter and an all-gather of the weights cost as much as the all-reduce.
             None => (
                 if layout.zero > 0 { held / dp } else { held },
                 all_reduce(4.0 * held, dp, self.link(&self.replicas())),
@@ -345,7 +343,7 @@ impl CallCost<'_> {
             + self.corrected(Op::Optimizer, optimizer, 1.0)
     }
 
-    /// Bringing the weights together that replicas share, so many times.
+    /// Seconds of `times` ZeRO-3 all-gathers of the weights.
     fn all_gather(&self, times: f64) -> f64 {
         let Layout {
             dp, tp, pp, zero, ..
@@ -358,7 +356,7 @@ impl CallCost<'_> {
     }
 }
 
-/// Seconds in which ranks add up what each has, in a ring.
+/// Seconds of a ring all-reduce.
 fn all_reduce(bytes: f64, ranks: f64, link: Link) -> f64 {
     if ranks > 1.0 {
         2.0 * (link.latency + (ranks - 1.0) / ranks * bytes / link.bandwidth)

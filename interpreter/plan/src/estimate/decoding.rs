@@ -13,7 +13,7 @@ use crate::layout::Layout;
 pub(crate) struct Decoding {
     /// Bytes beside the cache: activations of a prefill, logits, and weights gathered under ZeRO-3.
     pub buffers: u64,
-    /// Tokens of the prefill pass that `buffers` counts, and the bytes of each further one. A CPU cuts longer prompts instead.
+    /// Tokens of the prefill pass that `buffers` counts, and the bytes of each further one. A CPU uses chunked prefill instead.
     prefill: (usize, u64),
     /// Bytes of one token's keys and values.
     token: u64,
@@ -26,7 +26,7 @@ pub(crate) struct Decoding {
 }
 
 impl Decoding {
-    /// None for other calls, and where an engine samples.
+    /// The needs of a `generate` call; `None` for other calls, and if an external engine samples.
     pub fn of(calls: &Calls, call: &Call, layout: &Layout) -> Option<Decoding> {
         let (workload, is_host) = (&calls.costs.workload, calls.costs.cluster.device.is_host());
         let graph = workload.graph;
@@ -137,7 +137,7 @@ impl Decoding {
         self.buffers.saturating_add(self.bytes(used))
     }
 
-    /// How many responses of the `usual` length run at a time, where the capacity limits them.
+    /// The number of responses of the `usual` length that run concurrently, if the capacity limits it.
     pub fn concurrency(&self, capacity: CacheSize, usual: &Batch) -> Option<usize> {
         let by_tokens = capacity.tokens as f64 / (usual.response + usual.prompt / usual.group);
         let by_states = capacity.sequences as f64 / (1.0 + 1.0 / usual.group);

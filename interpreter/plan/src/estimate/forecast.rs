@@ -1,6 +1,6 @@
-//! What a plan is expected to do, or a run has done, in numbers that people and tools read.
+//! The forecast of a plan: its timeline and peak memory, for people and tools.
 //!
-//! Everything shown of a plan, from the text in the terminal to the page, is made of this.
+//! Every view of a plan, from the terminal to the page, is drawn from it.
 
 use std::cmp::Ordering::Equal;
 
@@ -11,7 +11,7 @@ use crate::estimate::simulate::{self, Call, Calls};
 use crate::estimate::work::Work;
 use crate::placement::Placement;
 
-/// Changes when a reader of [`Forecast`] as JSON has to.
+/// Version of the JSON form of [`Forecast`]; it grows when readers must change.
 pub const FORMAT_VERSION: u32 = 1;
 
 /// One iteration of the step under a plan.
@@ -31,30 +31,30 @@ pub struct Forecast {
     pub device_memory: u64,
     /// Seconds that an iteration takes.
     pub seconds: f64,
-    /// The part of this time that the devices are busy, 0 to 1, averaged over all of them.
+    /// Device utilisation, 0 to 1, averaged over all devices.
     pub busy: f64,
-    /// Calls and moves of weights, by when they start.
+    /// Calls and weight transfers, by start time.
     pub spans: Vec<Interval>,
-    /// What each device holds, neighbours that hold alike together.
+    /// Peak memory, by range of devices with equal usage.
     pub memory: Vec<PeakMemory>,
     /// Whether times were measured on such a device.
     pub basis: Basis,
-    /// The plan as one would write it.
+    /// The `place` item, as source text.
     pub place: String,
 }
 
-/// Something that devices do together for a while.
+/// A call or a weight transfer on a range of devices.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Interval {
     /// The call's name: `roll`, `train policy`; the model's for a move.
     pub name: String,
-    /// What it does.
+    /// The kind of work.
     pub kind: Activity,
     /// The first device.
     pub first: usize,
     /// Devices.
     pub count: usize,
-    /// The short form of its layout: `d4t2p1`; empty for a move.
+    /// The layout's short form: `d4t2p1`; empty for a move.
     pub layout: String,
     /// Seconds since the iteration began.
     pub start: f64,
@@ -62,28 +62,28 @@ pub struct Interval {
     pub end: f64,
 }
 
-/// What a span does.
+/// The kind of work of an [`Interval`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Activity {
     /// Samples responses.
     Generate,
-    /// Reads responses: log-probabilities, values, scores.
+    /// Forward pass without a gradient: log-probabilities, values, scores.
     Score,
     /// Calls an external reward.
     Reward,
     /// Updates a model.
     Train,
-    /// Moves weights between layouts.
+    /// Reshards weights between layouts.
     Move,
 }
 
-/// What some devices hold at most, in bytes.
+/// Peak memory of each device of a range, in bytes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PeakMemory {
     /// The first device.
     pub first: usize,
-    /// Devices that hold alike.
+    /// Number of devices.
     pub count: usize,
     /// Weights of all models.
     pub weights: u64,
@@ -91,14 +91,14 @@ pub struct PeakMemory {
     pub gradients: u64,
     /// Master weights and moments of trained models.
     pub optimizer: u64,
-    /// Activations, caches and logits of the call that needs most, and what the process itself takes.
+    /// Activations, KV cache and logits of the largest call, and the process's own memory.
     pub activations: u64,
-    /// That call.
+    /// The name of the largest call.
     pub largest: String,
 }
 
 impl PeakMemory {
-    /// All of it.
+    /// Total bytes.
     pub fn total(&self) -> u64 {
         [self.gradients, self.optimizer, self.activations]
             .into_iter()
@@ -113,12 +113,12 @@ pub struct RunnerUp {
     pub plan: String,
     /// Seconds per iteration; none where it does not fit.
     pub seconds: Option<f64>,
-    /// Why it lost: `generating takes 4.2 s longer`.
+    /// The reason it lost: `generating takes 4.2 s longer`.
     pub why: String,
 }
 
 impl Forecast {
-    /// Whether one that was read from a file speaks only of devices that it has, and of no more than any plan.
+    /// Validates a stored forecast: its ranges lie within its cluster, whose size is within the limit.
     pub fn is_sound(&self) -> bool {
         let all = self.nodes.saturating_mul(self.devices);
         let mut ranges = self
@@ -131,13 +131,13 @@ impl Forecast {
             && self.memory.iter().all(|held| held.total() < u64::MAX)
     }
 
-    /// What a device holds.
+    /// The peak memory of a device.
     pub fn of(&self, device: usize) -> Option<&PeakMemory> {
         let has = |held: &&PeakMemory| (held.first..held.first + held.count).contains(&device);
         self.memory.iter().find(has)
     }
 
-    /// What one iteration of the step does under a placement.
+    /// Forecasts one iteration of the step under a placement.
     pub fn new(calls: &Calls, placement: &Placement) -> Forecast {
         let (workload, cluster) = (&calls.costs.workload, calls.costs.cluster);
         let graph = workload.graph;
@@ -221,7 +221,7 @@ impl Forecast {
         }
     }
 
-    /// What the fullest device holds at most.
+    /// The peak memory of the fullest device.
     pub fn peak(&self) -> Option<&PeakMemory> {
         self.memory.iter().max_by_key(|held| held.total())
     }

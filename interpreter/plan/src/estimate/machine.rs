@@ -1,43 +1,43 @@
-//! A machine as its own measurements describe it: what `rlhf profile` writes and planning reads.
+//! The profile of a machine, which `rlhf profile` writes and planning reads.
 
 use serde::{Deserialize, Serialize};
 
 use crate::estimate::cluster::{Cluster, DeviceSpec, Link};
 use crate::estimate::profile::{Point, Profile};
 
-/// Changes when a reader of [`Machine`] as JSON has to.
+/// Version of the JSON form of [`Machine`]; it grows when readers must change.
 pub const FORMAT_VERSION: u32 = 1;
 
-/// A machine whose processor computes.
+/// A profiled machine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Machine {
     /// [`FORMAT_VERSION`].
     pub format_version: u32,
-    /// What the system calls the processor.
+    /// The CPU's model name.
     pub processor: String,
     /// Cores.
     pub cores: usize,
-    /// What ranks measured that shared it, by their number.
+    /// One measurement per number of ranks that shared the machine.
     pub shared: Vec<Measurement>,
 }
 
-/// What each of some ranks measured while all were busy.
+/// Per-rank timings, measured while all ranks were busy.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Measurement {
     /// Ranks.
     pub ranks: usize,
-    /// Threads of each.
+    /// Threads per rank.
     pub threads: usize,
-    /// How they reach each other; none for one that was alone.
+    /// The link between ranks; none for a single rank.
     pub link: Option<Link>,
     /// Bytes that a rank takes before it holds a model.
     pub process: u64,
-    /// How long work took.
+    /// Timings of operations.
     pub profile: Profile,
 }
 
 impl Machine {
-    /// Whether one that was read from a file has numbers that a measurement could have.
+    /// Validates a stored profile: all values are in plausible ranges.
     pub fn is_sound(&self) -> bool {
         let is_amount = |x: f64| (0.0..1e18).contains(&x);
         let is_point = |p: &Point| {
@@ -52,7 +52,7 @@ impl Machine {
         self.cores > 0 && self.shared.iter().all(is_shared)
     }
 
-    /// With newer measurements of the same machine. Older ones of other models and types stay.
+    /// Merges in newer measurements of the same machine. Older ones of other models and dtypes stay.
     pub fn updated(self, mut newer: Machine) -> Machine {
         for new in &mut newer.shared {
             let as_many = |old: &&Measurement| (old.ranks, old.threads) == (new.ranks, new.threads);
@@ -69,7 +69,7 @@ impl Machine {
         newer
     }
 
-    /// Devices of which each rank has one of its own, as they were measured.
+    /// Applies the measurements to a cluster in which each rank has a device of its own.
     pub fn measured(&self, mut cluster: Cluster) -> Cluster {
         let ranks = cluster.devices;
         let nearest = |s: &&Measurement| s.ranks.abs_diff(ranks);
@@ -84,8 +84,8 @@ impl Machine {
         cluster
     }
 
-    /// The machine with so many ranks and so many bytes of memory for all of them. Of numbers of ranks that were not
-    /// measured the next larger one counts; more ranks than there are cores take turns.
+    /// The machine as a cluster of `ranks` that share `memory` bytes. An unmeasured number of ranks uses the next larger one;
+    /// more ranks than cores share them in time.
     pub fn cluster(&self, ranks: usize, memory: u64) -> Cluster {
         let mut cluster = estimate(ranks, self.cores, memory);
         let enough = self.shared.iter().filter(|s| s.ranks >= ranks);
@@ -113,7 +113,7 @@ impl Machine {
 /// Bytes of a rank on a CPU beside its models and passes: libtorch, a tokenizer, and what loading leaves with the allocator.
 const HOST_PROCESS: u64 = 220_000_000;
 
-/// A machine of which nothing is known but its size: ranks divide its cores and its memory.
+/// An unprofiled machine as a cluster: ranks divide its cores and its memory.
 pub fn estimate(ranks: usize, cores: usize, memory: u64) -> Cluster {
     let mut device = DeviceSpec::cores(cores as f64 / ranks as f64);
     device.memory = memory / ranks as u64;

@@ -1,7 +1,7 @@
-//! How much memory a device needs, before anything is loaded.
+//! Memory estimates per device, before anything is loaded.
 //!
-//! Static: weights, gradients, master weights and Adam's moments of every copy on it. Dynamic: the largest call.
-//! Estimates, meant to be slightly high.
+//! Static: weights, gradients, master weights and Adam's moments of every copy on it. Dynamic: the largest call. The estimates
+//! are meant to be slightly high.
 
 use rlhf_lang::graph::{Base, Dtype, Lora, ModelId, ModelKind, Moments};
 
@@ -19,12 +19,12 @@ pub struct Memory {
     pub gradients: u64,
     /// Master weights and moments of trained models.
     pub optimizer: u64,
-    /// The largest call's activations, caches and logits, and what the process itself takes.
+    /// The largest call's activations, KV cache and logits, and the process's own memory.
     pub activations: u64,
 }
 
 impl Memory {
-    /// Everything.
+    /// Total bytes.
     pub fn total(&self) -> u64 {
         [self.gradients, self.optimizer, self.activations]
             .into_iter()
@@ -32,13 +32,13 @@ impl Memory {
     }
 }
 
-/// Logits of a head chunk, lines times vocabulary; one line at least.
+/// Logits per chunk of the LM head, rows times vocabulary; one row at least.
 pub const HEAD_LOGITS: u64 = 1 << 24;
-/// Logits that training keeps for the way back, unless it recomputes.
+/// Logits that training saves for the backward pass, unless it recomputes.
 pub const KEPT_LOGITS: u64 = 1 << 27;
-/// Tokens of one packed pass of training that plans count on, unless one response with its prompt has more.
+/// Tokens of one packed training pass that plans assume, unless one response with its prompt has more.
 pub const MICRO_TOKENS: usize = 2048;
-/// The same of scoring.
+/// Tokens of one packed scoring pass.
 pub const SCORING_TOKENS: u64 = 4096;
 /// Tokens of prompts in one prefill pass on a CPU.
 pub const CPU_PREFILL_TOKENS: usize = 512;
@@ -47,10 +47,10 @@ pub const GPU_PREFILL_TOKENS: usize = 8192;
 /// Responses decoded at once at most, unless the call sets `decode`.
 pub const DECODING_ROWS: u64 = 256;
 
-/// Bytes of a number in f32: gradients, moments and logits are, whatever the parameters are.
+/// Bytes of an f32: the dtype of gradients, moments and logits, whatever the parameters have.
 pub(super) const F32: u64 = 4;
 
-/// Bytes of 64 weights in four bits, with their scale.
+/// Bytes of an NF4 block: 64 weights and their scale.
 const NF4_BLOCK: u64 = 36;
 
 /// Parameters of a model of this kind on a decoder of this shape. A scalar head is one row; biases are
@@ -69,7 +69,7 @@ pub fn parameters(kind: &ModelKind, shape: &ModelShape) -> u64 {
     }
 }
 
-/// What a device holds of a copy of a model from beginning to end, in a layout.
+/// Static memory of one weight copy on a device, in a layout.
 pub(crate) fn static_memory(
     workload: &Workload,
     id: ModelId,
@@ -112,7 +112,7 @@ pub(crate) fn static_memory(
         };
     }
     let all = resident(count, dtype, trained);
-    // Replicas share the layers, and the optimizer's part of the tables; the tables themselves each has whole.
+    // ZeRO shards the layers; of the embedding and the LM head it shards only the optimizer state.
     let ends = resident(ends, dtype, trained);
     let shared = |bytes: u64, whole: u64, from: u8| {
         if layout.zero >= from {
@@ -129,7 +129,7 @@ pub(crate) fn static_memory(
     }
 }
 
-/// Whether a model's weights are the base of an adapted one, its own or its origin's. That never leaves its device.
+/// Whether a model's weights are a frozen LoRA base, its own or its origin's. Such a base is never offloaded.
 pub(crate) fn has_frozen_base(workload: &Workload, id: ModelId) -> bool {
     let graph = workload.graph;
     match graph.model(id).kind {
@@ -142,7 +142,7 @@ pub(crate) fn has_frozen_base(workload: &Workload, id: ModelId) -> bool {
     }
 }
 
-/// This device's part of so many numbers of adapters as passes read it, padded to half as many again.
+/// This device's shard of the LoRA parameters, in the form that passes read, with 50 % padding.
 fn adapter_shard(elements: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
     resident(
         (elements.saturating_mul(3) / 2).div_ceil(layout.pp as u64),
@@ -151,7 +151,7 @@ fn adapter_shard(elements: u64, dtype: Dtype, trained: Trained, layout: &Layout)
     )
 }
 
-/// So many numbers of adapters: all of them in f32, and their [`adapter_shard`].
+/// Memory of LoRA parameters: all of them in f32, and their [`adapter_shard`].
 fn adapted(elements: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Memory {
     let all = resident(elements, Dtype::F32, trained);
     let part = adapter_shard(elements, dtype, trained, layout);
@@ -162,21 +162,21 @@ fn adapted(elements: u64, dtype: Dtype, trained: Trained, layout: &Layout) -> Me
     }
 }
 
-/// What happens to a copy of a model's weights.
+/// The use of a weight copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
     /// Calls read it.
     Read,
     /// Calls read it, and its frozen base is that of another copy.
     Borrows,
-    /// An optimizer changes it.
+    /// An optimizer updates it.
     Trained,
-    /// It moves towards another model.
+    /// It is an EMA of another model.
     Ema,
 }
 
-/// The numbers that the fullest device has of so many: those of its stage, divided among tensor-parallel ranks. The
-/// first and the last stage have a table beside their layers.
+/// Parameters on the fullest device: those of its pipeline stage, divided by `tp`. The first and the last stage also hold the
+/// embedding or the LM head.
 fn share(parameters: u64, shape: &ModelShape, layout: &Layout) -> u64 {
     let (tp, pp) = (layout.tp as u64, layout.pp as u64);
     if pp == 1 {
@@ -188,7 +188,7 @@ fn share(parameters: u64, shape: &ModelShape, layout: &Layout) -> u64 {
     stage.saturating_add(table).div_ceil(tp)
 }
 
-/// Numbers of the embedding and of a head of its own.
+/// Parameters of the embedding and of an untied LM head.
 fn tables(shape: &ModelShape) -> u64 {
     let table = shape.vocab.saturating_mul(shape.hidden);
     table.saturating_mul(if shape.tied { 1 } else { 2 })
@@ -260,7 +260,7 @@ fn in_flight(workload: &Workload, model: ModelId, kind: PassKind, layout: &Layou
     product(&[u64::from(layout.dp > 1), layer, weights + gradients])
 }
 
-/// Bytes of the weights that replicas gather under ZeRO-3 for as long as they decode.
+/// Bytes of the weights that stay all-gathered under ZeRO-3 while a replica decodes.
 pub(super) fn gathered(workload: &Workload, model: ModelId, layout: &Layout) -> u64 {
     let shape = &workload.shapes[model.0 as usize];
     let is_sharded =
@@ -284,8 +284,7 @@ pub(super) fn prefill(shape: &ModelShape, tokens: u64, layout: &Layout, width: u
     )
 }
 
-/// Numbers in the adapters of a model: rank · (in + out) for each adapted layer. A target by a name of
-/// another family's counts as every layer.
+/// LoRA parameters of a model: rank · (in + out) for each adapted layer. A target name of another family counts as every layer.
 pub(crate) fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
     let (queries, keys) = (
         shape.heads.saturating_mul(shape.head_dim),
@@ -319,30 +318,30 @@ pub(crate) fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
     product(&[rows, lora.rank as u64, shape.layers])
 }
 
-/// What changes of a model.
+/// The way a model's weights are updated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Trained {
     Not,
-    /// All weights, by `next` rather than by an optimizer.
+    /// All weights, as an EMA.
     Ema,
     /// All weights, by an optimizer.
     By(Moments),
 }
 
-/// What a pass keeps.
+/// The kind of a pass, which decides the activations it keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PassKind {
     /// One layer's activations at a time.
     Scoring,
-    /// Every layer's, for the way back.
+    /// Every layer's activations, for the backward pass.
     Training,
 }
 
-/// Weights of `parameters` numbers, and what training them needs.
+/// Memory of `parameters` weights, with their gradients and optimizer state.
 fn resident(parameters: u64, dtype: Dtype, trained: Trained) -> Memory {
     let (weight, master) = match dtype {
         Dtype::F32 => (F32, 0),
-        // The optimizer works on a copy in f32, and so does an average.
+        // The optimizer and an EMA both need f32 master weights.
         Dtype::Bf16 => (2, F32),
     };
 
@@ -441,11 +440,11 @@ fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) ->
     largest.saturating_add(residual)
 }
 
-/// Activations that the layers keep.
+/// Elements of the activations that the layers save.
 fn body(shape: &ModelShape, tokens: u64, kind: PassKind, layout: &Layout) -> u64 {
     let (tp, pp) = (layout.tp as u64, layout.pp as u64);
-    // A layer keeps for the backward pass: the inputs of its norms, queries, keys and values, attention's output, gate and up.
-    // The rest is computed again.
+    // A layer saves for the backward pass: the inputs of its norms, queries, keys and values, attention's output, gate and up.
+    // The rest is recomputed.
     let residual = product(&[2 + shape.passes.branch_norms, shape.hidden]);
     let attention = product(&[
         2,

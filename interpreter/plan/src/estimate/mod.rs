@@ -1,5 +1,4 @@
-//! How long a plan takes, how much memory it needs, and the search for the best one. Nothing here decides what a rank
-//! executes.
+//! The cost model for time and memory, and the search for the best plan. Nothing here decides what a rank executes.
 
 pub mod advice;
 pub mod cluster;

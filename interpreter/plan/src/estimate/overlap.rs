@@ -1,24 +1,23 @@
-//! The pace of iterations that overlap: how long one takes when many have gone before.
+//! The steady-state period of overlapping iterations.
 //!
-//! A start is the latest of some ends, and an end is a start and a constant. Such a system comes to repeat itself: from
-//! some iteration on, a few of them later everything happens as before, by as many periods later (Baccelli et al.,
-//! Synchronization and Linearity, 1992). Where that takes two or more iterations, they differ; shifted to one and each
-//! start taken as late as it comes, they give a course that keeps the same period and in which nobody starts too early.
+//! A start is the maximum of some ends, and an end is a start plus a constant: a max-plus linear system, which becomes periodic
+//! after a transient (Baccelli et al., Synchronization and Linearity, 1992). If its cycle spans several iterations, they are
+//! shifted onto one and each start is taken at its latest; that schedule has the same period, and no task starts too early.
 
 use std::ops::Range;
 
 use rlhf_lang::graph::ModelId;
 
-/// A call or a move on its devices.
+/// A call or a weight transfer on its devices.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Task {
-    /// The call; for a move the one that needs it.
+    /// Index of the call; for a transfer, of the call that needs it.
     pub call: usize,
-    /// Whose weights move.
+    /// The model whose weights are transferred.
     pub moves: Option<ModelId>,
-    /// Its devices; of a move the target's.
+    /// The task's devices; for a transfer, the target's.
     pub devices: Range<usize>,
-    /// The devices that a move takes weights from.
+    /// The source devices of a transfer.
     pub from: Range<usize>,
     /// Seconds since the iteration began.
     pub start: f64,
@@ -26,17 +25,17 @@ pub struct Task {
     pub end: f64,
 }
 
-/// Iterations that are simulated at most, and after how many of them they are expected to repeat.
+/// Maximum of simulated iterations, and the longest cycle that is looked for.
 const MOST: usize = 32;
 const ROUND: usize = 4;
 
-/// Seconds that are the same, as parts of a whole.
+/// Relative tolerance of times.
 const SAME: f64 = 1e-9;
 
-/// What happens in each period, from the start of an iteration's first task on. `next` gives the tasks of an iteration
-/// after those of all before; there are the same ones in each.
+/// The tasks of one period, from the start of an iteration's first task. `next` gives the tasks of an iteration, given all
+/// earlier ones; every iteration has the same tasks.
 ///
-/// A task that is under way when the period ends is there twice: its end comes first.
+/// A task that crosses the end of the period appears twice, its tail at the start.
 pub(crate) fn steady(next: impl Fn(&[Vec<Task>]) -> Vec<Task>) -> Vec<Task> {
     let mut all: Vec<Vec<Task>> = vec![];
     let (round, period) = loop {
@@ -63,7 +62,7 @@ pub(crate) fn steady(next: impl Fn(&[Vec<Task>]) -> Vec<Task>) -> Vec<Task> {
         .collect()
 }
 
-/// The period, if the last two iterations are what they were so many before: nothing older has a say in the next.
+/// The period, if the last two iterations repeat those `round` earlier; older ones cannot affect the next.
 fn repeats(all: &[Vec<Task>], round: usize) -> Option<f64> {
     if all.len() < round + 2 {
         return None;
@@ -77,8 +76,7 @@ fn repeats(all: &[Vec<Task>], round: usize) -> Option<f64> {
     (most - least <= SAME * most).then_some(most)
 }
 
-/// By how much less and more the tasks of an iteration, counted from the last, start later than those of one so many
-/// before, for each in between.
+/// The minimum and maximum shift per iteration between the tasks `back` iterations before the last and those `round` earlier.
 fn later(all: &[Vec<Task>], round: usize, back: usize) -> (f64, f64) {
     let at = all.len() - 1 - back;
     let pairs = all[at].iter().zip(&all[at - round]);
@@ -88,7 +86,7 @@ fn later(all: &[Vec<Task>], round: usize, back: usize) -> (f64, f64) {
     })
 }
 
-/// A task in a period that begins at 0.
+/// Wraps a task into a period that begins at 0.
 fn within(task: &Task, start: f64, period: f64) -> Vec<Task> {
     let start = (start - (start / period + SAME).floor() * period).max(0.0);
     let end = start + task.end - task.start;

@@ -1,4 +1,4 @@
-//! How many tokens the micro-batches of a run have.
+//! The token budget of a run's micro-batches.
 
 use super::memory::{self, MICRO_TOKENS};
 use super::simulate::Calls;
@@ -6,15 +6,15 @@ use super::work::{Batch, Work};
 use crate::placement::Placement;
 
 const SIZES: [usize; 7] = [32768, 16384, 8192, 4096, 2048, 1024, 512];
-/// A processor multiplies no faster in larger passes.
+/// Matmuls on a CPU are no faster in larger passes.
 const MAX_CPU_TOKENS: usize = 4096;
-/// Room that a pass larger than planned must have, over its estimate.
+/// Safety factor on the memory estimate of a pass that is larger than planned.
 const MARGIN: f64 = 1.5;
 /// The part of the free memory that a pass may fill before it recomputes its activations.
 const FULL: f64 = 0.95;
 
 impl Calls<'_> {
-    /// As many as `free` bytes per device allow; what plans count on where none do.
+    /// The largest micro-batch, in tokens, that fits `free` bytes per device; the planner's default if none does.
     pub fn pass_tokens(&self, placement: &Placement, free: u64) -> usize {
         let headroom = self.headroom(placement, free);
         let fits = |tokens: &usize| {

@@ -1,61 +1,60 @@
-//! Times measured on a device, which correct the times that its description gives.
+//! Times measured on a device, which correct the roofline estimates.
 
 use rlhf_lang::graph::Dtype;
 use serde::{Deserialize, Serialize};
 
 use crate::shape::ModelShape;
 
-/// What was measured on a device.
+/// The measurements of a device.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Profile {
-    /// In any order.
+    /// Measurements, in any order.
     pub points: Vec<Point>,
 }
 
 /// One measurement.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Point {
-    /// What ran.
+    /// The operation.
     pub op: Op,
-    /// Of which model.
+    /// The model's shape.
     pub shape: ModelShape,
-    /// In which type.
+    /// The dtype of the weights.
     pub dtype: Dtype,
-    /// On so much: tokens, responses decoded together, or parameters of the optimizer.
+    /// Problem size: tokens, responses decoded together, or parameters of the optimizer.
     pub size: f64,
-    /// Tokens that each of them attends to, on average.
+    /// Mean context length, in tokens.
     pub context: f64,
-    /// How long it took, in seconds; of a layer's operations for one layer.
+    /// Seconds; for a layer's operations, per layer.
     pub seconds: f64,
 }
 
-/// A part of the work that is measured and estimated as one.
+/// A unit of work that is measured and estimated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Op {
-    /// A layer over packed tokens.
+    /// A layer's forward pass over packed tokens.
     Forward,
-    /// Its gradient.
+    /// A layer's backward pass.
     Backward,
-    /// A layer over prompts whose keys and values are kept for decoding.
+    /// A layer's prefill, which fills the KV cache.
     Prefill,
-    /// A layer over one token of each response.
+    /// A layer's decode step: one token per response.
     Decode,
-    /// Log-probabilities of tokens.
+    /// The LM head: log-probabilities of tokens.
     Head,
-    /// Their gradient.
+    /// The LM head's backward pass.
     HeadBackward,
-    /// One token of each response from its hidden state.
+    /// Sampling of one token per response from its hidden state.
     Sample,
     /// A step of the optimizer.
     Optimizer,
 }
 
 impl Profile {
-    /// Measured seconds for each estimated one of an operation on so much, where `estimate` gives the seconds that the
-    /// device's description promises for a point. Between two measurements the factor changes evenly on logarithmic
-    /// scales. Of models that were not measured in this type the most similar one counts, and the other type only where
-    /// none was: on a processor it can take ten times as long.
+    /// The ratio of measured to estimated seconds for an operation of this `size`; `estimate` gives a point's roofline seconds.
+    /// It is interpolated log-log between measurements. An unmeasured model uses the most similar one of its dtype, and another
+    /// dtype only if there is none: on a CPU that can take ten times as long.
     pub fn correction(
         &self,
         op: Op,
@@ -89,7 +88,7 @@ impl Profile {
     }
 }
 
-/// How different the layers and the heads of two models are.
+/// A distance between the layer and head shapes of two models.
 fn apart(a: &ModelShape, b: &ModelShape) -> f64 {
     let ratio = |a: u64, b: u64| ((a.max(1) as f64) / (b.max(1) as f64)).ln().abs();
     ratio(a.hidden, b.hidden)
@@ -144,7 +143,7 @@ mod tests {
         assert!(close(of(&small, 1000f64.sqrt()), 3f64.sqrt()));
         assert!(close(of(&small, 1.0), 1.0) && close(of(&small, 1e6), 3.0));
         assert!(close(typed(&small, Dtype::Bf16, 100.0), 2.0));
-        // In this type only the small one was.
+        // Only the small model was measured in bf16.
         assert!(close(typed(&large, Dtype::Bf16, 10.0), 2.0));
         assert!(close(of(&shape(496), 10.0), 7.0));
         let decode = profile.correction(Op::Decode, (&small, Dtype::F32), 1.0, |_| 1.0);

@@ -1,7 +1,7 @@
-//! How long weights take from one layout to another.
+//! The time to reshard weights between layouts.
 //!
-//! Every rank of the target wants its stage's layers and its slice of them. What it has already stays; what another
-//! rank of its machine has comes from there; the rest comes from other machines, each number once a machine.
+//! Every target rank needs its shard of its stage's layers. Elements that it has stay; those on its machine come from there;
+//! the rest come from other machines, once per machine.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -9,13 +9,13 @@ use std::ops::Range;
 use crate::estimate::cluster::Cluster;
 use crate::layout::{Coordinates, Mesh};
 
-/// Seconds until every rank of `to` has its part of weights of so many bytes that lie like `from`.
+/// Seconds to reshard `bytes` of weights from one mesh to another.
 pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
     if from.shards_like(to) {
         return 0.0;
     }
     let machine = |rank: usize| rank / cluster.devices;
-    // Replicas hold alike, so a seat stands for all of them.
+    // Data-parallel replicas hold the same shard, so one stands for all.
     let mut sources: BTreeMap<usize, Vec<Coordinates>> = BTreeMap::new();
     for rank in from.ranks() {
         if let Some(coords) = from.coordinates(rank) {
@@ -65,12 +65,12 @@ pub fn seconds(from: &Mesh, to: &Mesh, bytes: f64, cluster: &Cluster) -> f64 {
     latency + near + far
 }
 
-/// The part of a model that a seat holds, 0 to 1.
+/// The fraction of a model in a rank's shard, 0 to 1.
 fn area(mesh: &Mesh, coords: Coordinates) -> f64 {
     both(mesh, coords, mesh, coords)
 }
 
-/// The part of a model that two seats have in common.
+/// The fraction of a model that two ranks' shards have in common.
 fn both(a: &Mesh, own: Coordinates, b: &Mesh, other: Coordinates) -> f64 {
     let layers = overlap(
         &interval(own.pp, a.layout.pp),
@@ -115,12 +115,12 @@ mod tests {
         assert_eq!(seconds(mesh(0, "t2"), mesh(0, "t2")), 0.0);
         // Each replica has half and takes the other one from its neighbour.
         assert_eq!(seconds(mesh(0, "t2"), mesh(0, "d2")), 1.0);
-        // What is needed of a replica is all here.
+        // A replica already holds every shard.
         assert_eq!(seconds(mesh(0, "d2"), mesh(0, "t2")), 0.0);
     }
 
     #[test]
-    fn a_number_enters_a_machine_once() {
+    fn an_element_enters_a_machine_once() {
         let seconds = |a, b| seconds(&a, &b, 20.0, &cluster());
         // Both replicas of the other machine want all: one brings half of it, and they exchange.
         let both = seconds(mesh(0, "d2"), mesh(2, "d2"));

@@ -1,8 +1,7 @@
-//! One iteration of a plan, as time passes on the devices.
+//! Simulation of one iteration of a plan.
 //!
-//! Every rank runs its calls in the program's one order, so a call starts when its devices have ended what comes
-//! before it and what it reads is there. An iteration ends when all ranks have; where some sample with late weights,
-//! it overlaps the next, and its time is the one from each to the next.
+//! Every rank runs its calls in the program's global order, so a call starts when its devices are free and its inputs are
+//! ready. An iteration ends when all ranks are done. With stale weights it overlaps the next, and its time is the period.
 
 mod occupancy;
 
@@ -23,13 +22,13 @@ use crate::placement::Placement;
 use occupancy::{Eval, evals};
 pub use occupancy::{Occupancy, RangeMemory};
 
-/// What a plan places of a program's step, in the order in which ranks run it.
+/// The placeable calls of a program's step, in execution order.
 #[derive(Debug)]
 pub struct Calls<'w> {
-    /// What they cost.
+    /// The cost model.
     pub costs: Costs<'w>,
     all: Vec<Call>,
-    /// Models that follow others: the model, and what it follows.
+    /// EMA models, each with its target.
     emas: Vec<(ModelId, ModelId)>,
     /// The calls whose results the next iteration reads as states.
     carried: Vec<usize>,
@@ -39,17 +38,17 @@ pub struct Calls<'w> {
 /// A call.
 #[derive(Clone, Debug)]
 pub struct Call {
-    /// Its node.
+    /// The graph node.
     pub node: NodeId,
     /// The model that it reads or changes.
     pub model: Option<ModelId>,
-    /// What it computes.
+    /// The call's work at mean lengths.
     pub work: Work,
     /// The work with every response at its limit, which decides the call's memory.
     pub longest: Work,
-    /// The calls whose results it needs, through whatever is computed between them.
+    /// The calls that it depends on, directly or through unplaced nodes.
     pub needs: Vec<usize>,
-    /// Whether it samples with the weights from before the latest training, which are a copy of their own.
+    /// Whether it samples with stale weights, which are a copy of their own.
     pub late: bool,
 }
 
@@ -60,7 +59,7 @@ impl Call {
     }
 }
 
-/// Devices, and until when they have something to do.
+/// A range of devices, and the time until which it is busy.
 type Busy = (Range<usize>, f64);
 
 impl<'w> Calls<'w> {
@@ -124,7 +123,7 @@ impl<'w> Calls<'w> {
             .collect()
     }
 
-    /// When everything runs, given the mesh of every call and how long things take. It ends with the iteration.
+    /// Schedules the tasks of one iteration, given the mesh of every call and their times.
     pub fn run(&self, meshes: &[Mesh], times: &dyn Times) -> Vec<Task> {
         let apart = |(call, mesh): (&Call, &Mesh)| {
             let source = call.model.and_then(|model| self.source(model, meshes));
@@ -142,7 +141,7 @@ impl<'w> Calls<'w> {
         self.all.iter().any(|call| call.late)
     }
 
-    /// The tasks of an iteration, given until when devices are busy with those before.
+    /// Schedules an iteration on devices that are still `busy` with earlier ones.
     fn iteration(&self, meshes: &[Mesh], times: &dyn Times, busy: &[Busy]) -> Vec<Task> {
         let mut tasks: Vec<Task> = Vec::with_capacity(2 * self.all.len());
         let mut ends = vec![0.0; self.all.len()];
@@ -187,7 +186,7 @@ impl<'w> Calls<'w> {
                 end,
             });
             if let Some((model, source)) = source.filter(|_| call.late) {
-                // Late weights follow when the last call has read them.
+                // Stale weights are refreshed after their last reader.
                 let reads =
                     |(c, m): (&Call, &Mesh)| c.late && c.model == call.model && m.shards_like(mesh);
                 let mut later = self.all.iter().zip(meshes).skip(i + 1);
@@ -199,7 +198,7 @@ impl<'w> Calls<'w> {
         tasks
     }
 
-    /// Until when devices are busy after some iterations.
+    /// The times until which earlier iterations keep devices busy.
     fn busy(&self, meshes: &[Mesh], before: &[Vec<Task>]) -> Vec<Busy> {
         let all = 0..self.costs.cluster.ranks();
         let mut busy = vec![];
@@ -214,7 +213,7 @@ impl<'w> Calls<'w> {
                 busy.push((task.devices.clone(), task.end));
                 busy.push((task.from.clone(), task.end));
             }
-            // Every rank computes the states, and an average waits for what it follows.
+            // Every rank computes the states, and an EMA update waits for its target's training.
             busy.extend(self.carried.iter().map(|call| (all.clone(), ends(*call))));
             for (model, toward) in &self.emas {
                 let trains = |c: &Call| c.model == Some(*toward) && c.trains();
@@ -224,20 +223,20 @@ impl<'w> Calls<'w> {
                 }
             }
         }
-        // Nobody begins an iteration before all have ended the last but one.
+        // No rank begins an iteration before all have finished the last but one.
         if let [.., earlier, _] = before {
             busy.push((all, length(earlier)));
         }
         busy
     }
 
-    /// Where the weights of a model change, if they do.
+    /// The mesh on which a model's weights are updated, if they are.
     fn source(&self, model: ModelId, meshes: &[Mesh]) -> Option<Mesh> {
         let trains = |c: &Call| c.model == Some(model) && c.trains();
         if let Some(at) = self.all.iter().position(trains) {
             return Some(meshes[at]);
         }
-        // An average moves where its model's first copy lies, and else beside what it follows.
+        // An EMA is updated on its model's first copy, or else beside its target.
         let (_, toward) = self.emas.iter().find(|(m, _)| *m == model)?;
         let first = |model| {
             let own = |c: &Call| c.model == Some(model) && !c.late;
@@ -257,7 +256,7 @@ impl<'w> Calls<'w> {
         workload.shapes[model.0 as usize].parameters() as f64 * width
     }
 
-    /// Seconds in which what had left the device comes back.
+    /// Seconds to reload a call's offloaded state.
     fn reload(&self, call: &Call, mesh: &Mesh) -> f64 {
         let (Some(offload), Some(model)) = (mesh.layout.offload, call.model) else {
             return 0.0;
@@ -269,7 +268,7 @@ impl<'w> Calls<'w> {
         let bytes = match (offload, call.trains()) {
             (Offload::Host, false) => memory.weights,
             (Offload::Host, true) => memory.weights + 2 * memory.optimizer,
-            // It also has to leave again.
+            // The state is offloaded again afterwards.
             (Offload::Optimizer, true) => 2 * memory.optimizer,
             (Offload::Optimizer, false) => 0,
         };
@@ -289,11 +288,11 @@ impl<'w> Calls<'w> {
     }
 }
 
-/// How long things take.
+/// A source of task durations.
 pub trait Times {
     /// Seconds of a call on a mesh.
     fn call(&self, call: usize, mesh: &Mesh) -> f64;
-    /// Seconds until weights that lie in one way lie in another.
+    /// Seconds to reshard a model's weights between meshes.
     fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64;
 }
 
@@ -312,7 +311,7 @@ impl Times for Calls<'_> {
         let Some(lora) = &workload.graph.model(model).lora else {
             return reallocation_cost::seconds(from, to, self.bytes(model), cluster);
         };
-        // Only adapters move, and every rank has all of them.
+        // Only LoRA adapters are transferred, and they are replicated on every rank.
         let whole = |mesh: &Mesh| Mesh {
             layout: crate::layout::Layout {
                 dp: mesh.layout.ranks(),
@@ -325,7 +324,7 @@ impl Times for Calls<'_> {
     }
 }
 
-/// When devices have ended everything they were given.
+/// The time at which all of these devices are free.
 fn free(tasks: &[Task], busy: &[Busy], devices: &Range<usize>) -> f64 {
     let meets = |own: &Range<usize>| own.start < devices.end && devices.start < own.end;
     let own = tasks.iter().filter(|t| meets(&t.devices) || meets(&t.from));

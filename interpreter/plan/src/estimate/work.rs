@@ -1,4 +1,4 @@
-//! How much every call of a program computes.
+//! The workload of every call: batch sizes, lengths and micro-batches.
 
 use rlhf_lang::graph::{
     AxisId, Dtype, ForwardOutput, Graph, ModelId, ModelKind, NodeId, NodeKind, RolloutId, Train,
@@ -16,26 +16,26 @@ pub struct Workload<'g> {
     pub graph: &'g Graph,
     /// The shape of every model, in the graph's order.
     pub shapes: &'g [ModelShape],
-    /// The type of models that do not say.
+    /// The dtype of models that declare none.
     pub dtype: Dtype,
-    /// How long prompts and responses are.
+    /// Mean lengths of prompts and responses.
     pub lengths: MeanLengths,
-    /// Seconds that each external reward takes for one response, in the graph's order; 0 where nobody knows.
+    /// Seconds per response of each external reward, in the graph's order; 0 if unknown.
     pub rewards: &'g [f64],
-    /// How passes are cut.
+    /// Default sizes of passes.
     pub limits: PassLimits,
 }
 
 /// Tokens of a prompt and of a response, on average.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct MeanLengths {
-    /// Of a prompt.
+    /// Tokens per prompt.
     pub prompt: f64,
-    /// Of a response; the program's limit where nothing is said.
+    /// Tokens per response; `None` means the program's limit.
     pub response: Option<f64>,
 }
 
-/// How the executor cuts passes where a layout does not say.
+/// The runtime's limits on passes, unless a layout sets them.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PassLimits {
     /// Tokens of a micro-batch in training.
@@ -44,7 +44,7 @@ pub struct PassLimits {
     pub scoring: f64,
     /// Responses decoded together.
     pub decoding: f64,
-    /// Passes that look at a minibatch of several micro-batches before its gradient is computed.
+    /// Forward passes over a minibatch of several micro-batches before its gradient, as a coupled loss needs.
     pub extra_forwards: f64,
 }
 
@@ -62,7 +62,7 @@ impl PassLimits {
         Budget::of_scoring(layout, self.scoring as usize, batch.prompt.ceil() as usize)
     }
 
-    /// Those of the interpreter.
+    /// The limits of this runtime.
     pub const OWN: PassLimits = PassLimits {
         training: crate::estimate::memory::MICRO_TOKENS as f64,
         scoring: crate::estimate::memory::SCORING_TOKENS as f64,
@@ -70,7 +70,7 @@ impl PassLimits {
         extra_forwards: 1.0,
     };
 
-    /// The same for a program, most of whose losses need no look ahead.
+    /// The limits for a program; most losses need no extra forward pass.
     pub fn of(graph: &Graph) -> PassLimits {
         let extra_forwards = |id| matches!(&graph.dag.node(id).kind, NodeKind::Train(train) if Coupling::of(graph, train) == Coupling::All);
         PassLimits {
@@ -94,18 +94,18 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Tokens.
+    /// Total tokens.
     pub fn tokens(&self) -> f64 {
         self.prompts * (self.prompt + self.group * self.response)
     }
 
-    /// Tokens that attend to each other, counted in pairs.
+    /// Query-key pairs of causal attention.
     pub fn pairs(&self) -> f64 {
         let own = self.response * (self.prompt + self.response / 2.0);
         self.prompts * (self.prompt * self.prompt / 2.0 + self.group * own)
     }
 
-    /// What the replica with most prompts has, of so many.
+    /// The batch of the fullest of `replicas` data-parallel replicas.
     pub fn own(&self, replicas: usize) -> Batch {
         let dp = replicas as f64;
         let prompts = if self.prompts > dp {
@@ -126,7 +126,7 @@ impl Batch {
         }
     }
 
-    /// A replica's rows as the runtime cuts them.
+    /// Splits a replica's rows into micro-batches, as the runtime does.
     pub(crate) fn micro_batches(&self, budget: Budget, stages: usize) -> MicroBatches {
         let group = micro_batch::Lengths::group(self) as f64;
         let first = micro_batch::split(self, budget, stages).next();
@@ -149,7 +149,7 @@ impl Batch {
         }
     }
 
-    /// Responses.
+    /// Total responses.
     pub fn responses(&self) -> f64 {
         self.prompts * self.group
     }
@@ -193,30 +193,30 @@ pub(crate) struct MicroBatches {
 /// Rows of a data set that is read whole.
 const MANY: f64 = 65536.0;
 
-/// What a call computes.
+/// The work of a call. Plan fingerprints hash its `Debug` form.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Work {
     /// Samples responses.
     Generate(Batch),
     /// One pass without a gradient.
     Score(Batch, Head),
-    /// So many updates, each on such a minibatch.
+    /// Optimizer steps: the minibatch, the head and the number of updates.
     Train(Batch, Head, f64),
-    /// Calls an external reward for so many seconds.
+    /// An external reward, in seconds.
     Reward(f64),
 }
 
-/// What stands on the decoder.
+/// The head on top of the decoder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Head {
     /// Logits over the vocabulary.
     Vocabulary,
-    /// One number.
+    /// A scalar, as of a value or reward model.
     Scalar,
 }
 
 impl Workload<'_> {
-    /// What a node computes; none for what costs next to nothing.
+    /// The work of a node; `None` if it is negligible.
     pub fn of(&self, id: NodeId) -> Option<Work> {
         let graph = self.graph;
         Some(match &graph.dag.node(id).kind {
@@ -244,7 +244,7 @@ impl Workload<'_> {
         let (Work::Train(batch, head, updates), NodeKind::Train(train)) = (work, kind) else {
             return Some(work);
         };
-        // The rollouts of a block, such as `win` and `lose`, are members of one group, which the runtime can cut.
+        // The rollouts of a block, such as `win` and `lose`, are members of one group, which the runtime can split.
         let batches = train
             .forwards
             .iter()
@@ -266,7 +266,7 @@ impl Workload<'_> {
         crate::placement::model(&self.graph.dag.node(id).kind)
     }
 
-    /// The type of a model's weights.
+    /// The dtype of a model's weights.
     pub fn dtype(&self, model: ModelId) -> Dtype {
         dtype(self.graph, model, self.dtype)
     }
@@ -345,7 +345,7 @@ impl Workload<'_> {
     }
 }
 
-/// The type of a model's weights: its own, else its origin's, else that of models that do not say.
+/// The dtype of a model's weights: its own, else its origin's, else `otherwise`.
 pub fn dtype(graph: &Graph, model: ModelId, otherwise: Dtype) -> Dtype {
     let declared = graph.model(model);
     let origin = match declared.kind {

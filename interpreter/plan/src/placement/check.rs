@@ -1,4 +1,4 @@
-//! What a layout cannot do with the models it is for, before anything is loaded.
+//! Checks of layouts against model shapes, before anything is loaded.
 
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Graph, Node, NodeKind, Placed};
@@ -9,9 +9,8 @@ use crate::layout::Layout;
 use crate::shape::{ModelShape, shares};
 
 impl Placement {
-    /// What is wrong with the layouts for these models, whose shapes are in the graph's order; without shapes,
-    /// what can be said without them. A problem points at the setting in the graph's plan, or else, as for
-    /// a layout given on the command line, at the call.
+    /// Checks the layouts against `shapes`, which are in the graph's order; without shapes, only the checks that need none. A
+    /// diagnostic points at the setting in the graph's plan, or else, as for a layout from the command line, at the call.
     pub fn check(&self, graph: &Graph, shapes: &[ModelShape]) -> Vec<Diagnostic> {
         let mut found: Vec<Diagnostic> = vec![];
         for (id, kind) in calls(graph) {
@@ -29,7 +28,7 @@ impl Placement {
                 ]);
             }
             for d in problems.into_iter().flatten() {
-                // One layout for all calls has one mistake.
+                // A layout shared by all calls is reported once.
                 let same = |known: &Diagnostic| {
                     known.message == d.message
                         && (call.placed.is_none() || known.span() == d.span())
@@ -43,7 +42,7 @@ impl Placement {
     }
 }
 
-/// A call with its layout, and where that is written.
+/// A call with its layout and its line in the plan.
 struct PlacedCall<'g> {
     node: &'g Node,
     placed: Option<&'g Placed>,
@@ -64,7 +63,7 @@ impl<'g> PlacedCall<'g> {
         self.placed.map_or(self.node.span, |p| p.at(setting))
     }
 
-    /// P210, which the language says of a program's own plan.
+    /// P210, which the language also reports for a program's own plan.
     fn replicas(&self, graph: &Graph) -> Option<Diagnostic> {
         let NodeKind::Train(train) = &self.node.kind else {
             return None;
@@ -78,7 +77,7 @@ impl<'g> PlacedCall<'g> {
         Some(Diagnostic::error("P210", self.at("dp"), message).help(format!("these do: {legal}")))
     }
 
-    /// P202 and P203.
+    /// P202 and P203: attention or KV heads that `tp` cannot shard.
     fn heads(&self, model: &str, shape: &ModelShape) -> Option<Diagnostic> {
         let tp = self.layout.tp as u64;
         let (heads, kv_heads) = (shape.heads, shape.kv_heads.max(1));
@@ -118,7 +117,7 @@ impl<'g> PlacedCall<'g> {
         })
     }
 
-    /// P204: stages that are more than layers, or not alike.
+    /// P204: more pipeline stages than layers, or uneven stages.
     fn stages(&self, model: &str, shape: &ModelShape) -> Option<Diagnostic> {
         let (pp, layers) = (self.layout.pp as u64, shape.layers);
         if layers.is_multiple_of(pp) {
@@ -139,14 +138,14 @@ impl<'g> PlacedCall<'g> {
         Some(d.help(format!("these cut evenly: {legal}")))
     }
 
-    /// P218: experts that cannot be dealt out.
+    /// P218: MoE experts that `ep` cannot divide.
     fn experts(&self, model: &str, shape: &ModelShape, all: &[ModelShape]) -> Option<Diagnostic> {
         let (ep, tp) = (self.layout.ep as u64, self.layout.tp as u64);
         if ep == 1 {
             return None;
         }
         if shape.experts == 0 {
-            // A layout for all calls is also for models without experts, if one has some.
+            // A shared layout also covers dense models; `ep` is useless only if no model is an MoE.
             let alone = all.iter().all(|shape| shape.experts == 0);
             let message = format!("`ep: {ep}` does nothing: no model here has experts");
             return alone.then(|| Diagnostic::warning("P218", self.at("ep"), message));
@@ -164,7 +163,7 @@ impl<'g> PlacedCall<'g> {
     }
 }
 
-/// The divisors of a number that are wanted, as a list to read. Nobody has more ranks than are tried.
+/// Lists the wanted divisors of `n`, up to a bound that no layout reaches.
 fn divisors(n: u64, wanted: impl Fn(u64) -> bool) -> String {
     let all = (1..=n.min(4096)).filter(|d| n.is_multiple_of(*d) && wanted(*d));
     let all: Vec<String> = all.map(|d| d.to_string()).collect();

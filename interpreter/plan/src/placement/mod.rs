@@ -1,4 +1,4 @@
-//! Where every call runs and how its work is shared: plain data, the same on all ranks.
+//! The mesh of every call: plain data, the same on all ranks.
 
 mod check;
 mod place;
@@ -14,15 +14,14 @@ use serde::{Deserialize, Serialize};
 use crate::layout::{Layout, Mesh, Offload};
 pub(crate) use source::settings;
 
-/// Where every call runs.
+/// The assignment of calls to meshes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Placement {
-    /// Ranks of the run; a rank has one device.
+    /// World size; a rank has one device.
     pub ranks: usize,
     /// Devices of one machine: ranks `0..machine` share one, and so on.
     pub machine: usize,
-    /// The ranks of every call of a model and of every external reward, by node. What is not here is
-    /// computed wherever its result is needed.
+    /// The mesh of every model call and external reward, by node. Other nodes are computed wherever their result is needed.
     pub calls: BTreeMap<u32, Mesh>,
 }
 
@@ -32,8 +31,8 @@ impl Placement {
         Placement::symmetric(graph, Layout::default())
     }
 
-    /// Every call of a model on all ranks, in one layout; external rewards on rank 0. A call takes from the
-    /// layout what concerns it, so that generating knows of no micro-batch.
+    /// Every model call on all ranks, in one layout; external rewards on rank 0. A call keeps only the settings that apply to
+    /// it: `generate` has no micro-batch.
     pub fn symmetric(graph: &Graph, layout: Layout) -> Placement {
         let calls = calls(graph).map(|(id, kind)| (id.0, mesh(kind, 0, layout)));
         Placement {
@@ -43,10 +42,10 @@ impl Placement {
         }
     }
 
-    /// Whether one that was read from a file places just the calls of this graph, on ranks that it has.
+    /// Validates a stored placement: it places exactly the calls of this graph, on ranks that exist.
     pub fn is_for(&self, graph: &Graph) -> bool {
         let fits = |mesh: &Mesh| {
-            // The text of a layout is read with the range of every setting.
+            // Parsing a layout checks the range of every setting.
             mesh.layout.to_string().parse() == Ok(mesh.layout)
                 && mesh.first < self.ranks
                 && mesh.ranks().end <= self.ranks
@@ -58,13 +57,13 @@ impl Placement {
             && calls(graph).all(|(id, _)| self.mesh(id).is_some_and(fits))
     }
 
-    /// The ranks of a call; `None` for what runs wherever it is needed.
+    /// The mesh of a call; `None` for a node that runs wherever it is needed.
     pub fn mesh(&self, node: NodeId) -> Option<&Mesh> {
         self.calls.get(&node.0)
     }
 }
 
-/// Everything that a plan can place: the calls of models and the external rewards.
+/// The nodes that a plan can place: model calls and external rewards.
 pub(crate) fn calls(graph: &Graph) -> impl Iterator<Item = (NodeId, &NodeKind)> {
     let nodes = graph.dag.order().map(|id| (id, &graph.dag.node(id).kind));
     nodes.filter(|(_, kind)| {
@@ -88,7 +87,7 @@ pub(crate) fn model(kind: &NodeKind) -> Option<ModelId> {
     }
 }
 
-/// A call's ranks, with what of a layout concerns it.
+/// A call's mesh, with only the settings that apply to its kind.
 pub(crate) fn mesh(kind: &NodeKind, first: usize, layout: Layout) -> Mesh {
     let Layout { dp, tp, pp, ep, .. } = layout;
     let sharding = Layout {
@@ -97,7 +96,7 @@ pub(crate) fn mesh(kind: &NodeKind, first: usize, layout: Layout) -> Mesh {
         pp,
         ep,
         sp: layout.sp && tp > 1,
-        // Weights alone are shared where there is neither gradient nor optimizer.
+        // Without gradients and optimizer state only ZeRO-3 shards anything.
         zero: if layout.zero == 3 { 3 } else { 0 },
         offload: layout.offload.filter(|o| *o == Offload::Host),
         ..Layout::default()
@@ -122,7 +121,7 @@ pub(crate) fn mesh(kind: &NodeKind, first: usize, layout: Layout) -> Mesh {
     Mesh { first, layout }
 }
 
-/// Rows of an update, which replicas share equally; `None` where only the data says.
+/// Rows per update, which replicas divide equally; `None` if that depends on the data.
 pub(crate) fn update_rows(graph: &Graph, train: &Train) -> Option<usize> {
     train.minibatch.or(graph.trained_rows(train))
 }

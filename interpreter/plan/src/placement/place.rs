@@ -1,4 +1,4 @@
-//! A placement from a `place` item, with an answer for the calls that it does not name.
+//! A placement from a `place` item, with defaults for the calls that it does not name.
 
 use std::mem::discriminant;
 
@@ -10,8 +10,7 @@ use super::{Placement, calls, mesh, model, update_rows};
 use crate::layout::{Layout, Mesh, Offload};
 
 impl Placement {
-    /// What a plan without a word gives on so many ranks of one machine: every call on all of them, with as many
-    /// replicas as there can be.
+    /// The default placement on one machine: every call on all ranks, with as many data-parallel replicas as possible.
     pub fn widest(graph: &Graph, ranks: usize) -> Placement {
         let cluster = Cluster {
             nodes: 1,
@@ -29,11 +28,11 @@ impl Placement {
         Placement::of(graph, &place).unwrap_or_else(|_| Placement::single(graph))
     }
 
-    /// What a `place` item says. A name stands for the calls of that name in the step and in evaluations.
+    /// The placement of a `place` item. A name covers the calls of that name in the step and in evaluations.
     ///
-    /// Of the calls that it does not name, those of evaluations run where the step has a call of the same
-    /// kind and model, else any of that model; the rest run on all ranks with as many replicas as there
-    /// can be, and rewards on rank 0. The errors are those of an item that was not checked with its program.
+    /// An unnamed call of an evaluation runs where the step has a call of the same kind and model, else any of that model;
+    /// other unnamed calls are data-parallel on all ranks, and rewards run on rank 0. Errors arise only for an item that was
+    /// not checked with its program.
     pub fn of(graph: &Graph, place: &WrittenPlan) -> Result<Placement, Vec<Diagnostic>> {
         let ranks = place.cluster.devices();
         let wrong: Vec<Diagnostic> = place.calls.iter().filter_map(|c| unfit(c, ranks)).collect();
@@ -58,8 +57,7 @@ impl Placement {
         Ok(placement.complete(graph))
     }
 
-    /// With a mesh for every call that has none: the calls of evaluations run where the step has one like them, the
-    /// rest on all ranks.
+    /// Gives a mesh to every call that has none: that of a similar call of the step for evaluations, else all ranks.
     pub(crate) fn complete(mut self, graph: &Graph) -> Placement {
         let steps = |id: &NodeId| graph.dag.node(*id).scope == Scope::Step;
         for step in [true, false] {
@@ -81,7 +79,7 @@ impl Placement {
     }
 }
 
-/// The call of the step like which one of an evaluation runs: of its name, of its kind and model, or of its model.
+/// The step's call whose mesh an evaluation's call takes: the one of its name, of its kind and model, or of its model.
 pub(crate) fn like(graph: &Graph, id: NodeId) -> Option<NodeId> {
     let node = |id| graph.dag.node(id);
     let kind = &node(id).kind;
@@ -98,12 +96,12 @@ pub(crate) fn like(graph: &Graph, id: NodeId) -> Option<NodeId> {
     };
     let step = calls(graph).filter(|(other, _)| node(*other).scope == Scope::Step);
     let alike = step.map(|(other, is)| (likeness(other, is), other));
-    // Of equals `min_by_key` gives the first.
+    // `min_by_key` returns the first of equals.
     let found = alike.filter(|(likeness, _)| *likeness > 0);
     found.min_by_key(|(l, _)| 3 - l).map(|(_, other)| other)
 }
 
-/// All ranks, as far as an update has rows for them.
+/// A data-parallel mesh on the most ranks that divide an update's rows.
 fn widest(graph: &Graph, kind: &NodeKind, ranks: usize) -> Mesh {
     let rows = match kind {
         NodeKind::Train(train) => update_rows(graph, train),
@@ -143,7 +141,7 @@ fn layout(placed: &Placed) -> Layout {
     }
 }
 
-/// What the language refuses in a program's own plan.
+/// P206 and P217, which the language also reports for a program's own plan.
 fn unfit(placed: &Placed, ranks: usize) -> Option<Diagnostic> {
     let Placed { lo, hi, name, .. } = placed;
     if *hi > ranks {

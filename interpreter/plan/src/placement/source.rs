@@ -1,4 +1,4 @@
-//! A placement as the `place` item that says it.
+//! Printing of a placement as a `place` item.
 
 use std::fmt::Write;
 
@@ -8,13 +8,13 @@ use super::{Placement, calls};
 use crate::layout::{Layout, Mesh, Offload};
 
 impl Placement {
-    /// The item that one would write into the program for this placement. Calls of one name, as the step and
-    /// an evaluation may have, stand on one line: the first one's.
+    /// The `place` item of this placement. Calls of one name, as the step and an evaluation may have, share the first one's
+    /// line.
     pub fn source(&self, graph: &Graph) -> String {
         self.source_on(graph, "")
     }
 
-    /// The same with the kind of the devices, if it has a name.
+    /// The `place` item with a device kind, unless that is empty or `cpu`.
     pub fn source_on(&self, graph: &Graph, device: &str) -> String {
         let machine = self.machine.clamp(1, self.ranks.max(1));
         let nodes = self.ranks.div_ceil(machine);
@@ -55,7 +55,7 @@ pub(crate) fn settings(layout: &Layout) -> Vec<String> {
     let truth = |is: bool| is.then(|| "true".to_string());
     let Layout { dp, tp, pp, .. } = *layout;
     let settings = [
-        // One piece has to be said somehow; what is left of the devices would be replicas.
+        // `dp: 1` is written if no other size is; an omitted `dp` takes the remaining devices.
         ("dp", number(dp, if tp * pp == 1 { 0 } else { 1 })),
         ("tp", number(tp, 1)),
         ("pp", number(pp, 1)),
@@ -73,7 +73,7 @@ pub(crate) fn settings(layout: &Layout) -> Vec<String> {
         .collect()
 }
 
-/// A program's name as the language takes one: it is a file's stem.
+/// Turns a program's name, which is a file stem, into an identifier.
 fn identifier(name: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
     let text: String = name.chars().map(plain).collect();

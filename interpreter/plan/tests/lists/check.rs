@@ -1,4 +1,4 @@
-//! What a layout cannot do is said at the setting, or at the call where the layout has no text.
+//! An invalid layout is reported at its setting, or at the call if the layout has no source text.
 
 use rlhf_lang::diag::Level;
 use rlhf_plan::placement::Placement;
@@ -84,7 +84,7 @@ fn layouts_are_held_against_heads_layers_experts_and_rows() {
 }
 
 #[test]
-fn a_cut_that_a_kind_of_layer_cannot_have_is_refused_with_the_reason() {
+fn a_sharding_that_a_kind_of_layer_cannot_have_is_refused_with_the_reason() {
     let sums = program("sums", SUMS);
     let said = |config| {
         said(

@@ -1,4 +1,4 @@
-//! What stands in the lists of small plans.
+//! The instruction lists of small plans.
 
 use std::time::Instant;
 
@@ -130,7 +130,7 @@ fn late_weights_follow_after_their_last_use_and_in_a_copy_of_their_own() {
     );
     let programs = RankProgram::all(&sums.graph, &apart);
     assert!(programs.iter().all(|p| p.overlaps));
-    // Whoever samples reports when it has done the next rollout.
+    // The sampling rank reports after it has done the next rollout.
     let reports = programs[0].reports(&sums.graph, &apart);
     assert_eq!(
         sums.words(&programs[0], &programs[0].step[reports..]),

@@ -1,4 +1,4 @@
-//! The lists that placements become: of one rank, of many, and of hands that broke them.
+//! Instruction lists of placements: on one rank, on many, and deliberately broken.
 
 mod broken;
 mod check;

@@ -52,7 +52,7 @@ pub fn shipped() -> Vec<Compiled> {
     all.map(|(name, text)| program(name, text)).collect()
 }
 
-/// Those that sample in the step, with weights from before the latest training. A batch that is refilled cannot be.
+/// The shipped algorithms that sample in the step, with stale weights. A refilled batch cannot be stale.
 pub fn late() -> Vec<Compiled> {
     let all = rlhf_stdlib::algorithms().iter();
     let late = all.map(|(name, text)| {

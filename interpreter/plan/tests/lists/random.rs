@@ -28,7 +28,7 @@ fn names(graph: &Graph) -> BTreeSet<(String, bool)> {
     placed.collect()
 }
 
-/// One line of a plan: whether it is there, its first rank, its cut and its settings.
+/// One line of a plan: whether it is there, its first rank, its sharding and its settings.
 type Line = (bool, usize, [usize; 3], [bool; 4]);
 
 fn line() -> impl Strategy<Value = Line> {

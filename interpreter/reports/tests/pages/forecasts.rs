@@ -95,7 +95,7 @@ pub fn thousand() -> Forecast {
     }
 }
 
-/// Everything on one processor.
+/// Everything on one CPU.
 pub fn one() -> Forecast {
     let spans = vec![
         span("roll", Activity::Generate, (0, 1), "d1t1p1", (0.0, 3.61)),

@@ -1,4 +1,4 @@
-//! Pages and pictures: whole, alone, in proportion, and never what a model would have them be.
+//! Pages and images are well-formed, self-contained and to scale, and model output cannot alter them.
 
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_reports::{PlanPage, Run, plan_page, report_page, svg};
@@ -77,7 +77,7 @@ fn assert_alone(text: &str) {
 }
 
 #[test]
-fn pages_and_pictures_are_well_formed_and_need_nothing() {
+fn pages_and_images_are_well_formed_and_self_contained() {
     let plans = [
         forecasts::one(),
         forecasts::eight(),
@@ -177,7 +177,7 @@ fn text_of_models_stays_text() {
 }
 
 #[test]
-fn a_long_response_folds_and_is_cut() {
+fn a_long_response_folds_and_is_truncated() {
     let text = report_page(&report(2));
     assert!(text.contains("<details><summary><p dir=\"auto\">one two three"));
     assert!(text.contains("more characters are in samples.jsonl"));

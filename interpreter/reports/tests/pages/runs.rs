@@ -1,4 +1,4 @@
-//! The files of runs that never were, as a rank writes them.
+//! Synthetic run files, as a rank writes them.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 pub fn metrics(iterations: usize) -> Vec<String> {
     let steps = (1..=iterations).map(|i| {
         let part = i as f64 / iterations as f64;
-        // Not random, and as restless as a real run.
+        // Deterministic, and as noisy as a real run.
         let noise = |k: f64| (i as f64 * k).sin() * (i as f64 * k * 0.37).cos();
         line(
             "step",

@@ -1,4 +1,4 @@
-//! The time line in a terminal.
+//! The timeline in a terminal.
 
 use insta::assert_snapshot;
 use rlhf_plan::estimate::forecast::Forecast;

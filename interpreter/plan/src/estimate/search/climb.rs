@@ -1,25 +1,25 @@
-//! Improving a plan call by call.
+//! Local search: hill climbing, one call at a time, with random restarts.
 
 use super::SearchBudget;
 use super::price::{Price, Prices};
 use crate::layout::Mesh;
 
-/// How often a plan may be looked at.
+/// Evaluations per distinct plan at most.
 const SEEN: f64 = 100.0;
-/// Plans from which the search goes on.
+/// Number of starting plans.
 const STARTS: usize = 8;
 
-/// The best plan that can be reached from any beginning by giving single calls other meshes, and again after some
-/// calls were given any.
+/// The best plan reachable from the `initial` ones by changing one call's mesh at a time, with restarts that perturb a few
+/// calls.
 pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> Price {
-    // Of few plans each is soon seen.
+    // A small space is soon exhausted.
     let all = prices.options.iter().map(|of| of.len() as f64);
     let mut left = (all.product::<f64>() * SEEN).min(budget.plans as f64) as usize;
     let mut starts: Vec<Price> = initial.iter().map(|meshes| prices.of(meshes)).collect();
     starts.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
     starts.truncate(STARTS);
     if starts.is_empty() {
-        // What cuts models most needs least memory.
+        // The most sharded meshes need the least memory.
         let pieces = |mesh: &&Mesh| mesh.layout.tp * mesh.layout.pp;
         let most = |of: &Vec<Mesh>| of.iter().max_by_key(pieces).copied();
         let sharded = prices.options.iter().map(|of| most(of).unwrap_or_default());
@@ -33,7 +33,7 @@ pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> P
     let mut best = reached.swap_remove(0);
     let mut random = Random(budget.seed);
     if !best.fits() {
-        // Most likely nothing does.
+        // Most likely no plan fits.
         left = left.min(budget.plans / 10);
     }
     while left > 0 {
@@ -52,7 +52,7 @@ pub fn climb(prices: &Prices, initial: &[Vec<Mesh>], budget: &SearchBudget) -> P
     best
 }
 
-/// Gives every call in turn the mesh that suits the others best, until none changes.
+/// Coordinate descent: gives each call in turn its best mesh, until none changes.
 fn improved(prices: &Prices, mut best: Price, left: &mut usize) -> Price {
     loop {
         let before = best.seconds;

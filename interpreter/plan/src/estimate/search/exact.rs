@@ -1,4 +1,4 @@
-//! Trying every plan, but for those that a bound rules out.
+//! Branch and bound over all plans.
 
 use super::price::{Price, Prices};
 use crate::estimate::simulate::Times;
@@ -7,14 +7,14 @@ use crate::layout::Mesh;
 /// Devices up to which all plans can be tried.
 pub const FEW: usize = 8;
 
-/// What trying all plans came to.
+/// The result of branch and bound.
 pub struct Proven {
     pub best: Price,
-    /// Seconds that no plan undercuts.
+    /// Lower bound on the seconds of any plan.
     pub bound: f64,
 }
 
-/// The best plan, given a good one. Ends after so many calls were given a mesh; then the bound says what is open.
+/// Finds the best plan, given a good one. Stops after `steps` mesh assignments; the bound then gives the remaining gap.
 pub fn exact(prices: &Prices, good: Price, steps: usize) -> Proven {
     let calls = prices.calls.all().len();
     let mut areas = vec![0.0; calls + 1];
@@ -52,23 +52,23 @@ pub fn exact(prices: &Prices, good: Price, steps: usize) -> Proven {
 
 struct Search<'p> {
     prices: &'p Prices<'p>,
-    /// Seconds times devices that a call and those after it take at least.
+    /// Lower bound on the device-seconds of a call and all later ones.
     areas: Vec<f64>,
-    /// Seconds from a call's start to the end at least.
+    /// Lower bound on the critical path from each call's start.
     paths: Vec<f64>,
     options: Vec<Vec<(f64, Mesh)>>,
-    /// Whether a plan may work at two iterations at a time.
+    /// Whether iterations may overlap.
     overlap: bool,
     best: Price,
-    /// The least that was left untried.
+    /// The lowest bound among unexplored branches.
     bound: f64,
     steps: usize,
 }
 
-/// The calls that have a mesh, without the moves of weights, which need the whole plan.
+/// A partial plan. Weight transfers are left out, since they depend on the whole plan.
 struct State {
     ends: Vec<f64>,
-    /// When each device is free; where iterations overlap, how long it works.
+    /// The time at which each device is free; with overlapping iterations, its total work.
     free: Vec<f64>,
     meshes: Vec<Mesh>,
 }
@@ -92,13 +92,13 @@ impl Search<'_> {
             let before: Vec<f64> = state.free[devices.clone()].to_vec();
             let after = self.paths[call] - self.prices.least_seconds(call);
             let (end, taken): (f64, Vec<f64>) = if self.overlap {
-                // Meanwhile it may work at another iteration.
+                // A waiting device may work on another iteration.
                 (
                     ready + seconds,
                     before.iter().map(|b| b + seconds).collect(),
                 )
             } else {
-                // What a device misses while it waits is lost, as calls keep their order.
+                // Calls keep their order, so a device's waiting time is lost.
 
                 let end = before.iter().copied().fold(ready, f64::max) + seconds;
                 (end, vec![end; devices.len()])
@@ -106,7 +106,7 @@ impl Search<'_> {
             let spent = state.free.iter().sum::<f64>() - before.iter().sum::<f64>()
                 + taken.iter().sum::<f64>();
             let longest = if self.overlap {
-                // An iteration goes on for two periods at most.
+                // An iteration spans two periods at most.
                 taken.iter().copied().fold((end + after) / 2.0, f64::max)
             } else {
                 end + after

@@ -1,7 +1,7 @@
-//! The fastest plan that fits.
+//! The search for the fastest plan that fits.
 //!
-//! On few devices every plan is tried or ruled out by a bound; on more a plan is improved call by call, from several
-//! beginnings. Deterministic: effort is counted in plans, not in seconds.
+//! On few devices it is exact, by branch and bound; on more it is a local search from several starting plans. Deterministic:
+//! effort is counted in plans, not in seconds.
 
 mod climb;
 mod exact;
@@ -15,17 +15,17 @@ use crate::placement::{Placement, settings};
 use price::{Price, Prices};
 use rlhf_lang::display::number::duration;
 
-/// How much a search may do.
+/// The effort of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SearchBudget {
     /// Plans that are simulated at most.
     pub plans: usize,
-    /// Where the search begins anew depends on it.
+    /// Seed of the random restarts.
     pub seed: u64,
 }
 
 impl Default for SearchBudget {
-    /// Seconds on one core.
+    /// A budget that takes seconds on one core.
     fn default() -> Self {
         SearchBudget {
             plans: 300_000,
@@ -34,21 +34,21 @@ impl Default for SearchBudget {
     }
 }
 
-/// What a search found.
+/// The best plan and its alternatives.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SearchResult {
     /// The best plan.
     pub placement: Placement,
-    /// What it does.
+    /// The best plan's forecast.
     pub best: Forecast,
-    /// What else one would have thought of.
+    /// Obvious alternatives that lost.
     pub runners_up: Vec<RunnerUp>,
-    /// The part of an iteration, 0 to 1, that no plan of the same space could save; 0 for a proven best one.
+    /// Optimality gap: the most that a plan of the same space could save, 0 to 1 of an iteration; 0 for a proven optimum.
     pub left: f64,
 }
 
-/// Finds a plan that is at least as fast as all of `known` that fit. Where none fits, the error is what the plan that
-/// lacks the least memory would do.
+/// Finds a plan at least as fast as all of `known` that fit. If none fits, the error is the forecast of the one that lacks the
+/// least memory.
 pub fn search(
     calls: &Calls,
     known: &[Placement],
@@ -138,7 +138,7 @@ fn placement(calls: &Calls, meshes: &[Mesh]) -> Placement {
     placement.complete(calls.costs.workload.graph)
 }
 
-/// What a plan sets beyond another one, so that it fits or is faster.
+/// Lists the settings that `after` adds to `before`, to fit or to be faster.
 fn added(before: &[Mesh], after: &[Mesh]) -> String {
     let all = |meshes: &[Mesh]| -> Vec<String> {
         let layouts = meshes.iter().map(|mesh| settings(&mesh.layout));
@@ -157,7 +157,7 @@ fn added(before: &[Mesh], after: &[Mesh]) -> String {
     }
 }
 
-/// Plans whose times differ by a smaller part are as fast as each other.
+/// Relative difference below which two plans are equally fast.
 const ALIKE: f64 = 1e-3;
 
 /// The plans that people try first, and why they lost.
@@ -210,7 +210,7 @@ fn runners_up(
         .collect()
 }
 
-/// What a plan loses against a better one.
+/// Explains why a plan is slower than the best.
 fn slower(own: &Forecast, best: &Forecast) -> String {
     let takes = |forecast: &Forecast, name: &str| {
         let spans = forecast.spans.iter().filter(|s| s.name == name);

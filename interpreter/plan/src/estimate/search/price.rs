@@ -1,4 +1,4 @@
-//! What plans take, remembered by their parts.
+//! The times of plans, memoised by call and by weight transfer.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -13,7 +13,7 @@ use crate::layout::Mesh;
 /// The prices of all plans.
 pub struct Prices<'c> {
     pub calls: &'c Calls<'c>,
-    /// What each call could be given.
+    /// Candidate meshes, by call.
     pub options: Vec<Vec<Mesh>>,
     seconds: RefCell<HashMap<(usize, Mesh), f64, FixedState>>,
     moving: RefCell<HashMap<(ModelId, Mesh, Mesh), f64, FixedState>>,
@@ -22,13 +22,13 @@ pub struct Prices<'c> {
 /// A plan with its price.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Price {
-    /// Seconds per iteration; for a plan that does not fit the more, the less it fits.
+    /// Seconds per iteration; for a plan that does not fit, [`NEVER`] plus the missing bytes.
     pub seconds: f64,
-    /// With what it does to save memory.
+    /// The meshes, with their memory savings applied.
     pub meshes: Vec<Mesh>,
 }
 
-/// Seconds that no plan takes.
+/// Penalty in seconds, above the time of any plan.
 const NEVER: f64 = 1e12;
 
 impl Price {
@@ -64,9 +64,9 @@ impl<'c> Prices<'c> {
         })
     }
 
-    /// The same, if it costs less than so much.
+    /// Prices a plan as [`Prices::of`] does, if it costs less than `limit`.
     pub fn under(&self, meshes: &[Mesh], limit: f64) -> Option<Price> {
-        // Nothing that saves memory takes less time, and memory is dearer to find out than time.
+        // Savings never shorten a task, and time is cheaper to estimate than memory.
         let bare = self.saved(meshes, Savings::default());
         let seconds = self.seconds(&bare);
         if seconds >= limit {
@@ -87,8 +87,8 @@ impl<'c> Prices<'c> {
         self.cheapest(meshes, limit)
     }
 
-    /// The savings with which a plan fits in the least time, if that is less than so much. Savings that it does not need to fit
-    /// may still pay, by leaving more memory to the KV cache.
+    /// The fastest savings with which a plan fits, if it then costs less than `limit`. Savings that it does not need to fit may
+    /// still pay, by leaving more memory to the KV cache.
     fn cheapest(&self, meshes: &[Mesh], limit: f64) -> Option<Price> {
         let mut ways: Vec<(f64, Vec<Mesh>)> = vec![];
         for savings in Savings::all() {
@@ -135,22 +135,22 @@ impl<'c> Prices<'c> {
         )
     }
 
-    /// Seconds that an iteration takes at least: no device does nothing, and each call is as cheap as it can be.
+    /// Lower bound on an iteration's seconds: no device idles, and each call has its cheapest mesh.
     pub fn least(&self) -> f64 {
         let ranks = self.calls.costs.cluster.ranks() as f64;
         let areas = (0..self.options.len()).map(|call| self.least_area(call));
         let path = self.paths().into_iter().fold(0.0, f64::max);
-        // An iteration that overlaps the next goes on for two periods at most.
+        // An iteration that overlaps the next spans two periods at most.
         let path = path / if self.calls.can_overlap() { 2.0 } else { 1.0 };
         (areas.sum::<f64>() / ranks).max(path)
     }
 
-    /// Seconds times devices that a call takes at least.
+    /// Lower bound on a call's device-seconds.
     pub fn least_area(&self, call: usize) -> f64 {
         self.least_of(call, |mesh, seconds| seconds * mesh.layout.ranks() as f64)
     }
 
-    /// Seconds that a call takes at least.
+    /// Lower bound on a call's seconds.
     pub fn least_seconds(&self, call: usize) -> f64 {
         self.least_of(call, |_, seconds| seconds)
     }
@@ -162,7 +162,7 @@ impl<'c> Prices<'c> {
         if least.is_finite() { least } else { 0.0 }
     }
 
-    /// For each call the least seconds from its start to the end of everything that waits for it.
+    /// Lower bound on the critical path from each call's start, in seconds.
     pub fn paths(&self) -> Vec<f64> {
         let calls = self.calls.all();
         let mut paths: Vec<f64> = vec![0.0; calls.len()];

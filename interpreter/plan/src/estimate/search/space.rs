@@ -1,4 +1,4 @@
-//! Everything that a call could be given.
+//! The search space: candidate meshes and memory savings.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ use crate::estimate::work::Work;
 use crate::layout::{Layout, Mesh, Offload};
 use crate::placement::update_rows;
 
-/// Machines of which every range is tried; of more only the aligned ones and those at either end.
+/// Machines up to which every range is tried; of more, only the aligned ones and those at either end.
 const FEW: usize = 8;
 
 /// Every mesh on which a call can run.
@@ -62,7 +62,7 @@ pub fn options(calls: &Calls, call: &Call) -> Vec<Mesh> {
     found
 }
 
-/// A mesh on which training computes its minibatch in one piece: one that has several is looked at first.
+/// The mesh with the whole minibatch as one micro-batch, which avoids the extra forward pass of a coupled loss.
 fn unsplit(call: &Call, mesh: Mesh) -> Option<Mesh> {
     let Work::Train(batch, ..) = call.work else {
         return None;
@@ -74,7 +74,7 @@ fn unsplit(call: &Call, mesh: Mesh) -> Option<Mesh> {
     Some(Mesh { layout, ..mesh })
 }
 
-/// Neighbouring devices: aligned parts of a machine, and whole machines.
+/// Candidate device ranges: aligned parts of a machine, and whole machines.
 fn ranges(cluster: &Cluster) -> Vec<Range<usize>> {
     let Cluster { nodes, devices, .. } = *cluster;
     let mut found = vec![];
@@ -103,18 +103,18 @@ fn divisors(n: usize) -> impl Iterator<Item = usize> {
     (1..=n).filter(move |d| n.is_multiple_of(*d))
 }
 
-/// What a plan does to save memory. Each of it costs some time.
+/// Memory savings of a plan. Each costs some time.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Savings {
-    /// Training that would compute its minibatches in one piece cuts them.
+    /// Unsplit minibatches are split into micro-batches.
     split: bool,
-    /// Activations are computed again.
+    /// Activation checkpointing.
     recompute: bool,
-    /// What replicas of trained models share beside the optimizer: gradients with 2, also weights with 3.
+    /// ZeRO stage of trained models: 2 also shards gradients, 3 also weights.
     zero: u8,
-    /// Frozen models leave the device between their calls.
+    /// Frozen models are offloaded between their calls.
     frozen: bool,
-    /// So do optimizers.
+    /// Optimizer state is offloaded between updates.
     optimizer: bool,
 }
 
@@ -150,7 +150,7 @@ impl Savings {
         if call.trains() {
             layout.recompute = self.recompute;
             layout.zero = match layout.zero {
-                // There is nothing to share.
+                // Without replicas or with LoRA there is nothing to shard.
                 0 => 0,
                 own => own.max(self.zero),
             };

@@ -1,4 +1,4 @@
-//! What the devices of a plan hold.
+//! Peak memory of the devices under a plan, and the KV cache capacity that is left.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -31,18 +31,18 @@ pub struct Occupancy {
     pub effective: Vec<Mesh>,
 }
 
-/// What neighbouring devices hold.
+/// The peak memory of each device of a range.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RangeMemory {
     /// The devices.
     pub devices: Range<usize>,
-    /// Of all copies, and of the call that needs most.
+    /// Static memory of all copies, and the activations of the largest call.
     pub memory: Memory,
-    /// That call.
+    /// The largest call.
     pub largest: Option<NodeId>,
 }
 
-/// One set of weights on a mesh.
+/// A weight copy on a mesh.
 struct PlacedCopy {
     model: ModelId,
     mesh: Mesh,
@@ -57,13 +57,13 @@ impl PlacedCopy {
     }
 }
 
-/// A call of an evaluation, which takes memory and now and then time.
+/// A call of an evaluation. Plans count its memory but not its time.
 #[derive(Debug)]
 pub(super) struct Eval {
     call: Call,
-    /// The call of the step that it runs like.
+    /// The call of the step whose mesh it takes.
     like: Option<usize>,
-    /// Where else a search has it run: its model is in as many parts as can be.
+    /// The mesh in a search if there is no such call: the model is sharded as far as possible.
     alone: Mesh,
 }
 
@@ -110,7 +110,7 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
 }
 
 impl Calls<'_> {
-    /// What every device holds at most, given the meshes of the step's calls; evaluations run like them.
+    /// Peak memory, given the meshes of the step's calls; evaluations take the same meshes.
     pub fn memory(&self, meshes: &[Mesh]) -> Occupancy {
         let graph = self.costs.workload.graph;
         let evals = self.evals.iter().map(|eval| match eval.like {
@@ -123,14 +123,14 @@ impl Calls<'_> {
         self.occupancy(meshes, &evals.collect::<Vec<_>>())
     }
 
-    /// What every device holds at most under a placement.
+    /// Peak memory under a placement.
     pub fn memory_of(&self, placement: &Placement) -> Occupancy {
         let mesh = |eval: &Eval| placement.mesh(eval.call.node).copied();
         let evals = self.evals.iter().map(|e| mesh(e).unwrap_or(e.alone));
         self.occupancy(&self.meshes(placement), &evals.collect::<Vec<_>>())
     }
 
-    /// The calls of evaluations that run like none of the step, and where a search has them run.
+    /// The evaluation calls without a similar call in the step, and their meshes in a search.
     pub fn alone(&self) -> impl Iterator<Item = (NodeId, Mesh)> {
         let alone = self.evals.iter().filter(|eval| eval.like.is_none());
         alone.map(|eval| (eval.call.node, eval.alone))
@@ -240,7 +240,7 @@ impl Calls<'_> {
         }) as u64
     }
 
-    /// Bytes of a number that a call keeps. What a processor computes is f32 whatever the weights are.
+    /// Bytes per activation element. A CPU computes in f32 whatever the weights' dtype.
     pub(crate) fn width(&self, call: &Call) -> u64 {
         let dtype = call.model.map(|model| self.costs.workload.dtype(model));
         match dtype.filter(|_| !self.costs.cluster.device.is_host()) {
@@ -249,7 +249,7 @@ impl Calls<'_> {
         }
     }
 
-    /// What a device holds of a set of weights all the time, and what it puts away between calls.
+    /// Divides a copy's memory into the resident and the offloaded part.
     fn weights(&self, copy: &PlacedCopy) -> CopyMemory {
         let mut memory = self.held(copy.model, &copy.mesh, copy.role);
         let is_host = self.costs.cluster.device.is_host();
@@ -270,8 +270,7 @@ impl Calls<'_> {
         }
     }
 
-    /// Bytes that saving takes: the first rank brings together a trained model that it does not have whole, and copies
-    /// one matrix after another.
+    /// Bytes that saving takes: rank 0 gathers a trained model that it does not hold whole, and copies one matrix at a time.
     fn saving(&self, meshes: &[Mesh]) -> u64 {
         let trained = self
             .all
@@ -289,7 +288,7 @@ impl Calls<'_> {
         needs.fold(0.0, f64::max) as u64
     }
 
-    /// All sets of weights; calls whose weights lie alike share one.
+    /// All weight copies; calls with the same sharding share one.
     fn copies(&self, calls: &[(&Call, &Mesh)]) -> Vec<PlacedCopy> {
         let mut copies: Vec<PlacedCopy> = vec![];
         for (call, mesh) in calls {
@@ -319,7 +318,8 @@ impl Calls<'_> {
             }
         }
         let workload = &self.costs.workload;
-        // Copies that lie alike have one frozen base, which is counted with the trained one, or else with the first.
+        // Copies with the same sharding share a frozen LoRA base, which is counted with the trained one, or else with the
+        // first.
         let base = |copy: &PlacedCopy| {
             let layout =
                 crate::copies::storage_layout(workload.graph, copy.model, copy.mesh.layout);
@@ -351,7 +351,7 @@ impl Calls<'_> {
     }
 }
 
-/// A set of weights on its devices.
+/// The memory of a weight copy on each of its devices.
 struct CopyMemory {
     devices: Range<usize>,
     memory: Memory,
@@ -359,7 +359,7 @@ struct CopyMemory {
 }
 
 impl CopyMemory {
-    /// The offloaded memory that a call brings back. An optimizer that is offloaded alone returns for training only.
+    /// The offloaded memory that a call reloads. An optimizer that is offloaded alone is reloaded for training only.
     fn reloaded_for(&self, call: &Call) -> Memory {
         if call.trains() || self.offloaded.weights > 0 {
             self.offloaded
@@ -369,15 +369,15 @@ impl CopyMemory {
     }
 }
 
-/// What a call needs beside weights.
+/// The memory that a call needs beside the resident weights.
 struct CallMemory {
     call: NodeId,
     devices: Range<usize>,
     /// Activations, caches and logits.
     own: u64,
-    /// What had left the device.
+    /// Offloaded state that is reloaded for the call.
     reloaded: Memory,
-    /// Whether gradients give up their memory for it. They are zeros between updates.
+    /// Whether gradient buffers are released during the call. They are zeros between updates.
     frees_gradients: bool,
 }
 
