@@ -14,6 +14,7 @@ use crate::family::{
 };
 use crate::fields::{Fields, short};
 use crate::names::{Ahead, MlpNames, QkvNames};
+use crate::quantization::Quantization;
 use crate::rope::{self, Rope, Ropes};
 use crate::routing;
 pub use crate::routing::Routing;
@@ -217,6 +218,7 @@ impl Config {
         let (family, head) = architecture::of_config(json)?;
         let fields = Fields(json);
         fields.refuse(family.off)?;
+        Quantization::from_json(json)?;
         if family.extension == Extension::GraniteHybrid {
             granite::expect_dense(&fields)?;
         }

@@ -56,7 +56,7 @@ const LLAMA: Family = Family {
     tied: Otherwise::No,
     experts: None,
     extension: Extension::Absent,
-    off: &["quantization_config"],
+    off: &[],
     names: &LLAMA_NAMES,
 };
 
@@ -77,7 +77,7 @@ const MISTRAL: Family = Family {
     mlp_bias: Bias::Never,
     windows: Windows::All,
     window: Some(4096),
-    off: &["quantization_config", "attention_bias", "layer_types"],
+    off: &["attention_bias", "layer_types"],
     ..LLAMA
 };
 
@@ -137,7 +137,7 @@ const GEMMA: Family = Family {
     // Early configurations name the exact function and mean the approximation.
     gelu: Activation::GeluTanh,
     tied: Otherwise::Yes,
-    off: &["quantization_config", "use_bidirectional_attention"],
+    off: &["use_bidirectional_attention"],
     ..LLAMA
 };
 
@@ -183,7 +183,7 @@ const PHI3: Family = Family {
     eps: ("rms_norm_eps", 1e-5),
     encoding: Encoding::PartRotary("partial_rotary_factor", 1.0),
     scaling: Scaling::LongRope(4096),
-    off: &["quantization_config", "attention_bias"],
+    off: &["attention_bias"],
     names: &PHI3_NAMES,
     ..LLAMA
 };
@@ -211,11 +211,7 @@ const GPT2: Family = Family {
     activation_field: "activation_function",
     activation: Activation::GeluTanh,
     tied: Otherwise::Yes,
-    off: &[
-        "quantization_config",
-        "scale_attn_by_inverse_layer_idx",
-        "add_cross_attention",
-    ],
+    off: &["scale_attn_by_inverse_layer_idx", "add_cross_attention"],
     names: &GPT2_NAMES,
     ..LLAMA
 };
@@ -258,11 +254,7 @@ const MIXTRAL: Family = Family {
         router: Router::Softmax,
         shared: SharedExpert::Absent,
     }),
-    off: &[
-        "quantization_config",
-        "attention_bias",
-        "router_jitter_noise",
-    ],
+    off: &["attention_bias", "router_jitter_noise"],
     names: &MIXTRAL_NAMES,
     ..MISTRAL
 };
@@ -392,7 +384,7 @@ const QWEN3_5: Family = Family {
     windows: Windows::Never,
     norm_offset: 1.0,
     encoding: Encoding::PartRotary("partial_rotary_factor", 0.25),
-    off: &["quantization_config", "attention_bias"],
+    off: &["attention_bias"],
     names: &QWEN3_5_NAMES,
     ..QWEN3
 };

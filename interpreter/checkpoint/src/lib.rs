@@ -18,6 +18,7 @@ mod fields;
 pub mod files;
 mod granite;
 pub mod names;
+pub mod quantization;
 pub mod rope;
 pub mod routing;
 

@@ -150,7 +150,7 @@ fn a_value_of_the_wrong_kind_is_named_with_its_key() {
         ),
         (
             json!({ "model_type": "gemma3", "text_config": {}, "quantization_config": {} }),
-            "`quantization_config` is there, which is not supported",
+            "`quantization_config`: a format without `quant_method` is not supported",
         ),
         (
             json!({ "model_type": "granitemoehybrid", "layer_types": ["attention", "mamba"] }),

@@ -60,6 +60,8 @@ fn for_all(entries: &mut Entries) {
     }
     // It names Python files of the source. The model was computed as transformers' own class does it.
     entries.remove("auto_map");
+    // Weights are saved dequantized.
+    entries.remove(rlhf_checkpoint::quantization::KEY);
 }
 
 fn both(entries: &mut Entries, keys: [&str; 2], value: Value) {

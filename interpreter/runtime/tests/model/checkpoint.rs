@@ -137,8 +137,8 @@ fn options_whose_mathematics_is_not_written_are_named_with_their_value() -> Outc
         (
             "qwen2",
             "\"use_cache\"",
-            "\"quantization_config\": {\"bits\": 4}, \"use_cache\"",
-            "`quantization_config` is there, which is not supported",
+            "\"quantization_config\": {\"quant_method\": \"gptq\", \"bits\": 4}, \"use_cache\"",
+            "`quantization_config`: `quant_method` `gptq` is not supported",
         ),
         (
             "gemma2",

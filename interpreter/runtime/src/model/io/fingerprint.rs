@@ -6,7 +6,7 @@ use rlhf_base::progress;
 use rlhf_checkpoint::files;
 
 use crate::fault::Result;
-use crate::model::io::load::paths;
+use crate::model::io::checkpoint_tensor::weight_paths;
 use crate::model::io::tensor_file::SafetensorsFile;
 
 /// Samples of a whole checkpoint, unless its tensors are too many or too few for [`PER_TENSOR`].
@@ -17,22 +17,19 @@ const PER_TENSOR: (usize, usize) = (2, 16);
 /// CRC-32 of the names of all tensors of a checkpoint and its adapter, and of samples of each. It does not depend on the file that
 /// holds a tensor.
 pub fn fingerprint(dir: &Path, adapter: Option<&Path>) -> Result<u32> {
-    let all = paths(dir)?
+    let all = weight_paths(dir)?
         .into_iter()
         .chain(adapter.map(|dir| dir.join(files::ADAPTER_WEIGHTS)));
-    let shards = all
-        .map(|path| SafetensorsFile::open(&path))
-        .collect::<Result<Vec<_>>>()?;
-    let named = shards
-        .iter()
-        .flat_map(|shard| shard.names().into_iter().map(move |name| (name, shard)));
-    let mut tensors: Vec<(String, &SafetensorsFile)> = named.collect();
-    tensors.sort_by(|a, b| a.0.cmp(&b.0));
+    let mut tensors = vec![];
+    for path in all {
+        tensors.extend(SafetensorsFile::open(&path)?.tensors());
+    }
+    tensors.sort_by(|a, b| a.name.cmp(&b.name));
     let count = (SAMPLES / tensors.len().max(1)).clamp(PER_TENSOR.0, PER_TENSOR.1);
     let mut hasher = crc32fast::Hasher::new();
-    for (name, shard) in tensors {
-        hasher.update(name.as_bytes());
-        hasher.update(&shard.samples(&name, count)?);
+    for tensor in tensors {
+        hasher.update(tensor.name.as_bytes());
+        hasher.update(&tensor.samples(count)?);
         progress::advance();
     }
     Ok(hasher.finalize())

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 
 use rlhf_base::progress;
 use rlhf_checkpoint::adapter::STACKED;
-use rlhf_checkpoint::{composite, files};
+use rlhf_checkpoint::composite;
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};
 use crate::model::architecture::{SCALAR_HEAD, classification};
 use crate::model::config::Config;
+use crate::model::io::checkpoint_tensor::{CheckpointTensor, INCOMPLETE};
 use crate::model::io::rectangle::Rectangle;
-use crate::model::io::tensor_file::SafetensorsFile;
 use crate::model::io::tensor_order::Order as _;
 use crate::model::io::weight_files::{Content, StoredTensor, WeightFiles};
 use crate::model::lora::merge_loss::MergeLoss;
@@ -37,18 +37,15 @@ const WRAPPERS: [&str; 6] = [
 /// The beginning of what TRL saves beside a language model: its value head.
 const VALUE_HEAD: &str = "v_head.";
 
-const INCOMPLETE: &str = "copy or download the checkpoint again, or save it again whole";
-
 /// The files of a checkpoint, with the adapter that stands on it.
 pub struct Checkpoint {
     /// The shape of its model, whose head is tied if there is but one matrix, whatever config.json says.
     pub config: Config,
     dir: PathBuf,
-    files: Vec<SafetensorsFile>,
     /// The tensor of each parameter.
     home: BTreeMap<String, Home>,
     /// The tensors of other parts than the decoder.
-    others: Vec<Home>,
+    others: Vec<CheckpointTensor>,
     /// Whether the one of embedding and head that is missing is the other.
     twins: bool,
     changes: Option<PeftAdapter>,
@@ -59,8 +56,7 @@ pub struct Checkpoint {
 
 /// Where a tensor is.
 struct Home {
-    file: usize,
-    name: String,
+    tensor: CheckpointTensor,
     /// Where experts are stacked, which matrix of the tensor it is, and how many each expert has there.
     block: Option<(usize, i64)>,
 }
@@ -94,14 +90,9 @@ impl Checkpoint {
     }
 
     fn of(dir: &Path, config: Config, twins: bool) -> Result<Checkpoint> {
-        let files: Result<Vec<SafetensorsFile>> = paths(dir)?
-            .iter()
-            .map(|path| SafetensorsFile::open(path))
-            .collect();
         let mut checkpoint = Checkpoint {
             config,
             dir: dir.to_path_buf(),
-            files: files?,
             home: BTreeMap::new(),
             others: vec![],
             twins,
@@ -189,6 +180,7 @@ impl Checkpoint {
         let stored_name = |name: &str| match self.home.get(name) {
             Some(home) => {
                 let parts = home
+                    .tensor
                     .name
                     .split('.')
                     .filter(|part| *part == composite::DECODER || !WRAPPERS.contains(part));
@@ -218,16 +210,15 @@ impl Checkpoint {
             }
             tensors.push(tensor);
         }
-        for Home { file, name, .. } in &self.others {
-            let source = &self.files[*file];
+        for tensor in self.others {
             tensors.push(StoredTensor {
-                name: name.clone(),
-                kind: source.kind(name)?,
-                shape: source.shape(name),
-                content: Content::Copied(*file),
+                name: tensor.name.clone(),
+                kind: tensor.saved_kind(dtype.kind())?,
+                shape: tensor.shape(),
+                content: Content::Copied(tensor),
             });
         }
-        Ok(WeightFiles::of(layout, tensors, self.files, writers))
+        Ok(WeightFiles::of(layout, tensors, writers))
     }
 
     fn model(&self, dtype: Dtype, part: &ModelPart) -> Result<Model> {
@@ -341,18 +332,15 @@ impl Checkpoint {
 
     /// A rectangle of a parameter in the decoder's order.
     fn read(&self, parameter: &Parameter, home: &Home, wanted: &Rectangle) -> Result<Tensor> {
-        let (file, shape, whole) = (
-            &self.files[home.file],
-            self.shape(parameter, home),
-            &parameter.extent.whole,
-        );
+        let whole = &parameter.extent.whole;
+        home.tensor.expect(&self.shape(parameter, home))?;
         let first = home
             .block
             .map_or(0, |(index, _)| index as i64 * whole.iter().product::<i64>());
         parameter
             .form
             .read_rectangle(whole, wanted, |columns, stored| {
-                file.read_rectangle((&home.name, &shape), (first, columns), stored)
+                home.tensor.rectangle((first, columns), stored)
             })
     }
 
@@ -380,17 +368,17 @@ impl Checkpoint {
                 Fault::new(format!("`{}` has no tensor `{name}`", self.dir.display()))
                     .help(INCOMPLETE)
             })?;
-            let biases = self.files[home.file].read(&home.name, &[routing.experts as i64])?;
-            routing.biases[layer] = biases.to_kind(tch::Kind::Float).try_into()?;
+            home.tensor.expect(&[routing.experts as i64])?;
+            routing.biases[layer] = home.tensor.whole()?.to_kind(tch::Kind::Float).try_into()?;
         }
         Ok(())
     }
 
     /// What a tensor holds, each with the name that it would have by itself: itself, or the matrices of all experts.
-    fn contents(&self, file: usize, name: &str) -> Vec<(String, Home)> {
+    fn contents(&self, tensor: &CheckpointTensor) -> Vec<(String, Home)> {
+        let name = tensor.name.as_str();
         let home = |block| Home {
-            file,
-            name: name.into(),
+            tensor: tensor.clone(),
             block,
         };
         let stacked = || {
@@ -448,34 +436,24 @@ impl Checkpoint {
             )
             .collect();
         let mut unknown = vec![];
-        for file in 0..self.files.len() {
-            for name in self.files[file].names() {
-                if self
-                    .config
-                    .within
-                    .is_some_and(|class| class.is_other(&name))
-                {
-                    self.others.push(Home {
-                        file,
-                        name,
-                        block: None,
-                    });
-                    continue;
-                }
-                for (own, home) in self.contents(file, &name) {
-                    let Some(full) = full_name(&own, names.body, |name| known.contains(name))
-                    else {
-                        let ignored = names.ignored.iter().any(|end| name.ends_with(end))
-                            || self.config.is_ahead(&name);
-                        if !ignored && !name.starts_with(VALUE_HEAD) {
-                            unknown.push(name);
-                        }
-                        break;
-                    };
-                    match self.home.get(&full) {
-                        Some(first) => self.expect_same(&full, first, &home)?,
-                        None => drop(self.home.insert(full, home)),
+        for tensor in CheckpointTensor::list(&self.dir)? {
+            let name = &tensor.name;
+            if self.config.within.is_some_and(|class| class.is_other(name)) {
+                self.others.push(tensor);
+                continue;
+            }
+            for (own, home) in self.contents(&tensor) {
+                let Some(full) = full_name(&own, names.body, |name| known.contains(name)) else {
+                    let ignored = names.ignored.iter().any(|end| name.ends_with(end))
+                        || self.config.is_ahead(name);
+                    if !ignored && !name.starts_with(VALUE_HEAD) {
+                        unknown.push(name.clone());
                     }
+                    break;
+                };
+                match self.home.get(&full) {
+                    Some(first) => expect_same(&full, &first.tensor, &tensor)?,
+                    None => drop(self.home.insert(full, home)),
                 }
             }
         }
@@ -489,24 +467,6 @@ impl Checkpoint {
         Err(Fault::new(message))
     }
 
-    /// An error for a tensor that is stored twice, unless both are the same.
-    fn expect_same(&self, full: &str, first: &Home, second: &Home) -> Result<()> {
-        let (a, b) = (&self.files[first.file], &self.files[second.file]);
-        if a.has_same(&first.name, b, &second.name)? {
-            return Ok(());
-        }
-        let shown = |home: &Home| {
-            let path = self.files[home.file].path();
-            format!("`{}` in `{}`", home.name, path.display())
-        };
-        let message = format!(
-            "`{full}` is stored twice with different numbers: as {} and as {}",
-            shown(first),
-            shown(second)
-        );
-        Err(Fault::new(message).help("remove the one that is out of date"))
-    }
-
     /// Parts head and embedding where both are stored and differ, as transformers 5 does.
     fn settle_head(&mut self) -> Result<()> {
         let names = self.config.family.names;
@@ -514,9 +474,8 @@ impl Checkpoint {
         let (Some(embed), Some(head)) = (home(names.embed), home(names.head)) else {
             return Ok(());
         };
-        let (a, b) = (&self.files[embed.file], &self.files[head.file]);
         let is_tied = self.config.tied && self.config.head == HeadKind::Language;
-        if !is_tied || a.has_same(&embed.name, b, &head.name)? {
+        if !is_tied || embed.tensor.is_same(&head.tensor)? {
             return Ok(());
         }
         self.config.tied = false;
@@ -541,9 +500,7 @@ impl Checkpoint {
             let name = parameter.name.as_str();
             let is_replaced = self.changes.as_ref().is_some_and(|c| c.replaces(name));
             match self.home(name) {
-                Some(home) => {
-                    self.files[home.file].expect(&home.name, &self.shape(parameter, home))?;
-                }
+                Some(home) => home.tensor.expect(&self.shape(parameter, home))?,
                 None if is_replaced || drawn == Some(name) => {}
                 None => missing.push(name),
             }
@@ -592,42 +549,21 @@ pub(crate) fn full_name(name: &str, body: &str, is_known: impl Fn(&str) -> bool)
     names.find(|name| is_known(name))
 }
 
+/// Fails for a parameter that is stored twice, unless both tensors are identical.
+fn expect_same(full: &str, first: &CheckpointTensor, second: &CheckpointTensor) -> Result<()> {
+    if first.is_same(second)? {
+        return Ok(());
+    }
+    let message = format!(
+        "`{full}` is stored twice with different numbers: as {} and as {}",
+        first.raw, second.raw
+    );
+    Err(Fault::new(message).help("remove the one that is out of date"))
+}
+
 fn more(count: usize) -> String {
     match count {
         0 | 1 => String::new(),
         n => format!(" (and {} more)", n - 1),
     }
-}
-
-/// The files with weights: one, or those that an index names.
-pub(crate) fn paths(dir: &Path) -> Result<Vec<PathBuf>> {
-    let single = dir.join(files::WEIGHTS);
-    let index = dir.join(files::INDEX);
-    if single.is_file() {
-        return Ok(vec![single]);
-    }
-    if !index.is_file() {
-        let other = dir.join("pytorch_model.bin").is_file();
-        let fault = Fault::new(format!("no weights in `{}`", dir.display()));
-        return Err(fault.help(if other {
-            "pytorch_model.bin is not read: save the model again as safetensors"
-        } else {
-            "expected model.safetensors, or model.safetensors.index.json with its shards"
-        }));
-    }
-    let text = std::fs::read_to_string(&index)?;
-    let json: serde_json::Value = serde_json::from_str(&text)
-        .map_err(|e| Fault::new(format!("`{}` is not JSON: {e}", index.display())))?;
-    let map = json.get("weight_map").and_then(|m| m.as_object());
-    let named = map.into_iter().flatten().filter_map(|(_, f)| f.as_str());
-    let named: std::collections::BTreeSet<&str> = named.collect();
-    if named.is_empty() {
-        return Err(Fault::new(format!("`{}` names no files", index.display())));
-    }
-    if let Some(file) = named.iter().find(|file| !dir.join(file).is_file()) {
-        let index = index.display();
-        let fault = Fault::new(format!("`{index}` names `{file}`, which is missing"));
-        return Err(fault.help("copy or download the file as well"));
-    }
-    Ok(named.into_iter().map(|file| dir.join(file)).collect())
 }

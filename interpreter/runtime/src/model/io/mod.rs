@@ -1,5 +1,7 @@
 //! Reading and writing checkpoints and resume state.
 
+pub(crate) mod checkpoint_tensor;
+mod dequantize;
 pub(crate) mod fingerprint;
 pub(crate) mod load;
 pub(crate) mod rectangle;

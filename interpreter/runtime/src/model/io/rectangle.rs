@@ -39,6 +39,15 @@ impl Rectangle {
         length(&self.rows) * length(&self.columns)
     }
 
+    /// The blocks of this size that it touches, as a rectangle of the grid of blocks.
+    pub(crate) fn in_blocks(&self, [rows, columns]: [i64; 2]) -> Rectangle {
+        let blocks = |own: &Range<i64>, size: i64| own.start / size..(own.end + size - 1) / size;
+        Rectangle {
+            rows: blocks(&self.rows, rows),
+            columns: blocks(&self.columns, columns),
+        }
+    }
+
     /// The name of this part of a tensor: `lm_head.weight[0:512,0:64]`.
     pub fn label(&self, tensor: &str) -> String {
         let Rectangle { rows, columns } = self;

@@ -11,7 +11,7 @@ use tch::Tensor;
 
 use crate::fault::{Fault, Result};
 use crate::model::io::rectangle::Rectangle;
-use crate::model::io::tensor_file::SafetensorsFile;
+use crate::model::io::tensor_file::{RawTensor, SafetensorsFile};
 use crate::model::parallel::ownership::ADAPTERS;
 use crate::model::{Buffer, Checkpoint, Config, Model};
 
@@ -32,46 +32,35 @@ pub fn tensor_name(model: &str, buffer: &str, tensor: &str) -> String {
     format!("{model}/{buffer}/{tensor}")
 }
 
-/// The index of a shard, and a label in it.
-type Place = (usize, String);
-
 /// An open resume state.
 pub struct StoredState {
     dir: PathBuf,
-    /// None in formats 1 and 2.
-    shards: Vec<SafetensorsFile>,
+    /// False in formats 1 and 2.
+    is_sharded: bool,
     /// The rectangles of each tensor.
-    parts: HashMap<String, Vec<(Rectangle, Place)>>,
+    parts: HashMap<String, Vec<(Rectangle, RawTensor)>>,
 }
 
 impl StoredState {
     /// Reads the headers of the shards of these ranks.
     pub fn open(dir: &Path, ranks: &[usize]) -> Result<StoredState> {
-        let shards = ranks
-            .iter()
-            .map(|rank| SafetensorsFile::open(&dir.join(shard_name(*rank))));
-        let shards = shards.collect::<Result<Vec<_>>>()?;
         let mut parts: HashMap<String, Vec<_>> = HashMap::new();
-        for (index, shard) in shards.iter().enumerate() {
-            for label in shard.names() {
-                let parsed = Rectangle::parse(&label)
-                    .filter(|(_, rectangle)| shard.shape(&label) == rectangle.shape());
+        for rank in ranks {
+            for part in SafetensorsFile::open(&dir.join(shard_name(*rank)))?.tensors() {
+                let parsed = Rectangle::parse(&part.name)
+                    .filter(|(_, rectangle)| part.shape() == rectangle.shape());
                 let (tensor, rectangle) = parsed.ok_or_else(|| {
-                    Fault::new(format!(
-                        "`{label}` in `{}` is no part of a resume state",
-                        shard.path().display()
-                    ))
-                    .help(INCOMPLETE)
+                    Fault::new(format!("{part} is no part of a resume state")).help(INCOMPLETE)
                 })?;
                 parts
                     .entry(tensor.into())
                     .or_default()
-                    .push((rectangle, (index, label.clone())));
+                    .push((rectangle, part));
             }
         }
         Ok(StoredState {
             dir: dir.into(),
-            shards,
+            is_sharded: !ranks.is_empty(),
             parts,
         })
     }
@@ -85,7 +74,7 @@ impl StoredState {
         buffer: Buffer,
         numbers: &Tensor,
     ) -> Result<()> {
-        match (model.adapters().is_some(), self.shards.is_empty()) {
+        match (model.adapters().is_some(), !self.is_sharded) {
             (true, false) => model.fill_adapters(numbers, |own| {
                 self.read(&tensor_name(name, stored, ADAPTERS), own)
             }),
@@ -106,16 +95,14 @@ impl StoredState {
     pub fn vector(&self, name: &str) -> Result<Option<Tensor>> {
         let stored = self.parts.get(name).and_then(|parts| parts.first());
         stored
-            .map(|(_, (shard, label))| Ok(self.shards[*shard].whole(label)?.view(-1)))
+            .map(|(_, part)| Ok(part.whole()?.view(-1)))
             .transpose()
     }
 
     fn read(&self, tensor: &str, wanted: &Rectangle) -> Result<Tensor> {
         let parts = self.parts.get(tensor).map_or(&[][..], Vec::as_slice);
-        let read = |(shard, label): &Place, inner: &Rectangle| {
-            let shard = &self.shards[*shard];
-            let shape = shard.shape(label);
-            shard.read_rectangle((label, &shape), (0, shape[1]), inner)
+        let read = |part: &RawTensor, inner: &Rectangle| {
+            part.rectangle(part.float_kind()?, (0, part.shape()[1]), inner)
         };
         wanted.assemble(parts, read)?.ok_or_else(|| {
             Fault::new(format!("`{}` lacks `{}`", self.dir.display(), wanted.label(tensor)))
@@ -131,13 +118,10 @@ impl StoredState {
             moment => ("adapters.safetensors", moment),
         };
         let file = SafetensorsFile::open(&self.dir.join(name).join(file))?;
-        if !file.names().iter().any(|name| name == tensor) {
-            return Err(
-                Fault::new(format!("`{}` has no `{tensor}`", file.path().display()))
-                    .help(INCOMPLETE),
-            );
-        }
-        file.read(tensor, shape)
+        let missing = || Fault::new(format!("`{}` has no `{tensor}`", file.path().display()));
+        file.get(tensor)
+            .ok_or_else(|| missing().help(INCOMPLETE))?
+            .read(shape)
     }
 }
 

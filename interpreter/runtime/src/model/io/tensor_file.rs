@@ -1,10 +1,12 @@
 //! One safetensors file: its header is held, its tensors are read when they are asked for.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rlhf_checkpoint::files::LONGEST_HEADER;
 use safetensors::tensor::{Dtype as Stored, Metadata, TensorInfo};
@@ -29,9 +31,16 @@ pub(crate) struct SafetensorsFile {
     tensors: HashMap<String, TensorInfo>,
 }
 
+/// A tensor of a file as it is stored. Displays as its name and the file's path.
+#[derive(Clone)]
+pub(crate) struct RawTensor {
+    pub name: String,
+    file: Arc<SafetensorsFile>,
+}
+
 impl SafetensorsFile {
     /// Reads the header; an error says how the file is broken.
-    pub(crate) fn open(path: &Path) -> Result<SafetensorsFile> {
+    pub(crate) fn open(path: &Path) -> Result<Arc<SafetensorsFile>> {
         let broken = |why: String| {
             let fault = Fault::new(format!("`{}` {why}", path.display()));
             fault.help("copy or download the file again")
@@ -70,49 +79,99 @@ impl SafetensorsFile {
             )));
         }
         let tensors = metadata.tensors();
-        Ok(SafetensorsFile {
+        Ok(Arc::new(SafetensorsFile {
             path: path.to_path_buf(),
             file,
             start,
             tensors: tensors.into_iter().map(|(n, t)| (n, t.clone())).collect(),
-        })
+        }))
     }
 
-    /// Where it is.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Names of its tensors, in the order of the alphabet.
-    pub(crate) fn names(&self) -> Vec<String> {
-        let mut names: Vec<String> = self.tensors.keys().cloned().collect();
+    /// Its tensors, sorted by name.
+    pub(crate) fn tensors(self: &Arc<Self>) -> Vec<RawTensor> {
+        let mut names: Vec<&String> = self.tensors.keys().collect();
         names.sort_unstable();
         names
+            .into_iter()
+            .filter_map(|name| self.get(name))
+            .collect()
     }
 
-    /// The shape of a tensor that is in the file.
-    pub(crate) fn shape(&self, name: &str) -> Vec<i64> {
-        let shape = &self.tensors[name].shape;
-        shape.iter().map(|&length| length as i64).collect()
+    pub(crate) fn get(self: &Arc<Self>, name: &str) -> Option<RawTensor> {
+        self.tensors.contains_key(name).then(|| RawTensor {
+            name: name.into(),
+            file: self.clone(),
+        })
+    }
+}
+
+impl RawTensor {
+    pub(crate) fn shape(&self) -> Vec<i64> {
+        self.info().shape.iter().map(|&len| len as i64).collect()
     }
 
-    /// Whether a tensor of this file is the same as one of `other`, bit for bit.
-    pub(crate) fn has_same(
-        &self,
-        name: &str,
-        other: &SafetensorsFile,
-        theirs: &str,
-    ) -> Result<bool> {
-        let (own, their) = (&self.tensors[name], &other.tensors[theirs]);
-        if (own.dtype, &own.shape) != (their.dtype, &their.shape) {
+    pub(crate) fn dtype(&self) -> Stored {
+        self.info().dtype
+    }
+
+    /// Its dtype, if that is floating point or int64.
+    pub(crate) fn kind(&self) -> Result<Kind> {
+        match self.dtype() {
+            Stored::I64 => Ok(Kind::Int64),
+            _ => self.float_kind(),
+        }
+    }
+
+    /// Its dtype, if that is floating point of at least 16 bits.
+    pub(crate) fn float_kind(&self) -> Result<Kind> {
+        match self.dtype() {
+            Stored::F32 => Ok(Kind::Float),
+            Stored::BF16 => Ok(Kind::BFloat16),
+            Stored::F16 => Ok(Kind::Half),
+            Stored::F64 => Ok(Kind::Double),
+            other => {
+                let fault = Fault::new(format!("tensor {self} is stored as {other:?}"));
+                Err(fault.help(match other {
+                    Stored::F8_E4M3 => {
+                        "FP8 weights need their `quantization_config` in config.json"
+                    }
+                    _ => "supported: F32, BF16, F16, F64",
+                }))
+            }
+        }
+    }
+
+    /// Fails if `found`, its shape after any dequantization, is not the `wanted` one.
+    pub(crate) fn expect_shape(&self, found: &[i64], wanted: &[i64]) -> Result<()> {
+        match found {
+            _ if found == wanted => Ok(()),
+            [labels, _] if *labels != 1 && self.name.starts_with(SCALAR_HEAD) => {
+                let place = format!(" in `{}`", self.file.path.display());
+                Err(several_labels(&place, *labels as usize).into())
+            }
+            _ => {
+                let message =
+                    format!("tensor {self} has shape {found:?}; config.json asks for {wanted:?}");
+                Err(Fault::new(message)
+                    .help("a size that config.json leaves out is its family's default"))
+            }
+        }
+    }
+
+    /// Whether both are identical, bit for bit.
+    pub(crate) fn is_same(&self, other: &RawTensor) -> Result<bool> {
+        if (self.dtype(), self.shape()) != (other.dtype(), other.shape()) {
             return Ok(false);
         }
-        let ((from, to), (begin, _)) = (own.data_offsets, their.data_offsets);
         let (mut a, mut b) = (vec![0; PIECE], vec![0; PIECE]);
-        for at in (0..to - from).step_by(PIECE) {
-            let count = PIECE.min(to - from - at);
-            self.bytes(from + at, &mut a[..count])?;
-            other.bytes(begin + at, &mut b[..count])?;
+        for at in (0..self.size()).step_by(PIECE) {
+            let count = PIECE.min(self.size() - at);
+            self.bytes(at, &mut a[..count])?;
+            other.bytes(at, &mut b[..count])?;
             if a[..count] != b[..count] {
                 return Ok(false);
             }
@@ -120,70 +179,30 @@ impl SafetensorsFile {
         Ok(true)
     }
 
-    /// An error if a tensor that is in the file has another shape than is asked for, or no numbers that are read.
-    pub(crate) fn expect(&self, name: &str, shape: &[i64]) -> Result<Kind> {
-        let stored = self.shape(name);
-        let path = self.path.display();
-        if stored != shape {
-            if let (true, [labels, _]) = (name.starts_with(SCALAR_HEAD), stored.as_slice())
-                && *labels != 1
-            {
-                return Err(several_labels(&format!(" in `{path}`"), *labels as usize).into());
-            }
-            let fault = Fault::new(format!(
-                "tensor `{name}` in `{path}` has shape {stored:?}; config.json asks for {shape:?}"
-            ));
-            return Err(fault.help("a size that config.json leaves out is its family's default"));
-        }
-        match self.tensors[name].dtype {
-            Stored::F32 => Ok(Kind::Float),
-            Stored::BF16 => Ok(Kind::BFloat16),
-            Stored::F16 => Ok(Kind::Half),
-            Stored::F64 => Ok(Kind::Double),
-            other => {
-                let fault = Fault::new(format!(
-                    "tensor `{name}` in `{path}` is stored as {other:?}"
-                ));
-                Err(fault.help("supported: F32, BF16, F16, F64"))
-            }
-        }
+    /// Reads a floating-point tensor that must have this shape.
+    pub(crate) fn read(&self, shape: &[i64]) -> Result<Tensor> {
+        self.expect_shape(&self.shape(), shape)?;
+        self.contiguous(0, shape, self.float_kind()?)
     }
 
-    /// A tensor that is in the file, of the shape that is asked for.
-    pub(crate) fn read(&self, name: &str, shape: &[i64]) -> Result<Tensor> {
-        self.read_as(name, shape, self.expect(name, shape)?)
+    /// Reads it in its own shape; it may hold indices.
+    pub(crate) fn whole(&self) -> Result<Tensor> {
+        self.contiguous(0, &self.shape(), self.kind()?)
     }
 
-    /// A tensor that is in the file, as it is there; it may hold indices.
-    pub(crate) fn whole(&self, name: &str) -> Result<Tensor> {
-        self.read_as(name, &self.shape(name), self.kind(name)?)
-    }
-
-    /// The type of a tensor that is in the file.
-    pub(crate) fn kind(&self, name: &str) -> Result<Kind> {
-        match self.tensors[name].dtype {
-            Stored::I64 => Ok(Kind::Int64),
-            _ => self.expect(name, &self.shape(name)),
-        }
-    }
-
-    /// A rectangle of a matrix with so many `columns` that begins at element `first` of a tensor of this shape. No other bytes are
-    /// read.
-    pub(crate) fn read_rectangle(
+    /// Reads, as elements of `kind`, a rectangle of the matrix that begins at element `first` and has so many `columns`. No other
+    /// bytes are read.
+    pub(crate) fn rectangle(
         &self,
-        (name, shape): (&str, &[i64]),
+        kind: Kind,
         (first, columns): (i64, i64),
         rectangle: &Rectangle,
     ) -> Result<Tensor> {
-        let kind = self.expect(name, shape)?;
         let width = kind.elt_size_in_bytes();
-        let start = |row: i64| {
-            self.tensors[name].data_offsets.0
-                + (first + row * columns + rectangle.columns.start) as usize * width
-        };
+        let start = |row: i64| (first + row * columns + rectangle.columns.start) as usize * width;
         let [rows, own] = rectangle.shape();
         if own == columns {
-            return self.tensor(start(rectangle.rows.start), &[rows, own], kind);
+            return self.contiguous(start(rectangle.rows.start), &[rows, own], kind);
         }
         let tensor = Tensor::f_empty([rows, own], (kind, Device::Cpu))?;
         let row_bytes = own as usize * width;
@@ -201,36 +220,28 @@ impl SafetensorsFile {
         Ok(tensor)
     }
 
-    /// So many evenly spaced samples of a tensor's bytes, with its first and last; all bytes of a small one.
-    pub(crate) fn samples(&self, name: &str, count: usize) -> Result<Vec<u8>> {
-        let (from, to) = self.tensors[name].data_offsets;
-        let mut bytes = vec![0; (count * SAMPLE).min(to - from)];
-        let left_out = to - from - bytes.len();
+    /// Reads `count` evenly spaced samples of its bytes, including the first and last; all bytes of a small tensor.
+    pub(crate) fn samples(&self, count: usize) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; (count * SAMPLE).min(self.size())];
+        let left_out = self.size() - bytes.len();
         for (i, sample) in bytes.chunks_mut(SAMPLE).enumerate() {
-            self.bytes(
-                from + i * SAMPLE + left_out * i / (count - 1).max(1),
-                sample,
-            )?;
+            self.bytes(i * SAMPLE + left_out * i / (count - 1).max(1), sample)?;
         }
         Ok(bytes)
     }
 
-    fn read_as(&self, name: &str, shape: &[i64], kind: Kind) -> Result<Tensor> {
-        let (from, to) = self.tensors[name].data_offsets;
-        let size = shape.iter().try_fold(kind.elt_size_in_bytes(), |size, n| {
-            size.checked_mul(*n as usize)
-        });
-        if size != Some(to - from) {
-            return Err(Fault::new(format!(
-                "`{name}` has {} bytes, which do not make the shape {shape:?}",
-                to - from
-            )));
-        }
-        self.tensor(from, shape, kind)
+    fn info(&self) -> &TensorInfo {
+        &self.file.tensors[&self.name]
     }
 
-    /// The tensor that begins at a byte. It is read in pieces: the heap would keep a second copy of an embedding.
-    fn tensor(&self, from: usize, shape: &[i64], kind: Kind) -> Result<Tensor> {
+    /// Its length in bytes.
+    fn size(&self) -> usize {
+        let (from, to) = self.info().data_offsets;
+        to - from
+    }
+
+    /// Reads consecutive elements from byte `from` on, in chunks: the heap would keep a second copy of an embedding.
+    fn contiguous(&self, from: usize, shape: &[i64], kind: Kind) -> Result<Tensor> {
         let tensor = Tensor::f_empty(shape, (kind, Device::Cpu))?;
         let (flat, width) = (tensor.view(-1), kind.elt_size_in_bytes());
         let size = tensor.numel() * width;
@@ -245,8 +256,15 @@ impl SafetensorsFile {
         Ok(tensor)
     }
 
-    /// Fills `bytes` with those from this one of the tensors on.
+    /// Fills `bytes` from byte `from` of this tensor on.
     fn bytes(&self, from: usize, bytes: &mut [u8]) -> Result<()> {
-        Ok(self.file.read_exact_at(bytes, self.start + from as u64)?)
+        let offset = self.file.start + (self.info().data_offsets.0 + from) as u64;
+        Ok(self.file.file.read_exact_at(bytes, offset)?)
+    }
+}
+
+impl fmt::Display for RawTensor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "`{}` in `{}`", self.name, self.file.path.display())
     }
 }

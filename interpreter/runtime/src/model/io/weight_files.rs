@@ -8,8 +8,8 @@ use serde_json::json;
 use tch::{Kind, Tensor};
 
 use crate::fault::Result;
+use crate::model::io::checkpoint_tensor::CheckpointTensor;
 use crate::model::io::save::{self, LazyTensor};
-use crate::model::io::tensor_file::SafetensorsFile;
 use crate::model::io::tensor_order::Order as _;
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::Parameter;
@@ -26,8 +26,6 @@ const FEW_FILES: u64 = 8;
 /// The tensors of a whole model, dealt into files.
 pub struct WeightFiles {
     layout: ParameterMap,
-    /// The files of the checkpoint whose other parts, such as a vision tower, are copied.
-    source: Vec<SafetensorsFile>,
     files: Vec<Vec<StoredTensor>>,
 }
 
@@ -43,8 +41,8 @@ pub(crate) enum Content {
     /// Parameters by their index in the layout: one, or the stacked matrices of experts.
     Parameters(Vec<usize>),
     Constant(Vec<f32>),
-    /// The tensor of the same name in this file of the source.
-    Copied(usize),
+    /// A tensor of the source checkpoint outside the decoder, such as a vision tower's.
+    Copied(CheckpointTensor),
 }
 
 impl StoredTensor {
@@ -91,13 +89,12 @@ impl WeightFiles {
     pub fn new(whole: &Config, dtype: Dtype, writers: usize) -> WeightFiles {
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
         let tensors = StoredTensor::of_decoder(whole, &layout, dtype);
-        WeightFiles::of(layout, tensors, vec![], writers)
+        WeightFiles::of(layout, tensors, writers)
     }
 
     pub(crate) fn of(
         layout: ParameterMap,
         tensors: Vec<StoredTensor>,
-        source: Vec<SafetensorsFile>,
         writers: usize,
     ) -> WeightFiles {
         let sizes: Vec<u64> = tensors.iter().map(StoredTensor::bytes).collect();
@@ -107,7 +104,6 @@ impl WeightFiles {
             .map(|count| tensors.by_ref().take(count).collect());
         WeightFiles {
             layout,
-            source,
             files: files.collect(),
         }
     }
@@ -153,7 +149,7 @@ impl WeightFiles {
                 )?),
             },
             Content::Constant(numbers) => Ok(Tensor::from_slice(numbers)),
-            Content::Copied(file) => self.source[*file].whole(&tensor.name),
+            Content::Copied(source) => Ok(source.whole()?.to_kind(tensor.kind)),
         };
         let numbers = &numbers;
         let tensors = self.files[file].iter().map(|t| {

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rlhf_checkpoint::adapter::{Adapter, EXPERTS, INNER, PREFIX, ROUTER, STACKED, Scale, Start};
 use rlhf_checkpoint::composite::module_name;
@@ -13,7 +13,7 @@ use tch::{Kind, Tensor};
 use crate::fault::{Fault, Result};
 use crate::model::config::Config;
 use crate::model::io::load::full_name;
-use crate::model::io::tensor_file::SafetensorsFile;
+use crate::model::io::tensor_file::{RawTensor, SafetensorsFile};
 use crate::model::io::tensor_order::Order as _;
 use crate::model::parallel::shard::ModelShard;
 use crate::model::params::map::ParameterMap;
@@ -26,11 +26,12 @@ const WRAPPERS: [&str; 2] = ["modules_to_save", INNER];
 /// The changes of an adapter.
 pub(crate) struct PeftAdapter {
     pub(crate) adapter: Adapter,
-    shard: SafetensorsFile,
+    /// The weight file.
+    path: PathBuf,
     /// By the module's name in the model.
     low_rank: BTreeMap<String, LowRank>,
     /// The tensors that take the place of a parameter.
-    whole: BTreeMap<String, String>,
+    whole: BTreeMap<String, RawTensor>,
     /// The name of the A that was read last, with A and B in f32. The experts of a stack share them and come in a row.
     latest: RefCell<Option<(String, [Tensor; 2])>>,
 }
@@ -41,13 +42,13 @@ struct LowRank {
     /// The module's block in A and B, where those adapt the stacked experts of a layer.
     block: Option<Block>,
     /// `[rank, in]`; of an embedding `[rank, vocabulary]`.
-    a: Option<String>,
+    a: Option<RawTensor>,
     /// `[out, rank]`.
-    b: Option<String>,
+    b: Option<RawTensor>,
     /// `[out]`, added to the bias.
-    bias: Option<String>,
+    bias: Option<RawTensor>,
     /// `[out]`: the length of each row of the changed weight.
-    magnitude: Option<String>,
+    magnitude: Option<RawTensor>,
     is_embedding: bool,
 }
 
@@ -69,32 +70,34 @@ impl PeftAdapter {
             let message = format!("no adapter weights `{}`", path.display());
             return Err(Fault::new(message).help("save the adapter again as safetensors"));
         }
-        let shard = SafetensorsFile::open(&path)?;
+        let tensors = SafetensorsFile::open(&path)?.tensors();
         let mut changes = PeftAdapter {
             adapter,
             latest: RefCell::default(),
             low_rank: BTreeMap::new(),
             whole: BTreeMap::new(),
-            shard,
+            path,
         };
         let layout = ParameterMap::new(config, &ModelShard::WHOLE);
         let known = parameter_names(&layout);
         let is_known = |name: &str| known.contains(name);
-        for name in changes.shard.names() {
-            if config.within.is_some_and(|class| class.is_other(&name)) {
-                changes.expect_idle(&name)?;
+        for tensor in tensors {
+            if config
+                .within
+                .is_some_and(|class| class.is_other(&tensor.name))
+            {
+                changes.expect_idle(&tensor)?;
             } else {
-                changes.sort_in(name, config, &is_known)?;
+                changes.sort_in(tensor, config, &is_known)?;
             }
         }
         Ok(changes)
     }
 
     /// Training on text leaves the adapters of a vision tower at zero. A change would be missing from the saved model.
-    fn expect_idle(&self, name: &str) -> Result<()> {
-        if name.contains(".lora_A.")
-            || self.shard.whole(name)?.count_nonzero(None).int64_value(&[]) == 0
-        {
+    fn expect_idle(&self, tensor: &RawTensor) -> Result<()> {
+        let name = &tensor.name;
+        if name.contains(".lora_A.") || tensor.whole()?.count_nonzero(None).int64_value(&[]) == 0 {
             return Ok(());
         }
         Err(self.unreadable(format!("changes `{name}`, which is outside the decoder")))
@@ -102,11 +105,12 @@ impl PeftAdapter {
 
     fn sort_in(
         &mut self,
-        name: String,
+        tensor: RawTensor,
         config: &Config,
         is_known: &dyn Fn(&str) -> bool,
     ) -> Result<()> {
-        let wrapped = name.strip_prefix(PREFIX).unwrap_or(&name);
+        let name = &tensor.name;
+        let wrapped = name.strip_prefix(PREFIX).unwrap_or(name);
         let parts = wrapped.split('.').filter(|part| !WRAPPERS.contains(part));
         let plain = parts.collect::<Vec<_>>().join(".");
         if plain.contains(".original_module.") {
@@ -119,7 +123,7 @@ impl PeftAdapter {
         };
         let Some((module, part)) = plain.split_once(".lora_") else {
             let found = full(&plain);
-            self.whole.insert(found, name);
+            self.whole.insert(found, tensor);
             return Ok(());
         };
         let parameter = wrapped
@@ -155,7 +159,7 @@ impl PeftAdapter {
                 Some("magnitude_vector") => &mut place.magnitude,
                 _ => return Err(self.unreadable(format!("holds `{name}`, which is not read"))),
             };
-            if let Some(other) = slot.replace(name.clone()) {
+            if let Some(RawTensor { name: other, .. }) = slot.replace(tensor.clone()) {
                 return Err(self.unreadable(format!("holds two adapters: `{other}` is one's")));
             }
         }
@@ -163,7 +167,7 @@ impl PeftAdapter {
     }
 
     fn unreadable(&self, why: String) -> Fault {
-        let path = self.shard.path().display();
+        let path = self.path.display();
         let fault = Fault::new(format!("`{path}` {why}"));
         fault.help("merge it with PEFT's `merge_and_unload()` and name the merged checkpoint")
     }
@@ -196,7 +200,7 @@ impl PeftAdapter {
         let known = parameter_names(layout);
         for wanted in wanted {
             if !known.contains(wanted.as_str()) {
-                let path = self.shard.path().display();
+                let path = self.path.display();
                 let message = format!("`{path}` adapts `{wanted}`, which this model does not have");
                 return Err(Fault::new(message));
             }
@@ -213,10 +217,7 @@ impl PeftAdapter {
 
     /// The tensor that takes the place of a parameter, whole and in the decoder's order.
     pub(crate) fn replacement(&self, parameter: &Parameter) -> Result<Option<Tensor>> {
-        let read = |name: &String| {
-            self.shard
-                .read(name, &parameter.form.shape(&parameter.extent.whole))
-        };
+        let read = |tensor: &RawTensor| tensor.read(&parameter.form.shape(&parameter.extent.whole));
         let stored = self.whole.get(&parameter.name).map(read).transpose()?;
         Ok(stored.map(|stored| parameter.form.read(&stored)))
     }
@@ -242,7 +243,7 @@ impl PeftAdapter {
         let stored = stored.to_kind(dtype.kind()).to_kind(Kind::Float);
         let factor = change.scale.factor;
         if let (1, Some(bias)) = (shape.len(), &change.bias) {
-            let bias = parameter.form.read(&self.shard.read(bias, shape)?);
+            let bias = parameter.form.read(&bias.read(shape)?);
             return Ok(stored + bias.to_kind(Kind::Float) * factor);
         }
         let [a, b] = self.factors(module, change, parameter)?;
@@ -257,7 +258,7 @@ impl PeftAdapter {
         };
         let sum = base + product;
         let lengths = sum.linalg_norm(2.0, [1i64].as_slice(), true, Kind::Float);
-        let wanted = self.shard.read(magnitude, &shape[..1])?;
+        let wanted = magnitude.read(&shape[..1])?;
         let wanted = parameter.form.read(&wanted.to_kind(Kind::Float));
         Ok(sum * (wanted.unsqueeze(1) / lengths))
     }
@@ -290,7 +291,7 @@ impl PeftAdapter {
                     target.b.view(numbers).narrow(1, 0, rank).copy_(&b);
                 }
                 _ => {
-                    let path = self.shard.path().display();
+                    let path = self.path.display();
                     let message = format!(
                         "`{path}` changes `{module}` with rank {rank}, for which `lora:` has no room"
                     );
@@ -313,7 +314,7 @@ impl PeftAdapter {
     ) -> Result<[Tensor; 2]> {
         let (Some(a), Some(b)) = (&change.a, &change.b) else {
             let there = change.a.as_ref().or(change.b.as_ref());
-            let there = there.map_or(module, String::as_str);
+            let there = there.map_or(module, |tensor| &tensor.name);
             return Err(self.unreadable(format!("has no pair for `{there}`")));
         };
         let (experts, parts) = change
@@ -321,15 +322,18 @@ impl PeftAdapter {
             .map_or((1, 1), |block| (block.experts, block.parts));
         let rank = change.scale.rank as i64;
         let ranks = rank.saturating_mul(experts);
-        if let Some(other) = self.shard.shape(a).first().filter(|found| **found != ranks) {
+        if let Some(other) = a.shape().first().filter(|found| **found != ranks) {
             let (other, config) = (*other as f64 / experts as f64, files::ADAPTER_CONFIG);
-            return Err(self.unreadable(format!("has rank {other} in `{a}`; {config} says {rank}")));
+            return Err(self.unreadable(format!(
+                "has rank {other} in `{}`; {config} says {rank}",
+                a.name
+            )));
         }
         let &[outputs, inputs] = &parameter.extent.whole[..] else {
             return Err(self.unreadable(format!("adapts `{module}`, which is no matrix")));
         };
-        let read = |name: &str, shape: [i64; 2]| -> Result<Tensor> {
-            Ok(self.shard.read(name, &shape)?.to_kind(Kind::Float))
+        let read = |tensor: &RawTensor, shape: [i64; 2]| -> Result<Tensor> {
+            Ok(tensor.read(&shape)?.to_kind(Kind::Float))
         };
         if change.is_embedding {
             return Ok([
@@ -337,7 +341,7 @@ impl PeftAdapter {
                 read(a, [rank, outputs])?.tr(),
             ]);
         }
-        let known = self.latest.take().filter(|(name, _)| name == a);
+        let known = self.latest.take().filter(|(name, _)| *name == a.name);
         let [all_a, all_b] = match known {
             Some((_, factors)) => factors,
             None => [
@@ -357,7 +361,7 @@ impl PeftAdapter {
             (None, Form::Transposed) => [all_a.shallow_clone(), all_b.shallow_clone()],
             (None, form) => [all_a.shallow_clone(), form.read(&all_b)],
         };
-        self.latest.replace(Some((a.clone(), [all_a, all_b])));
+        self.latest.replace(Some((a.name.clone(), [all_a, all_b])));
         Ok(own)
     }
 

@@ -1,0 +1,123 @@
+//! The `quantization_config` of a checkpoint: FP8 and MXFP4 weights are dequantized on loading, other formats are refused.
+
+use std::path::Path;
+
+use serde_json::Value;
+
+use crate::fields::{Fields, short};
+use crate::{Error, Result, files};
+
+/// The key in `config.json`.
+pub const KEY: &str = "quantization_config";
+
+/// transformers' default for `weight_block_size`.
+const DEFAULT_BLOCK: [usize; 2] = [128, 128];
+
+/// The format of a checkpoint's quantized tensors. Any tensor may also be stored unquantized.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Quantization {
+    /// E4M3 values with a scale per tensor, per channel or per block.
+    Fp8 {
+        /// Rows and columns of a block; the last block along an axis may be smaller.
+        block: [usize; 2],
+    },
+    /// E2M1 values with an E8M0 scale per 32 inputs, as in gpt-oss.
+    Mxfp4,
+}
+
+impl Quantization {
+    /// Reads the format of the checkpoint in `dir`. A `config.json` that cannot be read is for [`crate::Config::load`] to report.
+    pub fn load(dir: &Path) -> Result<Option<Quantization>> {
+        let bytes = std::fs::read(dir.join(files::CONFIG)).unwrap_or_default();
+        Quantization::from_json(&serde_json::from_slice(&bytes).unwrap_or_default())
+    }
+
+    /// Reads the format from the contents of a `config.json`, or else from its `text_config`.
+    pub fn from_json(json: &Value) -> Result<Option<Quantization>> {
+        let config = Fields(json)
+            .get(KEY)
+            .or(Fields(&json["text_config"]).get(KEY));
+        let format = config.map(|config| of_method(Fields(config))).transpose();
+        format.map_err(|error| error.within(&format!("`{KEY}`")))
+    }
+}
+
+fn of_method(config: Fields) -> Result<Quantization> {
+    let block = match config.text("quant_method")? {
+        Some("mxfp4") => return Ok(Quantization::Mxfp4),
+        Some("fp8") => {
+            expect(config, "fmt", "e4m3".into())?;
+            expect(config, "expert_dtype", "fp8".into())?;
+            block_size(config, "weight_block_size")?
+        }
+        Some("compressed-tensors") => compressed_tensors(config)?,
+        Some(method) => return Err(unsupported(&format!("`quant_method` `{method}`"))),
+        None => return Err(unsupported("a format without `quant_method`")),
+    };
+    let block = block.unwrap_or(DEFAULT_BLOCK);
+    Ok(Quantization::Fp8 { block })
+}
+
+/// Checks that all weights are FP8, and returns their block size where they have one.
+fn compressed_tensors(config: Fields) -> Result<Option<[usize; 2]>> {
+    // Rotations are applied to activations at run time.
+    if config
+        .object("transform_config")?
+        .is_some_and(|t| !t.is_empty())
+    {
+        return Err(unsupported("`transform_config`"));
+    }
+    expect(
+        Fields(&config.0["sparsity_config"]),
+        "format",
+        "dense".into(),
+    )?;
+    let mut block = None;
+    for (_, group) in config.object("config_groups")?.into_iter().flatten() {
+        let Some(weights) = Fields(group).get("weights").map(Fields) else {
+            continue;
+        };
+        let (kind, bits) = (weights.text("type")?, weights.count("num_bits")?);
+        let (kind, bits) = (kind.unwrap_or("int"), bits.unwrap_or(8));
+        if (kind, bits) != ("float", 8) {
+            return Err(unsupported(&format!("compressed-tensors in {kind}{bits}")));
+        }
+        expect(weights, "symmetric", true.into())?;
+        let own = match weights.text("strategy")? {
+            Some("group") => weights.count("group_size")?.map(|size| [1, size]),
+            _ => block_size(weights, "block_structure")?,
+        };
+        if own.zip(block).is_some_and(|(own, other)| own != other) {
+            return Err(unsupported("more than one block size"));
+        }
+        block = block.or(own);
+    }
+    Ok(block)
+}
+
+fn block_size(config: Fields, key: &str) -> Result<Option<[usize; 2]>> {
+    let Some(value) = config.get(key) else {
+        return Ok(None);
+    };
+    match serde_json::from_value::<[u32; 2]>(value.clone()) {
+        Ok(block) if !block.contains(&0) => Ok(Some(block.map(|size| size as usize))),
+        _ => Err(Error::new(format!(
+            "`{key}` should be two positive numbers; it is {}",
+            short(value)
+        ))),
+    }
+}
+
+/// Refuses `key` unless it is absent or has the supported value.
+fn expect(config: Fields, key: &str, supported: Value) -> Result<()> {
+    match config.get(key).filter(|value| **value != supported) {
+        Some(value) => Err(unsupported(&format!("`{key}` {}", short(value)))),
+        None => Ok(()),
+    }
+}
+
+fn unsupported(what: &str) -> Error {
+    Error::new(format!("{what} is not supported")).help(
+        "use the model's bf16, FP8 or MXFP4 checkpoint; `bits: 4` in `lora:` quantizes it for training",
+    )
+}
