@@ -1,4 +1,4 @@
-//! What the engine asks of a device: prompts and steps, each followed by draws.
+//! The scheduler's interface to a device, like vLLM's model runner: prefills and decoding steps, each followed by sampling.
 
 use std::sync::Arc;
 
@@ -10,50 +10,50 @@ pub(super) use rlhf_kernels::sample::gpu::Request as DrawRequest;
 use super::sampling::DrawResult;
 use crate::fault::Result;
 
-/// A model's part of decoding, with its cache. Only the last stage of a pipeline gives draws.
+/// A model shard with its KV cache. Only the last pipeline stage returns sampled tokens.
 pub(super) trait Backend {
     fn limits(&self) -> BatchLimits;
 
-    /// Computes prompts, each into its slot. The `line` of a draw is the prompt that it follows.
+    /// Prefills each prompt into its cache slot. The `line` of a draw is the index of the prompt that it continues.
     fn prefill(
         &mut self,
         prompts: &[(usize, Arc<[u32]>)],
         draws: &[DrawRequest],
     ) -> Result<Vec<DrawResult>>;
 
-    /// Gives the draws of the first repetition, then those of the next.
+    /// Runs a decoding step; returns the draws of each repetition in turn.
     fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>>;
 
-    /// Frees what a slot holds.
+    /// Frees the pages of a cache slot.
     fn release(&mut self, slot: usize);
 
-    /// Positions that the pages of all slots have room for.
+    /// Token capacity of all allocated pages.
     fn allocated_tokens(&self) -> usize;
 }
 
-/// How much work a backend takes at a time.
+/// The limits of a backend's batches.
 #[derive(Clone, Copy)]
 pub(super) struct BatchLimits {
-    /// Tokens of a step.
+    /// Tokens per step.
     pub tokens: usize,
-    /// Repetitions of a step.
+    /// Repetitions per step (multi-step decoding).
     pub repeats: usize,
-    /// Steps under way: one per stage keeps a pipeline busy.
+    /// Steps in flight: one per stage keeps a pipeline busy.
     pub in_flight: usize,
 }
 
-/// New tokens of some sequences.
+/// One batch of new tokens of running sequences.
 #[derive(Default)]
 pub(super) struct DecodeStep<'a> {
     pub tokens: Vec<u32>,
     pub places: Vec<TokenSlot>,
-    /// The `line` of each is the token that it follows; lines ascend.
+    /// The tokens to sample. The `line` of each is the index of the token that it follows, ascending.
     pub draws: Vec<DrawRequest<'a>>,
-    /// How often it runs, each time on what was drawn. More than once only if a draw follows every token.
+    /// Repetitions, each fed with the tokens just sampled. More than 1 only if a draw follows every token.
     pub repeats: usize,
 }
 
-/// A draw for the processor's sampler, whose logits begin at line `first`.
+/// Converts a draw for the CPU sampler, whose logits begin at row `first`.
 pub(super) fn cpu_request<'a>(
     next: &DrawRequest<'a>,
     first: usize,

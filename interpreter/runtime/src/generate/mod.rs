@@ -1,8 +1,8 @@
-//! Sampling responses to prompts with a key-value cache.
+//! Generation: samples responses to prompts with a paged KV cache and continuous batching (see `scheduler`).
 //!
-//! A prompt is computed once for its whole group and its keys and values are shared by the samples. Every decoding
-//! step is one packed batch of the rows that still run; a row that finished leaves its place to the next. What is
-//! drawn for a row depends on its tokens and its key alone: on a processor the rows beside it change no bit.
+//! A prompt is prefilled once for its group, whose samples share its keys and values. Every decoding step is one packed batch of
+//! the running responses. A sampled token depends only on its sequence and its random key: on CPUs, generation is batch-invariant
+//! bit for bit.
 
 mod backend;
 mod decoder;
@@ -37,25 +37,24 @@ pub use external::External;
 use scheduler::{GenerationContext, Scheduler};
 use uncached::Uncached;
 
-/// How responses are drawn and when they end.
+/// Sampling parameters and stopping criteria.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sampling {
     /// Divides the logits; 0 takes the likeliest token, the first of equal ones.
     pub temperature: f64,
-    /// Draws from the fewest likeliest tokens whose probability reaches this.
+    /// Nucleus sampling: keeps the fewest likeliest tokens whose probability reaches this.
     pub top_p: Option<f64>,
-    /// Draws from the tokens that are at least this share as likely as the likeliest.
+    /// Keeps the tokens whose probability is at least this fraction of the largest.
     pub min_p: Option<f64>,
-    /// Draws from this many likeliest tokens.
+    /// Keeps this many likeliest tokens.
     pub top_k: Option<usize>,
     /// No response ends before it has this many tokens.
     pub min_tokens: usize,
-    /// Longest response.
+    /// Maximum tokens of a response.
     pub max_tokens: usize,
     /// A response ends when its text contains one of these; the tokens that completed it stay.
     pub stop: Vec<String>,
-    /// Whether end-of-sequence tokens are drawn like any other and end nothing: every response has its full length,
-    /// for timing.
+    /// Whether EOS tokens are sampled like any other and end nothing, so that every response has its full length; for timing.
     pub ignore_eos: bool,
 }
 
@@ -74,7 +73,7 @@ impl Default for Sampling {
     }
 }
 
-/// What the random numbers of a call depend on, beside row, sample and position.
+/// The random key of a call; row, sample and position complete it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SampleKey {
     /// Seed of the run.
@@ -85,14 +84,14 @@ pub struct SampleKey {
     pub iteration: u64,
 }
 
-/// What decoding needs to know of a tokenizer.
+/// The tokenizer's properties that generation needs.
 #[derive(Clone, Copy)]
 pub struct TokenizerInfo<'a> {
-    /// Tokens that end a response; the one drawn is part of it.
+    /// EOS tokens; the sampled one is part of the response.
     pub eos: &'a [u32],
-    /// Rows of the head that no token of the tokenizer has, as where a vocabulary was padded: they are never drawn.
+    /// Ids of the LM head that the tokenizer does not have, as in a padded vocabulary; they are never sampled.
     pub padding_ids: &'a [u32],
-    /// Text of tokens, for stop strings.
+    /// Detokenizes, for stop strings.
     pub decode: &'a (dyn Fn(&[u32]) -> String + Sync),
 }
 
@@ -107,7 +106,7 @@ impl TokenizerInfo<'_> {
         is_end || tokens.len() >= sampling.min_tokens && self.stops(&sampling.stop, &tokens[turn..])
     }
 
-    /// Whether a stop string is in the text of the last tokens, which hold at least its length in bytes.
+    /// Whether a stop string occurs in the text of the last tokens, of which at least one per byte of the string is decoded.
     fn stops(&self, stops: &[String], tokens: &[u32]) -> bool {
         let Some(longest) = stops.iter().map(String::len).max() else {
             return false;
@@ -117,33 +116,33 @@ impl TokenizerInfo<'_> {
     }
 }
 
-/// The prompts of one call.
+/// The prompts and settings of one generation call.
 #[derive(Clone, Copy, Debug)]
 pub struct GenerationRequest<'a> {
     /// Prompt tokens, none empty.
     pub prompts: &'a [Arc<[u32]>],
-    /// Number of each prompt in the data of the whole run, below 2^32, and above those bits which of its
-    /// row's prompts it is: its part of the random numbers' key.
+    /// Each prompt's part of the random key: its row number in the run's data in the low 32 bits, and its index among that row's
+    /// prompts above them.
     pub rows: &'a [u64],
-    /// Responses to one prompt.
+    /// Responses per prompt.
     pub group: usize,
-    /// How they are drawn.
+    /// The sampling parameters.
     pub sampling: &'a Sampling,
-    /// What their random numbers depend on.
+    /// The call's part of the random key.
     pub key: SampleKey,
-    /// Most responses decoded at a time. No response depends on it.
+    /// Maximum running responses, as vLLM's `max_num_seqs`. No response depends on it.
     pub max_rows: usize,
     /// Capacity of the KV cache. No response depends on it; one that exceeds it alone gets what it needs.
     pub cache: CacheSize,
 }
 
 impl GenerationRequest<'_> {
-    /// Responses in a step at most.
+    /// Maximum responses in a step.
     fn max_running(&self) -> usize {
         self.max_rows.min(self.prompts.len() * self.group).max(1)
     }
 
-    /// Tokens of a cache, in pages of `page`, in which responses of one turn never wait for memory.
+    /// The KV cache capacity in tokens, in pages of `page`, at which single-turn responses never wait for memory.
     fn wanted(&self, page: usize) -> usize {
         let mut prompts: Vec<usize> = self
             .prompts
@@ -176,65 +175,63 @@ impl GenerationRequest<'_> {
     }
 }
 
-/// The row of the data in a prompt's part of the key: above its 32 bits stands which of the row's prompts
-/// it is.
+/// The data row in a prompt's part of the random key: see [`GenerationRequest::rows`].
 fn data_row(key: u64) -> u64 {
     key & u64::from(u32::MAX)
 }
 
-/// What helps where a tokenizer has tokens that the embedding has no rows for.
+/// Help for a tokenizer with more tokens than the embedding has rows.
 pub const RESIZE: &str = "the tokenizer has more tokens than the embedding has rows: where tokens were added, \
                           `model.resize_token_embeddings(len(tokenizer))` in transformers gives them rows";
 
-/// Responses decoded at a time where nothing else is asked.
+/// The default of [`GenerationRequest::max_rows`].
 pub const MAX_ROWS: usize = rlhf_plan::estimate::memory::DECODING_ROWS as usize;
 
 /// Responses and their log-probabilities.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Generated {
-    /// Tokens, `prompts · group` responses; the samples of a prompt are neighbours.
+    /// The tokens of `prompts · group` responses; the samples of a prompt are adjacent.
     pub responses: Vec<Vec<u32>>,
-    /// Log-probability of every response token under the full softmax at the sampling temperature (1 for greedy),
-    /// response after response.
+    /// Log-probability of every response token under the full softmax at the sampling temperature (1 for greedy), concatenated over
+    /// responses.
     pub logp: Vec<f32>,
-    /// Whether a response ended by an end-of-sequence token or a stop string, not by its length.
+    /// Whether a response ended at an EOS token or a stop string, and not at the length limit.
     pub finished: Vec<bool>,
-    /// Whether the call ran to its end; otherwise it was stopped and responses are cut or empty.
+    /// Whether the call ran to its end; otherwise it was stopped, and responses are truncated or empty.
     pub complete: bool,
 }
 
-/// How far a call is.
+/// The progress of a generation call.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GenerationProgress {
     /// Responses of the call.
     pub rows: usize,
     /// Responses that ended.
     pub done: usize,
-    /// Tokens drawn.
+    /// Tokens sampled.
     pub tokens: usize,
-    /// Tokens of prompts and responses that were computed again, after they had lost their pages.
+    /// Prompt and response tokens that were recomputed after preemption or eviction.
     pub recomputed: usize,
-    /// What the cache holds.
+    /// The current use of the KV cache.
     pub cached: CacheUsage,
 }
 
-/// The use of a key-value cache.
+/// The use of a KV cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CacheUsage {
-    /// Prompts and responses in it.
+    /// Cached prompts and responses.
     pub sequences: usize,
-    /// Their tokens.
+    /// Cached tokens.
     pub tokens: usize,
-    /// Positions that their pages have.
+    /// Token capacity of the allocated pages.
     pub capacity: usize,
 }
 
 /// Samples `group` responses to every prompt.
 ///
-/// `poll` is told of every step and answers whether to go on; ranks that share the model ask alike, get the same
-/// responses and must be given the same answers. Errors: an empty prompt, a token the model does not
-/// have, prompt and response beyond the model's positions, a sampling parameter out of range, logits that are not
-/// finite.
+/// `poll` is called after every step and returns whether to continue. The ranks of a model replica call it alike, must get the same
+/// answers, and return the same responses. Errors: an empty prompt, a token outside the vocabulary, prompt and response beyond the
+/// model's positions, a sampling parameter out of range, non-finite logits.
 pub fn generate(
     model: &Model,
     ending: TokenizerInfo,
@@ -244,19 +241,19 @@ pub fn generate(
     stream(model, ending, request, poll, &|_| {})
 }
 
-/// [`generate`], showing `grown` the tokens of a response whenever it has one more.
+/// [`generate`] with streaming: calls `on_token` with a response's tokens after each new one.
 pub fn stream(
     model: &Model,
     ending: TokenizerInfo,
     request: &GenerationRequest,
     poll: &mut dyn FnMut(GenerationProgress) -> bool,
-    grown: &dyn Fn(&[u32]),
+    on_token: &dyn Fn(&[u32]),
 ) -> Result<Generated> {
-    decode(model, ending, request, None, poll, grown)
+    decode(model, ending, request, None, poll, on_token)
 }
 
-/// [`generate`] with a partner, who gives each episode its prompt and answers its turns. A response is what the model wrote in
-/// all turns, and is finished if its last turn is.
+/// Multi-turn [`generate`]: the environment gives each episode its prompt and replies to its turns. A response is the model's
+/// tokens of all turns, and is finished if its last turn is.
 pub fn generate_episodes(
     model: &Model,
     ending: TokenizerInfo,
@@ -273,10 +270,10 @@ fn decode(
     request: &GenerationRequest,
     environment: Option<&mut dyn Environment>,
     poll: &mut dyn FnMut(GenerationProgress) -> bool,
-    grown: &dyn Fn(&[u32]),
+    on_token: &dyn Fn(&[u32]),
 ) -> Result<Generated> {
     check(model, request)?;
-    // The kernels read all layers of a part, in the types that are trained.
+    // The cached decoders need all layers of the stage in memory, in f32 or bf16.
     let on_gpu = model.device() != Device::Cpu;
     let is_uncached =
         model.dtype() == Dtype::F64 || model.is_sharded() || on_gpu && !gpu::serves(model);
@@ -302,14 +299,14 @@ fn decode(
         },
         ..*request
     };
-    let early = &[ending.eos, ending.padding_ids].concat();
+    let banned_early = &[ending.eos, ending.padding_ids].concat();
     let call = GenerationContext {
         model,
         request,
         page,
         ending,
-        early,
-        grown,
+        banned_early,
+        on_token,
     };
     if is_uncached {
         return Scheduler::new(call, &mut Uncached::new(model, request), environment).run(poll);

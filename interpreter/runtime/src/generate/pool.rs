@@ -1,19 +1,20 @@
-//! The scheduler's account of the KV cache: which sequences hold pages, and whether another one fits.
+//! Page accounting of the paged KV cache, like vLLM's block manager: which sequences hold pages, and whether another one fits.
 //!
-//! It depends on token counts alone, so all ranks that share a model decide alike.
+//! It depends on token counts alone, so all ranks of a model replica decide alike.
 
 use std::collections::BTreeMap;
 
 use rlhf_plan::kv_cache::CacheSize;
 
-/// Pages by their holders. A response that is alone may exceed the capacity, so decoding always makes progress.
+/// The page counts of running responses and cached prompts. A response that runs alone may exceed the capacity, so decoding always
+/// makes progress.
 #[derive(Debug)]
 pub(super) struct PagePool {
-    /// Tokens of a page.
+    /// Tokens per page.
     page: usize,
     pages: usize,
     sequences: usize,
-    /// Pages that are held.
+    /// Allocated pages.
     used: usize,
     /// Running responses, oldest first.
     responses: BTreeMap<usize, Running>,
@@ -33,11 +34,11 @@ struct CachedPrompt {
     users: usize,
 }
 
-/// A response that waits for pages.
+/// A response that waits for admission.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate {
     pub response: usize,
-    /// Tokens that it has so far.
+    /// Its context length after the prompt.
     pub tokens: usize,
     pub prompt: usize,
     pub prompt_tokens: usize,
@@ -55,8 +56,8 @@ impl PagePool {
         }
     }
 
-    /// Whether a response may start, if responses end at about `expected` tokens. Counting what they will need, and not what they
-    /// hold now, keeps preemption rare.
+    /// Whether a response may start, if responses end at about `expected` tokens. Counting their expected pages, and not their
+    /// current ones, keeps preemption rare.
     pub(super) fn admits(&self, candidate: &Candidate, expected: usize) -> bool {
         let expected = expected.div_ceil(self.page);
         let running = self.responses.values().map(|running| running.pages);
@@ -76,7 +77,7 @@ impl PagePool {
         self.responses.is_empty() || pages <= self.pages && count <= self.sequences
     }
 
-    /// Gives a response pages for its tokens, and its prompt too unless that is cached.
+    /// Allocates pages for a response's tokens, and for its prompt unless that is cached.
     pub(super) fn admit(&mut self, candidate: &Candidate) {
         let prompt = self.prompts.entry(candidate.prompt).or_insert_with(|| {
             let pages = candidate.prompt_tokens.div_ceil(self.page);
@@ -93,19 +94,19 @@ impl PagePool {
     }
 
     /// Whether the free pages suffice for a running response to hold this many tokens.
-    pub(super) fn has_room(&self, response: usize, tokens: usize) -> bool {
+    pub(super) fn has_space(&self, response: usize, tokens: usize) -> bool {
         let more = tokens
             .div_ceil(self.page)
             .saturating_sub(self.responses[&response].pages);
         more == 0 || self.used + more <= self.pages
     }
 
-    /// Whether more is held than the capacity allows.
+    /// Whether pages or sequences exceed the capacity.
     pub(super) fn is_overfull(&self) -> bool {
         self.used > self.pages || self.responses.len() + self.prompts.len() > self.sequences
     }
 
-    /// Lets a running response hold at least this many tokens.
+    /// Allocates pages so that a running response holds at least this many tokens.
     pub(super) fn grow(&mut self, response: usize, tokens: usize) {
         if let Some(running) = self.responses.get_mut(&response) {
             let more = tokens.div_ceil(self.page).saturating_sub(running.pages);
@@ -114,7 +115,7 @@ impl PagePool {
         }
     }
 
-    /// Takes the pages of a response, if it has any. Its prompt stays.
+    /// Frees the pages of a response, if it has any. Its prompt stays cached.
     pub(super) fn release(&mut self, response: usize) {
         if let Some(running) = self.responses.remove(&response) {
             self.used -= running.pages;
@@ -124,7 +125,7 @@ impl PagePool {
         }
     }
 
-    /// Takes the pages of an idle prompt; false if it had none.
+    /// Frees the pages of an idle prompt; false if it had none.
     pub(super) fn release_prompt(&mut self, prompt: usize) -> bool {
         let removed = self.prompts.remove(&prompt);
         removed
@@ -132,7 +133,7 @@ impl PagePool {
             .is_some()
     }
 
-    /// The cached prompt without a running response that will be needed last.
+    /// The eviction candidate: the idle prompt that will be needed last.
     pub(super) fn idle_prompt(&self) -> Option<usize> {
         Some(
             *self
@@ -156,7 +157,7 @@ impl PagePool {
         self.responses.len()
     }
 
-    /// The running responses that are younger than one, youngest first.
+    /// The running responses that are younger than `response`, youngest first: its preemption candidates.
     pub(super) fn younger_than(&self, response: usize) -> impl Iterator<Item = usize> {
         self.responses
             .range(response + 1..)

@@ -1,4 +1,4 @@
-//! How ranks that share a model come to the same draws.
+//! Sampling across ranks: from vocabulary-parallel logits under `tp`, and the broadcast of sampled tokens under `pp`.
 
 use std::ops::Range;
 
@@ -10,23 +10,23 @@ use tch::{Device, Kind, Tensor};
 
 use crate::fault::{self, Result};
 
-/// A token, or why there is none.
+/// A sampled token, or the reason why there is none.
 pub(super) type DrawResult = std::result::Result<Draw, SampleError>;
 
-/// Logits of which each rank of a group has those of some tokens.
+/// Logits that are sharded along the vocabulary over a tensor-parallel group.
 pub(super) struct VocabParallelLogits<'a> {
     /// `[rows, tokens]`.
     pub(super) logits: &'a [f32],
-    /// The tokens here.
+    /// This rank's vocabulary shard.
     pub(super) tokens: Range<usize>,
-    /// Tokens of all ranks.
+    /// The size of the whole vocabulary.
     pub(super) vocabulary: usize,
-    /// The ranks, in the order of their tokens.
+    /// The ranks, in the order of their shards.
     pub(super) group: &'a dyn Group,
 }
 
 impl VocabParallelLogits<'_> {
-    /// A draw for each request, the same on every rank.
+    /// Samples a token per request, identically on every rank. Logits are all-gathered only for top-k, top-p and min-p.
     pub(super) fn draw(&self, rule: &Rule, requests: &[Request]) -> Result<Vec<DrawResult>> {
         if rule.top_k.is_some() || rule.top_p.is_some() || rule.min_p.is_some() {
             let rows = self.whole_rows()?;
@@ -51,16 +51,16 @@ impl VocabParallelLogits<'_> {
         let draws = part.draws(self.group.place(), &tops, &weights);
         let draws = draws
             .iter()
-            .flat_map(|d| d.as_ref().map_or([0.0; 2], written));
+            .flat_map(|d| d.as_ref().map_or([0.0; 2], encode));
         let draws = Tensor::from_slice(&draws.collect::<Vec<_>>());
         self.group.all_reduce(&draws, Combine::Sum)?;
-        read(&draws)
+        decode(&draws)
     }
 
-    /// The logits of all tokens, `[rows, vocabulary]`, for filters that look at whole rows.
+    /// All-gathers the logits, `[rows, vocabulary]`, for filters that need whole rows.
     fn whole_rows(&self) -> Result<Tensor> {
         let (count, own) = (self.group.members().len(), self.tokens.len());
-        // Parts differ by one token at most, and a gathering takes equal ones.
+        // Shards differ by at most one token, and an all-gather needs equal sizes.
         let widest = self.vocabulary.div_ceil(count);
         let rows = (self.logits.len() / own) as i64;
         let like = (Kind::Float, Device::Cpu);
@@ -80,33 +80,33 @@ impl VocabParallelLogits<'_> {
 fn floats(tensor: &Tensor) -> Result<&[f32]> {
     match Elements::of(tensor) {
         Ok(Elements::F32(floats)) => Ok(floats),
-        _ => Err(fault::Fault::new("logits are f32 on the processor")),
+        _ => Err(fault::Fault::new("logits are f32 on the CPU")),
     }
 }
 
-/// Tells the members of a group what the last of them has drawn, without waiting for them.
-pub(super) fn tell(stages: &dyn Group, draws: &[DrawResult]) -> Result<()> {
+/// Sends the last stage's draws to the other stages, without waiting for them.
+pub(super) fn send_draws(stages: &dyn Group, draws: &[DrawResult]) -> Result<()> {
     let others = stages.members().len() - 1;
     if others == 0 {
         return Ok(());
     }
-    let numbers: Vec<f64> = draws.iter().flat_map(written).collect();
-    let numbers = Tensor::from_slice(&numbers);
+    let encoded: Vec<f64> = draws.iter().flat_map(encode).collect();
+    let encoded = Tensor::from_slice(&encoded);
     for to in 0..others {
-        stages.send(&numbers, to)?;
+        stages.send(&encoded, to)?;
     }
     Ok(())
 }
 
-/// What the last member of a group has told of so many draws.
-pub(super) fn told(stages: &dyn Group, count: usize) -> Result<Vec<DrawResult>> {
-    let numbers = Tensor::empty([2 * count as i64], (Kind::Double, Device::Cpu));
-    stages.receive(&numbers, stages.members().len() - 1)?;
-    read(&numbers)
+/// Receives `count` draws from the last stage.
+pub(super) fn receive_draws(stages: &dyn Group, count: usize) -> Result<Vec<DrawResult>> {
+    let encoded = Tensor::empty([2 * count as i64], (Kind::Double, Device::Cpu));
+    stages.receive(&encoded, stages.members().len() - 1)?;
+    decode(&encoded)
 }
 
-/// A draw as two numbers that can be added to zeros: a fault has a log-probability that no token has.
-fn written(draw: &DrawResult) -> [f64; 2] {
+/// Encodes a draw as two floats that survive a sum with zeros; an error has an impossible log-probability.
+fn encode(draw: &DrawResult) -> [f64; 2] {
     match draw {
         Ok(draw) => [f64::from(draw.token), f64::from(draw.logp)],
         Err(SampleError::NotFinite { token }) => [f64::from(*token), f64::NAN],
@@ -114,8 +114,8 @@ fn written(draw: &DrawResult) -> [f64; 2] {
     }
 }
 
-fn read(numbers: &Tensor) -> Result<Vec<DrawResult>> {
-    let numbers = Vec::<f64>::try_from(numbers)?;
+fn decode(encoded: &Tensor) -> Result<Vec<DrawResult>> {
+    let encoded = Vec::<f64>::try_from(encoded)?;
     let draw = |pair: &[f64]| {
         let (token, logp) = (pair[0] as u32, pair[1]);
         match logp {
@@ -127,5 +127,5 @@ fn read(numbers: &Tensor) -> Result<Vec<DrawResult>> {
             }),
         }
     };
-    Ok(numbers.chunks_exact(2).map(draw).collect())
+    Ok(encoded.chunks_exact(2).map(draw).collect())
 }

@@ -1,11 +1,12 @@
-//! Continuous batching: responses enter as others end, and leave the batch while they wait for a partner.
+//! The KV cache scheduler: continuous batching with preemption by recomputation, as in vLLM.
 //!
-//! The KV cache is a bounded pool of pages. Responses are admitted oldest first while the pool has room for their expected
-//! lengths. When a running one needs a page and none is free, the youngest is preempted: it gives up its pages, and its tokens are
-//! computed again when it is readmitted. Draws are keyed by position, so no sampled token depends on the pool.
+//! Responses join the batch as others end, and leave it while they wait for an environment. The KV cache is a bounded pool of
+//! pages. Responses are admitted oldest first while the pool has space for their expected lengths. When a running one needs a page
+//! and none is free, idle prompts are evicted and then the youngest response is preempted: it frees its pages, and its tokens are
+//! recomputed on readmission. Sampling is keyed by position, so no sampled token depends on the pool.
 //!
-//! All ranks that share a model run this with the same draws and the same news, so they form the same steps. Response `s` has
-//! slot `s` of the cache; the slots of prompts follow.
+//! All ranks of a model replica run the scheduler on the same draws and observations, so they form the same batches. Response `s`
+//! has cache slot `s`; the prompts' slots follow.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -16,91 +17,91 @@ use rlhf_kernels::sample::SampleError;
 use super::backend::{Backend, DecodeStep, DrawRequest};
 use super::environment::{EngineLoad, Environment, Observation, Turn};
 use super::pool::{Candidate, PagePool};
-use super::sampling::{DrawResult, tell, told};
+use super::sampling::{DrawResult, receive_draws, send_draws};
 use super::{
     CacheUsage, Generated, GenerationProgress, GenerationRequest, TokenizerInfo, data_row,
 };
 use crate::fault::{Fault, Result};
 use crate::model::Model;
 
-/// What stays the same during a call.
+/// The constants of a generation call.
 #[derive(Clone, Copy)]
 pub(super) struct GenerationContext<'a> {
     pub model: &'a Model,
     pub request: &'a GenerationRequest<'a>,
-    /// Tokens of a KV page.
+    /// Tokens per KV cache page.
     pub page: usize,
     pub ending: TokenizerInfo<'a>,
-    /// What may not be drawn as long as a response may not end.
-    pub early: &'a [u32],
-    pub grown: &'a dyn Fn(&[u32]),
+    /// Tokens that are banned before `min_tokens`: EOS and padding ids.
+    pub banned_early: &'a [u32],
+    pub on_token: &'a dyn Fn(&[u32]),
 }
 
-/// The state of a call.
+/// The queues and sequences of a generation call.
 pub(super) struct Scheduler<'a, 'p> {
     call: GenerationContext<'a>,
     backend: &'a mut dyn Backend,
     environment: Option<&'p mut dyn Environment>,
-    sequences: Vec<Sequence>,
-    groups: Vec<Group>,
-    prompts: Vec<Prompt>,
+    sequences: Vec<ResponseState>,
+    groups: Vec<GroupState>,
+    prompts: Vec<PromptState>,
     pool: PagePool,
-    /// Admitted prompts that the backend has not been given yet.
+    /// Admitted prompts that wait for their prefill.
     uncomputed: Vec<usize>,
-    /// Responses that have entered; they do so in their order.
+    /// The number of responses started; they start in order.
     entered: usize,
-    /// Responses that have work to do and no pages.
+    /// The waiting queue: new and preempted responses, which have tokens to compute and no pages.
     waiting: BTreeSet<usize>,
-    /// Admitted responses whose prompt is still computed.
+    /// Admitted responses that wait for their prompt's prefill.
     entering: Vec<usize>,
-    /// Responses that can be in the next step.
+    /// Running responses that can join the next step.
     ready: BTreeSet<usize>,
-    /// Whether the last attempt at a step found no response with room for its next token.
+    /// Whether the last attempt at a step found no response with a page for its next token.
     is_stalled: bool,
-    in_flight: VecDeque<(Work, Vec<DrawResult>)>,
-    /// Tokens of all replies so far.
+    in_flight: VecDeque<(Batch, Vec<DrawResult>)>,
+    /// Tokens of all environment replies so far.
     replied: usize,
     progress: GenerationProgress,
 }
 
-/// A response so far.
+/// The state of one response.
 #[derive(Clone, Default)]
-struct Sequence {
-    /// Its place among the engine's prompts.
+struct ResponseState {
+    /// The index of its prompt in the scheduler's `prompts`.
     prompt: usize,
     tokens: Vec<u32>,
     logp: Vec<f32>,
     finished: bool,
-    /// Where its present turn begins in `tokens`.
+    /// The start of its current turn in `tokens`.
     turn: usize,
-    /// All tokens behind the prompt, replies included.
+    /// All tokens after the prompt, environment replies included.
     context: Vec<u32>,
-    /// How many of them are in the cache, and the most that ever were.
+    /// The context tokens in the KV cache, and the most that ever were.
     cached: usize,
     computed: usize,
-    /// Whether a prefill or a step will give it a token. It is not preempted until then.
+    /// Whether a prefill or a step will give it a token; it cannot be preempted until then.
     is_pinned: bool,
 }
 
 /// The responses to one prompt of the request.
 #[derive(Clone, Default)]
-struct Group {
+struct GroupState {
     ended: usize,
-    /// One, unless a partner begins their episodes differently.
+    /// The group's distinct prompts: one, unless an environment begins its episodes differently.
     prompts: Vec<usize>,
 }
 
-struct Prompt {
+struct PromptState {
     group: usize,
     tokens: Arc<[u32]>,
-    /// The first token of each response of the group, drawn while the logits are there; empty before that.
+    /// The first token of each response of the group, sampled from the prefill's logits; empty before the prefill.
     firsts: Vec<DrawResult>,
-    /// Whether its prefill has ended since it last got pages.
+    /// Whether it has been prefilled since it last got pages.
     is_computed: bool,
 }
 
-/// What the draws that are under way belong to.
-enum Work {
+/// A batch in flight, with the prompts or responses that its draws belong to.
+enum Batch {
     Prefill(Vec<usize>),
     Step { drawing: Vec<usize>, repeats: usize },
 }
@@ -117,8 +118,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             call,
             backend,
             environment,
-            sequences: vec![Sequence::default(); rows],
-            groups: vec![Group::default(); request.prompts.len()],
+            sequences: vec![ResponseState::default(); rows],
+            groups: vec![GroupState::default(); request.prompts.len()],
             prompts: vec![],
             pool: PagePool::new(request.cache, call.page),
             uncomputed: vec![],
@@ -136,7 +137,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         }
     }
 
-    /// Decodes until every response has ended, or `poll` says no.
+    /// Runs the scheduling loop until every response has ended or `poll` returns false.
     pub(super) fn run(
         mut self,
         poll: &mut dyn FnMut(GenerationProgress) -> bool,
@@ -144,25 +145,25 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         if self.call.request.sampling.max_tokens == 0 {
             self.progress.done = self.progress.rows;
         }
-        let mut going = Ok(true);
-        while matches!(going, Ok(true)) && self.progress.done < self.progress.rows {
+        let mut proceed = Ok(true);
+        while matches!(proceed, Ok(true)) && self.progress.done < self.progress.rows {
             self.open_responses();
             self.admit();
-            self.listen()?;
+            self.poll_environment()?;
             self.start_entering()?;
             if self.launch()? && self.in_flight.len() < self.backend.limits().in_flight {
                 continue;
             }
-            if let Some((work, draws)) = self.land()? {
-                going = self.take(work, &draws).map(|()| {
+            if let Some((work, draws)) = self.receive_batch()? {
+                proceed = self.process_outputs(work, &draws).map(|()| {
                     self.progress.cached.capacity = self.backend.allocated_tokens();
                     poll(self.progress)
                 });
             }
         }
-        // What the last stage has told must not reach the next call.
-        while self.land()?.is_some() {}
-        going?;
+        // Drain the last stage's messages, which must not reach the next call.
+        while self.receive_batch()?.is_some() {}
+        proceed?;
         let mut generated = Generated {
             complete: self.progress.done == self.progress.rows,
             ..Generated::default()
@@ -179,29 +180,29 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         self.entered - self.progress.done
     }
 
-    /// Lets responses enter until as many are open as may be.
+    /// Starts responses up to the limit of concurrent ones.
     fn open_responses(&mut self) {
         let request = self.call.request;
-        let seats = self
+        let limit = self
             .environment
             .as_ref()
             .and_then(|environment| environment.max_episodes());
-        let seats = seats.unwrap_or(request.max_running());
-        while self.entered < self.progress.rows && self.open() < seats {
+        let limit = limit.unwrap_or(request.max_running());
+        while self.entered < self.progress.rows && self.open() < limit {
             let s = self.entered;
             match &mut self.environment {
                 Some(environment) => environment.reset(s),
-                None => self.enter(s, request.prompts[s / request.group].clone()),
+                None => self.enqueue(s, request.prompts[s / request.group].clone()),
             }
             self.entered += 1;
         }
     }
 
-    /// Gives pages to waiting responses, oldest first, while the pool has room for them.
+    /// Admits waiting responses, oldest first, while the pool has space for them.
     fn admit(&mut self) {
         let expected = self.expected_length();
         while let Some(&s) = self.waiting.first() {
-            let Sequence {
+            let ResponseState {
                 prompt,
                 ref context,
                 ..
@@ -226,8 +227,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         }
     }
 
-    /// The mean length at which responses end, as estimated so far; the limit until one has ended. Running responses count with
-    /// their tokens, since the short ones end first.
+    /// The estimated mean final length of a response; the limit until one has ended. The tokens of running responses count too,
+    /// since short ones end first.
     fn expected_length(&self) -> usize {
         let limit = self.call.request.sampling.max_tokens;
         match self.progress.done {
@@ -236,10 +237,10 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         }
     }
 
-    /// Makes room for a running response to hold `tokens`, at the cost of idle prompts and then of younger responses. False where
-    /// it has to wait for others.
+    /// Allocates pages for a running response to hold `tokens`, by evicting idle prompts and then preempting younger responses.
+    /// False if it has to wait.
     fn reserve(&mut self, s: usize, tokens: usize) -> bool {
-        while !self.pool.has_room(s, tokens) {
+        while !self.pool.has_space(s, tokens) {
             if self.evict_prompt() {
                 continue;
             }
@@ -261,7 +262,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         true
     }
 
-    /// Frees a prompt that no running response reads; false if there is none.
+    /// Evicts a prompt that no running response attends to; false if there is none.
     fn evict_prompt(&mut self) -> bool {
         let idle = self.pool.idle_prompt();
         idle.inspect(|p| self.release_prompt(*p)).is_some()
@@ -283,14 +284,14 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             .release(std::mem::take(&mut self.sequences[s].cached));
     }
 
-    fn enter(&mut self, s: usize, tokens: Arc<[u32]>) {
+    fn enqueue(&mut self, s: usize, tokens: Arc<[u32]>) {
         let group = s / self.call.request.group;
         let mut own = self.groups[group].prompts.iter().copied();
         let known = own.find(|p| self.prompts[*p].tokens == tokens);
         self.sequences[s].prompt = known.unwrap_or(self.prompts.len());
         if known.is_none() {
             self.groups[group].prompts.push(self.prompts.len());
-            self.prompts.push(Prompt {
+            self.prompts.push(PromptState {
                 group,
                 tokens,
                 firsts: vec![],
@@ -300,20 +301,20 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         self.waiting.insert(s);
     }
 
-    fn listen(&mut self) -> Result<()> {
+    fn poll_environment(&mut self) -> Result<()> {
         let Some(environment) = &mut self.environment else {
             return Ok(());
         };
         let is_idle = (self.ready.is_empty() || self.is_stalled)
             && self.entering.is_empty()
             && self.in_flight.is_empty();
-        for (s, heard) in environment.observations(if is_idle {
+        for (s, observation) in environment.observations(if is_idle {
             EngineLoad::Idle
         } else {
             EngineLoad::Busy
         })? {
-            match heard {
-                Observation::Prompt(tokens) => self.enter(s, tokens.into()),
+            match observation {
+                Observation::Prompt(tokens) => self.enqueue(s, tokens.into()),
                 Observation::Reply(tokens) => {
                     let sequence = &mut self.sequences[s];
                     self.replied += tokens.len();
@@ -332,7 +333,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         Ok(())
     }
 
-    /// Starts the responses whose prompt is computed: a new one with its first token, a preempted one where it was.
+    /// Starts the responses whose prompt is prefilled: a new one with its first token, a preempted one from its context.
     fn start_entering(&mut self) -> Result<()> {
         for s in std::mem::take(&mut self.entering) {
             let (sequence, group) = (&self.sequences[s], self.call.request.group);
@@ -347,7 +348,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         Ok(())
     }
 
-    /// Gives the backend new prompts, else a step; false where there is neither.
+    /// Launches a prefill of new prompts, or else a decoding step; false if there is neither.
     fn launch(&mut self) -> Result<bool> {
         let launched = if self.uncomputed.is_empty() {
             self.step()?
@@ -358,20 +359,20 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             return Ok(false);
         };
         if !draws.is_empty() {
-            tell(&*self.call.model.groups.stages, &draws)?;
+            send_draws(&*self.call.model.groups.stages, &draws)?;
         }
         self.in_flight.push_back((work, draws));
         Ok(true)
     }
 
-    fn prefill(&mut self) -> Result<(Work, Vec<DrawResult>)> {
+    fn prefill(&mut self) -> Result<(Batch, Vec<DrawResult>)> {
         let (new, size) = (
             std::mem::take(&mut self.uncomputed),
             self.call.request.group,
         );
         let (mut prompts, mut draws) = (vec![], vec![]);
         for (line, p) in new.iter().enumerate() {
-            let Prompt {
+            let PromptState {
                 group,
                 tokens,
                 firsts,
@@ -379,13 +380,14 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             } = &self.prompts[*p];
             self.progress.recomputed += if firsts.is_empty() { 0 } else { tokens.len() };
             prompts.push((self.progress.rows + p, tokens.clone()));
-            draws.extend((0..size).map(|i| self.call.next(line, group * size + i, 0)));
+            draws.extend((0..size).map(|i| self.call.draw_request(line, group * size + i, 0)));
         }
-        Ok((Work::Prefill(new), self.backend.prefill(&prompts, &draws)?))
+        Ok((Batch::Prefill(new), self.backend.prefill(&prompts, &draws)?))
     }
 
-    /// Each token that a response has not read takes a row, the oldest response first. None where no response can run.
-    fn step(&mut self) -> Result<Option<(Work, Vec<DrawResult>)>> {
+    /// Schedules and runs a decoding step: one row per uncached token, oldest response first, within the token budget. Replies and
+    /// recomputed tokens are thus a chunked prefill. None if no response can run.
+    fn step(&mut self) -> Result<Option<(Batch, Vec<DrawResult>)>> {
         let (request, limits) = (self.call.request, self.backend.limits());
         let share = self
             .pool
@@ -424,13 +426,13 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                         len: before + 1,
                     },
                 }));
-            sequence.read(count, &mut self.progress);
+            sequence.mark_cached(count, &mut self.progress);
             if sequence.cached == sequence.context.len() {
                 sequence.is_pinned = true;
                 let drawn = sequence.tokens.len();
                 step.draws
-                    .push(self.call.next(step.tokens.len() - 1, s, drawn));
-                // What may not be drawn is the same in all repetitions.
+                    .push(self.call.draw_request(step.tokens.len() - 1, s, drawn));
+                // All repetitions ban the same tokens.
                 let banning = request
                     .sampling
                     .min_tokens
@@ -449,30 +451,30 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         }
         let repeats = step.repeats;
         Ok(Some((
-            Work::Step { drawing, repeats },
+            Batch::Step { drawing, repeats },
             self.backend.step(&step)?,
         )))
     }
 
-    /// The oldest work under way with its draws, on every stage.
-    fn land(&mut self) -> Result<Option<(Work, Vec<DrawResult>)>> {
+    /// Waits for the oldest batch in flight; returns it with its draws on every stage.
+    fn receive_batch(&mut self) -> Result<Option<(Batch, Vec<DrawResult>)>> {
         let Some((work, mut draws)) = self.in_flight.pop_front() else {
             return Ok(None);
         };
         let count = match &work {
-            Work::Prefill(prompts) => prompts.len() * self.call.request.group,
-            Work::Step { drawing, repeats } => drawing.len() * repeats,
+            Batch::Prefill(prompts) => prompts.len() * self.call.request.group,
+            Batch::Step { drawing, repeats } => drawing.len() * repeats,
         };
         if count > 0 && !self.call.model.shard.is_last() {
-            draws = told(&*self.call.model.groups.stages, count)?;
+            draws = receive_draws(&*self.call.model.groups.stages, count)?;
         }
         Ok(Some((work, draws)))
     }
 
-    fn take(&mut self, work: Work, draws: &[DrawResult]) -> Result<()> {
+    fn process_outputs(&mut self, work: Batch, draws: &[DrawResult]) -> Result<()> {
         self.is_stalled = false;
         match work {
-            Work::Prefill(prompts) => {
+            Batch::Prefill(prompts) => {
                 for (p, firsts) in prompts
                     .into_iter()
                     .zip(draws.chunks(self.call.request.group))
@@ -482,27 +484,27 @@ impl<'a, 'p> Scheduler<'a, 'p> {
                 }
                 self.start_entering()
             }
-            Work::Step { drawing, .. } => drawing.iter().enumerate().try_for_each(|(i, s)| {
+            Batch::Step { drawing, .. } => drawing.iter().enumerate().try_for_each(|(i, s)| {
                 self.extend(*s, draws[i..].iter().step_by(drawing.len()).copied())
             }),
         }
     }
 
-    /// Adds tokens to a response until its turn ends; later ones are dropped.
+    /// Appends sampled tokens to a response until its turn ends; later ones are dropped.
     fn extend(&mut self, s: usize, draws: impl IntoIterator<Item = DrawResult>) -> Result<()> {
         self.sequences[s].is_pinned = false;
         for draw in draws {
             let sequence = &mut self.sequences[s];
             let draw = draw.map_err(|fault| self.call.explain(fault, s, sequence))?;
-            // A repetition has read the token before.
+            // A repetition has cached the previous token.
             if sequence.cached < sequence.context.len() {
-                sequence.read(1, &mut self.progress);
+                sequence.mark_cached(1, &mut self.progress);
             }
             sequence.context.push(draw.token);
             sequence.tokens.push(draw.token);
             sequence.logp.push(draw.logp);
             self.progress.tokens += 1;
-            (self.call.grown)(&sequence.tokens);
+            (self.call.on_token)(&sequence.tokens);
             sequence.finished = self.call.ending.ends_turn(
                 self.call.request.sampling,
                 &sequence.tokens,
@@ -524,7 +526,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
         self.call.model.config.positions.saturating_sub(used)
     }
 
-    /// Tokens that may still be drawn for a response.
+    /// Tokens that a response may still sample.
     fn left(&self, s: usize) -> usize {
         let allowed = self.call.request.sampling.max_tokens - self.sequences[s].tokens.len();
         allowed.min(self.free_positions(s))
@@ -561,9 +563,9 @@ impl<'a, 'p> Scheduler<'a, 'p> {
     }
 }
 
-impl Sequence {
+impl ResponseState {
     /// Counts the next tokens of the context as cached.
-    fn read(&mut self, count: usize, progress: &mut GenerationProgress) {
+    fn mark_cached(&mut self, count: usize, progress: &mut GenerationProgress) {
         progress.cached.grow(self.cached, count);
         progress.recomputed += count.min(self.computed - self.cached);
         self.cached += count;
@@ -584,8 +586,8 @@ impl CacheUsage {
 }
 
 impl<'a> GenerationContext<'a> {
-    /// What decides the token at a position of response `s`, whose logits are in this line.
-    fn next(&self, line: usize, s: usize, position: usize) -> DrawRequest<'a> {
+    /// The draw at a position of response `s`, whose logits are in row `line`.
+    fn draw_request(&self, line: usize, s: usize, position: usize) -> DrawRequest<'a> {
         let GenerationRequest {
             rows,
             group,
@@ -599,7 +601,7 @@ impl<'a> GenerationContext<'a> {
             sample: (s % group) as u32,
             position: position as u32,
             banned: if is_early {
-                self.early
+                self.banned_early
             } else {
                 self.ending.padding_ids
             },
@@ -607,7 +609,7 @@ impl<'a> GenerationContext<'a> {
         }
     }
 
-    fn explain(&self, fault: SampleError, s: usize, sequence: &Sequence) -> Fault {
+    fn explain(&self, fault: SampleError, s: usize, sequence: &ResponseState) -> Fault {
         let GenerationRequest { rows, group, .. } = *self.request;
         let what = match fault {
             SampleError::NotFinite { token } => format!("the logit of token {token} is not finite"),

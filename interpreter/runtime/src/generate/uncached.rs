@@ -1,7 +1,7 @@
-//! Decoding without a cache: every step computes all sequences again from their first token.
+//! Decoding without a KV cache: every step recomputes all sequences from their first token.
 //!
-//! Slow, and true for every type of weights and every way in which a model is cut, since it runs the same pass as
-//! scoring: the reference of the decoder with a cache.
+//! It is slow, but runs the scoring pass and so supports every dtype and parallel layout. It is the reference for the cached
+//! decoders.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ impl<'a> Uncached<'a> {
         }
     }
 
-    /// The `line` of a draw is the sequence that it follows.
+    /// Samples next tokens. The `line` of a draw is the index of the sequence that it continues.
     fn draw(&self, sequences: Vec<Arc<[u32]>>, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
         let Some(logits) = self.model.next_logits(&TokenBatch::unanswered(sequences)) else {
             return Ok(vec![]);
@@ -107,13 +107,12 @@ impl Backend for Uncached<'_> {
 }
 
 impl Model {
-    /// Logits of the token after each sequence, `[rows, vocabulary]`, on every rank of the last stage; none on
-    /// the others.
+    /// Next-token logits of each sequence, `[rows, vocabulary]`, on every rank of the last stage; none on the others.
     fn next_logits(&self, rows: &TokenBatch) -> Option<Tensor> {
         Some(self.whole_logits(self.last_logits(rows)?))
     }
 
-    /// Logits of all tokens, `[rows, vocabulary]`, given those of the tokens that are here.
+    /// Gathers vocabulary-parallel logits into `[rows, vocabulary]`.
     pub(super) fn whole_logits(&self, own: Tensor) -> Tensor {
         let tensor = &self.groups.tensor;
         if tensor.members().len() == 1 {

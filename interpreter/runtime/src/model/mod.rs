@@ -384,7 +384,7 @@ impl Model {
 
     /// What an optimizer changes: all parameters, or the numbers of the adapters.
     pub fn trained(&self) -> &Tensor {
-        self.adapters().map_or(&self.flat, Adapters::numbers)
+        self.adapters().map_or(&self.flat, Adapters::flat)
     }
 
     /// Follows a change of [`Model::trained`], and begins a new gradient.

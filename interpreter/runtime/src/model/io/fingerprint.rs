@@ -9,9 +9,9 @@ use crate::fault::Result;
 use crate::model::io::checkpoint_tensor::weight_paths;
 use crate::model::io::tensor_file::SafetensorsFile;
 
-/// Samples of a whole checkpoint, unless its tensors are too many or too few for [`PER_TENSOR`].
+/// Samples per checkpoint, within the bounds of [`PER_TENSOR`].
 const SAMPLES: usize = 4096;
-/// The least and the most samples of one tensor.
+/// Minimum and maximum samples per tensor.
 const PER_TENSOR: (usize, usize) = (2, 16);
 
 /// CRC-32 of the names of all tensors of a checkpoint and its adapter, and of samples of each. It does not depend on the file that

@@ -1,4 +1,4 @@
-//! A checkpoint's weights: which tensor of which file each parameter is, and the model that they make.
+//! Loading a checkpoint: maps its tensors to parameters and reads a rank's shard of each.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
@@ -13,8 +13,8 @@ use crate::model::architecture::{SCALAR_HEAD, classification};
 use crate::model::config::Config;
 use crate::model::io::checkpoint_tensor::{CheckpointTensor, INCOMPLETE};
 use crate::model::io::rectangle::Rectangle;
-use crate::model::io::tensor_order::Order as _;
-use crate::model::io::weight_files::{Content, StoredTensor, WeightFiles};
+use crate::model::io::tensor_order::FormLayout as _;
+use crate::model::io::weight_files::{SavedTensor, TensorSource, WeightFiles};
 use crate::model::lora::merge_loss::MergeLoss;
 use crate::model::lora::peft::PeftAdapter;
 use crate::model::parallel::shard::ModelShard;
@@ -23,8 +23,8 @@ use crate::model::params::weights::Parameter;
 use crate::model::params::{init, nf4};
 use crate::model::{BaseFormat, Buffer, Dtype, HeadKind, Model, ModelPart, WeightInit};
 
-/// What wrappers put into the names of the modules in them: PyTorch's compiler, its ways to train on several devices,
-/// TRL's models with a value head, models with a vision tower.
+/// Name segments that wrappers insert: `torch.compile`, DDP, FSDP, activation checkpointing, TRL's value-head models, and composite
+/// models with a vision tower.
 const WRAPPERS: [&str; 6] = [
     composite::DECODER,
     "_orig_mod",
@@ -34,77 +34,77 @@ const WRAPPERS: [&str; 6] = [
     "pretrained_model",
 ];
 
-/// The beginning of what TRL saves beside a language model: its value head.
+/// Name prefix of the value head that TRL saves with a language model.
 const VALUE_HEAD: &str = "v_head.";
 
-/// The files of a checkpoint, with the adapter that stands on it.
+/// An open checkpoint, with the PEFT adapter on top of it if there is one.
 pub struct Checkpoint {
-    /// The shape of its model, whose head is tied if there is but one matrix, whatever config.json says.
+    /// The model's configuration. The head is tied if only one matrix is stored, whatever config.json says.
     pub config: Config,
     dir: PathBuf,
-    /// The tensor of each parameter.
-    home: BTreeMap<String, Home>,
-    /// The tensors of other parts than the decoder.
+    /// The location of each parameter, by name.
+    locations: BTreeMap<String, Location>,
+    /// Tensors outside the decoder, such as a vision tower's.
     others: Vec<CheckpointTensor>,
-    /// Whether the one of embedding and head that is missing is the other.
-    twins: bool,
-    changes: Option<PeftAdapter>,
-    /// Whether the adapter's factors are added to the weights.
+    /// Whether a missing embedding is read from the head's tensor, and the reverse.
+    shares_embedding: bool,
+    peft: Option<PeftAdapter>,
+    /// Whether the adapter is merged into the weights.
     merges: bool,
     remark: Option<Fault>,
 }
 
-/// Where a tensor is.
-struct Home {
+/// The tensor that holds a parameter.
+struct Location {
     tensor: CheckpointTensor,
-    /// Where experts are stacked, which matrix of the tensor it is, and how many each expert has there.
+    /// For stacked experts: the index of the parameter's matrix in the tensor, and the matrices per expert.
     block: Option<(usize, i64)>,
 }
 
 impl Checkpoint {
-    /// Finds the tensors in the files of `dir`, and what an adapter changes.
+    /// Reads the headers of the checkpoint in `dir` and of its adapter.
     ///
-    /// Errors name the file and the tensor: no config or weights, an architecture that is not supported, a file that is
-    /// cut off, a tensor that is unknown, or stored twice with different numbers.
+    /// Errors name the file and the tensor: no config or weights, an unsupported architecture, a truncated file, a tensor that is
+    /// unknown, or stored twice with different values.
     pub fn open(dir: &Path, adapter: Option<&Path>) -> Result<Checkpoint> {
         let config = Config::load(dir)?;
-        let twins = config.tied;
-        let mut checkpoint = Checkpoint::of(dir, config, twins)?;
-        checkpoint.settle_head()?;
+        let shares_embedding = config.tied;
+        let mut checkpoint = Checkpoint::of(dir, config, shares_embedding)?;
+        checkpoint.untie_differing_head()?;
         checkpoint.read_choice_biases()?;
         if let Some(adapter) = adapter {
-            let changes = PeftAdapter::open(adapter, &checkpoint.config)?;
-            // What changes one of two tied matrices leaves the other as it is.
-            checkpoint.config.tied &= !changes.parts_head(&checkpoint.config);
-            checkpoint.changes = Some(changes);
+            let peft = PeftAdapter::open(adapter, &checkpoint.config)?;
+            // An adapter on one of two tied matrices unties them.
+            checkpoint.config.tied &= !peft.unties_head(&checkpoint.config);
+            checkpoint.peft = Some(peft);
         }
         Ok(checkpoint)
     }
 
-    /// A buffer of a resume state of format 1 or 2: a model of exactly this shape.
+    /// Opens one buffer of a resume state of format 1 or 2, which holds a model of exactly this shape.
     pub(crate) fn of_state(dir: &Path, whole: &Config) -> Result<Checkpoint> {
-        // Runs once tied a head that they part now.
+        // Older runs tied a head that is untied now.
         let checkpoint = Checkpoint::of(dir, whole.clone(), true)?;
         checkpoint.check(None)?;
         Ok(checkpoint)
     }
 
-    fn of(dir: &Path, config: Config, twins: bool) -> Result<Checkpoint> {
+    fn of(dir: &Path, config: Config, shares_embedding: bool) -> Result<Checkpoint> {
         let mut checkpoint = Checkpoint {
             config,
             dir: dir.to_path_buf(),
-            home: BTreeMap::new(),
+            locations: BTreeMap::new(),
             others: vec![],
-            twins,
-            changes: None,
+            shares_embedding,
+            peft: None,
             merges: true,
             remark: None,
         };
-        checkpoint.find_homes()?;
+        checkpoint.locate_parameters()?;
         Ok(checkpoint)
     }
 
-    /// The base as the adapter's training had it, without the factors: see [`Model::continue_from`].
+    /// Selects the base that the adapter was trained on, without merging: see [`Model::continue_from`].
     pub fn unmerged(self) -> Checkpoint {
         Checkpoint {
             merges: false,
@@ -112,32 +112,32 @@ impl Checkpoint {
         }
     }
 
-    /// Whether its adapter was trained on a base in NF4, which is then rounded here too.
+    /// Whether the adapter was trained on an NF4 base (QLoRA), in which case the base is quantized here too.
     pub fn is_on_nf4(&self) -> bool {
-        self.changes
+        self.peft
             .as_ref()
-            .is_some_and(|changes| changes.adapter.is_on_nf4())
+            .is_some_and(|peft| peft.adapter.is_on_nf4())
     }
 
-    /// The share of the adapter's change that merged weights lose in a model of this type and base, where that matters.
+    /// The fraction of the adapter's update that merging loses to rounding in this dtype and base format, if significant.
     pub fn merge_loss(&self, dtype: Dtype, base: BaseFormat) -> Result<Option<f64>> {
         let rounds = dtype == Dtype::Bf16 || base == BaseFormat::Nf4;
-        let Some(changes) = self.changes.as_ref().filter(|_| self.merges && rounds) else {
+        let Some(peft) = self.peft.as_ref().filter(|_| self.merges && rounds) else {
             return Ok(None);
         };
         let (layout, mut loss) = (
             ParameterMap::new(&self.config, &ModelShard::WHOLE),
             MergeLoss::default(),
         );
-        let adapted = layout.parameters.iter().filter(|p| changes.adapts(&p.name));
+        let adapted = layout.parameters.iter().filter(|p| peft.adapts(&p.name));
         for parameter in MergeLoss::sample(adapted.collect()) {
             let Some(before) = self.base_parameter(parameter, dtype, base)? else {
                 continue;
             };
-            let after = changes.merged(parameter, before.shallow_clone(), dtype)?;
+            let after = peft.merged(parameter, before.shallow_clone(), dtype)?;
             let exact = &after - before.to_kind(dtype.kind());
             let held = |whole| {
-                self.held_in(base, parameter, whole, dtype)
+                self.rounded_as(base, parameter, whole, dtype)
                     .to_kind(dtype.kind())
             };
             loss.add(&exact, &held(before), &held(after));
@@ -145,12 +145,12 @@ impl Checkpoint {
         Ok(loss.share())
     }
 
-    /// What its user should know, though it loads.
+    /// A warning about a checkpoint that loads nevertheless.
     pub fn remark(&self) -> Option<Fault> {
         self.remark.clone()
     }
 
-    /// The language model, or a part of it.
+    /// Loads a shard of the language model.
     pub fn language(self, dtype: Dtype, part: &ModelPart) -> Result<Model> {
         if self.config.head == HeadKind::Scalar {
             let class = classification(self.config.family);
@@ -161,25 +161,25 @@ impl Checkpoint {
         self.model(dtype, part)
     }
 
-    /// The scalar model, or a part of it. The head of a sequence classifier is read; on the body of a language model a
-    /// new one is drawn, unless the adapter has one. The language head is left out.
+    /// Loads a shard of the scalar model, without the LM head. A sequence classifier's head is read; on a language model a new one
+    /// is initialized, unless the adapter has one.
     pub fn scalar(mut self, dtype: Dtype, draws: &WeightInit, part: &ModelPart) -> Result<Model> {
         let stored = std::mem::replace(&mut self.config.head, HeadKind::Scalar);
         let head = format!("{SCALAR_HEAD}.weight");
-        let is_changed = self.changes.as_ref().is_some_and(|c| c.replaces(&head));
+        let is_changed = self.peft.as_ref().is_some_and(|c| c.replaces(&head));
         if stored == HeadKind::Scalar || is_changed {
             return self.model(dtype, part);
         }
-        let model = self.filled(dtype, part, Some(&head))?;
+        let model = self.load(dtype, part, Some(&head))?;
         init::fill_head(&model, draws);
         Ok(model)
     }
 
-    /// The files of this checkpoint with another decoder, of shape `whole`, whose tensors keep the names that they have here.
+    /// The files for saving this checkpoint with a trained decoder of shape `whole`, under the tensor names that it has here.
     pub fn weight_files(self, whole: &Config, dtype: Dtype, writers: usize) -> Result<WeightFiles> {
-        let stored_name = |name: &str| match self.home.get(name) {
-            Some(home) => {
-                let parts = home
+        let stored_name = |name: &str| match self.locations.get(name) {
+            Some(location) => {
+                let parts = location
                     .tensor
                     .name
                     .split('.')
@@ -189,44 +189,44 @@ impl Checkpoint {
             None => composite::module_name(self.config.within, name),
         };
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
-        let mut tensors: Vec<StoredTensor> = vec![];
-        for mut tensor in StoredTensor::of_decoder(whole, &layout, dtype) {
+        let mut tensors: Vec<SavedTensor> = vec![];
+        for mut tensor in SavedTensor::of_decoder(whole, &layout, dtype) {
             let stack = self
-                .home
+                .locations
                 .get(&tensor.name)
-                .filter(|home| home.block.is_some());
+                .filter(|location| location.block.is_some());
             tensor.name = stored_name(&tensor.name);
-            if let (Some(home), Content::Parameters(own)) = (stack, &tensor.content) {
-                // Experts lie in the model as they do in a stack.
-                if let Some(StoredTensor {
-                    content: Content::Parameters(earlier),
+            if let (Some(location), TensorSource::Parameters(own)) = (stack, &tensor.source) {
+                // The model orders experts as the stacked tensor does.
+                if let Some(SavedTensor {
+                    source: TensorSource::Parameters(earlier),
                     ..
                 }) = tensors.last_mut().filter(|last| last.name == tensor.name)
                 {
                     earlier.extend(own);
                     continue;
                 }
-                tensor.shape = self.shape(&layout.parameters[own[0]], home);
+                tensor.shape = self.shape(&layout.parameters[own[0]], location);
             }
             tensors.push(tensor);
         }
         for tensor in self.others {
-            tensors.push(StoredTensor {
+            tensors.push(SavedTensor {
                 name: tensor.name.clone(),
                 kind: tensor.saved_kind(dtype.kind())?,
                 shape: tensor.shape(),
-                content: Content::Copied(tensor),
+                source: TensorSource::Copied(tensor),
             });
         }
         Ok(WeightFiles::of(layout, tensors, writers))
     }
 
     fn model(&self, dtype: Dtype, part: &ModelPart) -> Result<Model> {
-        self.filled(dtype, part, None)
+        self.load(dtype, part, None)
     }
 
-    /// The model with all that is stored; `drawn` is still to be made. Every other parameter is there in its shape.
-    fn filled(&self, dtype: Dtype, part: &ModelPart, drawn: Option<&str>) -> Result<Model> {
+    /// Loads all stored parameters. Only the one named `drawn` may be missing: the caller initializes it.
+    fn load(&self, dtype: Dtype, part: &ModelPart, drawn: Option<&str>) -> Result<Model> {
         self.check(drawn)?;
         let model = Model::blank(&self.config, dtype, part)?;
         if part.base == BaseFormat::Full {
@@ -242,22 +242,21 @@ impl Checkpoint {
         Ok(model)
     }
 
-    /// Fills a buffer of a model that is not in four bits: see [`Model::fill`]. A parameter that the adapter changes is read whole.
+    /// Fills a buffer of a model that is not in NF4: see [`Model::fill`]. A parameter that the adapter changes is read whole.
     pub(crate) fn fill(&self, model: &Model, buffer: Buffer, numbers: &Tensor) -> Result<()> {
         let is_changed = |name: &str| {
-            let changes = self.changes.as_ref();
+            let peft = self.peft.as_ref();
             self.is_on_nf4()
-                || changes.is_some_and(|changes| {
-                    changes.replaces(name) || (self.merges && changes.adapts(name))
-                })
+                || peft
+                    .is_some_and(|peft| peft.replaces(name) || (self.merges && peft.adapts(name)))
         };
-        // The rectangles of a parameter follow each other.
+        // The rectangles of a parameter are requested consecutively.
         let mut last: (String, Option<Tensor>) = Default::default();
         model.fill(buffer, numbers, &mut |parameter, wanted| {
             if !is_changed(&parameter.name) {
                 return self
-                    .home(&parameter.name)
-                    .map(|home| self.read(parameter, home, wanted))
+                    .location(&parameter.name)
+                    .map(|location| self.read(parameter, location, wanted))
                     .transpose();
             }
             if last.0 != parameter.name {
@@ -270,7 +269,7 @@ impl Checkpoint {
         })
     }
 
-    /// A whole parameter with the adapter's change, for a model that holds its layers as `base`.
+    /// Reads a whole parameter with the adapter merged, for a model whose layers are stored as `base`.
     fn parameter(
         &self,
         parameter: &Parameter,
@@ -278,45 +277,45 @@ impl Checkpoint {
         base: BaseFormat,
     ) -> Result<Option<Tensor>> {
         let stored = self.base_parameter(parameter, dtype, base)?;
-        match self.changes.as_ref().filter(|_| self.merges) {
-            Some(changes) => stored
-                .map(|stored| changes.merged(parameter, stored, dtype))
+        match self.peft.as_ref().filter(|_| self.merges) {
+            Some(peft) => stored
+                .map(|stored| peft.merged(parameter, stored, dtype))
                 .transpose(),
             None => Ok(stored),
         }
     }
 
-    /// A whole parameter before the adapter's factors are added, for a model that holds its layers as `base`.
+    /// Reads a whole parameter without merging the adapter, for a model whose layers are stored as `base`.
     fn base_parameter(
         &self,
         parameter: &Parameter,
         dtype: Dtype,
         base: BaseFormat,
     ) -> Result<Option<Tensor>> {
-        let replaced = self
-            .changes
-            .as_ref()
-            .map(|changes| changes.replacement(parameter));
-        let stored = match (replaced.transpose()?.flatten(), self.home(&parameter.name)) {
+        let replaced = self.peft.as_ref().map(|peft| peft.replacement(parameter));
+        let stored = match (
+            replaced.transpose()?.flatten(),
+            self.location(&parameter.name),
+        ) {
             (Some(replaced), _) => replaced,
-            (None, Some(home)) => {
+            (None, Some(location)) => {
                 let shape = &parameter.extent.whole[..];
-                self.read(parameter, home, &Rectangle::whole(shape))?
+                self.read(parameter, location, &Rectangle::whole(shape))?
                     .reshape(shape)
             }
             (None, None) => return Ok(None),
         };
-        // A model in four bits rounds the stored numbers itself.
+        // An NF4 model quantizes the stored values itself.
         let rounds_here = self.is_on_nf4() && (self.merges || base == BaseFormat::Full);
         Ok(Some(if rounds_here {
-            self.held_in(BaseFormat::Nf4, parameter, stored, dtype)
+            self.rounded_as(BaseFormat::Nf4, parameter, stored, dtype)
         } else {
             stored
         }))
     }
 
-    /// The values of a whole parameter in a model that holds its layers as `base`.
-    fn held_in(
+    /// Rounds a whole parameter as a model whose layers are stored as `base` does.
+    fn rounded_as(
         &self,
         base: BaseFormat,
         parameter: &Parameter,
@@ -330,24 +329,29 @@ impl Checkpoint {
         }
     }
 
-    /// A rectangle of a parameter in the decoder's order.
-    fn read(&self, parameter: &Parameter, home: &Home, wanted: &Rectangle) -> Result<Tensor> {
+    /// Reads a rectangle of a parameter, in the decoder's layout.
+    fn read(
+        &self,
+        parameter: &Parameter,
+        location: &Location,
+        wanted: &Rectangle,
+    ) -> Result<Tensor> {
         let whole = &parameter.extent.whole;
-        home.tensor.expect(&self.shape(parameter, home))?;
-        let first = home
+        location.tensor.expect(&self.shape(parameter, location))?;
+        let first = location
             .block
             .map_or(0, |(index, _)| index as i64 * whole.iter().product::<i64>());
         parameter
             .form
             .read_rectangle(whole, wanted, |columns, stored| {
-                home.tensor.rectangle((first, columns), stored)
+                location.tensor.rectangle((first, columns), stored)
             })
     }
 
     /// The shape of the tensor that holds a parameter.
-    fn shape(&self, parameter: &Parameter, home: &Home) -> Vec<i64> {
+    fn shape(&self, parameter: &Parameter, location: &Location) -> Vec<i64> {
         match (
-            home.block,
+            location.block,
             &self.config.routing,
             &parameter.extent.whole[..],
         ) {
@@ -364,20 +368,24 @@ impl Checkpoint {
             return Ok(());
         };
         for (layer, name) in named {
-            let home = self.home.get(&name).ok_or_else(|| {
+            let location = self.locations.get(&name).ok_or_else(|| {
                 Fault::new(format!("`{}` has no tensor `{name}`", self.dir.display()))
                     .help(INCOMPLETE)
             })?;
-            home.tensor.expect(&[routing.experts as i64])?;
-            routing.biases[layer] = home.tensor.whole()?.to_kind(tch::Kind::Float).try_into()?;
+            location.tensor.expect(&[routing.experts as i64])?;
+            routing.biases[layer] = location
+                .tensor
+                .whole()?
+                .to_kind(tch::Kind::Float)
+                .try_into()?;
         }
         Ok(())
     }
 
-    /// What a tensor holds, each with the name that it would have by itself: itself, or the matrices of all experts.
-    fn contents(&self, tensor: &CheckpointTensor) -> Vec<(String, Home)> {
+    /// The parameters in a tensor, under their unstacked names: the tensor itself, or the matrices of all experts.
+    fn contents(&self, tensor: &CheckpointTensor) -> Vec<(String, Location)> {
         let name = tensor.name.as_str();
-        let home = |block| Home {
+        let location = |block| Location {
             tensor: tensor.clone(),
             block,
         };
@@ -398,33 +406,33 @@ impl Checkpoint {
             });
             Some(
                 all.zip(0..)
-                    .map(|(name, i)| (name, home(Some((i, own.len() as i64)))))
+                    .map(|(name, i)| (name, location(Some((i, own.len() as i64)))))
                     .collect(),
             )
         };
-        stacked().unwrap_or_else(|| vec![(name.into(), home(None))])
+        stacked().unwrap_or_else(|| vec![(name.into(), location(None))])
     }
 
-    /// The tensor that a parameter is.
-    fn home(&self, name: &str) -> Option<&Home> {
+    /// The location of a parameter; for a tied embedding or head, of the other one if only that is stored.
+    fn location(&self, name: &str) -> Option<&Location> {
         let names = self.config.family.names;
-        let twin = match name.strip_suffix(".weight") {
+        let other = match name.strip_suffix(".weight") {
             Some(module) if module == names.embed => Some(names.head),
             Some(module) if module == names.head => Some(names.embed),
             _ => None,
         };
-        let own = self.home.get(name);
+        let own = self.locations.get(name);
         own.or_else(|| {
-            let twin = twin.filter(|_| self.twins)?;
-            self.home.get(&format!("{twin}.weight"))
+            let other = other.filter(|_| self.shares_embedding)?;
+            self.locations.get(&format!("{other}.weight"))
         })
     }
 
-    fn find_homes(&mut self) -> Result<()> {
+    fn locate_parameters(&mut self) -> Result<()> {
         let names = self.config.family.names;
         let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
         let parameters = layout.parameters.iter().map(|p| p.name.clone());
-        // A head that is not needed may be stored.
+        // An unused head may be stored.
         let spare = format!("{}.weight", names.head);
         let known: HashSet<String> = parameters
             .chain([spare])
@@ -442,7 +450,7 @@ impl Checkpoint {
                 self.others.push(tensor);
                 continue;
             }
-            for (own, home) in self.contents(&tensor) {
+            for (own, location) in self.contents(&tensor) {
                 let Some(full) = full_name(&own, names.body, |name| known.contains(name)) else {
                     let ignored = names.ignored.iter().any(|end| name.ends_with(end))
                         || self.config.is_ahead(name);
@@ -451,9 +459,9 @@ impl Checkpoint {
                     }
                     break;
                 };
-                match self.home.get(&full) {
+                match self.locations.get(&full) {
                     Some(first) => expect_same(&full, &first.tensor, &tensor)?,
-                    None => drop(self.home.insert(full, home)),
+                    None => drop(self.locations.insert(full, location)),
                 }
             }
         }
@@ -467,11 +475,11 @@ impl Checkpoint {
         Err(Fault::new(message))
     }
 
-    /// Parts head and embedding where both are stored and differ, as transformers 5 does.
-    fn settle_head(&mut self) -> Result<()> {
+    /// Unties head and embedding if both are stored and differ, as transformers 5 does.
+    fn untie_differing_head(&mut self) -> Result<()> {
         let names = self.config.family.names;
-        let home = |name: &str| self.home.get(&format!("{name}.weight"));
-        let (Some(embed), Some(head)) = (home(names.embed), home(names.head)) else {
+        let location = |name: &str| self.locations.get(&format!("{name}.weight"));
+        let (Some(embed), Some(head)) = (location(names.embed), location(names.head)) else {
             return Ok(());
         };
         let is_tied = self.config.tied && self.config.head == HeadKind::Language;
@@ -489,18 +497,18 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// An error unless every parameter but `drawn` is there in its shape.
+    /// Fails unless every parameter but `drawn` is stored in its expected shape.
     fn check(&self, drawn: Option<&str>) -> Result<()> {
         let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
-        if let Some(changes) = &self.changes {
-            changes.check(&layout)?;
+        if let Some(peft) = &self.peft {
+            peft.check(&layout)?;
         }
         let mut missing = vec![];
         for parameter in &layout.parameters {
             let name = parameter.name.as_str();
-            let is_replaced = self.changes.as_ref().is_some_and(|c| c.replaces(name));
-            match self.home(name) {
-                Some(home) => home.tensor.expect(&self.shape(parameter, home))?,
+            let is_replaced = self.peft.as_ref().is_some_and(|c| c.replaces(name));
+            match self.location(name) {
+                Some(location) => location.tensor.expect(&self.shape(parameter, location))?,
                 None if is_replaced || drawn == Some(name) => {}
                 None => missing.push(name),
             }
@@ -521,25 +529,24 @@ impl Checkpoint {
 }
 
 impl Model {
-    /// Reads a language model from a Hugging Face directory: `config.json` and its safetensors, whole or
-    /// in shards.
+    /// Loads a language model from a Hugging Face directory: `config.json` and one or more safetensors files.
     pub fn load(dir: &Path, dtype: Dtype) -> Result<Model> {
         Model::load_part(dir, dtype, &ModelPart::whole())
     }
 
-    /// Reads a part of a language model.
+    /// Loads a shard of a language model.
     pub fn load_part(dir: &Path, dtype: Dtype, part: &ModelPart) -> Result<Model> {
         Checkpoint::open(dir, None)?.language(dtype, part)
     }
 
-    /// Reads a scalar model.
+    /// Loads a scalar model.
     pub fn load_scalar(dir: &Path, dtype: Dtype, draws: &WeightInit) -> Result<Model> {
         Checkpoint::open(dir, None)?.scalar(dtype, draws, &ModelPart::whole())
     }
 }
 
-/// The name that a tensor has in the family's class: without what wrappers put in, and with what all names of the body
-/// begin with, which files of the bare body leave out and some write twice.
+/// A tensor's name in the family's class: without wrapper segments, and with the `body` prefix, which checkpoints of the bare body
+/// omit and some others repeat.
 pub(crate) fn full_name(name: &str, body: &str, is_known: impl Fn(&str) -> bool) -> Option<String> {
     let parts = name.split('.').filter(|part| !WRAPPERS.contains(part));
     let plain = parts.collect::<Vec<_>>().join(".");

@@ -7,7 +7,7 @@ use tch::{Device, Tensor};
 use crate::fault::Result;
 use crate::model::parallel::zero::length;
 
-/// Rows and columns of a tensor, in the decoder's order. A vector has one column.
+/// A range of rows and columns of a tensor, in the decoder's layout. A vector has one column.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rectangle {
     pub rows: Range<i64>,
@@ -15,7 +15,7 @@ pub struct Rectangle {
 }
 
 impl Rectangle {
-    /// All of a vector or a matrix.
+    /// The rectangle that covers a vector or a matrix.
     pub fn whole(shape: &[i64]) -> Rectangle {
         Rectangle {
             rows: 0..shape[0],
@@ -23,7 +23,7 @@ impl Rectangle {
         }
     }
 
-    /// Some elements of a vector.
+    /// A range of a vector.
     pub fn of_vector(rows: Range<i64>) -> Rectangle {
         Rectangle {
             rows,
@@ -48,7 +48,7 @@ impl Rectangle {
         }
     }
 
-    /// The name of this part of a tensor: `lm_head.weight[0:512,0:64]`.
+    /// The name under which this rectangle of a tensor is stored: `lm_head.weight[0:512,0:64]`.
     pub fn label(&self, tensor: &str) -> String {
         let Rectangle { rows, columns } = self;
         format!(
@@ -88,8 +88,8 @@ impl Rectangle {
             .narrow(1, self.columns.start, columns)
     }
 
-    /// The numbers of this rectangle on the host, from disjoint `parts` of the same tensor; none unless they cover it. `read` gives a rectangle of
-    /// one part, counted from that part's corner.
+    /// Assembles this rectangle on the host from disjoint `parts` of the same tensor; none unless they cover it. `read` returns a
+    /// rectangle of one part, relative to that part's corner.
     pub fn assemble<T>(
         &self,
         parts: &[(Rectangle, T)],
@@ -109,13 +109,13 @@ impl Rectangle {
         }
         let mut all = None;
         for (overlap, part, source) in overlaps {
-            let numbers = read(source, &overlap.within(part))?;
+            let values = read(source, &overlap.within(part))?;
             if overlap == *self {
-                return Ok(Some(numbers));
+                return Ok(Some(values));
             }
             let all = all
-                .get_or_insert_with(|| Tensor::empty(self.shape(), (numbers.kind(), Device::Cpu)));
-            overlap.within(self).of(all).copy_(&numbers);
+                .get_or_insert_with(|| Tensor::empty(self.shape(), (values.kind(), Device::Cpu)));
+            overlap.within(self).of(all).copy_(&values);
         }
         Ok(all)
     }
@@ -130,7 +130,7 @@ impl Rectangle {
         })
     }
 
-    /// This rectangle, counted from the corner of one around it.
+    /// This rectangle relative to the corner of an enclosing one.
     fn within(&self, outer: &Rectangle) -> Rectangle {
         let back = |own: &Range<i64>, by: i64| own.start - by..own.end - by;
         Rectangle {

@@ -1,4 +1,4 @@
-//! Writes safetensors and JSON files, complete or not at all.
+//! Atomic writes of safetensors and JSON files.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
@@ -12,7 +12,7 @@ use tch::{Kind, Tensor};
 
 use crate::fault::{Fault, Result};
 
-/// Writes a safetensors file of tensors that are made one at a time.
+/// Writes a safetensors file atomically, materializing one tensor at a time.
 pub(crate) fn write_tensors(
     dir: &Path,
     name: &str,
@@ -41,12 +41,12 @@ pub(crate) fn write_tensors(
     failure.into_inner().map_or(written, Err)
 }
 
-/// Writes a JSON file, complete or not at all.
+/// Writes a JSON file atomically.
 pub(crate) fn write_text(dir: &Path, name: &str, value: &serde_json::Value) -> Result<()> {
     replace(dir, name, |path| fs::write(path, format!("{value:#}\n")))
 }
 
-/// Writes a file beside its place, syncs it, and renames it over what was there.
+/// Writes a temporary file, syncs it, and renames it over the destination.
 fn replace(dir: &Path, name: &str, write: impl FnOnce(&Path) -> std::io::Result<()>) -> Result<()> {
     fs::create_dir_all(dir).map_err(|e| unwritable(dir, e))?;
     let path = dir.join(name);
@@ -54,11 +54,11 @@ fn replace(dir: &Path, name: &str, write: impl FnOnce(&Path) -> std::io::Result<
     let written = write(&partial).and_then(|()| {
         File::options().write(true).open(&partial)?.sync_all()?;
         fs::rename(&partial, &path)?;
-        // The rename itself lasts only once the directory is synced.
+        // The rename is durable only once the directory is synced.
         File::open(dir)?.sync_all()
     });
     written.map_err(|e| {
-        // What is left of the partial file is of no use; that it cannot be removed is no further news.
+        // A failure to remove the partial file adds nothing to the first error.
         let _ = fs::remove_file(&partial);
         unwritable(&path, e)
     })
@@ -74,7 +74,7 @@ fn unwritable(path: &Path, error: std::io::Error) -> Fault {
     }
 }
 
-/// A tensor of a file, which is made when it is written.
+/// A tensor that is materialized only when it is written.
 pub(crate) struct LazyTensor<'t> {
     make: Box<dyn Fn() -> Result<Tensor> + 't>,
     stored: Stored,
@@ -88,12 +88,12 @@ impl<'t> LazyTensor<'t> {
         })
     }
 
-    /// A tensor of this type and shape, whose numbers `make` gives in order.
+    /// A tensor of this dtype and shape, whose elements `make` returns in row-major order.
     pub(crate) fn new(kind: Kind, shape: &[i64], make: impl Fn() -> Tensor + 't) -> Self {
         LazyTensor::fallible(kind, shape, move || Ok(make()))
     }
 
-    /// [`LazyTensor::new`] for numbers that may fail to come; then the file is not written.
+    /// [`LazyTensor::new`] with a `make` that can fail, in which case the file is not written.
     pub(crate) fn fallible(
         kind: Kind,
         shape: &[i64],
@@ -113,7 +113,7 @@ impl<'t> LazyTensor<'t> {
     }
 }
 
-/// A tensor for the serializer, which expects no failure: the first one is kept beside it.
+/// A tensor for the safetensors serializer, which cannot report errors: the first one is kept in `failure`.
 struct Serialized<'t, 'f> {
     bytes: LazyTensor<'t>,
     failure: &'f OnceCell<Fault>,

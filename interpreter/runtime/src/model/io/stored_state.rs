@@ -1,8 +1,8 @@
-//! Reads the tensors of a resume state, of any format.
+//! Reads the tensors of a resume state (a distributed checkpoint) of any format, resharding them for the current layout.
 //!
 //! Format 3 has a safetensors file per rank, `shard-00007.safetensors`, whose tensors are rectangles with names such as
-//! `policy/first/lm_head.weight[0:512,0:64]`. The headers are the index, so any layout can read its part. Formats 1 and 2 have a
-//! whole model per buffer, `policy/first/model.safetensors`, and a file with a model's adapters.
+//! `policy/first/lm_head.weight[0:512,0:64]`. The headers are the index. Formats 1 and 2 have a whole model per buffer,
+//! `policy/first/model.safetensors`, and a file with a model's adapters.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -15,14 +15,14 @@ use crate::model::io::tensor_file::{RawTensor, SafetensorsFile};
 use crate::model::parallel::ownership::ADAPTERS;
 use crate::model::{Buffer, Checkpoint, Config, Model};
 
-/// The exact weights of a model.
+/// The master weights of a model.
 pub const WEIGHTS: &str = "weights";
 /// The Adam moments of a model.
 pub const MOMENTS: [&str; 2] = ["first", "second"];
-/// The weights that its rollouts with `stale` are sampled with next.
+/// The weights that sample a model's next `stale` rollouts.
 pub const LATE: &str = "late";
 
-/// The file of a rank.
+/// The file name of a rank's shard.
 pub fn shard_name(rank: usize) -> String {
     format!("shard-{rank:05}.safetensors")
 }
@@ -65,33 +65,33 @@ impl StoredState {
         })
     }
 
-    /// Fills `numbers`, a `buffer` of `model`, whose whole has the shape `whole`, from what is stored as `name` and `stored`. All
-    /// ranks of the mesh take part.
+    /// Fills `values`, a `buffer` of `model`, from the buffer `stored` of the model `name`. `whole` is the unsharded configuration.
+    /// Collective over the mesh.
     pub fn fill(
         &self,
         (model, whole): (&Model, &Config),
         (name, stored): (&str, &str),
         buffer: Buffer,
-        numbers: &Tensor,
+        values: &Tensor,
     ) -> Result<()> {
         match (model.adapters().is_some(), !self.is_sharded) {
-            (true, false) => model.fill_adapters(numbers, |own| {
+            (true, false) => model.fill_adapters(values, |own| {
                 self.read(&tensor_name(name, stored, ADAPTERS), own)
             }),
             (true, true) => {
-                let all = self.whole_adapters(name, stored, &numbers.size())?;
-                model.fill_adapters(numbers, |own| Ok(own.of(&all)))
+                let all = self.whole_adapters(name, stored, &values.size())?;
+                model.fill_adapters(values, |own| Ok(own.of(&all)))
             }
-            (false, false) => model.fill(buffer, numbers, &mut |parameter, own| {
+            (false, false) => model.fill(buffer, values, &mut |parameter, own| {
                 self.read(&tensor_name(name, stored, &parameter.name), own)
                     .map(Some)
             }),
             (false, true) => Checkpoint::of_state(&self.dir.join(name).join(stored), whole)?
-                .fill(model, buffer, numbers),
+                .fill(model, buffer, values),
         }
     }
 
-    /// A vector that one rank has stored; an empty one is not stored.
+    /// Reads a vector that one rank has stored; an empty one is not stored.
     pub fn vector(&self, name: &str) -> Result<Option<Tensor>> {
         let stored = self.parts.get(name).and_then(|parts| parts.first());
         stored
@@ -110,7 +110,7 @@ impl StoredState {
         })
     }
 
-    /// The adapters of formats 1 and 2, or their moments.
+    /// Reads the adapters, or their moments, from a state of format 1 or 2.
     fn whole_adapters(&self, name: &str, stored: &str, shape: &[i64]) -> Result<Tensor> {
         let (file, tensor) = match stored {
             LATE => ("late-adapters.safetensors", "numbers"),

@@ -1,4 +1,4 @@
-//! One safetensors file: its header is held, its tensors are read when they are asked for.
+//! Reading a safetensors file: the header is kept, and tensors are read on demand.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -16,8 +16,8 @@ use crate::fault::{Fault, Result};
 use crate::model::architecture::{SCALAR_HEAD, several_labels};
 use crate::model::io::rectangle::Rectangle;
 
-/// Bytes of two tensors that are compared, or of one that are read, at a time.
-const PIECE: usize = 1 << 20;
+/// Bytes that are read or compared at a time.
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Bytes of one sample of a tensor.
 const SAMPLE: usize = 512;
@@ -39,7 +39,7 @@ pub(crate) struct RawTensor {
 }
 
 impl SafetensorsFile {
-    /// Reads the header; an error says how the file is broken.
+    /// Reads and validates the header; an error says how the file is broken.
     pub(crate) fn open(path: &Path) -> Result<Arc<SafetensorsFile>> {
         let broken = |why: String| {
             let fault = Fault::new(format!("`{}` {why}", path.display()));
@@ -167,9 +167,9 @@ impl RawTensor {
         if (self.dtype(), self.shape()) != (other.dtype(), other.shape()) {
             return Ok(false);
         }
-        let (mut a, mut b) = (vec![0; PIECE], vec![0; PIECE]);
-        for at in (0..self.size()).step_by(PIECE) {
-            let count = PIECE.min(self.size() - at);
+        let (mut a, mut b) = (vec![0; CHUNK_BYTES], vec![0; CHUNK_BYTES]);
+        for at in (0..self.size()).step_by(CHUNK_BYTES) {
+            let count = CHUNK_BYTES.min(self.size() - at);
             self.bytes(at, &mut a[..count])?;
             other.bytes(at, &mut b[..count])?;
             if a[..count] != b[..count] {
@@ -206,7 +206,7 @@ impl RawTensor {
         }
         let tensor = Tensor::f_empty([rows, own], (kind, Device::Cpu))?;
         let row_bytes = own as usize * width;
-        let together = (PIECE / row_bytes.max(1)).max(1);
+        let together = (CHUNK_BYTES / row_bytes.max(1)).max(1);
         for before in (0..rows).step_by(together) {
             let count = (rows - before).min(together as i64);
             let mut bytes = vec![0; count as usize * row_bytes];
@@ -245,13 +245,13 @@ impl RawTensor {
         let tensor = Tensor::f_empty(shape, (kind, Device::Cpu))?;
         let (flat, width) = (tensor.view(-1), kind.elt_size_in_bytes());
         let size = tensor.numel() * width;
-        let mut bytes = vec![0; PIECE.min(size)];
-        for at in (0..size).step_by(PIECE) {
-            let piece = &mut bytes[..PIECE.min(size - at)];
-            self.bytes(from + at, piece)?;
-            let count = (piece.len() / width) as i64;
+        let mut bytes = vec![0; CHUNK_BYTES.min(size)];
+        for at in (0..size).step_by(CHUNK_BYTES) {
+            let chunk = &mut bytes[..CHUNK_BYTES.min(size - at)];
+            self.bytes(from + at, chunk)?;
+            let count = (chunk.len() / width) as i64;
             flat.narrow(0, (at / width) as i64, count)
-                .copy_(&Tensor::f_from_data_size(piece, &[count], kind)?);
+                .copy_(&Tensor::f_from_data_size(chunk, &[count], kind)?);
         }
         Ok(tensor)
     }

@@ -1,4 +1,4 @@
-//! From the order in which a checkpoint's file has a matrix to the decoder's, and back.
+//! Conversion between a matrix's layout in the checkpoint (transposed, interleaved QKV, conv taps) and in the decoder.
 
 use rlhf_checkpoint::names::Form;
 use tch::Tensor;
@@ -6,16 +6,16 @@ use tch::Tensor;
 use crate::fault::Result;
 use crate::model::io::rectangle::Rectangle;
 
-/// Numbers in one order or the other.
-pub(crate) trait Order {
-    /// From the file's order to the decoder's.
+/// Layout conversions of a [`Form`].
+pub(crate) trait FormLayout {
+    /// Converts from the checkpoint's layout to the decoder's.
     fn read(self, stored: &Tensor) -> Tensor;
 
-    /// The inverse of [`Order::read`].
+    /// The inverse of [`FormLayout::read`].
     fn stored(self, tensor: &Tensor) -> Tensor;
 
-    /// A rectangle in the decoder's order of a tensor that has this `shape` there. `stored` reads a rectangle of the file's matrix,
-    /// given the number of its columns.
+    /// Reads a rectangle of a tensor of this `shape`, both in the decoder's layout. `stored` reads a rectangle of the checkpoint's
+    /// matrix, given that matrix's number of columns.
     fn read_rectangle(
         self,
         shape: &[i64],
@@ -24,7 +24,7 @@ pub(crate) trait Order {
     ) -> Result<Tensor>;
 }
 
-impl Order for Form {
+impl FormLayout for Form {
     fn read(self, stored: &Tensor) -> Tensor {
         match self {
             Form::Transposed if stored.dim() == 2 => stored.tr(),
@@ -87,7 +87,7 @@ impl Order for Form {
     }
 }
 
-/// Rows grouped by the first count, then by the second, grouped the other way round.
+/// Reorders rows from `[outer, inner]` groups to `[inner, outer]` groups.
 fn regrouped(tensor: &Tensor, [outer, inner]: [i64; 2]) -> Tensor {
     tensor
         .reshape([outer, inner, -1])

@@ -1,4 +1,4 @@
-//! The safetensors files of a model for transformers: which tensor goes into which file, and the index.
+//! Saving weights for transformers: assigns tensors to safetensors files, and writes the files and their index.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,34 +10,34 @@ use tch::{Kind, Tensor};
 use crate::fault::Result;
 use crate::model::io::checkpoint_tensor::CheckpointTensor;
 use crate::model::io::save::{self, LazyTensor};
-use crate::model::io::tensor_order::Order as _;
+use crate::model::io::tensor_order::FormLayout as _;
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::Parameter;
 use crate::model::{Config, Dtype, Model, ModelShard};
 
-/// Bytes of tensors in a file at most, unless one tensor has more: 5 GB, less room for the header.
+/// Maximum tensor bytes per file, unless a single tensor is larger: 5 GB, less space for the header.
 const LARGEST_FILE: u64 = 4_990_000_000;
-/// No file is made smaller than this so that another rank can write one.
+/// Minimum size of a file that is split off only to give another rank work.
 const SMALLEST_FILE: u64 = 4_000_000;
-/// Files beyond the first [`FEW_FILES`] are made only as long as each has this many bytes.
+/// Minimum file size once there are more than [`FEW_FILES`] files.
 const USUAL_FILE: u64 = 1_000_000_000;
 const FEW_FILES: u64 = 8;
 
-/// The tensors of a whole model, dealt into files.
+/// The tensors of a whole model, assigned to files.
 pub struct WeightFiles {
     layout: ParameterMap,
-    files: Vec<Vec<StoredTensor>>,
+    files: Vec<Vec<SavedTensor>>,
 }
 
-/// A tensor of a file.
-pub(crate) struct StoredTensor {
+/// A tensor to be saved.
+pub(crate) struct SavedTensor {
     pub name: String,
     pub kind: Kind,
     pub shape: Vec<i64>,
-    pub content: Content,
+    pub source: TensorSource,
 }
 
-pub(crate) enum Content {
+pub(crate) enum TensorSource {
     /// Parameters by their index in the layout: one, or the stacked matrices of experts.
     Parameters(Vec<usize>),
     Constant(Vec<f32>),
@@ -45,22 +45,22 @@ pub(crate) enum Content {
     Copied(CheckpointTensor),
 }
 
-impl StoredTensor {
-    /// The tensors of a decoder under its own names.
+impl SavedTensor {
+    /// The tensors of a decoder, under its family's names.
     pub(crate) fn of_decoder(
         whole: &Config,
         layout: &ParameterMap,
         dtype: Dtype,
-    ) -> Vec<StoredTensor> {
+    ) -> Vec<SavedTensor> {
         let parameters = layout
             .parameters
             .iter()
             .enumerate()
-            .map(|(index, parameter)| StoredTensor {
+            .map(|(index, parameter)| SavedTensor {
                 name: parameter.name.clone(),
                 kind: dtype.kind(),
                 shape: parameter.form.shape(&parameter.slot.shape),
-                content: Content::Parameters(vec![index]),
+                source: TensorSource::Parameters(vec![index]),
             });
         let biases = whole
             .choice_biases()
@@ -69,11 +69,11 @@ impl StoredTensor {
                 let routing = whole.routing.as_ref()?;
                 let mut biases = routing.biases[layer].clone();
                 biases.resize(routing.experts, 0.0);
-                Some(StoredTensor {
+                Some(SavedTensor {
                     name,
                     kind: Kind::Float,
                     shape: vec![routing.experts as i64],
-                    content: Content::Constant(biases),
+                    source: TensorSource::Constant(biases),
                 })
             });
         parameters.chain(biases).collect()
@@ -85,19 +85,19 @@ impl StoredTensor {
 }
 
 impl WeightFiles {
-    /// The files of a decoder alone, to be written by so many ranks. A tied head is not stored twice.
+    /// The files of a decoder alone, for `writers` ranks to write. A tied head is not stored twice.
     pub fn new(whole: &Config, dtype: Dtype, writers: usize) -> WeightFiles {
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
-        let tensors = StoredTensor::of_decoder(whole, &layout, dtype);
+        let tensors = SavedTensor::of_decoder(whole, &layout, dtype);
         WeightFiles::of(layout, tensors, writers)
     }
 
     pub(crate) fn of(
         layout: ParameterMap,
-        tensors: Vec<StoredTensor>,
+        tensors: Vec<SavedTensor>,
         writers: usize,
     ) -> WeightFiles {
-        let sizes: Vec<u64> = tensors.iter().map(StoredTensor::bytes).collect();
+        let sizes: Vec<u64> = tensors.iter().map(SavedTensor::bytes).collect();
         let mut tensors = tensors.into_iter();
         let files = tensors_per_file(&sizes, writers as u64)
             .into_iter()
@@ -112,7 +112,7 @@ impl WeightFiles {
     pub fn sizes(&self) -> Vec<u64> {
         self.files
             .iter()
-            .map(|file| file.iter().map(StoredTensor::bytes).sum())
+            .map(|file| file.iter().map(SavedTensor::bytes).sum())
             .collect()
     }
 
@@ -120,14 +120,14 @@ impl WeightFiles {
     pub fn parameters(&self, file: usize) -> impl Iterator<Item = &str> {
         let indices = self.files[file]
             .iter()
-            .flat_map(|tensor| match &tensor.content {
-                Content::Parameters(indices) => &indices[..],
-                Content::Constant(_) | Content::Copied(_) => &[],
+            .flat_map(|tensor| match &tensor.source {
+                TensorSource::Parameters(indices) => &indices[..],
+                TensorSource::Constant(_) | TensorSource::Copied(_) => &[],
             });
         indices.map(|index| self.layout.parameters[*index].name.as_str())
     }
 
-    /// Writes one file into `dir`, complete or not at all. `whole` gives a parameter in the decoder's order, one at a time.
+    /// Writes one file into `dir` atomically. `whole` returns one parameter at a time, in the decoder's layout.
     pub fn write(
         &self,
         file: usize,
@@ -140,22 +140,22 @@ impl WeightFiles {
                 .form
                 .stored(&whole(parameter)?.reshape(&parameter.slot.shape[..])))
         };
-        let numbers = |tensor: &StoredTensor| match &tensor.content {
-            Content::Parameters(indices) => match &indices[..] {
+        let values = |tensor: &SavedTensor| match &tensor.source {
+            TensorSource::Parameters(indices) => match &indices[..] {
                 [one] => parameter(one),
                 several => Ok(Tensor::f_cat(
                     &several.iter().map(parameter).collect::<Result<Vec<_>>>()?,
                     0,
                 )?),
             },
-            Content::Constant(numbers) => Ok(Tensor::from_slice(numbers)),
-            Content::Copied(source) => Ok(source.whole()?.to_kind(tensor.kind)),
+            TensorSource::Constant(values) => Ok(Tensor::from_slice(values)),
+            TensorSource::Copied(source) => Ok(source.whole()?.to_kind(tensor.kind)),
         };
-        let numbers = &numbers;
+        let values = &values;
         let tensors = self.files[file].iter().map(|t| {
             (
                 t.name.clone(),
-                LazyTensor::fallible(t.kind, &t.shape, move || numbers(t)),
+                LazyTensor::fallible(t.kind, &t.shape, move || values(t)),
             )
         });
         save::write_tensors(dir, &self.name(file), tensors.collect())
@@ -180,11 +180,11 @@ impl WeightFiles {
     /// Writes all files and the index from a whole model, with its adapters merged.
     pub fn write_all(&self, dir: &Path, model: &Model) -> Result<()> {
         let whole = |parameter: &Parameter| {
-            let (_, numbers) = model
+            let (_, values) = model
                 .merged_piece(parameter)
                 .expect("a whole model has every parameter");
-            // Matrices in four bits are expanded into one workspace.
-            Ok(numbers.to_dtype(model.dtype.kind(), false, model.four_bits.is_some()))
+            // NF4 matrices are dequantized into one shared workspace, so they are copied.
+            Ok(values.to_dtype(model.dtype.kind(), false, model.four_bits.is_some()))
         };
         (0..self.files.len()).try_for_each(|file| self.write(file, dir, &whole))?;
         self.write_index(dir)
@@ -199,13 +199,13 @@ impl WeightFiles {
 }
 
 impl Model {
-    /// Writes the weights of a whole model into `dir`, in its type and with adapters merged.
+    /// Writes the weights of a whole model into `dir`, in its dtype and with adapters merged.
     pub fn save(&self, dir: &Path) -> Result<()> {
         WeightFiles::new(&self.config, self.dtype, 1).write_all(dir, self)
     }
 }
 
-/// Divides tensors of these sizes into runs of about equal size, so that so many writers have equal work.
+/// Splits tensors of these sizes into consecutive runs of about equal size, so that the writers have equal work.
 fn tensors_per_file(sizes: &[u64], writers: u64) -> Vec<usize> {
     let total = sizes.iter().sum::<u64>().max(1);
     let writers = writers
@@ -215,7 +215,7 @@ fn tensors_per_file(sizes: &[u64], writers: u64) -> Vec<usize> {
     let files = total.div_ceil(LARGEST_FILE).next_multiple_of(writers);
     let (mut counts, mut before, mut open) = (vec![], 0, None);
     for size in sizes {
-        // A tensor belongs to the share in which its middle lies.
+        // A tensor goes to the file that contains its midpoint.
         let share = (before + size / 2) * files / total;
         match (open, counts.last_mut()) {
             (Some((last, bytes)), Some(count)) if last == share && bytes + size <= LARGEST_FILE => {

@@ -1,5 +1,5 @@
-//! A part of a model with adapters: the terms that its passes add to the frozen base, the way of their gradients to the
-//! adapters, and the weights that both are together.
+//! LoRA on a model shard: the low-rank terms that passes add to the frozen base, the reduction of their gradients to the adapters,
+//! and merging.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -10,7 +10,7 @@ use rlhf_comm::Combine;
 use tch::{Device, Kind, Tensor};
 
 use crate::fault::Result;
-use crate::model::lora::adapters::{AdapterMap, Adapters, Target};
+use crate::model::lora::adapters::{AdapterMap, Adapters, TargetModule};
 use crate::model::lora::merge_loss::MergeLoss;
 use crate::model::lora::peft::PeftAdapter;
 use crate::model::ops::linear::Term;
@@ -21,39 +21,39 @@ use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::{Cursor, Parameter, Slot};
 use crate::model::{Config, Dtype, LoraConfig, Model, WeightInit, unwind_if_lost};
 
-/// Adapters, and what a part of the model computes with of them.
+/// The adapters of the whole model, and the working copy of them that this shard computes with.
 #[derive(Debug)]
 pub(crate) struct LocalAdapters {
     pub(crate) adapters: Adapters,
-    /// The terms of this part, then the head of a scalar model, in the model's type. A gradient has the same order.
+    /// This shard's low-rank terms, then the head of a scalar model, in the model's dtype. The gradient has the same layout.
     pub(crate) working: Tensor,
-    /// A and B of each projection's term there, by the projection's offset.
+    /// Slots of A and B in `working`, by the offset of their projection.
     terms: HashMap<i64, [Slot; 2]>,
     pub(crate) head: Option<Slot>,
-    links: Vec<Link>,
-    /// Which target a parameter is, by its name.
+    links: Vec<WorkingCopyLink>,
+    /// The target index of each adapted parameter, by name.
     targets: HashMap<String, usize>,
 }
 
-/// A rectangle of the adapters, and where it lies among what is computed with.
+/// A submatrix of the adapters and its counterpart in the working copy.
 #[derive(Debug)]
-struct Link {
-    numbers: Rectangle,
-    working: Rectangle,
+struct WorkingCopyLink {
+    master: Submatrix,
+    working: Submatrix,
     scale: f64,
-    /// Of ranks with equal gradients only one counts.
+    /// Whether this rank contributes the gradient: of ranks with identical gradients, only one does.
     counted: bool,
 }
 
 #[derive(Debug)]
-struct Rectangle {
+struct Submatrix {
     of: Slot,
     /// The first row and column.
     corner: [i64; 2],
     size: [i64; 2],
 }
 
-impl Rectangle {
+impl Submatrix {
     fn view(&self, flat: &Tensor) -> Tensor {
         self.of
             .view(flat)
@@ -62,23 +62,23 @@ impl Rectangle {
     }
 }
 
-impl Link {
-    /// `size` rows and columns from a corner of each of two matrices.
+impl WorkingCopyLink {
+    /// Links `size` rows and columns of two matrices, each from its own corner.
     fn new(
-        numbers: (&Slot, [i64; 2]),
+        master: (&Slot, [i64; 2]),
         working: (&Slot, [i64; 2]),
         size: [i64; 2],
         scale: f64,
         of: &Parameter,
-    ) -> Link {
-        let rectangle = |(of, corner): (&Slot, _)| Rectangle {
+    ) -> WorkingCopyLink {
+        let rectangle = |(of, corner): (&Slot, _)| Submatrix {
             of: of.clone(),
             corner,
             size,
         };
         let rows = &of.extent.rows[0];
-        Link {
-            numbers: rectangle(numbers),
+        WorkingCopyLink {
+            master: rectangle(master),
             working: rectangle(working),
             scale,
             counted: rows.held != Replication::Alike || rows.counted,
@@ -134,12 +134,12 @@ impl LocalAdapters {
             .head
             .as_ref()
             .zip(scalar_head(layout))
-            .map(|(numbers, parameter)| {
-                let working = cursor.slot(&numbers.shape);
-                links.push(Link::new(
-                    (numbers, [0, 0]),
+            .map(|(flat, parameter)| {
+                let working = cursor.slot(&flat.shape);
+                links.push(WorkingCopyLink::new(
+                    (flat, [0, 0]),
                     (&working, [0, 0]),
-                    [1, numbers.shape[1]],
+                    [1, flat.shape[1]],
                     1.0,
                     parameter,
                 ));
@@ -155,7 +155,7 @@ impl LocalAdapters {
         }
     }
 
-    /// The term of the projection at a slot, in a buffer of the order of [`LocalAdapters::working`].
+    /// The low-rank term of the projection at `slot`, in a buffer laid out like [`LocalAdapters::working`].
     pub(crate) fn term(&self, slot: &Slot, buffer: &Tensor) -> Option<Term> {
         let [a, b] = self.terms.get(&slot.offset)?;
         Some(Term {
@@ -164,26 +164,26 @@ impl LocalAdapters {
         })
     }
 
-    /// Follows a change of the adapters, in place: recorded steps of decoding stay valid.
+    /// Copies the adapters into the working copy, in place, so that captured CUDA graphs stay valid.
     pub(crate) fn refresh(&self) {
         for link in &self.links {
             link.working
                 .view(&self.working)
-                .copy_(&(link.numbers.view(&self.adapters.numbers) * link.scale));
+                .copy_(&(link.master.view(&self.adapters.flat) * link.scale));
         }
     }
 }
 
-/// The links of one module, whose A begins at a row of the term's and whose B at a corner of it.
+/// The links of one module, whose A begins at row `first` of the term's A, and whose B at `corner` of the term's B.
 fn module_links(
     map: &AdapterMap,
-    (parameter, target): (&Parameter, &Target),
+    (parameter, target): (&Parameter, &TargetModule),
     [a, b]: &[Slot; 2],
     first: i64,
     mut corner: [i64; 2],
-) -> Vec<Link> {
+) -> Vec<WorkingCopyLink> {
     let columns = &parameter.extent.columns;
-    let mut links = vec![Link::new(
+    let mut links = vec![WorkingCopyLink::new(
         (&target.a, [0, columns.start]),
         (a, [first, 0]),
         [map.rank, length(columns)],
@@ -192,7 +192,7 @@ fn module_links(
     )];
     for rows in &parameter.extent.rows {
         let count = length(&rows.range);
-        links.push(Link::new(
+        links.push(WorkingCopyLink::new(
             (&target.b, [rows.range.start, 0]),
             (b, corner),
             [count, map.rank],
@@ -204,32 +204,32 @@ fn module_links(
     links
 }
 
-/// The head of a scalar model, where this part has it.
+/// The head of a scalar model, if this shard has it.
 fn scalar_head(layout: &ParameterMap) -> Option<&Parameter> {
     layout.within(&layout.weights.head).first()
 }
 
 impl Model {
-    /// Puts new adapters on this part of a model of shape `whole`; see [`AdapterMap::new`]. From here on only they are
-    /// trained. All ranks of the mesh take part.
+    /// Attaches new adapters to this shard of a model of shape `whole`, and freezes the base; see [`AdapterMap::new`]. Collective
+    /// over the mesh.
     pub fn adapt(&mut self, whole: &Config, lora: &LoraConfig, draws: &WeightInit) -> Result<()> {
         let map = AdapterMap::new(whole, lora, draws.model)?;
-        let numbers = Tensor::zeros([map.count], (wide(self.flat.kind()), self.device()));
+        let flat = Tensor::zeros([map.count], (wide(self.flat.kind()), self.device()));
         if let Some(head) = &map.head {
-            let mut head = head.view(&numbers);
+            let mut head = head.view(&flat);
             if self.shard.is_last() {
                 head.copy_(&self.weights.head);
             }
             unwind_if_lost(self.groups.stages.all_reduce(&head, Combine::Sum));
         }
-        let adapters = map.over(numbers);
+        let adapters = map.over(flat);
         adapters.draw(draws);
         self.attach(adapters);
         Ok(())
     }
 
-    /// Gives new adapters the values of the PEFT adapter in `dir`, which must fit: see [`rlhf_checkpoint::continuation`]. The
-    /// model is that adapter's [unmerged](crate::model::Checkpoint::unmerged) base.
+    /// Initializes new adapters from the PEFT adapter in `dir`, which must fit: see [`rlhf_checkpoint::continuation`]. The model is
+    /// that adapter's [unmerged](crate::model::Checkpoint::unmerged) base.
     pub fn continue_from(&mut self, dir: &Path) -> Result<()> {
         if let Some(adapted) = &self.adapted {
             PeftAdapter::open(dir, &adapted.adapters.map.whole)?.continue_in(&adapted.adapters)?;
@@ -238,8 +238,8 @@ impl Model {
         Ok(())
     }
 
-    /// Puts the PEFT adapter in `dir` beside its base, for a model that nothing trains. It computes what [`Model::adapt`] and
-    /// [`Model::continue_from`] begin with, and its device holds only the terms of this part.
+    /// Attaches the PEFT adapter in `dir` unmerged to a frozen model, which then computes what [`Model::adapt`] and
+    /// [`Model::continue_from`] start from. The device holds only this shard's terms.
     pub fn adapt_frozen(
         &mut self,
         whole: &Config,
@@ -250,8 +250,8 @@ impl Model {
         let mut map = AdapterMap::new(whole, lora, model)?;
         // The base has the head.
         map.head = None;
-        let numbers = Tensor::zeros([map.count], (wide(self.flat.kind()), Device::Cpu));
-        let adapters = map.over(numbers);
+        let flat = Tensor::zeros([map.count], (wide(self.flat.kind()), Device::Cpu));
+        let adapters = map.over(flat);
         PeftAdapter::open(dir, whole)?.continue_in(&adapters)?;
         self.attach(adapters);
         Ok(())
@@ -264,7 +264,7 @@ impl Model {
         self.view();
     }
 
-    /// The share of its adapters' change that merged weights lose in its type, where that matters; by this rank's matrices.
+    /// The fraction of the adapters' update that merging loses to rounding, if significant; measured on this rank's matrices.
     pub fn merge_loss(&self) -> Option<f64> {
         let adapted = self
             .adapted
@@ -288,12 +288,12 @@ impl Model {
         loss.share()
     }
 
-    /// Those of the whole model, where it has any.
+    /// The adapters of the whole model, if it has any.
     pub fn adapters(&self) -> Option<&Adapters> {
         Some(&self.adapted.as_ref()?.adapters)
     }
 
-    /// The most columns that the B of a term has.
+    /// The largest rank of a low-rank term: the columns of its B.
     pub fn max_term_rank(&self) -> i64 {
         let terms = self
             .adapted
@@ -302,16 +302,16 @@ impl Model {
         terms.map(|[_, b]| b.shape[1]).max().unwrap_or(0)
     }
 
-    /// Whether [`Model::flat`] has the weights that it computes with: there are no adapters, and nothing is in four bits.
+    /// Whether [`Model::flat`] holds the effective weights: there are no adapters and no NF4 layers.
     pub fn is_plain(&self) -> bool {
         self.adapted.is_none() && self.four_bits.is_none()
     }
 
-    /// The gradient of the adapters over all rows and all parts, given that of this rank's terms. All ranks of the mesh take part.
+    /// All-reduces the gradient of this rank's terms into the gradient of the adapters. Collective over the mesh.
     pub(crate) fn adapters_gradient(&self, adapted: &LocalAdapters, own: &Tensor) -> Tensor {
-        let all = adapted.adapters.numbers.zeros_like();
+        let all = adapted.adapters.flat.zeros_like();
         for link in adapted.links.iter().filter(|link| link.counted) {
-            link.numbers
+            link.master
                 .view(&all)
                 .copy_(&(link.working.view(own) * link.scale));
         }
@@ -319,7 +319,7 @@ impl Model {
         all
     }
 
-    /// This rank's piece of a parameter without its adapter, as [`Model::merged_piece`] gives it.
+    /// This rank's shard of a parameter without its adapter, in the form of [`Model::merged_piece`].
     fn base_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
         let (own, at) = self.zero_shards.piece(&parameter.slot)?;
         let all = match &self.four_bits {
@@ -335,8 +335,8 @@ impl Model {
         Some((at, all.reshape([-1]).narrow(0, own.start, length(&own))))
     }
 
-    /// This rank's shard of a parameter, with its adapter merged and not yet rounded: where it
-    /// would begin in [`Model::flat`], and its numbers. In four bits they are valid until the next are asked for.
+    /// This rank's shard of a parameter, with its adapter merged and not yet rounded: its offset in a plain [`Model::flat`], and
+    /// its values. With an NF4 base they are valid until the next call.
     pub(crate) fn merged_piece(&self, parameter: &Parameter) -> Option<(i64, Tensor)> {
         let ((own, _), (at, base)) = (
             self.zero_shards.piece(&parameter.slot)?,
@@ -346,28 +346,28 @@ impl Model {
         let Some(adapted) = &self.adapted else {
             return Some((at, base));
         };
-        let Adapters { map, numbers } = &adapted.adapters;
+        let Adapters { map, flat } = &adapted.adapters;
         let merged = match (adapted.targets.get(&parameter.name), &map.head) {
             (Some(target), _) => {
                 let (target, extent) = (&map.targets[*target], &parameter.extent);
                 let a =
                     target
                         .a
-                        .view(numbers)
+                        .view(flat)
                         .narrow(1, extent.columns.start, length(&extent.columns));
-                let [a, b] = [a, extent.rows_of(&target.b.view(numbers))]
+                let [a, b] = [a, extent.rows_of(&target.b.view(flat))]
                     .map(|factor| factor.to_device(self.device()));
                 piece(b.mm(&a)) * map.scale() + base
             }
             (None, Some(head)) if scalar_head(&self.layout) == Some(parameter) => {
-                piece(head.view(numbers))
+                piece(head.view(flat))
             }
             _ => base,
         };
         Some((at, merged))
     }
 
-    /// All such pieces, one at a time.
+    /// [`Model::merged_piece`] of every parameter, one at a time.
     pub fn merged_pieces(&self) -> impl Iterator<Item = (i64, Tensor)> {
         self.layout
             .parameters
@@ -375,7 +375,7 @@ impl Model {
             .filter_map(|parameter| self.merged_piece(parameter))
     }
 
-    /// A new [`Model::flat`] of a plain model that computes the same.
+    /// A new [`Model::flat`] with the adapters merged and NF4 layers dequantized.
     pub fn merged(&self, dtype: Dtype, device: Device) -> Tensor {
         let flat = Tensor::empty(
             [self.zero_shards.len(self.zero_shards.weights())],

@@ -1,7 +1,7 @@
-//! Low-rank adaptation (Hu et al., 2022, arXiv:2106.09685): W + alpha/rank · B·A with only A and B trained.
+//! LoRA (Hu et al., 2022, arXiv:2106.09685): W + alpha/rank · B·A with only A and B trained.
 //!
-//! Everything else stays as it is, but for the head of a scalar model, which is trained whole. Adapters are small, so every
-//! rank has all of them, in an order that no layout changes; [`crate::model::lora::adapted`] makes of them what a part computes with.
+//! All else is frozen, except the head of a scalar model. Adapters are small, so every rank has all of them, in an order that does
+//! not depend on the parallel layout; [`crate::model::lora::adapted`] derives a shard's working copy from them.
 
 use rlhf_checkpoint::adapter::is_named;
 use rlhf_checkpoint::composite::module_name;
@@ -37,32 +37,32 @@ pub enum BaseFormat {
 #[derive(Debug)]
 pub struct Adapters {
     pub(crate) map: AdapterMap,
-    /// What is trained, f32 at least.
-    pub(crate) numbers: Tensor,
+    /// The flat buffer of trained parameters, f32 at least.
+    pub(crate) flat: Tensor,
 }
 
-/// Where adapters lie among their numbers: A and B of each target, then the head.
+/// The layout of the adapters' flat buffer: A and B of each target, then the head.
 #[derive(Clone, Debug)]
 pub struct AdapterMap {
     pub(crate) rank: i64,
     pub(crate) lora: LoraConfig,
-    /// The shape of the whole model.
+    /// The unsharded configuration.
     pub(crate) whole: Config,
-    pub(crate) targets: Vec<Target>,
+    pub(crate) targets: Vec<TargetModule>,
     /// The head of a scalar model.
     pub(crate) head: Option<Slot>,
-    /// How many numbers there are.
+    /// Elements of the buffer.
     pub count: i64,
 }
 
-/// A linear layer with its adapter.
+/// A target module: a linear layer with its adapter.
 #[derive(Clone, Debug)]
-pub(crate) struct Target {
+pub(crate) struct TargetModule {
     /// `model.layers.0.self_attn.q_proj`
     pub(crate) module: String,
     /// The name of W among the model's parameters.
     pub(crate) weight: String,
-    /// How the file holds W.
+    /// The layout of W in the checkpoint.
     pub(crate) form: Form,
     /// `[rank, in]`.
     pub(crate) a: Slot,
@@ -71,20 +71,20 @@ pub(crate) struct Target {
 }
 
 impl AdapterMap {
-    /// For the linear layers that `lora` names, all of the body's where it names none. A name that no linear layer of
-    /// `model` has is an error.
+    /// Lays out adapters for the target modules of `lora`, or for all linear layers of the body if it names none. Fails for a
+    /// target that matches no linear layer of `model`.
     pub fn new(whole: &Config, lora: &LoraConfig, model: &str) -> Result<AdapterMap> {
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
         let linears = linears(whole, &layout);
         let mut cursor = Cursor(0);
         let rank = lora.rank as i64;
-        let targets: Vec<Target> = linears
+        let targets: Vec<TargetModule> = linears
             .iter()
             .filter(|(module, _)| {
                 let module = &module_name(whole.within, module);
                 lora.targets.is_empty() || lora.targets.iter().any(|t| is_named(module, t))
             })
-            .map(|(module, parameter)| Target {
+            .map(|(module, parameter)| TargetModule {
                 module: module_name(whole.within, module),
                 a: cursor.slot(&[rank, parameter.slot.shape[1]]),
                 b: cursor.slot(&[parameter.slot.shape[0], rank]),
@@ -108,33 +108,33 @@ impl AdapterMap {
         })
     }
 
-    /// What B·A is multiplied by.
+    /// The factor of B·A.
     pub(crate) fn scale(&self) -> f64 {
         self.lora.alpha / self.rank as f64
     }
 
-    /// The adapters that have these numbers.
-    pub fn over(self, numbers: Tensor) -> Adapters {
-        Adapters { map: self, numbers }
+    /// The adapters in this flat buffer.
+    pub fn over(self, flat: Tensor) -> Adapters {
+        Adapters { map: self, flat }
     }
 }
 
 impl Adapters {
-    /// Draws A as PEFT does, uniform within 1/√in.
+    /// Initializes A as PEFT does: uniform within ±1/√in.
     pub(crate) fn draw(&self, draws: &WeightInit) {
         for target in &self.map.targets {
             let name = format!("{}.lora_A", target.module);
             let bound = 1.0 / (target.a.shape[1] as f64).sqrt();
             target
                 .a
-                .view(&self.numbers)
+                .view(&self.flat)
                 .copy_(&draws.uniform(&name, &target.a.shape, bound));
         }
     }
 
-    /// What is trained, f32 at least.
-    pub fn numbers(&self) -> &Tensor {
-        &self.numbers
+    /// The flat buffer of trained parameters, f32 at least.
+    pub fn flat(&self) -> &Tensor {
+        &self.flat
     }
 }
 

@@ -1,16 +1,16 @@
-//! The part of an adapter's change that is lost when merged weights are rounded.
+//! The fraction of an adapter's update that is lost when merged weights are rounded.
 //!
-//! bf16 has 8 significant bits, so a change below 1/512 of a weight rounds back to that weight.
+//! bf16 has 8 significant bits, so an update below 1/512 of a weight rounds back to that weight.
 
 use tch::{Kind, Tensor};
 
-/// The largest share that goes unmentioned.
+/// The largest loss that is not reported.
 const TOLERATED: f64 = 0.1;
 
-/// Matrices that are measured at most. The share is alike in all, and a large model has tens of thousands.
+/// Maximum matrices to measure. The loss is similar in all, and a large model has tens of thousands.
 const SAMPLED: usize = 15;
 
-/// Sums over matrices of the rounded change along the exact one.
+/// Dot products of the rounded and of the exact update with the exact one, summed over matrices.
 #[derive(Debug, Default)]
 pub(crate) struct MergeLoss {
     kept: f64,
@@ -24,7 +24,7 @@ impl MergeLoss {
         all.into_iter().step_by(step)
     }
 
-    /// Counts the `exact` change of a matrix, whose stored values go from `before` to `after`.
+    /// Adds the `exact` update of a matrix whose stored values go from `before` to `after`.
     pub(crate) fn add(&mut self, exact: &Tensor, before: &Tensor, after: &Tensor) {
         let rounded = after.to_kind(exact.kind()) - before;
         let along = |change: Tensor| (change * exact).sum(Kind::Float).double_value(&[]);
@@ -32,7 +32,7 @@ impl MergeLoss {
         self.whole += along(exact.shallow_clone());
     }
 
-    /// The lost share, if it is more than [`TOLERATED`].
+    /// The lost fraction, if it exceeds [`TOLERATED`].
     pub(crate) fn share(&self) -> Option<f64> {
         Some(1.0 - self.kept / self.whole).filter(|lost| *lost > TOLERATED)
     }

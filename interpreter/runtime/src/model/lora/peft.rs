@@ -1,4 +1,4 @@
-//! A trained PEFT adapter: its changes are added to the weights that it stands on, or are the first values of a model's adapters.
+//! Reading a PEFT adapter (LoRA, DoRA, PiSSA, OLoRA), to merge it into its base or to continue training it.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -14,47 +14,47 @@ use crate::fault::{Fault, Result};
 use crate::model::config::Config;
 use crate::model::io::load::full_name;
 use crate::model::io::tensor_file::{RawTensor, SafetensorsFile};
-use crate::model::io::tensor_order::Order as _;
+use crate::model::io::tensor_order::FormLayout as _;
 use crate::model::parallel::shard::ModelShard;
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::Parameter;
 use crate::model::{Adapters, Dtype};
 
-/// What PEFT puts around modules that it keeps whole, and around those that it adapts.
+/// Name segments of PEFT's wrappers around fully trained and around adapted modules.
 const WRAPPERS: [&str; 2] = ["modules_to_save", INNER];
 
-/// The changes of an adapter.
+/// An open PEFT adapter.
 pub(crate) struct PeftAdapter {
     pub(crate) adapter: Adapter,
     /// The weight file.
     path: PathBuf,
-    /// By the module's name in the model.
+    /// The adapted modules, by their names in the model.
     low_rank: BTreeMap<String, LowRank>,
-    /// The tensors that take the place of a parameter.
+    /// Tensors that replace a parameter (`modules_to_save`), by the parameter's name.
     whole: BTreeMap<String, RawTensor>,
-    /// The name of the A that was read last, with A and B in f32. The experts of a stack share them and come in a row.
+    /// Cache of the last A and B read, in f32, with A's name. The experts of a stack share them and are read consecutively.
     latest: RefCell<Option<(String, [Tensor; 2])>>,
 }
 
 /// The tensors of an adapted module.
 struct LowRank {
     scale: Scale,
-    /// The module's block in A and B, where those adapt the stacked experts of a layer.
-    block: Option<Block>,
+    /// The module's block of A and B, if those adapt the stacked experts of a layer.
+    block: Option<ExpertBlock>,
     /// `[rank, in]`; of an embedding `[rank, vocabulary]`.
     a: Option<RawTensor>,
     /// `[out, rank]`.
     b: Option<RawTensor>,
     /// `[out]`, added to the bias.
     bias: Option<RawTensor>,
-    /// `[out]`: the length of each row of the changed weight.
+    /// `[out]`: DoRA's norm of each row of the adapted weight.
     magnitude: Option<RawTensor>,
     is_embedding: bool,
 }
 
 /// One matrix of a stack, whose A is `[experts · rank, in]` and whose B is `[parts · out, rank · experts]`.
 #[derive(Clone, Copy)]
-struct Block {
+struct ExpertBlock {
     expert: i64,
     experts: i64,
     part: i64,
@@ -62,7 +62,7 @@ struct Block {
 }
 
 impl PeftAdapter {
-    /// Reads which tensors the adapter in `dir` has for a model of this shape.
+    /// Reads the header of the adapter in `dir` and assigns its tensors to the modules of a model of this shape.
     pub(crate) fn open(dir: &Path, config: &Config) -> Result<PeftAdapter> {
         let adapter = Adapter::load(dir)?;
         let path = dir.join(files::ADAPTER_WEIGHTS);
@@ -71,7 +71,7 @@ impl PeftAdapter {
             return Err(Fault::new(message).help("save the adapter again as safetensors"));
         }
         let tensors = SafetensorsFile::open(&path)?.tensors();
-        let mut changes = PeftAdapter {
+        let mut peft = PeftAdapter {
             adapter,
             latest: RefCell::default(),
             low_rank: BTreeMap::new(),
@@ -86,16 +86,16 @@ impl PeftAdapter {
                 .within
                 .is_some_and(|class| class.is_other(&tensor.name))
             {
-                changes.expect_idle(&tensor)?;
+                peft.expect_zero(&tensor)?;
             } else {
-                changes.sort_in(tensor, config, &is_known)?;
+                peft.add_tensor(tensor, config, &is_known)?;
             }
         }
-        Ok(changes)
+        Ok(peft)
     }
 
-    /// Training on text leaves the adapters of a vision tower at zero. A change would be missing from the saved model.
-    fn expect_idle(&self, tensor: &RawTensor) -> Result<()> {
+    /// Fails for a non-zero adapter outside the decoder, which the saved model would lack. Training on text leaves it at zero.
+    fn expect_zero(&self, tensor: &RawTensor) -> Result<()> {
         let name = &tensor.name;
         if name.contains(".lora_A.") || tensor.whole()?.count_nonzero(None).int64_value(&[]) == 0 {
             return Ok(());
@@ -103,7 +103,7 @@ impl PeftAdapter {
         Err(self.unreadable(format!("changes `{name}`, which is outside the decoder")))
     }
 
-    fn sort_in(
+    fn add_tensor(
         &mut self,
         tensor: RawTensor,
         config: &Config,
@@ -114,7 +114,7 @@ impl PeftAdapter {
         let parts = wrapped.split('.').filter(|part| !WRAPPERS.contains(part));
         let plain = parts.collect::<Vec<_>>().join(".");
         if plain.contains(".original_module.") {
-            // The module as it was before.
+            // PEFT's frozen copy of a fully trained module.
             return Ok(());
         }
         let full = |parameter: &str| {
@@ -151,7 +151,7 @@ impl PeftAdapter {
                     magnitude: None,
                     is_embedding: part.starts_with("embedding"),
                 });
-            // Between these and `weight` there may be the adapter's own name.
+            // The adapter's own name may stand between these and `weight`.
             let slot = match part.split('.').next() {
                 Some("A" | "embedding_A") => &mut place.a,
                 Some("B") if part.ends_with(".bias") => &mut place.bias,
@@ -172,20 +172,20 @@ impl PeftAdapter {
         fault.help("merge it with PEFT's `merge_and_unload()` and name the merged checkpoint")
     }
 
-    /// Whether a parameter's own numbers are not needed.
+    /// Whether the adapter replaces a parameter.
     pub(crate) fn replaces(&self, parameter: &str) -> bool {
         self.whole.contains_key(parameter)
     }
 
-    /// Whether embedding and head differ after the change, though they are one matrix before.
-    pub(crate) fn parts_head(&self, config: &Config) -> bool {
+    /// Whether the adapter unties embedding and head.
+    pub(crate) fn unties_head(&self, config: &Config) -> bool {
         let names = config.family.names;
         [names.embed, names.head].iter().any(|module| {
             self.low_rank.contains_key(*module) || self.replaces(&format!("{module}.weight"))
         })
     }
 
-    /// An error for a change of something that the model does not have.
+    /// Fails if the adapter changes a parameter that the model does not have.
     pub(crate) fn check(&self, layout: &ParameterMap) -> Result<()> {
         let weights = self
             .low_rank
@@ -208,22 +208,22 @@ impl PeftAdapter {
         Ok(())
     }
 
-    /// Whether a parameter is a matrix with factors.
+    /// Whether a parameter has LoRA factors.
     pub(crate) fn adapts(&self, parameter: &str) -> bool {
         parameter
             .strip_suffix(".weight")
             .is_some_and(|module| self.low_rank.contains_key(module))
     }
 
-    /// The tensor that takes the place of a parameter, whole and in the decoder's order.
+    /// Reads the tensor that replaces a parameter, whole and in the decoder's layout.
     pub(crate) fn replacement(&self, parameter: &Parameter) -> Result<Option<Tensor>> {
         let read = |tensor: &RawTensor| tensor.read(&parameter.form.shape(&parameter.extent.whole));
         let stored = self.whole.get(&parameter.name).map(read).transpose()?;
         Ok(stored.map(|stored| parameter.form.read(&stored)))
     }
 
-    /// A parameter with its change, given it without. Both are whole and in the decoder's order; the sum is not yet rounded
-    /// to `dtype`.
+    /// Merges the adapter into the `stored` parameter. Both are whole and in the decoder's layout; the result is not yet rounded to
+    /// `dtype`.
     pub(crate) fn merged(
         &self,
         parameter: &Parameter,
@@ -239,7 +239,7 @@ impl PeftAdapter {
         let Some((module, _, change)) = changed else {
             return Ok(stored);
         };
-        // The base's weights are in this type, whatever the file's.
+        // The base is in the model's dtype, whatever the file's is.
         let stored = stored.to_kind(dtype.kind()).to_kind(Kind::Float);
         let factor = change.scale.factor;
         if let (1, Some(bias)) = (shape.len(), &change.bias) {
@@ -263,9 +263,9 @@ impl PeftAdapter {
         Ok(sum * (wanted.unsqueeze(1) / lengths))
     }
 
-    /// Makes this adapter's change that of `adapters`, whose B are 0. Its factors take the first ranks; the others stay as they are.
+    /// Copies this adapter into `adapters`, whose B are 0. Its factors take the first ranks; the other ranks are unchanged.
     pub(crate) fn continue_in(&self, adapters: &Adapters) -> Result<()> {
-        let Adapters { map, numbers } = adapters;
+        let Adapters { map, flat } = adapters;
         let targets: HashMap<&str, _> =
             map.targets.iter().map(|t| (t.weight.as_str(), t)).collect();
         for parameter in &ParameterMap::new(&map.whole, &ModelShard::WHOLE).parameters {
@@ -276,7 +276,7 @@ impl PeftAdapter {
                 continue;
             };
             let [a, b] = self.factors(module, change, parameter)?;
-            // A block of a stack has columns of zeros for its neighbour.
+            // The B of a stacked matrix has zero columns for its neighbour's ranks.
             let used = b.ne(0.0).any_dim(0, false).nonzero().view(-1);
             let rank = used.size()[0];
             match targets.get(parameter.name.as_str()) {
@@ -285,10 +285,10 @@ impl PeftAdapter {
                     let b = b.index_select(1, &used) * (change.scale.factor / map.scale());
                     target
                         .a
-                        .view(numbers)
+                        .view(flat)
                         .narrow(0, 0, rank)
                         .copy_(&a.index_select(0, &used));
-                    target.b.view(numbers).narrow(1, 0, rank).copy_(&b);
+                    target.b.view(flat).narrow(1, 0, rank).copy_(&b);
                 }
                 _ => {
                     let path = self.path.display();
@@ -305,7 +305,7 @@ impl PeftAdapter {
         Ok(())
     }
 
-    /// A `[rank, in]` and B `[out, rank]` of a parameter, f32 and in the decoder's order.
+    /// Reads A `[rank, in]` and B `[out, rank]` of a parameter, f32 and in the decoder's layout.
     fn factors(
         &self,
         module: &str,
@@ -350,14 +350,14 @@ impl PeftAdapter {
             ],
         };
         let own = match (change.block, parameter.form) {
-            (Some(Block { expert, part, .. }), _) => [
+            (Some(ExpertBlock { expert, part, .. }), _) => [
                 all_a.narrow(0, expert * rank, rank),
                 all_b
                     .view([parts, outputs, rank, experts])
                     .get(part)
                     .select(2, expert),
             ],
-            // A and B of a matrix that is stored transposed are those of the matrix itself.
+            // A matrix that is stored transposed has untransposed A and B.
             (None, Form::Transposed) => [all_a.shallow_clone(), all_b.shallow_clone()],
             (None, form) => [all_a.shallow_clone(), form.read(&all_b)],
         };
@@ -365,8 +365,8 @@ impl PeftAdapter {
         Ok(own)
     }
 
-    /// The weights beside which the adapter was trained, f32 `[out, in]`: PEFT has taken from them what the adapter was
-    /// at first, and rounded them to their type.
+    /// The residual base that the adapter was trained on, f32 `[out, in]`: for PiSSA and OLoRA, PEFT subtracts the initial adapter
+    /// from the weights and rounds them to their dtype.
     fn base(&self, scale: Scale, stored: Tensor, dtype: Dtype) -> Tensor {
         let rank = scale.rank as i64;
         let first = match self.adapter.start {
@@ -394,7 +394,7 @@ fn matrices(
     config: &Config,
     module: &str,
     parameter: Option<&str>,
-) -> Vec<(String, Option<Block>)> {
+) -> Vec<(String, Option<ExpertBlock>)> {
     let Some((names, routing)) = config
         .family
         .names
@@ -422,7 +422,7 @@ fn matrices(
             );
             (
                 module,
-                Some(Block {
+                Some(ExpertBlock {
                     expert,
                     experts,
                     part,

@@ -15,14 +15,14 @@ use tch::Tensor;
 use crate::fault::Result;
 use crate::model::architecture::SCALAR_HEAD;
 use crate::model::io::save::{self, LazyTensor};
-use crate::model::io::tensor_order::Order as _;
-use crate::model::lora::adapters::{AdapterMap, Adapters, Target, linears};
+use crate::model::io::tensor_order::FormLayout as _;
+use crate::model::lora::adapters::{AdapterMap, Adapters, TargetModule, linears};
 use crate::model::names::Form;
 use crate::model::{BaseFormat, ModelShard, ParameterMap};
 
-/// The place of an adapted matrix in an MoE layer. `layer` is the start of the layer's names, with its dot.
+/// The role of an adapted matrix in an MoE layer. `layer` is the layer's name prefix, with its dot.
 #[derive(Clone, Copy)]
-enum Routed<'t> {
+enum MoeRole<'t> {
     Router {
         layer: &'t str,
     },
@@ -33,21 +33,21 @@ enum Routed<'t> {
     },
 }
 
-/// The adapted matrices of one stacked parameter, each with its expert and its place among that expert's matrices there.
-type Stack<'t> = Vec<(&'t Target, i64, i64)>;
+/// The adapted matrices of one stacked parameter, each with its expert and its index among that expert's matrices.
+type StackedTargets<'t> = Vec<(&'t TargetModule, i64, i64)>;
 
 /// The targets as PEFT will see them.
 #[derive(Default)]
-struct Targets<'t> {
-    modules: Vec<&'t Target>,
+struct PeftTargets<'t> {
+    modules: Vec<&'t TargetModule>,
     /// Routers that are parameters, by layer.
-    routers: BTreeMap<&'t str, &'t Target>,
+    routers: BTreeMap<&'t str, &'t TargetModule>,
     /// Stacked experts by layer and index into [`STACKED`].
-    stacks: BTreeMap<(&'t str, usize), Stack<'t>>,
+    stacks: BTreeMap<(&'t str, usize), StackedTargets<'t>>,
 }
 
 impl Adapters {
-    /// Writes them into `dir`. `base` names the checkpoint under them, and `held` says how training held its matrices.
+    /// Writes the adapters into `dir`. `base` names their base checkpoint, and `held` is its format during training.
     pub fn save(&self, dir: &Path, base: &str, held: BaseFormat) -> Result<()> {
         let (map, targets) = (&self.map, self.map.peft_targets());
         let named = |module: &str, part: &str| format!("{PREFIX}{module}.{part}weight");
@@ -62,7 +62,7 @@ impl Adapters {
             .map(|t| (t.module.clone(), *t))
             .chain(routers)
         {
-            let b = target.b.view(&self.numbers);
+            let b = target.b.view(&self.flat);
             // B's rows are W's; a W that is stored transposed has the same A and B.
             let b = match target.form {
                 Form::Transposed => b,
@@ -70,7 +70,7 @@ impl Adapters {
             };
             tensors.push((
                 named(&module, "lora_A."),
-                LazyTensor::of(target.a.view(&self.numbers)),
+                LazyTensor::of(target.a.view(&self.flat)),
             ));
             tensors.push((named(&module, "lora_B."), LazyTensor::of(b)));
         }
@@ -89,7 +89,7 @@ impl Adapters {
         if let Some(place) = &map.head {
             tensors.push((
                 named(SCALAR_HEAD, ""),
-                LazyTensor::of(place.view(&self.numbers)),
+                LazyTensor::of(place.view(&self.flat)),
             ));
         }
         save::write_tensors(dir, files::ADAPTER_WEIGHTS, tensors)?;
@@ -104,9 +104,9 @@ impl Adapters {
         save::write_text(dir, files::ADAPTER_CONFIG, &map.description(base, &targets))
     }
 
-    /// A `[experts · r, in]` and B `[parts · out, r · experts]` of a stack in which each expert has `parts` matrices, where r is
-    /// `parts` times the rank. An expert's B is block-diagonal; matrices that are no targets have zeros.
-    fn stacked<'s>(&'s self, stack: &'s Stack, parts: i64) -> [LazyTensor<'s>; 2] {
+    /// A `[experts · r, in]` and B `[parts · out, r · experts]` of a stack with `parts` matrices per expert, where r is `parts`
+    /// times the rank. An expert's B is block-diagonal; matrices that are not targets get zeros.
+    fn stacked<'s>(&'s self, stack: &'s StackedTargets, parts: i64) -> [LazyTensor<'s>; 2] {
         let experts = self
             .map
             .whole
@@ -115,13 +115,13 @@ impl Adapters {
             .map_or(0, |r| r.experts as i64);
         let (rank, first) = (self.map.rank, stack[0].0);
         let (inputs, outputs) = (first.a.shape[1], first.b.shape[0]);
-        let like = (self.numbers.kind(), tch::Device::Cpu);
+        let like = (self.flat.kind(), tch::Device::Cpu);
         let a = move || {
             let all = Tensor::zeros([experts, parts, rank, inputs], like);
             for (target, expert, part) in stack {
                 all.get(*expert)
                     .get(*part)
-                    .copy_(&target.a.view(&self.numbers));
+                    .copy_(&target.a.view(&self.flat));
             }
             all
         };
@@ -129,7 +129,7 @@ impl Adapters {
             let all = Tensor::zeros([parts, outputs, parts, rank, experts], like);
             for (target, expert, part) in stack {
                 let mut block = all.select(4, *expert).select(2, *part).get(*part);
-                block.copy_(&target.b.view(&self.numbers));
+                block.copy_(&target.b.view(&self.flat));
             }
             all
         };
@@ -142,13 +142,13 @@ impl Adapters {
 }
 
 impl AdapterMap {
-    fn peft_targets(&self) -> Targets<'_> {
-        let (mut all, keeps_modules) = (Targets::default(), self.peft_converts());
+    fn peft_targets(&self) -> PeftTargets<'_> {
+        let (mut all, keeps_modules) = (PeftTargets::default(), self.peft_converts());
         for target in &self.targets {
             match self.routed(&target.module).filter(|_| !keeps_modules) {
                 None => all.modules.push(target),
-                Some(Routed::Router { layer }) => drop(all.routers.insert(layer, target)),
-                Some(Routed::Expert {
+                Some(MoeRole::Router { layer }) => drop(all.routers.insert(layer, target)),
+                Some(MoeRole::Expert {
                     layer,
                     expert,
                     projection,
@@ -168,14 +168,14 @@ impl AdapterMap {
         all
     }
 
-    fn routed<'t>(&self, module: &'t str) -> Option<Routed<'t>> {
+    fn routed<'t>(&self, module: &'t str) -> Option<MoeRole<'t>> {
         let names = self.whole.family.names.experts.as_ref()?;
         if let Some(layer) = module.strip_suffix(names.router) {
-            return Some(Routed::Router { layer });
+            return Some(MoeRole::Router { layer });
         }
         let (layer, rest) = module.split_once(names.expert)?;
         let (expert, projection) = rest.split_once('.')?;
-        Some(Routed::Expert {
+        Some(MoeRole::Expert {
             layer,
             expert: expert.parse().ok()?,
             projection: names
@@ -203,7 +203,10 @@ impl AdapterMap {
     }
 
     /// The shortest names that select these modules and no other linear layer.
-    fn target_modules<'t>(&self, modules: impl Iterator<Item = &'t Target>) -> BTreeSet<&'t str> {
+    fn target_modules<'t>(
+        &self,
+        modules: impl Iterator<Item = &'t TargetModule>,
+    ) -> BTreeSet<&'t str> {
         let modules: HashSet<&str> = modules.map(|target| target.module.as_str()).collect();
         let layout = ParameterMap::new(&self.whole, &ModelShard::WHOLE);
         let all = linears(&self.whole, &layout).into_iter();
@@ -223,8 +226,8 @@ impl AdapterMap {
         modules.iter().copied().map(shortest).collect()
     }
 
-    /// `target_parameters`: one name for all MoE layers, or else whole names.
-    fn target_parameters(&self, targets: &Targets) -> Vec<String> {
+    /// `target_parameters`: one suffix for all MoE layers, or else full names.
+    fn target_parameters(&self, targets: &PeftTargets) -> Vec<String> {
         let moe_layers = (0..self.whole.layers)
             .filter(|i| self.whole.experts(*i).is_some())
             .count();
@@ -251,7 +254,7 @@ impl AdapterMap {
     }
 
     /// `adapter_config.json`.
-    fn description(&self, base: &str, targets: &Targets) -> Value {
+    fn description(&self, base: &str, targets: &PeftTargets) -> Value {
         let (task, whole) = match self.head {
             Some(_) => ("SEQ_CLS", json!([SCALAR_HEAD])),
             None => ("CAUSAL_LM", Value::Null),
@@ -285,7 +288,7 @@ impl AdapterMap {
     }
 }
 
-/// The ends of a name after each dot, shortest first.
+/// The suffixes of a name after each dot, shortest first.
 fn suffixes(module: &str) -> impl Iterator<Item = &str> {
     module
         .rmatch_indices('.')

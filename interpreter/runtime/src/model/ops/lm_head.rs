@@ -1,5 +1,6 @@
-//! The head in chunks: log-probability and entropy of each token, and their gradients. What the kernels do not serve, f64 and
-//! bounded logits, goes through single operators here.
+//! The LM head with a chunked, vocabulary-parallel cross-entropy: log-probability and entropy per token, and their gradients.
+//!
+//! This file is the unfused path, for f64 and soft-capped logits.
 
 mod fused;
 
@@ -10,35 +11,35 @@ use crate::model::ops::{expect_kernel, times, wide};
 use crate::model::parallel::process_groups::unwind_if_lost;
 use crate::sizes::SIZES;
 
-/// The head of one call: its weight and the temperature that divides logits.
+/// The LM head of one pass.
 #[derive(Debug)]
-pub struct Head<'m> {
-    /// `[vocabulary, hidden]`, or the rows of some tokens.
+pub struct LmHead<'m> {
+    /// This rank's vocabulary shard of the weight, `[shard, hidden]`.
     pub weight: &'m Tensor,
-    /// The first of these tokens.
+    /// The first token id of the shard.
     pub first: i64,
-    /// The ranks that have the others.
+    /// The tensor-parallel group.
     pub group: &'m dyn Group,
-    /// The bound c of logits x, which become c · tanh(x / c).
+    /// The soft cap c: logits x become c · tanh(x / c).
     pub cap: Option<f64>,
-    /// Positive.
+    /// Divisor of the logits; positive.
     pub temperature: f64,
-    /// Logits that may be kept for the way back.
+    /// Maximum logits to save for backward; the rest is recomputed.
     pub kept: i64,
 }
 
-/// Per token, f32 at least, `[tokens]`.
+/// Per-token outputs of the head, f32 at least, `[tokens]`.
 #[derive(Debug)]
 pub struct TokenScores {
     /// Log-probability of each target.
     pub logp: Tensor,
     /// Entropy of each distribution in nats, where asked for.
     pub entropy: Option<Tensor>,
-    /// For the way back through the kernels.
-    pub(crate) known: Option<fused::Known>,
+    /// State for the fused backward pass.
+    pub(crate) saved: Option<fused::FusedSaved>,
 }
 
-impl Head<'_> {
+impl LmHead<'_> {
     /// Scores `targets` `[tokens]` under the hidden states that predict them `[tokens, hidden]`.
     pub fn forward(&self, hidden: &Tensor, targets: &Tensor, want_entropy: bool) -> TokenScores {
         if self.is_fused(hidden) {
@@ -46,12 +47,12 @@ impl Head<'_> {
         }
         let mut logps = Vec::new();
         let mut entropies = Vec::new();
-        let mut scratch = Scratch::new(self, hidden);
+        let mut scratch = SoftmaxBuffer::new(self, hidden);
         for (start, len) in scratch.chunks() {
             let logp = scratch.log_softmax(self, &hidden.narrow(0, start, len));
-            let (chosen, here) = self.here(&targets.narrow(0, start, len));
+            let (chosen, is_local) = self.local_targets(&targets.narrow(0, start, len));
             let own = logp.gather(1, &chosen, false);
-            logps.push(among(own, &here).squeeze_dim(1));
+            logps.push(masked(own, &is_local).squeeze_dim(1));
             if want_entropy {
                 let kind = logp.kind();
                 let mean = (logp.exp() * &logp).sum_dim_intlist([1i64].as_slice(), false, kind);
@@ -59,9 +60,9 @@ impl Head<'_> {
             }
         }
         TokenScores {
-            logp: self.sum(joined(&logps, hidden.kind())),
-            entropy: want_entropy.then(|| self.sum(joined(&entropies, hidden.kind()))),
-            known: None,
+            logp: self.sum(concat(&logps, hidden.kind())),
+            entropy: want_entropy.then(|| self.sum(concat(&entropies, hidden.kind()))),
+            saved: None,
         }
     }
 
@@ -69,7 +70,7 @@ impl Head<'_> {
         self.group.members().len() == 1
     }
 
-    /// The sum of what each rank has for its tokens.
+    /// All-reduces the partial results of the vocabulary shards.
     fn sum(&self, partial: Tensor) -> Tensor {
         if !self.is_alone() && partial.numel() > 0 {
             unwind_if_lost(self.group.all_reduce(&partial, Combine::Sum));
@@ -77,32 +78,31 @@ impl Head<'_> {
         partial
     }
 
-    /// Rows of the weight for `targets` `[tokens]`, `[tokens, 1]`, and which of them are here; none where all
-    /// are.
-    fn here(&self, targets: &Tensor) -> (Tensor, Option<Tensor>) {
+    /// The index of each of `targets` `[tokens]` in this shard, `[tokens, 1]`, and a mask of those that are in it; no mask without
+    /// `tp`.
+    fn local_targets(&self, targets: &Tensor) -> (Tensor, Option<Tensor>) {
         let targets = targets.unsqueeze(1);
         if self.is_alone() {
             return (targets, None);
         }
         let (own, count) = (targets - self.first, self.weight.size()[0]);
-        let here = own.ge(0).logical_and(&own.lt(count));
-        (own.clamp(0, count - 1), Some(here))
+        let is_local = own.ge(0).logical_and(&own.lt(count));
+        (own.clamp(0, count - 1), Some(is_local))
     }
 
-    /// The logarithm of the probability of each line that the tokens here have among all, `[lines, 1]`: what turns their
-    /// distribution into a part of the whole one. `own` is the logarithm of the sum of their exponentials.
-    fn share(&self, own: &Tensor) -> Tensor {
+    /// Log of this shard's probability mass per token, `[tokens, 1]`, given its logsumexp `own`. It turns the shard's softmax into
+    /// its part of the global one.
+    fn log_mass(&self, own: &Tensor) -> Tensor {
         let top = own.copy();
         unwind_if_lost(self.group.all_reduce(&top, Combine::Max));
         let all = self.sum((own - &top).exp()).log() + top;
         own - all
     }
 
-    /// Adds the gradient of the weight to `d_weight` (f32), where it is trained, and returns that of `hidden`, given those
-    /// of `scores`, which [`Head::forward`] gave. `d_entropy` counts only where entropy was asked for.
+    /// Accumulates the weight's gradient into `d_weight` (f32), if it is trained, and returns the gradient of `hidden`, given the
+    /// gradients of the `scores` from [`LmHead::forward`]. `d_entropy` is ignored unless entropy was asked for.
     ///
-    /// With p the distribution, H its entropy and z the logits over temperature:
-    /// ∂logp/∂z = onehot − p and ∂H/∂z = −p (log p + H).
+    /// With p the distribution, H its entropy and z the logits over temperature: ∂logp/∂z = onehot − p and ∂H/∂z = −p (log p + H).
     pub fn backward(
         &self,
         hidden: &Tensor,
@@ -113,118 +113,119 @@ impl Head<'_> {
         mut d_weight: Option<Tensor>,
     ) -> Tensor {
         let entropy = scores.entropy.as_ref().zip(d_entropy);
-        if let Some(known) = scores.known {
+        if let Some(saved) = scores.saved {
             let d_entropy = entropy.map(|(_, d_entropy)| d_entropy);
-            return expect_kernel(self.backward_fused(hidden, known, d_logp, d_entropy, d_weight));
+            return expect_kernel(self.backward_fused(hidden, saved, d_logp, d_entropy, d_weight));
         }
         let d_hidden = Tensor::empty(hidden.size(), (hidden.kind(), hidden.device()));
-        let mut scratch = Scratch::new(self, hidden);
+        let mut scratch = SoftmaxBuffer::new(self, hidden);
         let scale = 1.0 / self.temperature;
         for (start, len) in scratch.chunks() {
-            let lines = hidden.narrow(0, start, len);
+            let rows = hidden.narrow(0, start, len);
             let part = |t: &Tensor| t.narrow(0, start, len).unsqueeze(1);
             let d_chosen = part(d_logp) * scale;
             let mut d_logits = match entropy {
                 None => {
-                    let mut p = scratch.softmax(self, &lines);
+                    let mut p = scratch.softmax(self, &rows);
                     p.g_mul_(&-&d_chosen)
                 }
                 Some((entropy, d_entropy)) => {
-                    let logp = scratch.log_softmax(self, &lines);
-                    let slope = (&logp + part(entropy)) * (part(d_entropy) * scale) + &d_chosen;
-                    logp.exp() * -slope
+                    let logp = scratch.log_softmax(self, &rows);
+                    let derivative =
+                        (&logp + part(entropy)) * (part(d_entropy) * scale) + &d_chosen;
+                    logp.exp() * -derivative
                 }
             };
-            let (chosen, here) = self.here(&targets.narrow(0, start, len));
-            let _ = d_logits.scatter_add_(1, &chosen, &among(d_chosen, &here));
-            if let Some(slope) = &scratch.slope {
-                let _ = d_logits.g_mul_(slope);
+            let (chosen, is_local) = self.local_targets(&targets.narrow(0, start, len));
+            let _ = d_logits.scatter_add_(1, &chosen, &masked(d_chosen, &is_local));
+            if let Some(derivative) = &scratch.derivative {
+                let _ = d_logits.g_mul_(derivative);
             }
             let d_logits = d_logits.to_kind(hidden.kind());
             d_hidden
                 .narrow(0, start, len)
                 .copy_(&times(&d_logits, self.weight));
             if let Some(d_weight) = &mut d_weight {
-                crate::model::ops::linear_backward(&lines, &d_logits, d_weight);
+                crate::model::ops::linear_backward(&rows, &d_logits, d_weight);
             }
         }
         self.sum(d_hidden)
     }
 }
 
-/// Numbers of the tokens that are here, and 0 for the others.
-fn among(numbers: Tensor, here: &Option<Tensor>) -> Tensor {
-    match here {
-        None => numbers,
-        Some(here) => {
-            let here = here.to_kind(numbers.kind());
-            numbers * here
+/// Zeroes the values of targets outside this shard.
+fn masked(values: Tensor, is_local: &Option<Tensor>) -> Tensor {
+    match is_local {
+        None => values,
+        Some(is_local) => {
+            let is_local = is_local.to_kind(values.kind());
+            values * is_local
         }
     }
 }
 
-/// A chunk-sized buffer, used by every chunk.
-struct Scratch {
+/// The softmax buffer that all chunks of tokens reuse.
+struct SoftmaxBuffer {
     tokens: i64,
-    lines: i64,
+    rows: i64,
     normalized: Tensor,
-    /// The slope of the bound at the last chunk's logits.
-    slope: Option<Tensor>,
+    /// The derivative of the soft cap at the last chunk's logits.
+    derivative: Option<Tensor>,
 }
 
-impl Scratch {
-    fn new(head: &Head, hidden: &Tensor) -> Scratch {
+impl SoftmaxBuffer {
+    fn new(head: &LmHead, hidden: &Tensor) -> SoftmaxBuffer {
         let vocabulary = head.weight.size()[0];
         let tokens = hidden.size()[0];
-        let lines = (SIZES.head_logits / vocabulary).clamp(1, tokens.max(1));
-        let buffer = |kind| Tensor::empty([lines, vocabulary], (kind, hidden.device()));
-        Scratch {
+        let rows = (SIZES.head_logits / vocabulary).clamp(1, tokens.max(1));
+        let buffer = |kind| Tensor::empty([rows, vocabulary], (kind, hidden.device()));
+        SoftmaxBuffer {
             tokens,
-            lines,
+            rows,
 
             normalized: buffer(wide(hidden.kind())),
-            slope: None,
+            derivative: None,
         }
     }
 
-    /// Starts and lengths.
+    /// The start and length of each chunk.
     fn chunks(&self) -> impl Iterator<Item = (i64, i64)> + use<> {
-        let (tokens, lines) = (self.tokens, self.lines);
+        let (tokens, rows) = (self.tokens, self.rows);
         (0..tokens)
-            .step_by(lines as usize)
-            .map(move |start| (start, lines.min(tokens - start)))
+            .step_by(rows as usize)
+            .map(move |start| (start, rows.min(tokens - start)))
     }
 
-    fn log_softmax(&mut self, head: &Head, hidden: &Tensor) -> Tensor {
+    fn log_softmax(&mut self, head: &LmHead, hidden: &Tensor) -> Tensor {
         let out = self.normalized.narrow(0, 0, hidden.size()[0]);
         let logits = self.logits(head, hidden);
         let mut own = logits.internal_log_softmax_out(&out, 1, false);
         if head.is_alone() {
             return own;
         }
-        let sum = largest(&logits) - largest(&own);
-        own.g_add_(&head.share(&sum))
+        let sum = row_max(&logits) - row_max(&own);
+        own.g_add_(&head.log_mass(&sum))
     }
 
-    fn softmax(&mut self, head: &Head, hidden: &Tensor) -> Tensor {
+    fn softmax(&mut self, head: &LmHead, hidden: &Tensor) -> Tensor {
         let out = self.normalized.narrow(0, 0, hidden.size()[0]);
         let logits = self.logits(head, hidden);
         let mut own = logits.internal_softmax_out(&out, 1, false);
         if head.is_alone() {
             return own;
         }
-        let sum = largest(&logits) - largest(&own).log();
-        own.g_mul_(&head.share(&sum).exp())
+        let sum = row_max(&logits) - row_max(&own).log();
+        own.g_mul_(&head.log_mass(&sum).exp())
     }
 
     /// Logits over temperature, f32 at least.
-    fn logits(&mut self, head: &Head, hidden: &Tensor) -> Tensor {
+    fn logits(&mut self, head: &LmHead, hidden: &Tensor) -> Tensor {
         let logits = crate::model::ops::logits(hidden, head.weight);
         let mut logits = logits.to_kind(wide(hidden.kind()));
         if let Some(cap) = head.cap {
-            let mut bent = logits.g_div_scalar_(cap).tanh_();
-            self.slope = Some(1.0 - bent.square());
-            logits = bent.g_mul_scalar_(cap);
+            let mut softcapped = logits.g_div_scalar_(cap).tanh_();
+            self.derivative = Some(1.0 - softcapped.square());
+            logits = softcapped.g_mul_scalar_(cap);
         }
         if head.temperature == 1.0 {
             logits
@@ -234,13 +235,13 @@ impl Scratch {
     }
 }
 
-/// Of each line, `[lines, 1]`.
-fn largest(numbers: &Tensor) -> Tensor {
-    numbers.amax([1i64].as_slice(), true)
+/// The maximum of each row, `[rows, 1]`.
+fn row_max(values: &Tensor) -> Tensor {
+    values.amax([1i64].as_slice(), true)
 }
 
-/// Numbers of a model of type `kind`, one after another.
-fn joined(parts: &[Tensor], kind: Kind) -> Tensor {
+/// Concatenates the chunks' outputs of a model of dtype `kind`.
+fn concat(parts: &[Tensor], kind: Kind) -> Tensor {
     if parts.is_empty() {
         Tensor::empty([0], (wide(kind), Device::Cpu))
     } else {

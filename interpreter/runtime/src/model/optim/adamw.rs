@@ -18,7 +18,7 @@ pub enum MomentFormat {
     Bytes,
 }
 
-/// Moments in f32 or in bytes, and f32 master weights where the model's own are narrower.
+/// AdamW state: moments in f32 or 8 bits, and f32 master weights for a bf16 model. Under ZeRO it covers this rank's shard.
 ///
 /// Weight decay is decoupled and applies to every parameter, norms and biases included.
 #[derive(Debug)]
@@ -30,17 +30,17 @@ pub struct AdamW {
     first: Tensor,
     second: Tensor,
     master: Option<Tensor>,
-    /// Where they wait while no update needs them.
+    /// Pinned host buffers for offloading the moments and master weights between steps.
     offload_buffers: [OffloadBuffer; 3],
 }
 
 impl AdamW {
-    /// A fresh optimizer for what this rank updates of a model.
+    /// A new optimizer for the parameters that this rank updates.
     pub fn new(model: &Model, betas: (f64, f64), eps: f64, weight_decay: f64) -> Self {
         AdamW::with_moments(model, betas, eps, weight_decay, MomentFormat::Full)
     }
 
-    /// The same with moments held so. Beside weights in f64, by which plans are compared, they are f64.
+    /// [`AdamW::new`] with a format for the moments. An f64 model, which serves to compare plans, always has f64 moments.
     pub fn with_moments(
         model: &Model,
         betas: (f64, f64),
@@ -70,13 +70,12 @@ impl AdamW {
         }
     }
 
-    /// The weights in f32, in the order of [`Model::flat`] or what this rank updates of it, where the model's
-    /// own are narrower.
+    /// The f32 master weights of the range of [`Model::flat`] that this rank updates; none unless the model is narrower.
     pub fn master(&self) -> Option<&Tensor> {
         self.master.as_ref()
     }
 
-    /// Both moments in f32 at least, in the order of what this rank updates. Those in bytes come to the host.
+    /// Both moments of the range that this rank updates, f32 at least. 8-bit moments are decoded on the host.
     pub fn moments(&self) -> [Tensor; 2] {
         let both = [&self.first, &self.second];
         match self.first.kind() {
@@ -85,12 +84,12 @@ impl AdamW {
         }
     }
 
-    /// How many updates it has made.
+    /// The number of steps taken.
     pub fn steps(&self) -> i32 {
         self.steps
     }
 
-    /// Resumes after so many updates. `fill` writes the stored numbers of a buffer into a tensor; the model gets its weights too.
+    /// Restores the state after `steps` steps, and the model's weights with it. `fill` reads a stored buffer into a tensor.
     pub fn resume(
         &mut self,
         model: &mut Model,
@@ -145,11 +144,10 @@ impl AdamW {
         }
     }
 
-    /// One update at learning rate `lr` from the gradient that the model has gathered on all ranks of its mesh,
-    /// which is then zero. Returns the gradient's L2 norm, before it is scaled down to `max_norm` if it is
-    /// longer.
+    /// Takes one step at learning rate `lr` from the gradient accumulated on all ranks of the mesh, and zeroes the gradient.
+    /// Returns its L2 norm before clipping to `max_norm`.
     ///
-    /// A gradient that is not finite updates nothing, which the returned norm shows.
+    /// A non-finite gradient skips the step, which the returned norm shows.
     pub fn step(&mut self, model: &mut Model, lr: f64, max_norm: Option<f64>) -> f64 {
         let gradient = model.settled_gradient();
         let norm = model.norm(&gradient);

@@ -1,4 +1,4 @@
-//! A frozen model that follows another: an average of weights, as `next anchor = lerp(…)` asks.
+//! Exponential moving average (EMA) of a model's weights, as `next anchor = lerp(…)` asks for.
 
 use rlhf_kernels::cuda::{Out, Span, gpu};
 use rlhf_kernels::tiles::Tile;
@@ -9,8 +9,7 @@ use crate::model::Model;
 use crate::model::ops::{expect_kernel, sweep};
 use crate::model::params::offload::OffloadBuffer;
 
-/// The average in f32 where the model's own weights are narrower: a small step towards another model
-/// is less than the spacing of bf16 numbers and would be rounded away in every iteration.
+/// The f32 master weights of a bf16 EMA model: a small step is below the spacing of bf16 and would be rounded away every time.
 #[derive(Debug)]
 pub struct Ema {
     exact: Option<Tensor>,
@@ -27,25 +26,25 @@ impl Ema {
         }
     }
 
-    /// The weights as exactly as they are known, where the model's own are narrower.
+    /// The f32 master weights; none unless the model is narrower.
     pub fn exact(&self) -> Option<&Tensor> {
         self.exact.as_ref()
     }
 
-    /// Moves its numbers to a device.
+    /// Moves the master weights to a device.
     pub fn place(&mut self, device: Device) {
         if let Some(exact) = &mut self.exact {
             self.offload_buffer.place(exact, device, true);
         }
     }
 
-    /// Moves every weight w of `model` to w + rate · (v - w), where v is its namesake in `toward`: a
-    /// buffer in the order of [`Model::flat`], of any type. In place and in pieces; on a GPU by one kernel.
+    /// Moves every weight w of `model` to w + rate · (v - w), with v from `toward`, a buffer of any dtype in the layout of
+    /// [`Model::flat`]. Works in place: in chunks, or by one kernel on a GPU.
     pub fn step(&mut self, model: &Model, toward: &Tensor, rate: f64) {
         self.step_from(0, model, toward, rate);
     }
 
-    /// The same for the weights from element `at` on, as many as `toward` has.
+    /// [`Ema::step`] for the range that begins at element `at` and has the length of `toward`.
     pub fn step_from(&mut self, at: i64, model: &Model, toward: &Tensor, rate: f64) {
         let own = |all: &Tensor| all.narrow(0, at, toward.size()[0]);
         let (exact, flat) = (
@@ -69,7 +68,7 @@ impl Ema {
         for (start, len) in sweep(toward) {
             let piece = |t: &Tensor| t.narrow(0, start, len);
             let mut weights = piece(exact);
-            // The exact weights may have stayed with an optimizer on the host.
+            // The other model's master weights may be offloaded to the host with its optimizer.
             let toward = piece(toward).to_device(weights.device());
             let _ = weights.lerp_(&toward.to_kind(weights.kind()), rate);
             if self.exact.is_some() {

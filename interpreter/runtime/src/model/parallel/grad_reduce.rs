@@ -1,5 +1,5 @@
-//! Gradients on their way to being summed over replicas. A bucket travels while the next one is computed, in the type of the
-//! weights.
+//! Data-parallel gradient reduction in buckets: a reduce-scatter, then an all-gather if gradients are replicated. A bucket is sent
+//! in the weights' dtype, overlapped with the backward pass of the next.
 
 use std::sync::Arc;
 
@@ -10,18 +10,18 @@ use crate::model::parallel::process_groups::{
     PendingTensor, begin_all_gather_rows, begin_reduce_scatter_rows,
 };
 
-/// What becomes of this replica's part of a bucket's sum.
+/// The destination of this replica's shard of a reduced bucket.
 #[derive(Debug)]
 pub(crate) enum GradDestination {
-    /// It is added to these numbers.
+    /// Accumulated into this gradient shard.
     AddToShard(Tensor),
-    /// It takes their place.
+    /// Copied over this gradient shard.
     Shard(Tensor),
-    /// With the parts of the others it takes the place of the whole bucket.
+    /// All-gathered over the whole bucket, which completes an all-reduce.
     Bucket(Tensor),
 }
 
-/// All replicas send the same buckets in the same order.
+/// A pipeline of bucket reductions. All replicas send the same buckets in the same order.
 #[derive(Debug)]
 pub(crate) struct GradReducer {
     replicas: Arc<dyn Group>,
@@ -40,14 +40,14 @@ impl GradReducer {
         }
     }
 
-    /// Sends a bucket off, which nothing changes before [`GradReducer::finish`].
+    /// Begins to reduce a bucket, which must not change before [`GradReducer::finish`].
     pub(crate) fn send(&mut self, bucket: &Tensor, to: GradDestination) {
         let next = begin_reduce_scatter_rows(&*self.replicas, &bucket.to_kind(self.wire));
         self.advance();
         self.scattering = Some((next, to));
     }
 
-    /// Waits until all sums are where they belong.
+    /// Waits until every bucket has reached its destination.
     pub(crate) fn finish(&mut self) {
         self.advance();
         self.advance();

@@ -1,7 +1,7 @@
-//! The numbers of a model that one rank saves and reads.
+//! The shards of a model that one rank saves and loads.
 //!
-//! Replicas divide them as ZeRO-1 divides the optimizer's state, whatever their stage is. So each number is written once, and read
-//! by one replica, which gives it to the others.
+//! Replicas divide the elements as ZeRO-1 divides the optimizer state, whatever their ZeRO stage is. So each element is written
+//! once, and read by one replica and then all-gathered.
 
 use rlhf_base::progress;
 use tch::Tensor;
@@ -19,21 +19,21 @@ pub struct OwnedPart<'m> {
     /// The parameter's name, or [`ADAPTERS`].
     pub tensor: &'m str,
     pub rectangle: Rectangle,
-    /// Makes its numbers, `[rows, columns]`, where the model has them. They may be a view of the model's own.
+    /// Produces its values, `[rows, columns]`, on the model's device. They may be a view of the model's buffer.
     pub numbers: Box<dyn Fn() -> Tensor + 'm>,
 }
 
-/// Gives a rectangle of a parameter on the host; none for a parameter that gets its numbers otherwise.
+/// Reads a rectangle of a parameter to the host; none for a parameter that is initialized otherwise.
 pub type ReadParameter<'r> = &'r mut dyn FnMut(&Parameter, &Rectangle) -> Result<Option<Tensor>>;
 
-/// The name of the vector of all adapters of a model.
+/// The tensor name of a model's flat adapter buffer.
 pub const ADAPTERS: &str = "adapters";
 
 /// The replicas that divide a save among them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replicas {
     All,
-    /// This one, which has all numbers: the others are lost.
+    /// Only this replica, which has all elements; the others are lost.
     OnlyThis,
 }
 
@@ -52,10 +52,10 @@ impl<'m> OwnedPart<'m> {
 }
 
 impl Model {
-    /// This rank's parts of the weights that it computes with, in its type and with adapters merged.
+    /// This rank's parts of the effective weights, in the model's dtype and with adapters merged.
     pub fn owned_weights(&self, replicas: Replicas) -> Vec<OwnedPart<'_>> {
-        let shares = match replicas {
-            Replicas::All => self.zero_shards.divided(),
+        let shards = match replicas {
+            Replicas::All => self.zero_shards.at_least_zero1(),
             Replicas::OnlyThis => self.zero_shards.clone(),
         };
         let part = |region: Region| {
@@ -70,34 +70,34 @@ impl Model {
                         .zero_shards
                         .piece(&parameter.slot)
                         .zip(self.merged_piece(parameter));
-                    let ((held, _), (_, numbers)) =
+                    let ((held, _), (_, values)) =
                         held.expect("a rank holds the weights that it owns");
-                    let numbers = numbers.narrow(0, offset - held.start, area).view(shape);
-                    // Matrices in four bits are expanded into one workspace.
-                    numbers.to_dtype(self.dtype.kind(), false, self.four_bits.is_some())
+                    let values = values.narrow(0, offset - held.start, area).view(shape);
+                    // NF4 matrices are dequantized into one shared workspace, so they are copied.
+                    values.to_dtype(self.dtype.kind(), false, self.four_bits.is_some())
                 }),
             }
         };
-        let regions = self.regions(&shares, Buffer::Weights).into_iter();
+        let regions = self.regions(&shards, Buffer::Weights).into_iter();
         regions
             .filter(|region| region.is_counted)
             .map(part)
             .collect()
     }
 
-    /// This rank's parts of `numbers`, a buffer over what is trained: the parameters, or the adapters.
-    pub fn owned_parts(&self, buffer: Buffer, numbers: &Tensor) -> Vec<OwnedPart<'_>> {
+    /// This rank's parts of `values`, a buffer over the trained parameters: the model's, or the adapters.
+    pub fn owned_parts(&self, buffer: Buffer, values: &Tensor) -> Vec<OwnedPart<'_>> {
         if self.adapted.is_some() {
-            return self.owned_adapters(numbers, Replicas::All);
+            return self.owned_adapters(values, Replicas::All);
         }
         let regions = self
-            .regions(&self.zero_shards.divided(), buffer)
+            .regions(&self.zero_shards.at_least_zero1(), buffer)
             .into_iter()
             .filter(|region| region.is_counted);
         regions
             .map(|r| {
                 OwnedPart::within(
-                    numbers,
+                    values,
                     r.at,
                     &self.layout.parameters[r.index].name,
                     r.rectangle,
@@ -106,57 +106,57 @@ impl Model {
             .collect()
     }
 
-    /// This rank's part of `numbers`, a buffer over the adapters.
-    pub fn owned_adapters(&self, numbers: &Tensor, replicas: Replicas) -> Vec<OwnedPart<'_>> {
+    /// This rank's part of `values`, a buffer over the adapters.
+    pub fn owned_adapters(&self, values: &Tensor, replicas: Replicas) -> Vec<OwnedPart<'_>> {
         let own = match replicas {
             Replicas::All => self.own_adapters(),
-            Replicas::OnlyThis => Rectangle::whole(&numbers.size()),
+            Replicas::OnlyThis => Rectangle::whole(&values.size()),
         };
         Vec::from_iter(
-            (own.area() > 0).then(|| OwnedPart::within(numbers, own.rows.start, ADAPTERS, own)),
+            (own.area() > 0).then(|| OwnedPart::within(values, own.rows.start, ADAPTERS, own)),
         )
     }
 
-    /// Fills `numbers`, a buffer over the parameters. All replicas take part.
-    pub fn fill(&self, buffer: Buffer, numbers: &Tensor, read: ReadParameter) -> Result<()> {
-        let divided = self.zero_shards.divided();
-        for region in self.regions(&divided, buffer) {
+    /// Fills `values`, a buffer over the parameters. Collective over the data-parallel group.
+    pub fn fill(&self, buffer: Buffer, values: &Tensor, read: ReadParameter) -> Result<()> {
+        let at_least_zero1 = self.zero_shards.at_least_zero1();
+        for region in self.regions(&at_least_zero1, buffer) {
             if let Some(read) = read(&self.layout.parameters[region.index], &region.rectangle)? {
                 let rectangle = region.rectangle;
-                numbers
+                values
                     .narrow(0, region.at, rectangle.area())
                     .view(rectangle.shape())
                     .copy_(&read);
             }
             progress::advance();
         }
-        if !(buffer.is_optimizers() && self.zero_shards.zero() > 0) {
-            divided.all_gather(numbers, &*self.groups.data);
+        if !(buffer.is_optimizer_state() && self.zero_shards.zero() > 0) {
+            at_least_zero1.all_gather(values, &*self.groups.data);
         }
         Ok(())
     }
 
-    /// Fills `numbers`, a buffer over the adapters. All ranks of the mesh take part.
+    /// Fills `values`, a buffer over the adapters. Collective over the mesh.
     pub fn fill_adapters(
         &self,
-        numbers: &Tensor,
+        values: &Tensor,
         read: impl FnOnce(&Rectangle) -> Result<Tensor>,
     ) -> Result<()> {
         let own = self.own_adapters();
         let own = match own.area() {
-            0 => numbers.narrow(0, 0, 0),
+            0 => values.narrow(0, 0, 0),
             _ => read(&own)?
                 .view(-1)
-                .to_kind(numbers.kind())
-                .to_device(numbers.device()),
+                .to_kind(values.kind())
+                .to_device(values.device()),
         };
-        numbers
+        values
             .shallow_clone()
-            .copy_(&all_gather_rows(&*self.groups.all, &own, numbers.size()[0]));
+            .copy_(&all_gather_rows(&*self.groups.all, &own, values.size()[0]));
         Ok(())
     }
 
-    /// Every rank of the mesh has all adapters, so all divide them.
+    /// This rank's range of the adapters. Every rank of the mesh has all of them, so all ranks divide them.
     fn own_adapters(&self) -> Rectangle {
         let all = &self.groups.all;
         Rectangle::of_vector(own_rows(
@@ -166,13 +166,13 @@ impl Model {
         ))
     }
 
-    /// The regions of a buffer that a replica with these `shares` updates.
-    fn regions(&self, shares: &ZeroShards, buffer: Buffer) -> Vec<Region> {
-        let is_packed = buffer.is_optimizers() && self.zero_shards.zero() > 0;
-        let spans = shares
+    /// The regions of a buffer that a replica with these `shards` updates.
+    fn regions(&self, shards: &ZeroShards, buffer: Buffer) -> Vec<Region> {
+        let is_packed = buffer.is_optimizer_state() && self.zero_shards.zero() > 0;
+        let spans = shards
             .updated(Storage::Replicated)
             .into_iter()
-            .zip(shares.updated(shares.weights()));
+            .zip(shards.updated(shards.weights()));
         let (mut regions, mut packed) = (vec![], 0);
         for ((start, len), (among_weights, _)) in spans {
             let span = start..start + len;

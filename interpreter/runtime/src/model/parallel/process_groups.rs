@@ -1,5 +1,5 @@
-//! The ranks that a part of a model works with, and the rows of a tensor divided among them: in neighbouring parts of
-//! one size, but for the last ones, which may be smaller or empty.
+//! The process groups of a model shard, and all-gather and reduce-scatter along a tensor's rows. Rows are split into equal
+//! contiguous shards, of which the last ones may be smaller or empty.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -9,36 +9,35 @@ use rlhf_comm::{Broken, Combine, Group, Pending, World};
 use rlhf_plan::layout::{Layout, Mesh};
 use tch::{Device, Kind, Tensor};
 
-/// The groups of one rank in one mesh.
+/// The process groups of one rank in one mesh.
 #[derive(Clone, Debug)]
 pub struct ProcessGroups {
-    /// How they share the work.
+    /// The parallel layout of the mesh.
     pub layout: Layout,
-    /// The other parts of the same layers for the same rows.
+    /// The tensor-parallel group.
     pub tensor: Arc<dyn Group>,
-    /// The same parameters for other rows.
+    /// The data-parallel group.
     pub data: Arc<dyn Group>,
-    /// The other layers for the same rows, first stage first.
+    /// The pipeline-parallel group, first stage first.
     pub stages: Arc<dyn Group>,
-    /// The same part of a layer, for all layers and all rows.
+    /// The ranks with the same tensor-parallel index, across all stages and replicas.
     pub rows: Arc<dyn Group>,
-    /// All of the mesh.
+    /// All ranks of the mesh.
     pub all: Arc<dyn Group>,
 }
 
-/// A failure of the connection to other ranks, on its way up through code that computes: a payload of an
-/// unwinding that ends at the call of the program.
+/// The unwind payload of a failed collective. It passes through the model's code and is caught at the program's call.
 #[derive(Debug)]
 pub struct ConnectionLost(pub Broken);
 
-/// The result, or the end of this call.
+/// Unwraps the result of a collective, or unwinds with [`ConnectionLost`].
 pub fn unwind_if_lost<T>(result: rlhf_comm::Result<T>) -> T {
     // Not a panic: nothing is printed, and the executor makes a diagnostic of it.
     result.unwrap_or_else(|broken| std::panic::resume_unwind(Box::new(ConnectionLost(broken))))
 }
 
 impl ProcessGroups {
-    /// The peers of a rank that holds a model alone.
+    /// The groups of a rank that holds a model alone.
     pub fn alone() -> ProcessGroups {
         // A world of one connects to nothing, and its rank is in every mesh of one.
         ProcessGroups::new(&Alone::default(), &Mesh::default())
@@ -47,12 +46,11 @@ impl ProcessGroups {
             .expect("a group of one")
     }
 
-    /// Makes the groups of a mesh, which every rank of the run does in the same order; none for a rank that is
-    /// not in it.
+    /// Creates the groups of a mesh; none for a rank outside it. Every rank of the run creates them in the same order.
     pub fn new(world: &dyn World, mesh: &Mesh) -> rlhf_comm::Result<Option<ProcessGroups>> {
         let mut found: [Option<Arc<dyn Group>>; 4] = [None, None, None, None];
         for rank in mesh.ranks() {
-            // Ranks of a mesh have seats.
+            // Every rank of a mesh has coordinates in it.
             let Some(seat) = mesh.coordinates(rank) else {
                 continue;
             };
@@ -89,13 +87,12 @@ impl ProcessGroups {
         }))
     }
 
-    /// Whether nobody else is in the mesh.
+    /// Whether the mesh has a single rank.
     pub fn is_alone(&self) -> bool {
         self.all.members().len() == 1
     }
 
-    /// The members of the first group whose ranks have issued different collectives, if there is one. All ranks of the mesh
-    /// call this together.
+    /// The members of the first group whose ranks have issued different collectives, if any. Collective over the mesh.
     pub fn mismatched_group(&self) -> rlhf_comm::Result<Option<&[usize]>> {
         let mut compared: Vec<&[usize]> = vec![];
         for group in [
@@ -114,11 +111,11 @@ impl ProcessGroups {
         Ok(None)
     }
 
-    /// Sends a number to the stages beside this one and takes theirs, on a device.
+    /// Opens the point-to-point connections between pipeline stages by exchanging one element on `device`.
     pub fn warm_up(&self, device: Device) -> rlhf_comm::Result<()> {
         let (place, count) = (self.stages.place(), self.stages.members().len());
         let one = || Tensor::zeros([1], (Kind::Float, device));
-        // Forth and back between neighbours; a tied embedding is on the first stage and the last.
+        // Both directions around the ring: a tied embedding connects the first stage and the last.
         for by in [1, count - 1] {
             if count > 1 {
                 self.stages.send(&one(), (place + by) % count)?;
@@ -128,7 +125,7 @@ impl ProcessGroups {
         Ok(())
     }
 
-    /// What all replicas have, one after another.
+    /// Concatenates the replicas' vectors, which may differ in length.
     pub fn concat_replicas(&self, own: &Tensor) -> rlhf_comm::Result<Tensor> {
         let data = &self.data;
         let (count, place) = (data.members().len(), data.place());
@@ -150,22 +147,22 @@ impl ProcessGroups {
         Ok(all)
     }
 
-    /// Adds up numbers of all rows, of which each replica has its own and the others zeros, and only the last
-    /// stage has any.
-    pub fn sum_over_rows(&self, numbers: &Tensor) {
-        if self.rows.members().len() > 1 && numbers.numel() > 0 {
-            unwind_if_lost(self.rows.all_reduce(numbers, Combine::Sum));
+    /// All-reduces per-row values over replicas and stages. A replica has zeros for the rows of others, and only the last stage has
+    /// any values.
+    pub fn sum_over_rows(&self, values: &Tensor) {
+        if self.rows.members().len() > 1 && values.numel() > 0 {
+            unwind_if_lost(self.rows.all_reduce(values, Combine::Sum));
         }
     }
 }
 
-/// The rows of the member at a place, out of `len`.
+/// The shard of `len` rows that belongs to member `place` of `count`.
 pub(crate) fn own_rows(len: i64, place: i64, count: i64) -> Range<i64> {
     let part = largest(len, count);
     (place * part).min(len)..((place + 1) * part).min(len)
 }
 
-/// Rows that are on their way while this rank computes.
+/// The result of an asynchronous collective.
 #[derive(Debug)]
 pub(crate) struct PendingTensor(Pending, Tensor);
 
@@ -176,25 +173,25 @@ impl PendingTensor {
     }
 }
 
-/// All `len` rows, given every member's own.
+/// All-gathers `len` rows from the members' shards.
 pub(crate) fn all_gather_rows(group: &dyn Group, own: &Tensor, len: i64) -> Tensor {
     let ((), whole) = gather_by(group, own, len, Group::all_gather);
     whole
 }
 
-/// The same beside computation.
+/// Asynchronous [`all_gather_rows`].
 pub(crate) fn begin_all_gather_rows(group: &dyn Group, own: &Tensor, len: i64) -> PendingTensor {
     let (pending, whole) = gather_by(group, own, len, Group::begin_all_gather);
     PendingTensor(pending, whole)
 }
 
-/// The member's own rows of the sum of what all have.
+/// Reduce-scatters: returns this member's shard of the sum over all members.
 pub(crate) fn reduce_scatter_rows(group: &dyn Group, whole: &Tensor) -> Tensor {
     let ((), own) = scatter_by(group, whole, Group::reduce_scatter);
     own
 }
 
-/// The same beside computation.
+/// Asynchronous [`reduce_scatter_rows`].
 pub(crate) fn begin_reduce_scatter_rows(group: &dyn Group, whole: &Tensor) -> PendingTensor {
     let (pending, own) = scatter_by(group, whole, Group::begin_reduce_scatter);
     PendingTensor(pending, own)
@@ -233,19 +230,19 @@ fn scatter_by<G: Group + ?Sized, T>(
     )
 }
 
-/// Rows of the largest part.
+/// Rows of the largest shard.
 fn largest(len: i64, count: i64) -> i64 {
     (len + count - 1) / count
 }
 
-/// The shape of so many rows like these.
+/// The shape of `like` with another number of rows.
 fn shape(like: &Tensor, rows: i64) -> Vec<i64> {
     let mut shape = like.size();
     shape[0] = rows;
     shape
 }
 
-/// The rows, with zeros after them where they are fewer than `len`.
+/// Pads with zero rows to `len`.
 fn padded(rows: &Tensor, len: i64) -> Tensor {
     let held = rows.size()[0];
     if held == len {

@@ -1,4 +1,4 @@
-//! Which numbers of a model a rank holds, as rectangles of its matrices: what reallocation is planned over.
+//! The rectangles of each parameter that a rank holds under a parallel layout: the input of weight resharding.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -12,31 +12,31 @@ use crate::model::parallel::shard::ModelShard;
 use crate::model::parallel::zero::{Storage, ZeroShards, length};
 use crate::model::params::map::ParameterMap;
 
-/// The matrices of a model, in the order of the whole one's layout.
+/// A numbering of a model's parameters that all layouts share: the order of the unsharded [`ParameterMap`].
 #[derive(Debug)]
 pub struct ShardMap {
     whole: Config,
-    numbers: HashMap<String, u32>,
+    indices: HashMap<String, u32>,
 }
 
-/// Which buffer of a copy.
+/// A flat buffer of a model copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Buffer {
-    /// Its weights.
+    /// The weights that passes compute with.
     Weights,
-    /// The exact weights that an optimizer keeps of what its rank updates.
+    /// The optimizer's f32 master weights.
     Master,
-    /// Its first moments.
+    /// Adam's first moment.
     FirstMoment,
-    /// Its second moments.
+    /// Adam's second moment.
     SecondMoment,
-    /// The exact weights of an average.
+    /// The f32 weights of an EMA model.
     Ema,
 }
 
 impl Buffer {
-    /// Whether it has only what its rank updates, one span after another.
-    pub(crate) fn is_optimizers(self) -> bool {
+    /// Whether it is optimizer state, which holds only the ranges that its rank updates, concatenated.
+    pub(crate) fn is_optimizer_state(self) -> bool {
         matches!(
             self,
             Buffer::Master | Buffer::FirstMoment | Buffer::SecondMoment
@@ -44,18 +44,18 @@ impl Buffer {
     }
 }
 
-/// A rectangle of a parameter whose numbers are neighbours in a buffer.
+/// A rectangle of a parameter that is contiguous in a buffer.
 #[derive(Clone, Debug)]
 pub(crate) struct Region {
     /// The parameter, by its index in the layout.
     pub index: usize,
-    /// The place in the whole tensor.
+    /// The position in the unsharded tensor.
     pub rectangle: Rectangle,
-    /// The first element in the parameter's slot.
+    /// The offset in the parameter's slot.
     pub offset: i64,
-    /// The first element in the buffer.
+    /// The offset in the buffer.
     pub at: i64,
-    /// Whether this rank speaks for it among the tensor-parallel ranks and stages that hold it.
+    /// Whether this rank is its owner among the tensor-parallel ranks and stages that hold a copy.
     pub is_counted: bool,
 }
 
@@ -79,12 +79,12 @@ impl ParameterMap {
             for rows in &extent.rows {
                 let count = (rows.range.end - rows.range.start) * width;
                 let (from, to) = (start.max(span.start), (start + count).min(span.end));
-                for (lines, columns, before) in rectangles(from - start..to - start, width) {
+                for (own_rows, columns, before) in rectangles(from - start..to - start, width) {
                     let moved = |range: Range<i64>, by: i64| range.start + by..range.end + by;
                     regions.push(Region {
                         index,
                         rectangle: Rectangle {
-                            rows: moved(lines, rows.range.start),
+                            rows: moved(own_rows, rows.range.start),
                             columns: moved(columns, extent.columns.start),
                         },
                         offset: from + before - parameter.slot.offset,
@@ -100,17 +100,17 @@ impl ParameterMap {
 }
 
 impl ShardMap {
-    /// Those of a model of this shape.
+    /// Numbers the parameters of an unsharded configuration.
     pub fn new(whole: &Config) -> ShardMap {
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
         let names = layout.parameters.into_iter().zip(0..);
         ShardMap {
             whole: whole.clone(),
-            numbers: names.map(|(parameter, i)| (parameter.name, i)).collect(),
+            indices: names.map(|(parameter, i)| (parameter.name, i)).collect(),
         }
     }
 
-    /// What every rank of a mesh holds.
+    /// The tiles of a buffer that each rank of a mesh holds.
     pub fn held(&self, mesh: &Mesh, buffer: Buffer) -> Vec<Holding> {
         let ranks = mesh.ranks();
         ranks.map(|rank| self.held_by(mesh, rank, buffer)).collect()
@@ -120,12 +120,12 @@ impl ShardMap {
         let mut tiles = vec![];
         if let Some(seat) = mesh.coordinates(rank) {
             let layout = ParameterMap::new(&self.whole, &ModelShard::at(mesh, seat));
-            let shares = ZeroShards::new(&layout, seat.dp, mesh.layout.dp, mesh.layout.zero);
+            let shards = ZeroShards::new(&layout, seat.dp, mesh.layout.dp, mesh.layout.zero);
             let spans = match buffer {
-                Buffer::Weights | Buffer::Ema => shares.spans(),
+                Buffer::Weights | Buffer::Ema => shards.spans(),
                 Buffer::Master | Buffer::FirstMoment | Buffer::SecondMoment => {
                     let mut at = 0;
-                    let updated = shares.updated(Storage::Replicated).into_iter();
+                    let updated = shards.updated(Storage::Replicated).into_iter();
                     let placed = updated.map(|(start, len)| {
                         at += len;
                         (start..start + len, at - len)
@@ -140,8 +140,8 @@ impl ShardMap {
                 let parameter = &layout.parameters[region.index];
                 let unsigned = |range: &Range<i64>| range.start as u64..range.end as u64;
                 Tile {
-                    // Every part's parameters are the whole's.
-                    matrix: self.numbers[&parameter.name],
+                    // Every shard's parameters are among the unsharded model's.
+                    matrix: self.indices[&parameter.name],
                     rows: unsigned(&region.rectangle.rows),
                     columns: unsigned(&region.rectangle.columns),
                     at: region.at as u64,
@@ -153,8 +153,8 @@ impl ShardMap {
     }
 }
 
-/// Neighbouring elements of a matrix with `width` columns as rectangles, at most three: rows, columns, and how
-/// many of the elements come before.
+/// Splits a contiguous range of a matrix with `width` columns into at most three rectangles: rows, columns, and the offset in the
+/// range.
 fn rectangles(elements: Range<i64>, width: i64) -> Vec<(Range<i64>, Range<i64>, i64)> {
     let mut found = vec![];
     let mut at = elements.start;

@@ -1,8 +1,8 @@
-//! What replicas share of the weights, gradients and optimizer state that all of them would hold alike
-//! (Rajbhandari et al., 2020, arXiv:1910.02054).
+//! ZeRO (Rajbhandari et al., 2020, arXiv:1910.02054): data-parallel replicas shard the optimizer state (ZeRO-1), the gradients
+//! (ZeRO-2) and the weights (ZeRO-3, as in FSDP). [`Model::layers`] is the ZeRO-3 all-gather.
 //!
-//! Every layer is cut into as many neighbouring parts as there are replicas. The ends (embedding, last norm and
-//! head) are cut for the optimizer alone: their weights and gradients stay whole.
+//! Each layer's range of the flat buffer is split into one contiguous shard per replica. The "ends" (embedding, final norm and
+//! head) are sharded for the optimizer only: their weights and gradients stay replicated.
 
 use std::ops::{Deref, Range};
 
@@ -18,16 +18,16 @@ use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::{Layer, Parameter, Slot};
 use crate::watchdog;
 
-/// How a buffer of a model's numbers lies on one replica.
+/// The layout of a flat buffer on one replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Storage {
-    /// All numbers, in the order of the layout.
+    /// All elements, in the order of the [`ParameterMap`].
     Replicated,
-    /// The ends, then this replica's part of each layer.
+    /// The ends, then this replica's shard of each layer.
     Sharded,
 }
 
-/// The parts of a model's buffer that replicas share.
+/// The ZeRO sharding of a flat buffer, as one replica sees it.
 #[derive(Clone, Debug)]
 pub(crate) struct ZeroShards {
     layers: Vec<Range<i64>>,
@@ -37,12 +37,12 @@ pub(crate) struct ZeroShards {
     zero: u8,
 }
 
-/// Weights of a layer, lent for its computation.
+/// The weights of a layer while it is computed.
 #[derive(Debug)]
 pub(crate) enum LayerRef<'m> {
-    /// They lie in the model's buffer.
+    /// Views of the model's own buffer.
     Local(&'m Layer<Tensor, Projection>),
-    /// Gathered from all replicas.
+    /// All-gathered from the ZeRO-3 shards; freed on drop.
     Gathered(Box<Layer<Tensor, Projection>>),
 }
 
@@ -58,7 +58,7 @@ impl Deref for LayerRef<'_> {
 }
 
 impl ZeroShards {
-    /// For one of `count` replicas.
+    /// The sharding at ZeRO stage `zero` for replica `place` of `count`.
     pub(crate) fn new(layout: &ParameterMap, place: usize, count: usize, zero: u8) -> ZeroShards {
         ZeroShards {
             layers: layout.layers.clone(),
@@ -72,15 +72,15 @@ impl ZeroShards {
         }
     }
 
-    /// These shares under ZeRO-1 at least.
-    pub(crate) fn divided(&self) -> ZeroShards {
+    /// This sharding at ZeRO-1 or above.
+    pub(crate) fn at_least_zero1(&self) -> ZeroShards {
         ZeroShards {
             zero: self.zero.max(u8::from(self.count > 1)),
             ..self.clone()
         }
     }
 
-    /// Gives every replica the numbers that the others update of a buffer that lies as the weights do.
+    /// All-gathers the shards that each replica updates, in a buffer laid out like the weights.
     pub(crate) fn all_gather(&self, buffer: &Tensor, data: &dyn Group) {
         if self.zero == 0 {
             return;
@@ -95,12 +95,12 @@ impl ZeroShards {
                     whole,
                 )
             });
-        for (coming, mut whole) in one_ahead(begun) {
-            whole.copy_(&coming.wait());
+        for (pending, mut whole) in prefetched(begun) {
+            whole.copy_(&pending.wait());
         }
     }
 
-    /// Neighbouring numbers of the layout that are in the weights' buffer, and where they begin there.
+    /// The ranges of the parameter map that the weight buffer holds, each with its offset there.
     pub(crate) fn spans(&self) -> Vec<(Range<i64>, i64)> {
         if self.weights() == Storage::Replicated {
             return vec![(0..self.total, 0)];
@@ -116,7 +116,7 @@ impl ZeroShards {
         ends.chain(layers).collect()
     }
 
-    /// How weights lie.
+    /// The layout of the weight buffer.
     pub(crate) fn weights(&self) -> Storage {
         match self.zero {
             3.. => Storage::Sharded,
@@ -124,7 +124,7 @@ impl ZeroShards {
         }
     }
 
-    /// How gradients lie.
+    /// The layout of the gradient buffer.
     pub(crate) fn gradients(&self) -> Storage {
         match self.zero {
             2.. => Storage::Sharded,
@@ -132,7 +132,7 @@ impl ZeroShards {
         }
     }
 
-    /// Numbers of a buffer.
+    /// Elements of a buffer.
     pub(crate) fn len(&self, storage: Storage) -> i64 {
         match storage {
             Storage::Replicated => self.total,
@@ -140,19 +140,19 @@ impl ZeroShards {
         }
     }
 
-    /// The ends: what lies before the layers and after them.
+    /// The ranges of the parameters before and after the layers.
     pub(crate) fn ends(&self) -> [Range<i64>; 2] {
         let first = self.layers.first().map_or(self.total, |l| l.start);
         let last = self.layers.last().map_or(self.total, |l| l.end);
         [0..first, last..self.total]
     }
 
-    /// This replica's part of something so long.
+    /// This replica's shard of `len` elements.
     pub(crate) fn own(&self, len: i64) -> Range<i64> {
         own_rows(len, self.place, self.count)
     }
 
-    /// Where the own part of a layer lies in a shared buffer.
+    /// The offset of a layer's shard in a sharded buffer.
     pub(crate) fn at(&self, layer: usize) -> i64 {
         let ends = self.ends().map(|e| e.end - e.start);
         let before = self.layers[..layer]
@@ -161,7 +161,7 @@ impl ZeroShards {
         ends[0] + ends[1] + before.sum::<i64>()
     }
 
-    /// Where a number of the ends lies in a buffer.
+    /// The offset in a buffer of an element of the ends.
     fn end_at(&self, offset: i64, storage: Storage) -> i64 {
         let [first, last] = self.ends();
         match storage {
@@ -170,7 +170,7 @@ impl ZeroShards {
         }
     }
 
-    /// The place of a slot of the ends.
+    /// The slot in a buffer of a parameter of the ends.
     pub(crate) fn end_slot(&self, slot: &Slot, storage: Storage) -> Slot {
         Slot {
             offset: self.end_at(slot.offset, storage),
@@ -178,7 +178,7 @@ impl ZeroShards {
         }
     }
 
-    /// What this replica updates: starts and lengths in a buffer.
+    /// The ranges that this replica's optimizer updates: starts and lengths in a buffer.
     pub(crate) fn updated(&self, storage: Storage) -> Vec<(i64, i64)> {
         if self.zero == 0 {
             return vec![(0, self.total)];
@@ -203,29 +203,29 @@ impl ZeroShards {
         self.layers.iter().position(|l| l.contains(&slot.offset))
     }
 
-    /// Where a layer lies in the layout.
+    /// A layer's range in the parameter map.
     pub(crate) fn layer(&self, index: usize) -> &Range<i64> {
         &self.layers[index]
     }
 
-    /// How many replicas there are.
+    /// The data-parallel size.
     pub(crate) fn count(&self) -> i64 {
         self.count
     }
 
-    /// What they share.
+    /// The ZeRO stage; 0 for a single replica.
     pub(crate) fn zero(&self) -> u8 {
         self.zero
     }
 
-    /// Where the ends begin in a buffer, and how long they are.
+    /// The start and length of each end in a buffer.
     pub(crate) fn end_buckets(&self, storage: Storage) -> Vec<(i64, i64)> {
         let ends = self.ends().into_iter().filter(|end| !end.is_empty());
         ends.map(|end| (self.end_at(end.start, storage), length(&end)))
             .collect()
     }
 
-    /// The same, and in a whole buffer the layers too.
+    /// The replicated ranges of a buffer, one per collective: the ends, and the layers unless they are sharded.
     fn buckets(&self, storage: Storage) -> Vec<(i64, i64)> {
         let layers = self
             .layers
@@ -237,7 +237,7 @@ impl ZeroShards {
             .collect()
     }
 
-    /// Which elements of a slot are in the weights' buffer, and where they begin there.
+    /// The elements of a slot that the weight buffer holds, and their offset there.
     pub(crate) fn piece(&self, slot: &Slot) -> Option<(Range<i64>, i64)> {
         let storage = self.weights();
         let (Storage::Sharded, Some(i)) = (storage, self.layer_of(slot)) else {
@@ -249,16 +249,16 @@ impl ZeroShards {
         (from < to).then(|| (from - first..to - first, self.at(i) + from - own.start))
     }
 
-    /// All numbers of a layer, from the parts in a shared buffer.
-    fn gathering(&self, layer: usize, buffer: &Tensor, data: &dyn Group) -> PendingTensor {
+    /// Begins the all-gather of a layer from a sharded buffer.
+    fn begin_all_gather(&self, layer: usize, buffer: &Tensor, data: &dyn Group) -> PendingTensor {
         let len = length(&self.layers[layer]);
         let own = buffer.narrow(0, self.at(layer), length(&self.own(len)));
         begin_all_gather_rows(data, &own, len)
     }
 }
 
-/// The same items, each given when the next one has been made.
-fn one_ahead<T>(items: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
+/// Prefetches by one: yields each item after the next one has been produced.
+fn prefetched<T>(items: impl Iterator<Item = T>) -> impl Iterator<Item = T> {
     let mut items = items.fuse();
     let mut ahead = items.next();
     std::iter::from_fn(move || std::mem::replace(&mut ahead, items.next()))
@@ -269,7 +269,10 @@ pub(crate) fn length(range: &Range<i64>) -> i64 {
 }
 
 impl Model {
-    /// The weights of layers of this part, each with its number. Where replicas share them, the next is on its way while one is used.
+    /// Iterates over the weights of the given layers of this stage, with their indices.
+    ///
+    /// Under ZeRO-3 each layer is all-gathered from the replicas' shards just before use, and the next layer's all-gather overlaps
+    /// with the computation. All replicas must ask for the same layers in the same order.
     pub(crate) fn layers(
         &self,
         order: impl Iterator<Item = usize>,
@@ -280,35 +283,35 @@ impl Model {
                 i,
                 self.is_sharded().then(|| {
                     self.zero_shards
-                        .gathering(i, &self.flat, &*self.groups.data)
+                        .begin_all_gather(i, &self.flat, &*self.groups.data)
                 }),
             )
         });
-        one_ahead(begun).map(|(i, coming)| match coming {
+        prefetched(begun).map(|(i, pending)| match pending {
             None => (i, LayerRef::Local(&self.weights.layers[i])),
-            Some(coming) => (
+            Some(pending) => (
                 i,
                 LayerRef::Gathered(Box::new(self.layer_in(
                     i,
-                    &coming.wait(),
+                    &pending.wait(),
                     self.zero_shards.layers[i].start,
                 ))),
             ),
         })
     }
 
-    /// Whether replicas have a part of each layer only.
+    /// Whether the layers' weights are sharded among replicas (ZeRO-3).
     pub fn is_sharded(&self) -> bool {
         self.zero_shards.weights() == Storage::Sharded && self.four_bits.is_none()
     }
 
-    /// The same part of the model with all of its layers, for a call that reads them again and again.
+    /// A copy with all ZeRO-3 shards all-gathered, for generation, which reads every layer once per token.
     pub fn gathered(&self) -> Model {
         let flat = Tensor::empty([self.layout.len()], (self.flat.kind(), self.flat.device()));
         for (i, layer) in self.layout.layers.iter().enumerate() {
             let whole = self
                 .zero_shards
-                .gathering(i, &self.flat, &*self.groups.data)
+                .begin_all_gather(i, &self.flat, &*self.groups.data)
                 .wait();
             flat.narrow(0, layer.start, length(layer)).copy_(&whole);
         }
@@ -320,26 +323,26 @@ impl Model {
             flat.narrow(0, end.start, len)
                 .copy_(&self.flat.narrow(0, at, len));
         }
-        let mut shares = self.zero_shards.clone();
-        shares.zero = 0;
+        let mut shards = self.zero_shards.clone();
+        shards.zero = 0;
         Model {
             decoding: self.decoding.clone(),
             adapted: self.adapted.clone(),
-            ..self.with(shares, flat, self.dtype)
+            ..self.with(shards, flat, self.dtype)
         }
         .viewed()
     }
 
-    /// What one of several replicas holds of this whole model when they share its layers.
+    /// The ZeRO-3 weight buffer of one of `count` replicas of this unsharded model.
     #[cfg(test)]
     pub(crate) fn share_of(&self, place: usize, count: usize) -> Tensor {
-        let shares = ZeroShards::new(&self.layout, place, count, 3);
-        let spans = shares.spans().into_iter();
+        let shards = ZeroShards::new(&self.layout, place, count, 3);
+        let spans = shards.spans().into_iter();
         let parts = spans.map(|(span, _)| self.flat.narrow(0, span.start, length(&span)));
         Tensor::cat(&parts.collect::<Vec<_>>(), 0)
     }
 
-    /// Fills what is here of a parameter, given the whole tensor.
+    /// Sets this rank's shard of a parameter from the whole tensor.
     pub(crate) fn put(&self, parameter: &Parameter, whole: &Tensor) {
         let (slot, value) = (&parameter.slot, || parameter.extent.of(whole));
         match (&self.four_bits, self.zero_shards.layer_of(slot)) {
@@ -358,23 +361,22 @@ impl Model {
         }
     }
 
-    /// Exact weights in the order of [`Model::flat`], given those of what this replica updates: the others have
-    /// the rest.
+    /// All-gathers the replicas' master weights into the layout of [`Model::flat`].
     pub fn exact(&self, master: &Tensor) -> Tensor {
-        let shares = &self.zero_shards;
-        if shares.zero == 0 {
+        let shards = &self.zero_shards;
+        if shards.zero == 0 {
             return master.shallow_clone();
         }
         let flat = Tensor::empty(self.flat.size(), (master.kind(), master.device()));
         let mut at = 0;
-        for (start, len) in shares.buckets(shares.weights()) {
-            let own = length(&shares.own(len));
+        for (start, len) in shards.buckets(shards.weights()) {
+            let own = length(&shards.own(len));
             let part = master.narrow(0, at, own);
             flat.narrow(0, start, len)
                 .copy_(&all_gather_rows(&*self.groups.data, &part, len));
             at += own;
         }
-        // Parts of layers in a shared buffer are this replica's own.
+        // ZeRO-3 layer shards need no gathering.
         let rest = master.size()[0] - at;
         let first = flat.size()[0] - rest;
         flat.narrow(0, first, rest)
@@ -382,7 +384,7 @@ impl Model {
         flat
     }
 
-    /// Gives every replica the weights that the others have updated.
+    /// All-gathers the updated weights after an optimizer step under ZeRO.
     pub(crate) fn all_gather_weights(&self) {
         self.zero_shards.all_gather(&self.flat, &*self.groups.data);
     }

@@ -7,7 +7,7 @@
 use rlhf_kernels::delta;
 use tch::Tensor;
 
-use crate::model::io::tensor_order::Order as _;
+use crate::model::io::tensor_order::FormLayout as _;
 use crate::model::names::Form;
 
 use crate::model::params::extent::Extent;

@@ -1,7 +1,7 @@
-//! Packing rows without padding, one token per line of every matrix.
+//! Sequence packing: a batch without padding, one token per row of every activation matrix.
 //!
-//! Sequences are the branches of a tree: what several begin with is computed once. The last token of a response predicts
-//! nothing that is asked for, so it is a target and no input, unless the state after it is wanted.
+//! Sequences are the branches of a prefix tree, so a shared prefix is computed once. The last token of a response predicts nothing
+//! that is needed, so it is a target and not an input, unless its hidden state is wanted.
 
 use std::collections::HashMap;
 
@@ -10,37 +10,37 @@ use tch::{Device, Tensor};
 
 use crate::batch::TokenBatch;
 
-/// What sequences have in common.
+/// The prefixes that packed sequences share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PrefixSharing {
-    /// The responses of a group have their prompt. Lines are in the order of the rows.
+    /// The responses of a group share their prompt. Tokens stay in the order of the batch.
     #[default]
     Prompts,
-    /// Any tokens that they begin with: a system message, the first words of responses.
+    /// Any common prefix is shared: a system message, the first words of responses.
     Prefixes,
 }
 
-/// Rows laid out for the decoder.
+/// A packed batch.
 #[derive(Debug)]
 pub struct Packed {
     /// Input tokens, `[packed]`.
     pub ids: Tensor,
     /// Position of each input token in its sequence.
     pub positions: Vec<i64>,
-    /// For each response token, the packed line whose hidden state predicts it, `[tokens]`.
+    /// For each response token, the index of the packed token whose hidden state predicts it, `[tokens]`.
     pub predicting: Tensor,
     /// The response tokens, `[tokens]`.
     pub targets: Tensor,
-    /// For each response, the packed line of its last token, `[responses]`: of the prompt's where it has
-    /// none. Only in [`Packed::whole`], else empty.
+    /// For each response, the index of its last token, or of its prompt's if it is empty, `[responses]`. Empty except in
+    /// [`Packed::whole`].
     pub last: Tensor,
-    /// Who attends to whom.
+    /// The prefix tree, which defines the attention mask.
     pub branches: Vec<Branch>,
-    /// The first of the response tokens with each line and target, `[distinct]`.
+    /// The first response token of each distinct pair of predicting token and target, `[distinct]`.
     pub distinct: Tensor,
-    /// Which of those each response token is, `[tokens]`.
+    /// For each response token, its index in `distinct`, `[tokens]`.
     pub alike: Tensor,
-    /// Leading tokens that an earlier micro-batch has too: the prompt of a group that is split. The MoE balance skips them.
+    /// Leading tokens that an earlier micro-batch has too: the prompt of a split group. The MoE load-balancing loss skips them.
     pub repeated: usize,
 }
 
@@ -65,7 +65,7 @@ impl Packed {
         packing.finish()
     }
 
-    /// Packs prompts with their responses, every token an input, so that each response has a last state.
+    /// Packs prompts with their responses, with every token as an input, so that each response has a final hidden state.
     pub fn whole(rows: &TokenBatch, sharing: PrefixSharing) -> Packed {
         let mut packing = Packing {
             sharing,
@@ -88,7 +88,7 @@ impl Packed {
         packing.finish()
     }
 
-    /// The same for a model on this device.
+    /// Moves the tensors to a device.
     pub fn on(self, device: Device) -> Packed {
         let there = |tensor: Tensor| tensor.to_device(device);
         Packed {
@@ -102,7 +102,7 @@ impl Packed {
         }
     }
 
-    /// Packed lines.
+    /// The number of packed tokens.
     pub fn len(&self) -> i64 {
         self.positions.len() as i64
     }
@@ -122,40 +122,40 @@ struct Packing {
     last: Vec<i64>,
     branches: Vec<Branch>,
     sharing: PrefixSharing,
-    /// The line of a token after a line, or at the beginning.
+    /// The edges of the prefix tree: the packed index of a token id after a packed token, or at the start.
     next: HashMap<(Option<usize>, u32), usize>,
 }
 
 impl Packing {
-    /// Gives the line of its last token.
+    /// Adds a prompt; returns the index of its last token.
     fn prompt(&mut self, ids: &[u32]) -> usize {
-        self.lines(None, ids.iter().copied())[ids.len() - 1]
+        self.insert(None, ids.iter().copied())[ids.len() - 1]
     }
 
-    /// So many of its tokens are inputs; gives the last line. Those that the model wrote are targets of the line before.
+    /// Adds a response whose first `inputs` tokens are inputs; returns the last index. The tokens that the model wrote are targets.
     fn response(&mut self, after: usize, response: &[(u32, bool)], inputs: usize) -> usize {
-        let mut lines = vec![after];
-        lines.extend(self.lines(
+        let mut indices = vec![after];
+        indices.extend(self.insert(
             Some(after),
             response[..inputs].iter().map(|(token, _)| *token),
         ));
-        for (line, (token, _)) in lines
+        for (index, (token, _)) in indices
             .iter()
             .zip(response)
             .filter(|(_, (_, is_own))| *is_own)
         {
-            self.predicting.push(*line as i64);
+            self.predicting.push(*index as i64);
             self.targets.push(i64::from(*token));
         }
-        lines[inputs]
+        indices[inputs]
     }
 
-    /// The lines of tokens that follow a line: those that there are, then a new branch.
-    fn lines(&mut self, mut after: Option<usize>, ids: impl Iterator<Item = u32>) -> Vec<usize> {
-        let (mut ids, mut lines) = (ids.peekable(), vec![]);
-        while let Some(&line) = ids.peek().and_then(|id| self.next.get(&(after, *id))) {
+    /// Inserts tokens after a packed token, along existing edges and then as a new branch; returns their indices.
+    fn insert(&mut self, mut after: Option<usize>, ids: impl Iterator<Item = u32>) -> Vec<usize> {
+        let (mut ids, mut indices) = (ids.peekable(), vec![]);
+        while let Some(&index) = ids.peek().and_then(|id| self.next.get(&(after, *id))) {
             ids.next();
-            lines.push(*after.insert(line));
+            indices.push(*after.insert(index));
         }
         let mut branch = Branch {
             before: vec![],
@@ -174,12 +174,12 @@ impl Packing {
             }
             self.ids.push(id.into());
             self.positions.push(position);
-            lines.push(*after.insert(branch.lines.end));
+            indices.push(*after.insert(branch.lines.end));
             branch.lines.end += 1;
         }
         self.branches
             .extend((!branch.lines.is_empty()).then_some(branch));
-        lines
+        indices
     }
 
     fn finish(self) -> Packed {
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn what_sequences_begin_with_is_packed_once() -> Result<(), tch::TchError> {
+    fn a_common_prefix_is_packed_once() -> Result<(), tch::TchError> {
         let rows = TokenBatch {
             prompts: vec![vec![5, 6].into(), vec![5, 7].into()],
             group: 2,
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_rows_have_every_token_and_a_last_line_each() -> Result<(), tch::TchError> {
+    fn whole_rows_have_every_token_and_a_last_token_each() -> Result<(), tch::TchError> {
         let rows = TokenBatch {
             prompts: vec![vec![5, 6].into(), vec![7].into()],
             group: 2,

@@ -1,4 +1,4 @@
-//! The scalar head: one number for a state, before each response token or after the last one.
+//! Passes with the scalar head of a critic or reward model: a value before each response token, or after the last one.
 
 use tch::{Device, Tensor};
 
@@ -9,29 +9,28 @@ use crate::model::passes::language::Trunk;
 use crate::model::passes::pack::{Packed, PrefixSharing};
 use crate::model::{HeadKind, Model};
 
-/// Which states of a response are valued.
+/// The positions of a response that get a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ValuedStates {
-    /// Those before each token.
+    /// Before each token.
     Before,
-    /// The one after the last token.
+    /// After the last token.
     After,
     /// Both.
     All,
 }
 
-/// The numbers of a scalar model, f32 at least. Empty where they were not asked for.
+/// The outputs of a scalar model, f32 at least; empty where not asked for.
 #[derive(Debug)]
 pub struct ScalarValues {
-    /// Of the state that predicts each response token, `[tokens]`.
+    /// The value before each response token, `[tokens]`.
     pub before: Tensor,
-    /// Of the state after each response, `[responses]`; of a response without tokens it is the state
-    /// after the prompt.
+    /// The value after each response, or after the prompt if the response is empty, `[responses]`.
     pub after: Tensor,
 }
 
 impl ValuedStates {
-    /// The rows packed so that these states are there.
+    /// Packs a batch so that these positions are computed.
     pub fn packed(self, rows: &TokenBatch, sharing: PrefixSharing) -> Packed {
         match self {
             ValuedStates::Before => Packed::rows(rows, sharing),
@@ -39,8 +38,8 @@ impl ValuedStates {
         }
     }
 
-    /// The packed lines whose states are valued: those before tokens, then those after responses.
-    fn lines(self, packed: &Packed) -> Tensor {
+    /// The packed indices of these positions: those before tokens, then those after responses.
+    fn indices(self, packed: &Packed) -> Tensor {
         match self {
             ValuedStates::Before => packed.predicting.shallow_clone(),
             ValuedStates::After => packed.last.shallow_clone(),
@@ -48,34 +47,32 @@ impl ValuedStates {
         }
     }
 
-    /// Numbers of lines in the order of [`ValuedStates::lines`], cut in two.
-    fn split(self, numbers: &Tensor, responses: i64) -> ScalarValues {
-        let (numbers, all) = (numbers.to_device(Device::Cpu), numbers.size()[0]);
+    /// Splits values in the order of [`ValuedStates::indices`] into the two kinds.
+    fn split(self, values: &Tensor, responses: i64) -> ScalarValues {
+        let (values, all) = (values.to_device(Device::Cpu), values.size()[0]);
         let tokens = match self {
             ValuedStates::Before => all,
             ValuedStates::After => 0,
             ValuedStates::All => all - responses,
         };
         ScalarValues {
-            before: numbers.narrow(0, 0, tokens),
-            after: numbers.narrow(0, tokens, all - tokens),
+            before: values.narrow(0, 0, tokens),
+            after: values.narrow(0, tokens, all - tokens),
         }
     }
 }
 
 impl Model {
-    /// Values of the wanted states of each response, in the order of the rows. Keeps nothing for a
-    /// gradient.
+    /// Values at the wanted positions of each response, in batch order. Saves nothing for backward.
     pub fn values(&self, rows: &TokenBatch, states: ValuedStates) -> ScalarValues {
         let packed = states.packed(rows, self.sharing()).on(self.device());
-        let lines = states.lines(&packed);
-        let numbers = self.numbers(self.hidden(&packed, &lines), lines.size()[0]);
-        states.split(&numbers, rows.responses.len() as i64)
+        let indices = states.indices(&packed);
+        let values = self.apply_head(self.hidden(&packed, &indices), indices.size()[0]);
+        states.split(&values, rows.responses.len() as i64)
     }
 
-    /// The head's number for each of `count` hidden states, in f32 at least whatever the model's type is; zeros
-    /// on a stage that has no states.
-    fn numbers(&self, hidden: Option<Tensor>, count: i64) -> Tensor {
+    /// Applies the head to `count` hidden states, in f32 at least; zeros on a stage without hidden states.
+    fn apply_head(&self, hidden: Option<Tensor>, count: i64) -> Tensor {
         debug_assert_eq!(self.config.head, HeadKind::Scalar);
         let kind = wide(self.flat.kind());
         match hidden {
@@ -88,13 +85,13 @@ impl Model {
     }
 }
 
-/// A forward pass of a scalar model whose numbers can be differentiated: see [`crate::model::LivePass`].
+/// A training forward pass of a scalar model, kept for its backward pass: see [`crate::model::LivePass`].
 #[derive(Debug)]
 pub struct ScalarPass {
     states: ValuedStates,
     responses: i64,
     trunk: Trunk,
-    numbers: Tensor,
+    values: Tensor,
 }
 
 impl ScalarPass {
@@ -111,35 +108,35 @@ impl ScalarPass {
         states: ValuedStates,
     ) -> Self {
         let packed = packed.on(model.device());
-        let lines = states.lines(&packed);
-        let trunk = Trunk::forward(model, packed, lines);
-        let numbers = model.numbers(trunk.hidden(model), trunk.lines());
+        let indices = states.indices(&packed);
+        let trunk = Trunk::forward(model, packed, indices);
+        let values = model.apply_head(trunk.hidden(model), trunk.selected());
         ScalarPass {
             states,
             responses: rows.responses.len() as i64,
             trunk,
-            numbers,
+            values,
         }
     }
 
-    /// This pass as one of several whose tokens [`Model::count_routing`] counted in `whole`.
+    /// Marks this pass as a micro-batch of a batch whose routing [`Model::count_routing`] counted in `whole`.
     pub fn part_of(mut self, whole: &RouterStats) -> Self {
         self.trunk.whole = Some(whole.clone());
         self
     }
 
-    /// Routing of its tokens; none without tokens.
+    /// The MoE routing of its tokens; none without tokens.
     pub fn router_stats(&self) -> Option<&RouterStats> {
         self.trunk.router_stats()
     }
 
-    /// The numbers that were asked for.
+    /// The values that were asked for.
     pub fn values(&self) -> ScalarValues {
-        self.states.split(&self.numbers, self.responses)
+        self.states.split(&self.values, self.responses)
     }
 
-    /// Adds to the gradient of `model`, which must be as it was in the forward pass, given the loss's
-    /// gradient with respect to each number, in the shapes of [`ScalarPass::values`].
+    /// Accumulates the gradient of `model`, which must be unchanged since the forward pass, given the gradients of
+    /// [`ScalarPass::values`].
     pub fn backward(self, model: &mut Model, grads: &ScalarValues) {
         let trunk = self.trunk;
         if trunk.is_empty() {
@@ -151,18 +148,18 @@ impl ScalarPass {
             ValuedStates::All => vec![&grads.before, &grads.after],
         };
         let kind = wide(model.flat.kind());
-        let d_number = Tensor::cat(&parts, 0)
+        let d_values = Tensor::cat(&parts, 0)
             .to_kind(kind)
             .to_device(model.device());
         let mut gradients = model.pass_gradients();
         let model: &Model = model;
         let d_hidden = trunk.hidden(model).map(|hidden| {
-            let pull = hidden.to_kind(kind).tr().mv(&d_number);
+            let d_weight = hidden.to_kind(kind).tr().mv(&d_values);
             if let Some(mut d_head) = gradients.head() {
-                d_head += pull.unsqueeze(0);
+                d_head += d_weight.unsqueeze(0);
             }
             let weight = model.weights.head.to_kind(kind);
-            (d_number.unsqueeze(1) * weight).to_kind(hidden.kind())
+            (d_values.unsqueeze(1) * weight).to_kind(hidden.kind())
         });
         trunk.backward(model, &mut gradients, d_hidden);
     }

@@ -1,4 +1,4 @@
-//! The head in one piece on every rank of a mesh, for losses over the whole vocabulary. All ranks of the mesh take part.
+//! The unsharded LM head on every rank, for losses over the whole vocabulary. Both functions are collective over the mesh.
 
 use rlhf_comm::Combine;
 use tch::Tensor;
@@ -7,7 +7,7 @@ use crate::model::ops::wide;
 use crate::model::{Model, unwind_if_lost};
 
 impl Model {
-    /// `[vocabulary, hidden]`. Where the model is not cut these are its own numbers, which training changes.
+    /// The head's weight, `[vocabulary, hidden]`. Without `tp` and `pp` it is a view, which training changes.
     pub fn whole_head(&self) -> Tensor {
         if self.has_whole_head() {
             return self.weights.head.shallow_clone();
@@ -20,7 +20,7 @@ impl Model {
         whole.to_kind(self.flat.kind())
     }
 
-    /// Lets `add` add this rank's share of the gradient of [`Model::whole_head`], where that is trained.
+    /// Calls `add` with a buffer for this rank's contribution to the gradient of [`Model::whole_head`]; none if the head is frozen.
     pub fn add_head_gradient<T>(&mut self, add: impl FnOnce(Option<&Tensor>) -> T) -> T {
         let Some(mut d_head) = self.gradients().head() else {
             return add(None);
@@ -53,10 +53,10 @@ impl Model {
         whole.narrow(0, own.start as i64, own.len() as i64)
     }
 
-    fn sum_within_replica(&self, numbers: &Tensor) {
+    fn sum_within_replica(&self, values: &Tensor) {
         for group in [&self.groups.tensor, &self.groups.stages] {
             if group.members().len() > 1 {
-                unwind_if_lost(group.all_reduce(numbers, Combine::Sum));
+                unwind_if_lost(group.all_reduce(values, Combine::Sum));
             }
         }
     }
