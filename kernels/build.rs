@@ -1,5 +1,5 @@
-//! Compiles the bridge to FlashAttention against the libtorch that `tch` links, and the text of the CUDA kernels for the
-//! CPU, where the tests run it. Only tests link the latter, so a system on which it fails still builds the rest.
+//! Compiles the bridge to FlashAttention against the libtorch that `tch` links, and the CUDA sources for the tests' CPU
+//! emulator. Only tests link the latter, so a system on which it fails still builds the rest.
 
 #[path = "../setup/libtorch.rs"]
 mod libtorch;
@@ -14,11 +14,11 @@ fn main() {
         .cpp(true)
         .std("c++17")
         .opt_level(2)
-        // Fused only where the text says so, as on a GPU.
+        // FMA only where the source calls it, as on a GPU.
         .flag("-ffp-contract=off")
-        // Memory is read as what it holds, whatever it was allocated as.
+        // Kernels type-pun memory.
         .flag("-fno-strict-aliasing")
-        // The check of jumps does not know that they change stacks.
+        // The fortified longjmp rejects jumps between fiber stacks.
         .flag("-U_FORTIFY_SOURCE")
         .file("src/cuda/host.cpp")
         .try_compile("rlhf_kernels_host");

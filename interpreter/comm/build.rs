@@ -1,4 +1,4 @@
-//! Builds the bridge to libtorch's groups.
+//! Builds the bridge to libtorch's process groups.
 
 #[path = "../../setup/libtorch.rs"]
 mod libtorch;

@@ -1,10 +1,10 @@
-//! The numerical kernels of the interpreter, one folder per op: a fast implementation, a plain reference, and the
-//! tests that compare the two. Some also run on NVIDIA GPUs, see [`cuda`].
+//! The interpreter's numerical kernels, one folder per op: a fast implementation, a plain reference, and tests that compare the
+//! two. Some also run on NVIDIA GPUs, see [`cuda`].
 //!
-//! Decoding keeps activations in [`panel::Panels`]: sixteen rows side by side in the lanes of a vector. Every sum
-//! then runs down the features of one lane in a fixed order, so what is computed for a row never depends on the
-//! rows beside it, and no operator needs a horizontal sum. Scoring and training keep them in tensors, a line per token;
-//! their operators are the methods of [`Variant`], [`product`] and [`tree_attention`].
+//! CPU decoding keeps activations in [`panel::Panels`]: sixteen rows side by side in SIMD lanes. Every reduction runs down the
+//! features of one lane in a fixed order, so results are batch-invariant and no op needs a horizontal sum. Scoring and training
+//! keep activations in tensors, one row per token; their ops are the methods of [`Variant`], the GEMMs of [`product`],
+//! [`tree_attention`], [`flash`], [`delta`] and [`logp`].
 
 pub mod activation;
 pub mod adamw;

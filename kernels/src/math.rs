@@ -1,4 +1,4 @@
-//! Elementary functions that vectorise.
+//! Vectorisable elementary functions: exp, SiLU, GELU, their derivatives, and reductions.
 
 use crate::simd::madd;
 
@@ -8,13 +8,13 @@ const LN2_HIGH: f32 = 0.693_359_4;
 const LN2_LOW: f32 = -2.121_944_4e-4;
 /// Adding this rounds to the nearest integer and leaves it in the low bits.
 const ROUND: f32 = 12_582_912.0;
-/// Below this the result is 0 (it would be subnormal).
+/// Inputs below this give 0, since the result would be subnormal.
 const UNDERFLOW: f32 = -87.33;
 
 /// 2 √(2/π).
-const GELU_RISE: f32 = 1.595_769;
+const GELU_SCALE: f32 = 1.595_769;
 
-/// e^x for x ≤ 88, within two units in the last place; 0 below −87.33.
+/// e^x for x ≤ 88, within 2 ulp; 0 below −87.33.
 #[inline(always)]
 pub(crate) fn exp<const FMA: bool>(x: f32) -> f32 {
     let clamped = if x < UNDERFLOW { UNDERFLOW } else { x };
@@ -53,7 +53,7 @@ pub(crate) fn sum_of(a: &[f32], b: &[f32], term: impl Fn(f32, f32) -> f32) -> f3
     sums.iter().sum::<f32>() + rest
 }
 
-/// The largest number that is not NaN.
+/// The maximum, ignoring NaN.
 #[inline(always)]
 pub(crate) fn largest(x: &[f32]) -> f32 {
     let larger = |top: f32, x: &f32| if *x > top { *x } else { top };
@@ -67,7 +67,7 @@ pub(crate) fn largest(x: &[f32]) -> f32 {
     tops.iter().chain(rest).fold(f32::NEG_INFINITY, larger)
 }
 
-/// x · σ(x).
+/// SiLU: x · σ(x).
 #[inline(always)]
 pub(crate) fn silu<const FMA: bool>(x: f32) -> f32 {
     // Past ±80 the sigmoid is 0 or 1 in f32.
@@ -75,42 +75,42 @@ pub(crate) fn silu<const FMA: bool>(x: f32) -> f32 {
     x / (1.0 + exp::<FMA>(-bounded))
 }
 
-/// x · Φ(x) with Φ by the hyperbolic tangent: ½ (1 + tanh u) is σ(2u).
+/// GELU in its tanh approximation, using ½ (1 + tanh u) = σ(2u).
 #[inline(always)]
 pub(crate) fn gelu_tanh<const FMA: bool>(x: f32) -> f32 {
-    let u = GELU_RISE * (x + 0.044_715 * x * x * x);
+    let u = GELU_SCALE * (x + 0.044_715 * x * x * x);
     let bounded = u.clamp(-80.0, 80.0);
     x / (1.0 + exp::<FMA>(-bounded))
 }
 
 /// The derivative of [`silu`].
 #[inline(always)]
-pub(crate) fn silu_slope<const FMA: bool>(x: f32) -> f32 {
-    sigmoid_times_slope::<FMA>(x, x, 1.0)
+pub(crate) fn silu_grad<const FMA: bool>(x: f32) -> f32 {
+    sigmoid_times_grad::<FMA>(x, x, 1.0)
 }
 
 /// The derivative of [`gelu_tanh`].
 #[inline(always)]
-pub(crate) fn gelu_tanh_slope<const FMA: bool>(x: f32) -> f32 {
-    let u = GELU_RISE * (x + 0.044_715 * x * x * x);
-    sigmoid_times_slope::<FMA>(x, u, GELU_RISE * (1.0 + 3.0 * 0.044_715 * x * x))
+pub(crate) fn gelu_tanh_grad<const FMA: bool>(x: f32) -> f32 {
+    let u = GELU_SCALE * (x + 0.044_715 * x * x * x);
+    sigmoid_times_grad::<FMA>(x, u, GELU_SCALE * (1.0 + 3.0 * 0.044_715 * x * x))
 }
 
 /// The derivative of x · σ(u), given that of u.
 #[inline(always)]
-fn sigmoid_times_slope<const FMA: bool>(x: f32, u: f32, d_u: f32) -> f32 {
+fn sigmoid_times_grad<const FMA: bool>(x: f32, u: f32, d_u: f32) -> f32 {
     let sigmoid = 1.0 / (1.0 + exp::<FMA>(-u.clamp(-80.0, 80.0)));
     sigmoid * (1.0 + x * (1.0 - sigmoid) * d_u)
 }
 
 /// The derivative of [`gelu`]: Φ(x) + x · φ(x).
 #[inline(always)]
-pub(crate) fn gelu_slope<const FMA: bool>(x: f32) -> f32 {
+pub(crate) fn gelu_grad<const FMA: bool>(x: f32) -> f32 {
     0.5 * (1.0 + libm::erff(x * std::f32::consts::FRAC_1_SQRT_2))
-        + x * GELU_RISE / 4.0 * exp::<FMA>(-0.5 * x * x)
+        + x * GELU_SCALE / 4.0 * exp::<FMA>(-0.5 * x * x)
 }
 
-/// x · Φ(x).
+/// Exact GELU: x · Φ(x).
 #[inline(always)]
 pub(crate) fn gelu(x: f32) -> f32 {
     0.5 * x * (1.0 + libm::erff(x * std::f32::consts::FRAC_1_SQRT_2))

@@ -1,4 +1,4 @@
-//! Activations of many rows, sixteen rows to a panel, features outermost within a panel.
+//! The activation layout of CPU decoding: panels of sixteen rows, feature-major within a panel.
 
 use std::ops::Range;
 
@@ -21,7 +21,7 @@ impl Lanes {
 
 /// `[rows, features]` activations in f32, stored as `[panel][feature][lane]`.
 ///
-/// Lanes past the last row hold finite numbers that nothing reads.
+/// Padding lanes past the last row hold finite values that nothing reads.
 #[derive(Clone, Debug)]
 pub struct Panels {
     data: Vec<Lanes>,
@@ -30,7 +30,7 @@ pub struct Panels {
 }
 
 impl Panels {
-    /// Room for no rows yet.
+    /// An empty buffer for rows of this width.
     pub fn new(features: usize) -> Self {
         Panels {
             data: Vec::new(),
@@ -49,36 +49,36 @@ impl Panels {
         panels
     }
 
-    /// Makes this hold `rows` rows; their values are unspecified but finite.
+    /// Sets the number of rows; their values are unspecified but finite.
     pub fn resize(&mut self, rows: usize) {
         self.rows = rows;
         self.data
             .resize(rows.div_ceil(LANES) * self.features, Lanes::ZERO);
     }
 
-    /// Makes its rows so wide; their values are unspecified but finite.
+    /// Sets the row width; the values are unspecified but finite.
     pub fn widen(&mut self, features: usize) {
         self.features = features;
         self.resize(self.rows);
     }
 
-    /// Makes this hold `rows` rows of zeros.
+    /// Resizes to `rows` rows of zeros.
     pub fn clear(&mut self, rows: usize) {
         self.resize(rows);
         self.data.fill(Lanes::ZERO);
     }
 
-    /// Rows held.
+    /// Number of rows.
     pub fn rows(&self) -> usize {
         self.rows
     }
 
-    /// Features of a row.
+    /// Features per row.
     pub fn features(&self) -> usize {
         self.features
     }
 
-    /// Panels held.
+    /// Number of panels.
     pub fn panels(&self) -> usize {
         self.rows.div_ceil(LANES)
     }
@@ -88,7 +88,7 @@ impl Panels {
         (self.rows - p * LANES).min(LANES)
     }
 
-    /// Panel `p`: one [`Lanes`] a feature.
+    /// Panel `p`: one [`Lanes`] per feature.
     pub fn panel(&self, p: usize) -> &[Lanes] {
         &self.data[self.span(p)]
     }
@@ -99,19 +99,19 @@ impl Panels {
         &mut self.data[span]
     }
 
-    /// All panels one after another.
+    /// All panels, contiguous.
     pub(crate) fn data_mut(&mut self) -> &mut [Lanes] {
         &mut self.data
     }
 
-    /// All numbers one after another: feature `f` of row `r` at [`Panels::index`].
+    /// All elements, flat: feature `f` of row `r` is at [`Panels::index`].
     pub(crate) fn floats_mut(&mut self) -> &mut [f32] {
         let len = self.data.len() * LANES;
         // SAFETY: `Lanes` is `repr(C)` with sixteen f32 and no padding.
         unsafe { std::slice::from_raw_parts_mut(self.data.as_mut_ptr().cast(), len) }
     }
 
-    /// Where feature `f` of row `r` lies among `features` in [`Panels::floats_mut`].
+    /// Offset of feature `f` of row `r` in [`Panels::floats_mut`], for rows of width `features`.
     pub(crate) fn index(features: usize, r: usize, f: usize) -> usize {
         ((r / LANES) * features + f) * LANES + r % LANES
     }
@@ -139,7 +139,7 @@ impl Panels {
         (0..self.rows).flat_map(|r| self.row(r)).collect()
     }
 
-    /// Adds the rows of another, as many and as wide.
+    /// Adds panels of the same shape.
     pub fn add(&mut self, other: &Panels) {
         assert_eq!((self.rows, self.features), (other.rows, other.features));
         for (to, x) in self.data.iter_mut().zip(&other.data) {
@@ -147,7 +147,7 @@ impl Panels {
         }
     }
 
-    /// A copy of all panels as they lie, flat, for other ranks: what is underway must outlive the next write here.
+    /// A flat copy in panel layout, to send to other ranks: a message in flight must survive the next write here.
     pub fn to_tensor(&self) -> Tensor {
         let len = self.data.len() * LANES;
         // SAFETY: `Lanes` is `repr(C)` with sixteen f32 and no padding.
@@ -155,19 +155,19 @@ impl Panels {
         Tensor::from_slice(floats)
     }
 
-    /// A tensor with room for what [`Panels::to_tensor`] gives of `rows` rows of so many features.
-    pub fn room(rows: usize, features: usize) -> Tensor {
+    /// An uninitialised receive buffer for [`Panels::to_tensor`] of `[rows, features]`.
+    pub fn empty_tensor(rows: usize, features: usize) -> Tensor {
         let len = rows.div_ceil(LANES) * LANES * features;
         Tensor::empty([len as i64], (Kind::Float, tch::Device::Cpu))
     }
 
-    /// Takes over what [`Panels::to_tensor`] gave of as many rows.
+    /// Copies from a [`Panels::to_tensor`] of the same shape.
     pub fn copy_tensor(&mut self, tensor: &Tensor) {
         let floats = floats(tensor);
         self.floats_mut().copy_from_slice(floats);
     }
 
-    /// Adds what [`Panels::to_tensor`] gave of as many rows.
+    /// Adds a [`Panels::to_tensor`] of the same shape.
     pub fn add_tensor(&mut self, tensor: &Tensor) {
         let (to, floats) = (self.floats_mut(), floats(tensor));
         assert_eq!(to.len(), floats.len(), "as many rows");
@@ -194,11 +194,11 @@ impl Panels {
     }
 }
 
-/// The numbers of a tensor made by [`Panels::to_tensor`] or [`Panels::room`].
+/// The elements of a tensor made by [`Panels::to_tensor`] or [`Panels::empty_tensor`].
 fn floats(tensor: &Tensor) -> &[f32] {
     match Elements::of(tensor) {
         Ok(Elements::F32(floats)) => floats,
-        other => panic!("panels are f32 on the processor: {other:?}"),
+        other => panic!("panels are f32 on the CPU: {other:?}"),
     }
 }
 
@@ -224,7 +224,7 @@ mod tests {
         let values: Vec<f32> = (0..19 * 5).map(|i| i as f32).collect();
         let panels = Panels::from_rows(&values, 5);
         let tensor = panels.to_tensor();
-        assert_eq!(tensor.size(), Panels::room(19, 5).size());
+        assert_eq!(tensor.size(), Panels::empty_tensor(19, 5).size());
         let mut other = Panels::new(5);
         other.clear(19);
         other.copy_tensor(&tensor);

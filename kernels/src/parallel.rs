@@ -1,7 +1,7 @@
-//! Work shared between threads.
+//! Intra-op parallelism on the CPU.
 //!
-//! The pool is rayon's; its size is the number of compute threads. Kernels write results through [`Shared`]
-//! because the layouts interleave what different threads produce.
+//! The thread pool is rayon's; its size is the number of compute threads. Kernels write results through [`SharedSlice`] because
+//! the layouts interleave the outputs of different threads.
 
 use rayon::prelude::*;
 use std::marker::PhantomData;
@@ -26,26 +26,26 @@ fn each(items: usize, work: &(dyn Fn(usize) + Sync)) {
     }
 }
 
-/// Numbers in a piece of element-wise work: some ten microseconds of it.
-pub(crate) const PIECE: usize = 1 << 15;
+/// Elements per chunk of element-wise work (the grain size): some ten microseconds.
+pub(crate) const CHUNK: usize = 1 << 15;
 
-/// Lines of this width in a piece.
-pub(crate) fn lines_per_piece(width: usize) -> usize {
-    PIECE.div_ceil(width)
+/// Rows of this width per chunk.
+pub(crate) fn rows_per_chunk(width: usize) -> usize {
+    CHUNK.div_ceil(width)
 }
 
-/// Runs `work` on the number and the elements of each line of `out`, on the pool.
-pub(crate) fn for_each_line<T: Send>(
+/// Runs `work` on the index and the elements of each row of `out`, on the pool.
+pub(crate) fn for_each_row<T: Send>(
     out: &mut [T],
     width: usize,
     work: impl Fn(usize, &mut [T]) + Sync,
 ) {
-    let (lines, each) = (out.len() / width, lines_per_piece(width));
-    let out = Shared::new(out);
-    for_each(lines.div_ceil(each), |piece| {
-        for line in piece * each..lines.min((piece + 1) * each) {
-            // SAFETY: a line is in one piece.
-            work(line, unsafe { out.slice(line * width, width) });
+    let (rows, each) = (out.len() / width, rows_per_chunk(width));
+    let out = SharedSlice::new(out);
+    for_each(rows.div_ceil(each), |chunk| {
+        for row in chunk * each..rows.min((chunk + 1) * each) {
+            // SAFETY: each row is in one chunk.
+            work(row, unsafe { out.slice(row * width, width) });
         }
     });
 }
@@ -55,23 +55,23 @@ pub fn run<R: Send>(work: impl FnOnce() -> R + Send) -> R {
     rayon::scope(|_| work())
 }
 
-/// A mutable slice whose elements several threads write, each its own.
+/// A mutable slice of which several threads write disjoint ranges.
 #[derive(Clone, Copy)]
-pub(crate) struct Shared<'a, T> {
+pub(crate) struct SharedSlice<'a, T> {
     start: *mut T,
     len: usize,
     slice: PhantomData<&'a mut [T]>,
 }
 
-// SAFETY: a `Shared` only gives access through `slice`, whose caller promises disjoint ranges.
-unsafe impl<T: Send> Send for Shared<'_, T> {}
+// SAFETY: a `SharedSlice` only gives access through `slice`, whose caller promises disjoint ranges.
+unsafe impl<T: Send> Send for SharedSlice<'_, T> {}
 // SAFETY: as above.
-unsafe impl<T: Send> Sync for Shared<'_, T> {}
+unsafe impl<T: Send> Sync for SharedSlice<'_, T> {}
 
-impl<'a, T> Shared<'a, T> {
+impl<'a, T> SharedSlice<'a, T> {
     /// Borrows `slice` for writing by several threads.
     pub(crate) fn new(slice: &'a mut [T]) -> Self {
-        Shared {
+        SharedSlice {
             start: slice.as_mut_ptr(),
             len: slice.len(),
             slice: PhantomData,
@@ -90,7 +90,7 @@ impl<'a, T> Shared<'a, T> {
         unsafe { std::slice::from_raw_parts_mut(self.start.add(at), len) }
     }
 
-    /// Where element `at` is, for writing a rectangle.
+    /// Pointer to element `at`, for writing a strided tile.
     #[inline(always)]
     pub(crate) fn pointer(&self, at: usize) -> *mut T {
         self.start.wrapping_add(at)

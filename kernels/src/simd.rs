@@ -1,4 +1,4 @@
-//! One source, several instruction sets.
+//! SIMD dispatch: one source, compiled for several instruction sets.
 //!
 //! A kernel's body is an inlined generic function over `FMA`. [`dispatch!`] compiles it again with AVX2 and FMA
 //! enabled and picks at run time, so a binary built for any x86-64 uses the wide units where they exist.
@@ -32,7 +32,7 @@ macro_rules! dispatch {
                     $body::<true>($($arg),*)
                 }
                 if $crate::simd::avx2() {
-                    // SAFETY: the processor has the features that `wide` is compiled for.
+                    // SAFETY: the CPU has the features that `wide` is compiled for.
                     return unsafe { wide($($arg),*) };
                 }
             }

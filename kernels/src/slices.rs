@@ -1,20 +1,20 @@
-//! Tensors on the processor as slices. libtorch does not know of the borrows: callers pass tensors that do not overlap.
+//! CPU tensors as slices. libtorch does not know of the borrows: callers pass tensors that do not overlap.
 
 use std::ops::Deref;
 
 use tch::kind::Element;
 use tch::{Device, Kind, Tensor};
 
-/// The numbers of a tensor in f32; a copy only where it has another type or order.
-pub(crate) struct Widened(Tensor);
+/// A tensor's elements in f32; copied only if it has another dtype or is not contiguous.
+pub(crate) struct AsF32(Tensor);
 
-impl Widened {
-    pub(crate) fn of(tensor: &Tensor) -> Widened {
-        Widened(tensor.to_kind(Kind::Float).contiguous())
+impl AsF32 {
+    pub(crate) fn of(tensor: &Tensor) -> AsF32 {
+        AsF32(tensor.to_kind(Kind::Float).contiguous())
     }
 }
 
-impl Deref for Widened {
+impl Deref for AsF32 {
     type Target = [f32];
 
     fn deref(&self) -> &[f32] {
@@ -22,16 +22,16 @@ impl Deref for Widened {
     }
 }
 
-/// A new tensor, all of which `write` fills in f32.
+/// A new tensor of dtype `kind`, which `write` fills completely in f32.
 pub(crate) fn written(shape: &[i64], kind: Kind, write: impl FnOnce(&mut [f32])) -> Tensor {
     let mut out = Tensor::empty(shape, (Kind::Float, Device::Cpu));
     write(slice_mut(&mut out));
     out.to_kind(kind)
 }
 
-/// Changes the numbers of a tensor in f32.
+/// Updates a tensor in place, computing in f32.
 pub(crate) fn update(tensor: &mut Tensor, change: impl FnOnce(&mut [f32])) {
-    let Widened(mut wide) = Widened::of(tensor);
+    let AsF32(mut wide) = AsF32::of(tensor);
     change(slice_mut(&mut wide));
     if wide.data_ptr() != tensor.data_ptr() {
         tensor.copy_(&wide);
@@ -39,7 +39,7 @@ pub(crate) fn update(tensor: &mut Tensor, change: impl FnOnce(&mut [f32])) {
 }
 
 pub(crate) fn slice<T: Element>(tensor: &Tensor) -> &[T] {
-    // SAFETY: the tensor owns so many aligned elements at `start`, alive as long as it.
+    // SAFETY: the tensor owns `numel` aligned elements at `start`, which live as long as it does.
     unsafe { std::slice::from_raw_parts(start(tensor), tensor.numel()) }
 }
 

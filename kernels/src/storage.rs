@@ -8,10 +8,10 @@ use tch::{Device, Kind, Tensor};
 pub enum Elements<'a> {
     /// IEEE single precision.
     F32(&'a [f32]),
-    /// The upper half of single precision.
+    /// bfloat16.
     Bf16(&'a [bf16]),
-    /// Four bits.
-    Nf4(crate::nf4::Rows<'a>),
+    /// 4-bit NormalFloat.
+    Nf4(crate::nf4::Nf4Rows<'a>),
 }
 
 /// A row-major weight matrix `[rows, columns]`; for a linear layer, `[out, in]`.
@@ -26,7 +26,7 @@ pub struct Matrix<'a> {
 }
 
 impl<'a> Elements<'a> {
-    /// Elements held.
+    /// Number of elements.
     pub fn len(&self) -> usize {
         match self {
             Elements::F32(x) => x.len(),
@@ -49,7 +49,7 @@ impl<'a> Elements<'a> {
         }
     }
 
-    /// The elements of a contiguous CPU tensor in f32 or bf16, or what is wrong with it.
+    /// The elements of a contiguous CPU tensor in f32 or bf16; an error for any other tensor.
     ///
     /// Nothing may write to the tensor's storage while the slice lives: libtorch does not know of the borrow, and
     /// a shallow clone elsewhere could. Models are written only by the optimizer, which takes them mutably.

@@ -1,4 +1,4 @@
-//! Which implementation computes an operator of training.
+//! Dispatch of training ops to their reference, CPU or CUDA implementation.
 
 use std::ffi::c_void;
 
@@ -6,23 +6,23 @@ use tch::{Device, Kind, Tensor};
 
 use crate::cuda::{Kernel, Machine, gpu};
 
-/// The operators are its methods, each in its own folder. All compute in f32 at least, whatever the tensors hold.
+/// An implementation of the training ops, which are its methods, each in its own folder. All compute in at least f32.
 pub enum Variant {
-    /// The formula, by single operators of libtorch. It serves f64.
+    /// The formula in unfused libtorch ops; used for f64.
     Reference,
-    /// One walk through memory, in pieces that go to whichever thread is free.
-    Processor,
+    /// A fused CPU kernel: one pass over memory, in chunks that free threads take.
+    Cpu,
     /// A CUDA kernel.
     Gpu(Box<dyn Machine>),
 }
 
 impl Variant {
-    /// The fastest for tensors like this one.
+    /// The fastest variant for this tensor's dtype and device.
     pub fn of(tensor: &Tensor) -> Result<Variant, String> {
         Ok(match (tensor.kind(), tensor.device()) {
             (Kind::Double, _) => Variant::Reference,
             (_, Device::Cuda(ordinal)) => Variant::Gpu(Box::new(gpu(ordinal)?)),
-            _ => Variant::Processor,
+            _ => Variant::Cpu,
         })
     }
 }
@@ -45,18 +45,18 @@ pub(crate) mod trials {
     use super::*;
     use crate::cuda::host::Host;
 
-    /// Every variant with every type that it serves, and the error that the type allows.
+    /// Every variant with each dtype it supports, and that dtype's tolerance.
     pub(crate) fn all() -> [(Variant, Kind, f64); 5] {
         [
             (Variant::Reference, Kind::Double, 1e-12),
-            (Variant::Processor, Kind::Float, 1e-5),
-            (Variant::Processor, Kind::BFloat16, 1e-2),
+            (Variant::Cpu, Kind::Float, 1e-5),
+            (Variant::Cpu, Kind::BFloat16, 1e-2),
             (Variant::Gpu(Box::new(Host)), Kind::Float, 1e-5),
             (Variant::Gpu(Box::new(Host)), Kind::BFloat16, 1e-2),
         ]
     }
 
-    /// Scattered numbers within ±2 that every type holds exactly, in f64.
+    /// Pseudo-random f64 values within ±2 that every dtype represents exactly.
     pub(crate) fn numbers(seed: u32, shape: &[i64]) -> Tensor {
         let places = Tensor::arange(shape.iter().product::<i64>(), tch::kind::DOUBLE_CPU);
         let scattered =
@@ -67,7 +67,7 @@ pub(crate) mod trials {
             .view(shape)
     }
 
-    /// `error` is relative to the largest number.
+    /// `error` is relative to the largest magnitude.
     #[track_caller]
     pub(crate) fn assert_near(ours: &Tensor, expected: &Tensor, error: f64) {
         assert_eq!(ours.size(), expected.size());

@@ -15,7 +15,7 @@ fn has_gpu(test: &str, settings: &[(&str, &str)]) -> bool {
     process::has_gpu(test, settings) && cuda::libtorch().is_ok_and(|count| count > 0)
 }
 
-/// Numbers that look random, the same ones every time.
+/// Deterministic pseudo-random values.
 fn numbers(shape: &[i64]) -> Tensor {
     let count: i64 = shape.iter().product();
     ((Tensor::arange(count, (Kind::Double, Device::Cpu)) * 12.9898).sin() * 43758.5453)
@@ -24,7 +24,7 @@ fn numbers(shape: &[i64]) -> Tensor {
         .reshape(shape)
 }
 
-/// Holds what `work` makes of tensors on the GPU against what it makes of them on the CPU.
+/// Compares the result of `work` on the GPU with its result on the CPU.
 fn same<const N: usize>(what: &str, given: [&Tensor; N], work: impl Fn([Tensor; N]) -> Tensor) {
     let expected = work(given.map(Tensor::copy));
     let found = work(given.map(|x| x.to_device(GPU)));
@@ -127,7 +127,7 @@ fn gradients_are_those_of_the_cpu() {
             Tensor::cat(&[x.grad(), y.grad()], 0)
         },
     );
-    // Softmax of halves in single precision is one operator on a GPU alone.
+    // Half-to-float softmax is a single op only on a GPU.
     let x = numbers(&[6, 8]).to_kind(Kind::Half);
     same("halves", [&x], |[x]| {
         let x = x.set_requires_grad(true);
@@ -155,7 +155,7 @@ fn devices_are_not_mixed() {
         let error = refused.expect_err("a tensor on the CPU").to_string();
         assert!(error.contains(words), "{error}");
     }
-    // A number may come from the CPU, and so may indices.
+    // A scalar may come from the CPU, and so may indices.
     assert_eq!((&x * Tensor::from(2f32)).device(), GPU);
     assert_eq!(x.index(&[Some(Tensor::from_slice(&[1i64]))]).size(), [1, 4]);
 }
@@ -220,7 +220,7 @@ fn a_graph_runs_operators_and_kernels_again() -> Result<(), String> {
         let _ = steps.g_add_scalar_(1);
         Ok(())
     })?;
-    // Recording runs nothing.
+    // Capture runs nothing.
     assert_eq!(
         (steps.int64_value(&[0]), y.min().double_value(&[])),
         (0, 1.0)
@@ -237,8 +237,8 @@ fn a_graph_runs_operators_and_kernels_again() -> Result<(), String> {
 }
 
 #[test]
-fn what_a_gpu_cannot_record_is_refused() -> Result<(), String> {
-    if !has_gpu("what_a_gpu_cannot_record_is_refused", &[]) {
+fn what_a_gpu_cannot_capture_is_refused() -> Result<(), String> {
+    if !has_gpu("what_a_gpu_cannot_capture_is_refused", &[]) {
         return Ok(());
     }
     let gpu = Gpu::open(0)?;
@@ -251,18 +251,18 @@ fn what_a_gpu_cannot_record_is_refused() -> Result<(), String> {
         |x| Tensor::f_zeros([2], (Kind::Float, x.device())),
     ];
     for (i, work) in refused.iter().enumerate() {
-        let recorded = gpu.capture(|_| work(&x).map_err(|e| e.to_string()));
-        let error = recorded.expect_err("it cannot be recorded");
+        let captured = gpu.capture(|_| work(&x).map_err(|e| e.to_string()));
+        let error = captured.expect_err("it cannot be captured");
         assert!(error.contains("when stream is capturing"), "{i}: {error}");
     }
     gpu.capture(|gpu| gpu.synchronize())
         .expect_err("nothing is waited for");
-    // None of it spoils what comes after.
+    // Failed captures do not affect later ones.
     let (graph, _) = gpu.capture(|_| x.shallow_clone().f_neg_().map_err(|e| e.to_string()))?;
     graph.launch()
 }
 
-/// What [`Sequences`] compute, with all numbers in sight: the result and the gradients of queries, keys and values.
+/// Reference for [`Sequences`] with materialised scores: the output and the gradients of queries, keys and values.
 fn attention(
     lengths: &[(i64, i64)],
     window: Option<usize>,
@@ -308,11 +308,11 @@ fn flash_attention_is_a_softmax_over_what_is_seen() -> Result<(), String> {
     for window in [None, Some(3)] {
         let sequences = Sequences::new(&lengths, 0.3, window, GPU);
         let [q, k, v] = inputs.each_ref().map(|x| x.to_device(GPU));
-        let kept = sequences.forward(&q, &k, &v)?;
+        let saved = sequences.forward(&q, &k, &v)?;
         let down = grad.to_kind(Kind::BFloat16).to_device(GPU);
-        let [d_q, d_k, d_v] = sequences.backward(&down, [&q, &k, &v], &kept);
+        let [d_q, d_k, d_v] = sequences.backward(&down, [&q, &k, &v], &saved);
         let expected = attention(&lengths, window, &grad, inputs.each_ref());
-        for (found, expected) in [&kept.out, &d_q, &d_k, &d_v].into_iter().zip(&expected) {
+        for (found, expected) in [&saved.out, &d_q, &d_k, &d_v].into_iter().zip(&expected) {
             let apart = found.to_device(Device::Cpu).to_kind(Kind::Float) - expected;
             let apart = apart.abs().max().double_value(&[]);
             assert!(apart < 0.02, "{apart} with window {window:?}");

@@ -1,7 +1,7 @@
-// The C side of `src/gloo/native.rs`: libtorch's store and its gloo process group.
+// The C side of `src/gloo/native.rs`: libtorch's TCPStore and ProcessGroupGloo.
 //
-// Every function answers whether it succeeded and otherwise writes the reason to `why`, which has room for
-// WHY bytes. No exception leaves this file. Tensors are borrowed; what outlives a call takes its own reference.
+// Every function returns whether it succeeded, and otherwise writes the error message to `why`, a buffer of WHY bytes. No
+// exception leaves this file. Tensors are borrowed; asynchronous work takes its own reference.
 
 #include <algorithm>
 #include <chrono>
@@ -25,7 +25,7 @@ constexpr size_t WHY = 1024;
 using std::chrono::milliseconds;
 using Gloo = c10d::ProcessGroupGloo;
 
-void tell(char* why, const char* what) {
+void write_error(char* why, const char* what) {
   std::strncpy(why, what, WHY - 1);
   why[WHY - 1] = '\0';
 }
@@ -36,16 +36,16 @@ bool guarded(char* why, Body&& body) {
     body();
     return true;
   } catch (const c10::Error& error) {
-    tell(why, error.what_without_backtrace());
+    write_error(why, error.what_without_backtrace());
   } catch (const std::exception& error) {
-    tell(why, error.what());
+    write_error(why, error.what());
   } catch (...) {
-    tell(why, "an exception without a text");
+    write_error(why, "an exception without a text");
   }
   return false;
 }
 
-// libtorch writes each failure to stderr with its C++ stack, and a retry as well. The callers say what matters.
+// libtorch logs each failure and retry to stderr with a C++ stack trace. The callers report errors themselves.
 void quieten() {
 #ifndef C10_USE_GLOG
   static const bool once = [] {
@@ -79,7 +79,7 @@ struct Group {
   c10::intrusive_ptr<Gloo> inner;
 };
 
-// A message that is sent or received. The group lives as long: closing its connections would lose the message.
+// An asynchronous send or receive. It keeps the group alive, since closing its connections would lose the message.
 struct Message {
   c10::intrusive_ptr<Gloo> group;
   c10::intrusive_ptr<c10d::Work> work;
@@ -91,23 +91,23 @@ bool rlhf_comm_store_open(
     const char* host,
     uint16_t port,
     int listener,
-    int64_t patience,
+    int64_t timeout,
     Store** out,
     char* why) {
   return guarded(why, [&] {
     quieten();
     c10d::TCPStoreOptions options;
     options.port = port;
-    // A socket that listens, which the store takes over; -1 for a client.
+    // A listening socket, which the store takes over; -1 for a client.
     options.isServer = listener >= 0;
     if (options.isServer) {
       options.masterListenFd = listener;
     }
     options.waitWorkers = false;
-    // Connecting counts in whole seconds.
-    options.timeout = std::max(milliseconds(patience), milliseconds(1000));
+    // The connection timeout counts in whole seconds.
+    options.timeout = std::max(milliseconds(timeout), milliseconds(1000));
     auto store = c10::make_intrusive<c10d::TCPStore>(host, options);
-    store->setTimeout(milliseconds(patience));
+    store->setTimeout(milliseconds(timeout));
     *out = new Store{std::move(store)};
   });
 }
@@ -127,32 +127,32 @@ bool rlhf_comm_store_set(
   });
 }
 
-// Writes at most `room` bytes of the value and its whole size; a size of -1 says that the key is absent.
+// Writes at most `capacity` bytes of the value, and its full size; a size of -1 means that the key is absent.
 bool rlhf_comm_store_get(
     Store* store,
     const char* key,
     uint8_t* value,
-    size_t room,
+    size_t capacity,
     int64_t* size,
     char* why) {
   return guarded(why, [&] {
     *size = -1;
     if (store->inner->check({key})) {
       const auto found = store->inner->get(key);
-      std::copy_n(found.begin(), std::min(found.size(), room), value);
+      std::copy_n(found.begin(), std::min(found.size(), capacity), value);
       *size = static_cast<int64_t>(found.size());
     }
   });
 }
 
-// Sets the key to `desired` if it is `expected` or, where that is empty, absent. Writes what it is then, as above.
+// Compare-and-set: sets the key to `desired` if it is `expected` (absent, if that is empty). Writes the resulting value.
 bool rlhf_comm_store_exchange(
     Store* store,
     const char* key,
     const char* expected,
     const char* desired,
     uint8_t* value,
-    size_t room,
+    size_t capacity,
     int64_t* size,
     char* why) {
   return guarded(why, [&] {
@@ -161,7 +161,7 @@ bool rlhf_comm_store_exchange(
     };
     const auto found =
         store->inner->compareSet(key, bytes(expected), bytes(desired));
-    std::copy_n(found.begin(), std::min(found.size(), room), value);
+    std::copy_n(found.begin(), std::min(found.size(), capacity), value);
     *size = static_cast<int64_t>(found.size());
   });
 }
@@ -178,13 +178,13 @@ bool rlhf_comm_store_add(
 bool rlhf_comm_store_wait(
     Store* store,
     const char* key,
-    int64_t patience,
+    int64_t timeout,
     char* why) {
   return guarded(
-      why, [&] { store->inner->wait({key}, milliseconds(patience)); });
+      why, [&] { store->inner->wait({key}, milliseconds(timeout)); });
 }
 
-// `name` is an address of this machine or, if `interfaces`, network interfaces with commas between them.
+// `name` is an address of this machine or, if `interfaces`, a comma-separated list of network interfaces.
 bool rlhf_comm_device_open(
     const char* name,
     bool interfaces,
@@ -213,13 +213,13 @@ bool rlhf_comm_group_open(
     const char* prefix,
     int32_t place,
     int32_t size,
-    int64_t patience,
+    int64_t timeout,
     Group** out,
     char* why) {
   return guarded(why, [&] {
-    auto options = Gloo::Options::create(milliseconds(patience));
+    auto options = Gloo::Options::create(milliseconds(timeout));
     options->devices = device->inner;
-    // Calls come one after another.
+    // Calls are serialised.
     options->threads = 1;
     auto keys = c10::make_intrusive<c10d::PrefixStore>(prefix, store->inner);
     *out = new Group{c10::make_intrusive<Gloo>(keys, place, size, options)};
@@ -270,8 +270,8 @@ bool rlhf_comm_receive(
   });
 }
 
-bool rlhf_comm_message_wait(Message* message, int64_t patience, char* why) {
-  return guarded(why, [&] { message->work->wait(milliseconds(patience)); });
+bool rlhf_comm_message_wait(Message* message, int64_t timeout, char* why) {
+  return guarded(why, [&] { message->work->wait(milliseconds(timeout)); });
 }
 
 void rlhf_comm_message_close(Message* message) {

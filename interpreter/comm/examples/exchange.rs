@@ -1,4 +1,4 @@
-//! How fast two ranks of this machine speak: megabytes a second of a tensor's own size.
+//! Benchmark of gloo collectives between two local ranks: MB/s, relative to the tensor's size.
 //!
 //!     cargo run --release -p rlhf-comm --example exchange
 
@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rlhf_comm::gloo::{Gloo, Party, meeting_point};
+use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_comm::{Combine, Group, Result, World};
 use tch::{Device, Kind, Tensor};
 
 fn main() -> Result<()> {
     let meet = meeting_point();
-    // As where ranks share a machine.
+    // One thread per rank, as when ranks share a machine.
     tch::set_num_threads(1);
     let there = meet.clone();
     let other = thread::spawn(move || measure(1, &there));
@@ -21,12 +21,12 @@ fn main() -> Result<()> {
 }
 
 fn measure(rank: usize, meet: &str) -> Result<()> {
-    let patience = Duration::from_secs(60);
-    let world = Gloo::meet(&Party {
+    let timeout = Duration::from_secs(60);
+    let world = Gloo::meet(&Rendezvous {
         rank,
         ranks: 2,
         meet,
-        patience,
+        timeout,
     })?;
     let group = world.group(&[0, 1])?;
     let say = |line: String| {
@@ -52,7 +52,7 @@ fn measure(rank: usize, meet: &str) -> Result<()> {
             ("send", &|| pass(&group, &tensor)),
         ];
         for (name, operation) in operations {
-            // The best of many counts, since others may use the machine.
+            // The best of many runs, since other processes may use the machine.
             let mut best = f64::INFINITY;
             for _ in 0..((1 << 28) / elements).clamp(8, 500) {
                 group.all_reduce(&Tensor::from(1f32), Combine::Max)?;
@@ -70,7 +70,7 @@ fn measure(rank: usize, meet: &str) -> Result<()> {
     Ok(())
 }
 
-/// From rank 0 to rank 1.
+/// Sends from rank 0 to rank 1.
 fn pass(group: &Arc<dyn Group>, tensor: &Tensor) -> Result<()> {
     match group.place() {
         0 => group.send(tensor, 1)?.wait(),

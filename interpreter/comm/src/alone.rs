@@ -1,29 +1,29 @@
-//! The world of one rank: its operations copy or do nothing.
+//! The single-rank backend: its collectives copy or do nothing.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tch::Tensor;
 
-use crate::{Combine, Control, Group, Result, Sending, Traffic, World, check};
+use crate::{Combine, Control, Group, Result, Sending, Traffic, World, check, lock};
 
 /// A run of one rank.
 #[derive(Debug, Default)]
 pub struct Alone(Arc<LocalStore>);
 
-/// The store of a rank that shares it with nobody.
+/// The in-process key-value store of a single rank.
 #[derive(Debug, Default)]
 struct LocalStore(Mutex<HashMap<String, String>>);
 
 /// A group whose only member is this rank.
 #[derive(Debug)]
-pub(crate) struct One {
+pub(crate) struct SingleGroup {
     member: [usize; 1],
 }
 
-impl One {
+impl SingleGroup {
     pub(crate) fn new(rank: usize) -> Self {
-        One { member: [rank] }
+        SingleGroup { member: [rank] }
     }
 }
 
@@ -38,15 +38,15 @@ impl World for Alone {
 
     fn group(&self, members: &[usize]) -> Result<Arc<dyn Group>> {
         check::members(members, 1)?;
-        Ok(Arc::new(One::new(0)))
+        Ok(Arc::new(SingleGroup::new(0)))
     }
 
-    fn apart(&self, _: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
+    fn dedicated_group(&self, _: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
         self.group(members)
     }
 
     fn for_checkpoints(&self) -> Result<Arc<dyn Group + Send + Sync>> {
-        Ok(Arc::new(One::new(0)))
+        Ok(Arc::new(SingleGroup::new(0)))
     }
 
     fn control(&self) -> Arc<dyn Control> {
@@ -55,9 +55,9 @@ impl World for Alone {
 }
 
 impl LocalStore {
-    /// Replaces the text of a key where `change` gives another, and returns its text afterwards.
+    /// Replaces a key's value if `change` returns a new one, and returns the resulting value.
     fn update(&self, key: &str, change: impl FnOnce(&str) -> Option<String>) -> String {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         let text = all.entry(key.into()).or_default();
         if let Some(new) = change(text) {
             *text = new;
@@ -98,7 +98,7 @@ impl Control for LocalStore {
     fn abort(&self, _: Traffic) {}
 }
 
-impl Group for One {
+impl Group for SingleGroup {
     fn place(&self) -> usize {
         0
     }

@@ -1,28 +1,28 @@
-//! What every engine asks of its arguments, so that a mistake is an error and not a wait without end.
+//! Argument checks for all backends, so that a mistake is an error and not a hang.
 
 use tch::Tensor;
 
-use crate::{Broken, Result};
+use crate::{CommError, Result};
 
-/// Operations read and write memory from a tensor's first element on.
+/// Checks that a tensor is contiguous: operations access its memory from the first element on.
 pub(crate) fn contiguous(tensor: &Tensor) -> Result<()> {
     if tensor.is_contiguous() {
         Ok(())
     } else {
-        Err(Broken::because(format!(
+        Err(CommError::new(format!(
             "a tensor of shape {:?} is not contiguous",
             tensor.size()
         )))
     }
 }
 
-/// `whole` holds a part of each member.
+/// Checks that `whole` holds one shard per member.
 pub(crate) fn parts(part: &Tensor, whole: &Tensor, members: usize) -> Result<()> {
     contiguous(part)?;
     contiguous(whole)?;
     let (one, all) = (part.numel(), whole.numel());
     if part.kind() != whole.kind() || one * members != all {
-        return Err(Broken::because(format!(
+        return Err(CommError::new(format!(
             "{members} parts of {one} {:?} are not a whole of {all} {:?}",
             part.kind(),
             whole.kind()
@@ -31,37 +31,37 @@ pub(crate) fn parts(part: &Tensor, whole: &Tensor, members: usize) -> Result<()>
     Ok(())
 }
 
-/// `place` is that of a member.
+/// Checks that `place` is a group rank.
 pub(crate) fn member(place: usize, members: &[usize]) -> Result<()> {
     if place < members.len() {
         Ok(())
     } else {
-        Err(Broken::because(format!(
+        Err(CommError::new(format!(
             "there is no place {place} in a group of {}",
             members.len()
         )))
     }
 }
 
-/// `place` is that of another member: no rank sends to itself.
+/// Checks that `place` is another member's group rank: no rank sends to itself.
 pub(crate) fn peer(place: usize, own: usize, members: &[usize]) -> Result<()> {
     member(place, members)?;
     if place != own {
         Ok(())
     } else {
-        Err(Broken::because(format!(
+        Err(CommError::new(format!(
             "rank {} cannot send to or receive from itself",
             members[own]
         )))
     }
 }
 
-/// The members are ranks of a run, ascending.
+/// Checks that the members are ascending global ranks.
 pub(crate) fn members(members: &[usize], ranks: usize) -> Result<()> {
     let ascending = members.windows(2).all(|pair| pair[0] < pair[1]);
     match members.last() {
         Some(&last) if ascending && last < ranks => Ok(()),
-        _ => Err(Broken::because(format!(
+        _ => Err(CommError::new(format!(
             "{members:?} is not an ascending list of some of the {ranks} ranks"
         ))),
     }

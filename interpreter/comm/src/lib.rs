@@ -1,67 +1,67 @@
-//! How ranks speak to each other: groups of ranks, their collectives, and messages between two.
+//! Communication between ranks, like `torch.distributed`: process groups, collectives, and point-to-point messages.
 //!
-//! A rank that is alone has groups of one, whose operations do nothing, so callers need no second path.
+//! A single rank has groups of one, whose operations are no-ops, so callers need no second path.
 //!
-//! | engine | for |
+//! | backend | for |
 //! |---|---|
 //! | [`alone::Alone`] | a run of one rank |
-//! | [`gloo::Gloo`] | ranks on processors, by libtorch's gloo over TCP |
+//! | [`gloo::Gloo`] | ranks on CPUs, by libtorch's gloo over TCP |
 //! | [`nccl::Nccl`] | ranks on GPUs, by NVIDIA's NCCL |
-//! | [`recorded::Recorded`] | tests: any other engine, with a list of the calls |
+//! | [`recorded::Recorded`] | tests: any other backend, with a log of the calls |
 
 pub mod alone;
 mod check;
 pub mod gloo;
-mod known;
+mod group_cache;
 pub mod nccl;
 pub mod recorded;
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tch::Tensor;
 
-/// Why an operation failed: one line, without the C++ stack.
+/// A failed operation: a one-line message, without the C++ stack trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Broken {
-    /// What the engine says.
+pub struct CommError {
+    /// The backend's message.
     pub message: String,
-    /// Whether it is that others did not come in time.
-    pub late: bool,
-    /// The rank that did not answer, where it is known.
+    /// Whether the operation timed out waiting for other ranks.
+    pub timed_out: bool,
+    /// The rank that did not answer, if known.
     pub missing: Option<usize>,
 }
 
-impl Broken {
-    /// An error of ours.
-    pub(crate) fn because(message: impl Into<String>) -> Self {
-        let (message, late) = (message.into(), false);
-        Broken {
+impl CommError {
+    /// An error raised by this crate.
+    pub(crate) fn new(message: impl Into<String>) -> Self {
+        let (message, timed_out) = (message.into(), false);
+        CommError {
             message,
-            late,
+            timed_out,
             missing: None,
         }
     }
 
-    /// An error of the engine: its first line, without the place in its source.
-    pub(crate) fn said(text: &str) -> Self {
+    /// A backend's error: its first line, without the source location.
+    pub(crate) fn from_backend(text: &str) -> Self {
         let line = text.lines().next().unwrap_or_default();
         let bare = match line.strip_prefix('[').and_then(|l| l.split_once("] ")) {
             Some((place, rest)) if place.contains(".cc:") => rest.trim_start_matches(['.', ' ']),
             _ => line,
         };
         let small = text.to_lowercase();
-        Broken {
+        CommError {
             message: bare.to_string(),
-            late: small.contains("timed out") || small.contains("timeout"),
+            timed_out: small.contains("timed out") || small.contains("timeout"),
             missing: None,
         }
     }
 
-    /// The same, with the rank that was waited for.
-    pub(crate) fn about(self, rank: usize) -> Self {
+    /// Adds the rank that was waited for.
+    pub(crate) fn waiting_for(self, rank: usize) -> Self {
         let message = format!("waiting for rank {rank}: {}", self.message);
-        Broken {
+        CommError {
             message,
             missing: Some(rank),
             ..self
@@ -69,67 +69,66 @@ impl Broken {
     }
 }
 
-impl fmt::Display for Broken {
+impl fmt::Display for CommError {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-impl std::error::Error for Broken {}
+impl std::error::Error for CommError {}
 
 /// Results of this crate.
-pub type Result<T> = std::result::Result<T, Broken>;
+pub type Result<T> = std::result::Result<T, CommError>;
 
-/// How numbers of several ranks become one.
+/// The reduction of an all-reduce (PyTorch's `ReduceOp`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Combine {
-    /// Their sum.
+    /// Element-wise sum.
     Sum,
-    /// The largest.
+    /// Element-wise maximum.
     Max,
 }
 
-/// Some ranks of a run. All of them make the same calls in the same order. Tensors are contiguous.
+/// A process group. All members make the same calls in the same order. Tensors are contiguous.
 ///
-/// A call returns when its result is there. With tensors on a GPU it returns when it is queued there: what libtorch
-/// queues after it sees the result, and only [`Group::settle`] waits for it.
+/// Calls on CPU tensors block. Calls on GPU tensors return once they are enqueued on the current stream: later libtorch ops see
+/// the result, and only [`Group::synchronize`] waits for it.
 pub trait Group: std::fmt::Debug {
-    /// This rank's place among the members.
+    /// This rank's group rank: its index among the members.
     fn place(&self) -> usize;
 
-    /// The members, by their ranks in the run.
+    /// Global ranks of the members.
     fn members(&self) -> &[usize];
 
-    /// Combines the tensors of all members, in place.
+    /// Reduces the tensors of all members, in place.
     fn all_reduce(&self, tensor: &Tensor, how: Combine) -> Result<()>;
 
-    /// Gives every member the tensor of the one at `from`, in place.
+    /// Copies the tensor of group rank `from` to every member, in place.
     fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()>;
 
-    /// Puts the members' parts, all of one size, one after another into `whole`.
+    /// Concatenates the members' equally sized shards `part` into `whole`.
     fn all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<()>;
 
-    /// Adds the members' `whole` and gives each its part of the sum: the inverse of the way of
-    /// [`Group::all_gather`].
+    /// Sums the members' `whole` and gives each its shard of the sum, in the layout of [`Group::all_gather`].
     fn reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<()>;
 
-    /// Begins a [`Group::all_gather`] that goes on while this rank computes. Until it was waited for, neither tensor is touched.
+    /// Starts an asynchronous [`Group::all_gather`] that overlaps with computation. Neither tensor may be used before the wait.
     fn begin_all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<Pending> {
         self.all_gather(part, whole).map(|()| Pending::done())
     }
 
-    /// The same for [`Group::reduce_scatter`].
+    /// Starts an asynchronous [`Group::reduce_scatter`]. Neither tensor may be used before the wait.
     fn begin_reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<Pending> {
         self.reduce_scatter(whole, part).map(|()| Pending::done())
     }
 
-    /// Begins to send a tensor to the member at `to`. Messages between two members arrive in order.
+    /// Starts an asynchronous send to group rank `to`. Messages between two members arrive in order.
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending>;
 
-    /// Waits for the next tensor of the member at `from`, of this type and size.
+    /// Receives the next tensor from group rank `from`, which has this dtype and size.
     fn receive(&self, tensor: &Tensor, from: usize) -> Result<()>;
 
-    /// Waits for the next tensor of each of several members, as [`Group::receive`] does for one. GPUs take them together.
+    /// Receives the next tensor from each of several members, as [`Group::receive`] does for one. GPUs receive them concurrently.
     fn receive_all(&self, messages: &[(&Tensor, usize)]) -> Result<()> {
         let mut messages = messages.iter();
         messages.try_for_each(|(tensor, from)| self.receive(tensor, *from))
@@ -140,14 +139,14 @@ pub trait Group: std::fmt::Debug {
         Ok(true)
     }
 
-    /// Waits for the results of all calls so far, and fails if one of them did. Before that a failure on a GPU is not
-    /// known, and its numbers are not to be kept.
-    fn settle(&self) -> Result<()> {
+    /// Waits for all operations so far, and fails if one did. Until then a failure on a GPU goes unnoticed, so results must not
+    /// be kept.
+    fn synchronize(&self) -> Result<()> {
         Ok(())
     }
 }
 
-/// A tensor on its way. Dropped, it goes on; [`Sending::wait`] returns when it was taken.
+/// Handle of an asynchronous send. The send continues if it is dropped; [`Sending::wait`] returns once it was received.
 pub struct Sending(Box<dyn FnOnce() -> Result<()>>);
 
 impl Sending {
@@ -157,7 +156,7 @@ impl Sending {
     }
 }
 
-/// A collective that has begun.
+/// Handle of an asynchronous collective.
 #[must_use = "its result is there only after `wait`"]
 pub struct Pending(Box<dyn FnOnce() -> Result<()>>);
 
@@ -166,7 +165,7 @@ impl Pending {
         Pending(Box::new(|| Ok(())))
     }
 
-    /// Returns as the collective itself would have.
+    /// Waits as the synchronous collective would have.
     pub fn wait(self) -> Result<()> {
         (self.0)()
     }
@@ -180,19 +179,19 @@ impl fmt::Debug for Pending {
 
 /// All ranks of a run.
 pub trait World: std::fmt::Debug {
-    /// This rank.
+    /// This process's global rank.
     fn rank(&self) -> usize;
 
-    /// How many there are.
+    /// The world size.
     fn size(&self) -> usize;
 
-    /// A group of some ranks, ascending. Every rank of the run asks for the same groups in the same order;
-    /// one that is not among the members gets a group that it must not use.
+    /// The process group of these ranks, ascending. Every rank of the run asks for the same groups in the same order; a
+    /// non-member gets a group that it must not use.
     fn group(&self, members: &[usize]) -> Result<Arc<dyn Group>>;
 
-    /// A group of the same kind that nobody else is given: what is sent in it meets no messages of others. All
-    /// members ask for it once a name.
-    fn apart(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>>;
+    /// A new process group that is never shared, so its messages cannot mix with those of other callers. All members ask for it
+    /// once per name.
+    fn dedicated_group(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>>;
 
     /// A group of all ranks for threads that save checkpoints, with tensors on the host. All ranks ask for it once.
     fn for_checkpoints(&self) -> Result<Arc<dyn Group + Send + Sync>>;
@@ -201,12 +200,12 @@ pub trait World: std::fmt::Debug {
     fn control(&self) -> Arc<dyn Control>;
 }
 
-/// The use of a group, in the order in which a run that ends no longer needs them.
+/// The purpose of a group, in the order in which a stopping run no longer needs them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Traffic {
     /// Groups of [`World::group`], and everything between GPUs.
     Collectives,
-    /// Groups of [`World::apart`].
+    /// Groups of [`World::dedicated_group`].
     Messages,
     /// The group of [`World::for_checkpoints`].
     Checkpoints,
@@ -216,19 +215,19 @@ pub enum Traffic {
 ///
 /// Rank 0 serves the store: a call fails when that rank is gone, and blocks while it is frozen.
 pub trait Control: std::fmt::Debug + Send + Sync {
-    /// The text of a key; empty if it was never set. At most 1,024 bytes are read.
+    /// The value of a key; empty if it was never set. At most 1,024 bytes are read.
     fn get(&self, key: &str) -> Result<String>;
 
-    /// Sets the text of a key.
+    /// Sets the value of a key.
     fn set(&self, key: &str, value: &str) -> Result<()>;
 
-    /// Sets a key to `desired` if it is `expected`, and gives its text afterwards.
+    /// Compare-and-set: sets a key to `desired` if it is `expected`, and returns the resulting value.
     fn exchange(&self, key: &str, expected: &str, desired: &str) -> Result<String>;
 
-    /// Adds to a counter, which begins at 0, and gives its new value.
+    /// Adds to a counter, which begins at 0, and returns its new value.
     fn add(&self, key: &str, amount: i64) -> Result<i64>;
 
-    /// Whether this rank waits for a message of another one on the host.
+    /// Whether this rank is blocked on the host, waiting for another rank.
     fn is_waiting(&self) -> bool;
 
     /// Whether the next rank has closed its connection in the group of [`World::for_checkpoints`], as its death does.
@@ -236,4 +235,9 @@ pub trait Control: std::fmt::Debug + Send + Sync {
 
     /// Makes current and future operations of these groups fail, here and on their other members.
     fn abort(&self, up_to: Traffic);
+}
+
+/// Locks a mutex, even if a thread panicked while holding it.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

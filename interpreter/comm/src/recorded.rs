@@ -1,11 +1,11 @@
-//! Any world with a list of what was called: for tests that compare engines and count bytes.
+//! A wrapper that logs every call of a world, for tests that compare backends and count bytes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use tch::Tensor;
 
-use crate::{Combine, Control, Group, Pending, Result, Sending, World};
+use crate::{Combine, Control, Group, Pending, Result, Sending, World, lock};
 
 /// The operations of a [`Group`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -27,19 +27,19 @@ pub enum Collective {
 /// One call of this rank, whether or not it succeeded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// What was called.
+    /// The operation.
     pub kind: Collective,
-    /// The members of the group, by their ranks in the run.
+    /// Global ranks of the group's members.
     pub members: Vec<usize>,
-    /// The other rank: whom it was sent to or came from, or who broadcast.
+    /// The destination of a send, or the source of a receive or broadcast.
     pub peer: Option<usize>,
-    /// Bytes of the tensor; of the whole one where there is a part.
+    /// Bytes of the tensor; of the unsharded one for all-gather and reduce-scatter.
     pub bytes: u64,
 }
 
 type Calls = Arc<Mutex<Vec<Call>>>;
 
-/// A world that remembers its calls.
+/// A world that logs its calls.
 #[derive(Debug)]
 pub struct Recorded {
     world: Arc<dyn World>,
@@ -47,38 +47,37 @@ pub struct Recorded {
 }
 
 #[derive(Debug)]
-struct Listened {
+struct RecordedGroup {
     group: Arc<dyn Group>,
     calls: Calls,
 }
 
 impl Recorded {
-    /// Records what is called on `world` through the new one.
+    /// Wraps `world`; calls through the wrapper are logged.
     pub fn new(world: Arc<dyn World>) -> Self {
         let calls = Calls::default();
         Recorded { world, calls }
     }
 
     #[allow(clippy::arc_with_non_send_sync)] // Worlds and groups stay on their rank's thread.
-    fn listened(&self, group: Arc<dyn Group>) -> Arc<dyn Group> {
+    fn wrap(&self, group: Arc<dyn Group>) -> Arc<dyn Group> {
         let calls = self.calls.clone();
-        Arc::new(Listened { group, calls })
+        Arc::new(RecordedGroup { group, calls })
     }
 
     /// All calls, in their order.
     pub fn calls(&self) -> Vec<Call> {
-        let calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
-        calls.clone()
+        lock(&self.calls).clone()
     }
 
-    /// Bytes that this rank sent to single others.
+    /// Bytes that this rank sent point-to-point.
     pub fn bytes_sent(&self) -> u64 {
         let calls = self.calls();
         let sent = calls.iter().filter(|call| call.kind == Collective::Send);
         sent.map(|call| call.bytes).sum()
     }
 
-    /// How often each operation was called.
+    /// Number of calls per operation.
     pub fn counts(&self) -> BTreeMap<Collective, usize> {
         let mut counts = BTreeMap::new();
         for call in self.calls() {
@@ -98,11 +97,11 @@ impl World for Recorded {
     }
 
     fn group(&self, members: &[usize]) -> Result<Arc<dyn Group>> {
-        Ok(self.listened(self.world.group(members)?))
+        Ok(self.wrap(self.world.group(members)?))
     }
 
-    fn apart(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
-        Ok(self.listened(self.world.apart(name, members)?))
+    fn dedicated_group(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
+        Ok(self.wrap(self.world.dedicated_group(name, members)?))
     }
 
     fn for_checkpoints(&self) -> Result<Arc<dyn Group + Send + Sync>> {
@@ -114,9 +113,9 @@ impl World for Recorded {
     }
 }
 
-impl Listened {
-    /// Notes a call; `peer` is a place in the group.
-    fn hear(&self, kind: Collective, tensor: &Tensor, peer: Option<usize>) {
+impl RecordedGroup {
+    /// Logs a call; `peer` is a group rank.
+    fn log(&self, kind: Collective, tensor: &Tensor, peer: Option<usize>) {
         let members = self.group.members().to_vec();
         let call = Call {
             kind,
@@ -124,12 +123,11 @@ impl Listened {
             members,
             bytes: (tensor.numel() * tensor.kind().elt_size_in_bytes()) as u64,
         };
-        let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
-        calls.push(call);
+        lock(&self.calls).push(call);
     }
 }
 
-impl Group for Listened {
+impl Group for RecordedGroup {
     fn place(&self) -> usize {
         self.group.place()
     }
@@ -139,48 +137,48 @@ impl Group for Listened {
     }
 
     fn all_reduce(&self, tensor: &Tensor, how: Combine) -> Result<()> {
-        self.hear(Collective::AllReduce, tensor, None);
+        self.log(Collective::AllReduce, tensor, None);
         self.group.all_reduce(tensor, how)
     }
 
     fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<()> {
-        self.hear(Collective::Broadcast, tensor, Some(from));
+        self.log(Collective::Broadcast, tensor, Some(from));
         self.group.broadcast(tensor, from)
     }
 
     fn all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<()> {
-        self.hear(Collective::AllGather, whole, None);
+        self.log(Collective::AllGather, whole, None);
         self.group.all_gather(part, whole)
     }
 
     fn reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<()> {
-        self.hear(Collective::ReduceScatter, whole, None);
+        self.log(Collective::ReduceScatter, whole, None);
         self.group.reduce_scatter(whole, part)
     }
 
     fn begin_all_gather(&self, part: &Tensor, whole: &Tensor) -> Result<Pending> {
-        self.hear(Collective::AllGather, whole, None);
+        self.log(Collective::AllGather, whole, None);
         self.group.begin_all_gather(part, whole)
     }
 
     fn begin_reduce_scatter(&self, whole: &Tensor, part: &Tensor) -> Result<Pending> {
-        self.hear(Collective::ReduceScatter, whole, None);
+        self.log(Collective::ReduceScatter, whole, None);
         self.group.begin_reduce_scatter(whole, part)
     }
 
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending> {
-        self.hear(Collective::Send, tensor, Some(to));
+        self.log(Collective::Send, tensor, Some(to));
         self.group.send(tensor, to)
     }
 
     fn receive(&self, tensor: &Tensor, from: usize) -> Result<()> {
-        self.hear(Collective::Receive, tensor, Some(from));
+        self.log(Collective::Receive, tensor, Some(from));
         self.group.receive(tensor, from)
     }
 
     fn receive_all(&self, messages: &[(&Tensor, usize)]) -> Result<()> {
         for (tensor, from) in messages {
-            self.hear(Collective::Receive, tensor, Some(*from));
+            self.log(Collective::Receive, tensor, Some(*from));
         }
         self.group.receive_all(messages)
     }
@@ -189,8 +187,8 @@ impl Group for Listened {
         self.group.agrees_on_collectives()
     }
 
-    fn settle(&self) -> Result<()> {
-        self.group.settle()
+    fn synchronize(&self) -> Result<()> {
+        self.group.synchronize()
     }
 }
 

@@ -1,4 +1,4 @@
-//! What holds for the groups of every engine, with ranks as threads of one process.
+//! Process group tests for every backend, with ranks as threads of one process.
 //!
 //! Each test runs with gloo and starts itself as a process with the stand-in GPUs of `tests/gpu`, where it runs with NCCL.
 
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use rlhf_comm::gloo::{Gloo, Party, meeting_point};
+use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_comm::nccl::Nccl;
 use rlhf_comm::recorded::Recorded;
 use rlhf_comm::{Combine, Group, Result, Sending, World};
@@ -16,23 +16,23 @@ use tch::{Device, Kind, Tensor};
 
 use gpus::with_gpus;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How ranks speak.
+/// The communication backend.
 #[derive(Clone, Copy, Debug)]
-enum Engine {
-    /// On processors.
+enum Backend {
+    /// Ranks on CPUs.
     Gloo,
-    /// With a GPU each.
+    /// One GPU per rank.
     Nccl,
 }
 
-impl Engine {
-    /// Runs `each` as every rank of a run with the device for its tensors, and gives what they return.
+impl Backend {
+    /// Runs `each` as every rank of a run with the device for its tensors, and returns their results.
     fn run<T: Send>(
         self,
         ranks: usize,
-        patience: Duration,
+        timeout: Duration,
         each: impl Fn(Arc<dyn World>, Device) -> Result<T> + Sync,
     ) -> Result<Vec<T>> {
         let meet = &meeting_point();
@@ -40,16 +40,16 @@ impl Engine {
         thread::scope(|scope| {
             let start = |rank| {
                 scope.spawn(move || {
-                    let party = Party {
+                    let config = Rendezvous {
                         rank,
                         ranks,
                         meet,
-                        patience,
+                        timeout,
                     };
-                    let gloo = Gloo::meet(&party)?;
+                    let gloo = Gloo::meet(&config)?;
                     match self {
-                        Engine::Gloo => each(Arc::new(gloo), Device::Cpu),
-                        Engine::Nccl => each(Arc::new(Nccl::new(gloo, rank)?), Device::Cuda(rank)),
+                        Backend::Gloo => each(Arc::new(gloo), Device::Cpu),
+                        Backend::Nccl => each(Arc::new(Nccl::new(gloo, rank)?), Device::Cuda(rank)),
                     }
                 })
             };
@@ -60,19 +60,19 @@ impl Engine {
     }
 }
 
-/// Runs the test of this name with each engine.
-fn everywhere(test: &str, body: impl Fn(Engine) -> Result<()>) -> Result<()> {
+/// Runs the test of this name with each backend.
+fn everywhere(test: &str, body: impl Fn(Backend) -> Result<()>) -> Result<()> {
     if !gpus::are_here() {
-        body(Engine::Gloo)?;
+        body(Backend::Gloo)?;
     }
-    with_gpus(test, || body(Engine::Nccl))
+    with_gpus(test, || body(Backend::Nccl))
 }
 
 fn everyone(world: &dyn World) -> Vec<usize> {
     (0..world.size()).collect()
 }
 
-/// Small whole numbers that differ between ranks and places: their sums are exact in every kind.
+/// Small integers that differ between ranks and indices: their sums are exact in every dtype.
 fn numbers(rank: usize, size: usize, kind: Kind) -> Tensor {
     let all: Vec<i64> = (0..size)
         .map(|i| ((i * 7 + rank * 3) % 11) as i64 - 5)
@@ -96,9 +96,9 @@ const SIZES: [usize; 5] = [0, 1, 2, 7, 5000];
 
 #[test]
 fn reductions_equal_the_plain_ones() -> Result<()> {
-    everywhere("reductions_equal_the_plain_ones", |engine| {
+    everywhere("reductions_equal_the_plain_ones", |backend| {
         for ranks in [2, 3, 8] {
-            engine.run(ranks, PATIENCE, |world, device| {
+            backend.run(ranks, TIMEOUT, |world, device| {
                 let group = world.group(&everyone(&*world))?;
                 for (kind, size) in KINDS.iter().flat_map(|k| SIZES.map(|size| (*k, size))) {
                     let all: Vec<Tensor> =
@@ -123,9 +123,9 @@ fn reductions_equal_the_plain_ones() -> Result<()> {
 fn what_is_gathered_and_scattered_equals_the_plain_way() -> Result<()> {
     everywhere(
         "what_is_gathered_and_scattered_equals_the_plain_way",
-        |engine| {
+        |backend| {
             for ranks in [2, 3, 5] {
-                engine.run(ranks, PATIENCE, |world, device| {
+                backend.run(ranks, TIMEOUT, |world, device| {
                     let (rank, group) = (world.rank(), world.group(&everyone(&*world))?);
                     for (kind, size) in KINDS.iter().flat_map(|k| SIZES.map(|size| (*k, size))) {
                         let parts: Vec<Tensor> =
@@ -156,10 +156,10 @@ fn what_is_gathered_and_scattered_equals_the_plain_way() -> Result<()> {
 }
 
 #[test]
-fn what_needs_several_pieces_is_whole() -> Result<()> {
+fn what_needs_several_chunks_is_whole() -> Result<()> {
     let part = (2 << 20) + 5;
-    everywhere("what_needs_several_pieces_is_whole", |engine| {
-        engine.run(3, PATIENCE, |world, device| {
+    everywhere("what_needs_several_chunks_is_whole", |backend| {
+        backend.run(3, TIMEOUT, |world, device| {
             let (rank, group) = (world.rank(), world.group(&[0, 1, 2])?);
             let all = [0, 1, 2].map(|rank| numbers(rank, 3 * part, Kind::Float));
             let sum = &all[0] + &all[1] + &all[2];
@@ -180,8 +180,8 @@ fn what_needs_several_pieces_is_whole() -> Result<()> {
 
 #[test]
 fn overlapping_groups_do_not_hear_each_other() -> Result<()> {
-    everywhere("overlapping_groups_do_not_hear_each_other", |engine| {
-        let sums = engine.run(4, PATIENCE, |world, device| {
+    everywhere("overlapping_groups_do_not_hear_each_other", |backend| {
+        let sums = backend.run(4, TIMEOUT, |world, device| {
             let own = 10f64.powi(world.rank() as i32);
             let mut sums = vec![];
             for members in [&[0, 1][..], &[1, 2, 3], &[0, 3], &[0, 1, 2, 3], &[2]] {
@@ -212,8 +212,8 @@ fn overlapping_groups_do_not_hear_each_other() -> Result<()> {
 
 #[test]
 fn a_group_is_connected_once() -> Result<()> {
-    everywhere("a_group_is_connected_once", |engine| {
-        engine.run(2, PATIENCE, |world, _| {
+    everywhere("a_group_is_connected_once", |backend| {
+        backend.run(2, TIMEOUT, |world, _| {
             let (first, second) = (world.group(&[0, 1])?, world.group(&[0, 1])?);
             assert!(Arc::ptr_eq(&first, &second));
             Ok(())
@@ -224,12 +224,12 @@ fn a_group_is_connected_once() -> Result<()> {
 
 #[test]
 fn messages_arrive_in_order() -> Result<()> {
-    everywhere("messages_arrive_in_order", |engine| {
-        engine.run(3, PATIENCE, |world, device| {
+    everywhere("messages_arrive_in_order", |backend| {
+        backend.run(3, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1, 2])?;
             let message = |i: usize| numbers(i, 1 + i * 100, Kind::Float).to_device(device);
             match world.rank() {
-                // Nobody waits for these; the tensors are gone before they are taken.
+                // Nobody waits for these sends; the tensors are dropped before they are received.
                 0 => (0..20).try_for_each(|i| group.send(&message(i), 2).map(drop))?,
                 1 => {
                     let sent: Result<Vec<Sending>> =
@@ -252,8 +252,8 @@ fn messages_arrive_in_order() -> Result<()> {
 
 #[test]
 fn messages_of_several_members_come_together() -> Result<()> {
-    everywhere("messages_of_several_members_come_together", |engine| {
-        engine.run(4, PATIENCE, |world, device| {
+    everywhere("messages_of_several_members_come_together", |backend| {
+        backend.run(4, TIMEOUT, |world, device| {
             let (group, own) = (world.group(&[0, 1, 2, 3])?, world.rank());
             let message = |from: usize, to: usize, turn: usize| {
                 numbers(from * 4 + to, 90 + turn, Kind::Float)
@@ -264,11 +264,11 @@ fn messages_of_several_members_come_together() -> Result<()> {
                 for to in others() {
                     group.send(&message(own, to, turn).to_device(device), to)?;
                 }
-                let room = |from| {
+                let buffer = |from| {
                     let tensor = message(from, own, turn).to_device(device);
                     (tensor.zeros_like(), from)
                 };
-                let taken: Vec<(Tensor, usize)> = others().map(room).collect();
+                let taken: Vec<(Tensor, usize)> = others().map(buffer).collect();
                 let places = taken.iter().map(|(tensor, from)| (tensor, *from));
                 group.receive_all(&places.collect::<Vec<_>>())?;
                 for (tensor, from) in &taken {
@@ -283,8 +283,8 @@ fn messages_of_several_members_come_together() -> Result<()> {
 
 #[test]
 fn large_messages_pass_each_other() -> Result<()> {
-    everywhere("large_messages_pass_each_other", |engine| {
-        engine.run(2, PATIENCE, |world, device| {
+    everywhere("large_messages_pass_each_other", |backend| {
+        backend.run(2, TIMEOUT, |world, device| {
             let (group, other) = (world.group(&[0, 1])?, 1 - world.rank());
             let ours = Tensor::full([10_000_000], world.rank() as f64, (Kind::Float, device));
             let theirs = ours.zeros_like();
@@ -300,11 +300,11 @@ fn large_messages_pass_each_other() -> Result<()> {
 
 #[test]
 fn a_message_waits_for_no_other_operation() -> Result<()> {
-    everywhere("a_message_waits_for_no_other_operation", |engine| {
-        engine.run(2, PATIENCE, |world, device| {
+    everywhere("a_message_waits_for_no_other_operation", |backend| {
+        backend.run(2, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1])?;
             let tensor = Tensor::from_slice(&[world.rank() as f32, 1.0]).to_device(device);
-            // Rank 0 sends before all others meet twice, and rank 1 takes it after.
+            // Rank 0 sends before two all-reduces, and rank 1 receives after them.
             if world.rank() == 0 {
                 group.send(&tensor.copy(), 1)?;
             }
@@ -324,8 +324,8 @@ fn a_message_waits_for_no_other_operation() -> Result<()> {
 
 #[test]
 fn wrong_arguments_are_errors_and_not_waits() -> Result<()> {
-    everywhere("wrong_arguments_are_errors_and_not_waits", |engine| {
-        engine.run(2, PATIENCE, |world, device| {
+    everywhere("wrong_arguments_are_errors_and_not_waits", |backend| {
+        backend.run(2, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1])?;
             let tensor = Tensor::zeros([4, 4], (Kind::Float, device));
             assert!(group.all_reduce(&tensor.tr(), Combine::Sum).is_err());
@@ -336,7 +336,7 @@ fn wrong_arguments_are_errors_and_not_waits() -> Result<()> {
             assert!(world.group(&[0, 2]).is_err());
             // The group still works. Neither leaves before the other is connected.
             group.all_reduce(&tensor, Combine::Sum)?;
-            group.settle()
+            group.synchronize()
         })?;
         Ok(())
     })
@@ -344,17 +344,20 @@ fn wrong_arguments_are_errors_and_not_waits() -> Result<()> {
 
 #[test]
 fn a_member_that_does_not_come_is_named() -> Result<()> {
-    everywhere("a_member_that_does_not_come_is_named", |engine| {
-        engine.run(2, Duration::from_secs(3), |world, device| {
-            let (group, other) = (world.group(&[0, 1])?, world.apart("end", &[0, 1])?);
+    everywhere("a_member_that_does_not_come_is_named", |backend| {
+        backend.run(2, Duration::from_secs(3), |world, device| {
+            let (group, other) = (
+                world.group(&[0, 1])?,
+                world.dedicated_group("end", &[0, 1])?,
+            );
             let tensor = Tensor::from(1f32).to_device(device);
             group.all_reduce(&tensor, Combine::Sum)?;
             if world.rank() == 0 {
                 let error = group.all_reduce(&tensor, Combine::Sum);
                 let error = error
-                    .and_then(|()| group.settle())
+                    .and_then(|()| group.synchronize())
                     .expect_err("rank 1 does not come");
-                assert!(error.late, "{error}");
+                assert!(error.timed_out, "{error}");
                 assert_eq!(error.missing, Some(1), "{error}");
                 world.control().exchange("shared", "", "seen")?;
             }
@@ -371,7 +374,7 @@ fn a_member_that_does_not_come_is_named() -> Result<()> {
 #[test]
 fn gpus_do_not_take_messages_of_another_size() -> Result<()> {
     with_gpus("gpus_do_not_take_messages_of_another_size", || {
-        Engine::Nccl.run(2, Duration::from_secs(2), |world, device| {
+        Backend::Nccl.run(2, Duration::from_secs(2), |world, device| {
             let group = world.group(&[0, 1])?;
             let message = |size| Tensor::zeros([size], (Kind::Float, device));
             let error = match world.rank() {
@@ -392,7 +395,7 @@ fn gpus_do_not_take_messages_of_another_size() -> Result<()> {
 #[test]
 fn a_sum_among_gpus_can_be_part_of_a_graph() -> Result<()> {
     with_gpus("a_sum_among_gpus_can_be_part_of_a_graph", || {
-        Engine::Nccl.run(2, PATIENCE, |world, device| {
+        Backend::Nccl.run(2, TIMEOUT, |world, device| {
             let group = world.group(&[0, 1])?;
             let tensor = Tensor::zeros([3], (Kind::Float, device));
             let sum = || group.all_reduce(&tensor, Combine::Sum);
@@ -404,7 +407,7 @@ fn a_sum_among_gpus_can_be_part_of_a_graph() -> Result<()> {
             for number in 1..4 {
                 let _ = tensor.shallow_clone().fill_(number + world.rank() as i64);
                 graph.launch().expect("it was captured");
-                group.settle()?;
+                group.synchronize()?;
                 let expected = Tensor::full([3], 2 * number + 1, (Kind::Float, Device::Cpu));
                 assert_eq!(on_cpu(&tensor), expected);
             }
@@ -415,24 +418,24 @@ fn a_sum_among_gpus_can_be_part_of_a_graph() -> Result<()> {
 }
 
 #[test]
-fn gpus_make_the_same_calls_and_numbers_as_processors() -> Result<()> {
-    with_gpus("gpus_make_the_same_calls_and_numbers_as_processors", || {
-        let results = [Engine::Gloo, Engine::Nccl].map(|engine| {
-            engine.run(4, PATIENCE, |world, device| {
+fn gpus_make_the_same_calls_and_numbers_as_cpus() -> Result<()> {
+    with_gpus("gpus_make_the_same_calls_and_numbers_as_cpus", || {
+        let results = [Backend::Gloo, Backend::Nccl].map(|backend| {
+            backend.run(4, TIMEOUT, |world, device| {
                 let world = Recorded::new(world);
                 let tensor = program(&world, device)?;
                 Ok((world.calls(), on_cpu(&tensor)))
             })
         });
-        let [processors, gpus] = results;
-        let (processors, gpus) = (processors?, gpus?);
-        assert!(processors[0].0.len() > 8, "{processors:?}");
-        assert_eq!(processors, gpus);
+        let [cpus, gpus] = results;
+        let (cpus, gpus) = (cpus?, gpus?);
+        assert!(cpus[0].0.len() > 8, "{cpus:?}");
+        assert_eq!(cpus, gpus);
         Ok(())
     })
 }
 
-/// Something like a step of a cut model: sums among neighbours, weights gathered, activations passed on.
+/// A sketch of a sharded model's step: all-reduces in pairs, all-gathered weights, pipelined activations.
 fn program(world: &dyn World, device: Device) -> Result<Tensor> {
     let rank = world.rank();
     let pair = [rank / 2 * 2, rank / 2 * 2 + 1];

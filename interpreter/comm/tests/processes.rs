@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use rlhf_comm::gloo::{Gloo, Party, meeting_point};
+use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_comm::nccl::Nccl;
 use rlhf_comm::{Combine, Group, Result, World};
 use tch::{Device, Tensor};
@@ -21,13 +21,13 @@ fn world(rank: usize, meet: &str) -> Result<Gloo> {
     within(rank, meet, Duration::from_secs(120))
 }
 
-fn within(rank: usize, meet: &str, patience: Duration) -> Result<Gloo> {
+fn within(rank: usize, meet: &str, timeout: Duration) -> Result<Gloo> {
     let ranks = 2;
-    Gloo::meet(&Party {
+    Gloo::meet(&Rendezvous {
         rank,
         ranks,
         meet,
-        patience,
+        timeout,
     })
 }
 
@@ -48,7 +48,7 @@ fn a_killed_rank_breaks_what_others_wait_for() -> Result<()> {
     seen
 }
 
-/// A test as rank 0.
+/// Starts a test as rank 0.
 fn start(test: &str, meet: &str) -> Child {
     Command::new(env::current_exe().expect("this test runs"))
         .args(["--exact", test])
@@ -67,13 +67,13 @@ fn outlive(other: &mut Child, meet: &str) -> Result<()> {
     assert_eq!(one.double_value(&[]), 2.0);
     other.kill().expect("it runs until it is killed");
     let error = group.receive(&one, 0).expect_err("nobody is there to send");
-    assert!(!error.late, "{error}");
+    assert!(!error.timed_out, "{error}");
     // The store went with rank 0.
     assert!(world.control().add("count", 1).is_err());
     Ok(())
 }
 
-/// GPUs see nothing of it: they wait as long as they may.
+/// GPUs do not notice the death: they wait until the timeout.
 #[test]
 fn a_killed_rank_is_missed_by_the_gpus_of_others() -> Result<()> {
     const TEST: &str = "a_killed_rank_is_missed_by_the_gpus_of_others";
@@ -106,9 +106,9 @@ fn miss(other: &mut Child, meet: &str) -> Result<()> {
     assert_eq!(one.double_value(&[]), 2.0);
     other.kill().expect("it runs until it is killed");
     let called = group.all_reduce(&one, Combine::Sum);
-    let error = called.and_then(|()| group.settle());
+    let error = called.and_then(|()| group.synchronize());
     let error = error.expect_err("nobody is there");
-    assert!(error.late && error.missing == Some(0), "{error}");
+    assert!(error.timed_out && error.missing == Some(0), "{error}");
     // Every collective of this rank says so from then on.
     let one = Tensor::from(1f32);
     assert_eq!(group.all_reduce(&one, Combine::Sum), Err(error));

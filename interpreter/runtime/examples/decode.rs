@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rlhf_comm::gloo::{Gloo, Party, meeting_point};
+use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_runtime::generate::{
     CacheSize, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate,
@@ -31,11 +31,11 @@ fn main() -> Outcome {
     }
     if let Ok(place) = std::env::var(RANK) {
         let (rank, meet) = place.split_once('@').ok_or("a rank and an address")?;
-        let world = Gloo::meet(&Party {
+        let world = Gloo::meet(&Rendezvous {
             rank: rank.parse()?,
             ranks: layout.ranks(),
             meet,
-            patience: Duration::from_secs(60),
+            timeout: Duration::from_secs(60),
         })?;
         let part = ModelPart::of(&world, &Mesh { first: 0, layout }, Device::Cpu)?;
         return measure(&arguments, &part.ok_or("a rank of the mesh")?);

@@ -1,6 +1,6 @@
 //! What can go wrong on a rank, as a diagnostic that the command line renders over the program's text.
 
-use rlhf_comm::Broken;
+use rlhf_comm::CommError;
 use rlhf_lang::diag::{Diagnostic, Label, Level};
 use rlhf_lang::source::Span;
 use rlhf_plan::job::Event;
@@ -11,7 +11,7 @@ pub struct Fault {
     /// What is shown.
     pub diagnostic: Box<Diagnostic>,
     /// The failure of the connection to other ranks that this is, if it is one: a consequence of theirs.
-    pub lost: Option<Broken>,
+    pub lost: Option<CommError>,
     /// Whether the call did not fail but was given up, because the run ends.
     pub is_given_up: bool,
 }
@@ -49,9 +49,9 @@ impl Fault {
 
     fn of_other_ranks(code: &str, message: String) -> Self {
         Fault {
-            lost: Some(Broken {
+            lost: Some(CommError {
                 message: message.clone(),
-                late: false,
+                timed_out: false,
                 missing: None,
             }),
             ..Fault::code(code, message)
@@ -126,8 +126,8 @@ impl From<rlhf_checkpoint::Error> for Fault {
     }
 }
 
-impl From<Broken> for Fault {
-    fn from(broken: Broken) -> Self {
+impl From<CommError> for Fault {
+    fn from(broken: CommError) -> Self {
         Fault {
             lost: Some(broken.clone()),
             ..Fault::code(

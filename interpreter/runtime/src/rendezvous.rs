@@ -111,11 +111,11 @@ pub fn meet(
             "open that port between the machines, or name another address of the first one with RLHF_MEET=HOST:PORT",
         ));
     }
-    let gloo = Gloo::meet(&gloo::Party {
+    let gloo = Gloo::meet(&gloo::Rendezvous {
         rank,
         ranks,
         meet,
-        patience,
+        timeout: patience,
     })?;
     gloo.watch(|detail| events::abort(Fault::mismatch(&detail)));
     let machine = machine_name();

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use rlhf_comm::World;
-use rlhf_comm::gloo::{Gloo, Party, meeting_point};
+use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::model::{AdamW, Dtype, LivePass, Model, ModelPart};
@@ -116,11 +116,11 @@ fn on_ranks<T: Send + 'static>(
     let ranks = layout.ranks();
     let run = |rank: usize, meet: String| {
         move || {
-            let world = Gloo::meet(&Party {
+            let world = Gloo::meet(&Rendezvous {
                 rank,
                 ranks,
                 meet: &meet,
-                patience: Duration::from_secs(60),
+                timeout: Duration::from_secs(60),
             });
             let world = world.expect("all ranks meet");
             assert_eq!(world.size(), ranks);

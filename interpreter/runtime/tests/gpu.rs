@@ -11,7 +11,7 @@ use std::thread;
 use std::time::Duration;
 
 use rlhf_comm::World;
-use rlhf_comm::gloo::{Gloo, Party, meeting_point};
+use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_comm::nccl::Nccl;
 use rlhf_comm::recorded::{Call, Recorded};
 use rlhf_kernels::cuda;
@@ -134,11 +134,11 @@ fn calls(layout: Layout, on: job::DeviceType) -> Vec<Vec<Call>> {
     let meet = &meeting_point();
     let ranks = layout.ranks();
     let run = |rank: usize| -> Result<Vec<Call>, Box<dyn std::error::Error>> {
-        let gloo = Gloo::meet(&Party {
+        let gloo = Gloo::meet(&Rendezvous {
             rank,
             ranks,
             meet,
-            patience: Duration::from_secs(120),
+            timeout: Duration::from_secs(120),
         })?;
         let (world, device): (Arc<dyn World>, _) = match on {
             job::DeviceType::Cpu => (Arc::new(gloo), Device::Cpu),
@@ -343,7 +343,7 @@ fn a_step_is_recorded_once_for_all_iterations() -> Outcome {
     if !has_gpu("a_step_is_recorded_once_for_all_iterations") {
         return Ok(());
     }
-    let recorded = || cuda::gpu(0).map(|gpu| gpu.recorded());
+    let recorded = || cuda::gpu(0).map(|gpu| gpu.captured_graphs());
     // One has windows in some of its layers, one learned positions.
     for (name, positions, most, last) in [
         // The last responses go on for more than a round.

@@ -1,20 +1,20 @@
-//! The kernels of a decoding step, and the norms of prefill.
+//! Benchmarks of the decoding kernels, and of prefill's norms and RoPE.
 
 use rlhf_kernels::activation::{self, Activation};
-use rlhf_kernels::attention::gpu::{LARGEST_PAGE, Layers, Reads, Slots};
-use rlhf_kernels::attention::{Prefix as Positions, Scores, Shape, TokenSlot};
+use rlhf_kernels::attention::gpu::{AttentionPlan, KvTensors, LARGEST_PAGE, PagedLayout};
+use rlhf_kernels::attention::{AttentionShape, Prefix as Positions, ScoreConfig, TokenSlot};
 use rlhf_kernels::cuda::{Out, Span};
 use rlhf_kernels::norm::gpu::{Norm, NormKind};
 use rlhf_kernels::philox::Stream;
 use rlhf_kernels::rotary::Rotary;
-use rlhf_kernels::rotary::gpu::{Angles, Heads, Norms, Stored, Writes};
+use rlhf_kernels::rotary::gpu::{QkNormWeights, QkvInput, QkvOutput, RopeTable, SlotMapping};
 use rlhf_kernels::sample::Rule;
-use rlhf_kernels::sample::gpu::{History, Logits, Request, Requests};
+use rlhf_kernels::sample::gpu::{History, Logits, Requests, StepRequest};
 use tch::{Kind, Tensor};
 
-use super::{Bench, apart};
+use super::{Bench, max_error};
 
-/// Halves have 8 bits.
+/// Tolerance for bf16, which has 8 significant bits.
 const HALF: f64 = 8e-3;
 
 pub(super) fn run(bench: &mut Bench) -> Result<(), String> {
@@ -27,8 +27,8 @@ pub(super) fn run(bench: &mut Bench) -> Result<(), String> {
 
 /// The samples of some groups, each group over a prompt of its own, in the middle of a response.
 struct Batch {
-    shape: Shape,
-    slots: Slots,
+    shape: AttentionShape,
+    slots: PagedLayout,
     places: Vec<TokenSlot>,
     prompt: usize,
     own: usize,
@@ -41,7 +41,7 @@ impl Batch {
     fn new(bench: &Bench) -> Result<Self, String> {
         let (heads, kv_heads, dim) = bench.size((4, 2, 16), (32, 8, 128));
         let (groups, prompt, own) = bench.size((1, 40, 20), (8, 1024, 512));
-        let shape = Shape {
+        let shape = AttentionShape {
             layers: 1,
             heads,
             kv_heads,
@@ -61,7 +61,7 @@ impl Batch {
         let capacities = [vec![prompt; groups], vec![own; groups * GROUP]].concat();
         Ok(Batch {
             shape,
-            slots: Slots::new(shape, LARGEST_PAGE, &capacities)?,
+            slots: PagedLayout::new(shape, LARGEST_PAGE, &capacities)?,
             places: (0..groups * GROUP).map(place).collect(),
             prompt,
             own,
@@ -91,13 +91,13 @@ impl Batch {
 fn attention(bench: &mut Bench) -> Result<(), String> {
     let batch = Batch::new(bench)?;
     let shape = batch.shape;
-    let rule = Scores::plain(shape.dim);
+    let rule = ScoreConfig::plain(shape.dim);
     let rows = batch.places.len() as i64;
     let width = (shape.heads * shape.dim) as i64;
-    let reads = Reads::new(&batch.slots, &batch.places, &rule, 1, bench.device)?;
+    let reads = AttentionPlan::new(&batch.slots, &batch.places, &rule, 1, bench.device)?;
     let [keys, values] =
         [(); 2].map(|()| bench.random(&[batch.slots.len() as i64], Kind::BFloat16));
-    let mut layers = Layers::new(1, Kind::BFloat16, bench.device)?;
+    let mut layers = KvTensors::new(1, Kind::BFloat16, bench.device)?;
     layers.hold(vec![[&keys, &values].map(Tensor::shallow_clone)])?;
     let queries = bench.random(&[rows, width], Kind::BFloat16);
     let step = bench.zeros(&[1], Kind::Int64);
@@ -119,7 +119,7 @@ fn attention(bench: &mut Bench) -> Result<(), String> {
             let scores = q.matmul(&k.transpose(1, 2)) * f64::from(rule.scale);
             scores.softmax(-1, Kind::Double).matmul(&v).view([width])
         });
-        apart(&out, &Tensor::stack(&expected.collect::<Vec<_>>(), 0))
+        max_error(&out, &Tensor::stack(&expected.collect::<Vec<_>>(), 0))
     };
     bench.case(
         "attention",
@@ -143,10 +143,10 @@ fn attention(bench: &mut Bench) -> Result<(), String> {
     )
 }
 
-/// Prefill of prompts: a row for each token.
+/// Fused QK norm, RoPE and KV cache write in prefill: one row per token.
 fn heads(bench: &mut Bench) -> Result<(), String> {
     let batch = Batch::new(bench)?;
-    let Shape {
+    let AttentionShape {
         heads,
         kv_heads,
         dim,
@@ -161,7 +161,7 @@ fn heads(bench: &mut Bench) -> Result<(), String> {
         },
     };
     let places: Vec<TokenSlot> = (0..batch.groups * batch.prompt).map(place).collect();
-    let writes = Writes::new(&batch.slots, &places, 1, bench.device)?;
+    let writes = SlotMapping::new(&batch.slots, &places, 1, bench.device)?;
     let frequencies: Vec<f32> = (0..dim / 2)
         .map(|i| 10_000f32.powf(-2.0 * i as f32 / dim as f32))
         .collect();
@@ -175,12 +175,12 @@ fn heads(bench: &mut Bench) -> Result<(), String> {
     let queries = bench.zeros(&[rows, heads as i64, dim as i64], Kind::BFloat16);
     let keys = bench.zeros(&[batch.slots.len() as i64], Kind::BFloat16);
     let values = keys.zeros_like();
-    let mut layers = Layers::new(1, Kind::BFloat16, bench.device)?;
+    let mut layers = KvTensors::new(1, Kind::BFloat16, bench.device)?;
     layers.hold(vec![[&keys, &values].map(Tensor::shallow_clone)])?;
     let mut to_queries = queries.shallow_clone();
     let error = || {
         let half = dim as i64 / 2;
-        // Of each row and element of a half, for all heads alike.
+        // Per row and rotated pair; equal for all heads.
         let angles = table.view([-1, 2, half]).to_kind(Kind::Double);
         let angles = angles.repeat([batch.groups as i64, 1, 1]);
         let (cos, sin) = (angles.narrow(1, 0, 1), angles.narrow(1, 1, 1));
@@ -200,30 +200,31 @@ fn heads(bench: &mut Bench) -> Result<(), String> {
             Tensor::cat(&slots, 0)
         };
         let plain = qkv.narrow(1, (heads + kv_heads) as i64, kv_heads as i64);
-        let queries = apart(&queries, &turned(0, heads, &q));
-        let keys = apart(&in_cache(&keys).contiguous(), &turned(heads, kv_heads, &k));
-        queries
-            .max(keys)
-            .max(apart(&in_cache(&values).contiguous(), &plain.contiguous()))
+        let queries = max_error(&queries, &turned(0, heads, &q));
+        let keys = max_error(&in_cache(&keys).contiguous(), &turned(heads, kv_heads, &k));
+        queries.max(keys).max(max_error(
+            &in_cache(&values).contiguous(),
+            &plain.contiguous(),
+        ))
     };
     bench.case(
         "rotary, with norms",
         2 * 2 * qkv.numel(),
         |gpu| {
-            let from = Heads {
+            let from = QkvInput {
                 qkv: Span::of(&qkv)?,
-                norms: Some(Norms {
+                norms: Some(QkNormWeights {
                     queries: Span::of(&q)?,
                     keys: Span::of(&k)?,
                     offset: 0.0,
                     eps: 1e-5,
                 }),
-                angles: Some(Angles {
+                angles: Some(RopeTable {
                     table: Span::of(&table)?,
                     dim,
                 }),
             };
-            let to = Stored {
+            let to = QkvOutput {
                 queries: Out::of(&mut to_queries)?,
                 layer: layers.layer(0),
             };
@@ -253,7 +254,7 @@ fn norms(bench: &mut Bench) -> Result<(), String> {
             };
             let square = (&x * &x).mean_dim(dims.as_slice(), true, Kind::Double);
             let normed = x / (square + 1e-5).sqrt() * weight.to_kind(Kind::Double);
-            apart(&y, &(normed + bias.to_kind(Kind::Double)))
+            max_error(&y, &(normed + bias.to_kind(Kind::Double)))
         };
         let work = |gpu: &_| {
             let norm = Norm {
@@ -288,10 +289,10 @@ fn gates(bench: &mut Bench) -> Result<(), String> {
                 Activation::Gelu => gate.gelu("none"),
                 Activation::GeluTanh => gate.gelu("tanh"),
             };
-            apart(&out, &(gate * x.narrow(1, width, width)))
+            max_error(&out, &(gate * x.narrow(1, width, width)))
         };
         let work = |gpu: &_| {
-            activation::gpu::times(
+            activation::gpu::act_and_mul(
                 gpu,
                 activation,
                 width as usize,
@@ -308,15 +309,15 @@ fn samples(bench: &mut Bench) -> Result<(), String> {
     let (rows, vocabulary) = bench.size((4, 1000), (64, 128_256));
     let logits = bench.random(&[rows, vocabulary], Kind::BFloat16) * 2.0;
     let stream = Stream::new(1, 2, 3);
-    let request = |line: i64| Request {
-        line: line as usize,
-        row: line as u64,
+    let request = |logits_row: i64| StepRequest {
+        logits_row: logits_row as usize,
+        row: logits_row as u64,
         sample: 0,
         position: 7,
         banned: &[],
         until: 0,
     };
-    let requests: Vec<Request> = (0..rows).map(request).collect();
+    let requests: Vec<StepRequest> = (0..rows).map(request).collect();
     let draws = Requests::new(&requests, 1, bench.device)?;
     let step = bench.zeros(&[1], Kind::Int64);
     let rules = [("sample", None), ("sample, top-p", Some(0.9))];
@@ -353,7 +354,10 @@ fn samples(bench: &mut Bench) -> Result<(), String> {
             let after = sums.gather(1, &chosen, false);
             let before = &after - p.gather(1, &chosen, false);
             let outside = (&before - &target).maximum(&(&target - &after));
-            outside.max().double_value(&[]).max(apart(&logps, &logp))
+            outside
+                .max()
+                .double_value(&[])
+                .max(max_error(&logps, &logp))
         };
         let work = |gpu: &_| {
             let from = Logits {
@@ -368,7 +372,7 @@ fn samples(bench: &mut Bench) -> Result<(), String> {
             };
             draws.sample(gpu, Span::of(&step)?, &from, Out::of(&mut to)?, history)
         };
-        // Sums in f32 of as many weights are about so exact.
+        // The tolerance of an f32 sum of this many weights.
         bench.case(name, 2 * logits.numel(), work, error, 1e-5)?;
     }
     Ok(())

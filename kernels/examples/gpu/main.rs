@@ -1,4 +1,4 @@
-//! Every kernel on a GPU: how far it is from libtorch in f64, and how many bytes per second it moves beside a plain copy.
+//! Benchmark of every CUDA kernel: its error against libtorch in f64, and its bandwidth beside a plain copy's.
 //! `cargo run --release -p rlhf-kernels --example gpu -- [--quick]`; quick shapes are tiny and tell nothing of speed.
 //!
 //! Shapes are those of a model with 8 billion weights. Bytes are those that each kernel's README counts.
@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use rlhf_kernels::cuda::{Gpu, libtorch};
 use tch::{Device, Kind, Tensor};
 
-/// A kernel is measured for so long.
-const PATIENCE: Duration = Duration::from_millis(300);
+/// Measuring time per kernel.
+const DURATION: Duration = Duration::from_millis(300);
 
-/// What the kernels run on, and what was found.
+/// The GPU under test, and the results so far.
 struct Bench {
     gpu: Gpu,
     device: Device,
@@ -39,7 +39,7 @@ impl Bench {
         Tensor::zeros(sizes, (kind, self.device))
     }
 
-    /// Runs `work` once, asks for its largest error, which is to be at most `bound`, and then measures it.
+    /// Runs `work` once, checks that its largest error is at most `bound`, and then times it.
     fn case(
         &mut self,
         name: &'static str,
@@ -68,14 +68,14 @@ impl Bench {
         Ok(())
     }
 
-    /// Seconds that `work` takes. Many launches are one graph, so that the host's time does not count.
+    /// Seconds that `work` takes. Many launches form one CUDA graph, so that launch overhead does not count.
     fn measure(&self, mut work: impl FnMut(&Gpu) -> Result<(), String>) -> Result<f64, String> {
         let launches = self.size(1, 20);
         let all = |gpu: &Gpu| (0..launches).try_for_each(|_| work(gpu));
         let (graph, ()) = self.gpu.capture(all)?;
         let mut best = f64::INFINITY;
         let start = Instant::now();
-        while start.elapsed() < PATIENCE {
+        while start.elapsed() < DURATION {
             let begin = Instant::now();
             graph.launch()?;
             self.gpu.synchronize()?;
@@ -85,11 +85,11 @@ impl Bench {
     }
 }
 
-/// The largest difference, over 1 and what is expected.
-fn apart(ours: &Tensor, expected: &Tensor) -> f64 {
+/// The largest error, relative to 1 + |expected|.
+fn max_error(ours: &Tensor, expected: &Tensor) -> f64 {
     let (ours, expected) = (ours.to_kind(Kind::Double), expected.to_kind(Kind::Double));
-    let apart = (ours.view_as(&expected) - &expected).abs() / (expected.abs() + 1.0);
-    apart.max().double_value(&[])
+    let max_error = (ours.view_as(&expected) - &expected).abs() / (expected.abs() + 1.0);
+    max_error.max().double_value(&[])
 }
 
 fn main() -> Result<(), String> {

@@ -1,15 +1,15 @@
-//! The kernels of training and of moving weights.
+//! Benchmarks of the training and resharding kernels.
 
 use rlhf_kernels::adamw::AdamW;
-use rlhf_kernels::adamw::gpu::{Begin, PARTS, State, squares};
+use rlhf_kernels::adamw::gpu::{Begin, GpuState, PARTS, squares};
 use rlhf_kernels::cuda::{Out, Span};
-use rlhf_kernels::logp::Logits;
-use rlhf_kernels::logp::gpu::{Chunk, Sums, Turn};
+use rlhf_kernels::logp::LogitTransform;
+use rlhf_kernels::logp::gpu::{Chunk, FoldMode, Sums};
 use rlhf_kernels::tiles::Tile;
 use rlhf_kernels::tiles::gpu::{Blend, Moves, Side};
 use tch::{Kind, Tensor};
 
-use super::{Bench, apart};
+use super::{Bench, max_error};
 
 pub(super) fn run(bench: &mut Bench) -> Result<(), String> {
     adamw(bench)?;
@@ -31,11 +31,11 @@ fn adamw(bench: &mut Bench) -> Result<(), String> {
         2 * gradient.numel(),
         |gpu| {
             let (parts, sum) = (Out::of(&mut parts)?, Out::of(&mut to_sum)?);
-            squares(gpu, Span::of(&gradient)?, Begin::Anew, parts, sum)
+            squares(gpu, Span::of(&gradient)?, Begin::Zero, parts, sum)
         },
         || {
             let exact = gradient.to_kind(Kind::Double).square().sum(Kind::Double);
-            apart(&sum, &exact.view([1]))
+            max_error(&sum, &exact.view([1]))
         },
         1e-9,
     )?;
@@ -54,7 +54,7 @@ fn adamw(bench: &mut Bench) -> Result<(), String> {
         "adamw, step",
         28 * gradient.numel(),
         |gpu| {
-            let state = State {
+            let state = GpuState {
                 weights: Out::of(&mut to)?,
                 rounded: Some(Out::of(&mut rounded)?),
                 first: Out::of(&mut first)?,
@@ -64,24 +64,24 @@ fn adamw(bench: &mut Bench) -> Result<(), String> {
         },
         // In the first step the moments, corrected, are the gradient and its square.
         || {
-            let slope = gradient.to_kind(Kind::Double);
-            let change = &slope / (slope.abs() + rule.eps) * rule.lr;
+            let grad = gradient.to_kind(Kind::Double);
+            let change = &grad / (grad.abs() + rule.eps) * rule.lr;
             let kept = start.to_kind(Kind::Double) * (1.0 - rule.lr * rule.weight_decay);
-            apart(&weights, &(kept - change))
+            max_error(&weights, &(kept - change))
         },
         1e-5,
     )
 }
 
 fn logp(bench: &mut Bench) -> Result<(), String> {
-    let (lines, width) = bench.size((3, 1000), (4096, 128_256));
-    let logits = bench.random(&[lines, width], Kind::BFloat16);
-    let targets = Tensor::randint(width, [lines], (Kind::Int64, bench.device));
-    let [logp, entropy] = [(); 2].map(|()| bench.zeros(&[lines], Kind::Float));
+    let (rows, width) = bench.size((3, 1000), (4096, 128_256));
+    let logits = bench.random(&[rows, width], Kind::BFloat16);
+    let targets = Tensor::randint(width, [rows], (Kind::Int64, bench.device));
+    let [logp, entropy] = [(); 2].map(|()| bench.zeros(&[rows], Kind::Float));
     let [mut to_logp, mut to_entropy] = [&logp, &entropy].map(Tensor::shallow_clone);
     let (mut tops, mut sums) = (
-        bench.zeros(&[lines], Kind::Double),
-        bench.zeros(&[3, lines], Kind::Double),
+        bench.zeros(&[rows], Kind::Double),
+        bench.zeros(&[3, rows], Kind::Double),
     );
     let chunk = || -> Result<Chunk, String> {
         Ok(Chunk {
@@ -89,14 +89,14 @@ fn logp(bench: &mut Bench) -> Result<(), String> {
             width: width as usize,
             first: 0,
             targets: Span::of(&targets)?,
-            rule: Logits {
+            rule: LogitTransform {
                 cap: None,
                 temperature: 1.0,
             },
         })
     };
-    // A few lines say enough, and all of them in f64 do not fit everywhere.
-    let some = lines.min(64);
+    // A few rows suffice, and all of them in f64 do not fit every GPU.
+    let some = rows.min(64);
     let exact = logits.narrow(0, 0, some).to_kind(Kind::Double);
     let exact = exact.log_softmax(-1, Kind::Double);
     let chosen = targets.narrow(0, 0, some).unsqueeze(1);
@@ -110,17 +110,17 @@ fn logp(bench: &mut Bench) -> Result<(), String> {
                 tops: Out::of(&mut tops)?,
                 sums: Out::of(&mut sums)?,
             };
-            all.fold(gpu, &chunk()?, Turn::First)?;
+            all.fold(gpu, &chunk()?, FoldMode::First)?;
             let entropy = Some(Out::of(&mut to_entropy)?);
             all.scores(gpu, Out::of(&mut to_logp)?, entropy)
         },
         || {
-            let logps = apart(&part(&logp), &exact.gather(1, &chosen, false).view([some]));
-            logps.max(apart(&part(&entropy), &entropies.view([some])))
+            let logps = max_error(&part(&logp), &exact.gather(1, &chosen, false).view([some]));
+            logps.max(max_error(&part(&entropy), &entropies.view([some])))
         },
         1e-5,
     )?;
-    let [d_logp, d_entropy] = [(); 2].map(|()| bench.random(&[lines], Kind::Float));
+    let [d_logp, d_entropy] = [(); 2].map(|()| bench.random(&[rows], Kind::Float));
     let gradient = logits.zeros_like();
     let mut to = gradient.shallow_clone();
     bench.case(
@@ -145,7 +145,7 @@ fn logp(bench: &mut Bench) -> Result<(), String> {
             let hit = p.zeros_like().scatter_value(1, &chosen, 1.0);
             let [by_logp, by_entropy] = [&d_logp, &d_entropy].map(|d| part(d).unsqueeze(1));
             let expected = (hit - &p) * by_logp - &p * (&exact + &entropies) * by_entropy;
-            apart(&part(&gradient), &expected)
+            max_error(&part(&gradient), &expected)
         },
         8e-3,
     )
@@ -181,7 +181,7 @@ fn tiles(bench: &mut Bench) -> Result<(), String> {
         "tiles, move",
         2 * 2 * count,
         |gpu| moves.run(gpu, Span::of(&matrix)?, Out::of(&mut to)?),
-        || apart(&packed, &matrix.narrow(1, half, half).contiguous()),
+        || max_error(&packed, &matrix.narrow(1, half, half).contiguous()),
         0.0,
     )?;
     let blend = Blend::new(sides.0, sides.1, bench.device)?;
@@ -196,7 +196,7 @@ fn tiles(bench: &mut Bench) -> Result<(), String> {
             blend.run(gpu, Span::of(&matrix)?, 0.25, exact, Some(rounded))
         },
         || {
-            apart(
+            max_error(
                 &average,
                 &(matrix.narrow(1, half, half).to_kind(Kind::Double) * 0.25),
             )

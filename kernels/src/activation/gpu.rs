@@ -1,4 +1,4 @@
-//! Activations on a GPU.
+//! Launchers of the CUDA kernels for SwiGLU, GeGLU and plain activations.
 
 use rlhf_checkpoint::config::Gate;
 
@@ -6,16 +6,16 @@ use super::Activation;
 use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
 
 const THREADS: u32 = 256;
-/// Numbers that a block takes.
+/// Elements per thread block.
 const BLOCK: usize = 4 * THREADS as usize;
 
-const TIMES: Kernel = sources::ACTIVATION.kernel("activation_times", THREADS);
+const ACT_AND_MUL: Kernel = sources::ACTIVATION.kernel("activation_times", THREADS);
 const BACKWARD: Kernel = sources::ACTIVATION.kernel("activation_backward", THREADS);
 const APPLY: Kernel = sources::ACTIVATION.kernel("activation_apply", THREADS);
 
 #[derive(Clone, Copy)]
 #[repr(C)]
-struct TimesArguments {
+struct GatedArguments {
     x: Floats,
     out: Floats,
     width: i64,
@@ -32,7 +32,7 @@ struct ApplyArguments {
 
 #[derive(Clone, Copy)]
 #[repr(C)]
-struct BackwardArguments {
+struct GradArguments {
     x: Floats,
     d_x: Floats,
     out: Floats,
@@ -41,8 +41,8 @@ struct BackwardArguments {
     halves: i64,
 }
 
-/// `out = f(gate) · up`: `x` is `[rows, 2 · width]`, where a row's gates come first, and `out` `[rows, width]`.
-pub fn times(
+/// SwiGLU or GeGLU, `out = f(gate) · up`: `x` is `[rows, 2 · width]` with the gate half first, `out` is `[rows, width]`.
+pub fn act_and_mul(
     machine: &impl Machine,
     activation: Activation,
     width: usize,
@@ -50,37 +50,37 @@ pub fn times(
     out: Out<Real>,
 ) -> Result<(), String> {
     let rows = out.len().checked_div(width).unwrap_or(0);
-    out.holds(rows * width, "places: whole rows")?;
-    x.holds(2 * rows * width, "gates and what they are multiplied with")?;
-    let arguments = TimesArguments {
+    out.expect_len(rows * width, "outputs: whole rows")?;
+    x.expect_len(2 * rows * width, "elements of gate and up")?;
+    let arguments = GatedArguments {
         x: x.floats(),
         out: out.floats(),
         width: width as i64,
-        activation: number(activation),
+        activation: activation_code(activation),
     };
     // SAFETY: the struct mirrors the kernel's, and the sizes fit.
     unsafe {
         launch(
             machine,
-            &TIMES,
+            &ACT_AND_MUL,
             [rows, width.div_ceil(BLOCK), 1],
             &arguments,
         )
     }
 }
 
-/// `x = f(x)`.
+/// Plain activation in place: `x = f(x)`.
 pub fn apply(machine: &impl Machine, activation: Activation, x: Out<Real>) -> Result<(), String> {
     let arguments = ApplyArguments {
         x: x.floats(),
         count: x.len() as i64,
-        activation: number(activation),
+        activation: activation_code(activation),
     };
     // SAFETY: the struct mirrors the kernel's, and the sizes fit.
     unsafe { launch(machine, &APPLY, [x.len().div_ceil(BLOCK), 1, 1], &arguments) }
 }
 
-/// Writes the gradient of [`times`] or [`apply`]. `out` holds the gradient of their result, and then that result.
+/// Backward of [`act_and_mul`] or [`apply`]. `out` holds the output's gradient on entry, the recomputed output on return.
 pub(super) fn backward(
     machine: &impl Machine,
     gate: Gate,
@@ -90,14 +90,14 @@ pub(super) fn backward(
     out: Out<Real>,
 ) -> Result<(), String> {
     let halves = if matches!(gate, Gate::Gated(_)) { 2 } else { 1 };
-    x.holds(halves * out.len(), "inputs")?;
-    d_x.holds(x.len(), "places for slopes")?;
-    let arguments = BackwardArguments {
+    x.expect_len(halves * out.len(), "inputs")?;
+    d_x.expect_len(x.len(), "input gradients")?;
+    let arguments = GradArguments {
         x: x.floats(),
         d_x: d_x.floats(),
         out: out.floats(),
         width: width as i64,
-        activation: number(gate.activation()),
+        activation: activation_code(gate.activation()),
         halves: halves as i64,
     };
     let blocks = [out.len() / width, width.div_ceil(BLOCK), 1];
@@ -106,7 +106,7 @@ pub(super) fn backward(
 }
 
 /// `enum Activation` of the kernels.
-fn number(activation: Activation) -> u64 {
+fn activation_code(activation: Activation) -> u64 {
     match activation {
         Activation::Silu => 0,
         Activation::Gelu => 1,

@@ -1,4 +1,4 @@
-// Activation functions, with a gate's factor or without. Operation by operation those of `math.rs`.
+// SwiGLU, GeGLU and plain activations, forward and backward. They match `math.rs` operation by operation.
 #include "../cuda/device.h"
 
 namespace activation {
@@ -7,8 +7,8 @@ constexpr int THREADS = 256;
 
 enum Activation : u64 { SILU = 0, GELU = 1, GELU_TANH = 2 };
 
-struct Times {
-    // [rows, 2 * width]: gates, then what they are multiplied with.
+struct Gated {
+    // [rows, 2 * width]: the gate half, then the up half.
     Floats x;
     // [rows, width]
     Floats out;
@@ -25,7 +25,7 @@ struct Apply {
 struct Backward {
     // [rows, halves * width]
     Floats x, d_x;
-    // [rows, width]: the gradient of the result, then the result.
+    // [rows, width]: the output's gradient on entry, the recomputed output on return.
     Floats out;
     i64 width;
     u64 activation;
@@ -35,7 +35,7 @@ struct Backward {
 
 // x / (1 + e^-u). Past 80 the sigmoid is 0 or 1.
 DEVICE float sigmoid_times(float x, float u) {
-    return x / (1 + exponential(-least(most(u, -80.0f), 80.0f)));
+    return x / (1 + exponential(-min_of(max_of(u, -80.0f), 80.0f)));
 }
 
 DEVICE float activate(u64 activation, float x) {
@@ -46,7 +46,7 @@ DEVICE float activate(u64 activation, float x) {
     }
 }
 
-DEVICE float slope(u64 activation, float x) {
+DEVICE float derivative(u64 activation, float x) {
     if (activation == GELU) return 0.5f * (1 + erff(x * 0.70710678f)) + x * 0.39894228f * exponential(-0.5f * x * x);
     const bool silu = activation == SILU;
     const float sigmoid = sigmoid_times(1, silu ? x : 1.595769f * (x + 0.044715f * x * x * x));
@@ -55,8 +55,8 @@ DEVICE float slope(u64 activation, float x) {
 
 }  // namespace activation
 
-// Blocks along the second axis share a row.
-KERNEL(activation_times, activation::THREADS, activation::Times) {
+// Grid: rows along x; the blocks along y split a row.
+KERNEL(activation_times, activation::THREADS, activation::Gated) {
     const Floats row = a.x.from(2 * blockIdx.x * a.width), out = a.out.from(blockIdx.x * a.width);
     const i64 at = 4 * (i64(blockIdx.y) * activation::THREADS + threadIdx.x), count = a.width - at;
     if (count <= 0) return;
@@ -83,10 +83,10 @@ KERNEL(activation_backward, activation::THREADS, activation::Backward) {
     const Four up = a.halves == 2 ? x.from(a.width).get_four(at, count) : Four{{1, 1, 1, 1}};
     Four d_gate, d_up, y;
     for (int i = 0; i < 4; i++) {
-        const float open = activation::activate(a.activation, gate.x[i]);
-        d_gate.x[i] = d_y.x[i] * activation::slope(a.activation, gate.x[i]) * up.x[i];
-        d_up.x[i] = d_y.x[i] * open;
-        y.x[i] = open * up.x[i];
+        const float activated = activation::activate(a.activation, gate.x[i]);
+        d_gate.x[i] = d_y.x[i] * activation::derivative(a.activation, gate.x[i]) * up.x[i];
+        d_up.x[i] = d_y.x[i] * activated;
+        y.x[i] = activated * up.x[i];
     }
     d_x.set_four(at, count, d_gate);
     if (a.halves == 2) d_x.from(a.width).set_four(at, count, d_up);

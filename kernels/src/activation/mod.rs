@@ -1,7 +1,7 @@
-//! What stands between the matrices of a feed-forward layer: `f(g) · u` with a gate, `f(x)` without.
+//! MLP activations: SwiGLU and GeGLU, `f(gate) · up`, and plain SiLU and GELU, `f(x)`.
 
 pub mod gpu;
-mod lines;
+mod training;
 
 pub use rlhf_checkpoint::Activation;
 
@@ -9,10 +9,10 @@ use crate::math::{gelu, gelu_tanh, silu};
 use crate::panel::Lanes;
 use crate::simd::dispatch;
 
-/// `gate = f(gate) · up`, element by element.
-pub fn times(activation: Activation, gate: &mut [Lanes], up: &[Lanes]) {
+/// Gated activation (SwiGLU, GeGLU): `gate = f(gate) · up`, element-wise.
+pub fn act_and_mul(activation: Activation, gate: &mut [Lanes], up: &[Lanes]) {
     match activation {
-        Activation::Silu => silu_times(gate, up),
+        Activation::Silu => silu_and_mul(gate, up),
         other => {
             apply(other, gate);
             for (gate, up) in gate.iter_mut().zip(up) {
@@ -22,7 +22,7 @@ pub fn times(activation: Activation, gate: &mut [Lanes], up: &[Lanes]) {
     }
 }
 
-/// `x = f(x)`, element by element.
+/// Plain activation: `x = f(x)`, element-wise.
 pub fn apply(activation: Activation, x: &mut [Lanes]) {
     match activation {
         Activation::Silu => silu_all(x),
@@ -57,8 +57,8 @@ fn gelu_tanh_body<const FMA: bool>(x: &mut [Lanes]) {
 }
 
 dispatch! {
-    /// `gate = silu(gate) · up`, element by element.
-    pub fn silu_times(gate: &mut [Lanes], up: &[Lanes]) = body
+    /// SwiGLU: `gate = silu(gate) · up`, element-wise.
+    pub fn silu_and_mul(gate: &mut [Lanes], up: &[Lanes]) = body
 }
 
 #[inline(always)]
@@ -103,7 +103,7 @@ mod tests {
             let mut plain = panels.clone();
             let ups = Panels::from_rows(&values(&up)?, features as usize);
             for p in 0..panels.panels() {
-                times(activation, panels.panel_mut(p), ups.panel(p));
+                act_and_mul(activation, panels.panel_mut(p), ups.panel(p));
                 apply(activation, plain.panel_mut(p));
             }
             alike(&panels, &(&expected * &up))?;
@@ -128,11 +128,11 @@ mod tests {
                 let half = |at| Panels::from_rows(&flat(&x.narrow(1, at, width)), width as usize);
                 let (mut gates, ups, mut plain) = (half(0), half(width), half(0));
                 for p in 0..gates.panels() {
-                    times(activation, gates.panel_mut(p), ups.panel(p));
+                    act_and_mul(activation, gates.panel_mut(p), ups.panel(p));
                     apply(activation, plain.panel_mut(p));
                 }
                 let mut out = x.narrow(1, 0, width).zeros_like().contiguous();
-                gpu::times(
+                gpu::act_and_mul(
                     &Host,
                     activation,
                     width as usize,
@@ -142,7 +142,7 @@ mod tests {
                 let mut alone = x.narrow(1, 0, width).copy().contiguous();
                 gpu::apply(&Host, activation, Out::of(&mut alone)?)?;
                 let exact = if kind == Kind::Float { 1e-6 } else { 8e-3 };
-                // An activation close to 0 is a small difference of numbers as large as the gate.
+                // An activation near 0 is a small difference of values as large as the gate.
                 let of = |at| x.narrow(1, at, width).abs().to_kind(Kind::Float);
                 let large = flat(&(of(0) * (of(width) + 1.0) + 1.0));
                 for (ours, expected) in [(out, gates), (alone, plain)] {

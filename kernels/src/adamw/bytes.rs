@@ -1,14 +1,14 @@
-//! AdamW's moments in a byte each.
+//! 8-bit AdamW: both moments quantised to one byte each.
 //!
-//! No scale is shared by neighbours, which differ from layout to layout. The second moment has nine of the sixteen bits: six
-//! levels per octave from 2⁻⁷⁰ to 2¹⁵. The first is kept over the root of the second, with a sign and four levels per octave from
-//! 2⁻¹¹ to 2⁵. A step changes a moment by less than a level, so rounding is dithered, by the step's number alone.
+//! There is no block-wise scale, since an element's neighbours depend on the sharding. The second moment has nine of the sixteen
+//! bits: six levels per octave from 2⁻⁷⁰ to 2¹⁵. The first is stored divided by the root of the second, with a sign and four levels
+//! per octave from 2⁻¹¹ to 2⁵. A step changes a moment by less than a level, so rounding is dithered, by the step count alone.
 //!
-//! The second moment remembers that noise for a thousand steps, and its root divides: with eight bits steps would be 5 % too long.
+//! The second moment keeps that noise for a thousand steps, and its root divides: with eight bits, updates would be 5 % too large.
 
 use tch::{Device, Tensor};
 
-use crate::slices::{Widened, slice, slice_mut};
+use crate::slices::{AsF32, slice, slice_mut};
 
 // The bits of a positive f32 grow with its logarithm, and within an octave in proportion to it.
 const RATIO_LEAST: u32 = (127 - 11) << 23;
@@ -16,15 +16,15 @@ const RATIO_STEP: u32 = 1 << 21;
 const SECOND_LEAST: u32 = (127 - 70) << 23;
 const SECOND_STEP: u32 = (1 << 23) / 6;
 
-/// Both moments in f32 on the host.
+/// Dequantises both moments to f32 on the host.
 pub fn decoded(codes: [&Tensor; 2]) -> [Tensor; 2] {
     let codes = codes.map(|codes| codes.to_device(Device::Cpu));
     mapped([slice(&codes[0]), slice(&codes[1])], decode)
 }
 
-/// The nearest codes, on the host: those that [`decoded`] moments came from.
+/// Quantises both moments to the nearest codes, on the host; the inverse of [`decoded`].
 pub fn encoded(moments: [&Tensor; 2]) -> [Tensor; 2] {
-    let [first, second] = moments.map(|moment| Widened::of(&moment.to_device(Device::Cpu)));
+    let [first, second] = moments.map(|moment| AsF32::of(&moment.to_device(Device::Cpu)));
     mapped([&first, &second], |moments| {
         encode(moments, Dither([RATIO_STEP / 2, SECOND_STEP / 2]))
     })
@@ -46,7 +46,7 @@ fn mapped<A: Copy, B: tch::kind::Element + Copy>(
     [first, second]
 }
 
-/// What is added to the bits of each moment before it is rounded down.
+/// Offsets added to each moment's bits before they are rounded down.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub(super) struct Dither([u32; 2]);

@@ -1,38 +1,38 @@
-//! AdamW on a GPU.
+//! Launchers of the CUDA kernels for fused AdamW and the gradient norm.
 
 use super::{AdamW, Rates};
 use crate::cuda::{Floats, Kernel, Machine, Moment, Out, Real, Span, launch, sources};
 
 const THREADS: u32 = 256;
-/// Numbers that a block takes at once.
+/// Elements per thread block and iteration.
 const BLOCK: usize = 4 * THREADS as usize;
 
 const SQUARES: Kernel = sources::ADAMW.kernel("adamw_squares", THREADS);
 const TOTAL: Kernel = sources::ADAMW.kernel("adamw_total", THREADS);
 const STEP: Kernel = sources::ADAMW.kernel("adamw_step", THREADS);
 
-/// Numbers that [`squares`] needs for itself.
+/// Elements of scratch memory for [`squares`].
 pub const PARTS: usize = 1024;
 
-/// What a sum of squares begins with.
+/// Initial value of a sum of squares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Begin {
-    /// Nothing.
-    Anew,
-    /// The sum that is there, of another part of the gradient.
+    /// Zero.
+    Zero,
+    /// The existing sum, from another shard of the gradient.
     Continue,
 }
 
-/// Weights and their moments in the memory of a GPU, each `[weights]`.
+/// Optimizer state in GPU memory, each `[weights]`.
 #[derive(Debug)]
-pub struct State<'a> {
-    /// Weights in f32.
+pub struct GpuState<'a> {
+    /// Master weights in f32.
     pub weights: Out<'a, f32>,
-    /// The same weights as the model computes with, where it does in fewer bits.
+    /// The model's low-precision copy of the weights, under mixed precision.
     pub rounded: Option<Out<'a, Real>>,
-    /// The moving average of gradients.
+    /// First moment: the moving average of gradients.
     pub first: Out<'a, Moment>,
-    /// The moving average of their squares.
+    /// Second moment: the moving average of squared gradients.
     pub second: Out<'a, Moment>,
 }
 
@@ -68,8 +68,8 @@ struct StepArguments {
     rates: Rates,
 }
 
-/// The sum of a gradient's squares into `sum`, `[1]`: ranks with other parts of it add theirs. `parts`, [`PARTS`]
-/// numbers, is scratch.
+/// Writes a gradient's squared L2 norm to `sum`, `[1]`, which ranks with other shards then all-reduce. `parts` is scratch of
+/// [`PARTS`] elements.
 pub fn squares(
     machine: &impl Machine,
     gradient: Span<Real>,
@@ -77,8 +77,8 @@ pub fn squares(
     parts: Out<f64>,
     sum: Out<f64>,
 ) -> Result<(), String> {
-    parts.holds(PARTS, "numbers of scratch")?;
-    sum.holds(1, "sum")?;
+    parts.expect_len(PARTS, "scratch elements")?;
+    sum.expect_len(1, "sum")?;
     let each = SquaresArguments {
         gradient: gradient.floats(),
         count: gradient.len() as i64,
@@ -99,28 +99,28 @@ pub fn squares(
 }
 
 impl AdamW {
-    /// [`step`](Self::step) on a GPU, where `squares`, `[1]`, is the sum of the whole gradient's. If that is not finite
-    /// nothing is updated, and the caller, who reads it too, does not count the step.
+    /// [`step`](Self::step) on a GPU; `squares`, `[1]`, is the squared global norm. If it is not finite nothing is updated, and
+    /// the caller, which reads it too, does not count the step.
     pub fn step_on_gpu(
         &self,
         machine: &impl Machine,
         count: i32,
         squares: Span<f64>,
         gradient: Span<Real>,
-        state: State,
+        state: GpuState,
     ) -> Result<(), String> {
         let len = gradient.len();
-        squares.holds(1, "sum of squares")?;
-        state.weights.holds(len, "weights")?;
-        state.first.holds(len, "first moments")?;
-        state.second.holds(len, "second moments")?;
+        squares.expect_len(1, "sum of squares")?;
+        state.weights.expect_len(len, "weights")?;
+        state.first.expect_len(len, "first moments")?;
+        state.second.expect_len(len, "second moments")?;
         assert_eq!(state.first.kind(), state.second.kind());
         if let Some(rounded) = &state.rounded {
-            rounded.holds(len, "rounded weights")?;
+            rounded.expect_len(len, "rounded weights")?;
         }
         let arguments = StepArguments {
             gradient: gradient.floats(),
-            rounded: state.rounded.map_or(Floats::NOWHERE, |r| r.floats()),
+            rounded: state.rounded.map_or(Floats::NULL, |r| r.floats()),
             weights: state.weights.start(),
             first: state.first.start(),
             second: state.second.start(),

@@ -1,4 +1,4 @@
-// AdamW and the norm it clips by, four weights a thread at a time.
+// Fused AdamW, and the gradient norm for clipping. A thread takes four weights at a time.
 #include "../cuda/device.h"
 
 namespace adamw {
@@ -16,7 +16,7 @@ struct Total {
     const double *parts;
     i64 count;
     double *squares;
-    // 1 where `squares` has the sum of another part of the gradient.
+    // 1 if `squares` already holds the sum of another shard of the gradient.
     i64 more;
 };
 
@@ -25,20 +25,20 @@ struct Step {
     float *weights;
     void *first, *second;
     i64 count;
-    // Of the whole gradient: the sum of its squares.
+    // Squared global norm of the gradient.
     const double *squares;
     // Infinite if nothing is clipped.
     double max_norm;
-    // 1 where each moment is a byte.
+    // 1 for 8-bit moments.
     u64 bytes;
-    // What is left of a weight, and the rates at which moments follow.
+    // 1 - lr * weight_decay, 1 - beta1, 1 - beta2.
     float keep, rate1, rate2;
     // lr / (1 - beta1^t), 1 / sqrt(1 - beta2^t).
-    float lr, spread, eps;
+    float lr, correction, eps;
     u32 dither[2];
 };
 
-// Moments in a byte each: operation by operation those of `bytes.rs`.
+// 8-bit moments; they match `bytes.rs` operation by operation.
 constexpr u32 RATIO_LEAST = (127 - 11) << 23, RATIO_STEP = 1 << 21;
 constexpr u32 SECOND_LEAST = (127 - 70) << 23, SECOND_STEP = (1 << 23) / 6;
 
@@ -50,20 +50,20 @@ DEVICE float first_of(u8 code, float second) {
 }
 
 DEVICE u32 level(float x, u32 lowest, u32 step, u32 dither) {
-    return (most(bits_of(x) & 0x7fffffff, lowest) - lowest + dither) / step;
+    return (max_of(bits_of(x) & 0x7fffffff, lowest) - lowest + dither) / step;
 }
 
 DEVICE void encode(float first, float second, const u32 *dither, u8 &of_first, u8 &of_second) {
-    const u32 spread = least(level(second, SECOND_LEAST, SECOND_STEP, dither[1]), 511u);
-    const float ratio = first / sqrtf(second_of(spread));
-    const u32 size = least(level(ratio, RATIO_LEAST, RATIO_STEP, dither[0]), 63u);
-    of_first = (bits_of(ratio) >> 24 & 128) | (spread & 1) << 6 | size;
-    of_second = spread >> 1;
+    const u32 second_level = min_of(level(second, SECOND_LEAST, SECOND_STEP, dither[1]), 511u);
+    const float ratio = first / sqrtf(second_of(second_level));
+    const u32 size = min_of(level(ratio, RATIO_LEAST, RATIO_STEP, dither[0]), 63u);
+    of_first = (bits_of(ratio) >> 24 & 128) | (second_level & 1) << 6 | size;
+    of_second = second_level >> 1;
 }
 
 }  // namespace adamw
 
-// The order of additions is the same whatever the GPU.
+// The summation order is the same on every GPU.
 KERNEL(adamw_squares, adamw::THREADS, adamw::Squares) {
     double sum = 0;
     const i64 stride = i64(4) * adamw::THREADS * gridDim.x;
@@ -71,21 +71,21 @@ KERNEL(adamw_squares, adamw::THREADS, adamw::Squares) {
         const Four g = a.gradient.get_four(at, a.count - at);
         for (int i = 0; i < 4; i++) sum += double(g.x[i]) * g.x[i];
     }
-    sum = across_block<adamw::THREADS>(sum, 0.0, Sum());
+    sum = block_reduce<adamw::THREADS>(sum, 0.0, Sum());
     if (threadIdx.x == 0) a.parts[blockIdx.x] = sum;
 }
 
 KERNEL(adamw_total, adamw::THREADS, adamw::Total) {
     double sum = 0;
     for (i64 i = threadIdx.x; i < a.count; i += adamw::THREADS) sum += a.parts[i];
-    sum = across_block<adamw::THREADS>(sum, 0.0, Sum());
+    sum = block_reduce<adamw::THREADS>(sum, 0.0, Sum());
     if (threadIdx.x == 0) *a.squares = a.more ? *a.squares + sum : sum;
 }
 
 KERNEL(adamw_step, adamw::THREADS, adamw::Step) {
     const double norm = sqrt(*a.squares);
     if (!(norm < INFINITY)) return;
-    const float scale = float(least(a.max_norm / (norm + 1e-6), 1.0));
+    const float scale = float(min_of(a.max_norm / (norm + 1e-6), 1.0));
     const i64 at = 4 * (i64(blockIdx.x) * adamw::THREADS + threadIdx.x), count = a.count - at;
     if (count <= 0) return;
     const Floats weights = {a.weights, F32}, first = {a.first, F32}, second = {a.second, F32};
@@ -93,7 +93,7 @@ KERNEL(adamw_step, adamw::THREADS, adamw::Step) {
     u8 *of_first = static_cast<u8 *>(a.first) + at, *of_second = static_cast<u8 *>(a.second) + at;
     Four w = weights.get_four(at, count), m = {}, v = {};
     if (a.bytes) {
-        // A bound that is not known would put the arrays into memory.
+        // A dynamic loop bound would move the arrays to local memory.
         for (int i = 0; i < 4; i++) {
             if (i >= count) continue;
             v.x[i] = adamw::second_of(of_second[i] << 1 | (of_first[i] >> 6 & 1));
@@ -104,10 +104,10 @@ KERNEL(adamw_step, adamw::THREADS, adamw::Step) {
         v = second.get_four(at, count);
     }
     for (int i = 0; i < 4; i++) {
-        const float slope = g.x[i] * scale;
-        m.x[i] = between(m.x[i], slope, a.rate1);
-        v.x[i] = between(v.x[i], slope * slope, a.rate2);
-        w.x[i] = w.x[i] * a.keep - a.lr * (m.x[i] / (sqrtf(v.x[i]) * a.spread + a.eps));
+        const float grad = g.x[i] * scale;
+        m.x[i] = interpolate(m.x[i], grad, a.rate1);
+        v.x[i] = interpolate(v.x[i], grad * grad, a.rate2);
+        w.x[i] = w.x[i] * a.keep - a.lr * (m.x[i] / (sqrtf(v.x[i]) * a.correction + a.eps));
     }
     if (a.bytes) {
         for (int i = 0; i < 4; i++)

@@ -1,12 +1,12 @@
-//! AdamW (Loshchilov and Hutter, 2019, arXiv:1711.05101) over flat buffers, with clipping by the gradient's norm.
+//! Fused AdamW (Loshchilov and Hutter, 2019, arXiv:1711.05101) over flat buffers, with gradient clipping by the global norm.
 
 pub mod bytes;
+mod fused;
 pub mod gpu;
-mod tensors;
 
-pub use tensors::Buffers;
+pub use fused::Buffers;
 
-/// How weights follow their gradient. Weight decay is decoupled and applies to all of them.
+/// AdamW's hyperparameters. Weight decay is decoupled and applies to all weights.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct AdamW {
     /// Learning rate.
@@ -15,24 +15,24 @@ pub struct AdamW {
     pub betas: (f64, f64),
     /// Added to the root of the second moment.
     pub eps: f64,
-    /// Part of a weight that goes in a step, over the learning rate.
+    /// Each step multiplies a weight by `1 − lr · weight_decay`.
     pub weight_decay: f64,
-    /// The longest gradient that is not scaled down.
+    /// Gradient clipping: the largest L2 norm that is not scaled down.
     pub max_norm: Option<f64>,
 }
 
 /// Weights and their moments, each `[weights]`.
 #[derive(Debug)]
 pub struct State<'a> {
-    /// Weights in f32, whatever the model computes with.
+    /// Master weights in f32, whatever the model's dtype.
     pub weights: &'a mut [f32],
-    /// The moving average of gradients.
+    /// First moment: the moving average of gradients.
     pub first: &'a mut [f32],
-    /// The moving average of their squares.
+    /// Second moment: the moving average of squared gradients.
     pub second: &'a mut [f32],
 }
 
-/// The numbers of one step as the fused kernels take them; the end of `struct Step` of `kernel.cu`.
+/// Scalar coefficients of one fused step; mirrors the end of `struct Step` in `kernel.cu`.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Rates {
@@ -40,14 +40,14 @@ struct Rates {
     rate1: f32,
     rate2: f32,
     lr: f32,
-    spread: f32,
+    correction: f32,
     eps: f32,
     dither: bytes::Dither,
 }
 
 impl AdamW {
-    /// Step number `count`, from 1 on. `norm` is the L2 norm of the whole gradient, of which `gradient` may be a part;
-    /// one that is not finite updates nothing.
+    /// Takes step `count`, from 1 on. `norm` is the global L2 norm, of which `gradient` may be a shard; a non-finite norm skips
+    /// the update.
     ///
     /// The plain reference of the kernel.
     pub fn step(&self, count: i32, norm: f64, gradient: &[f32], state: State) {
@@ -68,7 +68,7 @@ impl AdamW {
         }
     }
 
-    /// The factor of a gradient of this norm.
+    /// The clipping coefficient for a gradient of this norm.
     fn clipping(&self, norm: f64) -> f64 {
         self.max_norm
             .map_or(1.0, |max| (max / (norm + 1e-6)).min(1.0))
@@ -80,7 +80,7 @@ impl AdamW {
             rate1: (1.0 - self.betas.0) as f32,
             rate2: (1.0 - self.betas.1) as f32,
             lr: (self.lr / (1.0 - self.betas.0.powi(count))) as f32,
-            spread: (1.0 / (1.0 - self.betas.1.powi(count)).sqrt()) as f32,
+            correction: (1.0 / (1.0 - self.betas.1.powi(count)).sqrt()) as f32,
             eps: self.eps as f32,
             dither: bytes::Dither::of_step(count),
         }

@@ -1,4 +1,4 @@
-//! The kernel's text, run on the CPU, against the plain steps.
+//! The CUDA source, emulated on the CPU, against the reference step.
 
 use proptest::prelude::*;
 use tch::{Device, Kind, Tensor};
@@ -27,7 +27,7 @@ proptest! {
     ) {
         let rule = AdamW { lr: 0.01, betas: (beta1, 0.95), eps: 1e-8, weight_decay, max_norm };
         let kind = [Kind::Float, Kind::BFloat16, Kind::Half][kind];
-        // One number further on, four are not moved at once.
+        // An offset of one element disables vectorised loads.
         let start = Tensor::randn([len + offset], (Kind::Float, Device::Cpu)).narrow(0, offset, len);
         let mut weights = start.shallow_clone();
         let (mut first, mut second) = (zeros(len, Kind::Float), zeros(len, Kind::Float));
@@ -38,11 +38,11 @@ proptest! {
             let gradient = Tensor::randn([len], (Kind::Float, Device::Cpu)).to_kind(kind);
             let part = (cut * len as f64) as i64;
             let mut step = || -> Result<(), String> {
-                for (begin, at, len) in [(Begin::Anew, 0, part), (Begin::Continue, part, len - part)] {
+                for (begin, at, len) in [(Begin::Zero, 0, part), (Begin::Continue, part, len - part)] {
                     let gradient = gradient.narrow(0, at, len);
                     squares(&Host, Span::of(&gradient)?, begin, Out::of(&mut parts)?, Out::of(&mut sum)?)?;
                 }
-                rule.step_on_gpu(&Host, count, Span::of(&sum)?, Span::of(&gradient)?, gpu::State {
+                rule.step_on_gpu(&Host, count, Span::of(&sum)?, Span::of(&gradient)?, gpu::GpuState {
                     weights: Out::of(&mut weights)?,
                     rounded: Some(Out::of(&mut rounded)?),
                     first: Out::of(&mut first)?,
@@ -75,7 +75,7 @@ fn a_gradient_that_is_not_finite_updates_nothing() -> Result<(), String> {
         let mut state = [1.0f32, 2.0, 3.0].map(|x| Tensor::from_slice(&[x; 5]));
         let [w, m, v] = &mut state;
         let (gradient, sum) = (Tensor::from_slice(&[1f32; 5]), Tensor::from_slice(&[bad]));
-        let state = gpu::State {
+        let state = gpu::GpuState {
             weights: Out::of(w)?,
             rounded: None,
             first: Out::of(m)?,

@@ -1,126 +1,126 @@
-//! Decoding over a KV cache on a GPU.
+//! Paged attention on a GPU: the KV cache's layout and tensors, and the plan and launcher of the split-KV decoding kernel.
 
 use tch::{Device, Kind, Tensor};
 
-use super::{Pages, Scores, Shape, TokenSlot};
+use super::{AttentionShape, PageTable, ScoreConfig, TokenSlot};
 use crate::cuda::{
-    Floats, Kernel, Machine, Numbers, Out, Real, Span, Step, launch, number, sources,
+    Floats, IndexTable, Kernel, Machine, Out, Real, Span, StepCounter, kind_code, launch, sources,
 };
 
 const THREADS: u32 = 128;
-/// Positions of a page at most. A block reads one, as a run: enough that what it writes is little beside what it reads, few
-/// enough to fill a GPU.
+/// Largest page size, in positions. A thread block reads one page as a split: enough that its output is small beside its input,
+/// few enough to fill a GPU.
 pub const LARGEST_PAGE: usize = 256;
-/// Numbers that describe a run.
-const RUN_NUMBERS: usize = 10;
-/// Numbers that describe a row.
-const ROW_NUMBERS: usize = 3;
-/// Heads that a block of [`JOIN`] puts together.
+/// Fields of `struct Split` in the kernel.
+const SPLIT_FIELDS: usize = 10;
+/// Fields of `struct Row` in the kernel.
+const ROW_FIELDS: usize = 3;
+/// Heads that a thread block of [`JOIN`] merges.
 const JOINED: usize = 4;
 
 const NARROW: Kernel = sources::ATTENTION.kernel("attention_narrow", THREADS);
 const WIDE: Kernel = sources::ATTENTION.kernel("attention_wide", THREADS);
 const JOIN: Kernel = sources::ATTENTION.kernel("attention_join", THREADS);
 
-/// Where the slots of a cache lie in each layer's keys, and alike in its values: in pages of `[kv_heads, positions, dim]`.
+/// Layout of the slots in each layer's key tensor and value tensor: pages of `[kv_heads, positions, dim]`.
 #[derive(Clone, Debug)]
-pub struct Slots {
-    shape: Shape,
-    /// The pages of each slot.
-    pub pages: Pages,
+pub struct PagedLayout {
+    shape: AttentionShape,
+    /// The page table.
+    pub pages: PageTable,
 }
 
-/// The keys, after rotation, and the values of all layers, each at least [`Slots::len`] elements. Kernels look up where they are, so
-/// that a recorded launch finds those that are there by then.
+/// The KV cache's tensors: each layer's keys (after RoPE) and values, each at least [`PagedLayout::len`] elements. Kernels read
+/// their addresses from device memory, so a captured CUDA graph survives their reallocation.
 #[derive(Debug)]
-pub struct Layers {
-    /// Of each layer the address of its keys and that of its values.
-    table: Numbers,
+pub struct KvTensors {
+    /// Per layer, the addresses of its keys and of its values.
+    table: IndexTable,
     count: usize,
     kind: Kind,
     tensors: Vec<[Tensor; 2]>,
 }
 
-/// One of them.
+/// One layer of [`KvTensors`].
 #[derive(Clone, Copy, Debug)]
-pub struct Layer<'a> {
-    all: &'a Layers,
+pub struct KvLayer<'a> {
+    all: &'a KvTensors,
     index: usize,
 }
 
-/// `struct Cached` of `device.h`.
+/// `struct KvPointers` of `device.h`.
 #[derive(Clone, Copy, Debug)]
 #[repr(C)]
-pub(crate) struct Cached {
+pub(crate) struct KvPointers {
     places: u64,
     kind: u64,
 }
 
-/// What the queries of some steps read, for all layers with the same scores.
+/// Paged attention's metadata for several decoding steps; shared by all layers with the same [`ScoreConfig`].
 #[derive(Debug)]
-pub struct Reads {
-    shape: Shape,
-    rule: Scores,
-    /// The number of steps, the rows, then the runs.
-    table: Numbers,
-    pub(super) runs: usize,
-    /// Runs that the table has room for, and results that the scratch has.
-    room: usize,
+pub struct AttentionPlan {
+    shape: AttentionShape,
+    rule: ScoreConfig,
+    /// The number of steps, the rows, then the splits.
+    table: IndexTable,
+    pub(super) splits: usize,
+    /// Capacity of the table in splits, and of the scratch in partial results.
+    capacity: usize,
     parts: usize,
     rows: usize,
     cache: usize,
 }
 
-/// The table of reads while it is made.
-struct Runs<'a> {
-    slots: &'a Slots,
-    numbers: Vec<i64>,
-    /// Results of the rows so far.
+/// The splits of an [`AttentionPlan`] under construction.
+struct Splits<'a> {
+    slots: &'a PagedLayout,
+    entries: Vec<i64>,
+    /// Partial results of the rows so far.
     parts: usize,
 }
 
-/// Positions of a slot that some rows read.
-struct Stretch {
+/// Positions of a slot that some rows attend to.
+struct ReadSpan {
     slot: usize,
-    /// How many there are at step 0, and at the last one.
+    /// Length at step 0 and at the last step.
     len: [usize; 2],
-    /// Positions of the sequence that come before.
+    /// Positions of the sequence that precede the span.
     before: usize,
-    /// The first position of the sequence that any of the rows sees at step 0.
-    seen: i64,
-    /// The first row, and how many there are.
+    /// First position of the sequence inside any row's window at step 0.
+    window_start: i64,
+    /// First row and number of rows.
     rows: (usize, usize),
 }
 
 #[derive(Clone, Copy)]
 #[repr(C)]
-struct Arguments {
-    runs: u64,
+struct AttendArguments {
+    splits: u64,
     rows: u64,
-    step: Step,
+    step: StepCounter,
     queries: Floats,
-    cached: Cached,
+    cached: KvPointers,
     parts: u64,
     out: Floats,
     kv_heads: i64,
-    shared: i64,
+    group_size: i64,
     dim: i64,
     scale: f32,
     cap: f32,
 }
 
-impl Slots {
-    /// One slot for each of `capacities` positions, in pages of `page`. Heads have at most 256 elements, a multiple of 4.
-    pub fn new(shape: Shape, page: usize, capacities: &[usize]) -> Result<Self, String> {
+impl PagedLayout {
+    /// Reserves `capacities[i]` positions in slot `i`, in pages of `page`. The head size is a multiple of 4, at most 256.
+    pub fn new(shape: AttentionShape, page: usize, capacities: &[usize]) -> Result<Self, String> {
         let whole = shape.dim.is_multiple_of(4) && shape.heads.is_multiple_of(shape.kv_heads);
         if shape.dim > 256 || !whole {
             return Err(format!("attention on a GPU is not made for {shape:?}"));
         }
-        let mut pages = Pages::new(page);
+        let mut pages = PageTable::new(page);
         for (slot, positions) in capacities.iter().enumerate() {
             pages.reserve(slot, *positions);
         }
-        Ok(Slots { shape, pages })
+        Ok(PagedLayout { shape, pages })
     }
 
     /// Elements of a layer's keys.
@@ -128,55 +128,55 @@ impl Slots {
         self.elements(self.pages.count())
     }
 
-    /// Elements of a layer's keys in so many pages.
+    /// Elements of a layer's keys in `pages` pages.
     pub fn elements(&self, pages: usize) -> usize {
         pages * self.shape.kv_heads * self.pages.size() * self.shape.dim
     }
 
-    /// Whether there is no room at all.
+    /// Whether no page is allocated.
     pub fn is_empty(&self) -> bool {
         self.pages.count() == 0
     }
 
-    pub(crate) fn shape(&self) -> Shape {
+    pub(crate) fn shape(&self) -> AttentionShape {
         self.shape
     }
 
-    /// An error unless a slot has room for so many positions.
+    /// Fails unless the slot has capacity for `positions` positions.
     pub(crate) fn check(&self, slot: usize, positions: usize) -> Result<(), String> {
         if positions > self.pages.capacity(slot) {
             return Err(format!(
-                "slot {slot} of the cache has no room for {positions} positions"
+                "slot {slot} of the cache has no capacity for {positions} positions"
             ));
         }
         Ok(())
     }
 
-    /// Where key-value head `head` of a position is.
+    /// Element offset of KV head `head` at a position of a slot.
     pub fn element(&self, slot: usize, head: usize, position: usize) -> usize {
         let (page, size) = (self.pages.page(slot, position), self.pages.size());
         ((page * self.shape.kv_heads + head) * size + position % size) * self.shape.dim
     }
 }
 
-impl Layers {
-    /// For so many layers in `kind`, which is one of [`Real`]; there are no tensors yet.
+impl KvTensors {
+    /// A cache of `count` layers in `kind`, one of [`Real`], without tensors yet.
     pub fn new(count: usize, kind: Kind, device: Device) -> Result<Self, String> {
-        Ok(Layers {
-            table: Numbers::new(&vec![0; 2 * count], device)?,
+        Ok(KvTensors {
+            table: IndexTable::new(&vec![0; 2 * count], device)?,
             count,
             kind,
             tensors: vec![],
         })
     }
 
-    /// Holds keys and values of each layer from now on, instead of those before. Without any their memory is free, and
-    /// nothing that looks for them may be launched.
+    /// Replaces the key and value tensors of all layers. An empty list frees their memory, and no kernel that reads the cache
+    /// may then be launched.
     pub fn hold(&mut self, tensors: Vec<[Tensor; 2]>) -> Result<(), String> {
         let mut addresses = vec![];
         for tensor in tensors.iter().flatten() {
             let span = Span::<Real>::of(tensor)?;
-            span.holds(tensors[0][0].numel(), "elements of a layer")?;
+            span.expect_len(tensors[0][0].numel(), "elements of a layer")?;
             if span.kind() != self.kind {
                 return Err(format!("a cache of {:?} has {:?}", self.kind, span.kind()));
             }
@@ -191,7 +191,7 @@ impl Layers {
         Ok(())
     }
 
-    /// Makes room for `len` elements in each tensor and keeps what they hold. One old tensor at a time is there beside.
+    /// Grows each tensor to `len` elements, keeping its contents. Peak memory has one old tensor beside the new ones.
     pub fn grow(&mut self, len: usize, device: Device) -> Result<(), String> {
         let mut tensors = std::mem::take(&mut self.tensors);
         let empty = |len: usize| Tensor::empty([len as i64], (self.kind, device));
@@ -204,25 +204,20 @@ impl Layers {
         self.hold(tensors)
     }
 
-    /// Elements of each tensor.
-    pub fn room(&self) -> usize {
-        self.tensors.first().map_or(0, |[keys, _]| keys.numel())
-    }
-
     /// The keys and values of a layer.
     pub fn tensors(&self, index: usize) -> &[Tensor; 2] {
         &self.tensors[index]
     }
 
-    /// What kernels read and write of a layer.
-    pub fn layer(&self, index: usize) -> Layer<'_> {
-        Layer { all: self, index }
+    /// One layer, as kernels take it.
+    pub fn layer(&self, index: usize) -> KvLayer<'_> {
+        KvLayer { all: self, index }
     }
 }
 
-impl Layer<'_> {
-    /// An error unless there are so many elements of keys, and of values.
-    pub(crate) fn holds(&self, len: usize) -> Result<(), String> {
+impl KvLayer<'_> {
+    /// Fails unless keys and values each have at least `len` elements.
+    pub(crate) fn expect_len(&self, len: usize) -> Result<(), String> {
         match self.all.tensors.get(self.index) {
             Some([keys, _]) if keys.numel() >= len => Ok(()),
             _ => Err(format!(
@@ -232,161 +227,166 @@ impl Layer<'_> {
         }
     }
 
-    pub(crate) fn cached(&self) -> Cached {
-        Cached {
+    pub(crate) fn cached(&self) -> KvPointers {
+        KvPointers {
             places: self.all.table.start(2 * self.index),
-            kind: number(self.all.kind),
+            kind: kind_code(self.all.kind),
         }
     }
 }
 
-impl Reads {
-    /// What rows at `places` read in each of `steps` steps: `places` are those of the first, and every step moves each row
-    /// one position on. Rows of a group follow each other, so that their prompt is read once for them.
+impl AttentionPlan {
+    /// Plans `steps` decoding steps: `places` are the tokens of the first, and every step advances each row by one position.
+    /// Rows of a group are adjacent, so that their prompt is read once.
     pub fn new(
-        slots: &Slots,
+        slots: &PagedLayout,
         places: &[TokenSlot],
-        rule: &Scores,
+        rule: &ScoreConfig,
         steps: usize,
         device: Device,
     ) -> Result<Self, String> {
-        let mut reads = Reads::idle(slots.shape, rule, places.len(), device)?;
+        let mut reads = AttentionPlan::idle(slots.shape, rule, places.len(), device)?;
         reads.refill(slots, places, steps)?;
         Ok(reads)
     }
 
-    /// So many rows that read nothing yet.
-    pub fn idle(shape: Shape, rule: &Scores, rows: usize, device: Device) -> Result<Self, String> {
-        Ok(Reads {
+    /// A plan of `rows` idle rows.
+    pub fn idle(
+        shape: AttentionShape,
+        rule: &ScoreConfig,
+        rows: usize,
+        device: Device,
+    ) -> Result<Self, String> {
+        Ok(AttentionPlan {
             shape,
             rule: *rule,
-            table: Numbers::new(&vec![0; 1 + ROW_NUMBERS * rows], device)?,
-            runs: 0,
-            room: 0,
+            table: IndexTable::new(&vec![0; 1 + ROW_FIELDS * rows], device)?,
+            splits: 0,
+            capacity: 0,
             parts: 0,
             rows,
             cache: 0,
         })
     }
 
-    /// Gives the first rows other places, as for [`Reads::new`]; the others are idle. What was recorded with as many
-    /// [`blocks`](Self::blocks) follows, unless the answer is false: then there was no room for all that is read, and
+    /// Plans the first rows anew, as [`AttentionPlan::new`] does; the others are idle. CUDA graphs captured with as many
+    /// [`blocks`](Self::blocks) stay valid unless it returns false: then the capacity was exceeded, and
     /// [`scratch`](Self::scratch) may have grown.
     pub fn refill(
         &mut self,
-        slots: &Slots,
+        slots: &PagedLayout,
         places: &[TokenSlot],
         steps: usize,
     ) -> Result<bool, String> {
         if places.len() > self.rows {
             return Err(format!("{} places for {} rows", places.len(), self.rows));
         }
-        let mut runs = Runs {
+        let mut splits = Splits {
             slots,
-            numbers: vec![],
+            entries: vec![],
             parts: 0,
         };
         let more = steps.saturating_sub(1);
-        // Without a window one sees more than any sequence has.
+        // Full attention is a window longer than any sequence.
         let window = self
             .rule
             .window
             .map_or(i64::MAX / 2, |window| window as i64);
-        let seen = |place: &TokenSlot| {
+        let window_start = |place: &TokenSlot| {
             let total = place.context.map_or(0, |c| c.len) + place.own.len;
             total as i64 - window
         };
-        let (mut numbers, mut first) = (vec![steps as i64], 0);
+        let (mut entries, mut first) = (vec![steps as i64], 0);
         for group in places.chunk_by(|a, b| a.context.is_some() && a.context == b.context) {
             let before = group[0].context.map_or(0, |c| c.len);
-            let context = group[0].context.map(|context| Stretch {
+            let context = group[0].context.map(|context| ReadSpan {
                 slot: context.slot,
                 len: [context.len; 2],
                 before: 0,
-                seen: group.iter().map(seen).min().unwrap_or(0),
+                window_start: group.iter().map(window_start).min().unwrap_or(0),
                 rows: (first, group.len()),
             });
-            let shared = context.map_or(Ok(0), |context| runs.read(context, 0))?;
+            let shared = context.map_or(Ok(0), |context| splits.read(context, 0))?;
             for (row, place) in (first..).zip(group) {
-                let own = Stretch {
+                let own = ReadSpan {
                     slot: place.own.slot,
                     len: [place.own.len, place.own.len + more],
                     before,
-                    seen: seen(place),
+                    window_start: window_start(place),
                     rows: (row, 1),
                 };
-                let count = shared + runs.read(own, shared)?;
-                numbers.extend([runs.parts as i64, count as i64, seen(place)]);
-                runs.parts += count;
+                let count = shared + splits.read(own, shared)?;
+                entries.extend([splits.parts as i64, count as i64, window_start(place)]);
+                splits.parts += count;
             }
             first += group.len();
         }
-        let (count, parts) = (runs.numbers.len() / RUN_NUMBERS, runs.parts);
-        let fits = count <= self.room && parts <= self.parts;
+        let (count, parts) = (splits.entries.len() / SPLIT_FIELDS, splits.parts);
+        let fits = count <= self.capacity && parts <= self.parts;
         if !fits {
-            // Lengths differ from time to time, so there is some to spare.
+            // Lengths vary between batches, so leave headroom.
             let step = parts.next_power_of_two().div_ceil(8);
             self.parts = self.parts.max(parts.next_multiple_of(step));
-            self.room = self.room.max(count.next_power_of_two());
+            self.capacity = self.capacity.max(count.next_power_of_two());
         }
-        self.runs = count;
-        numbers.resize(self.first_run(), 0);
-        numbers.extend(runs.numbers);
-        numbers.resize(self.first_run() + RUN_NUMBERS * self.room, 0);
-        self.table.refill(&numbers)?;
+        self.splits = count;
+        entries.resize(self.first_split(), 0);
+        entries.extend(splits.entries);
+        entries.resize(self.first_split() + SPLIT_FIELDS * self.capacity, 0);
+        self.table.refill(&entries)?;
         self.cache = slots.len();
         Ok(fits)
     }
 
-    /// Blocks that read for each key-value head. The last ones may be idle, so that few numbers occur.
+    /// Thread blocks per KV head, padded to a power of two with idle ones so that few grid sizes occur.
     pub fn blocks(&self) -> usize {
-        match self.runs {
+        match self.splits {
             0 => 0,
-            runs => runs.next_power_of_two(),
+            splits => splits.next_power_of_two(),
         }
     }
 
-    /// Where the runs begin in the table.
-    fn first_run(&self) -> usize {
-        1 + ROW_NUMBERS * self.rows
+    /// Offset of the splits in the table.
+    fn first_split(&self) -> usize {
+        1 + ROW_FIELDS * self.rows
     }
 
-    /// Numbers that [`attend`](Self::attend) needs for itself.
+    /// Elements of scratch memory for [`attend`](Self::attend).
     pub fn scratch(&self) -> usize {
         self.parts * self.shape.heads * (self.shape.dim + 2)
     }
 
-    /// `softmax(q kᵀ · scale) v` for every row: `queries` and `out` are `[rows, heads · dim]`, `step` is `[1]`, the steps
-    /// that have been done.
+    /// `softmax(q kᵀ · scale) v` for every row: `queries` and `out` are `[rows, heads · dim]`; `step`, `[1]`, counts the
+    /// completed steps.
     pub fn attend(
         &self,
         machine: &impl Machine,
         step: Span<i64>,
-        layer: Layer,
+        layer: KvLayer,
         scratch: Out<f32>,
         queries: Span<Real>,
         out: Out<Real>,
     ) -> Result<(), String> {
-        let Shape {
+        let AttentionShape {
             heads,
             kv_heads,
             dim,
             ..
         } = self.shape;
-        scratch.holds(self.scratch(), "numbers of scratch")?;
-        layer.holds(self.cache)?;
-        queries.holds(self.rows * heads * dim, "elements of queries")?;
-        out.holds(self.rows * heads * dim, "elements of results")?;
-        let arguments = Arguments {
-            runs: self.table.start(self.first_run()),
+        scratch.expect_len(self.scratch(), "scratch elements")?;
+        layer.expect_len(self.cache)?;
+        queries.expect_len(self.rows * heads * dim, "elements of queries")?;
+        out.expect_len(self.rows * heads * dim, "elements of results")?;
+        let arguments = AttendArguments {
+            splits: self.table.start(self.first_split()),
             rows: self.table.start(1),
-            step: Step::new(step, &self.table)?,
+            step: StepCounter::new(step, &self.table)?,
             queries: queries.floats(),
             cached: layer.cached(),
             parts: scratch.start(),
             out: out.floats(),
             kv_heads: kv_heads as i64,
-            shared: self.shape.shared() as i64,
+            group_size: self.shape.group_size() as i64,
             dim: dim as i64,
             scale: self.rule.scale,
             cap: self.rule.cap.unwrap_or(f32::INFINITY),
@@ -401,36 +401,36 @@ impl Reads {
     }
 }
 
-impl Runs<'_> {
-    /// Adds the runs of some positions. Their results are numbered from `part` on in each row; returns how many there are.
-    fn read(&mut self, of: Stretch, part: usize) -> Result<usize, String> {
+impl Splits<'_> {
+    /// Adds the splits of a span, and returns their number per row. Each row's partial results are numbered from `part` on.
+    fn read(&mut self, of: ReadSpan, part: usize) -> Result<usize, String> {
         let [now, most] = of.len;
         self.slots.check(of.slot, most)?;
         let head = |head, at| self.slots.element(of.slot, head, at);
         let shape = self.slots.shape;
         let (row, rows) = of.rows;
         let (queries, block) = (
-            rows * shape.shared(),
+            rows * shape.group_size(),
             if is_wide(shape.dim) { 8 } else { 16 },
         );
-        let hidden = usize::try_from(of.seen - of.before as i64).unwrap_or(0);
+        let masked = usize::try_from(of.window_start - of.before as i64).unwrap_or(0);
         let page = self.slots.pages.size();
-        let starts = (hidden / page * page..most).step_by(page);
+        let starts = (masked / page * page..most).step_by(page);
         for (i, start) in starts.clone().enumerate() {
             for skipped in (0..queries).step_by(block) {
-                let run: [i64; RUN_NUMBERS] = [
+                let split: [i64; SPLIT_FIELDS] = [
                     head(0, start) as i64,
                     (head(1, 0) - head(0, 0)) as i64,
                     (of.before + start) as i64,
                     page.min(most - start) as i64,
                     now as i64 - start as i64,
-                    of.seen,
+                    of.window_start,
                     row as i64,
                     skipped as i64,
                     block.min(queries - skipped) as i64,
                     (part + i) as i64,
                 ];
-                self.numbers.extend(run);
+                self.entries.extend(split);
             }
         }
         Ok(starts.len())

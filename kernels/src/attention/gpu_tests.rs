@@ -1,20 +1,20 @@
-//! The kernels' text, run on the CPU, against this module's own attention.
+//! The CUDA source, emulated on the CPU, against the CPU's paged attention.
 
 use proptest::prelude::*;
 use tch::{Device, Kind, Tensor};
 
-use super::gpu::{Layers, Reads, Slots};
+use super::gpu::{AttentionPlan, KvTensors, PagedLayout};
 use super::*;
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
 
-/// Groups of a prompt's length and those of its samples, after the prompt.
+/// Per group, the prompt's length and the lengths of its responses.
 type Groups = Vec<(usize, Vec<usize>)>;
 
-/// A cache filled with random numbers for both engines, and the places of the last position of each sample.
+/// The same random KV cache in CPU and GPU layout, and the last token of each sample.
 struct Filled {
-    cache: Cache,
-    slots: Slots,
+    cache: KvCache,
+    slots: PagedLayout,
     keys: Tensor,
     values: Tensor,
     places: Vec<TokenSlot>,
@@ -22,7 +22,7 @@ struct Filled {
     queries: Vec<f32>,
 }
 
-fn fill(shape: Shape, groups: &Groups) -> Result<Filled, String> {
+fn fill(shape: AttentionShape, groups: &Groups) -> Result<Filled, String> {
     let mut capacities = vec![];
     let mut places = vec![];
     for (prompt, samples) in groups {
@@ -44,13 +44,13 @@ fn fill(shape: Shape, groups: &Groups) -> Result<Filled, String> {
             capacities.push(*len);
         }
     }
-    let slots = Slots::new(shape, 64, &capacities)?;
-    let mut cache = Cache::new(shape, capacities.iter().copied());
+    let slots = PagedLayout::new(shape, 64, &capacities)?;
+    let mut cache = KvCache::new(shape, capacities.iter().copied());
     let numbers = |len: usize| Tensor::randn([len as i64], (Kind::Float, Device::Cpu));
     let list = |t: &Tensor| Vec::<f32>::try_from(t).map_err(|e| e.to_string());
     let (keys, values) = (numbers(slots.len()), numbers(slots.len()));
     let (all_keys, all_values) = (list(&keys)?, list(&values)?);
-    let Shape {
+    let AttentionShape {
         heads,
         kv_heads,
         dim,
@@ -90,22 +90,27 @@ fn fill(shape: Shape, groups: &Groups) -> Result<Filled, String> {
     })
 }
 
-/// What the kernels give at the places of step `done`, by a table that was made for those of step 0.
-fn by_kernel(filled: &Filled, rule: &Scores, done: usize, kind: Kind) -> Result<Tensor, String> {
+/// The kernels' output at step `done`, from a plan made for step 0.
+fn by_kernel(
+    filled: &Filled,
+    rule: &ScoreConfig,
+    done: usize,
+    kind: Kind,
+) -> Result<Tensor, String> {
     let mut places = filled.places.clone();
     places.iter_mut().for_each(|place| place.own.len -= done);
-    let reads = Reads::new(&filled.slots, &places, rule, done + 1, Device::Cpu)?;
+    let reads = AttentionPlan::new(&filled.slots, &places, rule, done + 1, Device::Cpu)?;
     let [keys, values] = [&filled.keys, &filled.values].map(|t| t.to_kind(kind));
     let queries = Tensor::from_slice(&filled.queries).to_kind(kind);
     let step = Tensor::from_slice(&[done as i64]);
     let mut out = queries.zeros_like();
-    // What was there before is no number.
+    // Stale scratch is NaN.
     let mut scratch = Tensor::full(
         [reads.scratch() as i64],
         f64::NAN,
         (Kind::Float, Device::Cpu),
     );
-    let mut layers = Layers::new(1, kind, Device::Cpu)?;
+    let mut layers = KvTensors::new(1, kind, Device::Cpu)?;
     layers.hold(vec![[keys, values]])?;
     let (scratch, queries) = (Out::of(&mut scratch)?, Span::of(&queries)?);
     reads.attend(
@@ -119,7 +124,7 @@ fn by_kernel(filled: &Filled, rule: &Scores, done: usize, kind: Kind) -> Result<
     Ok(out.to_kind(Kind::Float))
 }
 
-/// Heads, key-value heads and elements of a head.
+/// Heads, KV heads and head size.
 const SHAPES: [(usize, usize, usize); 6] = [
     (4, 2, 16),
     (9, 3, 64),
@@ -146,9 +151,9 @@ proptest! {
         cap in prop::sample::select(vec![None, Some(1.5f32)]),
         steps in prop_oneof![Just(0usize), 1usize..300],
     ) {
-        let shape = Shape { layers: 1, heads, kv_heads, dim };
+        let shape = AttentionShape { layers: 1, heads, kv_heads, dim };
         let filled = fill(shape, &groups).map_err(TestCaseError::fail)?;
-        let rule = Scores { window, cap, ..Scores::plain(dim) };
+        let rule = ScoreConfig { window, cap, ..ScoreConfig::plain(dim) };
         let mut expected = Panels::new(heads * dim);
         attend(&filled.cache, 0, &filled.queries, &filled.places, &rule, &mut expected);
         let expected = Tensor::from_slice(&expected.to_rows());
@@ -164,13 +169,13 @@ proptest! {
 
 #[test]
 fn a_group_reads_its_prompt_once() -> Result<(), String> {
-    let shape = Shape {
+    let shape = AttentionShape {
         layers: 1,
         heads: 4,
         kv_heads: 2,
         dim: 64,
     };
-    let slots = Slots::new(shape, 256, &[512, 10, 10, 10, 10, 10, 10, 10, 10])?;
+    let slots = PagedLayout::new(shape, 256, &[512, 10, 10, 10, 10, 10, 10, 10, 10])?;
     let place = |slot, len| TokenSlot {
         position: 499 + len,
         context: Some(Prefix { slot: 0, len: 500 }),
@@ -178,34 +183,34 @@ fn a_group_reads_its_prompt_once() -> Result<(), String> {
     };
     let reads = |len, steps| {
         let places: Vec<TokenSlot> = (1..9).map(|slot| place(slot, len)).collect();
-        Reads::new(&slots, &places, &Scores::plain(64), steps, Device::Cpu)
+        AttentionPlan::new(&slots, &places, &ScoreConfig::plain(64), steps, Device::Cpu)
     };
-    // Two runs of the prompt for 8 · 2 queries, one run of its own for each sample.
-    assert_eq!(reads(10, 1)?.runs, 2 + 8);
-    assert_eq!(reads(4, 7)?.runs, 2 + 8);
-    // The slots have no room for a second page.
+    // Two splits of the prompt for 8 · 2 queries, and one split per sample.
+    assert_eq!(reads(10, 1)?.splits, 2 + 8);
+    assert_eq!(reads(4, 7)?.splits, 2 + 8);
+    // The slots have no second page.
     assert!(reads(257, 1).is_err() && reads(250, 8).is_err());
     Ok(())
 }
 
 #[test]
 fn beyond_the_last_step_nothing_is_written() -> Result<(), String> {
-    let shape = Shape {
+    let shape = AttentionShape {
         layers: 1,
         heads: 2,
         kv_heads: 1,
         dim: 8,
     };
-    let slots = Slots::new(shape, 9, &[9])?;
+    let slots = PagedLayout::new(shape, 9, &[9])?;
     let place = TokenSlot {
         position: 4,
         context: None,
         own: Prefix { slot: 0, len: 5 },
     };
-    let reads = Reads::new(&slots, &[place], &Scores::plain(8), 3, Device::Cpu)?;
+    let reads = AttentionPlan::new(&slots, &[place], &ScoreConfig::plain(8), 3, Device::Cpu)?;
     let numbers = |len: usize| Tensor::ones([len as i64], (Kind::Float, Device::Cpu));
     let queries = numbers(16);
-    let mut layers = Layers::new(1, Kind::Float, Device::Cpu)?;
+    let mut layers = KvTensors::new(1, Kind::Float, Device::Cpu)?;
     layers.hold(vec![[(); 2].map(|()| numbers(slots.len()))])?;
     for (done, written) in [(-1i64, false), (0, true), (2, true), (3, false)] {
         let (mut scratch, mut out) = (numbers(reads.scratch()), numbers(16) * 7.0);

@@ -1,57 +1,57 @@
-//! Causal attention of new positions over cached keys and values.
+//! Paged attention for decoding: causal attention of new tokens over the KV cache.
 //!
-//! A position may attend to two spans: the prompt's, which all samples of a group share, and its own. Prefill is the
-//! same operation with the prompt as the position's own span.
+//! A token attends to up to two spans: the prompt, a prefix that all samples of a group share, and its own. Prefill is the same
+//! op with the prompt as the token's own span.
 
-mod cache;
 pub mod gpu;
-mod pages;
+mod kv_cache;
+mod page_table;
 
 use crate::linear::tile::{self, FULL, Half};
 use crate::math::exp;
 use crate::panel::{LANES, Lanes, Panels};
-use crate::parallel::{Shared, for_each};
+use crate::parallel::{SharedSlice, for_each};
 use crate::rotary::Rotary;
 use crate::simd::{dispatch, madd};
 
-pub use cache::{Cache, PAGE, Shape};
-pub use pages::Pages;
+pub use kv_cache::{AttentionShape, KvCache, PAGE};
+pub use page_table::PageTable;
 
-/// The first positions of a slot.
+/// The first positions of a KV cache slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Prefix {
-    /// Slot of the cache.
+    /// Slot of the KV cache.
     pub slot: usize,
     /// Positions, at least 1.
     pub len: usize,
 }
 
-/// Where one new position stands.
+/// A new token's position, and the spans of the KV cache that it attends to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TokenSlot {
-    /// Position in the sequence, which its rotation depends on.
+    /// Position in the sequence, for RoPE.
     pub position: usize,
-    /// What comes before its own span.
+    /// The shared prefix before the token's own span.
     pub context: Option<Prefix>,
-    /// Its own span, ending in itself.
+    /// The token's own span, which ends with the token.
     pub own: Prefix,
 }
 
-/// What is done with the products of queries and keys before the softmax.
+/// Scaling, soft-capping and masking of attention scores before the softmax.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Scores {
-    /// Factor of the products.
+pub struct ScoreConfig {
+    /// Softmax scale: the factor of q · k.
     pub scale: f32,
-    /// The bound c of the scaled products x, which become c · tanh(x / c).
+    /// Soft cap c: scaled scores x become c · tanh(x / c).
     pub cap: Option<f32>,
-    /// Positions that one sees at most, itself among them; all where there is none.
+    /// Sliding window: the most positions a token attends to, itself included; `None` for full attention.
     pub window: Option<usize>,
 }
 
-impl Scores {
-    /// Products over the root of the head's width.
+impl ScoreConfig {
+    /// Standard attention: scale 1 / √dim, no cap, no window.
     pub fn plain(dim: usize) -> Self {
-        Scores {
+        ScoreConfig {
             scale: 1.0 / (dim as f32).sqrt(),
             cap: None,
             window: None,
@@ -59,54 +59,54 @@ impl Scores {
     }
 }
 
-/// The part of a span that is seen.
+/// The part of a span inside the sliding window.
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct Visible {
     slot: usize,
-    /// The first position that is computed: a multiple of sixteen.
+    /// First computed position: a multiple of sixteen.
     start: usize,
-    /// Of those computed, how many the window hides.
-    hidden: usize,
-    /// Positions that are computed.
+    /// Leading computed positions that the window masks.
+    masked: usize,
+    /// Number of computed positions.
     len: usize,
 }
 
-impl Seen {
+impl Visible {
     /// The span without its first `outside` positions.
-    fn of(span: Prefix, outside: usize) -> Option<Seen> {
+    fn of(span: Prefix, outside: usize) -> Option<Visible> {
         let start = outside / LANES * LANES;
-        (outside < span.len).then(|| Seen {
+        (outside < span.len).then(|| Visible {
             slot: span.slot,
             start,
-            hidden: outside - start,
+            masked: outside - start,
             len: span.len - start,
         })
     }
 
-    /// What a place sees of its context and of its own span.
-    fn by(place: &TokenSlot, window: Option<usize>) -> impl Iterator<Item = Seen> + Clone {
+    /// The visible parts of a token's shared prefix and of its own span.
+    fn by(place: &TokenSlot, window: Option<usize>) -> impl Iterator<Item = Visible> + Clone {
         let before = place.context.map_or(0, |c| c.len);
         let total = before + place.own.len;
         let outside = window.map_or(0, |w| total.saturating_sub(w));
-        let context = place.context.and_then(|c| Seen::of(c, outside));
-        let own = Seen::of(place.own, outside.saturating_sub(before));
+        let context = place.context.and_then(|c| Visible::of(c, outside));
+        let own = Visible::of(place.own, outside.saturating_sub(before));
         context.into_iter().chain(own)
     }
 }
 
-/// Rotates queries and keys, caches keys and values, and leaves the queries row-major in `queries`.
+/// Applies RoPE to queries and keys, writes keys and values to the KV cache, and the queries row-major to `queries`.
 ///
-/// `qkv` holds a row for each place: queries, keys and values of one layer. No two places end their own span at the
-/// same position of one slot.
+/// `qkv` holds one row per token: one layer's queries, keys and values. No two tokens end their own span at the same position
+/// of one slot.
 pub fn store(
-    cache: &mut Cache,
+    cache: &mut KvCache,
     layer: usize,
     qkv: &Panels,
     places: &[TokenSlot],
     rotary: Option<&Rotary>,
     queries: &mut Vec<f32>,
 ) {
-    let Shape {
+    let AttentionShape {
         heads,
         kv_heads,
         dim,
@@ -124,12 +124,12 @@ pub fn store(
         "elements of a head"
     );
     queries.resize(places.len() * width, 0.0);
-    let queries = Shared::new(queries);
+    let queries = SharedSlice::new(queries);
     let (shape, table) = (cache.shape, &cache.table);
     let pages: Vec<_> = cache
         .pages
         .iter_mut()
-        .map(|page| Shared::new(floats(page)))
+        .map(|page| SharedSlice::new(floats(page)))
         .collect();
     for_each(qkv.panels(), |p| {
         let mut row = vec![0f32; qkv.features()];
@@ -150,7 +150,7 @@ pub fn store(
                 for i in 0..dim {
                     let key = (key + at / LANES * dim + i) * LANES + at % LANES;
                     let value = (value + i / LANES * PAGE + at) * LANES + i % LANES;
-                    // SAFETY: no other place ends at this position, so these elements are this row's alone.
+                    // SAFETY: no other token is written at this position, so these elements are this row's alone.
                     unsafe {
                         page.write(key, k[h * dim + i]);
                         page.write(value, v[h * dim + i]);
@@ -166,39 +166,39 @@ fn floats(lanes: &mut [Lanes]) -> &mut [f32] {
     unsafe { std::slice::from_raw_parts_mut(lanes.as_mut_ptr().cast(), lanes.len() * LANES) }
 }
 
-/// `softmax(q kᵀ · scale) v` for every place: `queries` as [`store`] left them, `out` `[places, heads · dim]`.
+/// `softmax(q kᵀ · scale) v` for every token: `queries` as [`store`] wrote them, `out` `[tokens, heads · dim]`.
 pub fn attend(
-    cache: &Cache,
+    cache: &KvCache,
     layer: usize,
     queries: &[f32],
     places: &[TokenSlot],
-    rule: &Scores,
+    rule: &ScoreConfig,
     out: &mut Panels,
 ) {
-    let Shape {
+    let AttentionShape {
         heads,
         kv_heads,
         dim,
         ..
     } = cache.shape;
     let width = heads * dim;
-    let shared = cache.shape.shared();
+    let group_size = cache.shape.group_size();
     assert_eq!(queries.len(), places.len() * width, "queries of each place");
     assert_eq!(out.features(), width, "the output's features");
     out.resize(places.len());
-    let floats = Shared::new(out.floats_mut());
-    // One item for a panel of rows and a head: rows of a group read the same prompt, and items write different lines.
+    let floats = SharedSlice::new(out.floats_mut());
+    // One work item per panel and KV head: rows of a group read the same prompt, and items write different cache lines.
     for_each(places.len().div_ceil(LANES) * kv_heads, |item| {
         let (p, head) = (item / kv_heads, item % kv_heads);
-        let mut work = Work::new(shared, dim);
+        let mut work = Workspace::new(group_size, dim);
         let rows = places.iter().enumerate().skip(p * LANES).take(LANES);
         for (r, place) in rows {
-            let first = r * width + head * shared * dim;
-            let spans = Seen::by(place, rule.window);
-            let q = &queries[first..first + shared * dim];
+            let first = r * width + head * group_size * dim;
+            let spans = Visible::by(place, rule.window);
+            let q = &queries[first..first + group_size * dim];
             work.attend(cache, layer, head, q, rule, spans);
             for (i, &value) in work.result.iter().enumerate() {
-                let at = Panels::index(width, r, head * shared * dim + i);
+                let at = Panels::index(width, r, head * group_size * dim + i);
                 // SAFETY: a row's features of a head are this item's alone.
                 unsafe { floats.write(at, value) };
             }
@@ -206,54 +206,54 @@ pub fn attend(
     });
 }
 
-/// One thread's buffers.
-struct Work {
-    shared: usize,
+/// One thread's scratch buffers.
+struct Workspace {
+    group_size: usize,
     dim: usize,
-    /// Scores of the spans one after another, each `[shared, len]`.
+    /// Scores of the spans, concatenated, each `[group_size, len]`.
     scores: Vec<f32>,
     tiles: Vec<Lanes>,
-    /// Weighted values of a span, `[shared, dim / 16]`.
+    /// Weighted values of a span, `[group_size, dim / 16]`.
     sums: Vec<Lanes>,
-    /// `[shared, dim]`.
+    /// `[group_size, dim]`.
     result: Vec<f32>,
 }
 
-impl Work {
-    fn new(shared: usize, dim: usize) -> Self {
-        Work {
-            shared,
+impl Workspace {
+    fn new(group_size: usize, dim: usize) -> Self {
+        Workspace {
+            group_size,
             dim,
             scores: Vec::new(),
-            tiles: vec![Lanes::ZERO; shared],
-            sums: vec![Lanes::ZERO; shared * dim.div_ceil(LANES)],
-            result: vec![0.0; shared * dim],
+            tiles: vec![Lanes::ZERO; group_size],
+            sums: vec![Lanes::ZERO; group_size * dim.div_ceil(LANES)],
+            result: vec![0.0; group_size * dim],
         }
     }
 
-    /// The query heads `q`, `[shared, dim]`, over the spans.
+    /// Attends with the query heads `q`, `[group_size, dim]`, over the spans.
     fn attend(
         &mut self,
-        cache: &Cache,
+        cache: &KvCache,
         layer: usize,
         head: usize,
         q: &[f32],
-        rule: &Scores,
-        spans: impl Iterator<Item = Seen> + Clone,
+        rule: &ScoreConfig,
+        spans: impl Iterator<Item = Visible> + Clone,
     ) {
-        let (shared, dim) = (self.shared, self.dim);
+        let (group_size, dim) = (self.group_size, self.dim);
         let (keys, values) = cache.shape.within_page(layer, head);
         let total: usize = spans.clone().map(|s| s.len).sum();
-        self.scores.resize(shared * total, 0.0);
+        self.scores.resize(group_size * total, 0.0);
         let mut at = 0;
-        for Seen {
+        for Visible {
             slot,
             start,
-            hidden,
+            masked,
             len,
         } in spans.clone()
         {
-            let scores = &mut self.scores[at..at + shared * len];
+            let scores = &mut self.scores[at..at + group_size * len];
             for (b, position) in (start..start + len).step_by(LANES).enumerate() {
                 let first = keys + position % PAGE / LANES * dim;
                 rows(
@@ -266,36 +266,36 @@ impl Work {
                     scores[b * LANES..b * LANES + live].copy_from_slice(&tile.0[..live]);
                 }
             }
-            let bend = |s: &mut f32, cap: f32| *s = cap * (*s * (rule.scale / cap)).tanh();
+            let softcap = |s: &mut f32, cap: f32| *s = cap * (*s * (rule.scale / cap)).tanh();
             for scores in scores.chunks_exact_mut(len) {
                 if let Some(cap) = rule.cap {
-                    scores.iter_mut().for_each(|s| bend(s, cap));
+                    scores.iter_mut().for_each(|s| softcap(s, cap));
                 }
-                scores[..hidden].fill(f32::NEG_INFINITY);
+                scores[..masked].fill(f32::NEG_INFINITY);
             }
-            at += shared * len;
+            at += group_size * len;
         }
 
-        // Bent products are scaled already.
+        // Soft-capped scores are already scaled.
         let scale = rule.cap.map_or(rule.scale, |_| 1.0);
-        let mut norms = vec![0f32; shared];
+        let mut norms = vec![0f32; group_size];
         for (h, norm) in norms.iter_mut().enumerate() {
             let mut top = f32::NEG_INFINITY;
-            each_span(&mut self.scores, shared, spans.clone(), h, |scores| {
+            each_span(&mut self.scores, group_size, spans.clone(), h, |scores| {
                 top = scores.iter().fold(top, |top, &s| top.max(s));
             });
-            each_span(&mut self.scores, shared, spans.clone(), h, |scores| {
+            each_span(&mut self.scores, group_size, spans.clone(), h, |scores| {
                 *norm += exponentials(scores, scale, top);
             });
         }
 
         self.result.fill(0.0);
         at = 0;
-        for Seen {
+        for Visible {
             slot, start, len, ..
         } in spans
         {
-            let weights = &self.scores[at..at + shared * len];
+            let weights = &self.scores[at..at + group_size * len];
             let panels = cache.shape.value_panels();
             self.sums.fill(Lanes::ZERO);
             let mut done = 0;
@@ -320,7 +320,7 @@ impl Work {
                     result.iter_mut().zip(sum.0).for_each(|(r, s)| *r += s);
                 }
             }
-            at += shared * len;
+            at += group_size * len;
         }
         for (result, norm) in self.result.chunks_exact_mut(dim).zip(&norms) {
             result.iter_mut().for_each(|r| *r /= norm);
@@ -338,20 +338,20 @@ fn rows(x: &[Lanes], w: &[f32], out: &mut [Lanes]) {
 /// Runs `each` on the scores of query head `h` in every span.
 fn each_span(
     scores: &mut [f32],
-    shared: usize,
-    spans: impl Iterator<Item = Seen>,
+    group_size: usize,
+    spans: impl Iterator<Item = Visible>,
     h: usize,
     mut each: impl FnMut(&mut [f32]),
 ) {
     let mut at = 0;
-    for Seen { len, .. } in spans {
+    for Visible { len, .. } in spans {
         each(&mut scores[at + h * len..at + (h + 1) * len]);
-        at += shared * len;
+        at += group_size * len;
     }
 }
 
 dispatch! {
-    /// `sums[b] += Σ_k weights[k] · values[b · PAGE + k]`, term by term: where pages end changes no bit.
+    /// `sums[b] += Σ_k weights[k] · values[b · PAGE + k]`, term by term, so page boundaries change no bit.
     fn add_weighted(values: &[Lanes], weights: &[f32], sums: &mut [Lanes]) = add_weighted_body
 }
 

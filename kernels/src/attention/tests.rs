@@ -1,4 +1,4 @@
-//! Attention over the cache against libtorch's, with and without a shared prompt.
+//! Paged attention against libtorch's attention, with and without a shared prompt.
 
 use super::*;
 use tch::{Kind, Tensor};
@@ -11,7 +11,12 @@ fn flat(x: &Tensor) -> Vec<f32> {
 }
 
 /// Causal attention of a whole sequence by libtorch: `[len, heads · dim]` from `[len, (heads + 2 kv) · dim]`.
-fn reference(qkv: &Tensor, shape: Shape, frequencies: &[f32], rule: &Scores) -> Tensor {
+fn reference(
+    qkv: &Tensor,
+    shape: AttentionShape,
+    frequencies: &[f32],
+    rule: &ScoreConfig,
+) -> Tensor {
     let len = qkv.size()[0];
     let (heads, kv, dim) = (shape.heads as i64, shape.kv_heads as i64, shape.dim as i64);
     let part = |from: i64, n: i64| {
@@ -19,15 +24,15 @@ fn reference(qkv: &Tensor, shape: Shape, frequencies: &[f32], rule: &Scores) -> 
         part.reshape([len, n, dim]).transpose(0, 1)
     };
     let angles = Tensor::arange(len, tch::kind::FLOAT_CPU).outer(&Tensor::from_slice(frequencies));
-    let turn = |x: Tensor| {
+    let rope = |x: Tensor| {
         let (a, b) = (x.narrow(2, 0, dim / 2), x.narrow(2, dim / 2, dim / 2));
         let (c, s) = (angles.cos(), angles.sin());
         Tensor::cat(&[&a * &c - &b * &s, &b * &c + &a * &s], 2)
     };
     let spread = |x: Tensor| x.repeat_interleave_self_int(heads / kv, 0, None);
     let (q, k, v) = (
-        turn(part(0, heads)),
-        spread(turn(part(heads, kv))),
+        rope(part(0, heads)),
+        spread(rope(part(heads, kv))),
         spread(part(heads + kv, kv)),
     );
     let mut scores = q.matmul(&k.transpose(1, 2)) * f64::from(rule.scale);
@@ -48,16 +53,16 @@ fn reference(qkv: &Tensor, shape: Shape, frequencies: &[f32], rule: &Scores) -> 
         .reshape([len, heads * dim])
 }
 
-/// Plain, within a window, and bent within a window that no block of positions fits.
-fn rules(dim: usize) -> [Scores; 3] {
-    let plain = Scores::plain(dim);
+/// Full attention, a sliding window, and soft-capping in a window that is not aligned to panels.
+fn rules(dim: usize) -> [ScoreConfig; 3] {
+    let plain = ScoreConfig::plain(dim);
     [
         plain,
-        Scores {
+        ScoreConfig {
             window: Some(16),
             ..plain
         },
-        Scores {
+        ScoreConfig {
             scale: 0.3,
             cap: Some(1.5),
             window: Some(19),
@@ -76,7 +81,7 @@ fn prefill_then_decoding_equals_attention_of_the_whole_sequence() {
     ];
     let cases = (0..3).flat_map(|rule| shapes.map(|shape| (rule, shape)));
     for (case, (heads, kv_heads, dim, prompt, more)) in cases {
-        let shape = Shape {
+        let shape = AttentionShape {
             layers: 2,
             heads,
             kv_heads,
@@ -111,7 +116,7 @@ fn prefill_then_decoding_equals_attention_of_the_whole_sequence() {
             }
         };
 
-        let mut cache = Cache::new(shape, [prompt, more, more]);
+        let mut cache = KvCache::new(shape, [prompt, more, more]);
         let mut queries = Vec::new();
         let mut out = Panels::new(width);
         let places: Vec<TokenSlot> = (0..prompt)

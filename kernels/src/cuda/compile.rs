@@ -1,16 +1,16 @@
-//! From CUDA C++ to what a GPU loads, which needs NVRTC but no GPU.
+//! JIT compilation of CUDA C++ to PTX and cubins, with a disk cache. It needs NVRTC but no GPU.
 
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use super::Source;
-use super::nvrtc::{Nvrtc, Output};
+use super::nvrtc::{Artifact, Nvrtc};
 use crate::philox;
 
-/// Names the folder in which compiled kernels are kept from run to run.
+/// Environment variable with the folder that caches compiled kernels across runs.
 const FOLDER: &str = "RLHF_KERNELS";
 
-/// What kernels include, by the name they do it by.
+/// Headers that kernels include, by their `#include` path.
 const HEADERS: [(&str, &str); 2] = [
     ("../cuda/device.h", include_str!("device.h")),
     ("../philox/philox.h", include_str!("../philox/philox.h")),
@@ -19,14 +19,14 @@ const HEADERS: [(&str, &str); 2] = [
 /// Compiles a source for GPUs of compute capability `major`.`minor` and newer ones.
 pub fn ptx(source: &Source, (major, minor): (i32, i32)) -> Result<String, String> {
     let options = options(&format!("compute_{major}{minor}"));
-    let bytes = Nvrtc::open()?.compile(source.path, &included(source), &options, Output::Ptx)?;
+    let bytes = Nvrtc::open()?.compile(source.path, &included(source), &options, Artifact::Ptx)?;
     Ok(String::from_utf8_lossy(&bytes)
         .trim_end_matches('\0')
         .into())
 }
 
-/// Machine code for GPUs of just this compute capability, compiled once if there is a `folder` to keep it in. Unlike PTX it
-/// loads under a driver of an older minor version than the compiler's.
+/// A cubin for exactly this compute capability, cached in `folder` if there is one. Unlike PTX, it loads under a driver of an
+/// older minor version than the compiler's.
 pub fn cubin(
     source: &Source,
     (major, minor): (i32, i32),
@@ -39,7 +39,7 @@ pub fn cubin(
     if let Some(kept) = path.as_deref().and_then(read) {
         return Ok(kept);
     }
-    let code = nvrtc.compile(source.path, &text, &options, Output::Cubin)?;
+    let code = nvrtc.compile(source.path, &text, &options, Artifact::Cubin)?;
     if let (Some(folder), Some(path)) = (folder, path) {
         // Without a cache the next run compiles again.
         let _ = fs::create_dir_all(folder)
@@ -48,7 +48,7 @@ pub fn cubin(
     Ok(code)
 }
 
-/// What the driver loads. For a GPU that is newer than the compiler, that is PTX with its final zero.
+/// The module image for the driver: a cubin, or NUL-terminated PTX for a GPU that is newer than the compiler.
 pub(super) fn image(source: &Source, capability: (i32, i32)) -> Result<Vec<u8>, String> {
     let folder = env::var_os(FOLDER)
         .filter(|v| !v.is_empty())
@@ -57,7 +57,7 @@ pub(super) fn image(source: &Source, capability: (i32, i32)) -> Result<Vec<u8>, 
         .or_else(|_| Ok((ptx(source, capability.min((8, 0)))? + "\0").into_bytes()))
 }
 
-/// None for a file that another rank is still writing, or that a full disk cut.
+/// Reads a cached cubin; `None` if another rank is still writing it, or a full disk truncated it.
 fn read(path: &Path) -> Option<Vec<u8>> {
     let bytes = fs::read(path).ok()?;
     let (code, sum) = bytes.split_last_chunk()?;
@@ -71,15 +71,15 @@ fn checksum(code: &[u8]) -> [u8; 4] {
 fn options(architecture: &str) -> [String; 4] {
     [
         format!("--gpu-architecture={architecture}"),
-        // Sums are fused where the text says so: the same numbers as on the CPU, whoever compiles.
+        // FMA only where the source calls it, so results equal the CPU's with any compiler.
         "--fmad=false".into(),
         "--std=c++17".into(),
-        // What is written in a lambda runs where the kernel does.
+        // Lambdas are device code.
         "--device-as-default-execution-space".into(),
     ]
 }
 
-/// The text with its headers in place: where a program runs there are no files of its source.
+/// The source with its headers inlined, since no source files exist at run time.
 fn included(source: &Source) -> String {
     let mut whole = String::new();
     for (number, line) in source.text.lines().enumerate() {

@@ -1,5 +1,5 @@
-// What every kernel stands on. NVRTC compiles it for GPUs; a C++ compiler, with host.h, for the tests, which run the
-// same text on the CPU.
+// Device code that all kernels share: reductions, dtype conversions, vectorised loads, exp. NVRTC compiles it for GPUs; a C++
+// compiler, with host.h, for the tests' CPU emulator.
 #pragma once
 
 typedef unsigned char u8;
@@ -9,7 +9,7 @@ typedef unsigned long long u64;
 typedef long long i64;
 
 #ifdef __CUDACC_RTC__
-// A kernel has one argument, a struct that its Rust launcher mirrors, and a fixed number of threads a block.
+// A kernel has one argument, a struct that its Rust launcher mirrors, and a fixed block size.
 #define KERNEL(name, threads, Arguments) \
     extern "C" __global__ void __launch_bounds__(threads) name(const Arguments a)
 #define DEVICE __device__ __forceinline__
@@ -27,40 +27,39 @@ DEVICE float float_of(u32 x) { return __uint_as_float(x); }
 constexpr int WARP = 32;
 constexpr u32 WHOLE_WARP = 0xffffffffu;
 
-template <class T> DEVICE T least(T a, T b) { return b < a ? b : a; }
-template <class T> DEVICE T most(T a, T b) { return a < b ? b : a; }
+template <class T> DEVICE T min_of(T a, T b) { return b < a ? b : a; }
+template <class T> DEVICE T max_of(T a, T b) { return a < b ? b : a; }
 
 struct Sum {
     template <class T> DEVICE T operator()(T a, T b) const { return a + b; }
 };
 
 // The maximum; NaN if either is.
-struct Top {
+struct Max {
     DEVICE float operator()(float a, float b) const { return a > b || a != a ? a : b; }
 };
 
-// All threads of a warp get the combination of their numbers, whose order does not depend on when they run.
-template <class T, class Combine> DEVICE T across_warp(T x, Combine combine) {
+// All-reduce within a warp, in a deterministic order.
+template <class T, class Combine> DEVICE T warp_reduce(T x, Combine combine) {
     for (int apart = WARP / 2; apart > 0; apart /= 2) x = combine(x, __shfl_xor_sync(WHOLE_WARP, x, apart));
     return x;
 }
 
-// All threads of a block get the combination of their numbers; `none` changes nothing it is combined with.
-template <int THREADS, class T, class Combine> DEVICE T across_block(T x, T none, Combine combine) {
+// All-reduce within a thread block; `none` is the identity of `combine`.
+template <int THREADS, class T, class Combine> DEVICE T block_reduce(T x, T none, Combine combine) {
     static_assert(THREADS % WARP == 0 && THREADS <= WARP * WARP, "one warp can combine the results of all");
     __shared__ T parts[WARP];
     const int lane = threadIdx.x % WARP;
-    x = across_warp(x, combine);
+    x = warp_reduce(x, combine);
     if (lane == 0) parts[threadIdx.x / WARP] = x;
     __syncthreads();
-    x = across_warp(lane < THREADS / WARP ? parts[lane] : none, combine);
+    x = warp_reduce(lane < THREADS / WARP ? parts[lane] : none, combine);
     // The next use may write to `parts` at once.
     __syncthreads();
     return x;
 }
 
-// Floating-point numbers as they are stored: conversions are spelled out so that no CUDA header is needed, and
-// round to the nearest, of two to the even one.
+// Storage dtypes. Conversions are spelled out so that no CUDA header is needed, and round to nearest, ties to even.
 enum Kind : u64 { F32 = 0, BF16 = 1, F16 = 2 };
 
 DEVICE float from_bf16(u16 x) { return float_of(u32(x) << 16); }
@@ -80,26 +79,26 @@ DEVICE float from_f16(u16 x) {
 DEVICE u16 to_f16(float x) {
     const u32 sign = bits_of(x) >> 16 & 0x8000, bits = bits_of(x) & 0x7fffffff;
     if (bits > 0x7f800000) return u16(sign | 0x7e00);
-    // 65520 and more are beyond the largest number.
+    // 65520 and above overflow to infinity.
     if (bits >= 0x477ff000) return u16(sign | 0x7c00);
     // Below 2^-14 an addition aligns the bits that stay, and rounds.
     if (bits < 0x38800000) return u16(sign | (bits_of(float_of(bits) + 0.5f) - bits_of(0.5f)));
     return u16(sign | ((bits - (112u << 23) + 0xfff + (bits >> 13 & 1)) >> 13));
 }
 
-// How many steps have been done since tables were filled that hold for `count` of them. Both are in the GPU's memory, so
-// that the same launch serves for all.
-struct Step {
+// Decoding steps completed since the index tables were filled, which are valid for `count` steps. Both are in device memory, so
+// one captured CUDA graph serves every step.
+struct StepCounter {
     const i64 *done, *count;
 
-    // Whether there is one to do: what is launched beyond the last does nothing.
-    DEVICE bool is_there() const { return *done >= 0 && *done < *count; }
+    // Whether a step remains: launches past the last step do nothing.
+    DEVICE bool is_active() const { return *done >= 0 && *done < *count; }
 };
 
 struct alignas(16) Four { float x[4]; };
 struct alignas(8) FourHalves { u16 x[4]; };
 
-// Numbers in global memory, of a kind that is known at run time: all threads take the same branch.
+// An array in global memory whose dtype is known at run time; all threads take the same branch.
 struct Floats {
     void *start;
     u64 kind;
@@ -115,12 +114,12 @@ struct Floats {
         else static_cast<u16 *>(start)[at] = kind == BF16 ? to_bf16(x) : to_f16(x);
     }
 
-    // The numbers from `at` on.
+    // The elements from `at` on.
     DEVICE Floats from(i64 at) const {
         return {static_cast<char *>(start) + at * (kind == F32 ? 4 : 2), kind};
     }
 
-    // `count` numbers, at most four, from a multiple of four on: at once if all are there and lie as they must.
+    // Loads up to four of `count` elements at a multiple of four: one vectorised load if all four exist and are aligned.
     DEVICE Four get_four(i64 at, i64 count) const {
         Four four = {};
         if (count < 4 || !is_aligned()) {
@@ -152,9 +151,9 @@ struct Floats {
     DEVICE bool is_aligned() const { return reinterpret_cast<u64>(start) % (kind == F32 ? 16 : 8) == 0; }
 };
 
-// The cached keys and values of a layer. Where they are is in the GPU's memory too: what is launched again finds them when
-// they have moved.
-struct Cached {
+// One layer's KV cache. Its addresses are in device memory too, so a replayed CUDA graph finds the tensors after a
+// reallocation.
+struct KvPointers {
     void *const *places;
     u64 kind;
 
@@ -162,14 +161,14 @@ struct Cached {
     DEVICE Floats values() const { return {places[1], kind}; }
 };
 
-// From `old` towards `next` by `rate`, from the nearer end, so that rates of 0 and 1 are exact.
-DEVICE float between(float old, float next, float rate) {
+// Linear interpolation from `old` to `next`, computed from the nearer end so that rates of 0 and 1 are exact.
+DEVICE float interpolate(float old, float next, float rate) {
     const float apart = next - old;
     return rate < 0.5f ? old + rate * apart : next - apart * (1.0f - rate);
 }
 
-// e^x for x ≤ 88, within two units in the last place; 0 below -87.33. Operation by operation what `math.rs` does on
-// processors that fuse, so that both engines weigh a token alike.
+// e^x for x ≤ 88, within 2 ulp; 0 below -87.33. It matches `math.rs` on CPUs with FMA operation by operation, so both devices
+// give a token the same weight.
 DEVICE float exponential(float x) {
     const float shifted = fmaf(x < -87.33f ? -87.33f : x, 1.44269504f, 12582912.0f);
     const float n = shifted - 12582912.0f;

@@ -1,8 +1,8 @@
-//! What CUDA's driver says before any GPU is opened.
+//! Queries of the CUDA driver that need no context: its version, the GPUs' UUIDs, and the reason why there is no GPU.
 
 use cudarc::driver::{DriverError, result, sys};
 
-/// The newest CUDA that the driver serves, major and minor; none without a driver.
+/// The newest CUDA version that the driver supports, major and minor; `None` without a driver.
 pub(super) fn version() -> Option<(i32, i32)> {
     let mut version = 0;
     // SAFETY: NVIDIA's library runs nothing on loading that depends on this process, and the call writes one number.
@@ -12,7 +12,7 @@ pub(super) fn version() -> Option<(i32, i32)> {
     is_told.then_some((version / 1000, version % 1000 / 10))
 }
 
-/// Why libtorch counts no GPU, and what is needed.
+/// Explains why libtorch finds no GPU, and what to install.
 pub fn why_no_gpu() -> String {
     let loaded = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
     let is_for_13 = loaded
@@ -32,12 +32,12 @@ pub fn why_no_gpu() -> String {
     }
 }
 
-/// The names of the GPUs that this process sees, as [`Gpu::uuid`](super::Gpu::uuid) writes them. It takes no memory on any.
+/// UUIDs of the visible GPUs, formatted as by [`Gpu::uuid`](super::Gpu::uuid). Allocates no GPU memory.
 pub fn uuids() -> Result<Vec<String>, String> {
     version().ok_or_else(why_no_gpu)?;
     let uuid = |ordinal| {
         let uuid = result::device::get_uuid(result::device::get(ordinal)?)?;
-        Ok(super::gpu::written(uuid.bytes.map(|byte| byte as u8)))
+        Ok(super::gpu::format_uuid(uuid.bytes.map(|byte| byte as u8)))
     };
     let count = result::init().and_then(|()| result::device::get_count());
     let all: Result<_, DriverError> = count.and_then(|count| (0..count).map(uuid).collect());

@@ -1,4 +1,4 @@
-//! A GPU through CUDA's driver.
+//! A GPU through the CUDA driver API: its context, loaded modules and kernel launches.
 
 use std::collections::HashMap;
 use std::ffi::{CString, c_void};
@@ -7,26 +7,26 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use cudarc::driver::{CudaContext, DriverError, result, sys};
 
-use super::graph::Recorder;
+use super::graph::CaptureState;
 use super::libtorch::Libtorch;
 use super::{Kernel, Machine, SOURCES, Source, compile};
 
-/// One GPU. Kernels are queued where libtorch queues its operators, so that both see each other's results.
+/// One GPU. Kernels launch on libtorch's current stream, so they are ordered with its ops.
 #[derive(Clone)]
 pub struct Gpu {
     /// The device's primary context, which libtorch uses too.
     context: Arc<CudaContext>,
     pub(super) libtorch: &'static Libtorch,
     loaded: Arc<Mutex<Loaded>>,
-    pub(super) recorder: Arc<Mutex<Recorder>>,
+    pub(super) captures: Arc<Mutex<CaptureState>>,
 }
 
-/// What was compiled, each source when a kernel of it is first run. It is never unloaded.
+/// Loaded modules. A source is compiled at the first launch of one of its kernels, and never unloaded.
 #[derive(Default)]
 struct Loaded {
     /// By path.
     modules: HashMap<&'static str, sys::CUmodule>,
-    /// By name: no two kernels have the same.
+    /// By entry name, which is unique.
     functions: HashMap<&'static str, sys::CUfunction>,
 }
 
@@ -41,7 +41,7 @@ impl fmt::Debug for Gpu {
     }
 }
 
-/// A GPU of this process: opened when it is first asked for, with the kernels that it has compiled.
+/// The process-wide handle of a GPU, with its compiled kernels; opened on first use.
 pub fn gpu(ordinal: usize) -> Result<Gpu, String> {
     static OPEN: Mutex<Vec<Gpu>> = Mutex::new(Vec::new());
     let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
@@ -53,8 +53,14 @@ pub fn gpu(ordinal: usize) -> Result<Gpu, String> {
     Ok(gpu)
 }
 
+/// Whether a device is a GPU of compute capability 8.0 or higher.
+pub(crate) fn is_ampere_or_later(device: tch::Device) -> bool {
+    let capability = |ordinal| gpu(ordinal)?.capability();
+    matches!(device, tch::Device::Cuda(ordinal) if capability(ordinal).is_ok_and(|c| c >= (8, 0)))
+}
+
 impl Gpu {
-    /// The GPU that CUDA counts as number `ordinal`, or why there is none.
+    /// Opens the GPU with this CUDA device ordinal.
     pub fn open(ordinal: usize) -> Result<Self, String> {
         // SAFETY: NVIDIA's library runs nothing on loading that depends on this process.
         if !unsafe { sys::is_culib_present() } {
@@ -66,33 +72,33 @@ impl Gpu {
             context: context.map_err(|e| format!("GPU {ordinal} cannot be used: {e}"))?,
             libtorch,
             loaded: Arc::default(),
-            recorder: Arc::default(),
+            captures: Arc::default(),
         })
     }
 
-    /// Bytes that nobody has taken, not even libtorch in reserve, and all there are.
+    /// Free and total memory in bytes; memory reserved by libtorch's caching allocator is not free.
     pub fn memory(&self) -> Result<(usize, usize), String> {
         let memory = self.bind().and_then(|()| result::mem_get_info());
         memory.map_err(|e| format!("{self:?} does not tell its memory: {e}"))
     }
 
-    /// What it can do, as NVIDIA counts: 8.0 is an A100, 9.0 an H100.
+    /// Compute capability: 8.0 is an A100, 9.0 an H100.
     pub fn capability(&self) -> Result<(i32, i32), String> {
         let capability = self.context.compute_capability();
         capability.map_err(|e| format!("{self:?} does not tell what it can do: {e}"))
     }
 
-    /// The name of this GPU on all machines, as NVIDIA's tools write it: `GPU-` and 32 digits in five groups.
+    /// The GPU's UUID as NVIDIA's tools print it: `GPU-` and 32 digits in five groups.
     pub fn uuid(&self) -> Result<String, String> {
         let uuid = self.context.uuid();
         let uuid = uuid.map_err(|e| format!("{self:?} does not tell its UUID: {e}"))?;
-        Ok(written(uuid.bytes.map(|byte| byte as u8)))
+        Ok(format_uuid(uuid.bytes.map(|byte| byte as u8)))
     }
 
-    /// Waits for all that was queued, and says if some of it failed.
+    /// Synchronises the current stream, and reports asynchronous errors.
     pub fn synchronize(&self) -> Result<(), String> {
         let stream = self.stream()?;
-        // SAFETY: the stream is there.
+        // SAFETY: the stream is live.
         let done = self
             .bind()
             .and_then(|()| unsafe { result::stream::synchronize(stream) });
@@ -103,12 +109,12 @@ impl Gpu {
         self.context.ordinal()
     }
 
-    /// What CUDA does next in this thread, it does for this GPU.
+    /// Makes this GPU's context current on the calling thread.
     pub(super) fn bind(&self) -> Result<(), DriverError> {
         self.context.bind_to_thread()
     }
 
-    /// The stream that libtorch uses in this thread.
+    /// libtorch's current stream on this thread.
     pub(super) fn stream(&self) -> Result<sys::CUstream, String> {
         match self.libtorch.stream(self.ordinal()).id {
             id if id % 2 == 0 => Ok(id as sys::CUstream),
@@ -118,7 +124,7 @@ impl Gpu {
         }
     }
 
-    /// Loads every kernel. Drivers before CUDA 12.3 load none while work is recorded.
+    /// Loads every kernel. Drivers before CUDA 12.3 cannot load modules during graph capture.
     pub(super) fn load_all(&self) -> Result<(), String> {
         let mut kernels = SOURCES
             .iter()
@@ -153,7 +159,7 @@ impl Gpu {
     }
 }
 
-pub(super) fn written(uuid: [u8; 16]) -> String {
+pub(super) fn format_uuid(uuid: [u8; 16]) -> String {
     let digits = format!("{:032x}", u128::from_be_bytes(uuid));
     let groups = [0..8, 8..12, 12..16, 16..20, 20..32].map(|group| &digits[group]);
     format!("GPU-{}", groups.join("-"))
@@ -185,6 +191,6 @@ mod tests {
     fn a_uuid_is_written_as_nvidia_does() {
         let uuid = std::array::from_fn(|i| 0xa0 + i as u8);
         let expected = "GPU-a0a1a2a3-a4a5-a6a7-a8a9-aaabacadaeaf";
-        assert_eq!(super::written(uuid), expected);
+        assert_eq!(super::format_uuid(uuid), expected);
     }
 }

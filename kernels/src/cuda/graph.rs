@@ -1,5 +1,4 @@
-//! Work that is recorded once and launched as a whole. A decoding step is hundreds of kernels that take less time than
-//! queueing them does.
+//! CUDA graph capture and replay. A decoding step is hundreds of kernels that run faster than the host can launch them.
 
 use std::fmt;
 use std::sync::PoisonError;
@@ -8,78 +7,78 @@ use cudarc::driver::{DriverError, result, sys};
 use tch::{Device, Kind, Tensor};
 
 use super::Gpu;
-use super::libtorch::Stream;
+use super::libtorch::TorchStream;
 
-/// Recorded work of one GPU.
+/// A captured CUDA graph of one GPU.
 ///
-/// It remembers addresses: whenever it is launched it reads what is there by then, and writes where it wrote before. So
-/// the tensors it was recorded with are kept, and stay where they are, while it is used.
-pub struct Graph {
+/// The graph holds addresses: each replay reads their current contents and writes to the same memory. So the tensors it was
+/// captured with must stay alive and in place while it is used.
+pub struct CudaGraph {
     gpu: Gpu,
     work: sys::CUgraphExec,
 }
 
 // SAFETY: a graph may be used from every thread that its context is bound to, and each method binds it.
-unsafe impl Send for Graph {}
+unsafe impl Send for CudaGraph {}
 
-impl fmt::Debug for Graph {
+impl fmt::Debug for CudaGraph {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Graph on {:?}", self.gpu)
     }
 }
 
 impl Gpu {
-    /// Records what `work` queues, kernels and libtorch's operators alike, and runs none of it.
+    /// Captures the kernels and libtorch ops that `work` launches into a CUDA graph, without running them.
     ///
-    /// The work waits for nothing, copies nothing from or to the host, and writes to tensors that it did not make.
-    /// Operators that prepare something when they first run have run in this thread before; matrix products need not.
+    /// `work` must not synchronise, copy from or to the host, or allocate tensors. Ops with lazy initialisation need a warm-up
+    /// run on this thread; matrix products do not.
     pub fn capture<T>(
         &self,
         work: impl FnOnce(&Gpu) -> Result<T, String>,
-    ) -> Result<(Graph, T), String> {
-        let failed = |e| format!("work on {self:?} cannot be recorded: {e}");
+    ) -> Result<(CudaGraph, T), String> {
+        let failed = |e| format!("work on {self:?} cannot be captured: {e}");
         self.bind().map_err(failed)?;
         self.load_all()?;
-        let recorder = self.recorder.lock();
-        let mut recorder = recorder.unwrap_or_else(PoisonError::into_inner);
-        let stream = recorder.stream().map_err(failed)?;
-        let recording = Recording::begin(self, stream)?;
+        let captures = self.captures.lock();
+        let mut captures = captures.unwrap_or_else(PoisonError::into_inner);
+        let stream = captures.stream().map_err(failed)?;
+        let capture = Capture::begin(self, stream)?;
         let made = work(self)?;
-        let graph = recording.end().map_err(failed)?;
-        // SAFETY: the graph was recorded, and is not needed by what is made of it.
+        let graph = capture.end().map_err(failed)?;
+        // SAFETY: the graph was captured, and its executable instance does not need it.
         let work = unsafe {
             let work = result::graph::instantiate(graph, sys::CUgraphInstantiate_flags(0));
             result::graph::destroy(graph).and(work)
         };
-        let graph = Graph {
+        let graph = CudaGraph {
             gpu: self.clone(),
             work: work.map_err(failed)?,
         };
-        recorder.graphs += 1;
+        captures.graphs += 1;
         Ok((graph, made))
     }
 
-    /// Graphs that were recorded so far.
-    pub fn recorded(&self) -> usize {
-        let recorder = self.recorder.lock();
-        recorder.unwrap_or_else(PoisonError::into_inner).graphs
+    /// Number of CUDA graphs captured so far.
+    pub fn captured_graphs(&self) -> usize {
+        let captures = self.captures.lock();
+        captures.unwrap_or_else(PoisonError::into_inner).graphs
     }
 }
 
-impl Graph {
-    /// Queues the work where libtorch queues its own now.
+impl CudaGraph {
+    /// Replays the graph on libtorch's current stream.
     pub fn launch(&self) -> Result<(), String> {
         let failed = |e| format!("{self:?} cannot run: {e}");
         self.gpu.bind().map_err(failed)?;
         let stream = self.gpu.stream()?;
-        // SAFETY: the graph and the stream are there.
+        // SAFETY: the graph and the stream are live.
         unsafe { result::graph::launch(self.work, stream) }.map_err(failed)
     }
 }
 
-impl Drop for Graph {
+impl Drop for CudaGraph {
     fn drop(&mut self) {
-        // SAFETY: nobody else has the graph. Where it still runs, CUDA ends it after that. A failure changes nothing.
+        // SAFETY: the graph has no other owner; CUDA frees a running graph when it ends. A failure changes nothing.
         let _ = self
             .gpu
             .bind()
@@ -87,20 +86,20 @@ impl Drop for Graph {
     }
 }
 
-/// What records graphs.
+/// A GPU's capture stream and its count of captured graphs.
 #[derive(Default)]
-pub(super) struct Recorder {
-    /// There is one for all graphs of a GPU, since libtorch keeps memory for every stream that it multiplied matrices on,
-    /// which graphs use too; so it is never given back either.
+pub(super) struct CaptureState {
+    /// One stream for all graphs of a GPU, never destroyed: libtorch keeps a cuBLAS workspace for every stream that ran a
+    /// matrix product, and graphs use it too.
     stream: Option<sys::CUstream>,
     graphs: usize,
 }
 
-impl Recorder {
+impl CaptureState {
     fn stream(&mut self) -> Result<sys::CUstream, DriverError> {
         match self.stream {
             Some(stream) => Ok(stream),
-            // It waits for no other stream, and none for it: others work on meanwhile.
+            // Non-blocking: other streams keep running during capture.
             None => {
                 let stream = result::stream::create(result::stream::StreamKind::NonBlocking)?;
                 Ok(*self.stream.insert(stream))
@@ -109,34 +108,34 @@ impl Recorder {
     }
 }
 
-/// While it lives, this thread's work is recorded.
-struct Recording<'a> {
+/// A stream capture in progress: while it lives, this thread's launches are captured.
+struct Capture<'a> {
     gpu: &'a Gpu,
     stream: sys::CUstream,
-    /// What libtorch used before.
-    before: Stream,
+    /// libtorch's previous stream.
+    before: TorchStream,
 }
 
-impl<'a> Recording<'a> {
+impl<'a> Capture<'a> {
     fn begin(gpu: &'a Gpu, stream: sys::CUstream) -> Result<Self, String> {
         let before = gpu.libtorch.stream(gpu.ordinal());
         let mut now = before;
         now.id = stream as i64;
         gpu.libtorch.set_stream(now);
-        // With a thread's first matrix product on a stream cuBLAS gets memory, which it keeps: not while work is recorded.
+        // Warm-up: cuBLAS allocates its workspace at a thread's first matrix product on a stream, which must precede capture.
         let device = Device::Cuda(gpu.ordinal());
         let product = Tensor::f_ones([8, 8], (Kind::Float, device)).and_then(|x| x.f_matmul(&x));
-        // Relaxed: what others in this process do meanwhile, allocate for example, spoils nothing.
+        // Relaxed mode: calls of other threads, such as allocations, do not invalidate the capture.
         let mode = sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_RELAXED;
         let begun = product.map_err(|e| e.to_string()).and_then(|_| {
-            // SAFETY: the stream is there, and nothing else records on it.
+            // SAFETY: the stream is live, and no other capture uses it.
             unsafe { result::stream::begin_capture(stream, mode) }.map_err(|e| e.to_string())
         });
         if let Err(error) = begun {
             gpu.libtorch.set_stream(before);
-            return Err(format!("{gpu:?} cannot record work: {error}"));
+            return Err(format!("{gpu:?} cannot capture work: {error}"));
         }
-        Ok(Recording {
+        Ok(Capture {
             gpu,
             stream,
             before,
@@ -151,16 +150,16 @@ impl<'a> Recording<'a> {
 
     fn stop(&self) -> Result<sys::CUgraph, DriverError> {
         self.gpu.libtorch.set_stream(self.before);
-        // SAFETY: the stream records since `begin`.
+        // SAFETY: the stream has been capturing since `begin`.
         unsafe { result::stream::end_capture(self.stream) }
     }
 }
 
-/// After work that failed.
-impl Drop for Recording<'_> {
+/// Ends the capture after `work` failed.
+impl Drop for Capture<'_> {
     fn drop(&mut self) {
         if let Ok(graph) = self.stop() {
-            // SAFETY: nobody else has the graph.
+            // SAFETY: the graph has no other owner.
             let _ = unsafe { result::graph::destroy(graph) };
         }
     }

@@ -1,4 +1,4 @@
-// Runs the kernels' own text on the CPU, a whole grid block by block, for the tests.
+// The tests' CUDA emulator: runs the kernels' source on the CPU, a whole grid block by block.
 #define _XOPEN_SOURCE 700
 #define _DARWIN_C_SOURCE
 #include <csetjmp>
@@ -21,24 +21,24 @@ Entry::Entry(const char *name, unsigned threads, size_t size, void (*run)(const 
 
 namespace {
 
-// Not a power of two, so that stacks do not meet in the same places of the processor's cache.
+// Not a power of two, so that stacks do not alias in the CPU's cache.
 constexpr size_t STACK = (1 << 16) + 17 * 64;
 
-// One thread of a block, and of all blocks after it. Its context starts it; from then on jumps, which need no system
-// call, change threads.
+// A CUDA thread as a fiber, reused for all blocks. Its context starts it; after that, fibers switch by longjmp, which needs no
+// system call.
 struct Thread {
     ucontext_t start;
     jmp_buf place;
     Wait wait;
     bool started;
-    // Which of two places it shows its next number in: the other may still be read.
+    // Selects the buffer for its next shuffle value: the other one may still be read.
     bool second;
 };
 
 struct Block {
     std::vector<Thread> threads;
     std::unique_ptr<char[]> stacks;
-    std::vector<u64> shown[2];
+    std::vector<u64> published[2];
     ucontext_t outside;
     jmp_buf turn;
     unsigned current;
@@ -51,7 +51,7 @@ struct Block {
         return unsigned(random >> 33);
     }
 };
-// Of this thread. A plain pointer needs no look whether it was made.
+// This OS thread's block. A plain pointer needs no check for initialisation.
 thread_local Block *block;
 
 void begin() {
@@ -81,7 +81,7 @@ bool all(unsigned from, unsigned to, Wait wait) {
 void make_threads(unsigned count) {
     block->threads.resize(count);
     block->stacks.reset(new char[count * STACK]);
-    for (auto &shown : block->shown) shown.resize(count);
+    for (auto &published : block->published) published.resize(count);
     for (unsigned i = 0; i < count; i++) {
         Thread &thread = block->threads[i];
         thread.started = thread.second = false;
@@ -93,17 +93,17 @@ void make_threads(unsigned count) {
     }
 }
 
-// Calls each number below `count`, a power of two, once, in no order: an odd stride meets all of them.
+// Visits each index below `count`, a power of two, once in random order: an odd stride reaches all of them.
 template <class Each> void shuffled(unsigned count, Each each) {
     const unsigned from = block->next_random(), stride = block->next_random() | 1;
     for (unsigned i = 0; i < count; i++) each((from + i * stride) % count);
 }
 
-// Whether the block ended; if not, its threads wait for each other in different places, and a GPU would hang.
+// Returns whether the block finished; if not, its threads wait at different barriers, and a GPU would hang.
 bool run_block() {
     const unsigned count = unsigned(block->threads.size());
     for (;;) {
-        // Warps go on alone to the next barrier of all: what 32 threads use stays in the processor's cache.
+        // Each warp runs alone to the next block barrier, so the data of its 32 threads stays in the CPU's cache.
         shuffled(count / 32, [&](unsigned warp) {
             do shuffled(32, [&](unsigned lane) { give_turn(32 * warp + lane); });
             while (all(32 * warp, 32 * warp + 32, Wait::Warp));
@@ -121,19 +121,19 @@ void wait(Wait wait) {
     if (!_setjmp(thread.place)) _longjmp(block->turn, 1);
 }
 
-const u64 *show(u64 number) {
+const u64 *publish(u64 number) {
     bool &second = block->threads[block->current].second;
-    u64 *shown = block->shown[second].data();
+    u64 *published = block->published[second].data();
     second = !second;
-    shown[block->current] = number;
+    published[block->current] = number;
     const unsigned warp = block->current / 32 * 32;
     wait(Wait::Warp);
-    return shown + warp;
+    return published + warp;
 }
 
 }  // namespace host
 
-// 0, or what is wrong: 1 no such kernel, 2 other threads or arguments than it has, 3 barriers that not all reach.
+// Returns 0, or an error: 1 unknown kernel, 2 wrong block size or argument size, 3 a barrier that not all threads reach.
 extern "C" int rlhf_kernels_run(const char *name, const unsigned *grid, unsigned threads, const void *arguments,
                                 size_t size) {
     using namespace host;
@@ -148,14 +148,14 @@ extern "C" int rlhf_kernels_run(const char *name, const unsigned *grid, unsigned
     block->arguments = arguments;
     gridDim = {grid[0], grid[1], grid[2]};
     blockDim = {threads, 1, 1};
-    // Blocks in no order either: from the last to the first, or the other way round.
+    // Blocks run forwards or backwards, at random.
     const bool back = block->next_random() & 1;
     const u64 blocks = u64(grid[0]) * grid[1] * grid[2];
     for (u64 i = 0; i < blocks; i++) {
         const u64 at = back ? blocks - 1 - i : i;
         blockIdx = {unsigned(at % grid[0]), unsigned(at / grid[0] % grid[1]), unsigned(at / grid[0] / grid[1])};
         if (run_block()) continue;
-        // They are somewhere in the kernel, so the next one needs others.
+        // The fibers are stuck inside the kernel, so the next launch needs new ones.
         block->threads.clear();
         return 3;
     }

@@ -1,5 +1,5 @@
-// Enough of CUDA to run a kernel's own text on the CPU: a block's threads are contexts of one thread that take turns
-// at barriers and shuffles. Their order is shuffled at every turn, so a missing barrier shows as a wrong number.
+// Enough of CUDA to run a kernel's source on the CPU: a block's threads are fibers of one OS thread that switch at barriers and
+// warp shuffles. Their order is random at every switch, so a missing barrier shows as a wrong result.
 #pragma once
 
 #include <cmath>
@@ -22,7 +22,7 @@ extern thread_local Triple threadIdx, blockIdx, blockDim, gridDim;
 
 namespace host {
 
-// A kernel that can be found by its name.
+// A kernel, registered by its entry name.
 struct Entry {
     const char *name;
     unsigned threads;
@@ -34,11 +34,11 @@ struct Entry {
 
 enum class Wait { Nothing, Warp, Block, End };
 
-// Lets the others run until all of the warp, or of the block, have come as far.
+// Yields until all threads of the warp, or of the block, have reached the barrier.
 void wait(Wait);
 
-// Shows a number to the other threads of the warp, and returns all of theirs.
-const u64 *show(u64);
+// Publishes a value to the other threads of the warp, and returns the values of all.
+const u64 *publish(u64);
 
 }  // namespace host
 
@@ -52,7 +52,7 @@ template <class T> T __shfl_sync(unsigned, T x, unsigned lane) {
     static_assert(sizeof(T) <= 8, "as on a GPU");
     u64 bits = 0;
     std::memcpy(&bits, &x, sizeof(T));
-    std::memcpy(&x, &host::show(bits)[lane % 32], sizeof(T));
+    std::memcpy(&x, &host::publish(bits)[lane % 32], sizeof(T));
     return x;
 }
 template <class T> T __shfl_xor_sync(unsigned mask, T x, unsigned apart) {

@@ -1,4 +1,4 @@
-//! The kernels' own text on the CPU, in place of a GPU: launchers cannot tell.
+//! The CUDA emulator of `host.cpp` as a [`Machine`]: launchers run on it unchanged.
 
 use std::ffi::{CString, c_char, c_int, c_void};
 

@@ -1,12 +1,12 @@
-//! libtorch's part for GPUs, which is opened when it is first asked for: executables link the part for processors alone.
+//! libtorch's CUDA library and its current stream. The library is loaded on first use: executables link only the CPU one.
 
 use std::sync::OnceLock;
 
 use libloading::os::unix::{Library, RTLD_GLOBAL, RTLD_NOW, Symbol};
 
-/// Opens libtorch's part for GPUs and says how many there are.
+/// Loads libtorch's CUDA library and returns the number of GPUs.
 ///
-/// To be called before libtorch is asked for GPUs in any other way: it looks for that part only once.
+/// Call it before any other CUDA query of libtorch, which looks for that library only once.
 pub fn libtorch() -> Result<usize, String> {
     Libtorch::open()?;
     super::nvtx::enable();
@@ -16,24 +16,24 @@ pub fn libtorch() -> Result<usize, String> {
 /// `c10::cuda::CUDAStream`.
 #[derive(Clone, Copy, Debug)]
 #[repr(C)]
-pub(super) struct Stream {
+pub(super) struct TorchStream {
     device: u64,
-    /// The address of a `CUstream` that libtorch did not make, 0 for the default one, and odd for its own.
+    /// The address of an external `CUstream`; 0 for the default stream, and odd for libtorch's own.
     pub(super) id: i64,
 }
 
-/// The functions that say on which stream libtorch queues its operators. Each thread has its own.
+/// libtorch's getter and setter of the current stream, which is thread-local.
 #[derive(Debug)]
 pub(super) struct Libtorch {
-    current: Symbol<unsafe extern "C" fn(i8) -> Stream>,
-    set_current: Symbol<unsafe extern "C" fn(Stream)>,
+    current: Symbol<unsafe extern "C" fn(i8) -> TorchStream>,
+    set_current: Symbol<unsafe extern "C" fn(TorchStream)>,
 }
 
 impl Libtorch {
     pub(super) fn open() -> Result<&'static Self, String> {
         static OPEN: OnceLock<Result<Libtorch, String>> = OnceLock::new();
         let open = OPEN.get_or_init(|| {
-            // SAFETY: the library adds its operators to the part that runs already, as it is made to.
+            // SAFETY: the library registers its ops with the loaded CPU library, as it is designed to.
             let library =
                 unsafe { Library::open(Some("libtorch_cuda.so"), RTLD_NOW | RTLD_GLOBAL) };
             let library = library.map_err(|e| {
@@ -42,7 +42,7 @@ impl Libtorch {
                 )
             })?;
             let found = Libtorch::find(&library);
-            // Operators stay where they are.
+            // The registered ops must stay loaded.
             std::mem::forget(library);
             found.map_err(|e| format!("libtorch is not the one this was made for: {e}"))
         });
@@ -59,15 +59,15 @@ impl Libtorch {
         }
     }
 
-    /// The stream that this thread's operators are queued on, on one of the GPUs that there are.
-    pub(super) fn stream(&self, gpu: usize) -> Stream {
+    /// This thread's current stream on an existing GPU.
+    pub(super) fn stream(&self, gpu: usize) -> TorchStream {
         // SAFETY: libtorch has a stream for every GPU, and numbers them in 8 bits.
         unsafe { (self.current)(gpu as i8) }
     }
 
-    /// Queues what follows in this thread on `stream`, one of a GPU that there is.
-    pub(super) fn set_stream(&self, stream: Stream) {
-        // SAFETY: the stream is there.
+    /// Makes `stream`, which belongs to an existing GPU, this thread's current stream.
+    pub(super) fn set_stream(&self, stream: TorchStream) {
+        // SAFETY: the stream is live.
         unsafe { (self.set_current)(stream) }
     }
 }

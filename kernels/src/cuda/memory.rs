@@ -1,10 +1,10 @@
-//! Memory of a GPU as typed spans.
+//! Typed views of device memory, and the structs that pass them to kernels.
 
 use std::marker::PhantomData;
 
 use tch::{Device, Kind, Tensor};
 
-/// `len` elements in the memory of a GPU, which a kernel reads.
+/// Read-only view of `len` elements of device memory.
 #[derive(Clone, Copy, Debug)]
 pub struct Span<'a, T> {
     at: u64,
@@ -13,24 +13,24 @@ pub struct Span<'a, T> {
     borrowed: PhantomData<&'a [T]>,
 }
 
-/// `len` elements in the memory of a GPU, which a kernel writes, or reads and writes.
+/// Writable view of `len` elements of device memory.
 #[derive(Debug)]
 pub struct Out<'a, T> {
     span: Span<'a, T>,
     borrowed: PhantomData<&'a mut [T]>,
 }
 
-/// What a span may hold.
+/// Element type of a span.
 pub trait Element {
-    /// In libtorch's words.
+    /// The dtypes it accepts.
     const KINDS: &'static [Kind];
 }
 
-/// Numbers in f32, bf16 or f16: kernels find out which when they run.
+/// f32, bf16 or f16; kernels dispatch on the dtype at run time.
 #[derive(Clone, Copy, Debug)]
 pub enum Real {}
 
-/// Numbers that are only moved: f64 or [`Real`].
+/// Elements that are only copied: f64 or [`Real`].
 #[derive(Clone, Copy, Debug)]
 pub enum Moved {}
 
@@ -63,50 +63,50 @@ pub(crate) struct Floats {
 }
 
 impl Floats {
-    /// In place of numbers that are not wanted.
-    pub(crate) const NOWHERE: Floats = Floats { start: 0, kind: 0 };
+    /// A null pointer, for an absent optional argument.
+    pub(crate) const NULL: Floats = Floats { start: 0, kind: 0 };
 }
 
-/// Numbers by which kernels find their way, in the memory of their GPU.
+/// A kernel's metadata (offsets, lengths, addresses) as i64 in device memory.
 #[derive(Debug)]
-pub(crate) struct Numbers(Tensor);
+pub(crate) struct IndexTable(Tensor);
 
-impl Numbers {
-    pub(crate) fn new(numbers: &[i64], device: Device) -> Result<Self, String> {
-        let numbers = Tensor::f_from_slice(numbers).and_then(|numbers| numbers.f_to_device(device));
-        Ok(Numbers(numbers.map_err(|e| e.to_string())?))
+impl IndexTable {
+    pub(crate) fn new(entries: &[i64], device: Device) -> Result<Self, String> {
+        let entries = Tensor::f_from_slice(entries).and_then(|entries| entries.f_to_device(device));
+        Ok(IndexTable(entries.map_err(|e| e.to_string())?))
     }
 
-    /// Puts others in their place, in the order of what is queued. Only as many have the same place: a recorded launch
-    /// then reads them.
-    pub(crate) fn refill(&mut self, numbers: &[i64]) -> Result<(), String> {
-        if numbers.len() != self.0.numel() {
-            *self = Numbers::new(numbers, self.0.device())?;
+    /// Overwrites the table in stream order. Its address stays only if the length does; a captured CUDA graph then reads the
+    /// new values.
+    pub(crate) fn refill(&mut self, entries: &[i64]) -> Result<(), String> {
+        if entries.len() != self.0.numel() {
+            *self = IndexTable::new(entries, self.0.device())?;
             return Ok(());
         }
-        let numbers = Tensor::f_from_slice(numbers).and_then(|numbers| self.0.f_copy_(&numbers));
-        numbers.map_err(|e| e.to_string())
+        let entries = Tensor::f_from_slice(entries).and_then(|entries| self.0.f_copy_(&entries));
+        entries.map_err(|e| e.to_string())
     }
 
-    /// Where number `at` is.
+    /// Address of entry `at`.
     pub(crate) fn start(&self, at: usize) -> u64 {
         self.0.data_ptr() as u64 + (at * size_of::<i64>()) as u64
     }
 }
 
-/// `struct Step` of `device.h`.
+/// `struct StepCounter` of `device.h`.
 #[derive(Clone, Copy, Debug)]
 #[repr(C)]
-pub(crate) struct Step {
+pub(crate) struct StepCounter {
     done: u64,
     count: u64,
 }
 
-impl Step {
-    /// What `done`, `[1]`, counts, of as many steps as the first number of `table` says.
-    pub(crate) fn new(done: Span<i64>, table: &Numbers) -> Result<Self, String> {
-        done.holds(1, "counter of steps")?;
-        Ok(Step {
+impl StepCounter {
+    /// `done`, `[1]`, counts completed steps; the first entry of `table` is the total.
+    pub(crate) fn new(done: Span<i64>, table: &IndexTable) -> Result<Self, String> {
+        done.expect_len(1, "counter of steps")?;
+        Ok(StepCounter {
             done: done.start(),
             count: table.start(0),
         })
@@ -117,7 +117,7 @@ impl<'a, T: Element> Span<'a, T> {
     /// All elements of a contiguous tensor on a GPU.
     pub fn of(tensor: &'a Tensor) -> Result<Self, String> {
         let (kind, device) = (tensor.kind(), tensor.device());
-        // Tests run kernels on the CPU.
+        // Tests emulate kernels on the CPU.
         let on_gpu = device.is_cuda() || cfg!(test) && device == Device::Cpu;
         if !on_gpu || !tensor.is_contiguous() || !T::KINDS.contains(&kind) {
             return Err(format!(
@@ -145,7 +145,7 @@ impl<'a, T: Element> Out<'a, T> {
 }
 
 impl<T> Span<'_, T> {
-    /// Elements.
+    /// Number of elements.
     pub fn len(&self) -> usize {
         self.len
     }
@@ -155,18 +155,18 @@ impl<T> Span<'_, T> {
         self.len == 0
     }
 
-    /// What they are.
+    /// The dtype.
     pub fn kind(&self) -> Kind {
         self.kind
     }
 
-    /// Where the first is.
+    /// Address of the first element.
     pub(crate) fn start(&self) -> u64 {
         self.at
     }
 
-    /// An error unless there are `len`, which is `what`.
-    pub(crate) fn holds(&self, len: usize, what: &str) -> Result<(), String> {
+    /// Fails unless the span has `len` elements; `what` names them in the error.
+    pub(crate) fn expect_len(&self, len: usize, what: &str) -> Result<(), String> {
         if self.len == len {
             Ok(())
         } else {
@@ -179,16 +179,16 @@ impl Span<'_, Real> {
     pub(crate) fn floats(&self) -> Floats {
         Floats {
             start: self.at,
-            kind: number(self.kind),
+            kind: kind_code(self.kind),
         }
     }
 }
 
 /// `enum Kind` of `device.h`, for kinds of [`Real`].
-pub(crate) fn number(kind: Kind) -> u64 {
+pub(crate) fn kind_code(kind: Kind) -> u64 {
     let kinds = [Kind::Float, Kind::BFloat16, Kind::Half];
-    let number = kinds.iter().position(|real| *real == kind);
-    number.expect("reals have one of these kinds") as u64
+    let code = kinds.iter().position(|real| *real == kind);
+    code.expect("reals have one of these kinds") as u64
 }
 
 impl<'a, T> std::ops::Deref for Out<'a, T> {

@@ -1,15 +1,14 @@
-//! The operators on NVIDIA GPUs: what all of them share.
+//! CUDA support for all ops: NVRTC compilation, kernel launches, CUDA graphs, pinned memory and NVTX.
 //!
-//! An operator's folder has its kernels in `kernel.cu` and their launcher in `gpu.rs`.
-//! CUDA's libraries are opened when a [`Gpu`] is, so building needs none and a machine without them runs
-//! everything else. Tests run the same launchers and the kernels' own text on the CPU.
+//! An op's folder has its kernels in `kernel.cu` and their launcher in `gpu.rs`. CUDA's libraries are loaded when a [`Gpu`] is
+//! opened, so building needs none and a machine without them runs everything else. Tests run the same launchers and the same
+//! CUDA source, emulated on the CPU.
 //!
 //! # Why launching is safe
 //!
-//! A launch returns before the GPU has begun. Kernels reach the memory of their GPU alone, which holds nothing but
-//! numbers, and no further than their [`Span`]s go: sizes are checked before, and the tables by which they find their way
-//! are made and kept by their operator. They are queued on the stream that libtorch uses, in whose order its memory is
-//! given away again, so a tensor may be dropped right after.
+//! Launches are asynchronous. Kernels access only their GPU's memory, which holds plain numbers, and stay within their
+//! [`Span`]s: sizes are checked before the launch, and each op builds and owns its index tables. Kernels run on libtorch's
+//! current stream, and its caching allocator reuses memory in stream order, so a tensor may be dropped right after a launch.
 
 mod compile;
 mod driver;
@@ -28,43 +27,44 @@ use std::ffi::c_void;
 
 pub use compile::{cubin, ptx};
 pub use driver::{uuids, why_no_gpu};
+pub(crate) use gpu::is_ampere_or_later;
 pub use gpu::{Gpu, gpu};
-pub use graph::Graph;
+pub use graph::CudaGraph;
 pub use libtorch::libtorch;
 pub use memory::{Element, Moment, Moved, Out, Real, Span};
-pub(crate) use memory::{Floats, Numbers, Step, number};
+pub(crate) use memory::{Floats, IndexTable, StepCounter, kind_code};
 pub use pinned::Pinned;
 use sources::SOURCES;
 
-/// A function that a grid of threads runs.
+/// A CUDA kernel and its block size.
 #[derive(Debug)]
 pub struct Kernel {
-    /// Its name in `source`.
+    /// Entry name in `source`.
     pub name: &'static str,
-    /// The CUDA C++ text it is in.
+    /// The source file that defines it.
     pub source: &'static Source,
     /// Threads per block.
     pub threads: u32,
 }
 
-/// A text in CUDA C++ with its path under `src`.
+/// A CUDA C++ source file.
 #[derive(Debug)]
 pub struct Source {
-    /// Where it is, for messages.
+    /// Path under `src`, for messages.
     pub path: &'static str,
-    /// What it says.
+    /// Source code.
     pub text: &'static str,
 }
 
 impl Source {
-    /// The names of its kernels.
+    /// Entry names of the file's kernels.
     fn names(&self) -> impl Iterator<Item = &'static str> {
         self.text
             .lines()
             .filter_map(|line| line.strip_prefix("KERNEL(")?.split(',').next())
     }
 
-    /// A kernel of this text.
+    /// A kernel of this file.
     pub(crate) const fn kernel(&'static self, name: &'static str, threads: u32) -> Kernel {
         Kernel {
             name,
@@ -74,12 +74,12 @@ impl Source {
     }
 }
 
-/// What runs kernels: a stream of a GPU.
+/// A target of kernel launches: a GPU's current stream, or the tests' CPU emulator.
 pub trait Machine {
-    /// Runs `kernel` with `blocks` along three axes; `arguments` points to the struct that it takes.
+    /// Launches `kernel` on a grid of `blocks`; `arguments` points to its argument struct.
     ///
     /// # Safety
-    /// `arguments` is laid out as the kernel reads it, and the addresses in it are of memory that is there.
+    /// `arguments` has the layout that the kernel reads, and its addresses point to live memory.
     unsafe fn run(
         &self,
         kernel: &Kernel,
@@ -89,10 +89,10 @@ pub trait Machine {
     ) -> Result<(), String>;
 }
 
-/// Runs `kernel` on `machine`, which has nothing to do for no blocks.
+/// Launches `kernel` on `machine`; an empty grid does nothing.
 ///
 /// # Safety
-/// `A` is `repr(C)` and mirrors the kernel's argument, whose addresses are of memory that is there.
+/// `A` is `repr(C)` and mirrors the kernel's argument struct, whose addresses point to live memory.
 pub(crate) unsafe fn launch<A: Copy>(
     machine: &impl Machine,
     kernel: &Kernel,
@@ -118,7 +118,7 @@ pub(crate) unsafe fn launch<A: Copy>(
     }
 }
 
-/// Blocks along three axes as a launch takes them, if that many may be.
+/// Grid dimensions for a launch; `None` beyond CUDA's limits.
 fn grid([x, y, z]: [usize; 3]) -> Option<[u32; 3]> {
     let within = |n: usize, most: u32| u32::try_from(n).ok().filter(|n| *n <= most);
     Some([

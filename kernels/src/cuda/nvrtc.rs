@@ -14,9 +14,9 @@ use super::driver;
 type NvrtcProgram = *mut c_void;
 type Texts = *const *const c_char;
 
-/// What a compilation gives.
+/// Output of a compilation.
 #[derive(Clone, Copy)]
-pub(super) enum Output {
+pub(super) enum Artifact {
     Ptx,
     Cubin,
     Log,
@@ -25,7 +25,7 @@ pub(super) enum Output {
 pub(super) struct Nvrtc(Library);
 
 impl Nvrtc {
-    /// The newest major version that the driver serves.
+    /// Loads the newest major version that the driver supports.
     pub(super) fn open() -> Result<&'static Nvrtc, String> {
         static OPEN: OnceLock<Result<Nvrtc, String>> = OnceLock::new();
         let open = OPEN.get_or_init(|| {
@@ -53,13 +53,13 @@ impl Nvrtc {
         }
     }
 
-    /// The error has the compiler's log.
+    /// Compiles a source; the error includes the compiler's log.
     pub(super) fn compile(
         &self,
         name: &str,
         text: &str,
         options: &[String],
-        output: Output,
+        output: Artifact,
     ) -> Result<Vec<u8>, String> {
         let c_text = |text: &str| CString::new(text).map_err(|e| format!("{name}: {e}"));
         let (c_name, text) = (c_text(name)?, c_text(text)?);
@@ -68,7 +68,7 @@ impl Nvrtc {
             .map(|option| c_text(option))
             .collect::<Result<_, _>>()?;
         let pointers: Vec<*const c_char> = options.iter().map(|option| option.as_ptr()).collect();
-        // SAFETY: the signatures are those of nvrtc.h, and all texts outlive the program, which ends here.
+        // SAFETY: the signatures are those of nvrtc.h, and all strings outlive the program, which is destroyed here.
         unsafe {
             let create: unsafe extern "C" fn(
                 *mut NvrtcProgram,
@@ -94,7 +94,7 @@ impl Nvrtc {
             let made = match checked(compile(program, pointers.len() as c_int, pointers.as_ptr())) {
                 Ok(()) => self.take(program, output),
                 Err(error) => {
-                    let log = self.take(program, Output::Log).unwrap_or_default();
+                    let log = self.take(program, Artifact::Log).unwrap_or_default();
                     Err(format!(
                         "{name}: {error}\n{}",
                         String::from_utf8_lossy(&log).trim_end_matches('\0')
@@ -108,11 +108,11 @@ impl Nvrtc {
 
     /// # Safety
     /// The program was created and is not destroyed.
-    unsafe fn take(&self, program: NvrtcProgram, output: Output) -> Result<Vec<u8>, String> {
+    unsafe fn take(&self, program: NvrtcProgram, output: Artifact) -> Result<Vec<u8>, String> {
         let name = match output {
-            Output::Ptx => "nvrtcGetPTX",
-            Output::Cubin => "nvrtcGetCUBIN",
-            Output::Log => "nvrtcGetProgramLog",
+            Artifact::Ptx => "nvrtcGetPTX",
+            Artifact::Cubin => "nvrtcGetCUBIN",
+            Artifact::Log => "nvrtcGetProgramLog",
         };
         // SAFETY: the signatures are those of nvrtc.h, and the buffer has the size that NVRTC asks for.
         unsafe {

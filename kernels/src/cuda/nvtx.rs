@@ -23,7 +23,7 @@ static NVTX: OnceLock<Option<Nvtx>> = OnceLock::new();
 #[must_use = "the range ends when this is dropped"]
 pub struct Range(Option<&'static Nvtx>, PhantomData<*const ()>);
 
-/// Records ranges from now on, if the library is there.
+/// Enables ranges, if the library is installed.
 pub(super) fn enable() {
     // SAFETY: the library has no initialisers, the types are those of nvToolsExt.h, and the functions are kept with it.
     NVTX.get_or_init(|| unsafe {
@@ -41,7 +41,7 @@ pub fn range(name: &str) -> Range {
     let nvtx = NVTX.get().and_then(Option::as_ref);
     if let Some(nvtx) = nvtx {
         let name = CString::new(name).unwrap_or_default();
-        // SAFETY: the text ends with a zero, and NVTX copies it.
+        // SAFETY: the string is NUL-terminated, and NVTX copies it.
         unsafe { (nvtx.push)(name.as_ptr()) };
     }
     Range(nvtx, PhantomData)

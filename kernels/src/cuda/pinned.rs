@@ -1,4 +1,4 @@
-//! Memory of the host that GPUs read and write themselves.
+//! Pinned (page-locked) host memory, for offloading.
 
 use cudarc::driver::sys;
 use tch::{Device, Kind, Tensor};
@@ -8,8 +8,8 @@ use super::Gpu;
 /// The largest page of hosts with GPUs, in bytes.
 const PAGE: usize = 64 << 10;
 
-/// A tensor on the host whose memory stays where it is, so that GPUs copy from and to it at the speed of the link, several
-/// times that of other memory. It has about its size: libtorch's own pinned tensors take the next power of two.
+/// A host tensor in pinned memory, which GPUs copy at link speed, several times faster than pageable memory. It takes about its
+/// own size, whereas libtorch's pinned allocator rounds up to a power of two.
 #[derive(Debug)]
 pub struct Pinned {
     tensor: Tensor,
@@ -17,22 +17,22 @@ pub struct Pinned {
 }
 
 impl Pinned {
-    /// Any numbers, flat. Where the system lets no more memory be pinned it is a tensor like others.
+    /// A flat, uninitialised tensor. It stays pageable if the system refuses to pin more memory.
     pub fn new(len: usize, kind: Kind, gpu: &Gpu) -> Result<Pinned, String> {
         // Whole pages are pinned, so the tensor shares none with another.
         let width = kind.elt_size_in_bytes();
         let bytes = (len * width).next_multiple_of(PAGE);
-        let room = Tensor::f_empty([((bytes + PAGE) / width) as i64], (kind, Device::Cpu));
-        let room = room.map_err(|e| e.to_string())?;
-        let start = room.data_ptr().addr();
-        let tensor = room.narrow(
+        let buffer = Tensor::f_empty([((bytes + PAGE) / width) as i64], (kind, Device::Cpu));
+        let buffer = buffer.map_err(|e| e.to_string())?;
+        let start = buffer.data_ptr().addr();
+        let tensor = buffer.narrow(
             0,
             ((start.next_multiple_of(PAGE) - start) / width) as i64,
             len as i64,
         );
         gpu.bind()
             .map_err(|e| format!("{gpu:?} cannot be used: {e}"))?;
-        // SAFETY: the memory belongs to the tensor, which is kept until it is pinned no more.
+        // SAFETY: the memory belongs to the tensor, which is kept until it is unpinned.
         let pinned = unsafe { sys::cuMemHostRegister_v2(tensor.data_ptr(), bytes, 0) };
         Ok(Pinned {
             tensor,
@@ -49,7 +49,7 @@ impl Pinned {
 impl Drop for Pinned {
     fn drop(&mut self) {
         if self.is_pinned {
-            // SAFETY: it was pinned at this address. A failure leaves it pinned, as the end of the process finds it.
+            // SAFETY: it was pinned at this address. After a failure it stays pinned until the process ends.
             let _ = unsafe { sys::cuMemHostUnregister(self.tensor.data_ptr()) };
         }
     }

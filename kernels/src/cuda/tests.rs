@@ -1,4 +1,4 @@
-//! Every source compiles; what launchers hand over; the functions that kernels share, run on the CPU.
+//! Compilation of every CUDA source, launch arguments, and the shared device functions on the CPU emulator.
 
 use half::{bf16, f16};
 use tch::{Device, Kind, Tensor};
@@ -8,7 +8,7 @@ use super::*;
 use crate::philox::Stream;
 
 #[test]
-fn every_source_is_also_compiled_for_the_processor() {
+fn every_source_is_also_compiled_for_the_cpu() {
     for source in SOURCES {
         let line = format!("#include \"../{}\"", source.path);
         assert!(
@@ -30,7 +30,7 @@ fn every_source_compiles_for_an_a100_an_h100_and_a_b200_without_spills() {
             let kernels = source.text.matches("\nKERNEL(").count();
             assert!(kernels > 0, "{} has no kernel", source.path);
             assert_eq!(ptx.matches(".entry ").count(), kernels, "{}", source.path);
-            // Arrays that are not in registers are in memory, which is hundreds of times as slow.
+            // Arrays that are not in registers are in local memory, which is hundreds of times slower.
             assert!(
                 !ptx.contains(".local "),
                 "{} has arrays in memory",
@@ -49,7 +49,7 @@ fn every_source_compiles_for_an_a100_an_h100_and_a_b200_without_spills() {
     }
 }
 
-/// Makes a cubin with the `ptxas` of PyTorch's wheel, and gives what that says of registers.
+/// Assembles a cubin with the `ptxas` of PyTorch's wheel, and returns its register report.
 #[cfg(not(target_os = "macos"))]
 fn assembled(ptx: &str, (major, minor): (i32, i32)) -> String {
     let folder = tempfile::tempdir().expect("a temporary directory");
@@ -130,16 +130,16 @@ const fn kernel(name: &'static str, threads: u32) -> Kernel {
 
 #[derive(Clone, Copy)]
 #[repr(C)]
-struct Numbers {
+struct Conversion {
     from: Floats,
     to: Floats,
     count: i64,
 }
 
-/// What a kernel makes of numbers, one by one.
+/// Applies an element-wise kernel.
 fn mapped(name: &'static str, from: &Tensor, to: Kind) -> Result<Tensor, String> {
     let mut out = Tensor::zeros(from.size(), (to, Device::Cpu));
-    let numbers = Numbers {
+    let numbers = Conversion {
         from: Span::<Real>::of(from)?.floats(),
         to: Out::<Real>::of(&mut out)?.floats(),
         count: from.numel() as i64,
@@ -182,7 +182,7 @@ fn every_half_is_read_and_written_exactly() -> Result<(), String> {
 
 #[test]
 fn singles_are_rounded_to_the_nearest_half() -> Result<(), String> {
-    // All exponents, with fractions at and beside the middle between two halves.
+    // All exponents, with mantissas at and beside the midpoint between two half-precision values.
     let fractions = [
         0, 1, 0xfff, 0x1000, 0x1001, 0x2fff, 0x3000, 0x3001, 0x7fff, 0x8000, 0x8001, 0x18000,
         0x7fffff,

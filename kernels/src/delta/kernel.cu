@@ -1,4 +1,4 @@
-// The gated delta rule token by token, as in `states.rs`. A block has a head of a sequence, a thread some columns of its state.
+// Recurrent gated DeltaNet, as in `recurrent.rs`. A block takes one head of a sequence, a thread some columns of its state.
 #include "../cuda/device.h"
 
 namespace delta {
@@ -9,7 +9,7 @@ struct Advance {
     // [rows, width] and [rows, heads, value_dim]
     Floats projected, out;
     Floats factors, log_rate, bias, norm;
-    // [rows, 2]: the address of the states, and the rows from this one on that are theirs.
+    // [rows, 2]: the address of the sequence's state, and its number of rows from this one on.
     const i64 *runs;
     // Heads of earlier layers.
     i64 before;
@@ -17,7 +17,7 @@ struct Advance {
     float unit_eps, eps;
 };
 
-DEVICE float sigmoid(float x) { return 1 / (1 + exponential(least(-x, 88.0f))); }
+DEVICE float sigmoid(float x) { return 1 / (1 + exponential(min_of(-x, 88.0f))); }
 
 }  // namespace delta
 
@@ -36,7 +36,7 @@ KERNEL(delta_advance, delta::THREADS, delta::Advance) {
     const auto squares = [&](const float *x, i64 len) {
         float sum = 0;
         for (i64 i = threadIdx.x; i < len; i += THREADS) sum += x[i] * x[i];
-        return across_block<THREADS>(sum, 0.0f, Sum());
+        return block_reduce<THREADS>(sum, 0.0f, Sum());
     };
     for (i64 row = blockIdx.x; row < blockIdx.x + count; row++) {
         const Floats x = a.projected.from(row * (channels + values + 2 * a.heads));
@@ -56,7 +56,7 @@ KERNEL(delta_advance, delta::THREADS, delta::Advance) {
         const float of_q = 1 / sqrtf((squares(q, dk) + a.unit_eps) * dk), of_k = 1 / sqrtf(squares(k, dk) + a.unit_eps);
         const float beta = sigmoid(x.get(channels + values + head));
         const float strength = x.get(channels + values + a.heads + head) + a.bias.get(head);
-        const float softplus = most(strength, 0.0f) + log1pf(exponential(-fabsf(strength)));
+        const float softplus = max_of(strength, 0.0f) + log1pf(exponential(-fabsf(strength)));
         const float decay = exponential(-exponential(a.log_rate.get(head)) * softplus);
         for (i64 j = threadIdx.x; j < dv; j += THREADS) {
             float known = 0, read = 0;
@@ -70,10 +70,10 @@ KERNEL(delta_advance, delta::THREADS, delta::Advance) {
             v[j] = read * of_q;
         }
         // Each thread reads only the columns that it wrote.
-        const float shrink = 1 / sqrtf(squares(v, dv) / dv + a.eps);
+        const float inv_norm = 1 / sqrtf(squares(v, dv) / dv + a.eps);
         for (i64 j = threadIdx.x; j < dv; j += THREADS) {
             const float gate = x.get(channels + head * dv + j);
-            a.out.set(row * values + head * dv + j, v[j] * shrink * a.norm.get(j) * gate * sigmoid(gate));
+            a.out.set(row * values + head * dv + j, v[j] * inv_norm * a.norm.get(j) * gate * sigmoid(gate));
         }
         __syncthreads();
     }

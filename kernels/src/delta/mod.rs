@@ -1,32 +1,32 @@
-//! The gated delta layer between its two projections (Yang et al., 2024, arXiv:2412.06464). README.md has the formulas.
+//! Gated DeltaNet (Yang et al., 2024, arXiv:2412.06464) between its input and output projections. README.md has the formulas.
 
-mod pieces;
+mod chunked;
+mod recurrent;
 mod scan;
-mod states;
 #[cfg(test)]
 mod tests;
 
-pub use pieces::Pieces;
-pub use states::{Runs, States};
+pub use chunked::ChunkedDelta;
+pub use recurrent::{StateTable, States};
 
-/// Added to the sum of squares of a query or key.
+/// Epsilon of the L2 normalisation of queries and keys.
 const UNIT_EPS: f64 = 1e-6;
 
-/// The parameters of a layer beside its projections.
+/// A layer's parameters other than its projections.
 #[derive(Debug)]
 pub struct Weights<T> {
-    /// `[channels, taps]`, the latest token's last.
+    /// Causal conv1d weight, `[channels, taps]`; the last tap multiplies the newest token.
     pub taps: T,
-    /// `[heads]`.
+    /// Logarithm of the decay rate (`A_log`), `[heads]`.
     pub log_rate: T,
-    /// `[heads]`.
+    /// Bias inside the decay's softplus (`dt_bias`), `[heads]`.
     pub bias: T,
-    /// `[value_dim]`.
+    /// Weight of the output's gated RMSNorm, `[value_dim]`.
     pub norm: T,
 }
 
 impl<T> Weights<T> {
-    /// The same of something else.
+    /// Applies `f` to each parameter.
     pub fn map<'a, U>(&'a self, f: impl Fn(&'a T) -> U) -> Weights<U> {
         Weights {
             taps: f(&self.taps),

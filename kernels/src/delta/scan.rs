@@ -1,37 +1,37 @@
-//! The recurrence in pieces (Yang et al., 2024, section 3.3), with its gradient.
+//! The chunkwise gated delta rule (Yang et al., 2024, section 3.3), forward and backward.
 //!
-//! Within a piece, γ are the sums of the logarithms of decay, D_ij = exp(γ_i − γ_j), and S is the state before it. What its tokens
-//! write is U = (I + A)⁻¹ β (V − e^γ K S), where A is the part of β K Kᵀ ⊙ D below the diagonal.
+//! Within a chunk, γ is the cumulative log decay, D_ij = exp(γ_i − γ_j), and S is the incoming state. Its tokens write U = (I +
+//! A)⁻¹ β (V − e^γ K S), where A is the strictly lower triangle of β K Kᵀ ⊙ D.
 
 use tch::Tensor;
 
-/// The order in which pieces get their states.
+/// Dependency order of the chunks' states.
 #[derive(Debug)]
 pub(super) struct Order {
-    /// The piece before each, counted from 1; 0 for one that begins a sequence.
+    /// Each chunk's predecessor, counted from 1; 0 for a chunk that begins a sequence.
     pub(super) from: Tensor,
-    /// First pieces and counts of those that only need earlier rounds.
+    /// First chunk and chunk count of each round; a round depends only on earlier ones.
     pub(super) rounds: Vec<(i64, i64)>,
 }
 
-/// What enters the recurrence, or its gradients: `[pieces, heads, tokens, width]`. All is 0 where a piece has no token.
+/// Inputs of the recurrence, or their gradients: `[chunks, heads, tokens, width]`, 0 at padding.
 #[derive(Debug)]
 pub(super) struct Inputs {
     pub(super) q: Tensor,
     pub(super) k: Tensor,
     pub(super) v: Tensor,
-    /// Of width 1.
+    /// Write strength β, of width 1.
     pub(super) beta: Tensor,
-    /// Logarithms of decay, of width 1.
+    /// Log decay, of width 1.
     pub(super) decay: Tensor,
 }
 
-/// The recurrence with what it has computed.
+/// The recurrence's inputs and intermediate results.
 pub(super) struct Scan {
     inputs: Inputs,
     /// D.
     between: Tensor,
-    /// What is left at each token of the state before the piece, and at its end of what each token wrote.
+    /// Decay from the chunk's start to each token, and from each token to the chunk's end.
     since: Tensor,
     until: Tensor,
     /// K Kᵀ ⊙ D below the diagonal, and Q Kᵀ ⊙ D.
@@ -47,12 +47,12 @@ fn t(matrices: &Tensor) -> Tensor {
     matrices.transpose(-2, -1)
 }
 
-/// Sums along the last axis, which stays.
+/// Sums along the last axis, with `keepdim`.
 pub(super) fn sums(x: &Tensor) -> Tensor {
     x.sum_dim_intlist(-1, true, x.kind())
 }
 
-/// Of the last token of each piece.
+/// Selects the last token of each chunk.
 fn last(x: &Tensor) -> Tensor {
     x.narrow(2, x.size()[2] - 1, 1)
 }
@@ -96,7 +96,7 @@ impl Scan {
         }
     }
 
-    /// `[pieces, heads, tokens, value_dim]`.
+    /// The heads' outputs, `[chunks, heads, tokens, value_dim]`.
     pub(super) fn output(&self) -> Tensor {
         self.inputs.q.matmul(&self.before) * &self.since + self.attention.matmul(&self.written)
     }
@@ -117,14 +117,14 @@ impl Scan {
             &d_system * beta * &self.between,
         );
         let of_beta = d_system * &self.overlaps;
-        // What would only cancel is left out, the diagonal and the last token's `until`: its rounding would drown a strong decay.
+        // Terms that only cancel are left out (the diagonal, the last token's `until`): their rounding would swamp a strong decay.
         let of_between = (d_attention * &self.attention).tril(-1) + &of_beta * beta;
         let of_until = sums(&(&d_left * left));
         let _ = last(&of_until).zero_();
         let d_gamma = sums(&of_between) - sums(&t(&of_between))
             + sums(&(&d_read * q.matmul(&self.before) + &d_known * &known))
             - &of_until;
-        // Every token of a piece has a part in its last γ.
+        // Every token of a chunk contributes to its last γ.
         let d_last =
             sums(&t(&of_until)) + sums(&t(&sums(&(d_after * &self.before)))) * last(&self.since);
         Inputs {
@@ -139,7 +139,7 @@ impl Scan {
         }
     }
 
-    /// The gradients of the state after each piece and of β (V − e^γ K S), from the last round to the first.
+    /// The gradients of the state after each chunk and of β (V − e^γ K S), from the last round to the first.
     fn states_backward(
         &self,
         order: &Order,
@@ -168,7 +168,7 @@ impl Scan {
     }
 }
 
-/// The state before all sequences, then one after each piece.
+/// Zeros for the initial state of all sequences, then for the state after each chunk.
 fn zero_states(Inputs { k, v, .. }: &Inputs) -> Tensor {
     let size = k.size();
     Tensor::zeros(

@@ -1,4 +1,4 @@
-//! Pieces, the processor and the CUDA text against the recurrence as README.md writes it.
+//! The chunked form, the CPU recurrence and the CUDA source against the formulas of README.md.
 
 use rlhf_checkpoint::delta::Delta;
 use tch::{Device, Kind, Tensor};
@@ -33,7 +33,7 @@ fn weights(shape: &Delta) -> Weights<Tensor> {
 fn plain(shape: &Delta, projected: &Tensor, w: &Weights<Tensor>) -> Tensor {
     let [heads, keys, values, taps] =
         [shape.heads, shape.keys(), shape.values(), shape.taps].map(|n| n as i64);
-    let (lines, key_dim) = (projected.size()[0], shape.key_dim as i64);
+    let (tokens, key_dim) = (projected.size()[0], shape.key_dim as i64);
     let parts = projected.split_with_sizes([2 * keys + values, values, heads, heads], 1);
     let convolved = parts[0].tr().unsqueeze(0).conv1d(
         &w.taps.unsqueeze(1),
@@ -46,7 +46,7 @@ fn plain(shape: &Delta, projected: &Tensor, w: &Weights<Tensor>) -> Tensor {
     let mixed = convolved
         .get(0)
         .tr()
-        .narrow(0, 0, lines)
+        .narrow(0, 0, tokens)
         .silu()
         .split_with_sizes([keys, keys, values], 1);
     let unit = |x: Tensor| {
@@ -72,14 +72,14 @@ fn plain(shape: &Delta, projected: &Tensor, w: &Weights<Tensor>) -> Tensor {
         let normed = &read / (read.square().mean_dim(2, true, None) + shape.eps).sqrt();
         (normed * &w.norm).view(-1) * parts[1].get(t).silu()
     };
-    Tensor::stack(&(0..lines).map(token).collect::<Vec<_>>(), 0)
+    Tensor::stack(&(0..tokens).map(token).collect::<Vec<_>>(), 0)
 }
 
-/// A prompt of two pieces with a long and a short response, and one shorter than the convolution with a response.
+/// A prompt of two chunks with a long and a short response, and one shorter than the convolution with a response.
 fn branches() -> Vec<Branch> {
-    let branch = |before: std::ops::Range<usize>, lines| Branch {
+    let branch = |before: std::ops::Range<usize>, tokens| Branch {
         before: Vec::from_iter((!before.is_empty()).then_some(before)),
-        lines,
+        tokens,
     };
     vec![
         branch(0..0, 0..70),
@@ -92,36 +92,36 @@ fn branches() -> Vec<Branch> {
 
 fn plain_tree(shape: &Delta, projected: &Tensor, weights: &Weights<Tensor>) -> Tensor {
     let own = |branch: &Branch| {
-        let seen: Vec<i64> = branch.seen().map(|line| line as i64).collect();
+        let seen: Vec<i64> = branch.seen().map(|row| row as i64).collect();
         let all = plain(
             shape,
             &projected.index_select(0, &Tensor::from_slice(&seen)),
             weights,
         );
-        all.narrow(0, branch.position() as i64, branch.lines.len() as i64)
+        all.narrow(0, branch.position() as i64, branch.tokens.len() as i64)
     };
     Tensor::cat(&branches().iter().map(own).collect::<Vec<_>>(), 0)
 }
 
 #[test]
-fn pieces_equal_the_recurrence_forward_and_backward_from_shared_prompts() {
+fn chunks_equal_the_recurrence_forward_and_backward_from_shared_prompts() {
     let leaf = |x: &Tensor| x.copy().set_requires_grad(true);
     let (projected, weights) = (numbers(0, &[208, SHAPE.width() as i64]), weights(&SHAPE));
     let (input, leaves) = (leaf(&projected), weights.map(leaf));
     let expected = plain_tree(&SHAPE, &input, &leaves);
     let d_out = numbers(5, &expected.size());
     (&expected * &d_out).sum(None).backward();
-    let pieces = Pieces::new(SHAPE, &branches(), Device::Cpu);
+    let chunked = ChunkedDelta::new(SHAPE, &branches(), Device::Cpu);
     for (kind, error) in [(Kind::Double, 1e-11), (Kind::Float, 1e-4)] {
         let (projected, weights) = (projected.to_kind(kind), weights.map(|w| w.to_kind(kind)));
         assert_near(
-            &pieces.forward(&projected, &weights),
+            &chunked.forward(&projected, &weights),
             &expected.detach(),
             error,
         );
         let mut d = weights.map(Tensor::zeros_like);
         assert_near(
-            &pieces.backward(&projected, &weights, &d_out.to_kind(kind), &mut d),
+            &chunked.backward(&projected, &weights, &d_out.to_kind(kind), &mut d),
             &input.grad(),
             error,
         );
@@ -156,7 +156,7 @@ fn decoding_equals_the_recurrence_on_both_devices() -> Result<(), Box<dyn std::e
         );
         let floats = |x: &Tensor| crate::slices::slice::<f32>(x).to_vec();
         let [mut host, mut gpu] = [(); 2].map(|()| States::new(shape, 2, Device::Cpu));
-        // Slots, what they begin with, and their lines.
+        // Slots, the slots that they are copied from, and their rows.
         for step in [
             &[(0, None, 0..70), (3, None, 202..203)][..],
             &[
@@ -169,12 +169,12 @@ fn decoding_equals_the_recurrence_on_both_devices() -> Result<(), Box<dyn std::e
                 host.begin(*slot, *after);
                 gpu.begin(*slot, *after);
             }
-            let (slots, lines): (Vec<usize>, Vec<i64>) = step
+            let (slots, tokens): (Vec<usize>, Vec<i64>) = step
                 .iter()
-                .flat_map(|(slot, _, lines)| lines.clone().map(|line| (*slot, line)))
+                .flat_map(|(slot, _, tokens)| tokens.clone().map(|row| (*slot, row)))
                 .unzip();
-            let [input, expected] =
-                [&projected, &expected].map(|all| all.index_select(0, &Tensor::from_slice(&lines)));
+            let [input, expected] = [&projected, &expected]
+                .map(|all| all.index_select(0, &Tensor::from_slice(&tokens)));
             let mut out = Panels::new(0);
             host.advance(
                 1,
@@ -189,7 +189,7 @@ fn decoding_equals_the_recurrence_on_both_devices() -> Result<(), Box<dyn std::e
                 1e-4,
             );
             let (mut table, mut out) = (
-                Runs::idle(slots.len(), Device::Cpu),
+                StateTable::idle(slots.len(), Device::Cpu),
                 expected.zeros_like().to_kind(Kind::Float),
             );
             gpu.fill(&mut table, &slots);

@@ -1,8 +1,7 @@
-//! Causal attention over ragged sequences on a GPU, by the FlashAttention 2 (Dao, 2023, arXiv:2307.08691) that comes
-//! with libtorch.
+//! FlashAttention 2 (Dao, 2023, arXiv:2307.08691) from libtorch: causal variable-length (varlen) attention on a GPU.
 //!
-//! Sequences follow each other without padding. A query sees the keys of its sequence up to its own place, counted from
-//! the end of both: a sequence may have more keys than queries, as a response that continues a prompt does.
+//! Sequences are packed without padding. The causal mask is aligned to the bottom right, so a sequence may have more keys than
+//! queries, as a response that continues a prompt does.
 
 use std::ffi::{CStr, c_char, c_int};
 use std::ptr::null_mut;
@@ -21,11 +20,11 @@ unsafe extern "C" {
         window: i64,
         out: *mut *mut C_tensor,
         why: *mut c_char,
-        room: usize,
+        capacity: usize,
     ) -> c_int;
 }
 
-/// Where sequences begin and end, and how queries meet keys.
+/// Varlen metadata: cumulative sequence lengths (`cu_seqlens`), longest lengths, softmax scale and sliding window.
 #[derive(Debug)]
 pub struct Sequences {
     queries: Tensor,
@@ -35,31 +34,26 @@ pub struct Sequences {
     window: Option<usize>,
 }
 
-/// What the backward pass needs beside the inputs.
+/// The forward pass's output, log-sum-exp and RNG state, saved for backward.
 #[derive(Debug)]
-pub struct Kept {
-    /// The result, `[queries, heads, dim]`.
+pub struct Saved {
+    /// The output, `[queries, heads, dim]`.
     pub out: Tensor,
-    sums: Tensor,
+    lse: Tensor,
     state: [Tensor; 2],
 }
 
-/// Whether heads of this width and type can be computed on a device: a GPU of NVIDIA's Ampere or a later generation.
+/// Whether FlashAttention supports this device, dtype and head size. It needs an NVIDIA GPU from Ampere on.
 pub fn serves(device: Device, kind: Kind, dim: usize) -> bool {
-    let Device::Cuda(ordinal) = device else {
-        return false;
-    };
     matches!(kind, Kind::BFloat16 | Kind::Half)
         && dim <= 256
         && dim.is_multiple_of(8)
-        && cuda::gpu(ordinal)
-            .and_then(|gpu| gpu.capability())
-            .is_ok_and(|c| c >= (8, 0))
+        && cuda::is_ampere_or_later(device)
 }
 
 impl Sequences {
-    /// Sequences with these numbers of queries and keys. Products are multiplied by `scale`; a query sees `window` keys at
-    /// most, its own among them.
+    /// Sequences with these query and key lengths. Scores are multiplied by `scale`; a query attends to at most `window` keys,
+    /// its own included.
     pub fn new(lengths: &[(i64, i64)], scale: f64, window: Option<usize>, device: Device) -> Self {
         let starts = |of: fn(&(i64, i64)) -> i64| {
             let mut end = 0;
@@ -80,12 +74,12 @@ impl Sequences {
         }
     }
 
-    /// `softmax(q kᵀ · scale) v`, given `[queries, heads, dim]`, and twice `[keys, kv_heads, dim]`.
-    pub fn forward(&self, q: &Tensor, k: &Tensor, v: &Tensor) -> Result<Kept, String> {
+    /// `softmax(q kᵀ · scale) v`: `q` is `[queries, heads, dim]`, `k` and `v` are `[keys, kv_heads, dim]`.
+    pub fn forward(&self, q: &Tensor, k: &Tensor, v: &Tensor) -> Result<Saved, String> {
         let tensors = [q, k, v, &self.queries, &self.keys].map(|tensor| tensor.as_ptr());
         let mut out = [null_mut::<C_tensor>(); 4];
         let mut why = [0 as c_char; 512];
-        // SAFETY: five live tensors go in; four new ones come out, or a text that ends within its room, which is zeros.
+        // SAFETY: five live tensors go in; four new ones come out, or a message shorter than its zeroed buffer.
         let failed = unsafe {
             rlhf_kernels_flash_forward(
                 tensors.as_ptr(),
@@ -99,37 +93,37 @@ impl Sequences {
             )
         };
         if failed != 0 {
-            // SAFETY: it ends with a zero, see above.
+            // SAFETY: it is NUL-terminated, see above.
             let why = unsafe { CStr::from_ptr(why.as_ptr()) };
             return Err(format!("FlashAttention: {}", why.to_string_lossy()));
         }
         // SAFETY: each is a new tensor that nothing else owns.
-        let [out, sums, first, second] = out.map(|tensor| unsafe { Tensor::from_ptr(tensor) });
-        Ok(Kept {
+        let [out, lse, first, second] = out.map(|tensor| unsafe { Tensor::from_ptr(tensor) });
+        Ok(Saved {
             out,
-            sums,
+            lse,
             state: [first, second],
         })
     }
 
-    /// The gradients of queries, keys and values, given that of the result.
-    pub fn backward(&self, grad: &Tensor, [q, k, v]: [&Tensor; 3], kept: &Kept) -> [Tensor; 3] {
+    /// The gradients of queries, keys and values, given the output's gradient.
+    pub fn backward(&self, grad: &Tensor, [q, k, v]: [&Tensor; 3], saved: &Saved) -> [Tensor; 3] {
         let window = self.window.map(|window| window as i64 - 1);
         let (d_q, d_k, d_v) = Tensor::internal_flash_attention_backward(
             grad,
             q,
             k,
             v,
-            &kept.out,
-            &kept.sums,
+            &saved.out,
+            &saved.lse,
             &self.queries,
             &self.keys,
             self.longest[0],
             self.longest[1],
             0.0,
             true,
-            &kept.state[0],
-            &kept.state[1],
+            &saved.state[0],
+            &saved.state[1],
             self.scale,
             window,
             window.map(|_| 0),

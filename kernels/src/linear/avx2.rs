@@ -1,6 +1,6 @@
-//! The inner loop of a linear layer in AVX2 intrinsics: compilers do not keep the plain one's sums in registers.
+//! The decoding GEMM's microkernel in AVX2 intrinsics: compilers do not keep the portable one's accumulators in registers.
 
-use super::tile::{Element, FULL, HALF, Half};
+use super::tile::{FULL, HALF, Half, WeightElement};
 use crate::panel::{LANES, Lanes};
 use std::arch::x86_64::*;
 
@@ -10,7 +10,7 @@ use std::arch::x86_64::*;
 /// `w` points at `N` rows of `x.len()` elements, `x.len() > 0` apart; `out` holds `N` features.
 #[inline]
 #[target_feature(enable = "avx2,fma")]
-unsafe fn tile<E: Element, const N: usize, const V: usize>(
+unsafe fn tile<E: WeightElement, const N: usize, const V: usize>(
     x: &[Lanes],
     w: *const E,
     out: &mut [Lanes],
@@ -24,14 +24,14 @@ unsafe fn tile<E: Element, const N: usize, const V: usize>(
         let end = a.add(LANES * (inputs - 1));
         // Three rows from a pointer are three address modes; twelve pointers would not fit the registers.
         let mut rows: [*const E; 4] = std::array::from_fn(|i| w.wrapping_add(3 * i * inputs));
-        // The next tile's weights follow these. They come from memory while this one is computed.
+        // The next tile's weights follow these; they are prefetched while this tile is computed.
         let mut ahead = w.wrapping_add(N * inputs);
         while a < end {
             _mm_prefetch::<_MM_HINT_T1>(ahead.cast());
             ahead = ahead.wrapping_add(N);
             let values: [__m256; V] = std::array::from_fn(|v| _mm256_load_ps(a.add(8 * v)));
             for (n, sum) in sums.iter_mut().enumerate() {
-                let weight = E::spread(rows[n / 3].add(n % 3 * inputs));
+                let weight = E::broadcast(rows[n / 3].add(n % 3 * inputs));
                 for v in 0..V {
                     sum[v] = _mm256_fmadd_ps(values[v], weight, sum[v]);
                 }
@@ -59,9 +59,14 @@ unsafe fn tile<E: Element, const N: usize, const V: usize>(
 /// [`tile`] for `out.len()` features, at most [`FULL`] with all lanes or [`HALF`] with half of them.
 ///
 /// # Safety
-/// `w` points at `out.len()` rows of `x.len() > 0` elements, and the processor has AVX2 and FMA.
+/// `w` points at `out.len()` rows of `x.len() > 0` elements, and the CPU has AVX2 and FMA.
 #[target_feature(enable = "avx2,fma")]
-pub(crate) unsafe fn any<E: Element>(x: &[Lanes], w: *const E, half: Half, out: &mut [Lanes]) {
+pub(crate) unsafe fn any<E: WeightElement>(
+    x: &[Lanes],
+    w: *const E,
+    half: Half,
+    out: &mut [Lanes],
+) {
     // SAFETY: the caller's promise; the single-feature calls stay within the `out.len()` rows.
     unsafe {
         match (half, out.len()) {

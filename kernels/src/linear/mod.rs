@@ -1,7 +1,7 @@
-//! Linear layers over panels of rows: `y = x Wᵀ`, alone, added to what is there, gated, or as logits by row.
+//! Batch-invariant GEMMs for CPU decoding: `y = x Wᵀ` over panels, with fused bias, LoRA, residual add or activation.
 //!
-//! Weights are read where the model keeps them, `[out, in]` in f32, bf16 or NF4, and multiplied in f32. An output is one
-//! sum in the order of the inputs, so it is the same number whatever rows are computed with it.
+//! Weights are read in place, `[out, in]` in f32, bf16 or NF4, and multiplied in f32. Each output is one sum in input order, so
+//! it does not depend on the other rows of the batch.
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
@@ -9,14 +9,13 @@ pub(crate) mod tile;
 
 use crate::activation::{self, Activation};
 use crate::panel::{LANES, Lanes, Panels};
-use crate::parallel::{Shared, for_each};
+use crate::parallel::{SharedSlice, for_each};
 use crate::storage::{Elements, Matrix};
 use tile::{FULL, HALF, Half};
 
-/// Panels that one work item computes with the same weights: their inputs stay in the second-level cache.
+/// Panels that one work item computes with the same weights: their inputs stay in the L2 cache.
 const PANELS: usize = 4;
-/// Output features of one work item: the weights stay in the cache between panels, and the items are many enough
-/// to balance threads.
+/// Output features per work item: the weights stay cached between panels, and there are enough items to balance threads.
 const FEATURES: usize = 48;
 
 /// Output features `first..first + out.len()` of `x`'s panel `p`, `out.len() ≤ HALF`.
@@ -67,18 +66,18 @@ fn check(x: &Panels, w: &Matrix) {
     assert!(w.columns > 0, "a layer without inputs");
 }
 
-/// One weight of [`project`] with its bias `[out]`, if it has one.
+/// A linear layer: weight, optional bias and optional LoRA adapter.
 #[derive(Clone, Debug)]
 pub struct Linear<'a> {
     /// `[out, in]`.
     pub weight: Matrix<'a>,
     /// `[out]`.
     pub bias: Option<&'a [f32]>,
-    /// What adapters add.
+    /// LoRA adapter.
     pub low_rank: Option<LowRank<'a>>,
 }
 
-/// `x Aᵀ Bᵀ`.
+/// A LoRA adapter's term, `x Aᵀ Bᵀ`.
 #[derive(Clone, Copy, Debug)]
 pub struct LowRank<'a> {
     /// `[rank, in]`.
@@ -97,7 +96,7 @@ impl<'a> Linear<'a> {
         }
     }
 
-    /// What computes a [`block`] of its outputs for `x`, given the panel and the first feature.
+    /// A closure that computes a [`block`] of the layer's outputs for `x`, given the panel and the first feature.
     fn outputs(&self, x: &Panels) -> impl Fn(usize, usize, &mut [Lanes]) + Sync {
         let term = self.low_rank.map(|LowRank { a, b }| {
             let mut narrowed = Panels::new(a.rows);
@@ -116,12 +115,12 @@ impl<'a> Linear<'a> {
     }
 }
 
-/// `y = [x W₀ᵀ + b₀, x W₁ᵀ + b₁, …]`: the outputs of several layers side by side.
+/// `y = [x W₀ᵀ + b₀, x W₁ᵀ + b₁, …]`: the concatenated outputs of several layers, as for QKV.
 pub fn project(x: &Panels, layers: &[Linear], y: &mut Panels) {
     let mut at = 0;
     y.resize(x.rows());
     let features = y.features();
-    let out = Shared::new(y.data_mut());
+    let out = SharedSlice::new(y.data_mut());
     for layer in layers {
         check(x, &layer.weight);
     }
@@ -141,12 +140,12 @@ pub fn project(x: &Panels, layers: &[Linear], y: &mut Panels) {
     }
 }
 
-/// `y += x Wᵀ + b`: the end of a residual branch.
+/// `y += x Wᵀ + b`: a projection fused with the residual add.
 pub fn accumulate(x: &Panels, layer: &Linear, y: &mut Panels) {
     let w = &layer.weight;
     check(x, w);
     assert_eq!((y.rows(), y.features()), (x.rows(), w.rows), "the output");
-    let out = Shared::new(y.data_mut());
+    let out = SharedSlice::new(y.data_mut());
     let outputs = layer.outputs(x);
     for_each_block(x.panels(), w.rows, |p, first, len| {
         let mut sums = [Lanes::ZERO; HALF];
@@ -157,13 +156,13 @@ pub fn accumulate(x: &Panels, layer: &Linear, y: &mut Panels) {
     });
 }
 
-/// `y = f(x Wᵀ + b)`: the first half of a feed-forward layer without a gate.
+/// `y = f(x Wᵀ + b)`: the up projection and activation of an ungated MLP.
 pub fn activated(x: &Panels, activation: Activation, layer: &Linear, y: &mut Panels) {
     let w = &layer.weight;
     check(x, w);
     y.resize(x.rows());
     assert_eq!(w.rows, y.features(), "the output's features");
-    let out = Shared::new(y.data_mut());
+    let out = SharedSlice::new(y.data_mut());
     let outputs = layer.outputs(x);
     for_each_block(x.panels(), w.rows, |p, first, len| {
         // SAFETY: panel and block of features are one item's alone.
@@ -173,7 +172,7 @@ pub fn activated(x: &Panels, activation: Activation, layer: &Linear, y: &mut Pan
     });
 }
 
-/// `y = f(x Gᵀ) · (x Uᵀ)`: the first half of a gated feed-forward layer.
+/// `y = f(x Gᵀ) · (x Uᵀ)`: the gate and up projections of a gated MLP, fused with SwiGLU or GeGLU.
 pub fn gated(x: &Panels, activation: Activation, gate: &Linear, up: &Linear, y: &mut Panels) {
     let features = gate.weight.rows;
     check(x, &gate.weight);
@@ -184,7 +183,7 @@ pub fn gated(x: &Panels, activation: Activation, gate: &Linear, up: &Linear, y: 
         (up.weight.rows, y.features()),
         "the output's features"
     );
-    let out = Shared::new(y.data_mut());
+    let out = SharedSlice::new(y.data_mut());
     let (gate, up) = (gate.outputs(x), up.outputs(x));
     for_each_block(x.panels(), features, |p, first, len| {
         let mut ups = [Lanes::ZERO; HALF];
@@ -193,16 +192,16 @@ pub fn gated(x: &Panels, activation: Activation, gate: &Linear, up: &Linear, y: 
         let out = unsafe { out.slice(p * features + first, len) };
         gate(p, first, out);
         up(p, first, ups);
-        activation::times(activation, out, ups);
+        activation::act_and_mul(activation, out, ups);
     });
 }
 
-/// Logits by row: `y[r] = x[r] Wᵀ`, row-major `[rows, vocabulary]`.
+/// The LM head: `y[r] = x[r] Wᵀ`, row-major `[rows, vocabulary]`.
 pub fn logits(x: &Panels, w: &Matrix, y: &mut [f32]) {
     check(x, w);
     let vocabulary = w.rows;
     assert_eq!(y.len(), x.rows() * vocabulary, "the logits");
-    let out = Shared::new(y);
+    let out = SharedSlice::new(y);
     for_each_block(x.panels(), vocabulary, |p, first, len| {
         let mut sums = [Lanes::ZERO; HALF];
         block(x, p, w, first, &mut sums[..len]);

@@ -1,5 +1,5 @@
-//! The inner loop of a linear layer: a few output features of the rows of one panel, in plain Rust. Where there is
-//! AVX2, [`super::avx2`] computes the same sums in the same order.
+//! The decoding GEMM's portable microkernel: a few output features of one panel's rows. With AVX2, [`super::avx2`] computes the
+//! same sums in the same order.
 
 use crate::panel::{LANES, Lanes};
 use crate::simd::madd;
@@ -12,19 +12,19 @@ pub(crate) const FULL: usize = 6;
 /// Output features of one tile when only the first half of the lanes is.
 pub(crate) const HALF: usize = 12;
 
-/// A weight element as it is stored.
-pub(crate) trait Element: Copy + Sync {
-    /// Its value.
+/// A weight element in its storage dtype.
+pub(crate) trait WeightElement: Copy + Sync {
+    /// The value in f32.
     fn value(self) -> f32;
-    /// The element at `w` in every lane.
+    /// Broadcasts the element at `w` to every lane.
     ///
     /// # Safety
-    /// `w` points at two elements, of which the first counts, and the processor has AVX2.
+    /// `w` points at two elements, of which the first is used, and the CPU has AVX2.
     #[cfg(target_arch = "x86_64")]
-    unsafe fn spread(w: *const Self) -> x86::__m256;
+    unsafe fn broadcast(w: *const Self) -> x86::__m256;
 }
 
-impl Element for f32 {
+impl WeightElement for f32 {
     #[inline(always)]
     fn value(self) -> f32 {
         self
@@ -32,13 +32,13 @@ impl Element for f32 {
     #[cfg(target_arch = "x86_64")]
     #[inline]
     #[target_feature(enable = "avx2,fma")]
-    unsafe fn spread(w: *const f32) -> x86::__m256 {
+    unsafe fn broadcast(w: *const f32) -> x86::__m256 {
         // SAFETY: the caller's promise.
         unsafe { x86::_mm256_broadcast_ss(&*w) }
     }
 }
 
-impl Element for bf16 {
+impl WeightElement for bf16 {
     #[inline(always)]
     fn value(self) -> f32 {
         f32::from_bits(u32::from(self.to_bits()) << 16)
@@ -46,9 +46,8 @@ impl Element for bf16 {
     #[cfg(target_arch = "x86_64")]
     #[inline]
     #[target_feature(enable = "avx2,fma")]
-    unsafe fn spread(w: *const bf16) -> x86::__m256 {
-        // A word is spread while it is loaded, two bytes are not. The shift drops the second element.
-        // SAFETY: the caller's promise; the read need not be aligned.
+    unsafe fn broadcast(w: *const bf16) -> x86::__m256 {
+        // A 32-bit word can be broadcast as it is loaded, two bytes cannot. The shift drops the second element.
         let word = x86::_mm256_set1_epi32(unsafe { w.cast::<i32>().read_unaligned() });
         x86::_mm256_castsi256_ps(x86::_mm256_slli_epi32::<16>(word))
     }
@@ -59,7 +58,7 @@ impl Element for bf16 {
 /// # Safety
 /// `w` points at `N` rows of `x.len()` elements, `x.len()` apart.
 #[inline(always)]
-unsafe fn tile<E: Element, const FMA: bool, const N: usize, const L: usize>(
+unsafe fn tile<E: WeightElement, const FMA: bool, const N: usize, const L: usize>(
     x: &[Lanes],
     w: *const E,
     out: &mut [Lanes],
@@ -93,7 +92,7 @@ unsafe fn tile<E: Element, const FMA: bool, const N: usize, const L: usize>(
 /// # Safety
 /// As for [`tile`].
 #[inline(always)]
-unsafe fn any<E: Element, const FMA: bool>(
+unsafe fn any<E: WeightElement, const FMA: bool>(
     x: &[Lanes],
     w: *const E,
     half: Half,
@@ -123,7 +122,7 @@ pub(crate) enum Half {
 }
 
 /// Output features `first..first + out.len()` of the rows of panel `x`.
-pub(crate) fn compute<E: Element>(
+pub(crate) fn compute<E: WeightElement>(
     x: &[Lanes],
     w: &[E],
     first: usize,
@@ -133,7 +132,7 @@ pub(crate) fn compute<E: Element>(
     let rows = &w[first * x.len()..(first + out.len()) * x.len()];
     #[cfg(target_arch = "x86_64")]
     if crate::simd::avx2() {
-        // SAFETY: the processor has the features, and `rows` holds `out.len()` rows of `x.len()` elements.
+        // SAFETY: the CPU has the features, and `rows` holds `out.len()` rows of `x.len()` elements.
         return unsafe { super::avx2::any(x, rows.as_ptr(), half, out) };
     }
     // SAFETY: `rows` holds `out.len()` rows of `x.len()` elements.

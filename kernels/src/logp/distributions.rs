@@ -1,76 +1,77 @@
-//! The distributions of many lines over tensors of logits, on either device.
+//! Online softmax over chunks of logits on CPU or GPU tensors, forward and backward.
 
 use tch::{Kind, Tensor};
 
-use super::Logits;
-use super::gpu::{Chunk, Sums, Turn};
+use super::LogitTransform;
+use super::gpu::{Chunk, FoldMode, Sums};
 use crate::Variant;
 use crate::cuda::{Out, Span};
 use crate::math::{exp, largest, sum_of};
-use crate::parallel::{Shared, for_each, for_each_line, lines_per_piece};
+use crate::parallel::{SharedSlice, for_each, for_each_row, rows_per_chunk};
 use crate::simd::dispatch;
-use crate::slices::{Widened, slice, slice_mut, update};
+use crate::slices::{AsF32, slice, slice_mut, update};
 
-/// Terms that are added in f32 before their sum goes on in f64.
+/// Terms summed in f32 before accumulation continues in f64.
 const TERMS: usize = 512;
 
-/// What is known of each line's distribution: enough to go back without a sum over the vocabulary.
+/// Online softmax statistics per row: enough for a backward pass without a reduction over the vocabulary.
 #[derive(Debug)]
 pub struct Distributions {
     temperature: f64,
-    /// `[lines]`.
+    /// `[rows]`.
     targets: Tensor,
-    /// The largest z, a logit over the temperature; f64 `[lines]`.
+    /// The largest z = logit / temperature; f64 `[rows]`.
     tops: Tensor,
-    /// Σ e^(z − top), Σ (z − top) · e^(z − top), and the target's z; f64 `[3, lines]`.
+    /// Σ e^(z − top), Σ (z − top) · e^(z − top), and the target's z; f64 `[3, rows]`.
     sums: Tensor,
 }
 
 impl Distributions {
-    /// Before any logit was seen.
+    /// Empty statistics, before the first chunk.
     pub fn new(targets: &Tensor, temperature: f64) -> Distributions {
-        let (lines, like) = (targets.size()[0], (Kind::Double, targets.device()));
+        let (rows, like) = (targets.size()[0], (Kind::Double, targets.device()));
         Distributions {
             temperature,
             targets: targets.contiguous(),
-            tops: Tensor::full([lines], f64::NEG_INFINITY, like),
-            sums: Tensor::zeros([3, lines], like),
+            tops: Tensor::full([rows], f64::NEG_INFINITY, like),
+            sums: Tensor::zeros([3, rows], like),
         }
     }
 
-    /// Takes in the logits `[lines, tokens]` of the tokens from `first` on.
+    /// Accumulates a chunk of logits, `[rows, tokens]`, that starts at token id `first`.
     pub fn fold(&mut self, logits: &Tensor, first: i64) -> Result<(), String> {
         if let Variant::Gpu(machine) = Variant::of(logits)? {
-            return self
-                .on_gpu(|mut sums| sums.fold(&machine, &self.chunk(logits, first)?, Turn::Later));
+            return self.on_gpu(|mut sums| {
+                sums.fold(&machine, &self.chunk(logits, first)?, FoldMode::Later)
+            });
         }
         let (width, scale) = (logits.size()[1] as usize, (1.0 / self.temperature) as f32);
-        let (logits, targets) = (&*Widened::of(logits), slice::<i64>(&self.targets));
+        let (logits, targets) = (&*AsF32::of(logits), slice::<i64>(&self.targets));
         let (tops, sums) = (
-            Shared::new(slice_mut::<f64>(&mut self.tops)),
-            Shared::new(slice_mut::<f64>(&mut self.sums)),
+            SharedSlice::new(slice_mut::<f64>(&mut self.tops)),
+            SharedSlice::new(slice_mut::<f64>(&mut self.sums)),
         );
-        let (lines, each) = (targets.len(), lines_per_piece(width));
-        for_each(lines.div_ceil(each), |piece| {
-            for line in piece * each..lines.min((piece + 1) * each) {
-                // SAFETY: a line is in one piece.
+        let (rows, each) = (targets.len(), rows_per_chunk(width));
+        for_each(rows.div_ceil(each), |chunk| {
+            for row in chunk * each..rows.min((chunk + 1) * each) {
+                // SAFETY: each row is in one chunk.
                 let (top, [sum, mean, chosen]) = unsafe {
                     (
-                        &mut tops.slice(line, 1)[0],
-                        [0, 1, 2].map(|i| &mut sums.slice(i * lines + line, 1)[0]),
+                        &mut tops.slice(row, 1)[0],
+                        [0, 1, 2].map(|i| &mut sums.slice(i * rows + row, 1)[0]),
                     )
                 };
-                let logits = &logits[line * width..][..width];
+                let logits = &logits[row * width..][..width];
                 fold(logits, scale, [top, sum, mean]);
                 *chosen += logits
-                    .get((targets[line] - first) as usize)
+                    .get((targets[row] - first) as usize)
                     .map_or(0.0, |x| f64::from(x * scale));
             }
         });
         Ok(())
     }
 
-    /// Takes in what other ranks have seen of their tokens. The two functions combine a tensor among all, in place.
+    /// Merges the statistics of other ranks' vocabulary shards. `maximum` and `sum` all-reduce a tensor in place.
     pub fn join(
         &mut self,
         maximum: impl FnOnce(&Tensor),
@@ -82,9 +83,9 @@ impl Distributions {
             self.on_gpu(|mut sums| sums.rescale(&machine, Span::of(&tops)?))?;
         } else {
             let (sums, means) = slice_mut::<f64>(&mut self.sums).split_at_mut(tops.numel());
-            for ((sum, mean), apart) in sums.iter_mut().zip(means).zip(slice(&(&self.tops - &tops)))
+            for ((sum, mean), shift) in sums.iter_mut().zip(means).zip(slice(&(&self.tops - &tops)))
             {
-                rescale(sum, mean, *apart);
+                rescale(sum, mean, *shift);
             }
             self.tops = tops;
         }
@@ -92,7 +93,7 @@ impl Distributions {
         Ok(())
     }
 
-    /// The log-probability of each target and the entropy of each line, f32 `[lines]`.
+    /// The log-probability of each target and the entropy of each row, f32 `[rows]`.
     pub fn scores(&self) -> Result<[Tensor; 2], String> {
         if let Variant::Gpu(machine) = Variant::of(&self.targets)? {
             let [mut logp, mut entropy] = [(); 2]
@@ -107,10 +108,10 @@ impl Distributions {
             .map(|x| x.to_kind(Kind::Float)))
     }
 
-    /// Those of some lines.
-    pub fn select(&self, lines: &Tensor) -> Distributions {
+    /// The statistics of the selected rows.
+    pub fn select(&self, rows: &Tensor) -> Distributions {
         let [targets, tops, sums] =
-            [&self.targets, &self.tops, &self.sums].map(|t| t.index_select(-1, lines));
+            [&self.targets, &self.tops, &self.sums].map(|t| t.index_select(-1, rows));
         Distributions {
             targets,
             tops,
@@ -119,7 +120,7 @@ impl Distributions {
         }
     }
 
-    /// [`Logits::gradient`] of logits that were folded, in the type `kind`; the slopes are f32 `[lines]`.
+    /// [`LogitTransform::gradient`] of an accumulated chunk, in dtype `kind`; `d_logp` and `d_entropy` are f32 `[rows]`.
     pub fn gradient(
         &self,
         logits: &Tensor,
@@ -146,13 +147,13 @@ impl Distributions {
             return Ok(d_logits);
         }
         let (width, scale) = (logits.size()[1] as usize, (1.0 / self.temperature) as f32);
-        let (logits, targets) = (&*Widened::of(logits), slice::<i64>(&self.targets));
+        let (logits, targets) = (&*AsF32::of(logits), slice::<i64>(&self.targets));
         let (tops, sums) = (slice::<f64>(&self.tops), slice::<f64>(&self.sums));
         let (d_logp, d_entropy) = (slice::<f32>(d_logp), d_entropy.map(slice::<f32>));
         update(&mut d_logits, |out| {
-            for_each_line(out, width, |i, out| {
+            for_each_row(out, width, |i, out| {
                 let norm = sums[i].ln();
-                let line = Line {
+                let row = RowStats {
                     scale,
                     top: tops[i] as f32,
                     norm: norm as f32,
@@ -160,7 +161,7 @@ impl Distributions {
                     d_logp: d_logp[i],
                     d_entropy: d_entropy.map_or(0.0, |d| d[i]),
                 };
-                slopes(&logits[i * width..][..width], line, out);
+                grads(&logits[i * width..][..width], row, out);
                 if let Some(chosen) = out.get_mut((targets[i] - first) as usize) {
                     *chosen += d_logp[i] * scale;
                 }
@@ -182,7 +183,7 @@ impl Distributions {
             width: logits.size()[1] as usize,
             first: first as usize,
             targets: Span::of(&self.targets)?,
-            rule: Logits {
+            rule: LogitTransform {
                 cap: None,
                 temperature: self.temperature,
             },
@@ -190,10 +191,10 @@ impl Distributions {
     }
 }
 
-/// Makes sums relative to a top that is higher by `-apart`.
-fn rescale(sum: &mut f64, mean: &mut f64, apart: f64) {
+/// Rescales the sums to a maximum that is higher by `-shift`.
+fn rescale(sum: &mut f64, mean: &mut f64, shift: f64) {
     if *sum != 0.0 {
-        (*sum, *mean) = (apart.exp() * *sum, apart.exp() * (*mean + apart * *sum));
+        (*sum, *mean) = (shift.exp() * *sum, shift.exp() * (*mean + shift * *sum));
     }
 }
 
@@ -217,8 +218,8 @@ fn fold_body<const FMA: bool>(logits: &[f32], scale: f32, [top, sum, mean]: [&mu
     }
 }
 
-/// What the gradient needs of a line beside its logits.
-struct Line {
+/// Per-row inputs of the backward pass, other than the logits.
+struct RowStats {
     scale: f32,
     top: f32,
     norm: f32,
@@ -227,21 +228,21 @@ struct Line {
     d_entropy: f32,
 }
 
-/// A logarithm below which a probability counts as 0: products of subnormal slopes are many times slower on some processors.
+/// Log-probability below which a probability is flushed to 0: GEMMs on subnormal gradients are many times slower on some CPUs.
 const NEGLIGIBLE: f32 = -50.0;
 
-dispatch! { fn slopes(logits: &[f32], line: Line, out: &mut [f32]) = slopes_body }
+dispatch! { fn grads(logits: &[f32], row: RowStats, out: &mut [f32]) = grads_body }
 
 #[inline(always)]
-fn slopes_body<const FMA: bool>(logits: &[f32], line: Line, out: &mut [f32]) {
+fn grads_body<const FMA: bool>(logits: &[f32], row: RowStats, out: &mut [f32]) {
     for (out, x) in out.iter_mut().zip(logits) {
-        let logp = x * line.scale - line.top - line.norm;
+        let logp = x * row.scale - row.top - row.norm;
         let p = if logp < NEGLIGIBLE {
             0.0
         } else {
             exp::<FMA>(logp)
         };
-        *out = -p * (line.d_logp + (logp + line.entropy) * line.d_entropy) * line.scale;
+        *out = -p * (row.d_logp + (logp + row.entropy) * row.d_entropy) * row.scale;
     }
 }
 
@@ -251,7 +252,7 @@ mod tests {
     use crate::variant::trials::{assert_near, numbers};
 
     #[test]
-    fn chunks_on_the_processor_give_the_plain_scores_and_gradients() -> Result<(), String> {
+    fn chunks_on_the_cpu_give_the_plain_scores_and_gradients() -> Result<(), String> {
         let logits = (numbers(1, &[3, 1500]) * 20.0).to_kind(Kind::Float);
         let (targets, chunks) = ([0i64, 700, 1499], [(0, 3), (3, 1100), (1103, 397)]);
         let mut known = Distributions::new(&Tensor::from_slice(&targets), 0.7);
@@ -259,20 +260,20 @@ mod tests {
             known.fold(&logits.narrow(1, first, width), first)?;
         }
         let [logp, entropy] = known.scores()?;
-        let rule = Logits {
+        let rule = LogitTransform {
             cap: None,
             temperature: 0.7,
         };
-        for (line, target) in (0..).zip(targets) {
-            let row = logits.narrow(0, line, 1);
-            let score = rule.score(slice(&row), target as usize);
-            assert_near(&logp.get(line), &score.logp.into(), 1e-5);
-            assert_near(&entropy.get(line), &score.entropy.into(), 1e-5);
+        for (row, target) in (0..).zip(targets) {
+            let values = logits.narrow(0, row, 1);
+            let score = rule.score(slice(&values), target as usize);
+            assert_near(&logp.get(row), &score.logp.into(), 1e-5);
+            assert_near(&entropy.get(row), &score.entropy.into(), 1e-5);
             let [d_logp, d_entropy] = [0.5f32, -2.0].map(|d| Tensor::from_slice(&[d]));
-            let own = known.select(&Tensor::from_slice(&[line]));
+            let own = known.select(&Tensor::from_slice(&[row]));
             let parts = chunks.iter().map(|&(first, width)| {
                 own.gradient(
-                    &row.narrow(1, first, width),
+                    &values.narrow(1, first, width),
                     first,
                     &d_logp,
                     Some(&d_entropy),
@@ -282,7 +283,7 @@ mod tests {
             let ours = Tensor::cat(&parts.collect::<Result<Vec<_>, _>>()?, 1).get(0);
             assert_near(
                 &ours,
-                &Tensor::from_slice(&rule.gradient(slice(&row), target as usize, 0.5, -2.0)),
+                &Tensor::from_slice(&rule.gradient(slice(&values), target as usize, 0.5, -2.0)),
                 1e-5,
             );
         }

@@ -1,6 +1,6 @@
-//! Log-probabilities and entropies on a GPU.
+//! Launchers of the CUDA kernels for log-probabilities and entropies.
 
-use super::Logits;
+use super::LogitTransform;
 use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
 
 const THREADS: u32 = 256;
@@ -10,39 +10,39 @@ const RESCALE: Kernel = sources::LOGP.kernel("logp_rescale", THREADS);
 const SCORES: Kernel = sources::LOGP.kernel("logp_scores", THREADS);
 const GRADIENT: Kernel = sources::LOGP.kernel("logp_gradient", THREADS);
 
-/// Logits of some tokens of the vocabulary.
+/// A vocabulary chunk of logits.
 #[derive(Clone, Copy, Debug)]
 pub struct Chunk<'a> {
-    /// `[lines, width]`.
+    /// `[rows, width]`.
     pub logits: Span<'a, Real>,
-    /// Tokens.
+    /// Number of tokens.
     pub width: usize,
-    /// The first of them.
+    /// The first token id.
     pub first: usize,
-    /// The token of each line that is scored, `[lines]`, whether it is here or not.
+    /// Each row's target token, `[rows]`, inside this chunk or not.
     pub targets: Span<'a, i64>,
-    /// What is done with the logits.
-    pub rule: Logits,
+    /// Soft cap and temperature.
+    pub rule: LogitTransform,
 }
 
-/// What is known of each line's distribution after some chunks.
+/// Online softmax statistics per row, after some chunks.
 ///
-/// Where ranks have parts of the vocabulary: all take the maximum of `tops`, each calls [`rescale`](Self::rescale)
-/// with it, and then they add up `sums`.
+/// With a sharded vocabulary, ranks all-reduce the maximum of `tops`, call [`rescale`](Self::rescale) with it, and then
+/// all-reduce `sums`.
 #[derive(Debug)]
 pub struct Sums<'a> {
-    /// The largest logit of each line, `[lines]`.
+    /// The largest logit of each row, `[rows]`.
     pub tops: Out<'a, f64>,
-    /// What is added up, `[3, lines]`.
+    /// The additive statistics, `[3, rows]`.
     pub sums: Out<'a, f64>,
 }
 
-/// Which chunk of a line is folded.
+/// Whether a chunk is the first of its rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn {
-    /// The first: what the sums held is forgotten.
+pub enum FoldMode {
+    /// The first chunk, which overwrites the statistics.
     First,
-    /// A later one.
+    /// A later chunk, which is accumulated.
     Later,
 }
 
@@ -62,7 +62,7 @@ struct ChunkArguments {
 struct SumsArguments {
     tops: u64,
     sums: u64,
-    lines: i64,
+    rows: i64,
 }
 
 #[derive(Clone, Copy)]
@@ -99,9 +99,9 @@ struct GradientArguments {
 }
 
 impl Chunk<'_> {
-    fn arguments(&self, lines: usize) -> Result<ChunkArguments, String> {
-        self.logits.holds(lines * self.width, "logits")?;
-        self.targets.holds(lines, "targets")?;
+    fn arguments(&self, rows: usize) -> Result<ChunkArguments, String> {
+        self.logits.expect_len(rows * self.width, "logits")?;
+        self.targets.expect_len(rows, "targets")?;
         Ok(ChunkArguments {
             logits: self.logits.floats(),
             width: self.width as i64,
@@ -114,42 +114,42 @@ impl Chunk<'_> {
 }
 
 impl Sums<'_> {
-    fn lines(&self) -> usize {
+    fn rows(&self) -> usize {
         self.tops.len()
     }
 
     fn arguments(&self) -> Result<SumsArguments, String> {
-        self.sums.holds(3 * self.lines(), "sums")?;
+        self.sums.expect_len(3 * self.rows(), "sums")?;
         Ok(SumsArguments {
             tops: self.tops.start(),
             sums: self.sums.start(),
-            lines: self.lines() as i64,
+            rows: self.rows() as i64,
         })
     }
 
     fn blocks(&self) -> [usize; 3] {
-        [self.lines().div_ceil(THREADS as usize), 1, 1]
+        [self.rows().div_ceil(THREADS as usize), 1, 1]
     }
 
-    /// Adds a chunk.
+    /// Accumulates a chunk.
     pub fn fold(
         &mut self,
         machine: &impl Machine,
         chunk: &Chunk,
-        turn: Turn,
+        mode: FoldMode,
     ) -> Result<(), String> {
         let arguments = FoldArguments {
-            chunk: chunk.arguments(self.lines())?,
+            chunk: chunk.arguments(self.rows())?,
             all: self.arguments()?,
-            more: i64::from(turn == Turn::Later),
+            more: i64::from(mode == FoldMode::Later),
         };
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.
-        unsafe { launch(machine, &FOLD, [self.lines(), 1, 1], &arguments) }
+        unsafe { launch(machine, &FOLD, [self.rows(), 1, 1], &arguments) }
     }
 
-    /// Makes the sums relative to `tops`, `[lines]`, the largest logits of whole lines.
+    /// Rescales the sums to `tops`, `[rows]`, the largest logits of whole rows.
     pub fn rescale(&mut self, machine: &impl Machine, tops: Span<f64>) -> Result<(), String> {
-        tops.holds(self.lines(), "largest logits")?;
+        tops.expect_len(self.rows(), "largest logits")?;
         let arguments = RescaleArguments {
             all: self.arguments()?,
             tops: tops.start(),
@@ -158,16 +158,16 @@ impl Sums<'_> {
         unsafe { launch(machine, &RESCALE, self.blocks(), &arguments) }
     }
 
-    /// Log-probabilities of the targets and, where asked for, entropies in nats, `[lines]`, after all chunks.
+    /// Log-probabilities of the targets and, optionally, entropies in nats, `[rows]`, after all chunks.
     pub fn scores(
         &self,
         machine: &impl Machine,
         logp: Out<f32>,
         entropy: Option<Out<f32>>,
     ) -> Result<(), String> {
-        logp.holds(self.lines(), "log-probabilities")?;
+        logp.expect_len(self.rows(), "log-probabilities")?;
         if let Some(entropy) = &entropy {
-            entropy.holds(self.lines(), "entropies")?;
+            entropy.expect_len(self.rows(), "entropies")?;
         }
         let arguments = ScoresArguments {
             all: self.arguments()?,
@@ -178,7 +178,7 @@ impl Sums<'_> {
         unsafe { launch(machine, &SCORES, self.blocks(), &arguments) }
     }
 
-    /// The gradient of a chunk's logits into `d_logits`, `[lines, width]`, given those of the scores, `[lines]`.
+    /// Writes the gradient of a chunk's logits to `d_logits`, `[rows, width]`, given the scores' gradients, `[rows]`.
     pub fn gradient(
         &self,
         machine: &impl Machine,
@@ -187,21 +187,21 @@ impl Sums<'_> {
         d_entropy: Option<Span<f32>>,
         d_logits: Out<Real>,
     ) -> Result<(), String> {
-        d_logp.holds(self.lines(), "gradients of log-probabilities")?;
+        d_logp.expect_len(self.rows(), "gradients of log-probabilities")?;
         if let Some(d_entropy) = &d_entropy {
-            d_entropy.holds(self.lines(), "gradients of entropies")?;
+            d_entropy.expect_len(self.rows(), "gradients of entropies")?;
         }
-        d_logits.holds(self.lines() * chunk.width, "gradients of logits")?;
+        d_logits.expect_len(self.rows() * chunk.width, "gradients of logits")?;
         let arguments = GradientArguments {
-            chunk: chunk.arguments(self.lines())?,
+            chunk: chunk.arguments(self.rows())?,
             all: self.arguments()?,
             d_logp: d_logp.start(),
             d_entropy: d_entropy.map_or(0, |d_entropy| d_entropy.start()),
             d_logits: d_logits.floats(),
         };
-        // A block takes 16 numbers a thread.
+        // A block takes 16 elements per thread.
         let shares = chunk.width.div_ceil(16 * THREADS as usize);
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.
-        unsafe { launch(machine, &GRADIENT, [self.lines(), shares, 1], &arguments) }
+        unsafe { launch(machine, &GRADIENT, [self.rows(), shares, 1], &arguments) }
     }
 }

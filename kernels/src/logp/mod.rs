@@ -1,14 +1,14 @@
-//! Log-probabilities of tokens and entropies of their distributions, from logits of which one sees a part at a time.
+//! Fused, vocabulary-parallel cross-entropy: token log-probabilities and entropies from chunks of logits.
 
 mod distributions;
 pub mod gpu;
 
 pub use distributions::Distributions;
 
-/// What is done with a logit x before the softmax.
+/// Soft-capping and temperature, applied to logits before the softmax.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Logits {
-    /// The bound c of logits, which become c · tanh(x / c).
+pub struct LogitTransform {
+    /// Soft cap c: logits x become c · tanh(x / c).
     pub cap: Option<f64>,
     /// Divides the logits; positive.
     pub temperature: f64,
@@ -23,8 +23,8 @@ pub struct Score {
     pub entropy: f64,
 }
 
-impl Logits {
-    fn bent(&self, logit: f32) -> f64 {
+impl LogitTransform {
+    fn capped(&self, logit: f32) -> f64 {
         let x = f64::from(logit);
         self.cap.map_or(x, |cap| cap * (x / cap).tanh()) / self.temperature
     }
@@ -40,28 +40,28 @@ impl Logits {
         }
     }
 
-    /// The gradient of `d_logp · logp + d_entropy · entropy` by each logit, `[vocabulary]`.
+    /// The gradient of `d_logp · logp + d_entropy · entropy` with respect to each logit, `[vocabulary]`.
     ///
     /// With p the distribution, H its entropy and z the logits over temperature: ∂logp/∂z = onehot − p and
     /// ∂H/∂z = −p (log p + H).
     pub fn gradient(&self, logits: &[f32], target: usize, d_logp: f64, d_entropy: f64) -> Vec<f64> {
         let (logps, entropy) = self.distribution(logits);
-        let slopes = logps.iter().zip(logits).enumerate();
-        let slopes = slopes.map(|(token, (logp, logit))| {
+        let grads = logps.iter().zip(logits).enumerate();
+        let grads = grads.map(|(token, (logp, logit))| {
             let (p, hit) = (logp.exp(), f64::from(u8::from(token == target)));
-            let bend = self
+            let d_cap = self
                 .cap
                 .map_or(1.0, |cap| 1.0 - (f64::from(*logit) / cap).tanh().powi(2));
-            // A token that cannot be has no slope.
+            // A token of probability 0 has no gradient.
             let mean = if p > 0.0 { p * (logp + entropy) } else { 0.0 };
-            ((hit - p) * d_logp - mean * d_entropy) * bend / self.temperature
+            ((hit - p) * d_logp - mean * d_entropy) * d_cap / self.temperature
         });
-        slopes.collect()
+        grads.collect()
     }
 
     /// The log-probabilities of all tokens, and the entropy.
     fn distribution(&self, logits: &[f32]) -> (Vec<f64>, f64) {
-        let z: Vec<f64> = logits.iter().map(|x| self.bent(*x)).collect();
+        let z: Vec<f64> = logits.iter().map(|x| self.capped(*x)).collect();
         let top = z.iter().copied().fold(f64::NEG_INFINITY, f64::max);
         let norm = top + z.iter().map(|z| (z - top).exp()).sum::<f64>().ln();
         let logps: Vec<f64> = z.iter().map(|z| z - norm).collect();

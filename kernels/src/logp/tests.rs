@@ -1,9 +1,9 @@
-//! The kernels' text, run on the CPU, against the definitions in f64.
+//! The CUDA source, emulated on the CPU, against the f64 reference.
 
 use proptest::prelude::*;
 use tch::{Device, Kind, Tensor};
 
-use super::gpu::{Chunk, Sums, Turn};
+use super::gpu::{Chunk, FoldMode, Sums};
 use super::*;
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
@@ -12,7 +12,7 @@ fn zeros(sizes: &[i64], kind: Kind) -> Tensor {
     Tensor::zeros(sizes, (kind, Device::Cpu))
 }
 
-/// What one rank has: its logits by chunk, each `[lines, width]`, and the first token of each chunk.
+/// One rank's vocabulary shard: its chunks of logits, each `[rows, width]`, with their first token ids.
 struct Rank {
     chunks: Vec<(Tensor, usize)>,
     tops: Tensor,
@@ -20,15 +20,15 @@ struct Rank {
 }
 
 struct Batch {
-    rule: Logits,
+    rule: LogitTransform,
     targets: Tensor,
     ranks: Vec<Rank>,
 }
 
 impl Batch {
-    /// Cuts `logits`, `[lines, vocabulary]`, into ranks, and those into chunks.
-    fn new(logits: &Tensor, targets: Tensor, rule: Logits, cuts: &[Vec<i64>]) -> Batch {
-        let lines = logits.size()[0];
+    /// Shards `logits`, `[rows, vocabulary]`, over ranks, and each shard into chunks.
+    fn new(logits: &Tensor, targets: Tensor, rule: LogitTransform, cuts: &[Vec<i64>]) -> Batch {
+        let rows = logits.size()[0];
         let rank = |ends: &Vec<i64>| Rank {
             chunks: ends
                 .windows(2)
@@ -39,8 +39,8 @@ impl Batch {
                     )
                 })
                 .collect(),
-            tops: zeros(&[lines], Kind::Double),
-            sums: zeros(&[3, lines], Kind::Double),
+            tops: zeros(&[rows], Kind::Double),
+            sums: zeros(&[3, rows], Kind::Double),
         };
         let ranks = cuts.iter().map(rank).collect();
         Batch {
@@ -62,14 +62,18 @@ impl Batch {
 
     /// Scores as all ranks see them, and the gradient of all logits.
     fn run(&mut self, d_logp: &Tensor, d_entropy: &Tensor) -> Result<[Tensor; 3], String> {
-        let lines = d_logp.size()[0];
+        let rows = d_logp.size()[0];
         let mut ranks = std::mem::take(&mut self.ranks);
         for rank in &mut ranks {
             let (tops, sums) = (Out::of(&mut rank.tops)?, Out::of(&mut rank.sums)?);
             let mut sums = Sums { tops, sums };
             for (i, (logits, first)) in rank.chunks.iter().enumerate() {
-                let turn = if i == 0 { Turn::First } else { Turn::Later };
-                sums.fold(&Host, &self.chunk(logits, *first)?, turn)?;
+                let mode = if i == 0 {
+                    FoldMode::First
+                } else {
+                    FoldMode::Later
+                };
+                sums.fold(&Host, &self.chunk(logits, *first)?, mode)?;
             }
         }
         let tops: Vec<&Tensor> = ranks.iter().map(|rank| &rank.tops).collect();
@@ -86,7 +90,7 @@ impl Batch {
             tops: Out::of(&mut tops)?,
             sums: Out::of(&mut sums)?,
         };
-        let (mut logp, mut entropy) = (zeros(&[lines], Kind::Float), zeros(&[lines], Kind::Float));
+        let (mut logp, mut entropy) = (zeros(&[rows], Kind::Float), zeros(&[rows], Kind::Float));
         all.scores(&Host, Out::of(&mut logp)?, Some(Out::of(&mut entropy)?))?;
         let mut gradients = vec![];
         for (logits, first) in ranks.iter().flat_map(|rank| &rank.chunks) {
@@ -106,14 +110,14 @@ proptest! {
 
     #[test]
     fn scores_and_gradients_over_chunks_and_ranks_are_those_of_whole_rows(
-        lines in 1i64..4, vocabulary in 1i64..3000, cuts in prop::collection::vec(0f64..1.0, 0..5), ranks in 1usize..4,
+        rows in 1i64..4, vocabulary in 1i64..3000, cuts in prop::collection::vec(0f64..1.0, 0..5), ranks in 1usize..4,
         half in any::<bool>(), cap in prop::sample::select(vec![None, Some(6.0)]),
         temperature in prop::sample::select(vec![0.7, 1.0]), spread in prop::sample::select(vec![0.0, 1.0, 9.0]),
         impossible in any::<bool>(),
     ) {
         let kind = if half { Kind::BFloat16 } else { Kind::Float };
-        let mut logits = Tensor::randn([lines, vocabulary], (Kind::Float, Device::Cpu)) * spread;
-        let targets: Vec<i64> = (0..lines).map(|line| (line * 7919 + vocabulary / 2) % vocabulary).collect();
+        let mut logits = Tensor::randn([rows, vocabulary], (Kind::Float, Device::Cpu)) * spread;
+        let targets: Vec<i64> = (0..rows).map(|row| (row * 7919 + vocabulary / 2) % vocabulary).collect();
         if impossible && vocabulary > 1 {
             let _ = logits.narrow(1, (targets[0] + 1) % vocabulary, 1).fill_(f64::NEG_INFINITY);
         }
@@ -126,25 +130,25 @@ proptest! {
         let each = (ends.len() - 1).div_ceil(ranks);
         let parts: Vec<Vec<i64>> = (0..ends.len() - 1).step_by(each)
             .map(|i| ends[i..ends.len().min(i + each + 1)].to_vec()).collect();
-        let rule = Logits { cap, temperature };
-        let [d_logp, d_entropy] = [(); 2].map(|()| Tensor::randn([lines], (Kind::Float, Device::Cpu)));
+        let rule = LogitTransform { cap, temperature };
+        let [d_logp, d_entropy] = [(); 2].map(|()| Tensor::randn([rows], (Kind::Float, Device::Cpu)));
         let mut batch = Batch::new(&logits, Tensor::from_slice(&targets), rule, &parts);
         let [logp, entropy, gradient] = batch.run(&d_logp, &d_entropy).map_err(TestCaseError::fail)?;
-        for line in 0..lines {
-            // The impossible token may be the target of another line, where a gradient has no meaning.
-            let row: Vec<f32> = Vec::try_from(logits.get(line).to_kind(Kind::Float)).expect("a row");
-            let target = targets[line as usize] as usize;
-            let expected = rule.score(&row, target);
+        for row in 0..rows {
+            // The impossible token may be another row's target, where a gradient has no meaning.
+            let values: Vec<f32> = Vec::try_from(logits.get(row).to_kind(Kind::Float)).expect("a row");
+            let target = targets[row as usize] as usize;
+            let expected = rule.score(&values, target);
             if expected.logp == f64::NEG_INFINITY { continue; }
-            // Logits in f32 are as exact as they are small.
+            // The error of f32 logits grows with their magnitude.
             let near = |a: f64, b: f64, size: f64| (a - b).abs() <= 3e-6 * (size + spread + b.abs());
-            prop_assert!(near(logp.double_value(&[line]), expected.logp, 1.0), "{expected:?}");
-            prop_assert!(near(entropy.double_value(&[line]), expected.entropy, 3.0), "{expected:?}");
-            let [by_logp, by_entropy] = [&d_logp, &d_entropy].map(|d| d.double_value(&[line]));
-            let slopes = rule.gradient(&row, target, by_logp, by_entropy);
-            let ours: Vec<f64> = Vec::try_from(gradient.get(line).to_kind(Kind::Double)).expect("a row");
+            prop_assert!(near(logp.double_value(&[row]), expected.logp, 1.0), "{expected:?}");
+            prop_assert!(near(entropy.double_value(&[row]), expected.entropy, 3.0), "{expected:?}");
+            let [by_logp, by_entropy] = [&d_logp, &d_entropy].map(|d| d.double_value(&[row]));
+            let grads = rule.gradient(&values, target, by_logp, by_entropy);
+            let ours: Vec<f64> = Vec::try_from(gradient.get(row).to_kind(Kind::Double)).expect("a row");
             let exact = if half { 5e-3 } else { 1e-5 };
-            for (a, b) in ours.iter().zip(&slopes) {
+            for (a, b) in ours.iter().zip(&grads) {
                 prop_assert!((a - b).abs() <= exact * (b.abs() + 0.05 + 0.4 * spread), "{a}, {b}");
             }
         }

@@ -1,4 +1,4 @@
-// Weights from four bits, as `mod.rs` lays them out. A block of threads has a row.
+// NF4 dequantisation, for the layout of `mod.rs`. One thread block per row.
 #include "../cuda/device.h"
 
 namespace nf4 {
@@ -18,7 +18,7 @@ struct Expand {
 
 KERNEL(nf4_expand, nf4::THREADS, nf4::Expand) {
     using namespace nf4;
-    // Threads of a warp look up different levels, which the memory of arguments would serve one after another.
+    // Threads of a warp look up different levels, which constant memory would serialise.
     __shared__ float levels[16];
     UNROLL for (int i = 0; i < 16; i++)
         if (threadIdx.x == 0) levels[i] = a.levels[i];

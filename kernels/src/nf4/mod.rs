@@ -1,7 +1,7 @@
-//! Weights in four bits: NormalFloat (Dettmers et al., 2023, arXiv:2305.14314).
+//! NF4: 4-bit NormalFloat weight quantisation, as in QLoRA (Dettmers et al., 2023, arXiv:2305.14314).
 //!
-//! A block of 64 neighbours in a row has its largest magnitude as its scale, and each weight the nearest of sixteen levels.
-//! Blocks are those of the whole matrix, so a rank's part of it has the same numbers.
+//! Each block of 64 weights in a row has an absmax scale, and each weight the nearest of sixteen levels. Blocks are aligned to
+//! the unsharded matrix, so quantised values do not depend on the sharding.
 
 use std::ops::Range;
 
@@ -9,8 +9,8 @@ use tch::{Device, Kind, Tensor};
 
 use crate::Variant;
 use crate::cuda::{Floats, Kernel, Out, Real, Span, launch, sources};
-use crate::parallel::for_each_line;
-use crate::slices::{Widened, slice, slice_mut, update};
+use crate::parallel::for_each_row;
+use crate::slices::{AsF32, slice, slice_mut, update};
 use crate::storage::{Elements, Matrix};
 
 /// Weights that share a scale.
@@ -40,18 +40,18 @@ const LEVELS: [f32; 16] = [
 
 const EXPAND: Kernel = sources::NF4.kernel("nf4_expand", 256);
 
-/// Some columns of a matrix in four bits.
+/// A range of columns of an NF4-quantised matrix.
 #[derive(Debug)]
 pub struct Nf4 {
     /// The blocks that the columns lie in, `[rows, blocks · BYTES]`.
     blocks: Tensor,
-    /// Among those of the whole matrix.
+    /// The range within the unsharded matrix.
     columns: Range<usize>,
 }
 
-/// Rows of an [`Nf4`] on the processor.
+/// Rows of an [`Nf4`] on the CPU.
 #[derive(Clone, Copy, Debug)]
-pub struct Rows<'a> {
+pub struct Nf4Rows<'a> {
     blocks: &'a [[u8; BYTES]],
     /// Weights of the first block that come before the columns.
     skipped: usize,
@@ -60,7 +60,7 @@ pub struct Rows<'a> {
 
 #[derive(Clone, Copy)]
 #[repr(C)]
-struct Arguments {
+struct ExpandArguments {
     out: Floats,
     blocks: u64,
     pitch: i64,
@@ -70,7 +70,7 @@ struct Arguments {
 }
 
 impl Nf4 {
-    /// Room for these columns of so many rows.
+    /// Uninitialised storage for these columns of `rows` rows.
     pub fn blank(rows: i64, columns: Range<usize>, device: Device) -> Nf4 {
         let blocks = columns.end.div_ceil(BLOCK) - columns.start / BLOCK;
         Nf4 {
@@ -84,12 +84,12 @@ impl Nf4 {
         [self.blocks.size()[0], self.columns.len() as i64]
     }
 
-    /// Where it is.
+    /// The device.
     pub fn device(&self) -> Device {
         self.blocks.device()
     }
 
-    /// Some of its rows, in the same memory.
+    /// A view of some rows.
     pub fn narrow(&self, first: i64, count: i64) -> Nf4 {
         Nf4 {
             blocks: self.blocks.narrow(0, first, count),
@@ -97,13 +97,13 @@ impl Nf4 {
         }
     }
 
-    /// Takes its numbers from rows on the host that have all columns.
+    /// Quantises host rows that have all columns of the unsharded matrix.
     pub fn fill(&mut self, whole: &Tensor) {
         let (width, before) = (whole.size()[1] as usize, self.columns.start / BLOCK);
-        let whole = &*Widened::of(whole);
+        let whole = &*AsF32::of(whole);
         let borders: [f32; 15] = std::array::from_fn(|i| (LEVELS[i] + LEVELS[i + 1]) / 2.0);
         let mut host = Tensor::zeros(self.blocks.size(), (Kind::Uint8, Device::Cpu));
-        for_each_line(
+        for_each_row(
             slice_mut::<u8>(&mut host),
             self.blocks.size()[1] as usize,
             |row, out| {
@@ -129,7 +129,7 @@ impl Nf4 {
         self.blocks.copy_(&host);
     }
 
-    /// As the kernels of decoding read it on the processor.
+    /// A view for the CPU decoding kernels.
     pub fn matrix(&self) -> Matrix<'_> {
         let [rows, columns] = self.size().map(|n| n as usize);
         Matrix {
@@ -141,12 +141,12 @@ impl Nf4 {
 }
 
 impl Variant {
-    /// Writes the weights into `out`, `[rows, columns]`.
+    /// Dequantises the weights into `out`, `[rows, columns]`.
     pub fn expand(&self, weights: &Nf4, out: &mut Tensor) -> Result<(), String> {
         let [rows, columns] = weights.size();
         assert_eq!(out.size(), [rows, columns]);
         if let Variant::Gpu(machine) = self {
-            let arguments = Arguments {
+            let arguments = ExpandArguments {
                 out: Out::<Real>::of(out)?.floats(),
                 blocks: Span::<u8>::of(&weights.blocks)?.start(),
                 pitch: weights.blocks.size()[1],
@@ -163,29 +163,29 @@ impl Variant {
         );
         let rows = rows_of(&blocks, &weights.columns);
         update(&mut host, |out| {
-            for_each_line(out, rows.columns, |row, out| rows.part(row, 1).expand(out))
+            for_each_row(out, rows.columns, |row, out| rows.part(row, 1).expand(out))
         });
         out.copy_(&host);
         Ok(())
     }
 }
 
-fn rows_of<'a>(blocks: &'a Tensor, columns: &Range<usize>) -> Rows<'a> {
-    Rows {
+fn rows_of<'a>(blocks: &'a Tensor, columns: &Range<usize>) -> Nf4Rows<'a> {
+    Nf4Rows {
         blocks: slice(blocks).as_chunks().0,
         skipped: columns.start % BLOCK,
         columns: columns.len(),
     }
 }
 
-impl Rows<'_> {
-    /// Weights in all.
+impl Nf4Rows<'_> {
+    /// Number of weights.
     pub(crate) fn len(&self) -> usize {
         self.blocks.len() / self.pitch() * self.columns
     }
 
     pub(crate) fn part(self, first: usize, count: usize) -> Self {
-        Rows {
+        Nf4Rows {
             blocks: &self.blocks[first * self.pitch()..][..count * self.pitch()],
             ..self
         }

@@ -1,4 +1,4 @@
-//! Both norms on a GPU, in one kernel.
+//! Launchers of the CUDA kernels for RMSNorm and LayerNorm.
 
 pub use rlhf_checkpoint::NormKind;
 
@@ -16,13 +16,13 @@ const BACKWARD: Kernel = sources::NORM.kernel("norm_backward", THREADS);
 /// A norm with its weights.
 #[derive(Clone, Copy, Debug)]
 pub struct Norm<'a> {
-    /// Which norm.
+    /// RMSNorm or LayerNorm.
     pub kind: NormKind,
     /// `[width]`.
     pub weight: Span<'a, Real>,
     /// Added at the end, `[width]`.
     pub bias: Option<Span<'a, Real>>,
-    /// Added to each weight.
+    /// Added to each weight: 1 for zero-centred weights.
     pub offset: f32,
     /// Added to the mean square.
     pub eps: f32,
@@ -30,7 +30,7 @@ pub struct Norm<'a> {
 
 #[derive(Clone, Copy)]
 #[repr(C)]
-struct Arguments {
+struct NormArguments {
     x: Floats,
     y: Floats,
     weight: Floats,
@@ -38,7 +38,7 @@ struct Arguments {
     width: i64,
     offset: f32,
     eps: f32,
-    more: u64,
+    accumulate: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -72,7 +72,7 @@ impl<'a> Norm<'a> {
         })
     }
 
-    /// Adds the gradient to `d_x`, and those of weight and bias to `parts`, `[blocks, 2, width]`.
+    /// Accumulates the input's gradient into `d_x`, and per-block weight and bias gradients into `parts`, `[blocks, 2, width]`.
     pub(super) fn backward(
         &self,
         machine: &impl Machine,
@@ -82,8 +82,8 @@ impl<'a> Norm<'a> {
         parts: Out<f32>,
     ) -> Result<(), String> {
         let width = self.weight.len();
-        d_y.holds(x.len(), "slopes")?;
-        d_x.holds(x.len(), "places for slopes")?;
+        d_y.expect_len(x.len(), "output gradients")?;
+        d_x.expect_len(x.len(), "input gradients")?;
         let arguments = BackwardArguments {
             x: x.floats(),
             d_y: d_y.floats(),
@@ -107,12 +107,12 @@ impl<'a> Norm<'a> {
         }
     }
 
-    /// `y = norm(x)` for rows of `width` numbers.
+    /// `y = norm(x)` for rows of `width` elements.
     pub fn write(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>) -> Result<(), String> {
         self.run(machine, x, y, 0)
     }
 
-    /// `y += norm(x)`, for what a branch gives to the residual stream.
+    /// `y += norm(x)`: a post-norm fused with the residual add.
     pub fn add(&self, machine: &impl Machine, x: Span<Real>, y: Out<Real>) -> Result<(), String> {
         self.run(machine, x, y, 1)
     }
@@ -122,24 +122,24 @@ impl<'a> Norm<'a> {
         machine: &impl Machine,
         x: Span<Real>,
         y: Out<Real>,
-        more: u64,
+        accumulate: u64,
     ) -> Result<(), String> {
         let width = self.weight.len();
         let rows = x.len().checked_div(width).unwrap_or(0);
-        x.holds(rows * width, "numbers: whole rows")?;
-        y.holds(rows * width, "places for normed rows")?;
+        x.expect_len(rows * width, "inputs: whole rows")?;
+        y.expect_len(rows * width, "outputs")?;
         if let Some(bias) = &self.bias {
-            bias.holds(width, "biases")?;
+            bias.expect_len(width, "biases")?;
         }
-        let arguments = Arguments {
+        let arguments = NormArguments {
             x: x.floats(),
             y: y.floats(),
             weight: self.weight.floats(),
-            bias: self.bias.map_or(Floats::NOWHERE, |bias| bias.floats()),
+            bias: self.bias.map_or(Floats::NULL, |bias| bias.floats()),
             width: width as i64,
             offset: self.offset,
             eps: self.eps,
-            more,
+            accumulate,
         };
         let kernel = match self.kind {
             NormKind::Rms => &RMS,

@@ -1,4 +1,4 @@
-//! The kernels' text, run on the CPU, against the norms of the CPU.
+//! The CUDA source, emulated on the CPU, against the CPU's norms.
 
 use proptest::prelude::*;
 use tch::{Device, Kind, Tensor};
@@ -20,7 +20,7 @@ proptest! {
     #[test]
     fn rows_are_normed_as_on_the_cpu(
         rows in 1i64..4, width in prop_oneof![1i64..90, 1000i64..3000], layer in any::<bool>(), biased in any::<bool>(),
-        offset in prop::sample::select(vec![0f32, 1.0]), more in any::<bool>(), half in any::<bool>(),
+        offset in prop::sample::select(vec![0f32, 1.0]), accumulate in any::<bool>(), half in any::<bool>(),
     ) {
         let (kind, exact) = if half { (Kind::BFloat16, 0.02) } else { (Kind::Float, 2e-5) };
         let random = |sizes: &[i64]| Tensor::randn(sizes, (Kind::Float, Device::Cpu)).to_kind(kind);
@@ -36,7 +36,7 @@ proptest! {
                 eps: 1e-5,
             };
             let (x, y) = (Span::of(&x)?, Out::of(&mut ours)?);
-            if more { norm.add(&Host, x, y) } else { norm.write(&Host, x, y) }
+            if accumulate { norm.add(&Host, x, y) } else { norm.write(&Host, x, y) }
         };
         run().map_err(TestCaseError::fail)?;
 
@@ -50,7 +50,7 @@ proptest! {
             rms_norm(&panels, &scales, 1e-5, &mut normed);
         }
         let rest = bias.iter().cycle().map(|b| if layer { 0.0 } else { *b });
-        let before = numbers(&before).into_iter().map(|y| if more { y } else { 0.0 });
+        let before = numbers(&before).into_iter().map(|y| if accumulate { y } else { 0.0 });
         for (((ours, normed), rest), before) in numbers(&ours).iter().zip(normed.to_rows()).zip(rest).zip(before) {
             let expected = normed + rest + before;
             prop_assert!((ours - expected).abs() <= exact * (1.0 + expected.abs()), "{ours}, {expected}");

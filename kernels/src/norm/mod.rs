@@ -1,11 +1,11 @@
-//! Root-mean-square and layer norms.
+//! RMSNorm and LayerNorm.
 
 pub mod gpu;
 #[cfg(test)]
 mod gpu_tests;
-mod layer;
-mod lines;
-mod rms;
+mod layer_norm;
+mod rms_norm;
+mod training;
 
-pub use layer::layer_norm;
-pub use rms::{rms_norm, rms_norm_heads};
+pub use layer_norm::layer_norm;
+pub use rms_norm::{rms_norm, rms_norm_heads};

@@ -1,8 +1,7 @@
-//! Philox 4x32-10, the counter-based generator of Salmon et al., "Parallel random numbers: as easy as 1, 2, 3",
-//! SC 2011.
+//! Philox 4x32-10, the counter-based RNG of Salmon et al., "Parallel random numbers: as easy as 1, 2, 3", SC 2011.
 //!
-//! A draw is a pure function of where it is used: no state is carried, so the order in which tokens are sampled,
-//! and on which rank, cannot change a number.
+//! A draw is a pure function of its key and counter: no state is carried, so neither the order in which tokens are sampled nor
+//! the rank that samples them can change it.
 
 const MULTIPLIERS: [u32; 2] = [0xD251_1F53, 0xCD9E_8D57];
 const WEYL: [u32; 2] = [0x9E37_79B9, 0xBB67_AE85];
@@ -22,7 +21,7 @@ pub fn philox4x32(counter: [u32; 4], key: [u32; 2]) -> [u32; 4] {
     [c0, c1, c2, c3]
 }
 
-/// The draws of one call in one iteration of a run.
+/// The random stream of one call in one iteration of a run.
 ///
 /// Seed, call and iteration are folded into a 64-bit key by one application of the generator; row, sample and
 /// position are the counter. Two different counters of one stream never share a block.
@@ -41,7 +40,7 @@ impl Stream {
         }
     }
 
-    /// What kernels on a GPU draw with.
+    /// The key, for CUDA kernels.
     pub(crate) fn key(&self) -> [u32; 2] {
         self.key
     }

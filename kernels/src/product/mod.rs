@@ -1,6 +1,6 @@
-//! Matrix products of scoring and training.
+//! GEMMs for scoring and training: `mm`, `addmm` and `addmm_`.
 //!
-//! On x86 processors they are our own: libtorch gives each thread a fixed share, and all wait for one that lost its core.
+//! x86 CPUs use our own kernels: libtorch partitions work statically, so all threads wait for one that was descheduled.
 
 pub(crate) mod blocked;
 #[cfg(test)]
@@ -10,53 +10,48 @@ mod tile;
 use half::bf16;
 use tch::{Device, Kind, Tensor};
 
-use crate::linear::tile::Element;
-use crate::slices::{Widened, update, written};
-use blocked::{Factor, Onto, Threads};
+use crate::linear::tile::WeightElement;
+use crate::slices::{AsF32, update, written};
+use blocked::{Onto, Operand, Threads};
 
-/// `a · b` in the type of the factors, or in a wider one.
+/// `a · b` in dtype `kind`: that of the operands, or a wider one.
 pub fn product(a: &Tensor, b: &Tensor, kind: Kind) -> Tensor {
     let shape = [a.size()[0], b.size()[1]];
     if is_ours(a, b) {
         written(&shape, kind, |out| multiply(a, b, Onto::Zeros, out))
-    } else if kind != a.kind() && gives_wide_sums(a.device()) {
+    } else if kind != a.kind() && has_f32_output(a.device()) {
         a.mm_dtype_out(&Tensor::empty(shape, (kind, a.device())), b, kind)
     } else {
         a.mm(b).to_kind(kind)
     }
 }
 
-/// `start + a · b`, all of one type: the end of a residual branch.
+/// `start + a · b`, all of one dtype: a projection fused with the residual add.
 pub fn product_onto(start: &Tensor, a: &Tensor, b: &Tensor) -> Tensor {
     if !is_ours(a, b) {
         return start.addmm(a, b);
     }
     written(&start.size(), start.kind(), |out| {
-        multiply(a, b, Onto::These(&Widened::of(start)), out)
+        multiply(a, b, Onto::These(&AsF32::of(start)), out)
     })
 }
 
-/// `sum += a · b`. A sum of a wider type gets the product unrounded, where the device can.
+/// `sum += a · b`. An accumulator of a wider dtype gets the product unrounded, if the device supports that.
 pub fn add_product(sum: &mut Tensor, a: &Tensor, b: &Tensor) {
     if is_ours(a, b) {
         update(sum, |sum| multiply(a, b, Onto::Itself, sum));
     } else if sum.kind() == a.kind() {
         let _ = sum.addmm_(a, b);
-    } else if gives_wide_sums(a.device()) {
+    } else if has_f32_output(a.device()) {
         let _ = sum.addmm_dtype_out(sum, a, b, sum.kind());
     } else {
         *sum += a.mm(b);
     }
 }
 
-/// Whether libtorch writes the f32 sums of a product in bf16: on GPUs from the A100 on.
-pub fn gives_wide_sums(device: Device) -> bool {
-    let Device::Cuda(ordinal) = device else {
-        return false;
-    };
-    crate::cuda::gpu(ordinal)
-        .and_then(|gpu| gpu.capability())
-        .is_ok_and(|capability| capability >= (8, 0))
+/// Whether libtorch can write a bf16 GEMM's f32 accumulator as its output: on GPUs from the A100 on.
+pub fn has_f32_output(device: Device) -> bool {
+    crate::cuda::is_ampere_or_later(device)
 }
 
 fn is_ours(a: &Tensor, b: &Tensor) -> bool {
@@ -67,12 +62,12 @@ fn multiply(a: &Tensor, b: &Tensor, onto: Onto, out: &mut [f32]) {
     assert_eq!(a.kind(), b.kind());
     let (a, b) = (&dense(a), &dense(&b.tr()));
     match a.kind() {
-        Kind::Float => blocked::multiply(factor::<f32>(a), factor(b), onto, out, Threads::All),
-        _ => blocked::multiply(factor::<bf16>(a), factor(b), onto, out, Threads::All),
+        Kind::Float => blocked::multiply(operand::<f32>(a), operand(b), onto, out, Threads::All),
+        _ => blocked::multiply(operand::<bf16>(a), operand(b), onto, out, Threads::All),
     }
 }
 
-/// The matrix with neighbouring elements along one of its axes.
+/// The matrix with a stride of 1 along one axis; copied if it has none.
 fn dense(matrix: &Tensor) -> Tensor {
     if matrix.stride().contains(&1) {
         matrix.shallow_clone()
@@ -81,20 +76,20 @@ fn dense(matrix: &Tensor) -> Tensor {
     }
 }
 
-/// A [`dense`] matrix `[lines, depth]` with elements.
-fn factor<E: Element>(matrix: &Tensor) -> Factor<'_, E> {
+/// A non-empty [`dense`] matrix `[rows, depth]` as a GEMM operand.
+fn operand<E: WeightElement>(matrix: &Tensor) -> Operand<'_, E> {
     assert_eq!(
         (matrix.kind().elt_size_in_bytes(), matrix.device()),
         (size_of::<E>(), Device::Cpu)
     );
     let pair = |numbers: Vec<i64>| (numbers[0] as usize, numbers[1] as usize);
-    let ((lines, depth), (across, along)) = (pair(matrix.size()), pair(matrix.stride()));
-    let len = (lines - 1) * across + (depth - 1) * along + 1;
-    // SAFETY: all from the first element of a tensor to its last is of its storage.
+    let ((rows, depth), (across, along)) = (pair(matrix.size()), pair(matrix.stride()));
+    let len = (rows - 1) * across + (depth - 1) * along + 1;
+    // SAFETY: everything from a tensor's first element to its last is in its storage.
     let elements = unsafe { std::slice::from_raw_parts(matrix.data_ptr().cast(), len) };
-    Factor {
+    Operand {
         elements,
-        lines,
+        rows,
         depth,
         across,
         along,

@@ -1,9 +1,9 @@
-//! Products against libtorch's in f64.
+//! GEMMs against libtorch's in f64.
 
 use super::*;
 use crate::variant::trials::{assert_near, numbers};
 
-/// Rows, depth and columns on both sides of a tile, a piece and a block.
+/// Rows, depth and columns on both sides of a tile, a work item and a block.
 const SIZES: [[i64; 3]; 9] = [
     [1, 1, 1],
     [6, 5, 16],
@@ -16,7 +16,7 @@ const SIZES: [[i64; 3]; 9] = [
     [5, 1, 40],
 ];
 
-/// The same numbers by rows, by columns, within wider rows, and with no neighbours at all.
+/// The same matrix column-major, inside wider rows, without a unit stride, and row-major.
 fn orders(matrix: &Tensor, kind: Kind) -> [Tensor; 4] {
     let m = matrix.to_kind(kind);
     [
@@ -54,10 +54,10 @@ fn products_are_the_plain_ones_in_every_order_of_the_factors() {
 fn tiles_of_both_sizes_and_any_threads_give_the_same_bits() {
     for [m, k, n] in SIZES.into_iter().filter(|sizes| !sizes.contains(&0)) {
         let (a, b) = (numbers(1, &[m, k]) / 3.0, numbers(2, &[k, n]));
-        let (left, right) = (Widened::of(&a), Widened::of(&b));
+        let (left, right) = (AsF32::of(&a), AsF32::of(&b));
         let both = (
-            Factor::rows(&left, k as usize),
-            Factor::columns(&right, n as usize),
+            Operand::row_major(&left, k as usize),
+            Operand::column_major(&right, n as usize),
         );
         // SAFETY: plain tiles run anywhere.
         let (small, large) = unsafe {

@@ -1,4 +1,4 @@
-//! The inner loop of a product: a tile of the result stays in registers while two packed panels pass by.
+//! GEMM microkernels: an output tile stays in registers while two packed panels stream by.
 
 use tch::Kind;
 
@@ -7,11 +7,11 @@ use crate::simd::{BASELINE_FMA, madd};
 /// `to[r][c] = from[r][c] + Σ_k a[k][r] · b[k][c]`, summed in the order of `k`; a null `from` stands for zeros.
 ///
 /// # Safety
-/// `from` and `to` point at `R` rows of `C` numbers, `pitch` apart, and the processor has the tile's instructions.
-pub(super) type Tile<const R: usize, const C: usize> =
+/// `from` and `to` point at `R` rows of `C` elements, `pitch` apart, and the CPU has the microkernel's instructions.
+pub(super) type Microkernel<const R: usize, const C: usize> =
     unsafe fn(a: &[[f32; R]], b: &[[f32; C]], from: *const f32, to: *mut f32, pitch: usize);
 
-/// A [`Tile`] for any processor.
+/// A portable [`Microkernel`].
 pub(super) unsafe fn plain<const R: usize, const C: usize>(
     a: &[[f32; R]],
     b: &[[f32; C]],
@@ -33,10 +33,10 @@ pub(super) unsafe fn plain<const R: usize, const C: usize>(
     }
 }
 
-/// Writes a row of a [`Tile`].
+/// Writes one row of a tile.
 ///
 /// # Safety
-/// `from`, unless null, and `to` have as many numbers from `first` on.
+/// `from`, unless null, and `to` have `sums.len()` elements from `first` on.
 #[inline(always)]
 pub(super) unsafe fn store(sums: &[f32], from: *const f32, to: *mut f32, first: usize) {
     for (at, sum) in (first..first + sums.len()).zip(sums) {
@@ -51,9 +51,9 @@ pub(super) unsafe fn store(sums: &[f32], from: *const f32, to: *mut f32, first: 
     }
 }
 
-/// A [`Tile`] that is two vectors wide.
+/// A [`Microkernel`] that is two vectors wide.
 macro_rules! vector_tile {
-    ($name:ident, $features:literal, $rows:literal, $lanes:literal, $spread:ident, $load:ident, $store:ident, $add:ident, $madd:ident) => {
+    ($name:ident, $features:literal, $rows:literal, $lanes:literal, $broadcast:ident, $load:ident, $store:ident, $add:ident, $madd:ident) => {
         #[cfg(target_arch = "x86_64")]
         #[target_feature(enable = $features)]
         pub(super) unsafe fn $name(
@@ -64,7 +64,7 @@ macro_rules! vector_tile {
             pitch: usize,
         ) {
             use std::arch::x86_64::*;
-            let mut sums = [[$spread(0.0); 2]; $rows];
+            let mut sums = [[$broadcast(0.0); 2]; $rows];
             // SAFETY: a step of `b` is two vectors; the rest is the caller's promise.
             unsafe {
                 for r in 0..$rows {
@@ -73,7 +73,7 @@ macro_rules! vector_tile {
                 for (a, b) in a.iter().zip(b) {
                     let b = [$load(b.as_ptr()), $load(b.as_ptr().add($lanes))];
                     for r in 0..$rows {
-                        let a = $spread(a[r]);
+                        let a = $broadcast(a[r]);
                         sums[r] = [$madd(a, b[0], sums[r][0]), $madd(a, b[1], sums[r][1])];
                     }
                 }
@@ -95,7 +95,7 @@ macro_rules! vector_tile {
 vector_tile! { avx2, "avx2,fma", 6, 8, _mm256_set1_ps, _mm256_loadu_ps, _mm256_storeu_ps, _mm256_add_ps, _mm256_fmadd_ps }
 vector_tile! { avx512, "avx512f", 12, 16, _mm512_set1_ps, _mm512_loadu_ps, _mm512_storeu_ps, _mm512_add_ps, _mm512_fmadd_ps }
 
-/// Whether large products of this type are better ours. Instructions for bf16 are reached through libtorch.
+/// Whether our GEMM beats libtorch's for this dtype. Only libtorch uses native bf16 instructions.
 #[cfg(target_arch = "x86_64")]
 pub(super) fn beats_library(kind: Kind) -> bool {
     crate::simd::avx2()

@@ -1,50 +1,52 @@
-//! From the projection to attention on a GPU: what [`store`](crate::attention::store) does on a processor, with the norms
-//! of heads before it.
+//! Fused QK norm, RoPE and KV cache write on a GPU: the counterpart of the CPU's [`store`](crate::attention::store), with the
+//! norm before it.
 
 use tch::Device;
 
-use crate::attention::gpu::{Cached, Layer, Slots};
-use crate::attention::{Shape, TokenSlot};
-use crate::cuda::{Floats, Kernel, Machine, Numbers, Out, Real, Span, Step, launch, sources};
+use crate::attention::gpu::{KvLayer, KvPointers, PagedLayout};
+use crate::attention::{AttentionShape, TokenSlot};
+use crate::cuda::{
+    Floats, IndexTable, Kernel, Machine, Out, Real, Span, StepCounter, launch, sources,
+};
 
 const THREADS: u32 = 128;
-/// Heads that a block has.
+/// Heads per thread block.
 const HEADS: usize = 4;
 
-/// Numbers in `struct Place` of the kernel.
+/// Fields of `struct Place` in the kernel.
 const PLACE: usize = 5;
 
 const STORE: Kernel = sources::ROTARY.kernel("rotary_store", THREADS);
 
-/// Where rows write their keys and values in each of some steps, in all layers alike.
+/// The KV cache positions that each row writes in several decoding steps; shared by all layers.
 #[derive(Debug)]
-pub struct Writes {
-    shape: Shape,
-    /// The number of steps; then the place of each row.
-    table: Numbers,
+pub struct SlotMapping {
+    shape: AttentionShape,
+    /// The number of steps, then a `struct Place` per row.
+    table: IndexTable,
     rows: usize,
-    /// Positions that the angles have to be there for.
+    /// Positions that the RoPE table must cover.
     positions: usize,
     cache: usize,
 }
 
-/// What comes out of a layer's projection, and what is done to it.
+/// The QKV projection's output, with the QK norm and RoPE to apply.
 #[derive(Clone, Copy, Debug)]
-pub struct Heads<'a> {
+pub struct QkvInput<'a> {
     /// Queries, keys and values, `[rows, heads + 2 · kv_heads, dim]`.
     pub qkv: Span<'a, Real>,
-    /// Norms of queries and keys, head by head, before they turn.
-    pub norms: Option<Norms<'a>>,
-    /// None where positions are learned.
-    pub angles: Option<Angles<'a>>,
+    /// Per-head QK norm, applied before RoPE.
+    pub norms: Option<QkNormWeights<'a>>,
+    /// `None` for learned position embeddings.
+    pub angles: Option<RopeTable<'a>>,
 }
 
-/// Norms of heads by their root mean square.
+/// Per-head RMSNorm of queries and keys.
 #[derive(Clone, Copy, Debug)]
-pub struct Norms<'a> {
-    /// Of queries, `[dim]`.
+pub struct QkNormWeights<'a> {
+    /// Weight for queries, `[dim]`.
     pub queries: Span<'a, Real>,
-    /// Of keys, `[dim]`.
+    /// Weight for keys, `[dim]`.
     pub keys: Span<'a, Real>,
     /// Added to each weight.
     pub offset: f32,
@@ -52,27 +54,27 @@ pub struct Norms<'a> {
     pub eps: f32,
 }
 
-/// A [`Rotary`](super::Rotary) in the memory of the GPU.
+/// A [`Rotary`](super::Rotary) in device memory.
 #[derive(Clone, Copy, Debug)]
-pub struct Angles<'a> {
-    /// Its [`table`](super::Rotary::table).
+pub struct RopeTable<'a> {
+    /// Cosines and sines: [`table`](super::Rotary::table).
     pub table: Span<'a, f32>,
-    /// Its [`dim`](super::Rotary::dim).
+    /// Rotary dimension: [`dim`](super::Rotary::dim).
     pub dim: usize,
 }
 
-/// Where a layer's heads go.
+/// Destinations of a layer's queries, keys and values.
 #[derive(Debug)]
-pub struct Stored<'a> {
+pub struct QkvOutput<'a> {
     /// `[rows, heads · dim]`.
     pub queries: Out<'a, Real>,
-    /// Keys and values of all slots.
-    pub layer: Layer<'a>,
+    /// The layer's KV cache.
+    pub layer: KvLayer<'a>,
 }
 
 #[derive(Clone, Copy)]
 #[repr(C)]
-struct NormArguments {
+struct QkNormArguments {
     weight: Floats,
     offset: f32,
     eps: f32,
@@ -80,56 +82,56 @@ struct NormArguments {
 
 #[derive(Clone, Copy)]
 #[repr(C)]
-struct Arguments {
+struct StoreArguments {
     places: u64,
-    step: Step,
+    step: StepCounter,
     qkv: Floats,
     queries: Floats,
-    cached: Cached,
-    query_norm: NormArguments,
-    key_norm: NormArguments,
+    cached: KvPointers,
+    query_norm: QkNormArguments,
+    key_norm: QkNormArguments,
     angles: u64,
-    turned: i64,
+    rotary_dim: i64,
     heads: i64,
     kv_heads: i64,
     dim: i64,
 }
 
-impl Writes {
-    /// Rows at `places` in the first of `steps` steps; every step moves each row one position on. No two places end their
-    /// own span at the same position of one slot.
+impl SlotMapping {
+    /// Maps `steps` steps: `places` are the tokens of the first, and every step advances each row by one position. No two
+    /// tokens end their own span at the same position of one slot.
     pub fn new(
-        slots: &Slots,
+        slots: &PagedLayout,
         places: &[TokenSlot],
         steps: usize,
         device: Device,
     ) -> Result<Self, String> {
-        let mut writes = Writes::idle(slots.shape(), places.len(), device)?;
+        let mut writes = SlotMapping::idle(slots.shape(), places.len(), device)?;
         writes.refill(slots, places, steps)?;
         Ok(writes)
     }
 
-    /// So many rows that write nothing yet.
-    pub fn idle(shape: Shape, rows: usize, device: Device) -> Result<Self, String> {
-        Ok(Writes {
+    /// A mapping of `rows` idle rows.
+    pub fn idle(shape: AttentionShape, rows: usize, device: Device) -> Result<Self, String> {
+        Ok(SlotMapping {
             shape,
-            table: Numbers::new(&vec![0; 1 + PLACE * rows], device)?,
+            table: IndexTable::new(&vec![0; 1 + PLACE * rows], device)?,
             rows,
             positions: 0,
             cache: 0,
         })
     }
 
-    /// Gives the first rows other places, as for [`Writes::new`]; the others are idle. What was recorded follows.
+    /// Maps the first rows anew, as [`SlotMapping::new`] does; the others are idle. Captured CUDA graphs stay valid.
     pub fn refill(
         &mut self,
-        slots: &Slots,
+        slots: &PagedLayout,
         places: &[TokenSlot],
         steps: usize,
     ) -> Result<(), String> {
         let more = steps.saturating_sub(1);
-        let mut numbers = Vec::with_capacity(1 + PLACE * self.rows);
-        numbers.push(steps as i64);
+        let mut entries = Vec::with_capacity(1 + PLACE * self.rows);
+        entries.push(steps as i64);
         for place in places {
             let (slot, len) = (place.own.slot, place.own.len);
             slots.check(slot, len + more)?;
@@ -144,45 +146,44 @@ impl Writes {
                 ));
             }
             let later = slots.element(slot, 0, at + left.min(more));
-            numbers.extend([place.position, first, next - first, left, later].map(|n| n as i64));
+            entries.extend([place.position, first, next - first, left, later].map(|n| n as i64));
         }
         if places.len() > self.rows {
             return Err(format!("{} places for {} rows", places.len(), self.rows));
         }
-        numbers.resize(1 + PLACE * self.rows, 0);
-        self.table.refill(&numbers)?;
+        entries.resize(1 + PLACE * self.rows, 0);
+        self.table.refill(&entries)?;
         self.positions = places.iter().map(|p| p.position + steps).max().unwrap_or(0);
         self.cache = slots.len();
         Ok(())
     }
 
-    /// Norms and turns queries and keys, and puts all where attention reads them. `step`, `[1]`, counts the steps that
-    /// have been done.
+    /// Applies QK norm and RoPE, and writes the queries and the KV cache. `step`, `[1]`, counts the completed steps.
     pub fn store(
         &self,
         machine: &impl Machine,
         step: Span<i64>,
-        from: &Heads,
-        to: Stored,
+        from: &QkvInput,
+        to: QkvOutput,
     ) -> Result<(), String> {
-        let Shape {
+        let AttentionShape {
             heads,
             kv_heads,
             dim,
             ..
         } = self.shape;
         let all = heads + 2 * kv_heads;
-        from.qkv.holds(
+        from.qkv.expect_len(
             self.rows * all * dim,
             "elements of queries, keys and values",
         )?;
         to.queries
-            .holds(self.rows * heads * dim, "places for queries")?;
-        to.layer.holds(self.cache)?;
-        let turned = from.angles.map_or(0, |angles| angles.dim);
+            .expect_len(self.rows * heads * dim, "places for queries")?;
+        to.layer.expect_len(self.cache)?;
+        let rotary_dim = from.angles.map_or(0, |angles| angles.dim);
         if let Some(angles) = &from.angles {
             let there = angles.table.len();
-            if there < self.positions * turned || turned > dim {
+            if there < self.positions * rotary_dim || rotary_dim > dim {
                 return Err(format!(
                     "{there} angles of heads of {dim} are not those of {} positions",
                     self.positions
@@ -190,24 +191,26 @@ impl Writes {
             }
         }
         if let Some(norms) = &from.norms {
-            norms.queries.holds(dim, "weights of the queries' norm")?;
-            norms.keys.holds(dim, "weights of the keys' norm")?;
+            norms
+                .queries
+                .expect_len(dim, "weights of the queries' norm")?;
+            norms.keys.expect_len(dim, "weights of the keys' norm")?;
         }
-        let norm = |weight: fn(&Norms) -> Floats| NormArguments {
-            weight: from.norms.as_ref().map_or(Floats::NOWHERE, weight),
+        let norm = |weight: fn(&QkNormWeights) -> Floats| QkNormArguments {
+            weight: from.norms.as_ref().map_or(Floats::NULL, weight),
             offset: from.norms.map_or(0.0, |norms| norms.offset),
             eps: from.norms.map_or(0.0, |norms| norms.eps),
         };
-        let arguments = Arguments {
+        let arguments = StoreArguments {
             places: self.table.start(1),
-            step: Step::new(step, &self.table)?,
+            step: StepCounter::new(step, &self.table)?,
             qkv: from.qkv.floats(),
             queries: to.queries.floats(),
             cached: to.layer.cached(),
             query_norm: norm(|norms| norms.queries.floats()),
             key_norm: norm(|norms| norms.keys.floats()),
             angles: from.angles.map_or(0, |angles| angles.table.start()),
-            turned: turned as i64,
+            rotary_dim: rotary_dim as i64,
             heads: heads as i64,
             kv_heads: kv_heads as i64,
             dim: dim as i64,

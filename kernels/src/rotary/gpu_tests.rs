@@ -1,12 +1,12 @@
-//! The kernel's text, run on the CPU, against the norms and the rotation of the CPU.
+//! The CUDA source, emulated on the CPU, against the CPU's QK norm and RoPE.
 
 use proptest::prelude::*;
 use tch::{Device, Kind, Tensor};
 
 use super::Rotary;
-use super::gpu::{Angles, Heads, Norms, Stored, Writes};
-use crate::attention::gpu::{Layers, Slots};
-use crate::attention::{Prefix, Shape, TokenSlot};
+use super::gpu::{QkNormWeights, QkvInput, QkvOutput, RopeTable, SlotMapping};
+use crate::attention::gpu::{KvTensors, PagedLayout};
+use crate::attention::{AttentionShape, Prefix, TokenSlot};
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
 use crate::norm::rms_norm_heads;
@@ -16,7 +16,7 @@ fn numbers(tensor: &Tensor) -> Vec<f32> {
     Vec::try_from(tensor.to_kind(Kind::Float).reshape([-1])).expect("numbers")
 }
 
-/// Heads, key-value heads and elements of a head.
+/// Heads, KV heads and head size.
 const SHAPES: [(usize, usize, usize); 4] = [(4, 2, 16), (9, 3, 64), (2, 2, 40), (3, 1, 132)];
 
 proptest! {
@@ -25,11 +25,11 @@ proptest! {
     #[test]
     fn heads_come_to_their_places_as_on_the_cpu(
         (heads, kv_heads, dim) in prop::sample::select(SHAPES.to_vec()),
-        // Of each row: its length before the first step, and what comes before.
+        // Per row: its length before the first step, and the length of its prefix.
         rows in prop::collection::vec((1usize..9, 0usize..20), 1..6), done in 0usize..4, later in 0usize..3,
-        turned in prop::sample::select(vec![0usize, 2, 10, 16]), normed in any::<bool>(), half in any::<bool>(),
+        rotary_dim in prop::sample::select(vec![0usize, 2, 10, 16]), normed in any::<bool>(), half in any::<bool>(),
     ) {
-        let shape = Shape { layers: 1, heads, kv_heads, dim };
+        let shape = AttentionShape { layers: 1, heads, kv_heads, dim };
         let (kind, exact) = if half { (Kind::BFloat16, 0.02) } else { (Kind::Float, 1e-5) };
         let random = |sizes: &[i64]| Tensor::randn(sizes, (Kind::Float, Device::Cpu)).to_kind(kind);
         let steps = done + later + 1;
@@ -40,27 +40,27 @@ proptest! {
         let count = rows.len() as i64;
         let qkv = random(&[count, ((heads + 2 * kv_heads) * dim) as i64]);
         let weights = [(); 2].map(|()| random(&[dim as i64]));
-        let frequencies: Vec<f32> = (0..turned / 2).map(|i| 0.7f32.powi(i as i32)).collect();
+        let frequencies: Vec<f32> = (0..rotary_dim / 2).map(|i| 0.7f32.powi(i as i32)).collect();
         let rotary = Rotary::new(&frequencies, 40);
         let mut queries = random(&[count, (heads * dim) as i64]);
 
-        let slots = Slots::new(shape, done + later + 1, &capacities).map_err(TestCaseError::fail)?;
+        let slots = PagedLayout::new(shape, done + later + 1, &capacities).map_err(TestCaseError::fail)?;
         let empty = Tensor::full([slots.len() as i64], 7.0, (kind, Device::Cpu));
         let (keys, values) = (empty.copy(), empty);
         let mut run = || {
-            let mut layers = Layers::new(1, kind, Device::Cpu)?;
+            let mut layers = KvTensors::new(1, kind, Device::Cpu)?;
             layers.hold(vec![[&keys, &values].map(Tensor::shallow_clone)])?;
-            let writes = Writes::new(&slots, &places, steps, Device::Cpu)?;
+            let writes = SlotMapping::new(&slots, &places, steps, Device::Cpu)?;
             let (step, table) = (Tensor::from_slice(&[done as i64]), Tensor::from_slice(rotary.table()));
-            let norms = Norms {
+            let norms = QkNormWeights {
                 queries: Span::of(&weights[0])?, keys: Span::of(&weights[1])?, offset: 1.0, eps: 1e-5,
             };
-            let from = Heads {
+            let from = QkvInput {
                 qkv: Span::of(&qkv)?,
                 norms: normed.then_some(norms),
-                angles: (turned > 0).then_some(Angles { table: Span::of(&table)?, dim: turned }),
+                angles: (rotary_dim > 0).then_some(RopeTable { table: Span::of(&table)?, dim: rotary_dim }),
             };
-            let to = Stored { queries: Out::of(&mut queries)?, layer: layers.layer(0) };
+            let to = QkvOutput { queries: Out::of(&mut queries)?, layer: layers.layer(0) };
             writes.store(&Host, Span::of(&step)?, &from, to)
         };
         run().map_err(TestCaseError::fail)?;
@@ -98,19 +98,19 @@ proptest! {
 #[test]
 fn places_that_are_not_in_the_cache_and_angles_that_are_missing_are_refused() -> Result<(), String>
 {
-    let shape = Shape {
+    let shape = AttentionShape {
         layers: 1,
         heads: 1,
         kv_heads: 1,
         dim: 4,
     };
-    let slots = Slots::new(shape, 5, &[5])?;
+    let slots = PagedLayout::new(shape, 5, &[5])?;
     let place = |slot, len| TokenSlot {
         position: len,
         context: None,
         own: Prefix { slot, len },
     };
-    let writes = |place, steps| Writes::new(&slots, &[place], steps, Device::Cpu);
+    let writes = |place, steps| SlotMapping::new(&slots, &[place], steps, Device::Cpu);
     assert!(writes(place(0, 4), 3).is_err());
     assert!(writes(place(0, 0), 1).is_err());
     assert!(writes(place(1, 1), 1).is_err());
@@ -121,17 +121,17 @@ fn places_that_are_not_in_the_cache_and_angles_that_are_missing_are_refused() ->
         let table = Rotary::new(&[1.0, 0.5], positions);
         let table = Tensor::from_slice(table.table());
         let mut queries = zeros(4);
-        let mut layers = Layers::new(1, Kind::Float, Device::Cpu)?;
+        let mut layers = KvTensors::new(1, Kind::Float, Device::Cpu)?;
         layers.hold(vec![[zeros(20), zeros(20)]])?;
-        let from = Heads {
+        let from = QkvInput {
             qkv: Span::of(&qkv)?,
             norms: None,
-            angles: Some(Angles {
+            angles: Some(RopeTable {
                 table: Span::of(&table)?,
                 dim: 4,
             }),
         };
-        let to = Stored {
+        let to = QkvOutput {
             queries: Out::of(&mut queries)?,
             layer: layers.layer(0),
         };

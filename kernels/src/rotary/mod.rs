@@ -1,10 +1,10 @@
-//! Rotary position embedding (Su et al., 2021) on heads split in halves: element `i` of a head's first `dim` turns with
-//! element `i + dim/2`, as Hugging Face checkpoints store them. What comes after stays.
+//! Rotary position embedding (RoPE; Su et al., 2021) in the NeoX layout of Hugging Face checkpoints: among a head's first `dim`
+//! elements, element `i` rotates with element `i + dim/2`. The rest of the head is unchanged (partial RoPE).
 
 pub mod gpu;
-mod lines;
+mod training;
 
-/// Cosines and sines of the first positions of a model.
+/// RoPE's cos/sin cache for a model's first positions.
 #[derive(Clone, Debug)]
 pub struct Rotary {
     table: Vec<f32>,
@@ -17,7 +17,7 @@ impl Rotary {
         Rotary::scaled(frequencies, 1.0, positions)
     }
 
-    /// The same, with turned elements multiplied by `scale` beside.
+    /// [`Rotary::new`] with cosines and sines multiplied by `scale`, as in YaRN.
     pub fn scaled(frequencies: &[f32], scale: f32, positions: usize) -> Self {
         let mut table = Vec::with_capacity(positions * 2 * frequencies.len());
         for position in 0..positions {
@@ -31,7 +31,7 @@ impl Rotary {
         }
     }
 
-    /// Elements of a head that turn.
+    /// Rotary dimension: the rotated elements per head.
     pub fn dim(&self) -> usize {
         2 * self.half
     }
@@ -41,16 +41,16 @@ impl Rotary {
         &self.table
     }
 
-    /// Turns each head of `heads`, `width` elements apiece, by `position`; `width` is at least [`Rotary::dim`].
+    /// Rotates each head of `heads`, `width` elements apiece, for `position`; `width` is at least [`Rotary::dim`].
     pub fn rotate(&self, position: usize, width: usize, heads: &mut [f32]) {
         let half = self.half;
         let at = position * 2 * half;
         let (cos, sin) = self.table[at..at + 2 * half].split_at(half);
-        turn(heads, width, cos, sin);
+        rotate_heads(heads, width, cos, sin);
     }
 }
 
-fn turn(heads: &mut [f32], width: usize, cos: &[f32], sin: &[f32]) {
+fn rotate_heads(heads: &mut [f32], width: usize, cos: &[f32], sin: &[f32]) {
     for head in heads.chunks_exact_mut(width) {
         let (first, second) = head.split_at_mut(cos.len());
         for (((a, b), c), s) in first.iter_mut().zip(second).zip(cos).zip(sin) {
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_after_the_turned_part_stays() {
+    fn what_comes_after_the_rotated_part_stays() {
         let mut heads = vec![1.0, 0.0, 5.0, 6.0, 0.0, 1.0, 7.0, 8.0];
         Rotary::scaled(&[1.0], 2.0, 2).rotate(1, 4, &mut heads);
         let (s, c) = 1f32.sin_cos();

@@ -1,60 +1,62 @@
-//! Drawing tokens on a GPU.
+//! Launcher of the CUDA kernel for top-k/top-p sampling.
 
 use tch::Device;
 
 use super::{Draw, Rule, SampleError};
-use crate::cuda::{Floats, Kernel, Machine, Numbers, Out, Real, Span, Step, launch, sources};
+use crate::cuda::{
+    Floats, IndexTable, Kernel, Machine, Out, Real, Span, StepCounter, launch, sources,
+};
 use crate::philox::Stream;
 
 const SAMPLE: Kernel = sources::SAMPLE.kernel("sample_rows", 512);
 
-/// Numbers that describe a request.
+/// Fields of `struct Request` in the kernel.
 const REQUEST: usize = 7;
 
-/// Draws of one sample, a token a step: the uniform numbers are those of [`Stream::uniform`].
+/// The draws of one sequence, one token per step, at the uniform numbers of [`Stream::uniform`].
 #[derive(Clone, Copy, Debug)]
-pub struct Request<'a> {
-    /// Line of the logits.
-    pub line: usize,
+pub struct StepRequest<'a> {
+    /// Row of the logits.
+    pub logits_row: usize,
     /// Row of the data, which keys the draw.
     pub row: u64,
-    /// Which of the row's samples.
+    /// Index among the row's samples.
     pub sample: u32,
     /// Position in the sample at the first step.
     pub position: u32,
     /// Tokens that may not be drawn.
     pub banned: &'a [u32],
-    /// The position from which on they may.
+    /// Position at which the ban ends.
     pub until: u32,
 }
 
-/// What is drawn in each step as long as the same rows go on.
+/// A batch's requests in device memory, valid for several decoding steps.
 #[derive(Debug)]
 pub struct Requests {
     /// The number of steps, the requests, then all banned tokens.
-    table: Numbers,
+    table: IndexTable,
     steps: usize,
     count: usize,
-    lines: usize,
+    rows: usize,
 }
 
-/// What a step draws from.
+/// A step's logits with their sampling parameters.
 #[derive(Clone, Copy, Debug)]
 pub struct Logits<'a> {
-    /// `[lines, vocabulary]`.
+    /// `[rows, vocabulary]`.
     pub logits: Span<'a, Real>,
-    /// Tokens, at most 2³⁰.
+    /// Vocabulary size, at most 2³⁰.
     pub vocabulary: usize,
-    /// How a token is chosen.
+    /// Sampling parameters.
     pub rule: Rule,
-    /// The draws of this call.
+    /// The call's random stream.
     pub stream: Stream,
 }
 
-/// The draws of all steps, each `[steps, requests]`: pairs for [`drawn`], which the host reads when it likes.
+/// The draws of all steps, each `[steps, requests]`, which the host reads later and decodes with [`drawn`].
 #[derive(Debug)]
 pub struct History<'a> {
-    /// Tokens or faults.
+    /// Token ids or error codes.
     pub tokens: Out<'a, i64>,
     /// Log-probabilities of tokens.
     pub logps: Out<'a, f32>,
@@ -62,7 +64,7 @@ pub struct History<'a> {
 
 #[derive(Clone, Copy)]
 #[repr(C)]
-struct Arguments {
+struct SampleArguments {
     logits: Floats,
     vocabulary: i64,
     requests: u64,
@@ -70,7 +72,7 @@ struct Arguments {
     tokens: u64,
     all_tokens: u64,
     all_logps: u64,
-    step: Step,
+    step: StepCounter,
     temperature: f64,
     top_k: i64,
     top_p: f64,
@@ -80,20 +82,20 @@ struct Arguments {
 
 impl Requests {
     /// Prepares the draws of `steps` steps on `device`.
-    pub fn new(requests: &[Request], steps: usize, device: Device) -> Result<Self, String> {
-        let mut numbers = Vec::with_capacity(1 + requests.len() * REQUEST);
-        numbers.push(steps as i64);
+    pub fn new(requests: &[StepRequest], steps: usize, device: Device) -> Result<Self, String> {
+        let mut entries = Vec::with_capacity(1 + requests.len() * REQUEST);
+        entries.push(steps as i64);
         let mut banned: Vec<i64> = Vec::new();
         let (mut first, mut latest): (usize, &[u32]) = (0, &[]);
         for request in requests {
-            // Most requests ban what the one before them does.
+            // Most requests ban the same tokens as the previous one.
             if request.banned != latest {
                 (first, latest) = (banned.len(), request.banned);
                 banned.extend(request.banned.iter().map(|token| i64::from(*token)));
                 banned[first..].sort_unstable();
             }
             let request: [i64; REQUEST] = [
-                request.line as i64,
+                request.logits_row as i64,
                 request.row as i64,
                 i64::from(request.sample),
                 i64::from(request.position),
@@ -101,19 +103,19 @@ impl Requests {
                 banned.len() as i64,
                 i64::from(request.until),
             ];
-            numbers.extend(request);
+            entries.extend(request);
         }
-        numbers.extend(banned);
+        entries.extend(banned);
         Ok(Requests {
-            table: Numbers::new(&numbers, device)?,
+            table: IndexTable::new(&entries, device)?,
             steps,
             count: requests.len(),
-            lines: requests.iter().map(|r| r.line + 1).max().unwrap_or(0),
+            rows: requests.iter().map(|r| r.logits_row + 1).max().unwrap_or(0),
         })
     }
 
-    /// Draws a token for each request into `tokens`, `[requests]`, where the next step finds it, and into line `step` of
-    /// the history. `step`, `[1]`, counts the steps that have been done.
+    /// Samples a token per request into `tokens`, `[requests]`, the next step's input, and into row `step` of the history.
+    /// `step`, `[1]`, counts the completed steps.
     pub fn sample(
         &self,
         machine: &impl Machine,
@@ -122,22 +124,24 @@ impl Requests {
         tokens: Out<i64>,
         history: History,
     ) -> Result<(), String> {
-        tokens.holds(self.count, "places for tokens")?;
+        tokens.expect_len(self.count, "places for tokens")?;
         let all = self.steps * self.count;
         history
             .tokens
-            .holds(all, "places for the tokens of all steps")?;
-        history.logps.holds(all, "places for log-probabilities")?;
-        if from.vocabulary > 1 << 30 || from.logits.len() < self.lines * from.vocabulary {
+            .expect_len(all, "places for the tokens of all steps")?;
+        history
+            .logps
+            .expect_len(all, "places for log-probabilities")?;
+        if from.vocabulary > 1 << 30 || from.logits.len() < self.rows * from.vocabulary {
             return Err(format!(
-                "{} logits are not {} lines of {}",
+                "{} logits are not {} rows of {}",
                 from.logits.len(),
-                self.lines,
+                self.rows,
                 from.vocabulary
             ));
         }
         let top_k = from.rule.top_k.filter(|k| *k < from.vocabulary);
-        let arguments = Arguments {
+        let arguments = SampleArguments {
             logits: from.logits.floats(),
             vocabulary: from.vocabulary as i64,
             requests: self.table.start(1),
@@ -145,7 +149,7 @@ impl Requests {
             tokens: tokens.start(),
             all_tokens: history.tokens.start(),
             all_logps: history.logps.start(),
-            step: Step::new(step, &self.table)?,
+            step: StepCounter::new(step, &self.table)?,
             temperature: from.rule.temperature,
             top_k: top_k.map_or(0, |k| k.max(1) as i64),
             top_p: from.rule.top_p.unwrap_or(1.0),
@@ -157,7 +161,7 @@ impl Requests {
     }
 }
 
-/// What the two numbers of a request say.
+/// Decodes one entry of a [`History`].
 pub fn drawn(token: i64, logp: f32) -> Result<Draw, SampleError> {
     match u32::try_from(token) {
         Ok(token) => Ok(Draw { token, logp }),

@@ -1,9 +1,9 @@
-//! The kernel's text, run on the CPU, against this module's own draws.
+//! The CUDA source, emulated on the CPU, against the CPU sampler.
 
 use proptest::prelude::*;
 use tch::{Device, Kind, Tensor};
 
-use super::gpu::{History, Logits, Request, Requests, drawn};
+use super::gpu::{History, Logits, Requests, StepRequest, drawn};
 use super::{Draw, Rule, SampleError, Scratch, sample};
 use crate::cuda::host::Host;
 use crate::cuda::{Out, Span};
@@ -24,7 +24,7 @@ fn by_kernel(
     vocabulary: usize,
     rule: Rule,
     stream: Stream,
-    requests: &[Request],
+    requests: &[StepRequest],
 ) -> Result<Vec<Result<Draw, SampleError>>, String> {
     let count = requests.len() as i64;
     let logits = Tensor::from_slice(logits).to_kind(kind);
@@ -52,7 +52,7 @@ fn by_kernel(
         history,
     )?;
     let last = steps - 1;
-    // What is no token is not given to the next step.
+    // An error code is not passed to the next step.
     assert_eq!(tokens, all.get(last).clamp_min(0));
     assert_eq!(all.narrow(0, 0, last), all.narrow(0, 0, last).full_like(99));
     let draw = |i| {
@@ -64,7 +64,7 @@ fn by_kernel(
     Ok((0..count).map(draw).collect())
 }
 
-/// Whether a kernel's draw is that of the CPU, at `u` or as close to it as the sums of two engines may be apart.
+/// Whether the kernel's draw equals the CPU's, at `u` or within the two devices' summation error of it.
 fn agrees(
     ours: Result<Draw, SampleError>,
     logits: &[f32],
@@ -87,7 +87,7 @@ fn agrees(
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
-    /// Coarse logits make ties; now and then one is no number, or a token cannot be drawn.
+    /// Coarse logits make ties; now and then a logit is not finite, or a token is banned.
     #[test]
     fn the_kernel_draws_what_the_cpu_does(
         steps in prop::collection::vec(-40i32..41, 1..700),
@@ -108,19 +108,19 @@ proptest! {
         }
         let kind = if half { Kind::BFloat16 } else { Kind::Float };
         logits = Vec::try_from(Tensor::from_slice(&logits).to_kind(kind).to_kind(Kind::Float)).expect("numbers");
-        // A second line, which the requests read first.
-        let lines: Vec<f32> = logits.iter().rev().chain(&logits).copied().collect();
+        // A second row, which the requests read first.
+        let rows: Vec<f32> = logits.iter().rev().chain(&logits).copied().collect();
         let rule = Rule { temperature, top_k, top_p, min_p };
         let stream = Stream::new(seed, 1, 2);
-        let request = |line, sample, until| Request { line, row: seed, sample, position: 40, banned: &banned, until };
-        // The last one's position is no longer below its bound.
+        let request = |logits_row, sample, until| StepRequest { logits_row, row: seed, sample, position: 40, banned: &banned, until };
+        // The last request's ban has ended.
         let requests = [request(1, 0, 50), request(0, 1, 44), request(1, 2, 43)];
-        let draws = by_kernel(&lines, kind, count, rule, stream, &requests).map_err(TestCaseError::fail)?;
+        let draws = by_kernel(&rows, kind, count, rule, stream, &requests).map_err(TestCaseError::fail)?;
         for (request, draw) in requests.iter().zip(draws) {
             let u = stream.uniform(request.row, request.sample, request.position + STEP);
-            let line = &lines[request.line * count..][..count];
+            let logits_row = &rows[request.logits_row * count..][..count];
             let banned = if request.until > 43 { &banned[..] } else { &[] };
-            prop_assert!(agrees(draw, line, &rule, banned, u), "{draw:?} at {u}");
+            prop_assert!(agrees(draw, logits_row, &rule, banned, u), "{draw:?} at {u}");
         }
     }
 }
@@ -147,15 +147,15 @@ fn a_banned_token_that_outweighs_all_others_leaves_them_as_they_are() -> Result<
         },
     ];
     for rule in rules {
-        let request = |sample| Request {
-            line: 0,
+        let request = |sample| StepRequest {
+            logits_row: 0,
             row: 0,
             sample,
             position: 0,
             banned: &banned,
             until: 99,
         };
-        let requests: Vec<Request> = (0..8).map(request).collect();
+        let requests: Vec<StepRequest> = (0..8).map(request).collect();
         let draws = by_kernel(&logits, Kind::Float, logits.len(), rule, stream, &requests)?;
         for (draw, sample) in draws.into_iter().zip(0..) {
             let u = stream.uniform(0, sample, STEP);
@@ -171,8 +171,8 @@ fn a_banned_token_that_outweighs_all_others_leaves_them_as_they_are() -> Result<
 #[test]
 fn buffers_that_do_not_fit_are_refused() {
     let stream = Stream::new(1, 2, 3);
-    let request = Request {
-        line: 1,
+    let request = StepRequest {
+        logits_row: 1,
         row: 0,
         sample: 0,
         position: 0,
@@ -180,5 +180,5 @@ fn buffers_that_do_not_fit_are_refused() {
         until: 0,
     };
     let error = by_kernel(&[0.0; 12], Kind::Float, 7, PLAIN, stream, &[request]);
-    assert_eq!(error, Err("12 logits are not 2 lines of 7".into()));
+    assert_eq!(error, Err("12 logits are not 2 rows of 7".into()));
 }

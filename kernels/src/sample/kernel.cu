@@ -1,20 +1,20 @@
-// A token from each row of logits; a block has a row. What is kept, and the order of tokens, is as in `mod.rs`.
+// Top-k/top-p/min-p sampling, one block per row of logits. Filters and token order are those of `mod.rs`.
 #include "../cuda/device.h"
 #include "../philox/philox.h"
 
 namespace sample {
 
 constexpr int THREADS = 512;
-// Parts of a row, whose sums say where a draw falls.
+// Segments of a row, whose sums locate a draw.
 constexpr int SEGMENTS = 256;
 constexpr int BINS = 1024;
-// Logits a thread reads before it uses one.
+// Logits that a thread loads before it uses one.
 constexpr int AHEAD = 8;
 
-// Line of the logits; row, sample and position at step 0 that key the draw; where its banned tokens are, and the position
-// from which on they are not.
+// Row of the logits; data row, sample and position at step 0, which key the draw; the range of its banned tokens, and the
+// position at which the ban ends.
 struct Request {
-    i64 line, row, sample, position, banned, banned_end, until;
+    i64 logits_row, row, sample, position, banned, banned_end, until;
 };
 
 struct Draws {
@@ -25,13 +25,13 @@ struct Draws {
     const i64 *banned;
     // [requests]: a token's id; -1 if nothing is left to draw, and -2 - t if the logit of token t is NaN or infinite.
     i64 *tokens;
-    // [steps, requests]: the same, and log-probabilities.
+    // [steps, requests]: the history of those ids, and log-probabilities.
     i64 *all_tokens;
     float *all_logps;
-    Step step;
-    // 0 takes the first of the largest logits.
+    StepCounter step;
+    // 0 is greedy: the first of the largest logits.
     double temperature;
-    // 0, 1 and 0 keep all.
+    // 0, 1 and 0 disable these filters.
     i64 top_k;
     double top_p, min_p;
     u32 key[2];
@@ -44,7 +44,7 @@ struct Row {
     i64 bans;
     float top, scale;
 
-    DEVICE bool is_open(i64 token) const {
+    DEVICE bool is_allowed(i64 token) const {
         i64 from = 0, to = bans;
         while (from < to) {
             const i64 middle = (from + to) / 2;
@@ -56,57 +56,56 @@ struct Row {
 
     DEVICE float weight(i64 token) const { return exponential((logits.get(token) - top) * scale); }
 
-    // Orders tokens by weight, then the first before others; 0 if it cannot be drawn. A weight is at most 1, so 30
-    // bits hold it.
+    // Sort key: by weight, then lower ids first; 0 if the token cannot be drawn. A weight is at most 1, so 30 bits hold it.
     DEVICE u64 rank(i64 token) const {
         const u32 bits = bits_of(weight(token));
-        return bits && is_open(token) ? u64(bits) << 30 | ((1 << 30) - 1 - token) : 0;
+        return bits && is_allowed(token) ? u64(bits) << 30 | ((1 << 30) - 1 - token) : 0;
     }
 };
 
-struct Part {
+struct Partial {
     float top;
     double sum;
 };
 
-// The largest logit of some tokens and the sum of all weights relative to it, in one pass. By a warp.
-DEVICE Part survey(const Row &row, i64 from, i64 to) {
-    Part part = {-INFINITY, 0};
+// Online softmax of a range of tokens by one warp: the largest logit, and the sum of weights relative to it.
+DEVICE Partial online_softmax(const Row &row, i64 from, i64 to) {
+    Partial part = {-INFINITY, 0};
     for (i64 at = from + threadIdx.x % WARP; at < to; at += AHEAD * WARP) {
         float x[AHEAD], top = part.top;
         for (int i = 0; i < AHEAD; i++) {
             x[i] = at + i * WARP < to ? row.logits.get(at + i * WARP) : -INFINITY;
-            top = Top()(top, x[i]);
+            top = Max()(top, x[i]);
         }
         if (top == -INFINITY) continue;
         part.sum *= exponential((part.top - top) * row.scale);
         for (int i = 0; i < AHEAD; i++) part.sum += exponential((x[i] - top) * row.scale);
         part.top = top;
     }
-    const float top = across_warp(part.top, Top());
+    const float top = warp_reduce(part.top, Max());
     if (part.top != -INFINITY) part.sum *= exponential((part.top - top) * row.scale);
-    return {top, across_warp(part.sum, Sum())};
+    return {top, warp_reduce(part.sum, Sum())};
 }
 
-// The largest logit that can be drawn, and the sum of weights that rank at least `rank`. By a warp.
-DEVICE Part weigh(const Row &row, i64 from, i64 to, u64 rank) {
-    Part part = {-INFINITY, 0};
+// The largest allowed logit of a range, and the sum of the weights that rank at least `rank`; by one warp.
+DEVICE Partial weigh(const Row &row, i64 from, i64 to, u64 rank) {
+    Partial part = {-INFINITY, 0};
     for (i64 at = from + threadIdx.x % WARP; at < to; at += WARP) {
-        if (row.is_open(at)) part.top = Top()(part.top, row.logits.get(at));
+        if (row.is_allowed(at)) part.top = Max()(part.top, row.logits.get(at));
         if (row.rank(at) >= rank) part.sum += row.weight(at);
     }
-    return {across_warp(part.top, Top()), across_warp(part.sum, Sum())};
+    return {warp_reduce(part.top, Max()), warp_reduce(part.sum, Sum())};
 }
 
 struct Crossing {
-    // Negative if all numbers are 0.
+    // Negative if all values are 0.
     int at;
     double before;
 };
 
-// Where the running sum of `count` numbers, a multiple of a warp, first passes; the last that is not 0 if it never
-// does, or rounding hides where. Each warp finds the same.
-template <class Number, class Passes> DEVICE Crossing cross(int count, Number number, Passes passes) {
+// Finds the first index at which the prefix sum of `count` values, a multiple of the warp size, `passes`; the last nonzero one
+// if none does, or rounding hides it. Every warp gets the same result.
+template <class Number, class Passes> DEVICE Crossing find_crossing(int count, Number number, Passes passes) {
     const int lane = threadIdx.x % WARP, each = count / WARP;
     double own = 0;
     for (int i = 0; i < each; i++) own += number(lane * each + i);
@@ -117,8 +116,8 @@ template <class Number, class Passes> DEVICE Crossing cross(int count, Number nu
     }
     double sum = __shfl_up_sync(WHOLE_WARP, all, 1);
     if (lane == 0) sum = 0;
-    const int passing = across_warp(own > 0 && passes(all) ? lane : WARP, least<int>);
-    const int last = across_warp(own > 0 ? lane : -1, most<int>);
+    const int passing = warp_reduce(own > 0 && passes(all) ? lane : WARP, min_of<int>);
+    const int last = warp_reduce(own > 0 ? lane : -1, max_of<int>);
     if (last < 0) return {-1, 0};
     const int chosen = passing < WARP ? passing : last;
     int at = -1;
@@ -136,16 +135,16 @@ template <class Number, class Passes> DEVICE Crossing cross(int count, Number nu
     return {__shfl_sync(WHOLE_WARP, at, chosen), __shfl_sync(WHOLE_WARP, before, chosen)};
 }
 
-// The tokens that rank at least `rank`, and what they weigh.
+// The tokens that rank at least `rank`, and their total weight.
 struct Kept {
     u64 rank;
     double mass;
 };
 
-// The fewest tokens, from the first rank on, that are `need` or weigh that much. Each round reads the row and finds ten
-// more bits of the last one's rank. Masses are integers, so the order of additions changes nothing; `unit` is one of
-// weight 1, and `within` what a mass is a share of, if not all.
-DEVICE Kept keep(const Row &row, bool counting, double need, double unit, double within) {
+// Radix select of the fewest top-ranked tokens whose count (top-k) or mass (top-p) reaches `need`. Each round reads the row and
+// finds ten more bits of the threshold rank. Masses are integers, so the summation order changes nothing; `unit` is the mass of
+// weight 1, and `within` the mass that `need` is a fraction of, negative for the whole row.
+DEVICE Kept radix_select(const Row &row, bool counting, double need, double unit, double within) {
     __shared__ u32 counts[BINS];
     __shared__ u64 masses[BINS];
     u64 rank = 0;
@@ -166,10 +165,10 @@ DEVICE Kept keep(const Row &row, bool counting, double need, double unit, double
         if (shift == 50 && !counting) {
             double all = 0;
             for (int i = lane; i < BINS; i += WARP) all += double(masses[i]);
-            all = across_warp(all, Sum());
+            all = warp_reduce(all, Sum());
             need *= within < 0 ? all : within;
         }
-        const Crossing last = cross(
+        const Crossing last = find_crossing(
             BINS, [&](int i) { return counting ? double(counts[BINS - 1 - i]) : double(masses[BINS - 1 - i]); },
             [&](double sum) { return above + sum >= need; });
         if (last.at < 0) return {1, 0};
@@ -179,13 +178,13 @@ DEVICE Kept keep(const Row &row, bool counting, double need, double unit, double
         if (shift >= 30) {
             double more = 0;
             for (int i = bin + 1 + lane; i < BINS; i += WARP) more += double(masses[i]);
-            heavier += across_warp(more, Sum());
+            heavier += warp_reduce(more, Sum());
         }
         if (shift == 30) {
-            // All in this bin weigh the same.
+            // All tokens in this bin have the same weight.
             const double alike = counts[bin], each = double(masses[bin]) / alike;
             const double wanted = counting ? need - above : each > 0 ? ceil((need - above) / each) : alike;
-            const double taken = least(most(wanted, 1.0), alike);
+            const double taken = min_of(max_of(wanted, 1.0), alike);
             mass = heavier + taken * each;
             if (taken == alike) return {rank, mass};
             counting = true;
@@ -202,14 +201,14 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws) {
     using namespace sample;
     __shared__ float tops[SEGMENTS];
     __shared__ double sums[SEGMENTS];
-    if (!a.step.is_there()) return;
+    if (!a.step.is_active()) return;
     const i64 step = *a.step.done, place = step * gridDim.x + blockIdx.x;
     const Request request = a.requests[blockIdx.x];
     const i64 position = request.position + step;
     const bool greedy = a.temperature <= 0;
     const double divisor = greedy ? 1 : a.temperature;
     Row row;
-    row.logits = a.logits.from(request.line * a.vocabulary);
+    row.logits = a.logits.from(request.logits_row * a.vocabulary);
     row.vocabulary = a.vocabulary;
     row.segment = (a.vocabulary + SEGMENTS * WARP - 1) / (SEGMENTS * WARP) * WARP;
     row.banned = a.banned + request.banned;
@@ -218,26 +217,26 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws) {
     const int warp = threadIdx.x / WARP;
     const auto each_segment = [&](auto part) {
         for (int s = warp; s < SEGMENTS; s += THREADS / WARP) {
-            const i64 from = least(s * row.segment, a.vocabulary), to = least((s + 1) * row.segment, a.vocabulary);
-            const Part found = from < to ? part(from, to) : Part{-INFINITY, 0};
+            const i64 from = min_of(s * row.segment, a.vocabulary), to = min_of((s + 1) * row.segment, a.vocabulary);
+            const Partial found = from < to ? part(from, to) : Partial{-INFINITY, 0};
             if (threadIdx.x % WARP == 0) tops[s] = found.top, sums[s] = found.sum;
         }
         __syncthreads();
     };
 
-    each_segment([&](i64 from, i64 to) { return survey(row, from, to); });
+    each_segment([&](i64 from, i64 to) { return online_softmax(row, from, to); });
     const bool has_segment = threadIdx.x < SEGMENTS;
-    row.top = across_block<THREADS>(has_segment ? tops[threadIdx.x] : -INFINITY, -INFINITY, Top());
+    row.top = block_reduce<THREADS>(has_segment ? tops[threadIdx.x] : -INFINITY, -INFINITY, Max());
     if (!(row.top < INFINITY && row.top > -INFINITY)) {
         i64 wrong = a.vocabulary;
         for (i64 token = threadIdx.x; token < a.vocabulary; token += THREADS) {
             const float x = row.logits.get(token);
-            if (x != x || x == INFINITY) wrong = least(wrong, token);
+            if (x != x || x == INFINITY) wrong = min_of(wrong, token);
         }
-        wrong = across_block<THREADS>(wrong, a.vocabulary, least<i64>);
+        wrong = block_reduce<THREADS>(wrong, a.vocabulary, min_of<i64>);
         if (threadIdx.x == 0) {
             a.all_tokens[place] = wrong < a.vocabulary ? -2 - wrong : -1;
-            // The next step reads it before anyone has seen that something is wrong.
+            // The next step reads this token before the host sees the error.
             a.tokens[blockIdx.x] = 0;
         }
         return;
@@ -245,56 +244,56 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws) {
     if (has_segment && tops[threadIdx.x] != -INFINITY) {
         sums[threadIdx.x] *= exponential((tops[threadIdx.x] - row.top) * row.scale);
     }
-    const double total = across_block<THREADS>(has_segment ? sums[threadIdx.x] : 0.0, 0.0, Sum());
+    const double total = block_reduce<THREADS>(has_segment ? sums[threadIdx.x] : 0.0, 0.0, Sum());
 
-    // Of segments with banned tokens, only the others count from here on.
+    // Segments with banned tokens are summed again without them.
     if (row.bans > 0) {
         const auto touched = [&](i64 from, i64 to) {
             i64 some = 0;
             for (i64 i = threadIdx.x % WARP; i < row.bans; i += WARP) {
                 some |= row.banned[i] >= from && row.banned[i] < to;
             }
-            return across_warp(some, most<i64>) != 0;
+            return warp_reduce(some, max_of<i64>) != 0;
         };
         for (int s = warp; s < SEGMENTS; s += THREADS / WARP) {
-            const i64 from = least(s * row.segment, a.vocabulary), to = least((s + 1) * row.segment, a.vocabulary);
+            const i64 from = min_of(s * row.segment, a.vocabulary), to = min_of((s + 1) * row.segment, a.vocabulary);
             if (!touched(from, to)) continue;
-            const Part found = weigh(row, from, to, 1);
+            const Partial found = weigh(row, from, to, 1);
             if (threadIdx.x % WARP == 0) tops[s] = found.top, sums[s] = found.sum;
         }
         __syncthreads();
     }
-    const float top = across_block<THREADS>(has_segment ? tops[threadIdx.x] : -INFINITY, -INFINITY, Top());
+    const float top = block_reduce<THREADS>(has_segment ? tops[threadIdx.x] : -INFINITY, -INFINITY, Max());
 
     i64 token = -1;
     if (greedy && top != -INFINITY) {
         const int none = SEGMENTS;
-        const int first = across_block<THREADS>(has_segment && tops[threadIdx.x] == top ? int(threadIdx.x) : none, none,
-                                                least<int>);
+        const int first = block_reduce<THREADS>(has_segment && tops[threadIdx.x] == top ? int(threadIdx.x) : none, none,
+                                                min_of<int>);
         i64 found = a.vocabulary;
         for (i64 i = threadIdx.x; i < row.segment; i += THREADS) {
             const i64 at = first * row.segment + i;
-            if (at < a.vocabulary && row.logits.get(at) == top && row.is_open(at)) found = least(found, at);
+            if (at < a.vocabulary && row.logits.get(at) == top && row.is_allowed(at)) found = min_of(found, at);
         }
-        token = across_block<THREADS>(found, a.vocabulary, least<i64>);
+        token = block_reduce<THREADS>(found, a.vocabulary, min_of<i64>);
     } else if (!greedy && top != -INFINITY) {
         Kept kept = {1, -1};
         // The largest weight left is between 1 and 2 times 2^44 units, and a row has fewer than 2^18 times as much.
         const float heaviest = exponential((top - row.top) * row.scale);
         const u32 exponent = bits_of(heaviest) >> 23;
         const double unit = double(u64(1) << 44) * float_of((254 - exponent) << 23);
-        if (a.top_k > 0) kept = keep(row, true, double(a.top_k), unit, -1);
+        if (a.top_k > 0) kept = radix_select(row, true, double(a.top_k), unit, -1);
         if (a.top_p < 1) {
-            const u64 rank = keep(row, false, a.top_p, unit, kept.mass).rank;
-            kept.rank = most(kept.rank, rank);
+            const u64 rank = radix_select(row, false, a.top_p, unit, kept.mass).rank;
+            kept.rank = max_of(kept.rank, rank);
         }
-        kept.rank = most(kept.rank, u64(bits_of(float(a.min_p) * heaviest)) << 30);
+        kept.rank = max_of(kept.rank, u64(bits_of(float(a.min_p) * heaviest)) << 30);
         if (kept.rank > 1) {
             each_segment([&](i64 from, i64 to) { return weigh(row, from, to, kept.rank); });
         }
-        const double open = across_block<THREADS>(has_segment ? sums[threadIdx.x] : 0.0, 0.0, Sum());
+        const double open = block_reduce<THREADS>(has_segment ? sums[threadIdx.x] : 0.0, 0.0, Sum());
         const double target = philox::uniform(a.key, request.row, u32(request.sample), u32(position)) * open;
-        const Crossing segment = cross(
+        const Crossing segment = find_crossing(
             SEGMENTS, [&](int s) { return sums[s]; }, [&](double sum) { return sum > target; });
         if (segment.at >= 0) {
             const i64 first = segment.at * row.segment;
@@ -303,13 +302,13 @@ KERNEL(sample_rows, sample::THREADS, sample::Draws) {
                 return at < a.vocabulary && row.rank(at) >= kept.rank ? double(row.weight(at)) : 0.0;
             };
             const Crossing crossing =
-                cross(int(row.segment), weight, [&](double sum) { return segment.before + sum > target; });
+                find_crossing(int(row.segment), weight, [&](double sum) { return segment.before + sum > target; });
             if (crossing.at >= 0) token = first + crossing.at;
         }
     }
     if (threadIdx.x == 0) {
         a.all_tokens[place] = token;
-        a.tokens[blockIdx.x] = most(token, i64(0));
+        a.tokens[blockIdx.x] = max_of(token, i64(0));
         if (token >= 0) a.all_logps[place] = float(double(row.logits.get(token) - row.top) / divisor - log(total));
     }
 }

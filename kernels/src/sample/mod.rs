@@ -1,37 +1,36 @@
-//! Drawing a token from a row of logits.
+//! Token sampling from logits: greedy, or with temperature, top-k, top-p (nucleus) and min-p.
 //!
-//! The order of filters is Hugging Face's: banned tokens, temperature, top-k, top-p. The draw is the inverse of the
-//! cumulative distribution in vocabulary order, accumulated in f64, at one uniform number.
+//! Filters apply in Hugging Face's order: banned tokens, temperature, top-k, top-p, min-p. The draw is the inverse CDF in
+//! vocabulary order, accumulated in f64, at one uniform number.
 
 pub mod gpu;
-mod part;
+mod vocab_parallel;
 
 use crate::math::exp;
 use crate::simd::dispatch;
 use rayon::prelude::*;
 
-pub use part::Part;
+pub use vocab_parallel::VocabShard;
 
-/// How a token is chosen.
+/// Sampling parameters.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Rule {
-    /// Divides the logits; 0 takes the first of the largest logits.
+    /// Divides the logits; 0 is greedy decoding, which takes the first of the largest logits.
     pub temperature: f64,
-    /// Keeps only the `k` likeliest tokens, at least one; of equal ones, the first.
+    /// Keeps only the `k` likeliest tokens, at least one; ties go to the lower id.
     pub top_k: Option<usize>,
     /// Keeps only the fewest likeliest tokens whose probability sums to at least `p`.
     pub top_p: Option<f64>,
-    /// Of the tokens that those two keep, only the ones that are at least this share as likely as the likeliest.
+    /// Keeps, after top-k and top-p, only tokens with at least this fraction of the likeliest one's probability.
     pub min_p: Option<f64>,
 }
 
 impl Rule {
-    /// Whether there is nothing to draw.
     fn is_greedy(&self) -> bool {
         self.temperature <= 0.0
     }
 
-    /// What log-probabilities are taken at.
+    /// The temperature of reported log-probabilities.
     fn divisor(&self) -> f64 {
         if self.is_greedy() {
             1.0
@@ -50,22 +49,22 @@ impl Rule {
     }
 }
 
-/// A chosen token.
+/// A sampled token.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Draw {
-    /// Its id.
+    /// Token id.
     pub token: u32,
-    /// Its log-probability under the softmax of all logits over the temperature, whatever was banned or filtered;
-    /// at temperature 1 when the temperature is 0.
+    /// Log-probability under the softmax of all logits over the temperature, ignoring bans and filters; at temperature 1 for
+    /// greedy decoding.
     pub logp: f32,
 }
 
-/// Why no token can be chosen.
+/// The reason why no token can be sampled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SampleError {
     /// This token's logit is NaN or +∞, so there is no distribution.
     NotFinite {
-        /// Its id.
+        /// Token id.
         token: u32,
     },
     /// Every token is banned or has logit −∞.
@@ -75,7 +74,7 @@ pub enum SampleError {
 /// Tokens in one block of partial sums.
 const BLOCK: usize = 256;
 
-/// Buffers of a thread that samples, so that a draw allocates nothing.
+/// A sampling thread's buffers, so that a draw allocates nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Scratch {
     /// `exp((logit − largest) / temperature)`, 0 where banned or filtered.
@@ -85,7 +84,7 @@ pub struct Scratch {
     order: Vec<u32>,
 }
 
-/// Chooses a token from `logits`, `[vocabulary]`; −∞ is a probability of 0. `u` is uniform in [0, 1).
+/// Samples a token from `logits`, `[vocabulary]`; −∞ is a probability of 0. `u` is uniform in [0, 1).
 pub fn sample(
     logits: &[f32],
     rule: &Rule,
@@ -103,9 +102,9 @@ pub fn sample(
         first_largest(logits, 0, banned)
     } else {
         scratch.exclude(0, banned);
-        scratch.keep(rule.top_k, rule.top_p);
+        scratch.keep_top(rule.top_k, rule.top_p);
         if let Some(share) = rule.min_p {
-            scratch.keep_likely(share as f32);
+            scratch.keep_min_p(share as f32);
         }
         scratch.invert(0.0, u * scratch.total())
     };
@@ -127,7 +126,7 @@ pub struct Request<'a> {
     pub u: f64,
 }
 
-/// Draws from rows of `logits`, `[rows, vocabulary]`, in parallel.
+/// Samples from rows of `logits`, `[rows, vocabulary]`, in parallel.
 pub fn sample_rows(
     logits: &[f32],
     vocabulary: usize,
@@ -150,7 +149,7 @@ fn largest(logits: &[f32]) -> f32 {
 }
 
 dispatch! {
-    /// The largest number, and whether any is NaN.
+    /// The maximum, and whether any logit is NaN.
     fn extremes(logits: &[f32]) -> (f32, bool) = extremes_body
 }
 
@@ -174,7 +173,7 @@ fn extremes_body<const FMA: bool>(logits: &[f32]) -> (f32, bool) {
     (top, nan)
 }
 
-/// What is wrong with a row whose largest logit is not finite.
+/// The error for a row whose largest logit is not finite.
 fn diagnose(logits: &[f32]) -> SampleError {
     let bad = |x: &f32| x.is_nan() || *x == f32::INFINITY;
     match logits.iter().position(bad) {
@@ -185,7 +184,7 @@ fn diagnose(logits: &[f32]) -> SampleError {
     }
 }
 
-/// Where the largest logit is whose token is not banned; the first has token `first`.
+/// Argmax over the tokens that are not banned; `logits` starts at token id `first`.
 fn first_largest(logits: &[f32], first: usize, banned: &[u32]) -> Option<usize> {
     let mut best = None;
     let mut top = f32::NEG_INFINITY;
@@ -198,7 +197,7 @@ fn first_largest(logits: &[f32], first: usize, banned: &[u32]) -> Option<usize> 
 }
 
 dispatch! {
-    /// `weights = exp((logits − top) · scale)`; `sums` are theirs by block.
+    /// `weights = exp((logits − top) · scale)`, and their `sums` per block.
     fn exponentials(logits: &[f32], top: f32, scale: f32, weights: &mut [f32], sums: &mut [f64]) = exponentials_body
 }
 
@@ -244,9 +243,9 @@ impl Scratch {
         self.sums.iter().sum()
     }
 
-    /// Zeroes the weights of banned tokens; the first weight is that of token `first`.
+    /// Zeroes the weights of banned tokens; the weights start at token id `first`.
     fn exclude(&mut self, first: usize, banned: &[u32]) {
-        // Neighbours, as the padding of a vocabulary has many, share a block.
+        // Adjacent bans, as in vocabulary padding, share a block, which is summed once.
         let mut open = None;
         for at in banned
             .iter()
@@ -271,8 +270,8 @@ impl Scratch {
         self.sums[block] = block_sum(&self.weights[block * BLOCK..end]);
     }
 
-    /// Zeroes the weights below a share of the largest.
-    fn keep_likely(&mut self, share: f32) {
+    /// Min-p: zeroes the weights below a fraction of the largest.
+    fn keep_min_p(&mut self, share: f32) {
         let least = share * largest(&self.weights);
         for weight in &mut self.weights {
             *weight = if *weight < least { 0.0 } else { *weight };
@@ -281,7 +280,7 @@ impl Scratch {
     }
 
     /// Zeroes the weights that top-k and top-p leave out.
-    fn keep(&mut self, top_k: Option<usize>, top_p: Option<f64>) {
+    fn keep_top(&mut self, top_k: Option<usize>, top_p: Option<f64>) {
         let top_k = top_k.filter(|&k| k < self.weights.len());
         let top_p = top_p.filter(|&p| p < 1.0);
         if top_k.is_none() && top_p.is_none() {
@@ -333,7 +332,7 @@ impl Scratch {
         self.order = order;
     }
 
-    /// Where the cumulative weight, which is `before` in front of the first, passes `target`.
+    /// Inverse CDF: the index at which the cumulative weight, starting from `before`, exceeds `target`.
     fn invert(&self, before: f64, target: f64) -> Option<usize> {
         let mut sum = before;
         for (block, &next) in self.sums.iter().enumerate() {

@@ -1,4 +1,4 @@
-//! Draws against a plain sampler in f64, and the edges.
+//! Sampling against a plain f64 sampler, and edge cases.
 
 use super::*;
 use crate::philox::Stream;
@@ -220,7 +220,7 @@ fn rows_without_a_distribution_are_errors() {
     }
 }
 
-/// What several ranks draw from a row, each with the logits between two cuts.
+/// The draw of several ranks, each with the shard of logits between two boundaries.
 fn drawn_in_parts(
     logits: &[f32],
     cuts: &[usize],
@@ -229,14 +229,14 @@ fn drawn_in_parts(
 ) -> Result<Draw, SampleError> {
     let ends: Vec<usize> = [&[0], cuts, &[logits.len()]].concat();
     let requests = [request];
-    let part = |pair: &[usize]| Part {
+    let part = |pair: &[usize]| VocabShard {
         logits: &logits[pair[0]..pair[1]],
         tokens: pair[0]..pair[1],
         rule,
         requests: &requests,
     };
-    let parts: Vec<Part> = ends.windows(2).map(part).collect();
-    let tops = parts.iter().flat_map(Part::tops);
+    let parts: Vec<VocabShard> = ends.windows(2).map(part).collect();
+    let tops = parts.iter().flat_map(VocabShard::tops);
     let tops = [tops.fold(f32::NEG_INFINITY, f32::max)];
     let weights: Vec<f64> = parts.iter().flat_map(|p| p.weights(&tops)).collect();
     let draws = parts.iter().enumerate();
@@ -249,9 +249,9 @@ fn drawn_in_parts(
 }
 
 proptest::proptest! {
-    /// Coarse logits make ties; now and then one is no number, or a token cannot be drawn.
+    /// Coarse logits make ties; now and then a logit is not finite, or a token is banned.
     #[test]
-    fn parts_of_a_row_draw_what_the_whole_row_does(
+    fn shards_of_a_row_draw_what_the_whole_row_does(
         steps in proptest::collection::vec(-40i32..41, 1..700),
         odd in proptest::collection::vec((0usize..700, 0usize..12), 0..4),
         cuts in proptest::collection::vec(0usize..701, 0..5),

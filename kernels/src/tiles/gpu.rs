@@ -1,25 +1,25 @@
-//! Tiles on a GPU.
+//! Launchers of the CUDA kernels for strided tile copies and EMA updates.
 
 use tch::{Device, Kind, Tensor};
 
 use super::{Sequence, Tile};
 use crate::cuda::{
-    self, Floats, Kernel, Machine, Moved, Numbers, Out, Real, Span, launch, sources,
+    self, Floats, IndexTable, Kernel, Machine, Moved, Out, Real, Span, launch, sources,
 };
 
 const THREADS: u32 = 256;
-/// Words a block moves.
-const SHARE: usize = 16 * THREADS as usize;
+/// Words per thread block.
+const CHUNK: usize = 16 * THREADS as usize;
 
 const MOVE: Kernel = sources::TILES.kernel("tiles_move", THREADS);
 const BLEND: Kernel = sources::TILES.kernel("tiles_blend", THREADS);
 
-/// One side of a copy: the tiles that are read or written, of a buffer of `len` numbers.
+/// One side of a copy: the tiles that are read or written, in a buffer of `len` elements.
 #[derive(Clone, Copy, Debug)]
 pub struct Side<'a> {
-    /// Numbers in the buffer.
+    /// Elements in the buffer.
     pub len: usize,
-    /// In the order in which their numbers follow each other.
+    /// Tiles in copy order.
     pub tiles: &'a [Tile],
 }
 
@@ -42,8 +42,8 @@ pub(super) fn move_tiles(
     moves.run(&cuda::gpu(ordinal)?, Span::of(from)?, Out::of(to)?)
 }
 
-/// A copy between two buffers, as [`move_tiles`](super::move_tiles) does it; of `pack` and `unpack`, one side is
-/// [`Tile::whole`]. Made once and run as often as the layout changes.
+/// A planned [`move_tiles`](super::move_tiles); for `pack` and `unpack`, one side is [`Tile::whole`]. It is planned once and
+/// run at every resharding.
 #[derive(Debug)]
 pub struct Moves {
     table: Table,
@@ -52,8 +52,7 @@ pub struct Moves {
     word: usize,
 }
 
-/// An average that follows other weights: each of its numbers w becomes w + rate · (v − w), with v from the tiles of
-/// another buffer.
+/// A planned EMA update: each element w becomes w + rate · (v − w), with v from the tiles of another buffer.
 #[derive(Debug)]
 pub struct Blend {
     table: Table,
@@ -62,18 +61,18 @@ pub struct Blend {
 /// Both sides in words, as the kernels read them.
 #[derive(Debug)]
 struct Table {
-    /// Of each tile: first word, pitch, columns, where it begins in the sequence.
-    numbers: Numbers,
+    /// Per tile: first word, pitch, columns, offset in the sequence.
+    numbers: IndexTable,
     /// Tiles on the two sides.
     tiles: [usize; 2],
     words: usize,
-    /// Numbers in the two buffers.
+    /// Elements in the two buffers.
     lens: [usize; 2],
 }
 
 #[derive(Clone, Copy)]
 #[repr(C)]
-struct Tables {
+struct TableArguments {
     from: u64,
     from_tiles: i64,
     to: u64,
@@ -84,7 +83,7 @@ struct Tables {
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct MoveArguments {
-    table: Tables,
+    table: TableArguments,
     from: u64,
     to: u64,
     word: i64,
@@ -93,7 +92,7 @@ struct MoveArguments {
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct BlendArguments {
-    table: Tables,
+    table: TableArguments,
     from: Floats,
     exact: u64,
     rounded: Floats,
@@ -101,8 +100,8 @@ struct BlendArguments {
 }
 
 impl Moves {
-    /// Prepares copies on `device` between buffers of `kind`: f32, f64, f16 or bf16. Both sides have as many numbers,
-    /// and what is written does not overlap.
+    /// Plans copies on `device` between buffers of `kind`: f32, f64, f16 or bf16. Both sides have equally many elements, and
+    /// the destination tiles do not overlap.
     pub fn new(kind: Kind, from: Side, to: Side, device: Device) -> Result<Self, String> {
         let size = kind.elt_size_in_bytes();
         let sides = sequences(size, from, to)?;
@@ -119,7 +118,7 @@ impl Moves {
         })
     }
 
-    /// Copies. Both buffers begin at a multiple of 16 bytes.
+    /// Runs the copy. Both buffers are 16-byte aligned.
     pub fn run(
         &self,
         machine: &impl Machine,
@@ -149,7 +148,7 @@ impl Moves {
 }
 
 impl Blend {
-    /// Prepares averages on `device`; the sides are as for [`Moves::new`].
+    /// Plans EMA updates on `device`; the sides are as for [`Moves::new`].
     pub fn new(from: Side, to: Side, device: Device) -> Result<Self, String> {
         let sides = sequences(1, from, to)?;
         Ok(Blend {
@@ -157,8 +156,8 @@ impl Blend {
         })
     }
 
-    /// Moves `exact` towards `from` by `rate`, from 0 to 1, and writes the same numbers to `rounded`, a buffer as long:
-    /// small steps would be lost in fewer bits than f32 has.
+    /// Moves the f32 master copy `exact` towards `from` by `rate`, from 0 to 1, and writes the result to `rounded` too, a
+    /// buffer of equal length. Small updates would be lost in lower precision.
     pub fn run(
         &self,
         machine: &impl Machine,
@@ -168,13 +167,13 @@ impl Blend {
         rounded: Option<Out<Real>>,
     ) -> Result<(), String> {
         if let Some(rounded) = &rounded {
-            rounded.holds(exact.len(), "rounded numbers")?;
+            rounded.expect_len(exact.len(), "rounded numbers")?;
         }
         let arguments = BlendArguments {
             table: self.table.between([from.len(), exact.len()])?,
             from: from.floats(),
             exact: exact.start(),
-            rounded: rounded.map_or(Floats::NOWHERE, |rounded| rounded.floats()),
+            rounded: rounded.map_or(Floats::NULL, |rounded| rounded.floats()),
             rate,
         };
         // SAFETY: the struct mirrors the kernel's, and the sizes fit.
@@ -182,7 +181,7 @@ impl Blend {
     }
 }
 
-/// Both sides with `size` units a number, if one can be written with the other.
+/// Both sides at `size` units per element; an error unless one can be copied to the other.
 fn sequences(size: usize, from: Side, to: Side) -> Result<[Sequence; 2], String> {
     let sequence = |side: Side| Sequence::new(side.tiles, size, side.len * size);
     let sides = [sequence(from)?, sequence(to)?];
@@ -203,7 +202,7 @@ impl Table {
         let numbers = tiles.flat_map(|(t, start)| [t.at, t.pitch, t.columns, *start]);
         let numbers: Vec<i64> = numbers.map(|bytes| (bytes / word) as i64).collect();
         Ok(Table {
-            numbers: Numbers::new(&numbers, device)?,
+            numbers: IndexTable::new(&numbers, device)?,
             tiles: [sides[0].tiles.len(), sides[1].tiles.len()],
             words: sides[0].len() / word,
             lens,
@@ -211,11 +210,11 @@ impl Table {
     }
 
     fn blocks(&self) -> [usize; 3] {
-        [self.words.div_ceil(SHARE), 1, 1]
+        [self.words.div_ceil(CHUNK), 1, 1]
     }
 
-    /// For buffers of so many numbers.
-    fn between(&self, lens: [usize; 2]) -> Result<Tables, String> {
+    /// The kernels' argument, for buffers of these lengths.
+    fn between(&self, lens: [usize; 2]) -> Result<TableArguments, String> {
         if lens != self.lens {
             return Err(format!(
                 "expected buffers of {:?} numbers, found {lens:?}",
@@ -223,7 +222,7 @@ impl Table {
             ));
         }
         let [from_tiles, to_tiles] = self.tiles;
-        Ok(Tables {
+        Ok(TableArguments {
             from: self.numbers.start(0),
             from_tiles: from_tiles as i64,
             to: self.numbers.start(4 * from_tiles),

@@ -1,4 +1,4 @@
-//! The kernels' text, run on the CPU, against this module's own copies.
+//! The CUDA source, emulated on the CPU, against the CPU's copies.
 
 use proptest::prelude::*;
 
@@ -78,7 +78,7 @@ proptest! {
 }
 
 #[test]
-fn lines_longer_than_a_block_moves_and_many_blocks_are_whole() -> Result<(), String> {
+fn rows_longer_than_a_block_moves_and_many_blocks_are_whole() -> Result<(), String> {
     let (rows, columns) = (7, 30_011);
     let flat = buffer(rows * columns, Kind::BFloat16);
     let part = |at, width| Tile {
@@ -98,8 +98,8 @@ fn lines_longer_than_a_block_moves_and_many_blocks_are_whole() -> Result<(), Str
 
 #[test]
 fn what_does_not_fit_is_refused_before_anything_runs() -> Result<(), String> {
-    let line = [Tile::whole(6)];
-    let side = |len| Side { len, tiles: &line };
+    let row = [Tile::whole(6)];
+    let side = |len| Side { len, tiles: &row };
     assert!(Moves::new(Kind::Float, side(5), side(6), Device::Cpu).is_err());
     let moves = Moves::new(Kind::Float, side(6), side(8), Device::Cpu)?;
     let run = |from: &Tensor, mut to: Tensor| moves.run(&Host, Span::of(from)?, Out::of(&mut to)?);

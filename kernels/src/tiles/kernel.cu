@@ -1,19 +1,19 @@
-// Tiles of flat buffers, copied or blended. Both sides are read as one sequence of words, which blocks share equally.
+// Strided tile copies (weight resharding) and EMA updates. Both sides are one sequence of words, which blocks split equally.
 #include "../cuda/device.h"
 
 namespace tiles {
 
 constexpr int THREADS = 256;
-// Words a block moves.
-constexpr i64 SHARE = 16 * THREADS;
+// Words per block.
+constexpr i64 CHUNK = 16 * THREADS;
 
-// Lines of `columns` words, one every `pitch`, of which the first is word `start` of the sequence.
-struct Lines {
+// Rows of `columns` words with stride `pitch`; the first word is number `start` of the sequence.
+struct Tile {
     i64 at, pitch, columns, start;
 };
 
 struct Sequence {
-    const Lines *tiles;
+    const Tile *tiles;
     i64 count;
 };
 
@@ -22,11 +22,11 @@ struct Table {
     i64 words;
 };
 
-// The words of a sequence from `first` on. Only finding the first takes divisions of 64 bits.
+// A cursor over a sequence's words from `first` on. Only the initial seek needs 64-bit divisions.
 struct Walk {
     Sequence all;
-    Lines lines;
-    // Of the next tile, where it begins in the sequence.
+    Tile current;
+    // The next tile's offset in the sequence.
     i64 next;
     i64 first, tile, row, column;
 
@@ -36,39 +36,39 @@ struct Walk {
             (all.tiles[middle].start <= first ? tile : end) = middle;
         }
         enter();
-        row = (first - lines.start) / lines.columns;
-        column = (first - lines.start) % lines.columns;
+        row = (first - current.start) / current.columns;
+        column = (first - current.start) % current.columns;
     }
 
     DEVICE void enter() {
-        lines = all.tiles[tile];
+        current = all.tiles[tile];
         next = tile + 1 < all.count ? all.tiles[tile + 1].start : i64(1) << 62;
     }
 
-    // Where word `first + by` is; `by` is less than SHARE and grows from call to call.
+    // Buffer offset of word `first + by`; `by` is less than CHUNK and grows from call to call.
     DEVICE i64 at(u32 by) {
         while (first + by >= next) {
             tile++;
             enter();
             // As if the tile had begun with the first word.
             row = 0;
-            column = first - lines.start;
+            column = first - current.start;
         }
-        i64 line = row, in_line = column + by;
-        if (in_line >= lines.columns) {
-            // At most `by` is left, so 32 bits hold it, and a line that is longer is not passed again.
-            const u32 rest = u32(in_line - lines.columns);
-            const u32 columns = u32(least(lines.columns, i64(0xffffffff)));
-            line += 1 + rest / columns;
-            in_line = rest % columns;
+        i64 at_row = row, at_column = column + by;
+        if (at_column >= current.columns) {
+            // At most `by` is left, so 32 bits hold it, and a longer row is not passed again.
+            const u32 rest = u32(at_column - current.columns);
+            const u32 columns = u32(min_of(current.columns, i64(0xffffffff)));
+            at_row += 1 + rest / columns;
+            at_column = rest % columns;
         }
-        return lines.at + line * lines.pitch + in_line;
+        return current.at + at_row * current.pitch + at_column;
     }
 };
 
 template <class Each> DEVICE void along(Table table, Each each) {
-    const i64 first = i64(blockIdx.x) * SHARE;
-    const u32 count = u32(least(SHARE, table.words - first));
+    const i64 first = i64(blockIdx.x) * CHUNK;
+    const u32 count = u32(min_of(CHUNK, table.words - first));
     Walk from(table.from, first), to(table.to, first);
     for (u32 by = threadIdx.x; by < count; by += THREADS) each(from.at(by), to.at(by));
 }
@@ -93,7 +93,7 @@ struct Blend {
     Table table;
     Floats from;
     float *exact;
-    // The same numbers rounded; nowhere if `start` is null.
+    // Low-precision copy of `exact`; absent if its `start` is null.
     Floats rounded;
     float rate;
 };
@@ -111,7 +111,7 @@ KERNEL(tiles_move, tiles::THREADS, tiles::Move) {
 
 KERNEL(tiles_blend, tiles::THREADS, tiles::Blend) {
     tiles::along(a.table, [&](i64 source, i64 target) {
-        const float now = between(a.exact[target], a.from.get(source), a.rate);
+        const float now = interpolate(a.exact[target], a.from.get(source), a.rate);
         a.exact[target] = now;
         if (a.rounded.start) a.rounded.set(target, now);
     });

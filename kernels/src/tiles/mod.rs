@@ -1,7 +1,7 @@
-//! Rectangles of matrices, copied between flat buffers: what moves when a model's layout changes.
+//! Strided copies of matrix tiles between flat buffers, for weight resharding.
 //!
-//! Both sides of a copy are read as one sequence, tile after tile and line after line. The sequence is cut into equal
-//! shares for the threads, and each copies the longest runs that are contiguous on both sides.
+//! Both sides of a copy are read as one sequence, tile after tile and row after row. Threads take equal chunks of the sequence,
+//! and each copies the longest runs that are contiguous on both sides.
 
 pub mod gpu;
 
@@ -9,22 +9,21 @@ use std::ops::Range;
 
 use tch::{Device, Kind, Tensor};
 
-use crate::parallel::{Shared, for_each};
+use crate::parallel::{SharedSlice, for_each};
 
-/// Bytes a thread copies before it takes more: far beyond what it costs to find the place, and enough shares to
-/// balance.
-const SHARE: usize = 1 << 20;
+/// Bytes per chunk: far beyond the cost of seeking, and small enough to balance threads.
+const CHUNK: usize = 1 << 20;
 
-/// `rows` lines of `columns` numbers in a flat buffer.
+/// A strided `[rows, columns]` block of a flat buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tile {
-    /// The element that the first line begins with.
+    /// Offset of the first element.
     pub at: i64,
-    /// Elements from the beginning of one line to that of the next; at least `columns`.
+    /// Row stride in elements; at least `columns`.
     pub pitch: i64,
-    /// Lines.
+    /// Number of rows.
     pub rows: i64,
-    /// Numbers in a line.
+    /// Elements per row.
     pub columns: i64,
 }
 
@@ -41,10 +40,10 @@ pub fn unpack(packed: &Tensor, tiles: &[Tile], flat: &mut Tensor) -> Result<(), 
     move_tiles(packed, &[Tile::whole(packed.numel())], flat, tiles)
 }
 
-/// Copies the numbers of `from_tiles`, in their order, to the places of `to_tiles` in theirs.
+/// Copies the elements of `from_tiles`, in order, to those of `to_tiles`.
 ///
-/// The tiles on the two sides hold as many numbers, but may be cut differently. The buffers share no memory, and the
-/// tiles that are written do not overlap.
+/// Both sides hold equally many elements, but may be tiled differently. The buffers share no memory, and the destination tiles
+/// do not overlap.
 pub fn move_tiles(
     from: &Tensor,
     from_tiles: &[Tile],
@@ -69,22 +68,22 @@ pub fn move_tiles(
     let source = Sequence::new(from_tiles, size, from.len)?;
     let target = Sequence::new(to_tiles, size, to.len)?;
     fits(&source, &target, size)?;
-    // SAFETY: `of` found a live buffer of this place and length; `from` is borrowed and `to` is another one.
+    // SAFETY: `of` found a live buffer of this address and length; `from` is borrowed and `to` is another one.
     let bytes = unsafe { std::slice::from_raw_parts(from.start as *const u8, from.len) };
     // SAFETY: as above; `to` is borrowed mutably and shares no memory with `from`.
-    let room = unsafe { std::slice::from_raw_parts_mut(to.start as *mut u8, to.len) };
-    let room = Shared::new(room);
-    for_each(source.len().div_ceil(SHARE), |share| {
-        let span = share * SHARE..source.len().min((share + 1) * SHARE);
+    let out = unsafe { std::slice::from_raw_parts_mut(to.start as *mut u8, to.len) };
+    let out = SharedSlice::new(out);
+    for_each(source.len().div_ceil(CHUNK), |chunk| {
+        let span = chunk * CHUNK..source.len().min((chunk + 1) * CHUNK);
         source.along(&target, span, |from, to, len| {
-            // SAFETY: the target's tiles are disjoint, and each share writes its own part of their sequence.
-            unsafe { room.slice(to, len) }.copy_from_slice(&bytes[from..from + len]);
+            // SAFETY: the target's tiles are disjoint, and each chunk writes its own part of their sequence.
+            unsafe { out.slice(to, len) }.copy_from_slice(&bytes[from..from + len]);
         });
     });
     Ok(())
 }
 
-/// An error unless `source` can be written to `target`, both in bytes.
+/// Fails unless `source` can be written to `target`, both in bytes.
 fn fits(source: &Sequence, target: &Sequence, size: usize) -> Result<(), String> {
     if source.len() != target.len() {
         return Err(format!(
@@ -97,7 +96,7 @@ fn fits(source: &Sequence, target: &Sequence, size: usize) -> Result<(), String>
 }
 
 impl Tile {
-    /// A buffer of `len` numbers as one line.
+    /// A buffer of `len` elements as one row.
     pub fn whole(len: usize) -> Tile {
         Tile {
             at: 0,
@@ -108,7 +107,7 @@ impl Tile {
     }
 }
 
-/// Where a tensor's elements are.
+/// Address and length of a tensor's data.
 struct Bytes {
     start: usize,
     len: usize,
@@ -135,46 +134,48 @@ impl Bytes {
 
 /// A [`Tile`] in bytes, not empty.
 #[derive(Clone, Copy, Debug)]
-struct Lines {
+struct ByteTile {
     at: usize,
     pitch: usize,
     rows: usize,
     columns: usize,
 }
 
-impl Lines {
-    /// The tile in bytes, if all of it lies in a buffer of `room` bytes; none if it is empty.
-    fn of(tile: &Tile, size: usize, room: usize) -> Result<Option<Self>, String> {
+impl ByteTile {
+    /// The tile in bytes, which must lie in a buffer of `capacity` bytes; `None` if it is empty.
+    fn of(tile: &Tile, size: usize, capacity: usize) -> Result<Option<Self>, String> {
         let bytes = |elements: i64| usize::try_from(elements).ok()?.checked_mul(size);
-        let lines = || {
-            Some(Lines {
+        let strided = || {
+            Some(ByteTile {
                 at: bytes(tile.at)?,
                 pitch: bytes(tile.pitch)?,
                 rows: usize::try_from(tile.rows).ok()?,
                 columns: bytes(tile.columns)?,
             })
         };
-        let wrong = || format!("{tile:?} is not in a buffer of {} numbers", room / size);
-        let lines = lines().ok_or_else(wrong)?;
-        if lines.rows == 0 || lines.columns == 0 {
+        let wrong = || format!("{tile:?} is not in a buffer of {} numbers", capacity / size);
+        let strided = strided().ok_or_else(wrong)?;
+        if strided.rows == 0 || strided.columns == 0 {
             return Ok(None);
         }
-        let last = (lines.rows - 1)
-            .checked_mul(lines.pitch)
-            .and_then(|below| below.checked_add(lines.at)?.checked_add(lines.columns));
+        let last = (strided.rows - 1)
+            .checked_mul(strided.pitch)
+            .and_then(|below| below.checked_add(strided.at)?.checked_add(strided.columns));
         match last {
-            Some(end) if end <= room && (lines.rows == 1 || lines.pitch >= lines.columns) => {
-                Ok(Some(lines.joined()))
+            Some(end)
+                if end <= capacity && (strided.rows == 1 || strided.pitch >= strided.columns) =>
+            {
+                Ok(Some(strided.joined()))
             }
             _ => Err(wrong()),
         }
     }
 
-    /// Lines without a gap are one, whose pitch is its length.
+    /// Merges contiguous rows into one, whose pitch is its length.
     fn joined(self) -> Self {
         let columns = self.rows * self.columns;
         if self.rows == 1 || self.pitch == self.columns {
-            Lines {
+            ByteTile {
                 at: self.at,
                 pitch: columns,
                 rows: 1,
@@ -193,10 +194,10 @@ impl Lines {
         self.at + (self.rows - 1) * self.pitch + self.columns
     }
 
-    /// Whether some byte is in both; `other` does not begin before this one.
-    fn meets(&self, other: &Lines) -> bool {
+    /// Whether the tiles overlap; `other` does not begin before this one.
+    fn overlaps(&self, other: &ByteTile) -> bool {
         if self.pitch == other.pitch {
-            // Tiles of one matrix: the first line of `other` begins in `row` of this one and may end in the next.
+            // Tiles of one matrix: the first row of `other` begins in `row` of this one and may end in the next.
             let (row, column) = (
                 (other.at - self.at) / self.pitch,
                 (other.at - self.at) % self.pitch,
@@ -218,15 +219,15 @@ impl Lines {
 
 /// The bytes of tiles, one after another.
 struct Sequence {
-    tiles: Vec<Lines>,
-    /// Where each tile begins in the sequence, and its length.
+    tiles: Vec<ByteTile>,
+    /// Each tile's offset in the sequence, then the total length.
     starts: Vec<usize>,
 }
 
 impl Sequence {
-    fn new(tiles: &[Tile], size: usize, room: usize) -> Result<Self, String> {
-        let tiles = tiles.iter().map(|tile| Lines::of(tile, size, room));
-        let tiles: Vec<Lines> = tiles
+    fn new(tiles: &[Tile], size: usize, capacity: usize) -> Result<Self, String> {
+        let tiles = tiles.iter().map(|tile| ByteTile::of(tile, size, capacity));
+        let tiles: Vec<ByteTile> = tiles
             .filter_map(Result::transpose)
             .collect::<Result<_, _>>()?;
         let mut starts = vec![0];
@@ -241,21 +242,21 @@ impl Sequence {
         self.starts[self.tiles.len()]
     }
 
-    /// An error if a byte is in two tiles.
+    /// Fails if two tiles overlap.
     fn disjoint(&self) -> Result<(), String> {
         let mut tiles = self.tiles.clone();
         tiles.sort_unstable_by_key(|tile| tile.at);
         for (i, tile) in tiles.iter().enumerate() {
             let mut near = tiles[i + 1..].iter().take_while(|t| t.at < tile.end());
-            if near.any(|other| tile.meets(other)) {
+            if near.any(|other| tile.overlaps(other)) {
                 return Err("two of the tiles to write overlap".into());
             }
         }
         Ok(())
     }
 
-    /// Walks a span of this sequence and of `other` together; `run` gets the places and the length of each run that
-    /// is contiguous in both.
+    /// Walks a span of this sequence and of `other` together; `run` gets both offsets and the length of each run that is
+    /// contiguous in both.
     fn along(
         &self,
         other: &Sequence,
@@ -279,7 +280,7 @@ impl Sequence {
         }
     }
 
-    /// The place of byte `at` of the sequence, which is not its end.
+    /// A cursor at byte `at` of the sequence, which is not its end.
     fn seek(&self, at: usize) -> Cursor<'_> {
         let tile = self.starts.partition_point(|start| *start <= at) - 1;
         let (within, columns) = (at - self.starts[tile], self.tiles[tile].columns);
@@ -291,9 +292,9 @@ impl Sequence {
     }
 }
 
-/// A place in a [`Sequence`]: in the first of the tiles left.
+/// A position in a [`Sequence`], inside the first of the remaining tiles.
 struct Cursor<'a> {
-    tiles: &'a [Lines],
+    tiles: &'a [ByteTile],
     row: usize,
     column: usize,
 }
@@ -303,12 +304,12 @@ impl Cursor<'_> {
         self.tiles[0].at + self.row * self.tiles[0].pitch + self.column
     }
 
-    /// Bytes left in the line.
+    /// Bytes left in the row.
     fn run(&self) -> usize {
         self.tiles[0].columns - self.column
     }
 
-    /// Goes on by at most the rest of the line.
+    /// Advances by at most the rest of the row.
     fn skip(&mut self, len: usize) {
         self.column += len;
         if self.column == self.tiles[0].columns {

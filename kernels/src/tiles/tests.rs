@@ -1,4 +1,4 @@
-//! Against a copy element by element, over random tiles.
+//! Tile copies against an element-wise copy, over random tiles.
 
 use proptest::prelude::*;
 
@@ -17,13 +17,13 @@ fn tile(at: i64, pitch: i64, rows: i64, columns: i64) -> Tile {
 
 /// The elements of tiles, in order.
 pub(super) fn places(tiles: &[Tile]) -> Vec<i64> {
-    let lines = tiles
+    let rows = tiles
         .iter()
         .flat_map(|t| (0..t.rows).map(|row| (t.at + row * t.pitch, t.columns)));
-    lines.flat_map(|(at, len)| at..at + len).collect()
+    rows.flat_map(|(at, len)| at..at + len).collect()
 }
 
-/// A buffer of different numbers that every kind holds exactly.
+/// A buffer of varied values that every dtype represents exactly.
 pub(super) fn buffer(len: i64, kind: Kind) -> Tensor {
     let numbers: Vec<i64> = (0..len).map(|i| i * 7 % 251 + 1).collect();
     Tensor::from_slice(&numbers).to_kind(kind)
@@ -33,7 +33,7 @@ pub(super) fn values(tensor: &Tensor) -> Vec<f64> {
     Vec::try_from(tensor.to_kind(Kind::Double)).expect("a flat tensor")
 }
 
-/// Matrices one after another with a gap, each cut into a grid of tiles, some of which are taken in random order.
+/// Consecutive matrices with gaps, each split into a grid of tiles, some of which are taken in random order.
 pub(super) fn tiles() -> impl Strategy<Value = (Vec<Tile>, i64)> {
     let matrix = (1..40i64, 1..30i64, 0..30i64, 0..40i64, 0..5i64);
     let keep = prop::collection::vec(any::<bool>(), 24);
@@ -78,7 +78,7 @@ proptest! {
 
     #[test]
     fn moving_equals_packing_and_unpacking((tiles, len) in tiles(), columns in 1..50i64) {
-        // The same numbers as lines of another width, the last one shorter.
+        // The same elements as rows of another width, the last one shorter.
         let all = places(&tiles).len() as i64;
         let (rows, rest) = (all / columns, all % columns);
         let pitch = columns + 3;
@@ -124,10 +124,10 @@ fn what_several_threads_copy_is_whole() -> Result<(), String> {
 }
 
 #[test]
-fn a_single_line_needs_no_pitch() -> Result<(), String> {
+fn a_single_row_needs_no_pitch() -> Result<(), String> {
     let mut flat = Tensor::zeros([4], (Kind::Float, Device::Cpu));
-    let lines = [tile(2, 0, 1, 2), tile(0, 0, 1, 2)];
-    unpack(&buffer(4, Kind::Float), &lines, &mut flat)?;
+    let rows = [tile(2, 0, 1, 2), tile(0, 0, 1, 2)];
+    unpack(&buffer(4, Kind::Float), &rows, &mut flat)?;
     assert_eq!(values(&flat), [15.0, 22.0, 1.0, 8.0]);
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! Causal attention over packed lines whose sequences share their beginnings, on the processor, with its gradient.
+//! Tree attention on the CPU, forward and backward: causal attention over packed sequences that share prefixes.
 //!
-//! A piece of work is one branch at one key head. It takes a few queries at a time, so scores never leave the cache, and the
-//! backward pass computes them again.
+//! A work item is one branch at one KV head. It takes a few queries at a time, so scores never leave the cache, and the
+//! backward pass recomputes them, as in FlashAttention.
 
 #[cfg(test)]
 mod tests;
@@ -11,36 +11,36 @@ use std::sync::OnceLock;
 
 use tch::Tensor;
 
-use crate::attention::{Scores, Shape};
+use crate::attention::{AttentionShape, ScoreConfig};
 use crate::math::{exp, largest, sum_of};
-use crate::parallel::{Shared, for_each};
-use crate::product::blocked::{Factor, Onto, Threads, cut, multiply};
+use crate::parallel::{SharedSlice, for_each};
+use crate::product::blocked::{Onto, Operand, Threads, multiply, ranges};
 use crate::simd::dispatch;
-use crate::slices::{Widened, written};
+use crate::slices::{AsF32, written};
 
-/// Lines whose queries are taken together.
+/// Tokens per query block.
 const QUERIES: usize = 32;
 
-/// Neighbouring lines of one sequence. Each sees what comes before the branch, and the branch up to itself.
+/// Consecutive packed tokens of one sequence. Each attends to the branch's prefix, and to the branch up to itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Branch {
-    /// The lines of the sequence's earlier tokens, in their order.
+    /// The prefix: packed rows of the sequence's earlier tokens, in order.
     pub before: Vec<Range<usize>>,
-    /// Its own, at least one.
-    pub lines: Range<usize>,
+    /// Packed rows of the branch's own tokens, at least one.
+    pub tokens: Range<usize>,
 }
 
 impl Branch {
-    /// The lines that its last one sees.
+    /// The packed rows that the branch's last token attends to.
     pub fn seen(&self) -> impl Iterator<Item = usize> {
         self.before
             .iter()
             .cloned()
             .flatten()
-            .chain(self.lines.clone())
+            .chain(self.tokens.clone())
     }
 
-    /// The position of its first line in the sequence.
+    /// Position of the branch's first token in the sequence.
     pub fn position(&self) -> usize {
         self.before.iter().map(Range::len).sum()
     }
@@ -49,62 +49,65 @@ impl Branch {
 /// The attention of one packed batch.
 #[derive(Debug)]
 pub struct TreeAttention {
-    shape: Shape,
-    rule: Scores,
+    shape: AttentionShape,
+    rule: ScoreConfig,
     branches: Vec<Branch>,
-    lines: usize,
+    tokens: usize,
 }
 
 impl TreeAttention {
-    /// `branches` follow each other from line 0 on.
-    pub fn new(shape: Shape, rule: Scores, branches: &[Branch]) -> TreeAttention {
-        let lines = branches.iter().fold(0, |end, branch| {
-            assert_eq!(branch.lines.start, end, "every line is in one branch");
-            branch.lines.end
+    /// `branches` are contiguous from row 0 on.
+    pub fn new(shape: AttentionShape, rule: ScoreConfig, branches: &[Branch]) -> TreeAttention {
+        let tokens = branches.iter().fold(0, |end, branch| {
+            assert_eq!(branch.tokens.start, end, "every token is in one branch");
+            branch.tokens.end
         });
         TreeAttention {
             shape,
             rule,
             branches: branches.to_vec(),
-            lines,
+            tokens,
         }
     }
 
-    /// `[lines, heads · dim]` from `qkv`, `[lines, (heads + 2 · kv_heads) · dim]` with positions applied.
+    /// Forward pass: `[tokens, heads · dim]` from `qkv`, `[tokens, (heads + 2 · kv_heads) · dim]` after RoPE.
     pub fn forward(&self, qkv: &Tensor) -> Tensor {
-        let numbers: &[f32] = &Widened::of(qkv);
+        let numbers: &[f32] = &AsF32::of(qkv);
         written(
-            &[self.lines as i64, self.out_width() as i64],
+            &[self.tokens as i64, self.out_width() as i64],
             qkv.kind(),
             |out| {
-                let out = Shared::new(out);
-                for_each(self.pieces(), |i| Piece::new(self, i, numbers).forward(out));
+                let out = SharedSlice::new(out);
+                for_each(self.items(), |i| {
+                    WorkItem::new(self, i, numbers).forward(out)
+                });
             },
         )
     }
 
-    /// The gradient of `qkv`, given that of the output.
+    /// Backward pass: the gradient of `qkv`, given that of the output.
     pub fn backward(&self, qkv: &Tensor, d_out: &Tensor) -> Tensor {
-        let (numbers, d_out): (&[f32], &[f32]) = (&Widened::of(qkv), &Widened::of(d_out));
-        let Shape { kv_heads, dim, .. } = self.shape;
+        let (numbers, d_out): (&[f32], &[f32]) = (&AsF32::of(qkv), &AsF32::of(d_out));
+        let AttentionShape { kv_heads, dim, .. } = self.shape;
         written(&qkv.size(), qkv.kind(), |d_qkv| {
-            let d_qkv = Shared::new(d_qkv);
-            let owed = vec![OnceLock::new(); self.pieces()];
-            for_each(self.pieces(), |i| {
-                owed[i].get_or_init(|| Piece::new(self, i, numbers).backward(d_out, d_qkv));
+            let d_qkv = SharedSlice::new(d_qkv);
+            let d_prefix = vec![OnceLock::new(); self.items()];
+            for_each(self.items(), |i| {
+                d_prefix[i].get_or_init(|| WorkItem::new(self, i, numbers).backward(d_out, d_qkv));
             });
-            // In the order of the branches, whichever thread had them.
+            // Prefix gradients are summed in branch order, whichever thread computed them.
             for_each(2 * kv_heads, |i| {
-                let owed = owed
+                let d_prefix = d_prefix
                     .iter()
                     .skip(i % kv_heads)
                     .step_by(kv_heads)
                     .filter_map(OnceLock::get);
-                for (branch, owed) in self.branches.iter().zip(owed) {
-                    for (line, more) in branch.seen().zip(owed[i / kv_heads].chunks_exact(dim)) {
+                for (branch, d_prefix) in self.branches.iter().zip(d_prefix) {
+                    for (token, more) in branch.seen().zip(d_prefix[i / kv_heads].chunks_exact(dim))
+                    {
                         // SAFETY: the columns of one head's keys, or of its values, are one item's alone.
                         let sums = unsafe {
-                            d_qkv.slice(line * self.qkv_width() + self.out_width() + i * dim, dim)
+                            d_qkv.slice(token * self.qkv_width() + self.out_width() + i * dim, dim)
                         };
                         sums.iter_mut()
                             .zip(more)
@@ -115,7 +118,7 @@ impl TreeAttention {
         })
     }
 
-    fn pieces(&self) -> usize {
+    fn items(&self) -> usize {
         self.branches.len() * self.shape.kv_heads
     }
 
@@ -137,54 +140,54 @@ struct Columns {
 }
 
 impl Columns {
-    fn gather(self, matrix: &[f32], lines: impl Iterator<Item = usize>) -> Vec<f32> {
-        let lines: Vec<&[f32]> = lines
-            .map(|line| &matrix[line * self.pitch + self.first..][..self.count])
+    fn gather(self, matrix: &[f32], tokens: impl Iterator<Item = usize>) -> Vec<f32> {
+        let tokens: Vec<&[f32]> = tokens
+            .map(|token| &matrix[token * self.pitch + self.first..][..self.count])
             .collect();
-        lines.concat()
+        tokens.concat()
     }
 
-    /// A piece writes its own lines at its own heads only.
-    fn scatter(self, numbers: &[f32], matrix: Shared<f32>, lines: Range<usize>) {
-        for (line, numbers) in lines.zip(numbers.chunks_exact(self.count)) {
-            // SAFETY: no two pieces have the same lines and heads.
-            unsafe { matrix.slice(line * self.pitch + self.first, self.count) }
+    /// Writes rows; a work item writes only its own tokens at its own heads.
+    fn scatter(self, numbers: &[f32], matrix: SharedSlice<f32>, tokens: Range<usize>) {
+        for (token, numbers) in tokens.zip(numbers.chunks_exact(self.count)) {
+            // SAFETY: no two work items have the same tokens and heads.
+            unsafe { matrix.slice(token * self.pitch + self.first, self.count) }
                 .copy_from_slice(numbers);
         }
     }
 }
 
-/// A branch at one key head. The query heads that share it are further rows of its products.
-struct Piece<'a> {
+/// A branch at one KV head. The query heads that share it (GQA) are further rows of its GEMMs.
+struct WorkItem<'a> {
     of: &'a TreeAttention,
     branch: &'a Branch,
     qkv: &'a [f32],
     queries: Columns,
     out: Columns,
-    /// Where its keys and its values are.
+    /// Columns of its keys and of its values.
     pair: [Columns; 2],
-    /// Of all lines that it sees, `[positions, dim]`.
+    /// Keys and values of all tokens that it attends to, `[positions, dim]`.
     keys: Vec<f32>,
     values: Vec<f32>,
 }
 
-/// What some queries attend to.
-struct Weights {
+/// Attention probabilities of a block of queries.
+struct QueryBlock {
     /// `[rows, dim]`.
     queries: Vec<f32>,
-    /// The part of the keys and of the values that any of them sees.
+    /// The range of keys and values that any of the queries attends to.
     seen: Range<usize>,
     /// `[rows, seen positions]`.
     probabilities: Vec<f32>,
-    /// The slope of the bound at each score; empty without a bound.
-    bends: Vec<f32>,
+    /// Derivative of the soft cap at each score; empty without a cap.
+    d_caps: Vec<f32>,
 }
 
-impl<'a> Piece<'a> {
-    fn new(of: &'a TreeAttention, i: usize, qkv: &'a [f32]) -> Piece<'a> {
-        let Shape { kv_heads, dim, .. } = of.shape;
+impl<'a> WorkItem<'a> {
+    fn new(of: &'a TreeAttention, i: usize, qkv: &'a [f32]) -> WorkItem<'a> {
+        let AttentionShape { kv_heads, dim, .. } = of.shape;
         let (branch, head) = (&of.branches[i / kv_heads], i % kv_heads);
-        let (count, pitch) = (of.shape.shared() * dim, of.qkv_width());
+        let (count, pitch) = (of.shape.group_size() * dim, of.qkv_width());
         let queries = Columns {
             first: head * count,
             count,
@@ -196,7 +199,7 @@ impl<'a> Piece<'a> {
             pitch,
         });
         let [keys, values] = pair.map(|columns| columns.gather(qkv, branch.seen()));
-        Piece {
+        WorkItem {
             of,
             branch,
             qkv,
@@ -211,34 +214,34 @@ impl<'a> Piece<'a> {
         }
     }
 
-    fn forward(&self, out: Shared<f32>) {
+    fn forward(&self, out: SharedSlice<f32>) {
         let dim = self.of.shape.dim;
-        for lines in cut(self.branch.lines.clone(), QUERIES) {
-            let Weights {
+        for tokens in ranges(self.branch.tokens.clone(), QUERIES) {
+            let QueryBlock {
                 seen,
                 probabilities,
                 ..
-            } = self.weights(&lines);
-            let mixed = Factor::rows(&probabilities, seen.len() / dim)
-                .times(Factor::columns(&self.values[seen], dim));
-            self.out.scatter(&mixed, out, lines);
+            } = self.weights(&tokens);
+            let mixed = Operand::row_major(&probabilities, seen.len() / dim)
+                .times(Operand::column_major(&self.values[seen], dim));
+            self.out.scatter(&mixed, out, tokens);
         }
     }
 
-    /// Writes the gradients of its own lines, and gives what it adds to those of the keys and values before them.
-    fn backward(&self, d_out: &[f32], d_qkv: Shared<f32>) -> [Vec<f32>; 2] {
+    /// Writes the gradients of the branch's own tokens, and returns its terms of the prefix's key and value gradients.
+    fn backward(&self, d_out: &[f32], d_qkv: SharedSlice<f32>) -> [Vec<f32>; 2] {
         let dim = self.of.shape.dim;
         let mut d_pair = [(); 2].map(|()| vec![0.0; self.keys.len()]);
-        for lines in cut(self.branch.lines.clone(), QUERIES) {
-            let Weights {
+        for tokens in ranges(self.branch.tokens.clone(), QUERIES) {
+            let QueryBlock {
                 queries,
                 seen,
                 probabilities,
-                bends,
-            } = self.weights(&lines);
-            let (width, d_out) = (seen.len() / dim, self.out.gather(d_out, lines.clone()));
-            let mut d_scores =
-                Factor::rows(&d_out, dim).times(Factor::rows(&self.values[seen.clone()], dim));
+                d_caps,
+            } = self.weights(&tokens);
+            let (width, d_out) = (seen.len() / dim, self.out.gather(d_out, tokens.clone()));
+            let mut d_scores = Operand::row_major(&d_out, dim)
+                .times(Operand::row_major(&self.values[seen.clone()], dim));
             for (d, p) in d_scores
                 .chunks_exact_mut(width)
                 .zip(probabilities.chunks_exact(width))
@@ -250,69 +253,69 @@ impl<'a> Piece<'a> {
             }
             d_scores
                 .iter_mut()
-                .zip(bends)
-                .for_each(|(d, bend)| *d *= bend);
+                .zip(d_caps)
+                .for_each(|(d, d_cap)| *d *= d_cap);
             for (sum, (a, b)) in d_pair
                 .iter_mut()
                 .zip([(&d_scores, &queries), (&probabilities, &d_out)])
             {
                 multiply(
-                    Factor::columns(a, width),
-                    Factor::columns(b, dim),
+                    Operand::column_major(a, width),
+                    Operand::column_major(b, dim),
                     Onto::Itself,
                     &mut sum[seen.clone()],
                     Threads::Caller,
                 );
             }
-            let d_queries =
-                Factor::rows(&d_scores, width).times(Factor::columns(&self.keys[seen], dim));
-            self.queries.scatter(&d_queries, d_qkv, lines);
+            let d_queries = Operand::row_major(&d_scores, width)
+                .times(Operand::column_major(&self.keys[seen], dim));
+            self.queries.scatter(&d_queries, d_qkv, tokens);
         }
         [0, 1].map(|i| {
             let (before, own) = d_pair[i].split_at(self.branch.position() * dim);
-            self.pair[i].scatter(own, d_qkv, self.branch.lines.clone());
+            self.pair[i].scatter(own, d_qkv, self.branch.tokens.clone());
             before.to_vec()
         })
     }
 
-    fn weights(&self, lines: &Range<usize>) -> Weights {
+    fn weights(&self, tokens: &Range<usize>) -> QueryBlock {
         let (
             dim,
-            Scores {
+            ScoreConfig {
                 mut scale,
                 cap,
                 window,
             },
         ) = (self.of.shape.dim, self.of.rule);
         let oldest = |position: usize| (position + 1).saturating_sub(window.unwrap_or(usize::MAX));
-        let position = self.branch.position() + lines.start - self.branch.lines.start;
-        let (first, end) = (oldest(position), position + lines.len());
+        let position = self.branch.position() + tokens.start - self.branch.tokens.start;
+        let (first, end) = (oldest(position), position + tokens.len());
         let (queries, seen) = (
-            self.queries.gather(self.qkv, lines.clone()),
+            self.queries.gather(self.qkv, tokens.clone()),
             first * dim..end * dim,
         );
-        let mut scores =
-            Factor::rows(&queries, dim).times(Factor::rows(&self.keys[seen.clone()], dim));
-        let mut bends = vec![];
+        let mut scores = Operand::row_major(&queries, dim)
+            .times(Operand::row_major(&self.keys[seen.clone()], dim));
+        let mut d_caps = vec![];
         if let Some(cap) = cap {
             scores
                 .iter_mut()
                 .for_each(|x| *x = (*x * scale / cap).tanh());
-            bends = scores.iter().map(|x| 1.0 - x * x).collect();
+            d_caps = scores.iter().map(|x| 1.0 - x * x).collect();
             scale = cap;
         }
         for (r, row) in scores.chunks_exact_mut(end - first).enumerate() {
-            let own = position + r / self.of.shape.shared();
+            let own = position + r / self.of.shape.group_size();
             let (from, to) = (oldest(own) - first, own + 1 - first);
             row[..from].fill(0.0);
             softmax(&mut row[from..to], scale);
             row[to..].fill(0.0);
         }
-        Weights {
+        QueryBlock {
             queries,
             seen,
             probabilities: scores,
-            bends,
+            d_caps,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Against masked attention over all lines, differentiated by libtorch in f64.
+//! Tree attention against masked attention over all tokens, differentiated by libtorch in f64.
 
 use tch::Kind;
 
@@ -7,9 +7,9 @@ use crate::variant::trials::{assert_near, numbers};
 
 #[test]
 fn branches_attend_as_under_a_mask() {
-    let branch = |before: &[(usize, usize)], lines| Branch {
+    let branch = |before: &[(usize, usize)], tokens| Branch {
         before: before.iter().map(|(from, to)| *from..*to).collect(),
-        lines,
+        tokens,
     };
     let branches = [
         branch(&[], 0..40),
@@ -18,7 +18,7 @@ fn branches_attend_as_under_a_mask() {
         branch(&[(0, 3)], 111..118),
         branch(&[], 118..120),
     ];
-    let shape = Shape {
+    let shape = AttentionShape {
         layers: 1,
         heads: 6,
         kv_heads: 2,
@@ -27,10 +27,10 @@ fn branches_attend_as_under_a_mask() {
     for (cap, window) in [(None, None), (Some(2.0), None), (None, Some(7))] {
         let mut mask = vec![f64::NEG_INFINITY; 120 * 120];
         for branch in &branches {
-            for line in branch.lines.clone() {
-                let seen: Vec<usize> = branch.seen().filter(|key| *key <= line).collect();
+            for token in branch.tokens.clone() {
+                let seen: Vec<usize> = branch.seen().filter(|key| *key <= token).collect();
                 for key in seen.iter().rev().take(window.unwrap_or(120)) {
-                    mask[line * 120 + key] = 0.0;
+                    mask[token * 120 + key] = 0.0;
                 }
             }
         }
@@ -57,7 +57,7 @@ fn branches_attend_as_under_a_mask() {
 
         let ours = TreeAttention::new(
             shape,
-            Scores {
+            ScoreConfig {
                 scale: 0.25,
                 cap,
                 window,

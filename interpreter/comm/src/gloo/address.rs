@@ -1,4 +1,4 @@
-//! Where ranks meet, and by which address of this machine the others reach it.
+//! The rendezvous endpoint, and the address at which other ranks reach this machine.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::ErrorKind;
@@ -8,22 +8,22 @@ use std::net::{
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::{Broken, Result};
+use crate::{CommError, Result};
 
-/// Between two looks whether rank 0 is there.
-const AGAIN: Duration = Duration::from_millis(50);
+/// Pause between attempts to reach rank 0.
+const POLL: Duration = Duration::from_millis(50);
 
-/// The meeting point: the machine of rank 0, as all ranks reach it.
+/// The rendezvous endpoint: the machine of rank 0, as all ranks reach it.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Point<'a> {
+pub(super) struct Endpoint<'a> {
     /// A name or an address, without brackets.
     pub(super) host: &'a str,
     /// The port that rank 0 listens at.
     pub(super) port: u16,
 }
 
-impl<'a> Point<'a> {
-    /// Reads `host:port`; an IPv6 address stands in brackets.
+impl<'a> Endpoint<'a> {
+    /// Parses `host:port`; an IPv6 address is in brackets.
     pub(super) fn of(text: &'a str) -> Result<Self> {
         let parts = text.rsplit_once(':').and_then(|(host, port)| {
             let bare = host.strip_prefix('[').and_then(|h| h.strip_suffix(']'));
@@ -33,20 +33,20 @@ impl<'a> Point<'a> {
                 None => host,
             };
             let port = port.parse().ok().filter(|port| *port > 0)?;
-            (!host.is_empty()).then_some(Point { host, port })
+            (!host.is_empty()).then_some(Endpoint { host, port })
         });
         parts.ok_or_else(|| {
-            Broken::because(format!(
+            CommError::new(format!(
                 "{text:?} is no place to meet: write the address of rank 0's machine and a free port, as in \
                  10.0.0.1:29500 or [fd00::1]:29500"
             ))
         })
     }
 
-    /// Listens at this point, and gives the address at which this machine reaches it.
+    /// Listens at this endpoint, and returns the address at which this machine reaches it.
     ///
-    /// Where the others must know the machine by another address than it does itself, it listens on all: a name that is
-    /// loopback here, as Debian has its own, or an address that is forwarded to this machine.
+    /// It listens on all interfaces if other ranks know the machine by an address that it does not have: a host name that
+    /// resolves to loopback here, as on Debian, or an address that is forwarded to this machine.
     pub(super) fn listen(&self) -> std::io::Result<(TcpListener, IpAddr)> {
         let is_exact = self.host == "localhost" || self.host.parse::<IpAddr>().is_ok();
         let named = (self.host, self.port)
@@ -67,25 +67,25 @@ impl<'a> Point<'a> {
         Ok((all, Ipv4Addr::LOCALHOST.into()))
     }
 
-    /// Waits until rank 0 listens, and gives the address of this machine that it sees.
+    /// Waits until rank 0 listens, and returns this machine's address as rank 0 sees it.
     ///
-    /// Its name may still be unknown when the ranks start, so it is looked up again each time.
+    /// Rank 0's host name may not resolve yet when the ranks start, so it is looked up at every attempt.
     pub(super) fn reach(&self, end: Instant) -> std::result::Result<IpAddr, String> {
         loop {
             let left = end.saturating_duration_since(Instant::now());
-            match self.knock(left) {
-                Err(_) if left > AGAIN => thread::sleep(AGAIN),
+            match self.try_connect(left) {
+                Err(_) if left > POLL => thread::sleep(POLL),
                 answer => return answer,
             }
         }
     }
 
-    /// Tries once whether rank 0 listens.
-    pub(super) fn knock(&self, patience: Duration) -> std::result::Result<IpAddr, String> {
+    /// Tries once to connect to rank 0.
+    pub(super) fn try_connect(&self, timeout: Duration) -> std::result::Result<IpAddr, String> {
         let addresses = (self.host, self.port).to_socket_addrs();
         let mut why = format!("{} has no address", self.host);
         for address in addresses.map_err(|e| e.to_string())? {
-            let stream = TcpStream::connect_timeout(&address, patience.max(AGAIN));
+            let stream = TcpStream::connect_timeout(&address, timeout.max(POLL));
             match stream.and_then(|stream| stream.local_addr()) {
                 Ok(own) => return Ok(own.ip()),
                 Err(error) => why = error.to_string(),
@@ -95,10 +95,10 @@ impl<'a> Point<'a> {
     }
 }
 
-/// Whether a meeting point neither takes nor refuses a call. A rank 0 that is merely late refuses; a firewall does not.
-pub fn is_silent(meet: &str, patience: Duration) -> bool {
+/// Whether an endpoint neither accepts nor refuses a connection. A rank 0 that is merely late refuses; a firewall does not.
+pub fn is_silent(meet: &str, timeout: Duration) -> bool {
     let is_silent = |address| {
-        TcpStream::connect_timeout(&address, patience)
+        TcpStream::connect_timeout(&address, timeout)
             .is_err_and(|e| e.kind() != ErrorKind::ConnectionRefused)
     };
     meet.to_socket_addrs()
@@ -107,8 +107,8 @@ pub fn is_silent(meet: &str, patience: Duration) -> bool {
 
 /// The address of this machine at which all ranks reach it: `own`, unless others cannot use that one.
 ///
-/// Rank 0 sees itself by loopback, and so do the ranks beside it where its machine's name stands for that. The others
-/// decide: a rank on another machine, or else the first one.
+/// Rank 0 sees itself by loopback, as do the ranks on its machine if its host name resolves to that. The other ranks decide:
+/// one on another machine, or else the first.
 pub(super) fn common(own: IpAddr, others: &[IpAddr]) -> IpAddr {
     let far = others.iter().find(|other| !other.is_loopback());
     match far.or(others.first()) {
@@ -119,7 +119,7 @@ pub(super) fn common(own: IpAddr, others: &[IpAddr]) -> IpAddr {
     }
 }
 
-/// Which address of ours the system would use towards another. A datagram socket sends nothing to find out.
+/// The local address that the system routes from towards `to`. A UDP socket finds it without sending.
 fn source(to: SocketAddr) -> std::io::Result<IpAddr> {
     let any: IpAddr = match to {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -130,8 +130,8 @@ fn source(to: SocketAddr) -> std::io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// A point at which ranks of this machine can meet, `127.0.0.1:port`: free, and below the ports that systems give to
-/// connections, one of which might take it before the ranks come.
+/// A rendezvous endpoint for local ranks, `127.0.0.1:port`. The port is free and below the ephemeral range, where an outgoing
+/// connection might take it before the ranks start.
 ///
 /// The port is random: processes that start together must not try the same ones.
 pub fn meeting_point() -> String {
@@ -149,10 +149,10 @@ mod tests {
 
     #[test]
     fn meeting_points_are_names_or_addresses_with_a_port() -> Result<()> {
-        let point = |host, port| Point { host, port };
-        assert_eq!(Point::of("node-0:29500")?, point("node-0", 29500));
-        assert_eq!(Point::of("10.0.0.1:80")?, point("10.0.0.1", 80));
-        assert_eq!(Point::of("[fd00::1]:80")?, point("fd00::1", 80));
+        let endpoint = |host, port| Endpoint { host, port };
+        assert_eq!(Endpoint::of("node-0:29500")?, endpoint("node-0", 29500));
+        assert_eq!(Endpoint::of("10.0.0.1:80")?, endpoint("10.0.0.1", 80));
+        assert_eq!(Endpoint::of("[fd00::1]:80")?, endpoint("fd00::1", 80));
         for wrong in [
             "node-0",
             "node-0:",
@@ -161,7 +161,7 @@ mod tests {
             "node-0:0",
             "a:99999",
         ] {
-            let error = Point::of(wrong).expect_err(wrong);
+            let error = Endpoint::of(wrong).expect_err(wrong);
             assert!(error.message.contains("10.0.0.1:29500"), "{error}");
         }
         Ok(())
@@ -173,9 +173,9 @@ mod tests {
         let port = listener.local_addr().map_err(|e| e.to_string())?.port();
         let host = "127.0.0.1";
         let end = Instant::now() + Duration::from_secs(60);
-        assert!(Point { host, port }.reach(end)?.is_loopback());
+        assert!(Endpoint { host, port }.reach(end)?.is_loopback());
         drop(listener);
-        assert!(Point { host, port }.reach(Instant::now()).is_err());
+        assert!(Endpoint { host, port }.reach(Instant::now()).is_err());
         Ok(())
     }
 

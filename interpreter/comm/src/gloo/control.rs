@@ -8,14 +8,13 @@ use tch::Tensor;
 
 use super::attempt;
 use super::group::UNUSED_TAGS;
-use super::native::{Connected, Store};
-use super::sequence::lock;
-use crate::{Control, Result, Traffic};
+use super::native::{ProcessGroup, Store};
+use crate::{Control, Result, Traffic, lock};
 
 /// Longer than any run, and within the nanoseconds that a C++ clock can add.
 const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
-/// The control of one rank.
+/// One rank's [`Control`].
 #[derive(Debug)]
 pub(super) struct GlooControl {
     store: Store,
@@ -30,8 +29,8 @@ pub(super) struct GlooControl {
 #[derive(Debug)]
 struct Abortable {
     traffic: Traffic,
-    connected: Weak<Mutex<Connected>>,
-    /// The places of the other members.
+    connected: Weak<Mutex<ProcessGroup>>,
+    /// Group ranks of the other members.
     others: Vec<usize>,
 }
 
@@ -46,11 +45,11 @@ impl GlooControl {
         }
     }
 
-    /// Registers a group in which this rank is at `place` of `size`.
+    /// Registers a group in which this rank is group rank `place` of `size`.
     pub(super) fn register(
         &self,
         traffic: Traffic,
-        connected: &Arc<Mutex<Connected>>,
+        connected: &Arc<Mutex<ProcessGroup>>,
         (place, size): (usize, usize),
     ) {
         if traffic == Traffic::Checkpoints {
@@ -125,7 +124,7 @@ impl Abortable {
             // A connection that is closed already fails without a timeout.
             if message
                 .and_then(|message| message.wait(Duration::from_millis(1)))
-                .is_err_and(|error| error.late)
+                .is_err_and(|error| error.timed_out)
             {
                 return;
             }

@@ -1,80 +1,79 @@
-//! A gloo group behind the trait, and what a rank gets that is not in it.
+//! Collectives of a gloo process group, and the placeholder group of a non-member.
 //!
-//! gloo's own collectives take several rounds, or copy, or send more than they need. All but the broadcast are made
-//! here of messages: every member sends each other one what that one needs. Numbers are then combined in the order of
-//! the members, so all of them compute the same bits, wherever an element lies.
+//! gloo's own collectives take several rounds, or copy, or send more than they need. All but broadcast are built here from
+//! point-to-point messages: every member sends each other one exactly what it needs. Reductions run in member order, so all
+//! members compute the same bits, whatever an element's offset.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tch::{Kind, Tensor};
 
-use super::LONGEST;
-use super::native::{Connected, Message};
+use super::MAX_TIMEOUT;
+use super::detached::DetachedSends;
+use super::native::{Message, ProcessGroup};
 use super::sequence::Sequence;
-use super::underway::Underway;
 use crate::alone::copy;
 use crate::recorded::Collective;
-use crate::{Broken, Combine, Group, Pending, Result, Sending, check};
+use crate::{Combine, CommError, Group, Pending, Result, Sending, check, lock};
 
-/// Tags keep the messages of callers apart from those of collectives.
+/// Tags separate callers' messages from those of collectives.
 const MESSAGE: i32 = 0;
-const INVITATION: i32 = 1;
+const READY: i32 = 1;
 const FIRST_PART: i32 = 2;
 /// No message has this tag or a larger one.
 pub(super) const UNUSED_TAGS: i32 = FIRST_PART + (1 << 30);
 
-/// The tag of a part of a collective. It follows from the size, so that parts of different sizes never meet: gloo would abort.
+/// The tag of a collective's shard. It derives from the size, so shards of different sizes never match: gloo would abort.
 fn part_tag(part: &Tensor) -> i32 {
     FIRST_PART + (part.numel() * part.kind().elt_size_in_bytes() % (1 << 30)) as i32
 }
 
-/// Elements up to which an [`Group::all_reduce`] sends all to all: more than is needed among three and more members,
-/// but one round is faster than two.
+/// Largest [`Group::all_reduce`], in elements, that sends everything to everyone: more traffic than needed among three or more
+/// members, but one round is faster than two.
 const SMALL: usize = 1 << 15;
 
-/// Elements of a part that are exchanged at once: what bounds the memory for the others' parts.
-const PIECE: usize = 1 << 20;
+/// Elements of a shard that are exchanged at once; bounds the receive buffers.
+const CHUNK: usize = 1 << 20;
 
-/// Elements that are combined at once: what is between the tensors and their sum stays in the cache, and libtorch
-/// wakes no other threads for so few.
+/// Elements that are reduced at once: intermediates stay in the cache, and libtorch wakes no other threads for so few.
 const CACHED: usize = 1 << 15;
 
-/// A group that this rank is in.
+/// A gloo process group that this rank is a member of.
 #[derive(Debug)]
-pub(crate) struct Joined {
+pub(crate) struct GlooGroup {
     pub(super) place: usize,
     pub(super) members: Vec<usize>,
     pub(super) waits: Waits,
-    pub(super) connected: Arc<Mutex<Connected>>,
-    pub(super) underway: Arc<Underway>,
+    pub(super) connected: Arc<Mutex<ProcessGroup>>,
+    pub(super) detached: Arc<DetachedSends>,
     pub(crate) sequence: Arc<Sequence>,
 }
 
-/// The time limit of a group's waits, and a count of those under way.
+/// A group's timeout, and the number of waits in progress.
 #[derive(Clone, Debug)]
 pub(super) struct Waits {
     pub(super) limit: Duration,
-    pub(super) underway: Arc<AtomicUsize>,
+    pub(super) waiting: Arc<AtomicUsize>,
 }
 
 impl Waits {
     fn wait(&self, message: &Message) -> Result<()> {
-        self.underway.fetch_add(1, Ordering::Relaxed);
+        self.waiting.fetch_add(1, Ordering::Relaxed);
         let waited = message.wait(self.limit);
-        self.underway.fetch_sub(1, Ordering::Relaxed);
+        self.waiting.fetch_sub(1, Ordering::Relaxed);
         waited
     }
 }
 
-/// A message that goes on when it is dropped.
-struct Letter {
+/// A send that continues in the background when it is dropped.
+struct SendGuard {
     message: Option<Message>,
-    underway: Arc<Underway>,
+    detached: Arc<DetachedSends>,
 }
 
-impl Letter {
+impl SendGuard {
     fn wait(mut self, waits: &Waits) -> Result<()> {
         match self.message.take() {
             Some(message) => waits.wait(&message),
@@ -83,41 +82,38 @@ impl Letter {
     }
 }
 
-impl Drop for Letter {
+impl Drop for SendGuard {
     fn drop(&mut self) {
         if let Some(message) = self.message.take() {
-            self.underway.keep(message);
+            self.detached.keep(message);
         }
     }
 }
 
-impl Joined {
-    /// Never held during a wait: the member that is waited for may need what another thread sends.
-    fn connected(&self) -> MutexGuard<'_, Connected> {
-        self.connected
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+impl GlooGroup {
+    /// Locks the group. Never held during a wait: the awaited member may need what another thread sends.
+    fn connected(&self) -> MutexGuard<'_, ProcessGroup> {
+        lock(&self.connected)
     }
 
-    /// Sends a few numbers that only [`Joined::invited`] takes.
-    pub(crate) fn invite(&self, numbers: &Tensor, to: usize) -> Result<()> {
-        let message = self.connected().send(numbers, to, INVITATION)?;
-        self.underway.keep(message);
+    /// Sends a clear-to-send message, which only [`GlooGroup::wait_ready`] receives.
+    pub(crate) fn signal_ready(&self, numbers: &Tensor, to: usize) -> Result<()> {
+        let message = self.connected().send(numbers, to, READY)?;
+        self.detached.keep(message);
         Ok(())
     }
 
-    /// Waits for the next such numbers, however long they take.
-    pub(crate) fn invited(&self, numbers: &Tensor, from: usize) -> Result<()> {
-        let message = self.connected().receive(numbers, from, INVITATION)?;
+    /// Waits for the next clear-to-send message, without a timeout.
+    pub(crate) fn wait_ready(&self, numbers: &Tensor, from: usize) -> Result<()> {
+        let message = self.connected().receive(numbers, from, READY)?;
         message
-            .wait(LONGEST)
-            .map_err(|error| error.about(self.members[from]))
+            .wait(MAX_TIMEOUT)
+            .map_err(|error| error.waiting_for(self.members[from]))
     }
 
-    /// Begins to send each other member what `give` has for it, and to write what that one sends into what `take` has
-    /// for it.
+    /// Starts an all-to-all: sends `give(member)` to each other member, and receives from it into `take(member)`.
     ///
-    /// In step `s` every rank sends to the one `s` places on, so that no link has more to do than another.
+    /// In step `s` every rank sends to the one `s` group ranks on, so that all links carry the same load.
     fn exchange(
         &self,
         give: impl Fn(usize) -> Tensor,
@@ -151,34 +147,36 @@ impl Joined {
         })
     }
 
-    /// Waits for a message to or from the member at `with`, and names it where it fails.
+    /// Waits for a message to or from group rank `with`, and names that rank on failure.
     fn wait(&self, message: &Message, with: usize) -> Result<()> {
         self.waits
             .wait(message)
-            .map_err(|error| error.about(self.members[with]))
+            .map_err(|error| error.waiting_for(self.members[with]))
     }
 
-    /// Combines what the members `give` each other, and writes into `result` what they give this one. None is given
-    /// more than the first.
+    /// Reduce-scatter: sends `give(member)` to each member, and reduces what this rank is sent into `result`. The first
+    /// member's shard is the largest.
     ///
-    /// It goes piece by piece: while one is combined, the next is on its way.
+    /// Chunks are double-buffered: while one is reduced, the next is in flight.
     fn reduce(&self, give: impl Fn(usize) -> Tensor, result: &Tensor, how: Combine) -> Result<()> {
         let mut ahead = None;
-        let pieces = give(0).numel().div_ceil(PIECE);
-        let room = || cut(result, 0, PIECE).empty_like();
-        let rooms: Vec<Vec<Tensor>> = (0..pieces.min(2))
-            .map(|_| self.members.iter().map(|_| room()).collect())
+        let chunks = give(0).numel().div_ceil(CHUNK);
+        let buffer = || block_of(result, 0, CHUNK).empty_like();
+        let buffers: Vec<Vec<Tensor>> = (0..chunks.min(2))
+            .map(|_| self.members.iter().map(|_| buffer()).collect())
             .collect();
-        for piece in 0..=pieces {
+        for chunk in 0..=chunks {
             let mut next = None;
-            if piece < pieces {
-                let own = cut(&give(self.place), piece, PIECE);
-                let rooms = rooms[piece % 2].iter();
-                let mut all: Vec<Tensor> = rooms.map(|room| cut(room, 0, own.numel())).collect();
+            if chunk < chunks {
+                let own = block_of(&give(self.place), chunk, CHUNK);
+                let buffers = buffers[chunk % 2].iter();
+                let mut all: Vec<Tensor> = buffers
+                    .map(|buffer| block_of(buffer, 0, own.numel()))
+                    .collect();
                 all[self.place] = own;
-                let give = |to| cut(&give(to), piece, PIECE);
+                let give = |to| block_of(&give(to), chunk, CHUNK);
                 let exchange = self.exchange(give, |from| all[from].shallow_clone())?;
-                next = Some((cut(result, piece, PIECE), all, exchange));
+                next = Some((block_of(result, chunk, CHUNK), all, exchange));
             }
             if let Some((result, all, exchange)) = std::mem::replace(&mut ahead, next) {
                 exchange.finish()?;
@@ -189,7 +187,7 @@ impl Joined {
     }
 }
 
-/// Messages with the ranks that they go to or come from.
+/// Messages in flight, each with its peer's global rank.
 struct Exchange {
     messages: Vec<(usize, Message)>,
     waits: Waits,
@@ -199,26 +197,28 @@ impl Exchange {
     fn finish(self) -> Result<()> {
         let mut messages = self.messages.iter();
         messages.try_for_each(|(rank, message)| {
-            self.waits.wait(message).map_err(|error| error.about(*rank))
+            self.waits
+                .wait(message)
+                .map_err(|error| error.waiting_for(*rank))
         })
     }
 }
 
 fn combine_into(result: &Tensor, all: &[Tensor], how: Combine) {
     for block in 0..result.numel().div_ceil(CACHED) {
-        let parts = all.iter().map(|tensor| cut(tensor, block, CACHED));
-        copy(&combine(parts, how), &cut(result, block, CACHED));
+        let parts = all.iter().map(|tensor| block_of(tensor, block, CACHED));
+        copy(&combine(parts, how), &block_of(result, block, CACHED));
     }
 }
 
 /// Block `number` of a flat tensor in blocks of `len`; the last may be shorter, and those after it are empty.
-fn cut(flat: &Tensor, number: usize, len: usize) -> Tensor {
+fn block_of(flat: &Tensor, number: usize, len: usize) -> Tensor {
     let (start, end) = (number * len, (number + 1) * len);
     let (start, end) = (start.min(flat.numel()), end.min(flat.numel()));
     flat.narrow(0, start as i64, (end - start) as i64)
 }
 
-/// Combines tensors in their order. Halves are rounded once, at the end.
+/// Reduces tensors in order. Half precision accumulates in f32 and is rounded once, at the end.
 fn combine(mut tensors: impl Iterator<Item = Tensor>, how: Combine) -> Tensor {
     let first = tensors.next().expect("a group has members");
     let exact = match first.kind() {
@@ -231,7 +231,7 @@ fn combine(mut tensors: impl Iterator<Item = Tensor>, how: Combine) -> Tensor {
     })
 }
 
-impl Group for Joined {
+impl Group for GlooGroup {
     fn place(&self) -> usize {
         self.place
     }
@@ -248,8 +248,8 @@ impl Group for Joined {
         if flat.numel() <= SMALL {
             return self.reduce(|_| flat.shallow_clone(), &flat, how);
         }
-        // Each member combines one share and gives it to the others.
-        let share = |place: usize| cut(&flat, place, flat.numel().div_ceil(size));
+        // Reduce-scatter, then all-gather.
+        let share = |place: usize| block_of(&flat, place, flat.numel().div_ceil(size));
         self.reduce(share, &share(self.place), how)?;
         self.exchange(|_| share(self.place), share)?.finish()
     }
@@ -262,9 +262,9 @@ impl Group for Joined {
             return Ok(());
         }
         let message = self.connected().broadcast(tensor, from)?;
-        // A broadcast has the group's limit by itself.
+        // A broadcast applies the group's timeout itself.
         let waits = Waits {
-            limit: LONGEST,
+            limit: MAX_TIMEOUT,
             ..self.waits.clone()
         };
         waits.wait(&message)
@@ -278,7 +278,7 @@ impl Group for Joined {
         check::parts(part, whole, self.members.len())?;
         self.sequence.issue(Collective::AllGather, whole);
         let (part, whole) = (part.detach().view(-1), whole.detach().view(-1));
-        let of = |place: usize| cut(&whole, place, part.numel());
+        let of = |place: usize| block_of(&whole, place, part.numel());
         copy(&part, &of(self.place));
         let exchange = self.exchange(|_| part.shallow_clone(), of)?;
         Ok(Pending(Box::new(|| exchange.finish())))
@@ -288,7 +288,7 @@ impl Group for Joined {
         check::parts(part, whole, self.members.len())?;
         self.sequence.issue(Collective::ReduceScatter, whole);
         let (whole, part) = (whole.detach().view(-1), part.detach().view(-1));
-        let of = |place: usize| cut(&whole, place, part.numel());
+        let of = |place: usize| block_of(&whole, place, part.numel());
         let mut all: Vec<Tensor> = self.members.iter().map(|_| part.empty_like()).collect();
         all[self.place] = of(self.place);
         let exchange = self.exchange(of, |from| all[from].shallow_clone())?;
@@ -303,13 +303,13 @@ impl Group for Joined {
         check::parts(part, whole, self.members.len())?;
         self.sequence.issue(Collective::ReduceScatter, whole);
         let (whole, part) = (whole.detach().view(-1), part.detach().view(-1));
-        let of = |place: usize| cut(&whole, place, part.numel());
+        let of = |place: usize| block_of(&whole, place, part.numel());
         self.reduce(of, &part, Combine::Sum)
     }
 
     fn agrees_on_collectives(&self) -> Result<bool> {
         let own = (self.sequence.end_call() >> 1) as i64;
-        // The largest hash, and the opposite of the smallest.
+        // The largest hash, and the negated smallest.
         let both = Tensor::from_slice(&[own, -own]);
         self.reduce(|_| both.shallow_clone(), &both, Combine::Max)?;
         Ok(both.int64_value(&[0]) == own && both.int64_value(&[1]) == -own)
@@ -321,13 +321,13 @@ impl Group for Joined {
         if tensor.numel() == 0 {
             return Ok(Sending(Box::new(|| Ok(()))));
         }
-        let letter = Letter {
+        let guard = SendGuard {
             message: Some(self.connected().send(tensor, to, MESSAGE)?),
-            underway: self.underway.clone(),
+            detached: self.detached.clone(),
         };
         let (waits, rank) = (self.waits.clone(), self.members[to]);
         Ok(Sending(Box::new(move || {
-            letter.wait(&waits).map_err(|error| error.about(rank))
+            guard.wait(&waits).map_err(|error| error.waiting_for(rank))
         })))
     }
 
@@ -344,22 +344,22 @@ impl Group for Joined {
 
 /// A group that this rank is not in: every use is an error.
 #[derive(Debug)]
-pub(super) struct Outside {
+pub(super) struct NonMember {
     pub(super) rank: usize,
     pub(super) members: Vec<usize>,
 }
 
-impl Outside {
+impl NonMember {
     fn refuse<T>(&self) -> Result<T> {
         let (rank, members) = (self.rank, &self.members);
-        Err(Broken::because(format!(
+        Err(CommError::new(format!(
             "rank {rank} is not in the group of ranks {members:?}"
         )))
     }
 }
 
-impl Group for Outside {
-    /// One past the last place: this rank has none.
+impl Group for NonMember {
+    /// One past the last group rank: this rank has none.
     fn place(&self) -> usize {
         self.members.len()
     }

@@ -1,23 +1,23 @@
-//! Ranks on processors: libtorch's gloo over TCP.
+//! The CPU backend: libtorch's gloo over TCP, and the rendezvous.
 //!
-//! Rank 0 keeps a store of texts at the meeting point. Through it the ranks learn each other's addresses and
-//! coordinate ([`World::control`]); tensors go from rank to rank.
+//! Rank 0 serves a TCPStore at the rendezvous endpoint. Through it the ranks learn each other's addresses and coordinate
+//! ([`World::control`]); tensors go directly from rank to rank.
 //!
-//! All ranks must agree about the size of a message or a broadcast: gloo ends the process of a rank that gets more than it
-//! waits for. Other collectives that differ wait, until [`Gloo::watch`] names them.
+//! All ranks must agree on the size of a message or a broadcast: gloo aborts a rank that receives more than it expects. Other
+//! mismatched collectives hang until [`Gloo::watch`] reports them.
 //!
-//! Two variables of the environment count, as they do for PyTorch: `GLOO_SOCKET_IFNAME` names the network interfaces
-//! to use, and `TORCHELASTIC_USE_AGENT_STORE`, set by torchrun, says that the launcher keeps the store.
+//! Two environment variables apply, as in PyTorch: `GLOO_SOCKET_IFNAME` names the network interfaces to use, and
+//! `TORCHELASTIC_USE_AGENT_STORE`, set by torchrun, means that the launcher serves the store.
 
 mod address;
 mod control;
+mod detached;
 mod group;
 mod native;
 mod ports;
 mod sequence;
 #[cfg(test)]
 mod tests;
-mod underway;
 
 use std::env;
 use std::net::{IpAddr, Ipv4Addr};
@@ -26,94 +26,94 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::alone::One;
-use crate::known::{Known, Shared};
-use crate::{Broken, Control, Group, Result, Traffic, World, check};
-use address::Point;
+use crate::alone::SingleGroup;
+use crate::group_cache::{GroupCache, SharedGroup};
+use crate::{CommError, Control, Group, Result, Traffic, World, check, lock};
+use address::Endpoint;
 
 pub use address::{is_silent, meeting_point};
 use control::GlooControl;
-pub(crate) use group::Joined;
-use group::{Outside, Waits};
-use native::{Connected, Store, Transport};
+pub(crate) use group::GlooGroup;
+use group::{NonMember, Waits};
+use native::{ProcessGroup, Store, Transport};
 use sequence::{Sequence, Sequences};
 
-/// The longest wait: milliseconds that still fit where libtorch counts them.
-const LONGEST: Duration = Duration::from_secs(20 * 24 * 3600);
+/// The longest timeout whose milliseconds libtorch can count.
+const MAX_TIMEOUT: Duration = Duration::from_secs(20 * 24 * 3600);
 
-/// How long a further connection to the store may take.
-const ANSWER: Duration = Duration::from_secs(10);
+/// Timeout of an additional connection to the store.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The pause before a rank looks again whether an earlier attempt has left the meeting point.
+/// Pause between checks whether an earlier attempt has left the rendezvous endpoint.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// How long rank 0 keeps the store for the others when it goes.
+/// Time for which an exiting rank 0 keeps serving the store.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// One rank's way to the others of its run.
+/// One rank's rendezvous parameters.
 #[derive(Clone, Copy, Debug)]
-pub struct Party<'a> {
-    /// This rank.
+pub struct Rendezvous<'a> {
+    /// This process's global rank.
     pub rank: usize,
-    /// How many there are.
+    /// The world size.
     pub ranks: usize,
-    /// `host:port` of rank 0, as all ranks reach it. An IPv6 address stands in brackets.
+    /// The endpoint: `host:port` of rank 0, as all ranks reach it. An IPv6 address is in brackets.
     pub meet: &'a str,
-    /// How long an operation waits for the others, and how long they may take to come.
-    pub patience: Duration,
+    /// Timeout of the rendezvous and of every operation.
+    pub timeout: Duration,
 }
 
-/// The ranks of a run that met.
+/// A gloo world, after the rendezvous.
 #[derive(Debug)]
 pub struct Gloo {
     rank: usize,
     ranks: usize,
     meet: String,
-    patience: Duration,
+    timeout: Duration,
     device: Transport,
-    groups: Known,
+    groups: GroupCache,
     sequences: Arc<Sequences>,
     control: Arc<GlooControl>,
     store: Store,
 }
 
-/// What a rank is in a group.
+/// A rank's relation to a group.
 pub(crate) enum Membership {
     /// One of several members.
-    Joined(Joined),
-    /// Alone in it or outside: there is nobody to speak with.
-    Quiet(Shared),
+    Member(GlooGroup),
+    /// The only member, or a non-member: there are no connections.
+    Unconnected(SharedGroup),
 }
 
 impl Membership {
-    fn group(self) -> Shared {
+    fn group(self) -> SharedGroup {
         match self {
-            Membership::Joined(joined) => Arc::new(joined),
-            Membership::Quiet(group) => group,
+            Membership::Member(joined) => Arc::new(joined),
+            Membership::Unconnected(group) => group,
         }
     }
 }
 
 impl Gloo {
-    /// Meets the other ranks and returns when all are there.
+    /// Performs the rendezvous, and returns when all ranks have arrived.
     ///
-    /// It fails when the meeting point cannot be used, and late when ranks are missing, which the error names.
-    pub fn meet(party: &Party) -> Result<Self> {
-        let patience = party.patience.min(LONGEST);
-        let party = &Party { patience, ..*party };
-        let &Party {
+    /// It fails if the endpoint is unusable, and times out if ranks are missing, which the error names.
+    pub fn meet(config: &Rendezvous) -> Result<Self> {
+        let timeout = config.timeout.min(MAX_TIMEOUT);
+        let config = &Rendezvous { timeout, ..*config };
+        let &Rendezvous {
             rank, ranks, meet, ..
-        } = party;
+        } = config;
         if rank >= ranks {
-            return Err(Broken::because(format!(
+            return Err(CommError::new(format!(
                 "there is no rank {rank} in a run of {ranks}"
             )));
         }
-        let point = Point::of(meet)?;
-        let end = Instant::now() + patience;
+        let endpoint = Endpoint::of(meet)?;
+        let end = Instant::now() + timeout;
         let (store, own) = loop {
-            let (store, own) = open(party, &point, end)?;
-            // After a restart the rank 0 of the attempt before may still be there.
+            let (store, own) = open(config, &endpoint, end)?;
+            // After a restart, the previous attempt's rank 0 may still be running.
             let is_new = store
                 .get(&here(rank))
                 .is_ok_and(|earlier| earlier.is_none());
@@ -121,7 +121,7 @@ impl Gloo {
                 break (store, own);
             }
             if Instant::now() + RETRY > end {
-                return Err(Broken::because(format!(
+                return Err(CommError::new(format!(
                     "the run at {meet} has a rank {rank} already"
                 )));
             }
@@ -135,7 +135,7 @@ impl Gloo {
             .filter(|names| !names.is_empty());
         let device = match &interfaces {
             Some(names) => Transport::at_interfaces(names).map_err(|error| {
-                Broken::because(format!(
+                CommError::new(format!(
                     "GLOO_SOCKET_IFNAME is {names:?}, which is no network interface with an address ({error})"
                 ))
             }),
@@ -146,15 +146,15 @@ impl Gloo {
             .map_or(1, |names| names.split(',').count());
         let gloo = Gloo {
             control: Arc::new(GlooControl::new(
-                connect(&point, meet, patience)?,
+                connect(&endpoint, meet, timeout)?,
                 interface_count,
             )),
             rank,
             ranks,
             meet: meet.to_string(),
-            patience,
+            timeout,
             device: device?,
-            groups: Known::default(),
+            groups: GroupCache::default(),
             sequences: Arc::default(),
             store,
         };
@@ -164,19 +164,19 @@ impl Gloo {
         Ok(gloo)
     }
 
-    /// Lets the groups that are made from now on wait without a time limit, for a caller that aborts them itself.
+    /// Disables the timeout of groups made from now on, for a caller that aborts them itself.
     pub fn without_time_limit(mut self) -> Self {
-        self.patience = LONGEST;
+        self.timeout = MAX_TIMEOUT;
         self
     }
 
-    /// The time limit of an operation.
-    pub(crate) fn patience(&self) -> Duration {
-        self.patience
+    /// The timeout of an operation.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
     }
 
-    /// Starts a watchdog thread. If this rank and another member of a group have issued different collectives, so that they would
-    /// wait for each other, it calls `report` with both operations in words.
+    /// Starts a watchdog thread. If this rank and another member of a group have issued mismatched collectives, which would
+    /// deadlock, it calls `report` with a description of both.
     pub fn watch(&self, report: impl FnOnce(String) + Send + 'static) {
         let (rank, meet, sequences) = (
             self.rank,
@@ -188,17 +188,17 @@ impl Gloo {
         });
     }
 
-    /// What every rank says under a name, by rank; each name serves once. It goes through the store and opens no connection.
+    /// All-gathers a string per rank through the store, without opening a connection. Each name is used once.
     pub fn gather(&self, name: &str, own: &str) -> Result<Vec<String>> {
         let key = |rank: usize| format!("{}/{name}/{rank}", attempt());
         self.store.set(&key(self.rank), own)?;
-        let said = (0..self.ranks).map(|rank| {
+        let values = (0..self.ranks).map(|rank| {
             self.store
-                .wait(&key(rank), self.patience)
-                .map_err(|error| error.about(rank))?;
+                .wait(&key(rank), self.timeout)
+                .map_err(|error| error.waiting_for(rank))?;
             Ok(self.store.get(&key(rank))?.unwrap_or_default())
         });
-        said.collect()
+        values.collect()
     }
 
     /// Connects a new group, whose other members do the same.
@@ -212,39 +212,45 @@ impl Gloo {
         let members = members.to_vec();
         let Some(place) = members.iter().position(|member| *member == self.rank) else {
             let rank = self.rank;
-            return Ok(Membership::Quiet(Arc::new(Outside { rank, members })));
+            return Ok(Membership::Unconnected(Arc::new(NonMember {
+                rank,
+                members,
+            })));
         };
         if members.len() == 1 {
-            return Ok(Membership::Quiet(Arc::new(One::new(self.rank))));
+            return Ok(Membership::Unconnected(Arc::new(SingleGroup::new(
+                self.rank,
+            ))));
         }
-        // Name and members tell groups apart: all members ask for one, and nobody connects it twice.
+        // Name and members identify a group: all members ask for it, and none connects it twice.
         let prefix = format!("{}/{name}/{members:?}", attempt());
-        let seat = (place, members.len());
-        let connected = Connected::open(&self.store, &self.device, &prefix, seat, self.patience)
-            .map_err(|error| Broken {
-                message: format!("the ranks {members:?} did not connect: {error}"),
-                ..error
-            })?;
+        let position = (place, members.len());
+        let connected =
+            ProcessGroup::open(&self.store, &self.device, &prefix, position, self.timeout)
+                .map_err(|error| CommError {
+                    message: format!("the ranks {members:?} did not connect: {error}"),
+                    ..error
+                })?;
         let sequence = Arc::new(Sequence::new(&prefix, &members, place));
         let connected = Arc::new(Mutex::new(connected));
-        self.control.register(traffic, &connected, seat);
-        let underway = match traffic {
+        self.control.register(traffic, &connected, position);
+        let waiting = match traffic {
             Traffic::Checkpoints => Arc::default(),
             Traffic::Collectives | Traffic::Messages => {
-                sequence::lock(&self.sequences).push(sequence.clone());
+                lock(&self.sequences).push(sequence.clone());
                 self.control.waiting.clone()
             }
         };
-        Ok(Membership::Joined(Joined {
+        Ok(Membership::Member(GlooGroup {
             sequence,
             place,
             members,
             waits: Waits {
-                limit: self.patience,
-                underway,
+                limit: self.timeout,
+                waiting,
             },
             connected,
-            underway: Arc::default(),
+            detached: Arc::default(),
         }))
     }
 }
@@ -267,7 +273,7 @@ impl World for Gloo {
         self.groups.find_or(members, connect)
     }
 
-    fn apart(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
+    fn dedicated_group(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
         Ok(self.connect(Traffic::Messages, name, members)?.group())
     }
 
@@ -284,7 +290,7 @@ impl World for Gloo {
 }
 
 impl Drop for Gloo {
-    /// The store goes with rank 0, which therefore lets the others go first.
+    /// The store ends with rank 0, which therefore lets the others exit first.
     fn drop(&mut self) {
         let end = Instant::now() + LINGER;
         let _ = self.store.set(&gone(self.rank), "");
@@ -299,14 +305,16 @@ impl Drop for Gloo {
     }
 }
 
-/// A connection to the store for another thread, which answers while the rank's own one is busy.
+/// A store connection for another thread, usable while the rank's main one is busy.
 fn another_connection(meet: &str) -> Result<Store> {
-    let point = Point::of(meet)?;
-    point.knock(ANSWER).map_err(Broken::because)?;
-    Store::connect(point.host, point.port, ANSWER)
+    let endpoint = Endpoint::of(meet)?;
+    endpoint
+        .try_connect(CONNECT_TIMEOUT)
+        .map_err(CommError::new)?;
+    Store::connect(endpoint.host, endpoint.port, CONNECT_TIMEOUT)
 }
 
-/// Keys of the store. Those of an earlier attempt may still be there when a launcher starts a run again.
+/// The store key of a rank's arrival, scoped by attempt: an earlier attempt's keys may survive a launcher's restart.
 fn here(rank: usize) -> String {
     format!("{}/here/{rank}", attempt())
 }
@@ -324,20 +332,20 @@ fn launcher_keeps_store() -> bool {
     env::var("TORCHELASTIC_USE_AGENT_STORE").is_ok_and(|value| value == "True")
 }
 
-/// The store at the meeting point, which rank 0 keeps, and the address of this machine as seen from there.
-fn open(party: &Party, point: &Point, end: Instant) -> Result<(Store, IpAddr)> {
-    let &Party { rank, meet, .. } = party;
-    let port = point.port;
+/// Opens the store at the endpoint, which rank 0 serves; also returns this machine's address as seen from there.
+fn open(config: &Rendezvous, endpoint: &Endpoint, end: Instant) -> Result<(Store, IpAddr)> {
+    let &Rendezvous { rank, meet, .. } = config;
+    let port = endpoint.port;
     if rank == 0 && !launcher_keeps_store() {
         let own = Ipv4Addr::LOCALHOST;
-        let listening = point
+        let listening = endpoint
             .listen()
-            .map_err(|error| Broken::because(error.to_string()));
+            .map_err(|error| CommError::new(error.to_string()));
         let store = listening.and_then(|(listener, host)| {
-            Store::serve(listener, &host.to_string(), port, party.patience)
+            Store::serve(listener, &host.to_string(), port, config.timeout)
         });
         return store.map(|store| (store, own.into())).map_err(|error| {
-            Broken::because(if error.message.to_lowercase().contains("in use") {
+            CommError::new(if error.message.to_lowercase().contains("in use") {
                 format!(
                     "rank 0 cannot listen at {meet}: port {port} is in use; meet at another one"
                 )
@@ -346,34 +354,34 @@ fn open(party: &Party, point: &Point, end: Instant) -> Result<(Store, IpAddr)> {
             })
         });
     }
-    let own = point.reach(end).map_err(|why| Broken {
+    let own = endpoint.reach(end).map_err(|why| CommError {
         message: format!(
             "rank {rank} cannot reach {meet} ({why}); rank 0 must run there, and the port be open between machines"
         ),
-        late: true,
+        timed_out: true,
         missing: None,
     })?;
-    Ok((connect(point, meet, party.patience)?, own))
+    Ok((connect(endpoint, meet, config.timeout)?, own))
 }
 
-/// The store of rank 0. Whoever else listens there may never answer, for which libtorch would wait without end.
-fn connect(point: &Point, meet: &str, patience: Duration) -> Result<Store> {
-    let (host, port) = (point.host.to_string(), point.port);
+/// Connects to rank 0's store. Another program on that port may never answer, and libtorch would wait forever.
+fn connect(endpoint: &Endpoint, meet: &str, timeout: Duration) -> Result<Store> {
+    let (host, port) = (endpoint.host.to_string(), endpoint.port);
     let (answer, answered) = channel();
-    // It ends with the process if nobody answers it.
-    thread::spawn(move || answer.send(Store::connect(&host, port, patience)));
-    answered.recv_timeout(patience).unwrap_or_else(|_| {
-        Err(Broken {
+    // The thread ends with the process if nobody answers.
+    thread::spawn(move || answer.send(Store::connect(&host, port, timeout)));
+    answered.recv_timeout(timeout).unwrap_or_else(|_| {
+        Err(CommError {
             message: format!(
                 "what listens at {meet} does not answer as rank 0 does: another program may have the port; meet at another one"
             ),
-            late: true,
+            timed_out: true,
             missing: None,
         })
     })
 }
 
-/// Waits for all ranks and gives their addresses.
+/// Waits for all ranks and returns their addresses.
 fn arrivals(store: &Store, ranks: usize, end: Instant) -> Result<Vec<IpAddr>> {
     let mut found = vec![];
     let mut missing = vec![];
@@ -383,8 +391,8 @@ fn arrivals(store: &Store, ranks: usize, end: Instant) -> Result<Vec<IpAddr>> {
             store.get(&here(rank))?.is_some()
         } else {
             match store.wait(&here(rank), left) {
-                Err(error) if !error.late => {
-                    return Err(Broken::because(format!(
+                Err(error) if !error.timed_out => {
+                    return Err(CommError::new(format!(
                         "rank 0 went away while rank {rank} was awaited: {error}"
                     )));
                 }
@@ -395,7 +403,7 @@ fn arrivals(store: &Store, ranks: usize, end: Instant) -> Result<Vec<IpAddr>> {
             let text = store.get(&here(rank))?.unwrap_or_default();
             let address = text.parse();
             found.push(address.map_err(|_| {
-                Broken::because(format!(
+                CommError::new(format!(
                     "rank {rank} comes from {text:?}, which is no address"
                 ))
             })?);
@@ -407,9 +415,9 @@ fn arrivals(store: &Store, ranks: usize, end: Instant) -> Result<Vec<IpAddr>> {
         return Ok(found);
     }
     let (came, missing) = (found.len(), missing.join(", "));
-    Err(Broken {
+    Err(CommError {
         message: format!("only {came} of {ranks} ranks came in time; missing: {missing}"),
-        late: true,
+        timed_out: true,
         missing: None,
     })
 }

@@ -1,7 +1,7 @@
-//! The bridge to libtorch's C++: its store and its gloo process groups as owned values.
+//! The bridge to libtorch's C++: its TCPStore and gloo process groups as owned values.
 //!
-//! All `unsafe` of this crate is here. The C++ objects lock what they share between threads themselves, or are
-//! called by one thread at a time because their owner holds a lock.
+//! All `unsafe` of the gloo backend is here. The C++ objects either lock their shared state themselves, or are called by one
+//! thread at a time because their owner holds a lock.
 
 use std::ffi::{CStr, CString, c_char};
 use std::net::TcpListener;
@@ -12,12 +12,12 @@ use std::time::Duration;
 use tch::Tensor;
 use torch_sys::C_tensor;
 
-use crate::{Broken, Result};
+use crate::{CommError, Result};
 
-/// Room for the bridge's texts; the same number stands there.
+/// Size of the error message buffer; the bridge has the same constant.
 const WHY: usize = 1024;
 
-/// Declares what the bridge owns: a type of its own for each kind of pointer.
+/// Declares an opaque type for each kind of pointer that the bridge owns.
 macro_rules! opaque {
     ($($name:ident)*) => {
         $(#[repr(C)] struct $name { _private: [u8; 0] })*
@@ -32,7 +32,7 @@ unsafe extern "C" {
         host: *const c_char,
         port: u16,
         listener: RawFd,
-        patience: i64,
+        timeout: i64,
         out: *mut *mut CStore,
         why: *mut c_char,
     ) -> bool;
@@ -48,7 +48,7 @@ unsafe extern "C" {
         store: *mut CStore,
         key: *const c_char,
         value: *mut u8,
-        room: usize,
+        capacity: usize,
         size: *mut i64,
         why: *mut c_char,
     ) -> bool;
@@ -58,7 +58,7 @@ unsafe extern "C" {
         expected: *const c_char,
         desired: *const c_char,
         value: *mut u8,
-        room: usize,
+        capacity: usize,
         size: *mut i64,
         why: *mut c_char,
     ) -> bool;
@@ -72,7 +72,7 @@ unsafe extern "C" {
     fn rlhf_comm_store_wait(
         store: *mut CStore,
         key: *const c_char,
-        patience: i64,
+        timeout: i64,
         why: *mut c_char,
     ) -> bool;
     fn rlhf_comm_device_open(
@@ -88,7 +88,7 @@ unsafe extern "C" {
         prefix: *const c_char,
         place: i32,
         size: i32,
-        patience: i64,
+        timeout: i64,
         out: *mut *mut CGroup,
         why: *mut c_char,
     ) -> bool;
@@ -116,23 +116,23 @@ unsafe extern "C" {
         out: *mut *mut CMessage,
         why: *mut c_char,
     ) -> bool;
-    fn rlhf_comm_message_wait(message: *mut CMessage, patience: i64, why: *mut c_char) -> bool;
+    fn rlhf_comm_message_wait(message: *mut CMessage, timeout: i64, why: *mut c_char) -> bool;
     fn rlhf_comm_message_close(message: *mut CMessage);
 }
 
-/// Runs a function of the bridge; its text becomes the error.
+/// Calls a bridge function; its message becomes the error.
 fn call(function: impl FnOnce(*mut c_char) -> bool) -> Result<()> {
     let mut why = [0u8; WHY];
     if function(why.as_mut_ptr().cast()) {
         Ok(())
     } else {
         let text = CStr::from_bytes_until_nul(&why).unwrap_or_default();
-        Err(Broken::said(&text.to_string_lossy()))
+        Err(CommError::from_backend(&text.to_string_lossy()))
     }
 }
 
-/// Runs a function of the bridge that writes a text, cut at a kilobyte, and its size; none where that is negative.
-fn told(
+/// Calls a bridge function that writes a string, truncated to a kilobyte, and its size; `None` if the size is negative.
+fn call_for_string(
     function: impl FnOnce(*mut u8, usize, *mut i64, *mut c_char) -> bool,
 ) -> Result<Option<String>> {
     let (mut size, mut text) = (0, [0u8; 1024]);
@@ -142,14 +142,14 @@ fn told(
 }
 
 fn c_text(text: &str) -> Result<CString> {
-    CString::new(text).map_err(|_| Broken::because(format!("{text:?} has a zero byte in it")))
+    CString::new(text).map_err(|_| CommError::new(format!("{text:?} has a zero byte in it")))
 }
 
 fn milliseconds(time: Duration) -> i64 {
     i64::try_from(time.as_millis()).unwrap_or(i64::MAX)
 }
 
-/// The store of a run: texts by key, kept by rank 0 and read by all.
+/// A run's TCPStore: strings by key, served by rank 0 and read by all.
 #[derive(Debug)]
 pub(super) struct Store(*mut CStore);
 
@@ -164,22 +164,22 @@ impl Store {
         listener: TcpListener,
         host: &str,
         port: u16,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Self> {
-        Self::open(host, port, listener.into_raw_fd(), patience)
+        Self::open(host, port, listener.into_raw_fd(), timeout)
     }
 
-    /// Connects to the rank that listens there, and waits for it to do so.
-    pub(super) fn connect(host: &str, port: u16, patience: Duration) -> Result<Self> {
-        Self::open(host, port, -1, patience)
+    /// Connects to the rank that serves the store, waiting for it to listen.
+    pub(super) fn connect(host: &str, port: u16, timeout: Duration) -> Result<Self> {
+        Self::open(host, port, -1, timeout)
     }
 
-    fn open(host: &str, port: u16, listener: RawFd, patience: Duration) -> Result<Self> {
+    fn open(host: &str, port: u16, listener: RawFd, timeout: Duration) -> Result<Self> {
         let (host, mut out) = (c_text(host)?, null_mut());
-        // SAFETY: the text lives through the call, which writes the pointer if it succeeds.
+        // SAFETY: the string lives through the call, which writes the pointer if it succeeds.
         call(|why| unsafe {
-            let patience = milliseconds(patience);
-            rlhf_comm_store_open(host.as_ptr(), port, listener, patience, &mut out, why)
+            let timeout = milliseconds(timeout);
+            rlhf_comm_store_open(host.as_ptr(), port, listener, timeout, &mut out, why)
         })?;
         Ok(Store(out))
     }
@@ -192,27 +192,27 @@ impl Store {
         })
     }
 
-    /// What was set; none where nothing was. Does not wait for it.
+    /// The value of a key; `None` if it is unset. Does not wait.
     pub(super) fn get(&self, key: &str) -> Result<Option<String>> {
         let key = c_text(key)?;
-        // SAFETY: as above; the bridge writes at most the room it is told.
-        told(|to, room, size, why| unsafe {
-            rlhf_comm_store_get(self.0, key.as_ptr(), to, room, size, why)
+        // SAFETY: as above; the bridge writes at most `capacity` bytes.
+        call_for_string(|to, capacity, size, why| unsafe {
+            rlhf_comm_store_get(self.0, key.as_ptr(), to, capacity, size, why)
         })
     }
 
-    /// Sets a key to `desired` if it is `expected`; one that is absent is an empty text. Gives what it is then.
+    /// Compare-and-set: sets a key to `desired` if it is `expected`; an absent key is empty. Returns the resulting value.
     pub(super) fn exchange(&self, key: &str, expected: &str, desired: &str) -> Result<String> {
         let (key, expected, desired) = (c_text(key)?, c_text(expected)?, c_text(desired)?);
         // SAFETY: as for `get`.
-        let found = told(|to, room, size, why| unsafe {
+        let found = call_for_string(|to, capacity, size, why| unsafe {
             let (key, expected, desired) = (key.as_ptr(), expected.as_ptr(), desired.as_ptr());
-            rlhf_comm_store_exchange(self.0, key, expected, desired, to, room, size, why)
+            rlhf_comm_store_exchange(self.0, key, expected, desired, to, capacity, size, why)
         });
         found.map(Option::unwrap_or_default)
     }
 
-    /// Adds to a counter, which begins at 0, and gives its new value.
+    /// Adds to a counter, which begins at 0, and returns its new value.
     pub(super) fn add(&self, key: &str, amount: i64) -> Result<i64> {
         let (key, mut sum) = (c_text(key)?, 0);
         // SAFETY: the store is open until it is dropped; the key and the sum live through the call.
@@ -221,11 +221,11 @@ impl Store {
     }
 
     /// Waits until the key is set.
-    pub(super) fn wait(&self, key: &str, patience: Duration) -> Result<()> {
+    pub(super) fn wait(&self, key: &str, timeout: Duration) -> Result<()> {
         let key = c_text(key)?;
         // SAFETY: the store is open until it is dropped; the key lives through the call.
         call(|why| unsafe {
-            rlhf_comm_store_wait(self.0, key.as_ptr(), milliseconds(patience), why)
+            rlhf_comm_store_wait(self.0, key.as_ptr(), milliseconds(timeout), why)
         })
     }
 }
@@ -237,7 +237,7 @@ impl Drop for Store {
     }
 }
 
-/// Where this rank listens for the others of its groups.
+/// gloo's transport device: the address or interfaces on which this rank listens for its peers.
 #[derive(Debug)]
 pub(super) struct Transport(*mut CDevice);
 
@@ -247,19 +247,19 @@ unsafe impl Send for Transport {}
 unsafe impl Sync for Transport {}
 
 impl Transport {
-    /// At an address of this machine.
+    /// Listens at an address of this machine.
     pub(super) fn at_address(address: &str) -> Result<Self> {
         Self::open(address, false)
     }
 
-    /// At network interfaces, with commas between them.
+    /// Listens on a comma-separated list of network interfaces.
     pub(super) fn at_interfaces(names: &str) -> Result<Self> {
         Self::open(names, true)
     }
 
     fn open(name: &str, interfaces: bool) -> Result<Self> {
         let (name, mut out) = (c_text(name)?, null_mut());
-        // SAFETY: the text lives through the call, which writes the pointer if it succeeds.
+        // SAFETY: the string lives through the call, which writes the pointer if it succeeds.
         call(|why| unsafe { rlhf_comm_device_open(name.as_ptr(), interfaces, &mut out, why) })?;
         Ok(Transport(out))
     }
@@ -274,43 +274,43 @@ impl Drop for Transport {
 
 /// A connected process group. Tensors are dense, contiguous and not empty.
 #[derive(Debug)]
-pub(super) struct Connected(*mut CGroup);
+pub(super) struct ProcessGroup(*mut CGroup);
 
 // SAFETY: nothing of it belongs to a thread. It is not `Sync`: calls come one after another.
-unsafe impl Send for Connected {}
+unsafe impl Send for ProcessGroup {}
 
-impl Connected {
+impl ProcessGroup {
     /// Connects to the other members, which do the same with the same `prefix`.
     pub(super) fn open(
         store: &Store,
         device: &Transport,
         prefix: &str,
         (place, size): (usize, usize),
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<Self> {
         let (prefix, mut out) = (c_text(prefix)?, null_mut());
         // SAFETY: store and device are open; the call writes the pointer if it succeeds.
         call(|why| unsafe {
-            let (prefix, patience) = (prefix.as_ptr(), milliseconds(patience));
+            let (prefix, timeout) = (prefix.as_ptr(), milliseconds(timeout));
             let (place, size) = (place as i32, size as i32);
             rlhf_comm_group_open(
-                store.0, device.0, prefix, place, size, patience, &mut out, why,
+                store.0, device.0, prefix, place, size, timeout, &mut out, why,
             )
         })?;
-        Ok(Connected(out))
+        Ok(ProcessGroup(out))
     }
 
-    /// Begins a broadcast, which fails by itself when the group's patience ends.
+    /// Starts a broadcast, which fails by itself at the group's timeout.
     pub(super) fn broadcast(&self, tensor: &Tensor, from: usize) -> Result<Message> {
         let mut out = null_mut();
-        // SAFETY: the group is open; what goes on after the call holds its own reference to the tensor.
+        // SAFETY: the group is open; the asynchronous work holds its own reference to the tensor.
         call(|why| unsafe {
             rlhf_comm_broadcast(self.0, tensor.as_ptr(), from as i32, &mut out, why)
         })?;
         Ok(Message(out))
     }
 
-    /// Begins to send. Messages of one tag arrive in order.
+    /// Starts a send. Messages of one tag arrive in order.
     pub(super) fn send(&self, tensor: &Tensor, to: usize, tag: i32) -> Result<Message> {
         let mut out = null_mut();
         // SAFETY: as above.
@@ -320,7 +320,7 @@ impl Connected {
         Ok(Message(out))
     }
 
-    /// Begins to receive: the tensor is written until the message was waited for.
+    /// Starts a receive: the tensor may be written until the message has been waited for.
     pub(super) fn receive(&self, tensor: &Tensor, from: usize, tag: i32) -> Result<Message> {
         let mut out = null_mut();
         // SAFETY: as for `send`.
@@ -331,14 +331,14 @@ impl Connected {
     }
 }
 
-impl Drop for Connected {
+impl Drop for ProcessGroup {
     fn drop(&mut self) {
         // SAFETY: opened by the bridge and closed once.
         unsafe { rlhf_comm_group_close(self.0) }
     }
 }
 
-/// A message on its way, with its tensor and the group that carries it. Dropped before it is complete, it is lost.
+/// A message in flight, holding its tensor and its group. It is lost if it is dropped before it completes.
 #[derive(Debug)]
 pub(super) struct Message(*mut CMessage);
 
@@ -346,10 +346,10 @@ pub(super) struct Message(*mut CMessage);
 unsafe impl Send for Message {}
 
 impl Message {
-    /// Waits until it was taken or is here. After `patience` the whole group is broken.
-    pub(super) fn wait(&self, patience: Duration) -> Result<()> {
+    /// Waits for the send or receive to complete. A timeout breaks the whole group.
+    pub(super) fn wait(&self, timeout: Duration) -> Result<()> {
         // SAFETY: the message is open until it is dropped.
-        call(|why| unsafe { rlhf_comm_message_wait(self.0, milliseconds(patience), why) })
+        call(|why| unsafe { rlhf_comm_message_wait(self.0, milliseconds(timeout), why) })
     }
 }
 

@@ -1,16 +1,16 @@
-//! Whether machines reach each other at the ports that systems choose, as gloo and NCCL need. Behind a firewall those two
-//! would wait for as long as the run's patience lasts, and name no address.
+//! A connectivity probe of the ephemeral ports that gloo and NCCL use between machines. Behind a firewall both would hang until
+//! the run's timeout, and name no address.
 
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use super::Gloo;
-use crate::{Broken, Result};
+use crate::{CommError, Result};
 
-/// A listening port answers without its process, so this is long.
-const ANSWER: Duration = Duration::from_secs(20);
+/// Connection timeout; generous, since the system accepts a connection without the listening process.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Each rank calls the next one, and all fail if one cannot. `own` is this rank's address, unless gloo chooses it.
+/// Each rank connects to the next one, and all fail if one cannot. `own` is this rank's address, unless gloo chooses it.
 pub(super) fn probe(gloo: &Gloo, own: Option<IpAddr>) -> Result<()> {
     let listener = own.and_then(|own| TcpListener::bind((own, 0)).ok());
     let address = listener
@@ -24,7 +24,8 @@ pub(super) fn probe(gloo: &Gloo, own: Option<IpAddr>) -> Result<()> {
     )?;
     let (rank, next) = (gloo.rank, (gloo.rank + 1) % gloo.ranks);
     let failure = all[next].parse().ok().and_then(|address: SocketAddr| {
-        let error = TcpStream::connect_timeout(&address, ANSWER.min(gloo.patience / 2)).err()?;
+        let error =
+            TcpStream::connect_timeout(&address, CONNECT_TIMEOUT.min(gloo.timeout / 2)).err()?;
         Some(format!(
             "rank {rank} cannot reach rank {next} at {address} ({error})"
         ))
@@ -32,7 +33,7 @@ pub(super) fn probe(gloo: &Gloo, own: Option<IpAddr>) -> Result<()> {
     let failures = gloo.gather("reached", &failure.unwrap_or_default())?;
     match failures.iter().find(|failure| !failure.is_empty()) {
         None => Ok(()),
-        Some(failure) => Err(Broken::because(format!(
+        Some(failure) => Err(CommError::new(format!(
             "{failure}: open the TCP ports of net.ipv4.ip_local_port_range between the machines, or name another network \
              with GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME"
         ))),

@@ -1,4 +1,4 @@
-//! The sequence of collectives that a rank has issued in a group, as a running hash.
+//! Detection of mismatched collectives: a running hash of the sequence that a rank has issued in each group.
 //!
 //! Members compare hashes when a call ends. One that issued a collective which the others never will does not get that far, so a
 //! watchdog thread also compares them, through the store, whenever this rank has issued nothing for a few seconds.
@@ -6,36 +6,36 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::thread;
 use std::time::Duration;
 
 use tch::Tensor;
 
 use super::native::Store;
-use crate::Result;
 use crate::recorded::Collective;
+use crate::{Result, lock};
 
 /// Entries that a sequence remembers: more than a GPU's queue lets the host run ahead.
 const REMEMBERED: usize = 1 << 14;
-/// The pause of the watchdog between two looks.
+/// The watchdog's polling interval.
 const TICK: Duration = Duration::from_secs(1);
 /// The watchdog compares after 2, 4, 8… silent ticks, and then at this interval.
 const LONGEST_INTERVAL: u64 = 64;
 
 /// One step of a sequence.
 #[derive(Clone, Copy, Debug, Hash)]
-enum Operation {
+enum Issued {
     /// A collective, with the bytes of its whole tensor.
     Collective(Collective, usize),
     EndOfCall,
 }
 
-impl fmt::Display for Operation {
+impl fmt::Display for Issued {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
         match self {
-            Operation::Collective(kind, bytes) => write!(f, "{kind:?} of {bytes} bytes"),
-            Operation::EndOfCall => f.write_str("the end of the call"),
+            Issued::Collective(kind, bytes) => write!(f, "{kind:?} of {bytes} bytes"),
+            Issued::EndOfCall => f.write_str("the end of the call"),
         }
     }
 }
@@ -54,14 +54,14 @@ pub(crate) struct Sequence {
 struct Entries {
     count: u64,
     /// The latest operations, each with the hash of all up to it.
-    latest: VecDeque<(u64, Operation)>,
+    latest: VecDeque<(u64, Issued)>,
 }
 
 /// The sequences of all groups of a rank.
 pub(super) type Sequences = Mutex<Vec<Arc<Sequence>>>;
 
 impl Sequence {
-    /// An empty sequence for the member at `place` of the group with this name.
+    /// An empty sequence for group rank `place` of the group with this name.
     pub(super) fn new(name: &str, members: &[usize], place: usize) -> Sequence {
         let size = members.len();
         Sequence {
@@ -73,18 +73,18 @@ impl Sequence {
 
     /// Adds a collective over `whole`.
     pub(crate) fn issue(&self, kind: Collective, whole: &Tensor) {
-        self.push(Operation::Collective(
+        self.push(Issued::Collective(
             kind,
             whole.numel() * whole.kind().elt_size_in_bytes(),
         ));
     }
 
-    /// Adds the end of a call, and gives the hash of everything so far.
+    /// Adds the end of a call, and returns the hash of everything so far.
     pub(super) fn end_call(&self) -> u64 {
-        self.push(Operation::EndOfCall)
+        self.push(Issued::EndOfCall)
     }
 
-    fn push(&self, operation: Operation) -> u64 {
+    fn push(&self, operation: Issued) -> u64 {
         let mut entries = lock(&self.entries);
         let all = hash((entries.latest.back().map(|(all, _)| *all), operation));
         if entries.latest.len() == REMEMBERED {
@@ -102,13 +102,13 @@ impl Sequence {
             .latest
             .back()
             .copied()
-            .unwrap_or((0, Operation::EndOfCall));
+            .unwrap_or((0, Issued::EndOfCall));
         format!("{} {} {all} {last}\n", self.group, entries.count)
     }
 
     /// This rank's operation at the count of another member's state, if the two sequences differ up to there. A member that is
     /// ahead is compared by its own watchdog.
-    fn contradiction(&self, theirs: &State) -> Option<Operation> {
+    fn contradiction(&self, theirs: &State) -> Option<Issued> {
         let entries = lock(&self.entries);
         let behind = usize::try_from(entries.count.checked_sub(theirs.count)?).ok()?;
         let (own, operation) = entries.latest.iter().nth_back(behind)?;
@@ -116,7 +116,7 @@ impl Sequence {
     }
 }
 
-/// A [`Sequence::line`] that was read back.
+/// A parsed [`Sequence::line`].
 struct State<'l> {
     group: u64,
     count: u64,
@@ -138,7 +138,7 @@ fn states(lines: &str) -> Vec<State<'_>> {
     lines.lines().filter_map(state).collect()
 }
 
-/// Their operation and ours, where two ranks cannot both go on: they differ within a group, or each is ahead in another one.
+/// The peer's operation and ours, if the two ranks deadlock: they differ within a group, or each is ahead in another one.
 fn mismatch(
     sequences: &[Arc<Sequence>],
     own: &[State],
@@ -167,8 +167,8 @@ fn mismatch(
     })
 }
 
-/// Watches a rank's sequences as long as they exist. Gives the first mismatch with a neighbour in words, and none once the rank
-/// has left.
+/// Watches a rank's sequences as long as they exist. Returns a description of the first mismatch with a neighbour, or `None`
+/// once the rank has left.
 pub(super) fn watch(
     rank: usize,
     sequences: &Weak<Sequences>,
@@ -184,7 +184,7 @@ pub(super) fn watch(
         if silent < 2 || !(silent.is_power_of_two() || silent.is_multiple_of(LONGEST_INTERVAL)) {
             continue;
         }
-        // After a failure of the store the next look connects anew.
+        // After a failure of the store, the next poll reconnects.
         let Ok(connected) = store.take().map_or_else(&connect, Ok) else {
             continue;
         };
@@ -225,8 +225,4 @@ fn hash(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish()
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

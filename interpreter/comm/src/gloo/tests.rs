@@ -1,4 +1,4 @@
-//! What is gloo's own; `tests/groups.rs` has what holds for every engine. Ranks are threads of this process.
+//! Tests specific to gloo; `tests/groups.rs` has those for every backend. Ranks are threads of this process.
 
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -9,13 +9,13 @@ use tch::{Device, Kind, Tensor};
 use super::*;
 use crate::Combine;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const SHORT: Duration = Duration::from_millis(400);
 
-/// Runs `each` as every rank of a run, and gives what they return.
+/// Runs `each` as every rank of a run, and returns their results.
 fn run<T: Send>(
     ranks: usize,
-    patience: Duration,
+    timeout: Duration,
     each: impl Fn(&Gloo) -> Result<T> + Sync,
 ) -> Result<Vec<T>> {
     let meet = &meeting_point();
@@ -23,13 +23,13 @@ fn run<T: Send>(
     thread::scope(|scope| {
         let start = |rank| {
             scope.spawn(move || {
-                let party = Party {
+                let config = Rendezvous {
                     rank,
                     ranks,
                     meet,
-                    patience,
+                    timeout,
                 };
-                each(&Gloo::meet(&party)?)
+                each(&Gloo::meet(&config)?)
             })
         };
         let threads: Vec<_> = (0..ranks).map(start).collect();
@@ -42,7 +42,7 @@ fn everyone(world: &Gloo) -> Vec<usize> {
     (0..world.size()).collect()
 }
 
-/// Small whole numbers that differ between ranks and places: their sums are exact in every kind.
+/// Small integers that differ between ranks and indices: their sums are exact in every dtype.
 fn numbers(rank: usize, size: usize, kind: Kind) -> Tensor {
     let all: Vec<i64> = (0..size)
         .map(|i| ((i * 7 + rank * 3) % 11) as i64 - 5)
@@ -53,7 +53,7 @@ fn numbers(rank: usize, size: usize, kind: Kind) -> Tensor {
 #[test]
 fn a_shared_text_changes_for_those_who_know_it() -> Result<()> {
     const EACH: usize = 50;
-    let ends = run(3, PATIENCE, |world| {
+    let ends = run(3, TIMEOUT, |world| {
         let mut known = String::new();
         for _ in 0..EACH {
             loop {
@@ -80,7 +80,7 @@ fn a_shared_text_changes_for_those_who_know_it() -> Result<()> {
 
 #[test]
 fn a_sum_of_halves_is_rounded_once() -> Result<()> {
-    run(3, PATIENCE, |world| {
+    run(3, TIMEOUT, |world| {
         // 256 + 1 is 256 in bf16, where 258 is the next number.
         let whole = match world.rank() {
             0 => Tensor::full([3], 256.0, (Kind::BFloat16, Device::Cpu)),
@@ -97,7 +97,7 @@ fn a_sum_of_halves_is_rounded_once() -> Result<()> {
 
 #[test]
 fn three_hundred_megabytes_are_reduced_at_once() -> Result<()> {
-    run(2, PATIENCE, |world| {
+    run(2, TIMEOUT, |world| {
         let group = world.group(&[0, 1])?;
         let value = 1.0 + world.rank() as f64;
         let tensor = Tensor::full([75_000_000], value, (Kind::Float, Device::Cpu));
@@ -112,20 +112,20 @@ fn three_hundred_megabytes_are_reduced_at_once() -> Result<()> {
 #[test]
 fn a_rank_that_never_comes_is_named() {
     let meet = &meeting_point();
-    let party = |rank| Party {
+    let config = |rank| Rendezvous {
         rank,
         ranks: 3,
         meet,
-        patience: SHORT,
+        timeout: SHORT,
     };
-    let error = Gloo::meet(&party(0)).expect_err("nobody else came");
-    assert!(error.late);
+    let error = Gloo::meet(&config(0)).expect_err("nobody else came");
+    assert!(error.timed_out);
     assert_eq!(
         error.message,
         "only 1 of 3 ranks came in time; missing: 1, 2"
     );
-    let error = Gloo::meet(&party(1)).expect_err("rank 0 is gone");
-    assert!(error.late);
+    let error = Gloo::meet(&config(1)).expect_err("rank 0 is gone");
+    assert!(error.timed_out);
     assert!(error.message.contains(meet), "{error}");
 }
 
@@ -133,29 +133,29 @@ fn a_rank_that_never_comes_is_named() {
 fn a_port_in_use_is_said() {
     let taken = TcpListener::bind("0.0.0.0:0").expect("there are free ports");
     let port = taken.local_addr().expect("it is bound").port();
-    let party = Party {
+    let config = Rendezvous {
         rank: 0,
         ranks: 2,
         meet: &format!("127.0.0.1:{port}"),
-        patience: SHORT,
+        timeout: SHORT,
     };
-    let error = Gloo::meet(&party).expect_err("the port is taken");
+    let error = Gloo::meet(&config).expect_err("the port is taken");
     let said = format!("port {port} is in use");
-    assert!(error.message.contains(&said) && !error.late, "{error}");
+    assert!(error.message.contains(&said) && !error.timed_out, "{error}");
 }
 
 #[test]
 fn another_program_at_the_meeting_point_is_not_waited_for() {
     let other = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let meet = other.local_addr().expect("it has an address").to_string();
-    let met = Gloo::meet(&Party {
+    let met = Gloo::meet(&Rendezvous {
         rank: 1,
         ranks: 2,
         meet: &meet,
-        patience: Duration::from_secs(1),
+        timeout: Duration::from_secs(1),
     });
     let error = met.expect_err("it says nothing");
-    assert!(error.late && error.message.contains(&meet), "{error}");
+    assert!(error.timed_out && error.message.contains(&meet), "{error}");
 }
 
 #[test]
@@ -165,20 +165,20 @@ fn a_member_that_does_not_come_to_a_collective_is_named() -> Result<()> {
         if world.rank() == 0 {
             let error = group.all_reduce(&Tensor::from(1f32), Combine::Sum);
             let error = error.expect_err("rank 1 does not come");
-            assert!(error.late && error.message.starts_with("waiting for rank 1: "));
+            assert!(error.timed_out && error.message.starts_with("waiting for rank 1: "));
             return world.store.set("seen", "");
         }
-        world.store.wait("seen", PATIENCE)
+        world.store.wait("seen", TIMEOUT)
     })?;
     Ok(())
 }
 
 #[test]
 fn an_abort_ends_collectives_on_all_members_and_leaves_messages() -> Result<()> {
-    run(3, PATIENCE, |world| {
+    run(3, TIMEOUT, |world| {
         let (group, messages) = (
             world.group(&[0, 1, 2])?,
-            world.apart("messages", &[0, 1, 2])?,
+            world.dedicated_group("messages", &[0, 1, 2])?,
         );
         let (control, number) = (world.control(), Tensor::from(world.rank() as i64));
         control.add("connected", 1)?;
@@ -208,22 +208,22 @@ fn a_member_that_does_not_come_to_its_group_is_late() -> Result<()> {
     run(2, Duration::from_secs(2), |world| {
         if world.rank() == 0 {
             let error = world.group(&[0, 1]).expect_err("rank 1 does not come");
-            assert!(error.late, "{error}");
+            assert!(error.timed_out, "{error}");
             return world.store.set("seen", "");
         }
-        world.store.wait("seen", PATIENCE)
+        world.store.wait("seen", TIMEOUT)
     })?;
     Ok(())
 }
 
 #[test]
 fn a_member_that_goes_away_breaks_the_operation() -> Result<()> {
-    run(2, PATIENCE, |world| {
+    run(2, TIMEOUT, |world| {
         let group = world.group(&[0, 1])?;
         if world.rank() == 0 {
             let error = group.receive(&Tensor::from(1f32), 1);
             let error = error.expect_err("rank 1 is gone");
-            assert!(!error.late, "{error}");
+            assert!(!error.timed_out, "{error}");
         }
         Ok(())
     })?;
@@ -234,11 +234,11 @@ fn a_member_that_goes_away_breaks_the_operation() -> Result<()> {
 #[test]
 fn the_store_listens_at_the_meeting_point_alone() -> Result<()> {
     let meet = &meeting_point();
-    let _met = Gloo::meet(&Party {
+    let _met = Gloo::meet(&Rendezvous {
         rank: 0,
         ranks: 1,
         meet,
-        patience: Duration::from_secs(60),
+        timeout: Duration::from_secs(60),
     })?;
     assert!(TcpListener::bind(meet).is_err());
     // A store on every network would have this address too.
@@ -250,9 +250,9 @@ fn the_store_listens_at_the_meeting_point_alone() -> Result<()> {
 #[test]
 fn threads_begin_to_use_their_groups_at_the_same_moment() -> Result<()> {
     let arrived = AtomicUsize::new(0);
-    run(2, PATIENCE, |world| {
+    run(2, TIMEOUT, |world| {
         for round in 1..=200 {
-            let Membership::Joined(group) =
+            let Membership::Member(group) =
                 world.connect(Traffic::Collectives, &round.to_string(), &[0, 1])?
             else {
                 panic!("both ranks are members");
@@ -260,7 +260,7 @@ fn threads_begin_to_use_their_groups_at_the_same_moment() -> Result<()> {
             let tensor = Tensor::from((round + world.rank()) as i64);
             // A barrier would wake one thread long after the other.
             arrived.fetch_add(1, Ordering::SeqCst);
-            let end = Instant::now() + PATIENCE;
+            let end = Instant::now() + TIMEOUT;
             while arrived.load(Ordering::SeqCst) < 2 * round && Instant::now() < end {
                 std::hint::spin_loop();
             }
@@ -272,11 +272,11 @@ fn threads_begin_to_use_their_groups_at_the_same_moment() -> Result<()> {
     Ok(())
 }
 
-/// The thread that carries a GPU's messages asks for invitations while its rank may be in a broadcast.
+/// The thread that sends a GPU's messages waits for clear-to-send while its rank may be in a broadcast.
 #[test]
 fn a_waiting_broadcast_lets_other_threads_use_the_group() -> Result<()> {
-    run(2, PATIENCE, |world| {
-        let Membership::Joined(group) = world.connect(Traffic::Collectives, "both", &[0, 1])?
+    run(2, TIMEOUT, |world| {
+        let Membership::Member(group) = world.connect(Traffic::Collectives, "both", &[0, 1])?
         else {
             panic!("both ranks are members");
         };
@@ -300,7 +300,7 @@ fn a_waiting_broadcast_lets_other_threads_use_the_group() -> Result<()> {
 
 #[test]
 fn members_find_out_whether_they_issued_the_same_collectives() -> Result<()> {
-    let verdicts = run(3, PATIENCE, |world| {
+    let verdicts = run(3, TIMEOUT, |world| {
         let group = world.group(&everyone(world))?;
         group.all_reduce(&numbers(0, 4, Kind::Float), Combine::Sum)?;
         let first = group.agrees_on_collectives()?;
@@ -318,7 +318,7 @@ fn members_find_out_whether_they_issued_the_same_collectives() -> Result<()> {
 
 #[test]
 fn the_watchdog_names_collectives_that_would_wait_for_each_other() -> Result<()> {
-    let reports = run(2, PATIENCE, |world| {
+    let reports = run(2, TIMEOUT, |world| {
         let group = world.group(&everyone(world))?;
         let (report, reported) = std::sync::mpsc::channel();
         world.watch(move |detail| drop(report.send(detail)));
@@ -331,8 +331,8 @@ fn the_watchdog_names_collectives_that_would_wait_for_each_other() -> Result<()>
         };
         gather(3)?.wait()?;
         let own = gather(5 + world.rank())?;
-        let detail = reported.recv_timeout(PATIENCE);
-        // Both have looked before either goes on. Then what the other one waits for lets both go.
+        let detail = reported.recv_timeout(TIMEOUT);
+        // Both watchdogs have reported before either rank continues. Then each issues what the other waits for.
         world.gather("reported", "")?;
         gather(6 - world.rank())?.wait()?;
         own.wait()?;
@@ -345,10 +345,10 @@ fn the_watchdog_names_collectives_that_would_wait_for_each_other() -> Result<()>
 
 #[test]
 fn the_watchdog_names_ranks_that_wait_in_different_groups() -> Result<()> {
-    let reports = run(2, PATIENCE, |world| {
+    let reports = run(2, TIMEOUT, |world| {
         let groups = [
-            world.apart("first", &[0, 1])?,
-            world.apart("second", &[0, 1])?,
+            world.dedicated_group("first", &[0, 1])?,
+            world.dedicated_group("second", &[0, 1])?,
         ];
         let (report, reported) = std::sync::mpsc::channel();
         world.watch(move |detail| drop(report.send(detail)));
@@ -359,8 +359,8 @@ fn the_watchdog_names_ranks_that_wait_in_different_groups() -> Result<()> {
             )
         };
         let own = gather(world.rank())?;
-        let detail = reported.recv_timeout(PATIENCE);
-        // Both have looked before either goes on.
+        let detail = reported.recv_timeout(TIMEOUT);
+        // Both watchdogs have reported before either rank continues.
         world.gather("reported", "")?;
         gather(1 - world.rank())?.wait()?;
         own.wait()?;

@@ -1,108 +1,108 @@
-//! A communicator of NCCL's whose members are seen to come.
+//! An NCCL communicator whose operations the watchdog tracks with CUDA events.
 
 use std::collections::VecDeque;
 use std::sync::mpsc::channel;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
+use std::sync::{Arc, Mutex, TryLockError};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use cudarc::driver::{CudaEvent, CudaStream};
 
-use super::gpu::captures;
-use super::native::{Handle, Id, Operation, together};
-use super::watch::Watch;
-use crate::{Broken, Result};
+use super::gpu::is_capturing;
+use super::native::{Handle, Id, Operation, group_call};
+use super::watchdog::Watchdog;
+use crate::{CommError, Result, lock};
 
-/// How long an abort waits for a call to return. It takes microseconds, unless it waits for other members itself.
+/// Time for which an abort waits for a call to return. A call takes microseconds, unless it waits for other members.
 const CALL: Duration = Duration::from_secs(1);
 
-/// Ranks whose GPUs work together. All make the same calls in the same order.
+/// An NCCL communicator. All members make the same calls in the same order.
 #[derive(Debug)]
 pub(super) struct Communicator {
-    open: Arc<Open>,
-    watch: Arc<Watch>,
+    open: Arc<CommState>,
+    watchdog: Arc<Watchdog>,
 }
 
-/// What the watch sees of it.
+/// A communicator's state, shared with the watchdog.
 #[derive(Debug)]
-pub(super) struct Open {
+pub(super) struct CommState {
     handle: Handle,
-    /// The other members, by their ranks in the run.
+    /// Global ranks of the other members.
     others: Vec<usize>,
     /// Held during a call.
     calls: Mutex<()>,
-    underway: Mutex<VecDeque<Underway>>,
+    in_flight: Mutex<VecDeque<InFlight>>,
 }
 
-/// An operation on its way through a stream.
+/// An enqueued operation that is not yet known to be complete.
 #[derive(Debug)]
-struct Underway {
-    /// The stream has come to it.
+struct InFlight {
+    /// Completes when the stream reaches the operation.
     begun: CudaEvent,
-    /// It is over; none until its call returns.
+    /// Completes with the operation; `None` until its call returns.
     over: Option<CudaEvent>,
-    /// When it was first seen to have begun.
+    /// Time at which the operation was first seen to have begun.
     since: Option<Instant>,
 }
 
 impl Communicator {
-    /// Waits for all members, each of which calls this with its place and the same `id`.
+    /// Creates the communicator; blocks until all members have called this with their group rank and the same `id`.
     pub(super) fn join(
-        watch: &Arc<Watch>,
+        watchdog: &Arc<Watchdog>,
         id: Id,
         (place, members): (usize, &[usize]),
         blocks: Option<usize>,
     ) -> Result<Self> {
-        watch.check()?;
+        watchdog.check()?;
         let others = members
             .iter()
             .copied()
             .filter(|rank| *rank != members[place]);
         let others: Vec<usize> = others.collect();
         let (tell, told) = channel();
-        let (gpu, size) = (watch.gpu().clone(), members.len());
-        // NCCL waits without end for who does not come. The thread is then left to itself: the run is over.
+        let (gpu, size) = (watchdog.gpu().clone(), members.len());
+        // NCCL waits forever for a missing member. The thread is then abandoned: the run is over.
         thread::spawn(move || {
-            let joined = gpu.attend();
+            let joined = gpu.bind_thread();
             let _ = tell.send(joined.and_then(|()| Handle::join(id, (place, size), blocks)));
         });
-        let joined = told.recv_timeout(watch.patience());
-        let handle = joined.map_err(|_| late(&others, watch.patience()))??;
-        let open = Arc::new(Open {
+        let joined = told.recv_timeout(watchdog.timeout());
+        let handle = joined.map_err(|_| timed_out(&others, watchdog.timeout()))??;
+        let open = Arc::new(CommState {
             handle,
             others,
             calls: Mutex::default(),
-            underway: Mutex::default(),
+            in_flight: Mutex::default(),
         });
-        watch.add(open.clone());
+        watchdog.add(open.clone());
         Ok(Communicator {
             open,
-            watch: watch.clone(),
+            watchdog: watchdog.clone(),
         })
     }
 
-    /// Queues an operation on a stream of the watch's GPU. Tensors are contiguous, on that GPU, and keep their memory until
+    /// Enqueues an operation on a stream of this rank's GPU. Tensors are contiguous, on that GPU, and keep their memory until
     /// the stream has passed the operation.
     pub(super) fn queue(&self, operation: Operation, stream: &CudaStream) -> Result<()> {
         queue(&[(self, operation, stream)])
     }
 }
 
-/// Queues an operation for each of several communicators, as [`Communicator::queue`] does for one. On streams of their own
-/// all go on together, so whatever the others wait for comes to pass.
+/// Enqueues one operation on each of several communicators, as one NCCL group call. On separate streams they all progress
+/// concurrently, so no peer is left waiting.
 pub(super) fn queue(all: &[(&Communicator, Operation, &CudaStream)]) -> Result<()> {
-    let _calls: Vec<_> = all.iter().map(|(own, ..)| own.open.calls()).collect();
-    // Failures are noted before communicators are aborted.
-    let check = || all.iter().try_for_each(|(own, ..)| own.watch.check());
+    let _calls: Vec<_> = all.iter().map(|(own, ..)| lock(&own.open.calls)).collect();
+    // Failures are recorded before communicators are aborted.
+    let check = || all.iter().try_for_each(|(own, ..)| own.watchdog.check());
     check()?;
     let mut watched = vec![];
     for (own, _, stream) in all {
-        // What is captured now runs later, and its events tell nothing.
-        if captures(stream)? {
+        // Operations captured into a CUDA graph run later, so their events would mean nothing.
+        if is_capturing(stream)? {
             continue;
         }
         let begun = stream.record_event(None)?;
-        own.open.underway().push_back(Underway {
+        lock(&own.open.in_flight).push_back(InFlight {
             begun,
             over: None,
             since: None,
@@ -113,13 +113,13 @@ pub(super) fn queue(all: &[(&Communicator, Operation, &CudaStream)]) -> Result<(
         all.iter()
             .try_for_each(|(own, operation, stream)| own.open.handle.queue(operation, stream))
     };
-    let queued = together(each);
-    // An abort meanwhile has a reason that says more than NCCL.
+    let queued = group_call(each);
+    // A concurrent abort has a more informative error than NCCL's.
     check()?;
     queued?;
     for (open, stream) in watched {
         let over = stream.record_event(None)?;
-        if let Some(last) = open.underway().back_mut() {
+        if let Some(last) = lock(&open.in_flight).back_mut() {
             last.over = Some(over);
         }
     }
@@ -128,57 +128,49 @@ pub(super) fn queue(all: &[(&Communicator, Operation, &CudaStream)]) -> Result<(
 
 impl Drop for Communicator {
     fn drop(&mut self) {
-        self.watch.close(&self.open);
+        self.watchdog.close(&self.open);
     }
 }
 
-impl Open {
-    fn calls(&self) -> MutexGuard<'_, ()> {
-        self.calls.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn underway(&self) -> MutexGuard<'_, VecDeque<Underway>> {
-        self.underway.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Fails if an operation has waited longer than `patience`, or NCCL says that one failed.
-    pub(super) fn look(&self, patience: Duration) -> Result<()> {
-        let mut underway = self.underway();
-        while let Some(first) = underway.front_mut() {
+impl CommState {
+    /// Fails if an operation has waited longer than `timeout`, or NCCL reports an asynchronous error.
+    pub(super) fn poll(&self, timeout: Duration) -> Result<()> {
+        let mut in_flight = lock(&self.in_flight);
+        while let Some(first) = in_flight.front_mut() {
             if let Some(over) = &first.over
                 && over.try_is_complete()?
             {
-                underway.pop_front();
+                in_flight.pop_front();
                 continue;
             }
             if first.begun.try_is_complete()? {
                 let since = *first.since.get_or_insert_with(Instant::now);
-                if since.elapsed() > patience {
-                    return Err(late(&self.others, patience));
+                if since.elapsed() > timeout {
+                    return Err(timed_out(&self.others, timeout));
                 }
             }
             break;
         }
-        if underway.is_empty() {
-            // Others may have left.
+        if in_flight.is_empty() {
+            // Peers may have exited.
             return Ok(());
         }
-        drop(underway);
+        drop(in_flight);
         match self.calls.try_lock() {
             Ok(_call) => self.handle.failure(),
-            // The call will say itself what fails.
+            // The running call reports its own failure.
             Err(_) => Ok(()),
         }
     }
 
-    /// Waits until all members are done with each other, and frees it. Its owner is gone, and the watch has let go of it.
+    /// Finalises the communicator with all members, and frees it. Its owner is gone, and the watchdog has released it.
     pub(super) fn close(&self) {
-        let _call = self.calls();
-        // Whoever is missed now fails itself.
+        let _call = lock(&self.calls);
+        // A member that is missing now reports its own failure.
         let _ = self.handle.close();
     }
 
-    /// Ends what it does, and frees it. A failure was noted, so that no call follows.
+    /// Aborts the communicator's operations, and frees it. A failure was recorded, so no call follows.
     pub(super) fn abort(&self) {
         let end = Instant::now() + CALL;
         let _call = loop {
@@ -194,17 +186,17 @@ impl Open {
     }
 }
 
-/// The error of who waited for others in vain.
-pub(super) fn late(others: &[usize], patience: Duration) -> Broken {
-    let late = |message| Broken {
+/// The timeout error for a wait on the ranks `others`.
+pub(super) fn timed_out(others: &[usize], timeout: Duration) -> CommError {
+    let timed_out = |message| CommError {
         message,
-        late: true,
+        timed_out: true,
         missing: None,
     };
-    let seconds = patience.as_secs_f64();
+    let seconds = timeout.as_secs_f64();
     match others {
-        [rank] => late(format!("no answer in {seconds} s")).about(*rank),
-        _ => late(format!(
+        [rank] => timed_out(format!("no answer in {seconds} s")).waiting_for(*rank),
+        _ => timed_out(format!(
             "not all of the ranks {others:?} came in {seconds} s"
         )),
     }

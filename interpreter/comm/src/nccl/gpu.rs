@@ -1,4 +1,4 @@
-//! The GPU of a rank, as CUDA's driver and libtorch see it.
+//! A rank's GPU: its CUDA context and streams, shared with libtorch.
 
 use std::ffi::c_void;
 use std::fmt;
@@ -9,7 +9,7 @@ use cudarc::driver::sys::{self, CUstreamCaptureMode, CUstreamCaptureStatus};
 use cudarc::driver::{CudaContext, CudaStream, DriverError};
 use tch::{Device, Tensor};
 
-use crate::{Broken, Result};
+use crate::{CommError, Result};
 
 // SAFETY: this is the signature of `bridge/stream.cpp`.
 unsafe extern "C" {
@@ -26,31 +26,31 @@ impl fmt::Debug for Gpu {
     }
 }
 
-impl From<DriverError> for Broken {
+impl From<DriverError> for CommError {
     fn from(error: DriverError) -> Self {
-        Broken::because(format!("CUDA: {error}"))
+        CommError::new(format!("CUDA: {error}"))
     }
 }
 
 impl Gpu {
-    /// The GPU that CUDA counts as number `ordinal`.
+    /// Opens the GPU with this CUDA device ordinal.
     pub(super) fn open(ordinal: usize) -> Result<Self> {
         // SAFETY: NVIDIA's library runs nothing on loading that depends on this process.
         if !unsafe { sys::is_culib_present() } {
-            return Err(Broken::because(
+            return Err(CommError::new(
                 "NVIDIA's driver is not on this machine: there is no libcuda.so",
             ));
         }
         let context = CudaContext::new(ordinal)
-            .map_err(|error| Broken::because(format!("GPU {ordinal} cannot be used: {error}")))?;
+            .map_err(|error| CommError::new(format!("GPU {ordinal} cannot be used: {error}")))?;
         // SAFETY: only memory that cudarc allocates is tracked, and there is none. Otherwise the first new stream would
         // wait for the whole GPU.
         unsafe { context.disable_event_tracking() };
         Ok(Gpu(context))
     }
 
-    /// Makes it the GPU of this thread, which may then ask for events while another one captures a graph.
-    pub(super) fn attend(&self) -> Result<()> {
+    /// Binds the GPU to this thread, which may then query events while another thread captures a CUDA graph.
+    pub(super) fn bind_thread(&self) -> Result<()> {
         self.0.bind_to_thread()?;
         let mut mode = CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_RELAXED;
         // SAFETY: the call reads and writes the mode.
@@ -58,41 +58,41 @@ impl Gpu {
         Ok(())
     }
 
-    /// Whether a tensor is here, and not on a processor. One on another GPU is an error.
+    /// Whether a tensor is on this GPU and not on the CPU. One on another GPU is an error.
     pub(super) fn holds(&self, tensor: &Tensor) -> Result<bool> {
         match tensor.device() {
             Device::Cpu => Ok(false),
             Device::Cuda(ordinal) if ordinal == self.0.ordinal() => Ok(true),
-            device => Err(Broken::because(format!(
-                "a tensor is on {device:?}, and this rank speaks from GPU {}",
+            device => Err(CommError::new(format!(
+                "a tensor is on {device:?}, and this rank uses GPU {}",
                 self.0.ordinal()
             ))),
         }
     }
 
-    /// A stream that waits for no other.
-    pub(super) fn aside(&self) -> Result<Arc<CudaStream>> {
+    /// A new non-blocking side stream.
+    pub(super) fn side_stream(&self) -> Result<Arc<CudaStream>> {
         Ok(self.0.new_stream()?)
     }
 
-    /// The stream that libtorch queues this thread's work on.
+    /// libtorch's current stream on this thread.
     pub(super) fn stream(&self) -> Result<Arc<CudaStream>> {
         self.0.bind_to_thread()?;
         let (ordinal, mut stream) = (self.0.ordinal(), null_mut());
         // SAFETY: the call writes the pointer if it succeeds.
         if !unsafe { rlhf_comm_current_stream(ordinal as i8, &mut stream) } {
-            return Err(Broken::because(format!(
+            return Err(CommError::new(format!(
                 "libtorch has not opened GPU {ordinal}"
             )));
         }
-        // SAFETY: the stream is one of the primary context. libtorch keeps those of its own, and who gave it another keeps
-        // that while it is current.
+        // SAFETY: the stream belongs to the primary context. libtorch keeps its own streams alive, and the owner of an external
+        // one keeps it while it is current.
         Ok(unsafe { self.0.wrap_borrowed_stream(stream.cast()) })
     }
 }
 
-/// Whether what is queued on the stream becomes part of a graph. The default stream cannot be captured.
-pub(super) fn captures(stream: &CudaStream) -> Result<bool> {
+/// Whether the stream is being captured into a CUDA graph. The default stream cannot be captured.
+pub(super) fn is_capturing(stream: &CudaStream) -> Result<bool> {
     const NONE: CUstreamCaptureStatus = CUstreamCaptureStatus::CU_STREAM_CAPTURE_STATUS_NONE;
     Ok(!stream.cu_stream().is_null() && stream.capture_status()? != NONE)
 }

@@ -1,45 +1,45 @@
-//! A group whose members have GPUs: what is on a processor goes through gloo, what is on a GPU through NCCL.
+//! A process group of ranks with GPUs: CPU tensors go through gloo, GPU tensors through NCCL.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use cudarc::driver::CudaStream;
 use tch::Tensor;
 
 use super::communicator::Communicator;
-use super::gpu::captures;
-use super::line::{self, Incoming, Line, Outgoing};
+use super::gpu::is_capturing;
 use super::native::{Id, Operation};
-use super::watch::Watch;
-use crate::gloo::Joined;
+use super::p2p::{self, Incoming, Link, Outgoing};
+use super::watchdog::Watchdog;
+use crate::gloo::GlooGroup;
 use crate::recorded::Collective;
-use crate::{Broken, Combine, Group, Pending, Result, Sending, check};
+use crate::{Combine, CommError, Group, Pending, Result, Sending, check, lock};
 
 /// A group of several members that this rank is in.
 #[derive(Debug)]
-pub(super) struct Mixed {
-    gloo: Arc<Joined>,
-    watch: Arc<Watch>,
-    /// Of all members; none before the first call with a tensor on a GPU.
+pub(super) struct NcclGroup {
+    gloo: Arc<GlooGroup>,
+    watchdog: Arc<Watchdog>,
+    /// Communicator of all members; created at the first call with a GPU tensor.
     all: Mutex<Option<Communicator>>,
-    /// The stream of collectives that go on beside computation.
-    aside: OnceLock<Arc<CudaStream>>,
-    /// By the other one's place.
+    /// Side stream for collectives that overlap with computation.
+    side_stream: OnceLock<Arc<CudaStream>>,
+    /// Point-to-point channels, by the peer's group rank.
     outgoing: Mutex<HashMap<usize, Outgoing>>,
     incoming: Mutex<HashMap<usize, Incoming>>,
 }
 
-/// Messages that are received together at most: each occupies a part of the GPU.
-const TOGETHER: usize = 16;
+/// Most messages that are received concurrently: each occupies a part of the GPU.
+const MAX_CONCURRENT: usize = 16;
 
-impl Mixed {
-    pub(super) fn new(gloo: Joined, watch: Arc<Watch>) -> Self {
-        Mixed {
+impl NcclGroup {
+    pub(super) fn new(gloo: GlooGroup, watchdog: Arc<Watchdog>) -> Self {
+        NcclGroup {
             gloo: Arc::new(gloo),
-            watch,
+            watchdog,
             all: Mutex::default(),
-            aside: OnceLock::new(),
+            side_stream: OnceLock::new(),
             outgoing: Mutex::default(),
             incoming: Mutex::default(),
         }
@@ -47,8 +47,8 @@ impl Mixed {
 
     /// Whether a tensor is on this rank's GPU.
     fn is_on_gpu(&self, tensor: &Tensor) -> Result<bool> {
-        self.watch.check()?;
-        self.watch.gpu().holds(tensor)
+        self.watchdog.check()?;
+        self.watchdog.gpu().holds(tensor)
     }
 
     fn are_on_gpu(&self, part: &Tensor, whole: &Tensor) -> Result<bool> {
@@ -56,7 +56,7 @@ impl Mixed {
         if is == self.is_on_gpu(whole)? {
             Ok(is)
         } else {
-            Err(Broken::because(format!(
+            Err(CommError::new(format!(
                 "a part is on {:?} and the whole on {:?}",
                 part.device(),
                 whole.device()
@@ -64,40 +64,40 @@ impl Mixed {
         }
     }
 
-    /// The communicator of all members. The first of them draws its id.
+    /// Creates the communicator of all members. Group rank 0 generates its unique id.
     fn meet(&self) -> Result<Communicator> {
         let mut numbers = [0; Id::NUMBERS];
         if self.place() == 0 {
-            numbers = Id::draw()?.0;
+            numbers = Id::generate()?.0;
         }
         let shared = Tensor::from_slice(&numbers);
         self.gloo.broadcast(&shared, 0)?;
         shared.copy_data(&mut numbers, Id::NUMBERS);
-        let seat = (self.place(), self.members());
-        Communicator::join(&self.watch, Id(numbers), seat, None)
+        let position = (self.place(), self.members());
+        Communicator::join(&self.watchdog, Id(numbers), position, None)
     }
 
-    /// Queues an operation of all members on the current stream: libtorch gives the memory of tensors to nobody else before
-    /// that has passed what is queued now.
+    /// Enqueues a collective on the current stream. libtorch's allocator reuses memory in stream order, so the tensors stay
+    /// valid.
     fn queue(&self, operation: Operation) -> Result<()> {
-        self.queue_on(operation, &*self.watch.gpu().stream()?)
+        self.queue_on(operation, &*self.watchdog.gpu().stream()?)
     }
 
-    /// Queues it on a stream of its own, after all that is on the current one. `tensors` are kept until the current one waits
-    /// for it, so libtorch gives their memory to nobody before.
+    /// Enqueues a collective on the side stream, after all work on the current one. `tensors` are kept until the current stream
+    /// waits for it, so libtorch's allocator does not reuse their memory before.
     fn begin(&self, operation: Operation, tensors: [&Tensor; 2]) -> Result<Pending> {
-        let gpu = self.watch.gpu().clone();
-        let aside = match self.aside.get() {
-            Some(aside) => aside,
+        let gpu = self.watchdog.gpu().clone();
+        let side_stream = match self.side_stream.get() {
+            Some(side_stream) => side_stream,
             None => {
-                let made = gpu.aside()?;
-                self.aside.get_or_init(|| made)
+                let made = gpu.side_stream()?;
+                self.side_stream.get_or_init(|| made)
             }
         };
-        aside.wait(&gpu.stream()?.record_event(None)?)?;
-        self.queue_on(operation, aside)?;
+        side_stream.wait(&gpu.stream()?.record_event(None)?)?;
+        self.queue_on(operation, side_stream)?;
         let (over, kept) = (
-            aside.record_event(None)?,
+            side_stream.record_event(None)?,
             tensors.map(Tensor::shallow_clone),
         );
         Ok(Pending(Box::new(move || {
@@ -111,15 +111,15 @@ impl Mixed {
         let mut all = lock(&self.all);
         let all = match &mut *all {
             Some(all) => all,
-            None if captures(stream)? => {
-                return Err(Broken::because(
+            None if is_capturing(stream)? => {
+                return Err(CommError::new(
                     "a group's first operation on GPUs cannot be part of a CUDA graph",
                 ));
             }
             none => none.insert(self.meet()?),
         };
         // Ranks may capture a CUDA graph at different times, and one that replays it issues nothing here.
-        if !captures(stream)? {
+        if !is_capturing(stream)? {
             let (kind, whole) = match operation {
                 Operation::AllReduce(tensor, _) => (Collective::AllReduce, tensor),
                 Operation::Broadcast { tensor, .. } => (Collective::Broadcast, tensor),
@@ -132,16 +132,16 @@ impl Mixed {
         all.queue(operation, stream)
     }
 
-    fn line(&self, other: usize) -> Line {
-        Line {
+    fn link(&self, other: usize) -> Link {
+        Link {
             gloo: self.gloo.clone(),
-            watch: self.watch.clone(),
+            watchdog: self.watchdog.clone(),
             other,
         }
     }
 }
 
-impl Group for Mixed {
+impl Group for NcclGroup {
     fn place(&self) -> usize {
         self.gloo.place()
     }
@@ -212,20 +212,20 @@ impl Group for Mixed {
     }
 
     fn send(&self, tensor: &Tensor, to: usize) -> Result<Sending> {
-        if !self.watch.gpu().holds(tensor)? {
+        if !self.watchdog.gpu().holds(tensor)? {
             return self.gloo.send(tensor, to);
         }
-        self.watch.check()?;
+        self.watchdog.check()?;
         check::contiguous(tensor)?;
         check::peer(to, self.place(), self.members())?;
         if tensor.numel() == 0 {
             return Ok(Sending(Box::new(|| Ok(()))));
         }
         let mut outgoing = lock(&self.outgoing);
-        let line = outgoing
+        let link = outgoing
             .entry(to)
-            .or_insert_with(|| Outgoing::open(self.line(to)));
-        line.send(tensor)
+            .or_insert_with(|| Outgoing::open(self.link(to)));
+        link.send(tensor)
     }
 
     fn receive(&self, tensor: &Tensor, from: usize) -> Result<()> {
@@ -236,46 +236,43 @@ impl Group for Mixed {
         let mut incoming = lock(&self.incoming);
         let mut on_gpu = vec![];
         for &(tensor, from) in messages {
-            if !self.watch.gpu().holds(tensor)? {
+            if !self.watchdog.gpu().holds(tensor)? {
                 self.gloo.receive(tensor, from)?;
                 continue;
             }
-            self.watch.check()?;
+            self.watchdog.check()?;
             check::contiguous(tensor)?;
             check::peer(from, self.place(), self.members())?;
-            if let Entry::Vacant(line) = incoming.entry(from) {
-                line.insert(Incoming::open(self.line(from))?);
+            if let Entry::Vacant(link) = incoming.entry(from) {
+                link.insert(Incoming::open(self.link(from))?);
             }
             on_gpu.extend((tensor.numel() > 0).then_some((from, tensor)));
         }
         let mut some: Vec<(&Incoming, &Tensor)> = vec![];
         for (from, tensor) in on_gpu {
-            let line = &incoming[&from];
-            let is_new = !line.is_connected();
-            let again = some.iter().any(|(other, _)| std::ptr::eq(*other, line));
-            if is_new || again || some.len() == TOGETHER {
-                line::receive(&std::mem::take(&mut some))?;
+            let link = &incoming[&from];
+            let is_new = !link.is_connected();
+            let again = some.iter().any(|(other, _)| std::ptr::eq(*other, link));
+            if is_new || again || some.len() == MAX_CONCURRENT {
+                p2p::receive(&std::mem::take(&mut some))?;
             }
-            some.push((line, tensor));
+            some.push((link, tensor));
             if is_new {
-                line::receive(&std::mem::take(&mut some))?;
+                p2p::receive(&std::mem::take(&mut some))?;
             }
         }
-        line::receive(&some)
+        p2p::receive(&some)
     }
 
     fn agrees_on_collectives(&self) -> Result<bool> {
         self.gloo.agrees_on_collectives()
     }
 
-    fn settle(&self) -> Result<()> {
+    fn synchronize(&self) -> Result<()> {
         let others = self.members().iter().copied();
         let others = others.filter(|rank| *rank != self.members()[self.place()]);
-        let stream = self.watch.gpu().stream()?;
-        self.watch.settle(&stream, &others.collect::<Vec<_>>())
+        let stream = self.watchdog.gpu().stream()?;
+        self.watchdog
+            .synchronize(&stream, &others.collect::<Vec<_>>())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,59 +1,59 @@
-//! Ranks on GPUs: NVIDIA's NCCL.
+//! The GPU backend: NVIDIA's NCCL.
 //!
-//! The ranks meet by gloo, which also carries what is not on a GPU. A group's first call with a tensor on a GPU connects
-//! the GPUs of its members; all make that call together, as they do every other.
+//! The rendezvous is gloo's, which also carries CPU tensors. A group's first call with a GPU tensor creates its NCCL
+//! communicator; all members make that call together, as they do every other.
 //!
-//! What is queued goes to the stream that libtorch uses in the calling thread, so tensors are of that stream. NCCL combines
-//! halves in an order and precision of its own.
+//! Operations are enqueued on the calling thread's current libtorch stream, so tensors belong to that stream. NCCL reduces half
+//! precision in an order and precision of its own.
 //!
-//! A rank that does not come in time, or a failure on a GPU, ends all groups of this rank: every later call says why, but
-//! for messages on the host. Anything computed from an operation that failed is worthless; [`Group::settle`] tells before it is kept.
+//! A timeout or a failure on a GPU aborts all groups of this rank: every later call, except messages on the host, returns that
+//! error. Results of a failed operation are garbage; call [`Group::synchronize`] before keeping any.
 
 mod communicator;
 mod gpu;
 mod group;
-mod line;
 mod native;
-mod watch;
+mod p2p;
+mod watchdog;
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::gloo::{Gloo, Membership};
-use crate::known::{Known, Shared};
-use crate::{Broken, Control, Group, Result, Traffic, World};
+use crate::group_cache::{GroupCache, SharedGroup};
+use crate::{CommError, Control, Group, Result, Traffic, World};
 use gpu::Gpu;
-use group::Mixed;
-use watch::Watch;
+use group::NcclGroup;
+use watchdog::Watchdog;
 
-/// How long a rank that goes waits for others to take what it has for them.
+/// Time for which an exiting rank waits for its peers to receive its messages.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// The ranks of a run, each with a GPU.
+/// An NCCL world: one GPU per rank.
 #[derive(Debug)]
 pub struct Nccl {
-    groups: Known,
-    watch: Arc<Watch>,
+    groups: GroupCache,
+    watchdog: Arc<Watchdog>,
     gloo: Gloo,
 }
 
 impl Nccl {
-    /// Ranks that met, of which this one has the GPU that CUDA counts as number `ordinal`.
+    /// Extends a gloo world; this rank uses the GPU with CUDA device ordinal `ordinal`.
     ///
-    /// It fails when the GPU, NVIDIA's driver or NCCL cannot be used. libtorch must have been told of GPUs before.
+    /// It fails if the GPU, NVIDIA's driver or NCCL is unusable. libtorch's CUDA library must already be loaded.
     pub fn new(gloo: Gloo, ordinal: usize) -> Result<Self> {
         native::open()?;
         Ok(Nccl {
-            groups: Known::default(),
-            watch: Watch::new(Gpu::open(ordinal)?, gloo.patience()),
+            groups: GroupCache::default(),
+            watchdog: Watchdog::new(Gpu::open(ordinal)?, gloo.timeout()),
             gloo,
         })
     }
 
-    fn connect(&self, traffic: Traffic, name: &str, members: &[usize]) -> Result<Shared> {
+    fn connect(&self, traffic: Traffic, name: &str, members: &[usize]) -> Result<SharedGroup> {
         Ok(match self.gloo.connect(traffic, name, members)? {
-            Membership::Joined(gloo) => Arc::new(Mixed::new(gloo, self.watch.clone())),
-            Membership::Quiet(group) => group,
+            Membership::Member(gloo) => Arc::new(NcclGroup::new(gloo, self.watchdog.clone())),
+            Membership::Unconnected(group) => group,
         })
     }
 }
@@ -73,7 +73,7 @@ impl World for Nccl {
         })
     }
 
-    fn apart(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
+    fn dedicated_group(&self, name: &str, members: &[usize]) -> Result<Arc<dyn Group>> {
         Ok(self.connect(Traffic::Messages, name, members)?)
     }
 
@@ -84,7 +84,7 @@ impl World for Nccl {
     fn control(&self) -> Arc<dyn Control> {
         Arc::new(NcclControl {
             gloo: self.gloo.control(),
-            watch: Arc::downgrade(&self.watch),
+            watchdog: Arc::downgrade(&self.watchdog),
         })
     }
 }
@@ -93,7 +93,7 @@ impl World for Nccl {
 #[derive(Debug)]
 struct NcclControl {
     gloo: Arc<dyn Control>,
-    watch: Weak<Watch>,
+    watchdog: Weak<Watchdog>,
 }
 
 impl Control for NcclControl {
@@ -122,8 +122,8 @@ impl Control for NcclControl {
     }
 
     fn abort(&self, up_to: Traffic) {
-        if let Some(watch) = self.watch.upgrade() {
-            watch.fail(Broken::because("the run ends"));
+        if let Some(watchdog) = self.watchdog.upgrade() {
+            watchdog.fail(CommError::new("the run ends"));
         }
         self.gloo.abort(up_to);
     }

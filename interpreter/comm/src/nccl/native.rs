@@ -1,8 +1,8 @@
-//! NCCL's functions, from the library that is found when a run first needs it.
+//! Bindings to NCCL, which is loaded when a run first needs it.
 //!
-//! They ask of their callers what [`Communicator`](super::communicator::Communicator) and its owners see to: one call at a
-//! time on a communicator and none after its end, and tensors that are contiguous, on its GPU, and keep their memory until
-//! the stream has passed.
+//! [`Communicator`](super::communicator::Communicator) and its owners uphold NCCL's preconditions: one call at a time per
+//! communicator and none after its end, and tensors that are contiguous, on its GPU, and keep their memory until the stream has
+//! passed the operation.
 //!
 //! cudarc binds them too. But it looks for `libnccl.so`, while NVIDIA's packages and PyTorch's have `libnccl.so.2`, and it
 //! panics where it finds none.
@@ -16,22 +16,22 @@ use cudarc::driver::CudaStream;
 use libloading::Library;
 use tch::{Kind, Tensor};
 
-use crate::{Broken, Combine, Result};
+use crate::{Combine, CommError, Result};
 
 /// The version that all later ones are compatible with.
 const LIBRARY: &str = "libnccl.so.2";
 
 #[repr(C)]
-struct Communicator {
+struct CComm {
     _private: [u8; 0],
 }
 
-/// What all members of a communicator that is to be made must know.
+/// `ncclUniqueId`, which all members need to create a communicator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
 pub(super) struct Id(pub(super) [i64; Id::NUMBERS]);
 
-/// How a communicator is made, as of version 2.17: later ones have more to choose.
+/// `ncclConfig_t` as of version 2.17; later versions have more fields.
 #[repr(C)]
 struct Config {
     size: usize,
@@ -44,7 +44,7 @@ struct Config {
     network: *const c_char,
 }
 
-/// What NCCL takes for a number that was not chosen.
+/// NCCL's value for an unset option.
 const UNDEFINED: c_int = c_int::MIN;
 
 /// Declares the functions that are looked up.
@@ -66,7 +66,7 @@ macro_rules! functions {
     };
 }
 
-type Comm = *mut Communicator;
+type Comm = *mut CComm;
 type Stream = *mut c_void;
 
 functions! {
@@ -88,7 +88,7 @@ functions! {
     ncclRecv(*mut c_void, usize, c_int, c_int, Comm, Stream) -> c_int;
 }
 
-/// Opens the library, or says what is missing.
+/// Loads the library, or says what is missing.
 pub(super) fn open() -> Result<()> {
     functions().map(drop)
 }
@@ -100,26 +100,26 @@ fn functions() -> Result<&'static Functions> {
             // The reason is in the source of the error, if it has one.
             let why = error.source().map(ToString::to_string);
             let why = why.unwrap_or_else(|| error.to_string());
-            Broken::because(format!(
-                "GPUs speak by NCCL 2.17 or later, which cannot be opened: {why}"
+            CommError::new(format!(
+                "GPUs communicate by NCCL 2.17 or later, which cannot be opened: {why}"
             ))
         };
         // SAFETY: NVIDIA's library runs nothing on loading that depends on this process.
         let library = unsafe { Library::new(LIBRARY) }.map_err(missing)?;
         let functions = Functions::find(&library).map_err(missing)?;
-        // The functions are there as long as the process.
+        // The functions must live as long as the process.
         std::mem::forget(library);
         Ok(functions)
     });
     found.as_ref().map_err(Clone::clone)
 }
 
-/// NCCL's answer as a result.
-fn said(functions: &Functions, answer: c_int) -> Result<()> {
+/// Converts an `ncclResult_t` to a result.
+fn to_result(functions: &Functions, answer: c_int) -> Result<()> {
     if answer == 0 {
         return Ok(());
     }
-    // SAFETY: both give texts that live as long as the library, or until its next error in this thread.
+    // SAFETY: both return strings that live as long as the library, or until its next error in this thread.
     let [what, why] = unsafe {
         [
             (functions.ncclGetErrorString)(answer),
@@ -134,7 +134,7 @@ fn said(functions: &Functions, answer: c_int) -> Result<()> {
         })
     };
     let why = why.lines().next().unwrap_or_default().trim();
-    Err(Broken::because(if why.is_empty() {
+    Err(CommError::new(if why.is_empty() {
         format!("NCCL: {what}")
     } else {
         format!("NCCL: {what}: {why}")
@@ -142,20 +142,20 @@ fn said(functions: &Functions, answer: c_int) -> Result<()> {
 }
 
 impl Id {
-    /// Numbers that it is made of.
+    /// Length in i64 words.
     pub(super) const NUMBERS: usize = 16;
 
-    /// A new one.
-    pub(super) fn draw() -> Result<Id> {
+    /// Generates a new id.
+    pub(super) fn generate() -> Result<Id> {
         let functions = functions()?;
         let mut id = Id([0; Id::NUMBERS]);
         // SAFETY: the call writes the 128 bytes of an id.
-        said(functions, unsafe { (functions.ncclGetUniqueId)(&mut id) })?;
+        to_result(functions, unsafe { (functions.ncclGetUniqueId)(&mut id) })?;
         Ok(id)
     }
 }
 
-/// What the members of a communicator do together. Messages go between the two members of one.
+/// An NCCL operation. Sends and receives use communicators of two members.
 #[derive(Debug)]
 pub(super) enum Operation<'a> {
     AllReduce(&'a Tensor, Combine),
@@ -166,17 +166,16 @@ pub(super) enum Operation<'a> {
     Receive { tensor: &'a Tensor, from: usize },
 }
 
-/// Queues all that `queue` does at once: none of it waits for the rest.
-pub(super) fn together(queue: impl FnOnce() -> Result<()>) -> Result<()> {
+/// Runs `queue` between `ncclGroupStart` and `ncclGroupEnd`, so that none of its operations waits for another.
+pub(super) fn group_call(queue: impl FnOnce() -> Result<()>) -> Result<()> {
     let functions = functions()?;
     // SAFETY: what is queued between the two calls follows the rules of `Handle::queue`, and the second one always comes.
-    said(functions, unsafe { (functions.ncclGroupStart)() })?;
+    to_result(functions, unsafe { (functions.ncclGroupStart)() })?;
     let queued = queue();
-    queued.and(said(functions, unsafe { (functions.ncclGroupEnd)() }))
+    queued.and(to_result(functions, unsafe { (functions.ncclGroupEnd)() }))
 }
 
-/// A communicator of NCCL's. It is freed by [`Handle::close`] or [`Handle::abort`] alone, after which nothing may be
-/// called on it.
+/// An `ncclComm_t`. Only [`Handle::close`] or [`Handle::abort`] frees it, after which nothing may be called on it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Handle(Comm);
 
@@ -186,8 +185,8 @@ unsafe impl Send for Handle {}
 unsafe impl Sync for Handle {}
 
 impl Handle {
-    /// Waits for all members, each of which calls this with its place and the same `id` in a thread that is bound to its
-    /// GPU. At most `blocks` of the GPU's work for it at a time, if there is a limit.
+    /// Creates a communicator; blocks until all members have called this with their group rank and the same `id`, each in a
+    /// thread that is bound to its GPU. `blocks` limits the thread blocks (CTAs) that it uses at a time.
     pub(super) fn join(
         id: Id,
         (place, size): (usize, usize),
@@ -207,31 +206,31 @@ impl Handle {
         };
         let mut made = null_mut();
         // SAFETY: the call reads the configuration and writes the pointer if it succeeds.
-        said(functions, unsafe {
+        to_result(functions, unsafe {
             let (place, size) = (place as c_int, size as c_int);
             (functions.ncclCommInitRankConfig)(&mut made, size, id, place, &config)
         })?;
         Ok(Handle(made))
     }
 
-    /// Queues an operation on a stream.
+    /// Enqueues an operation on a stream.
     pub(super) fn queue(self, operation: &Operation, stream: &CudaStream) -> Result<()> {
         let functions = functions()?;
         let (comm, stream) = (self.0, stream.cu_stream().cast());
-        // What is only moved is moved as bytes.
+        // Operations without a reduction move bytes.
         const BYTE: c_int = 0;
         let bytes = |tensor: &Tensor| tensor.numel() * tensor.kind().elt_size_in_bytes();
-        // SAFETY: the module says who sees to what is asked; counts are those of the tensors.
+        // SAFETY: callers uphold the preconditions in the module's docs; counts are those of the tensors.
         let answer = unsafe {
             match *operation {
                 Operation::AllReduce(tensor, how) => {
-                    let (data, kind) = (tensor.data_ptr(), number(tensor.kind())?);
+                    let (data, kind) = (tensor.data_ptr(), data_type(tensor.kind())?);
                     let how = reduction(how);
                     (functions.ncclAllReduce)(data, data, tensor.numel(), kind, how, comm, stream)
                 }
                 Operation::ReduceScatter { whole, part } => {
                     let (from, to) = (whole.data_ptr(), part.data_ptr());
-                    let (kind, how) = (number(part.kind())?, reduction(Combine::Sum));
+                    let (kind, how) = (data_type(part.kind())?, reduction(Combine::Sum));
                     (functions.ncclReduceScatter)(from, to, part.numel(), kind, how, comm, stream)
                 }
                 Operation::Broadcast { tensor, from } => {
@@ -252,40 +251,40 @@ impl Handle {
                 }
             }
         };
-        said(functions, answer)
+        to_result(functions, answer)
     }
 
-    /// What failed since it was made, if something did.
+    /// The communicator's asynchronous error, if it has one.
     pub(super) fn failure(self) -> Result<()> {
         let functions = functions()?;
         let mut answer = 0;
         // SAFETY: as for `queue`; the call writes the number.
-        said(functions, unsafe {
+        to_result(functions, unsafe {
             (functions.ncclCommGetAsyncError)(self.0, &mut answer)
         })?;
-        said(functions, answer)
+        to_result(functions, answer)
     }
 
-    /// Waits until all members are done with each other, and frees it.
+    /// Finalises the communicator with all members, and frees it.
     pub(super) fn close(self) -> Result<()> {
         let functions = functions()?;
         // SAFETY: as for `queue`.
         unsafe {
-            said(functions, (functions.ncclCommFinalize)(self.0))?;
-            said(functions, (functions.ncclCommDestroy)(self.0))
+            to_result(functions, (functions.ncclCommFinalize)(self.0))?;
+            to_result(functions, (functions.ncclCommDestroy)(self.0))
         }
     }
 
-    /// Ends what it does wherever it is, and frees it. A call that waits for other members returns.
+    /// Aborts all operations, and frees the communicator. A call that waits for other members returns.
     pub(super) fn abort(self) -> Result<()> {
         let functions = functions()?;
         // SAFETY: as for `queue`, but that a call may hang.
-        said(functions, unsafe { (functions.ncclCommAbort)(self.0) })
+        to_result(functions, unsafe { (functions.ncclCommAbort)(self.0) })
     }
 }
 
-/// NCCL's number for a kind of numbers that it can combine.
-fn number(kind: Kind) -> Result<c_int> {
+/// The `ncclDataType_t` of a dtype that NCCL can reduce.
+fn data_type(kind: Kind) -> Result<c_int> {
     Ok(match kind {
         Kind::Int64 => 4,
         Kind::Half => 6,
@@ -293,7 +292,7 @@ fn number(kind: Kind) -> Result<c_int> {
         Kind::Double => 8,
         Kind::BFloat16 => 9,
         kind => {
-            return Err(Broken::because(format!(
+            return Err(CommError::new(format!(
                 "GPUs do not combine tensors of {kind:?}"
             )));
         }

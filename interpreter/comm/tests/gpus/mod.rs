@@ -15,7 +15,7 @@ use rlhf_comm::Result;
 /// Set in a process that has the stand-in GPUs.
 const GPUS: &str = "RLHF_COMM_TEST_GPUS";
 
-/// Whether this process has them.
+/// Whether this process has the stand-in GPUs.
 pub fn are_here() -> bool {
     env::var_os(GPUS).is_some()
 }
@@ -40,7 +40,7 @@ pub fn with_gpus(test: &str, body: impl FnOnce() -> Result<()>) -> Result<()> {
     Ok(())
 }
 
-/// Where a process finds the stand-in before all other libraries.
+/// The library path that puts the stand-in before all other libraries.
 fn libraries() -> OsString {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     let built = BUILT.get_or_init(|| {
@@ -63,7 +63,7 @@ struct Stream {
     id: i64,
 }
 
-/// Runs `body` while its work for a GPU is recorded, and gives what it returns with the graph of that.
+/// Captures the work of `body` into a CUDA graph, and returns its result with the graph.
 #[allow(dead_code)] // Not every test that has GPUs needs it.
 pub fn captured<T>(gpu: usize, body: impl FnOnce() -> T) -> (T, CudaGraph) {
     let context = CudaContext::new(gpu).expect("the GPU is there");

@@ -190,7 +190,7 @@ impl<'a> Context<'a> {
         let dtypes = dtypes(job, &program);
         let copies = Copies::connect(graph, &program, &*world, dtypes, machines, device)?;
         let all: Vec<usize> = (0..world.size()).collect();
-        let messages = Messages::new(world.apart("messages", &all)?, device);
+        let messages = Messages::new(world.dedicated_group("messages", &all)?, device);
         let ranks = world.group(&all)?;
         let mut context = Context {
             sizes: MemorySizes::agree(job, &*ranks)?,
@@ -254,7 +254,7 @@ impl<'a> Context<'a> {
     /// that failed.
     pub fn settle(&self) -> Result<()> {
         device::settle(self.device)?;
-        Ok(self.ranks.settle()?)
+        Ok(self.ranks.synchronize()?)
     }
 
     /// The shape of a model with the head that the program gives it.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use rlhf_kernels::attention::TokenSlot;
 use rlhf_kernels::philox::Stream;
 use rlhf_kernels::sample;
-pub(super) use rlhf_kernels::sample::gpu::Request as DrawRequest;
+pub(super) use rlhf_kernels::sample::gpu::StepRequest as DrawRequest;
 
 use super::sampling::DrawResult;
 use crate::fault::Result;
@@ -60,7 +60,7 @@ pub(super) fn cpu_request<'a>(
     stream: Stream,
 ) -> sample::Request<'a> {
     sample::Request {
-        row: next.line - first,
+        row: next.logits_row - first,
         banned: next.banned,
         u: stream.uniform(next.row, next.sample, next.position),
     }

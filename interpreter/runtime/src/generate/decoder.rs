@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use rlhf_comm::{Combine, Group};
-use rlhf_kernels::attention::{Cache, Prefix, TokenSlot};
+use rlhf_kernels::attention::{KvCache, Prefix, TokenSlot};
 use rlhf_kernels::panel::{LANES, Panels};
 use rlhf_kernels::parallel;
 use rlhf_kernels::philox::Stream;
@@ -45,7 +45,7 @@ impl<'m> Decoder<'m> {
             model,
             entry: Entry::new(model)?,
             past: Past {
-                cache: Cache::new(mixer::shape(&model.config), []),
+                cache: KvCache::new(mixer::shape(&model.config), []),
                 states: mixer::states(model),
             },
             network,
@@ -135,10 +135,11 @@ impl<'m> Decoder<'m> {
     /// The draws that follow lines of `hidden`; none but on the last stage.
     fn draw(&mut self, hidden: &Panels, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
         let mut drawn = Vec::with_capacity(draws.len());
-        for chunk in
-            draws.chunk_by(|a, b| a.line / SIZES.sampled_rows == b.line / SIZES.sampled_rows)
+        for chunk in draws
+            .chunk_by(|a, b| a.logits_row / SIZES.sampled_rows == b.logits_row / SIZES.sampled_rows)
         {
-            let rows: Vec<usize> = (chunk[0].line..=chunk[chunk.len() - 1].line).collect();
+            let rows: Vec<usize> =
+                (chunk[0].logits_row..=chunk[chunk.len() - 1].logits_row).collect();
             let requests: Vec<Request> = chunk
                 .iter()
                 .map(|next| cpu_request(next, rows[0], self.stream))
@@ -220,10 +221,13 @@ impl Backend for Decoder<'_> {
 
     fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>> {
         self.forward(&step.tokens, &step.places)?;
-        let lines: Vec<usize> = step.draws.iter().map(|next| next.line).collect();
+        let lines: Vec<usize> = step.draws.iter().map(|next| next.logits_row).collect();
         let draws = step.draws.iter().enumerate();
         let draws: Vec<DrawRequest> = draws
-            .map(|(line, next)| DrawRequest { line, ..*next })
+            .map(|(line, next)| DrawRequest {
+                logits_row: line,
+                ..*next
+            })
             .collect();
         self.draw(&self.network.x.gather(&lines), &draws)
     }

@@ -1,6 +1,6 @@
 //! What stands between the two projections of a layer's first half, on panels of rows, and what it keeps of sequences.
 
-use rlhf_kernels::attention::{Cache, Scores, Shape, TokenSlot, attend, store};
+use rlhf_kernels::attention::{AttentionShape, KvCache, ScoreConfig, TokenSlot, attend, store};
 use rlhf_kernels::delta::{self, States};
 use rlhf_kernels::norm::rms_norm_heads;
 use rlhf_kernels::panel::Panels;
@@ -13,8 +13,8 @@ use crate::model::ops::linear::Projection;
 use crate::model::{Config, Layer, Model};
 
 /// The sizes of a model's cache.
-pub(super) fn shape(config: &Config) -> Shape {
-    Shape {
+pub(super) fn shape(config: &Config) -> AttentionShape {
+    AttentionShape {
         layers: config.attention_layers(),
         heads: config.heads,
         kv_heads: config.kv_heads,
@@ -43,7 +43,7 @@ pub(super) fn begin(states: &mut Option<States>, places: &[TokenSlot]) {
 
 /// What the layers here know of earlier tokens.
 pub(super) struct Past {
-    pub(super) cache: Cache,
+    pub(super) cache: KvCache,
     pub(super) states: Option<States>,
 }
 
@@ -54,11 +54,11 @@ pub(super) enum Mixer {
 }
 
 pub(super) struct Attention {
-    shape: Shape,
+    shape: AttentionShape,
     qk_norm: Option<[Norm; 2]>,
     /// Which of the rotaries.
     rope: Option<usize>,
-    scores: Scores,
+    scores: ScoreConfig,
 }
 
 /// Activations of a step, which serve all layers.
@@ -113,7 +113,7 @@ impl Mixer {
                 None => None,
             },
             rope: config.rope_of(index),
-            scores: Scores {
+            scores: ScoreConfig {
                 scale: config.query_scale as f32,
                 cap: config.attention_cap.map(|cap| cap as f32),
                 window: config.windows[index],
@@ -147,7 +147,7 @@ impl Attention {
     fn mix(
         &self,
         layer: usize,
-        cache: &mut Cache,
+        cache: &mut KvCache,
         places: &[TokenSlot],
         rotaries: &[Rotary],
         room: &mut Room,

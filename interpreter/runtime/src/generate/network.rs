@@ -80,7 +80,7 @@ impl<'m> Network<'m> {
 
     /// Takes over the stream of `rows` rows from the stage before this one.
     pub(super) fn receive(&mut self, stages: &dyn Group, rows: usize) -> Result<()> {
-        let stream = Panels::room(rows, self.x.features());
+        let stream = Panels::empty_tensor(rows, self.x.features());
         stages.receive(&stream, stages.place() - 1)?;
         self.x.resize(rows);
         self.x.copy_tensor(&stream);

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use rlhf_comm::{Combine, Group};
-use rlhf_kernels::sample::{self, Draw, Part, Request, Rule, SampleError};
+use rlhf_kernels::sample::{self, Draw, Request, Rule, SampleError, VocabShard};
 use rlhf_kernels::storage::Elements;
 use rlhf_plan::layout::part;
 use tch::{Device, Kind, Tensor};
@@ -33,7 +33,7 @@ impl VocabParallelLogits<'_> {
             let rows = floats(&rows)?;
             return Ok(sample::sample_rows(rows, self.vocabulary, rule, requests));
         }
-        let part = Part {
+        let part = VocabShard {
             logits: self.logits,
             tokens: self.tokens.clone(),
             rule,

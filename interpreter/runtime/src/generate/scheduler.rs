@@ -596,7 +596,7 @@ impl<'a> GenerationContext<'a> {
         } = *self.request;
         let is_early = position < sampling.min_tokens && !sampling.ignore_eos;
         DrawRequest {
-            line,
+            logits_row: line,
             row: rows[s / group],
             sample: (s % group) as u32,
             position: position as u32,

@@ -84,7 +84,7 @@ impl Backend for Uncached<'_> {
         }
         let (mut sequences, mut draws) = (vec![], vec![]);
         for (line, next) in step.draws.iter().enumerate() {
-            let place = step.places[next.line];
+            let place = step.places[next.logits_row];
             let spans = place.context.into_iter().chain([place.own]);
             sequences.push(
                 spans
@@ -92,7 +92,10 @@ impl Backend for Uncached<'_> {
                     .copied()
                     .collect(),
             );
-            draws.push(DrawRequest { line, ..*next });
+            draws.push(DrawRequest {
+                logits_row: line,
+                ..*next
+            });
         }
         self.draw(sequences, &draws)
     }

@@ -5,7 +5,7 @@ mod mixer;
 
 use std::ops::Range;
 
-use rlhf_kernels::delta::Pieces;
+use rlhf_kernels::delta::ChunkedDelta;
 use tch::{Kind, Tensor};
 
 use crate::model::Model;
@@ -40,7 +40,7 @@ pub struct Body {
     /// Which of them each layer has.
     attention_of: Vec<usize>,
     /// The same of gated delta layers.
-    pieces: Option<Pieces>,
+    pieces: Option<ChunkedDelta>,
     /// The lines that the last MLP is computed for, where nobody reads the others.
     read: Option<Tensor>,
     /// See [`Packed::repeated`].
@@ -113,7 +113,7 @@ impl Body {
             pieces: config
                 .delta
                 .as_ref()
-                .map(|delta| Pieces::new(delta.shape, &packed.branches, model.device())),
+                .map(|delta| ChunkedDelta::new(delta.shape, &packed.branches, model.device())),
             read: None,
             repeated: packed.repeated as i64,
         }

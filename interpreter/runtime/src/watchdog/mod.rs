@@ -13,7 +13,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use rlhf_base::progress;
-use rlhf_comm::{Broken, Control, Traffic, World};
+use rlhf_comm::{CommError, Control, Traffic, World};
 use rlhf_plan::job;
 use rustix::time::{ClockId, clock_gettime};
 use tch::Device;
@@ -35,9 +35,9 @@ const GRACE: Duration = Duration::from_secs(5);
 pub fn step() {
     progress::advance();
     if progress::is_given_up() {
-        unwind_if_lost(Err(Broken {
+        unwind_if_lost(Err(CommError {
             message: "the run ends".into(),
-            late: false,
+            timed_out: false,
             missing: None,
         }))
     }

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
-use rlhf_comm::gloo::{Gloo, Party, meeting_point};
+use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_runtime::generate::GenerationProgress;
 use rlhf_runtime::model::ModelPart;
@@ -46,11 +46,11 @@ fn on_ranks<T: Send>(layout: Layout, each: impl Fn(&ModelPart) -> T + Sync) -> V
     let meet = meeting_point();
     let rank = |rank: usize| {
         one_thread_each();
-        let world = Gloo::meet(&Party {
+        let world = Gloo::meet(&Rendezvous {
             rank,
             ranks: layout.ranks(),
             meet: &meet,
-            patience: Duration::from_secs(60),
+            timeout: Duration::from_secs(60),
         });
         let world = world.expect("all ranks meet");
         let part = ModelPart::of(&world, &Mesh { first: 0, layout }, Device::Cpu).expect("groups");

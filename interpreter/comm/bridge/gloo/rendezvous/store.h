@@ -1,4 +1,4 @@
-// Where ranks find each other's addresses; see README.md.
+// The key-value store for the rendezvous; see README.md.
 #pragma once
 
 #include <chrono>

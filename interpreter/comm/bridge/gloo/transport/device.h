@@ -1,4 +1,4 @@
-// A network interface, and memory on its way through it; see README.md.
+// A network interface, and a buffer in flight through it; see README.md.
 #pragma once
 
 namespace gloo::transport {

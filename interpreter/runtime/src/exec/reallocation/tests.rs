@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rlhf_comm::World;
-use rlhf_comm::gloo::{Gloo, Party, meeting_point};
+use rlhf_comm::gloo::{Gloo, Rendezvous, meeting_point};
 use rlhf_comm::recorded::Recorded;
 use rlhf_plan::layout::Layout;
 use rlhf_plan::program::CopyId;
@@ -63,7 +63,7 @@ fn every_pair(world: Arc<dyn World>) {
     let recorded = Recorded::new(world);
     let all: Vec<usize> = (0..RANKS).collect();
     let mut messages = Messages::new(
-        recorded.apart("messages", &all).expect("a group"),
+        recorded.dedicated_group("messages", &all).expect("a group"),
         Device::Cpu,
     );
     let config = Config::load(&fixture()).expect("a shape");
@@ -119,11 +119,11 @@ fn weights_reach_every_layout_and_come_back_bit_for_bit_by_the_least_traffic() {
     let meet = meeting_point();
     let run = |rank: usize, meet: String| {
         move || {
-            let party = Party {
+            let party = Rendezvous {
                 rank,
                 ranks: RANKS,
                 meet: &meet,
-                patience: Duration::from_secs(60),
+                timeout: Duration::from_secs(60),
             };
             every_pair(Arc::new(Gloo::meet(&party).expect("all ranks meet")));
         }

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use rlhf_kernels::attention::Shape;
-use rlhf_kernels::delta::Runs;
+use rlhf_kernels::attention::AttentionShape;
+use rlhf_kernels::delta::StateTable;
 use rlhf_plan::micro_batch::{self, Budget};
 use tch::Tensor;
 
@@ -62,7 +62,7 @@ impl Network<'_> {
             .iter()
             .flat_map(|(slot, prompt)| vec![*slot; prompt.len()])
             .collect();
-        let mut runs = Runs::idle(slots.len(), projected.device());
+        let mut runs = StateTable::idle(slots.len(), projected.device());
         states.fill(&mut runs, &slots);
         let mut unread = room(
             &[slots.len() as i64, shape.values() as i64],
@@ -81,7 +81,7 @@ impl Network<'_> {
 
     /// Lines of `[…, dim]` for the key-value heads of each token.
     fn places(&self, prompts: &[(usize, Arc<[u32]>)]) -> Vec<i64> {
-        let Shape { kv_heads, dim, .. } = shape(&self.model.config);
+        let AttentionShape { kv_heads, dim, .. } = shape(&self.model.config);
         let mut places = vec![];
         for (slot, prompt) in prompts {
             for position in 0..prompt.len() {
@@ -94,7 +94,7 @@ impl Network<'_> {
 
     /// Keeps the keys and values of a layer's projections, `[tokens, (heads + 2 · kv_heads) · dim]`.
     fn put(&self, layer: usize, qkv: &Tensor, places: &Tensor) {
-        let Shape {
+        let AttentionShape {
             heads,
             kv_heads,
             dim,

@@ -11,7 +11,7 @@ mod recording;
 
 use std::sync::Arc;
 
-use rlhf_kernels::attention::gpu::{LARGEST_PAGE, Slots};
+use rlhf_kernels::attention::gpu::{LARGEST_PAGE, PagedLayout};
 use rlhf_kernels::cuda::{self, Gpu, nvtx};
 use rlhf_kernels::delta::States;
 use rlhf_kernels::sample::gpu::drawn;
@@ -52,7 +52,7 @@ pub(super) struct Decoder<'a> {
     request: &'a GenerationRequest<'a>,
     turns: Turns,
     gpu: Gpu,
-    slots: Slots,
+    slots: PagedLayout,
     /// Pages that have memory.
     pool: usize,
     states: Option<States>,
@@ -96,7 +96,7 @@ impl<'a> Decoder<'a> {
             request,
             turns,
             gpu: kernel_fault(cuda::gpu(ordinal))?,
-            slots: kernel_fault(Slots::new(mixer::shape(&model.config), page, &[]))?,
+            slots: kernel_fault(PagedLayout::new(mixer::shape(&model.config), page, &[]))?,
             pool: 0,
             states: mixer::states(model),
             recorded: RecordedSteps::take(model, positions)?,

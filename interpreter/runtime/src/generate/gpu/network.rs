@@ -7,12 +7,12 @@
 use rlhf_checkpoint::family::QkNorm;
 use rlhf_comm::Combine;
 use rlhf_kernels::activation::gpu as activation;
-use rlhf_kernels::attention::gpu::{Layers, Slots};
+use rlhf_kernels::attention::gpu::{KvTensors, PagedLayout};
 use rlhf_kernels::cuda::{Gpu, Out, Real, Span, nvtx};
 use rlhf_kernels::delta::States;
 use rlhf_kernels::norm::gpu::Norm;
-use rlhf_kernels::rotary::gpu::{Angles, Heads, Norms, Stored};
-use rlhf_kernels::sample::gpu::{History, Logits, Request, Requests};
+use rlhf_kernels::rotary::gpu::{QkNormWeights, QkvInput, QkvOutput, RopeTable};
+use rlhf_kernels::sample::gpu::{History, Logits, Requests, StepRequest};
 use tch::{Kind, Tensor};
 
 use super::recording::{Buffers, Recording};
@@ -33,8 +33,8 @@ pub(super) struct Network<'m> {
     /// Cosines and sines by position, and how much of a head is turned.
     pub(super) angles: &'m [(Tensor, usize)],
     /// Keys and values.
-    pub(super) layers: &'m Layers,
-    pub(super) slots: &'m Slots,
+    pub(super) layers: &'m KvTensors,
+    pub(super) slots: &'m PagedLayout,
     pub(super) states: Option<&'m States>,
 }
 
@@ -54,7 +54,11 @@ pub(super) struct Round<'r> {
 
 impl Network<'_> {
     /// Draws a token for each request from logits that are all there.
-    pub(super) fn draw(&self, logits: &Tensor, requests: &[Request]) -> Result<Vec<DrawResult>> {
+    pub(super) fn draw(
+        &self,
+        logits: &Tensor,
+        requests: &[StepRequest],
+    ) -> Result<Vec<DrawResult>> {
         let (rows, device) = (requests.len() as i64, logits.device());
         let requests = kernel_fault(Requests::new(requests, 1, device))?;
         let step = Tensor::zeros([1], (Kind::Int64, device));
@@ -271,7 +275,7 @@ impl Network<'_> {
             Some(norms) if config.qk_norm == Some(QkNorm::Whole) => {
                 self.norm_whole(norms, b).map(|()| None)?
             }
-            Some([queries, keys]) => Some(Norms {
+            Some([queries, keys]) => Some(QkNormWeights {
                 queries: Span::of(&queries.weight)?,
                 keys: Span::of(&keys.weight)?,
                 offset: config.norm.offset as f32,
@@ -280,19 +284,19 @@ impl Network<'_> {
             None => None,
         };
         let angles = match config.rope_of(index).map(|kind| &self.angles[kind]) {
-            Some((table, dim)) => Some(Angles {
+            Some((table, dim)) => Some(RopeTable {
                 table: Span::of(table)?,
                 dim: *dim,
             }),
             None => None,
         };
-        let heads = Heads {
+        let heads = QkvInput {
             qkv: Span::of(&b.qkv)?,
             norms,
             angles,
         };
         let cached = self.layers.layer(config.among_its_kind(index));
-        let stored = Stored {
+        let stored = QkvOutput {
             queries: Out::of(&mut b.queries)?,
             layer: cached,
         };
@@ -315,7 +319,7 @@ impl Network<'_> {
             Gate::Gated(function) => {
                 let width = b.inner.size()[1] as usize;
                 let (wide, inner) = (Span::of(&b.wide)?, Out::of(&mut b.inner)?);
-                activation::times(&self.gpu, function, width, wide, inner)
+                activation::act_and_mul(&self.gpu, function, width, wide, inner)
             }
             Gate::Plain(function) => {
                 b.inner.copy_(&b.wide);

@@ -5,7 +5,7 @@
 //! offloaded, steps are recorded anew. Keys and values are looked up, since their memory is too much to keep while a model
 //! trains.
 
-use rlhf_kernels::attention::gpu::Layers;
+use rlhf_kernels::attention::gpu::KvTensors;
 use rlhf_kernels::rotary::Rotary;
 use tch::Tensor;
 
@@ -27,7 +27,7 @@ pub(super) struct RecordedSteps {
     positions: usize,
     /// Cosines and sines by position, and how much of a head is turned.
     pub(super) angles: Vec<(Tensor, usize)>,
-    pub(super) layers: Layers,
+    pub(super) layers: KvTensors,
     pub(super) recordings: Recordings,
 }
 
@@ -74,7 +74,7 @@ impl RecordedSteps {
             weights: weights(model),
             positions,
             angles,
-            layers: kernel_fault(Layers::new(
+            layers: kernel_fault(KvTensors::new(
                 config.attention_layers(),
                 model.flat().kind(),
                 device,

@@ -1,9 +1,9 @@
 //! A step of a fixed number of rows: what it reads and writes, each at its own place, and its graphs.
 
-use rlhf_kernels::attention::gpu::{Reads, Slots};
-use rlhf_kernels::attention::{Scores, TokenSlot};
-use rlhf_kernels::cuda::{Gpu, Graph};
-use rlhf_kernels::rotary::gpu::Writes;
+use rlhf_kernels::attention::gpu::{AttentionPlan, PagedLayout};
+use rlhf_kernels::attention::{ScoreConfig, TokenSlot};
+use rlhf_kernels::cuda::{CudaGraph, Gpu};
+use rlhf_kernels::rotary::gpu::SlotMapping;
 use tch::{Kind, Tensor};
 
 use super::{kernel_fault, room};
@@ -11,7 +11,7 @@ use crate::fault::Result;
 use crate::generate::mixer::shape;
 use crate::model::config::Gate;
 use crate::model::{Model, logits_kind};
-use rlhf_kernels::delta::Runs;
+use rlhf_kernels::delta::StateTable;
 
 /// The step. Rows that no response has are idle.
 #[derive(Debug)]
@@ -19,15 +19,15 @@ pub(super) struct Recording {
     rows: usize,
     /// Steps that were taken since the rows got their places, i64 `[1]`.
     pub(super) step: Tensor,
-    pub(super) writes: Writes,
+    pub(super) writes: SlotMapping,
     /// One for each width of window, and which of them each layer has.
-    pub(super) reads: Vec<Reads>,
+    pub(super) reads: Vec<AttentionPlan>,
     pub(super) reads_of: Vec<usize>,
     /// Where the states of its rows are.
-    pub(super) runs: Runs,
+    pub(super) runs: StateTable,
     pub(super) buffers: Buffers,
     /// One for each length of sequences, by the blocks that read them.
-    graphs: Vec<(Vec<usize>, Graph)>,
+    graphs: Vec<(Vec<usize>, CudaGraph)>,
 }
 
 /// Activations of a step, each `[rows, …]`.
@@ -69,20 +69,20 @@ impl Recording {
             }
         }
         let reads = |window: &Option<usize>| {
-            let rule = Scores {
+            let rule = ScoreConfig {
                 scale: config.query_scale as f32,
                 cap: config.attention_cap.map(|cap| cap as f32),
                 window: *window,
             };
-            kernel_fault(Reads::idle(shape(config), &rule, rows, device))
+            kernel_fault(AttentionPlan::idle(shape(config), &rule, rows, device))
         };
         Ok(Recording {
             rows,
             step: Tensor::zeros([1], (Kind::Int64, device)),
-            writes: kernel_fault(Writes::idle(shape(config), rows, device))?,
+            writes: kernel_fault(SlotMapping::idle(shape(config), rows, device))?,
             reads: widths.iter().map(reads).collect::<Result<_>>()?,
             reads_of,
-            runs: Runs::idle(rows, device),
+            runs: StateTable::idle(rows, device),
             buffers: Buffers::new(model, rows as i64),
             graphs: vec![],
         })
@@ -95,7 +95,7 @@ impl Recording {
     /// Gives the first rows their places for the next `steps` steps.
     pub(super) fn begin(
         &mut self,
-        slots: &Slots,
+        slots: &PagedLayout,
         places: &[TokenSlot],
         steps: usize,
     ) -> Result<()> {
@@ -107,7 +107,12 @@ impl Recording {
         }
         if !fits {
             self.graphs.clear();
-            let scratch = self.reads.iter().map(Reads::scratch).max().unwrap_or(0);
+            let scratch = self
+                .reads
+                .iter()
+                .map(AttentionPlan::scratch)
+                .max()
+                .unwrap_or(0);
             let device = self.step.device();
             self.buffers.scratch = room(&[scratch as i64], Kind::Float, device);
         }
@@ -120,7 +125,7 @@ impl Recording {
         gpu: &Gpu,
         work: impl FnOnce(&mut Recording) -> Result<()>,
     ) -> Result<()> {
-        let blocks: Vec<usize> = self.reads.iter().map(Reads::blocks).collect();
+        let blocks: Vec<usize> = self.reads.iter().map(AttentionPlan::blocks).collect();
         let known = self.graphs.iter().position(|(of, _)| *of == blocks);
         let known = match known {
             Some(known) => known,

@@ -1,6 +1,6 @@
 //! What stands between the two projections of a layer's first half: attention, or a gated delta layer.
 
-use rlhf_kernels::delta::Pieces;
+use rlhf_kernels::delta::ChunkedDelta;
 use tch::Tensor;
 
 use super::Body;
@@ -147,7 +147,7 @@ impl Body {
         }
     }
 
-    fn pieces(&self) -> &Pieces {
+    fn pieces(&self) -> &ChunkedDelta {
         self.pieces
             .as_ref()
             .expect("a model with a gated delta layer")

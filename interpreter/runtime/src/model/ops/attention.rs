@@ -5,7 +5,7 @@
 //! that share a key head become further queries of it, so keys are never repeated. Padding exists only
 //! here, where responses of unlike length share a block.
 
-use rlhf_kernels::attention::{Scores, Shape};
+use rlhf_kernels::attention::{AttentionShape, ScoreConfig};
 use rlhf_kernels::flash;
 use rlhf_kernels::tree_attention::{Branch, TreeAttention};
 use tch::{Device, Kind, Tensor};
@@ -60,7 +60,7 @@ pub enum Kept {
     /// Attention probabilities, one entry a block.
     Blocks(Vec<Option<Tensor>>),
     /// What FlashAttention wants back.
-    Flash(Vec<flash::Kept>),
+    Flash(Vec<flash::Saved>),
     Nothing,
 }
 
@@ -117,13 +117,13 @@ impl Attention {
             return Attention { heads, way };
         }
         if device == Device::Cpu && kind != Kind::Double {
-            let shape = Shape {
+            let shape = AttentionShape {
                 layers: config.layers,
                 heads: config.heads,
                 kv_heads: config.kv_heads,
                 dim: config.head_dim,
             };
-            let rule = Scores {
+            let rule = ScoreConfig {
                 scale: heads.scale as f32,
                 cap: heads.cap.map(|cap| cap as f32),
                 window,
@@ -140,10 +140,12 @@ impl Attention {
                 .flatten()
                 .map(|line| line as i64)
                 .collect();
-            let spans = siblings.iter().map(|Branch { lines, .. }| PackedRange {
-                start: lines.start as i64,
-                len: lines.len() as i64,
-            });
+            let spans = siblings
+                .iter()
+                .map(|Branch { tokens: lines, .. }| PackedRange {
+                    start: lines.start as i64,
+                    len: lines.len() as i64,
+                });
             plan(&mut blocks, heads, &before, &spans.collect::<Vec<_>>());
         }
         let blocks = blocks.into_iter().map(|block| block.on(device));

@@ -40,9 +40,9 @@ impl Flash {
         branches: &[Branch],
         device: Device,
     ) -> Flash {
-        let keys_of = |branch: &Branch| branch.position() + branch.lines.len();
+        let keys_of = |branch: &Branch| branch.position() + branch.tokens.len();
         // A quarter more than the tokens: short prompts then need no second chunk.
-        let most = branches.last().map_or(0, |branch| branch.lines.end) * 5 / 4;
+        let most = branches.last().map_or(0, |branch| branch.tokens.end) * 5 / 4;
         let mut held = branches.first().map_or(0, keys_of);
         let runs = branches.chunk_by(|_, next| {
             let fits = held + keys_of(next) <= most;
@@ -52,7 +52,7 @@ impl Flash {
         let chunk = |run: &[Branch]| {
             let lengths: Vec<_> = run
                 .iter()
-                .map(|branch| (branch.lines.len() as i64, keys_of(branch) as i64))
+                .map(|branch| (branch.tokens.len() as i64, keys_of(branch) as i64))
                 .collect();
             let keys: Vec<i64> = run
                 .iter()
@@ -61,7 +61,7 @@ impl Flash {
                 .collect();
             Chunk {
                 sequences: Sequences::new(&lengths, config.query_scale, window, device),
-                queries: run[0].lines.start as i64..run[run.len() - 1].lines.end as i64,
+                queries: run[0].tokens.start as i64..run[run.len() - 1].tokens.end as i64,
                 keys: Tensor::from_slice(&keys).to_device(device),
             }
         };
@@ -74,12 +74,12 @@ impl Flash {
     }
 
     /// See [`crate::model::ops::attention::Attention::forward_kept`].
-    pub(crate) fn forward(&self, qkv: &Tensor) -> (Tensor, Vec<flash::Kept>) {
+    pub(crate) fn forward(&self, qkv: &Tensor) -> (Tensor, Vec<flash::Saved>) {
         let forward = |chunk: &Chunk| {
             let [q, k, v] = self.parts(chunk, qkv);
             expect_kernel(chunk.sequences.forward(&q, &k, &v))
         };
-        let mut kept: Vec<flash::Kept> = self.chunks.iter().map(forward).collect();
+        let mut kept: Vec<flash::Saved> = self.chunks.iter().map(forward).collect();
         let out = match &kept[..] {
             [only] => only.out.shallow_clone(),
             all => Tensor::cat(&all.iter().map(|kept| &kept.out).collect::<Vec<_>>(), 0),
@@ -92,7 +92,7 @@ impl Flash {
     }
 
     /// Gradient with respect to `qkv`, given that of the output.
-    pub(crate) fn backward(&self, qkv: &Tensor, kept: &[flash::Kept], grad: &Tensor) -> Tensor {
+    pub(crate) fn backward(&self, qkv: &Tensor, kept: &[flash::Saved], grad: &Tensor) -> Tensor {
         let (queries, pair) = (self.heads * self.width, 2 * self.kv_heads * self.width);
         let d_qkv = Tensor::empty_like(qkv);
         // Hundreds of branches may add to one row, which bf16 would not sum.

@@ -14,7 +14,7 @@ use rlhf_checkpoint::Config;
 use rlhf_checkpoint::family::EmbedScale;
 use rlhf_checkpoint::rope::Rope;
 use rlhf_kernels::Variant;
-use rlhf_kernels::product::{add_product, gives_wide_sums, product};
+use rlhf_kernels::product::{add_product, has_f32_output, product};
 use tch::{Device, Kind, Tensor};
 
 /// Factor of embeddings in this type. transformers rounds Gemma's to the type.
@@ -98,7 +98,7 @@ pub fn biased(mut y: Tensor, bias: Option<&Tensor>) -> Tensor {
 /// The type in which a device gives logits of these hidden states. In bf16 one of 16 to 32 would be off by up to 0.06, which
 /// shows in importance ratios; GPUs from the A100 on write the f32 sums that they have anyway.
 pub fn logits_kind(kind: Kind, device: Device) -> Kind {
-    if device == Device::Cpu || gives_wide_sums(device) {
+    if device == Device::Cpu || has_f32_output(device) {
         wide(kind)
     } else {
         kind

@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use rlhf_comm::alone::Alone;
-use rlhf_comm::{Broken, Combine, Group, Pending, World};
+use rlhf_comm::{Combine, CommError, Group, Pending, World};
 use rlhf_plan::layout::{Layout, Mesh};
 use tch::{Device, Kind, Tensor};
 
@@ -28,7 +28,7 @@ pub struct ProcessGroups {
 
 /// The unwind payload of a failed collective. It passes through the model's code and is caught at the program's call.
 #[derive(Debug)]
-pub struct ConnectionLost(pub Broken);
+pub struct ConnectionLost(pub CommError);
 
 /// Unwraps the result of a collective, or unwinds with [`ConnectionLost`].
 pub fn unwind_if_lost<T>(result: rlhf_comm::Result<T>) -> T {

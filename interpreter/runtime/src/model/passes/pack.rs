@@ -159,26 +159,26 @@ impl Packing {
         }
         let mut branch = Branch {
             before: vec![],
-            lines: self.ids.len()..self.ids.len(),
+            tokens: self.ids.len()..self.ids.len(),
         };
         if let Some(after) = after {
             let parent = &self.branches[self
                 .branches
-                .partition_point(|branch| branch.lines.end <= after)];
+                .partition_point(|branch| branch.tokens.end <= after)];
             branch.before.clone_from(&parent.before);
-            branch.before.push(parent.lines.start..after + 1);
+            branch.before.push(parent.tokens.start..after + 1);
         }
         for (position, id) in (branch.position() as i64..).zip(ids) {
             if self.sharing == PrefixSharing::Prefixes {
-                self.next.insert((after, id), branch.lines.end);
+                self.next.insert((after, id), branch.tokens.end);
             }
             self.ids.push(id.into());
             self.positions.push(position);
-            indices.push(*after.insert(branch.lines.end));
-            branch.lines.end += 1;
+            indices.push(*after.insert(branch.tokens.end));
+            branch.tokens.end += 1;
         }
         self.branches
-            .extend((!branch.lines.is_empty()).then_some(branch));
+            .extend((!branch.tokens.is_empty()).then_some(branch));
         indices
     }
 

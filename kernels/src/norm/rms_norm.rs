@@ -1,10 +1,10 @@
-//! Root-mean-square normalisation (Zhang and Sennrich, 2019): `y = x / √(mean(x²) + ε) · w`, row by row.
+//! RMSNorm (Zhang and Sennrich, 2019) for CPU decoding: `y = x / √(mean(x²) + ε) · w`, row by row.
 
 use crate::panel::{LANES, Lanes, Panels};
-use crate::parallel::{Shared, for_each};
+use crate::parallel::{SharedSlice, for_each};
 use crate::simd::{dispatch, madd};
 
-/// Panels from which the work is worth sharing between threads.
+/// Number of panels from which multithreading pays.
 const SHARED: usize = 8;
 
 /// Normalises every row of `x` into `y`; `weight` is `[features]`.
@@ -22,7 +22,7 @@ pub fn rms_norm(x: &Panels, weight: &[f32], eps: f32, y: &mut Panels) {
         }
         return;
     }
-    let out = Shared::new(y.data_mut());
+    let out = SharedSlice::new(y.data_mut());
     for_each(x.panels(), |p| {
         // SAFETY: each item writes its own panel.
         one_panel(x.panel(p), weight, eps, unsafe {
@@ -31,7 +31,7 @@ pub fn rms_norm(x: &Panels, weight: &[f32], eps: f32, y: &mut Panels) {
     });
 }
 
-/// Normalises each head of `weight.len()` features by itself, in place: `heads` of them, beginning with feature `first`.
+/// QK norm: normalises `heads` heads of `weight.len()` features in place, each by itself, from feature `first` on.
 pub fn rms_norm_heads(x: &mut Panels, first: usize, heads: usize, weight: &[f32], eps: f32) {
     let dim = weight.len();
     assert!(first + heads * dim <= x.features(), "the heads' features");
@@ -51,7 +51,7 @@ dispatch! {
 
 #[inline(always)]
 fn body<const FMA: bool>(x: &[Lanes], weight: &[f32], eps: f32, y: &mut [Lanes]) {
-    // Four partial sums a lane: shorter chains of additions, and a smaller rounding error.
+    // Four partial sums per lane: shorter chains of additions, and a smaller rounding error.
     let mut sums = [[0f32; LANES]; 4];
     for (i, x) in x.iter().enumerate() {
         for (sum, x) in sums[i % 4].iter_mut().zip(x.0) {

@@ -1,8 +1,8 @@
-//! Drawing from rows of logits of which several ranks hold parts, in vocabulary order.
+//! Vocabulary-parallel sampling: each tensor-parallel rank holds a shard of the logits, in vocabulary order.
 //!
-//! It takes three rounds of a few numbers a draw: [`Part::tops`], of which the largest counts; with that
-//! [`Part::weights`]; and with those of all parts [`Part::draws`], each of which one part makes. The result is that of
-//! [`sample`](super::sample) on the whole row, faults too.
+//! It takes three rounds of a few numbers per draw: [`VocabShard::tops`], reduced by maximum; then [`VocabShard::weights`],
+//! all-gathered; then [`VocabShard::draws`], each made by one shard. The result, errors included, equals that of
+//! [`sample`](super::sample) on the whole row.
 
 use std::ops::Range;
 
@@ -10,21 +10,21 @@ use rayon::prelude::*;
 
 use super::{Draw, Request, Rule, SampleError, Scratch, diagnose, first_largest, largest};
 
-/// What one rank has of the rows.
+/// One rank's shard of the logits.
 #[derive(Clone, Debug)]
-pub struct Part<'a> {
+pub struct VocabShard<'a> {
     /// Logits, `[rows, tokens]`.
     pub logits: &'a [f32],
-    /// The tokens they belong to.
+    /// The shard's token ids.
     pub tokens: Range<usize>,
-    /// How tokens are chosen. `top_k`, `top_p` and `min_p` need whole rows and are not looked at.
+    /// Sampling parameters. `top_k`, `top_p` and `min_p` need whole rows and are ignored.
     pub rule: &'a Rule,
-    /// What is drawn.
+    /// The draws to make.
     pub requests: &'a [Request<'a>],
 }
 
-impl Part<'_> {
-    /// The largest logit of each request's row; +∞ in place of NaN, which not every engine compares alike.
+impl VocabShard<'_> {
+    /// The largest logit of each request's row; +∞ in place of NaN, which backends compare differently.
     pub fn tops(&self) -> Vec<f32> {
         let top = |request: &Request| match largest(self.row(request)) {
             top if top.is_nan() => f32::INFINITY,
@@ -33,9 +33,9 @@ impl Part<'_> {
         self.requests.par_iter().map(top).collect()
     }
 
-    /// Two numbers a request, given the largest logits of whole rows: the sum of the weights of all tokens here, and
-    /// what decides which part has the token. For a draw that is the sum of the weights that are not banned, for
-    /// greedy decoding the largest logit that is not, and for a row without a distribution 1 where the reason is here.
+    /// Two numbers per request, given the largest logits of whole rows: the shard's total weight, and a value that selects the
+    /// shard with the token. That is the weight of allowed tokens for sampling, the largest allowed logit for greedy decoding,
+    /// and for a row without a distribution 1 if this shard has the offending logit.
     pub fn weights(&self, tops: &[f32]) -> Vec<f64> {
         let requests = self.requests.par_iter().zip(tops);
         let weights = requests.map_init(Scratch::default, |scratch, (request, &top)| {
@@ -57,8 +57,8 @@ impl Part<'_> {
         weights.collect::<Vec<_>>().concat()
     }
 
-    /// The draws whose tokens, or faults, are in this part, the one at `place` of all. `weights` are those of all
-    /// parts, part after part. Of every request exactly one part has the draw.
+    /// The draws whose tokens, or errors, fall in this shard, which has index `place`. `weights` are those of all shards,
+    /// concatenated. Exactly one shard makes each request's draw.
     pub fn draws(
         &self,
         place: usize,
@@ -68,20 +68,20 @@ impl Part<'_> {
         let count = self.requests.len();
         let requests = self.requests.par_iter().zip(tops).enumerate();
         let draws = requests.map_init(Scratch::default, |scratch, (i, (request, &top))| {
-            let parts = weights.chunks_exact(2 * count);
-            let parts = parts.map(|part| [part[2 * i], part[2 * i + 1]]);
-            let total: f64 = parts.clone().map(|[_, open]| open).sum();
+            let shards = weights.chunks_exact(2 * count);
+            let shards = shards.map(|shard| [shard[2 * i], shard[2 * i + 1]]);
+            let total: f64 = shards.clone().map(|[_, allowed]| allowed).sum();
             let largest = self.rule.is_greedy() || !top.is_finite();
             let (owner, before) = if largest {
-                (first_of_largest(parts.clone()), 0.0)
+                (first_of_largest(shards.clone()), 0.0)
             } else {
-                crossing(parts.clone(), request.u * total)
+                crossing(shards.clone(), request.u * total)
             };
             (owner == place).then(|| {
                 let row = self.row(request);
                 let first = self.tokens.start;
                 if !top.is_finite() {
-                    return Err(moved(diagnose(row), first));
+                    return Err(to_global(diagnose(row), first));
                 }
                 let token = if self.rule.is_greedy() {
                     first_largest(row, first, request.banned)
@@ -91,7 +91,7 @@ impl Part<'_> {
                     scratch.invert(before, request.u * total)
                 };
                 let token = token.ok_or(SampleError::NothingLeft)?;
-                let all = parts.map(|[all, _]| all).sum();
+                let all = shards.map(|[all, _]| all).sum();
                 Ok(Draw {
                     token: (first + token) as u32,
                     logp: self.rule.logp(row[token], top, all),
@@ -107,9 +107,9 @@ impl Part<'_> {
     }
 }
 
-/// The fault of a part as that of the whole row.
-fn moved(fault: SampleError, first: usize) -> SampleError {
-    match fault {
+/// Converts the token id in a shard's error to a global one.
+fn to_global(error: SampleError, first: usize) -> SampleError {
+    match error {
         SampleError::NotFinite { token } => SampleError::NotFinite {
             token: token + first as u32,
         },
@@ -117,24 +117,27 @@ fn moved(fault: SampleError, first: usize) -> SampleError {
     }
 }
 
-/// The first part with the largest second number.
-fn first_of_largest(parts: impl Iterator<Item = [f64; 2]>) -> usize {
+/// The first shard with the largest second number.
+fn first_of_largest(shards: impl Iterator<Item = [f64; 2]>) -> usize {
     let mut best = (0, f64::NEG_INFINITY);
-    for (place, [_, open]) in parts.enumerate() {
-        if open > best.1 {
-            best = (place, open);
+    for (place, [_, allowed]) in shards.enumerate() {
+        if allowed > best.1 {
+            best = (place, allowed);
         }
     }
     best.0
 }
 
-/// The part in which the cumulative weight passes `target`, and the weight before it.
-fn crossing(parts: impl Iterator<Item = [f64; 2]>, target: f64) -> (usize, f64) {
+/// The shard in which the cumulative weight exceeds `target`, and the weight before it.
+fn crossing(shards: impl Iterator<Item = [f64; 2]>, target: f64) -> (usize, f64) {
     let (mut found, mut sum) = ((0, 0.0), 0.0);
-    for (place, [_, open]) in parts.enumerate().filter(|(_, [_, open])| *open > 0.0) {
-        // Rounding may leave the whole sum below the target: then it is the last part with a weight.
+    for (place, [_, allowed]) in shards
+        .enumerate()
+        .filter(|(_, [_, allowed])| *allowed > 0.0)
+    {
+        // Rounding may leave the whole sum below the target: then it is the last shard with a weight.
         found = (place, sum);
-        sum += open;
+        sum += allowed;
         if sum > target {
             break;
         }

@@ -1,18 +1,18 @@
-//! Which pages of a cache belong to which sequence.
+//! The KV cache's page table (vLLM's block table) and page allocator.
 
-/// Pages by their numbers, each for the same number of positions.
+/// The page numbers of each slot, and the free list. All pages hold the same number of positions.
 #[derive(Clone, Debug)]
-pub struct Pages {
+pub struct PageTable {
     size: usize,
     of_slot: Vec<Vec<usize>>,
     released: Vec<usize>,
     count: usize,
 }
 
-impl Pages {
-    /// No pages yet; each will have `size` positions.
-    pub fn new(size: usize) -> Pages {
-        Pages {
+impl PageTable {
+    /// An empty table for pages of `size` positions.
+    pub fn new(size: usize) -> PageTable {
+        PageTable {
             size,
             of_slot: vec![],
             released: vec![],
@@ -20,7 +20,7 @@ impl Pages {
         }
     }
 
-    /// Gives a slot pages for so many positions: released ones first.
+    /// Allocates pages for `positions` positions in a slot, from the free list first.
     pub fn reserve(&mut self, slot: usize, positions: usize) {
         if self.of_slot.len() <= slot {
             self.of_slot.resize(slot + 1, vec![]);
@@ -32,34 +32,34 @@ impl Pages {
         }
     }
 
-    /// Takes all pages from a slot.
+    /// Returns a slot's pages to the free list.
     pub fn release(&mut self, slot: usize) {
         if let Some(pages) = self.of_slot.get_mut(slot) {
             self.released.append(pages);
         }
     }
 
-    /// Positions of a page.
+    /// Positions per page.
     pub fn size(&self) -> usize {
         self.size
     }
 
-    /// Pages that need memory: the most that were in use at a time.
+    /// Pages that need memory: the peak number in use.
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// Positions that all slots together have room for.
+    /// Total capacity of all slots, in positions.
     pub fn held(&self) -> usize {
         (self.count - self.released.len()) * self.size
     }
 
-    /// Positions that a slot has room for.
+    /// Capacity of a slot, in positions.
     pub fn capacity(&self, slot: usize) -> usize {
         self.of_slot.get(slot).map_or(0, Vec::len) * self.size
     }
 
-    /// The page with a position that was reserved.
+    /// The page that holds a reserved position.
     pub fn page(&self, slot: usize, position: usize) -> usize {
         self.of_slot[slot][position / self.size]
     }

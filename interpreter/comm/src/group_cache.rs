@@ -1,24 +1,24 @@
-//! The groups that a world was asked for: asking again does not connect again.
+//! A world's cache of process groups, so that asking again does not connect again.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
-use crate::{Group, Result};
+use crate::{Group, Result, lock};
 
-/// A group that a world keeps.
-pub(crate) type Shared = Arc<dyn Group + Send + Sync>;
+/// A cached process group.
+pub(crate) type SharedGroup = Arc<dyn Group + Send + Sync>;
 
 /// Groups by their members.
 #[derive(Debug, Default)]
-pub(crate) struct Known(Mutex<Vec<Shared>>);
+pub(crate) struct GroupCache(Mutex<Vec<SharedGroup>>);
 
-impl Known {
+impl GroupCache {
     /// The group of these members, made by `connect` at the first call.
     pub(crate) fn find_or(
         &self,
         members: &[usize],
-        connect: impl FnOnce() -> Result<Shared>,
+        connect: impl FnOnce() -> Result<SharedGroup>,
     ) -> Result<Arc<dyn Group>> {
-        let mut groups = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = lock(&self.0);
         if let Some(group) = groups.iter().find(|group| group.members() == members) {
             return Ok(group.clone());
         }

@@ -1,4 +1,4 @@
-//! Layer normalisation (Ba et al., 2016): `y = (x − mean(x)) / √(var(x) + ε) · w + b`, row by row.
+//! LayerNorm (Ba et al., 2016) for CPU decoding: `y = (x − mean(x)) / √(var(x) + ε) · w + b`, row by row.
 
 use crate::panel::{LANES, Lanes, Panels};
 

@@ -1,18 +1,18 @@
-//! The rotation of the lines of a tensor. Its gradient is the rotation by the opposite angles.
+//! RoPE on tensors, for scoring and training. Its backward pass is the rotation by the opposite angles.
 
 use tch::Tensor;
 
-use super::turn;
+use super::rotate_heads;
 use crate::Variant;
 use crate::cuda::{Floats, Kernel, Out, Real, Span, launch, sources};
-use crate::parallel::for_each_line;
+use crate::parallel::for_each_row;
 use crate::slices::{slice, update};
 
-const LINES: Kernel = sources::ROTARY.kernel("rotary_lines", 128);
+const ROTATE: Kernel = sources::ROTARY.kernel("rotary_lines", 128);
 
 #[derive(Clone, Copy)]
 #[repr(C)]
-struct Arguments {
+struct RotateArguments {
     x: Floats,
     cos: u64,
     sin: u64,
@@ -23,8 +23,8 @@ struct Arguments {
 }
 
 impl Variant {
-    /// Turns the first `heads` heads of each line of `x`, `[lines, ≥ heads · width]`, in place. `cos` and `sin` are f32
-    /// `[lines, ≤ width / 2]`.
+    /// Applies RoPE in place to the first `heads` heads of each row of `x`, `[rows, ≥ heads · width]`. `cos` and `sin` are f32
+    /// `[rows, ≤ width / 2]`.
     pub fn rotate(
         &self,
         x: &mut Tensor,
@@ -32,29 +32,29 @@ impl Variant {
         cos: &Tensor,
         sin: &Tensor,
     ) -> Result<(), String> {
-        let (lines, pitch, half) = (x.size()[0], x.size()[1], cos.size()[1]);
+        let (rows, pitch, half) = (x.size()[0], x.size()[1], cos.size()[1]);
         assert!(
             heads * width <= pitch
                 && 2 * half <= width
-                && cos.size()[0] == lines
+                && cos.size()[0] == rows
                 && sin.size() == cos.size()
         );
         match self {
             Variant::Reference => {
-                let turned = x.narrow(1, 0, heads * width).view([lines, heads, width]);
-                let (a, b) = (turned.narrow(2, 0, half), turned.narrow(2, half, half));
+                let rotated = x.narrow(1, 0, heads * width).view([rows, heads, width]);
+                let (a, b) = (rotated.narrow(2, 0, half), rotated.narrow(2, half, half));
                 let (cos, sin) = (cos.unsqueeze(1), sin.unsqueeze(1));
-                turned.narrow(2, 0, 2 * half).copy_(&Tensor::cat(
+                rotated.narrow(2, 0, 2 * half).copy_(&Tensor::cat(
                     &[&a * &cos - &b * &sin, &b * cos + &a * sin],
                     2,
                 ));
             }
-            Variant::Processor => {
+            Variant::Cpu => {
                 let (cos, sin, half) = (slice(cos), slice(sin), half as usize);
                 update(x, |x| {
-                    for_each_line(x, pitch as usize, |line, x| {
-                        let angles = line * half..(line + 1) * half;
-                        turn(
+                    for_each_row(x, pitch as usize, |row, x| {
+                        let angles = row * half..(row + 1) * half;
+                        rotate_heads(
                             &mut x[..(heads * width) as usize],
                             width as usize,
                             &cos[angles.clone()],
@@ -64,7 +64,7 @@ impl Variant {
                 });
             }
             Variant::Gpu(machine) => {
-                let arguments = Arguments {
+                let arguments = RotateArguments {
                     x: Out::<Real>::of(x)?.floats(),
                     cos: Span::<f32>::of(cos)?.start(),
                     sin: Span::<f32>::of(sin)?.start(),
@@ -74,7 +74,7 @@ impl Variant {
                     half,
                 };
                 // SAFETY: the struct mirrors the kernel's, and the sizes fit.
-                unsafe { launch(machine, &LINES, [lines as usize, 1, 1], &arguments)? };
+                unsafe { launch(machine, &ROTATE, [rows as usize, 1, 1], &arguments)? };
             }
         }
         Ok(())
@@ -99,9 +99,9 @@ mod tests {
         let expected = x.copy();
         let [mut real, mut imaginary] =
             [0, 15].map(|at| expected.narrow(1, 0, 9).narrow(2, at, 15));
-        let turned = Tensor::complex(&real, &imaginary) * Tensor::complex(&cos, &sin).unsqueeze(1);
-        real.copy_(&turned.real());
-        imaginary.copy_(&turned.imag());
+        let rotated = Tensor::complex(&real, &imaginary) * Tensor::complex(&cos, &sin).unsqueeze(1);
+        real.copy_(&rotated.real());
+        imaginary.copy_(&rotated.imag());
         for (variant, kind, error) in all() {
             let mut ours = x.view([90, -1]).to_kind(kind).copy();
             variant.rotate(

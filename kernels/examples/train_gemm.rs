@@ -1,5 +1,5 @@
-//! GFLOP/s of the products that train SmolLM2-135M, by libtorch and by ours in turns, the best of several:
-//! `cargo run --release -p rlhf-kernels --example products -- [lines] [threads]`.
+//! GFLOP/s of the GEMMs that train SmolLM2-135M, libtorch's and ours in turns, the best of several runs:
+//! `cargo run --release -p rlhf-kernels --example train_gemm -- [tokens] [threads]`.
 
 use std::time::Instant;
 
@@ -10,16 +10,16 @@ const REPEATS: usize = 10;
 
 fn main() -> Result<(), String> {
     let mut arguments = std::env::args().skip(1).map(|a| a.parse::<i64>());
-    let lines = arguments.next().and_then(Result::ok).unwrap_or(1024);
+    let tokens = arguments.next().and_then(Result::ok).unwrap_or(1024);
     let threads = arguments.next().and_then(Result::ok).unwrap_or(2);
     tch::set_num_threads(threads as i32);
     rlhf_kernels::parallel::set_threads(threads as usize)?;
     let random = |rows, columns| Tensor::randn([rows, columns], tch::kind::FLOAT_CPU);
     for (out, inputs) in [(960, 576), (3072, 576), (576, 1536)] {
         let (x, weight, d_y) = (
-            random(lines, inputs),
+            random(tokens, inputs),
             random(out, inputs),
-            random(lines, out),
+            random(tokens, out),
         );
         for (name, a, b) in [
             ("output", &x, &weight.tr()),
@@ -30,7 +30,7 @@ fn main() -> Result<(), String> {
             let mut speed = |product: &dyn Fn(&mut Tensor)| {
                 let start = Instant::now();
                 product(&mut sum);
-                (2 * lines * out * inputs) as f64 / start.elapsed().as_secs_f64() / 1e9
+                (2 * tokens * out * inputs) as f64 / start.elapsed().as_secs_f64() / 1e9
             };
             let (mut library, mut ours) = (0f64, 0f64);
             for _ in 0..REPEATS {

@@ -1,4 +1,4 @@
-//! AdamW on tensors of either device: every number is read and written once.
+//! The fused AdamW step on CPU or GPU tensors: every element is read and written once.
 
 use tch::kind::Element;
 use tch::{Kind, Tensor};
@@ -8,22 +8,22 @@ use super::{AdamW, Rates, bytes};
 use crate::Variant;
 use crate::cuda::{Out, Span};
 use crate::math::sum_of;
-use crate::parallel::{PIECE, Shared, for_each};
+use crate::parallel::{CHUNK, SharedSlice, for_each};
 use crate::slices::{slice, slice_mut};
 
-/// What a step changes, each `[weights]`.
+/// The tensors that a step updates, each `[weights]`.
 #[derive(Debug)]
 pub struct Buffers {
-    /// In f32 at least.
+    /// Master weights, in at least f32.
     pub weights: Tensor,
-    /// The same as the model computes with, where it does in fewer bits.
+    /// The model's low-precision copy of the weights, under mixed precision.
     pub rounded: Option<Tensor>,
-    /// Both in the type of the weights or, beside f32, in [`bytes`].
+    /// Both moments, in the master weights' dtype or, with f32 weights, in 8 bits ([`bytes`]).
     pub moments: [Tensor; 2],
 }
 
 impl Variant {
-    /// The sum of the squares of a flat gradient. Its order does not depend on threads.
+    /// The squared L2 norm of a flat gradient. The summation order does not depend on threads.
     pub fn squares(&self, gradient: &Tensor) -> Result<f64, String> {
         Ok(match self {
             Variant::Reference => gradient.dot(gradient).double_value(&[]),
@@ -33,22 +33,22 @@ impl Variant {
                 gpu::squares(
                     machine,
                     Span::of(gradient)?,
-                    Begin::Anew,
+                    Begin::Zero,
                     Out::of(&mut parts)?,
                     Out::of(&mut sum)?,
                 )?;
                 sum.double_value(&[0])
             }
-            Variant::Processor => {
-                let pieces: Vec<&[f32]> = slice(gradient).chunks(PIECE).collect();
-                let mut sums = vec![0f64; pieces.len()];
-                let shared = Shared::new(&mut sums);
-                for_each(pieces.len(), |i| {
-                    let sum = pieces[i]
+            Variant::Cpu => {
+                let chunks: Vec<&[f32]> = slice(gradient).chunks(CHUNK).collect();
+                let mut sums = vec![0f64; chunks.len()];
+                let shared = SharedSlice::new(&mut sums);
+                for_each(chunks.len(), |i| {
+                    let sum = chunks[i]
                         .chunks(1024)
                         .map(|g| f64::from(sum_of(g, g, |g, _| g * g)))
                         .sum();
-                    // SAFETY: each piece has its own sum.
+                    // SAFETY: each chunk has its own sum.
                     unsafe { shared.write(i, sum) };
                 });
                 sums.iter().sum()
@@ -73,7 +73,7 @@ impl Variant {
         } = buffers;
         match self {
             Variant::Gpu(machine) => {
-                let state = gpu::State {
+                let state = gpu::GpuState {
                     weights: Out::of(weights)?,
                     rounded: rounded.as_mut().map(Out::of).transpose()?,
                     first: Out::of(first)?,
@@ -96,7 +96,7 @@ impl Variant {
                 *weights *= 1.0 - rule.lr * rule.weight_decay;
                 *weights -= first / (second.sqrt() + rule.eps) * rule.lr;
             }
-            Variant::Processor if first.kind() == Kind::Uint8 => {
+            Variant::Cpu if first.kind() == Kind::Uint8 => {
                 sweep(gradient, weights, [first, second], move |g, w, codes| {
                     bytes::encode(
                         rates.step(g * scale as f32, w, bytes::decode(codes)),
@@ -104,11 +104,9 @@ impl Variant {
                     )
                 })
             }
-            Variant::Processor => {
-                sweep(gradient, weights, [first, second], move |g, w, moments| {
-                    rates.step(g * scale as f32, w, moments)
-                })
-            }
+            Variant::Cpu => sweep(gradient, weights, [first, second], move |g, w, moments| {
+                rates.step(g * scale as f32, w, moments)
+            }),
         }
         if let Some(rounded) = rounded {
             rounded.copy_(weights);
@@ -118,13 +116,13 @@ impl Variant {
 }
 
 impl Rates {
-    /// Moves a weight and gives its next moments.
+    /// Updates a weight and returns its new moments.
     #[inline(always)]
-    fn step(&self, slope: f32, weight: &mut f32, [first, second]: [f32; 2]) -> [f32; 2] {
-        let first = first + self.rate1 * (slope - first);
-        let second = second + self.rate2 * (slope * slope - second);
+    fn step(&self, grad: f32, weight: &mut f32, [first, second]: [f32; 2]) -> [f32; 2] {
+        let first = first + self.rate1 * (grad - first);
+        let second = second + self.rate2 * (grad * grad - second);
         *weight =
-            *weight * self.keep - self.lr * (first / (second.sqrt() * self.spread + self.eps));
+            *weight * self.keep - self.lr * (first / (second.sqrt() * self.correction + self.eps));
         [first, second]
     }
 }
@@ -137,14 +135,14 @@ fn sweep<M: Element + Copy + Send>(
 ) {
     let (gradient, weights) = (
         slice::<f32>(gradient),
-        Shared::new(slice_mut::<f32>(weights)),
+        SharedSlice::new(slice_mut::<f32>(weights)),
     );
-    let moments = moments.map(|moment| Shared::new(slice_mut::<M>(moment)));
-    for_each(gradient.len().div_ceil(PIECE), |piece| {
-        // A copy of the rates stays in registers.
-        let (at, step) = (piece * PIECE, step);
-        let len = PIECE.min(gradient.len() - at);
-        // SAFETY: pieces do not overlap.
+    let moments = moments.map(|moment| SharedSlice::new(slice_mut::<M>(moment)));
+    for_each(gradient.len().div_ceil(CHUNK), |chunk| {
+        // A copy of the coefficients stays in registers.
+        let (at, step) = (chunk * CHUNK, step);
+        let len = CHUNK.min(gradient.len() - at);
+        // SAFETY: chunks do not overlap.
         let (weights, [first, second]) = unsafe {
             (
                 weights.slice(at, len),
@@ -187,7 +185,7 @@ mod tests {
 
     #[test]
     fn every_variant_takes_the_plain_steps() -> Result<(), String> {
-        let len = PIECE + 5;
+        let len = CHUNK + 5;
         for (variant, kind, _) in all()
             .into_iter()
             .filter(|(_, kind, _)| *kind != Kind::BFloat16)
@@ -222,7 +220,7 @@ mod tests {
         let walk = |variant: Variant, moments: Kind| -> Result<Buffers, String> {
             let mut buffers = buffers(sizes.zeros_like().to_kind(Kind::Float), moments);
             for count in 1..=3000 {
-                // Moments that were rounded to the nearest level would miss that gradients shrink.
+                // Moments rounded to the nearest level would miss that the gradients shrink.
                 let gradient =
                     (numbers(count as u32, &[501]) + 0.3) * &sizes * 0.9995f64.powi(count);
                 variant.adamw(
@@ -236,8 +234,8 @@ mod tests {
             Ok(buffers)
         };
         let (exact, ours) = (
-            walk(Variant::Processor, Kind::Float)?,
-            walk(Variant::Processor, Kind::Uint8)?,
+            walk(Variant::Cpu, Kind::Float)?,
+            walk(Variant::Cpu, Kind::Uint8)?,
         );
         let off =
             ((&ours.weights - &exact.weights).norm() / exact.weights.norm()).double_value(&[]);

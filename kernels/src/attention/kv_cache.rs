@@ -1,38 +1,38 @@
-//! Keys and values of past positions, laid out so that attention is two uses of the linear layers' inner loop.
+//! The CPU's paged KV cache, laid out so that attention is two calls of the linear layers' microkernel.
 
-use super::Pages;
+use super::PageTable;
 use crate::panel::{LANES, Lanes};
 
-/// Positions of a page.
+/// Positions per page.
 pub const PAGE: usize = 2 * LANES;
 
-/// Keys and values of many sequences ("slots"), all layers and key-value heads.
+/// The KV cache of many sequences ("slots"), for all layers and KV heads.
 ///
 /// A page holds, for each layer and head, keys as panels of sixteen positions, `[PAGE/16][dim]` lanes, and then values
 /// as panels of sixteen elements, `[dim/16][PAGE]` lanes. A page is allocated when no released one is left.
 #[derive(Debug)]
-pub struct Cache {
-    pub(super) shape: Shape,
-    pub(super) table: Pages,
+pub struct KvCache {
+    pub(super) shape: AttentionShape,
+    pub(super) table: PageTable,
     pub(super) pages: Vec<Vec<Lanes>>,
 }
 
-/// Sizes of attention that all slots share.
+/// A model's attention dimensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Shape {
+pub struct AttentionShape {
     /// Decoder layers.
     pub layers: usize,
     /// Query heads.
     pub heads: usize,
-    /// Key and value heads; `heads` is a multiple.
+    /// KV heads; `heads` is a multiple.
     pub kv_heads: usize,
-    /// Elements of a head.
+    /// Head size.
     pub dim: usize,
 }
 
-impl Shape {
-    /// Query heads to a key-value head.
-    pub fn shared(&self) -> usize {
+impl AttentionShape {
+    /// Query heads per KV head (GQA).
+    pub fn group_size(&self) -> usize {
         self.heads / self.kv_heads
     }
 
@@ -40,7 +40,7 @@ impl Shape {
         self.dim.div_ceil(LANES)
     }
 
-    /// The lanes of a page at which the keys of a head begin, and its values.
+    /// Offsets of a head's keys and of its values within a page, in [`Lanes`].
     pub(super) fn within_page(&self, layer: usize, head: usize) -> (usize, usize) {
         let keys = PAGE / LANES * self.dim;
         let first = (layer * self.kv_heads + head) * (keys + PAGE * self.value_panels());
@@ -48,12 +48,12 @@ impl Shape {
     }
 }
 
-impl Cache {
-    /// One slot for each of `capacities` positions; others are empty.
-    pub fn new(shape: Shape, capacities: impl IntoIterator<Item = usize>) -> Self {
-        let mut cache = Cache {
+impl KvCache {
+    /// Reserves `capacities[i]` positions in slot `i`; other slots are empty.
+    pub fn new(shape: AttentionShape, capacities: impl IntoIterator<Item = usize>) -> Self {
+        let mut cache = KvCache {
             shape,
-            table: Pages::new(PAGE),
+            table: PageTable::new(PAGE),
             pages: vec![],
         };
         for (slot, positions) in capacities.into_iter().enumerate() {
@@ -62,7 +62,7 @@ impl Cache {
         cache
     }
 
-    /// Makes room for so many positions in a slot.
+    /// Allocates pages for `positions` positions in a slot.
     pub fn reserve(&mut self, slot: usize, positions: usize) {
         self.table.reserve(slot, positions);
         let (lanes, _) = self.shape.within_page(self.shape.layers, 0);
@@ -70,7 +70,7 @@ impl Cache {
             .resize_with(self.table.count(), || vec![Lanes::ZERO; lanes]);
     }
 
-    /// Gives the empty slot `to` the keys and values of the first positions of `from`.
+    /// Copies the keys and values of the first `positions` of slot `from` to the empty slot `to`.
     pub fn copy(&mut self, from: usize, to: usize, positions: usize) {
         self.reserve(to, positions);
         for position in (0..positions).step_by(PAGE) {
@@ -83,17 +83,17 @@ impl Cache {
         }
     }
 
-    /// Leaves the pages of a slot to others.
+    /// Returns a slot's pages to the free list.
     pub fn release(&mut self, slot: usize) {
         self.table.release(slot);
     }
 
-    /// Which slot has which pages.
-    pub fn table(&self) -> &Pages {
+    /// The page table.
+    pub fn table(&self) -> &PageTable {
         &self.table
     }
 
-    /// The page with a position of a slot.
+    /// The page that holds a position of a slot.
     pub(super) fn page(&self, slot: usize, position: usize) -> &[Lanes] {
         &self.pages[self.table.page(slot, position)]
     }

@@ -1,7 +1,7 @@
-//! Norms of the lines of a tensor, with their gradients.
+//! RMSNorm and LayerNorm on tensors, forward and backward.
 //!
-//! With n the line centred (in a layer norm) and scaled by r to a mean square of 1, and h the output's gradient times the
-//! weight: dx = r · (h − n · mean(h · n)), less r · mean(h) in a layer norm.
+//! With n the row centred (in LayerNorm) and scaled by r to a mean square of 1, and h the output's gradient times the weight:
+//! dx = r · (h − n · mean(h · n)), minus r · mean(h) in LayerNorm.
 
 use rlhf_checkpoint::NormKind;
 use rlhf_checkpoint::config::Norm;
@@ -11,14 +11,14 @@ use super::gpu;
 use crate::Variant;
 use crate::cuda::{Out, Span};
 use crate::math::sum_of;
-use crate::parallel::{Shared, for_each, for_each_line, lines_per_piece};
-use crate::slices::{Widened, update};
+use crate::parallel::{SharedSlice, for_each, for_each_row, rows_per_chunk};
+use crate::slices::{AsF32, update};
 
-/// Partial sums of the weights' gradient on a GPU: blocks enough to fill one.
+/// Partial sums of the weight's gradient on a GPU: enough thread blocks to fill one.
 const PARTS: i64 = 1024;
 
 impl Variant {
-    /// The norm of each line of `x`, `[lines, width]`.
+    /// Normalises each row of `x`, `[rows, width]`.
     pub fn norm(
         &self,
         rule: &Norm,
@@ -37,16 +37,13 @@ impl Variant {
             Variant::Gpu(machine) => {
                 gpu::Norm::of(rule, weight, bias)?.write(machine, Span::of(x)?, Out::of(&mut y)?)?
             }
-            Variant::Processor => {
-                let (x, weight, bias) = (
-                    &*Widened::of(x),
-                    factors(rule, weight),
-                    bias.map(Widened::of),
-                );
+            Variant::Cpu => {
+                let (x, weight, bias) =
+                    (&*AsF32::of(x), factors(rule, weight), bias.map(AsF32::of));
                 let (bias, width) = (bias.as_deref().unwrap_or(&[]), weight.len());
                 update(&mut y, |y| {
-                    for_each_line(y, width, |line, y| {
-                        standardise(rule, &x[line * width..][..width], y);
+                    for_each_row(y, width, |row, y| {
+                        standardise(rule, &x[row * width..][..width], y);
                         y.iter_mut().zip(&weight).for_each(|(y, w)| *y *= w);
                         y.iter_mut().zip(bias).for_each(|(y, b)| *y += b);
                     })
@@ -56,8 +53,8 @@ impl Variant {
         Ok(y)
     }
 
-    /// Adds the gradient of [`Variant::norm`] to `d_x`, which may hold that of the residual stream. Gives those of weight
-    /// and bias, `[2, width]` in f32 at least.
+    /// Backward of [`Variant::norm`]: accumulates into `d_x`, which may hold the residual's gradient. Returns the gradients of
+    /// weight and bias, `[2, width]` in at least f32.
     pub fn norm_backward(
         &self,
         rule: &Norm,
@@ -66,16 +63,16 @@ impl Variant {
         d_y: &Tensor,
         d_x: &mut Tensor,
     ) -> Result<Tensor, String> {
-        let (lines, width) = (x.size()[0], x.size()[1]);
+        let (rows, width) = (x.size()[0], x.size()[1]);
         match self {
             Variant::Reference => {
-                let ((normed, scale), pulled) = (standard(rule, x), d_y * (weight + rule.offset));
-                *d_x += (centred(rule, &pulled) - &normed * mean(&(&pulled * &normed))) * scale;
+                let ((normed, scale), d_normed) = (standard(rule, x), d_y * (weight + rule.offset));
+                *d_x += (centred(rule, &d_normed) - &normed * mean(&(&d_normed * &normed))) * scale;
                 Ok(Tensor::stack(&[&(d_y * normed), d_y], 1).sum_dim_intlist(0, false, None))
             }
             Variant::Gpu(machine) => {
                 let mut parts =
-                    Tensor::zeros([lines.min(PARTS), 2, width], (Kind::Float, x.device()));
+                    Tensor::zeros([rows.min(PARTS), 2, width], (Kind::Float, x.device()));
                 gpu::Norm::of(rule, weight, None)?.backward(
                     machine,
                     Span::of(x)?,
@@ -85,14 +82,14 @@ impl Variant {
                 )?;
                 Ok(parts.sum_dim_intlist(0, false, None))
             }
-            Variant::Processor => {
+            Variant::Cpu => {
                 let mut sums = vec![];
                 update(d_x, |d_x| {
                     sums = backward(
                         rule,
-                        &Widened::of(x),
+                        &AsF32::of(x),
                         &factors(rule, weight),
-                        &Widened::of(d_y),
+                        &AsF32::of(d_y),
                         d_x,
                     )
                 });
@@ -104,33 +101,33 @@ impl Variant {
 
 fn backward(rule: &Norm, x: &[f32], weight: &[f32], d_y: &[f32], d_x: &mut [f32]) -> Vec<f32> {
     let width = weight.len();
-    let each = lines_per_piece(width) * width;
-    let pieces = x.len().div_ceil(each);
-    let mut parts = vec![0.0; pieces * 2 * width];
-    let (shared, d_x) = (Shared::new(&mut parts), Shared::new(d_x));
-    for_each(pieces, |piece| {
-        // SAFETY: each piece has its own sums.
+    let each = rows_per_chunk(width) * width;
+    let chunks = x.len().div_ceil(each);
+    let mut parts = vec![0.0; chunks * 2 * width];
+    let (shared, d_x) = (SharedSlice::new(&mut parts), SharedSlice::new(d_x));
+    for_each(chunks, |chunk| {
+        // SAFETY: each chunk has its own sums.
         let (d_weight, d_bias) =
-            unsafe { shared.slice(piece * 2 * width, 2 * width) }.split_at_mut(width);
-        let (mut normed, mut pulled) = (vec![0.0; width], vec![0.0; width]);
-        for at in (piece * each..x.len().min((piece + 1) * each)).step_by(width) {
+            unsafe { shared.slice(chunk * 2 * width, 2 * width) }.split_at_mut(width);
+        let (mut normed, mut d_normed) = (vec![0.0; width], vec![0.0; width]);
+        for at in (chunk * each..x.len().min((chunk + 1) * each)).step_by(width) {
             let (scale, d_y) = (
                 standardise(rule, &x[at..][..width], &mut normed),
                 &d_y[at..][..width],
             );
             for i in 0..width {
-                pulled[i] = d_y[i] * weight[i];
+                d_normed[i] = d_y[i] * weight[i];
                 d_weight[i] += d_y[i] * normed[i];
                 d_bias[i] += d_y[i];
             }
             let (along, centre) = (
-                sum_of(&pulled, &normed, |h, n| h * n) / width as f32,
-                centre(rule, &pulled),
+                sum_of(&d_normed, &normed, |h, n| h * n) / width as f32,
+                centre(rule, &d_normed),
             );
-            // SAFETY: a line is in one piece.
+            // SAFETY: each row is in one chunk.
             for ((d_x, h), n) in unsafe { d_x.slice(at, width) }
                 .iter_mut()
-                .zip(&pulled)
+                .zip(&d_normed)
                 .zip(&normed)
             {
                 *d_x += (h - centre - n * along) * scale;
@@ -144,7 +141,7 @@ fn backward(rule: &Norm, x: &[f32], weight: &[f32], d_y: &[f32], d_x: &mut [f32]
     sums
 }
 
-/// Writes n of a line and gives r.
+/// Writes a row's n and returns r.
 fn standardise(rule: &Norm, x: &[f32], normed: &mut [f32]) -> f32 {
     let centre = centre(rule, x);
     let square = sum_of(x, x, |x, _| (x - centre) * (x - centre)) / x.len() as f32;
@@ -164,7 +161,7 @@ fn centre(rule: &Norm, x: &[f32]) -> f32 {
 }
 
 fn factors(rule: &Norm, weight: &Tensor) -> Vec<f32> {
-    Widened::of(weight)
+    AsF32::of(weight)
         .iter()
         .map(|w| w + rule.offset as f32)
         .collect()
@@ -201,10 +198,10 @@ mod tests {
                 eps: 1e-3,
                 offset,
             };
-            for [lines, width] in [[0, 4], [35, 1030], [1030, 7]] {
+            for [rows, width] in [[0, 4], [35, 1030], [1030, 7]] {
                 let leaf = |seed, shape: &[i64]| numbers(seed, shape).set_requires_grad(true);
                 let (x, weight, bias) = (
-                    leaf(1, &[lines, width]),
+                    leaf(1, &[rows, width]),
                     leaf(2, &[width]),
                     leaf(3, &[width]),
                 );
@@ -214,7 +211,7 @@ mod tests {
                         x.layer_norm([width], Some(&weight), Some(&bias), rule.eps, false)
                     }
                 };
-                let (d_y, stream) = (numbers(4, &x.size()), numbers(5, &x.size()));
+                let (d_y, residual) = (numbers(4, &x.size()), numbers(5, &x.size()));
                 (&y * &d_y).sum(None).backward();
                 for (variant, kind, error) in all() {
                     let of = |t: &Tensor| t.detach().to_kind(kind).copy();
@@ -223,10 +220,10 @@ mod tests {
                         &y,
                         error,
                     );
-                    let mut d_x = of(&stream);
+                    let mut d_x = of(&residual);
                     let sums =
                         variant.norm_backward(&rule, &of(&x), &of(&weight), &of(&d_y), &mut d_x)?;
-                    assert_near(&d_x, &(x.grad() + &stream), error);
+                    assert_near(&d_x, &(x.grad() + &residual), error);
                     assert_near(
                         &sums,
                         &Tensor::stack(&[weight.grad(), bias.grad()], 0),

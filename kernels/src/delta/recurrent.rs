@@ -1,6 +1,6 @@
-//! Decoding: the states of sequences, and the recurrence token by token on processors and GPUs.
+//! Recurrent gated DeltaNet for decoding: per-sequence states, and the token-by-token update on CPU and GPU.
 //!
-//! Each head has its own copy of the convolution's last inputs, so heads share nothing that changes.
+//! Each head has its own copy of the conv state (the convolution's last inputs), so heads share nothing mutable.
 
 use std::collections::HashMap;
 
@@ -11,13 +11,13 @@ use super::{UNIT_EPS, Weights};
 use crate::cuda::{Floats, Kernel, Machine, Out, Real, Span, launch, sources};
 use crate::math::{silu, sum_of};
 use crate::panel::{LANES, Panels};
-use crate::parallel::{Shared, for_each};
+use crate::parallel::{SharedSlice, for_each};
 use crate::simd::{dispatch, madd};
 use crate::slices::slice_mut;
 
 const ADVANCE: Kernel = sources::DELTA.kernel("delta_advance", 128);
 
-/// What all gated delta layers of a model keep of each sequence ("slot"), in f32.
+/// Recurrent and conv states of each sequence ("slot") for all gated DeltaNet layers of a model, in f32.
 #[derive(Debug)]
 pub struct States {
     shape: Delta,
@@ -27,14 +27,14 @@ pub struct States {
     of_slot: HashMap<usize, Tensor>,
 }
 
-/// On a GPU, for each row of a step: where its sequence's state is, and how many rows from it on are of that sequence. That
-/// is −1 for all but the first of them, and 0 for an idle row.
+/// Device table with two entries per row of a step: the address of its sequence's state, and the sequence's number of rows.
+/// That number is −1 in all but the sequence's first row, and 0 in an idle row.
 #[derive(Debug)]
-pub struct Runs(Tensor);
+pub struct StateTable(Tensor);
 
 #[derive(Clone, Copy)]
 #[repr(C)]
-struct Arguments {
+struct AdvanceArguments {
     projected: Floats,
     out: Floats,
     weights: [Floats; 4],
@@ -44,18 +44,18 @@ struct Arguments {
     eps: [f32; 2],
 }
 
-impl Runs {
-    /// So many idle rows.
-    pub fn idle(rows: usize, device: Device) -> Runs {
-        Runs(Tensor::zeros([rows as i64, 2], (Kind::Int64, device)))
+impl StateTable {
+    /// A table of `rows` idle rows.
+    pub fn idle(rows: usize, device: Device) -> StateTable {
+        StateTable(Tensor::zeros([rows as i64, 2], (Kind::Int64, device)))
     }
 }
 
 impl States {
-    /// The widest key and value that a GPU takes.
+    /// Largest key and value head size that the CUDA kernel supports.
     pub const WIDEST: usize = 256;
 
-    /// For so many layers; no slot has one yet.
+    /// States for `layers` layers, with no slot allocated yet.
     pub fn new(shape: Delta, layers: usize, device: Device) -> States {
         States {
             shape,
@@ -65,7 +65,7 @@ impl States {
         }
     }
 
-    /// Begins a sequence in a slot, as a copy of another or from nothing.
+    /// Begins a sequence in a slot, from a copy of another slot's state or from zeros.
     pub fn begin(&mut self, slot: usize, after: Option<usize>) {
         let size = [self.layers, self.shape.heads, self.shape.state()].map(|n| n as i64);
         let state = match after {
@@ -80,7 +80,7 @@ impl States {
         self.of_slot.remove(&slot);
     }
 
-    /// Takes the next token of `slots[r]` from row `r` of a layer's projection, on the processor. Rows of a slot are neighbours.
+    /// Advances `slots[r]` by the token in row `r` of a layer's projection, on the CPU. Rows of a slot are adjacent.
     pub fn advance(
         &mut self,
         layer: usize,
@@ -96,15 +96,15 @@ impl States {
         );
         out.widen(shape.values());
         out.resize(slots.len());
-        let out = Shared::new(out.floats_mut());
+        let out = SharedSlice::new(out.floats_mut());
         let mut states: Vec<_> = runs(slots)
             .map(|rows| (self.of_slot[&slots[rows.start]].get(layer as i64), rows))
             .collect();
         let runs: Vec<_> = states
             .iter_mut()
-            .map(|(state, rows)| (Shared::new(slice_mut::<f32>(state)), rows.clone()))
+            .map(|(state, rows)| (SharedSlice::new(slice_mut::<f32>(state)), rows.clone()))
             .collect();
-        // Threads begin at different heads, whose outputs are in different lines of the cache.
+        // Threads begin at different heads, whose outputs are in different cache lines.
         for_each(shape.heads * runs.len(), |item| {
             let (head, (state, rows)) = (item / runs.len(), &runs[item % runs.len()]);
             // SAFETY: a head of a sequence is one item's alone.
@@ -119,8 +119,8 @@ impl States {
         });
     }
 
-    /// Gives the first rows their slots, for launches until one of these is released.
-    pub fn fill(&self, table: &mut Runs, slots: &[usize]) {
+    /// Assigns slots to the table's first rows; valid until one of these slots is released.
+    pub fn fill(&self, table: &mut StateTable, slots: &[usize]) {
         let mut numbers = vec![[0; 2]; table.0.size()[0] as usize];
         for rows in runs(slots) {
             numbers[rows.clone()].fill([0, -1]);
@@ -140,7 +140,7 @@ impl States {
         machine: &impl Machine,
         layer: usize,
         weights: &Weights<Tensor>,
-        table: &Runs,
+        table: &StateTable,
         projected: &Tensor,
         out: &mut Tensor,
     ) -> Result<(), String> {
@@ -150,12 +150,12 @@ impl States {
         }
         let floats = |tensor: &Tensor, len: usize| {
             let span = Span::<Real>::of(tensor)?;
-            span.holds(len, "numbers of a gated delta layer")
+            span.expect_len(len, "numbers of a gated delta layer")
                 .map(|()| span.floats())
         };
         let out = Out::<Real>::of(out)?;
-        out.holds(rows * shape.values(), "outputs")?;
-        let arguments = Arguments {
+        out.expect_len(rows * shape.values(), "outputs")?;
+        let arguments = AdvanceArguments {
             projected: floats(projected, rows * shape.width())?,
             out: out.floats(),
             weights: [
@@ -189,7 +189,7 @@ fn runs(slots: &[usize]) -> impl Iterator<Item = std::ops::Range<usize>> {
 }
 
 dispatch! {
-    /// The output of a head for a row, whose token its state takes in.
+    /// Updates a head's state with one row's token, and returns the head's output.
     fn one_token(shape: &Delta, weights: &Weights<Vec<f32>>, head: usize, projected: &Panels, row: usize, state: &mut [f32]) -> Vec<f32> = body
 }
 
@@ -242,10 +242,10 @@ fn body<const FMA: bool>(
     mixed.iter_mut().for_each(|x| *x = silu::<FMA>(*x));
     let (pair, v) = mixed.split_at_mut(2 * key_dim);
     for unit in pair.chunks_exact_mut(key_dim) {
-        let shrink = (sum_of(unit, unit, |x, _| x * x) + UNIT_EPS as f32)
+        let inv_norm = (sum_of(unit, unit, |x, _| x * x) + UNIT_EPS as f32)
             .sqrt()
             .recip();
-        unit.iter_mut().for_each(|x| *x *= shrink);
+        unit.iter_mut().for_each(|x| *x *= inv_norm);
     }
     let (q, k) = pair.split_at(key_dim);
     let strengths = shape.channels() + shape.values() + head;
@@ -256,24 +256,24 @@ fn body<const FMA: bool>(
     .exp();
 
     let mut read = vec![0.0; value_dim];
-    for (line, k) in state.chunks_exact(value_dim).zip(k) {
+    for (state_row, k) in state.chunks_exact(value_dim).zip(k) {
         read.iter_mut()
-            .zip(line)
+            .zip(state_row)
             .for_each(|(sum, s)| *sum = madd::<FMA>(*s, *k, *sum));
     }
     for (v, known) in v.iter_mut().zip(&mut read) {
         *v = beta * (*v - decay * std::mem::take(known));
     }
-    for ((line, k), q) in state.chunks_exact_mut(value_dim).zip(k).zip(q) {
-        for ((s, new), sum) in line.iter_mut().zip(&*v).zip(&mut read) {
+    for ((state_row, k), q) in state.chunks_exact_mut(value_dim).zip(k).zip(q) {
+        for ((s, new), sum) in state_row.iter_mut().zip(&*v).zip(&mut read) {
             *s = madd::<FMA>(*k, *new, decay * *s);
             *sum = madd::<FMA>(*s, *q, *sum);
         }
     }
     let mean = sum_of(&read, &read, |x, _| x * x) / (key_dim * value_dim) as f32;
-    let shrink = ((mean + shape.eps as f32) * key_dim as f32).sqrt().recip();
+    let inv_norm = ((mean + shape.eps as f32) * key_dim as f32).sqrt().recip();
     for (j, x) in read.iter_mut().enumerate() {
-        *x *= shrink * weights.norm[j] * silu::<FMA>(input(shape.channels() + value + j));
+        *x *= inv_norm * weights.norm[j] * silu::<FMA>(input(shape.channels() + value + j));
     }
     read
 }

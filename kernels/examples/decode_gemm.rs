@@ -1,7 +1,7 @@
-//! Milliseconds that the matrix products of one decoding step of SmolLM2-135M take, by libtorch and by the panel
-//! kernels: `cargo run --release -p rlhf-kernels --example floor -- [rows] [threads]`.
+//! Milliseconds for the GEMMs of one decoding step of SmolLM2-135M, by libtorch and by the panel kernels: `cargo run --release
+//! -p rlhf-kernels --example decode_gemm -- [rows] [threads]`.
 //!
-//! Every product is timed alone and its best time counts, so that other work on the machine disturbs little.
+//! Every GEMM is timed alone and its best time counts, so that other work on the machine disturbs little.
 
 use rlhf_kernels::activation::Activation;
 use rlhf_kernels::linear::{Linear, accumulate, gated, logits, project};

@@ -1,4 +1,4 @@
-//! Gates on the lines of a tensor, with their gradients. A line has its gates first, then what they are multiplied with.
+//! SwiGLU, GeGLU and plain activations on tensors, forward and backward. A row holds its gate half, then its up half.
 
 use rlhf_checkpoint::config::Gate;
 use tch::Tensor;
@@ -6,13 +6,13 @@ use tch::Tensor;
 use super::{Activation, gpu};
 use crate::Variant;
 use crate::cuda::{Out, Span};
-use crate::math::{gelu, gelu_slope, gelu_tanh, gelu_tanh_slope, silu, silu_slope};
-use crate::parallel::{Shared, for_each_line};
+use crate::math::{gelu, gelu_grad, gelu_tanh, gelu_tanh_grad, silu, silu_grad};
+use crate::parallel::{SharedSlice, for_each_row};
 use crate::simd::dispatch;
-use crate::slices::{Widened, update};
+use crate::slices::{AsF32, update};
 
 impl Variant {
-    /// `f(gate) · up`, or `f(x)`: `[lines, width]`.
+    /// The MLP's activation, `f(gate) · up` or `f(x)`: `[rows, width]`.
     pub fn gate(&self, gate: Gate, wide: &Tensor) -> Result<Tensor, String> {
         let (f, pitch) = (gate.activation(), wide.size()[1] as usize);
         let width = if matches!(gate, Gate::Gated(_)) {
@@ -24,17 +24,17 @@ impl Variant {
         match (self, gate) {
             (Variant::Reference, _) => out = reference(gate, wide),
             (Variant::Gpu(machine), Gate::Gated(_)) => {
-                gpu::times(machine, f, width, Span::of(wide)?, Out::of(&mut out)?)?
+                gpu::act_and_mul(machine, f, width, Span::of(wide)?, Out::of(&mut out)?)?
             }
             (Variant::Gpu(machine), Gate::Plain(_)) => {
                 out.copy_(wide);
                 gpu::apply(machine, f, Out::of(&mut out)?)?;
             }
-            (Variant::Processor, _) => {
-                let wide = &*Widened::of(wide);
+            (Variant::Cpu, _) => {
+                let wide = &*AsF32::of(wide);
                 update(&mut out, |out| {
-                    for_each_line(out, width, |line, out| {
-                        forward(f, &wide[line * pitch..][..pitch], out)
+                    for_each_row(out, width, |row, out| {
+                        forward(f, &wide[row * pitch..][..pitch], out)
                     })
                 });
             }
@@ -42,7 +42,7 @@ impl Variant {
         Ok(out)
     }
 
-    /// The gradient of [`Variant::gate`], and its output once more, in the memory of that output's gradient.
+    /// Backward of [`Variant::gate`]: the input's gradient, and the recomputed output, which reuses the memory of `d_out`.
     pub fn gate_backward(
         &self,
         gate: Gate,
@@ -70,15 +70,15 @@ impl Variant {
                 Out::of(&mut d_wide)?,
                 Out::of(&mut out)?,
             )?,
-            Variant::Processor => {
-                let wide = &*Widened::of(wide);
+            Variant::Cpu => {
+                let wide = &*AsF32::of(wide);
                 update(&mut out, |out| {
                     update(&mut d_wide, |d_wide| {
-                        let out = Shared::new(out);
-                        for_each_line(d_wide, pitch, |line, d_wide| {
-                            // SAFETY: a line is one thread's.
-                            let out = unsafe { out.slice(line * width, width) };
-                            backward(f, &wide[line * pitch..][..pitch], d_wide, out);
+                        let out = SharedSlice::new(out);
+                        for_each_row(d_wide, pitch, |row, d_wide| {
+                            // SAFETY: each row belongs to one thread.
+                            let out = unsafe { out.slice(row * width, width) };
+                            backward(f, &wide[row * pitch..][..pitch], d_wide, out);
                         });
                     })
                 });
@@ -103,7 +103,7 @@ fn reference(gate: Gate, wide: &Tensor) -> Tensor {
     }
 }
 
-dispatch! { fn forward(f: Activation, line: &[f32], out: &mut [f32]) = forward_body }
+dispatch! { fn forward(f: Activation, row: &[f32], out: &mut [f32]) = forward_body }
 
 #[inline(always)]
 fn forward_body<const FMA: bool>(f: Activation, wide: &[f32], out: &mut [f32]) {
@@ -128,7 +128,7 @@ fn forward_body<const FMA: bool>(f: Activation, wide: &[f32], out: &mut [f32]) {
     out.iter_mut().zip(up).for_each(|(y, up)| *y *= up);
 }
 
-dispatch! { fn backward(f: Activation, line: &[f32], d_wide: &mut [f32], out: &mut [f32]) = backward_body }
+dispatch! { fn backward(f: Activation, row: &[f32], d_wide: &mut [f32], out: &mut [f32]) = backward_body }
 
 #[inline(always)]
 fn backward_body<const FMA: bool>(
@@ -143,17 +143,17 @@ fn backward_body<const FMA: bool>(
     match f {
         Activation::Silu => {
             for ((d, y), x) in all {
-                (*d, *y) = (*y * silu_slope::<FMA>(*x), silu::<FMA>(*x));
+                (*d, *y) = (*y * silu_grad::<FMA>(*x), silu::<FMA>(*x));
             }
         }
         Activation::Gelu => {
             for ((d, y), x) in all {
-                (*d, *y) = (*y * gelu_slope::<FMA>(*x), gelu(*x));
+                (*d, *y) = (*y * gelu_grad::<FMA>(*x), gelu(*x));
             }
         }
         Activation::GeluTanh => {
             for ((d, y), x) in all {
-                (*d, *y) = (*y * gelu_tanh_slope::<FMA>(*x), gelu_tanh::<FMA>(*x));
+                (*d, *y) = (*y * gelu_tanh_grad::<FMA>(*x), gelu_tanh::<FMA>(*x));
             }
         }
     }

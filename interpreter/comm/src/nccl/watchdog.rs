@@ -1,0 +1,162 @@
+//! The NCCL watchdog: turns a hang into a timeout error.
+//!
+//! A GPU blocks inside an operation until all members have reached theirs, and nothing else notices if one never does. So a
+//! thread polls: it records the failure, which every later call returns, and aborts the communicators.
+
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use cudarc::driver::CudaStream;
+
+use super::LINGER;
+use super::communicator::{CommState, timed_out};
+use super::gpu::Gpu;
+use crate::{CommError, Result, lock};
+
+/// The polling interval.
+const POLL: Duration = Duration::from_millis(100);
+
+/// The watchdog that all groups of a rank share: they fail together.
+#[derive(Debug)]
+pub(super) struct Watchdog {
+    state: Arc<WatchdogState>,
+    /// Closed when the last group is gone, which ends the thread.
+    _until: Sender<()>,
+}
+
+#[derive(Debug)]
+struct WatchdogState {
+    gpu: Gpu,
+    timeout: Duration,
+    failure: OnceLock<CommError>,
+    open: Mutex<Vec<Arc<CommState>>>,
+    /// One channel per closing communicator, which is closed once that is done.
+    closing: Mutex<Vec<Receiver<()>>>,
+}
+
+impl Watchdog {
+    pub(super) fn new(gpu: Gpu, timeout: Duration) -> Arc<Watchdog> {
+        let state = Arc::new(WatchdogState {
+            gpu,
+            timeout,
+            failure: OnceLock::new(),
+            open: Mutex::default(),
+            closing: Mutex::default(),
+        });
+        let (until, end) = channel();
+        let watched = state.clone();
+        thread::spawn(move || {
+            if let Err(error) = watched.gpu.bind_thread() {
+                watched.fail(error);
+            }
+            while end.recv_timeout(POLL) == Err(RecvTimeoutError::Timeout) {
+                watched.poll();
+            }
+        });
+        Arc::new(Watchdog {
+            state,
+            _until: until,
+        })
+    }
+
+    pub(super) fn gpu(&self) -> &Gpu {
+        &self.state.gpu
+    }
+
+    pub(super) fn timeout(&self) -> Duration {
+        self.state.timeout
+    }
+
+    /// The failure of any group, if there was one.
+    pub(super) fn check(&self) -> Result<()> {
+        match self.state.failure.get() {
+            Some(failure) => Err(failure.clone()),
+            None => Ok(()),
+        }
+    }
+
+    /// Aborts all groups of this rank. The first failure is the one that is reported.
+    pub(super) fn fail(&self, failure: CommError) {
+        self.state.fail(failure);
+    }
+
+    /// Synchronises a stream. It may be replaying a CUDA graph, whose operations are not watched, so this wait has its own
+    /// timeout, which blames the ranks `others`.
+    pub(super) fn synchronize(&self, stream: &CudaStream, others: &[usize]) -> Result<()> {
+        let (over, begun) = (stream.record_event(None)?, Instant::now());
+        while !over.try_is_complete()? {
+            self.check()?;
+            if begun.elapsed() > self.timeout() {
+                self.fail(timed_out(others, self.timeout()));
+            }
+            thread::yield_now();
+        }
+        self.check()
+    }
+
+    /// Starts watching a communicator.
+    pub(super) fn add(&self, open: Arc<CommState>) {
+        lock(&self.state.open).push(open);
+    }
+
+    /// Stops watching a communicator and closes it, without waiting for the other members.
+    pub(super) fn close(&self, gone: &Arc<CommState>) {
+        let mut open = lock(&self.state.open);
+        open.retain(|open| !Arc::ptr_eq(open, gone));
+        // Otherwise it was aborted.
+        if self.state.failure.get().is_none() {
+            self.state.spawn_end(gone, CommState::close);
+        }
+    }
+}
+
+impl Drop for Watchdog {
+    /// Lingers, since exiting while peers still read from this GPU would break their operation.
+    fn drop(&mut self) {
+        let end = Instant::now() + LINGER;
+        for closed in lock(&self.state.closing).drain(..) {
+            let _ = closed.recv_timeout(end.saturating_duration_since(Instant::now()));
+        }
+    }
+}
+
+impl WatchdogState {
+    fn poll(&self) {
+        // After a failure no communicator is open.
+        if self.failure.get().is_some() {
+            return;
+        }
+        let polled = lock(&self.open)
+            .iter()
+            .try_for_each(|open| open.poll(self.timeout));
+        if let Err(failure) = polled {
+            self.fail(failure);
+        }
+    }
+
+    fn fail(&self, failure: CommError) {
+        // The lock keeps owners from closing a communicator that is being aborted.
+        let open = lock(&self.open);
+        if self.failure.set(failure).is_ok() {
+            // In parallel: each abort frees memory, which may synchronise the device, including the other communicators.
+            for open in open.iter() {
+                self.spawn_end(open, CommState::abort);
+            }
+        }
+    }
+
+    /// Closes or aborts a communicator on its own thread, since that may wait for peers.
+    fn spawn_end(&self, open: &Arc<CommState>, end: fn(&CommState)) {
+        let (done, closed) = channel();
+        let (gpu, open) = (self.gpu.clone(), open.clone());
+        thread::spawn(move || {
+            if gpu.bind_thread().is_ok() {
+                end(&open);
+            }
+            drop(done);
+        });
+        lock(&self.closing).push(closed);
+    }
+}
