@@ -1,4 +1,4 @@
-//! Which rows a step reads and trains on, and values per row and per step, against numbers worked out by hand.
+//! The rows that a step reads and trains on, and values per row and per step, against closed-form numbers.
 
 use rlhf_tests::Scene;
 

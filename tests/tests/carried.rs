@@ -1,4 +1,4 @@
-//! What an iteration hands to the next: states, and frozen models that follow trained ones.
+//! State carried between iterations: `state` values, and EMA references.
 
 use rlhf_tests::Scene;
 use safetensors::SafeTensors;

@@ -1,4 +1,4 @@
-//! The planner's forecast against every byte that a run takes of the stand-in GPU, for a model too large to compute here.
+//! The planner's memory forecast against a run's allocations on the stand-in GPU, for a model too large to compute here.
 #![cfg(target_os = "linux")]
 
 #[path = "../gpu/libraries.rs"]

@@ -1,4 +1,4 @@
-//! Whole runs of a model whose layers keep a state instead of a cache.
+//! Whole runs of a gated DeltaNet model, whose layers keep a recurrent state instead of a KV cache.
 
 use rlhf_tests::{Checkpoint, Scene};
 use serde_json::{Value, json};

@@ -111,7 +111,7 @@ fn a_small_kv_pool_and_small_passes_change_no_response() {
 }
 
 #[test]
-fn gpus_draw_the_responses_of_the_processor_and_learn_the_same() {
+fn gpus_draw_the_responses_of_the_cpu_and_learn_the_same() {
     let scene = scene();
     scene.train(&["grpo.rlhf", "--out", "cpu"]);
     scene.write("apart.rlhf", APART);
@@ -137,7 +137,7 @@ fn gpus_draw_the_responses_of_the_processor_and_learn_the_same() {
 }
 
 #[test]
-fn adapters_on_four_bits_with_moments_in_eight_are_those_of_the_processor() {
+fn adapters_on_four_bits_with_moments_in_eight_are_those_of_the_cpu() {
     let scene = scene();
     scene.write(
         "grpo.rlhf",
@@ -285,7 +285,7 @@ fn gpus_compute_in_bf16_unless_a_run_or_a_plan_began_otherwise() {
 }
 
 #[test]
-fn the_vocabulary_is_reduced_on_gpus_as_on_the_processor() {
+fn the_vocabulary_is_reduced_on_gpus_as_on_the_cpu() {
     let scene = Scene::new();
     scene.write(
         "grpo.rlhf",

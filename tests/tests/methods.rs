@@ -1,4 +1,4 @@
-//! The methods of `tests/methods`: short, without a warning, alike on one rank and on two, and resumed to the bit.
+//! The methods of `tests/methods`: short, without a warning, equal on one rank and on two, and resumed bit for bit.
 
 use rlhf_tests::{Checkpoint, Scene};
 use serde_json::Value;

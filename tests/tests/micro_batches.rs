@@ -1,5 +1,5 @@
-//! The law of micro-batches: the loss, the metrics and the gradient of an update do not move with the
-//! token budget of a pass, whatever the shape of the loss.
+//! Micro-batching: the loss, the metrics and the gradient of an update do not depend on the token budget of a pass, whatever
+//! the shape of the loss.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Runs that end early and go on as if they had not.
+//! Resuming: an interrupted run continues as if it had not stopped.
 
 use rlhf_tests::Scene;
 use serde_json::Value;

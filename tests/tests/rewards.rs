@@ -1,4 +1,4 @@
-//! Rewards that ask the run for what only it knows, and what is left of them when it is over.
+//! Reward functions that ask the run for its context, and their cleanup when it ends.
 
 #[cfg(target_os = "linux")]
 use std::{

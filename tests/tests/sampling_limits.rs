@@ -1,4 +1,4 @@
-//! Limits of sampling: the call's own `decode`, the memory that is free, and the numbers of training.
+//! Limits of sampling: a call's own `decode`, free memory, and their effect on training's numbers.
 
 use rlhf_tests::{Checkpoint, Scene};
 

@@ -1,4 +1,4 @@
-//! A training step of a critic: its loss is that of transformers' numbers, and micro-batches move nothing.
+//! A critic's training step: its loss equals that from transformers' values, and does not depend on micro-batches.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What reward code sees of the environment, and what a run shows of a service's keys.
+//! Secrets: the environment variables that reward code sees, and the redaction of a service's keys.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;

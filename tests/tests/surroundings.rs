@@ -1,4 +1,4 @@
-//! Runs and what is around them: disks that are full, terminals, and schedulers that start a job again.
+//! Runs and their environment: full disks, terminals, and schedulers that restart a job.
 
 use std::process::Command;
 

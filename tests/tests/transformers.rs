@@ -1,4 +1,4 @@
-//! A trained checkpoint in the hands of another reader: transformers loads it and computes the same.
+//! Interoperability: transformers loads a trained checkpoint and computes the same results.
 
 use std::process::Command;
 

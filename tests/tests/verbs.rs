@@ -1,4 +1,4 @@
-//! What the verbs need of models, in whole runs: reward models, critics, adapters, random weights.
+//! The verbs' models in whole runs: reward models, critics, LoRA adapters, random weights.
 
 use std::collections::BTreeMap;
 use std::process::Command;

@@ -1,7 +1,7 @@
-//! Milliseconds a decoding step takes: `cargo run --release -p rlhf-runtime --example decode -- MODEL_DIR [f32|bf16]
+//! Milliseconds per decoding step: `cargo run --release -p rlhf-runtime --example decode -- MODEL_DIR [f32|bf16]
 //! [prompts] [group] [prompt tokens] [response tokens] [threads] [layout]`.
 //!
-//! A layout as `t2p1` starts a process per rank, each with so many threads.
+//! A layout such as `t2p1` starts one process per rank, each with that many threads.
 
 use std::path::Path;
 use std::process::Command;
@@ -18,7 +18,7 @@ use tch::Device;
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
 
-/// Which rank a process is, and where it meets the others.
+/// Environment variable with a process's rank and the rendezvous endpoint.
 const RANK: &str = "DECODE_RANK";
 
 fn main() -> Outcome {

@@ -1,8 +1,8 @@
-//! A model on a GPU against the same one on the processor, then how fast it is there:
+//! A model on a GPU against the same one on the CPU, then its speed on the GPU:
 //! `cargo run --release -p rlhf-runtime --example gpu_model -- MODEL_DIR [--quick]`.
 //!
-//! Where the directory has no weights but a `config.json` they are drawn. Decoding can be no faster than memory hands out the weights, training no faster than a large matrix product: the
-//! last column says how near it comes.
+//! A directory with only a `config.json` gets random weights. The last column compares with the roofline: memory bandwidth for
+//! decoding, a large GEMM for training.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,17 +19,17 @@ use tch::{Device, Kind, Tensor};
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 
-/// Sizes of what is measured.
+/// Problem sizes of the benchmark.
 struct Sizes {
     /// Tokens of greedy responses that are compared.
     greedy: usize,
-    /// Rows that are decoded together.
+    /// Decoding batch sizes.
     rows: &'static [usize],
-    /// Tokens of each of them.
+    /// Tokens per response.
     response: usize,
     /// Prompts of a training step, with eight responses each.
     prompts: usize,
-    /// Rows and columns of the matrices that set the pace.
+    /// Side of the square GEMM that training is compared with.
     matrix: i64,
 }
 
@@ -97,7 +97,7 @@ fn rows(prompts: usize, prompt: usize, response: usize) -> TokenBatch {
     }
 }
 
-/// Tokens of all responses, decoded in steps, and the seconds of a step.
+/// Decodes `rows` responses; returns their tokens and the seconds per step.
 fn decode(model: &Model, rows: usize, sampling: &Sampling) -> Outcome<(Vec<Vec<u32>>, f64)> {
     let prompts: Vec<Arc<[u32]>> = (0..rows).map(|r| ids(r, 44).into()).collect();
     let numbers: Vec<u64> = (0..rows as u64).collect();
@@ -125,7 +125,7 @@ fn decode(model: &Model, rows: usize, sampling: &Sampling) -> Outcome<(Vec<Vec<u
         marks.push((start.elapsed().as_secs_f64(), progress.tokens / rows));
         true
     })?;
-    // The first look comes after the prompts, the second one after a graph was recorded.
+    // The first poll follows prefill, the second follows CUDA graph capture.
     let from = marks.get(1).or(marks.first()).copied().unwrap_or_default();
     let to = marks.last().copied().unwrap_or_default();
     let steps = (to.1 - from.1).max(1) as f64;
@@ -151,12 +151,12 @@ fn compare(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
         let mut adamw = AdamW::new(&model, (0.9, 0.999), 1e-8, 0.0);
         let norm = adamw.step(&mut model, 1e-3, Some(1.0));
         let weights = model.flat().to_device(Device::Cpu);
-        // The steps that were recorded before go on with the new weights.
+        // The CUDA graphs captured before must use the new weights.
         tokens.extend(decode(&model, 4, &greedy)?.0);
         found.push((tokens, logp, norm, weights));
     }
     let (ours, theirs) = (&found[0], &found[1]);
-    // After a tie that rounding decides a response goes on otherwise.
+    // Responses diverge after a tie that rounding decides.
     let alike = |(a, b): (&Vec<_>, &Vec<_>)| a.iter().zip(b).take_while(|(a, b)| a == b).count();
     let alike: usize = ours.0.iter().zip(&theirs.0).map(alike).sum();
     let all: usize = ours.0.iter().map(Vec::len).sum();
@@ -183,7 +183,7 @@ fn compare(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     }
 }
 
-/// Tokens a second against what it takes to read the weights once per step.
+/// Tokens per second, against the time to read the weights once per step.
 fn decoding(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     let model = load(dir, Dtype::Bf16, gpu)?;
     let bytes = 2.0 * model.flat().numel() as f64;
@@ -213,7 +213,7 @@ fn decoding(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     Ok(())
 }
 
-/// Operations a second of a training step against those of a large matrix product.
+/// FLOP/s of a training step, against those of a large GEMM.
 fn training(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     let square = Tensor::ones([sizes.matrix, sizes.matrix], (Kind::BFloat16, gpu));
     let product = least(gpu, || drop(square.matmul(&square)))?;
@@ -228,7 +228,7 @@ fn training(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
         live.backward(&mut model, &slope, None);
         adamw.step(&mut model, 1e-6, Some(1.0));
     })?;
-    // Two operations a weight forward, four backward, and the head's logits once more.
+    // Two FLOPs per weight forward, four backward, and the recomputed logits.
     let work = 6.0 * tokens * model.flat().numel() as f64;
     println!("\n| training in bf16 | tokens/s | TFLOP/s | of a large product |\n|---|---|---|---|");
     println!(
@@ -241,7 +241,7 @@ fn training(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     Ok(())
 }
 
-/// The least of a few times, after one that warms up.
+/// The best of a few timings, after a warm-up.
 fn least(device: Device, mut work: impl FnMut()) -> Outcome<f64> {
     let mut least = f64::INFINITY;
     for turn in 0..6 {

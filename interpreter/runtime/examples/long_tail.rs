@@ -1,4 +1,4 @@
-//! Continuous batching beside waves, on responses with a long tail: `bench/run --long-tail`.
+//! Continuous batching against static batching ("waves"), on responses with a long tail: `bench/run --long-tail`.
 //!
 //! 64 prompts have 8 responses each, of 20 to 60 tokens and one in sixteen of 400; 64 are decoded at a time. A wave is a call
 //! of its own, which takes no new response until its last one has ended. A third run has a KV cache of a quarter of the
@@ -32,7 +32,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let prompt = |p: usize| (0..44).map(|i| (100 + 37 * p + i * 11) as u32).collect();
     let prompts: Vec<Arc<[u32]>> = (0..PROMPTS).map(prompt).collect();
     let rows: Vec<u64> = (0..PROMPTS as u64).collect();
-    // For a stop string as long as this, all tokens of a response are decoded.
+    // A stop string this long makes every token of a response be detokenised.
     let stop = ".".repeat(LONGEST);
     let sampling = Sampling {
         max_tokens: LONGEST,

@@ -1,4 +1,4 @@
-//! A decoding step at 512 tokens of context, per layer: Qwen3.5's gated delta layer beside a Qwen3 layer of the same width.
+//! Decoding time per layer at 512 tokens of context: Qwen3.5's gated DeltaNet against a Qwen3 attention layer of equal width.
 
 use std::sync::Arc;
 use std::time::Instant;

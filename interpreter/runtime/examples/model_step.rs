@@ -1,13 +1,13 @@
 //! Seconds of one scoring and one training pass: `model_step DIR PROMPTS PROMPT_LEN GROUP RESPONSE_LEN THREADS [bf16]`.
 //!
-//! Processor seconds stand in brackets: on a busy machine they say more than the clock.
+//! CPU seconds are in brackets: on a busy machine they say more than wall time.
 
 use std::time::Instant;
 
 use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::model::{AdamW, Dtype, LivePass, Model};
 
-/// A stopwatch for the clock and for this process's processor time.
+/// A stopwatch for wall time and this process's CPU time.
 struct Watch(Instant, f64);
 
 impl Watch {
@@ -21,7 +21,7 @@ impl Watch {
     }
 }
 
-/// Processor seconds used so far, from Linux's accounts; 0 elsewhere.
+/// CPU seconds used so far, from Linux's `/proc`; 0 elsewhere.
 fn processor() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = stat.rsplit(") ").next().unwrap_or("").split(' ');

@@ -1,5 +1,5 @@
-//! Two laws of every shipped loss: where the policy is still the sampler, clipped variants have the
-//! policy gradient's gradient; and a batch cut into parts has the loss and the gradient of the whole.
+//! Two laws of every shipped loss: on-policy, clipped surrogates have the plain policy gradient; and a batch split into
+//! micro-batches has the loss and the gradient of the whole.
 
 mod eval_support;
 
@@ -27,7 +27,7 @@ impl Random {
     }
 }
 
-/// Named rows: of tokens, or one number per response.
+/// Named inputs: per token, or one number per response.
 struct Batch {
     tokens: Vec<(&'static str, Vec<Vec<f64>>)>,
     numbers: Vec<(&'static str, Vec<f64>)>,
@@ -81,7 +81,7 @@ fn batch(seed: u64) -> Batch {
 }
 
 impl Batch {
-    /// The inputs of some of its rows.
+    /// The inputs of the selected rows.
     fn part(&self, rows: &[usize]) -> Vec<Given> {
         let axes = |names: &[&str]| names.iter().map(|n| n.to_string()).collect();
         let tokens = self.tokens.iter().map(|(name, data)| {
@@ -103,7 +103,7 @@ impl Batch {
         rows.iter().map(|r| self.tokens[0].1[*r].len()).sum()
     }
 
-    /// The same before the first update: the policy is the sampler.
+    /// The batch before the first update, when it is on-policy.
     fn fresh(mut self) -> Batch {
         let lp = self.tokens[0].1.clone();
         for (name, data) in &mut self.tokens {
@@ -117,7 +117,7 @@ impl Batch {
 
 const PPO: &[&str] = &["std.ppo"];
 
-/// A surrogate a token, and whether a response is one action.
+/// The unit of a loss: a token, or a whole response as one action.
 #[derive(Clone, Copy, PartialEq)]
 enum Per {
     Token,
@@ -148,7 +148,7 @@ const SURROGATES: &[(&str, Per)] = &[
     ("masked_weight(old, ref) * clipped(exp(lp - old), adv)", Per::Token),
 ];
 
-/// Every other loss: its modules, itself, what it is a number of, what it is differentiated by.
+/// Every other loss: its modules, its expression, its unit, and the input it is differentiated by.
 #[rustfmt::skip]
 const LOSSES: &[(&[&str], &str, Per, &str)] = &[
     (PPO, "-entropy_bonus(v)", Per::Token, "v"),
@@ -171,7 +171,7 @@ const LOSSES: &[(&[&str], &str, Per, &str)] = &[
     (&["std.dpo"], "hinge(margin(win, lose, rw, rl))", Per::Response, "win"),
     (&["std.dpo"], "exo(margin(win, lose, rw, rl))", Per::Response, "win"),
     (&["std.dpo"], "nca(win - rw, lose - rl)", Per::Response, "win"),
-    // What ranges over the batch is found before the update, and is a constant in it.
+    // Batch statistics are computed before the update, and are constants in it.
     (&["std.dpo"], "bco(win - rw, lose - rl, delta: 0.3)", Per::Response, "lose"),
     (&["std.dpo"], "sppo(win - rw, lose - rl)", Per::Response, "win"),
     (&["std.dpo"], "apo_zero(win - rw, lose - rl)", Per::Response, "win"),
@@ -268,17 +268,17 @@ fn law_of_parts(seed: u64, uses: &[&str], program: &str, per: Per, by: &str) {
     let what = format!("seed {seed}: {program} by {by}");
     let whole = Program::new(&text, uses, &batch.part(&all));
     let (value, gradient) = (whole.value(), whole.gradient(by));
-    let (mut sum, mut slopes) = (0.0, vec![]);
+    let (mut sum, mut grads) = (0.0, vec![]);
     for rows in all.chunks(2) {
         let part = Program::new(&text, uses, &batch.part(rows));
         let weight = count(rows) / count(&all);
         sum += weight * part.value().as_f64().expect("one number");
         let gradient = flat(&part.gradient(by));
-        slopes.extend(gradient.iter().map(|g| weight * g));
+        grads.extend(gradient.iter().map(|g| weight * g));
     }
     assert_close(&what, &json!(sum), &value, 1e-12);
     let flat_gradient: Json = flat(&gradient).into();
-    assert_close(&what, &slopes.into(), &flat_gradient, 1e-12);
+    assert_close(&what, &grads.into(), &flat_gradient, 1e-12);
 }
 
 #[test]

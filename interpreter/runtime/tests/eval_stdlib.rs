@@ -8,7 +8,7 @@ use losses::programs::LEFT_OUT;
 use losses::{CASES, expected, fixture, inputs, logits_norm};
 use serde_json::{Value as Json, json};
 
-/// Of the largest number of a list: some peers multiply by constants stored as f32.
+/// Relative to a list's largest magnitude: some peers multiply by constants stored as f32.
 const TOLERANCE: f64 = 1e-6;
 
 fn given(name: &str, axes: &[&str], data: &Json) -> Given {
@@ -40,7 +40,7 @@ fn values_and_gradients_equal_trl_and_openrlhf() {
     }
 }
 
-/// Keys of numbers that no loss is: settings, inputs, and what was logged beside.
+/// Fixture keys that are not losses: settings, inputs, and logged extras.
 const NOT_CASES: &[&str] = &[
     "config",
     "metrics",

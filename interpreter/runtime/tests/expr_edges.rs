@@ -1,4 +1,4 @@
-//! What operations give at the edges: none, no tokens, one element, ties, texts.
+//! Edge cases of operations: none, no tokens, one element, ties, texts.
 
 mod expr_support;
 
@@ -28,7 +28,7 @@ fn answer(b: &Build, root: ExprRef, inputs: Vec<(ValueId, Json)>, grad: Vec<Valu
     .unwrap()
 }
 
-/// Whether a number is the expected one but for its last digit, which differs among processors.
+/// Whether a number is the expected one but for its last digit, which differs among CPUs.
 fn is(found: &Json, expected: f64) -> bool {
     found
         .as_f64()
@@ -349,7 +349,7 @@ fn numbers_in_text() {
         ("-\\$1,200", both(-1200.0)),
         ("$-5$", both(-5.0)),
         ("**-5**", last(-5.0)),
-        // What joins or separates is none.
+        // A hyphen that joins or separates is no minus.
         ("x-3", last(3.0)),
         ("5-3", last(3.0)),
         ("x^{2}-3", last(3.0)),
@@ -373,7 +373,7 @@ fn numbers_in_text() {
         ("1\u{202f}234", both(1234.0)),
         ("1 000", both(1000.0)),
         ("7 100", last(100.0)),
-        // Units beside it, and parts of a whole.
+        // Units and fractions.
         ("$12.", both(12.0)),
         ("5 €", both(5.0)),
         ("-10%", both(-10.0)),
@@ -390,7 +390,7 @@ fn numbers_in_text() {
     }
 }
 
-/// `tests/reference/signed_numbers.py` has written what math-verify reads.
+/// The fixture holds math-verify's results, from `tests/reference/signed_numbers.py`.
 #[test]
 fn numbers_are_those_that_math_verify_finds() {
     let found: Vec<(String, f64)> =

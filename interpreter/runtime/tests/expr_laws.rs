@@ -1,5 +1,4 @@
-//! Laws that hold for every operation: gradients equal finite differences, and rows do not know of each
-//! other's order.
+//! Laws of every operation: gradients equal finite differences, and results are equivariant under permutations of the rows.
 
 mod expr_support;
 
@@ -251,11 +250,11 @@ fn gradients_equal_finite_differences() {
                         at(inputs)
                     };
                     let h = 1e-5;
-                    let slope = (moved(h) - moved(-h)) / (2.0 * h);
-                    let error = (slope - gradient[i]).abs();
+                    let numerical = (moved(h) - moved(-h)) / (2.0 * h);
+                    let error = (numerical - gradient[i]).abs();
                     assert!(
-                        error <= 1e-6 * (1.0 + slope.abs()),
-                        "seed {seed}, {name}, input {input}[{i}]: {} against {slope}",
+                        error <= 1e-6 * (1.0 + numerical.abs()),
+                        "seed {seed}, {name}, input {input}[{i}]: {} against {numerical}",
                         gradient[i]
                     );
                 }

@@ -1,5 +1,5 @@
-//! `pick`, `top` and the rows of a part over values of every kind: which elements, with which gradient,
-//! and the same after a minibatch is cut.
+//! `pick`, `top` and row selections over values of every kind: the selected elements, their gradients, and both after a split
+//! into minibatches.
 
 mod expr_support;
 
@@ -179,9 +179,9 @@ fn a_minibatch_keeps_the_rows_of_a_part_that_the_whole_batch_chose() {
     env.settle(&b.graph).expect("the condition is known");
     eval_kept(&b.graph, part, &mut env).expect("sound");
     // The last row holds too, and the limit left it out.
-    let cut = env.restrict(B, &[3, 1, 0]).expect("these rows");
-    assert_eq!(cut.shapes.part(D).expect("still a part").kept, [2]);
-    let value = eval(&b.graph, part, &cut).expect("sound");
+    let minibatch = env.restrict(B, &[3, 1, 0]).expect("these rows");
+    assert_eq!(minibatch.shapes.part(D).expect("still a part").kept, [2]);
+    let value = eval(&b.graph, part, &minibatch).expect("sound");
     assert_eq!(value.numbers().expect("numbers"), [0.0, 1.0]);
     let none = env.restrict(B, &[3, 1]).expect("these rows");
     assert_eq!(none.shapes.length(D).expect("a length"), 0);

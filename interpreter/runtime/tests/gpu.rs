@@ -1,4 +1,4 @@
-//! Models on a GPU compute what they do on the processor. The GPU is the stand-in of `tests/gpu`, so this runs anywhere.
+//! Models on a GPU match the CPU. The GPU is the stand-in of `tests/gpu`, so this runs anywhere.
 #![cfg(target_os = "linux")]
 
 #[path = "../../../tests/gpu/process.rs"]
@@ -57,7 +57,7 @@ const MODELS: [&str; 15] = [
     "mixtral",
 ];
 
-/// A model of the fixture's shape with heads as wide as GPUs like them, its weights drawn.
+/// A model of the fixture's shape with random weights and a head size that GPU kernels support.
 fn model(name: &str, dtype: Dtype, device: Device) -> Result<Model, Box<dyn std::error::Error>> {
     model_with(name, dtype, on(device), &[])
 }
@@ -69,7 +69,7 @@ fn on(device: Device) -> ModelPart {
     }
 }
 
-/// A part of the same with some of its configuration changed.
+/// A shard of such a model, with some configuration fields changed.
 fn model_with(
     name: &str,
     dtype: Dtype,
@@ -129,7 +129,7 @@ fn relative(a: &Tensor, b: &Tensor) -> f64 {
     far(&(there(a) - there(b))) / far(&there(b)).max(1e-30)
 }
 
-/// What each rank of a layout asks of the others in a training step, on processors or on GPUs.
+/// Each rank's communication calls in a training step, on CPUs or on GPUs.
 fn calls(layout: Layout, on: job::DeviceType) -> Vec<Vec<Call>> {
     let meet = &meeting_point();
     let ranks = layout.ranks();
@@ -146,7 +146,7 @@ fn calls(layout: Layout, on: job::DeviceType) -> Vec<Vec<Call>> {
         };
         let world = Recorded::new(world);
         let part = ModelPart::of(&world, &Mesh { first: 0, layout }, device)?;
-        // In f64: where a GPU has a kernel for the head, ranks with parts of the vocabulary need fewer sums.
+        // In f64: with the GPU's fused LM head, vocabulary-parallel ranks need fewer all-reduces.
         let part = part.ok_or("a rank of the mesh")?;
         let mut model = model_with("qwen2", Dtype::F64, part, &[])?;
         let _numbers = step(&mut model, &rows())?;
@@ -167,8 +167,8 @@ fn calls(layout: Layout, on: job::DeviceType) -> Vec<Vec<Call>> {
 }
 
 #[test]
-fn gpus_ask_of_each_other_what_processors_do() -> Outcome {
-    if !has_gpus("gpus_ask_of_each_other_what_processors_do", "2") {
+fn gpus_issue_the_same_collectives_as_cpus() -> Outcome {
+    if !has_gpus("gpus_issue_the_same_collectives_as_cpus", "2") {
         return Ok(());
     }
     for layout in ["t2", "t2sp", "p2", "d2", "d2z3"] {
@@ -195,8 +195,8 @@ fn step(model: &mut Model, rows: &TokenBatch) -> Result<[Tensor; 3], Box<dyn std
 }
 
 #[test]
-fn scores_gradients_and_steps_are_those_of_the_processor() -> Outcome {
-    if !has_gpu("scores_gradients_and_steps_are_those_of_the_processor") {
+fn scores_gradients_and_steps_are_those_of_the_cpu() -> Outcome {
+    if !has_gpu("scores_gradients_and_steps_are_those_of_the_cpu") {
         return Ok(());
     }
     for name in MODELS {
@@ -214,8 +214,8 @@ fn scores_gradients_and_steps_are_those_of_the_processor() -> Outcome {
 }
 
 #[test]
-fn ragged_attention_in_bf16_is_that_of_the_processor() -> Outcome {
-    if !has_gpu("ragged_attention_in_bf16_is_that_of_the_processor") {
+fn ragged_attention_in_bf16_is_that_of_the_cpu() -> Outcome {
+    if !has_gpu("ragged_attention_in_bf16_is_that_of_the_cpu") {
         return Ok(());
     }
     for name in ["qwen2", "mistral-window", "llama-untied-biases"] {
@@ -231,11 +231,11 @@ fn ragged_attention_in_bf16_is_that_of_the_processor() -> Outcome {
 }
 
 #[test]
-fn a_vocabulary_in_chunks_is_scored_as_on_the_processor() -> Outcome {
-    if !has_gpu("a_vocabulary_in_chunks_is_scored_as_on_the_processor") {
+fn a_vocabulary_in_chunks_is_scored_as_on_the_cpu() -> Outcome {
+    if !has_gpu("a_vocabulary_in_chunks_is_scored_as_on_the_cpu") {
         return Ok(());
     }
-    // Of 300 tokens a chunk has 56064 logits each; every second response is of the other chunk.
+    // With 300 tokens, a vocabulary chunk is 56064 wide; every second response falls in the other chunk.
     let response = |i: u32| ids(i, 5).iter().map(|id| id + i % 2 * 57_000).collect();
     let rows = TokenBatch {
         group: 30,
@@ -258,8 +258,8 @@ fn a_vocabulary_in_chunks_is_scored_as_on_the_processor() -> Outcome {
     Ok(())
 }
 
-/// Ids that no token has.
-const VACANT: [u32; 4] = [1, 9, 10, 30];
+/// Padding ids, which no token has.
+const PADDING_IDS: [u32; 4] = [1, 9, 10, 30];
 
 /// Responses of uneven lengths to two prompts.
 fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime::fault::Fault> {
@@ -279,7 +279,7 @@ fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime:
     };
     let ending = TokenizerInfo {
         eos: &[2, 7],
-        padding_ids: &VACANT,
+        padding_ids: &PADDING_IDS,
         decode: &|ids| {
             ids.iter()
                 .map(|n| char::from(b'a' + (n % 26) as u8))
@@ -290,8 +290,8 @@ fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime:
 }
 
 #[test]
-fn responses_are_those_of_the_processor() -> Outcome {
-    if !has_gpu("responses_are_those_of_the_processor") {
+fn responses_are_those_of_the_cpu() -> Outcome {
+    if !has_gpu("responses_are_those_of_the_cpu") {
         return Ok(());
     }
     let free = Sampling {
@@ -328,7 +328,7 @@ fn responses_are_those_of_the_processor() -> Outcome {
             let (ours, theirs) = (sample(&gpu, sampling)?, sample(&cpu, sampling)?);
             assert_eq!(ours.responses, theirs.responses, "{name}: {sampling:?}");
             let mut tokens = ours.responses.iter().flatten();
-            assert!(!tokens.any(|token| VACANT.contains(token)), "{name}");
+            assert!(!tokens.any(|token| PADDING_IDS.contains(token)), "{name}");
             assert_eq!(ours.finished, theirs.finished, "{name}: {sampling:?}");
             let pairs = ours.logp.iter().zip(&theirs.logp);
             let off = pairs.map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
@@ -339,12 +339,12 @@ fn responses_are_those_of_the_processor() -> Outcome {
 }
 
 #[test]
-fn a_step_is_recorded_once_for_all_iterations() -> Outcome {
-    if !has_gpu("a_step_is_recorded_once_for_all_iterations") {
+fn a_step_is_captured_once_for_all_iterations() -> Outcome {
+    if !has_gpu("a_step_is_captured_once_for_all_iterations") {
         return Ok(());
     }
-    let recorded = || cuda::gpu(0).map(|gpu| gpu.captured_graphs());
-    // One has windows in some of its layers, one learned positions.
+    let captured = || cuda::gpu(0).map(|gpu| gpu.captured_graphs());
+    // One has sliding windows in some layers, one learned positions.
     for (name, positions, most, last) in [
         // The last responses go on for more than a round.
         ("qwen2", "max_position_embeddings", 3, 260),
@@ -352,7 +352,7 @@ fn a_step_is_recorded_once_for_all_iterations() -> Outcome {
         ("gemma2", "max_position_embeddings", 6, 8),
         ("gpt2", "n_positions", 3, 8),
     ] {
-        let before = recorded()?;
+        let before = captured()?;
         let long = |device| model_with(name, Dtype::F32, on(device), &[(positions, 512)]);
         let (mut gpu, cpu) = (long(GPU)?, long(Device::Cpu)?);
         let mut all = vec![];
@@ -371,10 +371,10 @@ fn a_step_is_recorded_once_for_all_iterations() -> Outcome {
             let _numbers = step(&mut gpu, &rows())?;
             cpu.flat().shallow_clone().copy_(gpu.flat());
         }
-        // For all four responses, two and one.
-        let steps = recorded()? - before;
+        // One CUDA graph each for four, two and one responses.
+        let steps = captured()? - before;
         assert!((1..=most).contains(&steps), "{name}: {steps}");
-        // Elsewhere the weights are not those that were recorded.
+        // Weights at new addresses invalidate the captured graphs.
         gpu.place(Device::Cpu, true);
         gpu.place(GPU, true);
         let long = Sampling {
@@ -384,7 +384,7 @@ fn a_step_is_recorded_once_for_all_iterations() -> Outcome {
         };
         let (ours, theirs) = (sample(&gpu, &long)?, sample(&cpu, &long)?);
         assert_eq!(ours.responses, theirs.responses, "{name}");
-        assert!(recorded()? - before > steps, "{name}");
+        assert!(captured()? - before > steps, "{name}");
     }
     Ok(())
 }
@@ -405,7 +405,7 @@ fn a_model_comes_back_from_the_host_as_it_went() -> Outcome {
     );
     model.place(GPU, true);
     assert!(model.score(&rows(), 1.0, false).logp.equal(&before));
-    // What has not changed is there already, and nothing is copied.
+    // Unchanged weights are already in the host buffer, so nothing is copied.
     let _ = model.flat().shallow_clone().zero_();
     model.place(Device::Cpu, false);
     model.place(GPU, false);

@@ -1,4 +1,4 @@
-//! A rank of several whose starter is gone.
+//! An orphaned rank exits when its launcher is gone.
 
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, Stdio};

@@ -1,4 +1,4 @@
-//! The examples in the doc comments of the standard library are worth what they say.
+//! The examples in the standard library's doc comments evaluate to their stated values.
 
 mod eval_support;
 #[path = "../../../stdlib/tests/example/mod.rs"]

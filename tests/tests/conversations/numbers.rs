@@ -79,7 +79,7 @@ fn delays_workers_and_plans_change_no_token() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn a_gpu_plays_the_episodes_of_the_processor() {
+fn a_gpu_plays_the_episodes_of_the_cpu() {
     let scene = scene();
     let expected = samples(
         &scene,

@@ -63,7 +63,7 @@ impl Program {
         }
     }
 
-    /// Its value.
+    /// The program's value.
     pub fn value(&self) -> Json {
         let request = EvalRequest {
             grad: vec![],
@@ -72,7 +72,7 @@ impl Program {
         run(&request).expect("it evaluates")["value"].clone()
     }
 
-    /// The gradient of its one number by an input.
+    /// The gradient of the program's scalar value with respect to an input.
     pub fn gradient(&self, by: &str) -> Json {
         let place = self.names.iter().position(|n| n == by);
         let place = place.unwrap_or_else(|| panic!("no input {by}"));

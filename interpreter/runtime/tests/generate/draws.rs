@@ -1,4 +1,4 @@
-//! What is sampled, its log-probabilities, and what they may depend on.
+//! Sampled tokens, their log-probabilities, and their batch invariance.
 
 use super::*;
 use rlhf_runtime::batch::TokenBatch;
@@ -149,7 +149,7 @@ fn a_response_depends_on_neither_the_batch_nor_its_bounds() -> Outcome {
 #[test]
 fn long_prompts_give_the_same_samples_whatever_is_computed_beside_them() -> Outcome {
     let model = load("mistral", Dtype::F32)?;
-    // Together more than one chunk of prefill, cut inside a prompt.
+    // Together more than one prefill chunk, with the boundary inside a prompt.
     let prompts: Vec<Arc<[u32]>> = (0..24u32)
         .map(|i| (0..25 + i % 9).map(|t| (i * 5 + t * t) % 48).collect())
         .collect();

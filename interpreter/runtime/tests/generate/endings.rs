@@ -1,4 +1,4 @@
-//! How responses end, and what is refused.
+//! Stop conditions of responses, and invalid requests.
 
 use super::*;
 

@@ -15,7 +15,7 @@ struct Case {
     response: Vec<u32>,
 }
 
-/// Where `./test` has put the model.
+/// The model directory that `./test` provides.
 fn smollm2() -> Result<PathBuf, String> {
     let dir = std::env::var_os("RLHF_SMOLLM2").map(PathBuf::from);
     dir.filter(|dir| dir.join("config.json").is_file())

@@ -7,7 +7,7 @@ use super::*;
 
 const GROUP: usize = 4;
 
-/// The responses with a cache of this size, and the last and the largest that `poll` was told.
+/// The responses with a KV cache of this size, and the last and the largest progress that `poll` saw.
 fn sample(
     model: &Model,
     limit: usize,

@@ -1,4 +1,4 @@
-//! A model that is cut among ranks draws what the whole one does. Ranks are threads of this process.
+//! A sharded model samples the same tokens as the unsharded one. Ranks are threads of this process.
 
 use std::thread;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use super::*;
 const LAYOUTS: [&str; 5] = ["t2", "t4e2", "p2", "p3", "t2p2"];
 
 /// A checkpoint of every family, and of every way in which a layer can be made.
-const CUT: [&str; 19] = [
+const FAMILIES: [&str; 19] = [
     "llama-tied-gqa",
     "llama-untied-biases",
     "qwen2",
@@ -36,12 +36,12 @@ const CUT: [&str; 19] = [
     "glm4-moe",
 ];
 
-/// One thread of libtorch a rank: those of a team spin for each other, which takes the time that other ranks need.
+/// One libtorch thread per rank: OpenMP threads spin-wait, which takes CPU time from other ranks.
 fn one_thread_each() {
     tch::set_num_threads(1);
 }
 
-/// Runs `each` as every rank of a mesh, and gives what they return.
+/// Runs `each` as every rank of a mesh, and returns their results.
 fn on_ranks<T: Send>(layout: Layout, each: impl Fn(&ModelPart) -> T + Sync) -> Vec<T> {
     let meet = meeting_point();
     let rank = |rank: usize| {
@@ -65,7 +65,7 @@ fn on_ranks<T: Send>(layout: Layout, each: impl Fn(&ModelPart) -> T + Sync) -> V
     })
 }
 
-/// Ways to draw, most of whose responses have unlike lengths.
+/// Sampling settings, most of which give responses of unequal lengths.
 fn samplings() -> Vec<(&'static str, Sampling)> {
     let plain = Sampling {
         max_tokens: 10,
@@ -110,10 +110,10 @@ fn samplings() -> Vec<(&'static str, Sampling)> {
     ]
 }
 
-/// Nine responses, of which at most six are decoded together.
-/// Ids without a token, in the parts of several ranks.
-const VACANT: [u32; 4] = [3, 29, 46, 47];
+/// Padding ids, in the vocabulary shards of several ranks.
+const PADDING_IDS: [u32; 4] = [3, 29, 46, 47];
 
+/// Samples nine responses, of which at most six are decoded together.
 fn draw(model: &Model, sampling: &Sampling) -> Result<Generated, Fault> {
     let prompts = prompts(&[&[5, 9, 31], &[17], &[40, 3, 3, 8, 22, 1, 19]]);
     let request = GenerationRequest {
@@ -125,9 +125,9 @@ fn draw(model: &Model, sampling: &Sampling) -> Result<Generated, Fault> {
         max_rows: 6,
         cache: CacheSize::UNLIMITED,
     };
-    let drawn = ask(model, &request, &VACANT)?;
+    let drawn = ask(model, &request, &PADDING_IDS)?;
     let mut tokens = drawn.responses.iter().flatten();
-    assert!(!tokens.any(|token| VACANT.contains(token)));
+    assert!(!tokens.any(|token| PADDING_IDS.contains(token)));
     Ok(drawn)
 }
 
@@ -136,7 +136,7 @@ fn load_part(name: &str, dtype: Dtype, part: &ModelPart) -> Model {
     Model::load_part(&tests.join("fixtures").join(name), dtype, part).expect("a model")
 }
 
-/// What differs, if anything does.
+/// Describes the first difference, if there is one.
 fn difference(found: &Generated, whole: &Generated) -> Option<String> {
     if found.responses != whole.responses {
         let (found, whole) = (&found.responses, &whole.responses);
@@ -149,11 +149,11 @@ fn difference(found: &Generated, whole: &Generated) -> Option<String> {
 }
 
 #[test]
-fn every_cut_of_every_family_draws_the_tokens_of_the_whole_model() -> Outcome {
+fn every_sharding_of_every_family_draws_the_tokens_of_the_whole_model() -> Outcome {
     one_thread_each();
     let mut wrong = Vec::new();
     let mut whole = Vec::new();
-    for name in CUT {
+    for name in FAMILIES {
         let (model, plain) = (load(name, Dtype::F32)?, load(name, Dtype::F64)?);
         for (way, sampling) in samplings() {
             let drawn = draw(&model, &sampling)?;
@@ -164,11 +164,11 @@ fn every_cut_of_every_family_draws_the_tokens_of_the_whole_model() -> Outcome {
         }
     }
     for layout in LAYOUTS {
-        let cut: Layout = layout.parse()?;
-        // Their gated delta layers have two key heads.
-        let names =
-            CUT.map(|name| Some(name).filter(|_| cut.tp <= 2 || !name.starts_with("qwen3-5")));
-        let ranks = on_ranks(cut, |part| {
+        let parsed: Layout = layout.parse()?;
+        // These models' gated DeltaNet layers have two key heads.
+        let names = FAMILIES
+            .map(|name| Some(name).filter(|_| parsed.tp <= 2 || !name.starts_with("qwen3-5")));
+        let ranks = on_ranks(parsed, |part| {
             let mut drawn = Vec::new();
             for name in names {
                 let Some(name) = name else {
@@ -183,7 +183,7 @@ fn every_cut_of_every_family_draws_the_tokens_of_the_whole_model() -> Outcome {
         let ways = samplings();
         for (rank, drawn) in ranks.into_iter().enumerate() {
             for (i, (drawn, whole)) in drawn.into_iter().zip(&whole).enumerate() {
-                let (name, way) = (CUT[i / ways.len()], ways[i % ways.len()].0);
+                let (name, way) = (FAMILIES[i / ways.len()], ways[i % ways.len()].0);
                 let difference = drawn
                     .transpose()?
                     .and_then(|drawn| difference(&drawn, whole));
@@ -197,7 +197,7 @@ fn every_cut_of_every_family_draws_the_tokens_of_the_whole_model() -> Outcome {
     Ok(())
 }
 
-/// What a rank made of three calls: one that fails, one that is stopped and one that runs to its end.
+/// A rank's results of three calls: one that fails, one that is stopped and one that completes.
 struct Calls {
     failed: Option<String>,
     stopped: Generated,

@@ -1,4 +1,4 @@
-//! Responses that come and go: whenever a partner answers, the tokens are those that scoring finds likely.
+//! Multi-turn episodes under continuous batching: whenever the environment answers, sampling agrees with scoring.
 
 use rlhf_kernels::attention::PAGE;
 use rlhf_runtime::batch::{EnvTokens, TokenBatch};
@@ -15,7 +15,7 @@ const ENDING: TokenizerInfo = TokenizerInfo {
     decode: &letters,
 };
 
-/// Replies twice by what was said, each time after some looks.
+/// An environment that replies twice, depending on the response, each time after some polls.
 struct Echo {
     prompts: Vec<Arc<[u32]>>,
     slowest: usize,
@@ -71,7 +71,7 @@ fn play(model: &Model, max_rows: usize, slowest: usize) -> Result<(TokenBatch, V
     play_within(model, max_rows, slowest, usize::MAX)
 }
 
-/// Plays the episodes with a KV cache of so many tokens.
+/// Plays the episodes with a KV cache of the given size in tokens.
 fn play_within(
     model: &Model,
     max_rows: usize,

@@ -7,11 +7,11 @@ use super::programs::World;
 
 /// A named input: axes, outermost first, and nested lists.
 pub struct Input {
-    /// As the program says it.
+    /// The name in the program.
     pub name: &'static str,
     /// The names of its axes.
     pub axes: &'static [&'static str],
-    /// Its elements.
+    /// The elements.
     pub data: Json,
 }
 
@@ -124,7 +124,7 @@ struct Token {
     /// log Σp² under the policy.
     collision: f64,
     /// |∂logp/∂logits|²
-    slope: f64,
+    squared_grad: f64,
 }
 
 fn log_softmax(logits: &[f64]) -> Vec<f64> {
@@ -153,7 +153,7 @@ fn scored(fixture: &Json) -> Vec<Vec<Token>> {
             logp: p[id],
             ref_logp: q[id],
             collision: squares.ln(),
-            slope: squares + 1.0 - 2.0 * p[id].exp(),
+            squared_grad: squares + 1.0 - 2.0 * p[id].exp(),
         }
     };
     let row = |row: usize| {
@@ -201,9 +201,9 @@ fn tokens(fixture: &Json, lose_axes: &'static [&'static str]) -> Vec<Input> {
 
 /// See [`super::logits_norm`].
 pub fn logits_norm(fixture: &Json, gradients: &[Json]) -> f64 {
-    let slopes = scored(fixture);
-    let slopes = slopes.iter().flatten().map(|t| t.slope);
+    let squared_grads = scored(fixture);
+    let squared_grads = squared_grads.iter().flatten().map(|t| t.squared_grad);
     let gradients: Vec<f64> = gradients.iter().flat_map(super::flat).collect();
-    let parts = gradients.iter().zip(slopes);
+    let parts = gradients.iter().zip(squared_grads);
     parts.map(|(g, s)| g * g * s).sum::<f64>().sqrt()
 }

@@ -1,4 +1,4 @@
-//! Which program computes each number of `fixtures/losses.json`, and over which inputs.
+//! The program and the inputs that compute each number of `fixtures/losses.json`.
 //!
 //! The fixture holds what TRL 1.16 and OpenRLHF 0.11 compute on small batches; `_provenance` says how.
 //! Both `rlhf eval` and the evaluator itself run this table.
@@ -12,7 +12,7 @@ use serde_json::Value as Json;
 pub use inputs::Input;
 pub use programs::{CASES, Case};
 
-/// What a case gives: a number or lists, and gradients by input.
+/// A case's expected value and gradients.
 pub struct Expected {
     /// The value, nested like the axes of the result.
     pub value: Json,
@@ -38,7 +38,7 @@ pub fn inputs(fixture: &Json, case: &Case) -> Vec<Input> {
     inputs::of(fixture, case.world, case.path)
 }
 
-/// What the case has to give.
+/// A case's expected results.
 pub fn expected(fixture: &Json, case: &Case) -> Expected {
     let found = at(fixture, case.path);
     assert!(!found.is_null(), "no case {}", case.path);

@@ -1,6 +1,6 @@
 //! The table: a number of the fixture, the program that computes it, its gradients.
 
-/// Which batch a program reads: see `inputs.rs` for the names.
+/// The batch that a program reads: see `inputs.rs` for the names.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum World {
     /// Four responses of up to five tokens: `lp`, `old`, `ref`, `v`, `r` over tokens; `adv`, `s`.
@@ -13,9 +13,9 @@ pub enum World {
     Means,
     /// Three pairs given as logits: `win`, `lose`, `ref_win`, `ref_lose` over tokens.
     Tokens,
-    /// The same with the rejected responses on an axis of their own.
+    /// Like `Tokens`, with the rejected responses on an axis of their own.
     Unpaired,
-    /// The same six responses, each good or bad: `lp`, `ref` over tokens, `good`; `other`.
+    /// Those six responses, each good or bad: `lp`, `ref` over tokens, `good`; `other`.
     Singles,
     /// `x`, two rows.
     Whiten,
@@ -26,7 +26,7 @@ pub enum World {
 /// A number and the program for it.
 #[derive(Clone, Copy, Debug)]
 pub struct Case {
-    /// Where the fixture has it.
+    /// Path in the fixture.
     pub path: &'static str,
     /// The modules whose functions it calls.
     pub uses: &'static [&'static str],
@@ -34,9 +34,9 @@ pub struct Case {
     pub program: &'static str,
     /// The inputs it is differentiated by.
     pub by: &'static [&'static str],
-    /// Where the fixture has the gradients; empty where it has their norm.
+    /// Fixture keys of the gradients; empty if it has only their norm.
     pub gradients: &'static [&'static str],
-    /// Its inputs.
+    /// The input batch.
     pub world: World,
 }
 
@@ -204,7 +204,7 @@ pub const CASES: &[Case] = &[
     Case { world: World::Groups, ..value("trl/nanstd/mean", &[], "mean(r, G)") },
 ];
 
-/// Numbers that no program is held against, and why.
+/// Fixture entries that no program is compared with, and the reasons.
 pub const LEFT_OUT: &[(&str, &str)] = &[
     (
         "openrlhf/value_loss_clip0.2",

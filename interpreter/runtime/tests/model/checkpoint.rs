@@ -1,4 +1,4 @@
-//! Checkpoints: what is wrong with one is said by name, and saving replaces a file whole or not at all.
+//! Checkpoints: errors name the faulty field or tensor, and saving replaces a file atomically.
 
 use std::fs;
 use std::path::Path;
@@ -309,7 +309,7 @@ fn a_file_that_is_cut_off_is_refused() -> Outcome {
     Ok(())
 }
 
-/// What loads from `dir`, which is the same as what the fixture `name` holds.
+/// Checks that `dir` loads with the weights of the fixture `name`.
 fn is_unchanged(dir: &Path, name: &str) -> Outcome {
     let read = Model::load(dir, Dtype::F32)?;
     let whole = Model::load(&folder(name), Dtype::F32)?;
@@ -362,7 +362,7 @@ fn a_tensor_that_is_stored_twice_is_read_only_if_both_are_the_same() -> Outcome 
          out of date]"
     );
 
-    // The same tensor in two shards.
+    // One tensor in two shards.
     let dir = copied("llama3-scaled-sharded")?;
     let [first, last] = [1, 3].map(|i| format!("model-0000{i}-of-00003.safetensors"));
     let from = Tensor::read_safetensors(dir.path().join(&first))?;

@@ -1,4 +1,4 @@
-//! Low-rank adapters: steps equal PyTorch's, the base is shared, and what is saved is PEFT's.
+//! LoRA: steps equal PyTorch's, the base is shared, and adapters are saved in PEFT's format.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -12,7 +12,7 @@ use tch::{Kind, Tensor};
 
 use super::{Expected, Outcome, apart, expected, folder, relative};
 
-/// Those of `tests/reference/lora_steps.py`.
+/// The initialisation of `tests/reference/lora_steps.py`.
 const DRAWS: WeightInit = WeightInit {
     seed: 3,
     model: "policy",
@@ -50,7 +50,7 @@ fn adamw(model: &Model) -> AdamW {
     AdamW::new(model, (0.9, 0.95), 1e-4, 0.1)
 }
 
-/// Three steps of the reference's; the gradient norms.
+/// Takes the reference's three steps, and returns the gradient norms.
 fn language_steps(model: &mut Model) -> Result<Vec<f64>, Box<dyn std::error::Error>> {
     let Expected { rows, tensors, .. } = expected("llama-tied-gqa")?;
     let mut adamw = adamw(model);
@@ -209,7 +209,7 @@ fn only_adapters_have_gradients() -> Outcome {
     let mut model = language(Dtype::F32)?;
     language_steps(&mut model)?;
     let gradient = model.gradient().ok_or("a gradient")?;
-    // Those of joined modules are padded.
+    // The gradients of fused projections are padded.
     assert!(gradient.numel() < 2 * model.trained().numel());
     Ok(())
 }
@@ -273,7 +273,7 @@ fn bf16_trains_adapters_in_f32() -> Outcome {
     let (full, half) = (saved(&full)?, saved(&half)?);
     for (name, tensor) in &half {
         assert_eq!(tensor.kind(), Kind::Float);
-        // Adam's first steps go by the gradient's sign, so single numbers may part.
+        // Adam's first steps follow the gradient's sign, so single elements may diverge.
         let off = relative(tensor, &full[name]);
         assert!(off < 0.3, "{name} {off}");
     }

@@ -1,7 +1,7 @@
 //! Models against transformers' numbers, packing against plain sequences, and broken checkpoints.
 
-mod average;
 mod checkpoint;
+mod ema;
 mod families;
 #[path = "../family_fixtures/mod.rs"]
 mod family_fixtures;
@@ -44,7 +44,7 @@ struct Fixture {
     expected: HashMap<String, Tensor>,
 }
 
-/// What a fixture holds beside its checkpoint.
+/// A fixture's inputs and reference outputs.
 struct Expected {
     sequence: Vec<u32>,
     rows: TokenBatch,
@@ -90,7 +90,7 @@ fn apart(a: &Tensor, b: &Tensor) -> f64 {
     }
 }
 
-/// The difference's length over the length of `b`.
+/// The L2 norm of the difference, relative to that of `b`.
 fn relative(a: &Tensor, b: &Tensor) -> f64 {
     let difference = (a.to_kind(Kind::Double) - b.to_kind(Kind::Double)).norm();
     difference.double_value(&[]) / b.to_kind(Kind::Double).norm().double_value(&[]).max(1e-12)

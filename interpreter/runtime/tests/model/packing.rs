@@ -1,4 +1,4 @@
-//! Packing, micro-batches and chunks are ways of computing: they move no number.
+//! Sequence packing, micro-batches and chunking change no result.
 
 use std::sync::Arc;
 
@@ -102,10 +102,10 @@ fn micro_batches_gather_the_whole_batchs_gradient() -> Outcome {
     let lengths: Vec<usize> = (0..30).map(|i| [5, 0, 12, 3, 1, 30][i % 6]).collect();
     let rows = rows(&[4, 1, 9, 3, 6, 2, 8, 5, 7, 3], 3, &lengths);
     let weights = Tensor::randn([rows.tokens() as i64], tch::kind::FLOAT_CPU);
-    // The loss of a mixture of experts has a part that no token has alone.
+    // An MoE's load-balancing loss is not a sum over tokens.
     for name in ["llama-untied-biases", "mixtral"] {
         let mut gradients = Vec::new();
-        for cuts in [1, 2, 5] {
+        for micro_batches in [1, 2, 5] {
             let mut f = fixture(name)?;
             if let Some(routing) = &mut f.model.config.routing {
                 routing.balance = 0.5;
@@ -113,14 +113,14 @@ fn micro_batches_gather_the_whole_batchs_gradient() -> Outcome {
             let mut whole = RouterStats::default();
             f.model.count_routing(&rows, Packed::rows, &mut whole);
             let offsets = rows.offsets();
-            let size = rows.prompts.len() / cuts;
+            let size = rows.prompts.len() / micro_batches;
             for start in (0..rows.prompts.len()).step_by(size) {
                 let part = rows.select_prompts(start..start + size);
                 let from = offsets[start * rows.group] as i64;
-                let slopes = weights.narrow(0, from, part.tokens() as i64);
+                let grads = weights.narrow(0, from, part.tokens() as i64);
                 let pass = LivePass::forward(&f.model, &part, TEMPERATURE, false);
                 let pass = pass.part_of(&whole);
-                pass.backward(&mut f.model, &slopes, None);
+                pass.backward(&mut f.model, &grads, None);
             }
             gradients.push(f.model.gradient().ok_or("there is a gradient")?.copy());
         }
@@ -133,8 +133,8 @@ fn micro_batches_gather_the_whole_batchs_gradient() -> Outcome {
 }
 
 #[test]
-fn the_gradient_is_the_slope_of_the_scores() -> Outcome {
-    // Long enough that probabilities are computed again in the backward pass.
+fn the_gradient_equals_finite_differences_of_the_scores() -> Outcome {
+    // Long enough that attention probabilities are recomputed in the backward pass.
     let rows = rows(&[260], 2, &[290, 6]);
     let mut f = fixture("llama-tied-gqa")?;
     let d_logp = Tensor::randn([rows.tokens() as i64], tch::kind::FLOAT_CPU) / 100.0;
@@ -151,15 +151,18 @@ fn the_gradient_is_the_slope_of_the_scores() -> Outcome {
     let above = loss(&f.model);
     flat -= &direction * (2.0 * step);
     let below = loss(&f.model);
-    let slope = (above - below) / (2.0 * step);
+    let numerical = (above - below) / (2.0 * step);
     let expected = gradient.norm().double_value(&[]);
-    assert!((slope / expected - 1.0).abs() < 1e-2, "{slope} {expected}");
+    assert!(
+        (numerical / expected - 1.0).abs() < 1e-2,
+        "{numerical} {expected}"
+    );
     Ok(())
 }
 
 #[test]
 fn sequences_that_begin_alike_score_and_train_as_they_do_alone() -> Outcome {
-    // Of two tokens, so that they part everywhere, and some never.
+    // A vocabulary of two tokens, so that sequences branch everywhere, and some never.
     let binary = |seed: u32| -> Vec<u32> {
         tokens(seed, 1 + seed as usize % 7)
             .iter()
@@ -172,8 +175,8 @@ fn sequences_that_begin_alike_score_and_train_as_they_do_alone() -> Outcome {
         responses: (0..54).map(binary).collect(),
         env_tokens: vec![],
     };
-    // Half of the tokens have no slope, and some responses none at all.
-    let (slopes, offsets) = (
+    // Half of the tokens have a gradient of zero, and so do some whole responses.
+    let (grads, offsets) = (
         Tensor::arange(rows.tokens() as i64, tch::kind::FLOAT_CPU)
             .sin()
             .relu(),
@@ -183,10 +186,10 @@ fn sequences_that_begin_alike_score_and_train_as_they_do_alone() -> Outcome {
         let (mut together, mut alone) = (fixture(name)?.model, fixture(name)?.model);
         let live = LivePass::forward(&together, &rows, TEMPERATURE, false);
         assert!(apart(&live.logp(), &plain(&alone, &rows)) < 2e-4, "{name}");
-        live.backward(&mut together, &slopes, None);
+        live.backward(&mut together, &grads, None);
         for r in 0..54 {
-            let own = slopes.slice(0, offsets[r] as i64, offsets[r + 1] as i64, 1);
-            // As the difference of two in which every token has one.
+            let own = grads.slice(0, offsets[r] as i64, offsets[r + 1] as i64, 1);
+            // As the difference of two passes in which no token's gradient is zero.
             for part in [&own + 1.0, -own.ones_like()] {
                 LivePass::forward(&alone, &rows.select_part(r..r + 1), TEMPERATURE, false)
                     .backward(&mut alone, &part, None);

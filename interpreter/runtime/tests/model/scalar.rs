@@ -1,4 +1,4 @@
-//! Scalar heads: numbers, scores and gradients equal transformers', and their checkpoints go both ways.
+//! Value and reward heads: values, scores and gradients equal transformers', and their checkpoints round-trip.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ fn gradients_of_every_weight_equal_autograds() -> Outcome {
 fn micro_batches_gather_the_whole_batchs_gradient() -> Outcome {
     let Expected { rows, tensors, .. } = expected("llama-classifier")?;
     let mut whole = scalar(&folder("llama-classifier"))?;
-    let mut cut = scalar(&folder("llama-classifier"))?;
+    let mut split = scalar(&folder("llama-classifier"))?;
     let (before, after) = (&tensors["weight_before"], &tensors["weight_after"]);
     let grads = |from: usize, to: usize| {
         let offsets = rows.offsets();
@@ -86,10 +86,10 @@ fn micro_batches_gather_the_whole_batchs_gradient() -> Outcome {
     for prompt in 0..rows.prompts.len() {
         let part = rows.select_prompts(prompt..prompt + 1);
         let first = prompt * rows.group;
-        ScalarPass::forward(&cut, &part, ValuedStates::All)
-            .backward(&mut cut, &grads(first, first + rows.group));
+        ScalarPass::forward(&split, &part, ValuedStates::All)
+            .backward(&mut split, &grads(first, first + rows.group));
     }
-    let (a, b) = (cut.gradient(), whole.gradient());
+    let (a, b) = (split.gradient(), whole.gradient());
     let off = relative(a.ok_or("none")?, b.ok_or("none")?);
     assert!(off < 1e-5, "{off}");
     Ok(())
@@ -171,8 +171,8 @@ fn a_head_on_a_language_model_is_drawn_by_the_seed_and_replaces_the_language_hea
         let drawn = &model.weights.head;
         assert_eq!(drawn.size(), [1, 24]);
         // initializer_range of the fixtures is 0.25.
-        let router_stats = drawn.std(true).double_value(&[]);
-        assert!((0.15..0.35).contains(&router_stats), "{router_stats}");
+        let std = drawn.std(true).double_value(&[]);
+        assert!((0.15..0.35).contains(&std), "{std}");
         assert!(scalar(&folder(name))?.weights.head.equal(drawn));
         let other = WeightInit { seed: 4, ..DRAWS };
         let other = Model::load_scalar(&folder(name), Dtype::F32, &other)?;
@@ -281,12 +281,9 @@ fn random_weights_need_a_configuration_alone() -> Outcome {
                     assert!(apart(&weight, &weight.full_like(constant)) == 0.0, "{name}");
                 }
                 _ => {
-                    let router_stats = weight.std(true).double_value(&[]);
+                    let std = weight.std(true).double_value(&[]);
                     let slack = 5.0 * 0.25 / (2.0 * weight.numel() as f64).sqrt();
-                    assert!(
-                        (router_stats - 0.25).abs() < slack,
-                        "{name}: {router_stats}"
-                    );
+                    assert!((std - 0.25).abs() < slack, "{name}: {std}");
                 }
             }
         }

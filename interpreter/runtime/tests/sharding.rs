@@ -1,4 +1,4 @@
-//! A model cut among ranks gives what the whole one gives: numbers, gradients, updates, tokens. Ranks are threads.
+//! A sharded model matches the unsharded one in log-probabilities, gradients and updates. Ranks are threads.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -11,7 +11,7 @@ use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::model::{AdamW, Dtype, LivePass, Model, ModelPart};
 use tch::{Device, Kind, Tensor};
 
-/// A checkpoint for each way in which families differ where a model is cut.
+/// One checkpoint for each way in which families differ under sharding.
 const FAMILIES: [&str; 16] = [
     "llama-tied-gqa",
     "llama-untied-biases",
@@ -36,7 +36,7 @@ fn folder(name: &str) -> PathBuf {
     tests.join("fixtures").join(name)
 }
 
-/// What a step gives that every cut must give alike.
+/// The results of a training step, which every layout must reproduce.
 #[derive(Debug)]
 struct Step {
     logp: Vec<f64>,
@@ -71,7 +71,7 @@ fn step(model: &mut Model) -> Step {
     };
     let mut optimizer = AdamW::new(model, (0.9, 0.99), 1e-8, 0.01);
     let all = rows();
-    // One replica computes everything; the others go along without rows of their own.
+    // One data-parallel replica computes everything; the others take part without rows.
     let counts = match groups.data.place() {
         0 => 1.0,
         _ => 0.0,
@@ -85,13 +85,13 @@ fn step(model: &mut Model) -> Step {
             live.entropy().expect("asked for") * counts,
         );
         first.get_or_insert((numbers(&logp), numbers(&entropy)));
-        let slope = Tensor::linspace(
+        let grad = Tensor::linspace(
             -1.0,
             1.0,
             logp.numel() as i64,
             (Kind::Double, logp.device()),
         );
-        live.backward(model, &(&slope * counts), Some(&(slope.square() * counts)));
+        live.backward(model, &(&grad * counts), Some(&(grad.square() * counts)));
         *norm = optimizer.step(model, 1e-3, Some(1.0));
     }
     let (logp, entropy) = first.expect("a step");
@@ -104,7 +104,7 @@ fn step(model: &mut Model) -> Step {
     }
 }
 
-/// Loads a model that is cut like this, one part a rank, and gives what each rank does with its own.
+/// Loads a model in this layout, one shard per rank, and returns each rank's result.
 fn on_ranks<T: Send + 'static>(
     name: &'static str,
     dtype: Dtype,
@@ -148,50 +148,50 @@ fn close(a: &[f64], b: &[f64], what: &str) {
 }
 
 #[test]
-fn every_cut_of_every_family_gives_the_numbers_of_the_whole_model() {
+fn every_sharding_of_every_family_gives_the_numbers_of_the_whole_model() {
     let plain = Layout::default();
-    let cut = |dp, tp, pp| Layout {
+    let layout_of = |dp, tp, pp| Layout {
         dp,
         tp,
         pp,
         ..plain
     };
     let layouts = [
-        cut(1, 2, 1),
+        layout_of(1, 2, 1),
         Layout {
             sp: true,
-            ..cut(1, 2, 1)
+            ..layout_of(1, 2, 1)
         },
-        cut(1, 1, 2),
-        cut(2, 1, 1),
+        layout_of(1, 1, 2),
+        layout_of(2, 1, 1),
         Layout {
             zero: 1,
-            ..cut(2, 1, 1)
+            ..layout_of(2, 1, 1)
         },
         Layout {
             zero: 2,
-            ..cut(2, 1, 1)
+            ..layout_of(2, 1, 1)
         },
         Layout {
             zero: 3,
-            ..cut(2, 1, 1)
+            ..layout_of(2, 1, 1)
         },
         Layout {
             recompute: true,
             sp: true,
             zero: 3,
-            ..cut(2, 2, 1)
+            ..layout_of(2, 2, 1)
         },
         Layout {
             zero: 2,
-            ..cut(2, 1, 2)
+            ..layout_of(2, 1, 2)
         },
     ];
     let mut wrong = HashMap::new();
     for name in FAMILIES {
         let mut model = Model::load(&folder(name), Dtype::F64).expect("a model");
         let whole = step(&mut model);
-        // Norms over all heads are not split.
+        // A QK norm over all heads cannot be sharded.
         for layout in layouts
             .into_iter()
             .filter(|layout| layout.tp == 1 || name != "olmo3")
@@ -217,9 +217,9 @@ fn every_cut_of_every_family_gives_the_numbers_of_the_whole_model() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-/// Each replica keeps the exact weights of what it updates; together they have all.
+/// Under ZeRO each replica keeps the master weights of its shard; together they cover the model.
 #[test]
-fn exact_weights_lie_as_the_rounded_ones_whatever_replicas_share() {
+fn master_weights_have_the_layout_of_the_model_at_every_zero_stage() {
     for (dp, zero) in [
         (1, 0),
         (2, 0),
@@ -238,8 +238,8 @@ fn exact_weights_lie_as_the_rounded_ones_whatever_replicas_share() {
         on_ranks("llama-tied-gqa", Dtype::Bf16, layout, |model| {
             let mut optimizer = AdamW::new(model, (0.9, 0.99), 1e-8, 0.5);
             let live = LivePass::forward(model, &rows(), 1.0, false);
-            let slope = live.logp().ones_like();
-            live.backward(model, &slope, None);
+            let grad = live.logp().ones_like();
+            live.backward(model, &grad, None);
             optimizer.step(model, 1e-3, None);
             let exact = model.exact(
                 optimizer

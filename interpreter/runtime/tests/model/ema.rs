@@ -1,4 +1,4 @@
-//! A model that follows another: small steps add up, in bf16 too.
+//! The EMA of a model's weights: small updates accumulate, in bf16 too.
 
 use rlhf_runtime::model::{Dtype, Ema, Model};
 use tch::Kind;
