@@ -6,6 +6,7 @@ use rlhf_base::Result;
 use rlhf_base::files::alike;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Column as Declared, Data, Elem};
+use rlhf_text::row::{Cells, Scalar};
 use serde_json::{Map, Value as Json};
 
 use crate::conversation::{Odd, conversation};
@@ -207,5 +208,26 @@ fn check_items(list: Elem, items: &[Json]) -> std::result::Result<(), Misfit> {
             Err(Misfit::Part(said))
         }
         None => Ok(()),
+    }
+}
+
+impl Cells for Row {
+    fn cell(&self, source: &str, elem: Elem) -> Option<Scalar> {
+        let (cell, mut column) = (self.object.get(source)?, empty(elem));
+        let cast = coerce::cast(elem, cell, &|| None);
+        push(
+            &mut column,
+            elem,
+            cast.as_ref().unwrap_or(cell),
+            &self.object,
+        )
+        .ok()?;
+        match column {
+            Column::Float(mut v) | Column::Int(mut v) => v.pop().map(Scalar::Num),
+            Column::Bool(mut v) => v.pop().map(Scalar::Bool),
+            Column::Text(mut v) => v.pop().map(Scalar::Text),
+            Column::Chat(mut v) => v.pop().map(Scalar::Chat),
+            Column::Json(mut v) => v.pop().map(Scalar::Json),
+        }
     }
 }

@@ -1,13 +1,11 @@
 //! External rewards over values: one call for each element of the arguments.
 
-use std::sync::Arc;
-
 use rlhf_lang::graph::{AxisId, Elem, Reward};
-use rlhf_workers::reward::{Pool, Scored, Setting, text_argument};
-use serde_json::{Value as Json, json};
+use rlhf_workers::reward::{Pool, Scored, Setting, argument};
+use serde_json::Value as Json;
 
 use crate::fault::Result;
-use crate::value::{Data, Shapes, Value, align, numel, to_bools, to_f64s};
+use crate::value::{Shapes, Value, align, numel};
 
 /// The calls of a reward, ready to be made. They hold no tensors, so that several rewards can be called at a time.
 pub struct Calls {
@@ -84,21 +82,6 @@ pub fn result(reward: &Reward, scored: &Scored, axes: &[AxisId], shapes: &Shapes
 
 /// The elements of an argument as JSON, in storage order.
 pub(crate) fn cells(value: &Value, name: &str, elem: Elem) -> Result<Vec<Json>> {
-    Ok(match &value.data {
-        Data::Num(t) => to_f64s(t)?
-            .into_iter()
-            .map(|x| match elem {
-                Elem::Int if x.fract() == 0.0 && x.abs() < 9e15 => json!(x as i64),
-                // None and what JSON cannot hold.
-                _ => json!(x),
-            })
-            .collect(),
-        Data::Bool(t) => to_bools(t)?.into_iter().map(Json::Bool).collect(),
-        Data::Text(v) => {
-            let argument = |t: &Option<Arc<str>>| text_argument(name, elem, t.as_deref());
-            v.iter().map(argument).collect()
-        }
-        Data::Chat(v) => v.iter().map(|c| json!(c)).collect(),
-        Data::Json(v) => v.iter().map(|x| Json::clone(x)).collect(),
-    })
+    let scalars = value.scalars()?;
+    Ok(scalars.iter().map(|x| argument(name, elem, x)).collect())
 }

@@ -1,4 +1,5 @@
-//! Text without libtorch, shared by `rlhf check` and the ranks: tokenizers, chat templates, tool calls, conversations, numbers.
+//! Text without libtorch, shared by `rlhf check` and the ranks: tokenizers, chat templates, tool calls, conversations, numbers,
+//! and the evaluator of a row's expressions.
 
 pub mod as_text;
 pub mod big_integers;
@@ -7,6 +8,7 @@ mod jinja;
 pub mod numbers;
 pub mod prefix;
 pub mod python_literal;
+pub mod row;
 mod tokens;
 pub mod tool_calls;
 

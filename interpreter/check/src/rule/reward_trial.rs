@@ -11,8 +11,9 @@ use rlhf_data::Row;
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_text::Tokens;
+use rlhf_text::row::Scalar;
 use rlhf_workers::process::Code;
-use rlhf_workers::reward::{Part, Pool, Progress, Python, Setting, text_argument};
+use rlhf_workers::reward::{Part, Pool, Progress, Python, Setting, argument};
 use serde_json::Value as Json;
 
 use crate::data_cache::Content;
@@ -413,7 +414,7 @@ fn arguments(scoring: &Scoring, reward: &Reward, row: &Row, gold: &str) -> Optio
     };
     let args = scoring.args.iter().zip(&reward.params);
     args.map(|(arg, (param, elem))| {
-        let text = |text: &str| text_argument(param, *elem, Some(text));
+        let text = |text: &str| argument(param, *elem, &Scalar::Text(Some(text.into())));
         match arg {
             Argument::Response { .. } => Some(text(&response)),
             Argument::Column { source, .. } => match row.object.get(source)? {

@@ -1,8 +1,7 @@
 //! Element-wise operations, broadcast over the union of the operands' axes.
 
-use std::sync::Arc;
-
 use rlhf_lang::graph::{AxisId, Binary, Op, Unary};
+use rlhf_text::row;
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};
@@ -128,20 +127,11 @@ fn compare_texts(
     axes: &[AxisId],
     shapes: &Shapes,
 ) -> Result<Value> {
-    let (a, b) = (align(a, axes, shapes)?, align(b, axes, shapes)?);
-    let holds = |(a, b): (&Option<Arc<str>>, &Option<Arc<str>>)| match (a, b) {
-        (Some(a), Some(b)) => match op {
-            Binary::Eq => a == b,
-            Binary::Ne => a != b,
-            Binary::Lt => a < b,
-            Binary::Le => a <= b,
-            Binary::Gt => a > b,
-            Binary::Ge => a >= b,
-            _ => false,
-        },
-        _ => false,
-    };
-    let flags: Vec<bool> = a.texts()?.iter().zip(b.texts()?).map(holds).collect();
+    let pairs = std::iter::zip(
+        align(a, axes, shapes)?.scalars()?,
+        align(b, axes, shapes)?.scalars()?,
+    );
+    let flags: Vec<bool> = pairs.map(|(a, b)| row::compare(op, &a, &b)).collect();
     Value::from_bool(axes.to_vec(), &flags, shapes)
 }
 

@@ -4,7 +4,6 @@
 //! subexpression is computed once.
 
 mod choose;
-mod conversations;
 mod demand;
 mod elementwise;
 mod finite;
@@ -19,7 +18,7 @@ mod weighted_terms;
 use std::collections::HashMap;
 use std::rc::Rc;
 
-use rlhf_lang::graph::{AxisId, ExprRef, Graph, Op, Reduce, StateId, TextOp, Unary, ValueId};
+use rlhf_lang::graph::{AxisId, ExprRef, Graph, Op, Reduce, StateId, Unary, ValueId};
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};
@@ -326,17 +325,7 @@ impl<'a> Evaluation<'a> {
             }
             Op::OnText(op) => {
                 let args = (0..expr.args.len()).map(arg).collect::<Result<Vec<_>>>()?;
-                let pattern = expr.args.get(1).map(|p| self.graph.expr(*p));
-                if matches!(op, TextOp::Text | TextOp::Join) {
-                    let elem = self.graph.expr(expr.args[0]).ty.elem;
-                    strings::write(*op, elem, &args, axes, shapes)
-                } else if args.iter().any(|a| matches!(a.data, Data::Chat(_)))
-                    || matches!(op, TextOp::System | TextOp::Options)
-                {
-                    conversations::apply(*op, &args, axes, shapes)
-                } else {
-                    strings::apply(*op, &args, pattern, axes, shapes)
-                }
+                strings::apply(*op, expr, &args, self.graph, shapes)
             }
         }
     }

@@ -9,8 +9,9 @@ mod shapes;
 
 use std::sync::Arc;
 
-use rlhf_lang::graph::AxisId;
+use rlhf_lang::graph::{AxisId, Elem};
 use rlhf_text::Conversation;
+use rlhf_text::row::Scalar;
 use tch::{Kind, Tensor};
 
 use crate::fault::{Fault, Result};
@@ -123,6 +124,45 @@ impl Value {
             axes,
             data: Data::Text(texts),
         }
+    }
+
+    /// Elements in storage order; `elem` is their type.
+    pub fn from_scalars(
+        axes: Vec<AxisId>,
+        elem: Elem,
+        scalars: Vec<Scalar>,
+        shapes: &Shapes,
+    ) -> Result<Value> {
+        let (mut numbers, mut texts, mut chats, mut jsons) = (vec![], vec![], vec![], vec![]);
+        for scalar in scalars {
+            match scalar {
+                Scalar::Num(_) | Scalar::Bool(_) => numbers.extend(scalar.number()),
+                Scalar::Text(text) => texts.push(text),
+                Scalar::Chat(chat) => chats.push(chat),
+                Scalar::Json(json) => jsons.push(json),
+            }
+        }
+        let tensor =
+            || Ok::<_, Fault>(Tensor::f_from_slice(&numbers)?.f_reshape(storage(&axes, shapes)?)?);
+        let data = match elem {
+            Elem::Float | Elem::Int => Data::Num(tensor()?),
+            Elem::Bool => Data::Bool(tensor()?.f_to_kind(Kind::Bool)?),
+            Elem::Text => Data::Text(texts),
+            Elem::Chat => Data::Chat(chats),
+            Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json => Data::Json(jsons),
+        };
+        Ok(Value { axes, data })
+    }
+
+    /// The elements in storage order.
+    pub fn scalars(&self) -> Result<Vec<Scalar>> {
+        Ok(match &self.data {
+            Data::Num(t) => to_f64s(t)?.into_iter().map(Scalar::Num).collect(),
+            Data::Bool(t) => to_bools(t)?.into_iter().map(Scalar::Bool).collect(),
+            Data::Text(v) => v.iter().cloned().map(Scalar::Text).collect(),
+            Data::Chat(v) => v.iter().cloned().map(Scalar::Chat).collect(),
+            Data::Json(v) => v.iter().cloned().map(Scalar::Json).collect(),
+        })
     }
 
     /// The tensor of a number or a boolean, booleans as 0 and 1.

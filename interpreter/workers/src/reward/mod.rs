@@ -21,6 +21,7 @@ use rlhf_base::{Result, failure};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Const, Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
+use rlhf_text::row::Scalar;
 use serde_json::{Map, Value as Json, json};
 
 use crate::failure_counts::FailureCounts;
@@ -398,15 +399,23 @@ pub fn no_function<'a>(
     }
 }
 
-/// A text as an argument of a reward: for a chat a message, of the user for a prompt, of the assistant
-/// otherwise.
-pub fn text_argument(param: &str, elem: Elem, text: Option<&str>) -> Json {
+/// Encodes a reward's argument as JSON. A text for a `chat` parameter becomes one message: the user's for a prompt, else
+/// the assistant's.
+pub fn argument(param: &str, elem: Elem, value: &Scalar) -> Json {
     let role = match param {
         "prompt" | "prompts" | "question" => "user",
         _ => "assistant",
     };
-    match elem {
-        Elem::Chat => json!([{"role": role, "content": text}]),
-        _ => json!(text),
+    match value {
+        Scalar::Num(x) if elem == Elem::Int && x.fract() == 0.0 && x.abs() < 9e15 => {
+            json!(*x as i64)
+        }
+        // NaN and the infinities become null.
+        Scalar::Num(x) => json!(x),
+        Scalar::Bool(b) => json!(b),
+        Scalar::Text(_) if elem == Elem::Chat => json!([{"role": role, "content": value.text()}]),
+        Scalar::Text(_) => json!(value.text()),
+        Scalar::Chat(chat) => json!(chat),
+        Scalar::Json(json) => Json::clone(json),
     }
 }

@@ -1,0 +1,336 @@
+//! The row evaluator: expressions over the columns of one row, without libtorch.
+//!
+//! An operand that only a run has (a rollout, a state, `iteration`, other rows) is unknown, and so is what is computed from
+//! it. `and`, `or` and `if` follow three-valued logic, so `solved < 0.9 and chars(question) < 100` still drops a long row.
+
+mod scalar;
+
+use std::collections::HashMap;
+use std::sync::OnceLock;
+
+use regex::Regex;
+use rlhf_lang::graph::{
+    Binary, Column, Elem, ExprRef, Graph, NodeKind, Op, Schedule, TextOp, ValueId,
+};
+use serde::Serialize;
+
+pub use scalar::{Scalar, compare, text_op};
+
+/// A concatenation of more texts is unknown: a text joined with itself doubles with every line of the program.
+const MAX_PIECES: usize = 1024;
+
+/// A row of a data set.
+pub trait Cells {
+    /// The cell named `source` in the file, read as `elem`. `None` if it is missing or has another type.
+    fn cell(&self, source: &str, elem: Elem) -> Option<Scalar>;
+}
+
+/// An expression over one data set, with the `where` conditions that select its rows. It serialises without spans or
+/// indices into the graph, so a cache key made from it survives edits elsewhere in the program.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub struct RowExpr {
+    /// Operands precede their users. The expression is `..=root`; the conditions follow.
+    nodes: Vec<Node>,
+    root: usize,
+    conditions: Vec<usize>,
+    data: Option<usize>,
+}
+
+/// The result of a [`RowExpr`] on one row.
+#[derive(Debug)]
+pub struct RowValue {
+    /// `None` if it depends on an unknown operand, or on a cell that is missing or has another type.
+    pub value: Option<Scalar>,
+    /// A `where` is false for this row, so no run computes the value.
+    pub is_filtered_out: bool,
+    /// The value is none, or is a conversation in which a none became an empty message.
+    pub has_none: bool,
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct Node {
+    kind: Kind,
+    args: Vec<usize>,
+    elem: Elem,
+    /// Texts concatenated in the value, at most.
+    pieces: usize,
+    /// Compiled on first use, since a check with cached results evaluates nothing.
+    #[serde(skip)]
+    regex: OnceLock<Option<Regex>>,
+}
+
+impl PartialEq for Node {
+    fn eq(&self, other: &Node) -> bool {
+        (&self.kind, &self.args, self.elem) == (&other.kind, &other.args, other.elem)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+enum Kind {
+    Column { name: String, source: String },
+    Op(Op),
+    Unknown(#[serde(skip)] ExprRef),
+}
+
+/// Compiles the expressions of a graph to [`RowExpr`]s.
+pub struct RowCompiler<'g> {
+    graph: &'g Graph,
+    /// Each loaded column with its data set and the `where` of its step.
+    columns: HashMap<ValueId, (&'g Column, usize, Option<ExprRef>)>,
+    bindings: HashMap<ValueId, ExprRef>,
+}
+
+impl<'g> RowCompiler<'g> {
+    /// Indexes the columns and the bindings of a graph.
+    pub fn new(graph: &'g Graph) -> RowCompiler<'g> {
+        let (mut columns, mut bindings) = (HashMap::new(), HashMap::new());
+        for id in graph.dag.order() {
+            match &graph.dag.node(id).kind {
+                NodeKind::Load {
+                    data,
+                    columns: loaded,
+                    filter,
+                    ..
+                } => {
+                    let (data, declared) = (data.0 as usize, &graph.data[data.0 as usize].columns);
+                    columns.extend(
+                        loaded
+                            .iter()
+                            .map(|(c, v)| (*v, (&declared[*c], data, *filter))),
+                    );
+                }
+                NodeKind::Map { expr, value } => bindings.extend([(*value, *expr)]),
+                _ => {}
+            }
+        }
+        RowCompiler {
+            graph,
+            columns,
+            bindings,
+        }
+    }
+
+    /// Compiles an expression; [`RowExpr::unknown`] tells whether a row determines it.
+    pub fn compile(&self, root: ExprRef) -> RowExpr {
+        let (mut out, mut done, mut conditions) = (RowExpr::default(), HashMap::new(), vec![]);
+        out.root = self.add(root, &mut out, &mut done, &mut conditions);
+        while let Some(condition) = conditions.pop() {
+            let node = self.add(condition, &mut out, &mut done, &mut conditions);
+            out.conditions.push(node);
+        }
+        out
+    }
+
+    /// Appends the nodes of `root` in post-order, without recursion: chains of bindings may be long.
+    fn add(
+        &self,
+        root: ExprRef,
+        out: &mut RowExpr,
+        done: &mut HashMap<ExprRef, usize>,
+        conditions: &mut Vec<ExprRef>,
+    ) -> usize {
+        let mut stack = vec![root];
+        while let Some(&e) = stack.last() {
+            let expr = self.graph.expr(e);
+            let alias = match expr.op {
+                Op::Value(value) => self.bindings.get(&value),
+                Op::Restrict(_) | Op::Top { .. } | Op::Stop => expr.args.first(),
+                _ => None,
+            };
+            let is_elementwise = matches!(
+                expr.op,
+                Op::Number(_)
+                    | Op::Bool(_)
+                    | Op::Text(_)
+                    | Op::Unary(_)
+                    | Op::Binary(_)
+                    | Op::Select
+                    | Op::Clamp
+                    | Op::OnText(_)
+            );
+            let mut operands = alias
+                .into_iter()
+                .chain(expr.args.iter().filter(|_| is_elementwise));
+            if let Some(operand) = operands.find(|operand| !done.contains_key(operand)) {
+                stack.push(*operand);
+                continue;
+            }
+            stack.pop();
+            if let Some(alias) = alias {
+                conditions.extend(
+                    expr.args
+                        .get(1)
+                        .filter(|_| matches!(expr.op, Op::Restrict(_))),
+                );
+                done.insert(e, done[alias]);
+            } else if !done.contains_key(&e) {
+                let args = expr.args.iter().filter(|_| is_elementwise);
+                let args: Vec<usize> = args.map(|arg| done[arg]).collect();
+                let pieces = args.iter().map(|arg| out.nodes[*arg].pieces);
+                let pieces = match expr.op {
+                    Op::OnText(TextOp::Concat) => pieces.sum(),
+                    _ => pieces.max().unwrap_or(1),
+                };
+                let kind = match (&expr.op, self.graph.schedule) {
+                    (op, _) if is_elementwise && pieces <= MAX_PIECES => Kind::Op(op.clone()),
+                    (Op::Iterations, Schedule::Iterations(n)) => Kind::Op(Op::Number(n as f64)),
+                    (Op::Value(value), _) if self.columns.contains_key(value) => {
+                        let (column, data, filter) = self.columns[value];
+                        out.data = Some(data);
+                        conditions.extend(filter);
+                        let (name, source) = (column.name.clone(), column.source.clone());
+                        Kind::Column { name, source }
+                    }
+                    _ => Kind::Unknown(e),
+                };
+                done.insert(e, out.nodes.len());
+                out.nodes.push(Node {
+                    kind,
+                    args,
+                    elem: expr.ty.elem,
+                    pieces: pieces.min(MAX_PIECES),
+                    regex: OnceLock::new(),
+                });
+            }
+        }
+        done[&root]
+    }
+}
+
+impl RowExpr {
+    /// The first operand that only a run has, if any. Conditions do not count.
+    pub fn unknown(&self) -> Option<ExprRef> {
+        self.nodes[..=self.root]
+            .iter()
+            .find_map(|node| match node.kind {
+                Kind::Unknown(e) => Some(e),
+                _ => None,
+            })
+    }
+
+    /// The expression, if a row determines it.
+    pub fn known(self) -> Option<RowExpr> {
+        self.unknown().is_none().then_some(self)
+    }
+
+    /// Whether a row determines the value and all conditions.
+    pub fn is_exact(&self) -> bool {
+        !self
+            .nodes
+            .iter()
+            .any(|node| matches!(node.kind, Kind::Unknown(_)))
+    }
+
+    /// The index of the data set that it reads, if any.
+    pub fn data(&self) -> Option<usize> {
+        self.data
+    }
+
+    /// The type of the value.
+    pub fn elem(&self) -> Elem {
+        self.nodes[self.root].elem
+    }
+
+    /// The columns that the value reads, from left to right, by their names in the file.
+    pub fn columns(&self) -> Vec<&str> {
+        let nodes = self.nodes[..=self.root].iter();
+        nodes.filter_map(|node| Some(node.column()?.1)).collect()
+    }
+
+    /// The names in the program and in the file, if the expression is just a column.
+    pub fn as_column(&self) -> Option<(&str, &str)> {
+        self.nodes[self.root].column()
+    }
+
+    /// The name of the column that the value is a form of, such as `question` of `chat(trim(question), system: s)`.
+    pub fn main_column(&self) -> Option<&str> {
+        use TextOp::*;
+        let mut node = &self.nodes[self.root];
+        loop {
+            let operand = match node.kind {
+                Kind::Op(Op::OnText(System)) => 1,
+                Kind::Op(Op::OnText(
+                    Trim | Lower | Upper | Text | Join | Opening | RemovePrefix | Options,
+                )) => 0,
+                _ => return Some(node.column()?.0),
+            };
+            node = &self.nodes[node.args[operand]];
+        }
+    }
+
+    /// Evaluates the expression and its conditions on a row.
+    pub fn eval(&self, row: &dyn Cells) -> RowValue {
+        let mut values: Vec<(Option<Scalar>, bool)> = Vec::with_capacity(self.nodes.len());
+        for node in &self.nodes {
+            let arg = |i: usize| values[*node.args.get(i)?].0.as_ref();
+            let value = self.apply(node, row, &arg);
+            let operands = match (&node.kind, arg(0)) {
+                (Kind::Op(Op::Select), Some(Scalar::Bool(true))) => &node.args[1..2],
+                (Kind::Op(Op::Select), _) => &node.args[2..],
+                _ => &node.args,
+            };
+            let has_none = match &value {
+                Some(Scalar::Chat(_)) => operands.iter().any(|operand| values[*operand].1),
+                value => value.as_ref().is_some_and(Scalar::is_none),
+            };
+            values.push((value, has_none));
+        }
+        let is_false = |node: &usize| values[*node].0 == Some(Scalar::Bool(false));
+        let is_filtered_out = self.conditions.iter().any(is_false);
+        let (value, has_none) = values.swap_remove(self.root);
+        RowValue {
+            value,
+            is_filtered_out,
+            has_none,
+        }
+    }
+
+    fn apply<'v>(
+        &self,
+        node: &Node,
+        row: &dyn Cells,
+        arg: &dyn Fn(usize) -> Option<&'v Scalar>,
+    ) -> Option<Scalar> {
+        let op = match &node.kind {
+            Kind::Column { source, .. } => return row.cell(source, node.elem),
+            Kind::Op(op) => op,
+            Kind::Unknown(_) => return None,
+        };
+        let has = |b: bool| [arg(0), arg(1)].contains(&Some(&Scalar::Bool(b)));
+        match *op {
+            Op::Number(x) => Some(Scalar::Num(x)),
+            Op::Bool(b) => Some(Scalar::Bool(b)),
+            Op::Text(ref text) => Some(Scalar::Text(Some(text.as_str().into()))),
+            Op::Unary(op) => Some(scalar::unary(op, arg(0)?.number()?)),
+            Op::Binary(Binary::And) if has(false) => Some(Scalar::Bool(false)),
+            Op::Binary(Binary::Or) if has(true) => Some(Scalar::Bool(true)),
+            Op::Binary(op) => Some(scalar::binary(op, arg(0)?, arg(1)?)),
+            Op::Clamp => {
+                let above = scalar::binary(Binary::Max, arg(0)?, arg(1)?);
+                Some(scalar::binary(Binary::Min, &above, arg(2)?))
+            }
+            Op::Select => match arg(if arg(0)?.number()? != 0.0 { 1 } else { 2 })? {
+                Scalar::Bool(b) if node.elem != Elem::Bool => Some(Scalar::Num(f64::from(*b))),
+                branch => Some(branch.clone()),
+            },
+            Op::OnText(op) if (0..node.args.len()).all(|i| arg(i).is_some()) => {
+                let regex = node.regex.get_or_init(|| match op {
+                    TextOp::Matches | TextOp::Extract => Regex::new(arg(1)?.text()?).ok(),
+                    _ => None,
+                });
+                let x = (arg(0)?, self.nodes[node.args[0]].elem);
+                text_op(op, x, arg(1), regex.as_ref())
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Node {
+    fn column(&self) -> Option<(&str, &str)> {
+        match &self.kind {
+            Kind::Column { name, source } => Some((name, source)),
+            _ => None,
+        }
+    }
+}

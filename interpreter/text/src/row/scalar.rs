@@ -1,0 +1,187 @@
+//! One element of a value, and the element-wise operations on it.
+//!
+//! The ranks map [`text_op`] and [`compare`] over their elements. Their arithmetic runs in libtorch, for the gradients;
+//! the runtime's test `row_evaluator` holds [`unary`] and [`binary`] to it.
+
+use std::sync::Arc;
+
+use regex::Regex;
+use rlhf_lang::display::number::in_prompt;
+use rlhf_lang::graph::{Binary, Elem, TextOp, Unary};
+use serde_json::Value as Json;
+
+use crate::numbers::{last_number, parse_number};
+use crate::{Conversation, Message, as_text, prefix};
+
+/// One element of a value.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Scalar {
+    /// A number; NaN is none.
+    Num(f64),
+    /// A boolean.
+    Bool(bool),
+    /// A text; `None` is none.
+    Text(Option<Arc<str>>),
+    /// A conversation.
+    Chat(Conversation),
+    /// A list or a `json` value; null is none.
+    Json(Arc<Json>),
+}
+
+impl Scalar {
+    /// The number, or a boolean as 0 or 1.
+    pub fn number(&self) -> Option<f64> {
+        match self {
+            Scalar::Num(x) => Some(*x),
+            Scalar::Bool(b) => Some(f64::from(*b)),
+            _ => None,
+        }
+    }
+
+    /// The text, unless it is none.
+    pub fn text(&self) -> Option<&str> {
+        match self {
+            Scalar::Text(text) => text.as_deref(),
+            _ => None,
+        }
+    }
+
+    /// Whether it is the language's `none`.
+    pub fn is_none(&self) -> bool {
+        matches!(self, Scalar::Text(None)) || self.number().is_some_and(f64::is_nan)
+    }
+
+    /// The conversation, or a text as the user's message; none is an empty message.
+    fn chat(&self) -> Conversation {
+        match self {
+            Scalar::Chat(chat) => chat.clone(),
+            text => Conversation::user(text.text().unwrap_or_default()),
+        }
+    }
+}
+
+/// Applies a function on texts or conversations to `x`, whose type is `elem`, and to a second operand `y` if it has one.
+/// `regex` is the compiled `y` of `matches` and `extract`. `None` for operands of the wrong type.
+pub fn text_op(
+    op: TextOp,
+    (x, elem): (&Scalar, Elem),
+    y: Option<&Scalar>,
+    regex: Option<&Regex>,
+) -> Option<Scalar> {
+    use Scalar::{Bool, Chat, Num, Text};
+    let (a, b) = (x.text(), y.and_then(Scalar::text));
+    let both = a.zip(b);
+    let text = |text: Option<&str>| Text(text.map(Arc::from));
+    let owned = |text: Option<String>| Text(text.map(Arc::from));
+    let number = |x: Option<f64>| Num(x.unwrap_or(f64::NAN));
+    Some(match (op, x, y) {
+        (TextOp::Contains, ..) => Bool(both.is_some_and(|(a, b)| a.contains(b))),
+        (TextOp::StartsWith, ..) => Bool(both.is_some_and(|(a, b)| a.starts_with(b))),
+        (TextOp::EndsWith, ..) => Bool(both.is_some_and(|(a, b)| a.ends_with(b))),
+        (TextOp::Matches, ..) => Bool(a.is_some() && regex?.is_match(a?)),
+        (TextOp::Extract, ..) => {
+            let groups = a.zip(Some(regex?)).and_then(|(a, regex)| regex.captures(a));
+            let found = groups.and_then(|groups| groups.get(usize::from(groups.len() > 1)));
+            text(found.map(|found| found.as_str()))
+        }
+        (TextOp::Number, ..) => number(a.and_then(parse_number)),
+        (TextOp::LastNumber, ..) => number(a.and_then(last_number)),
+        (TextOp::Words, ..) => number(a.map(|a| a.split_whitespace().count() as f64)),
+        (TextOp::Chars, ..) => number(a.map(|a| a.chars().count() as f64)),
+        (TextOp::Trim, ..) => text(a.map(str::trim)),
+        (TextOp::Lower, ..) => owned(a.map(str::to_lowercase)),
+        (TextOp::Upper, ..) => owned(a.map(str::to_uppercase)),
+        (TextOp::Concat, ..) => owned(both.map(|(a, b)| [a, b].concat())),
+        (TextOp::Text, Num(x), _) => {
+            let decimals = y.and_then(Scalar::number).map(|n| n as usize);
+            owned(in_prompt(*x, elem, decimals))
+        }
+        (TextOp::Text, Bool(x), _) => owned(Some(x.to_string())),
+        (TextOp::Text, Scalar::Json(x), _) => owned(as_text::text(x)),
+        (TextOp::Join, Scalar::Json(list), _) => owned(b.and_then(|b| as_text::join(list, b))),
+        (TextOp::CommonPrefix, Chat(x), Some(Chat(y))) => {
+            Chat(x.with(prefix::common_messages(&x.messages, &y.messages)))
+        }
+        (TextOp::CommonPrefix, Text(_), _) => text(both.map(|(a, b)| prefix::common_text(a, b))),
+        (TextOp::RemovePrefix, Chat(x), Some(Chat(y))) => {
+            let rest = x.messages.strip_prefix(&y.messages[..]);
+            Chat(x.with(rest.unwrap_or(&x.messages)))
+        }
+        (TextOp::RemovePrefix, Text(_), _) => {
+            text(both.map(|(a, b)| a.strip_prefix(b).unwrap_or(a)))
+        }
+        (TextOp::Opening, Chat(x), _) => Chat(x.with(prefix::opening(&x.messages))),
+        (TextOp::System, ..) => {
+            let (system, rest) = (Message::new("system", a.unwrap_or_default()), y?.chat());
+            Chat(rest.with([&[system], &rest.messages[..]].concat()))
+        }
+        (TextOp::Reply, Chat(x), _) => Chat(x.followed_by(&y?.chat().messages)),
+        (TextOp::Options, ..) => Chat(x.chat().with_options(b.unwrap_or_default())),
+        (TextOp::Text | TextOp::Join | TextOp::Opening | TextOp::Reply, ..)
+        | (TextOp::CommonPrefix | TextOp::RemovePrefix, ..) => return None,
+    })
+}
+
+/// Compares two numbers or two texts. A comparison with none is false, `!=` included.
+pub fn compare(op: Binary, a: &Scalar, b: &Scalar) -> bool {
+    let texts = a.text().zip(b.text()).map(|(a, b)| a.cmp(b));
+    let order = texts.or_else(|| a.number()?.partial_cmp(&b.number()?));
+    order.is_some_and(|order| match op {
+        Binary::Eq => order.is_eq(),
+        Binary::Ne => order.is_ne(),
+        Binary::Lt => order.is_lt(),
+        Binary::Le => order.is_le(),
+        Binary::Gt => order.is_gt(),
+        Binary::Ge => order.is_ge(),
+        _ => false,
+    })
+}
+
+/// Applies an operator or a function of one number.
+pub(super) fn unary(op: Unary, x: f64) -> Scalar {
+    let log_sigmoid = |x: f64| x.min(0.0) - (-x.abs()).exp().ln_1p();
+    Scalar::Num(match op {
+        Unary::Not => return Scalar::Bool(x == 0.0),
+        Unary::Neg => -x,
+        Unary::Exp => x.exp(),
+        Unary::Log => x.ln(),
+        Unary::Log1p => x.ln_1p(),
+        Unary::Expm1 => x.exp_m1(),
+        Unary::Abs => x.abs(),
+        Unary::Sqrt => x.sqrt(),
+        Unary::Sigmoid => 1.0 / (1.0 + (-x).exp()),
+        Unary::LogSigmoid => log_sigmoid(x),
+        Unary::Softplus => -log_sigmoid(-x),
+        Unary::Relu if x < 0.0 => 0.0,
+        Unary::Relu => x,
+        Unary::Tanh => x.tanh(),
+        Unary::Sign => f64::from(x > 0.0) - f64::from(x < 0.0),
+        Unary::Floor => x.floor(),
+        Unary::Ceil => x.ceil(),
+        Unary::Round => x.round_ties_even(),
+    })
+}
+
+/// Applies a binary operator, `min` or `max`. Texts can only be compared.
+pub(super) fn binary(op: Binary, a: &Scalar, b: &Scalar) -> Scalar {
+    use Binary::*;
+    let Some((x, y)) = a.number().zip(b.number()) else {
+        return Scalar::Bool(compare(op, a, b));
+    };
+    Scalar::Num(match op {
+        Eq | Ne | Lt | Le | Gt | Ge => return Scalar::Bool(compare(op, a, b)),
+        And => return Scalar::Bool(x != 0.0 && y != 0.0),
+        Or => return Scalar::Bool(x != 0.0 || y != 0.0),
+        Add => x + y,
+        Sub => x - y,
+        Mul => x * y,
+        Div => x / y,
+        // The remainder has the sign of the divisor.
+        Rem if x % y != 0.0 && (x % y < 0.0) != (y < 0.0) => x % y + y,
+        Rem => x % y,
+        Pow => x.powf(y),
+        Min | Max if x.is_nan() || y.is_nan() => f64::NAN,
+        Min => x.min(y),
+        Max => x.max(y),
+    })
+}
