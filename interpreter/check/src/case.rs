@@ -2,15 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 
 use rlhf_checkpoint::files;
 use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::Elem;
 use rlhf_plan::shape::ModelShape;
+use rlhf_text::row::{RowExpr, Scalar};
 use rlhf_text::{Answer, Conversation, Said, Tokens};
 
 use super::rule::template;
-use super::text_expr::{Made, Recipe};
 use super::view::Call;
 
 /// What one call does with rows.
@@ -54,6 +56,12 @@ pub enum Untokenized {
     Unanswered,
     /// What the tokenizer or the template says.
     Refused(Box<Diagnostic>),
+}
+
+/// A prompt or a response before tokenisation.
+pub enum Made {
+    Text(Arc<str>),
+    Chat(Conversation),
 }
 
 /// A response from the data.
@@ -114,26 +122,32 @@ impl<'a> Case<'a> {
         paths: &[&'a str],
     ) -> Case<'a> {
         let shape = shape(folder);
-        let mut case = Case {
+        Case {
             index,
             call,
             tokens,
             positions: shape.as_ref().map(|shape| shape.positions as usize),
             embedding: shape.as_ref().map(|shape| shape.vocab as usize),
-            path: "",
+            path: call
+                .data
+                .and_then(|data| paths.get(data))
+                .map_or("", |path| path),
             complete: false,
             roles: template::roles(tokens),
             marks: template::marks(tokens),
-        };
-        let path = case.data().and_then(|data| paths.get(data));
-        case.path = path.copied().unwrap_or_default();
-        case
+        }
     }
 
-    /// The data set that it reads.
+    /// The data set whose rows it tokenises; none if only a run knows its prompt and its response.
     pub fn data(&self) -> Option<usize> {
-        let recipes = [&self.call.prompt, &self.call.response];
-        recipes.into_iter().flatten().find_map(Recipe::data)
+        let is_known = self.call.prompt.is_some() || self.call.response.is_some();
+        self.call.data.filter(|_| is_known)
+    }
+
+    /// Whether its tokens differ from row to row.
+    pub fn reads_columns(&self) -> bool {
+        let mut exprs = self.call.prompt.iter().chain(&self.call.response);
+        exprs.any(|expr| expr.data().is_some())
     }
 
     /// `row 3 of `train.jsonl``
@@ -151,19 +165,20 @@ impl<'a> Case<'a> {
 
     /// Whether the response is a conversation's rest.
     pub fn talks(&self) -> bool {
-        self.call.response.as_ref().is_some_and(Recipe::is_chat)
+        self.call
+            .response
+            .as_ref()
+            .is_some_and(|r| r.elem() == Elem::Chat)
     }
 
     /// What messages call the prompt.
     pub fn prompt_name(&self) -> String {
-        let prompt = self.call.prompt.as_ref();
-        prompt.map_or("the prompt".into(), |p| p.named("the prompt"))
+        name(self.call.prompt.as_ref(), "the prompt")
     }
 
     /// What messages call the response.
     pub fn response_name(&self) -> String {
-        let response = self.call.response.as_ref();
-        response.map_or("the response".into(), |r| r.named("the response"))
+        name(self.call.response.as_ref(), "the response")
     }
 
     /// `of the first ` where rows are left, else `of `.
@@ -175,14 +190,24 @@ impl<'a> Case<'a> {
         }
     }
 
-    /// The prompt and the response of a row.
+    /// Tokenises the prompt and the response of a row; empty for a row that a `where` filters out.
     pub fn example(&self, row: &Row) -> Example {
-        let asked = self.call.prompt.as_ref().and_then(|p| p.make(row));
-        let asked = asked.map(|made| match made {
-            Made::Text(text) if self.call.chat => Made::Chat(Conversation::user(text)),
-            other => other,
+        let [asked, answer] =
+            [&self.call.prompt, &self.call.response].map(|expr| Some(expr.as_ref()?.eval(row)));
+        if asked
+            .iter()
+            .chain(&answer)
+            .any(|found| found.is_filtered_out)
+        {
+            return Example::default();
+        }
+        // A prompt that is none is D302; a response that is none is empty.
+        let asked = asked.and_then(|found| match found.value? {
+            _ if found.has_none => None,
+            Scalar::Text(text) if self.call.chat => Some(Made::Chat(Conversation::user(&*text?))),
+            value => made(value),
         });
-        let answer = self.call.response.as_ref().and_then(|r| r.whole(row));
+        let answer = answer.and_then(|found| made(found.value?));
         let written = |made: &Made| matches!(made, Made::Text(_)) || self.tokens.has_template();
         let (asked, answer) = (asked.filter(written), answer.filter(written));
         match (asked, answer) {
@@ -251,6 +276,19 @@ impl<'a> Case<'a> {
                 fault: None,
             },
         }
+    }
+}
+
+fn name(expr: Option<&RowExpr>, otherwise: &str) -> String {
+    let column = expr.and_then(RowExpr::main_column);
+    column.map_or(otherwise.into(), |name| format!("`{name}`"))
+}
+
+fn made(value: Scalar) -> Option<Made> {
+    match value {
+        Scalar::Text(text) => Some(Made::Text(text.unwrap_or_default())),
+        Scalar::Chat(chat) => Some(Made::Chat(chat)),
+        _ => None,
     }
 }
 

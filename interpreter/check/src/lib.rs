@@ -14,7 +14,6 @@ mod reward_timing;
 mod rule;
 #[cfg(test)]
 mod tests;
-mod text_expr;
 mod view;
 mod with_tokens;
 mod without_tokens;
@@ -145,6 +144,7 @@ impl Session {
         content.observer = observer;
         let stamps = data_cache::stamps(&files);
         found.extend(self.rows(graph, &view, &mut content, &stamps, extent, sources));
+        found.extend(rule::unchecked::check(graph, &view));
         found.extend(rule::checkpoint::check(graph, folder));
         let rewards = graph.rewards.iter();
         let unresolved: Vec<Option<Diagnostic>> =
@@ -365,8 +365,8 @@ fn looked_at_in_rows<'a>(
         stamps,
         data.collect::<Vec<_>>(),
         loads.collect::<Vec<_>>(),
-        calls.collect::<Vec<_>>(),
-        rule::nones::readings(graph),
+        (calls.collect::<Vec<_>>(), &view.filters),
+        rule::nones::parses(graph),
     )
 }
 

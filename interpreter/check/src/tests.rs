@@ -2,6 +2,7 @@
 
 mod all_rows;
 mod conversations;
+mod row_expressions;
 
 use std::path::{Path, PathBuf};
 
@@ -360,7 +361,7 @@ fn a_held_out_set_whose_questions_are_others_is_no_overlap_though_its_answers_ar
 }
 
 #[test]
-fn a_text_that_doubles_with_every_line_is_left_alone() {
+fn a_text_that_doubles_with_every_line_is_left_to_the_run() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
     let lines: String = (0..40)
@@ -370,8 +371,7 @@ fn a_text_that_doubles_with_every_line_is_left_alone() {
         .replace("  told", &format!("  t0 = question + \".\"\n{lines}  told"))
         .replace("chat(question)", "t40")
         .replace("..4", "..40");
-    let (_, found) = folder.check(&program);
-    assert!(found.is_empty(), "{found:#?}");
+    assert_eq!(codes(&folder.check(&program).1), ["D323"]);
 }
 
 #[test]

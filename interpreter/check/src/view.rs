@@ -5,17 +5,17 @@ use std::path::{Path, PathBuf};
 
 use rlhf_lang::graph::{
     AxisSize, Elem, ExprRef, Graph, Member, ModelId, ModelKind, NodeKind, RewardId, RolloutId,
-    Scope,
+    Scope, Selection,
 };
 use rlhf_lang::source::Span;
+use rlhf_text::row::{RowCompiler, RowExpr};
 use serde::Serialize;
 
 use super::finding::Subject;
 use super::rule::turns::Demands;
-use super::text_expr::{Names, Recipe};
 use rlhf_hub as hub;
 
-/// One call that makes tokens: `generate` or `answer`.
+/// A call that tokenises a prompt: `generate`, `answer`, or a forward pass with `prompt:`.
 #[derive(Clone, Debug, Serialize)]
 pub struct Call {
     /// What it is bound to.
@@ -25,11 +25,15 @@ pub struct Call {
     /// The checkpoint's folder, where it is on this machine.
     pub folder: Option<PathBuf>,
     /// The prompt, where it depends on data alone.
-    pub prompt: Option<Recipe>,
+    pub prompt: Option<RowExpr>,
     /// Through the chat template.
     pub chat: bool,
     /// The text of the data that `answer` takes as the response.
-    pub response: Option<Recipe>,
+    pub response: Option<RowExpr>,
+    /// The data set of its rows.
+    pub data: Option<usize>,
+    /// True for `prompt:`, which puts another call's responses behind a new prompt.
+    pub is_reprompt: bool,
     /// The response axis.
     pub axis: String,
     /// Its limit.
@@ -44,6 +48,9 @@ pub struct Call {
     /// The step, or which evaluation.
     #[serde(skip)]
     pub scope: Scope,
+    /// The first operand of the prompt, and of the response, that only a run has.
+    #[serde(skip)]
+    pub unknown: [Option<ExprRef>; 2],
     #[serde(skip)]
     spans: [Span; 4],
 }
@@ -79,17 +86,8 @@ pub enum Argument {
         /// Its index.
         call: usize,
     },
-    /// A column as it is.
-    Column {
-        /// The data set.
-        data: usize,
-        /// The name in the program.
-        name: String,
-        /// The name in the file.
-        source: String,
-    },
-    /// Made of columns.
-    Made(Recipe),
+    /// An expression over the row's columns.
+    Row(RowExpr),
 }
 
 /// The view of one graph.
@@ -103,13 +101,15 @@ pub struct View {
     pub scorings: Vec<Scoring>,
     /// The paths or ids of the data sets.
     pub sources: Vec<String>,
+    /// The step's `where` of each data set.
+    pub filters: Vec<Option<RowExpr>>,
     rewards: Vec<Span>,
 }
 
 impl View {
     /// Reads the graph; `folder` is the program's.
     pub fn of(graph: &Graph, folder: &Path) -> View {
-        let names = Names::of(graph);
+        let compiler = RowCompiler::new(graph);
         let folders: Vec<Option<PathBuf>> = (0..graph.models.len())
             .map(|m| hub::local(checkpoint(graph, ModelId(m as u32))?, folder))
             .collect();
@@ -118,13 +118,17 @@ impl View {
             readers: vec![],
             scorings: vec![],
             sources: graph.data.iter().map(|data| data.path.clone()).collect(),
+            filters: vec![None; graph.data.len()],
             rewards: graph.rewards.iter().map(|r| r.span).collect(),
         };
+        for (data, _, filter) in graph.loads(Scope::Step) {
+            view.filters[data.0 as usize] = filter.map(|filter| compiler.compile(filter));
+        }
         for id in graph.dag.order() {
-            view.call(graph, &names, (folder, &folders), id);
+            view.call(graph, &compiler, (folder, &folders), id);
         }
         view.forwards(graph, &folders);
-        view.score(graph, &names);
+        view.score(graph, &compiler);
         view
     }
 
@@ -145,7 +149,7 @@ impl View {
     fn call(
         &mut self,
         graph: &Graph,
-        names: &Names,
+        compiler: &RowCompiler,
         (folder, folders): (&Path, &[Option<PathBuf>]),
         id: rlhf_lang::graph::NodeId,
     ) {
@@ -155,6 +159,16 @@ impl View {
                 model,
                 prompt,
                 chat,
+                rollout,
+                ..
+            }
+            | NodeKind::Select {
+                by:
+                    Selection::Prompt {
+                        prompt,
+                        chat,
+                        model,
+                    },
                 rollout,
                 ..
             } => (*model, *prompt, *chat, None, *rollout),
@@ -179,13 +193,22 @@ impl View {
                 own.file == node.span.file && own.lo >= node.span.lo && own.hi <= node.span.hi;
             if inside { own } else { node.span }
         };
+        let (asked, response) = (compiler.compile(prompt), text.map(|e| compiler.compile(e)));
+        let rows = graph.origin(graph.rollout(rollout).rows);
+        let load = graph.loads(node.scope).find(|(_, axis, _)| *axis == rows);
         self.calls.push(Call {
+            unknown: [
+                asked.unknown(),
+                response.as_ref().and_then(RowExpr::unknown),
+            ],
             name: node.name.clone(),
             model: graph.model(model).name.clone(),
             folder: folders[model.0 as usize].clone(),
-            prompt: names.recipe(prompt),
+            prompt: asked.known(),
             chat,
-            response: text.and_then(|t| names.recipe(t)),
+            response: response.and_then(RowExpr::known),
+            data: load.map(|(data, ..)| data.0 as usize),
+            is_reprompt: matches!(node.kind, NodeKind::Select { .. }),
             axis: axis.name.clone(),
             limit,
             demands: Demands::of(graph, prompt, rollout, folder),
@@ -239,7 +262,7 @@ impl View {
         }
     }
 
-    fn score(&mut self, graph: &Graph, names: &Names) {
+    fn score(&mut self, graph: &Graph, compiler: &RowCompiler) {
         for id in graph.order(Scope::Step) {
             let NodeKind::Reward { reward, args, .. } = &graph.dag.node(id).kind else {
                 continue;
@@ -251,8 +274,7 @@ impl View {
             let args = args.iter().map(|arg| {
                 self.response(graph, *arg)
                     .map(|call| Argument::Response { call })
-                    .or_else(|| column(names, *arg))
-                    .or_else(|| names.recipe(*arg).map(Argument::Made))
+                    .or_else(|| compiler.compile(*arg).known().map(Argument::Row))
             });
             if let Some(args) = args.collect() {
                 self.scorings.push(Scoring {
@@ -281,15 +303,6 @@ impl View {
             self.calls.iter().position(|c| c.rollout == *rollout)
         })
     }
-}
-
-fn column(names: &Names, e: ExprRef) -> Option<Argument> {
-    let (data, column) = names.plain(e)?;
-    Some(Argument::Column {
-        data,
-        name: column.name.clone(),
-        source: column.source.clone(),
-    })
 }
 
 /// The checkpoint whose tokenizer and shape a model has.

@@ -65,6 +65,13 @@ pub fn check(
     let sets: BTreeSet<usize> = cases.iter().filter_map(Case::data).collect();
     for data in sets {
         let mut own = Seen::new(&cases, &seen.pairs);
+        // Further rows say nothing new about constant prompts.
+        let varies = |case: &Case| case.data() == Some(data) && case.reads_columns();
+        let effort = if cases.iter().any(varies) {
+            effort
+        } else {
+            Effort::Quick
+        };
         let read = content.each(data, "tokenising", &mut |rows| {
             own.look(&cases, data, rows, effort)
         });

@@ -2,13 +2,14 @@
 
 use std::ops::ControlFlow;
 
+use rayon::prelude::*;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Graph;
 use rlhf_lang::source::Sources;
 
 use super::data_cache::Content;
 use super::rule::columns::{Nulls, Problems};
-use super::rule::nones::Nones;
+use super::rule::nones::NoneCounts;
 use super::rule::overlap::Overlap;
 use super::rule::row_count;
 use super::view::View;
@@ -26,14 +27,22 @@ pub fn check(
     for (index, data) in graph.data.iter().enumerate() {
         let mut problems = Problems::new(data);
         let mut nulls = Nulls::new(graph, view, index);
-        let mut nones = Nones::new(graph, index);
-        let mut count = 0;
+        let mut nones = NoneCounts::new(graph, index);
+        let (mut count, mut kept_count) = (0, 0);
         let read = content.each(index, "reading", &mut |rows| {
+            let kept: Vec<_> = match &view.filters[index] {
+                Some(filter) => rows
+                    .par_iter()
+                    .filter(|row| !filter.eval(*row).is_filtered_out)
+                    .collect(),
+                None => rows.iter().collect(),
+            };
             count += rows.len();
+            kept_count += kept.len();
             problems.see(rows);
             nulls.see(rows);
             nones.see(rows);
-            overlap.see(index, rows);
+            overlap.see(index, rows, &kept);
             ControlFlow::Continue(())
         });
         match read {
@@ -44,7 +53,12 @@ pub fn check(
             }
             Some(Ok(complete)) => {
                 found.extend(problems.found());
-                found.extend(row_count::check(graph, index, data, (count, complete)));
+                found.extend(row_count::check(
+                    graph,
+                    index,
+                    data,
+                    (count, kept_count, complete),
+                ));
                 found.extend(nones.found(graph, &data.path));
                 lacking.extend(nulls.found());
                 overlap.read(index, complete);

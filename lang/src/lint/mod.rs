@@ -101,6 +101,7 @@ rules! {
     D320 d320_token_without_embedding: Outside,
     D321 d321_unknown_template_option: Outside,
     D322 d322_column_gives_none: Outside,
+    D323 d323_not_checked: Outside,
     D330 d330_adapter_as_start: Outside,
     E001 e001_syntax: Compiler,
     E010 e010_unknown_name: Compiler,

@@ -4,7 +4,9 @@ use rayon::prelude::*;
 use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Data, Graph};
+use rlhf_lang::source::Span;
 
+use crate::finding::Subject;
 use crate::view::{Call, View};
 
 /// The first problem of each column.
@@ -44,6 +46,7 @@ impl<'a> Problems<'a> {
 /// D302 for a prompt that a row lacks: text may be none, and a model cannot answer that.
 pub struct Nulls<'a> {
     data: &'a Data,
+    view: &'a View,
     /// The calls that take their prompts from this data set, by their index.
     calls: Vec<(usize, &'a Call)>,
     found: Vec<(usize, Diagnostic)>,
@@ -56,6 +59,7 @@ impl<'a> Nulls<'a> {
         let reads = |call: &Call| call.prompt.as_ref().and_then(|p| p.data()) == Some(index);
         Nulls {
             data: &graph.data[index],
+            view,
             calls: calls.filter(|(_, call)| reads(call)).collect(),
             found: vec![],
         }
@@ -63,13 +67,17 @@ impl<'a> Nulls<'a> {
 
     /// Looks at the next rows.
     pub fn see(&mut self, rows: &[Row]) {
-        let (data, found) = (self.data, &mut self.found);
+        let (data, view, found) = (self.data, self.view, &mut self.found);
         self.calls.retain(|(index, call)| {
-            let lacks = |row: &&Row| call.prompt.as_ref().is_some_and(|p| p.is_none(row));
-            let Some(row) = rows.iter().find(lacks) else {
+            let lacks = |row: &&Row| {
+                let found = call.prompt.as_ref().map(|prompt| prompt.eval(*row));
+                found.is_some_and(|found| found.has_none && !found.is_filtered_out)
+            };
+            let Some(row) = rows.par_iter().find_first(lacks) else {
                 return true;
             };
-            found.extend(null(data, call, row).map(|d| (*index, d)));
+            let prompt = view.span(Subject::Prompt(*index));
+            found.push((*index, null(data, (call, prompt), row)));
             false
         });
     }
@@ -80,15 +88,24 @@ impl<'a> Nulls<'a> {
     }
 }
 
-fn null(data: &Data, call: &Call, row: &Row) -> Option<Diagnostic> {
+/// Blames a cell without a value if the prompt reads one, and else the prompt's expression.
+fn null(data: &Data, (call, prompt): (&Call, Span), row: &Row) -> Diagnostic {
     let none = |source: &&str| row.object.get(*source).is_some_and(|cell| cell.is_null());
-    let source = call.prompt.as_ref()?.columns().into_iter().find(none)?;
-    let column = data.columns.iter().find(|c| c.source == source)?;
-    let (place, file) = (row.place(), row.file(&data.path));
-    let message = format!(
-        "{place} of `{file}`: `{}` has no value, and `{}` needs a prompt",
-        column.source, call.name
-    );
-    let d = Diagnostic::error("D302", column.span, message);
-    Some(d.help("leave such rows out of the file, or give them a text"))
+    let source = call.prompt.iter().flat_map(|p| p.columns()).find(none);
+    let column = data.columns.iter().find(|c| Some(&*c.source) == source);
+    let (what, span, help) = match column {
+        Some(column) => (
+            format!("`{}` has no value", column.source),
+            column.span,
+            "leave such rows out of the file, or give them a text",
+        ),
+        None => (
+            "this expression gives none".into(),
+            prompt,
+            "leave such rows out with `where`, or give `extract` an `otherwise:`",
+        ),
+    };
+    let (place, file, name) = (row.place(), row.file(&data.path), &call.name);
+    let message = format!("{place} of `{file}`: {what}, and `{name}` needs a prompt");
+    Diagnostic::error("D302", span, message).help(help)
 }

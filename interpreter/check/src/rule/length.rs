@@ -5,9 +5,8 @@ use rlhf_lang::diag::Level;
 use rlhf_text::Message;
 use serde_json::Value as Json;
 
-use crate::case::{Case, Example, Response, Tally};
+use crate::case::{Case, Example, Made, Response, Tally};
 use crate::finding::{Finding, Subject};
-use crate::text_expr::Made;
 
 /// Lengths of the prompts and responses of one call.
 #[derive(Default)]

@@ -14,3 +14,4 @@ pub mod row_count;
 pub mod template;
 pub mod tokenizer;
 pub mod turns;
+pub mod unchecked;

@@ -1,208 +1,199 @@
-//! D322: numbers and matches that a program reads from its columns, tried on the rows.
+//! D322: numbers and regex matches that a program parses from its columns, and that are often none.
 
-use regex::Regex;
+use rayon::prelude::*;
 use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::show::formula;
-use rlhf_lang::graph::{Binary, ExprRef, Graph, Op, TextOp};
-use rlhf_text::numbers::{last_number, parse_number};
+use rlhf_lang::graph::{Binary, Elem, Expr, ExprRef, Graph, Op, Scope, TextOp};
+use rlhf_text::numbers::last_number;
+use rlhf_text::row::{RowCompiler, RowExpr, Scalar};
 use serde::Serialize;
-
-use crate::text_expr::{Names, Recipe};
 
 /// Characters from the end of a cell that a message shows.
 const SHOWN: usize = 40;
 
-/// `number(extract(answer, "#### (.*)"))`
+/// An expression such as `number(extract(answer, "#### (.*)"))`, or a text that a response is compared with whole.
 #[derive(Serialize)]
-pub struct Reading {
-    text: Recipe,
-    /// What is done to it in turn, with the regular expression of an `extract`. Nothing where a response is compared with it whole.
-    steps: Vec<(TextOp, Option<String>)>,
-    /// Whether the program provides for rows where it is none.
+pub struct Parse {
+    value: RowExpr,
+    /// The text that is parsed; none if `value` is compared whole.
+    text: Option<RowExpr>,
+    /// Whether the program may handle the rows where it is none.
     is_guarded: bool,
+    /// Whether the step's `where` reads it, which it does in every row.
+    is_in_filter: bool,
     #[serde(skip)]
     expr: ExprRef,
 }
 
-/// The readings of one data set, with what they gave so far.
-pub struct Nones {
-    trials: Vec<Trial>,
-    rows: usize,
-}
+/// The parses of one data set, with their counts so far.
+pub struct NoneCounts(Vec<NoneCount>);
 
-struct Trial {
-    reading: Reading,
-    regexes: Vec<Option<Regex>>,
+struct NoneCount {
+    parse: Parse,
+    rows: usize,
     nones: usize,
-    /// The place and the text of the first.
+    /// The position and the text of the first none.
     first: Option<(String, String)>,
 }
 
-/// All of a program that no other is made of.
-pub fn readings(graph: &Graph) -> Vec<Reading> {
-    let names = Names::of(graph);
-    let may_be_none = |e: &ExprRef| {
-        matches!(
-            graph.expr(*e).op,
-            Op::OnText(TextOp::Number | TextOp::LastNumber | TextOp::Extract)
-        )
-    };
-    let mut found: Vec<Reading> = vec![];
-    for expr in (0..graph.exprs.len() as u32)
-        .rev()
-        .map(ExprRef)
-        .filter(may_be_none)
-    {
-        if !found
-            .iter()
-            .any(|outer| graph.unfolded(outer.expr).contains(&expr))
-        {
-            found.extend(Reading::of(graph, &names, expr));
+/// The outermost parses of a program that a row determines.
+pub fn parses(graph: &Graph) -> Vec<Parse> {
+    let compiler = RowCompiler::new(graph);
+    let mut found: Vec<Parse> = vec![];
+    let exprs = (0..graph.exprs.len() as u32).rev().map(ExprRef);
+    for expr in exprs.filter(|e| may_be_none(graph.expr(*e))) {
+        let contains = |outer: &Parse| graph.unfolded(outer.expr).contains(&expr);
+        if !found.iter().any(contains) {
+            found.extend(Parse::of(graph, &compiler, expr));
         }
     }
-    for expr in graph.exprs.iter().filter(|e| {
-        matches!(
-            e.op,
-            Op::Binary(Binary::Eq) | Op::OnText(TextOp::Contains | TextOp::EndsWith)
-        )
-    }) {
-        let recipes = expr
-            .args
-            .iter()
-            .filter_map(|arg| Some((*arg, names.recipe(*arg)?)));
-        if let Ok([(expr, text)]) = <[_; 1]>::try_from(recipes.collect::<Vec<_>>()) {
-            found.push(Reading {
-                text,
-                steps: vec![],
-                is_guarded: true,
-                expr,
-            });
+    for comparison in &graph.exprs {
+        if let Op::Binary(Binary::Eq) | Op::OnText(TextOp::Contains | TextOp::EndsWith) =
+            comparison.op
+        {
+            let texts = comparison
+                .args
+                .iter()
+                .filter(|arg| graph.expr(**arg).ty.elem == Elem::Text);
+            let known = texts.filter_map(|arg| Some((*arg, compiler.compile(*arg).known()?)));
+            if let Ok([(expr, value)]) = <[_; 1]>::try_from(Vec::from_iter(known)) {
+                found.push(Parse {
+                    value,
+                    text: None,
+                    is_guarded: true,
+                    is_in_filter: false,
+                    expr,
+                });
+            }
         }
     }
     found
 }
 
-impl Reading {
-    fn of(graph: &Graph, names: &Names, expr: ExprRef) -> Option<Reading> {
-        let (mut e, mut steps) = (expr, vec![]);
-        let text = loop {
-            if let Some(text) = names.recipe(e) {
-                break text;
-            }
-            let own = graph.expr(graph.definition(e).unwrap_or(e));
-            match (&own.op, own.args.get(1).map(|arg| &graph.expr(*arg).op)) {
-                (Op::OnText(TextOp::Extract), Some(Op::Text(pattern))) => {
-                    steps.insert(0, (TextOp::Extract, Some(pattern.clone())))
-                }
-                (Op::OnText(op), None) => steps.insert(0, (*op, None)),
-                (Op::Restrict(_) | Op::Top { .. }, _) => {}
-                _ => return None,
-            }
-            e = own.args[0];
-        };
-        // A branch of an `if` and a part of the rows may be meant for the others.
-        let guards = |other: &rlhf_lang::graph::Expr| match other.op {
-            Op::Select => other.args[1..]
-                .iter()
-                .any(|branch| graph.unfolded(*branch).contains(&expr)),
-            Op::Restrict(_) => !graph.unfolded(other.args[1]).contains(&expr),
+fn may_be_none(expr: &Expr) -> bool {
+    matches!(
+        expr.op,
+        Op::OnText(TextOp::Number | TextOp::LastNumber | TextOp::Extract)
+    )
+}
+
+impl Parse {
+    fn of(graph: &Graph, compiler: &RowCompiler, expr: ExprRef) -> Option<Parse> {
+        let value = compiler.compile(expr).known()?;
+        let reads = |e: &ExprRef| graph.unfolded(*e).contains(&expr);
+        // An `if` or a subset of the rows may be there to handle the nones.
+        let guards = |other: &Expr| match other.op {
+            Op::Select => other.args[1..].iter().any(reads),
+            Op::Restrict(_) => !reads(&other.args[1]),
             _ => false,
         };
-        let is_filtered = graph
-            .loads(rlhf_lang::graph::Scope::Step)
-            .any(|(.., filter)| filter.is_some());
-        Some(Reading {
-            text,
-            steps,
-            is_guarded: is_filtered || graph.exprs.iter().any(guards),
+        let mut filters = graph.loads(Scope::Step).filter_map(|(.., filter)| filter);
+        let is_in_filter = filters.any(|filter| reads(&filter));
+        let innermost = graph
+            .unfolded(expr)
+            .into_iter()
+            .find(|e| may_be_none(graph.expr(*e)))?;
+        Some(Parse {
+            text: Some(compiler.compile(graph.expr(innermost).args[0])),
+            is_guarded: is_in_filter || !value.is_exact() || graph.exprs.iter().any(guards),
+            is_in_filter,
+            value,
             expr,
+        })
+    }
+
+    /// Whether it is none in a row; `None` for a row that no run computes it for.
+    fn fails(&self, row: &Row) -> Option<bool> {
+        let found = self.value.eval(row);
+        let last_line = || found.value.as_ref()?.text()?.lines().last();
+        (self.is_in_filter || !found.is_filtered_out).then(|| match self.text {
+            Some(_) => found.has_none,
+            None => last_line().is_some_and(|line| line.contains("#### ")),
         })
     }
 }
 
-impl Nones {
-    pub fn new(graph: &Graph, data: usize) -> Nones {
-        let own = readings(graph)
+impl NoneCounts {
+    /// Starts the counts of the data set of index `data`.
+    pub fn new(graph: &Graph, data: usize) -> NoneCounts {
+        let own = parses(graph)
             .into_iter()
-            .filter(|reading| reading.text.data() == Some(data));
-        let trial = |reading: Reading| Trial {
-            regexes: reading
-                .steps
-                .iter()
-                .map(|(_, pattern)| Regex::new(pattern.as_ref()?).ok())
-                .collect(),
-            reading,
+            .filter(|parse| parse.value.data() == Some(data));
+        NoneCounts(Vec::from_iter(own.map(|parse| NoneCount {
+            parse,
+            rows: 0,
             nones: 0,
             first: None,
-        };
-        Nones {
-            trials: own.map(trial).collect(),
-            rows: 0,
-        }
+        })))
     }
 
-    /// Looks at the next rows.
+    /// Counts the next rows.
     pub fn see(&mut self, rows: &[Row]) {
-        self.rows += rows.len();
-        for trial in &mut self.trials {
-            for row in rows {
-                if let Some(text) = trial
-                    .reading
-                    .text
-                    .text(row)
-                    .filter(|text| trial.result(text).is_none())
-                {
-                    trial.nones += 1;
-                    trial.first.get_or_insert_with(|| (row.place(), text));
-                }
+        for NoneCount {
+            parse,
+            rows: count,
+            nones,
+            first,
+        } in &mut self.0
+        {
+            let results = rows
+                .par_iter()
+                .filter_map(|row| Some((row, parse.fails(row)?)));
+            let results: Vec<(&Row, bool)> = results.collect();
+            *count += results.len();
+            for (row, _) in results.into_iter().filter(|(_, fails)| *fails) {
+                *nones += 1;
+                first.get_or_insert_with(|| {
+                    let text = parse.text.as_ref().unwrap_or(&parse.value).eval(row).value;
+                    (
+                        row.place(),
+                        text.as_ref()
+                            .and_then(Scalar::text)
+                            .unwrap_or_default()
+                            .into(),
+                    )
+                });
             }
         }
     }
 
-    /// One in ten rows is too many to be chance.
+    /// Warns of a parse that is none in every row or, if unguarded, in one of ten: too many to be chance.
     pub fn found(self, graph: &Graph, path: &str) -> Vec<Diagnostic> {
-        let often = |trial: &Trial| {
-            trial.nones == self.rows || !trial.reading.is_guarded && trial.nones * 10 >= self.rows
-        };
-        let mut found: Vec<_> = self.trials.into_iter().rev().filter(often).filter_map(|trial| {
-            let ((place, text), e) = (trial.first?, trial.reading.expr);
-            let cut = text.char_indices().rev().nth(SHOWN).map_or(0, |(at, _)| at);
-            let way_out = match &trial.reading.steps[..] {
-                [] | [(TextOp::Number, _)] if last_number(&text).is_some() => "`last_number(…)` reads the last number of a text, and `std.maths:equal` compares formulas",
-                _ => "a comparison with none is false, so no response to such a row is right" };
-            let is = if trial.regexes.is_empty() { "is compared whole, and has working before its number" } else { "is none" };
-            let message = format!("`{}` {is} in {} of {}", formula(graph, e), trial.nones, rlhf_data::count(self.rows));
-            Some(Diagnostic::warning("D322", graph.expr(e).span, message).help(format!("{place} of `{path}` ends in {:?}; {way_out}", &text[cut..])))
-        }).collect();
+        let often =
+            |c: &NoneCount| c.nones == c.rows || !c.parse.is_guarded && c.nones * 10 >= c.rows;
+        let counts = self.0.into_iter().rev().filter(often);
+        let mut found = Vec::from_iter(counts.filter_map(|count| count.warning(graph, path)));
         found.dedup();
         found
     }
 }
 
-impl Trial {
-    fn result(&self, text: &str) -> Option<String> {
-        if self.regexes.is_empty()
-            && text
-                .lines()
-                .last()
-                .is_some_and(|line| line.contains("#### "))
-        {
-            return None;
-        }
-        self.reading.steps.iter().zip(&self.regexes).try_fold(
-            text.to_string(),
-            |text, ((op, _), regex)| match op {
-                TextOp::Extract => {
-                    let found = regex.as_ref()?.captures(&text)?;
-                    Some(found.get(usize::from(found.len() > 1))?.as_str().into())
-                }
-                TextOp::Number => parse_number(&text).map(|_| text),
-                TextOp::LastNumber => last_number(&text).map(|_| text),
-                TextOp::Lower => Some(text.to_lowercase()),
-                TextOp::Upper => Some(text.to_uppercase()),
-                _ => Some(text.trim().into()),
-            },
-        )
+impl NoneCount {
+    fn warning(self, graph: &Graph, path: &str) -> Option<Diagnostic> {
+        let ((place, text), e) = (self.first?, self.parse.expr);
+        let is_whole = self.parse.text.is_none();
+        let parsers = graph
+            .unfolded(e)
+            .into_iter()
+            .map(|e| graph.expr(e))
+            .filter(|e| may_be_none(e));
+        let wants_number = is_whole || parsers.map(|e| &e.op).eq([&Op::OnText(TextOp::Number)]);
+        let advice = match last_number(&text) {
+            Some(_) if wants_number => {
+                "`last_number(…)` reads the last number of a text, and `std.maths:equal` compares formulas"
+            }
+            _ => "a comparison with none is false, so no response to such a row is right",
+        };
+        let is = if is_whole {
+            "is compared whole, and has working before its number"
+        } else {
+            "is none"
+        };
+        let (shown, nones, rows) = (formula(graph, e), self.nones, rlhf_data::count(self.rows));
+        let message = format!("`{shown}` {is} in {nones} of {rows}");
+        let end = &text[text.char_indices().rev().nth(SHOWN).map_or(0, |(at, _)| at)..];
+        let help = format!("{place} of `{path}` ends in {end:?}; {advice}");
+        Some(Diagnostic::warning("D322", graph.expr(e).span, message).help(help))
     }
 }

@@ -6,8 +6,8 @@ use std::hash::{BuildHasher, RandomState};
 use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Elem, Graph, NodeKind, Scope};
+use rlhf_text::row::RowExpr;
 
-use crate::text_expr::Recipe;
 use crate::view::View;
 
 /// One data set as the step or an evaluation reads it.
@@ -94,8 +94,8 @@ impl<'a> Overlap<'a> {
         }
     }
 
-    /// Looks at the next rows of a data set.
-    pub fn see(&mut self, data: usize, rows: &[Row]) {
+    /// Hashes the next rows of a data set; `kept` are those that the step's `where` may keep.
+    pub fn see(&mut self, data: usize, rows: &[Row], kept: &[&Row]) {
         for pair in &mut self.pairs {
             let digest = |row: &Row| -> Option<u64> {
                 let cells = pair.columns.iter().map(|c| row.object.get(*c));
@@ -104,7 +104,7 @@ impl<'a> Overlap<'a> {
                 Some(self.state.hash_one(text))
             };
             if pair.train == data {
-                pair.trained.extend(rows.iter().filter_map(digest));
+                pair.trained.extend(kept.iter().copied().filter_map(digest));
             }
             if pair.test == data {
                 pair.held.extend(rows.iter().map(|row| Mark {
@@ -152,10 +152,13 @@ fn shared<'a>(graph: &Graph, view: &View, test: &Use<'a>, train: &Use<'a>) -> Op
 
 /// The columns of which the prompts are made; of which the responses are, where no prompt reads any.
 fn told<'v>(view: &'v View, of: &Use) -> Vec<&'v str> {
-    let calls = view.calls.iter().filter(|c| c.scope == of.scope);
-    let read = |recipe: Option<&'v Recipe>| {
-        let recipe = recipe.filter(|r| r.data() == Some(of.data));
-        recipe.map_or(vec![], Recipe::columns)
+    let calls = view
+        .calls
+        .iter()
+        .filter(|c| c.scope == of.scope && !c.is_reprompt);
+    let read = |expr: Option<&'v RowExpr>| {
+        let expr = expr.filter(|r| r.data() == Some(of.data));
+        expr.map_or(vec![], RowExpr::columns)
     };
     let prompts = calls.clone().flat_map(|c| read(c.prompt.as_ref()));
     let prompts: Vec<&str> = prompts.collect();

@@ -382,7 +382,10 @@ fn gold<'a>(
 ) -> Option<(String, &'a str, usize)> {
     let prompt = view.calls.get(response(scoring)?)?.prompt.as_ref();
     let columns = scoring.args.iter().filter_map(|a| match a {
-        Argument::Column { data, name, source } => Some((name, source.as_str(), *data)),
+        Argument::Row(expr) => {
+            let (name, source) = expr.as_column()?;
+            Some((name, source, expr.data()?))
+        }
         _ => None,
     });
     let others: Vec<_> = columns
@@ -402,10 +405,10 @@ fn gold<'a>(
         (None, _) if is_plain => *others.iter().find(|(name, ..)| name.contains("target"))?,
         _ => return None,
     };
-    Some((name.clone(), source, data))
+    Some((name.into(), source, data))
 }
 
-/// The arguments of a call for a row, its right answer as the response.
+/// The arguments of a call for a row, its gold answer as the response; none for a row that a `where` filters out.
 fn arguments(scoring: &Scoring, reward: &Reward, row: &Row, gold: &str) -> Option<Vec<Json>> {
     let response = match row.object.get(gold)? {
         Json::String(text) => text.clone(),
@@ -414,15 +417,11 @@ fn arguments(scoring: &Scoring, reward: &Reward, row: &Row, gold: &str) -> Optio
     };
     let args = scoring.args.iter().zip(&reward.params);
     args.map(|(arg, (param, elem))| {
-        let text = |text: &str| argument(param, *elem, &Scalar::Text(Some(text.into())));
-        match arg {
-            Argument::Response { .. } => Some(text(&response)),
-            Argument::Column { source, .. } => match row.object.get(source)? {
-                Json::String(cell) => Some(text(cell)),
-                cell => Some(cell.clone()),
-            },
-            Argument::Made(recipe) => recipe.text(row).as_deref().map(text),
-        }
+        let value = match arg {
+            Argument::Response { .. } => Scalar::Text(Some(response.as_str().into())),
+            Argument::Row(expr) => Some(expr.eval(row)).filter(|v| !v.is_filtered_out)?.value?,
+        };
+        Some(argument(param, *elem, &value))
     })
     .collect()
 }
@@ -466,7 +465,8 @@ impl<'v> Given<'v> {
         };
         if pool.asks(Part::Prompts) {
             let prompt = self.call.and_then(|call| call.prompt.as_ref());
-            let text = |row: &Row| Json::from(prompt.and_then(|prompt| prompt.text(row)));
+            let value = |row: &Row| prompt?.eval(row).value;
+            let text = |row| Json::from(value(row).as_ref().and_then(Scalar::text));
             setting.prompts = rows.clone().map(text).collect();
         }
         if pool.asks(Part::Rows) {

@@ -2,15 +2,15 @@
 
 use rlhf_data::Extent;
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{AxisSize, Data, Graph, NodeKind};
+use rlhf_lang::graph::{AxisSize, Data, Graph, NodeKind, Scope};
 use rlhf_lang::source::Span;
 
-/// The file has no rows; or, read to its end, fewer than one iteration takes.
+/// The file has no rows; or, read to its end, fewer than a batch, or fewer that the step's `where` may keep.
 pub fn check(
     graph: &Graph,
     index: usize,
     data: &Data,
-    (count, complete): (usize, bool),
+    (count, kept, complete): (usize, usize, bool),
 ) -> Option<Diagnostic> {
     if count == 0 {
         return Some(rlhf_data::no_rows(data));
@@ -19,12 +19,21 @@ pub fn check(
         return None;
     }
     let (batch, span) = batch(graph, index)?;
-    (count < batch).then(|| {
-        let rows = rlhf_data::count(count);
+    let rows = rlhf_data::count(count);
+    if count < batch {
         let message = format!("{rows} cannot fill one batch of {batch}");
-        Diagnostic::error("D314", data.path_span, message)
-            .label(span, format!("takes {batch} rows at a time"))
-            .help(format!("add rows, or take at most {count} at a time"))
+        let d = Diagnostic::error("D314", data.path_span, message)
+            .label(span, format!("takes {batch} rows at a time"));
+        return Some(d.help(format!("add rows, or take at most {count} at a time")));
+    }
+    let (.., filter) = graph
+        .loads(Scope::Step)
+        .find(|(of, ..)| of.0 as usize == index)?;
+    let span = graph.expr(filter.filter(|_| kept < batch)?).span;
+    let message = format!("{kept} of {rows} can meet this condition; a batch has {batch}");
+    Some(match kept {
+        0 => Diagnostic::error("D314", span, message).help("widen the condition, or add rows"),
+        _ => Diagnostic::warning("D314", span, message).help("they are repeated to fill it"),
     })
 }
 

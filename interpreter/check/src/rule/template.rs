@@ -8,9 +8,8 @@ use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_text::{Conversation, Message, Tokens, Turn};
 
-use crate::case::{Case, Example, Tally, Untokenized};
+use crate::case::{Case, Example, Made, Tally, Untokenized};
 use crate::finding::{Finding, Subject};
-use crate::text_expr::Made;
 
 /// A text that no data has and no template changes.
 const PROBE: &str = "qzjxprobeqzjx";

@@ -4,9 +4,8 @@ use rlhf_data::Row;
 use rlhf_lang::diag::Level;
 use rlhf_text::Tokens;
 
-use crate::case::{Case, Example, Tally};
+use crate::case::{Case, Example, Made, Tally};
 use crate::finding::{Finding, Subject};
-use crate::text_expr::Made;
 use crate::view::View;
 
 /// Rows with such tokens.

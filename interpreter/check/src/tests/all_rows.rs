@@ -18,7 +18,7 @@ fn memory_does_not_grow_with_the_number_of_rows() {
     // The allocator counts what all tests hold, so this one has a process of its own.
     if std::env::var_os(ALONE).is_none() {
         let own = std::env::current_exe().expect("tests are a program");
-        let name = "datacheck::tests::all_rows::memory_does_not_grow_with_the_number_of_rows";
+        let name = "tests::all_rows::memory_does_not_grow_with_the_number_of_rows";
         let ran = Command::new(own)
             .args(["--exact", name])
             .env(ALONE, "1")

@@ -25,14 +25,14 @@ pub trait Cells {
     fn cell(&self, source: &str, elem: Elem) -> Option<Scalar>;
 }
 
-/// An expression over one data set, with the `where` conditions that select its rows. It serialises without spans or
+/// An expression over one data set, with the step's `where` that selects its rows. It serialises without spans or
 /// indices into the graph, so a cache key made from it survives edits elsewhere in the program.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct RowExpr {
-    /// Operands precede their users. The expression is `..=root`; the conditions follow.
+    /// Operands precede their users. The expression is `..=root`; the rest of the filter follows.
     nodes: Vec<Node>,
     root: usize,
-    conditions: Vec<usize>,
+    filter: Option<usize>,
     data: Option<usize>,
 }
 
@@ -41,7 +41,7 @@ pub struct RowExpr {
 pub struct RowValue {
     /// `None` if it depends on an unknown operand, or on a cell that is missing or has another type.
     pub value: Option<Scalar>,
-    /// A `where` is false for this row, so no run computes the value.
+    /// The step's `where` is false for this row, so no run computes the value.
     pub is_filtered_out: bool,
     /// The value is none, or is a conversation in which a none became an empty message.
     pub has_none: bool,
@@ -112,28 +112,28 @@ impl<'g> RowCompiler<'g> {
 
     /// Compiles an expression; [`RowExpr::unknown`] tells whether a row determines it.
     pub fn compile(&self, root: ExprRef) -> RowExpr {
-        let (mut out, mut done, mut conditions) = (RowExpr::default(), HashMap::new(), vec![]);
-        out.root = self.add(root, &mut out, &mut done, &mut conditions);
-        while let Some(condition) = conditions.pop() {
-            let node = self.add(condition, &mut out, &mut done, &mut conditions);
-            out.conditions.push(node);
-        }
+        let (mut out, mut done) = (RowExpr::default(), HashMap::new());
+        out.root = self.add(root, &mut out, &mut done);
+        let filter = done.keys().find_map(|e| self.column(*e)?.2);
+        out.filter = filter.map(|filter| self.add(filter, &mut out, &mut done));
         out
     }
 
+    fn column(&self, e: ExprRef) -> Option<(&Column, usize, Option<ExprRef>)> {
+        match self.graph.expr(e).op {
+            Op::Value(value) => self.columns.get(&value).copied(),
+            _ => None,
+        }
+    }
+
     /// Appends the nodes of `root` in post-order, without recursion: chains of bindings may be long.
-    fn add(
-        &self,
-        root: ExprRef,
-        out: &mut RowExpr,
-        done: &mut HashMap<ExprRef, usize>,
-        conditions: &mut Vec<ExprRef>,
-    ) -> usize {
+    fn add(&self, root: ExprRef, out: &mut RowExpr, done: &mut HashMap<ExprRef, usize>) -> usize {
         let mut stack = vec![root];
         while let Some(&e) = stack.last() {
             let expr = self.graph.expr(e);
             let alias = match expr.op {
                 Op::Value(value) => self.bindings.get(&value),
+                // A selection may keep any row, with its value unchanged.
                 Op::Restrict(_) | Op::Top { .. } | Op::Stop => expr.args.first(),
                 _ => None,
             };
@@ -157,11 +157,6 @@ impl<'g> RowCompiler<'g> {
             }
             stack.pop();
             if let Some(alias) = alias {
-                conditions.extend(
-                    expr.args
-                        .get(1)
-                        .filter(|_| matches!(expr.op, Op::Restrict(_))),
-                );
                 done.insert(e, done[alias]);
             } else if !done.contains_key(&e) {
                 let args = expr.args.iter().filter(|_| is_elementwise);
@@ -171,13 +166,11 @@ impl<'g> RowCompiler<'g> {
                     Op::OnText(TextOp::Concat) => pieces.sum(),
                     _ => pieces.max().unwrap_or(1),
                 };
-                let kind = match (&expr.op, self.graph.schedule) {
-                    (op, _) if is_elementwise && pieces <= MAX_PIECES => Kind::Op(op.clone()),
-                    (Op::Iterations, Schedule::Iterations(n)) => Kind::Op(Op::Number(n as f64)),
-                    (Op::Value(value), _) if self.columns.contains_key(value) => {
-                        let (column, data, filter) = self.columns[value];
+                let kind = match (&expr.op, self.graph.schedule, self.column(e)) {
+                    (op, ..) if is_elementwise && pieces <= MAX_PIECES => Kind::Op(op.clone()),
+                    (Op::Iterations, Schedule::Iterations(n), _) => Kind::Op(Op::Number(n as f64)),
+                    (.., Some((column, data, _))) => {
                         out.data = Some(data);
-                        conditions.extend(filter);
                         let (name, source) = (column.name.clone(), column.source.clone());
                         Kind::Column { name, source }
                     }
@@ -198,7 +191,7 @@ impl<'g> RowCompiler<'g> {
 }
 
 impl RowExpr {
-    /// The first operand that only a run has, if any. Conditions do not count.
+    /// The first operand that only a run has, if any. The filter does not count.
     pub fn unknown(&self) -> Option<ExprRef> {
         self.nodes[..=self.root]
             .iter()
@@ -213,7 +206,7 @@ impl RowExpr {
         self.unknown().is_none().then_some(self)
     }
 
-    /// Whether a row determines the value and all conditions.
+    /// Whether a row determines the value and the filter.
     pub fn is_exact(&self) -> bool {
         !self
             .nodes
@@ -258,7 +251,7 @@ impl RowExpr {
         }
     }
 
-    /// Evaluates the expression and its conditions on a row.
+    /// Evaluates the expression and its filter on a row.
     pub fn eval(&self, row: &dyn Cells) -> RowValue {
         let mut values: Vec<(Option<Scalar>, bool)> = Vec::with_capacity(self.nodes.len());
         for node in &self.nodes {
@@ -275,8 +268,8 @@ impl RowExpr {
             };
             values.push((value, has_none));
         }
-        let is_false = |node: &usize| values[*node].0 == Some(Scalar::Bool(false));
-        let is_filtered_out = self.conditions.iter().any(is_false);
+        let is_false = |node: usize| values[node].0 == Some(Scalar::Bool(false));
+        let is_filtered_out = self.filter.is_some_and(is_false);
         let (value, has_none) = values.swap_remove(self.root);
         RowValue {
             value,

@@ -1,0 +1,35 @@
+//! D323: prompts, responses and conditions that a row does not determine, so that no other rule can check them.
+
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::show::formula;
+use rlhf_lang::graph::{Graph, Scope};
+
+use crate::finding::Subject;
+use crate::view::View;
+
+/// One hint for each, which names the first operand that only a run has.
+pub fn check(graph: &Graph, view: &View) -> Vec<Diagnostic> {
+    let hint = |what: String, span, unknown| {
+        let message = format!("{what}: only a run knows `{}`", formula(graph, unknown));
+        Diagnostic::hint("D323", span, message)
+    };
+    let mut found = Vec::from_iter(graph.loads(Scope::Step).filter_map(|(data, _, filter)| {
+        let unknown = view.filters[data.0 as usize].as_ref()?.unknown()?;
+        let what = "this condition cannot be checked in full".into();
+        let help = "every row that could meet it is checked as if it did";
+        Some(hint(what, graph.expr(filter?).span, unknown).help(help))
+    }));
+    for (index, call) in view.calls.iter().enumerate() {
+        let parts = [
+            ("prompt", Subject::Prompt(index)),
+            ("response", Subject::Response(index)),
+        ];
+        for ((part, subject), unknown) in parts.into_iter().zip(call.unknown) {
+            let what = format!("the {part} of `{}` is not checked", call.name);
+            let help =
+                "if it is too long or does not fit the chat template, that shows during the run";
+            found.extend(unknown.map(|e| hint(what, view.span(subject), e).help(help)));
+        }
+    }
+    found
+}
