@@ -6,7 +6,7 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::lint;
 use rlhf_lang::source::{FileId, Sources};
 
-/// Drops what the program allows. Whether the comment gives a reason, the language checks.
+/// Drops the allowed diagnostics. The compiler checks that the comment gives a reason.
 pub fn silence(found: Vec<Diagnostic>, sources: &Sources) -> Vec<Diagnostic> {
     let Some((_, program)) = sources.iter().next() else {
         return found;

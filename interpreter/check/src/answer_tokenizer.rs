@@ -1,7 +1,7 @@
 //! The tokenizer of an `answer` that models with different vocabularies score.
 //!
-//! It is that of the first model that scores the answer. If that is a teacher with further tokens, the student could not read
-//! them, so the student's is taken.
+//! The default is the first scoring model's. If that is a teacher with extra tokens, the student could not read
+//! them, so the student's is used.
 
 use std::borrow::Cow;
 use std::path::{Path, PathBuf};
@@ -9,14 +9,14 @@ use std::path::{Path, PathBuf};
 use rlhf_checkpoint::files;
 use rlhf_lang::graph::{Graph, ModelId, NodeKind};
 
-use super::{Loaded, view};
+use super::{LoadedTokenizer, view};
 use rlhf_hub as hub;
 
 /// The graph in which every `answer` has the tokenizer that all its readers understand, where there is one.
 pub(super) fn settled<'g>(
     graph: &'g Graph,
     folder: &Path,
-    load: &mut dyn FnMut(&PathBuf) -> Loaded,
+    load: &mut dyn FnMut(&PathBuf) -> LoadedTokenizer,
 ) -> Cow<'g, Graph> {
     let nodes = || graph.dag.order().map(|id| (id, &graph.dag.node(id).kind));
     let mut has_fewer_tokens = |reader: ModelId, writer: ModelId| {

@@ -1,4 +1,4 @@
-//! The data sets of a check: where their files are, and their rows, read when a rule asks for them.
+//! The data sets of a check: their files, and their rows, read on demand.
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
@@ -13,21 +13,20 @@ use super::result_cache::stamp;
 use rlhf_hub as hub;
 use rlhf_hub::progress::{Observer, Task};
 
-/// What tells whether a file is the same; none of a file that is not there.
+/// A file's path, length and mtime; none for a missing file.
 pub type Stamp = Option<(PathBuf, u64, u128)>;
 
-/// Files as they are read: where they are, their source, their columns and how far.
-pub type Reading = (Vec<PathBuf>, DataFormat, Vec<(String, Elem)>, Extent);
+/// The cache key of rows: paths, format, columns and extent.
+pub type RowsKey = (Vec<PathBuf>, DataFormat, Vec<(String, Elem)>, Extent);
 
 /// A data set's files.
 pub struct Files {
-    reading: Reading,
+    key: RowsKey,
     parts: Vec<Part>,
-    /// When they were written.
     pub stamps: Vec<Stamp>,
 }
 
-/// What tells whether files are still the same, of each data set.
+/// The file stamps of each data set.
 pub fn stamps(files: &[Option<Files>]) -> Vec<Vec<Stamp>> {
     let of = |f: &Option<Files>| f.as_ref().map_or(vec![], |f| f.stamps.clone());
     files.iter().map(of).collect()
@@ -55,21 +54,21 @@ pub fn locate(
     // Cells of a csv file are read as the program declares them.
     let columns = data.columns.iter().map(|c| (c.source.clone(), c.elem));
     Ok(Some(Files {
-        reading: (paths, data.format, columns.collect(), extent),
+        key: (paths, data.format, columns.collect(), extent),
         parts,
         stamps,
     }))
 }
 
-/// First rows that were read before.
+/// The first rows of data sets, kept between checks.
 #[derive(Debug, Default)]
 pub struct DataCache {
-    /// With when their files were written.
-    pub tables: HashMap<Reading, (Vec<Stamp>, Arc<Rows>)>,
+    /// Rows with the stamps of their files.
+    pub tables: HashMap<RowsKey, (Vec<Stamp>, Arc<Rows>)>,
 }
 
 /// The rows of the data sets of one check. Nothing is read before a rule asks for it.
-pub struct Content<'a> {
+pub struct RowLoader<'a> {
     data_cache: &'a mut DataCache,
     files: &'a [Option<Files>],
     /// The rows that each data set was found to have.
@@ -78,16 +77,16 @@ pub struct Content<'a> {
     pub observer: &'a dyn Observer,
 }
 
-/// Rows were read; true where the data set has no others. Else the file that cannot be read.
+/// True if all rows were read; the error names the unreadable file.
 type Read = Result<bool, Box<(Data, Unreadable)>>;
 
-impl<'a> Content<'a> {
-    /// Cached rows of other files are dropped.
-    pub fn new(data_cache: &'a mut DataCache, files: &'a [Option<Files>]) -> Content<'a> {
-        let asked = |reading: &Reading| files.iter().flatten().any(|f| f.reading == *reading);
-        data_cache.tables.retain(|reading, _| asked(reading));
+impl<'a> RowLoader<'a> {
+    /// Drops the cached rows of files that are not among `files`.
+    pub fn new(data_cache: &'a mut DataCache, files: &'a [Option<Files>]) -> RowLoader<'a> {
+        let asked = |key: &RowsKey| files.iter().flatten().any(|f| f.key == *key);
+        data_cache.tables.retain(|key, _| asked(key));
         let counts = vec![None; files.len()];
-        Content {
+        RowLoader {
             data_cache,
             files,
             counts,
@@ -95,19 +94,19 @@ impl<'a> Content<'a> {
         }
     }
 
-    /// Gives the rows of a data set, a batch at a time; `doing` says what is done with them where that takes long. None of
-    /// a data set that is not on this machine.
-    pub fn each(
+    /// Streams the rows of a data set in batches; `doing` labels the progress bar. None for a data set that is
+    /// not on this machine.
+    pub fn for_each_batch(
         &mut self,
         index: usize,
         doing: &str,
-        see: &mut dyn FnMut(&[Row]) -> ControlFlow<()>,
+        observe: &mut dyn FnMut(&[Row]) -> ControlFlow<()>,
     ) -> Option<Read> {
         let files = self.files.get(index)?.as_ref()?;
-        let extent = files.reading.3;
+        let extent = files.key.3;
         if extent == Extent::Head {
             return Some(self.data_cache.head(files).map(|rows| {
-                let _ = see(&rows.rows);
+                let _ = observe(&rows.rows);
                 rows.complete
             }));
         }
@@ -120,7 +119,7 @@ impl<'a> Content<'a> {
         let progress = self.observer.begin(Task::Rows { label, total });
         let mut count = 0;
         let read = rlhf_data::stream(&files.parts, extent, &mut |batch| {
-            let next = see(batch);
+            let next = observe(batch);
             count += batch.len();
             progress.advance(batch.len() as i64);
             next
@@ -140,13 +139,13 @@ impl<'a> Content<'a> {
 
 impl DataCache {
     fn head(&mut self, files: &Files) -> Result<Arc<Rows>, Box<(Data, Unreadable)>> {
-        let kept = self.tables.get(&files.reading);
+        let kept = self.tables.get(&files.key);
         if let Some((_, rows)) = kept.filter(|(at, _)| *at == files.stamps) {
             return Ok(rows.clone());
         }
         let rows = Arc::new(rlhf_data::read_parts(&files.parts, Extent::Head)?);
         let entry = (files.stamps.clone(), rows.clone());
-        self.tables.insert(files.reading.clone(), entry);
+        self.tables.insert(files.key.clone(), entry);
         Ok(rows)
     }
 }

@@ -1,5 +1,4 @@
-//! What a rule finds, without positions in the text: it stays true while the program is edited
-//! elsewhere.
+//! Diagnostics without spans, which can be cached while the program is edited elsewhere.
 
 use rlhf_lang::diag::{Diagnostic, Label, Level};
 use serde::{Deserialize, Serialize};
@@ -17,22 +16,21 @@ pub enum Subject {
     Response(usize),
     /// The limit of a call's response axis.
     Limit(usize),
-    /// A model's pass over tokens.
-    Reader(usize),
+    /// A model's forward pass.
+    TokenReader(usize),
     /// A reward's declaration.
     Reward(usize),
 }
 
-/// A diagnostic whose places are not yet spans.
+/// A diagnostic with a [`Subject`] in place of a span.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Finding {
     /// `D303`
     pub code: String,
-    /// How bad it is.
     pub level: Level,
     /// One line.
     pub message: String,
-    /// What would work.
+    /// The suggested fix.
     pub help: String,
     /// The part to change.
     pub place: Subject,
@@ -63,13 +61,13 @@ impl Finding {
         }
     }
 
-    /// The same, worse or less bad.
-    pub fn graded(self, level: Level) -> Finding {
+    /// Changes the level.
+    pub fn with_level(self, level: Level) -> Finding {
         Finding { level, ..self }
     }
 
-    /// What another room says, at a place.
-    pub fn told(d: Diagnostic, place: Subject) -> Finding {
+    /// Attaches another crate's diagnostic to a part of the program.
+    pub fn from_diagnostic(d: Diagnostic, place: Subject) -> Finding {
         Finding {
             code: d.code,
             level: d.level,
@@ -79,7 +77,7 @@ impl Finding {
         }
     }
 
-    /// The diagnostic over this version of the program.
+    /// The diagnostic, with its span in this version of the program.
     pub fn diagnostic(&self, view: &View) -> Diagnostic {
         Diagnostic {
             level: self.level,

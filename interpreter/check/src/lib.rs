@@ -1,12 +1,12 @@
-//! The data, the tokenizers and the rewards that a program names, held against what it does with them.
+//! The checks that need a program's data, tokenizers or rewards. Nothing here prints.
 //!
-//! What needs a tokenizer, runs a reward or finds rows sound takes time and is remembered between
-//! commands; a session keeps rows and tokenizers too.
+//! Results that need a tokenizer, a reward call or a clean pass over the rows are cached on disk;
+//! a session also keeps rows and tokenizers in memory.
 
 mod allow;
 mod answer_tokenizer;
-mod case;
 mod data_cache;
+mod encoder;
 mod finding;
 mod prompts;
 mod result_cache;
@@ -33,49 +33,48 @@ use rlhf_workers::process::Code;
 use rlhf_workers::python;
 use serde::Serialize;
 
-use data_cache::{Content, DataCache, Stamp};
+use data_cache::{DataCache, RowLoader, Stamp};
 use finding::Finding;
 pub use prompts::prompt_tokens;
-use result_cache::{Memory, stamp};
+use result_cache::{ResultCache, stamp};
 pub use reward_timing::reward_seconds;
 use rule::reward_trial::{Reach, Trial};
-use view::{Scoring, View};
-use with_tokens::Effort;
+use view::{RewardCall, View};
+use with_tokens::Budget;
 
 pub use allow::silence;
 pub use rlhf_data::Extent;
 pub use rule::checkpoint::CODE as CHECKPOINT;
 
-type Loaded = Result<Arc<Tokens>, Box<Diagnostic>>;
+type LoadedTokenizer = Result<Arc<Tokens>, Box<Diagnostic>>;
 
 /// Whether rewards written in Python are called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scripts {
-    /// They are called on the answers of the data.
+    /// Call them on the gold answers of the data.
     Run,
-    /// They are looked at without running them, as an editor must.
+    /// Read their source without running it, as an editor must.
     LeaveOut,
 }
 
-/// What is known from one check to the next: the rows and the tokenizers that the last one used, and
-/// findings that took time.
+/// State kept between checks: the rows and tokenizers of the last one, and cached findings.
 #[derive(Debug)]
 pub struct Session {
-    memory: Memory<Vec<Finding>>,
+    cache: ResultCache<Vec<Finding>>,
     data_cache: DataCache,
-    tokenizers: HashMap<(PathBuf, Vec<Stamp>), Loaded>,
+    tokenizers: HashMap<(PathBuf, Vec<Stamp>), LoadedTokenizer>,
     scripts: Scripts,
 }
 
 /// Gives each `answer` the tokenizer that a check assumes for it.
 pub fn settle_tokenizers(graph: &mut Graph, folder: &Path) {
-    let mut load = |folder: &PathBuf| case::tokenizer(folder).map(Arc::new);
+    let mut load = |folder: &PathBuf| encoder::tokenizer(folder).map(Arc::new);
     if let Cow::Owned(settled) = answer_tokenizer::settled(graph, folder, &mut load) {
         *graph = settled;
     }
 }
 
-/// Says that a check runs the reward code of a program, the first time that it has this code.
+/// Announces that a check runs a program's reward code, the first time it does so for this code.
 pub fn announce_scripts(graph: &Graph, folder: &Path, observer: &dyn Observer) {
     let scripts = graph
         .rewards
@@ -92,7 +91,7 @@ pub fn announce_scripts(graph: &Graph, folder: &Path, observer: &dyn Observer) {
     if !scripts.is_empty()
         && let Some(key) = result_cache::key(&("announced", folder.canonicalize().ok(), &scripts))
     {
-        Memory::<()>::of_user().recall(&key, || {
+        ResultCache::<()>::user().get_or_compute(&key, || {
             observer.message(&format!("trying reward code on the data, with your rights: {scripts}; `--no-scripts` runs none"));
             Some(())
         });
@@ -100,22 +99,22 @@ pub fn announce_scripts(graph: &Graph, folder: &Path, observer: &dyn Observer) {
 }
 
 impl Session {
-    /// Knows what the cache directory holds.
+    /// A session backed by the user's cache directory.
     pub fn new(scripts: Scripts) -> Session {
-        Session::with(Memory::of_user(), scripts)
+        Session::with(ResultCache::user(), scripts)
     }
 
-    fn with(memory: Memory<Vec<Finding>>, scripts: Scripts) -> Session {
+    fn with(cache: ResultCache<Vec<Finding>>, scripts: Scripts) -> Session {
         Session {
-            memory,
+            cache,
             data_cache: DataCache::default(),
             tokenizers: HashMap::new(),
             scripts,
         }
     }
 
-    /// Everything that is wrong with the data, the tokenizers and the rewards of a graph. Texts of data
-    /// files that diagnostics point into are added to `sources`.
+    /// Checks the data, the tokenizers and the rewards of a graph. Texts of data files that
+    /// diagnostics point into are added to `sources`.
     pub fn check(
         &mut self,
         graph: &Graph,
@@ -140,10 +139,10 @@ impl Session {
             );
         }
         let mut data_cache = std::mem::take(&mut self.data_cache);
-        let mut content = Content::new(&mut data_cache, &files);
-        content.observer = observer;
+        let mut loader = RowLoader::new(&mut data_cache, &files);
+        loader.observer = observer;
         let stamps = data_cache::stamps(&files);
-        found.extend(self.rows(graph, &view, &mut content, &stamps, extent, sources));
+        found.extend(self.rows(graph, &view, &mut loader, &stamps, extent, sources));
         found.extend(rule::unchecked::check(graph, &view));
         found.extend(rule::checkpoint::check(graph, folder));
         let rewards = graph.rewards.iter();
@@ -154,12 +153,12 @@ impl Session {
 
         found.extend(rule::environment::check(graph, folder));
 
-        let mut findings = self.tokens(graph, &view, &mut content, &stamps, extent);
+        let mut findings = self.tokens(graph, &view, &mut loader, &stamps, extent);
         if self.scripts == Scripts::Run {
-            findings.extend(self.gold(
+            findings.extend(self.try_rewards(
                 graph,
                 &view,
-                &mut content,
+                &mut loader,
                 &stamps,
                 (&resolved, folder, extent),
             ));
@@ -171,33 +170,33 @@ impl Session {
         allow::silence(found, sources)
     }
 
-    /// The rules that need rows alone. That they found nothing is remembered, and then no row is read.
+    /// Runs the rules that need only rows. A clean result is cached, and then no row is read.
     fn rows(
         &mut self,
         graph: &Graph,
         view: &View,
-        content: &mut Content,
+        loader: &mut RowLoader,
         stamps: &[Vec<Stamp>],
         extent: Extent,
         sources: &mut Sources,
     ) -> Vec<Diagnostic> {
-        let Some(key) = result_cache::key(&looked_at_in_rows(graph, view, stamps, extent)) else {
-            return without_tokens::check(graph, view, content, sources);
+        let Some(key) = result_cache::key(&row_rule_inputs(graph, view, stamps, extent)) else {
+            return without_tokens::check(graph, view, loader, sources);
         };
         let mut found = vec![];
-        self.memory.recall(&key, || {
-            found = without_tokens::check(graph, view, content, sources);
+        self.cache.get_or_compute(&key, || {
+            found = without_tokens::check(graph, view, loader, sources);
             found.is_empty().then(Vec::new)
         });
         found
     }
 
-    /// The rules that need a tokenizer, remembered under everything they look at.
+    /// Runs the rules that need a tokenizer, cached under all their inputs.
     fn tokens(
         &mut self,
         graph: &Graph,
         view: &View,
-        content: &mut Content,
+        loader: &mut RowLoader,
         data: &[Vec<Stamp>],
         extent: Extent,
     ) -> Vec<Finding> {
@@ -209,7 +208,7 @@ impl Session {
             .collect();
         let parts: Vec<(PathBuf, Vec<Stamp>)> = folders
             .into_iter()
-            .map(|f| (f.clone(), tokenizer(f)))
+            .map(|f| (f.clone(), tokenizer_stamps(f)))
             .collect();
         self.tokenizers.retain(|of, _| parts.contains(of));
         if parts.is_empty() {
@@ -217,36 +216,36 @@ impl Session {
         }
         let paths: Vec<&str> = graph.data.iter().map(|d| d.path.as_str()).collect();
         let formats: Vec<&str> = graph.data.iter().map(|d| d.format.name()).collect();
-        // How many rows are looked at follows from the batches, too.
+        // The number of rows read also depends on the batch size.
         let extents =
             (0..graph.data.len()).map(|index| rule::row_count::extent(graph, index, extent));
         let extents: Vec<String> = extents.map(|extent| format!("{extent:?}")).collect();
-        let looked_at = (
+        let inputs = (
             "tokens",
             (&view.calls, &view.readers),
             (&parts, &paths, &formats, data),
             extents,
         );
-        let Some(key) = result_cache::key(&looked_at) else {
+        let Some(key) = result_cache::key(&inputs) else {
             return vec![];
         };
         let tokenizers = &mut self.tokenizers;
-        self.memory.recall(&key, || {
+        self.cache.get_or_compute(&key, || {
             let mut load = |folder: &PathBuf| cached(tokenizers, folder);
-            let effort = match extent {
-                Extent::All => Effort::Whole,
-                _ => Effort::Quick,
+            let budget = match extent {
+                Extent::All => Budget::Whole,
+                _ => Budget::Quick,
             };
-            Some(with_tokens::check(view, content, &paths, effort, &mut load))
+            Some(with_tokens::check(view, loader, &paths, budget, &mut load))
         })
     }
 
-    /// The rule that runs rewards.
-    fn gold(
+    /// Tries the rewards on the gold answers.
+    fn try_rewards(
         &mut self,
         graph: &Graph,
         view: &View,
-        content: &mut Content,
+        loader: &mut RowLoader,
         data: &[Vec<Stamp>],
         (resolved, folder, extent): (&[bool], &Path, Extent),
     ) -> Vec<Finding> {
@@ -262,18 +261,18 @@ impl Session {
                 continue;
             }
             let reward = &graph.rewards[index];
-            let Some(key) = trial(what, reward, (view, scoring), data, (folder, &users)) else {
+            let Some(key) = trial_key(what, reward, (view, scoring), data, (folder, &users)) else {
                 continue;
             };
             let mut unremembered = None;
-            found.extend(self.memory.recall(&key, || {
-                // Choosing starts a Python, which a remembered result does not need.
+            found.extend(self.cache.get_or_compute(&key, || {
+                // Choosing a Python starts one, which a cached result does not need.
                 let python = python::for_rewards(graph, folder);
                 match rule::reward_trial::check(
                     view,
                     scoring,
                     reward,
-                    content,
+                    loader,
                     (folder, &python),
                     reach,
                 ) {
@@ -292,17 +291,17 @@ impl Session {
     }
 }
 
-/// A digest of all that calling a reward on the data depends on; none for one that is not tried.
-fn trial(
+/// The cache key of a reward's trial; none for a reward that is not tried.
+fn trial_key(
     what: &str,
     reward: &Reward,
-    (view, scoring): (&View, &Scoring),
+    (view, scoring): (&View, &RewardCall),
     data: &[Vec<Stamp>],
     (folder, python): (&Path, &str),
 ) -> Option<String> {
     let (code, scripts) = match &reward.source {
         RewardSource::Python { file, function, .. } => {
-            // An edited module is another reward, though the script is the same.
+            // Editing an imported module changes the reward, though the script is the same.
             let scripts = Code::local_file(folder, file).map(|p| rule::reward_trial::scripts(&p));
             (
                 (file.as_str(), function.as_str()),
@@ -314,7 +313,7 @@ fn trial(
             let scripts = words.filter_map(|word| files::find(folder, word));
             ((command.as_str(), ""), scripts.collect())
         }
-        // A service may be far away or count its calls.
+        // A service may be slow, or bill its calls.
         RewardSource::Http { .. } => return None,
     };
     let scripts: Vec<Stamp> = scripts.iter().map(|p| stamp(p)).collect();
@@ -333,8 +332,8 @@ fn trial(
     ))
 }
 
-/// All that the rules of rows alone look at, without the places in the program, which move with it.
-fn looked_at_in_rows<'a>(
+/// The inputs of the rules that need only rows, without spans, which move when the program is edited.
+fn row_rule_inputs<'a>(
     graph: &'a Graph,
     view: &'a View,
     stamps: &'a [Vec<Stamp>],
@@ -370,14 +369,17 @@ fn looked_at_in_rows<'a>(
     )
 }
 
-fn cached(tokenizers: &mut HashMap<(PathBuf, Vec<Stamp>), Loaded>, folder: &Path) -> Loaded {
-    let entry = tokenizers.entry((folder.into(), tokenizer(folder)));
+fn cached(
+    tokenizers: &mut HashMap<(PathBuf, Vec<Stamp>), LoadedTokenizer>,
+    folder: &Path,
+) -> LoadedTokenizer {
+    let entry = tokenizers.entry((folder.into(), tokenizer_stamps(folder)));
     entry
-        .or_insert_with(|| case::tokenizer(folder).map(Arc::new))
+        .or_insert_with(|| encoder::tokenizer(folder).map(Arc::new))
         .clone()
 }
 
-fn tokenizer(folder: &Path) -> Vec<Stamp> {
+fn tokenizer_stamps(folder: &Path) -> Vec<Stamp> {
     let files = rlhf_checkpoint::files::without_weights();
     files.map(|f| stamp(&folder.join(f))).collect()
 }

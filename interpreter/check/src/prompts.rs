@@ -1,44 +1,56 @@
-//! How long the prompts of a program are.
+//! The mean prompt length of a program, for the planner.
 
 use std::path::Path;
 
 use rlhf_data::Extent;
 use rlhf_lang::graph::{Data, Graph, Scope};
 
-use super::case::Case;
-use super::data_cache::{self, Content, DataCache};
-use super::result_cache::{self, Memory};
-use super::tokenizer;
+use super::data_cache::{self, DataCache, RowLoader};
+use super::encoder::Encoder;
+use super::result_cache::{self, ResultCache};
+use super::tokenizer_stamps;
 use super::view::{Call, View};
 
 /// Mean tokens of a prompt in the first rows of the data, of the step's first call whose tokenizer and data are on
-/// this machine. Remembered between commands.
+/// this machine. Cached on disk.
 pub fn prompt_tokens(graph: &Graph, folder: &Path) -> Option<f64> {
-    prompt_tokens_in(&mut Memory::of_user(), graph, folder)
+    prompt_tokens_in(&mut ResultCache::user(), graph, folder)
 }
 
-fn prompt_tokens_in(memory: &mut Memory<Option<f64>>, graph: &Graph, folder: &Path) -> Option<f64> {
+fn prompt_tokens_in(
+    cache: &mut ResultCache<Option<f64>>,
+    graph: &Graph,
+    folder: &Path,
+) -> Option<f64> {
     let view = View::of(graph, folder);
     let mut step = view.calls.iter().filter(|c| c.scope == Scope::Step);
     step.find_map(|call| {
         let data = call.prompt.as_ref()?.data()?;
-        mean(memory, call, &graph.data[data], folder)
+        mean(cache, call, &graph.data[data], folder)
     })
 }
 
 /// Mean tokens of a call's prompts.
-fn mean(memory: &mut Memory<Option<f64>>, call: &Call, data: &Data, folder: &Path) -> Option<f64> {
+fn mean(
+    cache: &mut ResultCache<Option<f64>>,
+    call: &Call,
+    data: &Data,
+    folder: &Path,
+) -> Option<f64> {
     let own = call.folder.as_ref()?;
     let files = data_cache::locate(data, folder, Extent::Head).ok()??;
-    let recipe = (&call.prompt, call.chat);
+    let prompt = (&call.prompt, call.chat);
     let read = (&data.format, &files.stamps);
-    let key = result_cache::key(&("prompts", recipe, read, (own, tokenizer(own))))?;
-    memory.recall(&key, || {
+    let key = result_cache::key(&("prompts", prompt, read, (own, tokenizer_stamps(own))))?;
+    cache.get_or_compute(&key, || {
         let (mut data_cache, files) = (DataCache::default(), [Some(files)]);
-        let rows = Content::new(&mut data_cache, &files).head(0)?;
-        let tokens = super::case::tokenizer(own).ok()?;
-        let case = Case::new(0, call, &tokens, own, &[]);
-        let prompts = rows.rows.iter().filter_map(|row| case.example(row).prompt);
+        let rows = RowLoader::new(&mut data_cache, &files).head(0)?;
+        let tokens = super::encoder::tokenizer(own).ok()?;
+        let encoder = Encoder::new(0, call, &tokens, own, &[]);
+        let prompts = rows
+            .rows
+            .iter()
+            .filter_map(|row| encoder.example(row).prompt);
         let lengths: Vec<usize> = prompts.map(|prompt| prompt.len()).collect();
         let count = lengths.len();
         Some((count > 0).then(|| lengths.iter().sum::<usize>() as f64 / count as f64))
@@ -62,7 +74,7 @@ step over sums[B: 1], iterations: 1 {
     #[test]
     fn prompts_are_measured_again_only_when_the_rows_have_changed() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let (folder, memory) = (dir.path(), dir.path().join("check"));
+        let (folder, cache) = (dir.path(), dir.path().join("check"));
         let small = Path::new(env!("CARGO_MANIFEST_DIR")).join("../text/tests/fixtures/tokenizer");
         std::fs::create_dir(folder.join("model")).expect("a folder");
         for file in ["tokenizer.json", "tokenizer_config.json"] {
@@ -79,12 +91,13 @@ step over sums[B: 1], iterations: 1 {
             load: &|_| None,
         });
         let graph = compiled.graph.expect("the program is sound");
-        // Every command has a memory of its own over the same folder.
-        let measure = || prompt_tokens_in(&mut Memory::at(Some(memory.clone())), &graph, folder);
+        // Every command has its own cache object over the same folder.
+        let measure =
+            || prompt_tokens_in(&mut ResultCache::at(Some(cache.clone())), &graph, folder);
 
         rows("1 + 1 =");
         let short = measure().expect("the rows have prompts");
-        let entries = std::fs::read_dir(&memory).expect("something is remembered");
+        let entries = std::fs::read_dir(&cache).expect("something is remembered");
         for entry in entries {
             let path = entry.expect("an entry").path();
             std::fs::write(path, "0.5").expect("a small file");

@@ -1,8 +1,8 @@
-//! What cost time to find out, remembered between commands.
+//! The disk cache of slow results.
 //!
-//! Loading a tokenizer takes a hundred times as long as the rest of a check, and reading rows as long as
-//! all of it. What they led to is kept in the user's cache directory, under a digest of everything that was looked at. All of it is best
-//! effort: where nothing can be kept, everything is found again.
+//! Loading a tokenizer takes a hundred times as long as the rest of a check, and reading rows as long as all of it.
+//! Results are kept in the user's cache directory, under a digest of all their inputs. The cache is best effort:
+//! if nothing can be stored, everything is computed again.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -14,36 +14,35 @@ use sha2::{Digest, Sha256};
 
 use rlhf_base::disk;
 
-/// Older entries than so many are removed.
-const KEPT: usize = 256;
+/// Entries kept on disk; older ones are removed.
+const MAX_ON_DISK: usize = 256;
 
-/// So many are held in one process, such as an editor server.
-const HELD: usize = 1024;
+/// Entries kept in the memory of one process, such as an editor server.
+const MAX_IN_MEMORY: usize = 1024;
 
-/// Remembered results of one type, such as lists of findings.
+/// Cached results of one type, such as lists of findings.
 #[derive(Debug)]
-pub struct Memory<T> {
+pub struct ResultCache<T> {
     folder: Option<PathBuf>,
     entries: HashMap<String, T>,
 }
 
-impl<T: Clone + Default + Serialize + DeserializeOwned> Memory<T> {
-    /// In the user's cache directory.
-    pub fn of_user() -> Memory<T> {
-        Memory::at(disk::cache("check"))
+impl<T: Clone + Default + Serialize + DeserializeOwned> ResultCache<T> {
+    /// A cache in the user's cache directory.
+    pub fn user() -> ResultCache<T> {
+        ResultCache::at(disk::cache("check"))
     }
 
-    /// In a folder, or in this process alone.
-    pub fn at(folder: Option<PathBuf>) -> Memory<T> {
-        Memory {
+    /// A cache in a folder, or in memory only.
+    pub fn at(folder: Option<PathBuf>) -> ResultCache<T> {
+        ResultCache {
             folder,
             entries: HashMap::new(),
         }
     }
 
-    /// What was found under this key before, or what is found now; that is kept unless `find` comes to
-    /// nothing.
-    pub fn recall(&mut self, key: &str, find: impl FnOnce() -> Option<T>) -> T {
+    /// Returns the cached result, or computes and stores it. If `find` gives none, nothing is stored.
+    pub fn get_or_compute(&mut self, key: &str, find: impl FnOnce() -> Option<T>) -> T {
         if let Some(known) = self.entries.get(key) {
             return known.clone();
         }
@@ -57,7 +56,7 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> Memory<T> {
                 found
             }
         };
-        if self.entries.len() >= HELD {
+        if self.entries.len() >= MAX_IN_MEMORY {
             self.entries.clear();
         }
         self.entries.insert(key.into(), found.clone());
@@ -79,36 +78,35 @@ impl<T: Clone + Default + Serialize + DeserializeOwned> Memory<T> {
             prune(folder)
         };
         if let Some(folder) = &self.folder {
-            // Without a place for it, the next command finds it again.
+            // If the write fails, the next command computes it again.
             let _ = write(folder);
         }
     }
 }
 
-/// Leaves the newest entries.
+/// Removes all but the newest entries.
 fn prune(folder: &Path) -> std::io::Result<()> {
     let mut entries: Vec<(SystemTime, PathBuf)> = std::fs::read_dir(folder)?
         .flatten()
         .filter_map(|e| Some((e.metadata().ok()?.modified().ok()?, e.path())))
         .collect();
     entries.sort();
-    let old = entries.len().saturating_sub(KEPT);
+    let old = entries.len().saturating_sub(MAX_ON_DISK);
     for (_, path) in entries.into_iter().take(old) {
         std::fs::remove_file(path)?;
     }
     Ok(())
 }
 
-/// A digest of what was looked at. The version and the time of this executable are part of it.
-pub fn key(looked_at: &impl Serialize) -> Option<String> {
+/// A digest of a result's inputs, and of this executable's version and mtime.
+pub fn key(inputs: &impl Serialize) -> Option<String> {
     let own = std::env::current_exe().ok().and_then(|p| stamp(&p));
-    let text = serde_json::to_vec(&(env!("CARGO_PKG_VERSION"), own, looked_at)).ok()?;
+    let text = serde_json::to_vec(&(env!("CARGO_PKG_VERSION"), own, inputs)).ok()?;
     let digest = Sha256::digest(&text);
     Some(digest.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// What tells whether a file is still the same: its path, its length and when it was written. None for a
-/// file that is not there, so that a key needs the name of what was looked for beside it.
+/// A file's path, length and mtime. None for a missing file, so a key must hold the file's name as well.
 pub fn stamp(path: &Path) -> Option<(PathBuf, u64, u128)> {
     let metadata = std::fs::metadata(path).ok()?;
     let modified = metadata.modified().ok()?;
@@ -121,7 +119,7 @@ mod tests {
     use super::*;
     use crate::finding::{Finding, Subject};
 
-    type Findings = Memory<Vec<Finding>>;
+    type Findings = ResultCache<Vec<Finding>>;
 
     fn finding(message: &str) -> Finding {
         Finding::error("D303", Subject::Call(0), message.into(), "")
@@ -131,20 +129,25 @@ mod tests {
     fn a_finding_is_found_once_also_by_the_next_command() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let folder = dir.path().join("check");
-        let mut memory = Findings::at(Some(folder.clone()));
-        let first = memory.recall("a", || Some(vec![finding("one")]));
-        assert_eq!(memory.recall("a", || panic!("it is known")), first);
+        let mut cache = Findings::at(Some(folder.clone()));
+        let first = cache.get_or_compute("a", || Some(vec![finding("one")]));
+        assert_eq!(cache.get_or_compute("a", || panic!("it is known")), first);
         let mut next = Findings::at(Some(folder));
-        assert_eq!(next.recall("a", || panic!("it is stored")), first);
-        assert_eq!(next.recall("b", || Some(vec![])), []);
+        assert_eq!(next.get_or_compute("a", || panic!("it is stored")), first);
+        assert_eq!(next.get_or_compute("b", || Some(vec![])), []);
     }
 
     #[test]
     fn what_was_not_found_out_is_looked_for_again() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let mut memory = Findings::at(Some(dir.path().into()));
-        assert_eq!(memory.recall("a", || None), []);
-        assert_eq!(memory.recall("a", || Some(vec![finding("one")])).len(), 1);
+        let mut cache = Findings::at(Some(dir.path().into()));
+        assert_eq!(cache.get_or_compute("a", || None), []);
+        assert_eq!(
+            cache
+                .get_or_compute("a", || Some(vec![finding("one")]))
+                .len(),
+            1
+        );
     }
 
     #[test]
@@ -157,21 +160,26 @@ mod tests {
     fn what_cannot_be_read_or_written_is_found_again() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         std::fs::write(dir.path().join("a"), "not JSON").expect("a small file");
-        let mut memory = Findings::at(Some(dir.path().into()));
-        assert_eq!(memory.recall("a", || Some(vec![])), []);
+        let mut cache = Findings::at(Some(dir.path().into()));
+        assert_eq!(cache.get_or_compute("a", || Some(vec![])), []);
         let mut nowhere = Findings::at(Some(dir.path().join("a/check")));
-        assert_eq!(nowhere.recall("b", || Some(vec![finding("two")])).len(), 1);
+        assert_eq!(
+            nowhere
+                .get_or_compute("b", || Some(vec![finding("two")]))
+                .len(),
+            1
+        );
     }
 
     #[test]
     fn only_the_newest_entries_are_kept() {
         let dir = tempfile::tempdir().expect("a temporary directory");
-        let mut memory = Findings::at(Some(dir.path().into()));
-        for i in 0..KEPT + 10 {
-            memory.recall(&format!("{i}"), || Some(vec![]));
+        let mut cache = Findings::at(Some(dir.path().into()));
+        for i in 0..MAX_ON_DISK + 10 {
+            cache.get_or_compute(&format!("{i}"), || Some(vec![]));
         }
         let entries = std::fs::read_dir(dir.path()).expect("it is there").count();
-        assert_eq!(entries, KEPT);
+        assert_eq!(entries, MAX_ON_DISK);
     }
 
     #[test]

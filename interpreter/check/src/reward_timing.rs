@@ -1,25 +1,24 @@
-//! How long external rewards take.
+//! The latency of external rewards, for the planner.
 
 use std::path::Path;
 
 use rlhf_data::Extent;
 use rlhf_lang::graph::Graph;
 
-use super::data_cache::{self, Content, DataCache};
-use super::result_cache::Memory;
+use super::data_cache::{self, DataCache, RowLoader};
+use super::result_cache::ResultCache;
 use super::view::View;
-use super::{Scripts, rule, trial};
+use super::{Scripts, rule, trial_key};
 use rlhf_workers::python;
 
-/// Seconds that each reward takes for one response while all its workers are busy, as the first rows of the data show it
-/// on this machine; 0 where nobody knows. Remembered between commands; what is not remembered is measured where scripts
-/// may run.
+/// Seconds per response of each reward with all its workers busy, measured on the first rows on this machine; 0 if
+/// unknown. Cached on disk, and measured only if scripts may run.
 pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<f64> {
     let mut seconds = vec![0.0; graph.rewards.len()];
     if seconds.is_empty() {
         return seconds;
     }
-    let mut memory: Memory<Option<f64>> = Memory::of_user();
+    let mut cache: ResultCache<Option<f64>> = ResultCache::user();
     let view = View::of(graph, folder);
     let data = graph.data.iter();
     let files: Vec<_> = data
@@ -30,32 +29,32 @@ pub fn reward_seconds(graph: &Graph, folder: &Path, scripts: Scripts) -> Vec<f64
         })
         .collect();
     let stamps = data_cache::stamps(&files);
-    // Another Python is tried only where a reward runs, so what is remembered goes by the user's.
+    // Another Python is tried only when a reward runs, so the cache key has the user's.
     let user = python::of_user();
     for scoring in &view.scorings {
         let index = scoring.reward.0 as usize;
         let reward = &graph.rewards[index];
         let of = (&view, scoring);
-        let Some(key) = trial("pace", reward, of, &stamps, (folder, &user)) else {
+        let Some(key) = trial_key("pace", reward, of, &stamps, (folder, &user)) else {
             continue;
         };
-        let pace = memory.recall(&key, || {
+        let seconds_per_call = cache.get_or_compute(&key, || {
             if scripts == Scripts::LeaveOut {
                 return None;
             }
             let mut data_cache = DataCache::default();
-            let mut content = Content::new(&mut data_cache, &files);
+            let mut loader = RowLoader::new(&mut data_cache, &files);
             let python = python::for_rewards(graph, folder);
             let own = (folder, python.as_str());
-            Some(rule::reward_trial::pace(
+            Some(rule::reward_trial::seconds_per_call(
                 &view,
                 scoring,
                 reward,
-                &mut content,
+                &mut loader,
                 own,
             ))
         });
-        seconds[index] = seconds[index].max(pace.unwrap_or(0.0));
+        seconds[index] = seconds[index].max(seconds_per_call.unwrap_or(0.0));
     }
     seconds
 }

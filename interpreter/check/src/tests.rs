@@ -13,8 +13,8 @@ use rlhf_lang::source::Sources;
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::data_cache::{self, Content, DataCache};
-use super::result_cache::Memory;
+use super::data_cache::{self, DataCache, RowLoader};
+use super::result_cache::ResultCache;
 use super::rule::reward_trial::{self, Reach, Trial};
 use super::view::View;
 use super::{Extent, Scripts, Session};
@@ -62,9 +62,9 @@ impl Folder {
         path
     }
 
-    /// What the language and the data say of a program.
+    /// The diagnostics of the compiler and of the checks.
     fn check(&self, program: &str) -> (Sources, Vec<Diagnostic>) {
-        let mut session = Session::with(Memory::at(None), Scripts::Run);
+        let mut session = Session::with(ResultCache::at(None), Scripts::Run);
         self.check_in(&mut session, program)
     }
 
@@ -113,14 +113,20 @@ fn a_finding_moves_with_the_program_without_being_looked_for_again() {
         "rows.jsonl",
         "{\"question\": \"2 + 3 =\", \"answer\": \"It is five.\"}\n",
     );
-    let mut session = Session::with(Memory::at(Some(folder.path().join("cache"))), Scripts::Run);
+    let mut session = Session::with(
+        ResultCache::at(Some(folder.path().join("cache"))),
+        Scripts::Run,
+    );
     let (sources, found) = folder.check_in(&mut session, PROGRAM);
     assert_eq!(codes(&found), ["D303"]);
     let span = found[0].span().expect("a place");
     assert_eq!(sources.get(span.file).slice(span), "W: ..4");
-    // The tokenizer is not even read: what it led to is remembered.
+    // The tokenizer is not even read: the finding is cached.
     let moved = format!("// a line more\n{}", PROGRAM.replace("1e-5", "2e-5"));
-    let mut next = Session::with(Memory::at(Some(folder.path().join("cache"))), Scripts::Run);
+    let mut next = Session::with(
+        ResultCache::at(Some(folder.path().join("cache"))),
+        Scripts::Run,
+    );
     let (_, later) = folder.check_in(&mut next, &moved);
     assert!(next.tokenizers.is_empty());
     assert_eq!(later[0].message, found[0].message);
@@ -135,7 +141,7 @@ fn a_finding_moves_with_the_program_without_being_looked_for_again() {
 fn a_changed_file_is_looked_at_again() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
-    let mut session = Session::with(Memory::at(None), Scripts::Run);
+    let mut session = Session::with(ResultCache::at(None), Scripts::Run);
     assert!(folder.check_in(&mut session, PROGRAM).1.is_empty());
     folder.write(
         "rows.jsonl",
@@ -151,14 +157,19 @@ fn a_changed_file_is_looked_at_again() {
 fn rows_that_were_sound_are_not_read_again_before_the_file_or_a_batch_changes() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
-    let session = || Session::with(Memory::at(Some(folder.path().join("cache"))), Scripts::Run);
+    let session = || {
+        Session::with(
+            ResultCache::at(Some(folder.path().join("cache"))),
+            Scripts::Run,
+        )
+    };
     assert!(folder.check_in(&mut session(), PROGRAM).1.is_empty());
     let mut next = session();
     assert!(folder.check_in(&mut next, PROGRAM).1.is_empty());
     assert!(next.data_cache.tables.is_empty());
     let larger = PROGRAM.replace("[B: 1]", "[B: 2]");
     assert_eq!(codes(&folder.check_in(&mut next, &larger).1), ["D314"]);
-    // What was found is not remembered: the next command says it again.
+    // Findings about rows are not cached: the next command reports them again.
     assert_eq!(codes(&folder.check_in(&mut session(), &larger).1), ["D314"]);
     folder.write("rows.jsonl", "{\"question\": \"2\"}\n");
     assert_eq!(codes(&folder.check_in(&mut session(), PROGRAM).1), ["D301"]);
@@ -218,7 +229,7 @@ fn a_reward_that_fails_on_the_right_answer_says_so_and_an_editor_never_runs_one(
         d.message,
         "with `answer` as the response, `exact` failed on row 1: line 2, ZeroDivisionError: division by zero"
     );
-    let mut editor = Session::with(Memory::at(None), Scripts::LeaveOut);
+    let mut editor = Session::with(ResultCache::at(None), Scripts::LeaveOut);
     let (_, found) = folder.check_in(&mut editor, program);
     assert!(found.iter().all(|d| d.code != "R403"), "{found:#?}");
 }
@@ -240,7 +251,7 @@ fn a_module_that_the_reward_imports_is_looked_at_again_when_it_changes() {
         "import os, sys\nsys.dont_write_bytecode = True\n\
          sys.path.insert(0, os.path.dirname(__file__))\nfrom rules.exact import score\n",
     );
-    let mut session = Session::with(Memory::at(None), Scripts::Run);
+    let mut session = Session::with(ResultCache::at(None), Scripts::Run);
     for (result, expected) in [("0", true), ("1.0", false)] {
         folder.write(
             "rules/exact.py",
@@ -271,7 +282,7 @@ fn without_a_python_it_is_not_known_whether_a_reward_is_sound() {
         &view,
         &view.scorings[0],
         &graph.rewards[0],
-        &mut Content::new(&mut data_cache, &files),
+        &mut RowLoader::new(&mut data_cache, &files),
         (folder.path(), "no-such-python"),
         Reach::First,
     );
@@ -283,7 +294,7 @@ fn a_session_keeps_what_its_last_check_used_and_folders_without_files_apart() {
     let folder = Folder::new();
     folder.write("rows.jsonl", "{\"question\": \"2\", \"answer\": \"5\"}\n");
     folder.write("more.jsonl", "{\"question\": \"3\", \"answer\": \"5\"}\n");
-    let mut session = Session::with(Memory::at(None), Scripts::Run);
+    let mut session = Session::with(ResultCache::at(None), Scripts::Run);
     for (rows, model) in [("rows", "model"), ("more", "other"), ("more", "none")] {
         std::fs::create_dir_all(folder.path().join("none")).expect("a folder");
         let program = PROGRAM
@@ -413,8 +424,7 @@ fn csv_and_json_are_checked_as_jsonl_is() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Whatever stands in the data and in the template, there is an answer whose places are in the
-    /// program.
+    /// Any data and any template give diagnostics whose spans are in the program.
     #[test]
     fn no_data_and_no_template_bring_the_check_down(
         cells in prop::collection::vec((".{0,20}", ".{0,20}"), 0..6),

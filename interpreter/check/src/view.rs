@@ -12,13 +12,13 @@ use rlhf_text::row::{RowCompiler, RowExpr};
 use serde::Serialize;
 
 use super::finding::Subject;
-use super::rule::turns::Demands;
+use super::rule::turns::TemplateNeeds;
 use rlhf_hub as hub;
 
 /// A call that tokenises a prompt: `generate`, `answer`, or a forward pass with `prompt:`.
 #[derive(Clone, Debug, Serialize)]
 pub struct Call {
-    /// What it is bound to.
+    /// The name it is bound to.
     pub name: String,
     /// The model's name.
     pub model: String,
@@ -26,7 +26,7 @@ pub struct Call {
     pub folder: Option<PathBuf>,
     /// The prompt, where it depends on data alone.
     pub prompt: Option<RowExpr>,
-    /// Through the chat template.
+    /// Whether the prompt goes through the chat template.
     pub chat: bool,
     /// The text of the data that `answer` takes as the response.
     pub response: Option<RowExpr>,
@@ -36,13 +36,13 @@ pub struct Call {
     pub is_reprompt: bool,
     /// The response axis.
     pub axis: String,
-    /// Its limit.
+    /// The most tokens of a response.
     pub limit: usize,
-    /// What it needs of the template beside a prompt.
-    pub demands: Demands,
+    /// Template features that it needs: tools, replies, options.
+    pub needs: TemplateNeeds,
     /// Whether its tokens reach a loss.
     pub trained: bool,
-    /// What it makes.
+    /// The rollout that it makes.
     #[serde(skip)]
     pub rollout: RolloutId,
     /// The step, or which evaluation.
@@ -55,12 +55,12 @@ pub struct Call {
     spans: [Span; 4],
 }
 
-/// A model that scores what another model's tokenizer made.
+/// A model that scores tokens from another checkpoint's tokenizer.
 #[derive(Clone, Debug, Serialize)]
-pub struct Reader {
-    /// Its name.
+pub struct TokenReader {
+    /// The model's name.
     pub model: String,
-    /// Its checkpoint's folder.
+    /// The folder of the model's checkpoint.
     pub folder: PathBuf,
     /// Index of the call whose tokens it reads.
     pub call: usize,
@@ -70,11 +70,9 @@ pub struct Reader {
 
 /// A reward called on responses and columns.
 #[derive(Clone, Debug, Serialize)]
-pub struct Scoring {
-    /// Which reward.
+pub struct RewardCall {
     #[serde(skip)]
     pub reward: RewardId,
-    /// Its arguments.
     pub args: Vec<Argument>,
 }
 
@@ -83,22 +81,20 @@ pub struct Scoring {
 pub enum Argument {
     /// The sampled text of a call.
     Response {
-        /// Its index.
+        /// The call's index.
         call: usize,
     },
     /// An expression over the row's columns.
     Row(RowExpr),
 }
 
-/// The view of one graph.
+/// The parts of one graph that the rules read, each list in the graph's order.
 #[derive(Debug)]
 pub struct View {
-    /// In the order of the graph.
     pub calls: Vec<Call>,
-    /// In the order of the graph.
-    pub readers: Vec<Reader>,
-    /// In the order of the graph; rewards of the step alone.
-    pub scorings: Vec<Scoring>,
+    pub readers: Vec<TokenReader>,
+    /// Rewards of the step alone.
+    pub scorings: Vec<RewardCall>,
     /// The paths or ids of the data sets.
     pub sources: Vec<String>,
     /// The step's `where` of each data set.
@@ -132,7 +128,7 @@ impl View {
         view
     }
 
-    /// Where a place is in this version of the program.
+    /// The span of a subject in this version of the program.
     pub fn span(&self, place: Subject) -> Span {
         let of = |i: usize, part: usize| self.calls.get(i).map(|c| c.spans[part]);
         let span = match place {
@@ -140,7 +136,7 @@ impl View {
             Subject::Prompt(i) => of(i, 1),
             Subject::Response(i) => of(i, 2),
             Subject::Limit(i) => of(i, 3),
-            Subject::Reader(i) => self.readers.get(i).map(|r| r.span),
+            Subject::TokenReader(i) => self.readers.get(i).map(|r| r.span),
             Subject::Reward(i) => self.rewards.get(i).copied(),
         };
         span.unwrap_or_default()
@@ -193,25 +189,25 @@ impl View {
                 own.file == node.span.file && own.lo >= node.span.lo && own.hi <= node.span.hi;
             if inside { own } else { node.span }
         };
-        let (asked, response) = (compiler.compile(prompt), text.map(|e| compiler.compile(e)));
+        let (compiled, response) = (compiler.compile(prompt), text.map(|e| compiler.compile(e)));
         let rows = graph.origin(graph.rollout(rollout).rows);
         let load = graph.loads(node.scope).find(|(_, axis, _)| *axis == rows);
         self.calls.push(Call {
             unknown: [
-                asked.unknown(),
+                compiled.unknown(),
                 response.as_ref().and_then(RowExpr::unknown),
             ],
             name: node.name.clone(),
             model: graph.model(model).name.clone(),
             folder: folders[model.0 as usize].clone(),
-            prompt: asked.known(),
+            prompt: compiled.known(),
             chat,
             response: response.and_then(RowExpr::known),
             data: load.map(|(data, ..)| data.0 as usize),
             is_reprompt: matches!(node.kind, NodeKind::Select { .. }),
             axis: axis.name.clone(),
             limit,
-            demands: Demands::of(graph, prompt, rollout, folder),
+            needs: TemplateNeeds::of(graph, prompt, rollout, folder),
             trained: trained(graph, rollout),
             rollout,
             scope: node.scope,
@@ -251,7 +247,7 @@ impl View {
                     .as_ref()
                     .is_some_and(|f| f != folder)
                 {
-                    self.readers.push(Reader {
+                    self.readers.push(TokenReader {
                         model: graph.model(model).name.clone(),
                         folder: folder.clone(),
                         call,
@@ -267,7 +263,7 @@ impl View {
             let NodeKind::Reward { reward, args, .. } = &graph.dag.node(id).kind else {
                 continue;
             };
-            // What speaks has no score to hold against the answers of the data.
+            // A reward that returns text has no score to test on gold answers.
             if graph.rewards[reward.0 as usize].result == Elem::Text {
                 continue;
             }
@@ -277,7 +273,7 @@ impl View {
                     .or_else(|| compiler.compile(*arg).known().map(Argument::Row))
             });
             if let Some(args) = args.collect() {
-                self.scorings.push(Scoring {
+                self.scorings.push(RewardCall {
                     reward: *reward,
                     args,
                 });

@@ -1,5 +1,4 @@
-//! One pass over the rows of every data set, for the rules that need a tokenizer. Of a row nothing is kept but what a
-//! message says about it.
+//! One pass over the rows of every data set, for the rules that need a tokenizer. Only statistics are kept, no rows.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -10,37 +9,37 @@ use rayon::prelude::*;
 use rlhf_data::Row;
 use rlhf_text::Tokens;
 
-use super::Loaded;
-use super::case::{Case, Example};
-use super::data_cache::Content;
+use super::LoadedTokenizer;
+use super::data_cache::RowLoader;
+use super::encoder::{Encoder, Example};
 use super::finding::{Finding, Subject};
-use super::rule::length::{Lengths, Pair};
-use super::rule::template::Template;
-use super::rule::tokenizer::Special;
+use super::rule::length::{LengthStats, ResponsePair};
+use super::rule::template::TemplateStats;
+use super::rule::tokenizer::SpecialTokenStats;
 use super::rule::{length, tokenizer, turns};
 use super::view::View;
 
-/// So many rows go to one processor at a time.
+/// Rows per parallel task.
 const SLICE: usize = 64;
-/// Of the first rows, so many tokens are looked at: a check that an editor makes takes no longer than this.
+/// Token budget of a quick check, which bounds the time an editor waits.
 const QUICK: usize = 1 << 18;
 
-/// How much of the rows is tokenised.
+/// The share of the rows that is tokenised.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Effort {
-    /// What takes a moment.
+pub enum Budget {
+    /// Up to [`QUICK`] tokens.
     Quick,
-    /// All that there is.
+    /// Every row.
     Whole,
 }
 
-/// What is wrong between the rows, the templates and the models.
+/// Checks the rows against the tokenizers, the chat templates and the models.
 pub fn check(
     view: &View,
-    content: &mut Content,
+    loader: &mut RowLoader,
     paths: &[&str],
-    effort: Effort,
-    load: &mut dyn FnMut(&PathBuf) -> Loaded,
+    budget: Budget,
+    load: &mut dyn FnMut(&PathBuf) -> LoadedTokenizer,
 ) -> Vec<Finding> {
     let mut found = vec![];
     let mut loaded: Vec<Option<Arc<Tokens>>> = vec![];
@@ -49,56 +48,56 @@ pub fn check(
         loaded.push(match tokens {
             Some(Ok(tokens)) => Some(tokens),
             Some(Err(d)) => {
-                found.push(Finding::told(*d, Subject::Call(index)));
+                found.push(Finding::from_diagnostic(*d, Subject::Call(index)));
                 None
             }
             None => None,
         });
     }
-    let mut cases: Vec<Case> = vec![];
+    let mut encoders: Vec<Encoder> = vec![];
     for (index, (call, tokens)) in view.calls.iter().zip(&loaded).enumerate() {
         if let (Some(tokens), Some(folder)) = (tokens, &call.folder) {
-            cases.push(Case::new(index, call, tokens, folder, paths));
+            encoders.push(Encoder::new(index, call, tokens, folder, paths));
         }
     }
-    let mut seen = Seen::new(&cases, &length::pairs(&cases));
-    let sets: BTreeSet<usize> = cases.iter().filter_map(Case::data).collect();
+    let mut stats = RowStats::new(&encoders, &length::pairs(&encoders));
+    let sets: BTreeSet<usize> = encoders.iter().filter_map(Encoder::data).collect();
     for data in sets {
-        let mut own = Seen::new(&cases, &seen.pairs);
+        let mut own = RowStats::new(&encoders, &stats.pairs);
         // Further rows say nothing new about constant prompts.
-        let varies = |case: &Case| case.data() == Some(data) && case.reads_columns();
-        let effort = if cases.iter().any(varies) {
-            effort
+        let varies = |encoder: &Encoder| encoder.data() == Some(data) && encoder.reads_columns();
+        let budget = if encoders.iter().any(varies) {
+            budget
         } else {
-            Effort::Quick
+            Budget::Quick
         };
-        let read = content.each(data, "tokenising", &mut |rows| {
-            own.look(&cases, data, rows, effort)
+        let read = loader.for_each_batch(data, "tokenising", &mut |rows| {
+            own.observe_batch(&encoders, data, rows, budget)
         });
-        // Of files that cannot be read, only that is said.
+        // An unreadable file gets no further findings.
         if let Some(Ok(complete)) = read {
             let complete = complete && own.all;
-            let of = |case: &&mut Case| case.data() == Some(data);
-            cases
+            let of = |encoder: &&mut Encoder| encoder.data() == Some(data);
+            encoders
                 .iter_mut()
                 .filter(of)
-                .for_each(|case| case.complete = complete);
-            seen.join(own);
+                .for_each(|encoder| encoder.complete = complete);
+            stats.merge(own);
         }
     }
-    for (case, of_case) in cases.iter().zip(seen.cases) {
-        found.extend(of_case.template.found(case));
-        found.extend(turns::check(case));
-        found.extend(of_case.lengths.found(case));
-        found.extend(of_case.special.found(case));
-        let here = Subject::Call(case.index);
+    for (encoder, stats) in encoders.iter().zip(stats.calls) {
+        found.extend(stats.template.findings(encoder));
+        found.extend(turns::check(encoder));
+        found.extend(stats.lengths.findings(encoder));
+        found.extend(stats.special.findings(encoder));
+        let here = Subject::Call(encoder.index);
         let named = found.iter().any(|f| f.code == "D320" && f.place == here);
-        // A row that has such a token says more than their number.
-        let news = tokenizer::check_agreement(case).into_iter();
-        found.extend(news.filter(|f| !named || f.code != "D320"));
+        // A row with such a token is a better message than the vocabulary sizes.
+        let others = tokenizer::check_agreement(encoder).into_iter();
+        found.extend(others.filter(|f| !named || f.code != "D320"));
     }
-    for pair in seen.pairs {
-        pair.found(&cases, &mut found);
+    for pair in stats.pairs {
+        pair.findings(&encoders, &mut found);
     }
     for (index, reader) in view.readers.iter().enumerate() {
         let makers = &loaded[reader.call];
@@ -109,51 +108,51 @@ pub fn check(
     found
 }
 
-/// What was seen of some rows. Two that follow each other can be joined, so that several processors look at once.
-struct Seen {
-    cases: Vec<OfCase>,
-    pairs: Vec<Pair>,
-    /// No row was left out.
+/// Statistics of consecutive rows. Neighbours merge, so that several threads can work at once.
+struct RowStats {
+    calls: Vec<CallStats>,
+    pairs: Vec<ResponsePair>,
+    /// True if no row was left out.
     all: bool,
-    /// Tokens of the rows.
+    /// Tokens seen so far.
     spent: usize,
 }
 
 #[derive(Default)]
-struct OfCase {
-    template: Template,
-    lengths: Lengths,
-    special: Special,
+struct CallStats {
+    template: TemplateStats,
+    lengths: LengthStats,
+    special: SpecialTokenStats,
 }
 
-impl Seen {
-    fn new(cases: &[Case], pairs: &[Pair]) -> Seen {
-        Seen {
-            cases: cases.iter().map(|_| OfCase::default()).collect(),
-            pairs: pairs.iter().map(Pair::fresh).collect(),
+impl RowStats {
+    fn new(encoders: &[Encoder], pairs: &[ResponsePair]) -> RowStats {
+        RowStats {
+            calls: encoders.iter().map(|_| CallStats::default()).collect(),
+            pairs: pairs.iter().map(ResponsePair::zeroed).collect(),
             all: true,
             spent: 0,
         }
     }
 
-    /// Looks at a batch of rows, as far as the effort goes.
-    fn look(
+    /// Adds a batch of rows, as far as the budget goes.
+    fn observe_batch(
         &mut self,
-        cases: &[Case],
+        encoders: &[Encoder],
         data: usize,
         rows: &[Row],
-        effort: Effort,
+        budget: Budget,
     ) -> ControlFlow<()> {
-        if effort == Effort::Whole {
-            self.spread(cases, data, rows);
+        if budget == Budget::Whole {
+            self.observe_parallel(encoders, data, rows);
             return ControlFlow::Continue(());
         }
         let (mut done, before) = (0, self.spent);
         while done < rows.len() && self.spent < QUICK {
-            // As many as the ones before let expect to fit, and never many more than those.
+            // As many rows as should fit at the mean length so far, growing at most fivefold.
             let fit = (QUICK - self.spent) * done / (self.spent - before).max(1);
             let next = (done + fit.clamp(1, 1 + 4 * done)).min(rows.len());
-            self.spread(cases, data, &rows[done..next]);
+            self.observe_parallel(encoders, data, &rows[done..next]);
             done = next;
         }
         self.all &= done == rows.len();
@@ -164,46 +163,47 @@ impl Seen {
         }
     }
 
-    /// Looks at rows on all processors.
-    fn spread(&mut self, cases: &[Case], data: usize, rows: &[Row]) {
+    /// Adds rows in parallel.
+    fn observe_parallel(&mut self, encoders: &[Encoder], data: usize, rows: &[Row]) {
         let slice = rows.len().div_ceil(2).clamp(1, SLICE);
         let slices = rows.par_chunks(slice).map(|rows| {
-            let mut seen = Seen::new(cases, &self.pairs);
-            rows.iter().for_each(|row| seen.see(cases, data, row));
-            seen
+            let mut stats = RowStats::new(encoders, &self.pairs);
+            rows.iter()
+                .for_each(|row| stats.observe(encoders, data, row));
+            stats
         });
-        // In the order of the rows, whoever was first.
-        let slices: Vec<Seen> = slices.collect();
-        slices.into_iter().for_each(|seen| self.join(seen));
+        // Merged in row order, whichever thread finished first.
+        let slices: Vec<RowStats> = slices.collect();
+        slices.into_iter().for_each(|stats| self.merge(stats));
     }
 
-    fn see(&mut self, cases: &[Case], data: usize, row: &Row) {
+    fn observe(&mut self, encoders: &[Encoder], data: usize, row: &Row) {
         let mut examples: Vec<Example> = vec![];
-        for (case, seen) in cases.iter().zip(&mut self.cases) {
-            if case.data() != Some(data) {
+        for (encoder, stats) in encoders.iter().zip(&mut self.calls) {
+            if encoder.data() != Some(data) {
                 examples.push(Example::default());
                 continue;
             }
-            let example = case.example(row);
+            let example = encoder.example(row);
             self.spent += example.tokens();
-            seen.template.see(case, row, &example);
-            seen.lengths.see(case, row, &example);
-            seen.special.see(case, row, &example);
+            stats.template.observe(encoder, row, &example);
+            stats.lengths.observe(encoder, row, &example);
+            stats.special.observe(encoder, row, &example);
             examples.push(example);
         }
         for pair in &mut self.pairs {
-            pair.see(cases, &examples);
+            pair.observe(encoders, &examples);
         }
     }
 
-    fn join(&mut self, later: Seen) {
-        for (own, later) in self.cases.iter_mut().zip(later.cases) {
-            own.template.join(later.template);
-            own.lengths.join(later.lengths);
-            own.special.join(later.special);
+    fn merge(&mut self, later: RowStats) {
+        for (own, later) in self.calls.iter_mut().zip(later.calls) {
+            own.template.merge(later.template);
+            own.lengths.merge(later.lengths);
+            own.special.merge(later.special);
         }
         for (own, later) in self.pairs.iter_mut().zip(later.pairs) {
-            own.join(later);
+            own.merge(later);
         }
         self.all &= later.all;
         self.spent += later.spent;

@@ -7,29 +7,29 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Graph;
 use rlhf_lang::source::Sources;
 
-use super::data_cache::Content;
-use super::rule::columns::{Nulls, Problems};
+use super::data_cache::RowLoader;
+use super::rule::columns::{ColumnErrors, NullPrompts};
 use super::rule::nones::NoneCounts;
 use super::rule::overlap::Overlap;
 use super::rule::row_count;
 use super::view::View;
 
-/// What is wrong with the rows. Texts of data files that diagnostics point into are added to `sources`.
+/// Checks the rows. Texts of data files that diagnostics point into are added to `sources`.
 pub fn check(
     graph: &Graph,
     view: &View,
-    content: &mut Content,
+    loader: &mut RowLoader,
     sources: &mut Sources,
 ) -> Vec<Diagnostic> {
     let mut found = vec![];
     let mut overlap = Overlap::new(graph, view);
     let mut lacking = vec![];
     for (index, data) in graph.data.iter().enumerate() {
-        let mut problems = Problems::new(data);
-        let mut nulls = Nulls::new(graph, view, index);
+        let mut problems = ColumnErrors::new(data);
+        let mut nulls = NullPrompts::new(graph, view, index);
         let mut nones = NoneCounts::new(graph, index);
         let (mut count, mut kept_count) = (0, 0);
-        let read = content.each(index, "reading", &mut |rows| {
+        let read = loader.for_each_batch(index, "reading", &mut |rows| {
             let kept: Vec<_> = match &view.filters[index] {
                 Some(filter) => rows
                     .par_iter()
@@ -39,10 +39,10 @@ pub fn check(
             };
             count += rows.len();
             kept_count += kept.len();
-            problems.see(rows);
-            nulls.see(rows);
-            nones.see(rows);
-            overlap.see(index, rows, &kept);
+            problems.observe(rows);
+            nulls.observe(rows);
+            nones.observe(rows);
+            overlap.observe(index, rows, &kept);
             ControlFlow::Continue(())
         });
         match read {
@@ -52,15 +52,15 @@ pub fn check(
                 found.push(*unreadable.drawn(&part, sources));
             }
             Some(Ok(complete)) => {
-                found.extend(problems.found());
+                found.extend(problems.findings());
                 found.extend(row_count::check(
                     graph,
                     index,
                     data,
                     (count, kept_count, complete),
                 ));
-                found.extend(nones.found(graph, &data.path));
-                lacking.extend(nulls.found());
+                found.extend(nones.findings(graph, &data.path));
+                lacking.extend(nulls.findings());
                 overlap.read(index, complete);
             }
         }
@@ -74,6 +74,6 @@ pub fn check(
             found.push(d);
         }
     }
-    found.extend(overlap.found());
+    found.extend(overlap.findings());
     found
 }

@@ -10,7 +10,7 @@ use rlhf_lang::source::Span;
 
 use rlhf_hub::{self as hub, unloadable};
 
-/// A hint that says which way the adapter is taken, or D315 if its weights cannot be read. `span` names the checkpoint.
+/// A hint whether the adapter is continued or merged, or D315 if its weights cannot be read. `span` names the checkpoint.
 pub fn check(model: &Model, span: Span, folder: &Path) -> Option<Diagnostic> {
     let (name, checkpoint) = (&model.name, model.kind.checkpoint()?);
     let lora = model

@@ -13,7 +13,7 @@ use rlhf_lang::source::Span;
 pub use rlhf_hub::unloadable::CODE;
 use rlhf_hub::{self as hub, Parts, unloadable};
 
-/// Everything that is wrong with the checkpoints that are on this machine, in a directory or in the cache; the hub is not asked.
+/// Checks the checkpoints that are on this machine, in a directory or in the cache; the hub is not asked.
 pub fn check(graph: &Graph, folder: &Path) -> Vec<Diagnostic> {
     let (mut found, mut loads) = (vec![], BTreeMap::new());
     for model in &graph.models {
@@ -41,7 +41,7 @@ fn of(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
     let refusal = hub::outline(checkpoint, folder)
         .and_then(|dir| unloadable::refusal(checkpoint, &dir, span));
     refusal.or_else(|| {
-        // What of a checkpoint is there can be checked; the run says what is missing.
+        // A partial checkpoint can be checked; the run reports what is missing.
         let mut d = *hub::here(checkpoint, span, folder, Parts::Shape)
             .err()
             .filter(|_| hub::local(checkpoint, folder).is_none())?;

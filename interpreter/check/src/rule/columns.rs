@@ -10,22 +10,21 @@ use crate::finding::Subject;
 use crate::view::{Call, View};
 
 /// The first problem of each column.
-pub struct Problems<'a> {
+pub struct ColumnErrors<'a> {
     data: &'a Data,
     found: Vec<Option<Diagnostic>>,
 }
 
-impl<'a> Problems<'a> {
-    /// Of no rows yet.
-    pub fn new(data: &'a Data) -> Problems<'a> {
+impl<'a> ColumnErrors<'a> {
+    pub fn new(data: &'a Data) -> ColumnErrors<'a> {
         let found = vec![None; data.columns.len()];
-        Problems { data, found }
+        ColumnErrors { data, found }
     }
 
-    /// Looks at the next rows.
-    pub fn see(&mut self, rows: &[Row]) {
+    /// Checks the next rows.
+    pub fn observe(&mut self, rows: &[Row]) {
         for (column, found) in self.data.columns.iter().zip(&mut self.found) {
-            // A column that earlier rows lack may come yet.
+            // A column that earlier rows lack may still appear.
             let there = |row: &Row| row.object.contains_key(&column.source);
             if found.as_ref().is_some_and(|d| d.code == "D301") && rows.iter().any(there) {
                 *found = None;
@@ -37,14 +36,14 @@ impl<'a> Problems<'a> {
         }
     }
 
-    /// In the order of the columns.
-    pub fn found(self) -> impl Iterator<Item = Diagnostic> {
+    /// The diagnostics, in the order of the columns.
+    pub fn findings(self) -> impl Iterator<Item = Diagnostic> {
         self.found.into_iter().flatten()
     }
 }
 
-/// D302 for a prompt that a row lacks: text may be none, and a model cannot answer that.
-pub struct Nulls<'a> {
+/// D302 for a prompt that is none in some row: a model cannot answer that.
+pub struct NullPrompts<'a> {
     data: &'a Data,
     view: &'a View,
     /// The calls that take their prompts from this data set, by their index.
@@ -52,12 +51,12 @@ pub struct Nulls<'a> {
     found: Vec<(usize, Diagnostic)>,
 }
 
-impl<'a> Nulls<'a> {
-    /// Of no rows yet; `index` is the data set.
-    pub fn new(graph: &'a Graph, view: &'a View, index: usize) -> Nulls<'a> {
+impl<'a> NullPrompts<'a> {
+    /// `index` is the data set's.
+    pub fn new(graph: &'a Graph, view: &'a View, index: usize) -> NullPrompts<'a> {
         let calls = view.calls.iter().enumerate();
         let reads = |call: &Call| call.prompt.as_ref().and_then(|p| p.data()) == Some(index);
-        Nulls {
+        NullPrompts {
             data: &graph.data[index],
             view,
             calls: calls.filter(|(_, call)| reads(call)).collect(),
@@ -65,8 +64,8 @@ impl<'a> Nulls<'a> {
         }
     }
 
-    /// Looks at the next rows.
-    pub fn see(&mut self, rows: &[Row]) {
+    /// Checks the next rows.
+    pub fn observe(&mut self, rows: &[Row]) {
         let (data, view, found) = (self.data, self.view, &mut self.found);
         self.calls.retain(|(index, call)| {
             let lacks = |row: &&Row| {
@@ -82,8 +81,8 @@ impl<'a> Nulls<'a> {
         });
     }
 
-    /// With the index of the call that each is about.
-    pub fn found(self) -> Vec<(usize, Diagnostic)> {
+    /// The diagnostics, each with the index of its call.
+    pub fn findings(self) -> Vec<(usize, Diagnostic)> {
         self.found
     }
 }

@@ -1,6 +1,6 @@
 //! D312 of an environment: its methods and their arguments, read from the file without running it.
 //!
-//! What a base class, a decorator or an assignment may change is left to the run.
+//! Anything that a base class, a decorator or an assignment may change is left to the run.
 
 use std::path::Path;
 
@@ -11,7 +11,7 @@ use tree_sitter::Node;
 
 use super::python_names::parse;
 
-/// What a name in a file stands for.
+/// The definition of a name in a Python file.
 enum Definition {
     /// A function, or a list.
     Tools,
@@ -20,7 +20,7 @@ enum Definition {
 
 struct Class {
     methods: Vec<Method>,
-    /// Whether its text shows all its methods.
+    /// Whether its source shows all its methods.
     is_plain: bool,
     /// Whether `reward` or `get_reward` occurs in the file.
     names_reward: bool,
@@ -35,7 +35,7 @@ struct Method {
     needs: Vec<String>,
     /// Whether it has `*args` or `**kwargs`, or a decorator.
     takes_any: bool,
-    /// How many values its `return`s have that are written as tuples.
+    /// The lengths of the tuples that its `return` statements spell out.
     returns: Vec<usize>,
     has_docstring: bool,
 }
@@ -92,7 +92,7 @@ pub fn has_tools(env: &Reward, folder: &Path) -> bool {
     })
 }
 
-/// What is wrong with how it is called, and the way out.
+/// A mismatch between the definition and how it is called: the message and the help.
 fn mistake(definition: &Definition, env: &Reward) -> Option<(String, String)> {
     let declared: Vec<&String> = env.params.iter().map(|(name, _)| name).collect();
     let Definition::Class(class) = definition else {

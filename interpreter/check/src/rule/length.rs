@@ -1,56 +1,56 @@
-//! D303 to D305 and M119: what fits, what is cut, and what is left to learn from.
+//! D303 to D305 and M119: context length, truncation, and rows without a supervised token.
 
 use rlhf_data::Row;
 use rlhf_lang::diag::Level;
 use rlhf_text::Message;
 use serde_json::Value as Json;
 
-use crate::case::{Case, Example, Made, Response, Tally};
+use crate::encoder::{Encoder, Example, Response, Tally, TextOrChat};
 use crate::finding::{Finding, Subject};
 
 /// Lengths of the prompts and responses of one call.
 #[derive(Default)]
-pub struct Lengths {
+pub struct LengthStats {
     /// The longest prompt, with its row.
     prompt: Option<(usize, String)>,
     /// M119 of the first prompt that is too long to be tokenised.
-    unread: Option<Finding>,
+    too_long: Option<Finding>,
     responses: usize,
-    /// Those longer than the limit.
-    cut: Tally,
+    /// Responses longer than the limit.
+    truncated: Tally,
     longest: usize,
     /// Prompts without a token.
-    unasked: Tally,
-    nothing: Vec<Nothing>,
+    empty_prompts: Tally,
+    unsupervised: Vec<UnsupervisedRows>,
 }
 
-/// Rows that teach nothing, for one reason.
-struct Nothing {
-    why: Why,
+/// Rows without a supervised token, for one reason.
+struct UnsupervisedRows {
+    why: Cause,
     rows: Tally,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Why {
+enum Cause {
     /// The text is empty.
     Empty,
-    /// The assistant says nothing that is learnt.
-    Silent,
-    /// One of its answers is empty.
-    Gap,
-    /// What the assistant says is cut off; up to here it is none.
-    Cut(usize),
+    /// No token of the assistant is trained on.
+    NoAssistantToken,
+    /// One of the assistant's messages is empty.
+    EmptyMessage,
+    /// Truncation removes all of the assistant's tokens, which begin at this position.
+    Truncated(usize),
 }
 
-impl Lengths {
-    /// Looks at the next row.
-    pub fn see(&mut self, case: &Case, row: &Row, example: &Example) {
+impl LengthStats {
+    /// Adds the next row.
+    pub fn observe(&mut self, encoder: &Encoder, row: &Row, example: &Example) {
         if let Some(why) = example.too_long() {
-            let message = format!("{}: {}", case.place(row), why.message);
+            let message = format!("{}: {}", encoder.place(row), why.message);
             let help = why.help.clone().unwrap_or_default();
-            self.unread.get_or_insert(Finding::error(
+            self.too_long.get_or_insert(Finding::error(
                 "M119",
-                Subject::Call(case.index),
+                Subject::Call(encoder.index),
                 message,
                 help,
             ));
@@ -58,86 +58,89 @@ impl Lengths {
         if let Some(prompt) = &example.prompt {
             let length = prompt.len();
             if self.prompt.as_ref().is_none_or(|(most, _)| length >= *most) {
-                self.prompt = Some((length, case.row(row)));
+                self.prompt = Some((length, encoder.row(row)));
             }
-            self.unasked.add_if(prompt.is_empty(), case, row);
+            self.empty_prompts.add_if(prompt.is_empty(), encoder, row);
         }
         let Some(response) = &example.response else {
             return;
         };
         self.responses += 1;
         self.longest = self.longest.max(response.ids.len());
-        self.cut
-            .add_if(response.ids.len() > case.call.limit, case, row);
-        let known = !case.call.trained || example.stranger(case).is_some();
-        if let Some(why) = nothing(response, case.call.limit).filter(|_| !known) {
+        self.truncated
+            .add_if(response.ids.len() > encoder.call.limit, encoder, row);
+        let known = !encoder.call.trained || example.unknown_role(encoder).is_some();
+        if let Some(why) = unsupervised(response, encoder.call.limit).filter(|_| !known) {
             let mut rows = Tally::default();
-            rows.add(case, row);
-            self.add(Nothing { why, rows });
+            rows.add(encoder, row);
+            self.add(UnsupervisedRows { why, rows });
         }
     }
 
-    fn add(&mut self, later: Nothing) {
-        let same = |n: &&mut Nothing| n.why.alike(later.why);
-        match self.nothing.iter_mut().find(same) {
+    fn add(&mut self, later: UnsupervisedRows) {
+        let same = |n: &&mut UnsupervisedRows| n.why.alike(later.why);
+        match self.unsupervised.iter_mut().find(same) {
             Some(own) => {
-                own.rows.join(later.rows);
-                if let (Why::Cut(a), Why::Cut(b)) = (own.why, later.why) {
-                    own.why = Why::Cut(a.max(b));
+                own.rows.merge(later.rows);
+                if let (Cause::Truncated(a), Cause::Truncated(b)) = (own.why, later.why) {
+                    own.why = Cause::Truncated(a.max(b));
                 }
             }
-            None => self.nothing.push(later),
+            None => self.unsupervised.push(later),
         }
     }
 
-    /// Takes what was seen of later rows.
-    pub fn join(&mut self, later: Lengths) {
+    /// Merges the statistics of later rows.
+    pub fn merge(&mut self, later: LengthStats) {
         let longer = |(length, _): &(usize, String)| {
             self.prompt.as_ref().is_none_or(|(most, _)| length >= most)
         };
         if let Some(prompt) = later.prompt.filter(longer) {
             self.prompt = Some(prompt);
         }
-        self.unread = self.unread.take().or(later.unread);
+        self.too_long = self.too_long.take().or(later.too_long);
         self.responses += later.responses;
         self.longest = self.longest.max(later.longest);
-        self.cut.join(later.cut);
-        self.unasked.join(later.unasked);
-        later.nothing.into_iter().for_each(|n| self.add(n));
+        self.truncated.merge(later.truncated);
+        self.empty_prompts.merge(later.empty_prompts);
+        later.unsupervised.into_iter().for_each(|n| self.add(n));
     }
 
-    /// What is wrong with the lengths.
-    pub fn found(self, case: &Case) -> Vec<Finding> {
+    /// The findings about lengths.
+    pub fn findings(self, encoder: &Encoder) -> Vec<Finding> {
         let found = [
-            self.unasked(case),
-            self.unread.clone().or_else(|| self.overflow(case)),
-            self.cut(case),
+            self.empty_prompts(encoder),
+            self.too_long.clone().or_else(|| self.overflow(encoder)),
+            self.truncated(encoder),
         ];
-        let nothing = self.nothing.iter().map(|n| n.found(case, self.responses));
-        found.into_iter().flatten().chain(nothing).collect()
+        let unsupervised = self
+            .unsupervised
+            .iter()
+            .map(|n| n.findings(encoder, self.responses));
+        found.into_iter().flatten().chain(unsupervised).collect()
     }
 
     /// D302
-    fn unasked(&self, case: &Case) -> Option<Finding> {
-        let first = self.unasked.first.as_ref()?;
-        let (name, more) = (case.prompt_name(), self.unasked.more());
+    fn empty_prompts(&self, encoder: &Encoder) -> Option<Finding> {
+        let first = self.empty_prompts.first.as_ref()?;
+        let (name, more) = (encoder.prompt_name(), self.empty_prompts.more());
         let message = format!(
             "{first}: {name} is empty, and `{}` needs a prompt{more}",
-            case.call.name
+            encoder.call.name
         );
         let help = "a model needs at least one token to continue from: leave such rows out";
         Some(Finding::error(
             "D302",
-            Subject::Prompt(case.index),
+            Subject::Prompt(encoder.index),
             message,
             help,
         ))
     }
 
     /// M119
-    fn overflow(&self, case: &Case) -> Option<Finding> {
-        let (positions, limit) = (case.positions?, case.call.limit);
-        let model = &case.call.model;
+    fn overflow(&self, encoder: &Encoder) -> Option<Finding> {
+        let (positions, limit) = (encoder.positions?, encoder.call.limit);
+        let model = &encoder.call.model;
         let length = self.prompt.as_ref().map_or(0, |(length, _)| *length);
         if length + limit <= positions {
             return None;
@@ -150,58 +153,58 @@ impl Lengths {
             format!("{prompt}response ≤ {limit} exceeds `{model}`'s {positions} positions");
         let help = match positions.saturating_sub(length) {
             0 => "the prompt alone is too long: leave it out or shorten it".into(),
-            room => format!("responses of at most {room} tokens fit, or leave out longer prompts"),
+            left => format!("responses of at most {left} tokens fit, or leave out longer prompts"),
         };
         Some(Finding::error(
             "M119",
-            Subject::Call(case.index),
+            Subject::Call(encoder.index),
             message,
             help,
         ))
     }
 
     /// D303
-    fn cut(&self, case: &Case) -> Option<Finding> {
-        let first = self.cut.first.as_ref()?;
-        let (axis, longest, limit) = (&case.call.axis, self.longest, case.call.limit);
-        let name = case.response_name();
-        let message = if case.talks() {
-            let more = self.cut.more();
+    fn truncated(&self, encoder: &Encoder) -> Option<Finding> {
+        let first = self.truncated.first.as_ref()?;
+        let (axis, longest, limit) = (&encoder.call.axis, self.longest, encoder.call.limit);
+        let name = encoder.response_name();
+        let message = if encoder.has_chat_response() {
+            let more = self.truncated.more();
             format!("{first}: {name} has more than {limit} tokens and loses its end{more}")
         } else {
             format!(
                 "{} {}{} texts of {name} are longer than {limit} tokens and lose their end",
-                self.cut.count,
-                case.of(),
+                self.truncated.count,
+                encoder.of(),
                 self.responses,
             )
         };
         let help = format!(
             "the longest has {longest}, with the token that ends it: `[{axis}: ..{longest}]` keeps all of them whole"
         );
-        let place = Subject::Limit(case.index);
+        let place = Subject::Limit(encoder.index);
         Some(Finding::warning("D303", place, message, help))
     }
 }
 
-fn nothing(response: &Response, limit: usize) -> Option<Why> {
-    let chat = match &response.made {
-        Made::Text(text) => return text.trim().is_empty().then_some(Why::Empty),
-        Made::Chat(chat) => chat,
+fn unsupervised(response: &Response, limit: usize) -> Option<Cause> {
+    let chat = match &response.source {
+        TextOrChat::Text(text) => return text.trim().is_empty().then_some(Cause::Empty),
+        TextOrChat::Chat(chat) => chat,
     };
     let learnt = || chat.messages.iter().filter(|m| m.is_learnt());
-    if !learnt().any(says) {
-        return Some(Why::Silent);
+    if !learnt().any(has_content) {
+        return Some(Cause::NoAssistantToken);
     }
-    match response.said.iter().position(|said| *said) {
-        None => Some(Why::Silent),
-        Some(first) if first >= limit => Some(Why::Cut(first)),
-        Some(_) => (!learnt().all(says)).then_some(Why::Gap),
+    match response.loss_mask.iter().position(|said| *said) {
+        None => Some(Cause::NoAssistantToken),
+        Some(first) if first >= limit => Some(Cause::Truncated(first)),
+        Some(_) => (!learnt().all(has_content)).then_some(Cause::EmptyMessage),
     }
 }
 
-/// Whether there is anything in a message beside who speaks.
-fn says(message: &Message) -> bool {
+/// Whether a message has anything beside its role.
+fn has_content(message: &Message) -> bool {
     let part = |(key, part): (&String, &Json)| match (key.as_str(), part) {
         ("role" | "name" | "weight", _) => false,
         ("content", _) => !message.text().trim().is_empty(),
@@ -212,86 +215,90 @@ fn says(message: &Message) -> bool {
     message.keys().any(part)
 }
 
-impl Why {
-    fn alike(self, other: Why) -> bool {
-        self == other || matches!((self, other), (Why::Cut(_), Why::Cut(_)))
+impl Cause {
+    fn alike(self, other: Cause) -> bool {
+        self == other || matches!((self, other), (Cause::Truncated(_), Cause::Truncated(_)))
     }
 }
 
-impl Nothing {
+impl UnsupervisedRows {
     /// D305
-    fn found(&self, case: &Case, all: usize) -> Finding {
-        let (name, limit, more) = (case.response_name(), case.call.limit, self.rows.more());
+    fn findings(&self, encoder: &Encoder, all: usize) -> Finding {
+        let (name, limit, more) = (
+            encoder.response_name(),
+            encoder.call.limit,
+            self.rows.more(),
+        );
         let row = self.rows.first.as_deref().unwrap_or_default();
         let (why, help) = match self.why {
-            Why::Empty => (
+            Cause::Empty => (
                 format!("{name} is empty"),
                 "leave such rows out of the data: all they teach is to end at once".to_string(),
             ),
-            Why::Silent => (
+            Cause::NoAssistantToken => (
                 format!("the assistant says nothing in {name}"),
                 "leave such rows out of the data: there is nothing to learn from them".into(),
             ),
-            Why::Gap => {
+            Cause::EmptyMessage => {
                 let message = format!("{row} has an empty answer in {name}{more}");
                 let help = "it teaches the model to end at once: leave such rows out, or mark the message with \
                             `\"weight\": 0`";
-                let place = Subject::Response(case.index);
+                let place = Subject::Response(encoder.index);
                 return Finding::warning("D305", place, message, help);
             }
-            Why::Cut(first) => (
+            Cause::Truncated(first) => (
                 format!("{limit} tokens end before the assistant speaks"),
                 format!(
                     "in {name} it begins after up to {first} tokens: a larger `[{}: ..n]` keeps what it says, or \
                      leave such rows out",
-                    case.call.axis
+                    encoder.call.axis
                 ),
             ),
         };
         let message = format!("no response token of {row} reaches the loss: {why}{more}");
-        let finding = Finding::error("D305", Subject::Response(case.index), message, help);
+        let finding = Finding::error("D305", Subject::Response(encoder.index), message, help);
         match self.why {
             // The other rows of a minibatch still teach something.
-            Why::Cut(_) if self.rows.count < all => finding.graded(Level::Warning),
+            Cause::Truncated(_) if self.rows.count < all => finding.with_level(Level::Warning),
             _ => finding,
         }
     }
 }
 
-/// Two responses to one prompt.
+/// Two responses to one prompt, such as chosen and rejected.
 #[derive(Clone)]
-pub struct Pair {
-    /// Which cases.
+pub struct ResponsePair {
+    /// Indices of the two encoders.
     of: [usize; 2],
     /// Rows that have both.
     both: usize,
-    /// Rows whose difference is cut off.
+    /// Rows in which truncation removes every difference.
     lost: usize,
     /// The limit that would keep a difference in each of them.
     needed: usize,
 }
 
-/// The cases whose responses are compared.
-pub fn pairs(cases: &[Case]) -> Vec<Pair> {
+/// The pairs of encoders whose responses are compared.
+pub fn pairs(encoders: &[Encoder]) -> Vec<ResponsePair> {
     let mut pairs = vec![];
-    for (i, a) in cases.iter().enumerate() {
-        for (j, b) in cases.iter().enumerate().skip(i + 1) {
+    for (i, a) in encoders.iter().enumerate() {
+        for (j, b) in encoders.iter().enumerate().skip(i + 1) {
             if a.call.prompt.is_some()
                 && a.call.prompt == b.call.prompt
                 && a.call.folder == b.call.folder
                 && a.call.response != b.call.response
                 && a.data() == b.data()
             {
-                pairs.push(Pair::of([i, j]));
+                pairs.push(ResponsePair::of([i, j]));
             }
         }
     }
     pairs
 }
 
-impl Pair {
-    fn of(of: [usize; 2]) -> Pair {
-        Pair {
+impl ResponsePair {
+    fn of(of: [usize; 2]) -> ResponsePair {
+        ResponsePair {
             of,
             both: 0,
             lost: 0,
@@ -299,19 +306,19 @@ impl Pair {
         }
     }
 
-    /// The same pair, of no rows yet.
-    pub fn fresh(&self) -> Pair {
-        Pair::of(self.of)
+    /// A copy with zero counts.
+    pub fn zeroed(&self) -> ResponsePair {
+        ResponsePair::of(self.of)
     }
 
-    /// Looks at the next row; there is an example for each case.
-    pub fn see(&mut self, cases: &[Case], examples: &[Example]) {
+    /// Adds the next row, given one example per encoder.
+    pub fn observe(&mut self, encoders: &[Encoder], examples: &[Example]) {
         let [a, b] = self.of;
         let (Some(x), Some(y)) = (&examples[a].response, &examples[b].response) else {
             return;
         };
         self.both += 1;
-        let kept = |r: &'_ Response, case: usize| r.ids.len().min(cases[case].call.limit);
+        let kept = |r: &'_ Response, encoder: usize| r.ids.len().min(encoders[encoder].call.limit);
         if x.ids != y.ids && x.ids[..kept(x, a)] == y.ids[..kept(y, b)] {
             let common = x.ids.iter().zip(&y.ids).take_while(|(p, q)| p == q);
             self.lost += 1;
@@ -319,20 +326,19 @@ impl Pair {
         }
     }
 
-    /// Takes what was seen of later rows.
-    pub fn join(&mut self, later: Pair) {
+    /// Merges the statistics of later rows.
+    pub fn merge(&mut self, later: ResponsePair) {
         self.both += later.both;
         self.lost += later.lost;
         self.needed = self.needed.max(later.needed);
     }
 
-    /// D304: two responses to one prompt whose difference is cut off. What else is cut of them is no cause
-    /// of its own, so their D303 goes.
-    pub fn found(&self, cases: &[Case], found: &mut Vec<Finding>) {
+    /// D304: truncation makes two responses to one prompt equal. It replaces their D303, which has the same cause.
+    pub fn findings(&self, encoders: &[Encoder], found: &mut Vec<Finding>) {
         if self.lost == 0 {
             return;
         }
-        let [a, b] = self.of.map(|i| &cases[i]);
+        let [a, b] = self.of.map(|i| &encoders[i]);
         let both = [Subject::Limit(a.index), Subject::Limit(b.index)];
         found.retain(|f| f.code != "D303" || !both.contains(&f.place));
         let (limit, axis) = (a.call.limit, &a.call.axis);

@@ -1,4 +1,4 @@
-//! The rules, one file per rule or a small group that looks at the same things.
+//! The rules: one file per rule, or per group of rules with the same inputs.
 
 pub mod adapter;
 pub mod checkpoint;

@@ -129,7 +129,7 @@ impl NoneCounts {
     }
 
     /// Counts the next rows.
-    pub fn see(&mut self, rows: &[Row]) {
+    pub fn observe(&mut self, rows: &[Row]) {
         for NoneCount {
             parse,
             rows: count,
@@ -159,7 +159,7 @@ impl NoneCounts {
     }
 
     /// Warns of a parse that is none in every row or, if unguarded, in one of ten: too many to be chance.
-    pub fn found(self, graph: &Graph, path: &str) -> Vec<Diagnostic> {
+    pub fn findings(self, graph: &Graph, path: &str) -> Vec<Diagnostic> {
         let often =
             |c: &NoneCount| c.nones == c.rows || !c.parse.is_guarded && c.nones * 10 >= c.rows;
         let counts = self.0.into_iter().rev().filter(often);

@@ -1,4 +1,4 @@
-//! M118: rows that are both trained on and evaluated on.
+//! M118: train/test contamination, rows that are both trained on and evaluated on.
 
 use std::collections::{BTreeSet, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -11,7 +11,7 @@ use rlhf_text::row::RowExpr;
 use crate::view::View;
 
 /// One data set as the step or an evaluation reads it.
-struct Use<'a> {
+struct DataUse<'a> {
     data: usize,
     scope: Scope,
     /// The columns in use, by their names in the file.
@@ -19,35 +19,34 @@ struct Use<'a> {
 }
 
 /// The rows of each evaluation's data set that the step reads too: equal in every column that both use.
-/// Where both read one file, the program alone shows it, and nothing is said here.
+/// If both read one file, the compiler reports it instead.
 pub struct Overlap<'a> {
     graph: &'a Graph,
-    pairs: Vec<Pair<'a>>,
-    /// Whether all of a data set was read; none where it could not be.
+    pairs: Vec<SplitPair<'a>>,
+    /// Whether all of a data set was read; none if it was unreadable.
     complete: Vec<Option<bool>>,
     state: RandomState,
 }
 
-/// An evaluation's data set and one of the step, with digests of their rows: other rows are told apart well enough,
-/// and a text is not kept.
-struct Pair<'a> {
+/// An evaluation's data set and one of the step, with hashes of their rows: collisions are rare enough, and no text is kept.
+struct SplitPair<'a> {
     test: usize,
     train: usize,
     columns: Vec<&'a str>,
-    held: Vec<Mark>,
+    held: Vec<HeldOutRow>,
     trained: HashSet<u64>,
 }
 
 /// A held-out row.
-struct Mark {
-    /// None where it lacks a column.
+struct HeldOutRow {
+    /// None if the row lacks a column.
     digest: Option<u64>,
     number: u32,
     line: Option<u32>,
 }
 
 impl<'a> Overlap<'a> {
-    /// Of no rows yet.
+    /// Pairs each evaluation's data set with those of the step.
     pub fn new(graph: &'a Graph, view: &'a View) -> Overlap<'a> {
         let (mut trained, mut held) = (vec![], vec![]);
         for id in graph.dag.order() {
@@ -57,7 +56,7 @@ impl<'a> Overlap<'a> {
             };
             let data = data.0 as usize;
             let names = columns.iter().map(|(c, _)| &graph.data[data].columns[*c]);
-            let read = Use {
+            let read = DataUse {
                 data,
                 scope: node.scope,
                 columns: names.map(|c| c.source.as_str()).collect(),
@@ -67,16 +66,16 @@ impl<'a> Overlap<'a> {
                 Scope::Eval(_) => held.push(read),
             }
         }
-        let mut pairs: Vec<Pair> = vec![];
+        let mut pairs: Vec<SplitPair> = vec![];
         for test in &held {
             for train in &trained {
                 let (test_data, train_data) = (test.data, train.data);
-                let known = |p: &Pair| (p.test, p.train) == (test_data, train_data);
+                let known = |p: &SplitPair| (p.test, p.train) == (test_data, train_data);
                 let Some(columns) = shared(graph, view, test, train) else {
                     continue;
                 };
                 if !same_file(graph, test_data, train_data) && !pairs.iter().any(known) {
-                    pairs.push(Pair {
+                    pairs.push(SplitPair {
                         test: test_data,
                         train: train_data,
                         columns,
@@ -95,7 +94,7 @@ impl<'a> Overlap<'a> {
     }
 
     /// Hashes the next rows of a data set; `kept` are those that the step's `where` may keep.
-    pub fn see(&mut self, data: usize, rows: &[Row], kept: &[&Row]) {
+    pub fn observe(&mut self, data: usize, rows: &[Row], kept: &[&Row]) {
         for pair in &mut self.pairs {
             let digest = |row: &Row| -> Option<u64> {
                 let cells = pair.columns.iter().map(|c| row.object.get(*c));
@@ -107,7 +106,7 @@ impl<'a> Overlap<'a> {
                 pair.trained.extend(kept.iter().copied().filter_map(digest));
             }
             if pair.test == data {
-                pair.held.extend(rows.iter().map(|row| Mark {
+                pair.held.extend(rows.iter().map(|row| HeldOutRow {
                     digest: digest(row),
                     number: row.number as u32,
                     line: row.line.map(|line| line as u32),
@@ -116,13 +115,13 @@ impl<'a> Overlap<'a> {
         }
     }
 
-    /// A data set was read, `complete` where all of it was.
+    /// Records that a data set was read, `complete` if to its end.
     pub fn read(&mut self, data: usize, complete: bool) {
         self.complete[data] = Some(complete);
     }
 
     /// One warning for each pair of data sets.
-    pub fn found(self) -> Vec<Diagnostic> {
+    pub fn findings(self) -> Vec<Diagnostic> {
         let pairs = self.pairs.iter();
         let found = pairs.filter_map(|pair| {
             self.complete[pair.train]?;
@@ -132,12 +131,17 @@ impl<'a> Overlap<'a> {
     }
 }
 
-/// The columns that both use, where they tell rows apart: other questions may have the same answer, so
-/// all that a prompt is made of is among them. Where that is not known, they are all the columns that
-/// either uses, more than one, and one of them is a text.
-fn shared<'a>(graph: &Graph, view: &View, test: &Use<'a>, train: &Use<'a>) -> Option<Vec<&'a str>> {
+/// The columns that both use, if they identify a row: different questions may share an answer, so they must
+/// include all columns of the prompt. If the prompt is unknown, both must use the same columns, more than one,
+/// and one of them a text.
+fn shared<'a>(
+    graph: &Graph,
+    view: &View,
+    test: &DataUse<'a>,
+    train: &DataUse<'a>,
+) -> Option<Vec<&'a str>> {
     let both: Vec<&str> = test.columns.intersection(&train.columns).copied().collect();
-    let prompts = [told(view, test), told(view, train)].concat();
+    let prompts = [prompt_columns(view, test), prompt_columns(view, train)].concat();
     let enough = if !prompts.is_empty() {
         prompts.iter().all(|column| both.contains(column))
     } else {
@@ -150,8 +154,8 @@ fn shared<'a>(graph: &Graph, view: &View, test: &Use<'a>, train: &Use<'a>) -> Op
     (enough && !both.is_empty()).then_some(both)
 }
 
-/// The columns of which the prompts are made; of which the responses are, where no prompt reads any.
-fn told<'v>(view: &'v View, of: &Use) -> Vec<&'v str> {
+/// The columns that the prompts read; those of the responses if no prompt reads any.
+fn prompt_columns<'v>(view: &'v View, of: &DataUse) -> Vec<&'v str> {
     let calls = view
         .calls
         .iter()
@@ -176,8 +180,8 @@ fn same_file(graph: &Graph, a: usize, b: usize) -> bool {
     (&a.path, &a.split, &a.config) == (&b.path, &b.split, &b.config)
 }
 
-fn common(graph: &Graph, pair: &Pair, complete: bool) -> Option<Diagnostic> {
-    let twice = |mark: &&Mark| mark.digest.is_some_and(|d| pair.trained.contains(&d));
+fn common(graph: &Graph, pair: &SplitPair, complete: bool) -> Option<Diagnostic> {
+    let twice = |row: &&HeldOutRow| row.digest.is_some_and(|d| pair.trained.contains(&d));
     let first = pair.held.iter().find(twice)?;
     let count = pair.held.iter().filter(twice).count();
     let (test, train) = (&graph.data[pair.test], &graph.data[pair.train]);

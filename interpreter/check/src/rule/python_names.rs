@@ -1,8 +1,8 @@
-//! The names that a Python file gives a meaning when it is imported.
+//! The names that a Python module defines, read with tree-sitter.
 
 use tree_sitter::{Node, Parser, Tree};
 
-/// Names with which a file may bind others by their text, or run text as a program.
+/// Names with which a module can bind others dynamically, or execute a string.
 const DYNAMIC: [&str; 9] = [
     "__builtins__",
     "__dict__",
@@ -15,7 +15,7 @@ const DYNAMIC: [&str; 9] = [
     "vars",
 ];
 
-/// What an assignment binds.
+/// The scope of an assignment.
 #[derive(Clone, Copy)]
 enum Scope {
     /// A name of the module.
@@ -33,7 +33,7 @@ pub fn names(text: &str) -> Option<Vec<String>> {
         return None;
     }
     let mut names = vec![];
-    // Texts may be nested deeper than calls.
+    // An explicit stack, since source may nest deeper than recursion allows.
     let mut pending = vec![(tree.root_node(), Scope::Module)];
     while let Some((node, scope)) = pending.pop() {
         let dynamic = node.kind() == "identifier" && DYNAMIC.contains(&&text[node.byte_range()]);
@@ -69,12 +69,12 @@ pub(super) fn parse(text: &str) -> Option<Tree> {
     parser.parse(text, None)
 }
 
-/// Takes the names that a statement or an expression of the module binds itself, without its parts.
+/// Collects the names that a module-level statement or expression binds itself, without its children.
 fn bind(node: Node, text: &str, names: &mut Vec<String>) {
     let field = match node.kind() {
         "function_definition" | "class_definition" | "named_expression" => "name",
         "assignment" | "for_statement" | "type_alias_statement" => "left",
-        // `with … as x`, `except … as x`, `case … as x`
+        // `with … as x`, `except … as x`, `encoder … as x`
         "as_pattern_target" | "case_pattern" => return targets(node, text, names),
         "import_statement" | "import_from_statement" => return imported(node, text, names),
         _ => return,

@@ -9,7 +9,7 @@ use rlhf_workers::reward::{self, Pool, Python, START};
 
 use super::python_names;
 
-/// The script is not there, or no line of it gives the function a meaning.
+/// Reports a missing script, or one that does not define the function.
 pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
     let RewardSource::Python {
         file,
@@ -20,7 +20,7 @@ pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
         return program(reward, folder);
     };
     let text = match Code::require(folder, file, *span) {
-        // What cannot be read as text is left to Python, which knows other encodings.
+        // A file that is not UTF-8 is left to Python, which knows other encodings.
         Ok(Code::File(path)) => std::fs::read_to_string(path).ok()?,
         Ok(Code::Shipped(source)) => source.into(),
         Ok(Code::Module) => std::fs::read_to_string(Code::local_file(folder, file)?).ok()?,
@@ -42,7 +42,7 @@ pub fn check(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
     Some(d)
 }
 
-/// A program that is not there; nothing of it is started.
+/// Reports a missing executable, without starting it.
 fn program(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
     let RewardSource::Command { .. } = reward.source else {
         return None;

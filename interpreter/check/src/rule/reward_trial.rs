@@ -1,4 +1,4 @@
-//! D313: a reward in Python, or of a program, that gives nothing even for the answer of the data.
+//! D313: a Python or command reward that is never positive, even for the gold answer.
 
 use std::cell::OnceCell;
 use std::collections::VecDeque;
@@ -16,21 +16,21 @@ use rlhf_workers::process::Code;
 use rlhf_workers::reward::{Part, Pool, Progress, Python, Setting, argument};
 use serde_json::Value as Json;
 
-use crate::data_cache::Content;
+use crate::data_cache::RowLoader;
 use crate::finding::{Finding, Subject};
-use crate::view::{Argument, Call, Scoring, View};
+use crate::view::{Argument, Call, RewardCall, View};
 
-/// So many rows are tried.
+/// Rows tried by a quick check.
 const ROWS: usize = 64;
-/// So many calls are made before the time is looked at.
+/// Calls between two looks at the clock.
 const SLICE: usize = 8;
-/// So many entries of folders are looked at for what a script imports.
+/// Directory entries searched for the modules that a script may import.
 const FILES: usize = 1024;
-/// So many folders below the script's own.
+/// Depth of that search below the script's folder.
 const DEPTH: usize = 2;
 /// A reward that takes longer to import or to call is left to the run.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// Names under which data sets keep the right answer.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Usual names of the column with the gold answer.
 const GOLD: [&str; 7] = [
     "answer",
     "solution",
@@ -41,10 +41,10 @@ const GOLD: [&str; 7] = [
     "truth",
 ];
 
-/// How many rows a reward is tried on.
+/// The number of rows a reward is tried on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// A few.
+    /// The first [`ROWS`].
     First,
     /// All, or as many as a minute allows.
     All,
@@ -65,33 +65,33 @@ impl Reach {
         }
     }
 
-    fn patience(self) -> Duration {
+    fn timeout(self) -> Duration {
         match self {
-            Reach::First => PATIENCE,
-            Reach::All => PATIENCE * 6,
+            Reach::First => TIMEOUT,
+            Reach::All => TIMEOUT * 6,
         }
     }
 }
 
-/// What a trial of a reward shows.
+/// The outcome of trying a reward.
 #[derive(Debug)]
 pub enum Trial {
-    /// Nothing is wrong.
+    /// The reward works.
     Sound,
-    /// Something is.
+    /// The reward failed, or was never positive.
     Wrong(Finding),
-    /// It did not load, which installing a package may change.
+    /// The reward did not load, which installing a package may change.
     NotLoaded(Finding),
-    /// The reward was too slow, or there is no Python: another time it may show more.
+    /// The reward was too slow, or there is no Python; a later check may learn more.
     Unknown,
 }
 
-/// Calls the reward with the right answer as the response.
+/// Calls the reward with the gold answer as the response.
 pub fn check(
     view: &View,
-    scoring: &Scoring,
+    scoring: &RewardCall,
     reward: &Reward,
-    content: &mut Content,
+    loader: &mut RowLoader,
     (folder, python): (&Path, &str),
     reach: Reach,
 ) -> Trial {
@@ -100,25 +100,25 @@ pub fn check(
         return import(reward, place, (folder, python));
     };
     let mut pool = None;
-    let mut tried = Tried::default();
-    let given = Given::new(view, response(scoring), (source, data));
+    let mut tried = TrialStats::default();
+    let context = RewardContext::new(view, response(scoring), (source, data));
     let start = Instant::now();
     let doing = format!("trying `{}` on", reward.name);
     let mut end = None;
-    let read = content.each(data, &doing, &mut |rows| {
+    let read = loader.for_each_batch(data, &doing, &mut |rows| {
         let calls = calls(scoring, reward, rows, source, reach.rows() - tried.rows);
         for slice in calls.chunks(reach.slice()) {
-            if start.elapsed() >= reach.patience() {
-                end = Some(End::Late);
+            if start.elapsed() >= reach.timeout() {
+                end = Some(EarlyEnd::TimedOut);
                 return ControlFlow::Break(());
             }
             let begun = Instant::now();
-            if let Err(failed) = tried.add(reward, &mut pool, slice, &given, (folder, python)) {
+            if let Err(failed) = tried.add(reward, &mut pool, slice, &context, (folder, python)) {
                 // A slow reward is no wrong one.
-                end = Some(if begun.elapsed() >= PATIENCE {
-                    End::Late
+                end = Some(if begun.elapsed() >= TIMEOUT {
+                    EarlyEnd::TimedOut
                 } else {
-                    End::Failed(failed)
+                    EarlyEnd::Failed(failed)
                 });
                 return ControlFlow::Break(());
             }
@@ -131,10 +131,10 @@ pub fn check(
     });
     match (read, end) {
         (None | Some(Err(_)), _) => Trial::Sound,
-        (_, Some(End::Failed(failed))) => failure(*failed, place, &name, reward),
-        (_, Some(End::Late)) if reach == Reach::First || tried.rows == 0 => Trial::Unknown,
+        (_, Some(EarlyEnd::Failed(failed))) => failure(*failed, place, &name, reward),
+        (_, Some(EarlyEnd::TimedOut)) if reach == Reach::First || tried.rows == 0 => Trial::Unknown,
         _ if tried.rows == 0 => import(reward, place, (folder, python)),
-        (_, end) => match tried.nothing(place, &name, reward) {
+        (_, end) => match tried.never_positive(place, &name, reward) {
             Some(finding) => Trial::Wrong(finding),
             None if end.is_some() => Trial::Wrong(tried.not_all(place, reward)),
             None => Trial::Sound,
@@ -151,37 +151,37 @@ fn import(reward: &Reward, place: Subject, (folder, python): (&Path, &str)) -> T
     let start = Instant::now();
     match pool(reward, folder, python) {
         Ok(_) => Trial::Sound,
-        Err(_) if start.elapsed() >= PATIENCE => Trial::Unknown,
+        Err(_) if start.elapsed() >= TIMEOUT => Trial::Unknown,
         Err(failed) => failure(*failed, place, "", reward),
     }
 }
 
-/// Why a trial ended before the last row.
-enum End {
-    /// It took too long.
-    Late,
+/// The reason why a trial ended before the last row.
+enum EarlyEnd {
+    /// The time ran out.
+    TimedOut,
     /// A call failed.
     Failed(Box<Diagnostic>),
 }
 
-/// What a reward gave so far.
+/// A reward's results so far.
 #[derive(Default)]
-struct Tried {
+struct TrialStats {
     rows: usize,
     /// The first row and its answer.
     first: Option<(String, String)>,
-    /// The value that all calls gave, as long as it is one and no more than 0.
+    /// The first score; `differ` is set once a score is positive or another one.
     value: Option<f64>,
     differ: bool,
 }
 
-impl Tried {
+impl TrialStats {
     fn add(
         &mut self,
         reward: &Reward,
         pool: &mut Option<Pool>,
         calls: &[(&Row, Vec<Json>, String)],
-        given: &Given,
+        context: &RewardContext,
         (folder, python): (&Path, &str),
     ) -> Result<(), Box<Diagnostic>> {
         let pool = match pool {
@@ -194,9 +194,9 @@ impl Tried {
                 .get(i)
                 .map_or("a row".into(), |(row, ..)| self::place(row))
         };
-        let setting = given.setting(pool, calls.iter().map(|(row, ..)| *row));
+        let setting = context.setting(pool, calls.iter().map(|(row, ..)| *row));
         let values = pool.score(&arguments, &setting, &place)?.values;
-        // What the reward leaves to others says nothing of it.
+        // NaN marks a row that the reward leaves to other rewards.
         for value in values.into_iter().filter(|value| !value.is_nan()) {
             let first = *self.value.get_or_insert(value);
             self.differ |= value > 0.0 || value != first;
@@ -208,7 +208,7 @@ impl Tried {
         Ok(())
     }
 
-    fn nothing(&self, place: Subject, name: &str, reward: &Reward) -> Option<Finding> {
+    fn never_positive(&self, place: Subject, name: &str, reward: &Reward) -> Option<Finding> {
         let value = self.value.filter(|_| !self.differ)?;
         let (row, answer) = self.first.as_ref()?;
         Some(Finding::warning(
@@ -224,7 +224,7 @@ impl Tried {
     }
 
     fn not_all(&self, place: Subject, reward: &Reward) -> Finding {
-        let seconds = Reach::All.patience().as_secs();
+        let seconds = Reach::All.timeout().as_secs();
         let finding = Finding::warning(
             "D313",
             place,
@@ -235,7 +235,7 @@ impl Tried {
             ),
             format!("it had {seconds} s; what it does on the others, the run shows"),
         );
-        finding.graded(Level::Hint)
+        finding.with_level(Level::Hint)
     }
 }
 
@@ -246,37 +246,37 @@ fn place(row: &Row) -> String {
     }
 }
 
-/// Seconds that the reward takes for one response while all its workers are busy, with right answers as the responses or,
-/// where the data has none, with questions.
-pub fn pace(
+/// Seconds per response with all the reward's workers busy. The responses are the gold answers or, if the data
+/// has none, the questions.
+pub fn seconds_per_call(
     view: &View,
-    scoring: &Scoring,
+    scoring: &RewardCall,
     reward: &Reward,
-    content: &mut Content,
+    loader: &mut RowLoader,
     (folder, python): (&Path, &str),
 ) -> Option<f64> {
     let answer = gold(view, scoring, reward).map(|(_, source, data)| (source, data));
     let (source, data) = answer.or(question(view, scoring))?;
-    let first = content.head(data)?;
+    let first = loader.head(data)?;
     let calls = calls(scoring, reward, &first.rows, source, ROWS);
     let pool = pool(reward, folder, python).ok()?;
     pool.start_all().ok()?;
-    let given = Given::new(view, response(scoring), (source, data));
-    let setting = given.setting(&pool, calls.iter().map(|(row, ..)| *row));
+    let context = RewardContext::new(view, response(scoring), (source, data));
+    let setting = context.setting(&pool, calls.iter().map(|(row, ..)| *row));
     let arguments: Vec<Vec<Json>> = calls.into_iter().map(|(_, args, _)| args).collect();
     let score = |arguments: &[Vec<Json>]| {
         let start = Instant::now();
         let scored = pool.score(arguments, &setting, &|_| String::new());
         scored.ok().map(|_| start.elapsed().as_secs_f64())
     };
-    // The first call loads what the others find loaded.
+    // Warm-up call.
     score(arguments.get(..1)?)?;
     Some(score(&arguments)? / arguments.len() as f64)
 }
 
-/// At most so many calls, each with a row's right answer as the response, which is also given as messages show it.
+/// At most `most` calls, each with a row's gold answer as the response, and with that answer shortened for messages.
 fn calls<'r>(
-    scoring: &Scoring,
+    scoring: &RewardCall,
     reward: &Reward,
     rows: &'r [Row],
     source: &str,
@@ -294,7 +294,7 @@ fn calls<'r>(
 /// at most [`FILES`] of them.
 pub fn scripts(script: &Path) -> Vec<PathBuf> {
     let mut scripts = vec![script.to_path_buf()];
-    // Of a file without a folder the folder is this one.
+    // A bare file name is in the working directory.
     let own = script.parent().filter(|p| !p.as_os_str().is_empty());
     let mut folders = VecDeque::from([(own.unwrap_or(Path::new(".")).to_path_buf(), 0)]);
     let mut left = FILES;
@@ -326,9 +326,9 @@ fn brief(cell: &Json) -> String {
     }
 }
 
-/// Workers that are not waited for without end. The first failure ends a trial.
+/// Starts the reward's workers with a timeout. The first failure ends a trial.
 fn pool(reward: &Reward, folder: &Path, python: &str) -> Result<Pool, Box<Diagnostic>> {
-    let limit = PATIENCE.as_secs_f64();
+    let limit = TIMEOUT.as_secs_f64();
     let reward = Reward {
         timeout: Some(reward.timeout.map_or(limit, |t| t.min(limit))),
         ..reward.clone()
@@ -336,7 +336,7 @@ fn pool(reward: &Reward, folder: &Path, python: &str) -> Result<Pool, Box<Diagno
     let python = Python {
         executable: PathBuf::from(python),
         log: None,
-        start: PATIENCE,
+        start: TIMEOUT,
     };
     Ok(Pool::start(&reward, folder, &python)?.on_trial())
 }
@@ -354,30 +354,30 @@ fn failure(d: Diagnostic, place: Subject, name: &str, reward: &Reward) -> Trial 
             }
             Trial::Wrong(Finding::warning("R403", place, message, help))
         }
-        _ => Trial::NotLoaded(Finding::told(d, place)),
+        _ => Trial::NotLoaded(Finding::from_diagnostic(d, place)),
     }
 }
 
 /// A column of the prompt.
-fn question<'a>(view: &'a View, scoring: &Scoring) -> Option<(&'a str, usize)> {
+fn question<'a>(view: &'a View, scoring: &RewardCall) -> Option<(&'a str, usize)> {
     let prompt = view.calls.get(response(scoring)?)?.prompt.as_ref()?;
     let column = prompt.columns().into_iter().next()?;
     Some((column, prompt.data()?))
 }
 
 /// The call whose text the reward scores.
-fn response(scoring: &Scoring) -> Option<usize> {
+fn response(scoring: &RewardCall) -> Option<usize> {
     scoring.args.iter().find_map(|a| match a {
         Argument::Response { call } => Some(*call),
         _ => None,
     })
 }
 
-/// The column with the right answer: an argument that is no part of the prompt, by its name or because
-/// it is the only one. A `target` that is a number, or has such company, is what a response must reach, as in Countdown.
+/// The column with the gold answer: an argument that is no part of the prompt, by its name or because it is the
+/// only one. A `target` that is a number, or is passed beside numbers, is a goal to reach, as in Countdown.
 fn gold<'a>(
     view: &View,
-    scoring: &'a Scoring,
+    scoring: &'a RewardCall,
     reward: &Reward,
 ) -> Option<(String, &'a str, usize)> {
     let prompt = view.calls.get(response(scoring)?)?.prompt.as_ref();
@@ -409,7 +409,7 @@ fn gold<'a>(
 }
 
 /// The arguments of a call for a row, its gold answer as the response; none for a row that a `where` filters out.
-fn arguments(scoring: &Scoring, reward: &Reward, row: &Row, gold: &str) -> Option<Vec<Json>> {
+fn arguments(scoring: &RewardCall, reward: &Reward, row: &Row, gold: &str) -> Option<Vec<Json>> {
     let response = match row.object.get(gold)? {
         Json::String(text) => text.clone(),
         number @ Json::Number(_) => number.to_string(),
@@ -426,8 +426,8 @@ fn arguments(scoring: &Scoring, reward: &Reward, row: &Row, gold: &str) -> Optio
     .collect()
 }
 
-/// The call whose responses the reward scores, with right answers in their place.
-pub struct Given<'v> {
+/// The context that a reward gets beside its arguments, with gold answers as the responses.
+pub struct RewardContext<'v> {
     call: Option<&'v Call>,
     /// The path or id of the data set.
     source: &'v str,
@@ -436,14 +436,14 @@ pub struct Given<'v> {
     tokens: OnceCell<Option<Tokens>>,
 }
 
-impl<'v> Given<'v> {
-    /// `call` is its index, `data` that of the data set.
+impl<'v> RewardContext<'v> {
+    /// `call` is the index of the scored call, `data` that of the data set.
     pub fn new(
         view: &'v View,
         call: Option<usize>,
         (answers, data): (&'v str, usize),
-    ) -> Given<'v> {
-        Given {
+    ) -> RewardContext<'v> {
+        RewardContext {
             source: view.sources.get(data).map_or("", String::as_str),
             call: call.and_then(|call| view.calls.get(call)),
             answers,
@@ -451,7 +451,7 @@ impl<'v> Given<'v> {
         }
     }
 
-    /// For a call of the reward on each of the rows.
+    /// The context for one call of the reward per row.
     pub fn setting<'r>(&self, pool: &Pool, rows: impl Iterator<Item = &'r Row> + Clone) -> Setting {
         let mut setting = Setting {
             data_source: self.source.to_string(),
@@ -478,7 +478,7 @@ impl<'v> Given<'v> {
         setting
     }
 
-    /// The tokens of a row's answer; a word is one where no tokenizer is at hand.
+    /// The tokens of a row's answer; one per word if there is no tokenizer.
     fn ids(&self, row: &Row) -> Vec<u32> {
         let text = match row.object.get(self.answers) {
             Some(Json::String(text)) => text.clone(),

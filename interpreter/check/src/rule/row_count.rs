@@ -1,4 +1,4 @@
-//! D314: rows enough for one batch.
+//! D314: too few rows for one batch.
 
 use rlhf_data::Extent;
 use rlhf_lang::diag::Diagnostic;
@@ -37,7 +37,7 @@ pub fn check(
     })
 }
 
-/// How far the data set is read so that its batch can be judged: a large one needs more rows than the first.
+/// The extent to read so that the batch size can be checked: a large batch needs more than the first rows.
 pub fn extent(graph: &Graph, index: usize, asked: Extent) -> Extent {
     match (asked, batch(graph, index)) {
         (Extent::Head, Some((batch, _))) if batch > rlhf_data::HEAD => Extent::First(batch),

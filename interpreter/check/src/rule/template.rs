@@ -1,4 +1,4 @@
-//! D305 and D308 to D311: what a chat template does to the data.
+//! D305 and D308 to D311: the chat template against the data.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_text::{Conversation, Message, Tokens, Turn};
 
-use crate::case::{Case, Example, Made, Tally, Untokenized};
+use crate::encoder::{EncodeError, Encoder, Example, Tally, TextOrChat};
 use crate::finding::{Finding, Subject};
 
 /// A text that no data has and no template changes.
@@ -17,32 +17,32 @@ const PROBE: &str = "qzjxprobeqzjx";
 /// Roles that templates commonly know.
 const ROLES: [&str; 5] = ["system", "user", "assistant", "tool", "developer"];
 
-/// So many roles are told apart; with more, the column is no conversation.
-const TOLD_APART: usize = 64;
+/// The most roles tracked; with more, the column is no conversation.
+const MAX_ROLES: usize = 64;
 
-/// What the template did to the rows of one call.
+/// Statistics of the chat template on the rows of one call.
 #[derive(Default)]
-pub struct Template {
-    /// The first conversation that it does not write.
+pub struct TemplateStats {
+    /// The first conversation that the template fails to render.
     refused: Option<Refused>,
-    /// Where each role comes first.
+    /// The first occurrence of each role.
     roles: Vec<Role>,
     prompts: usize,
-    /// Those that hold marks of the template, and the first mark.
+    /// Prompts that already contain the template's markers, and the first marker.
     marked: Tally,
     mark: Option<String>,
-    /// What is said of the first prompt that is written in another way when an answer follows.
+    /// Message and help for the first prompt that renders differently when an answer follows.
     broken: Option<(String, String)>,
     /// Conversations without an answer.
     unanswered: Tally,
-    /// What there is to say of how answers are written: the first of each code.
+    /// Warnings from rendering the answers: the first of each code.
     remarks: Vec<(Diagnostic, Tally)>,
 }
 
 struct Refused {
     row: String,
-    /// A role that it does not know.
-    stranger: Option<String>,
+    /// A role that the template does not know.
+    unknown_role: Option<String>,
     why: Option<String>,
 }
 
@@ -58,9 +58,9 @@ impl Role {
     }
 }
 
-impl Template {
-    /// Looks at the next row.
-    pub fn see(&mut self, case: &Case, row: &Row, example: &Example) {
+impl TemplateStats {
+    /// Adds the next row.
+    pub fn observe(&mut self, encoder: &Encoder, row: &Row, example: &Example) {
         let Some(chat) = example
             .chat
             .as_ref()
@@ -71,30 +71,30 @@ impl Template {
         let unknown = || {
             chat.messages
                 .iter()
-                .find(|m| !case.roles.contains(m.role()))
+                .find(|m| !encoder.roles.contains(m.role()))
         };
-        let stranger = example.stranger(case);
+        let unknown_role = example.unknown_role(encoder);
         match &example.fault {
-            Some(Untokenized::Refused(why)) if why.code == "D308" => {
-                let said = format!("{}: {}", case.place(row), why.message);
+            Some(EncodeError::Refused(why)) if why.code == "D308" => {
+                let said = format!("{}: {}", encoder.place(row), why.message);
                 let help = why.help.clone().unwrap_or_default();
                 self.broken.get_or_insert((said, help));
             }
-            Some(Untokenized::Refused(why)) => {
+            Some(EncodeError::Refused(why)) => {
                 self.refused.get_or_insert_with(|| Refused {
-                    row: case.place(row),
-                    stranger: unknown().map(|m| m.role().into()),
+                    row: encoder.place(row),
+                    unknown_role: unknown().map(|m| m.role().into()),
                     why: Some(why.message.clone()),
                 });
             }
-            _ if stranger.is_some() => {
+            _ if unknown_role.is_some() => {
                 self.refused.get_or_insert_with(|| Refused {
-                    row: case.place(row),
-                    stranger: stranger.map(str::to_string),
+                    row: encoder.place(row),
+                    unknown_role: unknown_role.map(str::to_string),
                     why: None,
                 });
             }
-            Some(Untokenized::Unanswered) => self.unanswered.add(case, row),
+            Some(EncodeError::Unanswered) => self.unanswered.add(encoder, row),
             None => {}
         }
         if example.prompt.is_none() {
@@ -104,7 +104,7 @@ impl Template {
         for (at, message) in chat.messages.iter().enumerate() {
             if self.new_role(message.role()) {
                 self.roles.push(Role {
-                    row: case.place(row),
+                    row: encoder.place(row),
                     chat: chat.clone(),
                     at,
                 });
@@ -114,8 +114,8 @@ impl Template {
             let mut messages = chat.messages.iter();
             messages.any(|m| m.text().contains(mark.as_str()))
         };
-        if let Some(mark) = case.marks.iter().find(in_text) {
-            self.marked.add(case, row);
+        if let Some(mark) = encoder.marks.iter().find(in_text) {
+            self.marked.add(encoder, row);
             self.mark.get_or_insert_with(|| mark.clone());
         }
         let Some(response) = &example.response else {
@@ -123,28 +123,28 @@ impl Template {
         };
         for remark in &response.remarks {
             let mut rows = Tally::default();
-            rows.add(case, row);
+            rows.add(encoder, row);
             self.remark(remark.clone(), rows);
         }
-        if let (Made::Text(answer), None) = (&response.made, &self.broken) {
-            self.broken = not_a_prefix(case, row, chat, answer);
+        if let (TextOrChat::Text(answer), None) = (&response.source, &self.broken) {
+            self.broken = not_a_prefix(encoder, row, chat, answer);
         }
     }
 
     fn remark(&mut self, remark: Diagnostic, rows: Tally) {
         let same = |(known, _): &&mut (Diagnostic, Tally)| known.code == remark.code;
         match self.remarks.iter_mut().find(same) {
-            Some((_, known)) => known.join(rows),
+            Some((_, known)) => known.merge(rows),
             None => self.remarks.push((remark, rows)),
         }
     }
 
     fn new_role(&self, role: &str) -> bool {
-        self.roles.len() < TOLD_APART && !self.roles.iter().any(|r| r.name() == role)
+        self.roles.len() < MAX_ROLES && !self.roles.iter().any(|r| r.name() == role)
     }
 
-    /// Takes what was seen of later rows.
-    pub fn join(&mut self, later: Template) {
+    /// Merges the statistics of later rows.
+    pub fn merge(&mut self, later: TemplateStats) {
         self.refused = self.refused.take().or(later.refused);
         for role in later.roles {
             if self.new_role(role.name()) {
@@ -152,80 +152,87 @@ impl Template {
             }
         }
         self.prompts += later.prompts;
-        self.marked.join(later.marked);
+        self.marked.merge(later.marked);
         self.mark = self.mark.take().or(later.mark);
         self.broken = self.broken.take().or(later.broken);
-        self.unanswered.join(later.unanswered);
+        self.unanswered.merge(later.unanswered);
         for (remark, rows) in later.remarks {
             self.remark(remark, rows);
         }
     }
 
-    /// Everything that is wrong between the rows and the template.
-    pub fn found(self, case: &Case) -> Vec<Finding> {
-        if !case.call.chat {
+    /// The findings about the template.
+    pub fn findings(self, encoder: &Encoder) -> Vec<Finding> {
+        if !encoder.call.chat {
             return vec![];
         }
-        if !case.tokens.has_template() {
-            return vec![no_template(case)];
+        if !encoder.tokens.has_template() {
+            return vec![no_template(encoder)];
         }
         let found = [
-            self.role(case),
-            self.applied_twice(case),
-            self.broken(case),
-            self.unanswered(case),
+            self.role(encoder),
+            self.applied_twice(encoder),
+            self.broken(encoder),
+            self.unanswered(encoder),
         ];
         let found = found.into_iter().flatten();
         let remarks = self.remarks.iter().map(|(remark, rows)| {
             let row = rows.first.as_deref().unwrap_or_default();
             let message = format!("{row}: {}{}", remark.message, rows.more());
-            let place = Subject::Response(case.index);
-            let finding = Finding::told(remark.clone(), place);
+            let place = Subject::Response(encoder.index);
+            let finding = Finding::from_diagnostic(remark.clone(), place);
             Finding { message, ..finding }
         });
         found.chain(remarks).collect()
     }
 
-    /// D311: a role that the template refuses, leaves out, or can only be a slip.
-    fn role(&self, case: &Case) -> Option<Finding> {
-        if let Some(Refused { row, stranger, why }) = &self.refused {
-            return match (stranger, why) {
-                (Some(role), Some(_)) => Some(unknown(case, row, role, "")),
-                (Some(role), None) => Some(unknown(case, row, role, "; the `assistant` answers")),
+    /// D311: a role that the template refuses or drops, or that is a typo.
+    fn role(&self, encoder: &Encoder) -> Option<Finding> {
+        if let Some(Refused {
+            row,
+            unknown_role,
+            why,
+        }) = &self.refused
+        {
+            return match (unknown_role, why) {
+                (Some(role), Some(_)) => Some(unknown(encoder, row, role, "")),
+                (Some(role), None) => {
+                    Some(unknown(encoder, row, role, "; the `assistant` answers"))
+                }
                 (None, why) => {
                     let message = format!("{row}: {}", why.as_ref()?);
                     let help = "change the messages of such rows, or leave the rows out";
                     Some(Finding::error(
                         "D311",
-                        Subject::Prompt(case.index),
+                        Subject::Prompt(encoder.index),
                         message,
                         help,
                     ))
                 }
             };
         }
-        let known = &case.roles;
+        let known = &encoder.roles;
         self.roles.iter().find_map(|role| {
             let name = role.name();
-            let slip =
+            let is_typo =
                 !known.contains(name) && alike(name, known.iter().map(String::as_str)).is_some();
-            if !slip && !left_out(case.tokens, &role.chat, role.at) {
+            if !is_typo && !left_out(encoder.tokens, &role.chat, role.at) {
                 return None;
             }
-            let more = if slip {
+            let more = if is_typo {
                 ""
             } else {
                 "; what the message says is left out of the prompt"
             };
-            Some(unknown(case, &role.row, name, more))
+            Some(unknown(encoder, &role.row, name, more))
         })
     }
 
     /// D309
-    fn applied_twice(&self, case: &Case) -> Option<Finding> {
+    fn applied_twice(&self, encoder: &Encoder) -> Option<Finding> {
         let (first, mark) = (self.marked.first.as_ref()?, self.mark.as_ref()?);
-        let name = case.prompt_name();
-        let (message, help) = if case.talks() {
+        let name = encoder.prompt_name();
+        let (message, help) = if encoder.has_chat_response() {
             (
                 format!(
                     "{first}: {name} already contains `{mark}`, which the template writes again{}",
@@ -239,7 +246,7 @@ impl Template {
                 format!(
                     "{name} already contains `{mark}` and is wrapped by `chat(…)` again ({} {}{} rows)",
                     self.marked.count,
-                    case.of(),
+                    encoder.of(),
                     self.prompts
                 ),
                 format!(
@@ -248,31 +255,31 @@ impl Template {
                 ),
             )
         };
-        let place = Subject::Prompt(case.index);
+        let place = Subject::Prompt(encoder.index);
         Some(Finding::warning("D309", place, message, help))
     }
 
     /// D308
-    fn broken(&self, case: &Case) -> Option<Finding> {
+    fn broken(&self, encoder: &Encoder) -> Option<Finding> {
         let (message, help) = self.broken.clone()?;
         Some(Finding::error(
             "D308",
-            Subject::Call(case.index),
+            Subject::Call(encoder.index),
             message,
             help,
         ))
     }
 
     /// D305
-    fn unanswered(&self, case: &Case) -> Option<Finding> {
+    fn unanswered(&self, encoder: &Encoder) -> Option<Finding> {
         let first = self.unanswered.first.as_ref()?;
-        let (name, more) = (case.response_name(), self.unanswered.more());
+        let (name, more) = (encoder.response_name(), self.unanswered.more());
         let message =
             format!("{first} has no response: {name} has no message of the assistant{more}");
         let help = "leave such rows out of the data: there is nothing to learn from them";
         Some(Finding::error(
             "D305",
-            Subject::Response(case.index),
+            Subject::Response(encoder.index),
             message,
             help,
         ))
@@ -280,21 +287,21 @@ impl Template {
 }
 
 /// D310
-fn no_template(case: &Case) -> Finding {
+fn no_template(encoder: &Encoder) -> Finding {
     Finding::error(
         "D310",
-        Subject::Prompt(case.index),
+        Subject::Prompt(encoder.index),
         "`chat(…)` needs a chat template and this checkpoint has none".into(),
         format!(
             "take the instruction-tuned checkpoint for `{}`, put a chat_template.jinja beside its \
              weights, or pass the text itself as the prompt",
-            case.call.model
+            encoder.call.model
         ),
     )
 }
 
-fn unknown(case: &Case, row: &str, role: &str, more: &str) -> Finding {
-    let known = &case.roles;
+fn unknown(encoder: &Encoder, row: &str, role: &str, more: &str) -> Finding {
+    let known = &encoder.roles;
     let message = format!("{row}: role `{role}` is not one this template knows");
     let help = match alike(role, known.iter().map(String::as_str)) {
         Some(near) => format!("a similar one: `{near}`{more}"),
@@ -303,7 +310,7 @@ fn unknown(case: &Case, row: &str, role: &str, more: &str) -> Finding {
             format!("it knows {}{more}", names.join(", "))
         }
     };
-    Finding::error("D311", Subject::Prompt(case.index), message, help)
+    Finding::error("D311", Subject::Prompt(encoder.index), message, help)
 }
 
 /// The usual roles, and the words that the template compares with.
@@ -325,7 +332,7 @@ fn left_out(tokens: &Tokens, chat: &Conversation, index: usize) -> bool {
     rendered.is_ok_and(|text| !text.contains(PROBE))
 }
 
-/// The special tokens that the template writes around a message, and its own words before one.
+/// The special tokens that the template writes around a message, and its fixed text before one.
 pub fn marks(tokens: &Tokens) -> Vec<String> {
     let Ok(text) = tokens.render(&Conversation::user(PROBE), Turn::Open) else {
         return vec![];
@@ -340,16 +347,16 @@ pub fn marks(tokens: &Tokens) -> Vec<String> {
     marks
 }
 
-/// What is said of a prompt that is not how the conversation with its answer begins.
+/// Message and help if the rendered prompt is no prefix of the rendered prompt and answer.
 fn not_a_prefix(
-    case: &Case,
+    encoder: &Encoder,
     row: &Row,
     asked: &Conversation,
     answer: &str,
 ) -> Option<(String, String)> {
-    let prompt = case.tokens.render(asked, Turn::Open).ok()?;
+    let prompt = encoder.tokens.render(asked, Turn::Open).ok()?;
     let whole = asked.followed_by(&[Message::new("assistant", answer)]);
-    let whole = case.tokens.render(&whole, Turn::Closed).ok()?;
+    let whole = encoder.tokens.render(&whole, Turn::Closed).ok()?;
     if whole.starts_with(&prompt) {
         return None;
     }
@@ -362,9 +369,9 @@ fn not_a_prefix(
     let ends: String = prompt[same..].chars().take(20).collect();
     let message = format!(
         "through this template the prompt of {} is not a prefix of prompt + response",
-        case.row(row)
+        encoder.row(row)
     );
-    let has_switch = case
+    let has_switch = encoder
         .tokens
         .template()
         .is_some_and(|text| text.contains("enable_thinking"));

@@ -4,35 +4,35 @@ use rlhf_data::Row;
 use rlhf_lang::diag::Level;
 use rlhf_text::Tokens;
 
-use crate::case::{Case, Example, Made, Tally};
+use crate::encoder::{Encoder, Example, Tally, TextOrChat};
 use crate::finding::{Finding, Subject};
 use crate::view::View;
 
-/// Rows with such tokens.
+/// Rows with misplaced special tokens, or with tokens beyond the embedding.
 #[derive(Default)]
-pub struct Special {
+pub struct SpecialTokenStats {
     prompts: usize,
-    /// The token that begins a sequence comes twice.
+    /// Prompts that begin with two BOS tokens.
     twice: Tally,
-    /// A response goes on after a token that ends it, and that token.
+    /// Responses that continue after an EOS token, and the first such token.
     inside: Tally,
     end: Option<u32>,
-    /// A token has no row of the embedding, and that token.
+    /// Rows with a token beyond the embedding, and the first such token.
     beyond: Tally,
     unknown: Option<u32>,
 }
 
-impl Special {
-    /// Looks at the next row.
-    pub fn see(&mut self, case: &Case, row: &Row, example: &Example) {
-        let eos = case.tokens.eos();
+impl SpecialTokenStats {
+    /// Adds the next row.
+    pub fn observe(&mut self, encoder: &Encoder, row: &Row, example: &Example) {
+        let eos = encoder.tokens.eos();
         let mut ids: Vec<&[u32]> = vec![];
         if let Some(prompt) = &example.prompt {
             self.prompts += 1;
             ids.push(prompt);
-            let bos = case.tokens.bos();
+            let bos = encoder.tokens.bos();
             let twice = matches!(prompt[..], [a, b, ..] if Some(a) == bos && Some(b) == bos);
-            self.twice.add_if(twice, case, row);
+            self.twice.add_if(twice, encoder, row);
         }
         if let Some(response) = &example.response {
             ids.push(&response.ids);
@@ -41,40 +41,44 @@ impl Special {
                 .split_last()
                 .map_or(&[][..], |(_, before)| before);
             let end = before.iter().find(|id| eos.contains(id));
-            if let Some(end) = end.filter(|_| matches!(response.made, Made::Text(_))) {
-                self.inside.add(case, row);
+            if let Some(end) = end.filter(|_| matches!(response.source, TextOrChat::Text(_))) {
+                self.inside.add(encoder, row);
                 self.end.get_or_insert(*end);
             }
         }
-        let embedding = case.embedding.map_or(u32::MAX, |rows| rows as u32);
+        let embedding = encoder.embedding.map_or(u32::MAX, |rows| rows as u32);
         if let Some(id) = ids.into_iter().flatten().find(|id| **id >= embedding) {
-            self.beyond.add(case, row);
+            self.beyond.add(encoder, row);
             self.unknown.get_or_insert(*id);
         }
     }
 
-    /// Takes what was seen of later rows.
-    pub fn join(&mut self, later: Special) {
+    /// Merges the statistics of later rows.
+    pub fn merge(&mut self, later: SpecialTokenStats) {
         self.prompts += later.prompts;
-        self.twice.join(later.twice);
-        self.inside.join(later.inside);
+        self.twice.merge(later.twice);
+        self.inside.merge(later.inside);
         self.end = self.end.or(later.end);
-        self.beyond.join(later.beyond);
+        self.beyond.merge(later.beyond);
         self.unknown = self.unknown.or(later.unknown);
     }
 
-    /// Everything that is wrong with special tokens.
-    pub fn found(self, case: &Case) -> Vec<Finding> {
-        let found = [self.twice(case), self.inside(case), self.beyond(case)];
+    /// The findings about special tokens.
+    pub fn findings(self, encoder: &Encoder) -> Vec<Finding> {
+        let found = [
+            self.twice(encoder),
+            self.inside(encoder),
+            self.beyond(encoder),
+        ];
         found.into_iter().flatten().collect()
     }
 
-    /// D306: the data or the template writes the token that begins a sequence, and the tokenizer adds another.
-    fn twice(&self, case: &Case) -> Option<Finding> {
-        let (first, bos) = (self.twice.first.as_ref()?, case.tokens.bos()?);
-        let mark = case.tokens.text_of(bos).unwrap_or_default();
-        let rows = format!("{} {}{} rows", self.twice.count, case.of(), self.prompts);
-        let (message, help) = if case.call.chat {
+    /// D306: the data or the template writes a BOS token, and the tokenizer adds another.
+    fn twice(&self, encoder: &Encoder) -> Option<Finding> {
+        let (first, bos) = (self.twice.first.as_ref()?, encoder.tokens.bos()?);
+        let mark = encoder.tokens.text_of(bos).unwrap_or_default();
+        let rows = format!("{} {}{} rows", self.twice.count, encoder.of(), self.prompts);
+        let (message, help) = if encoder.call.chat {
             (
                 format!("the template writes `{mark}` twice at the start of a prompt ({rows})"),
                 format!("the template writes one itself: leave `{mark}` out of the messages"),
@@ -83,7 +87,7 @@ impl Special {
             (
                 format!(
                     "{} starts with `{mark}` and the tokenizer adds another ({rows})",
-                    case.prompt_name()
+                    encoder.prompt_name()
                 ),
                 format!(
                     "the tokenizer writes one before every plain prompt: leave `{mark}` out of the data"
@@ -92,84 +96,87 @@ impl Special {
         };
         Some(Finding::warning(
             "D306",
-            Subject::Prompt(case.index),
+            Subject::Prompt(encoder.index),
             message,
             format!("the first two ids of {first} are {bos}, {bos}; {help}"),
         ))
     }
 
     /// D318
-    fn inside(&self, case: &Case) -> Option<Finding> {
+    fn inside(&self, encoder: &Encoder) -> Option<Finding> {
         let (first, end) = (self.inside.first.as_ref()?, self.end?);
-        let mark = case.tokens.text_of(end).unwrap_or_default();
-        let (name, more) = (case.response_name(), self.inside.more());
+        let mark = encoder.tokens.text_of(end).unwrap_or_default();
+        let (name, more) = (encoder.response_name(), self.inside.more());
         let message =
             format!("{first}: {name} continues after `{mark}`, which ends a response{more}");
         let help = "the model learns to end there, and what follows is never reached: take the token out of the data";
-        let place = Subject::Response(case.index);
+        let place = Subject::Response(encoder.index);
         Some(Finding::warning("D318", place, message, help))
     }
 
     /// D320
-    fn beyond(&self, case: &Case) -> Option<Finding> {
+    fn beyond(&self, encoder: &Encoder) -> Option<Finding> {
         let (first, id) = (self.beyond.first.as_ref()?, self.unknown?);
-        let mark = case.tokens.text_of(id).unwrap_or_default();
-        let (model, rows) = (&case.call.model, case.embedding?);
+        let mark = encoder.tokens.text_of(id).unwrap_or_default();
+        let (model, rows) = (&encoder.call.model, encoder.embedding?);
         let message = format!(
             "{first} has `{mark}`, token {id}, and the embedding of `{model}` has {rows} rows{}",
             self.beyond.more()
         );
         Some(Finding::error(
             "D320",
-            Subject::Call(case.index),
+            Subject::Call(encoder.index),
             message,
             RESIZE,
         ))
     }
 }
 
-/// What to do about an embedding that is too small.
+/// The help for an embedding that is too small.
 pub const RESIZE: &str = "tokens were added to the tokenizer alone: `model.resize_token_embeddings(len(tokenizer))` in \
                           transformers makes room for them";
 
-/// What the checkpoint's files alone show.
-pub fn check_agreement(case: &Case) -> Vec<Finding> {
-    let found = [end(case), size(case)];
+/// Checks the tokenizer against the template and the model, without rows.
+pub fn check_agreement(encoder: &Encoder) -> Vec<Finding> {
+    let found = [end(encoder), size(encoder)];
     found.into_iter().flatten().collect()
 }
 
 /// D319: the template ends an answer with a token at which the checkpoint's own settings do not stop.
-fn end(case: &Case) -> Option<Finding> {
-    let end = case.tokens.unlisted_end().filter(|_| case.call.chat)?;
-    let mark = case.tokens.text_of(end.id)?;
+fn end(encoder: &Encoder) -> Option<Finding> {
+    let end = encoder
+        .tokens
+        .unlisted_end()
+        .filter(|_| encoder.call.chat)?;
+    let mark = encoder.tokens.text_of(end.id)?;
     let message = format!(
         "`{}`'s template ends an answer with `{mark}`, and generation_config.json does not name it",
-        case.call.model,
+        encoder.call.model,
     );
     let help = format!(
         "here responses end at it all the same, and a saved model says so; for other programs add {} to \
          `eos_token_id` in that file",
         end.id
     );
-    let finding = Finding::warning("D319", Subject::Call(case.index), message, help);
-    Some(finding.graded(Level::Hint))
+    let finding = Finding::warning("D319", Subject::Call(encoder.index), message, help);
+    Some(finding.with_level(Level::Hint))
 }
 
 /// D320: tokens without a row of the embedding. Rows without a token are padding.
-fn size(case: &Case) -> Option<Finding> {
-    let rows = case.embedding?;
-    let last = case.tokens.last_id()? as usize;
+fn size(encoder: &Encoder) -> Option<Finding> {
+    let rows = encoder.embedding?;
+    let last = encoder.tokens.last_id()? as usize;
     (last >= rows).then(|| {
         let message = format!(
             "the tokenizer of `{}` has {} tokens, and the model's embedding {rows} rows",
-            case.call.model,
+            encoder.call.model,
             last + 1
         );
-        Finding::warning("D320", Subject::Call(case.index), message, RESIZE)
+        Finding::warning("D320", Subject::Call(encoder.index), message, RESIZE)
     })
 }
 
-/// The reader of this index, with its own tokenizer and that of the model whose tokens it reads.
+/// M120: the reader at `index`, whose tokenizer is `own`, cannot read the tokens of `makers`.
 pub fn check_vocabulary(
     view: &View,
     index: usize,
@@ -181,7 +188,7 @@ pub fn check_vocabulary(
     (!own.reads_tokens_of(makers)).then(|| {
         Finding::error(
             "M120",
-            Subject::Reader(index),
+            Subject::TokenReader(index),
             format!(
                 "`{}` uses another tokenizer than `{}`, whose tokens `{}` holds",
                 reader.model, call.model, call.name

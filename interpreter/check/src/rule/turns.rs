@@ -8,20 +8,20 @@ use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::environment;
-use crate::case::Case;
+use crate::encoder::Encoder;
 use crate::finding::{Finding, Subject};
 
-/// What a call needs of a template.
+/// The template features that a call needs.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Demands {
+pub struct TemplateNeeds {
     tools: bool,
     replies: bool,
     options: Vec<String>,
 }
 
-impl Demands {
-    /// Of the call that makes a rollout from a prompt; `folder` is the program's.
-    pub fn of(graph: &Graph, prompt: ExprRef, rollout: RolloutId, folder: &Path) -> Demands {
+impl TemplateNeeds {
+    /// The needs of the call that makes `rollout` from `prompt`; `folder` is the program's.
+    pub fn of(graph: &Graph, prompt: ExprRef, rollout: RolloutId, folder: &Path) -> TemplateNeeds {
         let env = graph
             .environment(rollout)
             .map(|env| &graph.rewards[env.0 as usize]);
@@ -33,7 +33,7 @@ impl Demands {
             options.extend(named.keys().cloned());
             expr = graph.expr(expr.args[0]);
         }
-        Demands {
+        TemplateNeeds {
             tools: env.is_some_and(|env| environment::has_tools(env, folder)),
             replies: env.is_some_and(|env| env.turns > Some(1))
                 || expr.op == Op::OnText(TextOp::Reply),
@@ -42,27 +42,30 @@ impl Demands {
     }
 }
 
-pub fn check(case: &Case) -> Vec<Finding> {
-    // D310 says where there is none.
-    let Some(template) = case.tokens.template() else {
+pub fn check(encoder: &Encoder) -> Vec<Finding> {
+    // D310 reports a missing template.
+    let Some(template) = encoder.tokens.template() else {
         return vec![];
     };
-    let demands = &case.call.demands;
-    let refusal = match demands {
-        Demands { tools: true, .. } => case.tokens.call_form().err(),
-        Demands { replies: true, .. } => case.tokens.check_reply(&Message::new("user", "")).err(),
+    let needs = &encoder.call.needs;
+    let refusal = match needs {
+        TemplateNeeds { tools: true, .. } => encoder.tokens.call_form().err(),
+        TemplateNeeds { replies: true, .. } => {
+            encoder.tokens.check_reply(&Message::new("user", "")).err()
+        }
         _ => None,
     };
-    let mut found = Vec::from_iter(refusal.map(|d| Finding::told(*d, Subject::Call(case.index))));
+    let mut found =
+        Vec::from_iter(refusal.map(|d| Finding::from_diagnostic(*d, Subject::Call(encoder.index))));
     let words = template.split(|c: char| !c.is_alphanumeric() && c != '_');
-    for option in demands
+    for option in needs
         .options
         .iter()
         .filter(|option| !words.clone().any(|word| word == *option))
     {
         let message = format!(
             "the chat template of `{}` never reads `{option}`",
-            case.call.model
+            encoder.call.model
         );
         let near = rlhf_base::files::alike(option, words.clone());
         let help = near.map_or("it changes nothing, so leave it out".into(), |near| {
@@ -70,7 +73,7 @@ pub fn check(case: &Case) -> Vec<Finding> {
         });
         found.push(Finding::warning(
             "D321",
-            Subject::Prompt(case.index),
+            Subject::Prompt(encoder.index),
             message,
             help,
         ));

@@ -1,11 +1,11 @@
-//! A check of all rows: what it holds in memory, and how far it looks.
+//! `--all-rows`: its memory use, and the rows that it reaches.
 
 use std::fmt::Write;
 use std::process::Command;
 
 use peak_alloc::PeakAlloc;
 
-use super::{Extent, Folder, Memory, PROGRAM, SCORED, Scripts, Session, codes};
+use super::{Extent, Folder, PROGRAM, ResultCache, SCORED, Scripts, Session, codes};
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
@@ -42,7 +42,7 @@ fn memory_does_not_grow_with_the_number_of_rows() {
         }
         folder.write("rows.jsonl", &text);
         drop(text);
-        let mut session = Session::with(Memory::at(None), Scripts::Run);
+        let mut session = Session::with(ResultCache::at(None), Scripts::Run);
         let before = MEMORY.current_usage();
         MEMORY.reset_peak_usage();
         let (_, found) = folder.check_rows(&mut session, PROGRAM, Extent::All);
@@ -68,7 +68,7 @@ fn the_first_rows_are_fewer_where_a_fixed_text_is_long() {
         "{}",
         found[0].message
     );
-    let mut session = Session::with(Memory::at(None), Scripts::Run);
+    let mut session = Session::with(ResultCache::at(None), Scripts::Run);
     let (_, all) = folder.check_rows(&mut session, &program, Extent::All);
     assert!(
         all[0].message.ends_with("(200 of 200 rows)"),
@@ -89,7 +89,7 @@ fn a_reward_is_tried_on_every_row() {
         "exact.py",
         "def score(response, answer):\n    return float(int(answer) == int(response))\n",
     );
-    let mut session = Session::with(Memory::at(None), Scripts::Run);
+    let mut session = Session::with(ResultCache::at(None), Scripts::Run);
     let (_, found) = folder.check_in(&mut session, SCORED);
     assert!(!codes(&found).contains(&"R403"), "{found:#?}");
     let (_, found) = folder.check_rows(&mut session, SCORED, Extent::All);

@@ -1,8 +1,8 @@
-//! What is said of conversations, as prompts and as responses.
+//! Diagnostics of conversations, as prompts and as responses.
 
 use serde_json::{Value, json};
 
-use super::{Extent, Folder, Memory, PROGRAM, Scripts, Session, TEMPLATE, codes};
+use super::{Extent, Folder, PROGRAM, ResultCache, Scripts, Session, TEMPLATE, codes};
 
 /// The program over conversations.
 pub fn over_chats() -> String {
@@ -132,7 +132,7 @@ fn every_fault_of_a_conversation_in_the_middle_of_a_file_is_named_by_its_row() {
     ];
     for (odd, code, said) in faults {
         folder.write("rows.jsonl", &rows(&odd));
-        let mut session = Session::with(Memory::at(None), Scripts::Run);
+        let mut session = Session::with(ResultCache::at(None), Scripts::Run);
         let (_, quick) = folder.check_in(&mut session, TALKS);
         assert!(quick.is_empty(), "{odd}: {quick:#?}");
         let (_, found) = folder.check_rows(&mut session, TALKS, Extent::All);

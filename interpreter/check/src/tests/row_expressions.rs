@@ -3,7 +3,7 @@
 use rlhf_lang::diag::{Diagnostic, Level};
 use serde_json::json;
 
-use super::{Folder, Memory, SCORED, Scripts, Session, codes};
+use super::{Folder, ResultCache, SCORED, Scripts, Session, codes};
 
 /// Row 3 is longer than the model's context and has no number as its answer.
 fn folder() -> Folder {
@@ -180,8 +180,10 @@ fn a_changed_condition_is_not_answered_from_the_cache() {
         ("where level < 4", &["M119"]),
         ("where level < 1", &["D314"]),
     ] {
-        let mut session =
-            Session::with(Memory::at(Some(folder.path().join("cache"))), Scripts::Run);
+        let mut session = Session::with(
+            ResultCache::at(Some(folder.path().join("cache"))),
+            Scripts::Run,
+        );
         let (_, found) = folder.check_in(&mut session, &program(filter, &told("question")));
         assert_eq!(codes(&found), expected, "{filter}");
     }

@@ -1,4 +1,4 @@
-//! A call with its tokenizer, and what it makes of a row.
+//! Tokenises the rows of one call as a run does.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -15,64 +15,62 @@ use rlhf_text::{Answer, Conversation, Said, Tokens};
 use super::rule::template;
 use super::view::Call;
 
-/// What one call does with rows.
-pub struct Case<'a> {
-    /// Its index in the view.
+/// One call with its model's tokenizer.
+pub struct Encoder<'a> {
+    /// The call's index in the view.
     pub index: usize,
-    /// The call.
     pub call: &'a Call,
-    /// Its model's tokenizer.
     pub tokens: &'a Tokens,
-    /// The positions its model has, where its configuration says so.
+    /// The model's context length, if its configuration has one.
     pub positions: Option<usize>,
-    /// The rows of its model's embedding, likewise.
+    /// Rows of the model's embedding, if its configuration is there.
     pub embedding: Option<usize>,
-    /// The data set's path; empty where it reads none.
+    /// The data set's path; empty if the call reads none.
     pub path: &'a str,
-    /// Every row was looked at.
+    /// True if every row was checked.
     pub complete: bool,
-    /// The roles that its template knows.
+    /// The roles that the chat template knows.
     pub roles: BTreeSet<String>,
-    /// What its template writes around a message.
+    /// Special tokens and fixed text that the chat template writes around a message.
     pub marks: Vec<String>,
 }
 
-/// What a call makes of one row: the tokens that a run has.
+/// One row, tokenised.
 #[derive(Default)]
 pub struct Example {
-    /// What the template writes, the messages of the response too; none of plain texts.
+    /// The conversation given to the template, response included; none for plain texts.
     pub chat: Option<Conversation>,
-    /// None where the row has none, or where it cannot be written.
+    /// Prompt tokens; none if the row has no prompt or it cannot be rendered.
     pub prompt: Option<Vec<u32>>,
     /// A response from the data.
     pub response: Option<Response>,
-    /// Why there are no tokens.
-    pub fault: Option<Untokenized>,
+    /// The reason why there are no tokens.
+    pub fault: Option<EncodeError>,
 }
 
-/// Why a row has no tokens.
-pub enum Untokenized {
-    /// Its response has no message.
+/// The reason why a row has no tokens.
+pub enum EncodeError {
+    /// The response has no message.
     Unanswered,
-    /// What the tokenizer or the template says.
+    /// The tokenizer or the template raised an error.
     Refused(Box<Diagnostic>),
 }
 
 /// A prompt or a response before tokenisation.
-pub enum Made {
+pub enum TextOrChat {
     Text(Arc<str>),
     Chat(Conversation),
 }
 
 /// A response from the data.
 pub struct Response {
-    /// In the data.
-    pub made: Made,
-    /// Its tokens with the one that ends it, uncut.
+    /// The response before tokenisation.
+    pub source: TextOrChat,
+    /// Token ids, with EOS, before truncation.
     pub ids: Vec<u32>,
-    /// Whether the assistant says each token.
-    pub said: Vec<bool>,
-    /// What there is to say of how it was written.
+    /// True for the assistant's tokens.
+    pub loss_mask: Vec<bool>,
+    /// Warnings from rendering it.
     pub remarks: Vec<Diagnostic>,
 }
 
@@ -89,40 +87,40 @@ impl Example {
     /// M119 of a prompt that is too long to be tokenised.
     pub fn too_long(&self) -> Option<&Diagnostic> {
         match &self.fault {
-            Some(Untokenized::Refused(why)) if why.code == "M119" => Some(why),
+            Some(EncodeError::Refused(why)) if why.code == "M119" => Some(why),
             _ => None,
         }
     }
 
-    /// The role of a message that may be the answer, where nothing else is: one that the template does not know.
-    pub fn stranger(&self, case: &Case) -> Option<&str> {
+    /// A role that the template does not know, if no token is trained on: it may be meant as the assistant.
+    pub fn unknown_role(&self, encoder: &Encoder) -> Option<&str> {
         let learnt = self
             .response
             .as_ref()
-            .is_some_and(|r| r.said.contains(&true));
+            .is_some_and(|r| r.loss_mask.contains(&true));
         let mut messages = self.chat.iter().flat_map(|chat| chat.messages.iter());
-        let odd = messages.find(|m| !case.roles.contains(m.role()))?;
-        (case.talks() && !learnt).then_some(odd.role())
+        let odd = messages.find(|m| !encoder.roles.contains(m.role()))?;
+        (encoder.has_chat_response() && !learnt).then_some(odd.role())
     }
 
-    /// How many there are.
+    /// The number of prompt and response tokens.
     pub fn tokens(&self) -> usize {
         let prompt = self.prompt.as_ref().map_or(0, Vec::len);
         prompt + self.response.as_ref().map_or(0, |r| r.ids.len())
     }
 }
 
-impl<'a> Case<'a> {
-    /// Of no rows yet.
+impl<'a> Encoder<'a> {
+    /// `folder` is the checkpoint's; `paths` are those of all data sets.
     pub fn new(
         index: usize,
         call: &'a Call,
         tokens: &'a Tokens,
         folder: &Path,
         paths: &[&'a str],
-    ) -> Case<'a> {
+    ) -> Encoder<'a> {
         let shape = shape(folder);
-        Case {
+        Encoder {
             index,
             call,
             tokens,
@@ -155,7 +153,7 @@ impl<'a> Case<'a> {
         format!("{} of `{}`", row.place(), row.file(self.path))
     }
 
-    /// `row 3`, of several files with the one it is in.
+    /// `row 3`, with its file if the data set has several.
     pub fn row(&self, row: &Row) -> String {
         match row.file {
             Some(_) => self.place(row),
@@ -163,25 +161,25 @@ impl<'a> Case<'a> {
         }
     }
 
-    /// Whether the response is a conversation's rest.
-    pub fn talks(&self) -> bool {
+    /// Whether the response is a list of messages.
+    pub fn has_chat_response(&self) -> bool {
         self.call
             .response
             .as_ref()
             .is_some_and(|r| r.elem() == Elem::Chat)
     }
 
-    /// What messages call the prompt.
+    /// The prompt's name in diagnostics.
     pub fn prompt_name(&self) -> String {
         name(self.call.prompt.as_ref(), "the prompt")
     }
 
-    /// What messages call the response.
+    /// The response's name in diagnostics.
     pub fn response_name(&self) -> String {
         name(self.call.response.as_ref(), "the response")
     }
 
-    /// `of the first ` where rows are left, else `of `.
+    /// `of the first ` if rows were left unchecked, else `of `.
     pub fn of(&self) -> &'static str {
         if self.complete {
             "of "
@@ -204,26 +202,29 @@ impl<'a> Case<'a> {
         // A prompt that is none is D302; a response that is none is empty.
         let asked = asked.and_then(|found| match found.value? {
             _ if found.has_none => None,
-            Scalar::Text(text) if self.call.chat => Some(Made::Chat(Conversation::user(&*text?))),
-            value => made(value),
+            Scalar::Text(text) if self.call.chat => {
+                Some(TextOrChat::Chat(Conversation::user(&*text?)))
+            }
+            value => text_or_chat(value),
         });
-        let answer = answer.and_then(|found| made(found.value?));
-        let written = |made: &Made| matches!(made, Made::Text(_)) || self.tokens.has_template();
+        let answer = answer.and_then(|found| text_or_chat(found.value?));
+        let written =
+            |made: &TextOrChat| matches!(made, TextOrChat::Text(_)) || self.tokens.has_template();
         let (asked, answer) = (asked.filter(written), answer.filter(written));
         match (asked, answer) {
             (Some(asked), Some(answer)) => self.answered(asked, answer),
             (Some(asked), None) => self.asked(asked),
-            // What it answers is not known, and changes the tokens of the text at most at its edge.
-            (None, Some(answer @ Made::Text(_))) => Example {
+            // The prompt is unknown; it could change the response's tokens only at the boundary.
+            (None, Some(answer @ TextOrChat::Text(_))) => Example {
                 chat: None,
                 prompt: None,
-                ..self.answered(Made::Text("?".into()), answer)
+                ..self.answered(TextOrChat::Text("?".into()), answer)
             },
             (None, _) => Example::default(),
         }
     }
 
-    fn asked(&self, asked: Made) -> Example {
+    fn asked(&self, asked: TextOrChat) -> Example {
         let ids = self.tokens.prompt(said(&asked));
         let chat = chat(asked);
         match ids {
@@ -234,22 +235,22 @@ impl<'a> Case<'a> {
             },
             Err(why) => Example {
                 chat,
-                fault: Some(Untokenized::Refused(why)),
+                fault: Some(EncodeError::Refused(why)),
                 ..Example::default()
             },
         }
     }
 
-    fn answered(&self, asked: Made, answer: Made) -> Example {
+    fn answered(&self, asked: TextOrChat, answer: TextOrChat) -> Example {
         let written = match &answer {
-            Made::Chat(answer) if answer.messages.is_empty() => Err(Untokenized::Unanswered),
+            TextOrChat::Chat(answer) if answer.messages.is_empty() => Err(EncodeError::Unanswered),
             _ => self
                 .tokens
                 .answer(said(&asked), said(&answer))
-                .map_err(Untokenized::Refused),
+                .map_err(EncodeError::Refused),
         };
         let chat = match (chat(asked), &answer) {
-            (Some(asked), Made::Chat(answer)) => Some(asked.followed_by(&answer.messages)),
+            (Some(asked), TextOrChat::Chat(answer)) => Some(asked.followed_by(&answer.messages)),
             (asked, _) => asked,
         };
         match written {
@@ -268,9 +269,9 @@ impl<'a> Case<'a> {
                 chat,
                 prompt: Some(prompt),
                 response: Some(Response {
-                    made: answer,
+                    source: answer,
                     ids: response,
-                    said: assistant,
+                    loss_mask: assistant,
                     remarks,
                 }),
                 fault: None,
@@ -284,59 +285,58 @@ fn name(expr: Option<&RowExpr>, otherwise: &str) -> String {
     column.map_or(otherwise.into(), |name| format!("`{name}`"))
 }
 
-fn made(value: Scalar) -> Option<Made> {
+fn text_or_chat(value: Scalar) -> Option<TextOrChat> {
     match value {
-        Scalar::Text(text) => Some(Made::Text(text.unwrap_or_default())),
-        Scalar::Chat(chat) => Some(Made::Chat(chat)),
+        Scalar::Text(text) => Some(TextOrChat::Text(text.unwrap_or_default())),
+        Scalar::Chat(chat) => Some(TextOrChat::Chat(chat)),
         _ => None,
     }
 }
 
-fn said(made: &Made) -> Said<'_> {
+fn said(made: &TextOrChat) -> Said<'_> {
     match made {
-        Made::Text(text) => Said::Text(text),
-        Made::Chat(chat) => Said::Chat(chat),
+        TextOrChat::Text(text) => Said::Text(text),
+        TextOrChat::Chat(chat) => Said::Chat(chat),
     }
 }
 
-fn chat(made: Made) -> Option<Conversation> {
+fn chat(made: TextOrChat) -> Option<Conversation> {
     match made {
-        Made::Text(_) => None,
-        Made::Chat(chat) => Some(chat),
+        TextOrChat::Text(_) => None,
+        TextOrChat::Chat(chat) => Some(chat),
     }
 }
 
-/// The sizes of a model as a run reads them; none where no configuration is there, or none that can be read.
+/// A model's sizes as a run reads them; none without a readable configuration.
 fn shape(folder: &Path) -> Option<ModelShape> {
     let text = std::fs::read_to_string(folder.join(files::CONFIG)).ok()?;
     ModelShape::from_config(&serde_json::from_str(&text).ok()?).ok()
 }
 
-/// Rows that are alike in one thing.
+/// A count of rows that share a property.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
-    /// How many.
     pub count: usize,
-    /// `row 3`, of several files with the one it is in.
+    /// The first, as `row 3`; with its file if the data set has several.
     pub first: Option<String>,
 }
 
 impl Tally {
     /// Counts a row.
-    pub fn add(&mut self, case: &Case, row: &Row) {
+    pub fn add(&mut self, encoder: &Encoder, row: &Row) {
         self.count += 1;
-        self.first.get_or_insert_with(|| case.row(row));
+        self.first.get_or_insert_with(|| encoder.row(row));
     }
 
-    /// Counts it where something holds.
-    pub fn add_if(&mut self, holds: bool, case: &Case, row: &Row) {
+    /// Counts a row if `holds`.
+    pub fn add_if(&mut self, holds: bool, encoder: &Encoder, row: &Row) {
         if holds {
-            self.add(case, row);
+            self.add(encoder, row);
         }
     }
 
-    /// Takes the tally of later rows.
-    pub fn join(&mut self, later: Tally) {
+    /// Merges the tally of later rows.
+    pub fn merge(&mut self, later: Tally) {
         self.count += later.count;
         self.first = self.first.take().or(later.first);
     }
