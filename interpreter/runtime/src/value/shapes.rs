@@ -157,11 +157,6 @@ impl Shapes {
         self.dense.contains_key(&axis) || self.ragged.contains_key(&axis)
     }
 
-    /// All dense axes, with their lengths.
-    pub fn dense_axes(&self) -> impl Iterator<Item = (AxisId, usize)> + '_ {
-        self.dense.iter().map(|(a, n)| (*a, *n))
-    }
-
     /// All ragged axes.
     pub fn ragged_axes(&self) -> impl Iterator<Item = (AxisId, &Arc<Ragged>)> {
         self.ragged.iter().map(|(a, r)| (*a, r))
