@@ -20,7 +20,7 @@ pub(super) fn copied(name: &str) -> Result<tempfile::TempDir, std::io::Error> {
 }
 
 /// The message and the help with which loading fails.
-fn refusal(dir: &Path) -> Result<String, String> {
+pub(super) fn refusal(dir: &Path) -> Result<String, String> {
     match Model::load(dir, Dtype::F32) {
         Ok(_) => Err(format!("{} should not load", dir.display())),
         Err(fault) => {

@@ -8,6 +8,7 @@ mod family_fixtures;
 mod lora;
 mod packing;
 mod parity;
+mod quantized;
 mod scalar;
 
 use std::collections::HashMap;

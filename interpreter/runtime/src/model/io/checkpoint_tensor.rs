@@ -185,3 +185,99 @@ pub(crate) fn weight_paths(dir: &Path) -> Result<Vec<PathBuf>> {
     }
     Ok(named.into_iter().map(|file| dir.join(file)).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use safetensors::tensor::{TensorView, serialize_to_file};
+    use tch::Device;
+
+    use super::*;
+
+    /// Compares every rectangle between the given edges, in each matrix of the tensor.
+    fn assert_reads(tensor: &CheckpointTensor, expected: &Tensor, edges: &[i64]) -> Result<()> {
+        assert!(tensor.whole()?.equal(expected), "{}", tensor.name);
+        let &[rows, columns] = expected.size().last_chunk().expect("matrices");
+        let ranges = |len: i64| {
+            let edges = edges.iter().copied().filter(move |edge| *edge < len);
+            let edges = edges.chain([len]);
+            let from = |start| edges.clone().map(move |end| start..end);
+            let all = edges.clone().flat_map(from);
+            all.filter(|range| !range.is_empty()).collect::<Vec<_>>()
+        };
+        for (index, matrix) in (0..).zip(expected.view([-1, rows, columns]).unbind(0)) {
+            for own in ranges(rows) {
+                for across in ranges(columns) {
+                    let wanted = Rectangle {
+                        rows: own.clone(),
+                        columns: across,
+                    };
+                    let read = tensor.rectangle((index * rows * columns, columns), &wanted)?;
+                    assert!(
+                        read.equal(&wanted.of(&matrix)),
+                        "{}",
+                        wanted.label(&tensor.name)
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// `tests/reference/quantized.py` wrote the fixtures.
+    #[test]
+    fn every_code_and_layout_of_scales_dequantizes_as_in_transformers() -> Result<()> {
+        let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/quantized");
+        for name in ["tensors-fp8", "tensors-mxfp4"] {
+            let [quantized, plain] = ["quantized", "dequantized"]
+                .map(|form| CheckpointTensor::list(&fixtures.join(name).join(form)));
+            let (quantized, plain) = (quantized?, plain?);
+            assert_eq!(quantized.len(), plain.len());
+            for (tensor, expected) in quantized.iter().zip(&plain) {
+                assert_eq!(
+                    (&tensor.name, tensor.shape()),
+                    (&expected.name, expected.shape())
+                );
+                assert_reads(tensor, &expected.whole()?, &[0, 1, 4, 7, 33, 64])?;
+            }
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn a_matrix_of_several_chunks_with_ragged_blocks_of_128_equals_libtorchs_conversion()
+    -> Result<()> {
+        let (rows, columns, like) = (1100, 1000, (Kind::Float, Device::Cpu));
+        let codes: Vec<u8> = (0..rows * columns)
+            .map(|i| (i % 251 % 127 + i % 2 * 128) as u8)
+            .collect();
+        let scales = Tensor::linspace(0.001, 0.9, 9 * 8, like).view([9, 8]);
+        let mut bytes = [0; 9 * 8 * 4];
+        scales.copy_data_u8(&mut bytes, 9 * 8);
+        let views = [
+            (
+                "w",
+                TensorView::new(Stored::F8_E4M3, vec![rows, columns], &codes),
+            ),
+            (
+                "w_scale_inv",
+                TensorView::new(Stored::F32, vec![9, 8], &bytes),
+            ),
+        ];
+        let dir = tempfile::tempdir()?;
+        let views = views.map(|(name, view)| (name, view.expect("shape and bytes agree")));
+        serialize_to_file(views, None, &dir.path().join(files::WEIGHTS)).expect("a small file");
+        let config = r#"{"quantization_config": {"quant_method": "fp8"}}"#;
+        std::fs::write(dir.path().join(files::CONFIG), config)?;
+
+        let shape = [rows as i64, columns as i64];
+        let values =
+            Tensor::from_data_size(&codes, &shape, Kind::Float8e4m3fn).to_kind(Kind::Float);
+        let expected =
+            values * Rectangle::whole(&shape).of(&scales.kron(&Tensor::ones([128, 128], like)));
+        assert_reads(
+            &CheckpointTensor::list(dir.path())?[0],
+            &expected,
+            &[0, 900],
+        )
+    }
+}
