@@ -38,7 +38,7 @@ struct CachedPrompt {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate {
     pub response: usize,
-    /// Its context length after the prompt.
+    /// The context length after the prompt.
     pub tokens: usize,
     pub prompt: usize,
     pub prompt_tokens: usize,

@@ -91,7 +91,7 @@ impl SafetensorsFile {
         &self.path
     }
 
-    /// Its tensors, sorted by name.
+    /// The tensors, sorted by name.
     pub(crate) fn tensors(self: &Arc<Self>) -> Vec<RawTensor> {
         let mut names: Vec<&String> = self.tensors.keys().collect();
         names.sort_unstable();
@@ -118,7 +118,7 @@ impl RawTensor {
         self.info().dtype
     }
 
-    /// Its dtype, if that is floating point or int64.
+    /// The dtype, if it is floating point or int64.
     pub(crate) fn kind(&self) -> Result<Kind> {
         match self.dtype() {
             Stored::I64 => Ok(Kind::Int64),
@@ -126,7 +126,7 @@ impl RawTensor {
         }
     }
 
-    /// Its dtype, if that is floating point of at least 16 bits.
+    /// The dtype, if it is floating point of at least 16 bits.
     pub(crate) fn float_kind(&self) -> Result<Kind> {
         match self.dtype() {
             Stored::F32 => Ok(Kind::Float),
@@ -234,7 +234,7 @@ impl RawTensor {
         &self.file.tensors[&self.name]
     }
 
-    /// Its length in bytes.
+    /// The length in bytes.
     fn size(&self) -> usize {
         let (from, to) = self.info().data_offsets;
         to - from
