@@ -30,7 +30,7 @@ Quantizer = Callable[[str, Tensor], Quantized | None]
 
 E4M3 = torch.float8_e4m3fn
 # Large enough for the byte tokenizer of the end-to-end tests.
-TEXT = dict(vocab_size=260, tie_word_embeddings=True, bos_token_id=256, eos_token_id=257)
+TEXT = {"vocab_size": 260, "tie_word_embeddings": True, "bos_token_id": 256, "eos_token_id": 257}
 
 
 def absmax(weight: Tensor, block: tuple[int, int], dtype: torch.dtype) -> tuple[Tensor, Tensor]:
@@ -82,62 +82,89 @@ def mxfp4(name: str, weight: Tensor) -> Quantized | None:
 
 
 def fp8_config(block: tuple[int, int] | None, activations: str = "dynamic") -> dict[str, Any]:
-    return dict(quant_method="fp8", fmt="e4m3", activation_scheme=activations, weight_block_size=block)
+    return {"quant_method": "fp8", "fmt": "e4m3", "activation_scheme": activations, "weight_block_size": block}
 
 
-COMPRESSED = dict(
-    quant_method="compressed-tensors",
-    format="float-quantized",
-    quantization_status="compressed",
-    ignore=["lm_head"],
-    config_groups=dict(
-        group_0=dict(targets=["Linear"], weights=dict(type="float", num_bits=8, strategy="channel", symmetric=True))
-    ),
+COMPRESSED = {
+    "quant_method": "compressed-tensors",
+    "format": "float-quantized",
+    "quantization_status": "compressed",
+    "ignore": ["lm_head"],
+    "config_groups": {
+        "group_0": {
+            "targets": ["Linear"],
+            "weights": {"type": "float", "num_bits": 8, "strategy": "channel", "symmetric": True},
+        }
+    },
+}
+MLA = {
+    "q_lora_rank": 10,
+    "kv_lora_rank": 8,
+    "qk_rope_head_dim": 4,
+    "qk_nope_head_dim": 6,
+    "v_head_dim": 6,
+    "num_key_value_heads": 4,
+}
+DEEPSEEK = (
+    GROUPED | MOE | MLA | TEXT | {"n_routed_experts": 4, "n_group": 2, "topk_group": 1, "first_k_dense_replace": 1}
 )
-MLA = dict(q_lora_rank=10, kv_lora_rank=8, qk_rope_head_dim=4, qk_nope_head_dim=6, v_head_dim=6, num_key_value_heads=4)
-DEEPSEEK = GROUPED | MOE | MLA | TEXT | dict(n_routed_experts=4, n_group=2, topk_group=1, first_k_dense_replace=1)
-GPT_OSS = GROUPED | TEXT | dict(
-    hidden_size=32, intermediate_size=32, head_dim=4, num_local_experts=3, num_experts_per_tok=2, sliding_window=7,
-    rope_parameters=dict(rope_type="default", rope_theta=10000.0),
+GPT_OSS = (
+    GROUPED
+    | TEXT
+    | {
+        "hidden_size": 32,
+        "intermediate_size": 32,
+        "head_dim": 4,
+        "num_local_experts": 3,
+        "num_experts_per_tok": 2,
+        "sliding_window": 7,
+        "rope_parameters": {"rope_type": "default", "rope_theta": 10000.0},
+    }
 )
 # The configuration, its `quantization_config`, the quantizer, and how transformers is told to dequantize.
 MODELS = {
     "qwen3-moe": (
         of_type("qwen3_moe", **GROUPED | MOE | TEXT, num_experts=3),
-        fp8_config((4, 4)), per_block((4, 4)), FineGrainedFP8Config(dequantize=True),
+        fp8_config((4, 4)),
+        per_block((4, 4)),
+        FineGrainedFP8Config(dequantize=True),
     ),
     "mistral": (
         of_type("mistral", **GROUPED | TEXT),
-        fp8_config(None, "static"), per_tensor, FineGrainedFP8Config(dequantize=True),
+        fp8_config(None, "static"),
+        per_tensor,
+        FineGrainedFP8Config(dequantize=True),
     ),
     "gemma3-vision": (
         of_type(
-            "gemma3", text_config=GEMMA3 | TEXT, vision_config=TOWER | dict(vision_use_head=False), mm_tokens_per_image=4
+            "gemma3", text_config=GEMMA3 | TEXT, vision_config=TOWER | {"vision_use_head": False}, mm_tokens_per_image=4
         ),
-        COMPRESSED, per_channel, CompressedTensorsConfig(dequantize=True),
+        COMPRESSED,
+        per_channel,
+        CompressedTensorsConfig(dequantize=True),
     ),
     # The edge blocks are smaller, as in the published checkpoints. transformers computes with these, and has no loader
     # that dequantizes them.
     "deepseek-v3": (of_type("deepseek_v3", **DEEPSEEK), fp8_config((5, 7)), per_block((5, 7)), None),
-    "gpt-oss": (of_type("gpt_oss", **GPT_OSS), dict(quant_method="mxfp4"), mxfp4, Mxfp4Config(dequantize=True)),
+    "gpt-oss": (of_type("gpt_oss", **GPT_OSS), {"quant_method": "mxfp4"}, mxfp4, Mxfp4Config(dequantize=True)),
 }
 
 
 def write(folder: Path, config: dict[str, Any], quantization: dict[str, Any], stored: Tensors, plain: Tensors) -> None:
     shutil.rmtree(folder, ignore_errors=True)
     files = {name: f"model-0000{1 + ('scale' in name)}-of-00002.safetensors" for name in stored}
-    quantized = config | dict(quantization_config=quantization)
+    quantized = config | {"quantization_config": quantization}
     for name, text in [
         ("quantized/config.json", quantized),
-        ("quantized/model.safetensors.index.json", dict(metadata={}, weight_map=files)),
+        ("quantized/model.safetensors.index.json", {"metadata": {}, "weight_map": files}),
         ("dequantized/config.json", config),
     ]:
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
         (folder / name).write_text(json.dumps(text) + "\n")
     for file in set(files.values()):
         own = {name: tensor.clone() for name, tensor in stored.items() if files[name] == file}
-        save_file(own, folder / "quantized" / file, dict(format="pt"))
-    save_file(plain, folder / "dequantized/model.safetensors", dict(format="pt"))
+        save_file(own, folder / "quantized" / file, {"format": "pt"})
+    save_file(plain, folder / "dequantized/model.safetensors", {"format": "pt"})
 
 
 def make_model(folder: Path) -> None:
@@ -183,7 +210,7 @@ def make_tensors(root: Path) -> None:
     write(root / "tensors-fp8", {}, fp8_config((4, 6)), stored, plain)
 
     stored, value = mxfp4("experts.down_proj", torch.empty(3, 96, 5))
-    write(root / "tensors-mxfp4", {}, dict(quant_method="mxfp4"), stored, {"experts.down_proj": value})
+    write(root / "tensors-mxfp4", {}, {"quant_method": "mxfp4"}, stored, {"experts.down_proj": value})
 
 
 if __name__ == "__main__":
