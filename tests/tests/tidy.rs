@@ -53,7 +53,21 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "rlhf-hub",
         ],
     ),
-    ("rlhf-lsp", &["rlhf-lang", "rlhf-plan"]),
+    (
+        "rlhf-driver",
+        &[
+            "rlhf-lang",
+            "rlhf-stdlib",
+            "rlhf-checkpoint",
+            "rlhf-plan",
+            "rlhf-reports",
+            "rlhf-base",
+            "rlhf-workers",
+            "rlhf-hub",
+            "rlhf-check",
+        ],
+    ),
+    ("rlhf-lsp", &["rlhf-lang", "rlhf-driver"]),
     (
         "rlhf",
         &[
@@ -62,7 +76,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
             "rlhf-plan",
             "rlhf-reports",
             "rlhf-hub",
-            "rlhf-check",
+            "rlhf-driver",
             "rlhf-lsp",
             "rlhf-stdlib",
             "rlhf-base",
@@ -211,6 +225,33 @@ fn every_room_sees_only_what_the_table_allows() {
         all["rlhf-stdlib"].is_empty(),
         "the standard library is text alone"
     );
+}
+
+#[test]
+fn only_the_command_line_sees_the_libraries_of_a_terminal() {
+    let all = dependencies();
+    for (room, _) in IMPORTS.iter().filter(|(room, _)| *room != "rlhf") {
+        let seen = reachable(&all, room);
+        let found = ["clap", "indicatif", "miette"].map(|name| seen.get(name));
+        assert_eq!(found, [None; 3], "{room}");
+    }
+    assert!(!reachable(&all, "rlhf-driver").contains("signal-hook"));
+}
+
+#[test]
+fn the_library_prints_nothing_reads_no_arguments_and_never_exits() {
+    let words = [
+        "print!",
+        "println!",
+        "io::stdout",
+        "io::stderr",
+        "env::args",
+        "process::exit",
+    ];
+    for room in ["hub", "check", "driver"] {
+        let found = breaking(&format!("interpreter/{room}/src"), &words);
+        assert!(found.is_empty(), "{found:#?}");
+    }
 }
 
 /// Every Rust file of the workspace with its text, by path from the root.

@@ -5,11 +5,12 @@ use std::path::PathBuf;
 use clap::builder::PossibleValuesParser;
 use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
 
+use rlhf_driver::PlacementOptions;
+use rlhf_driver::run::TRACKERS;
 use rlhf_plan::job;
 use rlhf_plan::layout::Layout;
 
 use crate::report::Format;
-use crate::track;
 
 /// A declarative language for reinforcement learning from human feedback, and its interpreter.
 #[derive(Debug, Parser)]
@@ -149,6 +150,17 @@ pub struct Plan {
     pub plan: Option<PathBuf>,
 }
 
+impl Plan {
+    /// Converts to the library's options.
+    pub fn options(&self) -> PlacementOptions {
+        PlacementOptions {
+            ranks: self.ranks,
+            layout: self.layout,
+            plan: self.plan.clone(),
+        }
+    }
+}
+
 /// `rlhf plan`
 #[derive(Debug, Args)]
 pub struct PlanFor {
@@ -267,7 +279,7 @@ pub struct Chat {
 }
 
 fn trackers() -> PossibleValuesParser {
-    PossibleValuesParser::new(track::KNOWN.into_iter().chain(["none"]))
+    PossibleValuesParser::new(TRACKERS.into_iter().chain(["none"]))
 }
 
 fn temperature(text: &str) -> Result<f64, String> {
@@ -278,10 +290,8 @@ fn temperature(text: &str) -> Result<f64, String> {
     number.ok_or_else(|| "it is not a number from 0".into())
 }
 
-/// The most ranks that a command line may ask for.
-const RANKS: usize = 1 << 16;
-
 fn ranks(text: &str) -> Result<usize, String> {
+    const RANKS: usize = PlacementOptions::MAX_RANKS;
     let number = text.parse().ok().filter(|n| (1..=RANKS).contains(n));
     number.ok_or_else(|| format!("it is not in 1..={RANKS}"))
 }
@@ -304,7 +314,7 @@ pub struct Profile {
 /// What ranks compute on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum DeviceArg {
-    /// The processor
+    /// The CPU
     Cpu,
     /// NVIDIA GPUs, one per rank
     Cuda,

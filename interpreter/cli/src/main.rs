@@ -4,45 +4,24 @@
 
 mod args;
 mod bug;
-mod cluster;
 mod command;
-mod dtypes;
-mod events;
-mod gpus;
-mod launch;
-mod machine;
-mod manifest;
-mod model_card;
-mod outcome;
 mod outfile;
 mod output;
-#[cfg(test)]
-mod pages;
-mod placement;
-mod plan_fingerprint;
-mod planning;
-mod profiles;
-mod program;
 mod progress;
-mod push;
 mod report;
-mod resume;
-mod rundir;
-mod shell;
-mod shipped_data;
+mod signals;
 mod terminal;
-mod track;
-mod trained;
 mod watch;
+mod words;
 
 use std::process::ExitCode;
 
 use clap::Parser;
+use rlhf_driver::ErrorKind;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::Sources;
 
 use args::{Cli, Command};
-use outcome::Stop;
 use report::Format;
 
 /// Tokenising spends a third of its time in the system's allocator. Tests count bytes with one of their own.
@@ -75,24 +54,18 @@ fn command() -> u8 {
         Command::New(args) => (Format::Human, command::new::new(args)),
         Command::Lsp => (Format::Human, command::lsp::lsp()),
     };
-    let say = |format: Format, diagnostic: Diagnostic| {
-        report::print(format, &Sources::default(), &[diagnostic]);
-    };
-    let code = match outcome {
-        Ok(code) => code,
-        Err(Stop::Failed(diagnostic)) => {
-            say(format, *diagnostic);
-            1
-        }
-        Err(Stop::Usage(diagnostic)) => {
-            say(format, *diagnostic);
-            2
-        }
-    };
+    let code = outcome.unwrap_or_else(|error| {
+        report::print(format, &error.sources, &error.diagnostics);
+        if error.kind == ErrorKind::Usage { 2 } else { 1 }
+    });
     match output::failure() {
         Some(error) => {
             let incomplete = format!("standard output is incomplete: {error}");
-            say(Format::Human, Diagnostic::bare("", incomplete));
+            report::print(
+                Format::Human,
+                &Sources::default(),
+                &[Diagnostic::bare("", incomplete)],
+            );
             code.max(1)
         }
         None => code,

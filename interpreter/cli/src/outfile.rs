@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use crate::outcome::{Outcome, Stop};
 use rlhf_base::disk;
+use rlhf_driver::{Error, Result};
 
 /// Refuses what cannot be written, and to write over what is no earlier output: a program that holds its plan, say.
-pub fn spare(path: Option<&Path>, what: &str, is_ours: impl Fn(&str) -> bool) -> Outcome<()> {
+pub fn spare(path: Option<&Path>, what: &str, is_ours: impl Fn(&str) -> bool) -> Result<()> {
     let Some(path) = path else {
         return Ok(());
     };
@@ -26,7 +26,7 @@ pub fn spare(path: Option<&Path>, what: &str, is_ours: impl Fn(&str) -> bool) ->
             let opened = std::fs::OpenOptions::new().append(true).open(path);
             opened.map(drop).map_err(|e| unwritable(path, &e))
         }
-        _ => Err(Stop::usage(
+        _ => Err(Error::usage(
             format!("`{}` is there and is not {what}", path.display()),
             "name another file; an earlier one of the same kind is replaced",
         )),
@@ -39,7 +39,7 @@ pub fn is_drawn(text: &str) -> bool {
 }
 
 /// Writes a file as a whole; a link of that name is replaced. `/dev/stdout` and its like are written to.
-pub fn write(path: &Path, text: &str) -> Outcome<()> {
+pub fn write(path: &Path, text: &str) -> Result<()> {
     let is_stream = path
         .symlink_metadata()
         .is_ok_and(|facts| !facts.is_file() && !facts.is_symlink());
@@ -55,8 +55,8 @@ pub fn write(path: &Path, text: &str) -> Outcome<()> {
     written.map_err(|e| unwritable(path, &e))
 }
 
-fn unwritable(path: &Path, error: &std::io::Error) -> Stop {
-    Stop::failed(
+fn unwritable(path: &Path, error: &std::io::Error) -> Error {
+    Error::failed(
         format!("`{}` cannot be written: {error}", path.display()),
         "name a file in a folder that exists and can be written to",
     )

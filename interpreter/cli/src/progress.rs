@@ -6,24 +6,34 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
-use rlhf_hub::progress::{Observer, Progress, Task};
+use rlhf_driver::{Observer, Progress, SharedObserver, Task};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::{SigId, flag, low_level};
 
 use crate::output;
 
-/// The visible bars, which are hidden while a message is printed.
-static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
+/// The visible bars.
+pub static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
 
-/// Observer that draws bars and hands messages to a function.
-pub struct Bars<F>(pub F);
+/// Returns an observer that draws bars and prints messages.
+pub fn verbose() -> SharedObserver {
+    Some(Arc::new(Stderr { is_quiet: false }))
+}
 
-/// Bars and messages on standard error.
-pub const STDERR: Bars<fn(&str)> = Bars(|line| output::err(&format!("{line}\n")));
+/// Returns an observer that draws bars and drops messages.
+pub fn bars_only() -> SharedObserver {
+    Some(Arc::new(Stderr { is_quiet: true }))
+}
 
-impl<F: Fn(&str)> Observer for Bars<F> {
+struct Stderr {
+    is_quiet: bool,
+}
+
+impl Observer for Stderr {
     fn message(&self, line: &str) {
-        BARS.suspend(|| self.0(line));
+        if !self.is_quiet {
+            BARS.suspend(|| output::err(&format!("{line}\n")));
+        }
     }
 
     fn begin(&self, task: Task) -> Box<dyn Progress> {
@@ -45,6 +55,13 @@ impl<F: Fn(&str)> Observer for Bars<F> {
                     None => styled(total, "{msg} {human_pos} rows, {elapsed}"),
                 };
                 let bar = bar.with_style(style).with_message(format!("{label}:"));
+                bar.enable_steady_tick(Duration::from_millis(200));
+                Box::new(Bar(bar))
+            }
+            Task::Wait { label } => {
+                let bar = BARS
+                    .add(ProgressBar::new_spinner())
+                    .with_message(label.to_string());
                 bar.enable_steady_tick(Duration::from_millis(200));
                 Box::new(Bar(bar))
             }

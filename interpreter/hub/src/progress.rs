@@ -1,5 +1,7 @@
 //! Progress reporting. Library code prints nothing: it reports slow work to an [`Observer`] that its caller supplies.
 
+use std::sync::Arc;
+
 /// Receiver of status messages and progress. `()` ignores everything; a closure gets the messages alone.
 pub trait Observer {
     /// Receives one status line, such as `downloading …`.
@@ -11,12 +13,20 @@ pub trait Observer {
     }
 }
 
+/// An observer as options hold it; `None` ignores everything.
+pub type SharedObserver = Option<Arc<dyn Observer + Send + Sync>>;
+
 /// A piece of work that may take long.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub enum Task<'a> {
     /// Requests to the hub. Killing the process meanwhile loses nothing, since partial downloads are resumed.
     HubRequests,
+    /// A computation of unknown length.
+    Wait {
+        /// Description of the computation.
+        label: &'a str,
+    },
     /// A download, counted in bytes.
     Download {
         /// Size of all files, if the hub lists it.
@@ -53,5 +63,22 @@ impl Progress for () {}
 impl<F: Fn(&str)> Observer for F {
     fn message(&self, line: &str) {
         self(line);
+    }
+}
+
+impl Observer for SharedObserver {
+    fn message(&self, line: &str) {
+        self.iter().for_each(|observer| observer.message(line));
+    }
+
+    fn begin(&self, task: Task) -> Box<dyn Progress> {
+        self.as_ref()
+            .map_or_else(|| ().begin(task), |observer| observer.begin(task))
+    }
+}
+
+impl std::fmt::Debug for dyn Observer + Send + Sync {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Observer")
     }
 }

@@ -12,25 +12,18 @@ mod server;
 mod session;
 mod texts;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use lsp_server::{Connection, ProtocolError};
-use rlhf_lang::Compiled;
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::source::Sources;
 
 pub use server::run;
 
-/// Finds what a program's text alone does not show, such as problems of its data: given the program's
-/// folder, the texts that the diagnostics refer to and the diagnostics.
-pub type Extra<'a> = dyn Fn(&Path, &Compiled) -> (Sources, Vec<Diagnostic>) + 'a;
-
 /// What the server needs from its surroundings.
-pub struct Options<'a> {
+pub struct Options {
     /// The folder that modules of the standard library are written to when an editor opens one.
     pub library: PathBuf,
-    /// Asked when a program is opened and saved.
-    pub extra: Option<&'a Extra<'a>>,
+    /// Whether opening or saving a program also checks its data, tokenizers and placement. No reward code runs.
+    pub checks_files: bool,
 }
 
 /// Why a session ended early.

@@ -231,7 +231,7 @@ fn notified(
             if let Some(p) = read::<DidOpenTextDocumentParams>(n) {
                 let d = p.text_document;
                 session.texts.open(d.uri.clone(), d.version, d.text);
-                examine(session, &d.uri);
+                check_files(session, &d.uri);
             }
         }
         notification::DidChangeTextDocument::METHOD => {
@@ -245,7 +245,7 @@ fn notified(
         }
         notification::DidSaveTextDocument::METHOD => {
             if let Some(p) = read::<DidSaveTextDocumentParams>(n) {
-                examine(session, &p.text_document.uri);
+                check_files(session, &p.text_document.uri);
             }
         }
         notification::DidCloseTextDocument::METHOD => {
@@ -275,9 +275,9 @@ fn read<P: DeserializeOwned>(n: Notification) -> Option<P> {
     serde_json::from_value(n.params).ok()
 }
 
-fn examine(session: &mut Session, uri: &Uri) {
-    if let Some(extra) = session.options.extra {
+fn check_files(session: &mut Session, uri: &Uri) {
+    if let Some(checker) = &mut session.checker {
         // A bug in it costs its own findings only.
-        let _ = catch_unwind(AssertUnwindSafe(|| session.texts.examine(uri, extra)));
+        let _ = catch_unwind(AssertUnwindSafe(|| session.texts.check_files(uri, checker)));
     }
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use lsp_types::{InitializeParams, PositionEncodingKind, Uri};
+use rlhf_driver::{CheckOptions, Checker};
 use rlhf_lang::ide::Document;
 use rlhf_lang::source::{Encoding, Source};
 
@@ -12,14 +13,21 @@ use crate::{Options, library, paths};
 
 /// The state of a session.
 pub struct Session<'a> {
-    pub options: &'a Options<'a>,
+    pub options: &'a Options,
     pub encoding: Encoding,
     pub texts: Texts,
+    /// Checker of the files that programs name, if [`Options::checks_files`].
+    pub checker: Option<Checker>,
 }
 
 impl<'a> Session<'a> {
-    pub fn new(options: &'a Options<'a>, encoding: Encoding) -> Self {
+    pub fn new(options: &'a Options, encoding: Encoding) -> Self {
+        let check = CheckOptions {
+            no_scripts: true,
+            ..CheckOptions::default()
+        };
         Session {
+            checker: Checker::new(&check).ok().filter(|_| options.checks_files),
             options,
             encoding,
             texts: Texts::default(),

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use lsp_types::{TextDocumentContentChangeEvent, Uri};
+use rlhf_driver::Checker;
 use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::ide::Document;
 use rlhf_lang::source::{Encoding, Source, Sources};
 
 use crate::convert::Places;
-use crate::{Extra, paths};
+use crate::paths;
 
 /// One open text.
 pub struct Text {
@@ -171,16 +172,22 @@ impl Texts {
     }
 
     /// Asks `extra` about a text, which has just been opened or saved.
-    pub fn examine(&mut self, uri: &Uri, extra: &Extra) {
+    pub fn check_files(&mut self, uri: &Uri, checker: &mut Checker) {
         let Some(text) = self.compiled(uri) else {
             return;
         };
         let (Some(document), Some(_)) = (text.document(), &text.path) else {
             return;
         };
-        let found = extra(&text.folder(), document.compiled());
+        let (graph, mut sources) = (
+            &document.compiled().graph,
+            document.compiled().sources.clone(),
+        );
+        let found = graph
+            .as_ref()
+            .map(|graph| checker.check_files(graph, &text.folder(), &mut sources));
         if let Some(text) = self.open.get_mut(uri.as_str()) {
-            text.extra = Some(found);
+            text.extra = found.map(|found| (sources, found));
             text.unsent = true;
         }
     }

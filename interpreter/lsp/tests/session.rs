@@ -2,12 +2,7 @@
 
 mod editor;
 
-use std::cell::Cell;
-use std::path::Path;
-
 use editor::{Editor, PROGRAM, at, session};
-use rlhf_lang::diag::{Diagnostic, Level};
-use rlhf_lang::source::{Source, Span};
 use serde_json::{Value, json};
 
 fn text_edits(edits: &Value) -> Vec<String> {
@@ -376,59 +371,42 @@ fn what_the_server_does_not_know_is_an_error_and_not_the_end() {
 }
 
 #[test]
-fn what_others_find_is_shown_when_a_text_is_opened_or_saved() {
-    let asked = Cell::new(0);
-    let extra = |_: &Path, compiled: &rlhf_lang::Compiled| {
-        asked.set(asked.get() + 1);
-        let mut d = Diagnostic::bare("D301", "no file `sums.jsonl`");
-        d.level = Level::Warning;
-        (compiled.sources.clone(), vec![d])
-    };
-    editor::session_with(json!({}), Some(&extra), |editor: &mut Editor| {
+fn files_are_checked_when_a_text_is_opened_or_saved() {
+    editor::session_with(json!({}), true, |editor: &mut Editor| {
+        editor.write("sums.jsonl", "{\"question\": \"1 + 1 =\"}\n");
+        let lacks_column = |found: Vec<Value>| {
+            found
+                .iter()
+                .any(|d| d["code"] == "D301" && d["severity"] == 1)
+        };
         let uri = editor.open("program.rlhf", PROGRAM);
-        let found = editor.diagnostics(&uri);
-        assert_eq!(found[0]["code"], "D301");
-        assert_eq!(found[0]["severity"], 2);
+        assert!(lacks_column(editor.diagnostics(&uri)));
         editor.change(&uri, json!([{ "text": format!("{PROGRAM}\n") }]));
         assert!(editor.diagnostics(&uri).is_empty(), "it is another text");
         editor.tell(
             "textDocument/didSave",
             json!({ "textDocument": { "uri": uri } }),
         );
-        assert_eq!(editor.diagnostics(&uri)[0]["code"], "D301");
+        assert!(lacks_column(editor.diagnostics(&uri)));
     });
-    assert_eq!(asked.get(), 2);
 }
 
 #[test]
 fn a_problem_within_a_data_file_is_shown_where_the_program_names_the_file() {
-    let extra = |_: &Path, compiled: &rlhf_lang::Compiled| {
-        let mut sources = compiled.sources.clone();
-        let rows = sources.add(Source::new("sums.jsonl", "{}\n{\n"));
-        let named = compiled.file.items[0].span;
-        let d = Diagnostic::error("D300", Span::new(rows, 3, 4), "line 2 is not JSON");
-        (sources, vec![d.label(named, "declared here")])
-    };
-    editor::session_with(json!({}), Some(&extra), |editor: &mut Editor| {
-        let uri = editor.open("program.rlhf", &format!("\n\n{PROGRAM}"));
+    editor::session_with(json!({}), true, |editor: &mut Editor| {
+        editor.write(
+            "sums.jsonl",
+            "{\"question\": \"1 + 1 =\", \"answer\": \"2\"}\n{\n",
+        );
+        let uri = editor.open("program.rlhf", PROGRAM);
         let found = editor.diagnostics(&uri);
         let mut found = found.iter();
         let d = found.find(|d| d["code"] == "D300").expect("it is shown");
-        // The first item stands below the program's doc comment.
-        let first = PROGRAM.lines().position(|l| !l.starts_with("//"));
+        let line = PROGRAM.lines().position(|l| l.starts_with("data sums"));
         assert_eq!(
             d["range"]["start"]["line"].as_u64(),
-            first.map(|l| l as u64 + 2),
+            line.map(|l| l as u64),
             "{d}"
         );
-    });
-}
-
-#[test]
-fn a_bug_in_what_others_find_does_not_end_the_session() {
-    let extra = |_: &Path, _: &rlhf_lang::Compiled| panic!("a bug");
-    editor::session_with(json!({}), Some(&extra), |editor: &mut Editor| {
-        let uri = editor.open("program.rlhf", PROGRAM);
-        assert!(editor.diagnostics(&uri).is_empty());
     });
 }

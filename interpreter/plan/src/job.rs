@@ -144,6 +144,49 @@ pub const REPLACED: &str = "old";
 
 /// The file with the [`Job`]: in the run directory, and in [`RESUME`] as of that save.
 pub const JOB: &str = "job.json";
+/// File in a run directory with one [`MetricsLine`] per iteration and evaluation.
+pub const METRICS: &str = "metrics.jsonl";
+/// File in a run directory with the logged responses.
+pub const SAMPLES: &str = "samples.jsonl";
+/// File in a run directory that records how the run was started and how it ended.
+pub const MANIFEST: &str = "manifest.json";
+/// Copy of the program in a run directory.
+pub const PROGRAM: &str = "program.rlhf";
+/// Plan file in the directory of a multi-rank run.
+pub const PLAN: &str = "plan.rlhf";
+/// File in a run directory with the planner's forecast.
+pub const FORECAST: &str = "forecast.json";
+/// Plot of the metrics in a run directory.
+pub const CURVES: &str = "curves.svg";
+/// File in a run directory with the results of `rlhf benchmark`.
+pub const BENCHMARKS: &str = "benchmarks.json";
+/// Folder in a run directory for the logs and jobs of ranks other than 0.
+pub const RANKS: &str = "ranks";
+
+/// Returns the path of a rank's standard error, relative to the run directory.
+pub fn rank_log(rank: usize) -> String {
+    match rank {
+        0 => "rank.log".into(),
+        _ => format!("{RANKS}/{rank}.log"),
+    }
+}
+
+/// The fields of a line of [`METRICS`] or [`SAMPLES`] that date it.
+#[derive(Debug, Deserialize)]
+pub struct LineStamp {
+    /// Iteration that logged the line.
+    pub iteration: usize,
+    /// `eval` for a line of an evaluation.
+    #[serde(default)]
+    pub kind: String,
+}
+
+impl LineStamp {
+    /// Parses a line; `None` if it is truncated.
+    pub fn of(line: &str) -> Option<LineStamp> {
+        serde_json::from_str(line).ok()
+    }
+}
 
 /// The default of [`Job::pass_tokens`], for jobs stored without it.
 pub fn pass_tokens() -> usize {

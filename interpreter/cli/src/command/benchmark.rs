@@ -9,9 +9,11 @@ use rlhf_reports::Score;
 use serde_json::{Value, json};
 
 use crate::args::{Benchmark, DeviceArg, Report};
-use crate::outcome::{Outcome, Stop};
-use crate::trained::{self, Trained};
 use rlhf_base::disk;
+use rlhf_driver::run_dir::saved_model::SavedModel;
+use rlhf_driver::run_dir::{RunDir, model_card};
+use rlhf_driver::{Error, Result};
+use rlhf_plan::job::BENCHMARKS;
 use rlhf_workers::python;
 
 /// `python -m lm_eval`, but that the working directory is not searched for packages. 127 where it is missing.
@@ -21,16 +23,16 @@ importlib.util.find_spec('lm_eval') or sys.exit(127)
 runpy.run_module('lm_eval', run_name='__main__')";
 
 /// Hands a model to lm-evaluation-harness, keeps its table in the run's directory, and writes the report.
-pub fn benchmark(args: &Benchmark) -> Outcome<u8> {
-    let model = Trained::find(&args.model)?;
+pub fn benchmark(args: &Benchmark) -> Result<u8> {
+    let model = SavedModel::find(&args.model)?;
     if !model.folder().join(files::CONFIG).is_file() {
-        return Err(Stop::usage(
+        return Err(Error::usage(
             format!("`{}` holds adapters alone", args.model.display()),
             "name the run, which has the merged model",
         ));
     }
     let unwritable = |e| {
-        Stop::failed(
+        Error::failed(
             format!("`{}` cannot be written: {e}", model.run.display()),
             "the results are kept in the run's directory",
         )
@@ -43,30 +45,30 @@ pub fn benchmark(args: &Benchmark) -> Outcome<u8> {
         .map_err(unwritable)?;
     rate(args, &model, out.path())?;
     let new = read(&out.keep(), &model.label()).ok_or_else(|| {
-        Stop::failed(
+        Error::failed(
             "lm-evaluation-harness wrote no results",
             "leave `--output_path` and `--predict_only` out of its options",
         )
     })?;
-    let mut scores = trained::scores(&model.run);
+    let mut scores = RunDir::new(&model.run).scores();
     scores.retain(|old| {
         !new.iter()
             .any(|new| (&new.model, &new.task, new.shots) == (&old.model, &old.task, old.shots))
     });
     scores.extend(new);
     disk::put(
-        &model.run.join(trained::SCORES),
+        &model.run.join(BENCHMARKS),
         format!("{:#}\n", json!(scores)).as_bytes(),
     )
     .map_err(unwritable)?;
-    crate::model_card::write(&model, &model.folder()).map_err(unwritable)?;
+    model_card::write(&model, &model.folder()).map_err(unwritable)?;
     super::report::report(&Report {
         runs: vec![model.run],
         output: None,
     })
 }
 
-fn rate(args: &Benchmark, model: &Trained, out: &Path) -> Outcome<()> {
+fn rate(args: &Benchmark, model: &SavedModel, out: &Path) -> Result<()> {
     let python = python::with_package("lm_eval");
     let device = match args.device {
         DeviceArg::Cpu => "cpu",
@@ -95,15 +97,15 @@ fn rate(args: &Benchmark, model: &Trained, out: &Path) -> Outcome<()> {
         .stdin(Stdio::null());
     match command.status() {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) if status.code() == Some(127) => Err(Stop::failed(
+        Ok(status) if status.code() == Some(127) => Err(Error::failed(
             format!("`{python}` has no lm-evaluation-harness"),
             "`pip install 'lm_eval[hf]'`; RLHF_PYTHON names another Python",
         )),
-        Ok(status) => Err(Stop::failed(
+        Ok(status) => Err(Error::failed(
             format!("lm-evaluation-harness failed ({status})"),
             "its own message is above",
         )),
-        Err(e) => Err(Stop::failed(
+        Err(e) => Err(Error::failed(
             format!("`{python}` cannot be started: {e}"),
             "RLHF_PYTHON names another Python",
         )),

@@ -1,26 +1,25 @@
 //! `rlhf chat`: each line of standard input is a message, and the answers go to standard output as they are written.
 
-use std::ffi::OsStr;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{Receiver, channel};
 
 use rlhf_checkpoint::{Config, HeadKind, files};
-use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::{Sources, Span};
-use rlhf_plan::job::{ChatJob, Event, JOB};
+use rlhf_plan::job::{ChatJob, Event};
 use rlhf_text::Message;
 use serde_json::json;
 
 use crate::args::Chat;
-use crate::launch::{Launcher, Running};
-use crate::outcome::{Outcome, Stop};
 use crate::report::{self, Format};
-use crate::{dtypes, events, machine, output};
+use crate::{output, progress};
+use rlhf_driver::hardware::machine;
+use rlhf_driver::launch::SingleRank;
+use rlhf_driver::plan::dtypes;
+use rlhf_driver::{Error, Result};
 use rlhf_hub::{self as hub, Parts};
 
 /// Talks until the input ends. Exit code 1 if a message could not be answered.
-pub fn chat(args: &Chat) -> Outcome<u8> {
+pub fn chat(args: &Chat) -> Result<u8> {
     let name = checkpoint(&args.model)?;
     let mut rank = Rank::start(&job(args, &name)?)?;
     let is_typed = std::io::stdin().is_terminal();
@@ -43,7 +42,7 @@ pub fn chat(args: &Chat) -> Outcome<u8> {
         }
         let line = lines.next().transpose();
         let line = line.map_err(|e| {
-            Stop::failed(
+            Error::failed(
                 format!("the input cannot be read: {e}"),
                 "messages are lines of text in UTF-8",
             )
@@ -67,7 +66,7 @@ pub fn chat(args: &Chat) -> Outcome<u8> {
 }
 
 /// The checkpoint that a word means: in a run's directory, its language model.
-fn checkpoint(word: &str) -> Outcome<String> {
+fn checkpoint(word: &str) -> Result<String> {
     let dir = Path::new(word);
     let is_checkpoint = [files::CONFIG, files::ADAPTER_CONFIG]
         .iter()
@@ -93,30 +92,30 @@ fn checkpoint(word: &str) -> Outcome<String> {
     let policy = models.iter().find(|path| path.ends_with("policy"));
     match (policy, &models[..]) {
         (Some(model), _) | (None, [model]) => Ok(model.display().to_string()),
-        (None, []) => Err(Stop::usage(
+        (None, []) => Err(Error::usage(
             format!("`{word}` holds no language model"),
             "name a run that has trained and saved one, such as runs/grpo-1; a reward model scores and does not talk",
         )),
-        (None, [first, ..]) => Err(Stop::usage(
+        (None, [first, ..]) => Err(Error::usage(
             format!("`{word}` holds {} language models", models.len()),
             format!("name one, such as `{}`", first.display()),
         )),
     }
 }
 
-fn job(args: &Chat, name: &str) -> Outcome<ChatJob> {
+fn job(args: &Chat, name: &str) -> Result<ChatJob> {
     let here = Path::new(".");
     let dir = hub::resolve(
         name,
         Span::default(),
         here,
         Parts::All,
-        &crate::progress::STDERR,
+        &progress::verbose(),
     )
     .map_err(|mut d| {
         // There is no program to point into.
         d.labels.clear();
-        Stop::Failed(d)
+        d
     })?;
     Ok(ChatJob {
         checkpoint: dir.display().to_string(),
@@ -131,40 +130,12 @@ fn job(args: &Chat, name: &str) -> Outcome<ChatJob> {
 }
 
 /// The process that holds the model.
-struct Rank {
-    running: Running,
-    messages: Receiver<events::Message>,
-    _folder: tempfile::TempDir,
-}
+struct Rank(SingleRank);
 
 impl Rank {
     /// Returns when the model is loaded.
-    fn start(job: &ChatJob) -> Outcome<Rank> {
-        let launcher = Launcher::find().map_err(Stop::Failed)?;
-        let (send, messages) = channel();
-        let started = tempfile::tempdir().and_then(|folder| {
-            let path = folder.path().join(JOB);
-            std::fs::write(&path, json!(job).to_string())?;
-            let words = [OsStr::new("chat"), path.as_os_str()];
-            let running = launcher.start(
-                None,
-                &words,
-                &folder.path().join("rank.log"),
-                job.threads,
-                send,
-            )?;
-            Ok(Rank {
-                running,
-                messages,
-                _folder: folder,
-            })
-        });
-        let rank = started.map_err(|e| {
-            Stop::failed(
-                format!("`{}` cannot be started: {e}", launcher.rank.display()),
-                "it needs a temporary folder: TMPDIR names one",
-            )
-        })?;
+    fn start(job: &ChatJob) -> Result<Rank> {
+        let mut rank = Rank(SingleRank::start("chat", job, job.threads)?);
         loop {
             match rank.next()? {
                 Event::Ready { .. } => return Ok(rank),
@@ -176,8 +147,8 @@ impl Rank {
     }
 
     /// Shows the answer as it comes; none if the rank says why there is none.
-    fn answer(&mut self, messages: &[Message]) -> Outcome<Option<String>> {
-        self.running.tell(&json!(messages).to_string());
+    fn answer(&mut self, messages: &[Message]) -> Result<Option<String>> {
+        self.0.process.tell(&json!(messages).to_string());
         let mut answer = String::new();
         loop {
             match self.next()? {
@@ -203,13 +174,7 @@ impl Rank {
         }
     }
 
-    fn next(&self) -> Outcome<Event> {
-        let how = match self.messages.recv() {
-            Ok(events::Message::Event(_, event)) => return Ok(*event),
-            Ok(events::Message::Ended(_, end)) => format!(" ({end})"),
-            _ => String::new(),
-        };
-        let d = Diagnostic::bare("R402", format!("the rank ended without an answer{how}"));
-        Err(d.help(self.running.last_words(8).join("\n")).into())
+    fn next(&mut self) -> Result<Event> {
+        Ok(self.0.next_event()?.expect("no stop handle was taken"))
     }
 }

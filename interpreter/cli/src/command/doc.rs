@@ -6,9 +6,9 @@ use rlhf_lang::source::FileId;
 use rlhf_lang::syntax::{ast, parse};
 
 use crate::args::Doc;
-use crate::outcome::{Outcome, Stop};
 use crate::output;
-use crate::program;
+use rlhf_driver::program;
+use rlhf_driver::{Error, Result};
 
 /// Lines of text are broken here.
 const WIDTH: usize = 100;
@@ -16,7 +16,7 @@ const WIDTH: usize = 100;
 const PRELUDE: &str = "std.prelude";
 
 /// Prints what a name is, or every name there is.
-pub fn doc(args: &Doc) -> Outcome<u8> {
+pub fn doc(args: &Doc) -> Result<u8> {
     let Some(name) = &args.name else {
         output::out(&overview());
         return Ok(0);
@@ -40,8 +40,8 @@ pub fn doc(args: &Doc) -> Outcome<u8> {
     let modules = modules().map(|m| m.path.to_string());
     let entries = reference::entries().iter().map(|e| e.name.to_string());
     let names: Vec<String> = bare.chain(paths).chain(modules).chain(entries).collect();
-    let near = program::similar(name, names.iter().map(String::as_str));
-    Err(Stop::usage(
+    let near = crate::words::similar(name, names.iter().map(String::as_str));
+    Err(Error::usage(
         format!("nothing is called `{name}`"),
         match near {
             Some(near) => format!("a similar name is there: `rlhf doc {near}`"),

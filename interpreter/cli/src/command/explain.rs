@@ -5,8 +5,8 @@ use std::fmt::Write;
 use rlhf_lang::lint::{RULES, Rule};
 
 use crate::args::Explain;
-use crate::outcome::{Outcome, Stop};
 use crate::output;
+use rlhf_driver::{Error, Result};
 
 /// What the letter of a code says.
 const LETTERS: [(char, &str); 6] = [
@@ -19,7 +19,7 @@ const LETTERS: [(char, &str); 6] = [
 ];
 
 /// Prints a code's page, or all codes.
-pub fn explain(args: &Explain) -> Outcome<u8> {
+pub fn explain(args: &Explain) -> Result<u8> {
     let Some(code) = &args.code else {
         output::out(&list());
         return Ok(0);
@@ -30,11 +30,11 @@ pub fn explain(args: &Explain) -> Outcome<u8> {
         return Ok(0);
     }
     let wanted = code.to_uppercase();
-    let near = crate::program::similar(&wanted, RULES.iter().map(|rule| rule.code));
+    let near = crate::words::similar(&wanted, RULES.iter().map(|rule| rule.code));
     let near = near.map_or(String::new(), |near| {
         format!("a similar code is `{near}`; ")
     });
-    Err(Stop::usage(
+    Err(Error::usage(
         format!("no diagnostic has the code `{code}`"),
         format!("{near}`rlhf explain` lists all codes"),
     ))

@@ -7,14 +7,14 @@ use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::source::{Source, Sources};
 
 use crate::args::Fmt;
-use crate::outcome::{Outcome, Stop};
 use crate::output;
-use crate::program::Program;
 use crate::report::{self, Format};
 use rlhf_base::disk::replace;
+use rlhf_driver::program::Program;
+use rlhf_driver::{Error, Result};
 
 /// Formats files in place, or tells which are not formatted.
-pub fn fmt(args: &Fmt) -> Outcome<u8> {
+pub fn fmt(args: &Fmt) -> Result<u8> {
     let mut failed = false;
     for file in &args.files {
         if file == "-" {
@@ -24,7 +24,7 @@ pub fn fmt(args: &Fmt) -> Outcome<u8> {
         if !Path::new(file).is_file() {
             // Open reports what is there instead; a shipped program has no file to rewrite.
             Program::open(file)?;
-            return Err(Stop::usage(
+            return Err(Error::usage(
                 format!("`{file}` is a shipped program and has no file to rewrite"),
                 "formatting needs a file",
             ));
@@ -42,7 +42,7 @@ pub fn fmt(args: &Fmt) -> Outcome<u8> {
             failed = true;
         } else {
             replace(Path::new(file), &text).map_err(|e| {
-                Stop::failed(
+                Error::failed(
                     format!("`{file}` cannot be written: {e}"),
                     "it is unchanged",
                 )
@@ -52,11 +52,11 @@ pub fn fmt(args: &Fmt) -> Outcome<u8> {
     Ok(u8::from(failed))
 }
 
-fn stream(check: bool) -> Outcome<bool> {
+fn stream(check: bool) -> Result<bool> {
     let mut text = String::new();
     std::io::stdin()
         .read_to_string(&mut text)
-        .map_err(|e| Stop::failed(format!("standard input: {e}"), "text in UTF-8 is expected"))?;
+        .map_err(|e| Error::failed(format!("standard input: {e}"), "text in UTF-8 is expected"))?;
     let Some(formatted) = formatted("<stdin>", &text) else {
         return Ok(false);
     };

@@ -10,42 +10,29 @@ use rlhf_lang::source::Sources;
 use rlhf_plan::job::DeviceType;
 
 use crate::args::{Graph, Plan};
-use crate::dtypes;
-use crate::outcome::{Outcome, Stop};
 use crate::outfile;
 use crate::output;
-use crate::placement;
-use crate::program::{self, Program};
-use crate::report::{self, Format};
+use crate::{progress, words};
+use rlhf_driver::Program;
+use rlhf_driver::plan::dtypes;
+use rlhf_driver::plan::placement;
+use rlhf_driver::{Error, Result};
 
 /// Prints the graph; problems go to standard error.
-pub fn graph(args: &Graph) -> Outcome<u8> {
+pub fn graph(args: &Graph) -> Result<u8> {
     let output = args.output.as_deref();
     let is_program = output.and_then(Path::extension) == Some("rlhf".as_ref());
     outfile::spare(output, "a drawing", |_| !is_program)?;
-    let (program, overrides) = program::one(&args.words)?;
+    let program = words::program(&args.words)?;
     if args.plan != Plan::default() && !args.program {
-        return Err(Stop::usage(
+        return Err(Error::usage(
             "a plan changes nothing in the graph",
             "with `--program` it shows in the instructions of the ranks",
         ));
     }
-    let compiled = super::compile(&program, &overrides);
-    let sound = compiled.diagnostics.is_empty();
-    let Some(graph) = compiled.graph.filter(|_| sound) else {
-        if sound {
-            return Err(Stop::failed(
-                format!("`{}` has no step, so it has no graph", program.name),
-                "a library can be imported by a program",
-            ));
-        }
-        return Ok(1);
-    };
+    let (graph, sources) = program.compile_graph("it has no graph")?;
     let text = if args.program {
-        match lists_of(args, &program, graph, compiled.sources)? {
-            Some(text) => text,
-            None => return Ok(1),
-        }
+        lists_of(args, &program, graph, sources)?
     } else if args.svg {
         show::svg(&graph)
     } else if args.dot {
@@ -62,20 +49,21 @@ pub fn graph(args: &Graph) -> Outcome<u8> {
     Ok(0)
 }
 
-/// The instructions of all ranks; `None` after showing what is wrong with the plan.
+/// The instructions of all ranks.
 fn lists_of(
     args: &Graph,
     program: &Program,
     mut graph: graph::Graph,
     mut sources: Sources,
-) -> Outcome<Option<String>> {
+) -> Result<String> {
     let chosen = placement::choose(
-        &args.plan,
+        &args.plan.options(),
         DeviceType::Cpu,
         None,
         program,
         &mut graph,
         &mut sources,
+        &progress::verbose(),
     )?;
     let mut found = chosen.diagnostics;
     let shapes = placement::local(&graph, &program.folder);
@@ -83,8 +71,12 @@ fn lists_of(
         found.extend(placement.check(&graph, &shapes));
     }
     found.retain(|d| d.level == Level::Error);
-    report::print(Format::Human, &sources, &found);
-    let sound = chosen.placement.filter(|_| found.is_empty());
-    Ok(sound
-        .map(|placement| lists::lists(&graph, &placement, &shapes, dtypes::on(DeviceType::Cpu))))
+    let placement = chosen.placement.filter(|_| found.is_empty());
+    let placement = placement.ok_or_else(|| Error::from(found).with_sources(&sources))?;
+    Ok(lists::lists(
+        &graph,
+        &placement,
+        &shapes,
+        dtypes::on(DeviceType::Cpu),
+    ))
 }

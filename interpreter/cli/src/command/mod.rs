@@ -17,16 +17,14 @@ pub mod push;
 pub mod report;
 pub mod run;
 
+use rlhf_driver::{Level, Program};
 use rlhf_lang::compile::Compiled;
-use rlhf_lang::diag::Level;
 
-use crate::program::Program;
 use crate::report::Format;
 
-/// Compiles for a command that only shows something: the errors are printed, and are all the
-/// diagnostics that stay.
-fn compile(program: &Program, overrides: &[(String, String)]) -> Compiled {
-    let mut compiled = program.compile(overrides);
+/// Compiles a program, prints its errors, and drops its other diagnostics.
+fn compile(program: &Program) -> Compiled {
+    let mut compiled = program.compile();
     compiled.diagnostics.retain(|d| d.level == Level::Error);
     crate::report::print(Format::Human, &compiled.sources, &compiled.diagnostics);
     compiled

@@ -8,17 +8,17 @@ use rlhf_lang::compile::Compiled;
 use rlhf_lang::graph::{DataFormat, RewardSource};
 
 use crate::args::New;
-use crate::outcome::{Outcome, Stop};
 use crate::output;
-use crate::program::{self, Program};
 use rlhf_base::disk;
+use rlhf_driver::program::{self, Program};
+use rlhf_driver::{Error, Result};
 
 /// Copies a program together with the files that it names, or lists the programs there are.
-pub fn new(args: &New) -> Outcome<u8> {
+pub fn new(args: &New) -> Result<u8> {
     let (file, from) = match (&args.file, &args.from) {
         (Some(file), Some(from)) => (file, from),
         (Some(file), None) => {
-            return Err(Stop::usage(
+            return Err(Error::usage(
                 format!("`rlhf new {file}` does not say what to copy"),
                 format!(
                     "`--from` names one of the shipped algorithms: {}",
@@ -28,7 +28,7 @@ pub fn new(args: &New) -> Outcome<u8> {
         }
         (None, Some(from)) => {
             known(from)?;
-            return Err(Stop::usage(
+            return Err(Error::usage(
                 "no file to write is named",
                 format!("as in `rlhf new mine.rlhf --from {from}`"),
             ));
@@ -43,21 +43,21 @@ pub fn new(args: &New) -> Outcome<u8> {
     let path = with_ending(Path::new(file));
     write(&path, source.text.as_bytes()).map_err(|e| unwritten(&path, &e))?;
     output::out(&format!("{}  a copy of {}\n", path.display(), source.name));
-    for line in companions(&source, &source.compile(&[]), &disk::parent(&path))? {
+    for line in companions(&source, &source.compile(), &disk::parent(&path))? {
         output::out(&format!("{line}\n"));
     }
     output::out(&format!("`rlhf check {}` checks it\n", path.display()));
     Ok(0)
 }
 
-fn known(name: &str) -> Outcome<()> {
+fn known(name: &str) -> Result<()> {
     if program::shipped(name).is_some() {
         return Ok(());
     }
     let all = rlhf_stdlib::algorithms().iter().map(|(n, _)| *n);
-    let near = program::similar(name, all);
+    let near = crate::words::similar(name, all);
     let near = near.map_or(String::new(), |near| format!("a similar name: `{near}`; "));
-    Err(Stop::usage(
+    Err(Error::usage(
         format!("no shipped algorithm is called `{name}`"),
         format!("{near}these are shipped: {}", program::algorithms()),
     ))
@@ -111,18 +111,18 @@ fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     file.write_all(bytes)
 }
 
-fn unwritten(path: &Path, error: &std::io::Error) -> Stop {
+fn unwritten(path: &Path, error: &std::io::Error) -> Error {
     let shown = path.display();
     match error.kind() {
-        ErrorKind::AlreadyExists => Stop::usage(
+        ErrorKind::AlreadyExists => Error::usage(
             format!("`{shown}` is there already"),
             "name another file; this one is not overwritten",
         ),
-        ErrorKind::NotFound => Stop::usage(
+        ErrorKind::NotFound => Error::usage(
             format!("`{shown}` cannot be written: its folder is not there"),
             "make the folder first, or name a file in another one",
         ),
-        _ => Stop::failed(
+        _ => Error::failed(
             format!("`{shown}` cannot be written: {error}"),
             "name a file in another folder",
         ),
@@ -131,7 +131,7 @@ fn unwritten(path: &Path, error: &std::io::Error) -> Stop {
 
 /// Puts the data and reward scripts that the program names beside its copy, and says for each what became of
 /// it. Paths in the copy count from its own folder.
-fn companions(source: &Program, compiled: &Compiled, folder: &Path) -> Outcome<Vec<String>> {
+fn companions(source: &Program, compiled: &Compiled, folder: &Path) -> Result<Vec<String>> {
     let facts = &compiled.facts;
     let files = facts
         .data
@@ -151,12 +151,12 @@ fn companions(source: &Program, compiled: &Compiled, folder: &Path) -> Outcome<V
     });
     let mut lines = vec![];
     for (path, content) in data.chain(rewards) {
-        let to = program::within(folder, path);
+        let to = rlhf_base::files::within(folder, path);
         if to.exists() {
             lines.push(format!("{}  is there already", to.display()));
             continue;
         }
-        let from = program::find(&source.folder, path).filter(|_| is_inside(path));
+        let from = rlhf_base::files::find(&source.folder, path).filter(|_| is_inside(path));
         let found = from.and_then(|from| Some((std::fs::read(&from).ok()?, from)));
         match found {
             Some((bytes, from)) => {

@@ -1,19 +1,19 @@
 //! `rlhf push`
 
 use crate::args::Push;
-use crate::outcome::{Outcome, Stop};
 use crate::output;
-use crate::push::Repository;
-use crate::trained::Trained;
+use rlhf_driver::push::Repository;
+use rlhf_driver::run_dir::saved_model::SavedModel;
+use rlhf_driver::{Error, Result};
 
 /// Uploads a model that a run has saved.
-pub fn push(args: &Push) -> Outcome<u8> {
-    let model = Trained::find(&args.model)?;
+pub fn push(args: &Push) -> Result<u8> {
+    let model = SavedModel::find(&args.model)?;
     let repository = Repository::open(&args.to)?;
     output::err(&format!("pushing {} to {}\n", model.label(), args.to));
-    let line = repository
-        .push(&model)
-        .map_err(|why| Stop::failed(why, "the same command sends only what the hub still lacks"))?;
+    let line = repository.push(&model).map_err(|why| {
+        Error::failed(why, "the same command sends only what the hub still lacks")
+    })?;
     output::out(&format!("{line}\n"));
     Ok(0)
 }

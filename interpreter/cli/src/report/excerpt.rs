@@ -87,19 +87,19 @@ fn kept(line: &str, start: usize, marks: &[Range<usize>], width: usize) -> Vec<R
     }
     here.sort_by_key(|m| m.start);
     // Every part may be this long; the cuts beside it take a character each.
-    let share = (width / here.len()).saturating_sub(2).max(SHORTEST);
+    let local = (width / here.len()).saturating_sub(2).max(SHORTEST);
     let mut parts: Vec<Range<usize>> = vec![];
     for mark in here {
         let length = line[mark.clone()].chars().count();
-        let part = if length >= share {
-            let from = backward(line, mark.start, share / 4);
-            from..forward(line, from, share).min(body)
+        let part = if length >= local {
+            let from = backward(line, mark.start, local / 4);
+            from..forward(line, from, local).min(body)
         } else {
-            let before = (share - length) / 2;
+            let before = (local - length) / 2;
             let from = backward(line, mark.start, before);
             // What is not needed on one side is given to the other.
-            let part = from..forward(line, from, share).min(body);
-            backward(line, part.end, share).min(part.start)..part.end
+            let part = from..forward(line, from, local).min(body);
+            backward(line, part.end, local).min(part.start)..part.end
         };
         match parts.last_mut() {
             Some(last) if part.start <= last.end => last.end = last.end.max(part.end),

@@ -1,57 +1,56 @@
 //! What is left to say when a run is over.
 
-use std::path::Path;
-
+use rlhf_driver::{RunSummary, Status, shell};
 use rlhf_lang::display::number;
-use rlhf_plan::job::{BEST, RESUME, Report, is_shown};
+use rlhf_plan::job::{BEST, CURVES, METRICS, RESUME, Report, SAMPLES, is_shown};
 use rlhf_reports::Summary;
 
-use super::{History, table};
-use crate::shell;
+use super::table;
 
 /// The summary, one line an entry.
-pub fn lines(history: &History, dir: &Path, seconds: f64) -> Vec<String> {
+pub fn lines(run: &RunSummary) -> Vec<String> {
+    let dir = &run.dir;
     let mut head = format!(
         "{} in {}",
-        number::count(history.steps.len() - history.earlier, "iteration"),
-        number::duration(seconds)
+        number::count(run.steps.len() - run.resumed_steps, "iteration"),
+        number::duration(run.seconds)
     );
-    if let Some(peak) = history.peak_memory {
+    if let Some(peak) = run.peak_memory {
         head += &format!(" · peak memory {}", number::bytes(peak));
-        if history.ranks > 1 {
+        if run.ranks > 1 {
             head += " on rank 0";
         }
     }
-    if history.stopped {
+    if run.status == Status::Stopped {
         head += " · stopped early";
     }
     let mut rows = vec![];
-    for name in names(&history.steps).filter(|name| table::is_own(name)) {
-        let summary = Summary::of(&name, &history.steps, &[]);
+    for name in names(&run.steps).filter(|name| table::is_own(name)) {
+        let summary = Summary::of(&name, &run.steps, &[]);
         let row = match (summary.count, summary.windows) {
             (0 | 1, _) => summary.to_string(),
             (_, (first, last)) => format!("{summary}  (means: first {first} → last {last})"),
         };
         rows.push((name, row));
     }
-    for name in names(&history.evals) {
-        let summary = Summary::of(&name, &[], &history.evals);
+    for name in names(&run.evals) {
+        let summary = Summary::of(&name, &[], &run.evals);
         let row = match summary.count {
             0 | 1 => format!("{summary}  (eval: only one)"),
             _ => format!("{summary}  (eval: first → last)"),
         };
         rows.push((name, row));
     }
-    let last = history.steps.last().map_or(0, |r| r.iteration);
-    for path in &history.checkpoints {
-        let of = match history.saved {
+    let last = run.steps.last().map_or(0, |r| r.iteration);
+    for path in &run.checkpoints {
+        let of = match run.saved_iteration {
             Some(saved) if saved < last => format!("  (of iteration {saved})"),
             _ => String::new(),
         };
         rows.push(("checkpoint".into(), format!("{path}{of}")));
     }
-    if history.checkpoints.is_empty() {
-        let metrics: Vec<String> = names(&history.steps).collect();
+    if run.checkpoints.is_empty() {
+        let metrics: Vec<String> = names(&run.steps).collect();
         let trained = metrics
             .iter()
             .filter_map(|name| name.strip_suffix(".grad_norm"));
@@ -68,9 +67,9 @@ pub fn lines(history: &History, dir: &Path, seconds: f64) -> Vec<String> {
     }
     for (what, file) in [
         ("best", BEST),
-        ("metrics", "metrics.jsonl"),
-        ("samples", "samples.jsonl"),
-        ("curves", "curves.svg"),
+        ("metrics", METRICS),
+        ("samples", SAMPLES),
+        ("curves", CURVES),
     ] {
         let path = dir.join(file);
         if path.exists() {

@@ -3,25 +3,45 @@
 mod inputs;
 mod reads;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::Sender;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
 
 use notify::event::{AccessKind, AccessMode, EventKind};
 use notify::{RecommendedWatcher, RecursiveMode, Watcher};
+use rlhf_driver::program::Overrides;
+use rlhf_driver::{Error, Event, Program, Result};
 use sha2::{Digest, Sha256};
 
-use crate::events::Message;
-use crate::outcome::{Outcome, Stop};
-use crate::program;
+use crate::{signals, words};
 use inputs::{Content, Inputs};
-
-pub use reads::reads;
 
 /// Of a file so much is hashed, together with its length: a data set may be far larger.
 const HASHED: u64 = 64 << 20;
+
+/// Debounce interval: an editor's save is several file events in a row.
+const DEBOUNCE: Duration = Duration::from_millis(5);
+
+/// Reason for which [`Watch::wait`] returns.
+#[derive(Debug)]
+pub enum Wake {
+    /// The content of a watched file has changed.
+    Changed,
+    /// The user has interrupted.
+    Interrupted,
+    /// An event of the current run; `None` after its last.
+    Run(Option<Box<Event>>),
+}
+
+#[derive(Debug)]
+enum Message {
+    /// File events at these paths; at any path if the list is empty.
+    Touched(Vec<PathBuf>),
+    Wake(Wake),
+}
 
 /// The files that a check read, and the folders where changes to them are noticed.
 #[derive(Debug)]
@@ -29,11 +49,18 @@ pub struct Watch {
     watcher: RecommendedWatcher,
     folders: BTreeSet<PathBuf>,
     inputs: Inputs,
+    send: Sender<Message>,
+    receive: Receiver<Message>,
+    /// Wake-ups that arrived while file events were being collected.
+    queued: VecDeque<Wake>,
 }
 
 impl Watch {
-    /// Watches nothing yet. Changes are sent as [`Message::Touched`].
-    pub fn new(send: Sender<Message>) -> Outcome<Watch> {
+    /// Makes a watch without files, which receives the process's interrupts from now on.
+    pub fn new() -> Result<Watch> {
+        let (send, receive) = channel();
+        let (interrupts, touches) = (send.clone(), send.clone());
+        signals::on_interrupt(move || drop(interrupts.send(Message::Wake(Wake::Interrupted))))?;
         let notice = move |event: notify::Result<notify::Event>| {
             let touched = match event {
                 Ok(event) if is_read(&event.kind) => return,
@@ -42,19 +69,77 @@ impl Watch {
                 Err(_) => vec![],
             };
             // A command that no longer waits has no use for it.
-            let _ = send.send(Message::Touched(touched));
+            let _ = touches.send(Message::Touched(touched));
         };
         let watcher = notify::recommended_watcher(notice).map_err(unwatchable)?;
         Ok(Watch {
             watcher,
             folders: BTreeSet::new(),
             inputs: Inputs::default(),
+            send,
+            receive,
+            queued: VecDeque::new(),
         })
+    }
+
+    /// Opens programs, and from now on watches exactly the files that their checks read, and `plan`.
+    pub fn open(
+        &mut self,
+        names: &[&str],
+        params: &Overrides,
+        plan: Option<&Path>,
+    ) -> Result<Vec<Result<Program>>> {
+        loop {
+            let programs = Vec::from_iter(names.iter().map(|name| words::open(name, params)));
+            let reads = programs
+                .iter()
+                .zip(names)
+                .flat_map(|(program, name)| match program {
+                    Ok(program) => reads::reads(program, &program.compile()),
+                    // A deleted file may come back.
+                    Err(_) => BTreeSet::from([name.into()]),
+                });
+            // A file that was read before it was watched may have changed unnoticed.
+            if !self.follow(&reads.chain(plan.map(PathBuf::from)).collect())? {
+                return Ok(programs);
+            }
+        }
+    }
+
+    /// Returns a function that wakes this watch with a run's event.
+    pub fn event_sink(&self) -> impl Fn(Option<Event>) + Send + use<> {
+        let send = self.send.clone();
+        move |event| drop(send.send(Message::Wake(Wake::Run(event.map(Box::new)))))
+    }
+
+    /// Blocks until a watched file changes, the user interrupts, or a run has an event.
+    pub fn wait(&mut self) -> Result<Wake> {
+        loop {
+            if let Some(wake) = self.queued.pop_front() {
+                return Ok(wake);
+            }
+            let mut batches = match self.receive.recv().expect("the watch holds a sender") {
+                Message::Wake(wake) => return Ok(wake),
+                Message::Touched(paths) => vec![paths],
+            };
+            while let Ok(message) = self.receive.recv_timeout(DEBOUNCE) {
+                match message {
+                    Message::Wake(wake) => self.queued.push_back(wake),
+                    Message::Touched(paths) => batches.push(paths),
+                }
+            }
+            if batches.iter().any(Vec::is_empty) {
+                batches.clear();
+            }
+            if self.changed(&batches.into_iter().flatten().collect())? {
+                return Ok(Wake::Changed);
+            }
+        }
     }
 
     /// Watches exactly these paths from now on. True when one of them was not watched before: what was read
     /// of it may be older than the watch, so it has to be read again.
-    pub fn follow(&mut self, paths: &BTreeSet<PathBuf>) -> Outcome<bool> {
+    fn follow(&mut self, paths: &BTreeSet<PathBuf>) -> Result<bool> {
         let absolute = paths.iter().filter_map(|p| std::path::absolute(p).ok());
         let fresh = self.inputs.replace(absolute.collect(), &canonical);
         self.arm()?;
@@ -65,7 +150,7 @@ impl Watch {
 
     /// Whether the content of a watched file is another one, given the paths where something happened; any
     /// path when there are none.
-    pub fn changed(&mut self, touched: &BTreeSet<PathBuf>) -> Outcome<bool> {
+    fn changed(&mut self, touched: &BTreeSet<PathBuf>) -> Result<bool> {
         if self.inputs.moved(touched) {
             // A folder that came back under its name is another folder.
             for folder in std::mem::take(&mut self.folders) {
@@ -83,7 +168,7 @@ impl Watch {
         self.inputs.count()
     }
 
-    fn arm(&mut self) -> Outcome<()> {
+    fn arm(&mut self) -> Result<()> {
         let wanted = self.inputs.folders(&|path| path.is_dir());
         for folder in self.folders.difference(&wanted) {
             let _ = self.watcher.unwatch(folder);
@@ -136,10 +221,10 @@ fn hash(path: &Path) -> std::io::Result<[u8; 32]> {
 }
 
 /// A program that has a file, since only a file can change.
-pub fn watchable(program: &program::Program) -> Outcome<()> {
+pub fn watchable(program: &Program) -> Result<()> {
     match program.file {
         Some(_) => Ok(()),
-        None => Err(Stop::usage(
+        None => Err(Error::usage(
             format!(
                 "`{}` is a shipped program and has no file to watch",
                 program.stem
@@ -152,12 +237,12 @@ pub fn watchable(program: &program::Program) -> Outcome<()> {
     }
 }
 
-fn unwatchable(error: notify::Error) -> Stop {
+fn unwatchable(error: notify::Error) -> Error {
     let help = match error.kind {
         notify::ErrorKind::MaxFilesWatch => {
             "the system's limit of watches is reached; close another program that watches files"
         }
         _ => "omit `--watch` to check once",
     };
-    Stop::failed(format!("changes of files cannot be watched: {error}"), help)
+    Error::failed(format!("changes of files cannot be watched: {error}"), help)
 }

@@ -8,14 +8,15 @@ use rlhf_lang::compile::Compiled;
 use rlhf_lang::graph::{Data, DataFormat, ModelKind, RewardSource};
 use rlhf_workers::process::Code;
 
-use crate::program::{self, Program};
+use rlhf_base::files::{find, within};
+use rlhf_driver::Program;
 
 /// The program, what it imports, its data, its reward scripts, and the tokenizers of local checkpoints. A
 /// relative path counts from the program's folder and from the working directory.
 pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
     let mut paths: BTreeSet<PathBuf> = program.file.iter().cloned().collect();
     let imports = compiled.imports.iter();
-    paths.extend(imports.map(|path| program::within(&program.folder, path)));
+    paths.extend(imports.map(|path| within(&program.folder, path)));
     let facts = &compiled.facts;
     let scripts = facts
         .rewards
@@ -28,7 +29,7 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
         facts.data.iter().partition(|d| d.format == DataFormat::Hf);
     for set in sets {
         // A directory is watched with the files of its split; what the hub holds does not change here.
-        if let Some(directory) = program::find(&program.folder, &set.path) {
+        if let Some(directory) = find(&program.folder, &set.path) {
             let cards =
                 rlhf_data::huggingface::dataset_files::CARDS.map(|card| directory.join(card));
             paths.extend(cards.into_iter().filter(|card| card.exists()));
@@ -42,7 +43,7 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
     }));
     let files = data.iter().filter(|d| d.format != DataFormat::Range);
     for path in files.map(|d| &d.path).chain(scripts) {
-        paths.insert(program::within(&program.folder, path));
+        paths.insert(within(&program.folder, path));
         paths.insert(PathBuf::from(path));
     }
     for model in &facts.models {
@@ -51,7 +52,7 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
         else {
             continue;
         };
-        if let Some(directory) = program::find(&program.folder, checkpoint) {
+        if let Some(directory) = find(&program.folder, checkpoint) {
             paths.extend(files::without_weights().map(|name| directory.join(name)));
         }
     }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use lsp_server::{Connection, Message, Notification, Request, RequestId, Response};
-use rlhf_lsp::{Extra, Options, run};
+use rlhf_lsp::{Options, run};
 use serde_json::{Value, json};
 
 /// A program without problems.
@@ -43,20 +43,20 @@ pub struct Editor {
 
 /// Runs the server and an editor against each other, from hello to goodbye.
 pub fn session(capabilities: Value, script: impl FnOnce(&mut Editor) + Send) {
-    session_with(capabilities, None, script);
+    session_with(capabilities, false, script);
 }
 
-/// The same with something that finds more. The server runs on this thread.
+/// Runs a session that may check the files of programs too. The server runs on this thread.
 pub fn session_with(
     capabilities: Value,
-    extra: Option<&Extra<'_>>,
+    checks_files: bool,
     script: impl FnOnce(&mut Editor) + Send,
 ) {
     let (server, client) = Connection::memory();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let options = Options {
         library: folder.path().join("cache/std"),
-        extra,
+        checks_files,
     };
     std::thread::scope(|scope| {
         let editor = scope.spawn(move || {

@@ -4,7 +4,7 @@ use rlhf_lang::compile::Input;
 use rlhf_lang::graph::Elem;
 use serde_json::Value;
 
-use crate::outcome::{Outcome, Stop};
+use rlhf_driver::{Error, Result};
 
 /// An input with its value.
 #[derive(Clone, Debug)]
@@ -17,9 +17,9 @@ pub struct Given {
 
 impl Given {
     /// Reads `name[A, B]=VALUE`, where VALUE is JSON, `@file.json`, or else text as it stands.
-    pub fn parse(text: &str) -> Outcome<Given> {
+    pub fn parse(text: &str) -> Result<Given> {
         let example = "as in `--let 'lp[B,T]=[[0.1, 0.2], [0.3]]'` or `--let eps=0.2`";
-        let wrong = |what: &str| Stop::usage(format!("`--let {text}`: {what}"), example);
+        let wrong = |what: &str| Error::usage(format!("`--let {text}`: {what}"), example);
         let (head, value) = text
             .split_once('=')
             .ok_or_else(|| wrong("`=` is missing"))?;
@@ -34,7 +34,7 @@ impl Given {
             }
         };
         for word in std::iter::once(&name).chain(&axes) {
-            if !is_identifier(word) {
+            if !crate::words::is_name(word) {
                 return Err(wrong(&format!("`{word}` is not a name")));
             }
         }
@@ -73,16 +73,16 @@ enum Length {
     Different,
 }
 
-fn read(value: &str, name: &str) -> Outcome<Value> {
+fn read(value: &str, name: &str) -> Result<Value> {
     if let Some(path) = value.strip_prefix('@') {
         let text = std::fs::read_to_string(path).map_err(|e| {
-            Stop::usage(
+            Error::usage(
                 format!("`{path}`, the value of `{name}`, cannot be read: {e}"),
                 "the path is relative to the working directory",
             )
         })?;
         return serde_json::from_str(&text).map_err(|e| {
-            Stop::usage(
+            Error::usage(
                 format!("`{path}`, the value of `{name}`, is not JSON: {e}"),
                 "numbers in nested lists, such as [[0.1, 0.2], [0.3]]",
             )
@@ -91,7 +91,7 @@ fn read(value: &str, name: &str) -> Outcome<Value> {
     match serde_json::from_str(value) {
         Ok(value) => Ok(value),
         // A list that does not parse is a slip; a bare word is text.
-        Err(e) if value.starts_with(['[', '{', '"']) => Err(Stop::usage(
+        Err(e) if value.starts_with(['[', '{', '"']) => Err(Error::usage(
             format!("the value of `{name}` is not JSON: {e}"),
             "numbers in nested lists, such as [[0.1, 0.2], [0.3]]",
         )),
@@ -140,12 +140,6 @@ fn measure(
     items
         .iter()
         .try_for_each(|item| measure(item, axes, depth + 1, lengths, elem))
-}
-
-fn is_identifier(word: &str) -> bool {
-    let mut chars = word.chars();
-    chars.next().is_some_and(|c| c.is_alphabetic() || c == '_')
-        && chars.all(|c| c.is_alphanumeric() || c == '_')
 }
 
 #[cfg(test)]

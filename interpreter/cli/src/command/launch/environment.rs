@@ -6,7 +6,6 @@ use rlhf_lang::graph::Graph;
 use rlhf_workers::process::environment::is_secret;
 
 use crate::args::Run;
-use crate::resume;
 
 /// Beginnings of the names that NCCL, gloo, libtorch, the hub and trackers read.
 const PREFIXES: [&str; 13] = [
@@ -51,9 +50,9 @@ impl Environment {
     /// With the secrets that the run's program names.
     pub fn of(run: &Run) -> Environment {
         // A container may have a program that this machine has not.
-        let graph = resume::program(run)
+        let graph = super::program(run)
             .ok()
-            .and_then(|(program, overrides)| program.compile(&overrides).graph);
+            .and_then(|program| program.compile().graph);
         let named = graph.as_ref().map(Graph::secrets).unwrap_or_default();
         let all = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))

@@ -3,8 +3,8 @@
 use super::environment::Environment;
 use super::{Directory, NOTICE, Order, fill};
 use crate::args::{Kubernetes, Volume};
-use crate::outcome::Outcome;
 use crate::output;
+use rlhf_driver::Result;
 
 const MANIFEST: &str = include_str!("kubernetes.yaml");
 
@@ -26,7 +26,7 @@ const FAILURE_POLICY: &str = "  podFailurePolicy:
 const NAME: usize = 50;
 
 /// Prints the manifest. The program is the image's, so it is not looked at here.
-pub fn launch(args: &Kubernetes, order: &Order) -> Outcome<u8> {
+pub fn launch(args: &Kubernetes, order: &Order) -> Result<u8> {
     let environment = Environment::of(&args.run);
     let volume = match order.directory {
         Directory::Unsaved => args.volume.clone(),

@@ -1,5 +1,5 @@
 //! `rlhf launch`: a run on the machines of a cluster. On each of them the cluster starts one `rlhf run`, which
-//! finds its place by itself ([`crate::launch::Seat`]) and starts its ranks.
+//! finds its place by itself ([`rlhf_driver::launch::LauncherEnv`]) and starts its ranks.
 
 mod environment;
 mod kubernetes;
@@ -13,14 +13,15 @@ use rlhf_plan::job::DeviceType;
 
 use crate::args::{Cli, Launch, Machines, Plan, Run};
 use crate::command;
-use crate::outcome::{Outcome, Stop};
 use crate::output;
-use crate::placement;
-use crate::program;
-use crate::resume::{self, StoredRun};
+use crate::words;
+use rlhf_driver::plan::placement;
+use rlhf_driver::run_dir::resume::StoredRun;
+use rlhf_driver::{Error, Result};
+use rlhf_driver::{Program, RunDir};
 
 /// Hands a program to a cluster.
-pub fn launch(args: &Launch) -> Outcome<u8> {
+pub fn launch(args: &Launch) -> Result<u8> {
     let words: Vec<String> = std::env::args().skip(3).collect();
     let (name, run, machines) = match args {
         Launch::Slurm(args) => ("slurm", &args.run, &args.machines),
@@ -31,7 +32,7 @@ pub fn launch(args: &Launch) -> Outcome<u8> {
         return help(name);
     }
     if run.watch {
-        return Err(Stop::usage(
+        return Err(Error::usage(
             "`--watch` is for runs on this machine",
             "omit it; `rlhf check --watch` checks a program while you write it",
         ));
@@ -96,10 +97,10 @@ const RESTARTS: u32 = 3;
 /// Flags of `launch` itself that a value follows.
 const VALUED: [&str; 5] = ["--nodes", "--gpus", "--notice", "--image", "--volume"];
 
-fn order(run: &Run, machines: &Machines, words: &[String]) -> Outcome<Order> {
+fn order(run: &Run, machines: &Machines, words: &[String]) -> Result<Order> {
     let file = match &run.resume {
         Some(dir) => dir.as_path(),
-        None => Path::new(program::named(&run.words)?.0),
+        None => Path::new(words::program_name(&run.words)?.0),
     };
     let nodes = usize::from(machines.nodes);
     let gpus = machines.gpus.map(|gpus| nodes * usize::from(gpus));
@@ -108,7 +109,7 @@ fn order(run: &Run, machines: &Machines, words: &[String]) -> Outcome<Order> {
         None => planned(run)?.or(gpus),
     };
     if let Some(ranks) = ranks.filter(|ranks| !ranks.is_multiple_of(nodes)) {
-        return Err(Stop::usage(
+        return Err(Error::usage(
             format!("{ranks} ranks cannot be divided among {nodes} machines"),
             format!("`--ranks` takes a multiple of {nodes} here"),
         ));
@@ -142,30 +143,32 @@ fn order(run: &Run, machines: &Machines, words: &[String]) -> Outcome<Order> {
 }
 
 /// How many ranks a plan has, the program's own or another, if there is one.
-fn planned(run: &Run) -> Outcome<Option<usize>> {
+fn planned(run: &Run) -> Result<Option<usize>> {
     if run.plan == Plan::default()
-        && let Ok(Some(earlier)) = StoredRun::of(run)
+        && let Some(dir) = &run.resume
+        && let Ok(earlier) = StoredRun::read(&RunDir::new(dir))
     {
         return Ok(Some(earlier.job.placement.ranks));
     }
     // A container may have a program that this machine has not.
-    let Ok((program, overrides)) = resume::program(run) else {
+    let Ok(program) = program(run) else {
         return Ok(None);
     };
-    let compiled = program.compile(&overrides);
-    let auto = run.plan.plan.as_deref() == Some(Path::new(placement::AUTO));
+    let compiled = program.compile();
+    let options = run.plan.options();
     // What is wrong with the program is said later.
-    let Some(mut graph) = compiled.graph.filter(|_| !auto) else {
+    let Some(mut graph) = compiled.graph.filter(|_| !options.is_auto()) else {
         return Ok(None);
     };
     let mut sources = compiled.sources;
     let chosen = placement::choose(
-        &run.plan,
+        &options,
         run.device.map_or(DeviceType::Cpu, DeviceType::from),
         None,
         &program,
         &mut graph,
         &mut sources,
+        &(),
     )?;
     let is_said = graph.place.is_some() || run.plan.layout.is_some();
     Ok(chosen.placement.filter(|_| is_said).map(|p| p.ranks))
@@ -189,17 +192,23 @@ fn passed(words: &[String]) -> Vec<String> {
 }
 
 /// Whether the program compiles: better known before the machines are waited for.
-fn checked(run: &Run) -> Outcome<bool> {
-    let (program, overrides) = resume::program(run)?;
-    let compiled = command::compile(&program, &overrides);
-    Ok(compiled.diagnostics.is_empty())
+fn checked(run: &Run) -> Result<bool> {
+    Ok(command::compile(&program(run)?).diagnostics.is_empty())
+}
+
+/// Opens the program of a new or a resumed run.
+fn program(run: &Run) -> Result<Program> {
+    match &run.resume {
+        Some(dir) => Ok(StoredRun::read(&RunDir::new(dir))?.program),
+        None => words::program(&run.words),
+    }
 }
 
 /// This executable; the machines have it at the same place.
-fn executable() -> Outcome<String> {
+fn executable() -> Result<String> {
     match std::env::current_exe() {
         Ok(path) => Ok(path.display().to_string()),
-        Err(e) => Err(Stop::failed(
+        Err(e) => Err(Error::failed(
             format!("the path of this executable is not known: {e}"),
             "start it by its whole path",
         )),
@@ -222,7 +231,7 @@ fn fill(text: &str, values: &[(&str, String)]) -> String {
     all
 }
 
-fn help(cluster: &str) -> Outcome<u8> {
+fn help(cluster: &str) -> Result<u8> {
     let mut cli = Cli::command();
     cli.build();
     let launch = cli.find_subcommand_mut("launch");

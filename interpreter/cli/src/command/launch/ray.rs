@@ -9,13 +9,13 @@ use serde_json::json;
 use super::environment::Environment;
 use super::{Directory, NOTICE, Order, checked, executable};
 use crate::args::Ray;
-use crate::outcome::{Outcome, Stop};
+use rlhf_driver::{Error, Result};
 use rlhf_workers::python;
 
 const DRIVER: &str = include_str!("ray.py");
 
 /// Becomes the driver, which waits for the processes.
-pub fn launch(args: &Ray, order: &Order) -> Outcome<u8> {
+pub fn launch(args: &Ray, order: &Order) -> Result<u8> {
     if !checked(&args.run)? {
         return Ok(1);
     }
@@ -51,7 +51,7 @@ pub fn launch(args: &Ray, order: &Order) -> Outcome<u8> {
     let error = Command::new(&python)
         .args(["-u", "-c", DRIVER, &told.to_string()])
         .exec();
-    Err(Stop::failed(
+    Err(Error::failed(
         format!("`{python}` cannot be started: {error}"),
         "set RLHF_PYTHON to a Python that has Ray",
     ))

@@ -9,15 +9,15 @@ use rlhf_plan::job::RESUME;
 use super::environment::Environment;
 use super::{Directory, NOTICE, Order, checked, executable, fill};
 use crate::args::Slurm;
-use crate::outcome::{Outcome, Stop};
 use crate::output;
-use crate::shell::quoted;
+use rlhf_driver::shell::quoted;
+use rlhf_driver::{Error, Result};
 
 const SCRIPT: &str = include_str!("slurm.sh");
 const REQUEUE: &str = include_str!("slurm_requeue.sh");
 
 /// Prints the batch script or submits it.
-pub fn launch(args: &Slurm, order: &Order) -> Outcome<u8> {
+pub fn launch(args: &Slurm, order: &Order) -> Result<u8> {
     if !checked(&args.run)? {
         return Ok(1);
     }
@@ -33,17 +33,17 @@ pub fn launch(args: &Slurm, order: &Order) -> Outcome<u8> {
     Ok(0)
 }
 
-fn script(args: &Slurm, order: &Order) -> Outcome<String> {
+fn script(args: &Slurm, order: &Order) -> Result<String> {
     // An #SBATCH line is a comment to the shell, and no quote holds its end back.
     let mut in_comments = std::iter::once(&order.name).chain(&args.options);
     if let Some(word) = in_comments.find(|word| word.contains(char::is_control)) {
-        return Err(Stop::usage(
+        return Err(Error::usage(
             format!("{word:?} has a control character, which cannot appear in a batch script"),
             "rename the program, or write the option on one line",
         ));
     }
     let folder = std::env::current_dir()
-        .map_err(|e| Stop::failed(format!("no working directory: {e}"), "change to another"))?;
+        .map_err(|e| Error::failed(format!("no working directory: {e}"), "change to another"))?;
     let words = std::iter::once(executable()?).chain(order.words.iter().cloned());
     let words: Vec<String> = words.map(|word| quoted(&word)).collect();
     // Secrets reach the job with the rest of the environment that sbatch passes on.
@@ -146,14 +146,14 @@ fn time_limit(options: &[String]) -> Option<u64> {
 }
 
 /// Gives the script to sbatch; the job's number.
-fn submit(script: &str) -> Outcome<String> {
+fn submit(script: &str) -> Result<String> {
     let lost = |e: std::io::Error| match e.kind() {
-        ErrorKind::NotFound => Stop::failed(
+        ErrorKind::NotFound => Error::failed(
             "`sbatch` is not here",
             "run this on a machine from which SLURM jobs are submitted, or write the script with `--print` \
              and submit it there",
         ),
-        _ => Stop::failed(
+        _ => Error::failed(
             format!("`sbatch` cannot be run: {e}"),
             "try `sbatch --version`",
         ),
@@ -170,7 +170,7 @@ fn submit(script: &str) -> Outcome<String> {
     }
     let ended = child.wait_with_output().map_err(lost)?;
     if !ended.status.success() {
-        return Err(Stop::failed(
+        return Err(Error::failed(
             "SLURM does not take the job",
             "options for sbatch go after `--`: `-- --partition=gpu --time=2:00:00`",
         ));

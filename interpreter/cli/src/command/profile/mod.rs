@@ -9,22 +9,21 @@ use indicatif::ProgressBar;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::display::number;
 use rlhf_plan::estimate::machine::{FORMAT_VERSION, Machine, Measurement};
-use rlhf_plan::job::{DeviceType, Event, ProfileJob};
+use rlhf_plan::job::{DeviceType, Event, JOB, ProfileJob};
 
 use crate::args::Profile;
-use crate::dtypes;
-use crate::events::{Inbox, Message};
-use crate::gpus;
-use crate::launch::{Cause, Launcher, Ranks, Share, Verb};
-use crate::machine;
-use crate::outcome::{Outcome, Stop};
 use crate::outfile;
 use crate::output;
-use crate::profiles;
-use subjects::Subjects;
+use crate::signals;
+use rlhf_driver::hardware::gpus;
+use rlhf_driver::hardware::machine;
+use rlhf_driver::hardware::profiles;
+use rlhf_driver::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks, Verb};
+use rlhf_driver::plan::dtypes;
+use rlhf_driver::{Error, Result};
 
 /// Measures, writes the profile and shows what it says.
-pub fn profile(args: &Profile) -> Outcome<u8> {
+pub fn profile(args: &Profile) -> Result<u8> {
     // Folders are made for a new one.
     let earlier = args.output.as_deref().filter(|path| path.exists());
     outfile::spare(earlier, "a profile", profiles::is_one)?;
@@ -39,24 +38,22 @@ pub fn profile(args: &Profile) -> Outcome<u8> {
     };
     let Some(path) = args.output.clone().or_else(file) else {
         if device == DeviceType::Cuda && gpus.is_empty() {
-            return Err(Stop::usage(
+            return Err(Error::usage(
                 "`--device cuda`: `nvidia-smi` lists no GPU on this machine",
                 "without `--device cuda` its cores are measured",
             ));
         }
-        return Err(Stop::usage(
+        return Err(Error::usage(
             "there is no cache directory for the profile",
             "name a file, `--output profile.json`, or set RLHF_CACHE",
         ));
     };
-    let folder = tempfile::tempdir()
-        .map_err(|e| Stop::failed(format!("no temporary folder: {e}"), "set TMPDIR"))?;
-    let Some(subjects) = Subjects::of(&args.words, folder.path(), dtypes::on(device))? else {
-        return Ok(1);
-    };
-    let launcher = Launcher::find().map_err(Stop::Failed)?;
-    let mut inbox = Inbox::new()
-        .map_err(|e| Stop::failed(format!("interrupts cannot be received: {e}"), "start again"))?;
+    let folder = tempfile::tempdir().map_err(Error::no_temp_dir)?;
+    let models = subjects::models(&args.words, folder.path(), dtypes::on(device))?;
+    let launcher = Launcher::find(None)?;
+    let mut inbox = Inbox::default();
+    let handle = inbox.stop_handle();
+    signals::on_interrupt(move || handle.interrupt())?;
     let cores = machine::all_cores();
     let (processor, most) = match device {
         DeviceType::Cpu => (machine::processor(), cores),
@@ -68,15 +65,15 @@ pub fn profile(args: &Profile) -> Outcome<u8> {
     let mut shared = vec![];
     for ranks in numbers(most) {
         let out = folder.path().join(ranks.to_string());
-        let share = Share::new(None, Some(ranks))?;
+        let local = LocalRanks::new(None, Some(ranks))?;
         let job = ProfileJob {
-            models: subjects.models.clone(),
+            models: models.clone(),
             device,
             threads: machine::threads(ranks, ranks),
         };
-        match measure(&launcher, &share, &job, &out, &mut inbox)? {
+        match measure(&launcher, &local, &job, &out, &mut inbox)? {
             Some(measured) => shared.push(measured),
-            None => return Ok(130),
+            None => return Ok(signals::INTERRUPTED),
         }
     }
     let measured = Machine {
@@ -107,35 +104,23 @@ fn numbers(cores: usize) -> Vec<usize> {
 /// What some ranks find that measure at the same time; none when the user interrupts them.
 fn measure(
     launcher: &Launcher,
-    share: &Share,
+    local: &LocalRanks,
     job: &ProfileJob,
     out: &Path,
     inbox: &mut Inbox,
-) -> Outcome<Option<Measurement>> {
-    let failed = |e: std::io::Error| {
-        Stop::failed(
-            format!("`{}` cannot be started: {e}", launcher.rank.display()),
-            "in a checkout, `./rlhf` builds it",
-        )
-    };
-    let path = out.join("job.json");
+) -> Result<Option<Measurement>> {
+    let failed = |e| launcher.start_error(&e);
+    let path = out.join(JOB);
     let text = serde_json::to_vec(job).map_err(|e| failed(e.into()))?;
     std::fs::create_dir_all(out)
         .and_then(|()| std::fs::write(&path, text))
         .map_err(failed)?;
     let mut ranks = launcher
-        .start_all(
-            Verb::Profile,
-            share,
-            &path,
-            out,
-            job.threads,
-            &inbox.sender(),
-        )
+        .start_all(Verb::Profile, local, &path, out, job.threads, inbox)
         .map_err(failed)?;
     let who = format!(
         "{}, {} each",
-        number::count(share.ranks, "rank"),
+        number::count(local.ranks, "rank"),
         number::count(job.threads, "thread")
     );
     let bar = ProgressBar::new_spinner();
@@ -143,9 +128,9 @@ fn measure(
     bar.set_message(who.clone());
     let mut measured = None;
     while ranks.running() {
-        match inbox.next() {
-            Message::Event(rank, event) => {
-                ranks.hear(rank, &event);
+        match inbox.receive(std::time::Duration::MAX) {
+            Some(Message::Event(rank, event)) => {
+                ranks.record_event(rank, &event);
                 match *event {
                     Event::Note { text } => {
                         let text = format!("{who}: {text}");
@@ -158,9 +143,8 @@ fn measure(
                     _ => {}
                 }
             }
-            Message::Ended(rank, end) => ranks.ended(rank, end),
-            Message::Interrupt => return Ok(None),
-            Message::Touched(_) => {}
+            Some(Message::Exited(rank, exit)) => ranks.record_exit(rank, exit),
+            _ => return Ok(None),
         }
         if ranks.cause().is_some() {
             ranks.kill();
@@ -168,19 +152,19 @@ fn measure(
     }
     bar.finish_and_clear();
     match measured {
-        Some(measured) if ranks.good() => Ok(Some(measured)),
+        Some(measured) if ranks.succeeded() => Ok(Some(measured)),
         _ => Err(failure(&ranks).into()),
     }
 }
 
 fn failure(ranks: &Ranks) -> Diagnostic {
     let (rank, why) = match ranks.cause() {
-        Some((_, Cause::Said(d) | Cause::Lost(_, Some(d)))) => return d,
+        Some((_, Cause::Reported(d) | Cause::Lost(_, Some(d)))) => return d,
         Some((rank, Cause::Ended(end))) => (rank, end.to_string()),
         Some((rank, Cause::Lost(text, None))) => (rank, text),
         None => (0, "it measured nothing".into()),
     };
-    let words = ranks.process(rank).last_words(8).join("\n");
+    let words = ranks.process(rank).log_tail(8).join("\n");
     Diagnostic::bare("R402", format!("rank {rank} stopped measuring: {why}")).help(words)
 }
 

@@ -5,47 +5,26 @@ use std::path::{Path, PathBuf};
 use rlhf_lang::graph::{Dtype, Graph, ModelId, ModelKind};
 use rlhf_plan::estimate::work;
 
-use crate::outcome::{Outcome, Stop};
-use crate::program;
+use crate::{progress, words};
+use rlhf_driver::{Error, Result};
 use rlhf_hub::{self as hub, Parts};
 
 /// The shape that counts where no program is named.
 const SMOLLM2: &str = include_str!("smollm2.json");
 
-/// Models whose times differ.
-pub struct Subjects {
-    /// Directories with a `config.json`, and types.
-    pub models: Vec<(String, Dtype)>,
-}
-
-impl Subjects {
-    /// Those of the program that the words name, or one of a common shape, whose `config.json` is written into
-    /// `folder`; none where the program has errors, which are shown.
-    pub fn of(words: &[String], folder: &Path, usual: Dtype) -> Outcome<Option<Subjects>> {
-        if words.is_empty() {
-            std::fs::write(folder.join("config.json"), SMOLLM2)
-                .map_err(|e| Stop::failed(format!("no temporary folder: {e}"), "set TMPDIR"))?;
-            let models = vec![(folder.display().to_string(), usual)];
-            return Ok(Some(Subjects { models }));
-        }
-        let (program, overrides) = program::one(words)?;
-        let compiled = crate::command::compile(&program, &overrides);
-        if !compiled.diagnostics.is_empty() {
-            return Ok(None);
-        }
-        let Some(graph) = compiled.graph else {
-            return Err(Stop::failed(
-                format!("`{}` has no step, so it has no models", program.name),
-                "a library can be imported by a program",
-            ));
-        };
-        let models = models(&graph, &program.folder, usual)?;
-        Ok(Some(Subjects { models }))
+/// Returns the directory and dtype of each distinct model shape in the program that `words` name. Without a program it is
+/// SmolLM2's shape, whose `config.json` is written into `scratch`.
+pub fn models(words: &[String], scratch: &Path, usual: Dtype) -> Result<Vec<(String, Dtype)>> {
+    if words.is_empty() {
+        std::fs::write(scratch.join("config.json"), SMOLLM2).map_err(Error::no_temp_dir)?;
+        return Ok(vec![(scratch.display().to_string(), usual)]);
     }
+    let program = words::program(words)?;
+    let (graph, sources) = program.compile_graph("it has no models")?;
+    distinct(&graph, &program.folder, usual).map_err(|error| error.with_sources(&sources))
 }
 
-/// Every shape in every type once.
-fn models(graph: &Graph, folder: &Path, usual: Dtype) -> Outcome<Vec<(String, Dtype)>> {
+fn distinct(graph: &Graph, folder: &Path, usual: Dtype) -> Result<Vec<(String, Dtype)>> {
     let mut found: Vec<(PathBuf, String, Dtype)> = vec![];
     for (index, model) in graph.models.iter().enumerate() {
         let origin = match model.kind {
@@ -60,9 +39,8 @@ fn models(graph: &Graph, folder: &Path, usual: Dtype) -> Outcome<Vec<(String, Dt
             model.span,
             folder,
             Parts::Shape,
-            &crate::progress::STDERR,
-        )
-        .map_err(Stop::Failed)?;
+            &progress::verbose(),
+        )?;
         let shape = std::fs::read_to_string(directory.join("config.json")).unwrap_or_default();
         let dtype = work::dtype(graph, ModelId(index as u32), usual);
         if !found.iter().any(|(_, s, d)| (s, d) == (&shape, &dtype)) {

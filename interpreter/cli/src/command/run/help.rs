@@ -5,13 +5,13 @@ use rlhf_lang::graph::{Const, Param};
 
 use crate::args::Cli;
 use crate::command;
-use crate::outcome::Outcome;
 use crate::output;
-use crate::program;
-use crate::shell::quoted;
+use rlhf_driver::Result;
+use rlhf_driver::program;
+use rlhf_driver::shell::quoted;
 
 /// Prints the params of the program, if one is named, and the flags of every run.
-pub fn print(words: &[String]) -> Outcome<u8> {
+pub fn print(words: &[String]) -> Result<u8> {
     let mut cli = Cli::command();
     cli.build();
     let Some(run) = cli.find_subcommand_mut("run") else {
@@ -21,8 +21,8 @@ pub fn print(words: &[String]) -> Outcome<u8> {
         output::out(&format!("{}\n", run.render_help()));
         return Ok(0);
     }
-    let (program, overrides) = program::one(words)?;
-    let compiled = command::compile(&program, &overrides);
+    let program = crate::words::program(words)?;
+    let compiled = command::compile(&program);
     let mut text = String::new();
     if !compiled.file.doc.trim().is_empty() {
         text += &format!("{}\n\n", compiled.file.doc.trim());

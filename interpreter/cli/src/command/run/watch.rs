@@ -1,0 +1,76 @@
+//! `rlhf run --watch`: a short run that restarts whenever its program changes.
+
+use rlhf_driver::run::PendingRun;
+use rlhf_driver::{ErrorKind, Event, Result, RunOptions};
+use rlhf_lang::display::number;
+
+use super::show;
+use crate::args::Run;
+use crate::terminal::{Mode, Terminal};
+use crate::watch::{self, Wake, Watch};
+use crate::{output, words};
+
+/// Runs until interrupted. If the changed program passes its checks, the current run saves and stops, and the next one gets a
+/// new directory. Otherwise the current run continues.
+pub fn run(args: &Run, options: &RunOptions, mode: Mode) -> Result<u8> {
+    watch::watchable(&words::program(&args.words)?)?;
+    let mut watch = Watch::new()?;
+    let mut next = validate(args, options, &mut watch)?;
+    loop {
+        let Some(pending) = next.take() else {
+            let files = number::count(watch.count(), "file");
+            output::err(&format!("watching {files}; Ctrl-C ends\n"));
+            match watch.wait()? {
+                Wake::Changed => next = validate(args, options, &mut watch)?,
+                _ => return Ok(0),
+            }
+            continue;
+        };
+        let mut run = pending.start()?;
+        let (handle, forward) = (run.stop_handle(), watch.event_sink());
+        let forwarder = std::thread::spawn(move || {
+            run.by_ref().for_each(|event| forward(Some(event)));
+            forward(None);
+            run
+        });
+        let mut terminal = Terminal::new(mode);
+        let (mut is_interrupted, mut is_stopping) = (false, false);
+        loop {
+            match watch.wait()? {
+                Wake::Run(Some(event)) => terminal.show(*event),
+                Wake::Run(None) => break,
+                Wake::Interrupted => {
+                    is_interrupted = true;
+                    handle.interrupt();
+                }
+                Wake::Changed => {
+                    next = validate(args, options, &mut watch)?;
+                    if next.is_some() && !std::mem::replace(&mut is_stopping, true) {
+                        handle.stop();
+                        terminal.show(Event::Notice(
+                            "the program has changed: saving and stopping".into(),
+                        ));
+                    }
+                }
+            }
+        }
+        match forwarder.join().expect("forwarding does not panic").wait() {
+            Err(error) if error.kind == ErrorKind::Usage => return Err(error),
+            Err(error) => show(&error, args, None),
+            Ok(_) => {}
+        }
+        if is_interrupted {
+            return Ok(0);
+        }
+    }
+}
+
+/// Checks the program as it is now, and watches its files. Prints the errors if it cannot run.
+fn validate(args: &Run, options: &RunOptions, watch: &mut Watch) -> Result<Option<PendingRun>> {
+    let (name, params) = words::program_name(&args.words)?;
+    let program = watch
+        .open(&[name], &params, options.placement.file())?
+        .remove(0);
+    let pending = program.and_then(|program| PendingRun::new(&program, options));
+    Ok(pending.inspect_err(|error| show(error, args, None)).ok())
+}

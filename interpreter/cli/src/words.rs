@@ -1,0 +1,87 @@
+//! Positional arguments: programs, and `name=value` for their params.
+
+use rlhf_driver::program::{Overrides, algorithms};
+use rlhf_driver::{Error, Program, Result};
+
+/// `name=value` words apart from the others. A name that is given two values is refused: which one counts
+/// would be a guess.
+pub fn split(words: &[String]) -> Result<(Vec<&str>, Overrides)> {
+    let mut files = vec![];
+    let mut overrides = Overrides::new();
+    for word in words {
+        let Some((name, value)) = word.split_once('=').filter(|(name, _)| is_name(name)) else {
+            files.push(word.as_str());
+            continue;
+        };
+        if let Some((_, before)) = overrides.iter().find(|(known, _)| known == name) {
+            return Err(Error::usage(
+                format!("`{name}` is given twice: `{name}={before}` and `{word}`"),
+                "a param has one value; keep one of the two",
+            ));
+        }
+        overrides.push((name.into(), value.into()));
+    }
+    Ok((files, overrides))
+}
+
+/// The one program among words, and its overrides.
+pub fn program(words: &[String]) -> Result<Program> {
+    let (name, params) = program_name(words)?;
+    open(name, &params)
+}
+
+/// Opens a program and sets its params.
+pub fn open(name: &str, params: &Overrides) -> Result<Program> {
+    let mut program = Program::open(name)?;
+    program.params.clone_from(params);
+    Ok(program)
+}
+
+/// The word that names the one program, and its overrides.
+pub fn program_name(words: &[String]) -> Result<(&str, Overrides)> {
+    let (files, overrides) = split(words)?;
+    match files.as_slice() {
+        [file] => Ok((file, overrides)),
+        [] => Err(Error::usage(
+            "no program is named",
+            format!(
+                "name a file, or one of the shipped algorithms: {}",
+                algorithms()
+            ),
+        )),
+        [_, second, ..] => Err(Error::usage(
+            format!("`{second}` is a second program; one is expected"),
+            "params are set as `name=value`, without spaces",
+        )),
+    }
+}
+
+/// The name most like `wanted`, if one is.
+pub fn similar<'a>(wanted: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let scored = names.map(|name| (strsim::jaro_winkler(wanted, name), name));
+    let (score, name) = scored.max_by(|a, b| a.0.total_cmp(&b.0))?;
+    (score > 0.8).then_some(name)
+}
+
+/// Whether a word is an identifier.
+pub fn is_name(word: &str) -> bool {
+    let mut chars = word.chars();
+    chars.next().is_some_and(|c| c.is_alphabetic() || c == '_')
+        && chars.all(|c| c.is_alphanumeric() || c == '_')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overrides_are_told_from_files() {
+        let words: Vec<String> = ["a=b.rlhf", "./x=1", "lr=1e-5", "grpo"]
+            .map(String::from)
+            .into();
+        let (files, overrides) = split(&words).expect("each name is given once");
+        assert_eq!(files, ["./x=1", "grpo"]);
+        assert_eq!(overrides[0], ("a".into(), "b.rlhf".into()));
+        assert_eq!(overrides[1], ("lr".into(), "1e-5".into()));
+    }
+}

@@ -1,0 +1,187 @@
+//! [`check()`]: the compiler's diagnostics, then those of the data, the models, the rewards and the placement.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use rlhf_check::{Extent, Scripts, Session};
+use rlhf_hub::progress::SharedObserver;
+use rlhf_hub::{self as hub, HubModel};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::fix;
+use rlhf_lang::graph::Graph;
+use rlhf_lang::source::Sources;
+use rlhf_plan::estimate::cluster::Cluster;
+
+use crate::error::has_errors;
+use crate::hardware::cluster;
+use crate::plan::{placement, workload};
+use crate::{Program, Result};
+
+/// Options of [`check()`]. The defaults are those of `rlhf check`.
+#[derive(Clone, Debug, Default)]
+pub struct CheckOptions {
+    /// Cluster to estimate the placement on, such as `2x8:h100-80g`, instead of the one that the program names.
+    pub on: Option<String>,
+    /// Reads every row of the data rather than the first 256.
+    pub all_rows: bool,
+    /// Runs none of the program's reward code and sends no request to the hub: for programs that are not trusted.
+    pub no_scripts: bool,
+    /// Tells the observer before reward code runs, once per user, folder and set of scripts.
+    pub announce_scripts: bool,
+    /// Receiver of status messages and progress.
+    pub observer: SharedObserver,
+}
+
+/// Result of [`check()`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct CheckReport {
+    /// Errors, warnings and hints.
+    pub diagnostics: Vec<Diagnostic>,
+    /// Texts that the diagnostics' spans refer to.
+    pub sources: Sources,
+    /// One sentence for each hub model whose configuration was not available.
+    pub unchecked: Vec<String>,
+}
+
+impl CheckReport {
+    /// Whether any diagnostic is an error.
+    pub fn has_errors(&self) -> bool {
+        has_errors(&self.diagnostics)
+    }
+}
+
+/// Checks a program, its data, tokenizers, rewards and placement, as `rlhf check` does.
+///
+/// Unless [`CheckOptions::no_scripts`] is set, this **runs the program's reward code** on a few rows, and downloads the
+/// configurations and tokenizers of hub models.
+///
+/// # Errors
+///
+/// Only for an invalid [`CheckOptions::on`]. Mistakes in the program are in the report.
+pub fn check(program: &Program, options: &CheckOptions) -> Result<CheckReport> {
+    Ok(Checker::new(options)?.check(program))
+}
+
+/// State for repeated checks: caches rows and tokenizers until their files change.
+#[derive(Debug)]
+pub struct Checker {
+    options: CheckOptions,
+    cluster: Option<Cluster>,
+    session: Session,
+    /// Hub ids whose download failed, with the reason. Later checks do not wait for them again.
+    unreachable: BTreeMap<String, String>,
+}
+
+impl Checker {
+    /// Makes a checker; fails for an invalid [`CheckOptions::on`].
+    pub fn new(options: &CheckOptions) -> Result<Checker> {
+        let cluster = options.on.as_deref().map(|on| cluster::read(on, 1));
+        Ok(Checker {
+            options: options.clone(),
+            cluster: cluster.transpose()?,
+            session: Session::new(workload::scripts(options.no_scripts)),
+            unreachable: BTreeMap::new(),
+        })
+    }
+
+    /// Checks a program, as [`check()`] does.
+    pub fn check(&mut self, program: &Program) -> CheckReport {
+        let compiled = program.compile();
+        let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
+        let mut unchecked = vec![];
+        if let Some(graph) = &compiled.graph {
+            let refusals = self.prefetch_configs(graph, &program.folder, &mut unchecked);
+            diagnostics.extend(self.check_files(graph, &program.folder, &mut sources));
+            diagnostics.extend(refusals);
+        }
+        CheckReport {
+            diagnostics,
+            sources,
+            unchecked,
+        }
+    }
+
+    /// Applies the safe fixes to a program's text. Returns the new text and the number of fixes; writes no file.
+    pub fn fix(&mut self, program: &Program) -> (String, usize) {
+        let compile = |text: &str| {
+            let mut edited = program.clone();
+            edited.text = text.into();
+            edited.compile()
+        };
+        let language = fix::mend(&program.text, &|text| compile(text).diagnostics);
+        // The data is checked only once the program compiles.
+        let checker = std::cell::RefCell::new(self);
+        let all = fix::mend(&language.text, &|text| {
+            let mut compiled = compile(text);
+            if let Some(graph) = &compiled.graph {
+                let mut checker = checker.borrow_mut();
+                let found = checker.check_files(graph, &program.folder, &mut compiled.sources);
+                compiled.diagnostics.extend(found);
+            }
+            compiled.diagnostics
+        });
+        (all.text, language.count + all.count)
+    }
+
+    /// Runs the rules that read files on a compiled program, and adds the data excerpts that they quote to `sources`.
+    #[doc(hidden)]
+    pub fn check_files(
+        &mut self,
+        graph: &Graph,
+        folder: &Path,
+        sources: &mut Sources,
+    ) -> Vec<Diagnostic> {
+        let CheckOptions { observer, .. } = &self.options;
+        let scripts = workload::scripts(self.options.no_scripts);
+        if self.options.announce_scripts && scripts == Scripts::Run {
+            rlhf_check::announce_scripts(graph, folder, observer);
+        }
+        let extent = if self.options.all_rows {
+            Extent::All
+        } else {
+            Extent::Head
+        };
+        let mut found = self.session.check(graph, folder, extent, sources, observer);
+        let plan = placement::check(graph, folder, sources, (self.cluster.as_ref(), scripts));
+        // M119 for an actual prompt is more precise than for the mean length.
+        let has_long_prompt = found.iter().any(|d| d.code == "M119");
+        found.extend(
+            plan.into_iter()
+                .filter(|d| d.code != "M119" || !has_long_prompt),
+        );
+        found
+    }
+
+    /// Downloads all but the weights of hub models. Returns errors for repositories that lack required files.
+    fn prefetch_configs(
+        &mut self,
+        graph: &Graph,
+        folder: &Path,
+        unchecked: &mut Vec<String>,
+    ) -> Vec<Diagnostic> {
+        let mut refusals = vec![];
+        for model in HubModel::all(graph, folder) {
+            let id = &model.id;
+            if !self.options.no_scripts && !self.unreachable.contains_key(id) {
+                match model.preview(&self.options.observer) {
+                    Ok(()) => continue,
+                    Err(mut failure) if failure.lacks_files => {
+                        failure.diagnostic.code = rlhf_check::CHECKPOINT.into();
+                        refusals.push(*failure.diagnostic);
+                        continue;
+                    }
+                    Err(failure) => drop(self.unreachable.insert(id.clone(), failure.why)),
+                }
+            }
+            if hub::outline(id, folder).is_none() {
+                let why = self.unreachable.get(id);
+                let why = why.map_or("without scripts the hub is not asked", String::as_str);
+                unchecked.push(format!(
+                    "`{id}` was not checked, since it is not on this machine: {why}"
+                ));
+            }
+        }
+        refusals
+    }
+}

@@ -1,0 +1,205 @@
+//! The devices that `--on` names: a known kind, a file, or this machine.
+
+use std::path::{Path, PathBuf};
+
+use rlhf_lang::graph;
+use rlhf_plan::estimate::cluster::{Cluster, DeviceSpec};
+use rlhf_plan::estimate::machine::{Machine, estimate};
+use rlhf_plan::job;
+use serde::Deserialize;
+
+use crate::hardware::gpus::{self, Gpu};
+use crate::hardware::machine;
+use crate::hardware::profiles;
+use crate::{Error, Result};
+
+/// Devices as a file describes them. Everything beside the first three replaces what is known of the kind.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Description {
+    #[serde(default = "one")]
+    nodes: usize,
+    #[serde(default = "one")]
+    devices: usize,
+    kind: String,
+    name: Option<String>,
+    tflops: Option<f64>,
+    memory_gb: Option<f64>,
+    bandwidth_gb_s: Option<f64>,
+    inside_gb_s: Option<f64>,
+    between_gb_s: Option<f64>,
+    host_gb_s: Option<f64>,
+}
+
+fn one() -> usize {
+    1
+}
+
+/// Reads `2x8:h100-80g`, `cluster.toml`, or `local` and `gpus`, this machine's cores and GPUs, of which `ranks` says how
+/// many ranks they have.
+pub fn read(on: &str, ranks: usize) -> Result<Cluster> {
+    match on {
+        "local" => return local(ranks, job::DeviceType::Cpu),
+        "gpus" if gpus::all().is_empty() => {
+            return Err(Error::usage(
+                "`--on gpus`: `nvidia-smi` lists none on this machine",
+                "`--on 8:h100-80g` plans for devices that are elsewhere",
+            ));
+        }
+        "gpus" => return local(ranks, job::DeviceType::Cuda),
+        _ => {}
+    }
+    let cluster = if Path::new(on).extension().is_some_and(|e| e == "toml") {
+        described(on)
+    } else {
+        Cluster::read(on)
+    };
+    cluster.map_err(|why| {
+        Error::usage(
+            format!("`--on {on}`: {why}"),
+            "`--on 2x8:h100-80g` is two machines with eight devices each; `--on local` is this machine, \
+             `--on gpus` its GPUs, and a file such as cluster.toml says `nodes`, `devices` and `kind`, the known kind that \
+             comes closest, with what differs from it",
+        )
+    })
+}
+
+/// The devices that a plan in a program names. `None` for those of this machine, which differ from one to the next.
+/// The error is the name of a kind that is not known.
+pub fn named(plan: &graph::Cluster) -> Result<Option<Cluster>, &str> {
+    if plan.device == DeviceSpec::HOST {
+        return Ok(None);
+    }
+    let device = DeviceSpec::named(&plan.device).ok_or(plan.device.as_str())?;
+    Ok(Some(Cluster {
+        nodes: plan.nodes,
+        devices: plan.gpus,
+        device,
+    }))
+}
+
+/// This machine, whose ranks share its cores and its memory or have a GPU each: as `rlhf profile` has measured it, or
+/// without a profile as its size suggests. The basis of a forecast says which of them it is.
+pub fn local(ranks: usize, device: job::DeviceType) -> Result<Cluster> {
+    Ok(match device {
+        job::DeviceType::Cpu => {
+            let memory = machine::all_memory().unwrap_or(UNKNOWN);
+            match measured(profiles::of_cores())? {
+                Some(profile) => profile.cluster(ranks, memory),
+                None => estimate(ranks, machine::all_cores(), memory),
+            }
+        }
+        job::DeviceType::Cuda => {
+            let gpus = gpus::all();
+            let cluster = gpus_alike(ranks, &gpus);
+            match measured(gpus.first().and_then(profiles::of_gpus))? {
+                Some(profile) => profile.measured(cluster),
+                None => cluster,
+            }
+        }
+    })
+}
+
+/// Machines like this one that share so many ranks. The cost model knows only even shares: others count as one machine.
+pub fn like_local(machines: usize, ranks: usize, device: job::DeviceType) -> Result<Cluster> {
+    let nodes = if ranks.is_multiple_of(machines) {
+        machines
+    } else {
+        1
+    };
+    Ok(Cluster {
+        nodes,
+        ..local(ranks / nodes, device)?
+    })
+}
+
+/// The profile in a file, if there is one.
+fn measured(file: Option<PathBuf>) -> Result<Option<Machine>> {
+    let file = file.filter(|path| path.is_file());
+    file.map(|path| profiles::read(&path)).transpose()
+}
+
+/// So many GPUs as this machine's first one. Of one that is not known the speeds of an A100 count.
+fn gpus_alike(ranks: usize, gpus: &[Gpu]) -> Cluster {
+    let kind = gpus.first().and_then(|gpu| DeviceSpec::like(&gpu.name));
+    // It is in the table.
+    let mut device = kind.unwrap_or_else(|| DeviceSpec::named("a100-80g").expect("a kind"));
+    if let Some(gpu) = gpus.first() {
+        device.memory = gpu.memory;
+    }
+    Cluster {
+        nodes: 1,
+        devices: ranks,
+        device,
+    }
+}
+
+/// Memory of a machine that does not say how much it has.
+const UNKNOWN: u64 = 16_000_000_000;
+
+fn described(file: &str) -> Result<Cluster, String> {
+    let text = std::fs::read_to_string(file).map_err(|e| e.to_string())?;
+    let own: Description = toml::from_str(&text).map_err(|e| e.to_string())?;
+    let Description { nodes, devices, .. } = own;
+    let mut cluster = Cluster::read(&format!("{nodes}x{devices}:{}", own.kind))?;
+    let device = &mut cluster.device;
+    let mut memory = device.memory as f64;
+    let numbers = [
+        ("tflops", own.tflops, 1e12, &mut device.flops),
+        ("memory_gb", own.memory_gb, 1e9, &mut memory),
+        (
+            "bandwidth_gb_s",
+            own.bandwidth_gb_s,
+            1e9,
+            &mut device.bandwidth,
+        ),
+        (
+            "inside_gb_s",
+            own.inside_gb_s,
+            1e9,
+            &mut device.inside.bandwidth,
+        ),
+        (
+            "between_gb_s",
+            own.between_gb_s,
+            1e9,
+            &mut device.between.bandwidth,
+        ),
+        ("host_gb_s", own.host_gb_s, 1e9, &mut device.host),
+    ];
+    for (name, said, unit, known) in numbers {
+        match said {
+            Some(number) if number > 0.0 && number.is_finite() => *known = number * unit,
+            Some(number) => return Err(format!("`{name} = {number}` is no size")),
+            None => {}
+        }
+    }
+    device.memory = memory as u64;
+    device.name = own.name.unwrap_or(own.kind);
+    Ok(cluster)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_changes_what_is_known_of_a_kind() {
+        let folder = tempfile::tempdir().expect("a temporary directory");
+        let file = folder.path().join("cluster.toml");
+        let read = |text: &str| {
+            std::fs::write(&file, text).expect("a small file");
+            read(&file.display().to_string(), 1)
+        };
+        let cluster = read("nodes = 4\ndevices = 8\nkind = \"h100-80g\"\nbetween_gb_s = 12.5\n");
+        let cluster = cluster.expect("a cluster");
+        assert_eq!(cluster.to_string(), "4x8:h100-80g");
+        assert_eq!(cluster.device.between.bandwidth, 12.5e9);
+        assert_eq!(cluster.device.memory, 80_000_000_000);
+        assert!(read("kind = \"h100\"").is_err());
+        assert!(read("kind = \"h200\"\nspeed = 3").is_err());
+        for wrong in ["tflops = 0", "memory_gb = 0", "host_gb_s = inf"] {
+            assert!(read(&format!("kind = \"h200\"\n{wrong}")).is_err());
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! What `rlhf profile` has measured, as files.
+
+use std::path::{Path, PathBuf};
+
+use rlhf_plan::estimate::machine::{FORMAT_VERSION, Machine};
+
+use crate::hardware::gpus::Gpu;
+use crate::hardware::machine;
+use crate::{Error, Result};
+use rlhf_base::disk;
+use rlhf_base::disk::parent;
+
+/// Where the profile of this machine's cores is kept; none where the user has no cache directory. Machines that share a
+/// home have one each.
+pub fn of_cores() -> Option<PathBuf> {
+    file(&format!(
+        "{} {}",
+        machine::processor(),
+        machine::all_cores()
+    ))
+}
+
+/// Where the profile of GPUs like this one is kept.
+pub fn of_gpus(first: &Gpu) -> Option<PathBuf> {
+    file(&first.name)
+}
+
+fn file(name: &str) -> Option<PathBuf> {
+    let plain = |c: char| {
+        if c.is_ascii_alphanumeric() {
+            c.to_ascii_lowercase()
+        } else {
+            '-'
+        }
+    };
+    let name: String = name.chars().map(plain).collect();
+    Some(disk::cache("profile")?.join(name + ".json"))
+}
+
+/// Whether a text is a profile, of whatever version.
+pub fn is_one(text: &str) -> bool {
+    let read: Result<serde_json::Value, _> = serde_json::from_str(text);
+    read.is_ok_and(|profile| profile["processor"].is_string())
+}
+
+/// Reads a profile.
+pub fn read(path: &Path) -> Result<Machine> {
+    let unreadable = |why: String| {
+        Error::failed(
+            format!("`{}` is no profile of this version: {why}", path.display()),
+            "`rlhf profile` writes a new one",
+        )
+    };
+    let text = std::fs::read_to_string(path).map_err(|e| unreadable(e.to_string()))?;
+    let found: Machine = serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
+    match found.format_version {
+        FORMAT_VERSION if found.is_sound() => Ok(found),
+        FORMAT_VERSION => Err(unreadable("it has numbers that nothing measures".into())),
+        other => Err(unreadable(format!("its format is {other}"))),
+    }
+}
+
+/// Writes a profile. A reader finds the one before or this one, never a part.
+pub fn write(path: &Path, profile: &Machine) -> Result<()> {
+    let folder = parent(path);
+    let written = || -> std::io::Result<()> {
+        std::fs::create_dir_all(&folder)?;
+        disk::put(path, &serde_json::to_vec(profile)?)
+    };
+    written().map_err(|e| {
+        Error::failed(
+            format!("`{}` cannot be written: {e}", path.display()),
+            "name another file: `--output profile.json`",
+        )
+    })
+}

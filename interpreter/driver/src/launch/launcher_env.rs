@@ -1,0 +1,345 @@
+//! The place of this process among several that something else started: torchrun, SLURM, MPI, Kubernetes,
+//! or a script with the variables of our own.
+
+use super::hosts;
+use crate::{Error, Result};
+
+/// This process among those that something else started for one run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LauncherEnv {
+    /// This process.
+    pub task: usize,
+    /// How many there are.
+    pub tasks: usize,
+    /// How many of them are on this machine, this one included.
+    pub beside: usize,
+    /// How many machines they are on, where all of them are told the same; else 1.
+    pub machines: usize,
+    /// Where the ranks meet, `host:port`.
+    pub meet: String,
+    /// A name that all of them know and no other run has.
+    pub job: Option<String>,
+}
+
+/// The variables by which something says which process this is.
+struct LauncherVariables {
+    task: &'static str,
+    tasks: &'static str,
+    beside: &'static str,
+    /// Together they name the run: the job, its step, how often it was started again.
+    job: &'static [&'static str],
+}
+
+/// The first whose `task` and `tasks` are both set counts. What can run inside another comes before it:
+/// `srun torchrun …` sets the variables of both.
+///
+/// SLURM sets `SLURM_PROCID` in batch scripts and interactive shells too, `SLURM_STEP_NUM_TASKS` only for what
+/// `srun` starts; there `SLURM_NTASKS` may be that of the whole job.
+const LAUNCHERS: [LauncherVariables; 7] = [
+    LauncherVariables {
+        task: "RLHF_TASK",
+        tasks: "RLHF_TASKS",
+        beside: "RLHF_TASKS_HERE",
+        job: &["RLHF_JOB"],
+    },
+    LauncherVariables {
+        task: "JOB_COMPLETION_INDEX",
+        tasks: "RLHF_TASKS",
+        beside: "RLHF_TASKS_HERE",
+        job: &["RLHF_JOB"],
+    },
+    LauncherVariables {
+        task: "RANK",
+        tasks: "WORLD_SIZE",
+        beside: "LOCAL_WORLD_SIZE",
+        job: &["TORCHELASTIC_RUN_ID", "TORCHELASTIC_RESTART_COUNT"],
+    },
+    LauncherVariables {
+        task: "OMPI_COMM_WORLD_RANK",
+        tasks: "OMPI_COMM_WORLD_SIZE",
+        beside: "OMPI_COMM_WORLD_LOCAL_SIZE",
+        job: &["PMIX_NAMESPACE"],
+    },
+    LauncherVariables {
+        task: "MV2_COMM_WORLD_RANK",
+        tasks: "MV2_COMM_WORLD_SIZE",
+        beside: "MV2_COMM_WORLD_LOCAL_SIZE",
+        job: &["PMI_JOBID"],
+    },
+    LauncherVariables {
+        task: "PMI_RANK",
+        tasks: "PMI_SIZE",
+        beside: "MPI_LOCALNRANKS",
+        job: &["PMI_JOBID"],
+    },
+    LauncherVariables {
+        task: "SLURM_PROCID",
+        tasks: "SLURM_STEP_NUM_TASKS",
+        beside: "",
+        job: &["SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_RESTART_COUNT"],
+    },
+];
+
+/// The port where nothing names another: that of torchrun.
+const PORT: u16 = 29500;
+
+/// Ports for jobs that have only a name: below those that systems give to outgoing connections.
+const PORTS: std::ops::Range<u64> = 20000..32000;
+
+impl LauncherEnv {
+    /// Reads the environment. `None` without an external launcher, when this process starts all ranks itself.
+    pub fn detect() -> Result<Option<LauncherEnv>> {
+        LauncherEnv::read(&|name| std::env::var(name).ok()).map_err(|what| {
+            Error::usage(
+                what,
+                "each process of a run is told RLHF_TASK, its number from 0, RLHF_TASKS, how many there are, and \
+                 RLHF_MEET=HOST:PORT, where the first one can listen; without such variables `rlhf run` starts all \
+                 ranks itself",
+            )
+        })
+    }
+
+    /// The error names the variable that is invalid or missing.
+    fn read(variable: &dyn Fn(&str) -> Option<String>) -> Result<Option<LauncherEnv>, String> {
+        let variable = |name: &str| variable(name).filter(|value| !value.trim().is_empty());
+        let set =
+            |s: &&LauncherVariables| variable(s.task).is_some() && variable(s.tasks).is_some();
+        let Some(launcher) = LAUNCHERS.iter().find(set) else {
+            return Ok(None);
+        };
+        let number = |name: &str| match variable(name) {
+            Some(text) => match text.trim().parse::<usize>() {
+                Ok(n) => Ok(Some(n)),
+                Err(_) => Err(format!("{name}={text} is no number")),
+            },
+            None => Ok(None),
+        };
+        let (task, tasks) = (number(launcher.task)?, number(launcher.tasks)?);
+        let (task, tasks) = (task.unwrap_or(0), tasks.unwrap_or(1));
+        if tasks <= 1 {
+            return Ok(None);
+        }
+        if task >= tasks {
+            let LauncherVariables {
+                task: a, tasks: b, ..
+            } = launcher;
+            return Err(format!("{a}={task} is not below {b}={tasks}"));
+        }
+        let beside = match number(launcher.beside)? {
+            Some(n) => n,
+            None => slurm_tasks_here(&variable).unwrap_or(1),
+        };
+        let told = ["RLHF_MACHINES", "GROUP_WORLD_SIZE", "SLURM_STEP_NUM_NODES"];
+        let machines = told
+            .into_iter()
+            .find_map(|name| variable(name)?.parse().ok());
+        let job = name(launcher.job, &variable);
+        let meet = meet(&variable, beside >= tasks, job.as_deref())?;
+        Ok(Some(LauncherEnv {
+            task,
+            tasks,
+            beside: beside.clamp(1, tasks),
+            machines: machines.unwrap_or(1).clamp(1, tasks),
+            meet,
+            job,
+        }))
+    }
+}
+
+type Variable<'a> = &'a dyn Fn(&str) -> Option<String>;
+
+/// The job's name from its parts, as a file name.
+fn name(parts: &[&str], variable: Variable) -> Option<String> {
+    // torchrun's name of a run that was given none.
+    let first = variable(parts[0]).filter(|name| name != "none")?;
+    let rest = parts[1..].iter().filter_map(|part| variable(part));
+    let all: Vec<String> = std::iter::once(first).chain(rest).collect();
+    let plain = |c: char| {
+        if c.is_ascii_alphanumeric() || "._-".contains(c) {
+            c
+        } else {
+            '-'
+        }
+    };
+    Some(all.join(".").chars().map(plain).collect())
+}
+
+/// Where rank 0 listens.
+fn meet(variable: Variable, one_machine: bool, job: Option<&str>) -> Result<String, String> {
+    if let Some(meet) = variable("RLHF_MEET") {
+        return match meet.rsplit_once(':').map(|(_, port)| port.parse::<u16>()) {
+            Some(Ok(_)) => Ok(meet),
+            _ => Err(format!("RLHF_MEET={meet} is not HOST:PORT")),
+        };
+    }
+    let given = variable("MASTER_PORT").and_then(|port| port.parse::<u16>().ok());
+    // torchrun itself listens at its port, for workers that are all guests there.
+    let taken = variable("TORCHELASTIC_USE_AGENT_STORE").is_some_and(|v| v == "True");
+    let port = match (given, job) {
+        (Some(port), _) if !taken => port,
+        (Some(port), job) => port_of(&format!("{port} {}", job.unwrap_or_default())),
+        (None, Some(job)) => port_of(job),
+        (None, None) => PORT,
+    };
+    let nodes = || variable("SLURM_STEP_NODELIST").or_else(|| variable("SLURM_JOB_NODELIST"));
+    let host = match variable("MASTER_ADDR") {
+        // Nobody else has to reach them, whatever the launcher calls this machine.
+        _ if one_machine => Some("127.0.0.1".into()),
+        Some(host) => Some(host),
+        None => nodes().and_then(|nodes| hosts::first(&nodes)),
+    };
+    let host = host.ok_or("nothing says where the ranks meet")?;
+    Ok(if host.contains(':') && !host.starts_with('[') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    })
+}
+
+/// The same port for every process of a job, and most likely another one for another job (FNV-1a).
+fn port_of(job: &str) -> u16 {
+    let hash = job.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
+    });
+    let port = PORTS.start + hash % (PORTS.end - PORTS.start);
+    u16::try_from(port).unwrap_or(PORT)
+}
+
+/// How many tasks of a SLURM step are on this machine.
+fn slurm_tasks_here(variable: Variable) -> Option<usize> {
+    let node: usize = variable("SLURM_NODEID")?.parse().ok()?;
+    let counts = hosts::counts(&variable("SLURM_STEP_TASKS_PER_NODE")?);
+    counts.get(node).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What is read of an environment that is written as `A=1 B=2`.
+    fn read(environment: &str) -> Result<Option<LauncherEnv>, String> {
+        let set: Vec<(&str, &str)> = environment
+            .split_whitespace()
+            .filter_map(|word| word.split_once('='))
+            .collect();
+        LauncherEnv::read(&|name| {
+            let found = set.iter().find(|(key, _)| *key == name);
+            found.map(|(_, value)| value.to_string())
+        })
+    }
+
+    /// Task, tasks, tasks on this machine, meeting place, job.
+    fn launched(environment: &str) -> (usize, usize, usize, String, Option<String>) {
+        let launched = read(environment).expect(environment).expect(environment);
+        (
+            launched.task,
+            launched.tasks,
+            launched.beside,
+            launched.meet,
+            launched.job,
+        )
+    }
+
+    /// As `srun -N2 -n4` sets it for its last task.
+    const STEP: &str = "SLURM_JOB_ID=4711 SLURM_JOB_NODELIST=machine[1-2] SLURM_LOCALID=1 SLURM_NODEID=1 \
+        SLURM_NTASKS=4 SLURM_PROCID=3 SLURM_STEP_ID=0 SLURM_STEP_NODELIST=machine[1-2] \
+        SLURM_STEP_NUM_NODES=2 SLURM_STEP_NUM_TASKS=4 SLURM_STEP_TASKS_PER_NODE=2(x2)";
+
+    /// As torchrun sets it for the second of two workers.
+    const TORCHRUN: &str = "RANK=1 LOCAL_RANK=1 WORLD_SIZE=2 LOCAL_WORLD_SIZE=2 GROUP_RANK=0 \
+        MASTER_ADDR=localhost MASTER_PORT=34499 TORCHELASTIC_RUN_ID=night TORCHELASTIC_RESTART_COUNT=0 \
+        TORCHELASTIC_USE_AGENT_STORE=True";
+
+    #[test]
+    fn a_task_of_slurm_meets_the_others_on_the_first_machine() {
+        let (task, tasks, beside, meet, job) = launched(STEP);
+        assert_eq!((task, tasks, beside), (3, 4, 2));
+        assert_eq!(job.as_deref(), Some("4711.0"));
+        let port = port_of("4711.0");
+        assert_eq!(meet, format!("machine1:{port}"));
+        assert!(PORTS.contains(&u64::from(port)));
+        let next = STEP.replace("STEP_ID=0", "STEP_ID=1");
+        assert_ne!(launched(&next).3, meet, "steps of a job do not meet");
+    }
+
+    #[test]
+    fn batch_scripts_and_shells_of_slurm_start_all_ranks_themselves() {
+        for environment in [
+            "",
+            // sbatch
+            "SLURM_JOB_ID=2 SLURM_JOB_NODELIST=machine[1-2] SLURM_LOCALID=0 SLURM_NODEID=0 SLURM_NTASKS=4 \
+             SLURM_PROCID=0 SLURM_TASKS_PER_NODE=2(x2)",
+            // salloc
+            "SLURM_JOB_ID=3 SLURM_JOB_NODELIST=machine[1-2] SLURM_NTASKS=4 SLURM_TASKS_PER_NODE=2(x2)",
+            // srun --pty bash
+            "SLURM_JOB_ID=4 SLURM_NTASKS=8 SLURM_PROCID=0 SLURM_STEP_ID=0 SLURM_STEP_NUM_TASKS=1",
+            "RANK=0 WORLD_SIZE=1 MASTER_ADDR=localhost MASTER_PORT=29500",
+            "RANK=3",
+        ] {
+            assert_eq!(read(environment), Ok(None), "{environment}");
+        }
+    }
+
+    #[test]
+    fn torchrun_keeps_its_port_for_itself_unless_it_says_otherwise() {
+        let (task, tasks, beside, meet, job) = launched(TORCHRUN);
+        assert_eq!((task, tasks, beside), (1, 2, 2));
+        assert_eq!(job.as_deref(), Some("night.0"));
+        assert_ne!(meet, "127.0.0.1:34499");
+        assert_eq!(meet.split(':').next(), Some("127.0.0.1"));
+        let plain =
+            "RANK=1 WORLD_SIZE=2 MASTER_ADDR=10.0.0.7 MASTER_PORT=34499 TORCHELASTIC_RUN_ID=none";
+        let expected = (1, 2, 1, "10.0.0.7:34499".to_string(), None);
+        assert_eq!(launched(plain), expected);
+    }
+
+    #[test]
+    fn what_runs_inside_something_else_counts() {
+        let both = format!("{STEP} {TORCHRUN}");
+        assert_eq!(launched(&both), launched(TORCHRUN));
+        let mpi = "OMPI_COMM_WORLD_RANK=5 OMPI_COMM_WORLD_SIZE=8 OMPI_COMM_WORLD_LOCAL_SIZE=4 \
+            PMIX_NAMESPACE=prterun-machine1-77@1";
+        let (task, tasks, beside, meet, job) = launched(&format!("{STEP} {mpi}"));
+        assert_eq!((task, tasks, beside), (5, 8, 4));
+        assert_eq!(job.as_deref(), Some("prterun-machine1-77-1"));
+        assert!(meet.starts_with("machine1:"), "{meet}");
+    }
+
+    #[test]
+    fn on_one_machine_nobody_has_to_say_where_to_meet() {
+        let mpi = "OMPI_COMM_WORLD_RANK=1 OMPI_COMM_WORLD_SIZE=2 OMPI_COMM_WORLD_LOCAL_SIZE=2";
+        assert_eq!(launched(mpi), (1, 2, 2, "127.0.0.1:29500".into(), None));
+        let hydra = "PMI_RANK=1 PMI_SIZE=4 MPI_LOCALNRANKS=2 MPI_LOCALRANKID=1";
+        let missing = read(hydra).expect_err("there are two machines");
+        assert_eq!(missing, "nothing says where the ranks meet");
+        let told = format!("{hydra} MASTER_ADDR=machine1");
+        assert_eq!(launched(&told).3, "machine1:29500");
+        assert_eq!(
+            launched(&format!("{hydra} MASTER_ADDR=fd00::1")).3,
+            "[fd00::1]:29500"
+        );
+    }
+
+    #[test]
+    fn pods_of_an_indexed_job_and_scripts_use_the_variables_of_our_own() {
+        let pod = "JOB_COMPLETION_INDEX=2 RLHF_TASKS=4 RLHF_MEET=rlhf-grpo-0.rlhf-grpo:29500";
+        let expected = (2, 4, 1, "rlhf-grpo-0.rlhf-grpo:29500".to_string(), None);
+        assert_eq!(launched(pod), expected);
+        let own = "RLHF_TASK=1 RLHF_TASKS=2 RLHF_TASKS_HERE=2 RLHF_MEET=a:1 RLHF_JOB=a/b";
+        assert_eq!(launched(own), (1, 2, 2, "a:1".into(), Some("a-b".into())));
+    }
+
+    #[test]
+    fn half_of_it_is_refused_with_the_variable_that_is_wrong() {
+        for (environment, error) in [
+            ("RANK=x WORLD_SIZE=2", "RANK=x is no number"),
+            ("RANK=2 WORLD_SIZE=2", "RANK=2 is not below WORLD_SIZE=2"),
+            (
+                "RLHF_TASK=0 RLHF_TASKS=2 RLHF_MEET=here",
+                "RLHF_MEET=here is not HOST:PORT",
+            ),
+        ] {
+            assert_eq!(read(environment), Err(error.into()));
+        }
+    }
+}

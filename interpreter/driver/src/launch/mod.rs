@@ -1,0 +1,79 @@
+//! Starts ranks and listens to them.
+
+mod hosts;
+mod inbox;
+mod launcher_env;
+mod libtorch;
+mod local_ranks;
+mod process;
+mod process_groups;
+mod ranks;
+mod settings;
+mod single_rank;
+
+use std::path::{Path, PathBuf};
+
+use rlhf_lang::diag::Diagnostic;
+
+use crate::{Error, Result};
+pub use inbox::{Inbox, Message, StopHandle};
+pub use launcher_env::LauncherEnv;
+pub use libtorch::LIBTORCH;
+pub use local_ranks::LocalRanks;
+pub use process::{RankExit, RankProcess};
+pub use process_groups::while_ranks_are_suspended;
+pub use ranks::{Cause, Ranks, Verb};
+pub use single_rank::SingleRank;
+
+/// How ranks are started on this machine.
+#[derive(Clone, Debug)]
+pub struct Launcher {
+    /// The executable.
+    pub rank: PathBuf,
+    /// Folders with the libraries it needs.
+    pub libraries: Vec<PathBuf>,
+}
+
+impl Launcher {
+    /// Finds libtorch, and `rlhf-rank` unless `executable` names it.
+    pub fn find(executable: Option<&Path>) -> Result<Launcher> {
+        Ok(Launcher {
+            rank: executable.map_or_else(rank, |path| Ok(path.into()))?,
+            libraries: libtorch::find()?,
+        })
+    }
+
+    /// Makes the error for a rank that could not be spawned.
+    pub fn start_error(&self, error: &std::io::Error) -> Error {
+        Error::failed(
+            format!("`{}` cannot be started: {error}", self.rank.display()),
+            "in a checkout, `./rlhf` builds it",
+        )
+    }
+}
+
+fn rank() -> Result<PathBuf, Box<Diagnostic>> {
+    if let Some(path) = std::env::var_os("RLHF_RANK").map(PathBuf::from) {
+        return if path.is_file() {
+            Ok(path)
+        } else {
+            Err(Box::new(
+                Diagnostic::bare("", format!("RLHF_RANK names no file: {}", path.display()))
+                    .help("unset it to use the `rlhf-rank` beside `rlhf`"),
+            ))
+        };
+    }
+    let name = format!("rlhf-rank{}", std::env::consts::EXE_SUFFIX);
+    let beside = std::env::current_exe()
+        .ok()
+        .and_then(|exe| exe.canonicalize().ok())
+        .and_then(|exe| Some(exe.parent()?.join(&name)));
+    match beside {
+        Some(path) if path.is_file() => Ok(path),
+        _ => Err(Box::new(
+            Diagnostic::bare("", "`rlhf-rank`, which trains, is not beside `rlhf`")
+                .help("`pip install PATH-TO-CHECKOUT` brings both, with libtorch; so does `./rlhf` in a checkout. `cargo install` \
+                 needs `--features rank`, and LIBTORCH set to the folder of torch 2.11. RLHF_RANK names one elsewhere"),
+        )),
+    }
+}

@@ -1,0 +1,63 @@
+//! One rank without a run directory, for `rlhf chat` and `rlhf eval`.
+
+use std::ffi::OsStr;
+use std::time::Duration;
+
+use rlhf_lang::diag::Diagnostic;
+use rlhf_plan::job::{Event, JOB, rank_log};
+use serde::Serialize;
+use tempfile::TempDir;
+
+use super::{Inbox, Launcher, Message, RankProcess, StopHandle};
+use crate::{Error, Result};
+
+/// A rank whose job and log are in a temporary directory. Dropping it kills the rank.
+pub struct SingleRank {
+    /// The rank's process.
+    pub process: RankProcess,
+    inbox: Inbox,
+    _folder: TempDir,
+}
+
+impl SingleRank {
+    /// Starts `rlhf-rank VERB JOB`.
+    pub fn start(verb: &str, job: &impl Serialize, threads: usize) -> Result<SingleRank> {
+        let launcher = Launcher::find(None)?;
+        let folder = tempfile::tempdir().map_err(Error::no_temp_dir)?;
+        let (path, log) = (folder.path().join(JOB), folder.path().join(rank_log(0)));
+        let inbox = Inbox::default();
+        let start = || {
+            std::fs::write(&path, serde_json::to_vec(job)?)?;
+            launcher.start(
+                None,
+                &[OsStr::new(verb), path.as_os_str()],
+                &log,
+                threads,
+                &inbox,
+            )
+        };
+        Ok(SingleRank {
+            process: start().map_err(|e| launcher.start_error(&e))?,
+            inbox,
+            _folder: folder,
+        })
+    }
+
+    /// Returns a handle that makes [`SingleRank::next_event`] return `None`.
+    pub fn stop_handle(&self) -> StopHandle {
+        self.inbox.stop_handle()
+    }
+
+    /// Waits for the next event. R402 if the rank exits instead.
+    pub fn next_event(&mut self) -> Result<Option<Event>> {
+        match self.inbox.receive(Duration::MAX) {
+            Some(Message::Event(_, event)) => Ok(Some(*event)),
+            Some(Message::Exited(_, exit)) => {
+                let d =
+                    Diagnostic::bare("R402", format!("the rank ended without an answer ({exit})"));
+                Err(d.help(self.process.log_tail(8).join("\n")).into())
+            }
+            _ => Ok(None),
+        }
+    }
+}

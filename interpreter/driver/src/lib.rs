@@ -1,0 +1,48 @@
+//! The library under the `rlhf` command: checks, plans and runs programs.
+//!
+//! | entry point | result |
+//! |---|---|
+//! | [`check()`] | the diagnostics of a [`Program`] and of the files that it names |
+//! | [`plan()`] | the fastest placement on a cluster, with its forecast |
+//! | [`start`], [`resume`] | a [`Run`], which yields [`Event`]s and can be stopped |
+//! | [`RunDir`] | the metrics and samples of a run directory |
+//!
+//! Nothing here prints, reads the process's arguments, installs a signal handler, exits the process or links libtorch:
+//! ranks are child processes. Environment variables count as they do for the command line.
+//!
+//! The items at the root are the stable interface. The hidden modules serve `rlhf` itself and may change in any release.
+
+mod check;
+mod error;
+#[doc(hidden)]
+pub mod eval;
+#[doc(hidden)]
+pub mod hardware;
+#[doc(hidden)]
+pub mod launch;
+#[doc(hidden)]
+pub mod plan;
+#[doc(hidden)]
+pub mod program;
+#[doc(hidden)]
+pub mod push;
+#[doc(hidden)]
+pub mod run;
+#[doc(hidden)]
+pub mod run_dir;
+#[doc(hidden)]
+pub mod shell;
+mod shipped_data;
+
+pub use check::{CheckOptions, CheckReport, Checker, check};
+pub use error::{Error, ErrorKind, Result};
+pub use launch::StopHandle;
+pub use plan::{PlacementOptions, Plan, PlanOptions, plan};
+pub use program::Program;
+pub use rlhf_hub::progress::{Observer, Progress, SharedObserver, Task};
+pub use rlhf_lang::diag::{Diagnostic, Level};
+pub use rlhf_lang::source::Sources;
+pub use rlhf_plan::job::{DeviceType, Report};
+pub use rlhf_plan::layout::Layout;
+pub use run::{Event, Run, RunOptions, RunSummary, Status, resume, start};
+pub use run_dir::{Metrics, RunDir};

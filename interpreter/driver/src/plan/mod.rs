@@ -1,0 +1,219 @@
+//! [`plan()`]: searches for the fastest placement of a program's calls, or estimates a given one.
+
+pub mod dtypes;
+mod fingerprint;
+pub mod placement;
+pub(crate) mod workload;
+
+use rlhf_hub::progress::{Observer, SharedObserver, Task};
+use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::graph::{Dtype, Graph};
+use rlhf_lang::source::Sources;
+use rlhf_plan::estimate::advice;
+use rlhf_plan::estimate::cluster::Cluster;
+use rlhf_plan::estimate::forecast::{Forecast, RunnerUp};
+use rlhf_plan::estimate::search::{SearchBudget, search};
+use rlhf_plan::job::DeviceType;
+use rlhf_plan::placement::Placement;
+use rlhf_reports::headline;
+
+use crate::error::has_errors;
+use crate::hardware::cluster;
+use crate::{Error, Program, Result};
+pub use placement::PlacementOptions;
+use workload::DataProfile;
+
+/// Options of [`plan()`]. The defaults are those of `rlhf plan`.
+#[derive(Clone, Debug, Default)]
+pub struct PlanOptions {
+    /// The cluster: `2x8:h100-80g`, a file such as `cluster.toml`, `local` or `gpus`. By default the one that the plan or the
+    /// program names, else this machine.
+    pub on: Option<String>,
+    /// A placement to estimate instead of searching; with `ranks` alone, the number of ranks on this machine.
+    pub placement: PlacementOptions,
+    /// Tokens per prompt; by default the mean over the first rows of the data.
+    pub prompt_tokens: Option<u32>,
+    /// Tokens per response; by default the program's limit.
+    pub response_tokens: Option<u32>,
+    /// Runs none of the program's reward code. Rewards that were not timed before then cost nothing.
+    pub no_scripts: bool,
+    /// Seed of the search.
+    pub seed: u64,
+    /// Receiver of status messages and progress.
+    pub observer: SharedObserver,
+}
+
+/// Result of [`plan()`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Plan {
+    /// Text of a plan file, for [`PlacementOptions::plan`].
+    pub text: String,
+    /// Warnings and hints about the placement.
+    pub diagnostics: Vec<Diagnostic>,
+    /// Texts that the diagnostics' spans refer to.
+    pub sources: Sources,
+    /// Upper bound on the fraction of an iteration that another plan could save; `None` without a search.
+    pub optimality_gap: Option<f64>,
+    #[doc(hidden)]
+    pub forecast: Forecast,
+    #[doc(hidden)]
+    pub runners_up: Vec<RunnerUp>,
+    #[doc(hidden)]
+    pub graph: Graph,
+}
+
+impl Plan {
+    /// Returns the forecast time of one iteration, in seconds.
+    pub fn seconds_per_iteration(&self) -> f64 {
+        self.forecast.seconds
+    }
+}
+
+/// Finds the fastest placement of a program on a cluster, or estimates the given one, as `rlhf plan` does.
+///
+/// It needs only the models' `config.json`, which it downloads, and none of the devices. Unless [`PlanOptions::no_scripts`] is
+/// set, it **runs the program's reward code** to time it.
+///
+/// # Errors
+///
+/// The program or the given placement has errors, or no placement fits into the devices' memory.
+pub fn plan(program: &Program, options: &PlanOptions) -> Result<Plan> {
+    let (graph, mut sources) = program.compile_graph("there is nothing to plan")?;
+    let mut diagnostics = vec![];
+    search_or_estimate(program, options, graph, &mut sources, &mut diagnostics).map_err(
+        |mut error| {
+            error.diagnostics.splice(..0, diagnostics);
+            error.with_sources(&sources)
+        },
+    )
+}
+
+/// `diagnostics` collects the findings before an error, too.
+fn search_or_estimate(
+    program: &Program,
+    options: &PlanOptions,
+    mut graph: Graph,
+    sources: &mut Sources,
+    diagnostics: &mut Vec<Diagnostic>,
+) -> Result<Plan> {
+    let PlanOptions {
+        placement: requested,
+        observer,
+        ..
+    } = options;
+    requested.validate()?;
+    let own = graph.place.clone();
+    let mut given = None;
+    if !requested.is_auto() && (requested.layout.is_some() || requested.plan.is_some()) {
+        let chosen = placement::choose(
+            requested,
+            DeviceType::Cpu,
+            None,
+            program,
+            &mut graph,
+            sources,
+            observer,
+        )?;
+        let Some(placement) = chosen.placement else {
+            return Err(chosen.diagnostics.into());
+        };
+        diagnostics.extend(chosen.diagnostics);
+        given = Some(placement);
+    }
+    let ranks = given.as_ref().map(|p| p.ranks).or(requested.ranks);
+    let cluster = target_cluster(options, &graph, ranks)?;
+    let mut dtype = dtypes::planned(&cluster);
+    if dtype != Dtype::F32 && requested.plan.as_deref().is_some_and(dtypes::is_f32_plan) {
+        dtype = Dtype::F32;
+        dtypes::declare(&mut graph, dtype);
+        observer.message(
+            "this plan was written for f32, which models without a `dtype:` keep under it; a new one has bf16",
+        );
+    }
+    let shapes = workload::shapes(&graph, &program.folder, observer)?;
+    let data = DataProfile::with_options(&graph, &program.folder, options)?;
+    let calls = workload::calls(&graph, &shapes, &data, &cluster);
+    diagnostics.extend(workload::too_long(&calls));
+    let (forecast, runners_up, optimality_gap) = if let Some(mut placement) = given {
+        if requested.layout.is_some() {
+            // A layout does not say how ranks map to nodes.
+            placement.machine = cluster.devices;
+        }
+        diagnostics.extend(accept(placement.check(&graph, &shapes))?);
+        let forecast = Forecast::new(&calls, &placement);
+        diagnostics.extend(accept(advice::check(&calls, &placement, &forecast))?);
+        (forecast, vec![], None)
+    } else {
+        let own = own.filter(|own| own.cluster.devices() == cluster.ranks());
+        let own = Vec::from_iter(own.and_then(|place| Placement::of(&graph, &place).ok()));
+        let budget = SearchBudget {
+            seed: options.seed,
+            ..SearchBudget::default()
+        };
+        let label = &format!("looking for the fastest plan on {cluster}");
+        let _searching = observer.begin(Task::Wait { label });
+        let found =
+            search(&calls, &own, &budget).map_err(|least| advice::too_small(&graph, &least))?;
+        diagnostics.extend(advice::rewards(&calls, &found));
+        let gap = Some(found.left).filter(|gap| gap.is_finite());
+        (found.best, found.runners_up, gap)
+    };
+    let text = format!(
+        "// Written by `rlhf plan` for {}: {}.\n// Edit freely: `rlhf plan --plan` says what a change does.\n{}{}{}",
+        forecast.cluster,
+        headline(&forecast),
+        fingerprint::line(&graph),
+        dtypes::plan_line(dtype),
+        forecast.place
+    );
+    Ok(Plan {
+        text,
+        diagnostics: std::mem::take(diagnostics),
+        sources: std::mem::take(sources),
+        optimality_gap,
+        forecast,
+        runners_up,
+        graph,
+    })
+}
+
+/// Passes warnings through, and fails if there is an error among them.
+fn accept(diagnostics: Vec<Diagnostic>) -> Result<Vec<Diagnostic>> {
+    if has_errors(&diagnostics) {
+        return Err(diagnostics.into());
+    }
+    Ok(diagnostics)
+}
+
+/// Returns the cluster of [`PlanOptions::on`], else the one that the plan names, else this machine.
+fn target_cluster(options: &PlanOptions, graph: &Graph, ranks: Option<usize>) -> Result<Cluster> {
+    let place = graph
+        .place
+        .as_ref()
+        .filter(|_| options.placement.ranks.is_none());
+    let cluster = match (&options.on, place) {
+        (Some(on), _) => cluster::read(on, ranks.unwrap_or(1))?,
+        (None, Some(place)) => match cluster::named(&place.cluster) {
+            Ok(Some(cluster)) => cluster,
+            Ok(None) => cluster::local(place.cluster.devices(), DeviceType::Cpu)?,
+            Err(kind) => {
+                let mut unknown = placement::unknown_device(kind, place.cluster.span);
+                unknown.level = Level::Error;
+                return Err(unknown.into());
+            }
+        },
+        (None, None) => cluster::local(ranks.unwrap_or(1), DeviceType::Cpu)?,
+    };
+    match ranks.filter(|ranks| *ranks != cluster.ranks()) {
+        Some(ranks) => Err(Error::usage(
+            format!(
+                "the plan is for {ranks} devices, and `{}` has {}",
+                options.on.as_deref().unwrap_or("local"),
+                cluster.ranks()
+            ),
+            "`--on` names as many devices as the plan has",
+        )),
+        None => Ok(cluster),
+    }
+}

@@ -1,0 +1,182 @@
+//! Programs named on the command line: files, and the algorithms shipped inside the executable.
+
+use std::path::{Path, PathBuf};
+
+use rlhf_base::disk;
+use rlhf_base::files::{nearest, within};
+use rlhf_lang::compile::{self, Compiled, Request};
+use rlhf_lang::diag::Level;
+use rlhf_lang::graph::{Const, Graph};
+use rlhf_lang::source::Sources;
+
+use crate::shipped_data;
+use crate::{Error, Result};
+
+/// Names of params with the values that override their defaults, written as on a command line.
+pub type Overrides = Vec<(String, String)>;
+
+/// A program's text, its location, and the values of its params.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Program {
+    /// File name in diagnostics.
+    pub name: String,
+    /// The name without its extension, after which run directories are named.
+    pub stem: String,
+    /// Source text.
+    pub text: String,
+    /// Folder that paths in the program are relative to.
+    pub folder: PathBuf,
+    /// Path of the text; `None` if it is embedded, given as a string, or stored in a run directory.
+    pub file: Option<PathBuf>,
+    /// Overridden params.
+    pub params: Overrides,
+    /// Texts of imported files, by the paths in the program. Other imports are read from `folder`.
+    pub(crate) libraries: Vec<(String, String)>,
+}
+
+impl Program {
+    /// Reads a file, or else a shipped algorithm by its bare name, such as `grpo`. For a name, a copy in the `algorithms/` of the
+    /// working directory or of the checkout comes first, so that edits count and its data is found.
+    pub fn open(word: &str) -> Result<Program> {
+        let path = Path::new(word);
+        let error = match read(path) {
+            Ok(bytes) => return Program::of_file(path, bytes),
+            Err(error) => error,
+        };
+        let Some(text) = shipped(word) else {
+            return Err(unreadable(path, &error));
+        };
+        let checkout = std::env::var_os("RLHF_ROOT").map(PathBuf::from);
+        for folder in std::iter::once(PathBuf::new()).chain(checkout) {
+            let path = folder.join("algorithms").join(format!("{word}.rlhf"));
+            if let Ok(bytes) = std::fs::read(&path) {
+                return Program::of_file(&path, bytes);
+            }
+        }
+        Ok(Program::from_text(
+            &format!("{word}.rlhf"),
+            text,
+            shipped_data::folder(text),
+        ))
+    }
+
+    /// Makes a program from its text. `name` appears in diagnostics; paths in the text are relative to `folder`.
+    pub fn from_text(name: &str, text: impl Into<String>, folder: impl Into<PathBuf>) -> Program {
+        let stem = Path::new(name).file_stem().unwrap_or_default();
+        Program {
+            name: name.into(),
+            stem: stem.to_string_lossy().into(),
+            text: text.into(),
+            folder: folder.into(),
+            file: None,
+            params: vec![],
+            libraries: vec![],
+        }
+    }
+
+    /// Overrides a param, as `name=value` does on the command line. Unknown names and invalid values become diagnostics.
+    pub fn with_param(mut self, name: &str, value: impl ToString) -> Program {
+        self.params.retain(|(other, _)| other != name);
+        self.params.push((name.into(), value.to_string()));
+        self
+    }
+
+    fn of_file(path: &Path, bytes: Vec<u8>) -> Result<Program> {
+        let name = path.display().to_string();
+        let text = String::from_utf8(bytes).map_err(|_| {
+            Error::usage(
+                format!("`{name}` is not text in UTF-8"),
+                "a program is a text file, such as `grpo.rlhf`",
+            )
+        })?;
+        Ok(Program {
+            file: Some(path.into()),
+            ..Program::from_text(&name, text, disk::parent(path))
+        })
+    }
+
+    /// Compiles the program, reading its imports from its folder.
+    #[doc(hidden)]
+    pub fn compile(&self) -> Compiled {
+        let load = |path: &str| {
+            let known = self.libraries.iter().find(|(file, _)| file == path);
+            let known = known.map(|(_, text)| text.clone());
+            known.or_else(|| String::from_utf8(read(&within(&self.folder, path)).ok()?).ok())
+        };
+        compile::compile(&Request {
+            name: &self.name,
+            text: &self.text,
+            overrides: &self.params,
+            load: &load,
+        })
+    }
+
+    /// Compiles to a graph, ignoring warnings. `consequence` ends the message for a file without a `step`.
+    #[doc(hidden)]
+    pub fn compile_graph(&self, consequence: &str) -> Result<(Graph, Sources)> {
+        let mut compiled = self.compile();
+        compiled.diagnostics.retain(|d| d.level == Level::Error);
+        if !compiled.diagnostics.is_empty() {
+            return Err(Error::from(compiled.diagnostics).with_sources(&compiled.sources));
+        }
+        let message = format!("`{}` has no step, so {consequence}", self.name);
+        let no_step = || Error::failed(message, "a library can be imported by a program");
+        Ok((compiled.graph.ok_or_else(no_step)?, compiled.sources))
+    }
+}
+
+/// The value of a param as a command line has it, but for quotes.
+pub fn given(value: &Const) -> String {
+    match value {
+        Const::Bool(b) => b.to_string(),
+        Const::Int(i) => i.to_string(),
+        Const::Float(f) => f.to_string(),
+        Const::Text(text) => text.clone(),
+    }
+}
+
+/// The text of a shipped algorithm.
+pub fn shipped(name: &str) -> Option<&'static str> {
+    let mut all = rlhf_stdlib::algorithms().iter();
+    all.find(|(n, _)| *n == name).map(|(_, text)| *text)
+}
+
+/// The names of the shipped algorithms.
+pub fn algorithms() -> String {
+    let names: Vec<&str> = rlhf_stdlib::algorithms().iter().map(|(n, _)| *n).collect();
+    names.join(", ")
+}
+
+/// The largest program that is read.
+const LARGEST: u64 = 64 << 20;
+
+/// A file's bytes; what is no file, such as a pipe, could be waited on for ever.
+fn read(path: &Path) -> std::io::Result<Vec<u8>> {
+    let facts = std::fs::metadata(path)?;
+    if !facts.is_file() {
+        return Err(std::io::Error::other("it is not a file"));
+    }
+    if facts.len() > LARGEST {
+        return Err(std::io::Error::other("it is larger than 64 MB"));
+    }
+    std::fs::read(path)
+}
+
+fn unreadable(path: &Path, error: &std::io::Error) -> Error {
+    let shown = path.display();
+    if error.kind() != std::io::ErrorKind::NotFound {
+        return Error::usage(
+            format!("`{shown}` cannot be read: {error}"),
+            "a program is a text file, such as `grpo.rlhf`",
+        );
+    }
+    let help = match nearest(path) {
+        Some(near) => format!("a similar name is there: `{}`", near.display()),
+        None => format!(
+            "programs are files; these are shipped: {} (`rlhf run grpo`)",
+            algorithms()
+        ),
+    };
+    Error::usage(format!("no file `{shown}`"), help)
+}

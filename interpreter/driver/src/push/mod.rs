@@ -1,0 +1,169 @@
+//! Uploads to the Hugging Face hub, by its own Python package. That finds the token itself, so no command line or file has it.
+
+use std::ffi::OsStr;
+use std::io;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::JoinHandle;
+
+use rlhf_workers::process::environment::without_credentials;
+use tempfile::TempDir;
+
+use crate::run_dir::model_card;
+use crate::run_dir::saved_model::SavedModel;
+use crate::{Error, Result};
+use rlhf_workers::python;
+
+const UPLOAD: &str = include_str!("upload.py");
+
+/// A repository that is there and takes the user's token.
+#[derive(Clone)]
+pub struct Repository {
+    name: String,
+    python: String,
+}
+
+/// A model with its card, which later saves leave as it is.
+struct Snapshot {
+    folder: TempDir,
+    label: String,
+}
+
+/// The result of a call of the hub.
+struct Receipt {
+    url: String,
+    /// Files of an earlier model that the commit has removed.
+    deleted: Vec<String>,
+}
+
+impl Repository {
+    /// Makes it if it is not there.
+    pub fn open(name: &str) -> Result<Repository> {
+        let repository = Repository {
+            name: name.into(),
+            python: python::with_package("huggingface_hub"),
+        };
+        let opened = repository.call(&[]);
+        opened.map_err(|why| {
+            Error::failed(
+                format!("nothing can be pushed to `{name}`: {why}"),
+                "the token is that of `hf auth login` or HF_TOKEN, and the hub that of HF_ENDPOINT",
+            )
+        })?;
+        Ok(repository)
+    }
+
+    /// Uploads a model with its card, in one commit that deletes other weights; gives a line that says so, or why not.
+    pub fn push(&self, model: &SavedModel) -> Result<String, String> {
+        self.send(Snapshot::of(model))
+    }
+
+    fn send(&self, snapshot: io::Result<Snapshot>) -> Result<String, String> {
+        let refused = |why: String| format!("the model was not pushed to `{}`: {why}", self.name);
+        let Snapshot { folder, label } = snapshot.map_err(|e| refused(e.to_string()))?;
+        let Receipt { url, deleted } = self
+            .call(&[folder.path().as_os_str(), label.as_ref()])
+            .map_err(refused)?;
+        let mut line = format!("pushed {label} to {}", without_credentials(&url));
+        if !deleted.is_empty() {
+            line += &format!(" and deleted an earlier model's {}", deleted.join(", "));
+        }
+        Ok(line)
+    }
+
+    fn call(&self, upload: &[&OsStr]) -> Result<Receipt, String> {
+        let mut command = Command::new(&self.python);
+        command
+            .args(["-c", UPLOAD, &self.name])
+            .args(upload)
+            .stdin(Stdio::null())
+            .stderr(Stdio::null());
+        let output = command
+            .output()
+            .map_err(|e| format!("`{}` cannot be started: {e}", self.python))?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let said = text.lines().last().map(String::from);
+        let said = said.unwrap_or_else(|| format!("the upload ended ({})", output.status));
+        if output.status.success() {
+            let deleted = text
+                .lines()
+                .filter_map(|line| line.strip_prefix("deleted "));
+            Ok(Receipt {
+                url: said,
+                deleted: deleted.map(String::from).collect(),
+            })
+        } else {
+            Err(said)
+        }
+    }
+}
+
+impl Snapshot {
+    fn of(model: &SavedModel) -> io::Result<Snapshot> {
+        let folder = tempfile::Builder::new()
+            .prefix("push-")
+            .tempdir_in(&model.run)?;
+        link(&model.folder(), folder.path())?;
+        model_card::write(model, folder.path())?;
+        Ok(Snapshot {
+            folder,
+            label: model.label(),
+        })
+    }
+}
+
+/// Symbolic links stay behind: in a stranger's run one may lead to any file.
+fn link(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in std::fs::read_dir(from)? {
+        let entry = entry?;
+        let (kind, to) = (entry.file_type()?, to.join(entry.file_name()));
+        if kind.is_dir() {
+            std::fs::create_dir(&to)?;
+            link(&entry.path(), &to)?;
+        } else if kind.is_file() && std::fs::hard_link(entry.path(), &to).is_err() {
+            std::fs::copy(entry.path(), &to)?;
+        }
+    }
+    Ok(())
+}
+
+/// Uploads beside a run, which never waits for them. Of the saves that come during one, the newest is next.
+pub struct Uploads {
+    saves: Sender<io::Result<Snapshot>>,
+    thread: JoinHandle<()>,
+    /// A line for each.
+    pub news: Receiver<String>,
+}
+
+impl Uploads {
+    pub fn start(repository: Repository) -> Uploads {
+        let ((saves, waiting), (say, news)) = (channel(), channel());
+        let thread = std::thread::spawn(move || {
+            while let Ok(next) = waiting.recv() {
+                let (Ok(line) | Err(line)) =
+                    repository.send(waiting.try_iter().last().unwrap_or(next));
+                // Those of a run that is over are not shown.
+                let _ = say.send(line);
+            }
+        });
+        Uploads {
+            saves,
+            thread,
+            news,
+        }
+    }
+
+    pub fn saved(&self, model: &SavedModel) {
+        // The thread lives as long as this value.
+        let _ = self.saves.send(Snapshot::of(model));
+    }
+
+    /// Waits for what is under way, and gives the lines that were not taken yet.
+    pub fn finish(self) -> Vec<String> {
+        drop(self.saves);
+        // A panic has been shown.
+        let _ = self.thread.join();
+        self.news.try_iter().collect()
+    }
+}

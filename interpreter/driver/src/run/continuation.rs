@@ -1,0 +1,124 @@
+//! `--continue`: one command that begins a run, and resumes it when it is started again.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use rlhf_plan::job::{JOB, MANIFEST, METRICS, PROGRAM, SAMPLES};
+
+use super::RunOptions;
+use crate::run_dir::manifest::{self, Manifest};
+use crate::run_dir::resume::StoredRun;
+use crate::run_dir::{RunDir, create};
+use crate::{Error, Program, Result, program, shell};
+
+/// Action that `--continue` takes in a run directory.
+pub enum Continuation {
+    /// Nothing was saved, so a new run begins there.
+    Begin,
+    /// The saved run is resumed.
+    Resume,
+    /// The run has done all requested iterations.
+    Done,
+}
+
+/// Decides how to continue in `dir`. Refuses if the run there has another program, other params or another seed.
+pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Continuation> {
+    let run = RunDir::new(dir);
+    let saved = run.is_resumable();
+    let manifest = match run.manifest() {
+        Ok(manifest) => Some(manifest),
+        // Before the manifest is there, nothing has happened that a new run would not do again.
+        Err(e) if e.kind() == ErrorKind::NotFound && !saved => None,
+        Err(e) => {
+            return Err(Error::usage(
+                format!("`{}` cannot be read: {e}", dir.join(MANIFEST).display()),
+                "restore it, or begin a new run with another `--out`",
+            ));
+        }
+    };
+    let over =
+        |m: &Manifest| m.outcome.as_ref().is_some_and(|o| o.completed) && !saved_nothing(&run);
+    let Some(manifest) = manifest.filter(|m| saved || over(m)) else {
+        return Ok(Continuation::Begin);
+    };
+    let changes = changes(program, options.seed, &manifest);
+    if !changes.is_empty() {
+        let shown = dir.display().to_string();
+        let resume = format!(
+            "`rlhf run --resume {}` resumes it as it was; ",
+            shell::quoted(&shown)
+        );
+        let resume = if saved { resume.as_str() } else { "" };
+        return Err(Error::usage(
+            format!(
+                "`{shown}` was started with other settings: {}",
+                changes.join("; ")
+            ),
+            format!("{resume}another `--out` begins a new run"),
+        ));
+    }
+    Ok(match options.iterations {
+        _ if !saved => Continuation::Done,
+        Some(iterations) if StoredRun::read(&run)?.has_reached(iterations) => Continuation::Done,
+        _ => Continuation::Resume,
+    })
+}
+
+/// Whether the run in a directory had `--no-save`. It left no model, however far it came.
+fn saved_nothing(run: &RunDir) -> bool {
+    let job = run.json::<serde_json::Value>(JOB);
+    job.is_ok_and(|job| job["no_save"] == true)
+}
+
+/// What the command line and its program say now and did not say then.
+fn changes(program: &Program, seed: u64, manifest: &Manifest) -> Vec<String> {
+    let mut changes = vec![];
+    if manifest::sha256(&program.text) != manifest.program.sha256 {
+        changes.push(format!("`{}` has changed", program.name));
+    }
+    let compiled = program.compile();
+    for library in &manifest.libraries {
+        let mut sources = compiled.sources.iter().map(|(_, source)| source);
+        let same = |text: &str| manifest::sha256(text) == library.sha256;
+        if !sources.any(|s| s.name == library.file && same(&s.text)) {
+            changes.push(format!("`{}` has changed", library.file));
+        }
+    }
+    for param in compiled.graph.iter().flat_map(|graph| &graph.params) {
+        match manifest.params.get(&param.name) {
+            Some(before) if *before != param.value => changes.push(format!(
+                "`{}` was {} and is {}",
+                param.name,
+                program::given(before),
+                program::given(&param.value)
+            )),
+            _ => {}
+        }
+    }
+    if seed != manifest.seed {
+        changes.push(format!("`--seed` was {} and is {seed}", manifest.seed));
+    }
+    changes
+}
+
+/// Makes room for a run that begins again where another one ended before it had saved anything. What that one saved of
+/// its models all the same stays until there is something newer.
+pub fn clear_unsaved_run(dir: &Path) -> Result<bool> {
+    if !dir.join(PROGRAM).is_file() {
+        return Ok(false);
+    }
+    // It may still be at it.
+    create::lock(dir)?;
+    for name in [METRICS, SAMPLES] {
+        match std::fs::remove_file(dir.join(name)) {
+            Err(e) if e.kind() != ErrorKind::NotFound => {
+                return Err(Error::failed(
+                    format!("`{}` cannot be removed: {e}", dir.join(name).display()),
+                    "`--out DIR` names another place",
+                ));
+            }
+            _ => {}
+        }
+    }
+    Ok(true)
+}

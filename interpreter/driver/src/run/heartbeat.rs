@@ -1,0 +1,80 @@
+//! Notices that all ranks of this process are frozen. A rank's own watchdog notices every other stall, but freezes with it.
+
+use std::time::Duration;
+
+use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_plan::job::{HEARTBEAT_MILLIS, stall_warning};
+
+use crate::launch::{LocalRanks, Ranks};
+
+/// The pause between two events of a rank that is alive, at most.
+pub const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MILLIS);
+
+/// The time that a rank gets to load libtorch before its first event, on top of the patience.
+const STARTING: Duration = Duration::from_secs(60);
+
+/// The time since any rank of this process was last heard.
+pub struct Heartbeat {
+    patience: Duration,
+    /// The sum of the waits without an event, so that the time for which this process is suspended does not count.
+    silence: Duration,
+    /// The part of it that does not count.
+    allowed: Duration,
+}
+
+/// A silence that has reached a limit.
+pub enum Stall {
+    /// The warning that names the ranks.
+    Warning(Diagnostic),
+    /// The error that ends the run.
+    Timeout(Diagnostic),
+}
+
+impl Heartbeat {
+    pub fn new(patience: Duration) -> Heartbeat {
+        Heartbeat {
+            patience,
+            silence: Duration::ZERO,
+            allowed: STARTING,
+        }
+    }
+
+    /// Takes in any event of a rank.
+    pub fn reset(&mut self) {
+        (self.silence, self.allowed) = (Duration::ZERO, HEARTBEAT);
+    }
+
+    /// Takes in a wait of one [`HEARTBEAT`] without an event.
+    pub fn missed(&mut self, ranks: &Ranks, local: &LocalRanks) -> Option<Stall> {
+        self.silence += HEARTBEAT;
+        let limits = [
+            self.patience,
+            Duration::from_secs_f64(stall_warning(self.patience.as_secs_f64())),
+        ];
+        let reached = limits.into_iter().find(|limit| {
+            (self.silence - HEARTBEAT..self.silence).contains(&(*limit + self.allowed))
+        })?;
+        let who = match local.count {
+            1 => format!("rank {} does", local.first),
+            count => format!("ranks {} to {} do", local.first, local.first + count - 1),
+        };
+        let message = format!(
+            "no progress for {} s: {who} not respond, last seen {}",
+            reached.as_secs_f64(),
+            ranks.place(local.first).1
+        );
+        let help = format!(
+            "`--patience` ends a run after {} s without progress; `--restarts N` then resumes it",
+            self.patience.as_secs_f64()
+        );
+        let error = Diagnostic::bare("R402", message).help(help);
+        Some(if reached == self.patience {
+            Stall::Timeout(error)
+        } else {
+            Stall::Warning(Diagnostic {
+                level: Level::Warning,
+                ..error
+            })
+        })
+    }
+}

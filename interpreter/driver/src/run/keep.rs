@@ -1,0 +1,73 @@
+//! `--keep` and `--keep-best`, held against the program.
+
+use rlhf_lang::graph::Graph;
+use rlhf_plan::job::{BEST, Criterion, Job, Keep};
+
+use super::RunOptions;
+use crate::{Error, Result};
+
+/// A metric with one of these words in its name is better when lower.
+const LOSSES: [&str; 9] = [
+    "loss",
+    "nll",
+    "kl",
+    "error",
+    "errors",
+    "mse",
+    "mae",
+    "perplexity",
+    "ppl",
+];
+
+/// What the command line asks for; a resumed run keeps what it is not told anew.
+pub fn requested(options: &RunOptions, graph: &Graph, earlier: Option<&Job>) -> Result<Keep> {
+    let before = earlier.map(|job| job.keep.clone()).unwrap_or_default();
+    let best = options
+        .keep_best
+        .as_deref()
+        .map(|word| criterion(word, graph));
+    Ok(Keep {
+        last: options.keep.unwrap_or(before.last),
+        best: best.transpose()?.or(before.best),
+    })
+}
+
+/// Says in which direction a metric was understood.
+pub fn line(criterion: &Criterion) -> String {
+    match criterion {
+        Criterion::Max(metric) => format!("keep  the highest `{metric}` as {BEST}"),
+        Criterion::Min(metric) => format!("keep  the lowest `{metric}` as {BEST}"),
+    }
+}
+
+fn criterion(word: &str, graph: &Graph) -> Result<Criterion> {
+    let criterion = match word.split_once(':') {
+        Some(("max", name)) => Criterion::Max(name.into()),
+        Some(("min", name)) => Criterion::Min(name.into()),
+        _ if word
+            .to_lowercase()
+            .split('_')
+            .any(|part| LOSSES.contains(&part)) =>
+        {
+            Criterion::Min(word.into())
+        }
+        _ => Criterion::Max(word.into()),
+    };
+    let (Criterion::Max(name) | Criterion::Min(name)) = &criterion;
+    let logged = graph.evals.iter().flat_map(|eval| &eval.metrics);
+    let logged: Vec<&str> = logged.map(|metric| metric.name.as_str()).collect();
+    if logged.contains(&name.as_str()) {
+        return Ok(criterion);
+    }
+    let way_out = if logged.is_empty() {
+        "add an `eval every N over DATA { … }` that logs it".into()
+    } else {
+        format!("the evaluations log: {}", logged.join(", "))
+    };
+    Err(Error::usage(
+        format!("`--keep-best {word}`: no evaluation logs `{name}`"),
+        format!(
+            "{way_out}. What a step logs is measured before its update, so it does not rate a checkpoint"
+        ),
+    ))
+}

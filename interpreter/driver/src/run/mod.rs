@@ -1,0 +1,171 @@
+//! [`start`] and [`resume`]: a training run, supervised by a thread of this process.
+//!
+//! Each launch of the ranks goes through `validate`, `prepare` and `supervise`; `restarts` repeats them.
+
+mod continuation;
+mod event;
+mod heartbeat;
+mod keep;
+mod models;
+mod options;
+mod prepare;
+mod publish;
+mod reporter;
+mod restarts;
+mod supervise;
+mod trackers;
+mod validate;
+
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, channel};
+use std::thread::JoinHandle;
+
+use crate::launch::{Inbox, LauncherEnv, StopHandle};
+use crate::{Error, Program, Result};
+pub use event::{Event, RunSummary, Status};
+pub use options::RunOptions;
+pub use trackers::TRACKERS;
+use validate::Validated;
+
+/// Stack of the supervising thread, as large as a main thread's: a restart compiles the program there.
+const STACK_BYTES: usize = 8 << 20;
+
+/// Checks a program and starts training it, as `rlhf run` does. This **runs the program's reward code**.
+///
+/// It returns after the check. Downloading weights, creating the run directory and launching the ranks happen in the
+/// background. Under torchrun, SLURM or MPI, each process calls this and starts its share of the ranks.
+///
+/// # Errors
+///
+/// The options are invalid, or the check finds errors. Later failures come from [`Run::wait`].
+pub fn start(program: &Program, options: &RunOptions) -> Result<Run> {
+    PendingRun::new(program, options)?.start()
+}
+
+/// Resumes the run in a directory from its last save, with its own program, params, seed and placement, as
+/// `rlhf run --resume` does. [`RunOptions::seed`] and [`RunOptions::out`] are ignored.
+///
+/// # Errors
+///
+/// As for [`start`]; also if the run is still going, or has nothing left to resume.
+pub fn resume(dir: impl AsRef<Path>, options: &RunOptions) -> Result<Run> {
+    PendingRun::of(Origin::Resumed(dir.as_ref().into()), options)?.start()
+}
+
+/// A run in progress, and the iterator over its [`Event`]s. Training does not wait for the events to be read.
+///
+/// Dropping it stops the run and blocks until it has saved.
+#[derive(Debug)]
+#[must_use = "dropping a run stops it"]
+pub struct Run {
+    events: Receiver<Event>,
+    stop: StopHandle,
+    supervisor: Option<JoinHandle<Result<RunSummary>>>,
+}
+
+impl Run {
+    /// Asks the run to save and end, so that [`resume`] can continue it. Events keep coming until it has.
+    pub fn stop(&self) {
+        self.stop.stop();
+    }
+
+    /// Returns a handle that stops the run from another thread, such as one that receives signals.
+    pub fn stop_handle(&self) -> StopHandle {
+        self.stop.clone()
+    }
+
+    /// Blocks until the run has ended, and discards the events that were not read.
+    ///
+    /// # Errors
+    ///
+    /// The run could not be launched, a rank failed, or the final upload did. Being stopped is no error.
+    pub fn wait(mut self) -> Result<RunSummary> {
+        let supervisor = self
+            .supervisor
+            .take()
+            .expect("only `wait` and `drop` take it");
+        supervisor
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+}
+
+impl Iterator for Run {
+    type Item = Event;
+
+    /// Blocks until the next event; `None` once the run has ended.
+    fn next(&mut self) -> Option<Event> {
+        self.events.recv().ok()
+    }
+}
+
+impl Drop for Run {
+    fn drop(&mut self) {
+        self.stop();
+        let _ = self.supervisor.take().map(JoinHandle::join);
+    }
+}
+
+/// A run that has passed its checks and has not started. `--watch` needs one before it stops the previous run.
+pub struct PendingRun {
+    request: Request,
+    /// `None` if `--continue` finds nothing left to do.
+    validated: Option<Validated>,
+}
+
+impl PendingRun {
+    /// Does the first half of [`start`].
+    pub fn new(program: &Program, options: &RunOptions) -> Result<PendingRun> {
+        PendingRun::of(Origin::New(program.clone()), options)
+    }
+
+    fn of(origin: Origin, options: &RunOptions) -> Result<PendingRun> {
+        let request = Request {
+            origin,
+            options: options.clone(),
+            launched: LauncherEnv::detect()?,
+        };
+        request.check_options()?;
+        let validated = validate::validate(&request, &options.observer)?;
+        Ok(PendingRun { request, validated })
+    }
+
+    /// Does the second half of [`start`].
+    pub fn start(self) -> Result<Run> {
+        let ((send, events), mut inbox) = (channel(), Inbox::default());
+        let stop = inbox.stop_handle();
+        let supervise = move || restarts::run(self.request, self.validated, &send, &mut inbox);
+        let supervisor = std::thread::Builder::new()
+            .stack_size(STACK_BYTES)
+            .spawn(supervise);
+        let supervisor = supervisor
+            .map_err(|e| Error::failed(format!("no thread can be started: {e}"), "start again"))?;
+        Ok(Run {
+            events,
+            stop,
+            supervisor: Some(supervisor),
+        })
+    }
+}
+
+/// The caller's request, and this process's place among those of an external launcher.
+struct Request {
+    origin: Origin,
+    options: RunOptions,
+    launched: Option<LauncherEnv>,
+}
+
+/// Source of a run's program.
+enum Origin {
+    New(Program),
+    Resumed(PathBuf),
+}
+
+impl Request {
+    /// Whether this process has rank 0, and so reports progress and writes the run's files.
+    fn is_first(&self) -> bool {
+        self.launched
+            .as_ref()
+            .is_none_or(|launched| launched.task == 0)
+    }
+}

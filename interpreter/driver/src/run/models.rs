@@ -1,0 +1,227 @@
+//! The models and the data of a run: where they are, and whether they fit.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use rlhf_hub::progress::Observer;
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::display::number;
+use rlhf_lang::graph::{AxisSize, DataFormat, Dtype, Graph, Init, Model, ModelKind, NodeKind};
+use rlhf_lang::source::Span;
+use rlhf_plan::estimate::forecast::Forecast;
+use rlhf_plan::estimate::memory::{self, Memory};
+use rlhf_plan::job::{DeviceType, Job};
+use rlhf_plan::shape::ModelShape;
+
+use crate::Result;
+use crate::hardware::gpus;
+use crate::hardware::machine;
+use rlhf_hub::{self as hub, Parts};
+
+/// The directory of every model's checkpoint, in the graph's order: of its base where it is an adapter. A run that
+/// resumes has those that it began with, whatever its names stand for by now.
+pub fn checkpoints(
+    graph: &Graph,
+    folder: &Path,
+    earlier: Option<&Job>,
+    observer: &dyn Observer,
+) -> Result<Vec<PathBuf>> {
+    let mut directories: Vec<PathBuf> = vec![];
+    for (index, model) in graph.models.iter().enumerate() {
+        let parts = match model.init {
+            Init::Checkpoint => Parts::All,
+            Init::Random => Parts::Shape,
+        };
+        let began = earlier.and_then(|job| job.checkpoints.get(index));
+        let began = began.map(PathBuf::from);
+        let kept = began.clone().filter(|dir| hub::serves(dir, parts));
+        let directory = match (&model.kind, kept) {
+            // A frozen model is declared after its origin.
+            (ModelKind::Frozen(origin), _) => directories[origin.0 as usize].clone(),
+            (_, Some(kept)) => kept,
+            (
+                ModelKind::Causal { checkpoint, span }
+                | ModelKind::Scalar {
+                    checkpoint, span, ..
+                },
+                None,
+            ) => {
+                let now = hub::resolve(checkpoint, *span, folder, parts, observer);
+                let now = now?;
+                if let Some(began) = began {
+                    let (began, now) = (began.display(), now.display());
+                    observer.message(&format!(
+                        "`{}` began with {began}, which is gone; it resumes with {now}",
+                        model.name
+                    ));
+                }
+                now
+            }
+        };
+        directories.push(directory);
+    }
+    Ok(directories)
+}
+
+/// The directory of the adapter that stands on a model's checkpoint, in the graph's order. A run that resumes keeps its
+/// own: if one is gone, the ranks say so instead of loading the bare base.
+pub fn adapters(graph: &Graph, folder: &Path, earlier: Option<&Job>) -> Vec<Option<PathBuf>> {
+    let adapter = |(index, model): (usize, &Model)| {
+        let began = earlier.and_then(|job| job.adapters.get(index)?.as_ref().map(PathBuf::from));
+        let named = || hub::adapter(model.kind.checkpoint()?, folder);
+        began
+            .clone()
+            .filter(|dir| dir.is_dir())
+            .or_else(named)
+            .or(began)
+    };
+    graph.models.iter().enumerate().map(adapter).collect()
+}
+
+/// The data sets of a run: those of the hub are found or fetched, and their paths are directories from
+/// then on.
+pub fn datasets(graph: &mut Graph, folder: &Path, observer: &dyn Observer) -> Result<()> {
+    for data in graph.data.iter_mut().filter(|d| d.format == DataFormat::Hf) {
+        let directory = hub::dataset(data, folder, observer)?;
+        let directory = std::path::absolute(&directory).unwrap_or(directory);
+        data.path = directory.display().to_string();
+    }
+    Ok(())
+}
+
+/// What ranks compute on.
+#[derive(Clone, Copy, Debug)]
+pub struct On {
+    /// The kind of device.
+    pub device: DeviceType,
+    /// Threads of each rank.
+    pub threads: usize,
+    /// The type of models that do not say.
+    pub dtype: Dtype,
+}
+
+/// The plan in one line, after making sure that the ranks of this machine, which are `here`, fit in its memory or in
+/// that of their GPUs.
+pub fn plan(
+    graph: &Graph,
+    shapes: &[ModelShape],
+    forecast: &Forecast,
+    here: Range<usize>,
+    on: On,
+) -> Result<String> {
+    let (need, available) = match on.device {
+        DeviceType::Cpu => (needed(forecast, &here), machine::available_memory()),
+        DeviceType::Cuda => {
+            let each = here.map(|rank| needed(forecast, &(rank..rank + 1)));
+            let count = each.len();
+            let most = each.max_by_key(Memory::total).unwrap_or_default();
+            (most, free(on.device, count))
+        }
+    };
+    if let Some(available) = available.filter(|a| need.total() > *a) {
+        return Err(too_large(graph, &need, available).into());
+    }
+    let threads = number::count(on.threads, "thread");
+    let mut line = match (on.device, forecast.nodes * forecast.devices) {
+        (DeviceType::Cpu, 1) => format!("plan  one rank on cpu, {threads}"),
+        (DeviceType::Cpu, n) => format!("plan  {n} ranks on cpu, {threads} each"),
+        (DeviceType::Cuda, 1) => "plan  one rank on a GPU".to_string(),
+        (DeviceType::Cuda, n) => format!("plan  {n} ranks, a GPU each"),
+    };
+    if let (DeviceType::Cpu, Some(instructions)) = (on.device, machine::instructions()) {
+        line += &format!(", {instructions}");
+    }
+    line += &format!(" · {}", models(graph, shapes, on.dtype));
+    if let Some(rollout) = responses(graph) {
+        line += &format!(" · {rollout}");
+    }
+    line += &format!(" · needs about {}", number::bytes(need.total()));
+    if let Some(available) = available {
+        line += &format!(" of {}", number::bytes(available));
+    }
+    Ok(line)
+}
+
+/// Bytes that each of so many ranks of this machine can take, where the system says.
+pub fn free(device: DeviceType, ranks: usize) -> Option<u64> {
+    match device {
+        DeviceType::Cpu => Some(machine::available_memory()? / ranks as u64),
+        DeviceType::Cuda => gpus::all().iter().take(ranks).map(|gpu| gpu.free).min(),
+    }
+}
+
+/// What ranks hold together.
+fn needed(forecast: &Forecast, ranks: &Range<usize>) -> Memory {
+    let mut need = Memory::default();
+    for held in &forecast.memory {
+        let end = ranks.end.min(held.first + held.count);
+        let count = end.saturating_sub(ranks.start.max(held.first)) as u64;
+        need.weights += count * held.weights;
+        need.gradients += count * held.gradients;
+        need.optimizer += count * held.optimizer;
+        need.activations += count * held.activations;
+    }
+    need
+}
+
+/// P201, before anything is loaded.
+fn too_large(graph: &Graph, need: &Memory, available: u64) -> Diagnostic {
+    let message = format!(
+        "this run needs about {} and {} is available",
+        number::bytes(need.total()),
+        number::bytes(available)
+    );
+    let span = graph.models.first().map_or(Span::default(), |m| m.span);
+    let parts = [
+        ("weights", need.weights),
+        ("gradients", need.gradients),
+        ("master weights and Adam", need.optimizer),
+        ("activations", need.activations),
+    ]
+    .map(|(what, n)| format!("{what} {}", number::bytes(n)));
+    Diagnostic::error("P201", span, message).help(format!(
+        "{}; less is needed with `dtype: bf16`, a smaller checkpoint or shorter responses",
+        parts.join(" · ")
+    ))
+}
+
+/// `policy 135M f32 + anchor (frozen)`
+fn models(graph: &Graph, shapes: &[ModelShape], dtype: Dtype) -> String {
+    let parts = graph.models.iter().zip(shapes);
+    let parts = parts.map(|(model, shape)| match model.kind {
+        ModelKind::Frozen(_) => format!("{} (frozen)", model.name),
+        ModelKind::Causal { .. } | ModelKind::Scalar { .. } => {
+            let dtype = match model.dtype.unwrap_or(dtype) {
+                Dtype::Bf16 if model.optim.is_some() => "bf16 with f32 masters",
+                dtype => dtype.name(),
+            };
+            let size = number::parameters(memory::parameters(&model.kind, shape));
+            format!("{} {size} {dtype}", model.name)
+        }
+    });
+    parts.collect::<Vec<_>>().join(" + ")
+}
+
+/// `64 responses ≤ 24 tokens per iteration`, of the step's first rollout.
+fn responses(graph: &Graph) -> Option<String> {
+    let nodes = graph.order(rlhf_lang::graph::Scope::Step);
+    let rollout = nodes
+        .into_iter()
+        .find_map(|id| match &graph.dag.node(id).kind {
+            NodeKind::Generate { rollout, .. } | NodeKind::Answer { rollout, .. } => Some(*rollout),
+            _ => None,
+        })?;
+    let rollout = graph.rollout(rollout);
+    let fixed = |axis| match graph.axis(axis).size {
+        AxisSize::Fixed(n) => Some(n),
+        _ => None,
+    };
+    let group = rollout.group.map_or(Some(1), fixed)?;
+    let rows = fixed(rollout.rows)?.saturating_mul(group);
+    let AxisSize::Ragged(longest) = graph.axis(rollout.tokens).size else {
+        return None;
+    };
+    let responses = number::count(rows, "response");
+    let tokens = number::count(longest, "token");
+    Some(format!("{responses} ≤ {tokens} per iteration"))
+}

@@ -1,0 +1,94 @@
+//! Options of a run, and the combinations that are refused.
+
+use std::path::PathBuf;
+
+use rlhf_hub::progress::SharedObserver;
+use rlhf_plan::job::DeviceType;
+
+use super::{Origin, Request, TRACKERS};
+use crate::{Error, PlacementOptions, Result};
+
+/// Options of [`start`](crate::start) and [`resume`](crate::resume), named after the flags of `rlhf run`, with its defaults.
+#[derive(Clone, Debug, Default)]
+pub struct RunOptions {
+    /// Run directory, absent or empty; by default the next free `runs/<program>-<n>`.
+    pub out: Option<PathBuf>,
+    /// Resumes the run in `out` if it has a save, and else begins there: `--continue`.
+    pub continues: bool,
+    /// Stops after this iteration, counted from the beginning of the run. Schedules do not change.
+    pub iterations: Option<usize>,
+    /// Seed of sampling and shuffling.
+    pub seed: u64,
+    /// Device of the ranks; by default the CPU, or that of a resumed run.
+    pub device: Option<DeviceType>,
+    /// Threads per rank; by default one per core, shared by the ranks of a machine.
+    pub threads: Option<u16>,
+    /// Number of ranks and their parallelism.
+    pub placement: PlacementOptions,
+    /// Experiment trackers: `wandb`, `mlflow`, `tensorboard`, `trackio`. `none` drops those of a resumed run.
+    pub track: Vec<String>,
+    /// Writes metrics and samples, but no model and no resume state.
+    pub no_save: bool,
+    /// Number of the latest saves to keep as `checkpoint-<iteration>`.
+    pub keep: Option<usize>,
+    /// Evaluation metric whose best save is kept as `checkpoint-best`: `NAME`, `max:NAME` or `min:NAME`.
+    pub keep_best: Option<String>,
+    /// Hugging Face repository, `OWNER/NAME`, to upload the trained model to.
+    pub push: Option<String>,
+    /// Uploads every save rather than only the last.
+    pub push_every_save: bool,
+    /// Number of updates per model that may be skipped for a non-finite loss or gradient.
+    pub skip_non_finite: Option<usize>,
+    /// Resumes although the weights of a base, reference or reward model have changed.
+    pub allow_other_weights: bool,
+    /// Seconds without progress on any rank after which the run fails; by default 1,800.
+    pub patience: Option<u32>,
+    /// Maximum number of automatic restarts after a rank is lost or stalls.
+    pub restarts: u32,
+    /// Path of `rlhf-rank`; by default `RLHF_RANK`, else the file beside the current executable.
+    pub rank_executable: Option<PathBuf>,
+    /// Receiver of download progress, and of status messages until the run is returned. Later ones are events.
+    pub observer: SharedObserver,
+}
+
+impl Request {
+    /// Refuses options that cannot work.
+    pub(super) fn check_options(&self) -> Result<()> {
+        let options = &self.options;
+        let has_directory = options.out.is_some() || matches!(self.origin, Origin::Resumed(_));
+        let is_tracker = |name: &String| name == "none" || TRACKERS.contains(&name.as_str());
+        let needs_save =
+            options.keep.is_some() || options.keep_best.is_some() || options.push.is_some();
+        let (message, help) = if options.iterations == Some(0) {
+            (
+                "`--iterations 0` runs nothing",
+                "`rlhf check` checks a program without running it",
+            )
+        } else if options.restarts > 0 && self.launched.is_some() && !has_directory {
+            (
+                "with `--restarts`, the processes of a run need to be told its directory",
+                "add `--out DIR`, on a volume that all machines share",
+            )
+        } else if options.threads == Some(0) || options.patience == Some(0) {
+            (
+                "`threads` and `patience` are at least 1",
+                "`None` is the default",
+            )
+        } else if options.continues && !has_directory {
+            ("`continues` needs a directory", "set `out`")
+        } else if options.no_save && needs_save {
+            (
+                "`no_save` leaves nothing to keep or to push",
+                "unset one of them",
+            )
+        } else if !options.track.iter().all(is_tracker) {
+            (
+                "`track` names an unknown tracker",
+                &*format!("there are {}", TRACKERS.join(", ")),
+            )
+        } else {
+            return options.placement.validate();
+        };
+        Err(Error::usage(message, help))
+    }
+}

@@ -1,0 +1,355 @@
+//! From a checked program to a run directory with the job that the ranks read.
+
+use std::path::{Path, PathBuf};
+
+use rlhf_lang::display::number;
+use rlhf_plan::estimate::forecast::{Basis, Forecast, PeakMemory};
+use rlhf_plan::estimate::simulate::Calls;
+use rlhf_plan::job::{self, DeviceType, FORECAST, JOB, Job, PLAN, RANKS, RESUME};
+use rlhf_plan::program::RankProgram;
+use rlhf_plan::rehearse::rehearse;
+use rlhf_plan::shape::ModelShape;
+use serde::Serialize;
+
+use rlhf_base::disk;
+use rlhf_workers::python;
+
+use super::publish::Publisher;
+use super::reporter::Reporter;
+use super::supervise::Launch;
+use super::validate::Validated;
+use super::{Request, RunOptions, RunSummary, continuation, keep, models, trackers};
+use crate::error::has_errors;
+use crate::hardware::{cluster, machine};
+use crate::launch::{Launcher, LocalRanks};
+use crate::plan::{dtypes, placement, workload};
+use crate::run_dir::create;
+use crate::run_dir::manifest::Manifest;
+use crate::run_dir::resume::StoredRun;
+use crate::{Error, Result};
+
+/// Finds the models and the data, checks that they fit, and writes everything that the ranks need.
+pub(super) fn prepare(
+    request: &Request,
+    validated: Validated,
+    reporter: &mut Reporter,
+) -> Result<Launch> {
+    let (options, launched) = (&request.options, request.launched.as_ref());
+    let Validated {
+        program,
+        graph,
+        placement,
+        device,
+        earlier,
+        ..
+    } = &validated;
+    has_iterations_left(options, earlier.as_ref())?;
+    let first = request.is_first();
+    let launcher = Launcher::find(options.rank_executable.as_deref())?;
+    reporter.summary.ranks = placement.ranks;
+    let stored = earlier.as_ref().map(|earlier| &earlier.job);
+    let keep = keep::requested(options, graph, stored)?;
+    let checkpoints = models::checkpoints(graph, &program.folder, stored, reporter)?;
+    let mut resolved = graph.clone();
+    models::datasets(&mut resolved, &program.folder, reporter)?;
+
+    let local = LocalRanks::new(launched, Some(placement.ranks))?;
+    let each = machine::threads(local.count, local.beside);
+    check_oversubscription(&local)?;
+    // Sums of other numbers of threads or micro-batches differ in their last bits.
+    let same = earlier
+        .as_ref()
+        .filter(|earlier| earlier.job.placement == *placement);
+    let threads = match options.threads {
+        Some(threads) => threads.into(),
+        None => same.map_or(each, |earlier| earlier.job.threads),
+    };
+    let dtype = validated.dtype;
+    let shapes = placement::shapes(graph, &checkpoints, &program.folder)?;
+    check_placement(&validated, &shapes, reporter)?;
+    let ranks = local.ranks;
+    let cluster = cluster::like_local(
+        launched.map_or(1, |launched| launched.machines),
+        ranks,
+        *device,
+    )?;
+    let free = models::free(*device, local.beside);
+    let size = |calls: &Calls| match same.filter(|_| *device == DeviceType::Cpu) {
+        Some(earlier) => earlier.job.pass_tokens,
+        None => calls.pass_tokens(placement, free.unwrap_or(0)),
+    };
+    let workload::Sizing {
+        forecast,
+        pass_tokens,
+        recompute_above,
+        kv_caches,
+    } = workload::sizing(
+        graph,
+        &shapes,
+        &program.folder,
+        placement,
+        (&cluster, free),
+        size,
+    );
+    let here = local.first..local.first + local.count;
+    let on = models::On {
+        device: *device,
+        threads,
+        dtype,
+    };
+    let plan = models::plan(graph, &shapes, &forecast, here, on)?;
+
+    let publisher = if first {
+        Publisher::requested(options, graph)?
+    } else {
+        None
+    };
+    let out = directory(request, &validated)?;
+    reporter.summary.dir.clone_from(&out);
+    let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.into());
+    let text = |path: PathBuf| path.display().to_string();
+    let counted: Vec<u64> = (0..ranks)
+        .map(|rank| forecast.of(rank).map_or(0, PeakMemory::total))
+        .collect();
+    let job = Job {
+        snapshot_memory: snapshot_memory(*device, &counted, local.beside),
+        skip_non_finite: options
+            .skip_non_finite
+            .or(stored.map(|job| job.skip_non_finite))
+            .unwrap_or(0),
+        allows_other_weights: options.allow_other_weights,
+        placement: placement.clone(),
+        graph: resolved,
+        checkpoints: checkpoints
+            .iter()
+            .map(|path| text(absolute(path)))
+            .collect(),
+        adapters: models::adapters(graph, &program.folder, stored)
+            .into_iter()
+            .map(|path| Some(text(absolute(&path?))))
+            .collect(),
+        base: text(absolute(&program.folder)),
+        out: text(out.clone()),
+        seed: stored.map_or(options.seed, |job| job.seed),
+        resume: earlier
+            .as_ref()
+            .map(|earlier| text(absolute(&earlier.dir.join(RESUME)))),
+        iterations: options.iterations,
+        device: *device,
+        counted,
+        pass_tokens,
+        recompute_above,
+        kv_caches,
+        threads,
+        dtype,
+        python: python::for_rewards(graph, &program.folder),
+        patience: options.patience.map_or_else(job::patience, f64::from),
+        exact: false,
+        no_save: options.no_save,
+        keep,
+        trackers: trackers::chosen(&options.track, stored),
+    };
+
+    let (mut manifest, mut lock) = (None, None);
+    let mut name = format!("{RANKS}/{}.json", local.first);
+    if first {
+        let opened = open_records(
+            options,
+            &validated,
+            &job,
+            &checkpoints,
+            &mut reporter.summary,
+        );
+        manifest = Some(opened.map_err(|e| unwritable(&out, &e))?);
+        // A resumed run was locked before it was read.
+        lock = earlier.is_none().then(|| create::lock(&out)).transpose()?;
+        write(&out, FORECAST, &forecast)?;
+        name = JOB.into();
+    }
+    reporter.note(plan);
+    announce(options, reporter, (&job, stored), &forecast, &local);
+    write(&out, &name, &job)?;
+    Ok(Launch {
+        launcher,
+        local,
+        job,
+        job_path: out.join(name),
+        manifest,
+        _lock: lock.or(validated.lock),
+        publisher,
+    })
+}
+
+/// Half of the host memory that each of the `beside` ranks of this machine leaves free. The rest is for the file that it assembles,
+/// for offloaded tensors and for rewards.
+fn snapshot_memory(device: DeviceType, counted: &[u64], beside: usize) -> u64 {
+    let on_host = counted.iter().max().filter(|_| device == DeviceType::Cpu);
+    let free = models::free(DeviceType::Cpu, beside).unwrap_or(0);
+    free.saturating_sub(on_host.copied().unwrap_or(0)) / 2
+}
+
+fn has_iterations_left(options: &RunOptions, earlier: Option<&StoredRun>) -> Result<()> {
+    if let (Some(earlier), Some(iterations)) = (earlier, options.iterations)
+        && earlier.has_reached(iterations)
+    {
+        return Err(Error::usage(
+            format!(
+                "`{}` has done {}, and `--iterations {iterations}` asks for no more",
+                earlier.dir.display(),
+                number::count(earlier.iteration, "iteration")
+            ),
+            "`--iterations` counts from the beginning of the run",
+        ));
+    }
+    Ok(())
+}
+
+/// The directory of the run: the resumed one, a new one, or the one that the first process makes.
+fn directory(request: &Request, validated: &Validated) -> Result<PathBuf> {
+    let options = &request.options;
+    let Validated {
+        program, earlier, ..
+    } = validated;
+    let shared = request.launched.as_ref().and_then(|launched| {
+        let job = launched.job.as_deref();
+        create::shared(options.out.as_deref(), &program.stem, job)
+    });
+    Ok(match (earlier, request.is_first()) {
+        (Some(earlier), true) => earlier.dir.clone(),
+        (Some(earlier), false) => create::join(Some(earlier.dir.clone()))?,
+        (None, true) => match options.out.as_deref().filter(|_| options.continues) {
+            Some(out) if continuation::clear_unsaved_run(out)? => out.into(),
+            _ => create::create(shared.as_deref().or(options.out.as_deref()), &program.stem)?,
+        },
+        (None, false) => create::join(shared)?,
+    })
+}
+
+/// Writes the manifest and the plan. A resumed run drops what it logged after its last save, and shows the rest.
+fn open_records(
+    options: &RunOptions,
+    validated: &Validated,
+    job: &Job,
+    checkpoints: &[PathBuf],
+    summary: &mut RunSummary,
+) -> std::io::Result<Manifest> {
+    let out = Path::new(&job.out);
+    let manifest = if let Some(earlier) = &validated.earlier {
+        let manifest = Manifest::resume(out, earlier.iteration)?;
+        (summary.steps, summary.evals) = earlier.rewind()?;
+        summary.resumed_steps = summary.steps.len();
+        manifest
+    } else {
+        // The first text is the program; the standard library's belong to the version.
+        let texts = validated.sources.iter().skip(1).map(|(_, source)| source);
+        let libraries: Vec<_> = texts
+            .filter(|source| rlhf_stdlib::module(&source.name).is_none())
+            .filter(|source| Some(Path::new(&source.name)) != options.placement.plan.as_deref())
+            .collect();
+        Manifest::create(job, &validated.program, &libraries, checkpoints)?
+    };
+    if job.placement.ranks > 1 {
+        let plan = job.placement.source(&job.graph) + &dtypes::plan_line(job.dtype);
+        disk::put(&out.join(PLAN), plan.as_bytes())?;
+    }
+    Ok(manifest)
+}
+
+/// The lines between the plan and the first iteration. `stored` is the job of a run that resumes.
+fn announce(
+    options: &RunOptions,
+    reporter: &Reporter,
+    (job, stored): (&Job, Option<&Job>),
+    forecast: &Forecast,
+    local: &LocalRanks,
+) {
+    let Job {
+        graph,
+        keep,
+        python,
+        ..
+    } = job;
+    let ranks = local.ranks;
+    if options.placement.is_auto() && forecast.basis == Basis::Estimated {
+        reporter.note(
+            "      chosen by estimates; `rlhf profile` with the same program measures its models for a better choice",
+        );
+    }
+    if ranks > 1 {
+        reporter.note(job.placement.source(graph).trim_end());
+    }
+    reporter.note(format!("run   {}", job.out));
+    if let Some(criterion) = &keep.best {
+        reporter.note(keep::line(criterion));
+    }
+    if local.count < local.ranks {
+        reporter.note(format!(
+            "meet  {} of {ranks} ranks are here; the others come to {}",
+            local.count,
+            local.meet()
+        ));
+    }
+    if let Some(job) = stored.filter(|job| job.python != *python && !graph.rewards.is_empty()) {
+        reporter.notice_once(format!(
+            "rewards ran in {} and now run in {python}; RLHF_PYTHON names another",
+            job.python
+        ));
+    } else if *python != python::of_user() {
+        reporter.note(format!("      rewards run in {python}, which has the packages they import; RLHF_PYTHON names another"));
+    }
+}
+
+fn write(out: &Path, name: &str, value: &impl Serialize) -> Result<()> {
+    let bytes = serde_json::to_vec(value).map_err(std::io::Error::from);
+    let written = bytes.and_then(|bytes| disk::put(&out.join(name), &bytes));
+    written.map_err(|e| unwritable(out, &e))
+}
+
+/// Ranks for each core of a machine that are still of some use, if only for a try.
+const MAX_RANKS_PER_CORE: usize = 32;
+
+fn check_oversubscription(local: &LocalRanks) -> Result<()> {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    if local.count <= MAX_RANKS_PER_CORE * cores {
+        return Ok(());
+    }
+    Err(Error::usage(
+        format!(
+            "{} would start on this machine, which has {}",
+            number::count(local.count, "rank"),
+            number::count(cores, "core")
+        ),
+        "`rlhf launch` starts a run on the machines of a cluster; `rlhf plan --on` says what a plan does without \
+         starting anything",
+    ))
+}
+
+/// Whether the models can be laid out as the plan says, and whether its ranks' lists fit together: warnings
+/// are shown, an error ends the run.
+fn check_placement(
+    validated: &Validated,
+    shapes: &[ModelShape],
+    reporter: &mut Reporter,
+) -> Result<()> {
+    let found = validated.placement.check(&validated.graph, shapes);
+    let found = rlhf_check::silence(found, &validated.sources);
+    if has_errors(&found) {
+        return Err(found.into());
+    }
+    reporter.warn_once(found);
+    let (graph, placement) = (&validated.graph, &validated.placement);
+    match rehearse(graph, placement, &RankProgram::all(graph, placement)) {
+        Ok(_) => Ok(()),
+        Err(fault) => Err(fault.diagnostic.into()),
+    }
+}
+
+fn unwritable(out: &Path, error: &std::io::Error) -> Error {
+    Error::failed(
+        format!(
+            "the run directory `{}` cannot be written: {error}",
+            out.display()
+        ),
+        "it needs space and the right to write; a new run writes elsewhere with `--out`",
+    )
+}

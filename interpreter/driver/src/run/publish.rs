@@ -1,0 +1,115 @@
+//! What becomes of the models that a run saves: their cards, and `--push`.
+
+use std::path::{Path, PathBuf};
+
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::Graph;
+use rlhf_plan::job::Event;
+
+use super::RunOptions;
+use super::reporter::Reporter;
+use crate::push::{Repository, Uploads};
+use crate::run_dir::model_card;
+use crate::run_dir::saved_model::{SavedModel, first_trained};
+use crate::{Error, Result, shell};
+
+/// Where a run's model goes.
+pub struct Publisher {
+    repository: Repository,
+    to: String,
+    model: String,
+    uploads: Option<Uploads>,
+}
+
+impl Publisher {
+    /// A wrong name or token is found before any training.
+    pub fn requested(options: &RunOptions, graph: &Graph) -> Result<Option<Publisher>> {
+        let Some(to) = &options.push else {
+            return Ok(None);
+        };
+        let model = first_trained(graph).ok_or_else(|| {
+            Error::usage(
+                "the program trains no model that could be pushed",
+                "omit `--push`",
+            )
+        })?;
+        let repository = Repository::open(to)?;
+        Ok(Some(Publisher {
+            uploads: options
+                .push_every_save
+                .then(|| Uploads::start(repository.clone())),
+            repository,
+            to: to.clone(),
+            model: model.into(),
+        }))
+    }
+
+    pub fn on_event(&self, event: &Event, reporter: &Reporter) {
+        let Some(uploads) = &self.uploads else { return };
+        uploads
+            .news
+            .try_iter()
+            .for_each(|line| reporter.notice(line));
+        if let Event::Saved { iteration, path } = event
+            && *iteration > 0
+            && let Some(out) = Path::new(path).parent()
+            && Path::new(path).ends_with(&self.model)
+        {
+            uploads.saved(&saved(out, &self.model, Some(*iteration)));
+        }
+    }
+
+    /// Waits for the uploads of saves.
+    pub fn wait(&mut self, reporter: &Reporter) {
+        if let Some(uploads) = self.uploads.take() {
+            reporter.notice("waiting for the upload of the last save");
+            uploads
+                .finish()
+                .iter()
+                .for_each(|line| reporter.notice(line));
+        }
+    }
+
+    /// Uploads the last save of a completed run. Reports and returns the error if that fails.
+    pub fn push_last_save(self, reporter: &mut Reporter) -> Option<Diagnostic> {
+        let out = &reporter.summary.dir;
+        let model = saved(out, &self.model, reporter.summary.saved_iteration);
+        reporter.notice(format!("pushing {} to {}", model.label(), self.to));
+        let why = self
+            .repository
+            .push(&model)
+            .map(|line| reporter.notice(line))
+            .err()?;
+        let out = shell::quoted(&out.display().to_string());
+        let help = format!("it is saved; `rlhf push {out} {}` tries again", self.to);
+        let error = Diagnostic::bare("", why).help(help);
+        reporter.diagnostic(error.clone());
+        Some(error)
+    }
+}
+
+/// Writes a model card beside each saved model.
+pub fn write_model_cards(reporter: &Reporter) {
+    let summary = &reporter.summary;
+    for folder in summary.checkpoints.iter().map(Path::new) {
+        let model = saved(
+            &summary.dir,
+            folder.file_name().unwrap_or_default(),
+            summary.saved_iteration,
+        );
+        if let Err(error) = model_card::write(&model, &model.folder()) {
+            reporter.notice(format!(
+                "the model card of {} cannot be written: {error}",
+                folder.display()
+            ));
+        }
+    }
+}
+
+fn saved(out: &Path, name: impl Into<PathBuf>, iteration: Option<usize>) -> SavedModel {
+    SavedModel {
+        run: out.into(),
+        name: name.into(),
+        iteration,
+    }
+}

@@ -1,0 +1,126 @@
+//! The supervisor's output: sends the events of one launch to the caller, and accumulates its summary.
+
+use std::sync::Arc;
+use std::sync::mpsc::Sender;
+
+use rlhf_hub::progress::{Observer, Progress, Task};
+use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::source::Sources;
+use rlhf_plan::job;
+
+use super::{Event, Request, RunSummary};
+
+/// Sender of [`Event`]s. As an [`Observer`] it turns status messages into notes.
+pub struct Reporter<'a> {
+    request: &'a Request,
+    events: &'a Sender<Event>,
+    /// Texts that diagnostics point into.
+    pub sources: Arc<Sources>,
+    /// The summary so far.
+    pub summary: RunSummary,
+    /// The first error that was reported.
+    pub failure: Option<Diagnostic>,
+}
+
+impl<'a> Reporter<'a> {
+    pub(super) fn new(request: &'a Request, events: &'a Sender<Event>) -> Reporter<'a> {
+        Reporter {
+            request,
+            events,
+            sources: Arc::default(),
+            summary: RunSummary::default(),
+            failure: None,
+        }
+    }
+
+    pub fn send(&self, event: Event) {
+        // The receiver outlives the supervisor.
+        let _ = self.events.send(event);
+    }
+
+    pub fn note(&self, line: impl Into<String>) {
+        self.send(Event::Note(line.into()));
+    }
+
+    pub fn notice(&self, line: impl Into<String>) {
+        self.send(Event::Notice(line.into()));
+    }
+
+    /// Sends a notice that every process of the run has, from the first one only.
+    pub fn notice_once(&self, line: impl Into<String>) {
+        if self.request.is_first() {
+            self.notice(line);
+        }
+    }
+
+    /// Sends warnings that every process of the run has, from the first one only.
+    pub fn warn_once(&mut self, warnings: Vec<Diagnostic>) {
+        if self.request.is_first() {
+            warnings.into_iter().for_each(|d| self.diagnostic(d));
+        }
+    }
+
+    pub fn diagnostic(&mut self, diagnostic: Diagnostic) {
+        if diagnostic.level == Level::Error {
+            self.failure.get_or_insert_with(|| diagnostic.clone());
+        }
+        self.send(Event::Diagnostic {
+            diagnostic: Box::new(diagnostic),
+            sources: self.sources.clone(),
+        });
+    }
+
+    /// Records a rank's event in the summary and forwards it, if it concerns the caller.
+    pub fn rank_event(&mut self, event: job::Event) {
+        let summary = &mut self.summary;
+        let event = match event {
+            job::Event::Note { text } => Event::Note(text),
+            job::Event::Diagnostic(d) => return self.diagnostic(d),
+            job::Event::Ready { iterations, done } => Event::Ready { iterations, done },
+            job::Event::Progress {
+                call, done, total, ..
+            } => Event::Progress { call, done, total },
+            job::Event::Iteration(report) => {
+                summary.steps.push(report.clone());
+                Event::Iteration(report)
+            }
+            job::Event::Eval(report) => {
+                summary.evals.push(report.clone());
+                Event::Eval(report)
+            }
+            job::Event::Saved { iteration, path } => {
+                summary.saved_iteration = Some(iteration);
+                if !summary.checkpoints.contains(&path) {
+                    summary.checkpoints.push(path.clone());
+                }
+                Event::Saved { iteration, path }
+            }
+            job::Event::Done {
+                iteration,
+                stopped,
+                complete,
+                peak_memory,
+            } => {
+                summary.peak_memory = Some(peak_memory).filter(|bytes| *bytes > 0);
+                Event::Done {
+                    iteration,
+                    stopped,
+                    complete,
+                    peak_memory,
+                }
+            }
+            _ => return,
+        };
+        self.send(event);
+    }
+}
+
+impl Observer for Reporter<'_> {
+    fn message(&self, line: &str) {
+        self.note(line);
+    }
+
+    fn begin(&self, task: Task) -> Box<dyn Progress> {
+        self.request.options.observer.begin(task)
+    }
+}

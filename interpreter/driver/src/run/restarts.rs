@@ -1,0 +1,64 @@
+//! The supervisor's outer loop: launches the ranks, and with `--restarts N` again after one was lost or has stalled.
+
+use std::sync::mpsc::Sender;
+use std::time::Duration;
+
+use super::reporter::Reporter;
+use super::validate::{Validated, validate};
+use super::{Event, Origin, Request, RunSummary, Status, prepare};
+use crate::launch::Inbox;
+use crate::run_dir::resume;
+use crate::{Error, ErrorKind, Result};
+
+/// Pause of a multi-process run before it reads its directory again: rank 0 may be finishing a save until then.
+const PAUSE: Duration = Duration::from_secs(6);
+
+/// Runs the job, and resumes it after R402 as often as the options allow.
+pub(super) fn run(
+    mut request: Request,
+    mut validated: Option<Validated>,
+    events: &Sender<Event>,
+    inbox: &mut Inbox,
+) -> Result<RunSummary> {
+    let (mut restarts, limit) = (0, request.options.restarts);
+    loop {
+        let mut reporter = Reporter::new(&request, events);
+        let Some(mut attempt) = validated else {
+            let dir = request.options.out.clone().unwrap_or_default();
+            reporter.notice(format!("`{}` has done all its iterations", dir.display()));
+            return Ok(RunSummary {
+                dir,
+                ..reporter.summary
+            });
+        };
+        let sources = attempt.sources.clone();
+        reporter.sources = sources.clone();
+        reporter.warn_once(std::mem::take(&mut attempt.warnings));
+        let launch = prepare::prepare(&request, attempt, &mut reporter);
+        let cause = launch.and_then(|launch| launch.supervise(&mut reporter, inbox));
+        let Some(cause) = cause.map_err(|error| error.with_sources(&sources))? else {
+            return Ok(reporter.summary);
+        };
+        if cause.code != "R402" || inbox.is_stopping || restarts == limit {
+            let mut error = Error::from(reporter.failure.unwrap_or(cause));
+            error.kind = ErrorKind::Run;
+            return Err(error.with_sources(&sources));
+        }
+        restarts += 1;
+        reporter.notice(format!("restart {restarts} of at most {limit}"));
+        let mut summary = reporter.summary;
+        // The ranks have exited, so any message is a request to stop.
+        let pause = request.launched.as_ref().map_or(Duration::ZERO, |_| PAUSE);
+        if inbox.receive(pause).is_some() {
+            summary.status = Status::Aborted;
+            return Ok(summary);
+        }
+        if resume::has_state(&summary.dir) {
+            request.origin = Origin::Resumed(summary.dir);
+        } else {
+            // Nothing was saved: a new run begins again in the same directory.
+            (request.options.out, request.options.continues) = (Some(summary.dir), true);
+        }
+        validated = validate(&request, &Reporter::new(&request, events))?;
+    }
+}

@@ -1,0 +1,272 @@
+//! Last stage of a launch: starts the ranks, relays their events until all have exited, and records the outcome.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use rlhf_base::disk;
+use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::display::number;
+use rlhf_lang::source::Span;
+use rlhf_plan::job::{CURVES, Event, Job};
+use rlhf_reports::{Run, curves_svg};
+
+use super::Status;
+use super::heartbeat::{HEARTBEAT, Heartbeat, Stall};
+use super::publish::{self, Publisher};
+use super::reporter::Reporter;
+use super::trackers::Trackers;
+use crate::Result;
+use crate::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks, Verb};
+use crate::run_dir::manifest::{Manifest, RunOutcome};
+use crate::run_dir::resume;
+
+/// Time that ranks get to exit once the run is over. Ranks notice a failed peer themselves, mostly at once.
+const GRACE: Duration = Duration::from_secs(5);
+
+/// A prepared launch of this process's ranks.
+pub struct Launch {
+    pub launcher: Launcher,
+    pub local: LocalRanks,
+    pub job: Job,
+    /// The file that holds `job`.
+    pub job_path: PathBuf,
+    /// `None` in all processes but the first.
+    pub manifest: Option<Manifest>,
+    /// Lock on the run directory, held until the launch is over.
+    pub _lock: Option<File>,
+    pub publisher: Option<Publisher>,
+}
+
+/// Reason for which the supervisor killed the ranks.
+enum Kill {
+    /// A second interrupt, or one before there was anything to save.
+    Interrupt,
+    /// All ranks were frozen.
+    Stall(Box<Diagnostic>),
+}
+
+impl Launch {
+    /// Runs the ranks to their end, and writes curves and manifest however they end. Returns the cause if the run failed.
+    pub fn supervise(
+        mut self,
+        reporter: &mut Reporter,
+        inbox: &mut Inbox,
+    ) -> Result<Option<Diagnostic>> {
+        let (job, local) = (&self.job, &self.local);
+        let out = Path::new(&job.out);
+        let start = Instant::now();
+        reporter.send(super::Event::Launched { dir: out.into() });
+        let started =
+            self.launcher
+                .start_all(Verb::Run, local, &self.job_path, out, job.threads, inbox);
+        let mut ranks = started.map_err(|e| self.launcher.start_error(&e))?;
+        let trackers = Trackers::start(if local.first == 0 { &job.trackers } else { &[] }, job);
+        let killed = self.relay(&mut ranks, &trackers, reporter, inbox);
+        reporter.summary.seconds = start.elapsed().as_secs_f64();
+
+        let is_ok = ranks.succeeded() && reporter.failure.is_none();
+        let (status, mut cause) = match killed {
+            None if is_ok && ranks.stopped() => (Status::Stopped, None),
+            None if is_ok => (Status::Completed, None),
+            None => (Status::Failed, Some(failure(job, local, &ranks))),
+            Some(Kill::Stall(error)) => (Status::Failed, Some(*error)),
+            Some(Kill::Interrupt) => (Status::Aborted, None),
+        };
+        reporter.summary.status = status;
+        let is_ok = matches!(status, Status::Completed | Status::Stopped);
+        if let Some(cause) = cause.clone().filter(|_| reporter.failure.is_none()) {
+            match ranks.cause() {
+                // The process of rank 0, or of the failed rank, reports the details.
+                Some((_, Cause::Lost(..))) if local.first > 0 => reporter.notice(cause.message),
+                _ => reporter.diagnostic(cause),
+            }
+        }
+        if is_ok && let Some(rank) = ranks.killed().first() {
+            reporter.notice(format!(
+                "rank {rank} did not end when the run was done, so it was ended"
+            ));
+        }
+        if let Some(manifest) = &mut self.manifest {
+            let is_recorded = record(manifest, reporter, ranks.stopped());
+            // The manifest comes first: with neither a state nor a finished manifest, `--continue` would begin again.
+            if is_ok
+                && ranks.complete()
+                && is_recorded
+                && let Err(error) = resume::remove_state(out)
+            {
+                reporter.notice(format!(
+                    "the resume state in {} cannot be removed: {error}",
+                    out.display()
+                ));
+            }
+            publish::write_model_cards(reporter);
+        }
+        reporter.send(super::Event::Exited(Box::new(reporter.summary.clone())));
+
+        if let Some(mut publisher) = self.publisher.filter(|_| inbox.interrupts < 2) {
+            publisher.wait(reporter);
+            if status == Status::Completed && inbox.interrupts == 0 {
+                cause = publisher.push_last_save(reporter);
+            }
+        }
+        if is_ok {
+            trackers.succeed();
+        }
+        if inbox.interrupts < 2 {
+            trackers.finish(reporter, inbox);
+        }
+        Ok(cause)
+    }
+
+    /// Relays events and handles stop requests until all ranks have exited.
+    fn relay(
+        &self,
+        ranks: &mut Ranks,
+        trackers: &Trackers,
+        reporter: &mut Reporter,
+        inbox: &mut Inbox,
+    ) -> Option<Kill> {
+        let local = &self.local;
+        let mut heartbeat = Heartbeat::new(Duration::from_secs_f64(self.job.patience));
+        let mut warned = BTreeMap::new();
+        let (mut killed, mut deadline) = (None, None);
+        while ranks.running() {
+            let message = inbox.receive(HEARTBEAT);
+            trackers.relay(reporter);
+            match message {
+                Some(Message::Event(rank, event)) => {
+                    heartbeat.reset();
+                    ranks.record_event(rank, &event);
+                    if let Some(publisher) = &self.publisher {
+                        publisher.on_event(&event, reporter);
+                    }
+                    if is_relayed(&event, rank, local, &mut warned) {
+                        reporter.rank_event(*event);
+                    }
+                }
+                Some(Message::Exited(rank, exit)) => ranks.record_exit(rank, exit),
+                Some(Message::Stop) => ranks.stop(),
+                Some(Message::Interrupt) if inbox.interrupts == 1 && ranks.ready() => {
+                    ranks.stop();
+                    reporter.notice_once("saving and stopping, after this iteration if it has changed a model; Ctrl-C quits without saving");
+                }
+                Some(Message::Interrupt) => killed = Some(Kill::Interrupt),
+                None => match heartbeat.missed(ranks, local) {
+                    Some(Stall::Warning(warning)) => reporter.diagnostic(warning),
+                    Some(Stall::Timeout(error)) => {
+                        killed = killed.or(Some(Kill::Stall(Box::new(error))))
+                    }
+                    None => {}
+                },
+            }
+            if killed.is_some() || deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                ranks.kill();
+            }
+            // A single rank exits by itself.
+            if local.ranks > 1 && deadline.is_none() && ranks.over() {
+                ranks.stop();
+                deadline = Some(Instant::now() + GRACE);
+            }
+        }
+        killed
+    }
+}
+
+/// Whether an event is relayed as it arrives. Progress comes from rank 0 alone. Of several ranks' errors only the root cause is
+/// reported, at the end; a warning comes from the first rank that has it for a span.
+fn is_relayed(
+    event: &Event,
+    rank: usize,
+    local: &LocalRanks,
+    warned: &mut BTreeMap<(String, Option<Span>), usize>,
+) -> bool {
+    match event {
+        _ if local.ranks == 1 => true,
+        Event::Diagnostic(d) if d.level == Level::Error => false,
+        Event::Diagnostic(d) => {
+            *warned.entry((d.code.clone(), d.span())).or_insert(rank) == rank
+                || (rank == 0 && d.code != "R402")
+        }
+        _ => rank == 0,
+    }
+}
+
+/// What ended the run: what a rank says, or R402 for one that is gone and did not say why.
+fn failure(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
+    let (rank, cause) = match ranks.cause() {
+        Some((rank, Cause::Reported(d))) if local.ranks > 1 && d.help.is_none() => {
+            let log = ranks.process(rank).log().display();
+            return d.help(format!("rank {rank} says so; its log is {log}"));
+        }
+        Some((_, Cause::Reported(d) | Cause::Lost(_, Some(d)))) => return d,
+        Some((rank, Cause::Ended(end))) => (rank, format!("({end})")),
+        Some((rank, Cause::Lost(text, None))) => {
+            (rank, format!("because others were lost: {text}"))
+        }
+        None => (local.first, "and the run was not done".into()),
+    };
+    let who = match local.ranks {
+        1 => "the rank".into(),
+        ranks => format!("rank {rank} of {ranks}"),
+    };
+    let (call, during) = ranks.place(rank);
+    let message = format!("{who} stopped {during} {cause}");
+    let graph = &job.graph;
+    let node = graph
+        .dag
+        .order()
+        .find(|id| Some(graph.dag.node(*id).name.as_str()) == call);
+    let d = match node {
+        Some(id) => Diagnostic::error("R402", graph.dag.node(id).span, message),
+        None => Diagnostic::bare("R402", message),
+    };
+    let process = ranks.process(rank);
+    let log = process.log().display();
+    let words = process.log_tail(12);
+    d.help(if words.is_empty() {
+        format!("nothing is in {log}")
+    } else {
+        format!("the end of {log}:\n{}", words.join("\n"))
+    })
+}
+
+/// Finishes the manifest and draws the curves. Returns whether the manifest was written.
+fn record(manifest: &mut Manifest, reporter: &Reporter, stopped: bool) -> bool {
+    let summary = &reporter.summary;
+    let (out, seconds) = (&summary.dir, summary.seconds);
+    let iteration = summary.steps.last().map_or(0, |r| r.iteration);
+    let outcome = RunOutcome {
+        completed: summary.status == Status::Completed,
+        stopped,
+        failure: reporter.failure.as_ref().map(|d| d.message.clone()),
+        iteration,
+        seconds: (seconds * 10.0).round() / 10.0,
+        peak_memory: summary.peak_memory,
+        checkpoints: summary.checkpoints.clone(),
+        saved_iteration: summary.saved_iteration,
+    };
+    let written = manifest.finish(out, outcome);
+    let name = out.file_name().unwrap_or_default().to_string_lossy();
+    let title = format!(
+        "{name}  ·  {}, {}",
+        number::count(iteration, "iteration"),
+        number::duration(seconds)
+    );
+    let run = Run {
+        name: title,
+        steps: summary.steps.clone(),
+        evals: summary.evals.clone(),
+        ..Run::default()
+    };
+    let drawn = curves_svg(&run).map_or(Ok(()), |svg| disk::put(&out.join(CURVES), svg.as_bytes()));
+    let is_recorded = written.is_ok();
+    for error in [written.err(), drawn.err()].into_iter().flatten() {
+        reporter.notice(format!(
+            "the run directory {} cannot be written: {error}",
+            out.display()
+        ));
+    }
+    is_recorded
+}

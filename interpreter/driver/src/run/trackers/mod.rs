@@ -1,0 +1,189 @@
+//! Experiment trackers: one Python process each, which reads the run's files as they grow.
+//!
+//! No metric passes through a pipe, so nothing that a tracker does or fails to do can hold up the training.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, ExitStatus, Stdio};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use rlhf_base::untrusted;
+use rlhf_lang::graph::{Const, Graph, NodeKind};
+use rlhf_plan::job::Job;
+use rlhf_workers::process::environment::without_credentials;
+use serde_json::{Map, Value, json};
+
+use rlhf_workers::python;
+
+use super::reporter::Reporter;
+use crate::launch::Inbox;
+
+const TRACKER: &str = include_str!("tracker.py");
+
+/// The trackers that there are.
+pub const TRACKERS: [&str; 4] = ["wandb", "mlflow", "tensorboard", "trackio"];
+
+/// How long the end of a run waits for its trackers. They go on by themselves after that.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The trackers of a run: those that are named, else those of its earlier start.
+pub fn chosen(named: &[String], earlier: Option<&Job>) -> Vec<String> {
+    let names = earlier
+        .filter(|_| named.is_empty())
+        .map_or(named, |job| &job.trackers);
+    let names: BTreeSet<&String> = names
+        .iter()
+        .filter(|name| TRACKERS.contains(&name.as_str()))
+        .collect();
+    names.into_iter().cloned().collect()
+}
+
+/// The processes that follow one run.
+pub struct Trackers {
+    /// Lines for the input of each.
+    inputs: Vec<Sender<String>>,
+    threads: Vec<(String, JoinHandle<()>)>,
+    news: Receiver<String>,
+}
+
+impl Trackers {
+    /// Starts these trackers for a job, without waiting for them.
+    pub fn start(names: &[String], job: &Job) -> Trackers {
+        let (say, news) = channel();
+        let start = |name: &String| {
+            let (input, lines) = channel();
+            // The receiver is at hand.
+            let _ = input.send(order(name, job).to_string());
+            let log = Path::new(&job.out).join(format!("trackers/{name}.log"));
+            let (own, say) = (name.clone(), say.clone());
+            let thread = std::thread::spawn(move || {
+                // Nobody listens to a tracker that outlives its run.
+                let say = |line: &str| drop(say.send(format!("track {own}: {line}")));
+                match follow(&own, &log, lines, &say) {
+                    Ok(status) if status.success() => {}
+                    Ok(status) => say(&format!(
+                        "ended early ({status}), which does not affect the run; see {}",
+                        log.display()
+                    )),
+                    Err(e) => say(&format!(
+                        "cannot be started: {e}; RLHF_PYTHON names the Python for it"
+                    )),
+                }
+            });
+            (input, (name.clone(), thread))
+        };
+        let (inputs, threads) = names.iter().map(start).unzip();
+        Trackers {
+            inputs,
+            threads,
+            news,
+        }
+    }
+
+    /// Shows what they have said meanwhile.
+    pub fn relay(&self, reporter: &Reporter) {
+        self.news.try_iter().for_each(|line| reporter.notice(line));
+    }
+
+    /// Says that the run ended in good order. Without this it counts as failed.
+    pub fn succeed(&self) {
+        for input in &self.inputs {
+            // One that is gone has said so.
+            let _ = input.send("done".into());
+        }
+    }
+
+    /// Waits a while for them to send the rest, unless an interrupt comes.
+    pub fn finish(mut self, reporter: &Reporter, inbox: &mut Inbox) {
+        self.inputs.clear();
+        let until = Instant::now() + PATIENCE;
+        let busy = || {
+            self.threads
+                .iter()
+                .filter(|(_, thread)| !thread.is_finished())
+        };
+        let interrupts = inbox.interrupts;
+        while busy().next().is_some() && Instant::now() < until && inbox.interrupts == interrupts {
+            self.relay(reporter);
+            inbox.receive(Duration::from_millis(50));
+        }
+        self.relay(reporter);
+        for (name, _) in busy() {
+            reporter.notice(format!("track {name}: still sending; it continues in the background for at most ten minutes"));
+        }
+    }
+}
+
+/// Runs one tracker to its end, in a process group of its own: Ctrl-C is for the run.
+fn follow(
+    name: &str,
+    log: &Path,
+    lines: Receiver<String>,
+    say: &dyn Fn(&str),
+) -> std::io::Result<ExitStatus> {
+    untrusted::folder(&rlhf_base::disk::parent(log))?;
+    // Where those write that keep files in the run's directory.
+    untrusted::folder(&log.with_extension(""))?;
+    let mut child = Command::new(python::with_package(name))
+        // The name is for lists of processes.
+        .args(["-u", "-c", TRACKER, name])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(untrusted::append(log)?)
+        .process_group(0)
+        .spawn()?;
+    if let (Some(mut input), Some(output)) = (child.stdin.take(), child.stdout.take()) {
+        std::thread::spawn(move || lines.iter().try_for_each(|line| writeln!(input, "{line}")));
+        BufReader::new(output)
+            .lines()
+            .map_while(Result::ok)
+            .for_each(|line| say(&line));
+    }
+    child.wait()
+}
+
+fn order(tracker: &str, job: &Job) -> Value {
+    let graph = &job.graph;
+    let shown = |value: &Const| match value {
+        Const::Text(text) => json!(without_credentials(text)),
+        other => json!(other),
+    };
+    let mut config: Map<String, Value> = graph
+        .params
+        .iter()
+        .map(|p| (p.name.clone(), shown(&p.value)))
+        .collect();
+    config.entry("seed").or_insert(json!(job.seed));
+    let run = Path::new(&job.out)
+        .canonicalize()
+        .unwrap_or_else(|_| job.out.clone().into());
+    json!({
+        "tracker": tracker,
+        "run": run.to_string_lossy(),
+        "project": Path::new(&graph.name).file_stem().unwrap_or_default().to_string_lossy(),
+        "name": run.file_name().unwrap_or_default().to_string_lossy(),
+        "config": config,
+        "ambiguous": logged_by_step(graph),
+        "resumed": job.resume.is_some(),
+    })
+}
+
+fn logged_by_step(graph: &Graph) -> Vec<&str> {
+    let of_training = graph
+        .dag
+        .order()
+        .flat_map(|id| match &graph.dag.node(id).kind {
+            NodeKind::Train(train) => &train.metrics[..],
+            _ => &[],
+        });
+    graph
+        .metrics
+        .iter()
+        .chain(of_training)
+        .map(|metric| metric.name.as_str())
+        .collect()
+}

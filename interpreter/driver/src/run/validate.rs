@@ -1,0 +1,166 @@
+//! First stage of a launch: compiles the program, checks its files and chooses its placement. Downloads no weights.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use rlhf_check::{Extent, Scripts, Session};
+use rlhf_hub::HubModel;
+use rlhf_hub::progress::Observer;
+use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_lang::graph::{Dtype, Graph};
+use rlhf_lang::source::Sources;
+use rlhf_plan::job::DeviceType;
+use rlhf_plan::placement::Placement;
+
+use super::continuation::{self, Continuation};
+use super::{Origin, Request};
+use crate::error::has_errors;
+use crate::plan::{dtypes, placement};
+use crate::run_dir::resume::{self, StoredRun};
+use crate::run_dir::{RunDir, create};
+use crate::{Error, PlacementOptions, Program, Result, shipped_data};
+
+/// A program that can run.
+pub struct Validated {
+    pub program: Program,
+    pub graph: Graph,
+    pub placement: Placement,
+    pub sources: Arc<Sources>,
+    pub warnings: Vec<Diagnostic>,
+    pub device: DeviceType,
+    pub dtype: Dtype,
+    /// The run that it resumes.
+    pub earlier: Option<StoredRun>,
+    /// Lock on that run's directory, so that no other process resumes it too.
+    pub lock: Option<File>,
+}
+
+/// Validates a request. `None` if `--continue` finds nothing left to do.
+pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Option<Validated>> {
+    let options = &request.options;
+    let dir = match (&request.origin, &options.out) {
+        (Origin::New(program), Some(out)) if options.continues => {
+            if request.is_first() {
+                create::wait_for_release(out);
+            }
+            match continuation::decide(program, options, out)? {
+                Continuation::Begin => {
+                    return check(request, program.clone(), None, observer).map(Some);
+                }
+                Continuation::Resume => out,
+                Continuation::Done => return Ok(None),
+            }
+        }
+        (Origin::New(program), _) => {
+            return check(request, program.clone(), None, observer).map(Some);
+        }
+        (Origin::Resumed(dir), _) => dir,
+    };
+    resume::recover_state(dir);
+    let lock = request.is_first().then(|| create::lock(dir)).transpose()?;
+    let earlier = StoredRun::read(&RunDir::new(dir))?;
+    shipped_data::restore(&earlier.program.text, &earlier.program.folder);
+    let validated = check(request, earlier.program.clone(), Some(earlier), observer)?;
+    Ok(Some(Validated { lock, ..validated }))
+}
+
+fn check(
+    request: &Request,
+    program: Program,
+    earlier: Option<StoredRun>,
+    observer: &dyn Observer,
+) -> Result<Validated> {
+    let (options, folder) = (&request.options, &program.folder);
+    let stored = earlier.as_ref().map(|earlier| &earlier.job);
+    let device = options
+        .device
+        .or(stored.map(|job| job.device))
+        .unwrap_or_default();
+    let dtype = match stored {
+        Some(job) => job.dtype,
+        None if options
+            .placement
+            .plan
+            .as_deref()
+            .is_some_and(dtypes::is_f32_plan) =>
+        {
+            Dtype::F32
+        }
+        None => dtypes::on(device),
+    };
+    let compiled = program.compile();
+    let (mut sources, mut diagnostics) = (compiled.sources, compiled.diagnostics);
+    let (mut graph, mut placement, mut unavailable) = (compiled.graph, None, None);
+    if let Some(graph) = &mut graph {
+        if matches!(
+            (device, dtype),
+            (DeviceType::Cuda, Dtype::F32) | (DeviceType::Cpu, Dtype::Bf16)
+        ) {
+            dtypes::declare(graph, dtype);
+        }
+        // A resumed run keeps the models that it began with.
+        if earlier.is_none() {
+            let models = HubModel::all(graph, folder);
+            unavailable = models
+                .iter()
+                .find_map(|model| model.preview(observer).err());
+        }
+        rlhf_check::settle_tokenizers(graph, folder);
+        let mut session = Session::new(Scripts::Run);
+        diagnostics.extend(session.check(graph, folder, Extent::Head, &mut sources, &()));
+        placement = match &earlier {
+            Some(earlier) if options.placement == PlacementOptions::default() => {
+                Some(earlier.placement(graph)?)
+            }
+            _ => {
+                let launched = request.launched.as_ref();
+                let mut chosen = placement::choose(
+                    &options.placement,
+                    device,
+                    launched,
+                    &program,
+                    graph,
+                    &mut sources,
+                    observer,
+                )?;
+                // `--plan auto` reads the checkpoints too, and would repeat their diagnostics.
+                chosen.diagnostics.retain(|d| {
+                    d.code != rlhf_check::CHECKPOINT
+                        || diagnostics.iter().all(|known| known.message != d.message)
+                });
+                diagnostics.extend(chosen.diagnostics);
+                chosen.placement
+            }
+        };
+    }
+    // A missing checkpoint is resolved again before the launch, and is an error then.
+    let is_deferred =
+        |d: &Diagnostic| d.code == rlhf_check::CHECKPOINT && d.level == Level::Warning;
+    diagnostics.retain(|d| d.level != Level::Hint && !is_deferred(d));
+    if !has_errors(&diagnostics) {
+        diagnostics.extend(unavailable.map(|model| *model.diagnostic));
+    }
+    let is_sound = !has_errors(&diagnostics);
+    let (Some(graph), Some(placement), true) = (graph, placement, is_sound) else {
+        if is_sound {
+            let message = format!(
+                "`{}` has no `step`, so there is nothing to run",
+                program.name
+            );
+            let help = "a library is imported by a program: `use \"mine.rlhf\" { f }`";
+            diagnostics.push(Diagnostic::bare("", message).help(help));
+        }
+        return Err(Error::from(diagnostics).with_sources(&sources));
+    };
+    Ok(Validated {
+        program,
+        graph,
+        placement,
+        sources: Arc::new(sources),
+        warnings: diagnostics,
+        device,
+        dtype,
+        earlier,
+        lock: None,
+    })
+}

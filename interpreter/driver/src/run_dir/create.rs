@@ -1,0 +1,134 @@
+//! The directory of a run: its name and its lock.
+
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use rlhf_base::untrusted;
+use rlhf_plan::job::RANKS;
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+
+use super::unreadable;
+use crate::{Error, Result};
+
+/// The time that the processes of a killed run get to let go of its directory.
+const RELEASE: Duration = Duration::from_secs(10);
+
+/// Where the run directory is when several processes were started for the run and have to find it without
+/// speaking to each other: `wanted`, or one named after the `job` that started them.
+pub fn shared(wanted: Option<&Path>, program: &str, job: Option<&str>) -> Option<PathBuf> {
+    let named = || Some(Path::new("runs").join(format!("{program}-job-{}", job?)));
+    wanted.map(PathBuf::from).or_else(named)
+}
+
+/// Makes the directory: `wanted`, which must be absent or empty, or the next free
+/// `runs/<program>-<n>` under the working directory. Other ranks may have begun to write their logs.
+pub fn create(wanted: Option<&Path>, program: &str) -> Result<PathBuf> {
+    let fail = |path: &Path, error: std::io::Error| {
+        Error::failed(
+            format!(
+                "the run directory `{}` cannot be made: {error}",
+                path.display()
+            ),
+            "`--out DIR` names another place",
+        )
+    };
+    if let Some(path) = wanted {
+        let entries = match std::fs::read_dir(path) {
+            Ok(entries) => entries,
+            Err(e) if e.kind() == ErrorKind::NotFound => {
+                std::fs::create_dir_all(path).map_err(|e| fail(path, e))?;
+                return Ok(path.into());
+            }
+            Err(e) => return Err(fail(path, e)),
+        };
+        let full = entries.flatten().any(|entry| entry.file_name() != RANKS);
+        return if !full {
+            Ok(path.into())
+        } else {
+            Err(Error::usage(
+                format!("the run directory `{}` is not empty", path.display()),
+                "name another with `--out`, or omit `--out` for the next free one in `runs/`; `--continue` resumes the \
+             run that is there",
+            ))
+        };
+    }
+    let runs = Path::new("runs");
+    std::fs::create_dir_all(runs).map_err(|e| fail(runs, e))?;
+    for n in last_number(runs, program) + 1.. {
+        let path = runs.join(format!("{program}-{n}"));
+        match std::fs::create_dir(&path) {
+            Ok(()) => return Ok(path),
+            // Another run took the number in this moment.
+            Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
+            Err(e) => return Err(fail(&path, e)),
+        }
+    }
+    Err(Error::failed(
+        "every number is taken in `runs/`",
+        "name a directory with `--out`",
+    ))
+}
+
+/// The directory of a run that another process keeps, with a folder for the ranks of this one: where it is
+/// `expected`, on this machine's own disk if the machines share none, or else a temporary one.
+pub fn join(expected: Option<PathBuf>) -> Result<PathBuf> {
+    let made = expected.filter(|path| untrusted::folder(&path.join(RANKS)).is_ok());
+    if let Some(path) = made {
+        return Ok(path);
+    }
+    let folder = tempfile::Builder::new().prefix("rlhf-").tempdir();
+    // Its logs are read after the run, so it stays.
+    let folder = folder.map(tempfile::TempDir::keep);
+    folder
+        .and_then(|path| std::fs::create_dir(path.join(RANKS)).map(|()| path))
+        .map_err(Error::no_temp_dir)
+}
+
+/// Takes a run's directory for this process, until the file is closed. The rank that writes there has a part in it.
+pub fn lock(dir: &Path) -> Result<File> {
+    let file = File::open(dir).map_err(|e| unreadable(dir, &e.to_string()))?;
+    if let Err(Errno::WOULDBLOCK) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        return Err(Error::usage(
+            format!("`{}` is still running", dir.display()),
+            "Ctrl-C in its terminal ends it with everything saved; ranks whose terminal is gone end by themselves soon",
+        ));
+    }
+    // A file system without locks cannot tell.
+    let _ = flock(&file, FlockOperation::NonBlockingLockShared);
+    Ok(file)
+}
+
+/// Waits a while for a directory that is locked. A scheduler may start a job again before the ranks of the killed one are gone.
+pub fn wait_for_release(dir: &Path) {
+    let until = Instant::now() + RELEASE;
+    while File::open(dir).is_ok() && lock(dir).is_err() && Instant::now() < until {
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+fn last_number(runs: &Path, program: &str) -> u32 {
+    let entries = std::fs::read_dir(runs).into_iter().flatten();
+    let numbers = entries.filter_map(|e| {
+        let name = e.ok()?.file_name().into_string().ok()?;
+        name.strip_prefix(program)?.strip_prefix('-')?.parse().ok()
+    });
+    numbers.max().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_number_follows_the_largest() {
+        let runs = tempfile::tempdir().expect("a temporary directory");
+        for name in ["grpo-2", "grpo-10", "grpo-big-77", "ppo-30", "grpo-x"] {
+            std::fs::create_dir(runs.path().join(name)).expect("a folder");
+        }
+        assert_eq!(last_number(runs.path(), "grpo"), 10);
+        assert_eq!(last_number(runs.path(), "dpo"), 0);
+    }
+}

@@ -1,0 +1,270 @@
+//! `manifest.json`: how a run was started and how it ended.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use indexmap::IndexMap;
+use rlhf_base::untrusted;
+use rlhf_lang::graph::{Const, Dtype};
+use rlhf_lang::source::Source;
+use rlhf_plan::job::{DeviceType, Job, MANIFEST, PROGRAM};
+use rlhf_workers::process::environment::without_credentials;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use sha2::{Digest, Sha256};
+
+use rlhf_base::disk;
+
+use super::{RunDir, unreadable};
+use crate::launch::LIBTORCH;
+use crate::{Error, Program, Result, program};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Manifest {
+    format_version: u32,
+    pub program: StoredProgram,
+    pub libraries: Vec<StoredLibrary>,
+    pub params: IndexMap<String, Const>,
+    /// The params that the command line set.
+    overridden: Vec<String>,
+    pub seed: u64,
+    /// What `--iterations` asked for.
+    iterations: Option<usize>,
+    pub device: DeviceType,
+    /// Of models that declare none.
+    pub dtype: Dtype,
+    threads: usize,
+    /// The directory that each model started from.
+    checkpoints: IndexMap<String, String>,
+    pub versions: Versions,
+    started: String,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub resumed: Vec<Resumption>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ended: Option<String>,
+    /// None while the run is going, and after it was killed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<RunOutcome>,
+    /// Entries that people or their tools added; they survive resuming.
+    #[serde(flatten)]
+    others: Map<String, Value>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StoredProgram {
+    pub name: String,
+    pub file: String,
+    pub sha256: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct StoredLibrary {
+    /// As the program imports it.
+    pub file: String,
+    /// Relative to the run's directory.
+    pub copy: PathBuf,
+    pub sha256: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Versions {
+    pub rlhf: String,
+    libtorch: String,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Resumption {
+    pub after_iteration: usize,
+    at: String,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RunOutcome {
+    pub completed: bool,
+    /// The user interrupted it.
+    pub stopped: bool,
+    pub failure: Option<String>,
+    pub iteration: usize,
+    pub seconds: f64,
+    /// Bytes, on rank 0.
+    pub peak_memory: Option<u64>,
+    pub checkpoints: Vec<String>,
+    pub saved_iteration: Option<usize>,
+}
+
+impl Manifest {
+    /// Writes the manifest of a new run and, beside it, the texts of the program and of its own libraries.
+    pub fn create(
+        job: &Job,
+        program: &Program,
+        libraries: &[&Source],
+        checkpoints: &[PathBuf],
+    ) -> io::Result<Manifest> {
+        let dir = Path::new(&job.out);
+        disk::put(&dir.join(PROGRAM), program.text.as_bytes())?;
+        let store = |(i, library): (usize, &&Source)| {
+            // Numbered, since two folders may each have a library of the same name.
+            let name = Path::new(&library.name).file_name().unwrap_or_default();
+            let copy = PathBuf::from(format!("libraries/{}-{}", i + 1, name.display()));
+            untrusted::folder(&dir.join("libraries"))?;
+            disk::put(&dir.join(&copy), library.text.as_bytes())?;
+            Ok(StoredLibrary {
+                file: library.name.clone(),
+                copy,
+                sha256: sha256(&library.text),
+            })
+        };
+        let params = || job.graph.params.iter();
+        let models = job.graph.models.iter().zip(checkpoints);
+        let manifest = Manifest {
+            format_version: 1,
+            program: StoredProgram {
+                name: program.stem.clone(),
+                file: program.name.clone(),
+                sha256: sha256(&program.text),
+            },
+            libraries: libraries
+                .iter()
+                .enumerate()
+                .map(store)
+                .collect::<io::Result<_>>()?,
+            params: params()
+                .map(|p| (p.name.clone(), p.value.clone()))
+                .collect(),
+            overridden: params()
+                .filter(|p| p.overridden)
+                .map(|p| p.name.clone())
+                .collect(),
+            seed: job.seed,
+            iterations: job.iterations,
+            device: job.device,
+            dtype: job.dtype,
+            threads: job.threads,
+            checkpoints: models
+                .map(|(model, path)| (model.name.clone(), path.display().to_string()))
+                .collect(),
+            versions: Versions {
+                rlhf: env!("CARGO_PKG_VERSION").into(),
+                libtorch: LIBTORCH.into(),
+            },
+            started: now(),
+            resumed: vec![],
+            ended: None,
+            outcome: None,
+            others: Map::new(),
+        };
+        manifest.save(dir)?;
+        Ok(manifest)
+    }
+
+    /// Records that the run in `dir` resumes.
+    pub fn resume(dir: &Path, after_iteration: usize) -> io::Result<Manifest> {
+        let mut manifest = RunDir::new(dir).manifest()?;
+        (manifest.ended, manifest.outcome) = (None, None);
+        manifest.resumed.push(Resumption {
+            after_iteration,
+            at: now(),
+        });
+        manifest.save(dir)?;
+        Ok(manifest)
+    }
+
+    /// Records how the run in `dir` ended.
+    pub fn finish(&mut self, dir: &Path, outcome: RunOutcome) -> io::Result<()> {
+        (self.ended, self.outcome) = (Some(now()), Some(outcome));
+        self.save(dir)
+    }
+
+    /// The program from the copies in a run's directory.
+    pub fn program(self, run: &RunDir, job: &Job) -> Result<Program> {
+        let text = |name: &Path, digest: &str| {
+            let path = run.path.join(name);
+            let text = untrusted::read(&path);
+            let text = text.map_err(|e| unreadable(&path, &e.to_string()))?;
+            if sha256(&text) == digest {
+                Ok(text)
+            } else {
+                Err(Error::usage(
+                    format!("`{}` has changed since the run began", path.display()),
+                    "a run resumes as it was; a new one can begin with its model, as in `base=runs/grpo-1/policy`",
+                ))
+            }
+        };
+        let library = |library: &StoredLibrary| {
+            let text = text(&library.copy, &library.sha256)?;
+            Ok((library.file.clone(), text))
+        };
+        let libraries = self.libraries.iter().map(library);
+        let overridden = job.graph.params.iter().filter(|p| p.overridden);
+        Ok(Program {
+            name: self.program.file,
+            stem: self.program.name,
+            text: text(Path::new(PROGRAM), &self.program.sha256)?,
+            folder: PathBuf::from(&job.base),
+            file: None,
+            params: overridden
+                .map(|p| (p.name.clone(), program::given(&p.value)))
+                .collect(),
+            libraries: libraries.collect::<Result<_>>()?,
+        })
+    }
+
+    /// What decides the numbers of a run. Texts go by their name and the beginning of their digest.
+    pub fn settings(&self) -> Vec<(String, String)> {
+        let text = |value: Value| {
+            value
+                .as_str()
+                .map_or_else(|| value.to_string(), without_credentials)
+        };
+        let program = &self.program;
+        let mut all = vec![(
+            "the program".into(),
+            format!("{} ({:.8})", program.name, program.sha256),
+        )];
+        for library in &self.libraries {
+            all.push((library.file.clone(), format!("{:.8}", library.sha256)));
+        }
+        for (name, value) in &self.params {
+            all.push((name.clone(), text(json!(value))));
+        }
+        all.extend([
+            ("--seed".into(), self.seed.to_string()),
+            ("--device".into(), text(json!(self.device))),
+            ("default dtype".into(), self.dtype.name().into()),
+            ("version of rlhf".into(), self.versions.rlhf.clone()),
+        ]);
+        all
+    }
+
+    /// How a run ended that has not done all it was to do.
+    pub fn early_end(self) -> Option<String> {
+        let Some(outcome) = self.outcome else {
+            return Some("It is still running, or was killed.".into());
+        };
+        let after = outcome.iteration;
+        match outcome.failure {
+            Some(failure) => Some(format!("It failed after iteration {after}: {failure}.")),
+            None if !outcome.completed => Some(format!("It was stopped after iteration {after}.")),
+            None => None,
+        }
+    }
+
+    fn save(&self, dir: &Path) -> io::Result<()> {
+        let text = serde_json::to_string_pretty(self)? + "\n";
+        disk::put(&dir.join(MANIFEST), text.as_bytes())
+    }
+}
+
+/// The SHA-256 digest of a text, in hexadecimal digits.
+pub fn sha256(text: &str) -> String {
+    let digest = Sha256::digest(text);
+    digest.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The time in UTC; a clock that was never set may be before all that can be written.
+fn now() -> String {
+    let time = SystemTime::now().max(SystemTime::UNIX_EPOCH);
+    humantime::format_rfc3339_seconds(time).to_string()
+}

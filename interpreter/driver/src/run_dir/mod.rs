@@ -1,0 +1,140 @@
+//! Run directories: [`RunDir`] reads one, and the submodules create, lock and resume it. [`rlhf_plan::job`] names its files.
+
+pub(crate) mod create;
+pub(crate) mod manifest;
+pub mod model_card;
+pub mod resume;
+pub mod saved_model;
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rlhf_base::untrusted;
+use rlhf_lang::graph::{Graph, show};
+use rlhf_plan::estimate::forecast::Forecast;
+use rlhf_plan::job::{self, MetricsLine, Report};
+use rlhf_reports::Score;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::{Error, Program, Result};
+use manifest::Manifest;
+use saved_model::SavedModel;
+
+/// Reader of a run directory. Each call reads the files anew, so the run may still be going.
+#[derive(Clone, Debug)]
+pub struct RunDir {
+    path: PathBuf,
+}
+
+/// Contents of `metrics.jsonl`.
+#[derive(Clone, Debug, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Metrics {
+    /// One report per iteration.
+    pub steps: Vec<Report>,
+    /// One report per evaluation.
+    pub evals: Vec<Report>,
+}
+
+impl RunDir {
+    /// Names a directory, without reading it.
+    pub fn new(path: impl Into<PathBuf>) -> RunDir {
+        RunDir { path: path.into() }
+    }
+
+    /// Returns the directory's path.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Reads the metrics logged so far; fails if the run has not begun. A line that a killed run left incomplete is skipped.
+    pub fn metrics(&self) -> Result<Metrics> {
+        let (steps, evals) = MetricsLine::steps_and_evals(self.metrics_text()?.lines());
+        Ok(Metrics { steps, evals })
+    }
+
+    /// Reads the logged responses, one JSON object each. A program that samples nothing has none.
+    pub fn samples(&self) -> Vec<Value> {
+        let text = self.read(job::SAMPLES).unwrap_or_default();
+        text.lines().flat_map(serde_json::from_str).collect()
+    }
+
+    /// Reads the program as it ran, with its params and libraries; fails if a stored copy was edited.
+    pub fn program(&self) -> Result<Program> {
+        let manifest: Manifest = self.json(job::MANIFEST)?;
+        manifest.program(self, &self.json(job::JOB)?)
+    }
+
+    /// Returns the checkpoint directory of the first model that the program trains; fails if none was saved.
+    pub fn model(&self) -> Result<PathBuf> {
+        Ok(SavedModel::find(&self.path)?.folder())
+    }
+
+    /// Whether it has a save that [`resume`](crate::resume) can continue from. A complete run has none.
+    pub fn is_resumable(&self) -> bool {
+        resume::has_state(&self.path)
+    }
+
+    /// Reads the results of `rlhf benchmark`.
+    #[doc(hidden)]
+    pub fn scores(&self) -> Vec<Score> {
+        self.json(job::BENCHMARKS).unwrap_or_default()
+    }
+
+    /// Reads everything that `rlhf report` draws.
+    #[doc(hidden)]
+    pub fn report(&self) -> Result<rlhf_reports::Run> {
+        let (name, metrics) = (self.path.display().to_string(), self.metrics_text()?);
+        let samples = self.read(job::SAMPLES).unwrap_or_default();
+        let mut run = rlhf_reports::Run::read(&name, metrics.lines(), samples.lines());
+        run.forecast = self.json(job::FORECAST).ok().filter(Forecast::is_sound);
+        run.graph = self.graph().as_ref().map(show::svg).unwrap_or_default();
+        run.scores = self.scores();
+        if let Ok(manifest) = self.manifest() {
+            run.settings = manifest.settings();
+            run.since = manifest.resumed.last().map_or(0, |r| r.after_iteration);
+            run.end = manifest.early_end();
+        }
+        Ok(run)
+    }
+
+    pub(crate) fn manifest(&self) -> io::Result<Manifest> {
+        Ok(serde_json::from_str(&self.read(job::MANIFEST)?)?)
+    }
+
+    /// Compiles the stored program. The graph in `job.json` is not trusted: its ids could point anywhere.
+    fn graph(&self) -> Option<Graph> {
+        self.program().ok()?.compile().graph
+    }
+
+    pub(crate) fn json<T: DeserializeOwned>(&self, name: impl AsRef<Path>) -> Result<T> {
+        let parse = |text: String| Ok(serde_json::from_str(&text)?);
+        let parsed = self.read(&name).and_then(parse);
+        parsed.map_err(|e| unreadable(&self.path.join(name), &e.to_string()))
+    }
+
+    fn read(&self, name: impl AsRef<Path>) -> io::Result<String> {
+        untrusted::read(&self.path.join(name))
+    }
+
+    fn metrics_text(&self) -> Result<String> {
+        self.read(job::METRICS).map_err(|e| {
+            Error::failed(
+                format!(
+                    "`{}` is no run that has begun: {}: {e}",
+                    self.path.display(),
+                    job::METRICS
+                ),
+                "name a run's directory, such as runs/grpo-1",
+            )
+        })
+    }
+}
+
+fn unreadable(path: &Path, why: &str) -> Error {
+    Error::usage(
+        format!("`{}` cannot be read: {why}", path.display()),
+        "`--resume` takes the directory of a run, such as runs/grpo-1",
+    )
+}

@@ -1,0 +1,216 @@
+//! The `README.md` beside a model's weights, as the hub reads it: where they come from, and what was measured.
+
+use std::io;
+use std::path::Path;
+
+use regex::{Captures, Regex};
+use rlhf_base::{files, untrusted};
+use rlhf_lang::graph::{DataFormat, Graph, ModelKind};
+use rlhf_plan::job::{Report, is_shown};
+use rlhf_reports::{Run, Score, Summary};
+use rlhf_workers::process::environment::without_credentials;
+use serde_json::json;
+
+use rlhf_base::disk;
+use rlhf_hub::{Name, RepoKind};
+
+use super::RunDir;
+use super::saved_model::SavedModel;
+
+const FILE: &str = "README.md";
+
+/// The last line of a card. One without it is the user's own.
+const MARK: &str = "<!-- Written by rlhf. Remove this line to keep your changes. -->\n";
+
+/// Writes the card of a model into `folder`.
+pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
+    let path = folder.join(FILE);
+    if untrusted::read(&path).is_ok_and(|there| !there.contains(MARK.trim_end())) {
+        return Ok(());
+    }
+    let dir = RunDir::new(&model.run);
+    let manifest = dir.manifest()?;
+    let unreadable = || io::Error::other("the run's program does not compile");
+    let program = dir.program().map_err(|_| unreadable())?;
+    let graph = program.compile().graph.ok_or_else(unreadable)?;
+    let metrics = dir.metrics_text().unwrap_or_default();
+    let mut run = Run::read("", metrics.lines(), [""; 0]);
+    for reports in [&mut run.steps, &mut run.evals] {
+        reports.retain(|report| model.iteration.is_none_or(|n| report.iteration <= n));
+    }
+    let scores: Vec<Score> = dir
+        .scores()
+        .into_iter()
+        .filter(|score| score.model == model.label())
+        .collect();
+    let rows = |pairs: Vec<(String, String)>| pairs.into_iter().map(|(a, b)| vec![a, b]).collect();
+    let data = graph
+        .data
+        .iter()
+        .map(|data| (data.name.clone(), without_credentials(&data.path)));
+    let card = [
+        metadata(model, &graph, &program.folder),
+        format!(
+            "# {}\n\nTrained with rlhf by the program below.\n",
+            code(&model.label())
+        ),
+        table("Training", &summaries(&run.steps, &[])),
+        table("Evaluations", &summaries(&[], &run.evals)),
+        format!("\n{}\n", Summary::RULE),
+        table(
+            "Benchmarks",
+            &Table(
+                Score::COLUMNS.map(String::from).into(),
+                scores.iter().map(Score::cells).collect(),
+            ),
+        ),
+        table(
+            "Data",
+            &Table(vec!["name".into(), "source".into()], rows(data.collect())),
+        ),
+        table(
+            "Settings",
+            &Table(
+                vec!["name".into(), "value".into()],
+                rows(manifest.settings()),
+            ),
+        ),
+        format!("\n## Program\n\n{}\n{MARK}", fenced(&program.text)),
+    ];
+    disk::put(&path, card.concat().as_bytes())
+}
+
+/// YAML, of which JSON's values are a part. The hub refuses a base model or a data set that is a path.
+fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
+    let on_hub = |name: &str, kind: RepoKind| {
+        let parsed = Name::parse(name, kind).filter(|_| files::find(folder, name).is_none());
+        parsed.map(|name| name.id)
+    };
+    let name = model.name.file_name().unwrap_or_default().to_string_lossy();
+    let own = name.strip_suffix("-adapter").unwrap_or(&name);
+    let kind = (0..)
+        .zip(&graph.models)
+        .find(|(_, m)| m.name == own)
+        .map(|(id, _)| graph.head(rlhf_lang::graph::ModelId(id)));
+    let mut sets: Vec<String> = graph
+        .data
+        .iter()
+        .filter(|data| data.format == DataFormat::Hf)
+        .filter_map(|data| on_hub(&data.path, RepoKind::Dataset))
+        .collect();
+    sets.sort();
+    sets.dedup();
+    let entries = [
+        (
+            "library_name",
+            json!(if own == name { "transformers" } else { "peft" }),
+        ),
+        (
+            "pipeline_tag",
+            json!(if matches!(kind, Some(ModelKind::Scalar { .. })) {
+                "text-classification"
+            } else {
+                "text-generation"
+            }),
+        ),
+        (
+            "base_model",
+            json!(
+                kind.and_then(ModelKind::checkpoint)
+                    .and_then(|name| on_hub(name, RepoKind::Model))
+            ),
+        ),
+        ("datasets", json!((!sets.is_empty()).then_some(sets))),
+        ("tags", json!(["rlhf"])),
+    ];
+    let lines: String = entries
+        .iter()
+        .filter(|(_, value)| !value.is_null())
+        .map(|(key, value)| format!("{key}: {value}\n"))
+        .collect();
+    format!("---\n{lines}---\n\n")
+}
+
+/// Heads and rows.
+struct Table(Vec<String>, Vec<Vec<String>>);
+
+/// The summary of each metric in `steps`, or else in `evals`.
+fn summaries(steps: &[Report], evals: &[Report]) -> Table {
+    let reports = || steps.iter().chain(evals);
+    let last = reports().next_back();
+    let names = last.iter().flat_map(|report| report.metrics.keys());
+    let rows = names
+        .filter(|name| is_shown(name, reports()))
+        .map(|name| vec![name.clone(), Summary::of(name, steps, evals).to_string()]);
+    let head = format!("up to iteration {}", last.map_or(0, |r| r.iteration));
+    Table(vec!["metric".into(), head], rows.collect())
+}
+
+fn table(title: &str, Table(heads, rows): &Table) -> String {
+    if rows.is_empty() {
+        return String::new();
+    }
+    let line = |cells: Vec<String>| format!("| {} |\n", cells.join(" | "));
+    let body: String = rows
+        .iter()
+        .map(|row| {
+            line(
+                row.iter()
+                    .map(|cell| code(cell).replace('|', "\\|"))
+                    .collect(),
+            )
+        })
+        .collect();
+    format!(
+        "\n## {title}\n\n{}{}|\n{body}",
+        line(heads.clone()),
+        "|---".repeat(heads.len())
+    )
+}
+
+/// More backticks than a text has in a row.
+fn ticks(text: &str, least: usize) -> String {
+    "`".repeat(
+        text.split(|c| c != '`')
+            .map(|run| run.len() + 1)
+            .fold(least, usize::max),
+    )
+}
+
+/// Text that stays text, in one line.
+fn code(text: &str) -> String {
+    let (text, ticks) = (text.replace(['\n', '\r'], " "), ticks(text, 1));
+    match ticks.len() {
+        _ if text.is_empty() => text,
+        1 => format!("`{text}`"),
+        _ => format!("{ticks} {text} {ticks}"),
+    }
+}
+
+/// A program without the keys in its addresses.
+fn fenced(program: &str) -> String {
+    let addresses = Regex::new(r#"https?://[^\s"]+"#).expect("it is written here");
+    let text = addresses.replace_all(program.trim_end(), |found: &Captures| {
+        without_credentials(&found[0])
+    });
+    let fence = ticks(&text, 3);
+    format!("{fence}\n{text}\n{fence}\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_cannot_leave_its_cell_or_its_block() {
+        let drawn = table(
+            "T",
+            &Table(vec!["a".into()], vec![vec!["x | `y`\n<b>".into()]]),
+        );
+        assert!(drawn.ends_with("| `` x \\| `y` <b> `` |\n"), "{drawn}");
+        assert_eq!(
+            fenced("a = \"```\" + \"http://me:pw@host/x?key=1\"\n"),
+            "````\na = \"```\" + \"http://host/x\"\n````\n"
+        );
+    }
+}

@@ -1,0 +1,161 @@
+//! A run that resumes: what its directory says of it.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use rlhf_base::untrusted;
+use rlhf_lang::graph::Graph;
+use rlhf_plan::job::{
+    JOB, Job, LineStamp, MANIFEST, METRICS, MetricsLine, REPLACED, RESUME, Report, SAMPLES,
+    STAGING, STATE,
+};
+use rlhf_plan::placement::Placement;
+use serde::Deserialize;
+
+use rlhf_base::disk;
+
+use super::manifest::Manifest;
+use super::{RunDir, create, unreadable};
+use crate::{Error, Program, Result};
+
+/// A run as its directory has it.
+#[derive(Debug)]
+pub struct StoredRun {
+    /// The directory.
+    pub dir: PathBuf,
+    /// What its ranks were told.
+    pub job: Job,
+    /// The iteration after which it goes on.
+    pub iteration: usize,
+    /// Whether the evaluations after it have run.
+    pub evaluated: bool,
+    /// The program as it ran, with its libraries.
+    pub program: Program,
+}
+
+/// What is read here of the state that ranks go on from.
+#[derive(Deserialize)]
+struct State {
+    iteration: usize,
+    evaluated: bool,
+}
+
+impl StoredRun {
+    /// Reads the last save of a run.
+    pub fn read(run: &RunDir) -> Result<StoredRun> {
+        let manifest: Manifest = run.json(MANIFEST)?;
+        let state = run.path.join(RESUME);
+        if !state.exists() {
+            return Err(nothing_to_resume(&run.path));
+        }
+        let job: Job = run.json(Path::new(RESUME).join(JOB))?;
+        let State {
+            iteration,
+            evaluated,
+        } = run.json(Path::new(RESUME).join(STATE))?;
+        if iteration > u32::MAX as usize || job.threads > u16::MAX.into() {
+            return Err(unreadable(
+                &state,
+                "no run has that many iterations or threads",
+            ));
+        }
+        Ok(StoredRun {
+            program: manifest.program(run, &job)?,
+            dir: run.path.clone(),
+            job,
+            iteration,
+            evaluated,
+        })
+    }
+
+    /// Whether a run that ends after `iterations` has nothing left to do.
+    pub fn has_reached(&self, iterations: usize) -> bool {
+        iterations < self.iteration + usize::from(self.evaluated)
+    }
+
+    /// Its plan, if that is one for this graph.
+    pub fn placement(&self, graph: &Graph) -> Result<Placement> {
+        if self.job.placement.is_for(graph) {
+            Ok(self.job.placement.clone())
+        } else {
+            Err(Error::usage(
+                format!(
+                    "the plan that `{}` has stored does not fit its program",
+                    self.dir.display()
+                ),
+                "`--ranks`, `--layout` or `--plan` gives it another",
+            ))
+        }
+    }
+
+    /// Takes away what it reported after the iteration from which it goes on. Gives what is left: iterations, and
+    /// evaluations.
+    pub fn rewind(&self) -> std::io::Result<(Vec<Report>, Vec<Report>)> {
+        self.trim(SAMPLES)?;
+        let metrics = self.trim(METRICS)?;
+        Ok(MetricsLine::steps_and_evals(metrics.lines()))
+    }
+
+    /// Takes later lines out of a file, and gives the others.
+    fn trim(&self, name: &str) -> std::io::Result<String> {
+        let path = self.dir.join(name);
+        let text = match untrusted::read(&path) {
+            // A run on given responses has no samples.
+            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(String::new()),
+            read => read?,
+        };
+        // The last line of a run that was killed may be a part of one.
+        let stays = |line: &&str| match LineStamp::of(line) {
+            Some(LineStamp { iteration, kind }) if kind == "eval" && !self.evaluated => {
+                iteration < self.iteration
+            }
+            Some(LineStamp { iteration, .. }) => iteration <= self.iteration,
+            None => false,
+        };
+        let kept = text.lines().filter(stays).map(|line| format!("{line}\n"));
+        let kept: String = kept.collect();
+        disk::put(&path, kept.as_bytes())?;
+        Ok(kept)
+    }
+}
+
+/// Gives the resume state its name back if a save was killed between two renames, unless the run is under way.
+pub fn recover_state(dir: &Path) {
+    let state = dir.join(RESUME);
+    let replaced = state.with_extension(REPLACED);
+    if !state.exists()
+        && replaced.exists()
+        && let Ok(_lock) = create::lock(dir)
+    {
+        // If this fails, the run has no state.
+        let _ = std::fs::rename(replaced, &state);
+    }
+}
+
+/// Whether a run directory has a resume state, after [`recover_state`].
+pub fn has_state(dir: &Path) -> bool {
+    recover_state(dir);
+    dir.join(RESUME).exists()
+}
+
+/// Removes the resume state of a complete run. It loses its name first, so that no part of it is ever taken for a state.
+pub fn remove_state(dir: &Path) -> std::io::Result<()> {
+    if !has_state(dir) {
+        return Ok(());
+    }
+    let removed = dir.join(format!("{STAGING}{RESUME}"));
+    std::fs::rename(dir.join(RESUME), &removed)?;
+    std::fs::remove_dir_all(removed)
+}
+
+/// A run without anything to go on from.
+fn nothing_to_resume(dir: &Path) -> Error {
+    Error::usage(
+        format!("`{}` has nothing left to resume", dir.display()),
+        format!(
+            "if it ended before it was saved, its command with `--continue --out {0}` starts it again; if it has done all its \
+             iterations, a new run can begin with its model, as in `base={0}/policy`",
+            dir.display()
+        ),
+    )
+}

@@ -1,0 +1,92 @@
+//! A model that a run has saved, and what was measured of it afterwards.
+
+use std::path::{Path, PathBuf};
+
+use rlhf_checkpoint::files;
+use rlhf_lang::graph::Graph;
+use rlhf_plan::job::{KEPT, MANIFEST, SCORE};
+
+use super::RunDir;
+use crate::{Error, Result};
+
+/// A model's folder within a run's directory.
+pub struct SavedModel {
+    pub run: PathBuf,
+    /// Relative to the run's: `policy`, `checkpoint-best/policy`.
+    pub name: PathBuf,
+    /// The iteration after which it was saved, where that is known.
+    pub iteration: Option<usize>,
+}
+
+impl SavedModel {
+    /// The one that a path names: its own folder, or one that holds the first model that the program trains.
+    pub fn find(path: &Path) -> Result<SavedModel> {
+        let wrong = |what: &str| {
+            Error::usage(
+                format!("`{}` {what}", path.display()),
+                "name a run that has trained and saved a model, such as runs/grpo-1",
+            )
+        };
+        let full = path
+            .canonicalize()
+            .map_err(|e| wrong(&format!("cannot be read: {e}")))?;
+        let run = full
+            .ancestors()
+            .take(3)
+            .find(|dir| dir.join(MANIFEST).is_file())
+            .ok_or_else(|| wrong("belongs to no run"))?;
+        let is_model = |dir: &Path| {
+            [files::CONFIG, files::ADAPTER_CONFIG]
+                .iter()
+                .any(|file| dir.join(file).is_file())
+        };
+        let mut name = full.strip_prefix(run).unwrap_or(&full).to_path_buf();
+        if !is_model(&full) {
+            name.extend(RunDir::new(run).graph().as_ref().and_then(first_trained));
+        }
+        if !is_model(&run.join(&name)) {
+            return Err(wrong("holds no model"));
+        }
+        let iteration = match name.parent().and_then(Path::to_str) {
+            Some("") => RunDir::new(run)
+                .manifest()
+                .ok()
+                .and_then(|manifest| manifest.outcome?.saved_iteration),
+            kept => kept.and_then(|kept| kept_iteration(run, kept)),
+        };
+        Ok(SavedModel {
+            run: run.into(),
+            name,
+            iteration,
+        })
+    }
+
+    pub fn folder(&self) -> PathBuf {
+        self.run.join(&self.name)
+    }
+
+    /// `policy after iteration 30`
+    pub fn label(&self) -> String {
+        let after = self.iteration.map(|n| format!(" after iteration {n}"));
+        format!("{}{}", self.name.display(), after.unwrap_or_default())
+    }
+}
+
+fn kept_iteration(run: &Path, kept: &str) -> Option<usize> {
+    kept.strip_prefix(KEPT)?.parse().ok().or_else(|| {
+        let score: serde_json::Value = RunDir::new(run).json(Path::new(kept).join(SCORE)).ok()?;
+        score["iteration"].as_u64()?.try_into().ok()
+    })
+}
+
+/// The model that stands for a run.
+pub fn first_trained(graph: &Graph) -> Option<&str> {
+    let trained = graph
+        .dag
+        .order()
+        .filter_map(|id| graph.dag.node(id).kind.changes());
+    let first = trained
+        .filter(|id| graph.model(*id).optim.is_some())
+        .min()?;
+    Some(&graph.model(first).name)
+}

@@ -1,0 +1,154 @@
+//! The examples on the pages of diagnostics that need files: data, tokenizers, checkpoints.
+
+use std::path::{Path, PathBuf};
+
+use rlhf_driver::{CheckOptions, Program};
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::lint::{RULES, Rule};
+use rlhf_lang::source::Sources;
+
+const TEMPLATE: &str = "{%- for message in messages -%}\
+     {{- '<|start|>' + message['role'] + '\\n' + message['content'] + '<|end|>\\n' -}}\
+     {%- endfor -%}\
+     {%- if add_generation_prompt -%}{{- '<|start|>assistant\\n' -}}{%- endif -%}";
+
+/// Codes beside those of data that need a checkpoint's files or a plan's placement.
+const ELSEWHERE: [&str; 10] = [
+    "M119", "M120", "P202", "P203", "P204", "P208", "P209", "P211", "P213", "P218",
+];
+
+/// A folder with `model/`, a small tokenizer and a chat template; `base/`, the same without a template;
+/// and `other/`, another vocabulary.
+struct Folder(tempfile::TempDir);
+
+impl Folder {
+    fn new() -> Folder {
+        let folder = Folder(tempfile::tempdir().expect("a temporary directory"));
+        let small = Path::new(env!("CARGO_MANIFEST_DIR")).join("../text/tests/fixtures/tokenizer");
+        for model in ["model", "base", "other"] {
+            for file in ["tokenizer.json", "tokenizer_config.json"] {
+                let text = std::fs::read_to_string(small.join(file)).expect("a fixture");
+                let text = match model {
+                    "other" => text.replace("<|none|>", "<|nothing|>"),
+                    _ => text,
+                };
+                folder.write(&format!("{model}/{file}"), &text);
+            }
+            folder.write(
+                &format!("{model}/generation_config.json"),
+                "{\"eos_token_id\": 2}",
+            );
+        }
+        folder.write("model/chat_template.jinja", TEMPLATE);
+        folder
+    }
+
+    fn path(&self) -> &Path {
+        self.0.path()
+    }
+
+    fn write(&self, name: &str, text: &str) -> PathBuf {
+        let path = self.path().join(name);
+        let parent = path.parent().expect("a path in the folder");
+        std::fs::create_dir_all(parent).expect("a folder");
+        std::fs::write(&path, text).expect("a small file");
+        path
+    }
+
+    fn check(&self, program: &str) -> (Sources, Vec<Diagnostic>) {
+        let program = Program::from_text("p.rlhf", program, self.path());
+        let report = rlhf_driver::check(&program, &CheckOptions::default()).expect("valid options");
+        let (sources, mut found) = (report.sources, report.diagnostics);
+        // Whether a comment has an effect is only known with the data.
+        found.retain(|d| d.code != "L008");
+        (sources, found)
+    }
+}
+
+/// A fenced block: the words after the fence, and its text.
+type Block = (String, String);
+
+/// The blocks of a section of a page.
+fn blocks(page: &str, section: &str) -> Vec<Block> {
+    let heading = format!("\n## {section}\n");
+    let Some((_, rest)) = page.split_once(&heading) else {
+        return vec![];
+    };
+    let rest = rest.split("\n## ").next().unwrap_or_default();
+    let parts: Vec<&str> = rest.split("```").collect();
+    let fenced = parts.iter().skip(1).step_by(2);
+    fenced
+        .map(|block| {
+            let (info, text) = block.split_once('\n').expect("a fence ends its line");
+            (info.to_string(), text.to_string())
+        })
+        .collect()
+}
+
+/// What is said of an example: files by their names, and one program.
+fn said(example: &[Block]) -> (Sources, Vec<Diagnostic>) {
+    let folder = Folder::new();
+    let mut program = None;
+    for (info, text) in example {
+        match info.split_once(' ') {
+            Some((_, name)) => {
+                folder.write(name, text);
+            }
+            None => program = Some(text),
+        }
+    }
+    folder.check(program.expect("an example has a program"))
+}
+
+#[test]
+fn every_page_about_files_has_an_example_that_fails_and_one_that_passes() {
+    let codes: Vec<&str> = RULES
+        .iter()
+        .map(|rule| rule.code)
+        .filter(|c| c.starts_with('D') || ELSEWHERE.contains(c))
+        .collect();
+    assert!(codes.len() > ELSEWHERE.len());
+    let mut wrong = vec![];
+    for code in codes {
+        let page = Rule::find(code).expect("a listed code has a page").page;
+        assert!(page.starts_with(&format!("# {code}: ")), "{code}");
+        let words = |found: &[Diagnostic]| -> Vec<String> {
+            let all = found.iter();
+            all.map(|d| format!("{}: {}", d.code, d.message)).collect()
+        };
+        let (_, found) = said(&blocks(page, "Fails"));
+        // One cause, one message, which points at something and offers something to do.
+        match &found[..] {
+            [d] if d.code == code && d.help.is_some() && d.span().is_some() => {}
+            _ => wrong.push((code, words(&found))),
+        }
+        let (_, found) = said(&blocks(page, "Passes"));
+        if !found.is_empty() {
+            wrong.push((code, words(&found)));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn first_lines_are_short_and_name_what_was_found() {
+    let messages: Vec<String> = RULES
+        .iter()
+        .map(|rule| rule.code)
+        .filter(|c| c.starts_with('D') || ELSEWHERE.contains(c))
+        .map(|code| {
+            let page = Rule::find(code).expect("a listed code has a page").page;
+            let (sources, found) = said(&blocks(page, "Fails"));
+            let d = &found[0];
+            assert!(d.message.chars().count() <= 100, "{}", d.message);
+            let help = d.help.clone().unwrap_or_default();
+            let span = d.span().expect("a place");
+            let at = sources.get(span.file).slice(span);
+            format!(
+                "{:?} {code}: {}\n  at: {at}\n  {help}\n",
+                d.level, d.message
+            )
+        })
+        .collect();
+    insta::assert_snapshot!(messages.join("\n"));
+}
