@@ -1,10 +1,9 @@
-//! The words of the command line.
+//! Command-line arguments, as clap parses them.
 
 use std::path::PathBuf;
 
 use clap::builder::PossibleValuesParser;
 use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
-
 use rlhf_driver::PlacementOptions;
 use rlhf_driver::run::TRACKERS;
 use rlhf_plan::job;
@@ -16,12 +15,12 @@ use crate::report::Format;
 #[derive(Debug, Parser)]
 #[command(name = "rlhf", version = env!("RLHF_VERSION"), disable_help_subcommand = true)]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// The verbs.
+/// Subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Check programs: the language, the mathematics, and the data they name. Runs their reward code, unless `--no-scripts`
@@ -91,7 +90,7 @@ pub struct Check {
     pub watch: bool,
 }
 
-/// What else fails a check.
+/// Level other than errors that fails a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Deny {
     /// Warnings fail.
@@ -118,7 +117,7 @@ pub struct Graph {
     /// In Graphviz's language
     #[arg(long, group = "form")]
     pub dot: bool,
-    /// As a picture
+    /// As an SVG image
     #[arg(long, group = "form")]
     pub svg: bool,
     /// In Mermaid's language, which GitHub and GitLab render
@@ -135,8 +134,8 @@ pub struct Graph {
     pub plan: Plan,
 }
 
-/// Where the calls of a program run. Without any of these its own plan counts, and without a plan one rank, or one
-/// for each process that a cluster started.
+/// Placement flags. Without them the program's own plan counts; without a plan there is one rank, or one per process of an
+/// external launcher.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 pub struct Plan {
     /// The number of ranks; without a plan they share the rows
@@ -192,7 +191,7 @@ pub struct PlanFor {
     /// Write a page with the time line, the memory and the calls
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
-    /// Write the time line as a picture
+    /// Write the time line as an SVG image
     #[arg(long, value_name = "FILE")]
     pub svg: Option<PathBuf>,
     /// Print everything as JSON
@@ -311,7 +310,7 @@ pub struct Profile {
     pub output: Option<PathBuf>,
 }
 
-/// What ranks compute on.
+/// Device type of the ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum DeviceArg {
     /// The CPU
@@ -405,7 +404,7 @@ pub struct Run {
     pub help: bool,
 }
 
-/// `rlhf launch`. What it does not know itself is handed to the `rlhf run` that it starts on each machine.
+/// `rlhf launch`. Arguments that it does not know are passed to the `rlhf run` on each node.
 #[derive(Debug, Subcommand)]
 pub enum Launch {
     /// Submit a batch job to SLURM
@@ -416,7 +415,7 @@ pub enum Launch {
     Kubernetes(Kubernetes),
 }
 
-/// What is asked of every cluster.
+/// Resource flags common to all cluster types.
 #[derive(Debug, Args)]
 pub struct Machines {
     /// Machines
@@ -433,10 +432,10 @@ pub struct Machines {
 /// `rlhf launch slurm`
 #[derive(Debug, Args)]
 pub struct Slurm {
-    /// How to train.
+    /// Arguments of `rlhf run`.
     #[command(flatten)]
     pub run: Run,
-    /// Where to.
+    /// Resources to request.
     #[command(flatten)]
     pub machines: Machines,
     /// Print the batch script instead of submitting it
@@ -450,10 +449,10 @@ pub struct Slurm {
 /// `rlhf launch ray`
 #[derive(Debug, Args)]
 pub struct Ray {
-    /// How to train.
+    /// Arguments of `rlhf run`.
     #[command(flatten)]
     pub run: Run,
-    /// Where to.
+    /// Resources to request.
     #[command(flatten)]
     pub machines: Machines,
 }
@@ -461,10 +460,10 @@ pub struct Ray {
 /// `rlhf launch kubernetes`
 #[derive(Debug, Args)]
 pub struct Kubernetes {
-    /// How to train.
+    /// Arguments of `rlhf run`.
     #[command(flatten)]
     pub run: Run,
-    /// Where to.
+    /// Resources to request.
     #[command(flatten)]
     pub machines: Machines,
     /// The container's image; `rlhf` is on its PATH

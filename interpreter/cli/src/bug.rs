@@ -1,4 +1,4 @@
-//! A mistake of this program rather than of the user: what to attach to a report of it.
+//! Panic handler: reports an internal error with the details that a bug report needs.
 
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
 
@@ -8,13 +8,13 @@ use rlhf_lang::source::Sources;
 use crate::output;
 use crate::report::{self, Format};
 
-/// The exit code of a command that ran into a bug.
+/// Exit code after a panic.
 const BUG: u8 = 3;
 
-/// Runs a command. A panic in it is told as a bug in rlhf, and gives [`BUG`] as exit code.
+/// Runs a command. A panic is reported as a bug in rlhf, with exit code [`BUG`].
 pub fn guard(command: impl FnOnce() -> u8) -> u8 {
     std::panic::set_hook(Box::new(|info| {
-        // What a decoder cannot take of a damaged file is told as that.
+        // A decoder's panic on a corrupt file is reported as a data error instead.
         if std::thread::current().name() == Some(rlhf_data::DECODER) {
             return;
         }
@@ -24,7 +24,7 @@ pub fn guard(command: impl FnOnce() -> u8) -> u8 {
             output::err(&text);
         }
     }));
-    // Nothing that the command changed is looked at after a panic.
+    // No state of the command is used after a panic.
     catch_unwind(AssertUnwindSafe(command)).unwrap_or(BUG)
 }
 

@@ -1,6 +1,6 @@
-//! The `rlhf` command: checks, formats and shows programs, and starts the rank that trains them.
+//! The `rlhf` command: arguments, signals and terminal output on top of [`rlhf_driver`].
 //!
-//! No torch here: everything but `run`, `chat`, `eval` and `profile` answers in milliseconds on any machine.
+//! It links no libtorch: everything but `run`, `chat`, `eval` and `profile` answers in milliseconds on any machine.
 
 mod args;
 mod bug;
@@ -24,12 +24,12 @@ use rlhf_lang::source::Sources;
 use args::{Cli, Command};
 use report::Format;
 
-/// Tokenising spends a third of its time in the system's allocator. Tests count bytes with one of their own.
+/// Tokenising spends a third of its time in the system's allocator.
 #[cfg(not(test))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Exit codes: 0 in order, 1 problems in the program or a failed run, 2 usage, 3 a bug in this executable.
+/// Exit codes: 0 success, 1 errors in the program or a failed run, 2 usage, 3 a bug in this executable.
 fn main() -> ExitCode {
     ExitCode::from(bug::guard(command))
 }

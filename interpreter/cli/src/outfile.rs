@@ -1,12 +1,16 @@
-//! Files that a command writes where its user says.
+//! Output files at paths that the user names.
 
 use std::path::Path;
 
 use rlhf_base::disk;
 use rlhf_driver::{Error, Result};
 
-/// Refuses what cannot be written, and to write over what is no earlier output: a program that holds its plan, say.
-pub fn spare(path: Option<&Path>, what: &str, is_ours: impl Fn(&str) -> bool) -> Result<()> {
+/// Refuses an unwritable path, and one that holds anything but an earlier output, such as a program that contains its plan.
+pub fn check_writable(
+    path: Option<&Path>,
+    what: &str,
+    is_ours: impl Fn(&str) -> bool,
+) -> Result<()> {
     let Some(path) = path else {
         return Ok(());
     };
@@ -33,12 +37,12 @@ pub fn spare(path: Option<&Path>, what: &str, is_ours: impl Fn(&str) -> bool) ->
     }
 }
 
-/// Whether a text is a page or a picture.
-pub fn is_drawn(text: &str) -> bool {
+/// Whether a text is HTML or SVG.
+pub fn is_markup(text: &str) -> bool {
     text.trim_start().starts_with('<')
 }
 
-/// Writes a file as a whole; a link of that name is replaced. `/dev/stdout` and its like are written to.
+/// Writes a file atomically, replacing a symlink. Streams such as `/dev/stdout` are written to directly.
 pub fn write(path: &Path, text: &str) -> Result<()> {
     let is_stream = path
         .symlink_metadata()

@@ -1,7 +1,7 @@
-//! Standard output and standard error, for text that may be cut short by a closed pipe.
+//! Standard output and standard error, tolerant of closed pipes.
 //!
-//! What a person reads may hold names, rows and messages of others: [`out`] and [`err`] show their control
-//! characters instead of letting a terminal obey them.
+//! Messages may quote untrusted names, rows and errors: [`out`] and [`err`] escape control characters so that a terminal does
+//! not interpret them.
 
 use std::borrow::Cow;
 use std::io::{ErrorKind, Write};
@@ -9,22 +9,22 @@ use std::sync::OnceLock;
 
 use serde_json::Value;
 
-/// What kept standard output from being written, once something did.
+/// The first error of writing to standard output.
 static FAILURE: OnceLock<String> = OnceLock::new();
 
 /// Writes text for people to standard output.
 pub fn out(text: &str) {
-    exact(&shown(text));
+    raw(&escape(text));
 }
 
 /// Writes text for people to standard error.
 pub fn err(text: &str) {
-    drawn(&shown(text));
+    styled(&escape(text));
 }
 
-/// Writes an object for scripts to standard output, on a line.
+/// Writes one line of JSON to standard output.
 pub fn object(value: &Value) {
-    // JSON leaves these as they are; outside of its strings there are none.
+    // JSON does not escape these characters. They occur only inside strings.
     let special = |c: char| c.is_control() && !c.is_ascii_control() || c == '\u{7f}';
     let mut line = String::new();
     for c in value.to_string().chars() {
@@ -34,13 +34,12 @@ pub fn object(value: &Value) {
             line.push(c)
         }
     }
-    exact(&(line + "\n"));
+    raw(&(line + "\n"));
 }
 
-/// Writes text as it is to standard output: a file, or what a program reads. A reader that went away, as in
-/// `| head`, is not an error; another failure, such as a full disk, is kept for [`failure`], so that a command
-/// says it once, at its end.
-pub fn exact(text: &str) {
+/// Writes unescaped text to standard output: file contents, or input for a program. A closed pipe, as in `| head`, is no error.
+/// Any other, such as a full disk, is kept for [`failure`], so that the command reports it once, at its end.
+pub fn raw(text: &str) {
     let mut stream = std::io::stdout().lock();
     let written = stream
         .write_all(text.as_bytes())
@@ -48,25 +47,24 @@ pub fn exact(text: &str) {
     if let Err(error) = written
         && error.kind() != ErrorKind::BrokenPipe
     {
-        // Only the first failure is told.
+        // Only the first failure is reported.
         let _ = FAILURE.set(error.to_string());
     }
 }
 
-/// Writes a picture that has colours of its own to standard error. Its words went through [`shown`].
-pub fn drawn(picture: &str) {
+/// Writes text with its own ANSI colours to standard error. Its contents must have gone through [`escape`].
+pub fn styled(picture: &str) {
     let mut stream = std::io::stderr().lock();
     let _ = stream.write_all(picture.as_bytes());
 }
 
-/// Why standard output is incomplete, if it is.
+/// Returns the error that left standard output incomplete, if any.
 pub fn failure() -> Option<&'static str> {
     FAILURE.get().map(String::as_str)
 }
 
-/// A text as a terminal may have it: a sign stands for each control character but those that end lines, and
-/// for each that turns the direction of writing.
-pub fn shown(text: &str) -> Cow<'_, str> {
+/// Replaces control characters other than tabs and line ends, and bidirectional overrides, with visible symbols.
+pub fn escape(text: &str) -> Cow<'_, str> {
     let ends = |at: usize| text[at..].starts_with("\r\n");
     let obeyed = |(at, c): (usize, char)| match c {
         '\n' | '\t' => false,
@@ -99,7 +97,7 @@ mod tests {
             ("over\rwritten\u{8}", "over␍written␈"),
             ("\u{9b}2J\u{7f}\u{202e}", "\u{fffd}2J␡\u{fffd}"),
         ] {
-            assert_eq!(shown(text), expected);
+            assert_eq!(escape(text), expected);
         }
     }
 }

@@ -3,8 +3,7 @@
 use rlhf_driver::program::{Overrides, algorithms};
 use rlhf_driver::{Error, Program, Result};
 
-/// `name=value` words apart from the others. A name that is given two values is refused: which one counts
-/// would be a guess.
+/// Separates `name=value` arguments from the others. Refuses a name that is given twice, which would be ambiguous.
 pub fn split(words: &[String]) -> Result<(Vec<&str>, Overrides)> {
     let mut files = vec![];
     let mut overrides = Overrides::new();
@@ -24,7 +23,7 @@ pub fn split(words: &[String]) -> Result<(Vec<&str>, Overrides)> {
     Ok((files, overrides))
 }
 
-/// The one program among words, and its overrides.
+/// Opens the one program that the arguments name, with their params.
 pub fn program(words: &[String]) -> Result<Program> {
     let (name, params) = program_name(words)?;
     open(name, &params)
@@ -37,7 +36,7 @@ pub fn open(name: &str, params: &Overrides) -> Result<Program> {
     Ok(program)
 }
 
-/// The word that names the one program, and its overrides.
+/// Returns the name of the one program in the arguments, and their params.
 pub fn program_name(words: &[String]) -> Result<(&str, Overrides)> {
     let (files, overrides) = split(words)?;
     match files.as_slice() {
@@ -56,7 +55,7 @@ pub fn program_name(words: &[String]) -> Result<(&str, Overrides)> {
     }
 }
 
-/// The name most like `wanted`, if one is.
+/// Returns the name most similar to `wanted`, if any is close.
 pub fn similar<'a>(wanted: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let scored = names.map(|name| (strsim::jaro_winkler(wanted, name), name));
     let (score, name) = scored.max_by(|a, b| a.0.total_cmp(&b.0))?;

@@ -1,4 +1,4 @@
-//! Programs named on the command line: files, and the algorithms shipped inside the executable.
+//! [`Program`]: a source file, a string or a shipped algorithm, with its params.
 
 use std::path::{Path, PathBuf};
 
@@ -126,7 +126,7 @@ impl Program {
     }
 }
 
-/// The value of a param as a command line has it, but for quotes.
+/// Formats a param's value as on a command line, without quotes.
 pub fn given(value: &Const) -> String {
     match value {
         Const::Bool(b) => b.to_string(),
@@ -136,22 +136,22 @@ pub fn given(value: &Const) -> String {
     }
 }
 
-/// The text of a shipped algorithm.
+/// Returns the text of a shipped algorithm.
 pub fn shipped(name: &str) -> Option<&'static str> {
     let mut all = rlhf_stdlib::algorithms().iter();
     all.find(|(n, _)| *n == name).map(|(_, text)| *text)
 }
 
-/// The names of the shipped algorithms.
+/// Lists the names of the shipped algorithms, separated by commas.
 pub fn algorithms() -> String {
     let names: Vec<&str> = rlhf_stdlib::algorithms().iter().map(|(n, _)| *n).collect();
     names.join(", ")
 }
 
-/// The largest program that is read.
+/// Maximum size of a program, in bytes.
 const LARGEST: u64 = 64 << 20;
 
-/// A file's bytes; what is no file, such as a pipe, could be waited on for ever.
+/// Reads a regular file. Anything else, such as a pipe, could block for ever.
 fn read(path: &Path) -> std::io::Result<Vec<u8>> {
     let facts = std::fs::metadata(path)?;
     if !facts.is_file() {

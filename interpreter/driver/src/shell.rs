@@ -1,6 +1,6 @@
-//! Words as a shell takes them.
+//! Shell quoting.
 
-/// A word that a shell passes on whole; plain ones need no quotes.
+/// Quotes a word for a POSIX shell, if it needs that.
 pub fn quoted(word: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "_-./:@%+=,".contains(c);
     if !word.is_empty() && word.chars().all(plain) {

@@ -1,30 +1,31 @@
-//! The data of the shipped algorithms. It is inside this executable, and ranks read files.
+//! Unpacking of the shipped algorithms' data, which is embedded in the executable while ranks read files.
 
 use std::path::{Path, PathBuf};
 
 use rlhf_base::disk;
 
-/// The folder from which a shipped program reads its data. Files of these names in the working directory are the user's
-/// own and come first.
+/// Returns the folder from which a shipped program reads its data. The user's files of the same names in the working directory
+/// come first.
 pub fn folder(program: &str) -> PathBuf {
     let here = PathBuf::from(".");
     if named_by(program).any(|(path, _)| Path::new(path).exists()) {
         return here;
     }
     let unpacked = places().find(|folder| unpack(program, folder).is_ok());
-    // Where nothing can be written, the data check names the file that is missing.
+    // If nothing can be written, the data check reports the missing file.
     unpacked.unwrap_or(here)
 }
 
-/// Unpacks the data again for a run that resumes, if it read them from a cache that may have been cleared since.
+/// Unpacks the data again for a resumed run, if it came from a cache that may have been cleared since.
 pub fn restore(program: &str, folder: &Path) {
     if places().any(|place| place == folder) {
-        // The data check names what could not be written.
+        // The data check reports files that could not be written.
         let _ = unpack(program, folder);
     }
 }
 
-/// By version, so that an upgrade changes no rows under a run. The second is for containers without a home.
+/// Lists the cache folders, versioned so that an upgrade changes no rows under a run. The second is for containers without a
+/// home.
 fn places() -> impl Iterator<Item = PathBuf> {
     let roots = disk::cache("shipped")
         .into_iter()

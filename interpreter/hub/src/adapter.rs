@@ -1,4 +1,4 @@
-//! PEFT adapters in the place of a checkpoint: a directory that names the checkpoint under it.
+//! PEFT adapters used as checkpoints: a directory that names its base model.
 
 use std::path::Path;
 
@@ -13,8 +13,8 @@ pub fn is_adapter(dir: &Path) -> bool {
     has(files::ADAPTER_CONFIG) && !is_whole
 }
 
-/// The checkpoint that an adapter stands on: a hub id, or a path that is absolute or relative to the
-/// adapter's own directory or to the working directory. An error for an adapter of a kind that is not read.
+/// Returns an adapter's base model: a hub id, or a path that is absolute or relative to the adapter's directory or to the
+/// working directory. Fails for an unsupported adapter type.
 pub fn base(dir: &Path) -> Result<String> {
     let named = Adapter::load(dir)?.base.ok_or_else(|| {
         let error = Error::new("it names no `base_model_name_or_path`");
@@ -48,14 +48,14 @@ mod tests {
         write(r#"{"peft_type": "LORA", "base_model_name_or_path": "../base"}"#);
         let found = base(&dir).expect("it is beside the adapter");
         assert!(Path::new(&found).is_dir(), "{found}");
-        for (config, said) in [
+        for (config, text) in [
             (r#"{"peft_type": "LORA"}"#, "no `base_model_name_or_path`"),
             (r#"{"peft_type": "IA3"}"#, "IA3 adapters are not read"),
         ] {
             write(config);
-            let refused = base(&dir).expect_err("it cannot be used");
-            assert!(refused.message.contains(said), "{refused}");
-            assert!(refused.help.is_some());
+            let failure = base(&dir).expect_err("it cannot be used");
+            assert!(failure.message.contains(text), "{failure}");
+            assert!(failure.help.is_some());
         }
     }
 }

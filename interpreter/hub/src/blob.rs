@@ -1,4 +1,4 @@
-//! One file's content, from the hub to its place in the cache: whole and as the hub has it, or not at all.
+//! Resumable download of one file into the cache. The blob appears only when it is complete and verified.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Read, Seek, Write};
@@ -11,30 +11,30 @@ use sha2::{Digest, Sha256};
 use ureq::Response;
 use url::Url;
 
+use super::client::{Client, RequestKind};
+use super::error::HubError;
 use super::progress::Progress;
-use super::refused::Refused;
-use super::web::{Ask, Web};
 
-/// How often a connection may break without a byte in between.
+/// Consecutive connection failures without progress after which a download fails.
 const TRIES: u32 = 5;
 const PAUSE: Duration = Duration::from_secs(1);
-/// Files up to this size may be in the repository itself, where other hashes count.
+/// Maximum size of a file stored in git rather than LFS; its ETag is the hash of the git object.
 const SMALL: u64 = 10 << 20;
 
-/// What the hub says of a file before it sends it.
+/// A file's metadata, from the response to a HEAD request.
 pub struct FileMetadata {
-    /// Names the content. Of a large file it is its SHA-256.
+    /// Content id; for an LFS file, its SHA-256.
     pub etag: String,
     pub size: Option<u64>,
 }
 
 impl FileMetadata {
-    /// Reads the headers as huggingface_hub does; none where they do not say what the content is.
+    /// Parses the headers as huggingface_hub does; `None` without a valid ETag.
     pub fn of(answer: &Response) -> Option<FileMetadata> {
         let linked = answer.header("X-Linked-Etag");
         let etag = linked.or_else(|| answer.header("ETag"))?;
         let etag = etag.trim_start_matches("W/").trim_matches('"');
-        // It becomes the name of a file.
+        // The ETag becomes a file name.
         let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         let is_name = !etag.starts_with('.') && etag.chars().all(is_name);
         let redirected = (300..400).contains(&answer.status());
@@ -46,72 +46,78 @@ impl FileMetadata {
         })
     }
 
-    /// Whether a content with these hashes is the one that was promised. Only what looks like a SHA-256 can be held
-    /// against it: that of the content, or, of a small file, that of git's object.
+    /// Whether the ETag matches the hash of the content or, for a small file, of its git object. An ETag that is no SHA-256
+    /// always matches.
     fn fit(&self, content: &str, object: Option<&str>) -> bool {
         let is_hash = self.etag.len() == 64 && self.etag.chars().all(|c| c.is_ascii_hexdigit());
         !is_hash || self.etag == content || Some(&*self.etag) == object
     }
 }
 
-/// Downloads a file to `blob`. What an earlier attempt left is not fetched again.
+/// Downloads a file to `blob`, resuming an earlier partial download.
 pub fn download(
-    web: &Web,
+    client: &Client,
     url: &Url,
-    facts: &FileMetadata,
+    metadata: &FileMetadata,
     blob: &Path,
     bar: &dyn Progress,
-) -> Result<(), Refused> {
-    let path = blob.with_file_name(format!("{}.incomplete", facts.etag));
-    let disk = |e| Refused::disk(&path, &e);
+) -> Result<(), HubError> {
+    let path = blob.with_file_name(format!("{}.incomplete", metadata.etag));
+    let disk = |e| HubError::disk(&path, &e);
     let folder = blob.parent().unwrap_or(blob);
     fs::create_dir_all(folder).map_err(disk)?;
-    let mut part = Part::open(&path, bar).map_err(disk)?;
-    // Without its size nobody knows whether a part is all.
-    if facts.size.is_none_or(|size| part.length > size) {
+    let mut part = PartialFile::open(&path, bar).map_err(disk)?;
+    // Without the size, a partial file cannot be told from a complete one.
+    if metadata.size.is_none_or(|size| part.length > size) {
         part.empty(bar).map_err(disk)?;
     }
-    let more = facts.size.unwrap_or_default().saturating_sub(part.length);
+    let more = metadata
+        .size
+        .unwrap_or_default()
+        .saturating_sub(part.length);
     if let Some(free) = free(folder).filter(|free| *free < more) {
         let (more, free, folder) = (number::bytes(more), number::bytes(free), folder.display());
         let what = format!("{more} are missing, and {folder} has room for {free}");
-        return Err(Refused::last(what).help("HF_HOME names another place for the cache"));
+        return Err(HubError::permanent(what).help("HF_HOME names another place for the cache"));
     }
-    // What an earlier attempt left may be what is wrong.
+    // If the check fails after resuming, the old part may be corrupt: retry once from the start.
     for old in [part.length > 0, false] {
-        let size = part.fill(web, url, facts.size, bar)?;
-        let Some(damage) = part.damage(facts, size) else {
+        let size = part.fill(client, url, metadata.size, bar)?;
+        let Some(mismatch) = part.mismatch(metadata, size) else {
             break;
         };
         part.empty(bar).map_err(disk)?;
         if !old {
-            let what = format!("what {} sent is damaged: {damage}", web.settings.endpoint);
+            let what = format!(
+                "what {} sent is damaged: {mismatch}",
+                client.settings.endpoint
+            );
             let help = "start again with the same command; a proxy on the way may change files";
-            return Err(Refused::last(what).help(help));
+            return Err(HubError::permanent(what).help(help));
         }
     }
     part.file.sync_all().map_err(disk)?;
     fs::rename(&path, blob).map_err(disk)
 }
 
-/// The room on a folder's disk; none where the file system does not say it.
+/// Returns the free bytes on a folder's disk, if the file system reports them.
 pub fn free(folder: &Path) -> Option<u64> {
     let disk = statvfs(folder).ok()?;
     (disk.f_blocks > 0).then(|| disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// What has arrived of a file.
-struct Part {
+/// A partly downloaded file with its running hash.
+struct PartialFile {
     file: File,
     length: u64,
     hash: Sha256,
 }
 
-impl Part {
-    fn open(path: &Path, bar: &dyn Progress) -> std::io::Result<Part> {
+impl PartialFile {
+    fn open(path: &Path, bar: &dyn Progress) -> std::io::Result<PartialFile> {
         let mut options = OpenOptions::new();
         let file = options.read(true).append(true).create(true).open(path)?;
-        let mut part = Part {
+        let mut part = PartialFile {
             file,
             length: 0,
             hash: Sha256::new(),
@@ -136,50 +142,50 @@ impl Part {
         self.file.set_len(0)
     }
 
-    /// Fetches what is missing, over as many connections as it takes. Gives the size as it is known then.
+    /// Downloads the remaining bytes, reconnecting as needed. Returns the file's size, if known by then.
     fn fill(
         &mut self,
-        web: &Web,
+        client: &Client,
         url: &Url,
         mut size: Option<u64>,
         bar: &dyn Progress,
-    ) -> Result<Option<u64>, Refused> {
+    ) -> Result<Option<u64>, HubError> {
         let (mut farthest, mut tries) = (self.length, 0);
         while size.is_none_or(|size| self.length < size) {
-            let Err(refused) = self.fetch(web, url, &mut size, bar) else {
+            let Err(failure) = self.fetch(client, url, &mut size, bar) else {
                 break;
             };
             tries = if self.length > farthest { 0 } else { tries + 1 };
             farthest = farthest.max(self.length);
-            if !refused.again || tries == TRIES {
-                return Err(refused);
+            if !failure.is_retryable || tries == TRIES {
+                return Err(failure);
             }
             std::thread::sleep(PAUSE);
         }
         Ok(size)
     }
 
-    /// What is wrong with the content, if anything is.
-    fn damage(&mut self, facts: &FileMetadata, size: Option<u64>) -> Option<String> {
+    /// Verifies size and hash, and describes a mismatch.
+    fn mismatch(&mut self, metadata: &FileMetadata, size: Option<u64>) -> Option<String> {
         if let Some(size) = size.filter(|size| *size != self.length) {
             return Some(format!("{} bytes of {size}", self.length));
         }
         let content = format!("{:x}", self.hash.clone().finalize());
-        let fits = facts.fit(&content, self.object().as_deref());
-        (!fits).then(|| format!("its SHA-256 is {content}, not {}", facts.etag))
+        let fits = metadata.fit(&content, self.object().as_deref());
+        (!fits).then(|| format!("its SHA-256 is {content}, not {}", metadata.etag))
     }
 
-    /// One connection's worth. An end before all has come is a break.
+    /// Downloads over one connection. A premature end is a retryable error.
     fn fetch(
         &mut self,
-        web: &Web,
+        client: &Client,
         url: &Url,
         size: &mut Option<u64>,
         bar: &dyn Progress,
-    ) -> Result<(), Refused> {
-        let answer = web.ask(Ask::From(self.length), url)?;
-        let disk = |e| Refused::disk(&web.settings.cache.clone().unwrap_or_default(), &e);
-        // The rest was asked for, and some servers send all.
+    ) -> Result<(), HubError> {
+        let answer = client.send(RequestKind::From(self.length), url)?;
+        let disk = |e| HubError::disk(&client.settings.cache.clone().unwrap_or_default(), &e);
+        // Some servers ignore the Range header and send the whole file.
         if answer.status() != 206 && self.length > 0 {
             self.empty(bar).map_err(disk)?;
         }
@@ -194,7 +200,7 @@ impl Part {
                 Ok(0) => break,
                 Ok(n) => n,
                 Err(e) if e.kind() == ErrorKind::Interrupted => continue,
-                Err(e) => return Err(self.broken(web, &e.to_string())),
+                Err(e) => return Err(self.broken(client, &e.to_string())),
             };
             self.file.write_all(&buffer[..n]).map_err(disk)?;
             self.hash.update(&buffer[..n]);
@@ -202,20 +208,21 @@ impl Part {
             bar.advance(n as i64);
         }
         if size.is_some_and(|size| self.length < size) {
-            Err(self.broken(web, "it ended early"))
+            Err(self.broken(client, "it ended early"))
         } else {
             Ok(())
         }
     }
 
-    fn broken(&self, web: &Web, why: &str) -> Refused {
-        let endpoint = &web.settings.endpoint;
+    fn broken(&self, client: &Client, why: &str) -> HubError {
+        let endpoint = &client.settings.endpoint;
         let length = self.length;
         let what = format!("the connection to {endpoint} broke after {length} bytes ({why})");
-        Refused::passing(what).help("what has arrived is kept, so the same command resumes there")
+        HubError::transient(what)
+            .help("what has arrived is kept, so the same command resumes there")
     }
 
-    /// The SHA-256 of git's object with this content, if it is small enough to be one.
+    /// Returns the SHA-256 of the content as a git blob, if it is small enough to be one.
     fn object(&mut self) -> Option<String> {
         if self.length > SMALL {
             return None;

@@ -1,5 +1,5 @@
-//! The cache that Hugging Face's own tools share, in their layout: `refs/main` holds a commit, `snapshots/COMMIT/` links
-//! its files to `blobs/`, which are named by their content.
+//! The huggingface_hub cache layout: `refs/main` holds a commit, and `snapshots/COMMIT/` links its files to the
+//! content-addressed `blobs/`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -10,9 +10,9 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use serde::Deserialize;
 
-use super::name::Name;
+use super::repo_id::RepoId;
 
-/// The part of the cache that one name has.
+/// One repository's folder in the cache.
 #[derive(Clone, Debug)]
 pub struct CachedRepo {
     folder: PathBuf,
@@ -21,7 +21,7 @@ pub struct CachedRepo {
 }
 
 impl CachedRepo {
-    pub fn new(cache: &Path, name: &Name) -> CachedRepo {
+    pub fn new(cache: &Path, name: &RepoId) -> CachedRepo {
         CachedRepo {
             folder: cache.join(name.folder()),
             locks: cache.join(".locks").join(name.folder()),
@@ -29,7 +29,7 @@ impl CachedRepo {
         }
     }
 
-    /// The snapshot of the revision, with what is there of it.
+    /// Returns the revision's snapshot if it exists, even if incomplete.
     pub fn snapshot(&self) -> Option<Snapshot> {
         let kept = fs::read_to_string(self.folder.join("refs").join(&self.revision));
         let commit = kept.unwrap_or_else(|_| self.revision.clone());
@@ -37,7 +37,7 @@ impl CachedRepo {
         snapshot.folder.is_dir().then_some(snapshot)
     }
 
-    /// The snapshot of a commit, there or not.
+    /// Returns the paths of a commit's snapshot, which need not exist.
     pub fn at(&self, commit: &str) -> Snapshot {
         Snapshot {
             folder: self.folder.join("snapshots").join(commit),
@@ -46,12 +46,12 @@ impl CachedRepo {
         }
     }
 
-    /// Where a file with this content is kept.
+    /// Returns the path of the blob with this ETag.
     pub fn blob(&self, etag: &str) -> PathBuf {
         self.folder.join("blobs").join(etag)
     }
 
-    /// Puts kept content into a snapshot.
+    /// Links a blob into a snapshot.
     pub fn link(&self, etag: &str, snapshot: &Snapshot, file: &str) -> io::Result<()> {
         let (blob, to) = (self.blob(etag), snapshot.folder.join(file));
         let parent = to.parent().unwrap_or(&snapshot.folder);
@@ -62,17 +62,17 @@ impl CachedRepo {
         match std::os::unix::fs::symlink(&link, &to) {
             Ok(()) => Ok(()),
             Err(_) if to.exists() => Ok(()),
-            // A link to content that was deleted.
+            // A dangling link to a deleted blob is replaced.
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
                 fs::remove_file(&to)?;
                 std::os::unix::fs::symlink(&link, &to)
             }
-            // A file system without links.
+            // A file system without symlinks gets a copy.
             Err(_) => fs::copy(&blob, &to).map(|_| ()),
         }
     }
 
-    /// Remembers which commit the revision is, and all files that the hub has of it.
+    /// Records the revision's commit and its full file list.
     pub fn keep(&self, commit: &str, files: &[String]) -> io::Result<()> {
         let list = self.at(commit).list;
         put(&list, &(files.join("\n") + "\n"))?;
@@ -83,17 +83,17 @@ impl CachedRepo {
         }
     }
 
-    /// Takes content for this process until the value is dropped; huggingface_hub takes the same lock. `wait` is told
-    /// once when another has it.
+    /// Locks a blob until the result is dropped, with the same lock as huggingface_hub. Calls `wait` before blocking on another
+    /// holder.
     pub fn lock(&self, etag: &str, wait: &dyn Fn()) -> io::Result<Option<Lock>> {
         let path = self.locks.join(format!("{etag}.lock"));
         loop {
             let mut options = OpenOptions::new();
-            // Others who share the cache wait for it as well.
+            // The lock file is group-writable, for users who share the cache.
             let file = options.write(true).create(true).truncate(false).mode(0o664);
             let opened = fs::create_dir_all(&self.locks).and_then(|()| file.open(&path));
             let file = match opened {
-                // Another has just tidied up.
+                // Another process has just removed the folder.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
                 file => file?,
             };
@@ -103,10 +103,10 @@ impl CachedRepo {
                     wait();
                     flock(&file, FlockOperation::LockExclusive)?;
                 }
-                // Without locks two may fetch the same.
+                // Without locks, two processes may download the same file.
                 Err(_) => return Ok(None),
             }
-            // Whoever had it may have deleted the file, and then the next one locks another.
+            // The previous holder may have deleted the lock file, and then the next process locks a new one.
             let same = fs::metadata(&path).is_ok_and(|there| {
                 let own = file.metadata();
                 own.is_ok_and(|own| (own.dev(), own.ino()) == (there.dev(), there.ino()))
@@ -118,7 +118,7 @@ impl CachedRepo {
     }
 }
 
-/// Content that is this process's own while this lives.
+/// Guard of a blob's lock.
 #[derive(Debug)]
 pub struct Lock {
     _file: File,
@@ -126,28 +126,27 @@ pub struct Lock {
 }
 
 impl Drop for Lock {
-    /// Leaves nothing behind. Whoever waits for it sees that the file is gone, or finds the content there.
+    /// Removes the lock file. A waiting process sees that it is gone, or finds the blob.
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
-        // Folders in which others have locks stay.
+        // Folders that contain other locks stay.
         for folder in self.path.ancestors().skip(1).take(2) {
             let _ = fs::remove_dir(folder);
         }
     }
 }
 
-/// What the cache has of one commit.
+/// The cached files of one commit.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    /// The files, under their names.
+    /// Folder with the files under their repository paths.
     pub folder: PathBuf,
     list: PathBuf,
     tree: PathBuf,
 }
 
 impl Snapshot {
-    /// All files that the hub has of it, where that is known: from this program, or from huggingface_hub, which keeps
-    /// them with their sizes.
+    /// Returns the commit's full file list, if cached: by this crate, or in huggingface_hub's tree listing with sizes.
     pub fn files(&self) -> Option<Vec<String>> {
         #[derive(Deserialize)]
         struct Tree {
@@ -161,20 +160,20 @@ impl Snapshot {
         Some(tree.files.into_iter().map(|(name, _)| name).collect())
     }
 
-    /// Whether a file is there.
+    /// Whether a file is cached.
     pub fn has(&self, file: &str) -> bool {
         self.folder.join(file).is_file()
     }
 }
 
-/// Whether the name of a file, which a server chose, stays in the folder that it is put in.
+/// Whether a file name from a server stays inside its folder, without path traversal.
 pub fn is_inside(file: &str) -> bool {
     let mut parts = Path::new(file).components();
     let is_plain = parts.all(|part| matches!(part, Component::Normal(_)));
     is_plain && !file.is_empty() && !file.contains(['\n', '\\', '\0'])
 }
 
-/// Writes a small file whole or not at all, and only where it says something new.
+/// Writes a small file atomically, unless it is unchanged.
 fn put(path: &Path, text: &str) -> io::Result<()> {
     if fs::read_to_string(path).is_ok_and(|there| there == text) {
         return Ok(());
@@ -183,7 +182,7 @@ fn put(path: &Path, text: &str) -> io::Result<()> {
     fs::create_dir_all(folder)?;
     let file = tempfile::NamedTempFile::new_in(folder)?;
     fs::write(file.path(), text)?;
-    // Others who share the cache read it.
+    // The file is readable by users who share the cache.
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o644);
     fs::set_permissions(file.path(), mode)?;
     file.persist(path).map_err(|e| e.error)?;

@@ -1,24 +1,23 @@
-//! Data sets by their Hugging Face id.
+//! Resolution and download of data sets by their Hugging Face id.
 
 use std::path::{Path, PathBuf};
 
+use rlhf_base::files;
 use rlhf_data::huggingface::dataset_files;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Data;
 
 use super::cache::Snapshot;
-use super::name::{Name, RepoKind};
+use super::error::HubError;
 use super::progress::Observer;
-use super::refused::Refused;
 use super::remote::{self, Remote};
+use super::repo_id::{RepoId, RepoKind};
 use super::settings::Settings;
-use super::{home, is_path, kept};
-use rlhf_base::files;
+use super::{cached_snapshot, home, is_path};
 
-/// The directory of an `hf` data set, found or fetched; what is there holds the split. `observer` is told what
-/// takes time.
+/// Finds or downloads an `hf` data set, and returns a directory that holds its split.
 ///
-/// D300 when there is none, or its files leave no answer to which is the split.
+/// D300 if it is unavailable, or its files do not determine the split.
 pub fn dataset(
     data: &Data,
     folder: &Path,
@@ -28,31 +27,33 @@ pub fn dataset(
         return Ok(directory);
     }
     let Some(name) = name(data) else {
-        // What the path lacks, the reading of it says.
+        // Reading the path reports what is wrong with it.
         return rlhf_data::parts(data, folder).map(|_| PathBuf::from(&data.path));
     };
     let settings = Settings::of_environment();
-    let there = kept(&settings, &name);
+    let there = cached_snapshot(&settings, &name);
     let usable = there
         .as_ref()
         .filter(|there| has_split(there, data, folder));
-    // Files that the hub alone has may belong to the split.
+    // Without the file list, the split may have files that are not cached.
     if let Some(there) = usable.filter(|there| there.files().is_some()) {
         return Ok(there.folder.clone());
     }
-    let fail = |refused| unreached(data, &settings, refused);
+    let fail = |failure| download_error(data, &settings, failure);
     let remote = match (Remote::open(&settings, &name, observer), usable) {
         (Ok(remote), _) => remote,
-        (Err(refused), Some(there)) => {
+        (Err(failure), Some(there)) => {
             let there = there.clone();
-            return Ok(remote::instead(there, &refused, &settings, &name, observer));
+            return Ok(remote::fall_back(
+                there, &failure, &settings, &name, observer,
+            ));
         }
-        (Err(refused), None) => {
-            // That it has no such split is known without the hub.
-            if let Some(split) = there.and_then(|there| told(&there, data)) {
+        (Err(failure), None) => {
+            // A missing split can be reported from the cached file list.
+            if let Some(split) = there.and_then(|there| cached_split(&there, data)) {
                 split?;
             }
-            return Err(fail(refused));
+            return Err(fail(failure));
         }
     };
     let cards = dataset_files::CARDS.into_iter();
@@ -69,21 +70,20 @@ pub fn dataset(
     remote.keep().map_err(fail)
 }
 
-/// The directory of an `hf` data set that is on this machine already; from the cache only where the split
-/// is there.
+/// Returns the directory of an `hf` data set that is on this machine already; from the cache only if the split is complete.
 pub fn local_dataset(data: &Data, folder: &Path) -> Option<PathBuf> {
     files::find(folder, &home(&data.path)).or_else(|| {
-        let there = kept(&Settings::of_environment(), &name(data)?)?;
+        let there = cached_snapshot(&Settings::of_environment(), &name(data)?)?;
         has_split(&there, data, folder).then_some(there.folder)
     })
 }
 
-fn name(data: &Data) -> Option<Name> {
-    Name::parse(&data.path, RepoKind::Dataset).filter(|_| !is_path(&data.path))
+fn name(data: &Data) -> Option<RepoId> {
+    RepoId::parse(&data.path, RepoKind::Dataset).filter(|_| !is_path(&data.path))
 }
 
-/// The files of the split, where all is known that says them: what the hub has, and its cards.
-fn told(there: &Snapshot, data: &Data) -> Option<rlhf_base::Result<Vec<String>>> {
+/// Selects the split's files from the cached file list and dataset cards; `None` if those are not cached.
+fn cached_split(there: &Snapshot, data: &Data) -> Option<rlhf_base::Result<Vec<String>>> {
     let files = there.files()?;
     let mut cards = dataset_files::CARDS.into_iter();
     let is_there = |card: &str| there.has(card) || !files.iter().any(|file| file == card);
@@ -93,11 +93,11 @@ fn told(there: &Snapshot, data: &Data) -> Option<rlhf_base::Result<Vec<String>>>
         .then(|| dataset_files::select(data, &files, &text))
 }
 
-/// Whether all files of the split are there. Where nobody knows what else the hub has, those that are there count.
+/// Whether all files of the split are cached. Without a file list, the cached files are taken as complete.
 fn has_split(there: &Snapshot, data: &Data, folder: &Path) -> bool {
     match there.files() {
         Some(_) => {
-            let split = told(there, data).and_then(Result::ok);
+            let split = cached_split(there, data).and_then(Result::ok);
             split.is_some_and(|split| split.iter().all(|file| there.has(file)))
         }
         None => {
@@ -111,16 +111,16 @@ fn has_split(there: &Snapshot, data: &Data, folder: &Path) -> bool {
     }
 }
 
-fn unreached(data: &Data, settings: &Settings, refused: Refused) -> Box<Diagnostic> {
+fn download_error(data: &Data, settings: &Settings, failure: HubError) -> Box<Diagnostic> {
     let place = match &settings.cache {
         Some(root) => format!("not in the cache ({})", root.display()),
         None => "no cache directory".into(),
     };
     let message = format!(
         "`{}` is not on this machine and cannot be downloaded: {}",
-        data.path, refused.what
+        data.path, failure.what
     );
-    let help = refused.help.unwrap_or_else(|| {
+    let help = failure.help.unwrap_or_else(|| {
         format!("`hf` also reads a local directory; HF_ENDPOINT names a mirror that can be reached; {place}")
     });
     Box::new(Diagnostic::error("D300", data.path_span, message).help(help))

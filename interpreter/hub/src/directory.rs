@@ -1,33 +1,33 @@
-//! What a checkpoint directory must hold.
+//! Required files of a checkpoint directory, and advice if some are missing.
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use rlhf_checkpoint::files;
 
-/// The weights that a rank reads.
+/// Description of the weight files that a rank reads.
 const WEIGHTS: &str =
     "weights (model.safetensors, or model.safetensors.index.json with its shards)";
 
-/// What of a checkpoint a model needs.
+/// The parts of a checkpoint that a model needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Parts {
     /// Configuration, tokenizer and weights.
     All,
-    /// Configuration and tokenizer: the weights are drawn.
+    /// Configuration and tokenizer, for randomly initialised weights.
     Shape,
-    /// Configuration alone: nothing is run. What the hub has of a tokenizer comes along, since prompts are counted.
+    /// Configuration alone, for planning. A tokenizer is downloaded too if there is one, to count prompt tokens.
     Config,
 }
 
-/// The parts that are needed and not there, in words.
+/// Describes the required parts that are missing.
 pub fn missing(dir: &Path, parts: Parts) -> Vec<String> {
     let mut missing = vec![];
     if !dir.join(files::CONFIG).is_file() {
         missing.push(files::CONFIG.to_string());
     }
     let index = dir.join(files::INDEX);
-    // The rank reads the whole file where both are there.
+    // A rank prefers the single file if there is an index too.
     if parts == Parts::All && !dir.join(files::WEIGHTS).is_file() {
         let shards = shards(&std::fs::read_to_string(index).unwrap_or_default());
         if shards.is_empty() {
@@ -41,12 +41,12 @@ pub fn missing(dir: &Path, parts: Parts) -> Vec<String> {
     missing
 }
 
-/// How to get the parts.
+/// Returns the help line for an incomplete checkpoint.
 pub fn advice(dir: &Path) -> String {
     if !dir.is_dir() {
         return "a checkpoint is a directory, not a file".into();
     }
-    // A run's directory has its models inside.
+    // A run directory has its models in subfolders.
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let mut inside: Vec<_> = entries.map(|e| e.path()).collect();
     inside.sort();
@@ -68,7 +68,7 @@ pub fn advice(dir: &Path) -> String {
     other(&names, "dir")
 }
 
-/// What to do with the files of a model that no run reads; `from` is where they are, as Python names it.
+/// Returns the help line for a model in an unsupported format; `from` is its location as a Python expression.
 pub fn other(names: &[String], from: &str) -> String {
     let has = |ending: &str| names.iter().any(|name| name.ends_with(ending));
     let weights = has(".safetensors");
@@ -92,7 +92,7 @@ pub fn other(names: &[String], from: &str) -> String {
     "a checkpoint directory has config.json, model.safetensors and tokenizer.json".into()
 }
 
-/// The files that a sharded checkpoint's index names; none where its text is no index.
+/// Returns the shard files that an index names; empty if the text is no index.
 pub fn shards(index: &str) -> BTreeSet<String> {
     let value: serde_json::Value = serde_json::from_str(index).unwrap_or_default();
     let map = value["weight_map"].as_object();

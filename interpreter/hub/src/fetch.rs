@@ -1,39 +1,39 @@
-//! Checkpoints by their Hugging Face id: which files are needed, and which are fetched.
+//! Download of checkpoints by their Hugging Face id, and the selection of their files.
 
 use std::path::PathBuf;
 
 use rlhf_checkpoint::files::{ADAPTER_CONFIG, CONFIG, INDEX, WEIGHTS, untouched};
 
 use super::cache::Snapshot;
+use super::cached_snapshot;
 use super::directory::{self, Parts};
-use super::kept;
-use super::name::Name;
+use super::error::HubError;
 use super::progress::Observer;
-use super::refused::Refused;
 use super::remote::{self, Remote};
+use super::repo_id::RepoId;
 use super::settings::Settings;
 use super::unloadable::is_refused;
 
-/// Where transformers keeps further templates.
+/// Folder in which transformers stores additional chat templates.
 const TEMPLATES: &str = "additional_chat_templates/";
 
-/// Whether the weights among the parts are downloaded, or only looked for in the hub's list of files.
+/// Whether weights are downloaded, or only looked up in the hub's file list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Weights {
     Fetch,
     Skip,
 }
 
-/// The directory of a checkpoint in the cache, with these parts; with only its configuration if that is refused. The hub is
-/// asked only where something is missing, or may be.
+/// Returns a checkpoint's cache directory with these parts; with only its configuration if the model is unsupported. The hub is
+/// contacted only if a file is, or may be, missing.
 pub fn resolve(
     settings: &Settings,
-    name: &Name,
+    name: &RepoId,
     (parts, weights): (Parts, Weights),
     observer: &dyn Observer,
-) -> Result<PathBuf, Refused> {
-    let there = kept(settings, name);
-    let serves = |there: &Snapshot| directory::missing(&there.folder, parts).is_empty();
+) -> Result<PathBuf, HubError> {
+    let there = cached_snapshot(settings, name);
+    let has_parts = |there: &Snapshot| directory::missing(&there.folder, parts).is_empty();
     let is_done = |there: &&Snapshot| {
         let is_listed = || {
             there
@@ -41,23 +41,26 @@ pub fn resolve(
                 .is_some_and(|files| lacking(&files, parts).is_none())
         };
         is_refused(&there.folder)
-            || is_whole(there) && (serves(there) || weights == Weights::Skip && is_listed())
+            || is_whole(there) && (has_parts(there) || weights == Weights::Skip && is_listed())
     };
     if let Some(there) = there.as_ref().filter(is_done) {
         return Ok(there.folder.clone());
     }
-    match (Remote::open(settings, name, observer), there.filter(serves)) {
+    match (
+        Remote::open(settings, name, observer),
+        there.filter(has_parts),
+    ) {
         (Ok(remote), _) => fetch(remote, parts, weights),
-        // Whatever else the hub has of it, this works. That is said when the weights are asked for.
+        // The cached files suffice. The fallback is reported later, when the weights are requested.
         (Err(_), Some(there)) if weights == Weights::Skip => Ok(there.folder),
-        (Err(refused), Some(there)) => {
-            Ok(remote::instead(there, &refused, settings, name, observer))
+        (Err(failure), Some(there)) => {
+            Ok(remote::fall_back(there, &failure, settings, name, observer))
         }
-        (Err(refused), None) => Err(refused),
+        (Err(failure), None) => Err(failure),
     }
 }
 
-/// The first file that these parts need and that a checkpoint's list lacks.
+/// Returns the first required file that a repository's list lacks.
 fn lacking(files: &[String], parts: Parts) -> Option<&'static str> {
     let has = |file: &str| files.iter().any(|f| f == file);
     let needs = [
@@ -73,14 +76,13 @@ fn lacking(files: &[String], parts: Parts) -> Option<&'static str> {
         .find_map(|(file, is_lacking)| is_lacking.then_some(file))
 }
 
-/// Whether no file that concerns text is on the hub alone: the template or the end of a turn may be in it.
+/// Whether all configuration and tokenizer files are cached: the chat template or the end-of-turn token may be in any of them.
 fn is_whole(there: &Snapshot) -> bool {
     let files = there.files();
     files.is_some_and(|files| texts(&files).iter().all(|file| there.has(file)))
 }
 
-/// What concerns configuration and text among the files that the hub has. A saved checkpoint has them too, for other
-/// programs.
+/// Selects a repository's configuration and tokenizer files. Saved checkpoints carry them too, for other tools.
 fn texts(files: &[String]) -> Vec<&str> {
     let is_known = |file: &str| file == CONFIG || untouched().any(|known| known == file);
     let files = files.iter().map(String::as_str);
@@ -89,12 +91,12 @@ fn texts(files: &[String]) -> Vec<&str> {
         .collect()
 }
 
-/// Downloads what is missing of a checkpoint, and gives its directory.
-fn fetch(remote: Remote, parts: Parts, weights: Weights) -> Result<PathBuf, Refused> {
+/// Downloads a checkpoint's missing files, and returns its directory.
+fn fetch(remote: Remote, parts: Parts, weights: Weights) -> Result<PathBuf, HubError> {
     let has = |file: &str| remote.files.iter().any(|f| f == file);
-    let lacks = |what: &str| Refused {
+    let lacks = |what: &str| HubError {
         lacks_files: true,
-        ..Refused::last(format!("the hub has no {what} of it")).help(other(&remote))
+        ..HubError::permanent(format!("the hub has no {what} of it")).help(other(&remote))
     };
     if has(CONFIG) {
         remote.text(CONFIG)?;
@@ -126,7 +128,7 @@ fn fetch(remote: Remote, parts: Parts, weights: Weights) -> Result<PathBuf, Refu
     remote.keep()
 }
 
-/// What to do with a model of another kind.
+/// Returns the help line for a repository in an unsupported format.
 fn other(remote: &Remote) -> String {
     let id = remote.id();
     if remote.files.iter().any(|file| file == ADAPTER_CONFIG) {

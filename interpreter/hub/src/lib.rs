@@ -1,22 +1,22 @@
-//! From the name of a checkpoint or a data set to a directory on this machine: a local directory, the
-//! Hugging Face cache, or a download into it.
+//! Hugging Face hub client: resolves the name of a checkpoint or a data set to a local directory, the shared cache, or a
+//! download into it.
 
 mod adapter;
 mod blob;
 mod cache;
+mod client;
 mod dataset;
 mod directory;
+mod error;
 mod fetch;
 mod local;
-mod name;
 mod preview;
 pub mod progress;
 mod proxy;
-mod refused;
 mod remote;
+mod repo_id;
 mod settings;
 pub mod unloadable;
-mod web;
 
 use std::path::{Path, PathBuf};
 
@@ -26,10 +26,10 @@ use rlhf_lang::source::Span;
 
 use cache::{CachedRepo, Snapshot};
 use fetch::Weights;
-pub use name::{Name, RepoKind};
 pub use preview::HubModel;
 use preview::Unavailable;
 use progress::Observer;
+pub use repo_id::{RepoId, RepoKind};
 use rlhf_base::files;
 use settings::Settings;
 
@@ -38,9 +38,9 @@ pub use directory::Parts;
 pub use local::{local, outline};
 
 /// The model that the shipped programs train.
-pub const USUAL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
+pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
 
-/// Finds or fetches the parts of a checkpoint, unless its model does not load. `observer` is told what takes time.
+/// Finds or downloads the parts of a checkpoint. Fails for an unsupported model.
 pub fn resolve(
     checkpoint: &str,
     span: Span,
@@ -50,7 +50,7 @@ pub fn resolve(
 ) -> Result<PathBuf, Box<Diagnostic>> {
     let directory = match here(checkpoint, span, folder, parts)? {
         Some(path) if adapter::is_adapter(&path) => {
-            return under(&path, span, folder, parts, observer);
+            return resolve_base(&path, span, folder, parts, observer);
         }
         Some(path) => path,
         None => from_hub(checkpoint, span, (parts, Weights::Fetch), observer)
@@ -62,21 +62,21 @@ pub fn resolve(
     }
 }
 
-/// Whether a checkpoint is an id of the hub rather than a path.
+/// Whether a checkpoint is a hub id rather than a path.
 fn is_id(checkpoint: &str, folder: &Path) -> bool {
     !is_path(checkpoint)
         && files::find(folder, checkpoint).is_none()
-        && Name::parse(checkpoint, RepoKind::Model).is_some()
+        && RepoId::parse(checkpoint, RepoKind::Model).is_some()
 }
 
-/// The snapshot of a checkpoint that is no directory here.
+/// Resolves a hub id to its snapshot in the cache.
 fn from_hub(
     checkpoint: &str,
     span: Span,
     (parts, weights): (Parts, Weights),
     observer: &dyn Observer,
 ) -> Result<PathBuf, Unavailable> {
-    let name = Name::parse(checkpoint, RepoKind::Model).ok_or_else(|| {
+    let name = RepoId::parse(checkpoint, RepoKind::Model).ok_or_else(|| {
         let help = "a Hugging Face id is `organisation/model`; a directory is given as \
                     `base=path/to/directory`";
         let why = format!("`{checkpoint}` is neither a directory nor a Hugging Face id");
@@ -87,11 +87,11 @@ fn from_hub(
         }
     })?;
     let settings = Settings::of_environment();
-    let refused = match fetch::resolve(&settings, &name, (parts, weights), observer) {
+    let failure = match fetch::resolve(&settings, &name, (parts, weights), observer) {
         Ok(directory) => return Ok(directory),
-        Err(refused) => refused,
+        Err(failure) => failure,
     };
-    let cached = match (&settings.cache, kept(&settings, &name)) {
+    let cached = match (&settings.cache, cached_snapshot(&settings, &name)) {
         (None, _) => "no cache directory".to_string(),
         (Some(root), None) => format!("not in the cache ({})", root.display()),
         (Some(root), Some(there)) => {
@@ -99,13 +99,13 @@ fn from_hub(
             format!("in the cache ({}) there is {missing}", root.display())
         }
     };
-    let mut help = refused.help.unwrap_or_else(|| {
+    let mut help = failure.help.unwrap_or_else(|| {
         format!(
             "give a local directory instead, such as `base=path/to/directory`, or set HF_ENDPOINT to a \
              mirror that can be reached; {cached}"
         )
     });
-    if let Some(path) = rebuilt().filter(|_| checkpoint == USUAL) {
+    if let Some(path) = rebuilt().filter(|_| checkpoint == DEFAULT_MODEL) {
         help += &format!(
             "; an earlier set-up made one like it: `base={}`",
             path.display()
@@ -113,21 +113,21 @@ fn from_hub(
     }
     let message = format!(
         "`{checkpoint}` is not on this machine and cannot be downloaded: {}",
-        refused.what
+        failure.what
     );
     Err(Unavailable {
         diagnostic: wrong(span, message, help),
-        lacks_files: refused.lacks_files,
-        why: refused.what,
+        lacks_files: failure.lacks_files,
+        why: failure.what,
     })
 }
 
-/// What the cache has under a name.
-fn kept(settings: &Settings, name: &Name) -> Option<Snapshot> {
+/// Returns a repository's cached snapshot.
+fn cached_snapshot(settings: &Settings, name: &RepoId) -> Option<Snapshot> {
     CachedRepo::new(settings.cache.as_deref()?, name).snapshot()
 }
 
-/// The model that earlier versions put into a checkout, with rounded weights.
+/// Finds the model with rounded weights that earlier versions put into a checkout.
 fn rebuilt() -> Option<PathBuf> {
     let root = PathBuf::from(std::env::var_os("RLHF_ROOT")?);
     let path = root.join(".cache/models/SmolLM2-135M-Instruct");
@@ -137,12 +137,11 @@ fn rebuilt() -> Option<PathBuf> {
 }
 
 /// Whether a directory has these parts of a checkpoint.
-pub fn serves(directory: &Path, parts: Parts) -> bool {
+pub fn has_parts(directory: &Path, parts: Parts) -> bool {
     directory::missing(directory, parts).is_empty()
 }
 
-/// The directory that a checkpoint names, an adapter's too; none where the name is one of the hub. Nothing is
-/// fetched.
+/// Resolves a checkpoint or an adapter to a local directory; `None` for a hub id. Downloads nothing.
 pub fn here(
     checkpoint: &str,
     span: Span,
@@ -186,14 +185,14 @@ fn wrong(span: Span, message: String, help: String) -> Box<Diagnostic> {
     Box::new(Diagnostic::error("", span, message).help(help))
 }
 
-/// The directory of a PEFT adapter that a checkpoint names, if it is one.
+/// Returns the directory of a checkpoint that is a PEFT adapter.
 pub fn adapter(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
     let path = files::find(folder, &home(checkpoint))?;
     adapter::is_adapter(&path).then_some(path)
 }
 
-/// The checkpoint under an adapter.
-fn under(
+/// Resolves an adapter's base model.
+fn resolve_base(
     path: &Path,
     span: Span,
     folder: &Path,
@@ -217,7 +216,7 @@ fn under(
     resolve(&base, span, folder, parts, observer)
 }
 
-/// `~/` is the home directory: the shell does not expand it after `base=`.
+/// Expands `~/`, which the shell does not do after `base=`.
 fn home(checkpoint: &str) -> String {
     match (checkpoint.strip_prefix("~/"), std::env::var("HOME")) {
         (Some(rest), Ok(home)) => format!("{home}/{rest}"),
@@ -231,9 +230,9 @@ fn is_path(checkpoint: &str) -> bool {
     checkpoint.starts_with(['.', '/', '~'])
         || checkpoint.ends_with('/')
         || checkpoint.matches('/').count() > 1
-        // Where runs leave their models.
+        // Runs save their models under `runs/`.
         || checkpoint.starts_with("runs/")
-        // `models/mine` where `models` is a folder here: a path with a slip in it.
+        // If `models` is a local folder, `models/mine` is a mistyped path.
         || checkpoint
             .split_once('/')
             .is_some_and(|(first, _)| Path::new(first).is_dir())

@@ -1,18 +1,19 @@
-//! Checkpoints that are on this machine already, looked at without downloading anything.
+//! Lookup of checkpoints that are already on this machine, without network access.
 
 use std::path::{Path, PathBuf};
 
-use super::name::{Name, RepoKind};
-use super::settings::Settings;
-use super::{adapter, home, is_path, kept};
 use rlhf_base::files;
 
-/// The folder of a checkpoint whose tokenizer is here; its weights may be missing.
+use super::repo_id::{RepoId, RepoKind};
+use super::settings::Settings;
+use super::{adapter, cached_snapshot, home, is_path};
+
+/// Finds the folder of a checkpoint whose tokenizer is local; its weights may be missing.
 pub fn local(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
     with(checkpoint, folder, "tokenizer.json")
 }
 
-/// The folder of a checkpoint whose configuration is here: enough to know how large it is.
+/// Finds the folder of a checkpoint whose configuration is local, which gives its size.
 pub fn outline(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
     with(checkpoint, folder, "config.json")
 }
@@ -20,13 +21,13 @@ pub fn outline(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
 fn with(checkpoint: &str, folder: &Path, file: &str) -> Option<PathBuf> {
     let expanded = home(checkpoint);
     let found = files::find(folder, &expanded).or_else(|| {
-        let name = Name::parse(checkpoint, RepoKind::Model).filter(|_| !is_path(checkpoint))?;
-        Some(kept(&Settings::of_environment(), &name)?.folder)
+        let name = RepoId::parse(checkpoint, RepoKind::Model).filter(|_| !is_path(checkpoint))?;
+        Some(cached_snapshot(&Settings::of_environment(), &name)?.folder)
     })?;
     if found.join(file).is_file() {
         return Some(found);
     }
-    // What an adapter does not have is in the checkpoint under it.
+    // Files that an adapter lacks are in its base model.
     let base = adapter::is_adapter(&found).then(|| adapter::base(&found).ok())??;
     let is_whole = adapter(&base, folder).is_none();
     is_whole.then(|| with(&base, folder, file))?

@@ -1,4 +1,5 @@
-//! Everything of a program's hub models but their weights, fetched so that the checks see it before any weights are downloaded.
+//! Prefetch of the configurations and tokenizers of a program's hub models, so that checks run before any weights are
+//! downloaded.
 
 use std::path::Path;
 
@@ -19,19 +20,19 @@ pub struct HubModel {
     parts: Parts,
 }
 
-/// The reason why the hub did not give a checkpoint.
+/// A failed download of a checkpoint.
 #[derive(Debug)]
 pub struct Unavailable {
-    /// The reason alone, in a few words.
+    /// Short reason.
     pub why: String,
     /// Whether the hub has the checkpoint, but not the files that a run reads.
     pub lacks_files: bool,
-    /// The error of a run.
+    /// The full error, as a run reports it.
     pub diagnostic: Box<Diagnostic>,
 }
 
 impl HubModel {
-    /// The hub models of a program, each once.
+    /// Lists the distinct hub models of a program.
     pub fn all(graph: &Graph, folder: &Path) -> Vec<HubModel> {
         let mut found: Vec<HubModel> = vec![];
         for model in &graph.models {
@@ -53,7 +54,7 @@ impl HubModel {
         found
     }
 
-    /// Brings its configuration and its tokenizer into the cache; only the configuration if that is refused.
+    /// Downloads the configuration and tokenizer into the cache; only the configuration if the model is unsupported.
     pub fn preview(&self, observer: &dyn Observer) -> Result<(), Unavailable> {
         from_hub(&self.id, self.span, (self.parts, Weights::Skip), observer).map(drop)
     }

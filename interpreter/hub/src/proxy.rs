@@ -1,27 +1,27 @@
-//! The proxy that the environment has for an address, as curl, pip and huggingface_hub choose it.
+//! Proxy selection from environment variables, as in curl, pip and huggingface_hub.
 
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-use super::refused::Refused;
+use super::error::HubError;
 
-/// A proxy, and who says that it is used.
+/// A proxy from the environment.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Proxy {
-    /// Its address.
+    /// URL of the proxy.
     address: String,
     /// The variable that names it.
     pub variable: String,
 }
 
 impl Proxy {
-    /// The one for an address, if it is not reached directly.
+    /// Returns the proxy for a URL; `None` for a direct connection.
     pub fn of(url: &Url) -> Option<Proxy> {
         Proxy::among(url, &|name| std::env::var(name).ok())
     }
 
     fn among(url: &Url, variables: &dyn Fn(&str) -> Option<String>) -> Option<Proxy> {
-        // A name in small letters wins, even with nothing in it.
+        // The lower-case variable wins, even if it is empty.
         let either = |name: &str| {
             let names = [name.to_lowercase(), name.to_uppercase()];
             let mut set = names.into_iter().filter_map(|n| Some((variables(&n)?, n)));
@@ -36,11 +36,11 @@ impl Proxy {
         Some(Proxy { address, variable })
     }
 
-    /// As requests take it.
-    pub fn open(&self) -> Result<ureq::Proxy, Refused> {
+    /// Converts to ureq's proxy.
+    pub fn open(&self) -> Result<ureq::Proxy, HubError> {
         let wrong = || {
             let what = format!("{} names no proxy that can be used", self.variable);
-            Refused::last(what).help("it is `http://host:port`, `http://name:password@host:port` or `socks5://host:port`")
+            HubError::permanent(what).help("it is `http://host:port`, `http://name:password@host:port` or `socks5://host:port`")
         };
         let (scheme, rest) = self
             .address
@@ -48,7 +48,7 @@ impl Proxy {
             .unwrap_or(("http", &self.address));
         let rest = rest.trim_end_matches('/');
         let scheme = match scheme {
-            // The names of hosts are looked up by the proxy in any case.
+            // ureq's SOCKS5 always resolves host names at the proxy.
             "socks5h" => "socks5",
             other => other,
         };
@@ -68,7 +68,7 @@ impl Proxy {
         ureq::Proxy::new(format!("{scheme}://{user}{host}")).map_err(|_| wrong())
     }
 
-    /// Its host and port, without what is secret.
+    /// Returns host and port, without credentials.
     pub fn host(&self) -> &str {
         let rest = self
             .address
@@ -79,7 +79,7 @@ impl Proxy {
     }
 }
 
-/// Whether a list of hosts has the one of an address, or a domain that it is in.
+/// Whether a `NO_PROXY` list contains a URL's host or one of its parent domains.
 fn is_direct(url: &Url, list: &str) -> bool {
     let host = url.host_str().unwrap_or_default().to_lowercase();
     let port = url.port_or_known_default().map(|port| port.to_string());
@@ -115,15 +115,18 @@ mod tests {
     #[test]
     fn an_address_has_the_proxy_of_its_scheme() {
         let hub = "https://huggingface.co/x";
-        let (web, all) = (("HTTPS_PROXY", "a:1"), ("ALL_PROXY", "b:2"));
-        assert_eq!(of(hub, &[web, all]).as_deref(), Some("a:1"));
-        assert_eq!(of("http://mirror/x", &[web, all]).as_deref(), Some("b:2"));
-        assert_eq!(of("http://mirror/x", &[web]), None);
+        let (client, all) = (("HTTPS_PROXY", "a:1"), ("ALL_PROXY", "b:2"));
+        assert_eq!(of(hub, &[client, all]).as_deref(), Some("a:1"));
         assert_eq!(
-            of(hub, &[web, ("https_proxy", "c:3")]).as_deref(),
+            of("http://mirror/x", &[client, all]).as_deref(),
+            Some("b:2")
+        );
+        assert_eq!(of("http://mirror/x", &[client]), None);
+        assert_eq!(
+            of(hub, &[client, ("https_proxy", "c:3")]).as_deref(),
             Some("c:3")
         );
-        assert_eq!(of(hub, &[web, ("https_proxy", "")]), None);
+        assert_eq!(of(hub, &[client, ("https_proxy", "")]), None);
     }
 
     #[test]
@@ -152,9 +155,9 @@ mod tests {
         let plain = ureq::Proxy::new("http://me:p@ss@proxy:3128").expect("a proxy");
         assert_eq!(coded.open().expect("a proxy"), plain);
         assert_eq!(coded.host(), "proxy:3128");
-        let refused = proxy("ftp://proxy")
+        let failure = proxy("ftp://proxy")
             .open()
             .expect_err("no proxy speaks ftp");
-        assert!(refused.what.contains("HTTPS_PROXY"), "{}", refused.what);
+        assert!(failure.what.contains("HTTPS_PROXY"), "{}", failure.what);
     }
 }

@@ -1,4 +1,4 @@
-//! What the hub has under a name, and how it gets into the cache.
+//! A repository revision on the hub: lists its files and downloads them into the cache.
 
 use std::collections::HashMap;
 use std::io::{BufReader, Read};
@@ -9,29 +9,29 @@ use serde::Deserialize;
 
 use super::blob::{self, FileMetadata};
 use super::cache::{self, CachedRepo, Snapshot};
-use super::name::{Name, RepoKind};
+use super::client::{Client, RequestKind};
+use super::error::HubError;
 use super::progress::{Observer, Progress, Task};
-use super::refused::Refused;
+use super::repo_id::{RepoId, RepoKind};
 use super::settings::Settings;
-use super::web::{Ask, Web};
 
 /// A revision on the hub whose files are known.
 pub struct Remote<'s> {
-    web: Web<'s>,
+    client: Client<'s>,
     repo: CachedRepo,
     commit: String,
     snapshot: Snapshot,
-    /// The paths of its files.
+    /// Paths of all files in the revision.
     pub files: Vec<String>,
-    /// Of mirrors only some say them.
+    /// File sizes in bytes; some mirrors omit them.
     sizes: HashMap<String, u64>,
     _requests: Box<dyn Progress>,
 }
 
-/// Bytes of a list of files; that of a hundred thousand has less.
+/// Maximum bytes of a file list, enough for 100,000 files.
 const LONGEST: u64 = 1 << 27;
 
-/// The hub's answer about a revision.
+/// Response of the hub's revision API.
 #[derive(Deserialize)]
 struct Info {
     sha: String,
@@ -46,41 +46,41 @@ struct Sibling {
 }
 
 impl<'s> Remote<'s> {
-    /// Asks the hub what files there are.
+    /// Requests the revision's file list.
     pub fn open(
         settings: &'s Settings,
-        name: &'s Name,
+        name: &'s RepoId,
         observer: &'s dyn Observer,
-    ) -> Result<Remote<'s>, Refused> {
+    ) -> Result<Remote<'s>, HubError> {
         if let Some(variable) = settings.offline {
-            return Err(Refused::last(format!("{variable} forbids it")));
+            return Err(HubError::permanent(format!("{variable} forbids it")));
         }
-        let no_cache = || Refused::last("neither HF_HOME nor HOME is set");
+        let no_cache = || HubError::permanent("neither HF_HOME nor HOME is set");
         let cache = settings.cache.as_deref().ok_or_else(no_cache)?;
         let requests = observer.begin(Task::HubRequests);
-        let web = Web::new(settings, name, observer);
+        let client = Client::new(settings, name, observer);
         let kind = match name.kind {
             RepoKind::Model => "models",
             RepoKind::Dataset => "datasets",
         };
         let parts = ["api", kind].into_iter().chain(name.id.split('/'));
         let parts: Vec<&str> = parts.chain(["revision", &name.revision]).collect();
-        let mut url = web.address(&parts)?;
+        let mut url = client.address(&parts)?;
         url.set_query(Some("blobs=true"));
-        let answer = web.ask(Ask::Text, &url)?;
+        let answer = client.send(RequestKind::Text, &url)?;
         let answer = BufReader::new(answer.into_reader().take(LONGEST));
         let info: Option<Info> = serde_json::from_reader(answer).ok();
         let info = info.filter(|info| info.sha.chars().all(|c| c.is_ascii_alphanumeric()));
         let info = info.filter(|info| !info.sha.is_empty()).ok_or_else(|| {
             let what = format!("{} does not answer as a hub does", settings.endpoint);
-            Refused::last(what)
+            HubError::permanent(what)
                 .help("a proxy that wants a login may have answered; HF_ENDPOINT names the hub")
         })?;
         let known = info.siblings.into_iter();
         let known: Vec<Sibling> = known.filter(|s| cache::is_inside(&s.rfilename)).collect();
         let repo = CachedRepo::new(cache, name);
         Ok(Remote {
-            web,
+            client,
             snapshot: repo.at(&info.sha),
             repo,
             commit: info.sha,
@@ -93,38 +93,38 @@ impl<'s> Remote<'s> {
         })
     }
 
-    /// The name on the hub.
+    /// Returns the repository id.
     pub fn id(&self) -> &str {
-        &self.web.name.id
+        &self.client.name.id
     }
 
-    /// The folder of its files in the cache.
+    /// Returns the snapshot's folder in the cache.
     pub fn folder(&self) -> &Path {
         &self.snapshot.folder
     }
 
-    /// A short file, which is then in the cache.
-    pub fn text(&self, file: &str) -> Result<String, Refused> {
-        self.bring(file, &())?;
+    /// Downloads a small file into the cache and returns its text.
+    pub fn text(&self, file: &str) -> Result<String, HubError> {
+        self.fetch_file(file, &())?;
         let path = self.snapshot.folder.join(file);
-        std::fs::read_to_string(&path).map_err(|e| Refused::disk(&path, &e))
+        std::fs::read_to_string(&path).map_err(|e| HubError::disk(&path, &e))
     }
 
     /// Downloads the files that are not in the cache yet.
-    pub fn download(&self, files: &[&str]) -> Result<(), Refused> {
+    pub fn download(&self, files: &[&str]) -> Result<(), HubError> {
         let absent = files.iter().filter(|file| !self.snapshot.has(file));
         let absent: Vec<&str> = absent.copied().collect();
         if absent.is_empty() {
             return Ok(());
         }
-        let (id, endpoint) = (&self.web.name.id, &self.web.settings.endpoint);
+        let (id, endpoint) = (&self.client.name.id, &self.client.settings.endpoint);
         let total: Option<u64> = absent.iter().map(|f| self.sizes.get(*f).copied()).sum();
         let size = total.map(|total| format!(", {}", number::bytes(total)));
         let size = size.unwrap_or_default();
         let count = number::count(absent.len(), "file");
-        let observer = self.web.observer;
+        let observer = self.client.observer;
         observer.message(&format!("downloading {id} ({count}{size}) from {endpoint}"));
-        let cache = self.web.settings.cache.as_deref();
+        let cache = self.client.settings.cache.as_deref();
         if let (Some(free), Some(total)) = (cache.and_then(blob::free), total)
             && free < total
         {
@@ -136,70 +136,70 @@ impl<'s> Remote<'s> {
         let bar = observer.begin(Task::Download { total });
         for file in absent {
             bar.label(file);
-            self.bring(file, &*bar)?;
+            self.fetch_file(file, &*bar)?;
         }
         Ok(())
     }
 
-    /// Makes what was downloaded the revision's snapshot, and gives its folder.
-    pub fn keep(self) -> Result<PathBuf, Refused> {
+    /// Records the downloaded commit as the revision's snapshot, and returns its folder.
+    pub fn keep(self) -> Result<PathBuf, HubError> {
         let folder = self.snapshot.folder;
         let kept = self.repo.keep(&self.commit, &self.files);
         match kept {
-            Err(e) if !folder.is_dir() => Err(Refused::disk(&folder, &e)),
-            // A cache that is only read is asked about again.
+            Err(e) if !folder.is_dir() => Err(HubError::disk(&folder, &e)),
+            // With a read-only cache, the hub is asked again next time.
             _ => Ok(folder),
         }
     }
 
-    fn bring(&self, file: &str, bar: &dyn Progress) -> Result<(), Refused> {
+    fn fetch_file(&self, file: &str, bar: &dyn Progress) -> Result<(), HubError> {
         if self.snapshot.has(file) {
             return Ok(());
         }
-        let page = self.web.name.page();
+        let page = self.client.name.page();
         let parts = page.split('/').chain(["resolve", &self.commit]);
         let parts: Vec<&str> = parts.chain(file.split('/')).collect();
-        let url = self.web.address(&parts)?;
-        let answer = self.web.ask(Ask::About, &url)?;
-        let facts = FileMetadata::of(&answer).ok_or_else(|| {
+        let url = self.client.address(&parts)?;
+        let answer = self.client.send(RequestKind::Head, &url)?;
+        let metadata = FileMetadata::of(&answer).ok_or_else(|| {
             let what = format!(
                 "{} gives no ETag, as a hub does",
-                self.web.settings.endpoint
+                self.client.settings.endpoint
             );
-            Refused::last(what).help("HF_ENDPOINT names the hub or a mirror of it")
+            HubError::permanent(what).help("HF_ENDPOINT names the hub or a mirror of it")
         })?;
-        let (name, size) = (&self.web.name.id, facts.size);
+        let (name, size) = (&self.client.name.id, metadata.size);
         if let (false, Some(size)) = (self.sizes.contains_key(file), size) {
             bar.extend(size);
         }
         let waiting = || {
             let line = format!("waiting for another download of {name}'s {file}");
-            self.web.observer.message(&line);
+            self.client.observer.message(&line);
         };
-        let disk = |e| Refused::disk(&self.snapshot.folder, &e);
-        let _lock = self.repo.lock(&facts.etag, &waiting).map_err(disk)?;
-        let blob = self.repo.blob(&facts.etag);
+        let disk = |e| HubError::disk(&self.snapshot.folder, &e);
+        let _lock = self.repo.lock(&metadata.etag, &waiting).map_err(disk)?;
+        let blob = self.repo.blob(&metadata.etag);
         if blob.exists() {
             bar.skip(size.unwrap_or_default())
         } else {
-            blob::download(&self.web, &url, &facts, &blob, bar)?
+            blob::download(&self.client, &url, &metadata, &blob, bar)?
         }
-        let linked = self.repo.link(&facts.etag, &self.snapshot, file);
+        let linked = self.repo.link(&metadata.etag, &self.snapshot, file);
         linked.map_err(disk)
     }
 }
 
-/// The folder of what the cache has, where the hub did not say what else there is.
-pub fn instead(
+/// Falls back to the cached snapshot after the file list could not be fetched.
+pub fn fall_back(
     there: Snapshot,
-    refused: &Refused,
+    failure: &HubError,
     settings: &Settings,
-    name: &Name,
+    name: &RepoId,
     observer: &dyn Observer,
 ) -> PathBuf {
-    // Who forbids asking knows it.
+    // A user who set offline mode needs no message.
     if settings.offline.is_none() {
-        let (what, id) = (&refused.what, &name.id);
+        let (what, id) = (&failure.what, &name.id);
         observer.message(&format!("{what}: {id} is used as it is in the cache"));
     }
     there.folder

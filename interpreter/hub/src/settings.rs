@@ -1,5 +1,5 @@
-//! What the environment says of the hub. It is read as huggingface_hub reads it (its `constants.py` and
-//! `utils/_auth.py`), so that a cache, a token and limits serve both.
+//! Hub settings from environment variables, read as in huggingface_hub (its `constants.py` and `utils/_auth.py`), so that both
+//! share the cache, the token and the timeouts.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,45 +7,45 @@ use std::time::Duration;
 use regex::{Captures, Regex};
 
 const ENDPOINT: &str = "https://huggingface.co";
-/// Where nothing is said.
+/// Default timeout.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// What holds for all that is asked of the hub.
+/// Settings of all hub requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Its address, without a slash at the end.
+    /// Base URL, without a trailing slash.
     pub endpoint: String,
-    /// The variable that forbids asking it.
+    /// The variable that enables offline mode, if one does.
     pub offline: Option<&'static str>,
-    /// Where files are kept.
+    /// Root of the cache.
     pub cache: Option<PathBuf>,
-    /// Who asks.
+    /// The user's access token.
     pub token: Option<Token>,
-    /// How long an answer about files may take.
-    pub answer: Duration,
-    /// How long nothing may come in the middle of a file.
-    pub silence: Duration,
+    /// Timeout of a metadata request.
+    pub etag_timeout: Duration,
+    /// Read timeout during a download.
+    pub download_timeout: Duration,
 }
 
-/// The key of an account.
+/// An access token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Token {
-    /// What is sent.
+    /// The bearer token.
     pub text: String,
-    /// The variable or the file that it is from.
+    /// The variable or file that it came from.
     pub source: String,
 }
 
-/// Gives the value of a variable that is set and not empty.
+/// Lookup of a variable that is set and not empty.
 type Variables<'v> = &'v dyn Fn(&str) -> Option<String>;
 
 impl Settings {
-    /// Those of this process.
+    /// Reads this process's environment.
     pub fn of_environment() -> Settings {
         Settings::read(&|name| {
             let set = std::env::var(name).ok().filter(|v| !v.is_empty());
             set.or_else(|| match name {
-                // The user's entry in the system's list counts where nothing is set.
+                // Without `HOME`, the passwd entry counts.
                 "HOME" => Some(std::env::home_dir()?.to_str()?.into()),
                 _ => None,
             })
@@ -61,7 +61,7 @@ impl Settings {
         });
         let cache = path("HF_HUB_CACHE").or_else(|| path("HUGGINGFACE_HUB_CACHE"));
         let cache = cache.or_else(|| Some(home.as_ref()?.join("hub")));
-        // The first that is set decides, also where it says no.
+        // The first variable that is set decides, even if it is false.
         let offline = ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"]
             .into_iter()
             .find(|name| variables(name).is_some());
@@ -76,8 +76,8 @@ impl Settings {
             } else {
                 token(kept.as_deref(), variables)
             },
-            answer: seconds("HF_HUB_ETAG_TIMEOUT", variables),
-            silence: seconds("HF_HUB_DOWNLOAD_TIMEOUT", variables),
+            etag_timeout: seconds("HF_HUB_ETAG_TIMEOUT", variables),
+            download_timeout: seconds("HF_HUB_DOWNLOAD_TIMEOUT", variables),
         }
     }
 }
@@ -88,12 +88,12 @@ fn is_true(name: &str, variables: Variables) -> bool {
 }
 
 fn seconds(name: &str, variables: Variables) -> Duration {
-    let said = variables(name).and_then(|v| v.trim().parse().ok());
-    let said = said.filter(|seconds| *seconds > 0);
-    said.map_or(LIMIT, Duration::from_secs)
+    let text = variables(name).and_then(|v| v.trim().parse().ok());
+    let text = text.filter(|seconds| *seconds > 0);
+    text.map_or(LIMIT, Duration::from_secs)
 }
 
-/// The token of a variable, or else what `hf auth login` has kept.
+/// Reads the token from a variable, or else from the file of `hf auth login`.
 fn token(kept: Option<&Path>, variables: Variables) -> Option<Token> {
     let token = |text: String, source: String| {
         let text = text.replace(['\r', '\n'], "").trim().to_string();
@@ -112,8 +112,7 @@ fn token(kept: Option<&Path>, variables: Variables) -> Option<Token> {
     )
 }
 
-/// A path with `~`, `$NAME` and `${NAME}` as Python's `expanduser` and `expandvars` write them out. A variable that is
-/// not set stays as it is.
+/// Expands `~`, `$NAME` and `${NAME}` as Python's `expanduser` and `expandvars` do. An unset variable stays as it is.
 fn expanded(text: &str, variables: Variables) -> PathBuf {
     let home = || variables("HOME");
     let text = match text.strip_prefix('~') {
@@ -172,8 +171,8 @@ mod tests {
             assert_eq!(settings.offline.is_some(), case.offline, "{:?}", case.set);
             assert_eq!(settings.endpoint, case.endpoint);
             assert_eq!(token, case.token, "{:?}", case.set);
-            assert_eq!(settings.answer.as_secs(), case.answer);
-            assert_eq!(settings.silence.as_secs(), case.silence);
+            assert_eq!(settings.etag_timeout.as_secs(), case.answer);
+            assert_eq!(settings.download_timeout.as_secs(), case.silence);
         }
     }
 

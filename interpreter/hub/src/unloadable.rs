@@ -1,4 +1,4 @@
-//! D315 for a checkpoint whose `config.json` describes a model that does not load. Every command refuses it with this message.
+//! D315 for a checkpoint whose `config.json` describes an unsupported model. Every command refuses it with this message.
 
 use std::path::Path;
 
@@ -8,13 +8,13 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::Span;
 use serde_json::Value;
 
-/// The code of everything that is wrong with a checkpoint.
+/// Diagnostic code of all checkpoint problems.
 pub const CODE: &str = "D315";
 
-/// The refusal of `checkpoint`, whose configuration is in `dir`; none if it loads, or if the file is not there.
+/// Returns the error for `checkpoint`, whose configuration is in `dir`; `None` if it loads, or if the file is missing.
 pub fn refusal(checkpoint: &str, dir: &Path, span: Span) -> Option<Diagnostic> {
     let (mut error, json) = error(dir)?;
-    // A path in the cache says less than the id.
+    // The id is more informative than a path in the cache.
     if let (true, Err(plain)) = (
         super::is_id(checkpoint, Path::new(".")) && is_snapshot(dir),
         Config::from_json(&json),
@@ -33,12 +33,12 @@ pub fn refusal(checkpoint: &str, dir: &Path, span: Span) -> Option<Diagnostic> {
     Some(diagnostic(error, span))
 }
 
-/// Whether `dir` has a configuration that is refused.
+/// Whether `dir` has an unsupported configuration.
 pub fn is_refused(dir: &Path) -> bool {
     error(dir).is_some()
 }
 
-/// The error for a checkpoint that cannot be read.
+/// Converts a checkpoint's read error to a diagnostic.
 pub fn diagnostic(error: Error, span: Span) -> Diagnostic {
     let d = Diagnostic::error(CODE, span, error.message);
     match error.help {
@@ -47,11 +47,11 @@ pub fn diagnostic(error: Error, span: Span) -> Diagnostic {
     }
 }
 
-/// The error of reading the configuration, and the configuration; null if it is not JSON.
+/// Returns the configuration's load error with its JSON, which is null if it does not parse.
 fn error(dir: &Path) -> Option<(Error, Value)> {
     let text = rlhf_base::untrusted::read(&dir.join(files::CONFIG)).ok()?;
     let json: Option<Value> = serde_json::from_str(&text).ok();
-    // A few sizes without a family are enough to plan, and such a file is not meant to run.
+    // A configuration with sizes but no family is valid for planning, and is not meant to run.
     if json.as_ref().is_some_and(|json| !is_named(json)) {
         return None;
     }
@@ -63,7 +63,7 @@ fn is_snapshot(dir: &Path) -> bool {
         .is_some_and(|parent| parent.ends_with("snapshots"))
 }
 
-/// The declaration of a reward that calls a sequence classifier, with its positive label or else its last.
+/// Suggests a reward declaration for a sequence classifier, with its positive label or else its last.
 fn classifier_reward(checkpoint: &str, config: &Value) -> Option<String> {
     config["architectures"][0]
         .as_str()?

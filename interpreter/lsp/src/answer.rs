@@ -1,4 +1,4 @@
-//! Answers to requests.
+//! Handlers of LSP requests.
 
 use std::collections::HashMap;
 
@@ -13,23 +13,23 @@ use lsp_types::{
 };
 use rlhf_lang::ide::{self, Document};
 
-use crate::convert::{Places, completion_kind, symbol_kind};
+use crate::convert::{Positions, completion_kind, symbol_kind};
 use crate::session::Session;
 
-/// An answer, or a sentence that says why there is none.
+/// A request's result, or its error message.
 pub type Answer<T> = Result<Option<T>, String>;
 
 impl Session<'_> {
-    /// The document of a position with its byte there.
+    /// Returns the document at a position, and the byte offset in it.
     fn at(&mut self, place: &TextDocumentPositionParams) -> Option<(&Document, u32)> {
         let encoding = self.encoding;
         let text = self.texts.compiled(&place.text_document.uri)?;
         let document = text.document()?;
-        let places = Places {
+        let positions = Positions {
             source: document.source(),
             encoding,
         };
-        Some((document, places.offset(place.position)))
+        Some((document, positions.offset(place.position)))
     }
 
     fn document(&mut self, uri: &Uri) -> Option<&Document> {
@@ -44,7 +44,7 @@ impl Session<'_> {
         let source = document.source();
         Ok(document.hover(offset).map(|hover| Hover {
             contents: HoverContents::Markup(markdown(hover.markdown())),
-            range: Some(Places { source, encoding }.range(hover.span)),
+            range: Some(Positions { source, encoding }.range(hover.span)),
         }))
     }
 
@@ -54,10 +54,10 @@ impl Session<'_> {
             return Ok(None);
         };
         let source = document.source();
-        let places = Places { source, encoding };
-        let hints = document.hints(places.span(params.range)).into_iter();
+        let positions = Positions { source, encoding };
+        let hints = document.hints(positions.span(params.range)).into_iter();
         let hints = hints.map(|h| InlayHint {
-            position: places.position(h.offset),
+            position: positions.position(h.offset),
             label: InlayHintLabel::String(h.text),
             kind: Some(InlayHintKind::TYPE),
             text_edits: None,
@@ -75,7 +75,7 @@ impl Session<'_> {
             return Ok(None);
         };
         let source = document.source();
-        let places = Places { source, encoding };
+        let positions = Positions { source, encoding };
         let items = document.complete(offset).into_iter();
         let items = items.enumerate().map(|(order, c)| CompletionItem {
             kind: Some(completion_kind(c.kind)),
@@ -85,10 +85,10 @@ impl Session<'_> {
             sort_text: Some(format!("{order:04}")),
             filter_text: Some(c.label.clone()),
             text_edit: Some(CompletionTextEdit::Edit(TextEdit {
-                range: places.range(c.replace),
+                range: positions.range(c.replace),
                 new_text: c.insert,
             })),
-            additional_text_edits: (!c.also.is_empty()).then(|| places.edits(&c.also)),
+            additional_text_edits: (!c.also.is_empty()).then(|| positions.edits(&c.also)),
             label: c.label,
             ..CompletionItem::default()
         });
@@ -121,13 +121,13 @@ impl Session<'_> {
             return Ok(None);
         };
         let source = document.source();
-        let places = Places { source, encoding };
+        let positions = Positions { source, encoding };
         let definition = document.definition(offset);
         let spans = document.references(offset).into_iter();
         let spans = spans.filter(|s| params.context.include_declaration || Some(*s) != definition);
         let locations = spans.map(|s| Location {
             uri: uri.clone(),
-            range: places.range(s),
+            range: positions.range(s),
         });
         Ok(Some(locations.collect()))
     }
@@ -143,7 +143,7 @@ impl Session<'_> {
         let source = document.source();
         let span = document.renamable(offset)?;
         Ok(Some(PrepareRenameResponse::RangeWithPlaceholder {
-            range: Places { source, encoding }.range(span),
+            range: Positions { source, encoding }.range(span),
             placeholder: source.slice(span).to_string(),
         }))
     }
@@ -159,7 +159,7 @@ impl Session<'_> {
         let edits = document.rename(offset, &params.new_name)?;
         Ok(Some(changes(
             uri,
-            Places { source, encoding }.edits(&edits),
+            Positions { source, encoding }.edits(&edits),
         )))
     }
 
@@ -167,12 +167,12 @@ impl Session<'_> {
         let Some(text) = self.texts.get(&params.text_document.uri) else {
             return Ok(None);
         };
-        let places = Places {
+        let positions = Positions {
             source: text.source(),
             encoding: self.encoding,
         };
         let edit = ide::format(&text.source().text);
-        Ok(Some(places.edits(&edit.into_iter().collect::<Vec<_>>())))
+        Ok(Some(positions.edits(&edit.into_iter().collect::<Vec<_>>())))
     }
 
     pub fn symbols(&mut self, params: DocumentSymbolParams) -> Answer<DocumentSymbolResponse> {
@@ -181,9 +181,9 @@ impl Session<'_> {
             return Ok(None);
         };
         let source = document.source();
-        let places = Places { source, encoding };
+        let positions = Positions { source, encoding };
         let symbols = document.symbols().into_iter();
-        let symbols = symbols.map(|s| symbol(s, &places)).collect();
+        let symbols = symbols.map(|s| symbol(s, &positions)).collect();
         Ok(Some(DocumentSymbolResponse::Nested(symbols)))
     }
 
@@ -198,9 +198,9 @@ impl Session<'_> {
         let Some(document) = text.document() else {
             return Ok(None);
         };
-        let places = self.places(document);
+        let positions = self.positions(document);
         let compiled = document.compiled();
-        let actions = document.actions(places.span(params.range)).into_iter();
+        let actions = document.actions(positions.span(params.range)).into_iter();
         let actions = actions.map(|action| {
             let mended = compiled.diagnostics.get(action.diagnostic);
             let mended = mended.map(|d| self.diagnostic(text, document, &compiled.sources, d));
@@ -208,7 +208,7 @@ impl Session<'_> {
                 title: action.title,
                 kind: Some(CodeActionKind::QUICKFIX),
                 diagnostics: mended.map(|d| vec![d]),
-                edit: Some(changes(uri.clone(), places.edits(&action.edits))),
+                edit: Some(changes(uri.clone(), positions.edits(&action.edits))),
                 is_preferred: Some(true),
                 ..CodeAction::default()
             })
@@ -217,7 +217,7 @@ impl Session<'_> {
     }
 }
 
-// The key is an address; its cache of parts does not take part in equality.
+// The key is a URI, whose interior cache does not affect equality.
 #[allow(clippy::mutable_key_type)]
 fn changes(uri: Uri, edits: Vec<TextEdit>) -> WorkspaceEdit {
     WorkspaceEdit {
@@ -233,11 +233,11 @@ fn markdown(value: String) -> MarkupContent {
     }
 }
 
-fn symbol(s: ide::Symbol, places: &Places) -> DocumentSymbol {
+fn symbol(s: ide::Symbol, positions: &Positions) -> DocumentSymbol {
     let children: Vec<DocumentSymbol> = s
         .children
         .into_iter()
-        .map(|child| symbol(child, places))
+        .map(|child| symbol(child, positions))
         .collect();
     #[allow(deprecated)] // the field has no default and no builder
     DocumentSymbol {
@@ -246,8 +246,8 @@ fn symbol(s: ide::Symbol, places: &Places) -> DocumentSymbol {
         kind: symbol_kind(s.kind),
         tags: None,
         deprecated: None,
-        range: places.range(s.span),
-        selection_range: places.range(s.selection),
+        range: positions.range(s.span),
+        selection_range: positions.range(s.selection),
         children: (!children.is_empty()).then_some(children),
     }
 }

@@ -1,18 +1,18 @@
-//! Spans to ranges and back; the language's words for things to the protocol's.
+//! Conversions between the language's spans and kinds and those of the protocol.
 
 use lsp_types::{CompletionItemKind, DiagnosticSeverity, Position, Range, SymbolKind, TextEdit};
 use rlhf_lang::diag::Level;
 use rlhf_lang::ide;
 use rlhf_lang::source::{Encoding, FileId, Source, Span};
 
-/// Positions in one text, counted as the editor counts.
+/// Converter between byte offsets in one text and positions in the editor's encoding.
 #[derive(Clone, Copy)]
-pub struct Places<'s> {
+pub struct Positions<'s> {
     pub source: &'s Source,
     pub encoding: Encoding,
 }
 
-impl Places<'_> {
+impl Positions<'_> {
     pub fn position(&self, offset: u32) -> Position {
         let (line, character) = self.source.position(offset, self.encoding);
         Position { line, character }
@@ -29,7 +29,7 @@ impl Places<'_> {
         self.source.offset(at.line, at.character, self.encoding)
     }
 
-    /// The bytes of a range; its ends in either order.
+    /// Converts a range, whose ends may be in either order, to a span.
     pub fn span(&self, range: Range) -> Span {
         let (a, b) = (self.offset(range.start), self.offset(range.end));
         Span {

@@ -1,7 +1,7 @@
-//! The editor server: `lang::ide` over the Language Server Protocol.
+//! The language server: `lang::ide` over the Language Server Protocol.
 //!
-//! One thread. Changes are taken in as they come, and a text is compiled when a question is asked or
-//! when the editor pauses, so fast typing costs one compilation.
+//! It has one thread. Edits are applied as they arrive, and a document is compiled on a request or when the editor pauses, so
+//! fast typing costs one compilation.
 
 mod answer;
 mod convert;
@@ -18,7 +18,7 @@ use lsp_server::{Connection, ProtocolError};
 
 pub use server::run;
 
-/// What the server needs from its surroundings.
+/// Settings of the server.
 pub struct Options {
     /// The folder that modules of the standard library are written to when an editor opens one.
     pub library: PathBuf,
@@ -26,10 +26,10 @@ pub struct Options {
     pub checks_files: bool,
 }
 
-/// Why a session ended early.
+/// Error that ends a session.
 #[derive(Debug)]
-pub enum Failure {
-    /// The editor did not keep to the protocol.
+pub enum SessionError {
+    /// The editor violated the protocol.
     Protocol(ProtocolError),
     /// The pipe broke.
     Pipe(std::io::Error),
@@ -37,36 +37,36 @@ pub enum Failure {
     Json(serde_json::Error),
 }
 
-impl std::fmt::Display for Failure {
+impl std::fmt::Display for SessionError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Failure::Protocol(e) => write!(f, "the editor does not keep to the protocol: {e}"),
-            Failure::Pipe(e) => write!(f, "the connection to the editor broke: {e}"),
-            Failure::Json(e) => write!(f, "a message of the editor cannot be read: {e}"),
+            SessionError::Protocol(e) => write!(f, "the editor does not keep to the protocol: {e}"),
+            SessionError::Pipe(e) => write!(f, "the connection to the editor broke: {e}"),
+            SessionError::Json(e) => write!(f, "a message of the editor cannot be read: {e}"),
         }
     }
 }
 
-impl std::error::Error for Failure {}
+impl std::error::Error for SessionError {}
 
-impl From<ProtocolError> for Failure {
+impl From<ProtocolError> for SessionError {
     fn from(e: ProtocolError) -> Self {
-        Failure::Protocol(e)
+        SessionError::Protocol(e)
     }
 }
 
-impl From<serde_json::Error> for Failure {
+impl From<serde_json::Error> for SessionError {
     fn from(e: serde_json::Error) -> Self {
-        Failure::Json(e)
+        SessionError::Json(e)
     }
 }
 
-/// Serves an editor over standard input and output until it says goodbye.
-pub fn serve(options: &Options) -> Result<(), Failure> {
+/// Serves an editor over standard input and output until it shuts the server down.
+pub fn serve(options: &Options) -> Result<(), SessionError> {
     let (connection, threads) = Connection::stdio();
     let outcome = run(&connection, options);
     // The writing thread ends when its channel closes.
     drop(connection);
     outcome?;
-    threads.join().map_err(Failure::Pipe)
+    threads.join().map_err(SessionError::Pipe)
 }

@@ -10,7 +10,7 @@ pub fn write(folder: &Path, module: &str, text: &str) -> io::Result<PathBuf> {
         return Ok(path);
     }
     std::fs::create_dir_all(folder)?;
-    // Written aside and renamed, so that another server never reads half of it.
+    // The rename is atomic, so another server never reads a partial file.
     let aside = folder.join(format!(".{module}.{}", std::process::id()));
     std::fs::write(&aside, text)?;
     let mut permissions = std::fs::metadata(&aside)?.permissions();

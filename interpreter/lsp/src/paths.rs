@@ -1,4 +1,4 @@
-//! Addresses of documents and paths of files.
+//! Conversions between document URIs and file paths.
 
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
@@ -6,33 +6,33 @@ use std::str::FromStr;
 use lsp_types::Uri;
 use url::Url;
 
-/// The file of an address; none for a text that has no file yet.
+/// Converts a URI to a path; `None` for an unsaved document.
 pub fn path_of(uri: &Uri) -> Option<PathBuf> {
     let url = Url::parse(uri.as_str()).ok()?;
     let path = url.to_file_path().ok()?;
-    Some(tidy(&path))
+    Some(normalize(&path))
 }
 
-/// The address of a file.
+/// Converts a path to a URI.
 pub fn uri_of(path: &Path) -> Option<Uri> {
     let absolute = std::path::absolute(path).ok()?;
-    let url = Url::from_file_path(tidy(&absolute)).ok()?;
+    let url = Url::from_file_path(normalize(&absolute)).ok()?;
     Uri::from_str(url.as_str()).ok()
 }
 
-/// A path without `.` and `..`, so that two ways to write a file's path are equal.
-pub fn tidy(path: &Path) -> PathBuf {
-    let mut tidy = PathBuf::new();
+/// Removes `.` and `..` from a path, so that two spellings of it compare equal.
+pub fn normalize(path: &Path) -> PathBuf {
+    let mut normalize = PathBuf::new();
     for part in path.components() {
         match part {
             Component::CurDir => {}
             Component::ParentDir => {
-                tidy.pop();
+                normalize.pop();
             }
-            part => tidy.push(part),
+            part => normalize.push(part),
         }
     }
-    tidy
+    normalize
 }
 
 #[cfg(test)]
@@ -43,7 +43,7 @@ mod tests {
     fn a_path_survives_the_way_to_an_address_and_back() {
         let path = std::env::temp_dir().join("ein Ordner/ä#1.rlhf");
         let uri = uri_of(&path).expect("an absolute path has an address");
-        assert_eq!(path_of(&uri), Some(tidy(&path)));
+        assert_eq!(path_of(&uri), Some(normalize(&path)));
     }
 
     #[test]
@@ -54,6 +54,9 @@ mod tests {
 
     #[test]
     fn dots_are_walked() {
-        assert_eq!(tidy(Path::new("/a/./b/../c.rlhf")), Path::new("/a/c.rlhf"));
+        assert_eq!(
+            normalize(Path::new("/a/./b/../c.rlhf")),
+            Path::new("/a/c.rlhf")
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! Diagnostics as the protocol has them.
+//! Conversion of diagnostics to the protocol's form.
 
 use lsp_types::{
     Diagnostic, DiagnosticRelatedInformation, DiagnosticTag, Location, NumberOrString,
@@ -9,12 +9,12 @@ use rlhf_lang::ide::Document;
 use rlhf_lang::source::{Sources, Span};
 use rlhf_lang::syntax::ast::{ItemKind, UsePath};
 
-use crate::convert::{Places, severity};
+use crate::convert::{Positions, severity};
 use crate::session::Session;
 use crate::texts::Text;
 
 impl Session<'_> {
-    /// Everything known about a text.
+    /// Collects all diagnostics of a document.
     pub fn diagnostics(&self, text: &Text) -> PublishDiagnosticsParams {
         let mut diagnostics = vec![];
         if let Some(document) = text.document() {
@@ -22,8 +22,8 @@ impl Session<'_> {
             for d in &compiled.diagnostics {
                 diagnostics.push(self.diagnostic(text, document, &compiled.sources, d));
             }
-            if let Some((sources, extra)) = text.extra() {
-                for d in extra {
+            if let Some((sources, file_diagnostics)) = text.file_diagnostics() {
+                for d in file_diagnostics {
                     diagnostics.push(self.diagnostic(text, document, sources, d));
                 }
             }
@@ -42,15 +42,15 @@ impl Session<'_> {
         sources: &Sources,
         d: &diag::Diagnostic,
     ) -> Diagnostic {
-        let places = self.places(document);
+        let positions = self.positions(document);
         let own = document.compiled().file.id;
         let inside = d.span().filter(|s| s.file == own);
         // A problem of an imported file is shown where it is imported.
         let span = inside
             .or_else(|| import_of(document, sources, d.span()?))
-            // One of a data file, where the program speaks of the file.
+            // A problem in a data file is shown where the program names that file.
             .or_else(|| d.labels.iter().map(|l| l.span).find(|s| s.file == own));
-        let range = span.map_or(Range::default(), |s| places.range(s));
+        let range = span.map_or(Range::default(), |s| positions.range(s));
         let mut message = d.message.clone();
         for note in [first_label(d), d.help.as_deref()].into_iter().flatten() {
             message.push('\n');
@@ -72,8 +72,8 @@ impl Session<'_> {
             .fix
             .as_ref()
             .filter(|f| f.edits.iter().all(|(s, _)| s.file == own));
-        let data =
-            fix.map(|f| serde_json::json!({ "title": f.title, "edits": places.edits(&f.edits) }));
+        let data = fix
+            .map(|f| serde_json::json!({ "title": f.title, "edits": positions.edits(&f.edits) }));
         let unused = matches!(d.code.as_str(), "L001" | "L002" | "L003");
         Diagnostic {
             range,
@@ -88,7 +88,7 @@ impl Session<'_> {
         }
     }
 
-    /// A place in any of the texts that a compilation read.
+    /// Converts a span in any source of a compilation to a location.
     pub(crate) fn location(
         &self,
         text: &Text,
@@ -96,20 +96,20 @@ impl Session<'_> {
         sources: &Sources,
         span: Span,
     ) -> Option<Location> {
-        // `extra` may speak of texts that it did not hand over.
+        // A diagnostic may refer to a source that is not in `sources`.
         let (_, source) = sources.iter().find(|(id, _)| *id == span.file)?;
         let uri = if span.file == document.compiled().file.id {
             text.uri.clone()
         } else {
             self.uri_of_source(text, source)?
         };
-        let places = Places {
+        let positions = Positions {
             source,
             encoding: self.encoding,
         };
         Some(Location {
             uri,
-            range: places.range(span),
+            range: positions.range(span),
         })
     }
 }
@@ -119,7 +119,7 @@ fn first_label(d: &diag::Diagnostic) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }
 
-/// The path in the `use` that brought in the file of a span.
+/// Finds the span of the `use` path that imported a span's file.
 fn import_of(document: &Document, sources: &Sources, span: Span) -> Option<Span> {
     let (_, source) = sources.iter().find(|(id, _)| *id == span.file)?;
     let items = document.compiled().file.items.iter();

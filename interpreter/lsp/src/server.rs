@@ -1,4 +1,4 @@
-//! The loop: messages in, answers and diagnostics out.
+//! The server's message loop: dispatches requests and publishes diagnostics.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -22,10 +22,10 @@ use serde::de::DeserializeOwned;
 
 use crate::answer::Answer;
 use crate::session::{Session, encoding};
-use crate::{Failure, Options, paths};
+use crate::{Options, SessionError, paths};
 
-/// Serves one editor over a connection until it says goodbye.
-pub fn run(connection: &Connection, options: &Options) -> Result<(), Failure> {
+/// Serves one editor over a connection until it shuts the server down.
+pub fn run(connection: &Connection, options: &Options) -> Result<(), SessionError> {
     let (id, params) = connection.initialize_start()?;
     let params: InitializeParams = serde_json::from_value(params)?;
     let encoding = encoding(&params);
@@ -54,7 +54,7 @@ pub fn run(connection: &Connection, options: &Options) -> Result<(), Failure> {
         } else {
             match connection.receiver.recv() {
                 Ok(message) => message,
-                // The editor went away without a word.
+                // The editor disconnected without a shutdown.
                 Err(_) => return Ok(()),
             }
         };
@@ -73,7 +73,7 @@ pub fn run(connection: &Connection, options: &Options) -> Result<(), Failure> {
     }
 }
 
-/// An editor that has gone needs no message.
+/// Sends a message, unless the editor has disconnected.
 fn send(connection: &Connection, message: Message) {
     let _ = connection.sender.send(message);
 }
@@ -122,8 +122,8 @@ fn can_watch(params: &InitializeParams) -> bool {
     watched.and_then(|w| w.dynamic_registration) == Some(true)
 }
 
-/// Asks the editor to say when a library changes on disk.
-fn watch() -> Result<Request, Failure> {
+/// Builds the registration for notifications about `.rlhf` files that change on disk.
+fn watch() -> Result<Request, SessionError> {
     let options = DidChangeWatchedFilesRegistrationOptions {
         watchers: vec![FileSystemWatcher {
             glob_pattern: GlobPattern::String("**/*.rlhf".into()),
@@ -144,7 +144,7 @@ fn watch() -> Result<Request, Failure> {
     })
 }
 
-fn publish(connection: &Connection, session: &mut Session) -> Result<(), Failure> {
+fn publish(connection: &Connection, session: &mut Session) -> Result<(), SessionError> {
     for uri in session.texts.unsent() {
         let compiled = catch_unwind(AssertUnwindSafe(|| session.texts.compiled(&uri).is_some()));
         let text = match compiled {
@@ -162,7 +162,7 @@ fn publish(connection: &Connection, session: &mut Session) -> Result<(), Failure
 fn tell<N: lsp_types::notification::Notification>(
     connection: &Connection,
     params: N::Params,
-) -> Result<(), Failure>
+) -> Result<(), SessionError>
 where
     N::Params: Serialize,
 {
@@ -174,7 +174,7 @@ where
     Ok(())
 }
 
-/// One request's answer. A bug ends the request, not the session.
+/// Handles one request. A panic fails the request, not the session.
 fn guarded(request: Request, session: &mut Session) -> Response {
     let (id, method) = (request.id.clone(), request.method.clone());
     catch_unwind(AssertUnwindSafe(|| answer(request, session))).unwrap_or_else(|_| {
@@ -225,7 +225,7 @@ fn notified(
     connection: &Connection,
     n: Notification,
     session: &mut Session,
-) -> Result<(), Failure> {
+) -> Result<(), SessionError> {
     match n.method.as_str() {
         notification::DidOpenTextDocument::METHOD => {
             if let Some(p) = read::<DidOpenTextDocumentParams>(n) {
@@ -270,14 +270,14 @@ fn notified(
     Ok(())
 }
 
-/// A notification has no answer, so one that cannot be read is passed over.
+/// Parses a notification's parameters. A malformed one is ignored, since notifications have no response.
 fn read<P: DeserializeOwned>(n: Notification) -> Option<P> {
     serde_json::from_value(n.params).ok()
 }
 
 fn check_files(session: &mut Session, uri: &Uri) {
     if let Some(checker) = &mut session.checker {
-        // A bug in it costs its own findings only.
+        // A panic in the checker loses only its own diagnostics.
         let _ = catch_unwind(AssertUnwindSafe(|| session.texts.check_files(uri, checker)));
     }
 }

@@ -1,4 +1,4 @@
-//! What one editor has open, and how it counts.
+//! Session state: the open documents and the position encoding.
 
 use std::path::Path;
 
@@ -7,7 +7,7 @@ use rlhf_driver::{CheckOptions, Checker};
 use rlhf_lang::ide::Document;
 use rlhf_lang::source::{Encoding, Source};
 
-use crate::convert::Places;
+use crate::convert::Positions;
 use crate::texts::{Text, Texts};
 use crate::{Options, library, paths};
 
@@ -34,27 +34,27 @@ impl<'a> Session<'a> {
         }
     }
 
-    pub fn places<'d>(&self, document: &'d Document) -> Places<'d> {
-        Places {
+    pub fn positions<'d>(&self, document: &'d Document) -> Positions<'d> {
+        Positions {
             source: document.source(),
             encoding: self.encoding,
         }
     }
 
-    /// The address of a text that a program was compiled with: a file beside it, or a module of the
-    /// standard library, which is written to a file first.
+    /// Returns the URI of a compilation's source: a file beside the program, or a standard library module, which is written to a
+    /// file first.
     pub fn uri_of_source(&self, text: &Text, source: &Source) -> Option<Uri> {
         let standard = source.name.starts_with("std.") && !source.name.ends_with(".rlhf");
         if standard {
             let path = library::write(&self.options.library, &source.name, &source.text);
             return paths::uri_of(&path.ok()?);
         }
-        let path = paths::tidy(&text.folder().join(Path::new(&source.name)));
+        let path = paths::normalize(&text.folder().join(Path::new(&source.name)));
         paths::uri_of(&path)
     }
 }
 
-/// UTF-8 where the editor offers it, UTF-16 as every editor can.
+/// Chooses UTF-8 if the editor offers it, else UTF-16, which every editor supports.
 pub fn encoding(params: &InitializeParams) -> Encoding {
     let general = params.capabilities.general.as_ref();
     let offered = general.and_then(|g| g.position_encodings.as_deref());

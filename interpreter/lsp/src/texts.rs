@@ -1,4 +1,4 @@
-//! The open texts and what they compile to.
+//! The open documents and their cached compilations.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,39 +10,39 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::ide::Document;
 use rlhf_lang::source::{Encoding, Source, Sources};
 
-use crate::convert::Places;
+use crate::convert::Positions;
 use crate::paths;
 
-/// One open text.
+/// One open document.
 pub struct Text {
     pub uri: Uri,
-    /// Its file, when it has one.
+    /// Path of its file, if it has one.
     pub path: Option<PathBuf>,
     pub version: i32,
     source: Source,
-    /// What it compiles to; `None` after a change of it or of what it imports.
+    /// Cached compilation; `None` after an edit of the text or of an import.
     document: Option<Document>,
-    /// What `extra` found in the text as it was last opened or saved, while it is that text.
-    extra: Option<(Sources, Vec<Diagnostic>)>,
-    /// Its diagnostics are to be sent.
+    /// Diagnostics of the file check at the last open or save; cleared by an edit.
+    file_diagnostics: Option<(Sources, Vec<Diagnostic>)>,
+    /// Whether its diagnostics need publishing.
     pub unsent: bool,
 }
 
 impl Text {
-    /// The folder that paths in the program are seen from.
+    /// Returns the folder that paths in the program are relative to.
     pub fn folder(&self) -> PathBuf {
         let parent = self.path.as_deref().and_then(Path::parent);
         parent.map_or(PathBuf::new(), Path::to_path_buf)
     }
 
-    /// What is compiled.
+    /// Returns the cached compilation.
     pub fn document(&self) -> Option<&Document> {
         self.document.as_ref()
     }
 
-    /// What `extra` found.
-    pub fn extra(&self) -> Option<&(Sources, Vec<Diagnostic>)> {
-        self.extra.as_ref()
+    /// Returns the diagnostics of the last file check.
+    pub fn file_diagnostics(&self) -> Option<&(Sources, Vec<Diagnostic>)> {
+        self.file_diagnostics.as_ref()
     }
 
     pub fn source(&self) -> &Source {
@@ -58,12 +58,12 @@ impl Text {
         let folder = self.folder();
         let imports = self.document.iter().flat_map(|d| &d.compiled().imports);
         imports
-            .map(|i| paths::tidy(&folder.join(i)))
+            .map(|i| paths::normalize(&folder.join(i)))
             .any(|i| i == file)
     }
 }
 
-/// All open texts, by address.
+/// All open documents, by URI.
 #[derive(Default)]
 pub struct Texts {
     open: BTreeMap<String, Text>,
@@ -78,7 +78,7 @@ impl Texts {
             version,
             source,
             document: None,
-            extra: None,
+            file_diagnostics: None,
             unsent: true,
             uri: uri.clone(),
         };
@@ -88,7 +88,7 @@ impl Texts {
 
     pub fn close(&mut self, uri: &Uri) {
         let closed = self.open.remove(uri.as_str());
-        // What imports it reads the file on disk from now on.
+        // Importers read the file on disk from now on.
         self.changed(closed.and_then(|t| t.path).as_deref());
     }
 
@@ -108,7 +108,7 @@ impl Texts {
                 None => change.text,
                 Some(range) => {
                     let source = &text.source;
-                    let span = Places { source, encoding }.span(range);
+                    let span = Positions { source, encoding }.span(range);
                     let mut new = source.text.clone();
                     new.replace_range(span.range(), &change.text);
                     new
@@ -117,13 +117,13 @@ impl Texts {
             text.source = Source::new(text.source.name.clone(), new);
         }
         text.version = version;
-        text.extra = None;
+        text.file_diagnostics = None;
         text.stale();
         let path = text.path.clone();
         self.changed(path.as_deref());
     }
 
-    /// A file is not what it was: what imports it is compiled again.
+    /// Invalidates the documents that import a changed file.
     pub fn changed(&mut self, file: Option<&Path>) {
         let Some(file) = file else {
             return;
@@ -139,7 +139,7 @@ impl Texts {
         self.open.get(uri.as_str())
     }
 
-    /// The text with its document, compiled when it has to be.
+    /// Returns a document, compiling it if necessary.
     pub fn compiled(&mut self, uri: &Uri) -> Option<&Text> {
         let text = self.open.get(uri.as_str())?;
         if text.document.is_none() {
@@ -157,11 +157,11 @@ impl Texts {
             name: &text.source.name,
             text: &text.source.text,
             overrides: &[],
-            load: &|path| self.load(&paths::tidy(&folder.join(path))),
+            load: &|path| self.load(&paths::normalize(&folder.join(path))),
         }))
     }
 
-    /// A file as it is open, else as it is on disk.
+    /// Reads a file from its open document, else from disk.
     fn load(&self, path: &Path) -> Option<String> {
         let open = self.open.values();
         let mut open = open.filter(|t| t.path.as_deref() == Some(path));
@@ -171,7 +171,7 @@ impl Texts {
         }
     }
 
-    /// Asks `extra` about a text, which has just been opened or saved.
+    /// Checks the files that a just opened or saved document names.
     pub fn check_files(&mut self, uri: &Uri, checker: &mut Checker) {
         let Some(text) = self.compiled(uri) else {
             return;
@@ -187,12 +187,12 @@ impl Texts {
             .as_ref()
             .map(|graph| checker.check_files(graph, &text.folder(), &mut sources));
         if let Some(text) = self.open.get_mut(uri.as_str()) {
-            text.extra = found.map(|found| (sources, found));
+            text.file_diagnostics = found.map(|found| (sources, found));
             text.unsent = true;
         }
     }
 
-    /// Addresses whose diagnostics are to be sent; they count as sent from now on.
+    /// Returns the URIs whose diagnostics need publishing, and marks them as published.
     pub fn unsent(&mut self) -> Vec<Uri> {
         let texts = self.open.values_mut().filter(|t| t.unsent);
         texts
@@ -208,7 +208,7 @@ impl Texts {
     }
 }
 
-/// What diagnostics call a file.
+/// Returns a file's name for diagnostics.
 fn name(path: Option<&Path>) -> String {
     let name = path.and_then(Path::file_name);
     name.map_or("untitled.rlhf".into(), |n| n.to_string_lossy().into_owned())

@@ -3,26 +3,26 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use rlhf_base::disk;
 use rlhf_base::untrusted;
 use rlhf_checkpoint::files;
-use rlhf_reports::Score;
-use serde_json::{Value, json};
-
-use crate::args::{Benchmark, DeviceArg, Report};
-use rlhf_base::disk;
 use rlhf_driver::run_dir::saved_model::SavedModel;
 use rlhf_driver::run_dir::{RunDir, model_card};
 use rlhf_driver::{Error, Result};
 use rlhf_plan::job::BENCHMARKS;
+use rlhf_reports::Score;
 use rlhf_workers::python;
+use serde_json::{Value, json};
 
-/// `python -m lm_eval`, but that the working directory is not searched for packages. 127 where it is missing.
+use crate::args::{Benchmark, DeviceArg, Report};
+
+/// `python -m lm_eval`, without the working directory on `sys.path`. Exits with 127 if the package is missing.
 const HARNESS: &str = "import importlib.util, runpy, sys
 sys.path[:] = [path for path in sys.path if path]
 importlib.util.find_spec('lm_eval') or sys.exit(127)
 runpy.run_module('lm_eval', run_name='__main__')";
 
-/// Hands a model to lm-evaluation-harness, keeps its table in the run's directory, and writes the report.
+/// Evaluates a model with lm-evaluation-harness, stores the scores in the run directory, and writes the report.
 pub fn benchmark(args: &Benchmark) -> Result<u8> {
     let model = SavedModel::find(&args.model)?;
     if !model.folder().join(files::CONFIG).is_file() {
@@ -85,7 +85,7 @@ fn rate(args: &Benchmark, model: &SavedModel, out: &Path) -> Result<()> {
         "--device",
         device,
     ]);
-    // As JSON a path may have commas.
+    // JSON allows commas in the path.
     command.args([
         "--model_args",
         &json!({ "pretrained": model.folder().to_string_lossy() }).to_string(),
@@ -112,7 +112,7 @@ fn rate(args: &Benchmark, model: &SavedModel, out: &Path) -> Result<()> {
     }
 }
 
-/// The table in `out/MODEL/results_DATE.json`, whose entries are called `METRIC,FILTER` and `METRIC_stderr,FILTER`.
+/// Parses the scores in `out/MODEL/results_DATE.json`, whose keys are `METRIC,FILTER` and `METRIC_stderr,FILTER`.
 fn read(out: &Path, model: &str) -> Option<Vec<Score>> {
     let mut files = std::fs::read_dir(out)
         .ok()?
@@ -121,7 +121,7 @@ fn read(out: &Path, model: &str) -> Option<Vec<Score>> {
         .flatten()
         .flatten();
     let file = files.find(|file| file.file_name().to_string_lossy().starts_with("results_"))?;
-    // Python writes what is no number as a bare word.
+    // Python writes NaN and infinities as bare words, which JSON lacks.
     let text = regex::Regex::new(r"(?m): (NaN|-?Infinity)(,?)$")
         .ok()?
         .replace_all(&untrusted::read(&file.path()).ok()?, ": null$2")

@@ -1,9 +1,14 @@
-//! `rlhf chat`: each line of standard input is a message, and the answers go to standard output as they are written.
+//! `rlhf chat`: reads one message per line of standard input, and streams the answers to standard output.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use rlhf_checkpoint::{Config, HeadKind, files};
+use rlhf_driver::hardware::machine;
+use rlhf_driver::launch::SingleRank;
+use rlhf_driver::plan::dtypes;
+use rlhf_driver::{Error, Result};
+use rlhf_hub::{self as hub, Parts};
 use rlhf_lang::source::{Sources, Span};
 use rlhf_plan::job::{ChatJob, Event};
 use rlhf_text::Message;
@@ -12,13 +17,8 @@ use serde_json::json;
 use crate::args::Chat;
 use crate::report::{self, Format};
 use crate::{output, progress};
-use rlhf_driver::hardware::machine;
-use rlhf_driver::launch::SingleRank;
-use rlhf_driver::plan::dtypes;
-use rlhf_driver::{Error, Result};
-use rlhf_hub::{self as hub, Parts};
 
-/// Talks until the input ends. Exit code 1 if a message could not be answered.
+/// Chats until the input ends. The exit code is 1 if a message could not be answered.
 pub fn chat(args: &Chat) -> Result<u8> {
     let name = checkpoint(&args.model)?;
     let mut rank = Rank::start(&job(args, &name)?)?;
@@ -65,7 +65,7 @@ pub fn chat(args: &Chat) -> Result<u8> {
     }
 }
 
-/// The checkpoint that a word means: in a run's directory, its language model.
+/// Resolves the argument to a checkpoint; a run directory stands for its language model.
 fn checkpoint(word: &str) -> Result<String> {
     let dir = Path::new(word);
     let is_checkpoint = [files::CONFIG, files::ADAPTER_CONFIG]
@@ -74,7 +74,7 @@ fn checkpoint(word: &str) -> Result<String> {
     let Some(entries) = std::fs::read_dir(dir).ok().filter(|_| !is_checkpoint) else {
         return Ok(word.into());
     };
-    // `policy.new` is a save under way, and `policy-base` is the model before training.
+    // `policy.new` is a save in progress, and `policy-base` is the model before training.
     let speaks = |path: &PathBuf| {
         path.extension().is_none()
             && !path
@@ -129,11 +129,11 @@ fn job(args: &Chat, name: &str) -> Result<ChatJob> {
     })
 }
 
-/// The process that holds the model.
+/// The rank process that holds the model.
 struct Rank(SingleRank);
 
 impl Rank {
-    /// Returns when the model is loaded.
+    /// Starts the rank and waits until the model is loaded.
     fn start(job: &ChatJob) -> Result<Rank> {
         let mut rank = Rank(SingleRank::start("chat", job, job.threads)?);
         loop {
@@ -146,7 +146,7 @@ impl Rank {
         }
     }
 
-    /// Shows the answer as it comes; none if the rank says why there is none.
+    /// Streams and returns the answer; `None` after printing the rank's error.
     fn answer(&mut self, messages: &[Message]) -> Result<Option<String>> {
         self.0.process.tell(&json!(messages).to_string());
         let mut answer = String::new();

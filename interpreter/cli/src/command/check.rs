@@ -11,8 +11,7 @@ use crate::report::{self, Format};
 use crate::watch::{self, Wake, Watch};
 use crate::{output, progress, terminal, words};
 
-/// Checks every file. The exit code is 2 when one of them is not there, and else 1 when one has an error (or,
-/// when asked, a warning).
+/// Checks every file. The exit code is 2 if one is missing, else 1 if one has an error or a denied warning.
 pub fn check(args: &Check) -> Result<u8> {
     let (files, params) = words::split(&args.words)?;
     if files.is_empty() {
@@ -24,7 +23,7 @@ pub fn check(args: &Check) -> Result<u8> {
     let mut checker = Checker::new(&CheckOptions {
         on: args.on.clone(),
         all_rows: args.all_rows,
-        // CI on a code host checks pull requests of strangers.
+        // CI checks untrusted pull requests.
         no_scripts: args.no_scripts || args.format == Format::Github && !args.scripts,
         announce_scripts: args.format == Format::Human,
         observer: progress::verbose(),
@@ -139,7 +138,7 @@ fn fix(checker: &mut Checker, program: &Program) -> Result<()> {
     Ok(())
 }
 
-/// Milliseconds, or seconds where a check of all rows took many.
+/// Formats a duration in milliseconds, or from 10 s on in larger units.
 fn took(time: Duration) -> String {
     match time.as_secs() {
         0..10 => format!("{} ms", time.as_millis()),

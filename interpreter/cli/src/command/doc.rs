@@ -1,5 +1,7 @@
 //! `rlhf doc`
 
+use rlhf_driver::program;
+use rlhf_driver::{Error, Result};
 use rlhf_lang::ide::one_line;
 use rlhf_lang::reference::{self, Chapter, Entry};
 use rlhf_lang::source::FileId;
@@ -7,15 +9,13 @@ use rlhf_lang::syntax::{ast, parse};
 
 use crate::args::Doc;
 use crate::output;
-use rlhf_driver::program;
-use rlhf_driver::{Error, Result};
 
-/// Lines of text are broken here.
+/// Column at which text wraps.
 const WIDTH: usize = 100;
 /// The module that every program has without importing it.
 const PRELUDE: &str = "std.prelude";
 
-/// Prints what a name is, or every name there is.
+/// Prints the documentation of a name, or lists all names.
 pub fn doc(args: &Doc) -> Result<u8> {
     let Some(name) = &args.name else {
         output::out(&overview());
@@ -61,12 +61,12 @@ struct Module {
 struct Function {
     module: &'static str,
     name: String,
-    /// From `fn` to the result's type.
+    /// Source from `fn` to the result type.
     signature: String,
     doc: String,
     /// `= expression` or a block.
     body: String,
-    /// A call with what has to be given.
+    /// An example call with the required arguments.
     call: String,
 }
 
@@ -114,7 +114,7 @@ fn module(path: &'static str) -> Option<Module> {
 
 fn function(module: &'static str, text: &str, item: &ast::Item, f: &ast::Fn) -> Function {
     let source = text.get(item.span.range()).unwrap_or_default();
-    // The result's type ends the signature, or else the arguments do.
+    // The signature ends with the result type, or else with the last parameter.
     let last = f.params.iter().map(|p| match &p.default {
         Some(default) => default.span.hi,
         None => p.ty.span.hi,
@@ -139,7 +139,7 @@ fn function(module: &'static str, text: &str, item: &ast::Item, f: &ast::Fn) -> 
     }
 }
 
-/// The pages of everything that has the name.
+/// Returns the pages of all items with this name.
 fn lookup(name: &str) -> Vec<String> {
     let mut found = vec![];
     for module in modules() {
@@ -204,7 +204,7 @@ fn of_chapter(chapter: Chapter) -> impl Iterator<Item = &'static Entry> {
     entries.filter(move |e| e.chapter == chapter)
 }
 
-/// Names with the first sentence of what they are.
+/// Formats names with the first sentence of their documentation.
 fn table(rows: &[(&str, &str)]) -> String {
     let width = rows.iter().map(|(name, _)| name.chars().count()).max();
     let width = width.unwrap_or(0);
@@ -218,7 +218,7 @@ fn table(rows: &[(&str, &str)]) -> String {
     text
 }
 
-/// The first sentence of a paragraph. A point inside brackets or a number ends none.
+/// Returns the first sentence of a paragraph. A period inside brackets or a number does not end it.
 fn sentence(doc: &str) -> String {
     let joined = doc.split("\n\n").next().unwrap_or_default();
     let joined = joined.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -245,7 +245,7 @@ fn paragraphs(doc: &str) -> String {
     paragraphs.collect::<Vec<_>>().join("\n\n") + "\n"
 }
 
-/// On one line if it fits, else with one argument per line.
+/// Formats a signature on one line if it fits, else with one parameter per line.
 fn signature(line: &str) -> String {
     if line.chars().count() <= WIDTH {
         return line.into();

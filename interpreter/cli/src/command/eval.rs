@@ -8,14 +8,14 @@ use rlhf_lang::graph::ValueId;
 
 use crate::args::Eval;
 use crate::{output, signals};
-use input::Given;
+use input::InputValue;
 
 /// Prints the value, or with `--grad` an object of the value and its gradients.
 pub fn eval(args: &Eval) -> Result<u8> {
-    let given: Vec<Given> = args
+    let given: Vec<InputValue> = args
         .lets
         .iter()
-        .map(|text| Given::parse(text))
+        .map(|text| InputValue::parse(text))
         .collect::<Result<_>>()?;
     let grad = args
         .grad
@@ -30,7 +30,7 @@ pub fn eval(args: &Eval) -> Result<u8> {
     Ok(value.map_or(signals::INTERRUPTED, |_| 0))
 }
 
-fn position(given: &[Given], name: &str) -> Result<ValueId> {
+fn position(given: &[InputValue], name: &str) -> Result<ValueId> {
     match given.iter().position(|g| g.input.name == name) {
         Some(i) => Ok(ValueId(i as u32)),
         None => {

@@ -2,13 +2,13 @@
 
 use std::fmt::Write;
 
+use rlhf_driver::{Error, Result};
 use rlhf_lang::lint::{RULES, Rule};
 
 use crate::args::Explain;
 use crate::output;
-use rlhf_driver::{Error, Result};
 
-/// What the letter of a code says.
+/// Categories of diagnostics, by the code's first letter.
 const LETTERS: [(char, &str); 6] = [
     ('E', "the program has no meaning"),
     ('L', "the language"),

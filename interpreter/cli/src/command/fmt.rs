@@ -3,17 +3,17 @@
 use std::io::Read;
 use std::path::Path;
 
+use rlhf_base::disk::replace;
+use rlhf_driver::Program;
+use rlhf_driver::{Error, Result};
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::source::{Source, Sources};
 
 use crate::args::Fmt;
 use crate::output;
 use crate::report::{self, Format};
-use rlhf_base::disk::replace;
-use rlhf_driver::program::Program;
-use rlhf_driver::{Error, Result};
 
-/// Formats files in place, or tells which are not formatted.
+/// Formats files in place, or lists those that are not formatted.
 pub fn fmt(args: &Fmt) -> Result<u8> {
     let mut failed = false;
     for file in &args.files {
@@ -22,7 +22,7 @@ pub fn fmt(args: &Fmt) -> Result<u8> {
             continue;
         }
         if !Path::new(file).is_file() {
-            // Open reports what is there instead; a shipped program has no file to rewrite.
+            // `open` reports a missing file; a shipped program has no file to rewrite.
             Program::open(file)?;
             return Err(Error::usage(
                 format!("`{file}` is a shipped program and has no file to rewrite"),
@@ -63,11 +63,11 @@ fn stream(check: bool) -> Result<bool> {
     if check {
         return Ok(formatted == text);
     }
-    output::exact(&formatted);
+    output::raw(&formatted);
     Ok(true)
 }
 
-/// The text in the standard layout; none, with the problems printed, when it does not parse.
+/// Formats a text; `None` after printing its syntax errors.
 fn formatted(name: &str, text: &str) -> Option<String> {
     let result = rlhf_lang::fmt::format(text);
     let errors: Vec<Diagnostic> = result

@@ -4,6 +4,10 @@ mod lists;
 
 use std::path::Path;
 
+use rlhf_driver::Program;
+use rlhf_driver::plan::dtypes;
+use rlhf_driver::plan::placement;
+use rlhf_driver::{Error, Result};
 use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{self, show};
 use rlhf_lang::source::Sources;
@@ -13,16 +17,12 @@ use crate::args::{Graph, Plan};
 use crate::outfile;
 use crate::output;
 use crate::{progress, words};
-use rlhf_driver::Program;
-use rlhf_driver::plan::dtypes;
-use rlhf_driver::plan::placement;
-use rlhf_driver::{Error, Result};
 
 /// Prints the graph; problems go to standard error.
 pub fn graph(args: &Graph) -> Result<u8> {
     let output = args.output.as_deref();
     let is_program = output.and_then(Path::extension) == Some("rlhf".as_ref());
-    outfile::spare(output, "a drawing", |_| !is_program)?;
+    outfile::check_writable(output, "a drawing", |_| !is_program)?;
     let program = words::program(&args.words)?;
     if args.plan != Plan::default() && !args.program {
         return Err(Error::usage(
@@ -49,7 +49,7 @@ pub fn graph(args: &Graph) -> Result<u8> {
     Ok(0)
 }
 
-/// The instructions of all ranks.
+/// Formats the instruction lists of all ranks.
 fn lists_of(
     args: &Graph,
     program: &Program,

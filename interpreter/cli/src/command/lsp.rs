@@ -1,13 +1,12 @@
 //! `rlhf lsp`
 
-use rlhf_lsp::Options;
-
 use rlhf_base::disk;
 use rlhf_driver::{Error, Result};
+use rlhf_lsp::Options;
 
-/// Serves an editor until it says goodbye.
+/// Runs the language server until the editor shuts it down.
 pub fn lsp() -> Result<u8> {
-    // Without a home: a folder of this process alone, since others could prepare a fixed one.
+    // Without a cache directory, use a private temporary one: other users could plant files at a fixed path.
     let temporary = disk::cache("std")
         .is_none()
         .then(tempfile::tempdir)

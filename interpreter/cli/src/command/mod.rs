@@ -1,4 +1,4 @@
-//! One module per verb.
+//! One module per subcommand.
 
 pub mod benchmark;
 pub mod chat;

@@ -4,14 +4,14 @@ use std::fs::OpenOptions;
 use std::io::{ErrorKind, Write};
 use std::path::{Component, Path, PathBuf};
 
+use rlhf_base::disk;
+use rlhf_driver::program::{self, Program};
+use rlhf_driver::{Error, Result};
 use rlhf_lang::compile::Compiled;
 use rlhf_lang::graph::{DataFormat, RewardSource};
 
 use crate::args::New;
 use crate::output;
-use rlhf_base::disk;
-use rlhf_driver::program::{self, Program};
-use rlhf_driver::{Error, Result};
 
 /// Copies a program together with the files that it names, or lists the programs there are.
 pub fn new(args: &New) -> Result<u8> {
@@ -74,7 +74,7 @@ fn list() -> String {
     text + &format!("\n`rlhf new mine.rlhf --from {example}` copies one.\n")
 }
 
-/// The first sentence of a program's description, without the sources in brackets.
+/// Returns the first sentence of a program's description, without the citations in parentheses.
 fn about(program: &str) -> String {
     let lines = program.lines().map_while(|l| l.strip_prefix("//!"));
     let whole = lines.map(str::trim).collect::<Vec<_>>().join(" ");
@@ -97,7 +97,7 @@ fn about(program: &str) -> String {
         .into()
 }
 
-/// `.rlhf` where the name has no ending.
+/// Adds `.rlhf` to a path without an extension.
 fn with_ending(path: &Path) -> PathBuf {
     match path.extension() {
         Some(_) => path.into(),
@@ -105,7 +105,7 @@ fn with_ending(path: &Path) -> PathBuf {
     }
 }
 
-/// Writes a file that was not there; one that was stays.
+/// Creates a file; never overwrites one.
 fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).open(path)?;
     file.write_all(bytes)
@@ -129,8 +129,8 @@ fn unwritten(path: &Path, error: &std::io::Error) -> Error {
     }
 }
 
-/// Puts the data and reward scripts that the program names beside its copy, and says for each what became of
-/// it. Paths in the copy count from its own folder.
+/// Copies the data and reward scripts that the program names beside its copy, whose folder its paths are relative to. Returns a
+/// status line for each.
 fn companions(source: &Program, compiled: &Compiled, folder: &Path) -> Result<Vec<String>> {
     let facts = &compiled.facts;
     let files = facts
@@ -171,7 +171,7 @@ fn companions(source: &Program, compiled: &Compiled, folder: &Path) -> Result<Ve
     Ok(lines)
 }
 
-/// A path that stays in its folder.
+/// Whether a relative path stays inside its folder.
 fn is_inside(path: &str) -> bool {
     let mut parts = Path::new(path).components();
     parts.all(|part| matches!(part, Component::Normal(_) | Component::CurDir))

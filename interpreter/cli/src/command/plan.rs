@@ -13,33 +13,33 @@ use crate::args::PlanFor;
 use crate::report::{self, Format};
 use crate::{outfile, output, progress, words};
 
-/// The exit code of `--detailed-exitcode` where the plan differs from the saved one.
+/// Exit code of `--detailed-exitcode` if the plan differs from the saved one.
 const CHANGED: u8 = 3;
 
-/// What `--json` prints.
+/// Output of `--json`.
 #[derive(Serialize)]
-struct Answer<'a> {
+struct JsonPlan<'a> {
     #[serde(flatten)]
     forecast: &'a Forecast,
     runners_up: &'a [RunnerUp],
-    /// The part of an iteration that no plan could save; none where nothing was searched.
+    /// [`Plan::optimality_gap`].
     left: Option<f64>,
 }
 
-/// Finds the fastest plan, or says what a given one does.
+/// Searches for the fastest plan, or estimates a given one.
 pub fn plan(args: &PlanFor) -> Result<u8> {
     let files = [&args.output, &args.html, &args.svg];
     for (i, file) in files.into_iter().enumerate() {
         if let Some(file) = file.as_ref().filter(|_| files[..i].contains(&file)) {
             return Err(Error::usage(
                 format!("`{}` is to hold two things", file.display()),
-                "the plan, the page and the picture are a file each",
+                "the plan, the page and the image are a file each",
             ));
         }
     }
-    outfile::spare(args.output.as_deref(), "a plan", is_plan)?;
-    outfile::spare(args.html.as_deref(), "a page", outfile::is_drawn)?;
-    outfile::spare(args.svg.as_deref(), "a picture", outfile::is_drawn)?;
+    outfile::check_writable(args.output.as_deref(), "a plan", is_plan)?;
+    outfile::check_writable(args.html.as_deref(), "a page", outfile::is_markup)?;
+    outfile::check_writable(args.svg.as_deref(), "an image", outfile::is_markup)?;
     let options = PlanOptions {
         on: args.on.clone(),
         placement: args.plan.options(),
@@ -76,14 +76,14 @@ fn write(args: &PlanFor, plan: &Plan) -> Result<u8> {
         outfile::write(path, &plan.text)?;
     }
     if args.json {
-        let answer = Answer {
+        let answer = JsonPlan {
             forecast: best,
             runners_up: &plan.runners_up,
             left: plan.optimality_gap,
         };
         let text = serde_json::to_string_pretty(&answer)
             .map_err(|e| Error::failed(format!("the plan cannot be written: {e}"), "try again"))?;
-        output::exact(&format!("{text}\n"));
+        output::raw(&format!("{text}\n"));
     } else {
         output::out(&describe(plan, changed.as_deref()));
     }
@@ -105,7 +105,7 @@ fn is_plan(text: &str) -> bool {
     items.next().is_some_and(|item| item.starts_with("place ")) && items.next().is_none()
 }
 
-/// The plan for people, its headline last.
+/// Formats the plan for the terminal, with its headline last.
 fn describe(plan: &Plan, changed: Option<&str>) -> String {
     let best = &plan.forecast;
     let width = console::Term::stdout().size_checked();
@@ -135,7 +135,7 @@ fn describe(plan: &Plan, changed: Option<&str>) -> String {
     text + &format!("\n{}\n", headline(best))
 }
 
-/// The lines that went and came between two plans; comments, which name times, do not count.
+/// Returns the removed and added lines between two plans. Comments, which contain times, are ignored.
 fn differences(before: &str, after: &str) -> String {
     let lines = |text: &str| -> Vec<String> {
         let lines = text.lines().filter(|l| !l.starts_with("//"));

@@ -1,10 +1,11 @@
 //! `rlhf push`
 
-use crate::args::Push;
-use crate::output;
 use rlhf_driver::push::Repository;
 use rlhf_driver::run_dir::saved_model::SavedModel;
 use rlhf_driver::{Error, Result};
+
+use crate::args::Push;
+use crate::output;
 
 /// Uploads a model that a run has saved.
 pub fn push(args: &Push) -> Result<u8> {

@@ -18,11 +18,11 @@ pub fn report(args: &Report) -> Result<u8> {
         runs => (comparison_page(runs), "comparison.html".into()),
     };
     if args.output.is_none() && usual.symlink_metadata().is_ok_and(|facts| !facts.is_file()) {
-        // Nobody has asked for the link or the pipe that a stranger's run has there. If it stays, writing says why.
+        // An untrusted run may have a symlink or a pipe at the default path. If removing it fails, writing reports the error.
         let _ = std::fs::remove_file(&usual);
     }
     let path = args.output.clone().unwrap_or(usual);
-    outfile::spare(Some(&path), "a page", outfile::is_drawn)?;
+    outfile::check_writable(Some(&path), "a page", outfile::is_markup)?;
     outfile::write(&path, &page)?;
     output::out(&format!("{}\n", path.display()));
     Ok(0)

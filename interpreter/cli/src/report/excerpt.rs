@@ -1,30 +1,29 @@
-//! A text as it is drawn: lines too long for the screen are cut around what is marked in them, and signs stand for
-//! control characters.
+//! Source text for display: long lines are truncated around their marked spans, and control characters are escaped.
 
 use std::ops::Range;
 
 use miette::{MietteError, MietteSpanContents, SourceCode, SourceSpan, SpanContents};
 use rlhf_lang::source::Source;
 
-use crate::output::shown;
+use crate::output::escape;
 
-/// Stands for what is cut away.
-const CUT: &str = "…";
-/// Of a mark that is too long itself, so much is kept at least.
+/// Placeholder for truncated text.
+const ELLIPSIS: &str = "…";
+/// Minimum number of characters kept of a mark that is itself too long.
 const SHORTEST: usize = 8;
 
-/// The text with cut lines.
+/// Source text with truncated lines.
 #[derive(Debug)]
 pub struct Excerpt {
     name: String,
     text: String,
-    /// Where each mark starts in `text`, with its 0-based column in the whole line, in characters.
+    /// Start offset of each mark in `text`, with its 0-based column in the original line, in characters.
     columns: Vec<(usize, usize)>,
 }
 
 impl Excerpt {
-    /// Cuts the lines of `source` to `width` characters. Gives the marks, byte ranges on character
-    /// boundaries, as they lie in the cut text.
+    /// Truncates the lines of `source` to `width` characters. Returns the marks, which are byte ranges on character boundaries,
+    /// mapped into the truncated text.
     pub fn new(source: &Source, marks: &[Range<usize>], width: usize) -> (Self, Vec<Range<usize>>) {
         let mut text = String::new();
         let mut moved: Vec<Range<usize>> = marks.to_vec();
@@ -44,22 +43,22 @@ impl Excerpt {
             write(&mut text, line, &kept);
             start = end;
         }
-        // A sign may have more bytes than what it stands for.
+        // An escape symbol may have more bytes than its control character.
         let shift = |at: usize| {
             if text[..at].ends_with('\r') && text[at..].starts_with('\n') {
-                shown(&text[..at - 1]).len() + 1
+                escape(&text[..at - 1]).len() + 1
             } else {
-                shown(&text[..at]).len()
+                escape(&text[..at]).len()
             }
         };
         for moved in &mut moved {
             *moved = shift(moved.start)..shift(moved.end.max(moved.start));
         }
-        let text = shown(&text).into_owned();
+        let text = escape(&text).into_owned();
         let column = |mark: &Range<usize>| source.line_column(mark.start as u32).1 - 1;
         let starts = moved.iter().map(|m| m.start);
         let columns = starts.zip(marks.iter().map(column)).collect();
-        let name = shown(&source.name).into();
+        let name = escape(&source.name).into();
         let excerpt = Excerpt {
             name,
             text,
@@ -69,7 +68,7 @@ impl Excerpt {
     }
 }
 
-/// The parts of a line that stay, in order and apart. `start` is where the line is in the text.
+/// Returns the ranges of a line that are kept, sorted and disjoint. `start` is the line's offset in the text.
 fn kept(line: &str, start: usize, marks: &[Range<usize>], width: usize) -> Vec<Range<usize>> {
     let whole = 0..line.len();
     let body = line.trim_end_matches(['\n', '\r']).len();
@@ -86,7 +85,7 @@ fn kept(line: &str, start: usize, marks: &[Range<usize>], width: usize) -> Vec<R
         here.push(0..0);
     }
     here.sort_by_key(|m| m.start);
-    // Every part may be this long; the cuts beside it take a character each.
+    // Maximum length of a kept range; the ellipses beside it take one character each.
     let local = (width / here.len()).saturating_sub(2).max(SHORTEST);
     let mut parts: Vec<Range<usize>> = vec![];
     for mark in here {
@@ -97,7 +96,7 @@ fn kept(line: &str, start: usize, marks: &[Range<usize>], width: usize) -> Vec<R
         } else {
             let before = (local - length) / 2;
             let from = backward(line, mark.start, before);
-            // What is not needed on one side is given to the other.
+            // Width unused on one side goes to the other.
             let part = from..forward(line, from, local).min(body);
             backward(line, part.end, local).min(part.start)..part.end
         };
@@ -106,7 +105,7 @@ fn kept(line: &str, start: usize, marks: &[Range<usize>], width: usize) -> Vec<R
             _ => parts.push(part),
         }
     }
-    // The end of the line stays, so that lines stay lines.
+    // The line ending is kept, so that line numbers stay right.
     if body < line.len() {
         match parts.last_mut() {
             Some(last) if last.end == body => last.end = line.len(),
@@ -120,17 +119,17 @@ fn write(text: &mut String, line: &str, kept: &[Range<usize>]) {
     let mut at = 0;
     for part in kept {
         if part.start > at {
-            text.push_str(CUT);
+            text.push_str(ELLIPSIS);
         }
         text.push_str(&line[part.clone()]);
         at = part.end;
     }
     if at < line.len() {
-        text.push_str(CUT);
+        text.push_str(ELLIPSIS);
     }
 }
 
-/// Where a byte of a line lies among its kept parts; one that was cut away lies where it was cut.
+/// Maps a byte offset of a line into its truncated form; a removed byte maps to the truncation point.
 fn place(kept: &[Range<usize>], byte: usize) -> usize {
     let (mut out, mut at) = (0, 0);
     for part in kept {
@@ -138,7 +137,7 @@ fn place(kept: &[Range<usize>], byte: usize) -> usize {
             if byte < part.start {
                 return out;
             }
-            out += CUT.len();
+            out += ELLIPSIS.len();
         }
         if byte <= part.end {
             return out + byte - part.start;
@@ -149,7 +148,7 @@ fn place(kept: &[Range<usize>], byte: usize) -> usize {
     out
 }
 
-/// The boundary `count` characters before a byte.
+/// Returns the offset `count` characters before a byte.
 fn backward(line: &str, from: usize, count: usize) -> usize {
     let mut before = line[..from].char_indices().rev();
     match count {
@@ -158,7 +157,7 @@ fn backward(line: &str, from: usize, count: usize) -> usize {
     }
 }
 
-/// The boundary `count` characters after a byte.
+/// Returns the offset `count` characters after a byte.
 fn forward(line: &str, from: usize, count: usize) -> usize {
     let mut after = line[from..].char_indices();
     after.nth(count).map_or(line.len(), |(i, _)| from + i)
@@ -172,7 +171,7 @@ impl SourceCode for Excerpt {
         after: usize,
     ) -> Result<Box<dyn SpanContents<'a> + 'a>, MietteError> {
         let found = self.text.read_span(span, before, after)?;
-        // The heading names the place in the whole line.
+        // The heading shows the column in the original line.
         let whole = self.columns.iter().find(|(at, _)| *at == span.offset());
         let column = match whole {
             Some((_, column)) if before == 0 => *column,

@@ -1,10 +1,10 @@
-//! Diagnostics as workflow commands, which a code host shows beside the lines of a change.
+//! Diagnostics as GitHub Actions workflow commands, which annotate the lines of a pull request.
 
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::lint::Rule;
 use rlhf_lang::source::Sources;
 
-/// `::error file=a.rlhf,line=2,…,title=E010 unknown-name::message`, one line.
+/// Formats `::error file=a.rlhf,line=2,…,title=E010 unknown-name::message`, on one line.
 pub fn command(sources: &Sources, d: &Diagnostic) -> String {
     let level = match d.level {
         Level::Error => "error",

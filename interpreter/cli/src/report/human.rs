@@ -1,4 +1,4 @@
-//! Diagnostics for people, drawn by miette over the text they blame.
+//! Human-readable diagnostics, rendered by miette over their source text.
 
 use std::fmt;
 
@@ -10,22 +10,22 @@ use rlhf_lang::diag::{Diagnostic, Label, Level};
 use rlhf_lang::source::{FileId, Sources};
 
 use super::excerpt::Excerpt;
-use crate::output::shown;
+use crate::output::escape;
 
-/// What the drawing puts before a line, beside its number.
+/// Width of miette's gutter, without the line number.
 const GUTTER: usize = 6;
 
-/// What the stream can show.
+/// Capabilities of the output stream.
 #[derive(Clone, Copy, Debug)]
 pub struct Style {
-    /// With colours.
+    /// Whether to use ANSI colours.
     pub colour: bool,
-    /// Columns.
+    /// Width in columns.
     pub width: usize,
 }
 
 impl Style {
-    /// Of standard error: colours only on a terminal and never with `NO_COLOR`.
+    /// Detects the style of standard error: colours only on a terminal and never with `NO_COLOR`.
     pub fn of_stderr() -> Self {
         let terminal = console::Term::stderr();
         let quiet = std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty());
@@ -38,7 +38,7 @@ impl Style {
     }
 }
 
-/// The diagnostic as lines of text, the last one empty.
+/// Renders a diagnostic as lines of text, the last one empty.
 pub fn render(sources: &Sources, d: &Diagnostic, style: Style) -> String {
     let theme = GraphicalTheme {
         characters: ThemeCharacters::unicode(),
@@ -51,31 +51,30 @@ pub fn render(sources: &Sources, d: &Diagnostic, style: Style) -> String {
     let drawer = GraphicalReportHandler::new_themed(theme)
         .with_width(style.width)
         .with_links(false)
-        // A path is one word, and a `name=value` that is cut in two cannot be copied.
+        // A path or a `name=value` that is wrapped in the middle cannot be copied.
         .with_word_separator(textwrap::WordSeparator::AsciiSpace)
         .with_word_splitter(textwrap::WordSplitter::NoHyphenation)
         .with_break_words(false);
     let mut text = String::new();
-    match drawer.render_report(&mut text, &Drawn::new(sources, d, style.width)) {
+    match drawer.render_report(&mut text, &MietteDiagnostic::new(sources, d, style.width)) {
         Ok(()) => text,
-        Err(_) => format!("{}: {}\n", super::level(d.level), shown(&d.message)),
+        Err(_) => format!("{}: {}\n", super::level(d.level), escape(&d.message)),
     }
 }
 
-/// A diagnostic as miette wants it: one text with its labels. The labels in other texts follow as
-/// diagnostics of their own.
+/// A diagnostic in miette's form: one source text with its labels. Labels in other texts follow as related diagnostics.
 #[derive(Debug)]
-struct Drawn {
+struct MietteDiagnostic {
     message: String,
     code: Option<String>,
     severity: Severity,
     help: Option<String>,
     source: Option<Excerpt>,
     labels: Vec<LabeledSpan>,
-    elsewhere: Vec<Drawn>,
+    elsewhere: Vec<MietteDiagnostic>,
 }
 
-impl Drawn {
+impl MietteDiagnostic {
     fn new(sources: &Sources, d: &Diagnostic, width: usize) -> Self {
         let severity = match d.level {
             Level::Error => Severity::Error,
@@ -88,21 +87,21 @@ impl Drawn {
         elsewhere.dedup();
         elsewhere.retain(|file| Some(*file) != first);
         let help = d.help.as_ref().or(d.fix.as_ref().map(|fix| &fix.title));
-        let drawn = first.map(|file| marked(sources, file, &d.labels, width));
-        let (source, labels) = drawn.unzip();
-        Drawn {
-            message: shown(&d.message).into(),
+        let styled = first.map(|file| marked(sources, file, &d.labels, width));
+        let (source, labels) = styled.unzip();
+        MietteDiagnostic {
+            message: escape(&d.message).into(),
             code: Some(d.code.clone()).filter(|c| !c.is_empty()),
             severity,
-            help: help.map(|help| shown(help).into()),
+            help: help.map(|help| escape(help).into()),
             source,
             labels: labels.unwrap_or_default(),
             elsewhere: elsewhere
                 .into_iter()
                 .map(|file| {
                     let (source, labels) = marked(sources, file, &d.labels, width);
-                    Drawn {
-                        message: format!("and in {}", shown(&sources.get(file).name)),
+                    MietteDiagnostic {
+                        message: format!("and in {}", escape(&sources.get(file).name)),
                         code: None,
                         severity: Severity::Advice,
                         help: None,
@@ -116,7 +115,7 @@ impl Drawn {
     }
 }
 
-/// A text with what the labels mark in it.
+/// Returns the excerpt of one file with its labeled spans.
 fn marked(
     sources: &Sources,
     file: FileId,
@@ -128,7 +127,7 @@ fn marked(
     let of_file = labels.iter().filter(|l| l.span.file == file && length > 0);
     let of_file: Vec<&Label> = of_file.collect();
     let boundary = |at: u32| {
-        // A span past the end would make miette drop the whole picture.
+        // A span past the end would make miette drop the whole snippet.
         let at = (at as usize).min(length);
         (0..=at).rev().find(|i| source.text.is_char_boundary(*i))
     };
@@ -143,7 +142,7 @@ fn marked(
     let (excerpt, marks) = Excerpt::new(source, &marks, width.saturating_sub(GUTTER + lines));
     let spans = of_file.iter().zip(marks).enumerate();
     let spans = spans.map(|(i, (label, mark))| {
-        let words = Some(shown(&label.text).into()).filter(|t: &String| !t.is_empty());
+        let words = Some(escape(&label.text).into()).filter(|t: &String| !t.is_empty());
         match i {
             0 => LabeledSpan::new_primary_with_span(words, mark),
             _ => LabeledSpan::new_with_span(words, mark),
@@ -153,15 +152,15 @@ fn marked(
     (excerpt, spans)
 }
 
-impl fmt::Display for Drawn {
+impl fmt::Display for MietteDiagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-impl std::error::Error for Drawn {}
+impl std::error::Error for MietteDiagnostic {}
 
-impl miette::Diagnostic for Drawn {
+impl miette::Diagnostic for MietteDiagnostic {
     fn code<'a>(&'a self) -> Option<Box<dyn fmt::Display + 'a>> {
         self.code.as_ref().map(|c| Box::new(c) as Box<_>)
     }

@@ -1,4 +1,4 @@
-//! Diagnostics as text: for people, on one line each, as JSON, or for a code host.
+//! Output formats of diagnostics: human-readable, concise, JSON, or GitHub workflow commands.
 
 mod excerpt;
 mod github;
@@ -14,7 +14,7 @@ use json::object;
 
 use crate::output;
 
-/// How problems are printed.
+/// Output format of diagnostics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Format {
     /// The program's text with the problem marked in it, on standard error.
@@ -33,7 +33,7 @@ pub fn print(format: Format, sources: &Sources, diagnostics: &[Diagnostic]) {
         Format::Human => {
             let style = Style::of_stderr();
             for d in diagnostics {
-                output::drawn(&human::render(sources, d, style));
+                output::styled(&human::render(sources, d, style));
             }
         }
         Format::Json => {
@@ -54,7 +54,7 @@ pub fn print(format: Format, sources: &Sources, diagnostics: &[Diagnostic]) {
     }
 }
 
-/// A diagnostic as an event of a run, for scripts.
+/// Converts a diagnostic to an event of `rlhf run --json`.
 pub fn event(sources: &Sources, d: &Diagnostic) -> serde_json::Value {
     let mut event = serde_json::json!({ "event": "diagnostic" });
     if let (Some(to), serde_json::Value::Object(from)) = (event.as_object_mut(), object(sources, d))
@@ -64,12 +64,12 @@ pub fn event(sources: &Sources, d: &Diagnostic) -> serde_json::Value {
     event
 }
 
-/// A diagnostic for people.
+/// Renders a diagnostic for standard error.
 pub fn human(sources: &Sources, d: &Diagnostic) -> String {
     human::render(sources, d, Style::of_stderr())
 }
 
-/// The word for a level.
+/// Returns the name of a level.
 pub fn level(level: Level) -> &'static str {
     match level {
         Level::Hint => "hint",
@@ -78,7 +78,7 @@ pub fn level(level: Level) -> &'static str {
     }
 }
 
-/// A diagnostic on one line, with its place.
+/// Formats a diagnostic on one line, with its location.
 pub fn concise(sources: &Sources, d: &Diagnostic) -> String {
     let place = match d.span() {
         Some(span) => {
@@ -92,7 +92,7 @@ pub fn concise(sources: &Sources, d: &Diagnostic) -> String {
         "" => String::new(),
         code => format!("[{code}]"),
     };
-    // A message is one line, and so is a path; should one not be, a tool that reads lines still gets one.
+    // Newlines in a message or a path are replaced, so that line-based tools get one line.
     let line = format!("{place}{}{code}: {}", level(d.level), d.message);
     format!("{}\n", line.replace(['\n', '\r'], " "))
 }

@@ -1,4 +1,4 @@
-//! What a person, or a script, sees of a run.
+//! Display of a run: the table, the progress bar and the summary, or JSON lines.
 
 mod summary;
 mod table;
@@ -14,26 +14,26 @@ use crate::progress::BARS;
 use crate::report;
 use table::Table;
 
-/// How much is shown.
+/// Output mode of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// A line per iteration.
     Table,
-    /// Nothing but problems and the summary.
+    /// Only diagnostics, notices and the summary.
     Quiet,
-    /// Events as JSON on standard output; the lines for people go to standard error.
+    /// Events as JSON on standard output; the table goes to standard error.
     Json,
-    /// Events as JSON, and only problems and the summary for people.
+    /// Events as JSON, and only diagnostics, notices and the summary on standard error.
     QuietJson,
-    /// Nothing but problems: another process of the run has the terminal.
+    /// Only diagnostics and notices: another process of the run shows the progress.
     Secondary,
 }
 
-/// Clears the screen, if standard error is one.
+/// Clears the screen, if standard error is a terminal.
 pub fn clear() {
     let terminal = console::Term::stderr();
     if terminal.is_term() {
-        // What cannot be cleared is scrolled away.
+        // If clearing fails, the old output just scrolls away.
         let _ = terminal.clear_screen();
     }
 }
@@ -82,7 +82,7 @@ impl Terminal {
             Event::Diagnostic {
                 diagnostic,
                 sources,
-            } => BARS.suspend(|| output::drawn(&report::human(&sources, &diagnostic))),
+            } => BARS.suspend(|| output::styled(&report::human(&sources, &diagnostic))),
             Event::Ready { iterations, done } => self.ready(iterations, done),
             Event::Progress { call, done, total } => {
                 let percent = (100 * done).checked_div(total).unwrap_or(0);
@@ -127,7 +127,7 @@ impl Terminal {
             return;
         }
         self.bar = BARS.add(ProgressBar::new(iterations as u64));
-        // A template that does not parse would be a mistake in this line; the default bar serves too.
+        // The template is a constant; the default style would serve too.
         if let Ok(style) = ProgressStyle::with_template("{pos}/{len} [{bar:32}] {prefix}{msg}") {
             self.bar.set_style(style.progress_chars("━╸ "));
         }
@@ -149,7 +149,7 @@ impl Terminal {
         self.bar.set_position(report.iteration as u64);
         self.bar.set_message("");
         self.finished += 1;
-        // Iterations cost about the same: their mean tells the time left better than a moving rate.
+        // Iterations cost about the same, so their mean gives a better ETA than a moving rate.
         let left = self.iterations.saturating_sub(report.iteration) as f64;
         let left = left * self.start.elapsed().as_secs_f64() / self.finished as f64;
         let left = if left < 60.0 {

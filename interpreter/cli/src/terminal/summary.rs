@@ -1,4 +1,4 @@
-//! What is left to say when a run is over.
+//! The summary printed at the end of a run.
 
 use rlhf_driver::{RunSummary, Status, shell};
 use rlhf_lang::display::number;
@@ -7,7 +7,7 @@ use rlhf_reports::Summary;
 
 use super::table;
 
-/// The summary, one line an entry.
+/// Formats the summary, one entry per line.
 pub fn lines(run: &RunSummary) -> Vec<String> {
     let dir = &run.dir;
     let mut head = format!(
@@ -54,7 +54,7 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
         let trained = metrics
             .iter()
             .filter_map(|name| name.strip_suffix(".grad_norm"));
-        // A run that resumes has those of its earlier start until it saves anew.
+        // A resumed run has the checkpoints of its earlier launch until it saves again.
         let earlier =
             |model: &str| Some(dir.join(model)).filter(|p| p.join("config.json").exists());
         rows.extend(trained.map(|model| {
@@ -87,7 +87,7 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     std::iter::once(head).chain(rows).collect()
 }
 
-/// The names of the metrics that are shown, in the order of the first report.
+/// Returns the names of the displayed metrics, in the order of the first report.
 pub fn names(reports: &[Report]) -> impl Iterator<Item = String> + use<> {
     let all = reports.iter().take(1).flat_map(|r| r.metrics.keys());
     let shown = all.filter(|name| is_shown(name, reports)).cloned();

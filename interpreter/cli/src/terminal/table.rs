@@ -1,10 +1,10 @@
-//! One line per iteration.
+//! The table of a run, with one row per iteration.
 
 use indexmap::IndexMap;
 use rlhf_lang::display::number;
 use rlhf_plan::job::{Report, is_shown};
 
-/// Columns that stay the same for the whole run.
+/// Column layout, fixed for the whole run.
 #[derive(Clone, Debug)]
 pub struct Table {
     metrics: Vec<(String, usize)>,
@@ -12,14 +12,14 @@ pub struct Table {
     calls: usize,
 }
 
-/// What every trained model reports beside the program's own metrics.
+/// Suffixes of the metrics that every trained model reports, beside the program's own.
 const GENERIC: [&str; 5] = [".loss", ".grad_norm", ".lr", ".balance", ".drift"];
 
-/// Narrower columns make the eye jump.
+/// Minimum column width, which keeps the columns easy to scan.
 const NARROWEST: usize = 7;
 
 impl Table {
-    /// Columns for the program's own metrics, taken from the first report.
+    /// Makes columns for the program's own metrics, taken from the first report.
     pub fn new(first: &Report, iterations: usize) -> Self {
         let own = first
             .metrics
@@ -34,7 +34,7 @@ impl Table {
         }
     }
 
-    /// The names of the columns.
+    /// Formats the column names.
     pub fn header(&self) -> String {
         let mut line = format!("{:>1$}", "iter", (2 * self.count + 1).max(5));
         for (name, width) in &self.metrics {
@@ -43,7 +43,7 @@ impl Table {
         line + "   tok/s  seconds"
     }
 
-    /// An iteration, cut to `width` columns when the terminal has so many.
+    /// Formats an iteration, truncated to the terminal's `width` if that is known.
     pub fn row(&self, report: &Report, iterations: usize, width: Option<usize>) -> String {
         let counter = format!("{}/{iterations}", report.iteration);
         let mut line = format!("{counter:>0$}", (2 * self.count + 1).max(5));
@@ -72,7 +72,7 @@ impl Table {
         }
     }
 
-    /// With one trained model, `train` says it.
+    /// Shortens `train MODEL` to `train` if only one model is trained.
     fn call<'a>(&self, name: &'a str) -> &'a str {
         if name.starts_with("train ") && self.calls == 1 {
             "train"
@@ -82,7 +82,7 @@ impl Table {
     }
 }
 
-/// An evaluation, as one line.
+/// Formats an evaluation on one line.
 pub fn evaluation(report: &Report) -> String {
     let mut line = format!("eval {}", report.iteration);
     for (name, value) in report
@@ -95,7 +95,7 @@ pub fn evaluation(report: &Report) -> String {
     line + &format!("  ({})", number::duration(report.total_seconds))
 }
 
-/// A metric that the program logs, rather than one that comes with training.
+/// Whether the program logs a metric itself, rather than training adding it.
 pub fn is_own(name: &str) -> bool {
     !GENERIC.iter().any(|ending| name.ends_with(ending))
 }

@@ -1,12 +1,12 @@
-//! What was read, and what became of it. Pure: the file system is given as functions.
+//! Change detection for watched paths, by content hash. Pure: the file system is passed as functions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-/// What is at a path.
+/// State of a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Content {
-    /// Nothing that can be read.
+    /// Missing or unreadable.
     Missing,
     /// A folder.
     Folder,
@@ -23,12 +23,12 @@ pub struct Inputs {
 #[derive(Debug)]
 struct Input {
     content: Content,
-    /// Where a link leads to, if the path is one.
+    /// Target of the path, if it is a symlink.
     target: Option<PathBuf>,
 }
 
 impl Inputs {
-    /// Keeps exactly these paths, and gives those that are new.
+    /// Sets the watched paths, and returns those that are new.
     pub fn replace(
         &mut self,
         paths: BTreeSet<PathBuf>,
@@ -47,7 +47,7 @@ impl Inputs {
         fresh
     }
 
-    /// Takes down the contents of these paths as known.
+    /// Records the current contents of these paths.
     pub fn read(&mut self, paths: &[PathBuf], content: &dyn Fn(&Path) -> Content) {
         for path in paths {
             if let Some(input) = self.known.get_mut(path) {
@@ -56,14 +56,14 @@ impl Inputs {
         }
     }
 
-    /// Looks up again where links lead to.
+    /// Resolves the symlinks again.
     pub fn resolve(&mut self, canonical: &dyn Fn(&Path) -> Option<PathBuf>) {
         for (path, input) in &mut self.known {
             input.target = target(path, canonical);
         }
     }
 
-    /// The folders to watch: of every path the folder it is in, or the nearest one above that exists.
+    /// Returns the folders to watch: each path's parent, or its nearest existing ancestor.
     pub fn folders(&self, exists: &dyn Fn(&Path) -> bool) -> BTreeSet<PathBuf> {
         let places = self.known.iter().flat_map(|(path, i)| places(path, i));
         places
@@ -72,8 +72,7 @@ impl Inputs {
             .collect()
     }
 
-    /// Whether something happened to a folder on the way to a path, or to a link, so that the folders to
-    /// watch may be others.
+    /// Whether an ancestor of a path, or a symlink, was touched, so that the folders to watch may have changed.
     pub fn moved(&self, touched: &BTreeSet<PathBuf>) -> bool {
         touched.is_empty()
             || self.known.iter().any(|(path, input)| {
@@ -83,7 +82,7 @@ impl Inputs {
             })
     }
 
-    /// Whether a path that was touched, or may have been, has another content now; it is known from then on.
+    /// Whether the content of a possibly touched path has changed. Records the new content.
     pub fn changed(
         &mut self,
         touched: &BTreeSet<PathBuf>,
@@ -103,7 +102,7 @@ impl Inputs {
         changed
     }
 
-    /// The number of paths that are files or not there.
+    /// Counts the paths that are files or missing.
     pub fn count(&self) -> usize {
         let inputs = self.known.values();
         inputs.filter(|i| i.content != Content::Folder).count()

@@ -1,4 +1,4 @@
-//! Waiting until something that a check read has changed.
+//! File watching for `--watch`: waits until an input of a check changes.
 
 mod inputs;
 mod reads;
@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 use crate::{signals, words};
 use inputs::{Content, Inputs};
 
-/// Of a file so much is hashed, together with its length: a data set may be far larger.
+/// Bytes of a file that are hashed, together with its length: a data set may be far larger.
 const HASHED: u64 = 64 << 20;
 
 /// Debounce interval: an editor's save is several file events in a row.
@@ -43,7 +43,7 @@ enum Message {
     Wake(Wake),
 }
 
-/// The files that a check read, and the folders where changes to them are noticed.
+/// The input files of a check, and the folders in which their changes are observed.
 #[derive(Debug)]
 pub struct Watch {
     watcher: RecommendedWatcher,
@@ -68,7 +68,7 @@ impl Watch {
                 // Some events were lost: anything may have changed.
                 Err(_) => vec![],
             };
-            // A command that no longer waits has no use for it.
+            // The receiver is gone once the command ends.
             let _ = touches.send(Message::Touched(touched));
         };
         let watcher = notify::recommended_watcher(notice).map_err(unwatchable)?;
@@ -137,24 +137,22 @@ impl Watch {
         }
     }
 
-    /// Watches exactly these paths from now on. True when one of them was not watched before: what was read
-    /// of it may be older than the watch, so it has to be read again.
+    /// Sets the watched paths. Returns true if one is new: it may have changed since it was read, so it must be read again.
     fn follow(&mut self, paths: &BTreeSet<PathBuf>) -> Result<bool> {
         let absolute = paths.iter().filter_map(|p| std::path::absolute(p).ok());
         let fresh = self.inputs.replace(absolute.collect(), &canonical);
         self.arm()?;
-        // Read only now, so that no change falls between the reading and the watch.
+        // Hashing after arming leaves no gap in which a change is missed.
         self.inputs.read(&fresh, &content);
         Ok(!fresh.is_empty())
     }
 
-    /// Whether the content of a watched file is another one, given the paths where something happened; any
-    /// path when there are none.
+    /// Whether the content of a watched file has changed, given the touched paths; an empty set means any path.
     fn changed(&mut self, touched: &BTreeSet<PathBuf>) -> Result<bool> {
         if self.inputs.moved(touched) {
-            // A folder that came back under its name is another folder.
+            // A folder that was recreated under its name needs a new watch.
             for folder in std::mem::take(&mut self.folders) {
-                // It may be gone, and its watch with it.
+                // The folder may be gone, and its watch with it.
                 let _ = self.watcher.unwatch(&folder);
             }
             self.inputs.resolve(&canonical);
@@ -163,7 +161,7 @@ impl Watch {
         Ok(self.inputs.changed(touched, &content))
     }
 
-    /// How many files are watched.
+    /// Counts the watched files.
     pub fn count(&self) -> usize {
         self.inputs.count()
     }
@@ -177,7 +175,7 @@ impl Watch {
             let watched = self.watcher.watch(folder, RecursiveMode::NonRecursive);
             match watched {
                 Ok(()) => {}
-                // Gone in this moment: its parent tells.
+                // The folder was just deleted: its parent's watch reports that.
                 Err(_) if !folder.is_dir() => {}
                 Err(error) => return Err(unwatchable(error)),
             }
@@ -220,7 +218,7 @@ fn hash(path: &Path) -> std::io::Result<[u8; 32]> {
     }
 }
 
-/// A program that has a file, since only a file can change.
+/// Refuses a program without a file, since only a file can change.
 pub fn watchable(program: &Program) -> Result<()> {
     match program.file {
         Some(_) => Ok(()),

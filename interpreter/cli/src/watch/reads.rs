@@ -1,18 +1,17 @@
-//! The paths that a check of a program looks at, whether or not something is there.
+//! The input paths of a program's check, including those that do not exist.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use rlhf_base::files::{find, within};
 use rlhf_checkpoint::files;
+use rlhf_driver::Program;
 use rlhf_lang::compile::Compiled;
 use rlhf_lang::graph::{Data, DataFormat, ModelKind, RewardSource};
 use rlhf_workers::process::Code;
 
-use rlhf_base::files::{find, within};
-use rlhf_driver::Program;
-
-/// The program, what it imports, its data, its reward scripts, and the tokenizers of local checkpoints. A
-/// relative path counts from the program's folder and from the working directory.
+/// Lists the program, its imports, data and reward scripts, and the tokenizers of local checkpoints. A relative path is resolved
+/// against both the program's folder and the working directory.
 pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
     let mut paths: BTreeSet<PathBuf> = program.file.iter().cloned().collect();
     let imports = compiled.imports.iter();
@@ -28,7 +27,7 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
     let (sets, data): (Vec<&Data>, Vec<&Data>) =
         facts.data.iter().partition(|d| d.format == DataFormat::Hf);
     for set in sets {
-        // A directory is watched with the files of its split; what the hub holds does not change here.
+        // A local directory is watched with the files of its split; hub data sets are not watched.
         if let Some(directory) = find(&program.folder, &set.path) {
             let cards =
                 rlhf_data::huggingface::dataset_files::CARDS.map(|card| directory.join(card));

@@ -1,4 +1,4 @@
-//! The devices that `--on` names: a known kind, a file, or this machine.
+//! Cluster descriptions for `--on`: a known device kind, a TOML file, or this machine.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,7 @@ use crate::hardware::machine;
 use crate::hardware::profiles;
 use crate::{Error, Result};
 
-/// Devices as a file describes them. Everything beside the first three replaces what is known of the kind.
+/// Contents of a cluster file. The fields after `kind` override that kind's specification.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Description {
@@ -35,8 +35,7 @@ fn one() -> usize {
     1
 }
 
-/// Reads `2x8:h100-80g`, `cluster.toml`, or `local` and `gpus`, this machine's cores and GPUs, of which `ranks` says how
-/// many ranks they have.
+/// Parses `2x8:h100-80g`, `cluster.toml`, `local` (this machine's cores) or `gpus` (its GPUs). The last two get `ranks` ranks.
 pub fn read(on: &str, ranks: usize) -> Result<Cluster> {
     match on {
         "local" => return local(ranks, job::DeviceType::Cpu),
@@ -64,8 +63,8 @@ pub fn read(on: &str, ranks: usize) -> Result<Cluster> {
     })
 }
 
-/// The devices that a plan in a program names. `None` for those of this machine, which differ from one to the next.
-/// The error is the name of a kind that is not known.
+/// Returns the cluster that a `place` item names; `None` for the host, which differs between machines. The error is the name of
+/// an unknown device kind.
 pub fn named(plan: &graph::Cluster) -> Result<Option<Cluster>, &str> {
     if plan.device == DeviceSpec::HOST {
         return Ok(None);
@@ -78,8 +77,8 @@ pub fn named(plan: &graph::Cluster) -> Result<Option<Cluster>, &str> {
     }))
 }
 
-/// This machine, whose ranks share its cores and its memory or have a GPU each: as `rlhf profile` has measured it, or
-/// without a profile as its size suggests. The basis of a forecast says which of them it is.
+/// Describes this machine, whose ranks share its cores and memory or have a GPU each: from its profile, or else estimated from
+/// its size. A forecast's basis records which.
 pub fn local(ranks: usize, device: job::DeviceType) -> Result<Cluster> {
     Ok(match device {
         job::DeviceType::Cpu => {
@@ -100,7 +99,8 @@ pub fn local(ranks: usize, device: job::DeviceType) -> Result<Cluster> {
     })
 }
 
-/// Machines like this one that share so many ranks. The cost model knows only even shares: others count as one machine.
+/// Describes `machines` nodes like this one with `ranks` ranks in all. The cost model needs an even split; else it assumes one
+/// node.
 pub fn like_local(machines: usize, ranks: usize, device: job::DeviceType) -> Result<Cluster> {
     let nodes = if ranks.is_multiple_of(machines) {
         machines
@@ -113,16 +113,16 @@ pub fn like_local(machines: usize, ranks: usize, device: job::DeviceType) -> Res
     })
 }
 
-/// The profile in a file, if there is one.
+/// Reads a profile, if its file exists.
 fn measured(file: Option<PathBuf>) -> Result<Option<Machine>> {
     let file = file.filter(|path| path.is_file());
     file.map(|path| profiles::read(&path)).transpose()
 }
 
-/// So many GPUs as this machine's first one. Of one that is not known the speeds of an A100 count.
+/// Describes `ranks` GPUs like this machine's first. An unknown model gets the speeds of an A100.
 fn gpus_alike(ranks: usize, gpus: &[Gpu]) -> Cluster {
     let kind = gpus.first().and_then(|gpu| DeviceSpec::like(&gpu.name));
-    // It is in the table.
+    // The A100 is in the table of devices.
     let mut device = kind.unwrap_or_else(|| DeviceSpec::named("a100-80g").expect("a kind"));
     if let Some(gpu) = gpus.first() {
         device.memory = gpu.memory;
@@ -134,7 +134,7 @@ fn gpus_alike(ranks: usize, gpus: &[Gpu]) -> Cluster {
     }
 }
 
-/// Memory of a machine that does not say how much it has.
+/// Memory assumed if the system does not report it.
 const UNKNOWN: u64 = 16_000_000_000;
 
 fn described(file: &str) -> Result<Cluster, String> {

@@ -1,19 +1,19 @@
-//! The GPUs of this machine, as NVIDIA's own tool lists them.
+//! The GPUs of this machine, from `nvidia-smi`.
 
 use std::process::{Command, Stdio};
 
 /// A GPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gpu {
-    /// What NVIDIA calls it: `NVIDIA H100 80GB HBM3`.
+    /// Product name: `NVIDIA H100 80GB HBM3`.
     pub name: String,
-    /// Bytes of its memory.
+    /// Total memory in bytes.
     pub memory: u64,
-    /// Bytes that can still be taken.
+    /// Free memory in bytes.
     pub free: u64,
 }
 
-/// Those that CUDA shows to this process; none where the tool is missing, which says nothing about GPUs.
+/// Lists the GPUs visible to this process. Empty without `nvidia-smi`, even if there are GPUs.
 pub fn all() -> Vec<Gpu> {
     ask("name,memory.total,memory.free")
         .lines()
@@ -21,7 +21,7 @@ pub fn all() -> Vec<Gpu> {
         .collect()
 }
 
-/// Whether one is older than the A100, such as a T4 or a V100.
+/// Whether any GPU is older than the A100, such as a T4 or a V100.
 pub fn lack_bf16() -> bool {
     ask("compute_cap").lines().any(|line| {
         line.trim()
@@ -30,7 +30,7 @@ pub fn lack_bf16() -> bool {
     })
 }
 
-/// A line of these fields per GPU.
+/// Queries these fields; the output has one line per GPU.
 fn ask(fields: &str) -> String {
     let mut command = Command::new("nvidia-smi");
     if let Ok(shown) = std::env::var("CUDA_VISIBLE_DEVICES") {
@@ -49,7 +49,7 @@ fn ask(fields: &str) -> String {
     text.unwrap_or_default()
 }
 
-/// A line of name and mebibytes.
+/// Parses a line of name, total MiB and free MiB.
 fn read(line: &str) -> Option<Gpu> {
     let mut parts = line.rsplitn(3, ',').map(str::trim);
     let mut bytes = || Some(parts.next()?.parse::<u64>().ok()? << 20);

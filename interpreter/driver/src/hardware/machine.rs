@@ -1,7 +1,6 @@
-//! What this machine has: memory and cores.
+//! Memory and CPU cores of this machine.
 
-/// Bytes that can still be taken, where the system says: the smaller of what is free and of what the
-/// control group allows.
+/// Returns the available bytes, if known: the smaller of the free memory and the cgroup's remaining limit.
 pub fn available_memory() -> Option<u64> {
     let free = kilobytes(&read("/proc/meminfo")?, "MemAvailable:")?;
     Some(match group_memory() {
@@ -10,27 +9,27 @@ pub fn available_memory() -> Option<u64> {
     })
 }
 
-/// All memory that this machine lets its processes take, in bytes, where the system says.
+/// Returns the total memory in bytes, capped by the cgroup's limit, if known.
 pub fn all_memory() -> Option<u64> {
     let all = kilobytes(&read("/proc/meminfo")?, "MemTotal:")?;
     let limit = read("/sys/fs/cgroup/memory.max").and_then(|text| text.trim().parse().ok());
     Some(limit.map_or(all, |limit: u64| all.min(limit)))
 }
 
-/// Cores that this process may use, as [`threads`] counts them.
+/// Counts the cores that this process may use, as [`threads`] does.
 pub fn all_cores() -> usize {
     threads(1, 1)
 }
 
-/// What the system calls the processor.
-pub fn processor() -> String {
+/// Returns the CPU's model name.
+pub fn cpu_name() -> String {
     let info = read("/proc/cpuinfo").unwrap_or_default();
     let line = info.lines().find(|line| line.starts_with("model name"));
     let name = line.and_then(|line| Some(line.split_once(':')?.1.trim()));
     name.unwrap_or(std::env::consts::ARCH).into()
 }
 
-/// The vector instructions that products use here, which the kernels choose in the same way.
+/// Names the SIMD extension that matrix products use here; the kernels choose it in the same way.
 #[cfg(target_arch = "x86_64")]
 pub fn instructions() -> Option<&'static str> {
     if is_x86_feature_detected!("avx512bf16") {
@@ -42,19 +41,19 @@ pub fn instructions() -> Option<&'static str> {
     }
 }
 
-/// Products are libtorch's here.
+/// On other architectures libtorch does the matrix products.
 #[cfg(not(target_arch = "x86_64"))]
 pub fn instructions() -> Option<&'static str> {
     None
 }
 
-/// Threads of each rank: one per core. What this process may use is shared by the ranks that it starts, the cores
-/// by all ranks `beside` them on this machine: a launcher may or may not have bound each process to its own.
-pub fn threads(ranks: usize, beside: usize) -> usize {
+/// Returns the threads per rank: one per physical core. This process's CPU affinity is divided among its `ranks`, and the cores
+/// among all ranks `on_node` them on this machine, since a launcher may or may not have pinned each process.
+pub fn threads(ranks: usize, on_node: usize) -> usize {
     let allowed = std::thread::available_parallelism().map_or(1, usize::from);
     let local = match read("/proc/cpuinfo").map(|text| cores(&text)) {
-        Some(cores) if cores > 0 => (allowed / ranks).min(cores / beside),
-        _ => allowed / beside,
+        Some(cores) if cores > 0 => (allowed / ranks).min(cores / on_node),
+        _ => allowed / on_node,
     };
     local.max(1)
 }
@@ -63,7 +62,7 @@ fn read(path: &str) -> Option<String> {
     std::fs::read_to_string(path).ok()
 }
 
-/// An entry of the system's account of memory, in bytes.
+/// Reads an entry of `/proc/meminfo`, in bytes.
 fn kilobytes(text: &str, entry: &str) -> Option<u64> {
     let line = text.lines().find_map(|l| l.strip_prefix(entry))?;
     let kilobytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
@@ -73,7 +72,7 @@ fn kilobytes(text: &str, entry: &str) -> Option<u64> {
 fn group_memory() -> Option<u64> {
     let limit: u64 = read("/sys/fs/cgroup/memory.max")?.trim().parse().ok()?;
     let used: u64 = read("/sys/fs/cgroup/memory.current")?.trim().parse().ok()?;
-    // The page cache of files counts as used but is given back on demand.
+    // The page cache counts as used but is reclaimed on demand.
     let stat = read("/sys/fs/cgroup/memory.stat").unwrap_or_default();
     let cache = stat.lines().find_map(|l| l.strip_prefix("inactive_file "));
     let cache: u64 = cache.and_then(|c| c.trim().parse().ok()).unwrap_or(0);

@@ -1,26 +1,22 @@
-//! What `rlhf profile` has measured, as files.
+//! Profile files, which store the measurements of `rlhf profile`.
 
 use std::path::{Path, PathBuf};
 
+use rlhf_base::disk;
+use rlhf_base::disk::parent;
 use rlhf_plan::estimate::machine::{FORMAT_VERSION, Machine};
 
 use crate::hardware::gpus::Gpu;
 use crate::hardware::machine;
 use crate::{Error, Result};
-use rlhf_base::disk;
-use rlhf_base::disk::parent;
 
-/// Where the profile of this machine's cores is kept; none where the user has no cache directory. Machines that share a
-/// home have one each.
+/// Returns the path of this CPU's profile; `None` without a cache directory. It is named after the CPU, as machines may share a
+/// home.
 pub fn of_cores() -> Option<PathBuf> {
-    file(&format!(
-        "{} {}",
-        machine::processor(),
-        machine::all_cores()
-    ))
+    file(&format!("{} {}", machine::cpu_name(), machine::all_cores()))
 }
 
-/// Where the profile of GPUs like this one is kept.
+/// Returns the path of this GPU model's profile.
 pub fn of_gpus(first: &Gpu) -> Option<PathBuf> {
     file(&first.name)
 }
@@ -37,7 +33,7 @@ fn file(name: &str) -> Option<PathBuf> {
     Some(disk::cache("profile")?.join(name + ".json"))
 }
 
-/// Whether a text is a profile, of whatever version.
+/// Whether a text is a profile of any format version.
 pub fn is_one(text: &str) -> bool {
     let read: Result<serde_json::Value, _> = serde_json::from_str(text);
     read.is_ok_and(|profile| profile["processor"].is_string())
@@ -60,7 +56,7 @@ pub fn read(path: &Path) -> Result<Machine> {
     }
 }
 
-/// Writes a profile. A reader finds the one before or this one, never a part.
+/// Writes a profile atomically.
 pub fn write(path: &Path, profile: &Machine) -> Result<()> {
     let folder = parent(path);
     let written = || -> std::io::Result<()> {

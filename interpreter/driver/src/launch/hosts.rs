@@ -1,6 +1,6 @@
-//! SLURM's short forms: lists of machines such as `gpu[01-03,7],login`, and counts such as `2(x3),1`.
+//! SLURM's compressed lists: hosts such as `gpu[01-03,7],login`, and task counts such as `2(x3),1`.
 
-/// The first machine of a list.
+/// Returns the first host of a list.
 pub fn first(list: &str) -> Option<String> {
     let mut name = String::new();
     let mut rest = list.trim();
@@ -18,7 +18,7 @@ pub fn first(list: &str) -> Option<String> {
     Some(name).filter(|n| !n.is_empty())
 }
 
-/// The counts, one per machine.
+/// Expands the task counts, one per node.
 pub fn counts(list: &str) -> Vec<usize> {
     let mut all = vec![];
     for part in list.split(',') {

@@ -1,89 +1,88 @@
-//! The place of this process among several that something else started: torchrun, SLURM, MPI, Kubernetes,
-//! or a script with the variables of our own.
+//! Environment variables of external launchers: torchrun, SLURM, MPI, Kubernetes, or a script that sets `RLHF_TASK`.
 
 use super::hosts;
 use crate::{Error, Result};
 
-/// This process among those that something else started for one run.
+/// This process's position among those that an external launcher started for one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LauncherEnv {
-    /// This process.
+    /// Index of this process.
     pub task: usize,
-    /// How many there are.
+    /// Number of processes.
     pub tasks: usize,
-    /// How many of them are on this machine, this one included.
-    pub beside: usize,
-    /// How many machines they are on, where all of them are told the same; else 1.
+    /// Number of processes on this node, including this one.
+    pub on_node: usize,
+    /// Number of nodes, if the launcher tells all processes the same; else 1.
     pub machines: usize,
-    /// Where the ranks meet, `host:port`.
+    /// Rendezvous address, `host:port`.
     pub meet: String,
-    /// A name that all of them know and no other run has.
+    /// Job id, shared by all processes and unique to this run.
     pub job: Option<String>,
 }
 
-/// The variables by which something says which process this is.
+/// Names of the variables that one kind of launcher sets.
 struct LauncherVariables {
     task: &'static str,
     tasks: &'static str,
-    beside: &'static str,
-    /// Together they name the run: the job, its step, how often it was started again.
+    on_node: &'static str,
+    /// Parts of the job id: the job, its step, its restart count.
     job: &'static [&'static str],
 }
 
-/// The first whose `task` and `tasks` are both set counts. What can run inside another comes before it:
-/// `srun torchrun …` sets the variables of both.
+/// Known launchers. The first whose `task` and `tasks` are both set wins, so inner launchers precede outer ones: `srun torchrun
+/// …` sets the variables of both.
 ///
-/// SLURM sets `SLURM_PROCID` in batch scripts and interactive shells too, `SLURM_STEP_NUM_TASKS` only for what
-/// `srun` starts; there `SLURM_NTASKS` may be that of the whole job.
+/// SLURM sets `SLURM_PROCID` in batch scripts and interactive shells too, but `SLURM_STEP_NUM_TASKS` only under `srun`, where
+/// `SLURM_NTASKS` may be that of the whole job.
 const LAUNCHERS: [LauncherVariables; 7] = [
     LauncherVariables {
         task: "RLHF_TASK",
         tasks: "RLHF_TASKS",
-        beside: "RLHF_TASKS_HERE",
+        on_node: "RLHF_TASKS_HERE",
         job: &["RLHF_JOB"],
     },
     LauncherVariables {
         task: "JOB_COMPLETION_INDEX",
         tasks: "RLHF_TASKS",
-        beside: "RLHF_TASKS_HERE",
+        on_node: "RLHF_TASKS_HERE",
         job: &["RLHF_JOB"],
     },
     LauncherVariables {
         task: "RANK",
         tasks: "WORLD_SIZE",
-        beside: "LOCAL_WORLD_SIZE",
+        on_node: "LOCAL_WORLD_SIZE",
         job: &["TORCHELASTIC_RUN_ID", "TORCHELASTIC_RESTART_COUNT"],
     },
     LauncherVariables {
         task: "OMPI_COMM_WORLD_RANK",
         tasks: "OMPI_COMM_WORLD_SIZE",
-        beside: "OMPI_COMM_WORLD_LOCAL_SIZE",
+        on_node: "OMPI_COMM_WORLD_LOCAL_SIZE",
         job: &["PMIX_NAMESPACE"],
     },
     LauncherVariables {
         task: "MV2_COMM_WORLD_RANK",
         tasks: "MV2_COMM_WORLD_SIZE",
-        beside: "MV2_COMM_WORLD_LOCAL_SIZE",
+        on_node: "MV2_COMM_WORLD_LOCAL_SIZE",
         job: &["PMI_JOBID"],
     },
     LauncherVariables {
         task: "PMI_RANK",
         tasks: "PMI_SIZE",
-        beside: "MPI_LOCALNRANKS",
+        on_node: "MPI_LOCALNRANKS",
         job: &["PMI_JOBID"],
     },
     LauncherVariables {
         task: "SLURM_PROCID",
         tasks: "SLURM_STEP_NUM_TASKS",
-        beside: "",
+        on_node: "",
         job: &["SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_RESTART_COUNT"],
     },
 ];
 
-/// The port where nothing names another: that of torchrun.
+/// Default rendezvous port, as in torchrun.
 const PORT: u16 = 29500;
 
-/// Ports for jobs that have only a name: below those that systems give to outgoing connections.
+/// Range of the ports derived from a job id, below the ephemeral range.
 const PORTS: std::ops::Range<u64> = 20000..32000;
 
 impl LauncherEnv {
@@ -125,7 +124,7 @@ impl LauncherEnv {
             } = launcher;
             return Err(format!("{a}={task} is not below {b}={tasks}"));
         }
-        let beside = match number(launcher.beside)? {
+        let on_node = match number(launcher.on_node)? {
             Some(n) => n,
             None => slurm_tasks_here(&variable).unwrap_or(1),
         };
@@ -134,11 +133,11 @@ impl LauncherEnv {
             .into_iter()
             .find_map(|name| variable(name)?.parse().ok());
         let job = name(launcher.job, &variable);
-        let meet = meet(&variable, beside >= tasks, job.as_deref())?;
+        let meet = meet(&variable, on_node >= tasks, job.as_deref())?;
         Ok(Some(LauncherEnv {
             task,
             tasks,
-            beside: beside.clamp(1, tasks),
+            on_node: on_node.clamp(1, tasks),
             machines: machines.unwrap_or(1).clamp(1, tasks),
             meet,
             job,
@@ -148,9 +147,9 @@ impl LauncherEnv {
 
 type Variable<'a> = &'a dyn Fn(&str) -> Option<String>;
 
-/// The job's name from its parts, as a file name.
+/// Joins the parts of the job id into a valid file name.
 fn name(parts: &[&str], variable: Variable) -> Option<String> {
-    // torchrun's name of a run that was given none.
+    // torchrun's default run id is `none`.
     let first = variable(parts[0]).filter(|name| name != "none")?;
     let rest = parts[1..].iter().filter_map(|part| variable(part));
     let all: Vec<String> = std::iter::once(first).chain(rest).collect();
@@ -164,7 +163,7 @@ fn name(parts: &[&str], variable: Variable) -> Option<String> {
     Some(all.join(".").chars().map(plain).collect())
 }
 
-/// Where rank 0 listens.
+/// Returns the rendezvous address, at which rank 0 listens.
 fn meet(variable: Variable, one_machine: bool, job: Option<&str>) -> Result<String, String> {
     if let Some(meet) = variable("RLHF_MEET") {
         return match meet.rsplit_once(':').map(|(_, port)| port.parse::<u16>()) {
@@ -173,7 +172,7 @@ fn meet(variable: Variable, one_machine: bool, job: Option<&str>) -> Result<Stri
         };
     }
     let given = variable("MASTER_PORT").and_then(|port| port.parse::<u16>().ok());
-    // torchrun itself listens at its port, for workers that are all guests there.
+    // With its agent store, torchrun itself listens on `MASTER_PORT`.
     let taken = variable("TORCHELASTIC_USE_AGENT_STORE").is_some_and(|v| v == "True");
     let port = match (given, job) {
         (Some(port), _) if !taken => port,
@@ -183,7 +182,7 @@ fn meet(variable: Variable, one_machine: bool, job: Option<&str>) -> Result<Stri
     };
     let nodes = || variable("SLURM_STEP_NODELIST").or_else(|| variable("SLURM_JOB_NODELIST"));
     let host = match variable("MASTER_ADDR") {
-        // Nobody else has to reach them, whatever the launcher calls this machine.
+        // On one node loopback suffices, whatever host name the launcher gives.
         _ if one_machine => Some("127.0.0.1".into()),
         Some(host) => Some(host),
         None => nodes().and_then(|nodes| hosts::first(&nodes)),
@@ -196,7 +195,7 @@ fn meet(variable: Variable, one_machine: bool, job: Option<&str>) -> Result<Stri
     })
 }
 
-/// The same port for every process of a job, and most likely another one for another job (FNV-1a).
+/// Hashes a job id to a port (FNV-1a), so that a job's processes agree and other jobs most likely differ.
 fn port_of(job: &str) -> u16 {
     let hash = job.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0000_0100_0000_01b3)
@@ -205,7 +204,7 @@ fn port_of(job: &str) -> u16 {
     u16::try_from(port).unwrap_or(PORT)
 }
 
-/// How many tasks of a SLURM step are on this machine.
+/// Returns the number of this SLURM step's tasks on this node.
 fn slurm_tasks_here(variable: Variable) -> Option<usize> {
     let node: usize = variable("SLURM_NODEID")?.parse().ok()?;
     let counts = hosts::counts(&variable("SLURM_STEP_TASKS_PER_NODE")?);
@@ -216,7 +215,7 @@ fn slurm_tasks_here(variable: Variable) -> Option<usize> {
 mod tests {
     use super::*;
 
-    /// What is read of an environment that is written as `A=1 B=2`.
+    /// Parses an environment written as `A=1 B=2`.
     fn read(environment: &str) -> Result<Option<LauncherEnv>, String> {
         let set: Vec<(&str, &str)> = environment
             .split_whitespace()
@@ -228,32 +227,32 @@ mod tests {
         })
     }
 
-    /// Task, tasks, tasks on this machine, meeting place, job.
+    /// Returns task, tasks, tasks on this node, rendezvous address and job id.
     fn launched(environment: &str) -> (usize, usize, usize, String, Option<String>) {
         let launched = read(environment).expect(environment).expect(environment);
         (
             launched.task,
             launched.tasks,
-            launched.beside,
+            launched.on_node,
             launched.meet,
             launched.job,
         )
     }
 
-    /// As `srun -N2 -n4` sets it for its last task.
+    /// Environment of the last task of `srun -N2 -n4`.
     const STEP: &str = "SLURM_JOB_ID=4711 SLURM_JOB_NODELIST=machine[1-2] SLURM_LOCALID=1 SLURM_NODEID=1 \
         SLURM_NTASKS=4 SLURM_PROCID=3 SLURM_STEP_ID=0 SLURM_STEP_NODELIST=machine[1-2] \
         SLURM_STEP_NUM_NODES=2 SLURM_STEP_NUM_TASKS=4 SLURM_STEP_TASKS_PER_NODE=2(x2)";
 
-    /// As torchrun sets it for the second of two workers.
+    /// Environment of the second of two torchrun workers.
     const TORCHRUN: &str = "RANK=1 LOCAL_RANK=1 WORLD_SIZE=2 LOCAL_WORLD_SIZE=2 GROUP_RANK=0 \
         MASTER_ADDR=localhost MASTER_PORT=34499 TORCHELASTIC_RUN_ID=night TORCHELASTIC_RESTART_COUNT=0 \
         TORCHELASTIC_USE_AGENT_STORE=True";
 
     #[test]
     fn a_task_of_slurm_meets_the_others_on_the_first_machine() {
-        let (task, tasks, beside, meet, job) = launched(STEP);
-        assert_eq!((task, tasks, beside), (3, 4, 2));
+        let (task, tasks, on_node, meet, job) = launched(STEP);
+        assert_eq!((task, tasks, on_node), (3, 4, 2));
         assert_eq!(job.as_deref(), Some("4711.0"));
         let port = port_of("4711.0");
         assert_eq!(meet, format!("machine1:{port}"));
@@ -282,8 +281,8 @@ mod tests {
 
     #[test]
     fn torchrun_keeps_its_port_for_itself_unless_it_says_otherwise() {
-        let (task, tasks, beside, meet, job) = launched(TORCHRUN);
-        assert_eq!((task, tasks, beside), (1, 2, 2));
+        let (task, tasks, on_node, meet, job) = launched(TORCHRUN);
+        assert_eq!((task, tasks, on_node), (1, 2, 2));
         assert_eq!(job.as_deref(), Some("night.0"));
         assert_ne!(meet, "127.0.0.1:34499");
         assert_eq!(meet.split(':').next(), Some("127.0.0.1"));
@@ -299,8 +298,8 @@ mod tests {
         assert_eq!(launched(&both), launched(TORCHRUN));
         let mpi = "OMPI_COMM_WORLD_RANK=5 OMPI_COMM_WORLD_SIZE=8 OMPI_COMM_WORLD_LOCAL_SIZE=4 \
             PMIX_NAMESPACE=prterun-machine1-77@1";
-        let (task, tasks, beside, meet, job) = launched(&format!("{STEP} {mpi}"));
-        assert_eq!((task, tasks, beside), (5, 8, 4));
+        let (task, tasks, on_node, meet, job) = launched(&format!("{STEP} {mpi}"));
+        assert_eq!((task, tasks, on_node), (5, 8, 4));
         assert_eq!(job.as_deref(), Some("prterun-machine1-77-1"));
         assert!(meet.starts_with("machine1:"), "{meet}");
     }

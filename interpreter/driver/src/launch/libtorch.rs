@@ -5,32 +5,31 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use rlhf_lang::diag::Diagnostic;
-
 use rlhf_workers::python;
 
-/// The libtorch that ranks are built for.
+/// Version of libtorch that ranks are built for.
 pub const LIBTORCH: &str = "2.11";
 
 /// Prints torch's folder without importing it, which would take seconds. The working directory is left out of the search.
 const ASK: &str = "import sys; sys.path = [p for p in sys.path if p]; import importlib.util as u; \
                    s = u.find_spec('torch'); print(s.submodule_search_locations[0] if s else '')";
 
-/// Names a folder of CUDA libraries that are used before all others.
+/// Variable that names a folder of CUDA libraries, which take precedence over all others.
 const CUDA: &str = "RLHF_CUDA";
 
-/// The folders to put before the library path: `LIBTORCH`'s, or those of the torch in rlhf's own environment, or else in
+/// Returns the folders to prepend to the library path: those of `LIBTORCH`, else of the torch in rlhf's own environment, else of
 /// the user's.
 pub fn find() -> Result<Vec<PathBuf>, Box<Diagnostic>> {
     let torch = match std::env::var_os("LIBTORCH").filter(|v| !v.is_empty()) {
         Some(path) => named(path.into())?,
         None => installed()?,
     };
-    // Another driver or another libtorch for GPUs than those that would be found.
+    // The override can supply another driver, or another libtorch for GPUs.
     let first = std::env::var_os(CUDA).filter(|v| !v.is_empty());
     let mut folders: Vec<PathBuf> = first.map(PathBuf::from).into_iter().collect();
     folders.push(torch.join("lib"));
-    // The wheel's CUDA libraries: libtorch_cpu needs libcudart even where no GPU is.
-    // Those of CUDA 13 share `nvidia/cu13`, those of CUDA 12 have a folder each.
+    // The wheel's CUDA libraries: libtorch_cpu needs libcudart even without a GPU. CUDA 13's share `nvidia/cu13`; CUDA 12's have
+    // a folder each.
     let packages = std::fs::read_dir(torch.with_file_name("nvidia"))
         .into_iter()
         .flatten()
@@ -79,7 +78,7 @@ fn installed() -> Result<PathBuf, Box<Diagnostic>> {
     ))))
 }
 
-/// The version of a libtorch that ranks cannot load. Wheels state it in `version.py`, archives in `build-version`.
+/// Returns libtorch's version if ranks cannot load it. Wheels state it in `version.py`, archives in `build-version`.
 fn other_version(torch: &Path) -> Option<String> {
     let read = |name: &str| std::fs::read_to_string(torch.join(name)).ok();
     let of_wheel = || {

@@ -1,4 +1,4 @@
-//! Which ranks of a run this process starts.
+//! Assignment of a run's ranks to this process.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
@@ -8,31 +8,30 @@ use rlhf_plan::job::Party;
 use super::LauncherEnv;
 use crate::{Error, Result};
 
-/// The ranks of a run that this process starts: all of them, or its part where something else started several
-/// processes.
+/// The ranks that this process starts: all of the run's, or its share under an external launcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalRanks {
-    /// The first of them.
+    /// Global rank of the first.
     pub first: usize,
-    /// How many they are.
+    /// Number of ranks that this process starts.
     pub count: usize,
-    /// How many ranks the run has on this machine.
-    pub beside: usize,
-    /// How many it has in all.
+    /// Number of the run's ranks on this node.
+    pub on_node: usize,
+    /// World size.
     pub ranks: usize,
-    /// Where they meet, `host:port`; nobody looks there when there is one rank.
+    /// Rendezvous address, `host:port`; unused with one rank.
     meet: String,
 }
 
 impl LocalRanks {
-    /// Divides the ranks evenly among the processes that were started; without a number each starts one.
+    /// Divides the ranks evenly among the launched processes; by default each starts one.
     pub fn new(launched: Option<&LauncherEnv>, ranks: Option<usize>) -> Result<LocalRanks> {
         let Some(launched) = launched else {
             let ranks = ranks.unwrap_or(1);
             return Ok(LocalRanks {
                 first: 0,
                 count: ranks,
-                beside: ranks,
+                on_node: ranks,
                 ranks,
                 meet: match ranks {
                     1 => String::new(),
@@ -59,23 +58,23 @@ impl LocalRanks {
         Ok(LocalRanks {
             first: launched.task * count,
             count,
-            beside: launched.beside * count,
+            on_node: launched.on_node * count,
             ranks,
             meet: launched.meet.clone(),
         })
     }
 
-    /// Their numbers in the run.
+    /// Returns the global ranks that this process starts.
     pub fn here(&self) -> Range<usize> {
         self.first..self.first + self.count
     }
 
-    /// Where all ranks meet, `host:port`.
+    /// Returns the rendezvous address, `host:port`.
     pub fn meet(&self) -> &str {
         &self.meet
     }
 
-    /// What a rank is told of the others; none when there are no others.
+    /// Returns a rank's rendezvous arguments; `None` for a single rank.
     pub fn party(&self, rank: usize) -> Option<Party> {
         (self.ranks > 1).then(|| Party {
             rank,
@@ -85,8 +84,8 @@ impl LocalRanks {
     }
 }
 
-/// Where ranks of this machine meet: at a port that is free, and below those that systems give to connections, one
-/// of which might take it before the ranks come.
+/// Finds a free loopback port for the rendezvous. It is below the ephemeral range, where an outgoing connection might take it
+/// before the ranks do.
 fn free() -> std::io::Result<String> {
     let first = std::process::id();
     let ports = (0..20_000).map(|i| 10_000 + (first.wrapping_add(i) % 20_000) as u16);

@@ -1,4 +1,4 @@
-//! Starts ranks and listens to them.
+//! Rank processes: finding their executable, spawning them, and receiving their events.
 
 mod hosts;
 mod inbox;
@@ -25,12 +25,12 @@ pub use process_groups::while_ranks_are_suspended;
 pub use ranks::{Cause, Ranks, Verb};
 pub use single_rank::SingleRank;
 
-/// How ranks are started on this machine.
+/// Paths needed to spawn ranks on this machine.
 #[derive(Clone, Debug)]
 pub struct Launcher {
-    /// The executable.
+    /// Path of `rlhf-rank`.
     pub rank: PathBuf,
-    /// Folders with the libraries it needs.
+    /// Folders of its shared libraries.
     pub libraries: Vec<PathBuf>,
 }
 

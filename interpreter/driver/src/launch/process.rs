@@ -1,4 +1,4 @@
-//! A running rank: its events, and how it ended.
+//! One rank's child process: its pipes, its log and its exit status.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{BufRead, BufReader, Write};
@@ -16,12 +16,12 @@ use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, wa
 
 use super::{Inbox, Launcher, Message, process_groups, settings};
 
-/// How a rank ended.
+/// Exit status of a rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RankExit {
-    /// It returned this code.
+    /// Exit code.
     Code(i32),
-    /// This signal ended it.
+    /// Number of the signal that killed it.
     Signal(i32),
 }
 
@@ -37,21 +37,21 @@ impl std::fmt::Display for RankExit {
     }
 }
 
-/// A rank that was started. Dropped, it is killed.
+/// A spawned rank. Dropping it kills the process.
 #[derive(Debug)]
 pub struct RankProcess {
     pid: Pid,
-    /// Whether its process was waited for, so that its number may be another's.
-    gone: Arc<Mutex<bool>>,
+    /// Whether the process was reaped, after which its pid may be reused.
+    is_reaped: Arc<Mutex<bool>>,
     watcher: Option<JoinHandle<()>>,
     input: Option<ChildStdin>,
     log: PathBuf,
 }
 
 impl Launcher {
-    /// Starts `rlhf-rank WORDS` in a process group of its own, so that Ctrl-C reaches this process alone.
-    /// Its events go to `send` as those of its rank, and after them [`Message::Exited`]; its standard error,
-    /// and what is no event on its standard output, go to the end of `log`.
+    /// Spawns `rlhf-rank WORDS` in its own process group, so that Ctrl-C reaches this process alone. Its events go to `inbox`,
+    /// followed by [`Message::Exited`]. Its standard error, and lines of standard output that are no events, are appended to
+    /// `log`.
     pub fn start(
         &self,
         party: Option<&Party>,
@@ -72,7 +72,7 @@ impl Launcher {
             )
             .env("OMP_NUM_THREADS", threads.to_string())
             .envs(settings::of_rank(party))
-            // torchrun says by it that its own store is at the meeting point; ours is at another port.
+            // torchrun sets this when its own store is at the rendezvous address; ours is at another port.
             .env_remove("TORCHELASTIC_USE_AGENT_STORE")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -82,14 +82,14 @@ impl Launcher {
         let pid = Pid::from_child(&child);
         process_groups::started(pid);
         let input = child.stdin.take();
-        let gone = Arc::new(Mutex::new(false));
+        let is_reaped = Arc::new(Mutex::new(false));
         let watcher = {
-            let (log, gone, send) = (log.to_path_buf(), gone.clone(), inbox.send.clone());
-            std::thread::spawn(move || watch(rank, child, &gone, &log, &send))
+            let (log, is_reaped, send) = (log.to_path_buf(), is_reaped.clone(), inbox.send.clone());
+            std::thread::spawn(move || watch(rank, child, &is_reaped, &log, &send))
         };
         Ok(RankProcess {
             pid,
-            gone,
+            is_reaped,
             watcher: Some(watcher),
             input,
             log: log.into(),
@@ -104,38 +104,38 @@ impl Launcher {
             .cloned()
             // To the linker an empty entry is the working directory.
             .chain(std::env::split_paths(&before).filter(|path| !path.as_os_str().is_empty()));
-        // Only a folder with a colon in its name cannot be joined; nothing could be found in it.
+        // Joining fails only for a folder with a colon in its name, which the linker could not search anyway.
         std::env::join_paths(all).unwrap_or(before)
     }
 }
 
 impl RankProcess {
-    /// Asks the rank to save and end.
+    /// Asks the rank to save and exit.
     pub fn stop(&mut self) {
         self.tell("stop");
     }
 
     /// Writes a line to the rank's input.
     pub fn tell(&mut self, line: &str) {
-        // A rank that is gone cannot be asked; its end is noticed elsewhere.
+        // Writing to a dead rank fails; its exit is noticed elsewhere.
         if let Some(input) = &mut self.input {
             let _ = writeln!(input, "{line}").and_then(|()| input.flush());
         }
     }
 
-    /// Ends the rank and its reward workers now.
+    /// Kills the rank and its reward workers.
     pub fn kill(&self) {
-        if !*lock(&self.gone) {
+        if !*lock(&self.is_reaped) {
             let _ = kill_process_group(self.pid, Signal::KILL);
         }
     }
 
-    /// What the rank's libraries wrote.
+    /// Returns the path of the rank's log.
     pub fn log(&self) -> &Path {
         &self.log
     }
 
-    /// The last lines of it.
+    /// Reads the last lines of the rank's log.
     pub fn log_tail(&self, lines: usize) -> Vec<String> {
         let text = std::fs::read(&self.log).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
@@ -148,45 +148,51 @@ impl RankProcess {
 impl Drop for RankProcess {
     fn drop(&mut self) {
         self.kill();
-        // It ends with the process.
+        // The watcher thread ends with the process.
         let _ = self.watcher.take().map(JoinHandle::join);
     }
 }
 
-/// The flag is valid whatever happened to the thread that held it.
-fn lock(gone: &Mutex<bool>) -> MutexGuard<'_, bool> {
-    gone.lock().unwrap_or_else(|e| e.into_inner())
+/// Locks the flag, which is valid even if the mutex is poisoned.
+fn lock(is_reaped: &Mutex<bool>) -> MutexGuard<'_, bool> {
+    is_reaped.lock().unwrap_or_else(|e| e.into_inner())
 }
 
-/// Passes on what the rank says until it has ended.
-fn watch(rank: usize, mut child: Child, gone: &Mutex<bool>, log: &Path, send: &Sender<Message>) {
+/// Forwards the rank's events until it exits.
+fn watch(
+    rank: usize,
+    mut child: Child,
+    is_reaped: &Mutex<bool>,
+    log: &Path,
+    send: &Sender<Message>,
+) {
     let output = child.stdout.take();
     let end = std::thread::scope(|scope| {
         if let Some(output) = output {
             scope.spawn(|| listen(rank, BufReader::new(output), send, log));
         }
         let pid = Pid::from_child(&child);
-        // Not waited for yet, the process keeps its number, which is also its group's.
+        // Until it is reaped, the process keeps its pid, which is also its group id.
         let _ = waitid(
             WaitId::Pid(pid),
             WaitIdOptions::EXITED | WaitIdOptions::NOWAIT,
         );
         process_groups::ended(pid);
-        let mut gone = lock(gone);
+        let mut is_reaped = lock(is_reaped);
         // Reward workers do not outlive their rank, nor do they hold its standard output open.
         let _ = kill_process_group(pid, Signal::KILL);
         let status = child.wait();
-        *gone = true;
+        *is_reaped = true;
         match status {
             Ok(status) => match status.signal() {
                 Some(signal) => RankExit::Signal(signal),
                 None => RankExit::Code(status.code().unwrap_or(1)),
             },
-            // Only something that waits for every process could have taken the answer.
+            // Only a `wait` for any child could have taken the status.
             Err(_) => RankExit::Code(1),
         }
     });
-    // Nobody listens once the run is over.
+    // The receiver is gone once the run is over.
     let _ = send.send(Message::Exited(rank, end));
 }
 
@@ -198,11 +204,11 @@ fn listen(rank: usize, output: impl BufRead, send: &Sender<Message>, log: &Path)
         }
         match serde_json::from_slice(&line) {
             Ok(event) => {
-                // A rank is read to its end, so that it never waits for a reader.
+                // The pipe is drained even without a receiver, so that the rank never blocks on it.
                 let _ = send.send(Message::Event(rank, Box::new(event)));
             }
             Err(_) => {
-                // A library printed to standard output: keep it, it is nobody's event.
+                // A line that is no event was printed by a library, and goes to the log.
                 if let Ok(mut file) = untrusted::append(log) {
                     let _ = file.write_all(&[line.as_slice(), b"\n"].concat());
                 }

@@ -4,15 +4,15 @@ use std::sync::{Mutex, MutexGuard};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 
-/// A signal is for the whole process, so this is too.
+/// Process groups of all running ranks; global, since signals are process-wide.
 static RUNNING: Mutex<Vec<Pid>> = Mutex::new(vec![]);
 
-/// Takes in the group of a rank that has started.
+/// Registers the process group of a spawned rank.
 pub fn started(group: Pid) {
     running().push(group);
 }
 
-/// Forgets the group of a rank that has ended, before its number may be another's.
+/// Unregisters the process group of an exited rank, before its id can be reused.
 pub fn ended(group: Pid) {
     running().retain(|other| *other != group);
 }
@@ -22,7 +22,7 @@ pub fn while_ranks_are_suspended(suspend: impl FnOnce()) {
     let running = running();
     let tell = |signal: Signal| {
         for group in running.iter() {
-            // One that has just ended needs neither.
+            // A rank that has just exited needs no signal.
             let _ = kill_process_group(*group, signal);
         }
     };
@@ -31,7 +31,7 @@ pub fn while_ranks_are_suspended(suspend: impl FnOnce()) {
     tell(Signal::CONT);
 }
 
-/// The list is valid whatever happened to the thread that held it.
+/// Locks the list, which is valid even if the mutex is poisoned.
 fn running() -> MutexGuard<'static, Vec<Pid>> {
     RUNNING.lock().unwrap_or_else(|e| e.into_inner())
 }

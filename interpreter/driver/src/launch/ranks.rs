@@ -1,4 +1,4 @@
-//! The ranks that this process started: what each was doing, and which failed first.
+//! State of the ranks that this process started, and the root cause if they fail.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -9,12 +9,12 @@ use rlhf_plan::job::{Event, RANKS, rank_log};
 
 use super::{Inbox, Launcher, LocalRanks, RankExit, RankProcess};
 
-/// What ranks do together.
+/// Subcommand of `rlhf-rank` for a group of ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
-    /// They run a program.
+    /// Trains a program.
     Run,
-    /// They measure how fast they are.
+    /// Benchmarks the machine.
     Profile,
 }
 
@@ -27,12 +27,12 @@ impl Verb {
     }
 }
 
-/// Some ranks of a run, by their numbers in it.
+/// The local ranks of a run, addressed by global rank.
 #[derive(Debug)]
 pub struct Ranks {
     local: LocalRanks,
     all: Vec<Rank>,
-    /// Counts what is heard: who failed first is a matter of order.
+    /// Counter of received messages, which orders the failures.
     sequence: usize,
 }
 
@@ -42,47 +42,45 @@ struct Rank {
     state: RankState,
 }
 
-/// What is known of a rank. Failures come with their place in the order of all that was heard.
+/// Last known state of a rank. Failures carry their sequence number.
 #[derive(Debug, Default)]
 struct RankState {
     /// The call in progress, and its iteration.
     call: Option<(String, usize)>,
     /// The last iteration that ended.
     iteration: Option<usize>,
-    /// It has loaded its models.
+    /// Whether it has loaded its models.
     ready: bool,
-    /// It ended the run in good order.
+    /// Whether it finished without an error.
     done: bool,
-    /// The run was stopped then.
+    /// Whether it finished because of a stop.
     stopped: bool,
-    /// Nothing of the program was left to do then.
+    /// Whether it finished all iterations of the program.
     complete: bool,
-    /// Its own error.
+    /// The first error that it reported.
     error: Option<(usize, Diagnostic)>,
-    /// It lost contact with the others.
+    /// Connection error, if it lost its peers.
     lost: Option<(usize, String)>,
-    /// What it says about that.
+    /// The error that it reported after losing its peers.
     lost_error: Option<Diagnostic>,
     end: Option<(usize, RankExit)>,
-    /// This process ended it.
+    /// Whether this process killed it.
     killed: bool,
 }
 
-/// Why a run failed.
+/// Cause of a run's failure.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Cause {
-    /// A rank says so itself.
+    /// A rank reported this error.
     Reported(Diagnostic),
-    /// A rank ended without a word.
+    /// A rank exited without reporting an error.
     Ended(RankExit),
-    /// A rank lost contact with others, of which nothing is known here: what the connection says, and the rank
-    /// if it knows more.
+    /// A rank lost peers whose state is unknown here: the connection error, and the rank's diagnostic if it has one.
     Lost(String, Option<Diagnostic>),
 }
 
 impl Launcher {
-    /// Starts this process's share of the ranks for a job. Those that were started when another one fails to
-    /// start are ended.
+    /// Spawns this process's ranks for a job. If one fails to spawn, those already started are killed.
     pub fn start_all(
         &self,
         verb: Verb,
@@ -116,12 +114,12 @@ impl Launcher {
 }
 
 impl Ranks {
-    /// Asks all to save and end.
+    /// Asks all ranks to save and exit.
     pub fn stop(&mut self) {
         self.all.iter_mut().for_each(|rank| rank.running.stop());
     }
 
-    /// Ends those that still run, and their reward workers, now.
+    /// Kills the remaining ranks and their reward workers.
     pub fn kill(&mut self) {
         for rank in self.all.iter_mut().filter(|r| r.state.end.is_none()) {
             rank.state.killed = true;
@@ -129,7 +127,7 @@ impl Ranks {
         }
     }
 
-    /// Takes in what a rank says.
+    /// Updates a rank's state from its event.
     pub fn record_event(&mut self, rank: usize, event: &Event) {
         self.sequence += 1;
         let sequence = self.sequence;
@@ -138,7 +136,7 @@ impl Ranks {
         }
     }
 
-    /// Takes in that a rank has ended.
+    /// Records a rank's exit.
     pub fn record_exit(&mut self, rank: usize, end: RankExit) {
         self.sequence += 1;
         if let Some(rank) = self.all.get_mut(rank - self.local.first) {
@@ -146,17 +144,17 @@ impl Ranks {
         }
     }
 
-    /// Whether one still runs.
+    /// Whether any rank is still running.
     pub fn running(&self) -> bool {
         self.all.iter().any(|rank| rank.state.end.is_none())
     }
 
-    /// Whether nothing is left to do for any rank: one has failed, or rank 0 says that the run is done.
+    /// Whether the run is over: a rank has failed, or rank 0 has reported that it is done.
     pub fn over(&self) -> bool {
         self.cause().is_some() || (self.local.first == 0 && self.done())
     }
 
-    /// Whether the run ended in good order, as far as it is known here. Rank 0 says so for all.
+    /// Whether the run ended without an error, as far as this process knows. Rank 0 reports completion for all.
     pub fn succeeded(&self) -> bool {
         self.cause().is_none() && (self.local.first != 0 || self.done())
     }
@@ -165,7 +163,7 @@ impl Ranks {
         self.all.first().is_some_and(|rank| rank.state.done)
     }
 
-    /// Whether one has loaded its models. Before that there is nothing to save.
+    /// Whether any rank has loaded its models. Before that there is nothing to save.
     pub fn ready(&self) -> bool {
         self.all.iter().any(|rank| rank.state.ready)
     }
@@ -180,14 +178,14 @@ impl Ranks {
         self.all.iter().any(|rank| rank.state.complete)
     }
 
-    /// Ranks that had to be ended.
+    /// Lists the ranks that this process had to kill.
     pub fn killed(&self) -> Vec<usize> {
         let numbered = self.local.here().zip(&self.all);
         let killed = numbered.filter(|(_, rank)| rank.state.killed);
         killed.map(|(number, _)| number).collect()
     }
 
-    /// The rank that failed first, and why. One that only lost the others counts when nothing else is known.
+    /// Returns the rank that failed first, and the cause. Lost peers count only if no other failure is known.
     pub fn cause(&self) -> Option<(usize, Cause)> {
         let numbered = self.local.here().zip(&self.all);
         let failures = numbered.filter_map(|(n, rank)| Some((n, rank.state.failure(n)?)));
@@ -195,7 +193,7 @@ impl Ranks {
         first.map(|(number, (_, _, cause))| (number, cause))
     }
 
-    /// Where a rank was when it was last heard: the call's name, if it was in one, and words for it.
+    /// Returns a rank's last known position: the name of its current call, if any, and a description.
     pub fn place(&self, rank: usize) -> (Option<&str>, String) {
         match &self.all[rank - self.local.first].state {
             RankState {
@@ -213,20 +211,20 @@ impl Ranks {
         }
     }
 
-    /// A rank's process.
+    /// Returns a rank's process.
     pub fn process(&self, rank: usize) -> &RankProcess {
         &self.all[rank - self.local.first].running
     }
 }
 
-/// How much a failure explains: the smaller, the more.
+/// Priority of a failure as the root cause; smaller comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum FailureClass {
-    /// A rank was ended, or says what is wrong.
+    /// A rank was killed by a signal, or reported an error.
     Primary,
-    /// A rank gave up silently.
+    /// A rank exited with a code and no error message.
     Silent,
-    /// A rank misses others.
+    /// A rank lost its peers.
     Consequence,
 }
 
@@ -257,7 +255,7 @@ impl RankState {
         }
     }
 
-    /// How rank `number` failed, if it did, with its place in the order of what was heard.
+    /// Returns the failure of rank `number`, if any, with its class and sequence number.
     fn failure(&self, number: usize) -> Option<(FailureClass, usize, Cause)> {
         if let Some((sequence, d)) = &self.error {
             return Some((FailureClass::Primary, *sequence, Cause::Reported(d.clone())));

@@ -1,30 +1,28 @@
-//! What ranks find in their environment, unless the user has set it.
+//! Default environment variables of ranks, which the user's own settings override.
 
 use std::ffi::OsString;
 
+use rlhf_base::disk;
 use rlhf_plan::job::Party;
 
-use rlhf_base::disk;
-
-/// Name, value, and other names by which the user may have decided the same.
+/// Defaults as name, value, and other variables with which the user may have set the same.
 const SETTINGS: [(&str, &str, &[&str]); 6] = [
-    // Where something else needs a core, spinning threads keep the one they wait for from running.
+    // On a shared core, spinning OpenMP threads starve the thread that they wait for.
     ("OMP_WAIT_POLICY", "PASSIVE", &[]),
-    // What is freed stays with the process, which takes as much again in the next pass. Given back, every page of it would
-    // have to be found and cleared anew.
+    // Freed memory stays with the process, since the next pass allocates as much again. Returned to the system, every page would
+    // be faulted in and zeroed anew.
     ("MALLOC_MMAP_THRESHOLD_", "4000000000", &["GLIBC_TUNABLES"]),
     ("MALLOC_TRIM_THRESHOLD_", "8000000000", &["GLIBC_TUNABLES"]),
-    // What leaves the GPU between calls would else leave holes, in which smaller tensors settle, and find no room when it
-    // comes back.
+    // Offloading between calls would otherwise fragment GPU memory: small tensors settle in the gaps, and the offloaded ones no
+    // longer fit on reload.
     (
         "PYTORCH_ALLOC_CONF",
         "expandable_segments:True",
         &["PYTORCH_CUDA_ALLOC_CONF"],
     ),
-    // NCCL would register the buffers of recorded calls, which hangs or fails in such segments.
+    // NCCL would register the buffers of CUDA graphs, which hangs or fails in expandable segments.
     ("NCCL_GRAPH_REGISTER", "0", &[]),
-    // Ranks send to each other while they wait for each other, on a stream each, and two streams of one queue would wait for
-    // ever.
+    // Ranks send and receive concurrently, each on its own CUDA stream; two streams that share a hardware queue would deadlock.
     ("CUDA_DEVICE_MAX_CONNECTIONS", "32", &[]),
 ];
 
@@ -34,7 +32,7 @@ pub fn of_rank(party: Option<&Party>) -> impl Iterator<Item = (&'static str, OsS
         .into_iter()
         .filter(move |(_, _, others)| others.iter().all(is_open));
     let kernels = disk::cache("kernels").map(|folder| ("RLHF_KERNELS", folder.into()));
-    // Ranks that meet on loopback keep NCCL's ports there too.
+    // With a rendezvous on loopback, NCCL's sockets stay on loopback too.
     let is_local = |party: &&Party| {
         ["127.", "localhost:", "[::1]"]
             .iter()

@@ -1,4 +1,4 @@
-//! The type of models whose declaration has no `dtype:`.
+//! Default dtype of models whose declaration has no `dtype:`.
 
 use std::path::Path;
 
@@ -10,10 +10,10 @@ use rlhf_plan::job::{DeviceType, JOB, PLAN};
 use super::fingerprint;
 use crate::hardware::gpus;
 
-/// Begins the line of a written plan that says its type. Plans of format 1 have none, and are f32.
+/// Prefix of the line in a plan file that records its dtype. Plans of format 1 have none, and are f32.
 const PLAN_LINE: &str = "// Plan format 2. Default dtype: ";
 
-/// On this machine. All processors have the same, since numbers depend on it.
+/// Returns the default dtype on this machine's device. It is the same on all CPUs, since results depend on it.
 pub fn on(device: DeviceType) -> Dtype {
     match device {
         DeviceType::Cuda if !gpus::lack_bf16() => Dtype::Bf16,
@@ -21,7 +21,7 @@ pub fn on(device: DeviceType) -> Dtype {
     }
 }
 
-/// What plans for these devices count with.
+/// Returns the default dtype that plans for a cluster assume.
 pub fn planned(cluster: &Cluster) -> Dtype {
     if cluster.device.is_host() {
         Dtype::F32
@@ -30,7 +30,7 @@ pub fn planned(cluster: &Cluster) -> Dtype {
     }
 }
 
-/// Whether a plan was written for f32, which it then keeps on GPUs too. One that a person wrote says nothing.
+/// Whether a plan file was generated for f32, which it then keeps on GPUs too. False for a hand-written plan.
 pub fn is_f32_plan(path: &Path) -> bool {
     let Ok(text) = untrusted::read(path) else {
         return false;
@@ -44,12 +44,12 @@ pub fn is_f32_plan(path: &Path) -> bool {
     }
 }
 
-/// The line by which a written plan remembers its type.
+/// Formats the line that records a plan file's dtype.
 pub fn plan_line(dtype: Dtype) -> String {
     format!("{PLAN_LINE}{}\n", dtype.name())
 }
 
-/// Gives this type to the models that have none, so that the planner counts with it on any device.
+/// Sets the dtype of the models that declare none, so that the planner uses it on any device.
 pub fn declare(graph: &mut Graph, dtype: Dtype) {
     for model in graph
         .models

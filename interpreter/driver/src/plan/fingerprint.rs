@@ -1,7 +1,6 @@
-//! What a written plan remembers of the program it was made for.
+//! Fingerprint of the program that a plan file was generated for.
 //!
-//! A line of its comment has a mark for each call: a digest of how much the call computes, and of which model. Without
-//! the line nothing is compared.
+//! A comment line in the file has one digest per call, of its workload and its model. Without that line nothing is compared.
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Dtype, Graph, ModelKind, Scope};
@@ -9,29 +8,30 @@ use rlhf_lang::source::Span;
 use rlhf_plan::estimate::work::{MeanLengths, PassLimits, Workload};
 use sha2::{Digest, Sha256};
 
-/// What that line begins with.
+/// Prefix of the fingerprint line.
 pub const LINE: &str = "// Made for ";
 
-/// The line for this version of a program.
+/// Formats the fingerprint line of a program.
 pub fn line(graph: &Graph) -> String {
-    let marks = marks(graph);
-    let marks: Vec<String> = marks
+    let digests = digests(graph);
+    let digests: Vec<String> = digests
         .iter()
-        .map(|(n, mark)| format!("{n} {mark}"))
+        .map(|(n, digest)| format!("{n} {digest}"))
         .collect();
-    format!("{LINE}{}\n", marks.join(", "))
+    format!("{LINE}{}\n", digests.join(", "))
 }
 
-/// P212: a plan that was made for another version of the program.
+/// Reports P212 for a plan that was generated for another version of the program.
 pub fn check(plan: &str, graph: &Graph, span: Span) -> Option<Diagnostic> {
     let line = plan.lines().find_map(|line| line.strip_prefix(LINE))?;
     let then: Vec<(&str, &str)> = line
         .split(", ")
-        .filter_map(|mark| mark.rsplit_once(' '))
+        .filter_map(|digest| digest.rsplit_once(' '))
         .collect();
-    let now = marks(graph);
-    let is_same = |(name, mark): &&(String, String)| then.contains(&(name.as_str(), mark.as_str()));
-    let changed = now.iter().filter(|mark| !is_same(mark));
+    let now = digests(graph);
+    let is_same =
+        |(name, digest): &&(String, String)| then.contains(&(name.as_str(), digest.as_str()));
+    let changed = now.iter().filter(|digest| !is_same(digest));
     let gone = then
         .iter()
         .filter(|(name, _)| now.iter().all(|(n, _)| n != name));
@@ -54,14 +54,14 @@ pub fn check(plan: &str, graph: &Graph, span: Span) -> Option<Diagnostic> {
     )
 }
 
-/// The calls that a plan places, with their marks.
-fn marks(graph: &Graph) -> Vec<(String, String)> {
+/// Returns the name and digest of each call that a plan places.
+fn digests(graph: &Graph) -> Vec<(String, String)> {
     let workload = Workload {
         graph,
         shapes: &[],
-        // Marks are of the program, whatever the device.
+        // Digests do not depend on the device.
         dtype: Dtype::F32,
-        // How long texts are is a matter of the data.
+        // Sequence lengths depend on the data, not on the program.
         lengths: MeanLengths {
             prompt: 1.0,
             response: None,
@@ -69,7 +69,7 @@ fn marks(graph: &Graph) -> Vec<(String, String)> {
         rewards: &[],
         limits: PassLimits::OWN,
     };
-    let mark = |id| {
+    let digest = |id| {
         let model = workload.model(id).map(|id| {
             let model = graph.model(id);
             let origin = match model.kind {
@@ -79,7 +79,7 @@ fn marks(graph: &Graph) -> Vec<(String, String)> {
             (origin.kind.checkpoint(), workload.dtype(id), &model.lora)
         });
         let text = format!("{:?} {model:?}", workload.of(id)?);
-        // Plans from before there was a choice keep their marks.
+        // Omitting the default keeps the digests of plans from before `base` existed.
         let digest = Sha256::digest(text.replace(", base: Full", ""));
         let hex: String = digest[..4]
             .iter()
@@ -90,7 +90,7 @@ fn marks(graph: &Graph) -> Vec<(String, String)> {
     graph
         .order(Scope::Step)
         .into_iter()
-        .filter_map(mark)
+        .filter_map(digest)
         .collect()
 }
 

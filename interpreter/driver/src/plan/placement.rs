@@ -1,8 +1,10 @@
-//! The plan of a run: that of `--plan`, `--layout` or `--ranks`, else the program's own, else one rank.
+//! Choice and checks of a run's placement: from `--plan`, `--layout` or `--ranks`, else the program's own, else one rank.
 
 use std::path::{Path, PathBuf};
 
 use rlhf_base::files;
+use rlhf_check::Scripts;
+use rlhf_hub as hub;
 use rlhf_hub::progress::Observer;
 use rlhf_lang::compile::Request;
 use rlhf_lang::diag::{Diagnostic, Level};
@@ -16,9 +18,6 @@ use rlhf_plan::job;
 use rlhf_plan::layout::Layout;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
-
-use rlhf_check::Scripts;
-use rlhf_hub as hub;
 
 use super::fingerprint;
 use super::workload::{self, DataProfile};
@@ -74,17 +73,16 @@ impl PlacementOptions {
     }
 }
 
-/// What a command line makes of a program's plan.
+/// Result of [`choose`].
 pub struct PlacementChoice {
-    /// Where every call runs; `None` when there is an error.
+    /// Ranks and layout of every call; `None` if there is an error.
     pub placement: Option<Placement>,
-    /// What is wrong with the plan, as far as that shows without the models.
+    /// Diagnostics of the plan that need no model shapes.
     pub diagnostics: Vec<Diagnostic>,
 }
 
-/// Finds the plan of a run and puts it into the graph, where later messages find the text to point at. The
-/// text of `--plan` is added to `sources`. Where a cluster started several processes, `launched` says how many: as
-/// many ranks run if nothing else is said.
+/// Chooses a run's placement and stores its `place` item in the graph, so that later diagnostics can point at it. The text of a
+/// plan file is added to `sources`. Under an external launcher the default is one rank per `launched` process.
 pub fn choose(
     options: &PlacementOptions,
     device: job::DeviceType,
@@ -154,12 +152,12 @@ pub fn choose(
     }
     let placement = match (options.layout, &graph.place, options.ranks) {
         (Some(layout), None, ranks) => {
-            agree(ranks, layout.ranks(), &format!("`--layout {layout}` is"))?;
+            check_ranks(ranks, layout.ranks(), &format!("`--layout {layout}` is"))?;
             Placement::symmetric(graph, layout)
         }
         (_, Some(place), ranks) => {
             let said = format!("the plan of `{name}` is");
-            agree(ranks, place.cluster.devices(), &said)?;
+            check_ranks(ranks, place.cluster.devices(), &said)?;
             match Placement::of(graph, place) {
                 Ok(placement) => placement,
                 Err(wrong) => {
@@ -184,8 +182,8 @@ pub fn choose(
     })
 }
 
-/// `--ranks` beside a plan says the same number or is a mistake.
-fn agree(ranks: Option<usize>, planned: usize, said: &str) -> Result<()> {
+/// Refuses a `--ranks` that differs from the plan's world size.
+fn check_ranks(ranks: Option<usize>, planned: usize, said: &str) -> Result<()> {
     match ranks {
         Some(ranks) if ranks != planned => Err(Error::usage(
             format!("`--ranks {ranks}`, and {said} for {planned}"),
@@ -195,9 +193,9 @@ fn agree(ranks: Option<usize>, planned: usize, said: &str) -> Result<()> {
     }
 }
 
-/// What is wrong with a program's own plan, for a check: the shapes of models count where all of them are on
-/// this machine, and what is not run yet is a warning. The devices are those of `on`, or else of the plan. A program without
-/// a plan has the best one for the devices of `on`.
+/// Checks a program's own plan on the cluster `on`, or else on the one that the plan names. Model shapes are used if all are on
+/// this machine, and a feature that does not run yet is a warning. A program without a plan is checked with the best plan for
+/// `on`.
 pub fn check(
     graph: &Graph,
     folder: &Path,
@@ -207,7 +205,7 @@ pub fn check(
     let placement = match (&graph.place, on) {
         (Some(place), _) => Placement::of(graph, place),
         (None, Some(cluster)) => {
-            let found = possible(graph, folder, (cluster, scripts));
+            let found = check_feasible(graph, folder, (cluster, scripts));
             return rlhf_check::silence(found, sources);
         }
         (None, None) => return vec![],
@@ -219,10 +217,10 @@ pub fn check(
             let sound = !has_errors(&found);
             match on {
                 _ if !shapes.is_empty() => {
-                    let priced = priced(graph, folder, &shapes, &placement, (on, scripts));
+                    let priced = check_cost(graph, folder, &shapes, &placement, (on, scripts));
                     found.extend(priced.into_iter().filter(|_| sound));
                 }
-                Some(on) => found.push(shapeless(graph, on)),
+                Some(on) => found.push(unknown_shapes(graph, on)),
                 None => {}
             }
             found
@@ -248,15 +246,15 @@ pub fn check(
     rlhf_check::silence(found, sources)
 }
 
-/// What no plan can mend, for a program without one: it does not fit, or its rewards are slow.
-fn possible(
+/// Reports problems that no plan can fix: the models do not fit, or the rewards are slow.
+fn check_feasible(
     graph: &Graph,
     folder: &Path,
     (cluster, scripts): (&Cluster, Scripts),
 ) -> Vec<Diagnostic> {
     let shapes = local(graph, folder);
     if shapes.is_empty() {
-        return vec![shapeless(graph, cluster)];
+        return vec![unknown_shapes(graph, cluster)];
     }
     let expected = DataProfile::of(graph, folder, scripts);
     let calls = workload::calls(graph, &shapes, &expected, cluster);
@@ -268,8 +266,8 @@ fn possible(
     found
 }
 
-/// D315 for devices that were asked about, where nobody knows what is to fit there.
-fn shapeless(graph: &Graph, on: &Cluster) -> Diagnostic {
+/// Makes the D315 warning that memory cannot be estimated, since a model's shape is unknown.
+fn unknown_shapes(graph: &Graph, on: &Cluster) -> Diagnostic {
     let message = format!(
         "whether `{}` fits on {on} is not known: the checkpoint of a model is not here",
         graph.name
@@ -279,8 +277,8 @@ fn shapeless(graph: &Graph, on: &Cluster) -> Diagnostic {
     d.help("its config.json is enough")
 }
 
-/// What the plan does badly on its devices, where it is known what they are.
-fn priced(
+/// Reports the plan's memory and performance problems, if its devices are known.
+fn check_cost(
     graph: &Graph,
     folder: &Path,
     shapes: &[ModelShape],
@@ -303,7 +301,7 @@ fn priced(
     found
 }
 
-/// P206: devices of which nothing is known, so that no plan can be held against them.
+/// Makes the P206 hint for an unknown device kind, on which no plan can be estimated.
 pub fn unknown_device(kind: &str, span: Span) -> Diagnostic {
     let d = Diagnostic::hint("P206", span, format!("no device `{kind}` is known"));
     d.help(format!(
@@ -312,7 +310,7 @@ pub fn unknown_device(kind: &str, span: Span) -> Diagnostic {
     ))
 }
 
-/// The shapes of all models whose checkpoints are on this machine; none where one is missing.
+/// Returns the shapes of all models from local checkpoints; empty if one is missing.
 pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
     let mut shapes: Vec<ModelShape> = vec![];
     for model in &graph.models {
@@ -332,7 +330,7 @@ pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
     shapes
 }
 
-/// The shapes of all models, read from their checkpoints' directories.
+/// Reads the shapes of all models from their checkpoint directories.
 pub fn shapes(graph: &Graph, checkpoints: &[PathBuf], folder: &Path) -> Result<Vec<ModelShape>> {
     let models = graph.models.iter().zip(checkpoints);
     models

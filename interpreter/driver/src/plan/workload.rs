@@ -1,9 +1,11 @@
-//! What planning needs to know of a program, found on this machine.
+//! Inputs of the cost model: model shapes, sequence lengths and reward times.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use rlhf_check::Scripts;
 use rlhf_hub::progress::Observer;
+use rlhf_hub::{self as hub, Parts};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{AxisSize, Graph, Model, ModelKind};
 use rlhf_lang::source::Span;
@@ -17,17 +19,13 @@ use rlhf_plan::kv_cache::CacheBudget;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
-use rlhf_check::Scripts;
-use rlhf_hub::{self as hub, Parts};
-
 use super::{PlanOptions, dtypes};
 use crate::{Error, Result};
 
-/// Tokens of a prompt where nothing says how long they are.
+/// Prompt length in tokens if the data does not give one.
 const PROMPT: f64 = 128.0;
 
-/// The shapes of all models. A directory needs no more than its config.json, and of a model on the hub no more is
-/// fetched.
+/// Returns the shapes of all models. Only each `config.json` is needed, and no weights are downloaded.
 pub fn shapes(graph: &Graph, folder: &Path, observer: &dyn Observer) -> Result<Vec<ModelShape>> {
     let mut shapes: Vec<ModelShape> = vec![];
     for model in &graph.models {
@@ -45,9 +43,10 @@ pub fn shapes(graph: &Graph, folder: &Path, observer: &dyn Observer) -> Result<V
                             Some(first) => (*first, graph.models[0].name.as_str()),
                             None => {
                                 let own = Parts::Config;
-                                let usual = hub::resolve(hub::USUAL, *span, folder, own, observer);
+                                let usual =
+                                    hub::resolve(hub::DEFAULT_MODEL, *span, folder, own, observer);
                                 let usual = usual?;
-                                (shape(&usual, *span)?, hub::USUAL)
+                                (shape(&usual, *span)?, hub::DEFAULT_MODEL)
                             }
                         };
                         observer.message(&format!(
@@ -76,22 +75,22 @@ pub fn scripts(no_scripts: bool) -> Scripts {
     }
 }
 
-/// What the data says of a program's work.
+/// Workload statistics measured on a program's data.
 #[derive(Clone, Debug)]
 pub struct DataProfile {
-    /// How long prompts and responses are.
+    /// Mean prompt and response lengths.
     pub lengths: MeanLengths,
-    /// Seconds that each reward takes for one response.
+    /// Seconds per response of each reward.
     rewards: Vec<f64>,
 }
 
 impl DataProfile {
-    /// As the first rows have it. Rewards that were not tried before are tried where scripts may run.
+    /// Measures the first rows. Rewards without a cached timing are run if `scripts` allows.
     pub fn of(graph: &Graph, folder: &Path, scripts: Scripts) -> DataProfile {
         DataProfile::with_prompts(graph, folder, None, scripts)
     }
 
-    /// The same with what a command line says.
+    /// Measures like [`DataProfile::of`], but lengths in the options take precedence.
     pub fn with_options(
         graph: &Graph,
         folder: &Path,
@@ -144,14 +143,14 @@ pub struct Sizing {
     pub forecast: Forecast,
     /// Tokens of a micro-batch in training.
     pub pass_tokens: usize,
-    /// Tokens above which a training pass recomputes its activations.
+    /// Tokens above which a training pass uses activation checkpointing.
     pub recompute_above: Option<usize>,
     /// Capacity of the KV cache of each `generate` call, by node.
     pub kv_caches: BTreeMap<u32, CacheBudget>,
 }
 
-/// The forecast and memory sizes of a plan with `free` bytes on each device, where the system says how many there are.
-/// `pass_tokens` chooses the size of its micro-batches.
+/// Computes a placement's forecast and memory sizes for `free` bytes per device, if known. `pass_tokens` chooses the micro-batch
+/// size.
 pub fn sizing(
     graph: &Graph,
     shapes: &[ModelShape],
@@ -160,7 +159,7 @@ pub fn sizing(
     (cluster, free): (&Cluster, Option<u64>),
     pass_tokens: impl FnOnce(&Calls) -> usize,
 ) -> Sizing {
-    // A run does not wait for a trial of its rewards.
+    // A run does not wait for its rewards to be timed.
     let expected = DataProfile::of(graph, folder, Scripts::LeaveOut);
     let mut available = cluster.clone();
     available.device.memory = free.unwrap_or(cluster.device.memory);
@@ -179,7 +178,7 @@ pub fn sizing(
     }
 }
 
-/// The fastest plan for these devices.
+/// Searches for the fastest placement on a cluster.
 pub fn best(
     graph: &Graph,
     folder: &Path,
@@ -190,14 +189,14 @@ pub fn best(
     let expected = DataProfile::of(graph, folder, Scripts::Run);
     let calls = calls(graph, &shapes, &expected, cluster);
     let found = search(&calls, &[], &SearchBudget::default());
-    // What does not fit is said of the plan that the run then has.
+    // If nothing fits, the run's memory check reports that for the fallback placement.
     Ok(found.map_or_else(
         |_| Placement::widest(graph, cluster.ranks()),
         |found| found.placement,
     ))
 }
 
-/// M119 for lengths that were said or expected.
+/// Reports M119 if the given or mean lengths exceed a model's context.
 pub fn too_long(calls: &Calls) -> Vec<Diagnostic> {
     let Workload { graph, shapes, .. } = calls.costs.workload;
     let long = calls.all().iter().filter_map(|call| {
@@ -218,7 +217,7 @@ pub fn too_long(calls: &Calls) -> Vec<Diagnostic> {
     long.collect()
 }
 
-/// The calls of a program, and what they cost on a cluster.
+/// Builds the cost model of a program's calls on a cluster.
 pub fn calls<'g>(
     graph: &'g Graph,
     shapes: &'g [ModelShape],
@@ -236,7 +235,7 @@ pub fn calls<'g>(
     Calls::new(Costs { workload, cluster })
 }
 
-/// The shape of a model as the program declares it. `dir` has its config.json.
+/// Returns a model's shape with the program's options applied. `dir` has its `config.json`.
 pub fn declared(dir: &Path, model: &Model, folder: &Path) -> Result<ModelShape> {
     let mut shape = shape(dir, model.span)?.declared(model);
     let adapter = model
@@ -247,7 +246,7 @@ pub fn declared(dir: &Path, model: &Model, folder: &Path) -> Result<ModelShape> 
     Ok(shape)
 }
 
-/// The shape that a checkpoint's config.json says.
+/// Reads a shape from a checkpoint's `config.json`.
 fn shape(dir: &Path, span: Span) -> Result<ModelShape> {
     let path = dir.join("config.json");
     let wrong = |what: String| {

@@ -1,4 +1,4 @@
-//! Uploads to the Hugging Face hub, by its own Python package. That finds the token itself, so no command line or file has it.
+//! Uploads to the Hugging Face hub through `huggingface_hub`. That finds the token itself, so it is in no command line or file.
 
 use std::ffi::OsStr;
 use std::io;
@@ -8,29 +8,29 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
 use rlhf_workers::process::environment::without_credentials;
+use rlhf_workers::python;
 use tempfile::TempDir;
 
 use crate::run_dir::model_card;
 use crate::run_dir::saved_model::SavedModel;
 use crate::{Error, Result};
-use rlhf_workers::python;
 
 const UPLOAD: &str = include_str!("upload.py");
 
-/// A repository that is there and takes the user's token.
+/// An existing repository that accepts the user's token.
 #[derive(Clone)]
 pub struct Repository {
     name: String,
     python: String,
 }
 
-/// A model with its card, which later saves leave as it is.
+/// Hard-linked copy of a model with its card, which later saves do not change.
 struct Snapshot {
     folder: TempDir,
     label: String,
 }
 
-/// The result of a call of the hub.
+/// Result of an upload.
 struct Receipt {
     url: String,
     /// Files of an earlier model that the commit has removed.
@@ -38,7 +38,7 @@ struct Receipt {
 }
 
 impl Repository {
-    /// Makes it if it is not there.
+    /// Opens a repository, creating it if necessary.
     pub fn open(name: &str) -> Result<Repository> {
         let repository = Repository {
             name: name.into(),
@@ -54,7 +54,7 @@ impl Repository {
         Ok(repository)
     }
 
-    /// Uploads a model with its card, in one commit that deletes other weights; gives a line that says so, or why not.
+    /// Uploads a model with its card, in one commit that deletes other weights. Returns a status line, or the error message.
     pub fn push(&self, model: &SavedModel) -> Result<String, String> {
         self.send(Snapshot::of(model))
     }
@@ -113,7 +113,7 @@ impl Snapshot {
     }
 }
 
-/// Symbolic links stay behind: in a stranger's run one may lead to any file.
+/// Hard-links or copies a folder's files. Symlinks are skipped: in an untrusted run they may point at any file.
 fn link(from: &Path, to: &Path) -> io::Result<()> {
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
@@ -128,29 +128,29 @@ fn link(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Uploads beside a run, which never waits for them. Of the saves that come during one, the newest is next.
+/// Background uploads, which never block the run. Of the saves that arrive during an upload, only the newest is sent next.
 pub struct Uploads {
     saves: Sender<io::Result<Snapshot>>,
     thread: JoinHandle<()>,
-    /// A line for each.
-    pub news: Receiver<String>,
+    /// One status line per upload.
+    pub messages: Receiver<String>,
 }
 
 impl Uploads {
     pub fn start(repository: Repository) -> Uploads {
-        let ((saves, waiting), (say, news)) = (channel(), channel());
+        let ((saves, waiting), (say, messages)) = (channel(), channel());
         let thread = std::thread::spawn(move || {
             while let Ok(next) = waiting.recv() {
                 let (Ok(line) | Err(line)) =
                     repository.send(waiting.try_iter().last().unwrap_or(next));
-                // Those of a run that is over are not shown.
+                // The receiver is gone once the run is over.
                 let _ = say.send(line);
             }
         });
         Uploads {
             saves,
             thread,
-            news,
+            messages,
         }
     }
 
@@ -159,11 +159,11 @@ impl Uploads {
         let _ = self.saves.send(Snapshot::of(model));
     }
 
-    /// Waits for what is under way, and gives the lines that were not taken yet.
+    /// Waits for pending uploads, and returns the unread status lines.
     pub fn finish(self) -> Vec<String> {
         drop(self.saves);
-        // A panic has been shown.
+        // The panic hook has already reported a panic.
         let _ = self.thread.join();
-        self.news.try_iter().collect()
+        self.messages.try_iter().collect()
     }
 }

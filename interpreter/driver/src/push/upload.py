@@ -1,6 +1,6 @@
 """Makes a repository on the Hugging Face hub and, given a folder and a message, uploads that folder.
 
-The last line on standard output is the repository's address or, with exit code 1, what went wrong. Each line
+The last line on standard output is the repository's URL or, with exit code 1, the error. Each line
 `deleted NAME` before it is a file of an earlier model that the commit has removed.
 """
 
@@ -29,7 +29,7 @@ MODEL_FILE = re.compile(
 def send(repository: str, upload: list[str], seconds: float) -> str:
     import huggingface_hub as hub
 
-    # The library waits for ever.
+    # huggingface_hub sets no timeout itself.
     hub.get_session().timeout = seconds
     api = hub.HfApi()
     if upload:
@@ -50,7 +50,7 @@ def send(repository: str, upload: list[str], seconds: float) -> str:
 
 
 def explain(error: Exception, seconds: float) -> tuple[str, bool]:
-    """A sentence, and whether another try may help."""
+    """Returns the error message, and whether a retry may succeed."""
     status = getattr(getattr(error, "response", None), "status_code", None)
     kind = type(error).__name__
     if status in (401, 403):

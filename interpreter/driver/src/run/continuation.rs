@@ -1,4 +1,4 @@
-//! `--continue`: one command that begins a run, and resumes it when it is started again.
+//! `--continue`: one command that begins a run, and resumes it when repeated.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -27,7 +27,7 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
     let saved = run.is_resumable();
     let manifest = match run.manifest() {
         Ok(manifest) => Some(manifest),
-        // Before the manifest is there, nothing has happened that a new run would not do again.
+        // Without a manifest, nothing has happened that a new run would not repeat.
         Err(e) if e.kind() == ErrorKind::NotFound && !saved => None,
         Err(e) => {
             return Err(Error::usage(
@@ -64,13 +64,13 @@ pub fn decide(program: &Program, options: &RunOptions, dir: &Path) -> Result<Con
     })
 }
 
-/// Whether the run in a directory had `--no-save`. It left no model, however far it came.
+/// Whether the run had `--no-save`, and so left no model however far it came.
 fn saved_nothing(run: &RunDir) -> bool {
     let job = run.json::<serde_json::Value>(JOB);
     job.is_ok_and(|job| job["no_save"] == true)
 }
 
-/// What the command line and its program say now and did not say then.
+/// Lists the differences between this request and the stored run's.
 fn changes(program: &Program, seed: u64, manifest: &Manifest) -> Vec<String> {
     let mut changes = vec![];
     if manifest::sha256(&program.text) != manifest.program.sha256 {
@@ -101,13 +101,13 @@ fn changes(program: &Program, seed: u64, manifest: &Manifest) -> Vec<String> {
     changes
 }
 
-/// Makes room for a run that begins again where another one ended before it had saved anything. What that one saved of
-/// its models all the same stays until there is something newer.
+/// Removes the logs of a run that ended without a resume state, so that a new one can begin there; returns whether there was
+/// one. Models that it exported stay until they are overwritten.
 pub fn clear_unsaved_run(dir: &Path) -> Result<bool> {
     if !dir.join(PROGRAM).is_file() {
         return Ok(false);
     }
-    // It may still be at it.
+    // The earlier run may still be going.
     create::lock(dir)?;
     for name in [METRICS, SAMPLES] {
         match std::fs::remove_file(dir.join(name)) {

@@ -1,4 +1,4 @@
-//! Notices that all ranks of this process are frozen. A rank's own watchdog notices every other stall, but freezes with it.
+//! Detects that all local ranks are frozen. A rank's own watchdog detects every other stall, but freezes with its process.
 
 use std::time::Duration;
 
@@ -7,22 +7,22 @@ use rlhf_plan::job::{HEARTBEAT_MILLIS, stall_warning};
 
 use crate::launch::{LocalRanks, Ranks};
 
-/// The pause between two events of a rank that is alive, at most.
+/// Maximum interval between two events of a live rank.
 pub const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MILLIS);
 
-/// The time that a rank gets to load libtorch before its first event, on top of the patience.
+/// Extra time, on top of the patience, for a rank to load libtorch before its first event.
 const STARTING: Duration = Duration::from_secs(60);
 
-/// The time since any rank of this process was last heard.
+/// Timer since the last event of any local rank.
 pub struct Heartbeat {
     patience: Duration,
-    /// The sum of the waits without an event, so that the time for which this process is suspended does not count.
+    /// Sum of the waits without an event. Unlike a clock, it excludes the time that this process is suspended.
     silence: Duration,
-    /// The part of it that does not count.
+    /// Part of `silence` that is exempt from the limits.
     allowed: Duration,
 }
 
-/// A silence that has reached a limit.
+/// A stall that has reached a limit.
 pub enum Stall {
     /// The warning that names the ranks.
     Warning(Diagnostic),
@@ -39,12 +39,12 @@ impl Heartbeat {
         }
     }
 
-    /// Takes in any event of a rank.
+    /// Resets the timer, on any event of a rank.
     pub fn reset(&mut self) {
         (self.silence, self.allowed) = (Duration::ZERO, HEARTBEAT);
     }
 
-    /// Takes in a wait of one [`HEARTBEAT`] without an event.
+    /// Counts one [`HEARTBEAT`] without an event.
     pub fn missed(&mut self, ranks: &Ranks, local: &LocalRanks) -> Option<Stall> {
         self.silence += HEARTBEAT;
         let limits = [

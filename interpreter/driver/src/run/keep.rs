@@ -1,4 +1,4 @@
-//! `--keep` and `--keep-best`, held against the program.
+//! Checkpoint retention: `--keep` and `--keep-best`, validated against the program.
 
 use rlhf_lang::graph::Graph;
 use rlhf_plan::job::{BEST, Criterion, Job, Keep};
@@ -6,7 +6,7 @@ use rlhf_plan::job::{BEST, Criterion, Job, Keep};
 use super::RunOptions;
 use crate::{Error, Result};
 
-/// A metric with one of these words in its name is better when lower.
+/// Words in a metric's name that mean lower is better.
 const LOSSES: [&str; 9] = [
     "loss",
     "nll",
@@ -19,7 +19,7 @@ const LOSSES: [&str; 9] = [
     "ppl",
 ];
 
-/// What the command line asks for; a resumed run keeps what it is not told anew.
+/// Returns the requested retention. A resumed run keeps the settings that are not given again.
 pub fn requested(options: &RunOptions, graph: &Graph, earlier: Option<&Job>) -> Result<Keep> {
     let before = earlier.map(|job| job.keep.clone()).unwrap_or_default();
     let best = options
@@ -32,7 +32,7 @@ pub fn requested(options: &RunOptions, graph: &Graph, earlier: Option<&Job>) -> 
     })
 }
 
-/// Says in which direction a metric was understood.
+/// Formats the status line that states whether the metric is maximised or minimised.
 pub fn line(criterion: &Criterion) -> String {
     match criterion {
         Criterion::Max(metric) => format!("keep  the highest `{metric}` as {BEST}"),

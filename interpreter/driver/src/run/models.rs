@@ -1,9 +1,10 @@
-//! The models and the data of a run: where they are, and whether they fit.
+//! Resolution of a run's checkpoints and data sets, and the check that it fits in memory.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use rlhf_hub::progress::Observer;
+use rlhf_hub::{self as hub, Parts};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::display::number;
 use rlhf_lang::graph::{AxisSize, DataFormat, Dtype, Graph, Init, Model, ModelKind, NodeKind};
@@ -16,10 +17,9 @@ use rlhf_plan::shape::ModelShape;
 use crate::Result;
 use crate::hardware::gpus;
 use crate::hardware::machine;
-use rlhf_hub::{self as hub, Parts};
 
-/// The directory of every model's checkpoint, in the graph's order: of its base where it is an adapter. A run that
-/// resumes has those that it began with, whatever its names stand for by now.
+/// Resolves each model's checkpoint directory, in the graph's order; for an adapter, that of its base. A resumed run keeps its
+/// original directories, whatever the names resolve to now.
 pub fn checkpoints(
     graph: &Graph,
     folder: &Path,
@@ -34,7 +34,7 @@ pub fn checkpoints(
         };
         let began = earlier.and_then(|job| job.checkpoints.get(index));
         let began = began.map(PathBuf::from);
-        let kept = began.clone().filter(|dir| hub::serves(dir, parts));
+        let kept = began.clone().filter(|dir| hub::has_parts(dir, parts));
         let directory = match (&model.kind, kept) {
             // A frozen model is declared after its origin.
             (ModelKind::Frozen(origin), _) => directories[origin.0 as usize].clone(),
@@ -63,8 +63,8 @@ pub fn checkpoints(
     Ok(directories)
 }
 
-/// The directory of the adapter that stands on a model's checkpoint, in the graph's order. A run that resumes keeps its
-/// own: if one is gone, the ranks say so instead of loading the bare base.
+/// Resolves each model's PEFT adapter directory, in the graph's order. A resumed run keeps its original ones: if one is gone,
+/// the ranks fail instead of loading the bare base.
 pub fn adapters(graph: &Graph, folder: &Path, earlier: Option<&Job>) -> Vec<Option<PathBuf>> {
     let adapter = |(index, model): (usize, &Model)| {
         let began = earlier.and_then(|job| job.adapters.get(index)?.as_ref().map(PathBuf::from));
@@ -78,8 +78,7 @@ pub fn adapters(graph: &Graph, folder: &Path, earlier: Option<&Job>) -> Vec<Opti
     graph.models.iter().enumerate().map(adapter).collect()
 }
 
-/// The data sets of a run: those of the hub are found or fetched, and their paths are directories from
-/// then on.
+/// Finds or downloads the hub data sets, and replaces their ids in the graph with directories.
 pub fn datasets(graph: &mut Graph, folder: &Path, observer: &dyn Observer) -> Result<()> {
     for data in graph.data.iter_mut().filter(|d| d.format == DataFormat::Hf) {
         let directory = hub::dataset(data, folder, observer)?;
@@ -89,25 +88,24 @@ pub fn datasets(graph: &mut Graph, folder: &Path, observer: &dyn Observer) -> Re
     Ok(())
 }
 
-/// What ranks compute on.
+/// Compute settings of the ranks.
 #[derive(Clone, Copy, Debug)]
-pub struct On {
-    /// The kind of device.
+pub struct Compute {
+    /// Device type.
     pub device: DeviceType,
-    /// Threads of each rank.
+    /// Threads per rank.
     pub threads: usize,
-    /// The type of models that do not say.
+    /// Default dtype of models.
     pub dtype: Dtype,
 }
 
-/// The plan in one line, after making sure that the ranks of this machine, which are `here`, fit in its memory or in
-/// that of their GPUs.
+/// Checks that the local ranks `here` fit in host or GPU memory, and formats the plan's status line.
 pub fn plan(
     graph: &Graph,
     shapes: &[ModelShape],
     forecast: &Forecast,
     here: Range<usize>,
-    on: On,
+    on: Compute,
 ) -> Result<String> {
     let (need, available) = match on.device {
         DeviceType::Cpu => (needed(forecast, &here), machine::available_memory()),
@@ -142,7 +140,7 @@ pub fn plan(
     Ok(line)
 }
 
-/// Bytes that each of so many ranks of this machine can take, where the system says.
+/// Returns the free bytes per rank when `ranks` share this machine, if known.
 pub fn free(device: DeviceType, ranks: usize) -> Option<u64> {
     match device {
         DeviceType::Cpu => Some(machine::available_memory()? / ranks as u64),
@@ -150,7 +148,7 @@ pub fn free(device: DeviceType, ranks: usize) -> Option<u64> {
     }
 }
 
-/// What ranks hold together.
+/// Sums the forecast memory of a range of ranks.
 fn needed(forecast: &Forecast, ranks: &Range<usize>) -> Memory {
     let mut need = Memory::default();
     for held in &forecast.memory {
@@ -164,7 +162,7 @@ fn needed(forecast: &Forecast, ranks: &Range<usize>) -> Memory {
     need
 }
 
-/// P201, before anything is loaded.
+/// Makes the out-of-memory error P201, reported before anything is loaded.
 fn too_large(graph: &Graph, need: &Memory, available: u64) -> Diagnostic {
     let message = format!(
         "this run needs about {} and {} is available",
@@ -185,7 +183,7 @@ fn too_large(graph: &Graph, need: &Memory, available: u64) -> Diagnostic {
     ))
 }
 
-/// `policy 135M f32 + anchor (frozen)`
+/// Describes the models: `policy 135M f32 + anchor (frozen)`.
 fn models(graph: &Graph, shapes: &[ModelShape], dtype: Dtype) -> String {
     let parts = graph.models.iter().zip(shapes);
     let parts = parts.map(|(model, shape)| match model.kind {
@@ -202,7 +200,7 @@ fn models(graph: &Graph, shapes: &[ModelShape], dtype: Dtype) -> String {
     parts.collect::<Vec<_>>().join(" + ")
 }
 
-/// `64 responses ≤ 24 tokens per iteration`, of the step's first rollout.
+/// Describes the step's first rollout: `64 responses ≤ 24 tokens per iteration`.
 fn responses(graph: &Graph) -> Option<String> {
     let nodes = graph.order(rlhf_lang::graph::Scope::Step);
     let rollout = nodes

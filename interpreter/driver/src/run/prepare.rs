@@ -1,7 +1,8 @@
-//! From a checked program to a run directory with the job that the ranks read.
+//! Second stage of a launch: downloads weights, sizes memory, creates the run directory and writes the ranks' job.
 
 use std::path::{Path, PathBuf};
 
+use rlhf_base::disk;
 use rlhf_lang::display::number;
 use rlhf_plan::estimate::forecast::{Basis, Forecast, PeakMemory};
 use rlhf_plan::estimate::simulate::Calls;
@@ -9,10 +10,8 @@ use rlhf_plan::job::{self, DeviceType, FORECAST, JOB, Job, PLAN, RANKS, RESUME};
 use rlhf_plan::program::RankProgram;
 use rlhf_plan::rehearse::rehearse;
 use rlhf_plan::shape::ModelShape;
-use serde::Serialize;
-
-use rlhf_base::disk;
 use rlhf_workers::python;
+use serde::Serialize;
 
 use super::publish::Publisher;
 use super::reporter::Reporter;
@@ -28,7 +27,7 @@ use crate::run_dir::manifest::Manifest;
 use crate::run_dir::resume::StoredRun;
 use crate::{Error, Result};
 
-/// Finds the models and the data, checks that they fit, and writes everything that the ranks need.
+/// Resolves the models and the data, checks that they fit, and writes everything that the ranks need.
 pub(super) fn prepare(
     request: &Request,
     validated: Validated,
@@ -54,9 +53,9 @@ pub(super) fn prepare(
     models::datasets(&mut resolved, &program.folder, reporter)?;
 
     let local = LocalRanks::new(launched, Some(placement.ranks))?;
-    let each = machine::threads(local.count, local.beside);
+    let each = machine::threads(local.count, local.on_node);
     check_oversubscription(&local)?;
-    // Sums of other numbers of threads or micro-batches differ in their last bits.
+    // A resumed run keeps its thread count and micro-batch size, since they change the rounding of sums.
     let same = earlier
         .as_ref()
         .filter(|earlier| earlier.job.placement == *placement);
@@ -73,7 +72,7 @@ pub(super) fn prepare(
         ranks,
         *device,
     )?;
-    let free = models::free(*device, local.beside);
+    let free = models::free(*device, local.on_node);
     let size = |calls: &Calls| match same.filter(|_| *device == DeviceType::Cpu) {
         Some(earlier) => earlier.job.pass_tokens,
         None => calls.pass_tokens(placement, free.unwrap_or(0)),
@@ -92,7 +91,7 @@ pub(super) fn prepare(
         size,
     );
     let here = local.first..local.first + local.count;
-    let on = models::On {
+    let on = models::Compute {
         device: *device,
         threads,
         dtype,
@@ -112,7 +111,7 @@ pub(super) fn prepare(
         .map(|rank| forecast.of(rank).map_or(0, PeakMemory::total))
         .collect();
     let job = Job {
-        snapshot_memory: snapshot_memory(*device, &counted, local.beside),
+        snapshot_memory: snapshot_memory(*device, &counted, local.on_node),
         skip_non_finite: options
             .skip_non_finite
             .or(stored.map(|job| job.skip_non_finite))
@@ -180,11 +179,11 @@ pub(super) fn prepare(
     })
 }
 
-/// Half of the host memory that each of the `beside` ranks of this machine leaves free. The rest is for the file that it assembles,
-/// for offloaded tensors and for rewards.
-fn snapshot_memory(device: DeviceType, counted: &[u64], beside: usize) -> u64 {
+/// Returns the budget for save snapshots: half of the host memory that each of the `on_node` ranks leaves free. The rest is for
+/// the file being assembled, offloaded tensors and rewards.
+fn snapshot_memory(device: DeviceType, counted: &[u64], on_node: usize) -> u64 {
     let on_host = counted.iter().max().filter(|_| device == DeviceType::Cpu);
-    let free = models::free(DeviceType::Cpu, beside).unwrap_or(0);
+    let free = models::free(DeviceType::Cpu, on_node).unwrap_or(0);
     free.saturating_sub(on_host.copied().unwrap_or(0)) / 2
 }
 
@@ -204,7 +203,7 @@ fn has_iterations_left(options: &RunOptions, earlier: Option<&StoredRun>) -> Res
     Ok(())
 }
 
-/// The directory of the run: the resumed one, a new one, or the one that the first process makes.
+/// Returns the run directory: the resumed one, a new one, or the one that the first process creates.
 fn directory(request: &Request, validated: &Validated) -> Result<PathBuf> {
     let options = &request.options;
     let Validated {
@@ -225,7 +224,7 @@ fn directory(request: &Request, validated: &Validated) -> Result<PathBuf> {
     })
 }
 
-/// Writes the manifest and the plan. A resumed run drops what it logged after its last save, and shows the rest.
+/// Writes the manifest and the plan. A resumed run drops what it logged after its last save, and loads the rest into `summary`.
 fn open_records(
     options: &RunOptions,
     validated: &Validated,
@@ -240,7 +239,7 @@ fn open_records(
         summary.resumed_steps = summary.steps.len();
         manifest
     } else {
-        // The first text is the program; the standard library's belong to the version.
+        // The first source is the program; standard library modules come with the version.
         let texts = validated.sources.iter().skip(1).map(|(_, source)| source);
         let libraries: Vec<_> = texts
             .filter(|source| rlhf_stdlib::module(&source.name).is_none())
@@ -255,7 +254,7 @@ fn open_records(
     Ok(manifest)
 }
 
-/// The lines between the plan and the first iteration. `stored` is the job of a run that resumes.
+/// Reports the status lines between the plan and the first iteration. `stored` is the job of a resumed run.
 fn announce(
     options: &RunOptions,
     reporter: &Reporter,
@@ -305,7 +304,7 @@ fn write(out: &Path, name: &str, value: &impl Serialize) -> Result<()> {
     written.map_err(|e| unwritable(out, &e))
 }
 
-/// Ranks for each core of a machine that are still of some use, if only for a try.
+/// Limit of oversubscription, beyond which even a trial run is useless.
 const MAX_RANKS_PER_CORE: usize = 32;
 
 fn check_oversubscription(local: &LocalRanks) -> Result<()> {
@@ -324,8 +323,7 @@ fn check_oversubscription(local: &LocalRanks) -> Result<()> {
     ))
 }
 
-/// Whether the models can be laid out as the plan says, and whether its ranks' lists fit together: warnings
-/// are shown, an error ends the run.
+/// Checks that the models can be sharded as placed, and that the ranks' instruction lists match. Warnings become events.
 fn check_placement(
     validated: &Validated,
     shapes: &[ModelShape],

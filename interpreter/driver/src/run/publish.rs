@@ -1,4 +1,4 @@
-//! What becomes of the models that a run saves: their cards, and `--push`.
+//! Publication of a run's saved models: model cards, and `--push`.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,7 @@ use crate::run_dir::model_card;
 use crate::run_dir::saved_model::{SavedModel, first_trained};
 use crate::{Error, Result, shell};
 
-/// Where a run's model goes.
+/// Uploader of a run's model to a hub repository.
 pub struct Publisher {
     repository: Repository,
     to: String,
@@ -22,7 +22,7 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// A wrong name or token is found before any training.
+    /// Opens the requested repository, so that a wrong name or token is found before training.
     pub fn requested(options: &RunOptions, graph: &Graph) -> Result<Option<Publisher>> {
         let Some(to) = &options.push else {
             return Ok(None);
@@ -47,7 +47,7 @@ impl Publisher {
     pub fn on_event(&self, event: &Event, reporter: &Reporter) {
         let Some(uploads) = &self.uploads else { return };
         uploads
-            .news
+            .messages
             .try_iter()
             .for_each(|line| reporter.notice(line));
         if let Event::Saved { iteration, path } = event
@@ -59,7 +59,7 @@ impl Publisher {
         }
     }
 
-    /// Waits for the uploads of saves.
+    /// Waits for the background uploads.
     pub fn wait(&mut self, reporter: &Reporter) {
         if let Some(uploads) = self.uploads.take() {
             reporter.notice("waiting for the upload of the last save");

@@ -193,7 +193,7 @@ fn is_relayed(
     }
 }
 
-/// What ended the run: what a rank says, or R402 for one that is gone and did not say why.
+/// Returns the error that ended the run: a rank's own, or R402 for a rank that exited without one.
 fn failure(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
     let (rank, cause) = match ranks.cause() {
         Some((rank, Cause::Reported(d))) if local.ranks > 1 && d.help.is_none() => {

@@ -1,4 +1,4 @@
-//! The directory of a run: its name and its lock.
+//! Creation and locking of run directories.
 
 use std::fs::File;
 use std::io::ErrorKind;
@@ -13,18 +13,17 @@ use rustix::io::Errno;
 use super::unreadable;
 use crate::{Error, Result};
 
-/// The time that the processes of a killed run get to let go of its directory.
+/// Time that the processes of a killed run get to release its directory.
 const RELEASE: Duration = Duration::from_secs(10);
 
-/// Where the run directory is when several processes were started for the run and have to find it without
-/// speaking to each other: `wanted`, or one named after the `job` that started them.
+/// Returns the directory that a run's processes agree on without communicating: `wanted`, or one named after their `job`.
 pub fn shared(wanted: Option<&Path>, program: &str, job: Option<&str>) -> Option<PathBuf> {
     let named = || Some(Path::new("runs").join(format!("{program}-job-{}", job?)));
     wanted.map(PathBuf::from).or_else(named)
 }
 
-/// Makes the directory: `wanted`, which must be absent or empty, or the next free
-/// `runs/<program>-<n>` under the working directory. Other ranks may have begun to write their logs.
+/// Creates the directory: `wanted`, which must be absent or empty, or the next free `runs/<program>-<n>` under the working
+/// directory. Logs that other ranks have begun to write do not count.
 pub fn create(wanted: Option<&Path>, program: &str) -> Result<PathBuf> {
     let fail = |path: &Path, error: std::io::Error| {
         Error::failed(
@@ -61,7 +60,7 @@ pub fn create(wanted: Option<&Path>, program: &str) -> Result<PathBuf> {
         let path = runs.join(format!("{program}-{n}"));
         match std::fs::create_dir(&path) {
             Ok(()) => return Ok(path),
-            // Another run took the number in this moment.
+            // Another run has just taken this number.
             Err(e) if e.kind() == ErrorKind::AlreadyExists => {}
             Err(e) => return Err(fail(&path, e)),
         }
@@ -72,22 +71,22 @@ pub fn create(wanted: Option<&Path>, program: &str) -> Result<PathBuf> {
     ))
 }
 
-/// The directory of a run that another process keeps, with a folder for the ranks of this one: where it is
-/// `expected`, on this machine's own disk if the machines share none, or else a temporary one.
+/// Returns the run directory of a process other than the first, with a folder for its ranks' logs: `expected`, on the local disk
+/// if the nodes share none, or else a temporary one.
 pub fn join(expected: Option<PathBuf>) -> Result<PathBuf> {
     let made = expected.filter(|path| untrusted::folder(&path.join(RANKS)).is_ok());
     if let Some(path) = made {
         return Ok(path);
     }
     let folder = tempfile::Builder::new().prefix("rlhf-").tempdir();
-    // Its logs are read after the run, so it stays.
+    // The directory is kept, since its logs are read after the run.
     let folder = folder.map(tempfile::TempDir::keep);
     folder
         .and_then(|path| std::fs::create_dir(path.join(RANKS)).map(|()| path))
         .map_err(Error::no_temp_dir)
 }
 
-/// Takes a run's directory for this process, until the file is closed. The rank that writes there has a part in it.
+/// Locks a run directory until the file is closed. The lock is then shared, so that the rank that writes there can hold it too.
 pub fn lock(dir: &Path) -> Result<File> {
     let file = File::open(dir).map_err(|e| unreadable(dir, &e.to_string()))?;
     if let Err(Errno::WOULDBLOCK) = flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -96,12 +95,12 @@ pub fn lock(dir: &Path) -> Result<File> {
             "Ctrl-C in its terminal ends it with everything saved; ranks whose terminal is gone end by themselves soon",
         ));
     }
-    // A file system without locks cannot tell.
+    // On a file system without locks, nothing is detected.
     let _ = flock(&file, FlockOperation::NonBlockingLockShared);
     Ok(file)
 }
 
-/// Waits a while for a directory that is locked. A scheduler may start a job again before the ranks of the killed one are gone.
+/// Waits up to [`RELEASE`] for a locked directory. A scheduler may restart a job before the killed one's ranks have exited.
 pub fn wait_for_release(dir: &Path) {
     let until = Instant::now() + RELEASE;
     while File::open(dir).is_ok() && lock(dir).is_err() && Instant::now() < until {

@@ -1,10 +1,11 @@
-//! `manifest.json`: how a run was started and how it ended.
+//! `manifest.json`: the record of a run's settings and outcome.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use indexmap::IndexMap;
+use rlhf_base::disk;
 use rlhf_base::untrusted;
 use rlhf_lang::graph::{Const, Dtype};
 use rlhf_lang::source::Source;
@@ -13,8 +14,6 @@ use rlhf_workers::process::environment::without_credentials;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
-
-use rlhf_base::disk;
 
 use super::{RunDir, unreadable};
 use crate::launch::LIBTORCH;
@@ -26,13 +25,13 @@ pub struct Manifest {
     pub program: StoredProgram,
     pub libraries: Vec<StoredLibrary>,
     pub params: IndexMap<String, Const>,
-    /// The params that the command line set.
+    /// Names of the overridden params.
     overridden: Vec<String>,
     pub seed: u64,
-    /// What `--iterations` asked for.
+    /// Value of `--iterations`.
     iterations: Option<usize>,
     pub device: DeviceType,
-    /// Of models that declare none.
+    /// Default dtype of models.
     pub dtype: Dtype,
     threads: usize,
     /// The directory that each model started from.
@@ -46,7 +45,7 @@ pub struct Manifest {
     /// None while the run is going, and after it was killed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outcome: Option<RunOutcome>,
-    /// Entries that people or their tools added; they survive resuming.
+    /// Entries that users or their tools added; they survive resuming.
     #[serde(flatten)]
     others: Map<String, Value>,
 }
@@ -60,9 +59,9 @@ pub struct StoredProgram {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct StoredLibrary {
-    /// As the program imports it.
+    /// Path in the program's import.
     pub file: String,
-    /// Relative to the run's directory.
+    /// Path of the copy, relative to the run directory.
     pub copy: PathBuf,
     pub sha256: String,
 }
@@ -83,12 +82,12 @@ pub struct Resumption {
 #[serde(default)]
 pub struct RunOutcome {
     pub completed: bool,
-    /// The user interrupted it.
+    /// Whether the run was stopped early.
     pub stopped: bool,
     pub failure: Option<String>,
     pub iteration: usize,
     pub seconds: f64,
-    /// Bytes, on rank 0.
+    /// Peak resident bytes of rank 0.
     pub peak_memory: Option<u64>,
     pub checkpoints: Vec<String>,
     pub saved_iteration: Option<usize>,
@@ -105,7 +104,7 @@ impl Manifest {
         let dir = Path::new(&job.out);
         disk::put(&dir.join(PROGRAM), program.text.as_bytes())?;
         let store = |(i, library): (usize, &&Source)| {
-            // Numbered, since two folders may each have a library of the same name.
+            // Copies are numbered, since two folders may each have a library of the same name.
             let name = Path::new(&library.name).file_name().unwrap_or_default();
             let copy = PathBuf::from(format!("libraries/{}-{}", i + 1, name.display()));
             untrusted::folder(&dir.join("libraries"))?;
@@ -177,7 +176,7 @@ impl Manifest {
         self.save(dir)
     }
 
-    /// The program from the copies in a run's directory.
+    /// Rebuilds the program from the copies in the run directory, verifying their digests.
     pub fn program(self, run: &RunDir, job: &Job) -> Result<Program> {
         let text = |name: &Path, digest: &str| {
             let path = run.path.join(name);
@@ -211,7 +210,7 @@ impl Manifest {
         })
     }
 
-    /// What decides the numbers of a run. Texts go by their name and the beginning of their digest.
+    /// Lists the settings that determine a run's results. Source files appear with a prefix of their digest.
     pub fn settings(&self) -> Vec<(String, String)> {
         let text = |value: Value| {
             value
@@ -238,7 +237,7 @@ impl Manifest {
         all
     }
 
-    /// How a run ended that has not done all it was to do.
+    /// Describes why a run is incomplete; `None` if it completed.
     pub fn early_end(self) -> Option<String> {
         let Some(outcome) = self.outcome else {
             return Some("It is still running, or was killed.".into());
@@ -257,13 +256,13 @@ impl Manifest {
     }
 }
 
-/// The SHA-256 digest of a text, in hexadecimal digits.
+/// Returns the SHA-256 digest of a text, in hexadecimal.
 pub fn sha256(text: &str) -> String {
     let digest = Sha256::digest(text);
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The time in UTC; a clock that was never set may be before all that can be written.
+/// Formats the time in UTC, clamped to the epoch for a clock that was never set.
 fn now() -> String {
     let time = SystemTime::now().max(SystemTime::UNIX_EPOCH);
     humantime::format_rfc3339_seconds(time).to_string()

@@ -1,25 +1,24 @@
-//! The `README.md` beside a model's weights, as the hub reads it: where they come from, and what was measured.
+//! Hugging Face model card: the `README.md` beside a model's weights, with their provenance and metrics.
 
 use std::io;
 use std::path::Path;
 
 use regex::{Captures, Regex};
+use rlhf_base::disk;
 use rlhf_base::{files, untrusted};
+use rlhf_hub::{RepoId, RepoKind};
 use rlhf_lang::graph::{DataFormat, Graph, ModelKind};
 use rlhf_plan::job::{Report, is_shown};
 use rlhf_reports::{Run, Score, Summary};
 use rlhf_workers::process::environment::without_credentials;
 use serde_json::json;
 
-use rlhf_base::disk;
-use rlhf_hub::{Name, RepoKind};
-
 use super::RunDir;
 use super::saved_model::SavedModel;
 
 const FILE: &str = "README.md";
 
-/// The last line of a card. One without it is the user's own.
+/// Last line of a generated card. A card without it is the user's own, and is not overwritten.
 const MARK: &str = "<!-- Written by rlhf. Remove this line to keep your changes. -->\n";
 
 /// Writes the card of a model into `folder`.
@@ -80,10 +79,10 @@ pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
     disk::put(&path, card.concat().as_bytes())
 }
 
-/// YAML, of which JSON's values are a part. The hub refuses a base model or a data set that is a path.
+/// Formats the YAML front matter, with JSON values. The hub refuses a base model or a data set that is a local path.
 fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
     let on_hub = |name: &str, kind: RepoKind| {
-        let parsed = Name::parse(name, kind).filter(|_| files::find(folder, name).is_none());
+        let parsed = RepoId::parse(name, kind).filter(|_| files::find(folder, name).is_none());
         parsed.map(|name| name.id)
     };
     let name = model.name.file_name().unwrap_or_default().to_string_lossy();
@@ -131,10 +130,10 @@ fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
     format!("---\n{lines}---\n\n")
 }
 
-/// Heads and rows.
+/// A Markdown table: header and rows.
 struct Table(Vec<String>, Vec<Vec<String>>);
 
-/// The summary of each metric in `steps`, or else in `evals`.
+/// Tabulates the summary of each metric in `steps`, or else in `evals`.
 fn summaries(steps: &[Report], evals: &[Report]) -> Table {
     let reports = || steps.iter().chain(evals);
     let last = reports().next_back();
@@ -168,7 +167,7 @@ fn table(title: &str, Table(heads, rows): &Table) -> String {
     )
 }
 
-/// More backticks than a text has in a row.
+/// Returns a fence longer than any run of backticks in a text.
 fn ticks(text: &str, least: usize) -> String {
     "`".repeat(
         text.split(|c| c != '`')
@@ -177,7 +176,7 @@ fn ticks(text: &str, least: usize) -> String {
     )
 }
 
-/// Text that stays text, in one line.
+/// Formats text as inline code, on one line.
 fn code(text: &str) -> String {
     let (text, ticks) = (text.replace(['\n', '\r'], " "), ticks(text, 1));
     match ticks.len() {
@@ -187,7 +186,7 @@ fn code(text: &str) -> String {
     }
 }
 
-/// A program without the keys in its addresses.
+/// Formats a program as a code block, without the credentials in its URLs.
 fn fenced(program: &str) -> String {
     let addresses = Regex::new(r#"https?://[^\s"]+"#).expect("it is written here");
     let text = addresses.replace_all(program.trim_end(), |found: &Captures| {

@@ -1,8 +1,9 @@
-//! A run that resumes: what its directory says of it.
+//! The resume state of a run directory: reading, recovering and removing it.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use rlhf_base::disk;
 use rlhf_base::untrusted;
 use rlhf_lang::graph::Graph;
 use rlhf_plan::job::{
@@ -12,28 +13,26 @@ use rlhf_plan::job::{
 use rlhf_plan::placement::Placement;
 use serde::Deserialize;
 
-use rlhf_base::disk;
-
 use super::manifest::Manifest;
 use super::{RunDir, create, unreadable};
 use crate::{Error, Program, Result};
 
-/// A run as its directory has it.
+/// A run as of its last save.
 #[derive(Debug)]
 pub struct StoredRun {
-    /// The directory.
+    /// The run directory.
     pub dir: PathBuf,
-    /// What its ranks were told.
+    /// The job of its ranks at that save.
     pub job: Job,
-    /// The iteration after which it goes on.
+    /// The iteration after which it resumes.
     pub iteration: usize,
-    /// Whether the evaluations after it have run.
+    /// Whether that iteration's evaluations have run.
     pub evaluated: bool,
     /// The program as it ran, with its libraries.
     pub program: Program,
 }
 
-/// What is read here of the state that ranks go on from.
+/// The fields of `state.json` that the driver needs.
 #[derive(Deserialize)]
 struct State {
     iteration: usize,
@@ -73,7 +72,7 @@ impl StoredRun {
         iterations < self.iteration + usize::from(self.evaluated)
     }
 
-    /// Its plan, if that is one for this graph.
+    /// Returns the stored placement; fails if it does not fit this graph.
     pub fn placement(&self, graph: &Graph) -> Result<Placement> {
         if self.job.placement.is_for(graph) {
             Ok(self.job.placement.clone())
@@ -88,15 +87,14 @@ impl StoredRun {
         }
     }
 
-    /// Takes away what it reported after the iteration from which it goes on. Gives what is left: iterations, and
-    /// evaluations.
+    /// Drops the metrics and samples logged after the last save. Returns the remaining iterations and evaluations.
     pub fn rewind(&self) -> std::io::Result<(Vec<Report>, Vec<Report>)> {
         self.trim(SAMPLES)?;
         let metrics = self.trim(METRICS)?;
         Ok(MetricsLine::steps_and_evals(metrics.lines()))
     }
 
-    /// Takes later lines out of a file, and gives the others.
+    /// Removes the lines after the last save from a log, and returns the rest.
     fn trim(&self, name: &str) -> std::io::Result<String> {
         let path = self.dir.join(name);
         let text = match untrusted::read(&path) {
@@ -104,7 +102,7 @@ impl StoredRun {
             Err(e) if e.kind() == ErrorKind::NotFound => return Ok(String::new()),
             read => read?,
         };
-        // The last line of a run that was killed may be a part of one.
+        // A killed run may leave a truncated last line.
         let stays = |line: &&str| match LineStamp::of(line) {
             Some(LineStamp { iteration, kind }) if kind == "eval" && !self.evaluated => {
                 iteration < self.iteration
@@ -119,7 +117,7 @@ impl StoredRun {
     }
 }
 
-/// Gives the resume state its name back if a save was killed between two renames, unless the run is under way.
+/// Restores the resume state's name if a save was killed between two renames, unless the run is still going.
 pub fn recover_state(dir: &Path) {
     let state = dir.join(RESUME);
     let replaced = state.with_extension(REPLACED);
@@ -138,7 +136,7 @@ pub fn has_state(dir: &Path) -> bool {
     dir.join(RESUME).exists()
 }
 
-/// Removes the resume state of a complete run. It loses its name first, so that no part of it is ever taken for a state.
+/// Removes the resume state of a complete run. It is renamed first, so that a partly deleted one is never resumed from.
 pub fn remove_state(dir: &Path) -> std::io::Result<()> {
     if !has_state(dir) {
         return Ok(());
@@ -148,7 +146,7 @@ pub fn remove_state(dir: &Path) -> std::io::Result<()> {
     std::fs::remove_dir_all(removed)
 }
 
-/// A run without anything to go on from.
+/// Makes the error for a run without a resume state.
 fn nothing_to_resume(dir: &Path) -> Error {
     Error::usage(
         format!("`{}` has nothing left to resume", dir.display()),

@@ -1,4 +1,4 @@
-//! A model that a run has saved, and what was measured of it afterwards.
+//! Location of a model that a run has saved.
 
 use std::path::{Path, PathBuf};
 
@@ -9,17 +9,17 @@ use rlhf_plan::job::{KEPT, MANIFEST, SCORE};
 use super::RunDir;
 use crate::{Error, Result};
 
-/// A model's folder within a run's directory.
+/// A model's folder within a run directory.
 pub struct SavedModel {
     pub run: PathBuf,
-    /// Relative to the run's: `policy`, `checkpoint-best/policy`.
+    /// Path relative to the run directory: `policy`, `checkpoint-best/policy`.
     pub name: PathBuf,
-    /// The iteration after which it was saved, where that is known.
+    /// The iteration after which it was saved, if known.
     pub iteration: Option<usize>,
 }
 
 impl SavedModel {
-    /// The one that a path names: its own folder, or one that holds the first model that the program trains.
+    /// Finds a model from its own folder, or from a folder that holds the program's first trained model.
     pub fn find(path: &Path) -> Result<SavedModel> {
         let wrong = |what: &str| {
             Error::usage(
@@ -65,7 +65,7 @@ impl SavedModel {
         self.run.join(&self.name)
     }
 
-    /// `policy after iteration 30`
+    /// Describes the model: `policy after iteration 30`.
     pub fn label(&self) -> String {
         let after = self.iteration.map(|n| format!(" after iteration {n}"));
         format!("{}{}", self.name.display(), after.unwrap_or_default())
@@ -79,7 +79,7 @@ fn kept_iteration(run: &Path, kept: &str) -> Option<usize> {
     })
 }
 
-/// The model that stands for a run.
+/// Returns the name of the first trained model, which represents the run.
 pub fn first_trained(graph: &Graph) -> Option<&str> {
     let trained = graph
         .dag

@@ -1,23 +1,22 @@
-//! `--let`: names, axes and values.
+//! Parser of `--let`: an input's name, axes and value.
 
+use rlhf_driver::{Error, Result};
 use rlhf_lang::compile::Input;
 use rlhf_lang::graph::Elem;
 use serde_json::Value;
 
-use rlhf_driver::{Error, Result};
-
 /// An input with its value.
 #[derive(Clone, Debug)]
-pub struct Given {
-    /// What the expression sees.
+pub struct InputValue {
+    /// Name, axes and element type.
     pub input: Input,
-    /// Nested lists.
+    /// The value as nested lists.
     pub value: Value,
 }
 
-impl Given {
-    /// Reads `name[A, B]=VALUE`, where VALUE is JSON, `@file.json`, or else text as it stands.
-    pub fn parse(text: &str) -> Result<Given> {
+impl InputValue {
+    /// Parses `name[A, B]=VALUE`, where VALUE is JSON, `@file.json`, or else literal text.
+    pub fn parse(text: &str) -> Result<InputValue> {
         let example = "as in `--let 'lp[B,T]=[[0.1, 0.2], [0.3]]'` or `--let eps=0.2`";
         let wrong = |what: &str| Error::usage(format!("`--let {text}`: {what}"), example);
         let (head, value) = text
@@ -50,13 +49,13 @@ impl Given {
                 let same = match length {
                     Some(Length::Same(n)) => Some(*n),
                     Some(Length::Different) => None,
-                    // No list got so deep: every outer list is empty.
+                    // No list is this deep: every outer list is empty.
                     None => Some(0),
                 };
                 (axis.to_string(), same)
             })
             .collect();
-        Ok(Given {
+        Ok(InputValue {
             input: Input {
                 name: name.into(),
                 axes,
@@ -90,7 +89,7 @@ fn read(value: &str, name: &str) -> Result<Value> {
     }
     match serde_json::from_str(value) {
         Ok(value) => Ok(value),
-        // A list that does not parse is a slip; a bare word is text.
+        // A malformed list is an error; a bare word is text.
         Err(e) if value.starts_with(['[', '{', '"']) => Err(Error::usage(
             format!("the value of `{name}` is not JSON: {e}"),
             "numbers in nested lists, such as [[0.1, 0.2], [0.3]]",
@@ -99,7 +98,7 @@ fn read(value: &str, name: &str) -> Result<Value> {
     }
 }
 
-/// Finds the lengths of the lists at every depth and the type of the elements.
+/// Infers the list lengths at every depth and the element type.
 fn measure(
     value: &Value,
     axes: &[&str],
@@ -112,7 +111,7 @@ fn measure(
             Value::Number(_) => Some(Elem::Float),
             Value::Bool(_) => Some(Elem::Bool),
             Value::String(_) => Some(Elem::Text),
-            // None: it fits numbers and texts.
+            // `null` fits both numbers and text.
             Value::Null => None,
             Value::Array(_) => {
                 let named = axes.len();
@@ -147,7 +146,10 @@ mod tests {
     use super::*;
 
     fn axes(text: &str) -> Vec<(String, Option<usize>)> {
-        Given::parse(text).expect("it is well formed").input.axes
+        InputValue::parse(text)
+            .expect("it is well formed")
+            .input
+            .axes
     }
 
     #[test]
@@ -162,7 +164,12 @@ mod tests {
 
     #[test]
     fn elements_are_numbers_booleans_or_text() {
-        let elem = |text| Given::parse(text).expect("it is well formed").input.elem;
+        let elem = |text| {
+            InputValue::parse(text)
+                .expect("it is well formed")
+                .input
+                .elem
+        };
         assert_eq!(elem("x=0.5"), Elem::Float);
         assert_eq!(elem("x[B]=[true, false]"), Elem::Bool);
         assert_eq!(elem("x=the answer is 4"), Elem::Text);
@@ -181,7 +188,7 @@ mod tests {
             "x[B]=[1,",
             "x=@no-such-file.json",
         ] {
-            assert!(Given::parse(text).is_err(), "{text}");
+            assert!(InputValue::parse(text).is_err(), "{text}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The instructions of every rank as text.
+//! Text form of every rank's instruction list.
 
 use std::fmt::Write;
 use std::ops::Range;
@@ -11,8 +11,8 @@ use rlhf_plan::placement::Placement;
 use rlhf_plan::program::{CopyId, Instruction, RankProgram};
 use rlhf_plan::shape::ModelShape;
 
-/// The plan, the copies of weights it asks for, and the lists, each once with the ranks that have it.
-/// With the shapes of the models, what moves has its size.
+/// Formats the plan, its weight copies, and each distinct instruction list with the ranks that run it. If `shapes` are known,
+/// weight transfers show their size.
 pub fn lists(graph: &Graph, placement: &Placement, shapes: &[ModelShape], dtype: Dtype) -> String {
     let programs = RankProgram::all(graph, placement);
     let writer = Writer {
@@ -23,7 +23,7 @@ pub fn lists(graph: &Graph, placement: &Placement, shapes: &[ModelShape], dtype:
     };
     let mut text = placement.source(graph);
     text += "\nweights\n";
-    // A placement has a rank, and all have the same copies.
+    // A placement has at least one rank, and all ranks list the same copies.
     let copies = programs.first().map_or(0, |p| p.copies.len());
     for copy in (0..copies).map(|c| CopyId(c as u32)) {
         // Writing to a string cannot fail.
@@ -94,7 +94,7 @@ impl Writer<'_> {
             Instruction::Reallocate { from, to } => {
                 let size = self.size(self.programs[0].copy(to).model);
                 let size = size.map_or(String::new(), |n| format!(" ({})", number::bytes(n)));
-                let (from, to) = (self.copy(from), self.cut(to));
+                let (from, to) = (self.copy(from), self.sharding(to));
                 format!("reallocate  {from} to {to}, if it has changed{size}")
             }
             Instruction::Offload(copy) => format!("offload     {}", self.copy(copy)),
@@ -102,16 +102,16 @@ impl Writer<'_> {
         }
     }
 
-    /// `policy d4t2p1`: whose weights, and how they are cut.
+    /// Names a weight copy by its model and sharding: `policy d4t2p1`.
     fn copy(&self, copy: CopyId) -> String {
         let model = self.programs[0].copy(copy).model;
-        format!("{} {}", self.graph.model(model).name, self.cut(copy))
+        format!("{} {}", self.graph.model(model).name, self.sharding(copy))
     }
 
-    fn cut(&self, copy: CopyId) -> String {
+    fn sharding(&self, copy: CopyId) -> String {
         let copy = self.programs[0].copy(copy);
         let layout = copy.mesh.layout;
-        let cut = Layout {
+        let sharding = Layout {
             dp: layout.dp,
             tp: layout.tp,
             pp: layout.pp,
@@ -124,7 +124,7 @@ impl Writer<'_> {
             (_, true) => " a training late",
             _ => "",
         };
-        format!("{cut}{kept}")
+        format!("{sharding}{kept}")
     }
 
     fn weights(&self, id: CopyId) -> String {
@@ -135,7 +135,7 @@ impl Writer<'_> {
         format!("{} on {on}{size}", self.copy(id))
     }
 
-    /// Bytes of a model's parameters, where its shape is known.
+    /// Returns the bytes of a model's parameters, if its shape is known.
     fn size(&self, model: ModelId) -> Option<u64> {
         let shape = self.shapes.get(model.0 as usize)?;
         let bytes = match self.graph.model(model).dtype.unwrap_or(self.dtype) {
@@ -146,7 +146,7 @@ impl Writer<'_> {
     }
 }
 
-/// `rank 0`, `ranks 0, 1`, `ranks 0 to 3, 8`
+/// Formats rank ranges: `rank 0`, `ranks 0, 1`, `ranks 0 to 3, 8`.
 fn ranks(all: &[Range<usize>]) -> String {
     let part = |r: &Range<usize>| match r.len() {
         0 | 1 => r.start.to_string(),

@@ -1,4 +1,4 @@
-//! The variables that the machines of a cluster need from this one.
+//! Environment variables that are forwarded to the nodes of a cluster.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use rlhf_workers::process::environment::is_secret;
 
 use crate::args::Run;
 
-/// Beginnings of the names that NCCL, gloo, libtorch, the hub and trackers read.
+/// Prefixes of the variables that NCCL, gloo, libtorch, the hub and trackers read.
 const PREFIXES: [&str; 13] = [
     "NCCL_",
     "GLOO_",
@@ -23,7 +23,7 @@ const PREFIXES: [&str; 13] = [
     "MLFLOW_",
     "TRACKIO_",
 ];
-/// What names files of this machine.
+/// Variables that hold paths on this machine.
 const PLACES: [&str; 10] = [
     "LIBTORCH",
     "RLHF_PYTHON",
@@ -37,19 +37,19 @@ const PLACES: [&str; 10] = [
     "SSL_CERT_FILE",
 ];
 
-/// As far as they are set here.
+/// The variables to forward that are set on this machine.
 #[derive(Default)]
 pub struct Environment {
-    /// With their values.
+    /// Non-secret variables with their values.
     pub settings: BTreeMap<String, String>,
-    /// By name alone: their values go into no script, manifest or command line.
+    /// Names of secrets. Their values go into no script, manifest or command line.
     pub secrets: Vec<String>,
 }
 
 impl Environment {
-    /// With the secrets that the run's program names.
+    /// Collects the variables, including the secrets that the run's program names.
     pub fn of(run: &Run) -> Environment {
-        // A container may have a program that this machine has not.
+        // The program may exist only in the container.
         let graph = super::program(run)
             .ok()
             .and_then(|program| program.compile().graph);
@@ -69,11 +69,11 @@ impl Environment {
         environment
     }
 
-    /// The settings that mean the same in a container, which has files of its own.
+    /// Returns the settings that are valid in a container, which has its own file system.
     pub fn portable(&self) -> impl Iterator<Item = (&String, &String)> {
         self.settings.iter().filter(|(name, value)| {
             let is_path = value.starts_with(['/', '~', '.']) || value.contains(":///");
-            // Being offline counts on this machine's cache.
+            // Offline mode relies on this machine's cache.
             !PLACES.contains(&name.as_str()) && !is_path && !name.ends_with("_OFFLINE")
         })
     }
@@ -81,7 +81,7 @@ impl Environment {
 
 fn is_needed(name: &str) -> bool {
     let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
-    // Each machine has an id of its own.
+    // NCCL's host id must differ between nodes.
     is_plain
         && name != "NCCL_HOSTID"
         && (PLACES.contains(&name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix)))

@@ -1,10 +1,11 @@
 //! `rlhf launch kubernetes`: the manifest of an indexed job and of the service that names its pods.
 
+use rlhf_driver::Result;
+
 use super::environment::Environment;
-use super::{Directory, NOTICE, Order, fill};
+use super::{ClusterJob, Directory, NOTICE, fill};
 use crate::args::{Kubernetes, Volume};
 use crate::output;
-use rlhf_driver::Result;
 
 const MANIFEST: &str = include_str!("kubernetes.yaml");
 
@@ -22,23 +23,23 @@ const FAILURE_POLICY: &str = "  podFailurePolicy:
       - action: FailJob
         onExitCodes: { containerName: rlhf, operator: In, values: [1, 2] }";
 
-/// The longest name whose pods have one too: `NAME-123` is a host.
+/// Maximum length of a job's name, so that `NAME-123` is still a valid host name.
 const NAME: usize = 50;
 
-/// Prints the manifest. The program is the image's, so it is not looked at here.
-pub fn launch(args: &Kubernetes, order: &Order) -> Result<u8> {
+/// Prints the manifest. The program is in the image, so it is not checked here.
+pub fn launch(args: &Kubernetes, cluster_job: &ClusterJob) -> Result<u8> {
     let environment = Environment::of(&args.run);
-    let volume = match order.directory {
+    let volume = match cluster_job.directory {
         Directory::Unsaved => args.volume.clone(),
         _ => Some(args.volume.clone().unwrap_or_default()),
     };
-    output::exact(&manifest(args, order, &environment, volume.as_ref()));
+    output::raw(&manifest(args, cluster_job, &environment, volume.as_ref()));
     if let Some(Volume { claim, path }) = &volume {
         output::err(&format!(
             "the pods wait for the PersistentVolumeClaim `{claim}`, which all of them write to (ReadWriteMany); \
              `--volume` names another\n"
         ));
-        if let Directory::New(dir) | Directory::Resumed(dir) = &order.directory
+        if let Directory::New(dir) | Directory::Resumed(dir) = &cluster_job.directory
             && !dir.starts_with(path)
         {
             output::err(&format!(
@@ -50,7 +51,7 @@ pub fn launch(args: &Kubernetes, order: &Order) -> Result<u8> {
         }
     }
     if !environment.secrets.is_empty() {
-        let (names, secret) = (environment.secrets.join("|"), name(&order.name));
+        let (names, secret) = (environment.secrets.join("|"), name(&cluster_job.name));
         output::err(&format!(
             "secrets are not in the manifest; this gives them to the pods:\n  \
              env | grep -E '^({names})=' | kubectl create secret generic {secret} --from-env-file=/dev/stdin\n"
@@ -61,7 +62,7 @@ pub fn launch(args: &Kubernetes, order: &Order) -> Result<u8> {
 
 fn manifest(
     args: &Kubernetes,
-    order: &Order,
+    cluster_job: &ClusterJob,
     environment: &Environment,
     volume: Option<&Volume>,
 ) -> String {
@@ -71,19 +72,21 @@ fn manifest(
             serde_json::json!(value)
         )
     });
-    let mut words = [&["rlhf".into()], &order.words[..]].concat();
+    let mut words = [&["rlhf".into()], &cluster_job.words[..]].concat();
     if let (Directory::PerJob | Directory::Unsaved, None, Some(volume)) =
-        (&order.directory, &args.run.out, volume)
+        (&cluster_job.directory, &args.run.out, volume)
     {
         // Kubernetes expands the variable.
-        let out = volume.path.join(format!("{}-job-$(RLHF_JOB)", order.name));
+        let out = volume
+            .path
+            .join(format!("{}-job-$(RLHF_JOB)", cluster_job.name));
         words.extend(["--out".into(), out.display().to_string()]);
     }
     // A pod is not told whether it replaces another.
-    if matches!(order.directory, Directory::New(_) | Directory::PerJob) {
+    if matches!(cluster_job.directory, Directory::New(_) | Directory::PerJob) {
         words.push("--continue".into());
     }
-    let policy = match order.directory {
+    let policy = match cluster_job.directory {
         Directory::Unsaved => "",
         _ => FAILURE_POLICY,
     };
@@ -98,10 +101,10 @@ fn manifest(
         format!("          resources:\n            limits:\n              nvidia.com/gpu: {gpus}")
     });
     let values = [
-        ("name", name(&order.name)),
+        ("name", name(&cluster_job.name)),
         ("nodes", args.machines.nodes.to_string()),
         ("settings", settings.collect::<Vec<_>>().join("\n")),
-        ("restarts", order.restarts.to_string()),
+        ("restarts", cluster_job.restarts.to_string()),
         ("policy", policy.into()),
         ("notice", args.machines.notice.unwrap_or(NOTICE).to_string()),
         ("mount", mount.unwrap_or_default()),
@@ -114,7 +117,7 @@ fn manifest(
     fill(MANIFEST, &values)
 }
 
-/// A name that Kubernetes takes: lower-case letters, digits and dashes between them, a letter first.
+/// Makes a valid Kubernetes name: lower-case letters, digits and inner dashes, beginning with a letter.
 fn name(program: &str) -> String {
     let letters = program.chars().map(|c| {
         if c.is_ascii_alphanumeric() {

@@ -1,5 +1,5 @@
-//! `rlhf launch`: a run on the machines of a cluster. On each of them the cluster starts one `rlhf run`, which
-//! finds its place by itself ([`rlhf_driver::launch::LauncherEnv`]) and starts its ranks.
+//! `rlhf launch`: a run on the nodes of a cluster. The cluster starts one `rlhf run` per node, which reads its task index from
+//! the environment ([`rlhf_driver::launch::LauncherEnv`]) and starts its ranks.
 
 mod environment;
 mod kubernetes;
@@ -9,18 +9,18 @@ mod slurm;
 use std::path::{Path, PathBuf};
 
 use clap::CommandFactory;
+use rlhf_driver::plan::placement;
+use rlhf_driver::run_dir::resume::StoredRun;
+use rlhf_driver::{Error, Result};
+use rlhf_driver::{Program, RunDir};
 use rlhf_plan::job::DeviceType;
 
 use crate::args::{Cli, Launch, Machines, Plan, Run};
 use crate::command;
 use crate::output;
 use crate::words;
-use rlhf_driver::plan::placement;
-use rlhf_driver::run_dir::resume::StoredRun;
-use rlhf_driver::{Error, Result};
-use rlhf_driver::{Program, RunDir};
 
-/// Hands a program to a cluster.
+/// Submits a program to a cluster.
 pub fn launch(args: &Launch) -> Result<u8> {
     let words: Vec<String> = std::env::args().skip(3).collect();
     let (name, run, machines) = match args {
@@ -41,36 +41,36 @@ pub fn launch(args: &Launch) -> Result<u8> {
         Launch::Slurm(args) => {
             let own = match args.options.len() {
                 0 => &words[..],
-                // The `--` before them is one more.
+                // The `--` before the options is dropped too.
                 options => &words[..words.len() - options - 1],
             };
-            slurm::launch(args, &order(run, machines, own)?)
+            slurm::launch(args, &describe_job(run, machines, own)?)
         }
-        Launch::Ray(args) => ray::launch(args, &order(run, machines, &words)?),
-        Launch::Kubernetes(args) => kubernetes::launch(args, &order(run, machines, &words)?),
+        Launch::Ray(args) => ray::launch(args, &describe_job(run, machines, &words)?),
+        Launch::Kubernetes(args) => kubernetes::launch(args, &describe_job(run, machines, &words)?),
     }
 }
 
-/// What every cluster is told.
-struct Order {
-    /// The program's name without its ending.
+/// The job description common to all cluster types.
+struct ClusterJob {
+    /// File stem of the program.
     name: String,
-    /// The words for `rlhf` on each machine.
+    /// Arguments of `rlhf` on each node.
     words: Vec<String>,
-    /// How many ranks each machine starts, as far as the command line says.
+    /// Ranks per node, as far as the command line determines it.
     each: usize,
     directory: Directory,
     /// The value of `--restarts`, which covers killed processes too.
     restarts: u32,
 }
 
-/// The run directory, in which a job that is started again finds its last save.
+/// The run directory, in which a restarted job finds its last save.
 enum Directory {
     /// `--no-save` leaves nothing to resume, so the job is started once.
     Unsaved,
-    /// The words name it and resume there: `--resume`, or `--out` with `--continue`.
+    /// The arguments name it and resume there: `--resume`, or `--out` with `--continue`.
     Resumed(PathBuf),
-    /// The words name it, and a restart needs `--continue`.
+    /// The arguments name it, and a restart needs `--continue`.
     New(PathBuf),
     /// A restart needs `--continue`, and `--out` is named after the job: two submissions never share it.
     PerJob,
@@ -94,10 +94,10 @@ const NOTICE: u16 = 300;
 /// Default of `--restarts` on a cluster.
 const RESTARTS: u32 = 3;
 
-/// Flags of `launch` itself that a value follows.
+/// Flags of `launch` itself that take a value.
 const VALUED: [&str; 5] = ["--nodes", "--gpus", "--notice", "--image", "--volume"];
 
-fn order(run: &Run, machines: &Machines, words: &[String]) -> Result<Order> {
+fn describe_job(run: &Run, machines: &Machines, words: &[String]) -> Result<ClusterJob> {
     let file = match &run.resume {
         Some(dir) => dir.as_path(),
         None => Path::new(words::program_name(&run.words)?.0),
@@ -116,7 +116,7 @@ fn order(run: &Run, machines: &Machines, words: &[String]) -> Result<Order> {
     }
     let mut all = vec!["run".to_string()];
     all.extend(passed(words));
-    // A run that resumes keeps its own.
+    // A resumed run keeps its own plan.
     let has_plan = run.resume.is_some() || run.plan.layout.is_some() || run.plan.plan.is_some();
     if let Some(ranks) = ranks.filter(|_| run.plan.ranks.is_none() && !has_plan) {
         all.extend(["--ranks".into(), ranks.to_string()]);
@@ -133,7 +133,7 @@ fn order(run: &Run, machines: &Machines, words: &[String]) -> Result<Order> {
         RESTARTS
     };
     let stem = file.file_stem().unwrap_or_default();
-    Ok(Order {
+    Ok(ClusterJob {
         name: stem.to_string_lossy().into(),
         words: all,
         each: ranks.map_or(1, |ranks| ranks / nodes),
@@ -142,7 +142,7 @@ fn order(run: &Run, machines: &Machines, words: &[String]) -> Result<Order> {
     })
 }
 
-/// How many ranks a plan has, the program's own or another, if there is one.
+/// Returns the world size of the stored, the given or the program's plan, if there is one.
 fn planned(run: &Run) -> Result<Option<usize>> {
     if run.plan == Plan::default()
         && let Some(dir) = &run.resume
@@ -150,13 +150,13 @@ fn planned(run: &Run) -> Result<Option<usize>> {
     {
         return Ok(Some(earlier.job.placement.ranks));
     }
-    // A container may have a program that this machine has not.
+    // The program may exist only in the container.
     let Ok(program) = program(run) else {
         return Ok(None);
     };
     let compiled = program.compile();
     let options = run.plan.options();
-    // What is wrong with the program is said later.
+    // Errors in the program are reported later.
     let Some(mut graph) = compiled.graph.filter(|_| !options.is_auto()) else {
         return Ok(None);
     };
@@ -174,14 +174,14 @@ fn planned(run: &Run) -> Result<Option<usize>> {
     Ok(chosen.placement.filter(|_| is_said).map(|p| p.ranks))
 }
 
-/// The words that are for `rlhf run`.
+/// Filters the arguments that are passed on to `rlhf run`.
 fn passed(words: &[String]) -> Vec<String> {
     let mut kept = vec![];
     let mut words = words.iter();
     while let Some(word) = words.next() {
         let own = VALUED.iter().find(|flag| word.starts_with(**flag));
         match own.map(|flag| &word[flag.len()..]) {
-            // Its value is the next word.
+            // The flag's value is the next argument.
             Some("") => drop(words.next()),
             Some(rest) if rest.starts_with('=') => {}
             _ if word == "--print" => {}
@@ -191,7 +191,7 @@ fn passed(words: &[String]) -> Vec<String> {
     kept
 }
 
-/// Whether the program compiles: better known before the machines are waited for.
+/// Whether the program compiles, checked before the job waits in a queue. Prints its errors.
 fn checked(run: &Run) -> Result<bool> {
     Ok(command::compile(&program(run)?).diagnostics.is_empty())
 }
@@ -204,7 +204,7 @@ fn program(run: &Run) -> Result<Program> {
     }
 }
 
-/// This executable; the machines have it at the same place.
+/// Returns the path of this executable, which is the same on all nodes.
 fn executable() -> Result<String> {
     match std::env::current_exe() {
         Ok(path) => Ok(path.display().to_string()),
@@ -215,7 +215,7 @@ fn executable() -> Result<String> {
     }
 }
 
-/// A text with its `@name@` places filled in, in one pass: a value stays as it is. A line that is left empty goes away.
+/// Substitutes the `@name@` placeholders of a template in one pass, so values are not expanded. Lines left empty are dropped.
 fn fill(text: &str, values: &[(&str, String)]) -> String {
     let mut all = String::new();
     for line in text.lines() {

@@ -1,7 +1,7 @@
-"""Starts one process on each of several machines of a Ray cluster and shows what they say.
+"""Starts one process per node of a Ray cluster and relays their output.
 
 The argument is an object: `command`, `environment`, the names of `secrets`, `machines`, and `cpus` and `gpus` of each.
-The first process has the terminal; the others speak only when they fail. When one fails, all are ended, with `notice`
+The first process has the terminal; the others print only errors. When one fails, all are ended, with `notice`
 seconds to save. After a signal or the loss of a machine all are started again, at most `restarts` times, with the words of
 `again` added. `job` names the run and `out` is its directory.
 """
@@ -25,7 +25,7 @@ import subprocess
 import threading
 import time
 
-# How long the others may take to end by themselves when one has failed.
+# Seconds that the other processes get to exit after one has failed.
 GRACE = 20
 
 
@@ -46,10 +46,10 @@ except ImportError:
 
 
 class Machine:
-    """One process, on the machine that this object was placed on."""
+    """One process, on the machine that this actor was placed on."""
 
     def address(self):
-        """Where the first rank can listen."""
+        """Returns a rendezvous address for rank 0."""
         host = ray.util.get_node_ip_address()
         with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
             probe.bind(("", 0))
@@ -60,7 +60,7 @@ class Machine:
         libc = ctypes.CDLL(None)
 
         def prepare():
-            # Ray's threads take no interrupts, and a process begins as its thread was.
+            # Ray's threads block SIGINT, and a child inherits its thread's signal mask.
             signal.pthread_sigmask(signal.SIG_SETMASK, [])
             if sys.platform == "linux":
                 libc.prctl(1, signal.SIGKILL)
@@ -100,7 +100,7 @@ class Machine:
 
 
 def place(order):
-    """The placement group, and one object a machine, in order."""
+    """The placement group, and one actor per node, in order."""
     count = order["machines"]
     bundle = {"CPU": order["cpus"], "GPU": order["gpus"] or 0}
     bundle = {name: amount for name, amount in bundle.items() if amount}
@@ -117,7 +117,7 @@ def place(order):
 
 
 def follow(machines, notice, received):
-    """Shows what is said until all have ended; the exit code of the first that failed, as a shell gives it.
+    """Relays output until all processes exit; returns the first failed exit code, as a shell gives it.
 
     A killed process or a lost machine takes precedence: the others may report its loss before Ray does.
     """
@@ -190,7 +190,7 @@ def attempt(order, command, received):
         print(f"error: a machine is lost: {str(error).splitlines()[0]}", file=sys.stderr)
         return 128 + signal.SIGKILL
     finally:
-        # What still runs ends with the objects that started it.
+        # Remaining processes die with their actors.
         for machine in machines:
             ray.kill(machine)
         remove_placement_group(group)

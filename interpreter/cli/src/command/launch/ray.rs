@@ -1,34 +1,34 @@
-//! `rlhf launch ray`: a process on each machine of a Ray cluster. Ray speaks Python, so a small driver does.
+//! `rlhf launch ray`: one process on each node of a Ray cluster, started by a small Python driver.
 
 use std::hash::{BuildHasher, RandomState};
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
+use rlhf_driver::{Error, Result};
+use rlhf_workers::python;
 use serde_json::json;
 
 use super::environment::Environment;
-use super::{Directory, NOTICE, Order, checked, executable};
+use super::{ClusterJob, Directory, NOTICE, checked, executable};
 use crate::args::Ray;
-use rlhf_driver::{Error, Result};
-use rlhf_workers::python;
 
 const DRIVER: &str = include_str!("ray.py");
 
-/// Becomes the driver, which waits for the processes.
-pub fn launch(args: &Ray, order: &Order) -> Result<u8> {
+/// Replaces this process with the driver, which waits for the nodes.
+pub fn launch(args: &Ray, cluster_job: &ClusterJob) -> Result<u8> {
     if !checked(&args.run)? {
         return Ok(1);
     }
-    let mut words = [&[executable()?], &order.words[..]].concat();
+    let mut words = [&[executable()?], &cluster_job.words[..]].concat();
     let random = RandomState::new().hash_one(std::process::id());
     let job = format!("ray-{:08x}", random >> 32);
     // The first start refuses a directory that another submission has filled.
-    let (out, again) = match &order.directory {
+    let (out, again) = match &cluster_job.directory {
         Directory::Unsaved => (None, None),
         Directory::Resumed(dir) => (Some(dir.display().to_string()), None),
         Directory::New(dir) => (Some(dir.display().to_string()), Some("--continue")),
         Directory::PerJob => {
-            let out = format!("runs/{}-job-{job}", order.name);
+            let out = format!("runs/{}-job-{job}", cluster_job.name);
             words.extend(["--out".into(), out.clone()]);
             (Some(out), Some("--continue"))
         }
@@ -39,12 +39,12 @@ pub fn launch(args: &Ray, order: &Order) -> Result<u8> {
         "again": Vec::from_iter(again),
         "job": job,
         "out": out,
-        "restarts": order.restarts,
+        "restarts": cluster_job.restarts,
         "notice": args.machines.notice.unwrap_or(NOTICE),
         "environment": settings,
         "secrets": secrets,
         "machines": args.machines.nodes,
-        "cpus": order.each,
+        "cpus": cluster_job.each,
         "gpus": args.machines.gpus,
     });
     let python = python::with_package("ray");

@@ -4,26 +4,26 @@ use std::io::{ErrorKind, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use rlhf_driver::shell::quoted;
+use rlhf_driver::{Error, Result};
 use rlhf_plan::job::RESUME;
 
 use super::environment::Environment;
-use super::{Directory, NOTICE, Order, checked, executable, fill};
+use super::{ClusterJob, Directory, NOTICE, checked, executable, fill};
 use crate::args::Slurm;
 use crate::output;
-use rlhf_driver::shell::quoted;
-use rlhf_driver::{Error, Result};
 
 const SCRIPT: &str = include_str!("slurm.sh");
 const REQUEUE: &str = include_str!("slurm_requeue.sh");
 
 /// Prints the batch script or submits it.
-pub fn launch(args: &Slurm, order: &Order) -> Result<u8> {
+pub fn launch(args: &Slurm, cluster_job: &ClusterJob) -> Result<u8> {
     if !checked(&args.run)? {
         return Ok(1);
     }
-    let script = script(args, order)?;
+    let script = script(args, cluster_job)?;
     if args.print {
-        output::exact(&script);
+        output::raw(&script);
         return Ok(0);
     }
     let job = submit(&script)?;
@@ -33,9 +33,9 @@ pub fn launch(args: &Slurm, order: &Order) -> Result<u8> {
     Ok(0)
 }
 
-fn script(args: &Slurm, order: &Order) -> Result<String> {
-    // An #SBATCH line is a comment to the shell, and no quote holds its end back.
-    let mut in_comments = std::iter::once(&order.name).chain(&args.options);
+fn script(args: &Slurm, cluster_job: &ClusterJob) -> Result<String> {
+    // An #SBATCH line is a shell comment, so quoting cannot keep a newline from ending it.
+    let mut in_comments = std::iter::once(&cluster_job.name).chain(&args.options);
     if let Some(word) = in_comments.find(|word| word.contains(char::is_control)) {
         return Err(Error::usage(
             format!("{word:?} has a control character, which cannot appear in a batch script"),
@@ -44,7 +44,7 @@ fn script(args: &Slurm, order: &Order) -> Result<String> {
     }
     let folder = std::env::current_dir()
         .map_err(|e| Error::failed(format!("no working directory: {e}"), "change to another"))?;
-    let words = std::iter::once(executable()?).chain(order.words.iter().cloned());
+    let words = std::iter::once(executable()?).chain(cluster_job.words.iter().cloned());
     let words: Vec<String> = words.map(|word| quoted(&word)).collect();
     // Secrets reach the job with the rest of the environment that sbatch passes on.
     let environment = Environment::of(&args.run).settings;
@@ -53,7 +53,7 @@ fn script(args: &Slurm, order: &Order) -> Result<String> {
         .map(|(name, value)| format!("export {name}={}", quoted(value)));
     let options = args.options.iter();
     let options = options.map(|option| format!("#SBATCH {}", quoted(option)));
-    // Without an amount of its own a job gets one core and a part of the memory.
+    // Without a CPU request a job gets one core and a fraction of the memory.
     let sized = |option: &String| option.starts_with("--cpus") || option.starts_with("-c");
     let machine = if args.options.iter().any(sized) {
         ""
@@ -66,7 +66,7 @@ fn script(args: &Slurm, order: &Order) -> Result<String> {
         "srun --kill-on-bad-exit=1 --cpu-bind=none {}",
         words.join(" ")
     );
-    let (requeue, start) = match requeuing(order, &srun) {
+    let (requeue, start) = match requeuing(cluster_job, &srun) {
         Some(start) => {
             let notice = notice(args);
             let options = format!(
@@ -77,7 +77,7 @@ fn script(args: &Slurm, order: &Order) -> Result<String> {
         None => (String::new(), format!("exec {srun}")),
     };
     let values = [
-        ("name", quoted(&order.name)),
+        ("name", quoted(&cluster_job.name)),
         ("nodes", args.machines.nodes.to_string()),
         ("machine", machine.into()),
         ("gpus", gpus.unwrap_or_default()),
@@ -90,21 +90,21 @@ fn script(args: &Slurm, order: &Order) -> Result<String> {
     Ok(fill(SCRIPT, &values))
 }
 
-/// The end of a script that runs `srun` and requeues its job. None for a run that saves nothing.
-fn requeuing(order: &Order, srun: &str) -> Option<String> {
+/// Returns the end of a script that runs `srun` and requeues its job; `None` for a run that saves nothing.
+fn requeuing(cluster_job: &ClusterJob, srun: &str) -> Option<String> {
     // The first start refuses a directory that another submission has filled.
     let continues = "${SLURM_RESTART_COUNT:+--continue}";
     let given = |dir: &Path| quoted(&dir.display().to_string());
-    let (out, command) = match &order.directory {
+    let (out, command) = match &cluster_job.directory {
         Directory::Unsaved => return None,
         Directory::Resumed(dir) => (given(dir), srun.into()),
         Directory::New(dir) => (given(dir), format!("{srun} {continues}")),
         Directory::PerJob => (
-            quoted(&format!("runs/{}-job-", order.name)) + "$SLURM_JOB_ID",
+            quoted(&format!("runs/{}-job-", cluster_job.name)) + "$SLURM_JOB_ID",
             format!("{srun} --out \"$out\" {continues}"),
         ),
     };
-    let signal = match order.restarts {
+    let signal = match cluster_job.restarts {
         0 => "-eq 130",
         _ => "-gt 128",
     };
@@ -124,7 +124,7 @@ fn notice(args: &Slurm) -> u64 {
     given.unwrap_or(quarter.min(NOTICE.into()))
 }
 
-/// Seconds of sbatch's last `--time`: `M`, `M:S`, `H:M:S`, `D-H`, `D-H:M` or `D-H:M:S`. None without a limit.
+/// Parses sbatch's last `--time` to seconds: `M`, `M:S`, `H:M:S`, `D-H`, `D-H:M` or `D-H:M:S`. `None` without a limit.
 fn time_limit(options: &[String]) -> Option<u64> {
     let text = options
         .iter()
@@ -145,7 +145,7 @@ fn time_limit(options: &[String]) -> Option<u64> {
     limit.filter(|limit| *limit > 0)
 }
 
-/// Gives the script to sbatch; the job's number.
+/// Pipes the script to sbatch and returns the job id.
 fn submit(script: &str) -> Result<String> {
     let lost = |e: std::io::Error| match e.kind() {
         ErrorKind::NotFound => Error::failed(
@@ -165,7 +165,7 @@ fn submit(script: &str) -> Result<String> {
         .spawn()
         .map_err(lost)?;
     if let Some(mut input) = child.stdin.take() {
-        // If it does not read on, it says why itself.
+        // If sbatch stops reading, it prints its own error.
         let _ = input.write_all(script.as_bytes());
     }
     let ended = child.wait_with_output().map_err(lost)?;

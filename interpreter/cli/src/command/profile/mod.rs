@@ -1,4 +1,4 @@
-//! `rlhf profile`: how fast this machine is, for one rank and for several that share it.
+//! `rlhf profile`: benchmarks this machine with one rank and with several that share it.
 
 mod speeds;
 mod subjects;
@@ -6,6 +6,12 @@ mod subjects;
 use std::path::Path;
 
 use indicatif::ProgressBar;
+use rlhf_driver::hardware::gpus;
+use rlhf_driver::hardware::machine;
+use rlhf_driver::hardware::profiles;
+use rlhf_driver::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks, Verb};
+use rlhf_driver::plan::dtypes;
+use rlhf_driver::{Error, Result};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::display::number;
 use rlhf_plan::estimate::machine::{FORMAT_VERSION, Machine, Measurement};
@@ -15,18 +21,12 @@ use crate::args::Profile;
 use crate::outfile;
 use crate::output;
 use crate::signals;
-use rlhf_driver::hardware::gpus;
-use rlhf_driver::hardware::machine;
-use rlhf_driver::hardware::profiles;
-use rlhf_driver::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks, Verb};
-use rlhf_driver::plan::dtypes;
-use rlhf_driver::{Error, Result};
 
-/// Measures, writes the profile and shows what it says.
+/// Measures, writes the profile and prints its throughputs.
 pub fn profile(args: &Profile) -> Result<u8> {
-    // Folders are made for a new one.
+    // A new file needs no check: its folders are created.
     let earlier = args.output.as_deref().filter(|path| path.exists());
-    outfile::spare(earlier, "a profile", profiles::is_one)?;
+    outfile::check_writable(earlier, "a profile", profiles::is_one)?;
     let device = args.device.into();
     let gpus = match device {
         DeviceType::Cpu => vec![],
@@ -56,7 +56,7 @@ pub fn profile(args: &Profile) -> Result<u8> {
     signals::on_interrupt(move || handle.interrupt())?;
     let cores = machine::all_cores();
     let (processor, most) = match device {
-        DeviceType::Cpu => (machine::processor(), cores),
+        DeviceType::Cpu => (machine::cpu_name(), cores),
         DeviceType::Cuda => {
             let name = gpus.first().map(|gpu| gpu.name.clone());
             (name.unwrap_or_else(|| "GPU".into()), gpus.len().max(1))
@@ -83,7 +83,7 @@ pub fn profile(args: &Profile) -> Result<u8> {
         shared,
     };
     output::out(&speeds::table(&measured, device));
-    // What was measured of other models stays.
+    // Earlier measurements of other models are kept.
     let all = match profiles::read(&path) {
         Ok(before) => before.updated(measured),
         Err(_) => measured,
@@ -93,7 +93,7 @@ pub fn profile(args: &Profile) -> Result<u8> {
     Ok(0)
 }
 
-/// One rank, two, four, … up to one per core or GPU.
+/// Returns the rank counts to measure: 1, 2, 4, … up to one per core or GPU.
 fn numbers(cores: usize) -> Vec<usize> {
     let powers = std::iter::successors(Some(1), |n| Some(2 * n));
     let mut numbers: Vec<usize> = powers.take_while(|n| *n < cores).collect();
@@ -101,7 +101,7 @@ fn numbers(cores: usize) -> Vec<usize> {
     numbers
 }
 
-/// What some ranks find that measure at the same time; none when the user interrupts them.
+/// Runs the benchmark on concurrent ranks; `None` if the user interrupts.
 fn measure(
     launcher: &Launcher,
     local: &LocalRanks,

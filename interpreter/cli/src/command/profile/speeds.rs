@@ -1,4 +1,4 @@
-//! What a profile says, in tokens per second.
+//! Throughput table of a profile, in tokens per second.
 
 use rlhf_lang::display::number;
 use rlhf_lang::graph::Dtype;
@@ -7,7 +7,7 @@ use rlhf_plan::estimate::profile::{Op, Point};
 use rlhf_plan::job::DeviceType;
 use rlhf_plan::shape::ModelShape;
 
-/// The speeds of each model, a line for each number of ranks.
+/// Formats each model's throughputs, one line per rank count.
 pub fn table(machine: &Machine, device: DeviceType) -> String {
     let mut text = match device {
         DeviceType::Cpu => {
@@ -57,7 +57,7 @@ pub fn table(machine: &Machine, device: DeviceType) -> String {
     text
 }
 
-/// Tokens a second of a whole model.
+/// Tokens per second of a whole model.
 struct Speeds {
     score: f64,
     train: f64,

@@ -1,15 +1,15 @@
-//! Which models are measured.
+//! Selection of the models that `rlhf profile` measures.
 
 use std::path::{Path, PathBuf};
 
+use rlhf_driver::{Error, Result};
+use rlhf_hub::{self as hub, Parts};
 use rlhf_lang::graph::{Dtype, Graph, ModelId, ModelKind};
 use rlhf_plan::estimate::work;
 
 use crate::{progress, words};
-use rlhf_driver::{Error, Result};
-use rlhf_hub::{self as hub, Parts};
 
-/// The shape that counts where no program is named.
+/// Model configuration used if no program is named.
 const SMOLLM2: &str = include_str!("smollm2.json");
 
 /// Returns the directory and dtype of each distinct model shape in the program that `words` name. Without a program it is

@@ -1,14 +1,14 @@
 //! `rlhf run FILE --help`: a program's own params are its flags.
 
 use clap::CommandFactory;
+use rlhf_driver::Result;
+use rlhf_driver::program;
+use rlhf_driver::shell::quoted;
 use rlhf_lang::graph::{Const, Param};
 
 use crate::args::Cli;
 use crate::command;
 use crate::output;
-use rlhf_driver::Result;
-use rlhf_driver::program;
-use rlhf_driver::shell::quoted;
 
 /// Prints the params of the program, if one is named, and the flags of every run.
 pub fn print(words: &[String]) -> Result<u8> {
@@ -71,7 +71,7 @@ fn params(params: &[Param]) -> String {
     text
 }
 
-/// A value as it is given on a command line.
+/// Formats a value for a shell's command line.
 fn shell(value: &Const) -> String {
     match value {
         Const::Text(text) => quoted(text),

@@ -1,6 +1,6 @@
-//! Experiment trackers: one Python process each, which reads the run's files as they grow.
+//! Experiment trackers: one Python process each, which tails the run's files.
 //!
-//! No metric passes through a pipe, so nothing that a tracker does or fails to do can hold up the training.
+//! No metric passes through a pipe, so a slow or failing tracker cannot block training.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -15,22 +15,21 @@ use rlhf_base::untrusted;
 use rlhf_lang::graph::{Const, Graph, NodeKind};
 use rlhf_plan::job::Job;
 use rlhf_workers::process::environment::without_credentials;
-use serde_json::{Map, Value, json};
-
 use rlhf_workers::python;
+use serde_json::{Map, Value, json};
 
 use super::reporter::Reporter;
 use crate::launch::Inbox;
 
 const TRACKER: &str = include_str!("tracker.py");
 
-/// The trackers that there are.
+/// Names of the supported trackers.
 pub const TRACKERS: [&str; 4] = ["wandb", "mlflow", "tensorboard", "trackio"];
 
-/// How long the end of a run waits for its trackers. They go on by themselves after that.
+/// Time that the end of a run waits for its trackers. They continue in the background after that.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// The trackers of a run: those that are named, else those of its earlier start.
+/// Returns a run's trackers: the named ones, else those of its earlier launch.
 pub fn chosen(named: &[String], earlier: Option<&Job>) -> Vec<String> {
     let names = earlier
         .filter(|_| named.is_empty())
@@ -42,26 +41,26 @@ pub fn chosen(named: &[String], earlier: Option<&Job>) -> Vec<String> {
     names.into_iter().cloned().collect()
 }
 
-/// The processes that follow one run.
+/// The tracker processes of one run.
 pub struct Trackers {
-    /// Lines for the input of each.
+    /// Senders to each tracker's standard input.
     inputs: Vec<Sender<String>>,
     threads: Vec<(String, JoinHandle<()>)>,
-    news: Receiver<String>,
+    messages: Receiver<String>,
 }
 
 impl Trackers {
     /// Starts these trackers for a job, without waiting for them.
     pub fn start(names: &[String], job: &Job) -> Trackers {
-        let (say, news) = channel();
+        let (say, messages) = channel();
         let start = |name: &String| {
             let (input, lines) = channel();
-            // The receiver is at hand.
+            // The receiver is still in scope.
             let _ = input.send(order(name, job).to_string());
             let log = Path::new(&job.out).join(format!("trackers/{name}.log"));
             let (own, say) = (name.clone(), say.clone());
             let thread = std::thread::spawn(move || {
-                // Nobody listens to a tracker that outlives its run.
+                // The receiver is gone if a tracker outlives its run.
                 let say = |line: &str| drop(say.send(format!("track {own}: {line}")));
                 match follow(&own, &log, lines, &say) {
                     Ok(status) if status.success() => {}
@@ -80,24 +79,26 @@ impl Trackers {
         Trackers {
             inputs,
             threads,
-            news,
+            messages,
         }
     }
 
-    /// Shows what they have said meanwhile.
+    /// Forwards the trackers' pending messages as notices.
     pub fn relay(&self, reporter: &Reporter) {
-        self.news.try_iter().for_each(|line| reporter.notice(line));
+        self.messages
+            .try_iter()
+            .for_each(|line| reporter.notice(line));
     }
 
-    /// Says that the run ended in good order. Without this it counts as failed.
+    /// Marks the run as successful; otherwise trackers record it as failed.
     pub fn succeed(&self) {
         for input in &self.inputs {
-            // One that is gone has said so.
+            // A tracker that has exited has reported that already.
             let _ = input.send("done".into());
         }
     }
 
-    /// Waits a while for them to send the rest, unless an interrupt comes.
+    /// Waits up to [`PATIENCE`] for the trackers to flush, unless an interrupt comes.
     pub fn finish(mut self, reporter: &Reporter, inbox: &mut Inbox) {
         self.inputs.clear();
         let until = Instant::now() + PATIENCE;
@@ -118,7 +119,7 @@ impl Trackers {
     }
 }
 
-/// Runs one tracker to its end, in a process group of its own: Ctrl-C is for the run.
+/// Runs one tracker to its end, in its own process group so that Ctrl-C does not reach it.
 fn follow(
     name: &str,
     log: &Path,
@@ -126,10 +127,10 @@ fn follow(
     say: &dyn Fn(&str),
 ) -> std::io::Result<ExitStatus> {
     untrusted::folder(&rlhf_base::disk::parent(log))?;
-    // Where those write that keep files in the run's directory.
+    // Folder for trackers that store files in the run directory.
     untrusted::folder(&log.with_extension(""))?;
     let mut child = Command::new(python::with_package(name))
-        // The name is for lists of processes.
+        // The name identifies the process in `ps`.
         .args(["-u", "-c", TRACKER, name])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -1,6 +1,6 @@
-"""Follows a run's directory and passes its metrics and samples on to one tracker.
+"""Tails a run directory and sends its metrics and samples to one tracker.
 
-The first line of standard input is the order, a JSON object; the end of the input says that the run is over, and a line
+The first line of standard input is the configuration as JSON; the end of the input means that the run is over, and a line
 `done` before it that it did not fail. Each line on standard output is shown to the user.
 """
 
@@ -26,7 +26,7 @@ from typing import Any, Protocol
 COLUMNS = ["iteration", "prompt", "response", "reward"]
 # A table holds the latest samples since the one before. Each is an upload, so they are a minute apart.
 TABLE_ROWS, TABLE_SECONDS = 256, 60
-# Seconds between two looks at the files, before a failure is tried again, and that this process may outlive its run.
+# Seconds between polls of the files, before a retry, and that this process may outlive its run.
 GLANCE, RETRY, AFTERLIFE = 0.5, 30, 600
 
 
@@ -37,14 +37,14 @@ class Order:
     project: str
     name: str
     config: dict[str, Any]
-    # What the step logs: an evaluation's metric of such a name needs another.
+    # Names of the step's metrics: an evaluation's metric of the same name is renamed.
     ambiguous: list[str]
     resumed: bool
 
 
 @dataclass
 class State:
-    """What the tracker has of this run: its id there, and the last iteration of each kind of line."""
+    """Upload state of this run: its id in the tracker, and the last iteration sent of each kind of line."""
 
     id: str = ""
     step: int = -1
@@ -182,7 +182,7 @@ TRACKERS: dict[str, Callable[[Order, str], Tracker]] = {
 
 
 class Tail:
-    """The lines of a file that grows. One whose handling fails comes again."""
+    """Reader of a growing file. A line whose handling fails is yielded again."""
 
     def __init__(self, path: Path) -> None:
         self.path, self.offset = path, 0
@@ -226,7 +226,7 @@ def transcript(messages: list[dict[str, Any]]) -> str:
 
 
 class Relay:
-    """Sends what a tracker does not have yet. A resumed run repeats iterations with the same numbers: they go once."""
+    """Sends new lines to a tracker. Iterations that a resumed run repeats identically are sent once."""
 
     def __init__(self, order: Order) -> None:
         self.order = order
@@ -251,7 +251,7 @@ class Relay:
                 self.save()
 
     def send_samples(self) -> bool:
-        """Whether there were any."""
+        """Returns whether there were new lines."""
         for sample in self.samples:
             # An iteration's samples are complete when its metrics are there.
             if sample["iteration"] > self.state.step:
@@ -268,7 +268,7 @@ class Relay:
 
 
 class Run:
-    """The line to `rlhf run`."""
+    """The pipes to `rlhf run`."""
 
     def __init__(self) -> None:
         # Packages print to the log, and a prompt for a key gets no answer.
@@ -306,7 +306,7 @@ def follow(run: Run) -> int:
             if is_last:
                 relay.tracker.finish(run.code)
                 return 0
-        except Exception as error:  # noqa: BLE001 - each package has its own for a server that is away
+        except Exception as error:  # noqa: BLE001 - each package has its own for an unreachable server
             traceback.print_exc()
             if isinstance(error, ImportError) and relay is None:
                 run.say(f"{error}; `{sys.executable} -m pip install {run.order.tracker}` installs it")

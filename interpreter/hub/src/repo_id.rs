@@ -1,28 +1,28 @@
-//! What a data set or a checkpoint is called on the hub.
+//! Repository ids on the hub, with their revisions.
 
-/// What a name stands for.
+/// Type of a repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RepoKind {
     /// A checkpoint.
     Model,
-    /// Rows.
+    /// A data set.
     Dataset,
 }
 
-/// `organisation/name`, or one bare word; `@` and a branch, a tag or a commit may follow.
+/// A repository id, `organisation/name` or one bare word, optionally followed by `@` and a branch, tag or commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Name {
+pub struct RepoId {
     /// The part before `@`.
     pub id: String,
-    /// What it names.
+    /// Repository type.
     pub kind: RepoKind,
     /// The part after `@`, or the main branch.
     pub revision: String,
 }
 
-impl Name {
-    /// Refuses what no hub id looks like.
-    pub fn parse(text: &str, kind: RepoKind) -> Option<Name> {
+impl RepoId {
+    /// Parses an id; `None` if it is malformed.
+    pub fn parse(text: &str, kind: RepoKind) -> Option<RepoId> {
         let (id, revision) = text.split_once('@').unwrap_or((text, "main"));
         let part = |p: &str| {
             !matches!(p, "" | "." | "..")
@@ -31,14 +31,14 @@ impl Name {
         };
         let mut parts = id.split('/');
         let is_id = id.matches('/').count() < 2 && parts.all(part);
-        (is_id && revision.split('/').all(part)).then(|| Name {
+        (is_id && revision.split('/').all(part)).then(|| RepoId {
             id: id.into(),
             kind,
             revision: revision.into(),
         })
     }
 
-    /// The folder in the cache.
+    /// Returns the name of the repository's folder in the cache.
     pub fn folder(&self) -> String {
         let kind = match self.kind {
             RepoKind::Model => "models",
@@ -47,7 +47,7 @@ impl Name {
         format!("{kind}--{}", self.id.replace('/', "--"))
     }
 
-    /// Where its page is, below the hub's address.
+    /// Returns the URL path of the repository's page.
     pub fn page(&self) -> String {
         match self.kind {
             RepoKind::Model => self.id.clone(),
@@ -55,7 +55,7 @@ impl Name {
         }
     }
 
-    /// What people call such a thing.
+    /// Returns the repository type's name for messages.
     pub fn noun(&self) -> &'static str {
         match self.kind {
             RepoKind::Model => "model",
@@ -71,13 +71,13 @@ mod tests {
     #[test]
     fn nothing_that_leaves_the_cache_is_a_name() {
         for text in ["../x", "a/b/c", "a b", "", "a/", "a@", "a/b@../c", "a@b@c"] {
-            assert_eq!(Name::parse(text, RepoKind::Model), None, "{text}");
+            assert_eq!(RepoId::parse(text, RepoKind::Model), None, "{text}");
         }
     }
 
     #[test]
     fn a_revision_follows_the_name() {
-        let name = |text| Name::parse(text, RepoKind::Dataset).expect("a hub id");
+        let name = |text| RepoId::parse(text, RepoKind::Dataset).expect("a hub id");
         assert_eq!(name("org/set").revision, "main");
         let converted = name("org/set@refs/convert/parquet");
         assert_eq!(converted.revision, "refs/convert/parquet");

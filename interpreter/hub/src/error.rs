@@ -1,4 +1,4 @@
-//! Why the hub or the disk gave nothing, in a sentence with a way out.
+//! Errors of hub requests and cache writes, with their help lines and retry policy.
 
 use std::io;
 use std::path::Path;
@@ -7,57 +7,62 @@ use std::time::Duration;
 use ureq::{ErrorKind, Response, Transport};
 use url::Url;
 
-use super::name::Name;
 use super::proxy::Proxy;
+use super::repo_id::RepoId;
 use super::settings::Settings;
 
 const KEPT: &str = "what has arrived is kept, so the same command resumes later";
 
-/// A request without a result.
+/// A failed request or cache write.
 #[derive(Debug)]
-pub struct Refused {
+pub struct HubError {
     pub what: String,
     pub help: Option<String>,
-    /// The next one may have one.
-    pub again: bool,
-    /// When the hub wants to be asked again.
+    /// Whether a retry may succeed.
+    pub is_retryable: bool,
+    /// Delay that the hub requests before a retry.
     pub wait: Option<Duration>,
     /// Whether the hub has the checkpoint, but not the files that a run reads.
     pub lacks_files: bool,
 }
 
-impl Refused {
-    /// Asking again would not help.
-    pub fn last(what: impl Into<String>) -> Refused {
-        Refused {
+impl HubError {
+    /// Makes an error that is not retried.
+    pub fn permanent(what: impl Into<String>) -> HubError {
+        HubError {
             what: what.into(),
             help: None,
-            again: false,
+            is_retryable: false,
             wait: None,
             lacks_files: false,
         }
     }
 
-    /// Asking again may help.
-    pub fn passing(what: impl Into<String>) -> Refused {
-        Refused {
-            again: true,
-            ..Refused::last(what)
+    /// Makes an error that is retried.
+    pub fn transient(what: impl Into<String>) -> HubError {
+        HubError {
+            is_retryable: true,
+            ..HubError::permanent(what)
         }
     }
 
-    pub fn help(self, help: impl Into<String>) -> Refused {
+    pub fn help(self, help: impl Into<String>) -> HubError {
         let help = Some(help.into());
-        Refused { help, ..self }
+        HubError { help, ..self }
     }
 
-    /// The hub answered that it gives nothing. Its codes are those of huggingface_hub's `hf_raise_for_status`.
-    pub fn answered(answer: &Response, url: &Url, settings: &Settings, name: &Name) -> Refused {
+    /// Converts an HTTP error status. The error codes are those of huggingface_hub's `hf_raise_for_status`.
+    pub fn from_status(
+        answer: &Response,
+        url: &Url,
+        settings: &Settings,
+        name: &RepoId,
+    ) -> HubError {
         let status = answer.status();
         let mut url = url.clone();
         url.set_query(None);
         let header = |name: &str| answer.header(name).map(plain).unwrap_or_default();
-        let (code, said) = (header("X-Error-Code"), header("X-Error-Message"));
+        let (code, text) = (header("X-Error-Code"), header("X-Error-Message"));
         let Settings {
             endpoint, token, ..
         } = settings;
@@ -69,10 +74,10 @@ impl Refused {
         };
         match (code, status) {
             ("GatedRepo", _) => {
-                let said = if said.is_empty() {
+                let text = if text.is_empty() {
                     "only accounts with access get it".to_string()
                 } else {
-                    said
+                    text
                 };
                 let how = match token {
                     None => format!("ask for access at {page}, then {log_in}"),
@@ -81,19 +86,20 @@ impl Refused {
                         token.source
                     ),
                 };
-                Refused::last(format!("this {noun} is gated: {said}")).help(how)
+                HubError::permanent(format!("this {noun} is gated: {text}")).help(how)
             }
-            ("RevisionNotFound", _) => Refused::last(format!(
+            ("RevisionNotFound", _) => HubError::permanent(format!(
                 "{endpoint} has no revision `{}` of it",
                 name.revision
             ))
             .help(format!("its branches and tags are at {page}/tree/main")),
-            ("EntryNotFound", _) => Refused::last(format!("{url} is not there")),
+            ("EntryNotFound", _) => HubError::permanent(format!("{url} is not there")),
             (_, 401) if token.is_some() && code != "RepoNotFound" => {
                 let source = token.as_ref().map_or("", |token| &token.source);
-                Refused::last(format!("{endpoint} does not accept the token in {source}")).help(
-                    format!("{endpoint}/settings/tokens makes a new one; public files need none"),
-                )
+                HubError::permanent(format!("{endpoint} does not accept the token in {source}"))
+                    .help(format!(
+                        "{endpoint}/settings/tokens makes a new one; public files need none"
+                    ))
             }
             ("RepoNotFound", _) | (_, 401 | 404) => {
                 let help = match token {
@@ -104,7 +110,7 @@ impl Refused {
                     ),
                 };
                 let public = if token.is_none() { "public " } else { "" };
-                Refused::last(format!("{endpoint} knows no such {public}{noun}")).help(help)
+                HubError::permanent(format!("{endpoint} knows no such {public}{noun}")).help(help)
             }
             (_, 429) => {
                 let wait = pause(&header("RateLimit"), &header("Retry-After"));
@@ -116,28 +122,28 @@ impl Refused {
                     Some(_) => String::new(),
                 };
                 let help = format!("{more}{KEPT}");
-                Refused {
+                HubError {
                     wait,
-                    ..Refused::passing(what).help(help)
+                    ..HubError::transient(what).help(help)
                 }
             }
             _ => {
-                let said = if said.is_empty() {
+                let text = if text.is_empty() {
                     String::new()
                 } else {
-                    format!(": {said}")
+                    format!(": {text}")
                 };
-                let what = format!("{url} answered with status {status}{said}");
+                let what = format!("{url} answered with status {status}{text}");
                 match status {
-                    408 | 500.. => Refused::passing(what).help(KEPT),
-                    _ => Refused::last(what),
+                    408 | 500.. => HubError::transient(what).help(KEPT),
+                    _ => HubError::permanent(what),
                 }
             }
         }
     }
 
-    /// There was no answer.
-    pub fn unreached(error: &Transport, url: &Url, proxy: Option<&Proxy>) -> Refused {
+    /// Converts a connection or TLS error.
+    pub fn from_transport(error: &Transport, url: &Url, proxy: Option<&Proxy>) -> HubError {
         let host = url.host_str().unwrap_or_default();
         let host = match url.port() {
             Some(port) => format!("{host}:{port}"),
@@ -153,40 +159,40 @@ impl Refused {
                 trust()
             };
             let what = format!("this machine does not trust the certificate of {host} ({why})");
-            return Refused::last(what).help(help);
+            return HubError::permanent(what).help(help);
         }
         let through =
             proxy.map(|proxy| format!(" through the proxy {} of {}", proxy.host(), proxy.variable));
         let through = through.unwrap_or_default();
-        let refused = Refused::passing(format!("{host} cannot be reached{through} ({reason})"));
+        let failure = HubError::transient(format!("{host} cannot be reached{through} ({reason})"));
         match (error.kind(), proxy) {
-            (ErrorKind::ProxyUnauthorized, Some(proxy)) => Refused {
-                again: false,
-                ..refused.help(format!(
+            (ErrorKind::ProxyUnauthorized, Some(proxy)) => HubError {
+                is_retryable: false,
+                ..failure.help(format!(
                     "{}=http://name:password@{}",
                     proxy.variable,
                     proxy.host()
                 ))
             },
-            _ => refused,
+            _ => failure,
         }
     }
 
-    /// The disk took or gave nothing.
-    pub fn disk(path: &Path, error: &io::Error) -> Refused {
+    /// Converts an I/O error in the cache.
+    pub fn disk(path: &Path, error: &io::Error) -> HubError {
         let elsewhere = "HF_HOME names another place for the cache";
         let place = path.display();
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
-                Refused::last(format!("there is no space left for {place}"))
+                HubError::permanent(format!("there is no space left for {place}"))
                     .help(format!("what has arrived is kept, so the same command resumes once there is more; {elsewhere}"))
             }
-            _ => Refused::last(format!("{place} cannot be written: {error}")).help(elsewhere),
+            _ => HubError::permanent(format!("{place} cannot be written: {error}")).help(elsewhere),
         }
     }
 }
 
-/// What makes a certificate known.
+/// Returns the help line for an untrusted certificate.
 fn trust() -> String {
     let set = std::env::var_os("SSL_CERT_FILE").filter(|file| !Path::new(file).is_file());
     match set {
@@ -201,8 +207,8 @@ fn trust() -> String {
     }
 }
 
-/// How long the hub wants no request. `"api";r=0;t=55` says that none is left for 55 seconds, which may be a fraction
-/// more; other hubs have Retry-After.
+/// Parses the rate limit's delay. `"api";r=0;t=55` means no request is left for 55 seconds, or a fraction more; mirrors send
+/// Retry-After.
 fn pause(limit: &str, after: &str) -> Option<Duration> {
     let part = |name: &str| {
         let mut parts = limit.split(';').map(str::trim);
@@ -214,7 +220,7 @@ fn pause(limit: &str, after: &str) -> Option<Duration> {
     seconds.map(Duration::from_secs)
 }
 
-/// One line of what a server wrote.
+/// Reduces a server's message to one short line.
 fn plain(text: &str) -> String {
     text.chars().filter(|c| !c.is_control()).take(400).collect()
 }

@@ -1,4 +1,4 @@
-//! Requests to the hub: through the proxy that is set, with the token for the hub alone, again where that helps.
+//! HTTP client for the hub, with proxies, redirects and retries. The token is sent to the hub alone.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -10,64 +10,64 @@ use std::time::Duration;
 use ureq::{Agent, AgentBuilder, Response};
 use url::{Origin, Url};
 
-use super::name::Name;
+use super::error::HubError;
 use super::progress::Observer;
 use super::proxy::Proxy;
-use super::refused::Refused;
+use super::repo_id::RepoId;
 use super::settings::Settings;
 
-/// For a name's addresses, and for a connection to one of them.
+/// Timeout of DNS resolution, and of connecting to one address.
 const CONNECT: Duration = Duration::from_secs(10);
 const REDIRECTS: usize = 10;
-/// How often a request is made that the hub could not answer.
+/// Maximum attempts per request.
 const TRIES: u32 = 4;
-/// The pause before the second request; each further one is twice as long.
+/// Delay before the first retry; it doubles with each further one.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The longest pause that the hub can ask for. It counts requests by five minutes.
+/// Longest rate-limit delay that is honoured. The hub's window is five minutes.
 const LONGEST: Duration = Duration::from_secs(300);
-/// How often a request waits because the hub asks for it.
+/// Maximum number of rate-limit delays per request.
 const WAITS: u32 = 2;
 
-/// What is asked about one name.
-pub struct Web<'s> {
+/// HTTP client for one repository.
+pub struct Client<'s> {
     pub settings: &'s Settings,
-    pub name: &'s Name,
-    /// Told what takes time.
+    pub name: &'s RepoId,
+    /// Receiver of status messages and progress.
     pub observer: &'s dyn Observer,
-    /// They keep connections, and have one proxy and one limit each.
+    /// Connection pools, by proxy and timeout.
     agents: RefCell<HashMap<(Option<Proxy>, Duration), Agent>>,
-    /// Whether anything has been answered: until then no connection means no network.
-    met: Cell<bool>,
+    /// Whether any response has arrived. Until then a connection error means no network, and is not retried.
+    has_connected: Cell<bool>,
 }
 
-/// What is wanted of a file.
+/// Kind of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask {
-    /// What there is to know of it.
-    About,
-    /// A short text.
+pub enum RequestKind {
+    /// HEAD, for a file's metadata.
+    Head,
+    /// GET of a short text.
     Text,
-    /// Its bytes from this one on.
+    /// GET of a file from this byte offset.
     From(u64),
 }
 
-impl<'s> Web<'s> {
-    pub fn new(settings: &'s Settings, name: &'s Name, observer: &'s dyn Observer) -> Web<'s> {
-        Web {
+impl<'s> Client<'s> {
+    pub fn new(settings: &'s Settings, name: &'s RepoId, observer: &'s dyn Observer) -> Client<'s> {
+        Client {
             settings,
             name,
             observer,
             agents: RefCell::default(),
-            met: Cell::new(false),
+            has_connected: Cell::new(false),
         }
     }
 
-    /// An address below that of the hub.
-    pub fn address(&self, parts: &[&str]) -> Result<Url, Refused> {
+    /// Builds a URL under the hub's endpoint.
+    pub fn address(&self, parts: &[&str]) -> Result<Url, HubError> {
         let endpoint = &self.settings.endpoint;
         let wrong = || {
-            let what = format!("HF_ENDPOINT is `{endpoint}`, which is no web address");
-            Refused::last(what).help("as in `HF_ENDPOINT=https://huggingface.co`")
+            let what = format!("HF_ENDPOINT is `{endpoint}`, which is no URL");
+            HubError::permanent(what).help("as in `HF_ENDPOINT=https://huggingface.co`")
         };
         let url = Url::parse(endpoint).ok();
         let url = url.filter(|url| matches!(url.scheme(), "http" | "https"));
@@ -79,69 +79,69 @@ impl<'s> Web<'s> {
         Ok(url)
     }
 
-    /// The answer to a request that came to a good end.
-    pub fn ask(&self, ask: Ask, url: &Url) -> Result<Response, Refused> {
+    /// Sends a request, retrying with exponential backoff.
+    pub fn send(&self, kind: RequestKind, url: &Url) -> Result<Response, HubError> {
         let (mut pause, mut tries, mut waits) = (PAUSE, 0, 0);
         loop {
             tries += 1;
-            let refused = match self.follow(ask, url) {
+            let failure = match self.follow(kind, url) {
                 Ok(answer) => return Ok(answer),
-                Err(refused) => refused,
+                Err(failure) => failure,
             };
-            if !refused.again || tries == TRIES {
-                return Err(refused);
+            if !failure.is_retryable || tries == TRIES {
+                return Err(failure);
             }
-            match refused.wait {
+            match failure.wait {
                 None => std::thread::sleep(pause),
                 Some(wait) if wait <= LONGEST && waits < WAITS => {
                     waits += 1;
-                    self.observer.message(&format!("{}: waiting", refused.what));
+                    self.observer.message(&format!("{}: waiting", failure.what));
                     std::thread::sleep(wait);
                 }
-                Some(_) => return Err(refused),
+                Some(_) => return Err(failure),
             }
             pause *= 2;
         }
     }
 
-    /// Goes where the hub sends the request.
-    fn follow(&self, ask: Ask, url: &Url) -> Result<Response, Refused> {
+    /// Sends a request and follows its redirects.
+    fn follow(&self, kind: RequestKind, url: &Url) -> Result<Response, HubError> {
         let mut url = url.clone();
         for _ in 0..REDIRECTS {
-            let answer = self.once(ask, &url)?;
-            self.met.set(true);
+            let answer = self.once(kind, &url)?;
+            self.has_connected.set(true);
             let to = answer.header("Location").map(|to| url.join(to));
             let next = match to.filter(|_| (300..400).contains(&answer.status())) {
                 Some(Ok(next)) => next,
                 _ => return Ok(answer),
             };
-            // What there is to know of a large file is in the answer that leads to its store.
+            // An LFS file's metadata is in the redirect to its storage.
             let told = answer.header("X-Linked-Etag").is_some() || !self.is_hub(&next);
-            if ask == Ask::About && told {
+            if kind == RequestKind::Head && told {
                 return Ok(answer);
             }
             url = next;
         }
         let what = format!("{} redirects in a loop", self.settings.endpoint);
-        Err(Refused::last(what))
+        Err(HubError::permanent(what))
     }
 
-    fn once(&self, ask: Ask, url: &Url) -> Result<Response, Refused> {
+    fn once(&self, kind: RequestKind, url: &Url) -> Result<Response, HubError> {
         let proxy = Proxy::of(url);
-        let limit = match ask {
-            Ask::About | Ask::Text => self.settings.answer,
-            Ask::From(_) => self.settings.silence,
+        let limit = match kind {
+            RequestKind::Head | RequestKind::Text => self.settings.etag_timeout,
+            RequestKind::From(_) => self.settings.download_timeout,
         };
-        let method = match ask {
-            Ask::About => "HEAD",
-            Ask::Text | Ask::From(_) => "GET",
+        let method = match kind {
+            RequestKind::Head => "HEAD",
+            RequestKind::Text | RequestKind::From(_) => "GET",
         };
         let agent = self.agent(proxy.as_ref(), limit)?;
-        // A compressed answer would hide the size of the file.
+        // A compressed response would hide the file's size.
         let mut request = agent
             .request_url(method, url)
             .set("Accept-Encoding", "identity");
-        if let Ask::From(start @ 1..) = ask {
+        if let RequestKind::From(start @ 1..) = kind {
             request = request.set("Range", &format!("bytes={start}-"));
         }
         let token = self.settings.token.as_ref().filter(|_| self.is_hub(url));
@@ -150,18 +150,21 @@ impl<'s> Web<'s> {
         }
         request.call().map_err(|error| match error {
             ureq::Error::Status(_, answer) => {
-                self.met.set(true);
-                Refused::answered(&answer, url, self.settings, self.name)
+                self.has_connected.set(true);
+                HubError::from_status(&answer, url, self.settings, self.name)
             }
             ureq::Error::Transport(error) => {
-                let refused = Refused::unreached(&error, url, proxy.as_ref());
-                let again = refused.again && self.met.get();
-                Refused { again, ..refused }
+                let failure = HubError::from_transport(&error, url, proxy.as_ref());
+                let is_retryable = failure.is_retryable && self.has_connected.get();
+                HubError {
+                    is_retryable,
+                    ..failure
+                }
             }
         })
     }
 
-    /// Whether an address is the hub's own, which alone learns the token.
+    /// Whether a URL belongs to the hub, which alone gets the token.
     fn is_hub(&self, url: &Url) -> bool {
         let own = Url::parse(&self.settings.endpoint).map(|hub| hub.origin());
         let public = Url::parse("https://huggingface.co").map(|hub| hub.origin());
@@ -169,7 +172,7 @@ impl<'s> Web<'s> {
         is(own) || is(public)
     }
 
-    fn agent(&self, proxy: Option<&Proxy>, limit: Duration) -> Result<Agent, Refused> {
+    fn agent(&self, proxy: Option<&Proxy>, limit: Duration) -> Result<Agent, HubError> {
         let mut agents = self.agents.borrow_mut();
         let key = (proxy.cloned(), limit);
         if let Some(agent) = agents.get(&key) {
@@ -191,7 +194,7 @@ impl<'s> Web<'s> {
     }
 }
 
-/// The system's search for a name's addresses has no limit of its own.
+/// Resolves a host name with a timeout, which the system's resolver lacks.
 fn addresses(host: &str) -> io::Result<Vec<SocketAddr>> {
     let (send, receive) = mpsc::channel();
     let name = host.to_string();
