@@ -20,7 +20,7 @@ pub(super) fn settled<'g>(
 ) -> Cow<'g, Graph> {
     let nodes = || graph.dag.order().map(|id| (id, &graph.dag.node(id).kind));
     let mut has_fewer_tokens = |reader: ModelId, writer: ModelId| {
-        let local = |model| hub::local(view::checkpoint(graph, model)?, folder);
+        let local = |model| hub::local_tokenizer(view::checkpoint(graph, model)?, folder);
         let (reader, writer) = (local(reader)?, local(writer)?);
         // Loading takes time, and nearly all pairs are copies of one tokenizer.
         if sizes(&reader) == sizes(&writer) {

@@ -107,7 +107,7 @@ impl View {
     pub fn of(graph: &Graph, folder: &Path) -> View {
         let compiler = RowCompiler::new(graph);
         let folders: Vec<Option<PathBuf>> = (0..graph.models.len())
-            .map(|m| hub::local(checkpoint(graph, ModelId(m as u32))?, folder))
+            .map(|m| hub::local_tokenizer(checkpoint(graph, ModelId(m as u32))?, folder))
             .collect();
         let mut view = View {
             calls: vec![],

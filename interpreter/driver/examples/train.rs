@@ -36,13 +36,13 @@ pub fn train(program: &Program, options: &RunOptions) -> rlhf_driver::Result<Pat
             run.stop();
         }
     }
-    let mut summary = run.wait()?;
-    if summary.status == Status::Stopped {
+    let summary = run.wait()?;
+    let dir = RunDir::new(&summary.dir);
+    if summary.status == Status::Stopped && dir.is_resumable() {
         println!("resuming after {} iterations", summary.steps.len());
-        summary = rlhf_driver::resume(&summary.dir, options)?.wait()?;
+        rlhf_driver::resume(dir.path(), options)?.wait()?;
     }
 
-    let dir = RunDir::new(summary.dir);
     println!("{} iterations in all", dir.metrics()?.steps.len());
     dir.model()
 }

@@ -174,7 +174,7 @@ impl Checker {
                     Err(failure) => drop(self.unreachable.insert(id.clone(), failure.why)),
                 }
             }
-            if hub::outline(id, folder).is_none() {
+            if hub::local_config(id, folder).is_none() {
                 let why = self.unreachable.get(id);
                 let why = why.map_or("without scripts the hub is not asked", String::as_str);
                 unchecked.push(format!(

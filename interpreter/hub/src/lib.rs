@@ -35,7 +35,7 @@ use settings::Settings;
 
 pub use dataset::{dataset, local_dataset};
 pub use directory::Parts;
-pub use local::{local, outline};
+pub use local::{local_config, local_tokenizer};
 
 /// The model that the shipped programs train.
 pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
@@ -48,7 +48,7 @@ pub fn resolve(
     parts: Parts,
     observer: &dyn Observer,
 ) -> Result<PathBuf, Box<Diagnostic>> {
-    let directory = match here(checkpoint, span, folder, parts)? {
+    let directory = match local_path(checkpoint, span, folder, parts)? {
         Some(path) if adapter::is_adapter(&path) => {
             return resolve_base(&path, span, folder, parts, observer);
         }
@@ -142,7 +142,7 @@ pub fn has_parts(directory: &Path, parts: Parts) -> bool {
 }
 
 /// Resolves a checkpoint or an adapter to a local directory; `None` for a hub id. Downloads nothing.
-pub fn here(
+pub fn local_path(
     checkpoint: &str,
     span: Span,
     folder: &Path,

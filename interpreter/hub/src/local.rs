@@ -9,12 +9,12 @@ use super::settings::Settings;
 use super::{adapter, cached_snapshot, home, is_path};
 
 /// Finds the folder of a checkpoint whose tokenizer is local; its weights may be missing.
-pub fn local(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
+pub fn local_tokenizer(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
     with(checkpoint, folder, "tokenizer.json")
 }
 
 /// Finds the folder of a checkpoint whose configuration is local, which gives its size.
-pub fn outline(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
+pub fn local_config(checkpoint: &str, folder: &Path) -> Option<PathBuf> {
     with(checkpoint, folder, "config.json")
 }
 

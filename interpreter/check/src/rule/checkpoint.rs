@@ -38,13 +38,13 @@ fn of(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
         return Some(unloadable::diagnostic(error, span));
     }
     // This comes before missing files: converting a tokenizer does not help a family that does not load.
-    let refusal = hub::outline(checkpoint, folder)
+    let refusal = hub::local_config(checkpoint, folder)
         .and_then(|dir| unloadable::refusal(checkpoint, &dir, span));
     refusal.or_else(|| {
         // A partial checkpoint can be checked; the run reports what is missing.
-        let mut d = *hub::here(checkpoint, span, folder, Parts::Shape)
+        let mut d = *hub::local_path(checkpoint, span, folder, Parts::Shape)
             .err()
-            .filter(|_| hub::local(checkpoint, folder).is_none())?;
+            .filter(|_| hub::local_tokenizer(checkpoint, folder).is_none())?;
         d.code = CODE.into();
         // An earlier run may still have to make it.
         d.level = Level::Warning;
@@ -54,7 +54,7 @@ fn of(checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
 
 /// The error for a model that asks for a part that its checkpoint does not have.
 fn declaration(model: &Model, checkpoint: &str, span: Span, folder: &Path) -> Option<Diagnostic> {
-    let config = Config::load(&hub::outline(checkpoint, folder)?).ok()?;
+    let config = Config::load(&hub::local_config(checkpoint, folder)?).ok()?;
     let reads_language_head =
         matches!(model.kind, ModelKind::Causal { .. }) && model.init == Init::Checkpoint;
     let (message, help) = if reads_language_head && config.head == HeadKind::Scalar {

@@ -2,6 +2,7 @@
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use rlhf_plan::job::Party;
 
@@ -87,7 +88,9 @@ impl LocalRanks {
 /// Finds a free loopback port for the rendezvous. It is below the ephemeral range, where an outgoing connection might take it
 /// before the ranks do.
 fn free() -> std::io::Result<String> {
-    let first = std::process::id();
+    // Concurrent runs of one process must differ too: the port stays free until rank 0 binds it.
+    static RUNS: AtomicU32 = AtomicU32::new(0);
+    let first = std::process::id().wrapping_add(RUNS.fetch_add(997, Ordering::Relaxed));
     let ports = (0..20_000).map(|i| 10_000 + (first.wrapping_add(i) % 20_000) as u16);
     let mut last = std::io::ErrorKind::AddrInUse.into();
     for port in ports {
@@ -97,4 +100,15 @@ fn free() -> std::io::Result<String> {
         }
     }
     Err(last)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_runs_of_one_process_get_different_ports() {
+        let address = || LocalRanks::new(None, Some(2)).expect("a free port").meet;
+        assert_ne!(address(), address());
+    }
 }

@@ -318,7 +318,7 @@ pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
             // A frozen model is declared after its origin.
             ModelKind::Frozen(origin) => shapes.get(origin.0 as usize).copied(),
             kind => kind.checkpoint().and_then(|c| {
-                let directory = hub::outline(c, folder)?;
+                let directory = hub::local_config(c, folder)?;
                 workload::declared(&directory, model, folder).ok()
             }),
         };

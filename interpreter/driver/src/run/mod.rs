@@ -120,12 +120,20 @@ impl PendingRun {
     }
 
     fn of(origin: Origin, options: &RunOptions) -> Result<PendingRun> {
+        options.validate()?;
+        let launched = LauncherEnv::detect()?;
+        let has_directory = options.out.is_some() || matches!(origin, Origin::Resumed(_));
+        if options.restarts > 0 && launched.is_some() && !has_directory {
+            return Err(Error::usage(
+                "with `--restarts`, the processes of a run need to be told its directory",
+                "add `--out DIR`, on a volume that all machines share",
+            ));
+        }
         let request = Request {
             origin,
             options: options.clone(),
-            launched: LauncherEnv::detect()?,
+            launched,
         };
-        request.check_options()?;
         let validated = validate::validate(&request, &options.observer)?;
         Ok(PendingRun { request, validated })
     }

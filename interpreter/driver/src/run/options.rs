@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use rlhf_hub::progress::SharedObserver;
 use rlhf_plan::job::DeviceType;
 
-use super::{Origin, Request, TRACKERS};
+use super::TRACKERS;
 use crate::{Error, PlacementOptions, Result};
 
 /// Options of [`start`](crate::start) and [`resume`](crate::resume), named after the flags of `rlhf run`, with its defaults.
@@ -51,43 +51,34 @@ pub struct RunOptions {
     pub observer: SharedObserver,
 }
 
-impl Request {
-    /// Refuses options that cannot work.
-    pub(super) fn check_options(&self) -> Result<()> {
-        let options = &self.options;
-        let has_directory = options.out.is_some() || matches!(self.origin, Origin::Resumed(_));
+impl RunOptions {
+    /// Refuses values and combinations that cannot work.
+    #[doc(hidden)]
+    pub fn validate(&self) -> Result<()> {
         let is_tracker = |name: &String| name == "none" || TRACKERS.contains(&name.as_str());
-        let needs_save =
-            options.keep.is_some() || options.keep_best.is_some() || options.push.is_some();
-        let (message, help) = if options.iterations == Some(0) {
+        let needs_save = self.keep.is_some() || self.keep_best.is_some() || self.push.is_some();
+        let trackers = format!("there are {}", TRACKERS.join(", "));
+        let (message, help) = if self.iterations == Some(0) {
             (
                 "`--iterations 0` runs nothing",
                 "`rlhf check` checks a program without running it",
             )
-        } else if options.restarts > 0 && self.launched.is_some() && !has_directory {
-            (
-                "with `--restarts`, the processes of a run need to be told its directory",
-                "add `--out DIR`, on a volume that all machines share",
-            )
-        } else if options.threads == Some(0) || options.patience == Some(0) {
+        } else if self.threads == Some(0) || self.patience == Some(0) {
             (
                 "`threads` and `patience` are at least 1",
                 "`None` is the default",
             )
-        } else if options.continues && !has_directory {
+        } else if self.continues && self.out.is_none() {
             ("`continues` needs a directory", "set `out`")
-        } else if options.no_save && needs_save {
+        } else if self.no_save && needs_save {
             (
                 "`no_save` leaves nothing to keep or to push",
                 "unset one of them",
             )
-        } else if !options.track.iter().all(is_tracker) {
-            (
-                "`track` names an unknown tracker",
-                &*format!("there are {}", TRACKERS.join(", ")),
-            )
+        } else if !self.track.iter().all(is_tracker) {
+            ("`track` names an unknown tracker", &*trackers)
         } else {
-            return options.placement.validate();
+            return self.placement.validate();
         };
         Err(Error::usage(message, help))
     }

@@ -33,6 +33,7 @@ pub fn run(args: &Run) -> Result<u8> {
         (true, true) => Mode::QuietJson,
     };
     let options = options(args, mode);
+    options.validate()?;
     if args.watch {
         return watch::run(args, &options, mode);
     }
