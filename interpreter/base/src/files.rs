@@ -1,15 +1,15 @@
-//! Paths as programs write them.
+//! Resolves the paths that a program names, and suggests similar names.
 
 use std::path::{Path, PathBuf};
 
-/// `path` seen from a program's folder, or else from the working directory; the first that exists.
+/// Resolves `path` against the program's folder, then the working directory; the first that exists.
 pub fn find(folder: &Path, path: &str) -> Option<PathBuf> {
     [within(folder, path), PathBuf::from(path)]
         .into_iter()
         .find(|p| p.exists())
 }
 
-/// `path` in a program's folder, without the `./` of the working directory.
+/// Joins `path` to the program's folder, without a leading `./`.
 pub fn within(folder: &Path, path: &str) -> PathBuf {
     if folder == Path::new(".") {
         PathBuf::from(path)
@@ -18,7 +18,7 @@ pub fn within(folder: &Path, path: &str) -> PathBuf {
     }
 }
 
-/// The file or folder beside `path` whose name is most like it.
+/// The sibling of `path` with the most similar name.
 pub fn nearest(path: &Path) -> Option<PathBuf> {
     let wanted = path.file_name()?.to_string_lossy().into_owned();
     let folder = match path.parent() {
@@ -33,7 +33,7 @@ pub fn nearest(path: &Path) -> Option<PathBuf> {
     (score > 0.8).then(|| path.with_file_name(name))
 }
 
-/// The candidate most like `wanted`, if one is alike at all.
+/// The candidate most similar to `wanted`, if any is close enough.
 pub fn alike<'a>(wanted: &str, candidates: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     candidates
         .map(|c| (strsim::jaro_winkler(wanted, c), c))
@@ -42,7 +42,7 @@ pub fn alike<'a>(wanted: &str, candidates: impl Iterator<Item = &'a str>) -> Opt
         .map(|(_, c)| c)
 }
 
-/// What to do about a file that is not there.
+/// Help text for a missing file.
 pub fn elsewhere(folder: &Path, path: &str) -> String {
     match nearest(&within(folder, path)) {
         Some(near) => format!("a similar name is there: `{}`", near.display()),

@@ -1,5 +1,4 @@
-//! Signals between the work of a process and its watchdog: that work advances, that it waits for a service, and that it is
-//! given up.
+//! Process-wide signals between the work and its watchdog: heartbeats, warnings during a wait, and cancellation.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -8,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rlhf_lang::diag::Diagnostic;
 
-/// The interval at which a wait advances and checks whether it is given up.
+/// Interval at which a wait sends a heartbeat and checks for cancellation.
 pub const PULSE: Duration = Duration::from_millis(100);
 
 static STEPS: AtomicU64 = AtomicU64::new(0);
@@ -16,18 +15,18 @@ static GIVEN_UP: OnceLock<Instant> = OnceLock::new();
 static STOPPING: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 static REPORT: OnceLock<fn(Diagnostic)> = OnceLock::new();
 
-/// Counts a step of work: a layer, a token, a tensor, an answer, or a moment of a wait that has its own time limit.
-/// `--patience` is the longest time without one.
+/// Heartbeat: counts a layer, a token, a tensor, a reply, or a moment of a wait that has its own timeout. `--patience` is the
+/// longest time without one.
 pub fn advance() {
     STEPS.fetch_add(1, Ordering::Relaxed);
 }
 
-/// The number of steps so far.
+/// The number of heartbeats so far.
 pub fn steps() -> u64 {
     STEPS.load(Ordering::Relaxed)
 }
 
-/// Makes every current and future call of this process fail soon, whatever `otherwise` says.
+/// Cancels every current and future call of this process, regardless of `otherwise`.
 pub fn give_up() {
     GIVEN_UP.get_or_init(Instant::now);
 }
@@ -42,30 +41,30 @@ pub fn given_up_at() -> Option<Instant> {
     GIVEN_UP.get().copied()
 }
 
-/// The flag behind [`is_stopping`], for a signal handler to raise.
+/// The flag behind [`is_stopping`], for a signal handler to set.
 pub fn stopping_flag() -> Arc<AtomicBool> {
     STOPPING.clone()
 }
 
-/// Whether the process got SIGTERM or SIGINT. The signal may have ended what a reward started, so a call that fails now is an
-/// error, whatever `otherwise` says.
+/// Whether the process got SIGTERM or SIGINT. The signal may have killed a reward's subprocesses, so a call that fails now is an
+/// error, regardless of `otherwise`.
 pub fn is_stopping() -> bool {
     STOPPING.load(Ordering::SeqCst)
 }
 
-/// Sets the receiver of [`warn`], once. It is called from any thread.
+/// Sets the handler of [`warn`], once. It is called from any thread.
 pub fn report_to(report: fn(Diagnostic)) {
     REPORT.get_or_init(|| report);
 }
 
-/// Shows a warning in the middle of a call, if the process has a receiver.
+/// Reports a warning during a call, if the process has a handler.
 pub fn warn(warning: Diagnostic) {
     if let Some(report) = REPORT.get() {
         report(warning);
     }
 }
 
-/// The next message, unless the time passes, the sender is gone or the wait is given up. Only a wait with a limit advances.
+/// Waits for a message until the deadline, a disconnect or cancellation. Only a wait with a deadline sends heartbeats.
 pub fn receive<T>(from: &Receiver<T>, until: Option<Instant>) -> Result<T, RecvTimeoutError> {
     loop {
         let left = until.map(|until| until.saturating_duration_since(Instant::now()));

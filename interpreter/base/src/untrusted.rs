@@ -1,4 +1,4 @@
-//! Files in a folder that may have come from anybody, such as a run's: a name there may be a link, a pipe or a device.
+//! File access in an untrusted folder, such as a run directory, where a name may be a symlink, a pipe or a device.
 
 use std::fs::{self, File};
 use std::io;
@@ -7,8 +7,7 @@ use std::path::Path;
 
 use rustix::fs::OFlags;
 
-/// The text of a regular file; anything else might never end. What is not UTF-8, as the end of a line that was cut, is
-/// replaced.
+/// Reads a regular file; anything else might never end. Invalid UTF-8, as at the end of a truncated line, is replaced.
 pub fn read(path: &Path) -> io::Result<String> {
     if !fs::metadata(path)?.is_file() {
         return Err(io::Error::other("it is not a file"));
@@ -17,7 +16,7 @@ pub fn read(path: &Path) -> io::Result<String> {
     Ok(text.unwrap_or_else(|e| String::from_utf8_lossy(e.as_bytes()).into_owned()))
 }
 
-/// Opens a file for appending. A link or a pipe of that name is replaced.
+/// Opens a file for appending. A symlink or a pipe of that name is replaced.
 pub fn append(path: &Path) -> io::Result<File> {
     if path.symlink_metadata().is_ok_and(|facts| !facts.is_file()) {
         fs::remove_file(path)?;
@@ -29,7 +28,7 @@ pub fn append(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Makes a folder if there is none. A link of that name is replaced.
+/// Creates a folder if there is none. A symlink of that name is replaced.
 pub fn folder(path: &Path) -> io::Result<()> {
     if path.is_symlink() {
         fs::remove_file(path)?;

@@ -1,5 +1,4 @@
-//! The way out where a cell is not what the program declares: a declaration that reads it, or what to write in the
-//! file.
+//! Help text for a cell that does not match its declared type: a declaration that reads it, or a fix to the file.
 
 use std::sync::LazyLock;
 
@@ -9,10 +8,10 @@ use serde_json::Value as Json;
 
 use crate::{coerce, path};
 
-/// Longer texts are not repeated.
-const SHOWN: usize = 24;
+/// Longest text that a help text quotes, in characters.
+const MAX_SHOWN: usize = 24;
 
-/// What to do about a cell of a column.
+/// Help text for a mismatched cell of a column.
 pub(crate) fn of(column: &Column, cell: &Json) -> String {
     let (name, source, elem) = (&column.name, &column.source, column.elem.name());
     match (column.elem, cell) {
@@ -78,17 +77,17 @@ fn is_message(json: &Json) -> bool {
     json.get("role").or(json.get("from")).is_some()
 }
 
-/// A text as programs write it.
+/// A text as a string literal of the language.
 fn quoted(text: &str) -> String {
-    if text.chars().count() <= SHOWN {
+    if text.chars().count() <= MAX_SHOWN {
         Json::from(text).to_string()
     } else {
         "\"…\"".into()
     }
 }
 
-/// What to do about a text where a number is declared. `number` of the language takes commas between thousands
-/// and a dollar sign, `last_number` what stands beside a number.
+/// Help text for a string in a numeric column. The language's `number` accepts thousands separators and a dollar sign,
+/// `last_number` any surrounding text.
 fn number(name: &str, text: &str) -> String {
     static THOUSANDS: LazyLock<Regex> =
         LazyLock::new(|| pattern(r"^-?\$?\d{1,3}(,\d{3})*(\.\d+)?$"));

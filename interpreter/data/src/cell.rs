@@ -1,4 +1,4 @@
-//! Cells against the declared types: D301 and D302.
+//! Type-checks cells against the declared columns: D301 and D302.
 
 use std::sync::Arc;
 
@@ -13,29 +13,28 @@ use crate::conversation::{Odd, conversation};
 use crate::table::Column;
 use crate::{Row, advice, coerce, describe, path};
 
-/// So many column names of a file are listed.
-const LISTED: usize = 8;
-/// Longer texts are not shown.
-const SHOWN: usize = 24;
-/// Whole numbers are exact below this one: 2^53.
+/// Column names that a message lists at most.
+const MAX_LISTED: usize = 8;
+/// Longest text that a message quotes, in characters.
+const MAX_SHOWN: usize = 24;
+/// Integers below 2^53 are exact in f64.
 const EXACT: f64 = 9_007_199_254_740_992.0;
 
-/// What is wrong with a row's cell of a column: D301 when it is not there, D302 when it has another
-/// type.
+/// Checks a row's cell of a column: D301 if it is missing, D302 if it has the wrong type.
 pub fn problem(data: &Data, column: &Declared, row: &Row) -> Option<Diagnostic> {
     match row.object.get(&column.source) {
         None => Some(missing(data, column, row)),
-        Some(_) => misfit(data, column, row),
+        Some(_) => mismatch(data, column, row),
     }
 }
 
-/// D302 for a cell of another type. One that is not there is none.
-pub(crate) fn misfit(data: &Data, column: &Declared, row: &Row) -> Option<Diagnostic> {
+/// D302 for a cell of the wrong type. A missing cell counts as none.
+pub(crate) fn mismatch(data: &Data, column: &Declared, row: &Row) -> Option<Diagnostic> {
     let put = put(data, column, row, &mut empty(column.elem));
     put.err().map(|d| *d)
 }
 
-/// Adds a row's cell of a column to those before it.
+/// Appends a row's cell of a column to `cells`.
 pub(crate) fn put(data: &Data, column: &Declared, row: &Row, cells: &mut Column) -> Result<()> {
     let cell = row.object.get(&column.source).unwrap_or(&Json::Null);
     let cast = coerce::cast(column.elem, cell, &|| None);
@@ -45,10 +44,10 @@ pub(crate) fn put(data: &Data, column: &Declared, row: &Row, cells: &mut Column)
         cast.as_ref().unwrap_or(cell),
         &row.object,
     )
-    .map_err(|misfit| Box::new(mistyped(data, column, row, cell, misfit)))
+    .map_err(|mismatch| Box::new(mistyped(data, column, row, cell, mismatch)))
 }
 
-/// D301: a column that no row has, given the first one.
+/// D301 for a column that no row has; `row` is the first row.
 pub(crate) fn missing(data: &Data, column: &Declared, row: &Row) -> Diagnostic {
     let names = path::names(&row.object);
     let message = format!(
@@ -71,7 +70,7 @@ pub(crate) fn missing(data: &Data, column: &Declared, row: &Row) -> Diagnostic {
     }
 }
 
-/// The name most like the wanted one, or else the path to the field most like it.
+/// The column name most similar to `wanted`, or else the path of the most similar nested field.
 fn near<'a>(wanted: &str, names: &'a [String]) -> Option<&'a str> {
     fn field(name: &str) -> &str {
         name.rsplit('.').next().unwrap_or(name)
@@ -85,14 +84,14 @@ fn near<'a>(wanted: &str, names: &'a [String]) -> Option<&'a str> {
         .or_else(|| all.find(|name| field(name).split('_').any(|word| word == wanted_field)))
 }
 
-/// The keys of an object.
+/// The keys of an object, listed for a message.
 pub(crate) fn listed(object: &Map<String, Json>) -> String {
     list(object.keys().map(String::as_str))
 }
 
 fn list<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
-    let more = names.len().saturating_sub(LISTED);
-    let mut names: Vec<String> = names.take(LISTED).map(|n| format!("`{n}`")).collect();
+    let more = names.len().saturating_sub(MAX_LISTED);
+    let mut names: Vec<String> = names.take(MAX_LISTED).map(|n| format!("`{n}`")).collect();
     if more > 0 {
         names.push(format!("{more} more"));
     }
@@ -103,45 +102,51 @@ fn list<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
     }
 }
 
-/// Why a cell does not fit.
-enum Misfit {
-    /// It is of another kind.
+/// A mismatch between a cell and its declared type.
+enum Mismatch {
+    /// The cell has another JSON type.
     Kind,
-    /// A part of a list does not fit: what is said of it.
+    /// A list item has the wrong type: the message.
     Part(String),
-    /// The same of a conversation, with a way out.
+    /// A conversation is malformed: the message and the help text.
     Message(String, String),
 }
 
-impl From<Odd> for Misfit {
-    fn from(odd: Odd) -> Misfit {
+impl From<Odd> for Mismatch {
+    fn from(odd: Odd) -> Mismatch {
         match odd {
-            Odd::Kind => Misfit::Kind,
-            Odd::Part(said, way_out) => Misfit::Message(said, way_out),
+            Odd::Kind => Mismatch::Kind,
+            Odd::Part(problem, help) => Mismatch::Message(problem, help),
         }
     }
 }
 
-fn mistyped(data: &Data, column: &Declared, row: &Row, cell: &Json, misfit: Misfit) -> Diagnostic {
+fn mistyped(
+    data: &Data,
+    column: &Declared,
+    row: &Row,
+    cell: &Json,
+    mismatch: Mismatch,
+) -> Diagnostic {
     let (source, elem) = (&column.source, column.elem.name());
-    let (said, way_out) = match misfit {
-        Misfit::Kind => {
-            let said = format!("`{source}` {}, the program declares `{elem}`", shown(cell));
-            (said, advice::of(column, cell))
+    let (problem, help) = match mismatch {
+        Mismatch::Kind => {
+            let problem = format!("`{source}` {}, the program declares `{elem}`", shown(cell));
+            (problem, advice::of(column, cell))
         }
-        Misfit::Part(said) => (said, advice::of(column, cell)),
-        Misfit::Message(said, way_out) => (said, way_out),
+        Mismatch::Part(problem) => (problem, advice::of(column, cell)),
+        Mismatch::Message(problem, help) => (problem, help),
     };
-    let message = format!("{} of `{}`: {said}", row.place(), row.file(&data.path));
-    Diagnostic::error("D302", column.span, message).help(way_out)
+    let message = format!("{} of `{}`: {problem}", row.place(), row.file(&data.path));
+    Diagnostic::error("D302", column.span, message).help(help)
 }
 
-/// What a cell is, with its value where that is short.
+/// Describes a cell, with its value if that is short.
 fn shown(cell: &Json) -> String {
     match cell {
-        // Or the row has none.
+        // Also a missing cell.
         Json::Null => "has no value".into(),
-        Json::String(text) if text.chars().count() <= SHOWN && !text.contains('`') => {
+        Json::String(text) if text.chars().count() <= MAX_SHOWN && !text.contains('`') => {
             format!("is the text `{text}`")
         }
         Json::Number(n) => format!("is `{n}`"),
@@ -149,7 +154,7 @@ fn shown(cell: &Json) -> String {
     }
 }
 
-/// No cells of a type.
+/// An empty column of a type.
 pub(crate) fn empty(elem: Elem) -> Column {
     match elem {
         Elem::Float => Column::Float(vec![]),
@@ -166,13 +171,13 @@ fn push(
     elem: Elem,
     cell: &Json,
     row: &Map<String, Json>,
-) -> std::result::Result<(), Misfit> {
+) -> std::result::Result<(), Mismatch> {
     match (column, cell) {
         (Column::Float(v) | Column::Int(v), Json::Null) => v.push(f64::NAN),
         (Column::Float(v), Json::Number(n)) => v.push(n.as_f64().unwrap_or(f64::NAN)),
         (Column::Int(v), Json::Number(n)) => match n.as_f64() {
             Some(x) if x.fract() == 0.0 && x.abs() < EXACT => v.push(x),
-            _ => return Err(Misfit::Kind),
+            _ => return Err(Mismatch::Kind),
         },
         (Column::Bool(v), Json::Bool(b)) => v.push(*b),
         (Column::Text(v), Json::Null) => v.push(None),
@@ -180,17 +185,17 @@ fn push(
         (Column::Chat(v), cell) => v.push(conversation(cell, row)?),
         (Column::Json(v), cell) => {
             if elem != Elem::Json {
-                check_items(elem, cell.as_array().ok_or(Misfit::Kind)?)?;
+                check_items(elem, cell.as_array().ok_or(Mismatch::Kind)?)?;
             }
             v.push(Arc::new(cell.clone()));
         }
-        _ => return Err(Misfit::Kind),
+        _ => return Err(Mismatch::Kind),
     }
     Ok(())
 }
 
-/// The items of a list against its type. A number may be none.
-fn check_items(list: Elem, items: &[Json]) -> std::result::Result<(), Misfit> {
+/// Checks the items of a list against its type. A number may be none.
+fn check_items(list: Elem, items: &[Json]) -> std::result::Result<(), Mismatch> {
     let (wanted, fits): (_, fn(&Json) -> bool) = match list {
         Elem::TextList => ("text", Json::is_string),
         Elem::IntList => ("a whole number", |item| {
@@ -200,12 +205,12 @@ fn check_items(list: Elem, items: &[Json]) -> std::result::Result<(), Misfit> {
     };
     match items.iter().position(|item| !fits(item)) {
         Some(i) => {
-            let said = format!(
+            let problem = format!(
                 "item {} of the list is {}, not {wanted}",
                 i + 1,
                 describe(&items[i])
             );
-            Err(Misfit::Part(said))
+            Err(Mismatch::Part(problem))
         }
         None => Ok(()),
     }

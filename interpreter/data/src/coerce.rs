@@ -1,5 +1,4 @@
-//! Cells as the program declares them: a value that is written in another way counts as that value where it can
-//! be no other.
+//! Coerces cells to their declared types wherever the conversion is unambiguous.
 
 use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
 use rlhf_text::{big_integers, python_literal};
@@ -8,24 +7,24 @@ use serde_json::{Map, Number, Value as Json};
 use crate::formats::raw_json;
 use crate::{conversation, path};
 
-/// What spreadsheets and data frames write where there is no number: pandas reads them so.
+/// Spellings of a missing value in spreadsheets and data frames, as pandas reads them.
 const NONE: [&str; 12] = [
     "", "#N/A", "<NA>", "N/A", "NA", "NULL", "NaN", "None", "n/a", "nan", "null", "-nan",
 ];
-/// A spreadsheet's errors, which stand where it could not compute a number.
+/// Spreadsheet errors, which replace a number that could not be computed.
 const ERRORS: [&str; 8] = [
     "#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#NULL!", "#SPILL!", "#CALC!",
 ];
 
-/// Puts every declared cell that a row has under its name in the declaration, as the program declares it
-/// where it can be read so. `text` is the row's own, from which numbers are taken as they are written.
+/// Stores each declared cell of a row under its source path, coerced to the declared type if possible. `text` is the row's raw
+/// JSON, from which numbers are taken verbatim.
 pub(crate) fn fit(data: &Data, object: &mut Map<String, Json>, text: Option<&str>) {
     for column in &data.columns {
         let source = &column.source;
         let Some(cell) = path::find(object, source, column.elem) else {
             continue;
         };
-        // A cell that another column reads as text, or as it is, stays so; this column casts it when it is taken.
+        // A cell that another column reads as `text` or `json` stays unchanged; this column casts it on access.
         let also = |elem: Elem| {
             let same = |c: &Column| c.source == *source && c.elem == elem;
             column.elem != elem && data.columns.iter().any(same)
@@ -44,8 +43,7 @@ pub(crate) fn fit(data: &Data, object: &mut Map<String, Json>, text: Option<&str
     }
 }
 
-/// A cell as a type has it; nothing where it stays as it is, be it right or wrong. `spelled` has the cell's
-/// numbers as they are written.
+/// Casts a cell to a type; `None` if it stays unchanged, valid or not. `spelled` returns the cell with its numbers verbatim.
 pub(crate) fn cast(elem: Elem, cell: &Json, spelled: &dyn Fn() -> Option<Json>) -> Option<Json> {
     let digits = |n: &Number| Some(Json::String(n.to_string()));
     if let Some(big) = big_integers::digits(cell) {
@@ -70,9 +68,9 @@ pub(crate) fn cast(elem: Elem, cell: &Json, spelled: &dyn Fn() -> Option<Json>) 
             let item = |item: &Json| list_item(elem, item).unwrap_or_else(|| item.clone());
             Some(items.iter().map(item).collect())
         }
-        // A table keeps a list as text.
+        // CSV stores a list as text.
         (Elem::TextList | Elem::IntList | Elem::FloatList, Json::String(text)) => {
-            let list = conversation::written(text).filter(Json::is_array)?;
+            let list = conversation::parse_container(text).filter(Json::is_array)?;
             cast(elem, &list, &|| None).or(Some(list))
         }
         (Elem::Float | Elem::Int, Json::String(text)) => number(text),
@@ -92,7 +90,7 @@ pub(crate) fn is_number(json: &Json) -> bool {
     json.is_number() || big_integers::digits(json).is_some()
 }
 
-/// An item of an `int[]` or a `float[]` as that kind of number, which Python tells apart.
+/// Casts an item of an `int[]` or a `float[]` to that kind of number, since Python tells them apart.
 fn list_item(list: Elem, item: &Json) -> Option<Json> {
     let whole = item
         .as_str()
@@ -112,14 +110,14 @@ fn list_item(list: Elem, item: &Json) -> Option<Json> {
     }
 }
 
-/// The value that a cell of a csv file spells as JSON or as Python does; null for an empty one.
+/// Parses a CSV cell as JSON or as a Python literal; null if it is empty.
 fn unpacked(cell: &str) -> Option<Json> {
     match cell.trim() {
         "" => Some(Json::Null),
         text => serde_json::from_str(&big_integers::wrap(text))
             .ok()
             .or_else(|| {
-                // A word, or digits with a zero in front, are a text.
+                // A word, or digits with a leading zero, stay text.
                 let is_literal = text.starts_with(['[', '{']) || ["True", "False"].contains(&text);
                 python_literal::literal(text)
                     .filter(|_| is_literal)
@@ -128,8 +126,8 @@ fn unpacked(cell: &str) -> Option<Json> {
     }
 }
 
-/// The number that a text plainly is, or null for none. A comma may be for thousands or for a fraction, and what
-/// stands beside the digits may count, so neither is read.
+/// Parses an unambiguous number; null for a missing value. A comma may separate thousands or decimals, and text around the digits
+/// may matter, so both are rejected.
 fn number(text: &str) -> Option<Json> {
     let word = text.trim();
     if NONE.contains(&word) || ERRORS.contains(&word) {
@@ -138,7 +136,7 @@ fn number(text: &str) -> Option<Json> {
     if ["true", "false"].contains(&word.to_ascii_lowercase().as_str()) {
         return truth(word).map(|b| Json::from(u8::from(b)));
     }
-    // Word processors write the minus sign.
+    // Word processors write U+2212 for a minus.
     let word = word.replace('\u{2212}', "-");
     let digits = |c: char| c.is_ascii_digit() || matches!(c, '.' | '-' | '+' | 'e' | 'E');
     if !word.chars().all(digits) {

@@ -1,5 +1,4 @@
-//! Rows of data files: one reading for `rlhf check`, which looks at the first rows, and for the ranks,
-//! which take all of them.
+//! Datasets: one reader for `rlhf check`, which samples the first rows, and for the ranks, which load all.
 //!
 //! | source | in the file |
 //! |---|---|
@@ -10,8 +9,8 @@
 //! | `range` | no file: rows that hold their number |
 //! | `hf` | the files of one split in a directory as the Hugging Face hub lays it out |
 //!
-//! Text files may be compressed ([`formats::input`]). Cells come as the program declares them where they can be read so
-//! ([`declared`]); `null`, a number that is left out of a csv file, and a key that a row leaves out are none.
+//! Text files may be compressed ([`formats::input`]). Cells are coerced to their declared types if possible ([`coerce`]); `null`,
+//! an empty numeric CSV cell and a missing key are none.
 
 mod advice;
 mod cell;
@@ -38,8 +37,8 @@ use rlhf_text::big_integers;
 use serde_json::{Map, Value as Json};
 
 use formats::{csv, json, jsonl, parquet, range};
-use missing_columns::Seen;
-use table::Opening;
+use missing_columns::SeenColumns;
+use table::IndexBuilder;
 
 pub use cell::problem;
 pub use conversation::{Odd, conversation};
@@ -49,24 +48,24 @@ pub use stream::stream;
 pub use table::{Column, Table};
 pub use unreadable::{Excerpt, Unreadable};
 
-/// How many rows are the head.
+/// Rows in the head of a dataset.
 pub const HEAD: usize = 256;
 
-/// Columns that rewards in Python get without a declaration, as in verl.
+/// Columns that Python rewards get without a declaration, as in verl.
 pub const FOR_REWARDS: [&str; 2] = ["data_source", "extra_info"];
 
-/// So many rows are looked at for a column that the head lacks.
-const BEYOND: usize = 64 * HEAD;
+/// Further rows that are searched for a column that the head lacks.
+const MAX_LOOKAHEAD: usize = 64 * HEAD;
 
-/// No row is longer, in bytes, and no head.
-const LONGEST: u64 = 64 << 20;
+/// Maximum bytes of a row, and of the head.
+const MAX_ROW_BYTES: u64 = 64 << 20;
 
-/// How much of a file is read.
+/// The part of a file to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Extent {
     /// The first [`HEAD`] rows.
     Head,
-    /// So many rows from the first on.
+    /// The first n rows.
     First(usize),
     /// Every row.
     All,
@@ -81,11 +80,11 @@ impl Extent {
         }
     }
 
-    /// How much of a file is taken where rows are not told apart by lines.
+    /// Byte limit for formats that are not line-delimited.
     fn bytes(self) -> u64 {
         match self {
-            Extent::Head => LONGEST,
-            Extent::First(rows) => LONGEST.saturating_mul(rows.div_ceil(HEAD) as u64),
+            Extent::Head => MAX_ROW_BYTES,
+            Extent::First(rows) => MAX_ROW_BYTES.saturating_mul(rows.div_ceil(HEAD) as u64),
             Extent::All => u64::MAX,
         }
     }
@@ -94,18 +93,18 @@ impl Extent {
 /// One row of a file.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Row {
-    /// The row, from 1; blank lines do not count.
+    /// Row number, from 1; blank lines do not count.
     pub number: usize,
-    /// The line it starts on, from 1, where the format has one row per line.
+    /// Line number, from 1, in line-based formats.
     pub line: Option<usize>,
-    /// The file, where a data set has several.
+    /// The row's file, if the dataset has several.
     pub file: Option<Arc<str>>,
-    /// Its cells by the names of the file.
+    /// The cells by the file's column names.
     pub object: Map<String, Json>,
 }
 
 impl Row {
-    /// The row, and its line where that is another number: `row 2 (line 3)`.
+    /// The row's position for messages: `row 2 (line 3)`.
     pub fn place(&self) -> String {
         place(self.number, self.line)
     }
@@ -116,13 +115,13 @@ impl Row {
         FOR_REWARDS.into_iter().filter_map(cell).collect()
     }
 
-    /// The file it is in, given that of the data set.
+    /// The row's file; `data` is the dataset's path.
     pub fn file<'a>(&'a self, data: &'a str) -> &'a str {
         self.file.as_deref().unwrap_or(data)
     }
 }
 
-/// A row by its number, and its line where that is another number: `row 2 (line 3)`.
+/// A row's position for messages, with its line if that differs: `row 2 (line 3)`.
 pub fn place(number: usize, line: Option<usize>) -> String {
     match line {
         Some(line) if line != number => format!("row {number} (line {line})"),
@@ -133,35 +132,35 @@ pub fn place(number: usize, line: Option<usize>) -> String {
 /// The first rows of a file, or all.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rows {
-    /// In the order of the file.
+    /// The rows in file order.
     pub rows: Vec<Row>,
-    /// The file has no others.
+    /// Whether these are all rows.
     pub complete: bool,
 }
 
-/// What becomes of rows while a file is read.
+/// The consumer of a reader's rows.
 trait Sink {
-    /// No further row is wanted.
+    /// Whether no further row is wanted.
     fn full(&self) -> bool;
-    /// Takes a row; where it is a line of the file as it is on the disk, with the byte it begins at.
+    /// Takes a row, with its byte offset and text if it is a verbatim line of the file on disk.
     fn take(&mut self, row: Row, line: Option<(u64, &str)>);
 }
 
-/// Reads rows of one file as they are, without looking at the types of their cells.
+/// Reads rows of one file without type-checking their cells.
 ///
-/// D300 for the first place that cannot be read.
+/// D300 at the first read error.
 pub fn read(
     data: &Data,
     path: &Path,
     extent: Extent,
 ) -> std::result::Result<Rows, Box<Unreadable>> {
-    let mut kept = Kept::new(data, extent);
-    let complete = give(data, path, extent, &mut kept)?;
+    let mut kept = RowBuffer::new(data, extent);
+    let complete = feed(data, path, extent, &mut kept)?;
     Ok(kept.rows(complete))
 }
 
-/// Reads rows of all files of a data set, one after the other, as [`read`] does. A row of several files
-/// says which one it is of, and an error which file it is about.
+/// Reads rows of all files of a dataset in order, as [`read`] does. With several files each row names its file; an error always
+/// does.
 pub fn read_parts(
     parts: &[Part],
     extent: Extent,
@@ -172,11 +171,11 @@ pub fn read_parts(
             complete: true,
         });
     };
-    let mut kept = Kept::new(&first.data, extent);
+    let mut kept = RowBuffer::new(&first.data, extent);
     let mut complete = true;
     for part in parts {
         kept.file = (parts.len() > 1).then(|| part.data.path.as_str().into());
-        let read = give(&part.data, &part.path, extent, &mut kept);
+        let read = feed(&part.data, &part.path, extent, &mut kept);
         complete &= read.map_err(|u| Box::new((part.data.clone(), *u)))?;
         if !complete {
             break;
@@ -185,8 +184,8 @@ pub fn read_parts(
     Ok(kept.rows(complete))
 }
 
-/// Gives the rows of a file to a sink until it is full; true where there are no others.
-fn give(
+/// Feeds a file's rows to `sink` until it is full. Returns whether the file was read to its end.
+fn feed(
     data: &Data,
     path: &Path,
     extent: Extent,
@@ -209,76 +208,75 @@ fn give(
     }
 }
 
-/// Rows in memory.
-struct Kept<'a> {
+/// A sink that collects rows in memory.
+struct RowBuffer<'a> {
     data: &'a Data,
     rows: Vec<Row>,
     limit: usize,
-    /// Bytes of cells that may still be looked at: a small compressed file can hold many long rows.
-    room: u64,
-    /// Rows after the last that is kept, looked at for columns that none has so far.
-    beyond: usize,
-    seen: Seen,
+    /// Remaining byte budget for cells: a small compressed file can hold many long rows.
+    budget: u64,
+    /// Rows read past the limit in search of columns that no row has had yet.
+    lookahead: usize,
+    seen: SeenColumns,
     file: Option<Arc<str>>,
 }
 
-impl<'a> Kept<'a> {
-    fn new(data: &'a Data, extent: Extent) -> Kept<'a> {
-        Kept {
+impl<'a> RowBuffer<'a> {
+    fn new(data: &'a Data, extent: Extent) -> RowBuffer<'a> {
+        RowBuffer {
             data,
             rows: vec![],
             limit: extent.rows(),
-            room: extent.bytes(),
-            beyond: 0,
-            seen: Seen::none(data),
+            budget: extent.bytes(),
+            lookahead: 0,
+            seen: SeenColumns::none(data),
             file: None,
         }
     }
 
-    /// `complete` where all files were read to their ends.
+    /// Returns the collected rows; `complete` if all files were read to their ends.
     fn rows(mut self, complete: bool) -> Rows {
         for row in &mut self.rows {
             self.seen.fill(self.data, row);
         }
         Rows {
             rows: self.rows,
-            complete: complete && self.beyond == 0,
+            complete: complete && self.lookahead == 0,
         }
     }
 }
 
-impl Sink for Kept<'_> {
+impl Sink for RowBuffer<'_> {
     fn full(&self) -> bool {
-        self.room == 0
-            || self.rows.len() == self.limit && (self.seen.all() || self.beyond == BEYOND)
+        self.budget == 0
+            || self.rows.len() == self.limit && (self.seen.all() || self.lookahead == MAX_LOOKAHEAD)
     }
 
     fn take(&mut self, mut row: Row, _: Option<(u64, &str)>) {
         row.file = self.file.clone();
-        self.room = self
-            .room
+        self.budget = self
+            .budget
             .saturating_sub(row.object.values().map(stream::size).sum::<usize>() as u64);
-        self.seen.look(self.data, &row);
+        self.seen.record(self.data, &row);
         if self.rows.len() == self.limit {
-            self.beyond += 1
+            self.lookahead += 1
         } else {
             self.rows.push(row)
         }
     }
 }
 
-/// Every row of a data set, its declared columns with their types. The rows stay on the disk; those of
-/// other formats than jsonl are written to a scratch file in `scratch`.
+/// Indexes and type-checks all rows of a dataset. The rows stay on disk; formats other than JSON Lines are converted to a scratch
+/// file in `scratch`.
 ///
-/// D300 for a file that cannot be read, D301 for a column that is not there, D302 for a cell of
-/// another type, D314 for files without rows.
+/// D300 for an unreadable file, D301 for a missing column, D302 for a cell of the wrong type, D314 for files without rows.
 pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
-    let (mut opened, mut seen) = (vec![], Seen::none(data));
+    let (mut opened, mut seen) = (vec![], SeenColumns::none(data));
     for part in parts(data, folder)? {
         let fail = |e: std::io::Error| jsonl::not_opened(&part.data, &e).told();
         let file = File::open(&part.path).map_err(fail)?;
-        let mut rows = Opening::new(&part.data, file, scratch, &mut seen);
-        give(&part.data, &part.path, Extent::All, &mut rows).map_err(|u| u.told())?;
+        let mut rows = IndexBuilder::new(&part.data, file, scratch, &mut seen);
+        feed(&part.data, &part.path, Extent::All, &mut rows).map_err(|u| u.told())?;
         opened.push(rows.finish()?);
     }
     let table = Table::new(data, opened);
@@ -289,7 +287,7 @@ pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
     wrong.map_or(Ok(table), |d| Err(Box::new(d)))
 }
 
-/// The columns of [`FOR_REWARDS`] that are read with a data set: none unless a reward could ask for them.
+/// The columns of [`FOR_REWARDS`] to read: none unless a reward could ask for them.
 fn for_rewards(data: &Data) -> &'static [&'static str] {
     if data.has_python_reward {
         &FOR_REWARDS
@@ -317,7 +315,7 @@ pub fn count(rows: usize) -> String {
     number::count(rows, "row")
 }
 
-/// What a JSON value is, in words.
+/// The type of a JSON value, for messages.
 fn describe(json: &Json) -> &'static str {
     match json {
         _ if big_integers::digits(json).is_some() => "a number",

@@ -1,4 +1,4 @@
-//! Columns that no row has: D301. One that some rows leave out is none there.
+//! Tracks the columns that no row has (D301). A column that only some rows lack is none in these.
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Data;
@@ -6,32 +6,32 @@ use serde_json::Value as Json;
 
 use crate::{Row, cell};
 
-/// Which declared columns the rows so far have.
+/// The declared columns that the rows so far have.
 #[derive(Debug)]
-pub(crate) struct Seen {
+pub(crate) struct SeenColumns {
     columns: Vec<bool>,
-    /// The first row, where it lacks one.
+    /// The first row, if it lacks a column.
     first: Option<Row>,
-    /// D302 for the first row without a cell that cannot be none.
+    /// D302 for the first row that lacks a cell that cannot be none.
     gap: Option<Diagnostic>,
 }
 
-impl Seen {
-    pub(crate) fn none(data: &Data) -> Seen {
-        Seen {
+impl SeenColumns {
+    pub(crate) fn none(data: &Data) -> SeenColumns {
+        SeenColumns {
             columns: vec![false; data.columns.len()],
             first: None,
             gap: None,
         }
     }
 
-    /// Takes the next row.
-    pub(crate) fn look(&mut self, data: &Data, row: &Row) {
+    /// Records the next row.
+    pub(crate) fn record(&mut self, data: &Data, row: &Row) {
         for (seen, column) in self.columns.iter_mut().zip(&data.columns) {
             if row.object.contains_key(&column.source) {
                 *seen = true;
             } else if self.gap.is_none() {
-                self.gap = cell::misfit(data, column, row);
+                self.gap = cell::mismatch(data, column, row);
             }
         }
         if !self.all() && self.first.is_none() {
@@ -39,7 +39,7 @@ impl Seen {
         }
     }
 
-    /// No column is left to be looked for.
+    /// Whether every column has been seen.
     pub(crate) fn all(&self) -> bool {
         self.columns.iter().all(|seen| *seen)
     }
@@ -54,7 +54,7 @@ impl Seen {
         missing.or(self.gap)
     }
 
-    /// Makes null what a row leaves out and others have.
+    /// Inserts null for the cells that a row lacks and others have.
     pub(crate) fn fill(&self, data: &Data, row: &mut Row) {
         for (_, column) in self
             .columns

@@ -1,5 +1,6 @@
-//! The files of a data set.
+//! Locates the files of a dataset.
 
+use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::{Result, files};
@@ -8,46 +9,44 @@ use rlhf_lang::graph::{Data, DataFormat};
 
 use crate::huggingface::dataset_files;
 
-/// One file of a data set.
+/// One file of a dataset.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Part {
-    /// The declaration as it would be of this file alone: its format and its path as messages show it.
+    /// The declaration with this file's format, and its path as messages show it.
     pub data: Data,
-    /// Where it is.
+    /// The path on disk.
     pub path: PathBuf,
 }
 
-/// How deep a data set's directory is looked through.
+/// Maximum depth at which a dataset's directory is searched.
 const DEPTH: usize = 12;
 
-/// So many bytes of a card are read; its head may name a thousand configurations.
-const LONGEST_HEAD: u64 = 16 << 20;
+/// Bytes of a card that are read; its front matter may declare a thousand configurations.
+const MAX_CARD_BYTES: u64 = 16 << 20;
 
-/// The files of a data set in the order of its rows: one, or those of a Hugging Face directory that are the
-/// split. A path is looked for in the program's folder and in the working directory.
+/// The files of a dataset in row order: a single file, or the split of a Hugging Face directory. A path is resolved against the
+/// program's folder, then the working directory.
 ///
-/// D300 when there is none, or what is there is of another kind.
+/// D300 if the path does not exist or is of the wrong kind.
 pub fn parts(data: &Data, folder: &Path) -> Result<Vec<Part>> {
     if data.format != DataFormat::Hf {
         let path = match data.format {
-            // Numbered rows are made, not read: their file is an empty one.
+            // `range` generates its rows, so its file is empty.
             DataFormat::Range => "/dev/null".into(),
             _ => locate(data, folder)?,
         };
         let data = data.clone();
         return Ok(vec![Part { data, path }]);
     }
-    let fail = |message: String, help: String| {
-        Box::new(Diagnostic::error("D300", data.path_span, message).help(help))
-    };
     let Some(root) = files::find(folder, &data.path) else {
         let message = format!("there is no directory `{}`", data.path);
-        return Err(fail(message, files::elsewhere(folder, &data.path)));
+        return Err(error(data, message, files::elsewhere(folder, &data.path)));
     };
     if !root.is_dir() {
         let message = format!("`{}` is a file, and `hf` reads a directory", data.path);
         let format = DataFormat::of_path(&data.path).unwrap_or(DataFormat::Jsonl);
-        return Err(fail(
+        return Err(error(
+            data,
             message,
             format!("`{format}(\"{}\")` reads it", data.path),
         ));
@@ -62,8 +61,8 @@ pub fn parts(data: &Data, folder: &Path) -> Result<Vec<Part>> {
 fn of_directory(data: &Data, root: &Path, name: &str) -> Part {
     let path = root.join(name);
     let format = match dataset_files::format(name) {
-        // On the hub, what ends in .json has either form.
-        DataFormat::Json if one_a_line(&path) => DataFormat::Jsonl,
+        // On the Hub, a `.json` file may be JSON or JSON Lines.
+        DataFormat::Json if is_json_lines(&path) => DataFormat::Jsonl,
         other => other,
     };
     let shown = Path::new(&data.path).join(name);
@@ -77,9 +76,8 @@ fn of_directory(data: &Data, root: &Path, name: &str) -> Part {
     }
 }
 
-/// Whether the text begins with an object rather than with a list of them.
-fn one_a_line(path: &Path) -> bool {
-    use std::io::Read;
+/// Whether the text starts with an object rather than a list.
+fn is_json_lines(path: &Path) -> bool {
     let Ok(input) = crate::formats::input::open(path) else {
         return false;
     };
@@ -91,8 +89,7 @@ fn one_a_line(path: &Path) -> bool {
     text.next() == Some(b'{')
 }
 
-/// The files of a directory by their paths in it. Folders are followed through links, of which the hub's
-/// cache is made, and hidden ones are left alone.
+/// The relative paths of a directory's files. Follows symlinks, which the Hub cache is made of, and skips hidden folders.
 fn names(root: &Path) -> Vec<String> {
     let hidden = |name: &std::ffi::OsStr| name.as_encoded_bytes().starts_with(b".");
     let entries = walkdir::WalkDir::new(root)
@@ -106,25 +103,21 @@ fn names(root: &Path) -> Vec<String> {
     paths.collect()
 }
 
-/// What is in one of [`dataset_files::CARDS`], as far as its head may be long.
+/// Reads a file of [`dataset_files::CARDS`], up to the size limit of its front matter.
 pub fn card(root: &Path, name: &str) -> Option<String> {
-    use std::io::Read;
     let mut bytes = vec![];
     let file = std::fs::File::open(root.join(name)).ok()?;
-    file.take(LONGEST_HEAD).read_to_end(&mut bytes).ok()?;
+    file.take(MAX_CARD_BYTES).read_to_end(&mut bytes).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The file of a data set of one file, looked for in the program's folder and in the working directory.
+/// Resolves a single-file dataset against the program's folder, then the working directory.
 ///
-/// D300 when there is none, or when it is a folder or a device.
+/// D300 if it is missing, a folder or a device.
 fn locate(data: &Data, folder: &Path) -> Result<PathBuf> {
-    let fail = |message: String, help: String| {
-        Box::new(Diagnostic::error("D300", data.path_span, message).help(help))
-    };
     let Some(path) = files::find(folder, &data.path) else {
         let message = format!("there is no file `{}`", data.path);
-        return Err(fail(message, files::elsewhere(folder, &data.path)));
+        return Err(error(data, message, files::elsewhere(folder, &data.path)));
     };
     if path.is_dir() {
         let message = format!("`{}` is a folder, not a file", data.path);
@@ -141,13 +134,17 @@ fn locate(data: &Data, folder: &Path) -> Result<PathBuf> {
             }
             None => "a data set is one file".into(),
         };
-        return Err(fail(message, help));
+        return Err(error(data, message, help));
     }
-    // A pipe or a device may never come to its end.
+    // A pipe or a device may never end.
     if !path.is_file() {
         let message = format!("`{}` is not a regular file", data.path);
         let help = "a data set is a file on a disk, not a pipe or a device";
-        return Err(fail(message, help.into()));
+        return Err(error(data, message, help.into()));
     }
     Ok(path)
+}
+
+fn error(data: &Data, message: String, help: String) -> Box<Diagnostic> {
+    Box::new(Diagnostic::error("D300", data.path_span, message).help(help))
 }

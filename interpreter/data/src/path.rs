@@ -1,5 +1,5 @@
-//! Fields inside fields, named as `datasets` names them when it flattens a table: `reward_model.ground_truth`. An
-//! item of a list has its number: `answers.text.0`.
+//! Dotted paths to nested fields, as in `Dataset.flatten`: `reward_model.ground_truth`. A list item has its index:
+//! `answers.text.0`.
 
 use std::borrow::Cow;
 
@@ -9,11 +9,11 @@ use serde_json::{Map, Value as Json};
 use crate::conversation;
 use crate::formats::{object, raw_json};
 
-/// So deep are fields looked for that a message may name.
+/// Maximum depth of the nested fields that a message lists.
 const DEPTH: usize = 4;
 
-/// The cell of a row at a path, for a column of a type. A name that has the dot itself comes first. Texts that hold JSON are
-/// looked into; numbers from there are texts, as they are written, unless the type is `json`.
+/// Looks up a path in a row, for a column of type `elem`. A key that contains the dot takes precedence. Strings that hold JSON are
+/// searched too; their numbers are returned verbatim as strings, unless the type is `json`.
 pub(crate) fn find<'a>(
     object: &'a Map<String, Json>,
     path: &str,
@@ -38,17 +38,18 @@ fn inside<'a>(cell: &'a Json, path: &str, elem: Elem) -> Option<Cow<'a, Json>> {
             }
         }
         Json::String(text) => {
-            let found =
-                raw_json::find(&object::without_words(text), path).filter(|_| elem != Elem::Json);
-            // Or as Python prints it.
-            let printed = || inside(&conversation::written(text)?, path, elem).map(Cow::into_owned);
+            let found = raw_json::find(&object::without_non_finite(text), path)
+                .filter(|_| elem != Elem::Json);
+            // Falls back to a Python literal.
+            let printed =
+                || inside(&conversation::parse_container(text)?, path, elem).map(Cow::into_owned);
             found.or_else(printed).map(Cow::Owned)
         }
         _ => None,
     }
 }
 
-/// The names of a row's cells; of an object those of its fields, with the path to them.
+/// The paths of a row's cells, with objects flattened.
 pub(crate) fn names(object: &Map<String, Json>) -> Vec<String> {
     let mut names = vec![];
     list(object, "", DEPTH, &mut names);
@@ -59,14 +60,16 @@ fn list(object: &Map<String, Json>, before: &str, depth: usize, names: &mut Vec<
     for (key, cell) in object {
         let name = format!("{before}{key}");
         let unpacked = match cell {
-            Json::String(text) if text.trim_start().starts_with('{') => conversation::written(text),
+            Json::String(text) if text.trim_start().starts_with('{') => {
+                conversation::parse_container(text)
+            }
             _ => None,
         };
         match unpacked.as_ref().unwrap_or(cell) {
             Json::Object(fields) if depth > 0 && !fields.is_empty() => {
                 list(fields, &format!("{name}."), depth - 1, names);
             }
-            // A field that the program reads has an entry of its own besides.
+            // A declared nested field also has a top-level entry.
             _ if names.contains(&name) => {}
             _ => names.push(name),
         }

@@ -1,4 +1,4 @@
-//! Rows that are looked at and not kept: however large a data set is, a few batches of it are in memory.
+//! Streams a dataset in batches, with only a few of them in memory.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -7,16 +7,16 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use rlhf_lang::graph::Data;
 use serde_json::Value as Json;
 
-use crate::missing_columns::Seen;
-use crate::{Extent, Part, Row, Sink, Unreadable, give};
+use crate::missing_columns::SeenColumns;
+use crate::{Extent, Part, Row, Sink, Unreadable, feed};
 
-/// So many rows are a batch.
+/// Maximum rows of a batch.
 const ROWS: usize = 2048;
-/// A batch with more bytes of text is given earlier.
+/// Bytes after which a batch is sent early.
 const BYTES: usize = 4 << 20;
 
-/// Gives the rows of all files of a data set, one file after the other, in batches while later ones are read. A row of
-/// several files says which one it is of, and an error which file it is about. True where all rows were given.
+/// Passes the rows of all files to `see` in batches, while a thread reads ahead. With several files each row names its file; an
+/// error always does. Returns whether all rows were passed.
 pub fn stream(
     parts: &[Part],
     extent: Extent,
@@ -30,7 +30,7 @@ pub fn stream(
         let reader = scope.spawn(move || {
             let mut sink = Batches {
                 data,
-                seen: Seen::none(data),
+                seen: SeenColumns::none(data),
                 rows: vec![],
                 bytes: 0,
                 left: extent.rows(),
@@ -40,7 +40,7 @@ pub fn stream(
             let mut complete = true;
             for part in parts {
                 sink.file = (parts.len() > 1).then(|| part.data.path.as_str().into());
-                let read = give(&part.data, &part.path, extent, &mut sink);
+                let read = feed(&part.data, &part.path, extent, &mut sink);
                 complete &= read.map_err(|u| Box::new((part.data.clone(), *u)))?;
                 if !complete {
                     break;
@@ -50,7 +50,7 @@ pub fn stream(
             Ok(complete && sink.sender.is_some())
         });
         for batch in batches {
-            // The reader stops where nobody takes its rows.
+            // The reader stops once the receiver is dropped.
             if see(&batch).is_break() {
                 break;
             }
@@ -62,15 +62,15 @@ pub fn stream(
     })
 }
 
-/// Rows on their way to whoever looks at them.
+/// A sink that sends batches of rows to the consumer.
 struct Batches<'a> {
     data: &'a Data,
-    seen: Seen,
+    seen: SeenColumns,
     rows: Vec<Row>,
     bytes: usize,
     left: usize,
     file: Option<Arc<str>>,
-    /// None once nobody wants more.
+    /// `None` once the consumer has stopped.
     sender: Option<SyncSender<Vec<Row>>>,
 }
 
@@ -97,7 +97,7 @@ impl Sink for Batches<'_> {
             None => row.object.values().map(size).sum(),
         };
         row.file = self.file.clone();
-        self.seen.look(self.data, &row);
+        self.seen.record(self.data, &row);
         self.rows.push(row);
         if self.rows.len() == ROWS || self.bytes >= BYTES {
             self.send();
@@ -105,7 +105,7 @@ impl Sink for Batches<'_> {
     }
 }
 
-/// About as many bytes as a cell takes.
+/// Approximate size of a cell in bytes.
 pub(crate) fn size(cell: &Json) -> usize {
     let parts = match cell {
         Json::String(text) => text.len(),

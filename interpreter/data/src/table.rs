@@ -1,4 +1,4 @@
-//! A data set of which only the places of its rows are in memory.
+//! Random access to a dataset on disk, with only the row offsets in memory.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -12,17 +12,17 @@ use rlhf_lang::graph::Data;
 use rlhf_text::Conversation;
 use serde_json::{Map, Value as Json};
 
-use crate::conversation::beside;
+use crate::conversation::implicit_columns;
 use crate::formats::object;
-use crate::missing_columns::Seen;
+use crate::missing_columns::SeenColumns;
 use crate::{Row, Sink, cell, for_rewards};
 
 /// Cells of one column.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Column {
-    /// NaN is none.
+    /// Floats; NaN is none.
     Float(Vec<f64>),
-    /// Whole numbers; NaN is none.
+    /// Integers; NaN is none.
     Int(Vec<f64>),
     /// Booleans.
     Bool(Vec<bool>),
@@ -34,37 +34,37 @@ pub enum Column {
     Json(Vec<Arc<Json>>),
 }
 
-/// A data set. Rows stay on the disk, as one JSON object each: in a jsonl file where they are, of other
-/// formats in a scratch file that has no name and goes with the process. 16 bytes per row are in memory.
+/// An indexed dataset. Rows stay on disk as one JSON object each: in place for JSON Lines, otherwise in an unnamed scratch file
+/// that disappears with the process. The index takes 16 bytes per row.
 #[derive(Debug)]
 pub struct Table {
     data: Data,
-    parts: Vec<Part>,
+    parts: Vec<FileIndex>,
 }
 
-/// The rows of one file.
+/// The row index of one file.
 #[derive(Debug)]
-pub(crate) struct Part {
-    /// As the program declares it, under this file's own name.
+pub(crate) struct FileIndex {
+    /// The declaration with this file's path.
     data: Data,
     file: File,
-    places: Vec<RowOffset>,
-    /// Of the checksums of its rows. In a scratch file, columns that only rewards ask for do not count.
+    offsets: Vec<RowOffset>,
+    /// Checksum of the row checksums. In a scratch file, the columns that only rewards get do not count.
     checksum: crc32fast::Hasher,
 }
 
-/// Where a row is.
+/// The position of a row in its file.
 #[derive(Clone, Copy, Debug)]
 struct RowOffset {
     at: u64,
     length: u32,
-    /// Of its bytes, so that a file that changes while a run reads it is noticed.
+    /// Checksum of the row's bytes, to detect a file that changes during a run.
     checksum: u32,
 }
 
 impl Table {
-    /// Rows of the parts one after the other; `data` is the declaration.
-    pub(crate) fn new(data: &Data, parts: Vec<Part>) -> Table {
+    /// Concatenates the files' rows; `data` is the declaration.
+    pub(crate) fn new(data: &Data, parts: Vec<FileIndex>) -> Table {
         Table {
             data: data.clone(),
             parts,
@@ -73,7 +73,7 @@ impl Table {
 
     /// The number of rows; at least 1.
     pub fn rows(&self) -> usize {
-        self.parts.iter().map(|part| part.places.len()).sum()
+        self.parts.iter().map(|part| part.offsets.len()).sum()
     }
 
     /// The number of columns.
@@ -90,16 +90,15 @@ impl Table {
         all.finalize()
     }
 
-    /// Bytes of memory that stay in use whatever is read.
+    /// Bytes of memory that the index takes.
     pub fn held(&self) -> usize {
-        let places = self.parts.iter().map(|part| part.places.capacity());
-        places.sum::<usize>() * size_of::<RowOffset>()
+        let offsets = self.parts.iter().map(|part| part.offsets.capacity());
+        offsets.sum::<usize>() * size_of::<RowOffset>()
     }
 
-    /// The cells of some columns, by their index in the declaration, at some rows, each below
-    /// [`Table::rows`], in the order asked for.
+    /// Reads the cells of `columns` (indices in the declaration) at `rows` (each below [`Table::rows`]), in the given order.
     ///
-    /// D300 where a file is no longer what it was when it was opened.
+    /// D300 if a file has changed since it was opened.
     pub fn take(&self, columns: &[usize], rows: &[usize]) -> Result<Vec<Column>> {
         let declared: Vec<_> = columns
             .iter()
@@ -116,17 +115,17 @@ impl Table {
         Ok(cells)
     }
 
-    /// The cells that rewards get without a declaration, of a row below [`Table::rows`].
+    /// The cells that rewards get without a declaration, for a row below [`Table::rows`].
     pub fn for_rewards(&self, row: usize) -> Result<Map<String, Json>> {
         let (part, number) = self.part(row)?;
         Ok(part.row(number)?.for_rewards())
     }
 
-    /// The part a row is in, and its index there.
-    fn part(&self, row: usize) -> Result<(&Part, usize)> {
+    /// A row's file, and its index there.
+    fn part(&self, row: usize) -> Result<(&FileIndex, usize)> {
         let mut index = row;
         for part in &self.parts {
-            match part.places.len() {
+            match part.offsets.len() {
                 n if index < n => return Ok((part, index)),
                 n => index -= n,
             }
@@ -140,9 +139,9 @@ impl Table {
     }
 }
 
-impl Part {
+impl FileIndex {
     fn row(&self, index: usize) -> Result<Row> {
-        let place = self.places[index];
+        let place = self.offsets[index];
         let mut bytes = vec![0; place.length as usize];
         let read = self.file.read_exact_at(&mut bytes, place.at);
         let same = read.is_ok() && crc32fast::hash(&bytes) == place.checksum;
@@ -167,15 +166,15 @@ impl Part {
     }
 }
 
-/// Takes the rows of one file: checks their cells and notes where they are.
-pub(crate) struct Opening<'a> {
+/// A sink that type-checks the rows of one file and records their offsets.
+pub(crate) struct IndexBuilder<'a> {
     data: &'a Data,
     source: File,
-    places: Vec<RowOffset>,
+    offsets: Vec<RowOffset>,
     checksum: crc32fast::Hasher,
     scratch: Option<Scratch>,
     folder: &'a Path,
-    seen: &'a mut Seen,
+    seen: &'a mut SeenColumns,
     fault: Option<Box<Diagnostic>>,
 }
 
@@ -184,19 +183,18 @@ struct Scratch {
     at: u64,
 }
 
-impl<'a> Opening<'a> {
-    /// `source` is the file itself; a scratch file is made in `folder` if one is needed. `seen` learns which
-    /// columns the rows have.
+impl<'a> IndexBuilder<'a> {
+    /// `source` is the file itself; a scratch file is created in `folder` if needed. `seen` records the columns that the rows have.
     pub(crate) fn new(
         data: &'a Data,
         source: File,
         folder: &'a Path,
-        seen: &'a mut Seen,
-    ) -> Opening<'a> {
-        Opening {
+        seen: &'a mut SeenColumns,
+    ) -> IndexBuilder<'a> {
+        IndexBuilder {
             data,
             source,
-            places: vec![],
+            offsets: vec![],
             checksum: crc32fast::Hasher::new(),
             scratch: None,
             folder,
@@ -205,12 +203,12 @@ impl<'a> Opening<'a> {
         }
     }
 
-    /// The rows, all of which fit the declaration.
-    pub(crate) fn finish(mut self) -> Result<Part> {
+    /// The finished index, or the first type error.
+    pub(crate) fn finish(mut self) -> Result<FileIndex> {
         if let Some(fault) = self.fault {
             return Err(fault);
         }
-        self.places.shrink_to_fit();
+        self.offsets.shrink_to_fit();
         let file = match self.scratch {
             None => self.source,
             Some(scratch) => match scratch.file.into_inner() {
@@ -218,17 +216,17 @@ impl<'a> Opening<'a> {
                 Err(e) => return Err(unwritten(self.data, self.folder, e.error())),
             },
         };
-        Ok(Part {
+        Ok(FileIndex {
             data: self.data.clone(),
             file,
-            places: self.places,
+            offsets: self.offsets,
             checksum: self.checksum,
         })
     }
 
     fn keep(&mut self, object: &Map<String, Json>) -> Result<()> {
         let declared = self.data.columns.iter().map(|c| c.source.as_str());
-        let wanted = declared.chain(beside(self.data).iter().copied());
+        let wanted = declared.chain(implicit_columns(self.data).iter().copied());
         let cell = |source: &str| Some((source.to_string(), object.get(source)?.clone()));
         let mut cells: Map<String, Json> = wanted.filter_map(cell).collect();
         let failed = |e: std::io::Error| unwritten(self.data, self.folder, &e);
@@ -246,24 +244,24 @@ impl<'a> Opening<'a> {
         }
         if let Some(scratch) = &mut self.scratch {
             scratch.file.write_all(&bytes).map_err(failed)?;
-            self.places.push(RowOffset::of(scratch.at, &bytes));
+            self.offsets.push(RowOffset::of(scratch.at, &bytes));
             scratch.at += bytes.len() as u64;
         }
         Ok(())
     }
 }
 
-impl Sink for Opening<'_> {
+impl Sink for IndexBuilder<'_> {
     fn full(&self) -> bool {
         self.fault.is_some()
     }
 
     fn take(&mut self, row: Row, line: Option<(u64, &str)>) {
         rlhf_base::progress::advance();
-        self.seen.look(self.data, &row);
+        self.seen.record(self.data, &row);
         let columns = self.data.columns.iter();
         let mut cells = columns.filter(|c| row.object.contains_key(&c.source));
-        let problem = cells.find_map(|c| cell::misfit(self.data, c, &row));
+        let problem = cells.find_map(|c| cell::mismatch(self.data, c, &row));
         if let Some(problem) = problem {
             self.fault = Some(Box::new(problem));
             return;
@@ -272,7 +270,7 @@ impl Sink for Opening<'_> {
             Some((at, line)) => {
                 let place = RowOffset::of(at, line.as_bytes());
                 self.checksum.update(&place.checksum.to_le_bytes());
-                self.places.push(place);
+                self.offsets.push(place);
                 Ok(())
             }
             None => self.keep(&row.object),
@@ -282,7 +280,7 @@ impl Sink for Opening<'_> {
 }
 
 impl RowOffset {
-    /// No row is longer than what 32 bits count: `LONGEST`.
+    /// The length fits in 32 bits, since no row exceeds `MAX_ROW_BYTES`.
     fn of(at: u64, bytes: &[u8]) -> RowOffset {
         RowOffset {
             at,

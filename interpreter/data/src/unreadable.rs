@@ -1,40 +1,40 @@
-//! D300: data that cannot be read, with the place in the file.
+//! D300: read errors, with their position in the data file.
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Data;
 use rlhf_lang::source::{Source, Sources, Span};
 
-/// A longer line is not shown; its number is in the message.
-const SHOWN: usize = 300;
-/// So many bytes of a file are kept to draw a line of it.
-const KEPT: usize = 1 << 20;
+/// Longest line that is shown, in bytes; the message has its number anyway.
+const MAX_SHOWN: usize = 300;
+/// Bytes of a file that are kept to display an excerpt.
+const MAX_PREFIX_BYTES: usize = 1 << 20;
 
-/// Why a file was not read to its end.
+/// An error that stopped the reading of a file.
 #[derive(Clone, Debug)]
 pub struct Unreadable {
     diagnostic: Box<Diagnostic>,
     excerpt: Option<Excerpt>,
 }
 
-/// The beginning of a file as it is read, up to what is worth keeping.
+/// The text of a file before the current line, up to a size limit.
 #[derive(Debug, Default)]
-pub(crate) struct Before {
+pub(crate) struct FilePrefix {
     text: String,
-    cut: bool,
+    truncated: bool,
 }
 
-impl Before {
-    /// All text before a line.
-    pub(crate) fn of(text: &str) -> Before {
-        let mut before = Before::default();
+impl FilePrefix {
+    /// A prefix with all text before a line.
+    pub(crate) fn of(text: &str) -> FilePrefix {
+        let mut before = FilePrefix::default();
         before.push(text);
         before
     }
 
-    /// Takes what was read.
+    /// Appends text that was read.
     pub(crate) fn push(&mut self, text: &str) {
-        self.cut |= self.text.len() + text.len() > KEPT;
-        if self.cut {
+        self.truncated |= self.text.len() + text.len() > MAX_PREFIX_BYTES;
+        if self.truncated {
             self.text = String::new()
         } else {
             self.text.push_str(text)
@@ -42,7 +42,7 @@ impl Before {
     }
 }
 
-/// The place in the file.
+/// The position of an error in a file.
 #[derive(Clone, Debug)]
 pub struct Excerpt {
     /// The file's text before the line, unless it is long.
@@ -53,16 +53,16 @@ pub struct Excerpt {
 }
 
 impl Excerpt {
-    /// `at` is a byte of `line`. None for a line too long to show.
-    pub(crate) fn new(before: &Before, line: &str, at: usize) -> Option<Excerpt> {
+    /// `at` is a byte of `line`. `None` for a line too long to show.
+    pub(crate) fn new(before: &FilePrefix, line: &str, at: usize) -> Option<Excerpt> {
         let line = line.trim_end();
-        if line.is_empty() || line.len() > SHOWN {
+        if line.is_empty() || line.len() > MAX_SHOWN {
             return None;
         }
         let at = at.min(line.len() - 1);
         let at = (0..=at).rev().find(|i| line.is_char_boundary(*i))?;
         Some(Excerpt {
-            before: (!before.cut).then(|| before.text.clone()),
+            before: (!before.truncated).then(|| before.text.clone()),
             line: line.into(),
             at,
         })
@@ -79,7 +79,7 @@ impl Unreadable {
         Unreadable::at(data, message, help, None)
     }
 
-    /// D300 at a place in the file.
+    /// D300 at a position in the file.
     pub(crate) fn at(
         data: &Data,
         message: impl Into<String>,
@@ -93,18 +93,18 @@ impl Unreadable {
         })
     }
 
-    /// The diagnostic over the program, with the line in words.
+    /// The diagnostic, pointing at the program, with the file's line in the help text.
     pub fn told(self) -> Box<Diagnostic> {
         let mut d = self.diagnostic;
         if let Some(excerpt) = self.excerpt {
-            let way_out = d.help.take().unwrap_or_default();
-            d.help = Some(format!("the line is `{}`; {way_out}", excerpt.line));
+            let help = d.help.take().unwrap_or_default();
+            d.help = Some(format!("the line is `{}`; {help}", excerpt.line));
         }
         d
     }
 
-    /// The diagnostic over the data file, whose beginning joins `sources`; over the program where the
-    /// place is too far down to show.
+    /// The diagnostic, pointing into the data file, whose start is added to `sources`; at the program if the line is too far down
+    /// to show.
     pub fn drawn(self, data: &Data, sources: &mut Sources) -> Box<Diagnostic> {
         let Some(Excerpt {
             before: Some(before),
@@ -126,8 +126,8 @@ impl Unreadable {
     }
 }
 
-/// The way out of a slip that people make in JSON; `rest` is the text from where it is no JSON any more.
-pub(crate) fn slip(reason: &str, rest: &str) -> Option<&'static str> {
+/// Help text for a common JSON mistake; `rest` is the text from the syntax error on.
+pub(crate) fn json_hint(reason: &str, rest: &str) -> Option<&'static str> {
     if reason == "trailing comma" || rest.starts_with(',') {
         return Some("JSON has no comma after the last item, nor between lines: leave it out");
     }

@@ -1,4 +1,4 @@
-//! Conversations in the cells of data files, in the forms that people and programs give them.
+//! The formats of conversations in `chat` columns.
 
 use rlhf_data::{Odd, conversation};
 use rlhf_text::{Conversation, Message};

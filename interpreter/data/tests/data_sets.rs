@@ -1,4 +1,4 @@
-//! Parquet files and shards; which rows are held, and what is said of a wrong one.
+//! Parquet files and shards: the rows that stay in memory, and the errors for bad rows.
 
 use std::path::{Path, PathBuf};
 

@@ -1,5 +1,5 @@
-//! One table in the forms in which pandas and pyarrow save it; `tests/reference/table_forms.py` writes them, and
-//! what their cells are.
+//! One table in every layout that pandas and pyarrow write; `tests/reference/table_forms.py` writes the files and the expected
+//! cells.
 
 mod common;
 

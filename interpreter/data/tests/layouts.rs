@@ -1,4 +1,4 @@
-//! Which files of a Hugging Face data set are which split: those that `datasets` reads.
+//! The splits of Hugging Face datasets, against the files that `datasets` reads.
 
 use std::path::{Path, PathBuf};
 

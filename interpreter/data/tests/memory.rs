@@ -1,4 +1,4 @@
-//! What a large data set costs in memory: counted by the allocator.
+//! Peak memory of a large dataset, counted by the allocator.
 
 use std::fmt::Write;
 

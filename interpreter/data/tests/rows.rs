@@ -1,4 +1,4 @@
-//! Data sets from files: what is read, and what is said of a file that does not fit.
+//! Datasets from files: the cells that are read, and the errors for files that do not match.
 
 mod common;
 

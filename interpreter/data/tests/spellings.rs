@@ -1,5 +1,5 @@
-//! The same values as people and programs write them: each file has the cells of the clean one, or a message with the
-//! cause and a declaration that works.
+//! Alternative spellings of values: each file gives the cells of the clean one, or an error with the cause and a declaration that
+//! works.
 
 mod common;
 

@@ -1,4 +1,4 @@
-//! Rows that are looked at and not kept.
+//! Streaming a dataset in batches.
 
 use std::ops::ControlFlow;
 use std::path::Path;

@@ -10,10 +10,10 @@ use regex::{Captures, Regex};
 use serde_json::{Value as Json, json};
 
 const KEY: &str = "\0digits";
-/// Python refuses to read an integer with more digits.
-const MOST_DIGITS: usize = 4300;
+/// Python's limit on the digits of an integer literal.
+const MAX_DIGITS: usize = 4300;
 
-/// The integer that a text spells, with an optional sign and leading zeros.
+/// Parses an integer with an optional sign and leading zeros.
 pub fn parse(text: &str) -> Option<Json> {
     let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
     if unsigned.is_empty() || !unsigned.bytes().all(|b| b.is_ascii_digit()) {
@@ -25,7 +25,7 @@ pub fn parse(text: &str) -> Option<Json> {
         &text[..usize::from(text.starts_with('-'))],
         unsigned.trim_start_matches('0'),
     );
-    let big = || (digits.len() <= MOST_DIGITS).then(|| json!({ KEY: format!("{sign}{digits}") }));
+    let big = || (digits.len() <= MAX_DIGITS).then(|| json!({ KEY: format!("{sign}{digits}") }));
     small.ok().or_else(big)
 }
 
@@ -34,7 +34,7 @@ pub fn digits(json: &Json) -> Option<&str> {
     json.get(KEY)?.as_str()
 }
 
-/// A JSON text with objects in place of its big integers.
+/// Replaces the big integers of a JSON text with wrapper objects.
 pub fn wrap(text: &str) -> Cow<'_, str> {
     static LONG: LazyLock<Regex> = LazyLock::new(|| pattern("[0-9]{19}"));
     /// Strings and all other numbers are matched too, so that digits within them stay.
@@ -49,7 +49,7 @@ pub fn wrap(text: &str) -> Cow<'_, str> {
     })
 }
 
-/// Compact JSON with its big integers as numbers. No string can match: quotes within strings are escaped.
+/// Turns the wrapper objects of compact JSON back into numbers. No string can match: quotes within strings are escaped.
 pub fn unwrap(text: &str) -> Cow<'_, str> {
     static WRAPPED: LazyLock<Regex> =
         LazyLock::new(|| pattern(r#"\{"\\u0000digits":"(-?[1-9][0-9]*)"\}"#));

@@ -1,4 +1,4 @@
-//! Conversations as the data has them.
+//! Chat messages and conversations, as stored in a dataset.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -6,14 +6,14 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value as Json, json};
 
-/// One turn of a conversation, with every key that the data gives it, in their order. `role` is a text:
-/// `system`, `user`, `assistant`, or what else the template knows. A key that is null counts as left out.
+/// A chat message with all keys from the dataset, in their order. `role` is a string: `system`, `user`, `assistant`, or any other
+/// that the template knows. A null value counts as a missing key.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Message(Map<String, Json>);
 
 impl Message {
-    /// What someone says.
+    /// A message with a role and text content.
     pub fn new(role: impl Into<String>, content: impl Into<String>) -> Message {
         let (role, content): (String, String) = (role.into(), content.into());
         let parts = [("role", json!(role)), ("content", json!(content))];
@@ -21,17 +21,17 @@ impl Message {
         Message(parts.map(|(key, part)| (key.into(), part)).collect())
     }
 
-    /// A message of these keys, which has a role.
+    /// A message from its keys, which must include `role`.
     pub fn of(keys: Map<String, Json>) -> Message {
         Message(keys)
     }
 
-    /// Who speaks.
+    /// The message's `role`.
     pub fn role(&self) -> &str {
         self.get("role").and_then(Json::as_str).unwrap_or_default()
     }
 
-    /// What is said: its `content`, where that is a list the texts in it; empty where there is none.
+    /// The `content` as text: concatenated if it is a list of parts, empty if it is missing.
     pub fn text(&self) -> Cow<'_, str> {
         match self.get("content") {
             Some(Json::String(text)) => text.into(),
@@ -40,24 +40,24 @@ impl Message {
         }
     }
 
-    /// What the data has of a key, unless it is null.
+    /// The value of a key, unless it is null.
     pub fn get(&self, key: &str) -> Option<&Json> {
         self.0.get(key).filter(|part| !part.is_null())
     }
 
-    /// The keys that are not null.
+    /// The entries that are not null.
     pub fn keys(&self) -> impl Iterator<Item = (&String, &Json)> {
         self.0.iter().filter(|(_, part)| !part.is_null())
     }
 
-    /// The same message with another part.
+    /// A copy with `key` set.
     pub fn with(&self, key: &str, part: impl Into<Json>) -> Message {
         let mut keys = self.0.clone();
         keys.insert(key.into(), part.into());
         Message(keys)
     }
 
-    /// Whether the assistant says it and it is to be learnt: `"weight": 0` marks an answer that is context.
+    /// Whether this is an assistant message that counts in the loss: `"weight": 0` marks one as context only.
     pub fn is_learnt(&self) -> bool {
         let weight = self.get("weight").map(|weight| match weight {
             Json::Bool(learnt) => f64::from(u8::from(*learnt)),
@@ -67,7 +67,7 @@ impl Message {
     }
 }
 
-/// The text of one part of a content.
+/// The text of one content part.
 fn part(part: &Json) -> Option<&str> {
     part.as_str().or_else(|| part.get("text")?.as_str())
 }
@@ -79,19 +79,19 @@ impl PartialEq for Message {
     }
 }
 
-/// Messages, and what their row gives the chat template beside them.
+/// Messages, and the chat template variables of their row.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Conversation {
-    /// In the order in which they are said.
+    /// The messages in order.
     pub messages: Arc<[Message]>,
-    /// What the template can read by name: `tools`, and the keys of `chat_template_kwargs`.
+    /// Template variables: `tools`, and the keys of `chat_template_kwargs`.
     variables: Option<Arc<Map<String, Json>>>,
-    /// The tokens of its first messages as a model read and wrote them, and how many messages these are.
+    /// Token ids of the first messages as a model saw and sampled them, and the number of these messages.
     sampled: Option<(Arc<[u32]>, usize)>,
 }
 
 impl Conversation {
-    /// Messages whose row gives the template nothing else.
+    /// A conversation without template variables.
     pub fn new(messages: impl Into<Arc<[Message]>>) -> Conversation {
         Conversation {
             messages: messages.into(),
@@ -100,12 +100,12 @@ impl Conversation {
         }
     }
 
-    /// A question of the user.
+    /// A single user message.
     pub fn user(text: impl Into<String>) -> Conversation {
         Conversation::new([Message::new("user", text)])
     }
 
-    /// The same row with other messages.
+    /// A conversation with the same variables and other messages.
     pub fn with(&self, messages: impl Into<Arc<[Message]>>) -> Conversation {
         Conversation {
             messages: messages.into(),
@@ -114,18 +114,18 @@ impl Conversation {
         }
     }
 
-    /// The same messages with other variables.
+    /// Replaces the template variables.
     pub fn given(self, variables: Map<String, Json>) -> Conversation {
         let variables = (!variables.is_empty()).then(|| variables.into());
         Conversation { variables, ..self }
     }
 
-    /// What the template can read by name beside the messages.
+    /// The template variables.
     pub fn variables(&self) -> impl Iterator<Item = (&String, &Json)> {
         self.variables.iter().flat_map(|all| all.iter())
     }
 
-    /// The same conversation with `messages` behind its own.
+    /// A copy with `messages` appended.
     pub fn followed_by(&self, messages: &[Message]) -> Conversation {
         Conversation {
             messages: [&self.messages[..], messages].concat().into(),
@@ -133,19 +133,19 @@ impl Conversation {
         }
     }
 
-    /// The same with more variables, which take the place of those with their names.
+    /// Adds template variables, overriding those of the same name.
     pub fn also_given(self, more: impl IntoIterator<Item = (String, Json)>) -> Conversation {
         let mut variables = self.variables.as_deref().cloned().unwrap_or_default();
         variables.extend(more);
         self.given(variables)
     }
 
-    /// The same with the options of a `chat(…)`, which the compiler has written as a JSON object.
+    /// Adds the options of a `chat(…)`, which the compiler has encoded as a JSON object, as template variables.
     pub fn with_options(self, options: &str) -> Conversation {
         self.also_given(serde_json::from_str::<Map<String, Json>>(options).unwrap_or_default())
     }
 
-    /// The same with a text at the end of its last message; as a message of the user behind what a model has written.
+    /// A copy with `text` appended to the last message; after sampled messages it becomes a new user message.
     pub fn extended(&self, text: &str) -> Conversation {
         let mut messages = self.messages.to_vec();
         let fixed = self.sampled.as_ref().map_or(0, |(_, count)| *count);
@@ -160,7 +160,7 @@ impl Conversation {
         }
     }
 
-    /// The same messages with the tokens that they are. These are never made again from their text.
+    /// Attaches the token ids of all messages, so that they are never re-tokenized from text.
     pub fn of_tokens(self, ids: Arc<[u32]>) -> Conversation {
         Conversation {
             sampled: Some((ids, self.messages.len())),
@@ -168,14 +168,14 @@ impl Conversation {
         }
     }
 
-    /// The tokens that it begins with, if they are known, and the messages behind them.
+    /// The attached token ids, if any, and the messages after them.
     pub(crate) fn sampled(&self) -> Option<(&[u32], &[Message])> {
         let (ids, count) = self.sampled.as_ref()?;
         Some((ids, &self.messages[*count..]))
     }
 }
 
-/// The list of its messages.
+/// Serializes as the list of messages.
 impl Serialize for Conversation {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.messages.serialize(serializer)

@@ -18,8 +18,8 @@ pub use conversation::{Conversation, Message};
 pub use tokens::{Answer, DENSEST, Ending, Padding, Said, Tokens, Turn};
 
 /// A warning without a label.
-fn remark(code: &str, message: impl Into<String>, help: &str) -> Diagnostic {
-    let mut remark = Diagnostic::bare(code, message).help(help);
-    remark.level = Level::Warning;
-    remark
+fn warning(code: &str, message: impl Into<String>, help: &str) -> Diagnostic {
+    let mut warning = Diagnostic::bare(code, message).help(help);
+    warning.level = Level::Warning;
+    warning
 }

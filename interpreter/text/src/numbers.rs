@@ -1,21 +1,21 @@
-//! Numbers in text, as people and models write them. What is read how stands in the manual, chapter 3.
+//! Parses numbers in text written by people and models. Chapter 3 of the manual has the rules.
 
-/// What stands for a minus: the hyphen, its kin, and the dashes that word processors make of it. The long dash separates.
+/// Minus signs: the hyphen, its variants, and the dashes that word processors substitute. The em dash is punctuation.
 const MINUS: [char; 8] = [
     '-', '\u{2010}', '\u{2011}', '\u{2012}', '\u{2013}', '\u{2212}', '\u{fe63}', '\u{ff0d}',
 ];
 
-/// What stands between thousands: also as LaTeX writes it, and spaces at which no line ends. After a usual space a zero
-/// shows that no number begins there: `1 000`.
+/// Thousands separators, including LaTeX's and non-breaking spaces. A plain space counts only before a zero, where no new number
+/// can start: `1 000`.
 const THOUSANDS: [&str; 8] = [
     ",\\!", ",", "{,}", "\\,", "\u{a0}", "\u{202f}", "\u{2009}", " ",
 ];
 
-/// The whole trimmed text as a number, or none. A currency, a percent sign and a full stop may stand beside it:
-/// `"1,234.5"`, `"-$3"`, `"+2e3"`, `".5"`, `"12%"`, `"1/2"`; not `"12 apples"`.
+/// Parses the whole trimmed text as a number. A currency sign, a percent sign and a full stop are allowed: `"1,234.5"`, `"-$3"`,
+/// `"+2e3"`, `".5"`, `"12%"`, `"1/2"`; not `"12 apples"`.
 pub fn parse_number(text: &str) -> Option<f64> {
     let text = text.trim();
-    let found = Found::first(text, 0)?;
+    let found = NumberMatch::first(text, 0)?;
     let rest = text[found.end..].trim_start();
     let rest = rest.strip_suffix('.').unwrap_or(rest);
     let unit = rest.strip_prefix('\\').unwrap_or(rest);
@@ -31,24 +31,24 @@ pub fn parse_number(text: &str) -> Option<f64> {
 /// `"-$1,250.50"` −1250.5.
 pub fn last_number(text: &str) -> Option<f64> {
     let (mut last, mut at) = (None, 0);
-    while let Some(found) = Found::first(text, at) {
+    while let Some(found) = NumberMatch::first(text, at) {
         (last, at) = (found.value, found.end);
     }
     last
 }
 
 /// A number in a text.
-struct Found {
-    /// With its sign and its currency.
+struct NumberMatch {
+    /// First byte, including sign and currency.
     start: usize,
     end: usize,
-    /// None past the range of f64.
+    /// `None` beyond the range of f64.
     value: Option<f64>,
 }
 
-impl Found {
+impl NumberMatch {
     /// The first number at or after the byte `from`.
-    fn first(text: &str, from: usize) -> Option<Found> {
+    fn first(text: &str, from: usize) -> Option<NumberMatch> {
         let first = from + text[from..].find(|c: char| c.is_ascii_digit())?;
         let before = &text[from..first];
         // `.5`, but not the end of `v1.5` or of `no.5`.
@@ -68,7 +68,7 @@ impl Found {
             (size, end) = (size.map(|size| size + part), after);
         }
         let value = size.map(|size| if is_negative { -size } else { size });
-        Some(Found {
+        Some(NumberMatch {
             start,
             end,
             value: value.filter(|x| x.is_finite()),
@@ -76,20 +76,20 @@ impl Found {
     }
 }
 
-/// Where a number that has its first digit at `digits` begins, and whether it is negative: `-5`, `$-5`, `-$5`. A sign
-/// counts unless it joins the number to what stands before: `5-3`, `x-3`, `10–12`, `GPT-4`.
+/// The start of the number whose first digit is at `digits`, and whether it is negative: `-5`, `$-5`, `-$5`. A sign counts unless
+/// it joins the number to the preceding text: `5-3`, `x-3`, `10–12`, `GPT-4`.
 fn sign(text: &str, from: usize, digits: usize) -> (usize, bool) {
     let is_sign = |c: char| c == '+' || MINUS.contains(&c);
     let before = &text[from..digits];
     let outside = without_currency(before);
-    // The currency stands inside the sign or outside.
+    // The currency comes after the sign or before it.
     for (inner, outer) in [(before, false), (outside.unwrap_or(before), true)] {
         let Some(sign) = inner.chars().next_back().filter(|c| is_sign(*c)) else {
             continue;
         };
         let rest = &inner[..inner.len() - sign.len_utf8()];
         let currency = without_currency(rest).filter(|_| !outer);
-        // In `5€–10€` the currency is that of the number before.
+        // In `5€–10€` the currency belongs to the previous number.
         let left = currency.unwrap_or(rest);
         if !is_joined(&text[..from + left.len()]) && !left.ends_with(MINUS) {
             return (from + left.len(), sign != '+');
@@ -99,7 +99,7 @@ fn sign(text: &str, from: usize, digits: usize) -> (usize, bool) {
     (from + outside.unwrap_or(before).len(), false)
 }
 
-/// The text before a currency sign, where it ends with one: also `\$` and `€ `.
+/// Strips a trailing currency sign, also `\$` and `€ `.
 fn without_currency(text: &str) -> Option<&str> {
     let text = text.strip_suffix(' ').unwrap_or(text);
     let rest = text.strip_suffix(is_currency)?;
@@ -125,7 +125,7 @@ fn run(text: &str, from: usize) -> usize {
     from + digits.take_while(|b| b.is_ascii_digit()).count()
 }
 
-/// Digits, in threes where something separates them, a fraction, an exponent; and where they end.
+/// Parses digits with optional thousands separators, decimals and exponent; also returns their end.
 fn plain(text: &str, first: usize) -> (Option<f64>, usize) {
     let mut end = run(text, first);
     let mut digits = text[first..end].to_string();
@@ -152,7 +152,7 @@ fn fraction(text: &str, point: usize) -> (Option<f64>, usize) {
     (format!("0{digits}").parse().ok(), end)
 }
 
-/// A fraction and an exponent, where there are any.
+/// The decimals and the exponent at `from`, if any, and their end.
 fn decimals(text: &str, from: usize) -> (&str, usize) {
     let mut end = from;
     if text[end..].starts_with('.') && run(text, end + 1) > end + 1 {
@@ -168,7 +168,7 @@ fn decimals(text: &str, from: usize) -> (&str, usize) {
     (&text[from..end], end)
 }
 
-/// What a number is divided by that ends at `end`, as in `1/2`. Of `5/12/2024` no part is a fraction.
+/// The denominator after a number that ends at `end`, as in `1/2`. A date such as `5/12/2024` has none.
 fn ratio(text: &str, end: usize) -> Option<(f64, usize)> {
     let first = end + 1;
     if !text[end..].starts_with('/') || run(text, first) == first {
@@ -180,7 +180,7 @@ fn ratio(text: &str, end: usize) -> Option<(f64, usize)> {
     Some((by, after))
 }
 
-/// The `1/2` of `2 1/2`, whose whole part stands from `first` to `end`.
+/// The `1/2` of `2 1/2`, whose integer part spans `first..end`.
 fn rest_of_mixed(text: &str, first: usize, end: usize) -> Option<(f64, usize)> {
     let above = end + 1;
     if run(text, first) != end || !text[end..].starts_with(' ') || run(text, above) == above {

@@ -1,9 +1,9 @@
-//! How a prompt is told apart from what follows it: by what two texts or two conversations share, or by who speaks.
+//! Extracts an implicit prompt: the common prefix of two texts or conversations, or the messages before the assistant's.
 
 use crate::Message;
 
-/// What two texts begin with alike, without the last character of the shorter one and without a space before
-/// the place where they part: tokenizers join it with the word that follows.
+/// The common prefix of two texts, without the last character of the shorter one and without a space before the first difference:
+/// tokenizers merge that space with the next word.
 pub fn common_text<'a>(a: &'a str, b: &str) -> &'a str {
     let mut end = 0;
     for ((at, x), y) in a.char_indices().zip(b.chars()) {
@@ -15,14 +15,14 @@ pub fn common_text<'a>(a: &'a str, b: &str) -> &'a str {
     &a[..end]
 }
 
-/// The messages that two conversations begin with alike, without the last of the shorter one.
+/// The common prefix of two conversations, without the last message of the shorter one.
 pub fn common_messages<'a>(a: &'a [Message], b: &[Message]) -> &'a [Message] {
     let most = a.len().min(b.len()).saturating_sub(1);
     let alike = a.iter().zip(b).take_while(|(x, y)| x == y).count();
     &a[..alike.min(most)]
 }
 
-/// The messages before the first of the assistant.
+/// The messages before the first assistant message.
 pub fn opening(messages: &[Message]) -> &[Message] {
     let first = messages.iter().position(|m| m.role() == "assistant");
     &messages[..first.unwrap_or(messages.len())]

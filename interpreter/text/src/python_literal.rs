@@ -1,20 +1,20 @@
-//! Python's literals: lists and dictionaries as pandas saves them in a csv file, and arguments of tool calls.
+//! Parser of Python literals: lists and dicts as pandas saves them in CSV, and arguments of tool calls.
 
 use serde_json::{Map, Number, Value as Json};
 
 use crate::big_integers;
 
-/// Deeper values are not read.
-const DEEPEST: usize = 64;
+/// Maximum nesting depth.
+const MAX_DEPTH: usize = 64;
 
-/// The value that Python printed as this text: what `ast.literal_eval` reads of JSON's kinds, JSON's own three words, and
-/// arrays of dictionaries as numpy prints them, without commas. None for any other text.
+/// Parses a whole text: the JSON-like subset of `ast.literal_eval`, JSON's `true`, `false` and `null`, and NumPy's arrays of dicts,
+/// which have no commas. `None` for any other text.
 pub fn literal(text: &str) -> Option<Json> {
     let (value, rest) = leading(text)?;
     rest.trim().is_empty().then_some(value)
 }
 
-/// `[44 19 35]`, as numpy prints numbers.
+/// Parses a NumPy array of numbers: `[44 19 35]`.
 pub fn array_of_numbers(text: &str) -> Option<Json> {
     let words = text
         .trim()
@@ -26,25 +26,25 @@ pub fn array_of_numbers(text: &str) -> Option<Json> {
         .collect()
 }
 
-/// The literal that a text begins with, and the rest of the text.
+/// Parses a leading literal, and returns the rest of the text.
 pub fn leading(text: &str) -> Option<(Json, &str)> {
     let mut reader = Reader(text);
-    Some((reader.value(DEEPEST)?, reader.0))
+    Some((reader.value(MAX_DEPTH)?, reader.0))
 }
 
-/// The text that is still to be read.
+/// The remaining input.
 struct Reader<'a>(&'a str);
 
 impl<'a> Reader<'a> {
-    /// Whether a text follows, behind white space.
-    fn sees(&mut self, text: &str) -> bool {
+    /// Skips whitespace and checks whether `text` follows.
+    fn peek(&mut self, text: &str) -> bool {
         self.0 = self.0.trim_start();
         self.0.starts_with(text)
     }
 
-    /// Takes a text behind white space, if it is there.
-    fn takes(&mut self, text: &str) -> bool {
-        self.sees(text) && self.take(text.len()).is_some()
+    /// Skips whitespace and consumes `text` if it follows.
+    fn eat(&mut self, text: &str) -> bool {
+        self.peek(text) && self.take(text.len()).is_some()
     }
 
     fn take(&mut self, bytes: usize) -> Option<&'a str> {
@@ -61,9 +61,9 @@ impl<'a> Reader<'a> {
     fn value(&mut self, depth: usize) -> Option<Json> {
         let depth = depth.checked_sub(1)?;
         match self.0.trim_start().chars().next()? {
-            '[' if self.takes("[") => self.list("]", depth),
-            '(' if self.takes("(") => self.list(")", depth),
-            '{' if self.takes("{") => self.dictionary(depth),
+            '[' if self.eat("[") => self.list("]", depth),
+            '(' if self.eat("(") => self.list(")", depth),
+            '{' if self.eat("{") => self.dictionary(depth),
             '\'' | '"' => self.string().map(Json::String),
             _ => self.word(depth),
         }
@@ -71,29 +71,29 @@ impl<'a> Reader<'a> {
 
     fn list(&mut self, end: &str, depth: usize) -> Option<Json> {
         let mut items = vec![];
-        while !self.takes(end) {
+        while !self.eat(end) {
             items.push(self.value(depth)?);
-            // Between dictionaries a comma can be told to be missing; two texts would be one.
+            // A comma may be missing between dicts; two adjacent strings would be one.
             let is_dictionary = items.last().is_some_and(Json::is_object);
-            (self.takes(",") || self.sees(end) || is_dictionary && self.sees("{")).then_some(())?;
+            (self.eat(",") || self.peek(end) || is_dictionary && self.peek("{")).then_some(())?;
         }
         Some(Json::Array(items))
     }
 
     fn dictionary(&mut self, depth: usize) -> Option<Json> {
         let mut items = Map::new();
-        while !self.takes("}") {
+        while !self.eat("}") {
             let key = self.string()?;
-            self.takes(":").then_some(())?;
+            self.eat(":").then_some(())?;
             items.insert(key, self.value(depth)?);
-            (self.takes(",") || self.sees("}")).then_some(())?;
+            (self.eat(",") || self.peek("}")).then_some(())?;
         }
         Some(Json::Object(items))
     }
 
     fn string(&mut self) -> Option<String> {
         let quotes = ["'''", "\"\"\"", "'", "\""];
-        let quote = quotes.into_iter().find(|quote| self.takes(quote))?;
+        let quote = quotes.into_iter().find(|quote| self.eat(quote))?;
         let mut text = String::new();
         while !self.0.starts_with(quote) {
             match self.next()? {
@@ -118,9 +118,9 @@ impl<'a> Reader<'a> {
             'u' => self.code(4)?,
             'U' => self.code(8)?,
             c @ ('\\' | '\'' | '"') => c,
-            // Octal numbers and names of characters are not read.
+            // Octal and named escapes are not supported.
             '0'..='7' | 'N' => return None,
-            // Python keeps the backslash of what is no escape.
+            // Python keeps the backslash of an unknown escape.
             c => {
                 text.push('\\');
                 c
@@ -143,13 +143,13 @@ impl<'a> Reader<'a> {
             "None" | "nan" | "null" => Some(Json::Null),
             "True" | "true" => Some(Json::Bool(true)),
             "False" | "false" => Some(Json::Bool(false)),
-            // `array([…], dtype=object)`, as numpy prints an array in a dictionary.
-            "array" if self.takes("(") => {
+            // `array([…], dtype=object)`, as NumPy prints an array inside a dict.
+            "array" if self.eat("(") => {
                 let list = self.value(depth)?;
-                if self.takes(",") {
+                if self.eat(",") {
                     self.take(self.0.find(')')?)?;
                 }
-                self.takes(")").then_some(list)
+                self.eat(")").then_some(list)
             }
             number => {
                 let real = || number.parse().ok().and_then(Number::from_f64);

@@ -1,4 +1,4 @@
-//! Turns that no template writes: broken calls, drafts in thoughts, and values of another type than the tool's.
+//! Tool calls that no template renders: malformed ones, drafts inside reasoning, and arguments of the wrong type.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,4 @@
-//! The routes of vLLM and SGLang: loading weights from a folder, and token ids in and out.
+//! Client of vLLM and SGLang servers: reloads weights from a folder, and samples token ids.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -11,14 +11,14 @@ use rlhf_lang::graph::{Engine, EngineKind};
 use serde_json::{Value as Json, json};
 
 use crate::service::outage::{Cause, Outage, sleep_until};
-use crate::service::{Access, Refused, Service, Unset};
+use crate::service::{MissingKey, RequestError, Service, ServiceConfig};
 
-/// Tries of a request that times out, breaks off or meets a server error.
+/// Attempts of a request that times out, is interrupted or gets a server error.
 const TRIES: u32 = 3;
-/// Bytes of an answer for each token of prompt and response, and for the rest.
-const LONGEST: (u64, u64) = (1 << 10, 1 << 16);
+/// Size limit of a reply: bytes per token of prompt and response, and a constant.
+const MAX_REPLY_BYTES: (u64, u64) = (1 << 10, 1 << 16);
 
-/// A server that samples.
+/// An inference server.
 #[derive(Clone)]
 pub struct Server {
     declared: Engine,
@@ -26,7 +26,7 @@ pub struct Server {
     outage: Arc<Outage>,
 }
 
-/// What is asked of it.
+/// A prompt with its sampling parameters.
 #[derive(Clone, Debug, Default)]
 pub struct Ask {
     pub prompt: Vec<u32>,
@@ -37,29 +37,29 @@ pub struct Ask {
     pub min_p: Option<f64>,
     pub top_k: Option<usize>,
     pub stop: Vec<String>,
-    /// Tokens that end the response; without any nothing does.
+    /// Stop token ids; an empty list sets `ignore_eos`.
     pub eos: Vec<u32>,
     pub seed: u32,
 }
 
-/// What it answers.
+/// A sampled response with its log-probabilities.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Written {
-    /// Never empty.
+    /// The token ids; never empty.
     pub tokens: Vec<u32>,
     pub logp: Vec<f32>,
 }
 
 impl Server {
-    /// It is not asked yet.
+    /// Creates the client without sending a request.
     pub fn new(declared: &Engine) -> Result<Server> {
-        let access = Access {
+        let access = ServiceConfig {
             url: &declared.url,
             token: declared.token.as_ref(),
             headers: &[],
             timeout: Some(declared.timeout),
         };
-        let service = Service::new(&access).map_err(|Unset(name)| {
+        let service = Service::new(&access).map_err(|MissingKey(name)| {
             let d = Diagnostic::error(
                 "R408",
                 declared.span,
@@ -77,7 +77,7 @@ impl Server {
         })
     }
 
-    /// R408 about what it `does`.
+    /// R408: "the engine at URL `does`".
     pub fn fault(&self, does: &str, help: &str) -> Box<Diagnostic> {
         self.error(
             format!("the engine at {} {does}", self.service.shown()),
@@ -85,10 +85,10 @@ impl Server {
         )
     }
 
-    /// Makes it sample with the weights in `folder`, and forget what it has cached of others.
+    /// Makes the server load the weights in `folder` and flush its prefix cache.
     pub fn load(&self, folder: &Path, version: &str) -> Result<()> {
         let path = folder.to_string_lossy();
-        let tell = |route: &str, body: Json| self.retried(|| self.service.below(route).tell(&body));
+        let tell = |route: &str, body: Json| self.retried(|| self.service.route(route).tell(&body));
         let loaded = match self.declared.kind {
             EngineKind::Vllm => {
                 tell("/pause", json!({})).map_err(|refused| self.refusal(refused))?;
@@ -112,7 +112,7 @@ impl Server {
         })
     }
 
-    /// One response by the weights of `version`. Every setting is sent, since a server's defaults are those of its first checkpoint.
+    /// Samples from weights `version`. Every parameter is sent, since a server's defaults come from its first checkpoint.
     pub fn sample(&self, ask: &Ask, version: &str) -> Result<Written> {
         let mut settings = json!({
             "temperature": ask.temperature,
@@ -146,8 +146,9 @@ impl Server {
                 )
             }
         };
-        let service = self.service.below(route);
-        let longest = LONGEST.0 * (ask.prompt.len() + ask.max_tokens) as u64 + LONGEST.1;
+        let service = self.service.route(route);
+        let longest =
+            MAX_REPLY_BYTES.0 * (ask.prompt.len() + ask.max_tokens) as u64 + MAX_REPLY_BYTES.1;
         let answer = self
             .retried(|| service.ask(&body, longest))
             .map_err(|refused| self.refusal(refused))?;
@@ -173,17 +174,17 @@ impl Server {
                 service.quoted(&answer.to_string())
             );
             self.error(
-                service.wrong(&with).what,
+                service.bad_reply(&with).what,
                 "see its log; an older version of it may not return token ids",
             )
         })
     }
 
-    /// Waits out an outage, and repeats a request whose failure may pass.
+    /// Waits out an outage, and retries a request after a transient failure.
     fn retried<T>(
         &self,
-        request: impl Fn() -> std::result::Result<T, Refused>,
-    ) -> std::result::Result<T, Refused> {
+        request: impl Fn() -> std::result::Result<T, RequestError>,
+    ) -> std::result::Result<T, RequestError> {
         let mut tries = 0;
         loop {
             let mut refused = match request().inspect(|_| self.outage.end()) {
@@ -236,7 +237,7 @@ impl Server {
         Some(Written { tokens, logp })
     }
 
-    fn refusal(&self, refused: Refused) -> Box<Diagnostic> {
+    fn refusal(&self, refused: RequestError) -> Box<Diagnostic> {
         let help = match (refused.status, self.declared.kind) {
             (Some(401 | 403), _) => "`token: \"NAME\"` names the environment variable with its key",
             (Some(404), EngineKind::Vllm) => {

@@ -1,17 +1,17 @@
-//! Counts of failed calls or episodes, which decide when `otherwise:` has stood in for too long.
+//! Counts failed calls or episodes, to stop a run that has fallen back to `otherwise:` for too long.
 
-/// Failures before the first success after which a reward or an environment is broken.
-const HOPELESS: usize = 8;
+/// Failures without any success after which a reward or an environment counts as broken.
+const MAX_INITIAL_FAILURES: usize = 8;
 
-/// Batches in a row without a success, and the calls in them, after which it is broken too. Small batches fail whole by chance.
+/// Consecutive failed batches, and calls in them, after which it is broken too. A small batch may fail entirely by chance.
 const STREAK: (usize, usize) = (5, 64);
 
-/// The failures of one reward or environment in this start of the run.
+/// The failures of one reward or environment since the run started or resumed.
 #[derive(Debug, Default)]
 pub(crate) struct FailureCounts {
     pub has_succeeded: bool,
     failed: usize,
-    /// The latest batches in which every call failed, and their calls.
+    /// The latest consecutive batches in which every call failed, and their number of calls.
     streak: (usize, usize),
     warnings: usize,
 }
@@ -28,17 +28,17 @@ impl FailureCounts {
         }
     }
 
-    /// The number of failures, if there are enough and nothing else.
+    /// The number of failures, if there are too many and no success.
     pub fn without_success(&self) -> Option<usize> {
-        (!self.has_succeeded && self.failed >= HOPELESS).then_some(self.failed)
+        (!self.has_succeeded && self.failed >= MAX_INITIAL_FAILURES).then_some(self.failed)
     }
 
-    /// The number of batches in a row that failed whole, if that is too many.
+    /// The number of consecutive failed batches, if there are too many.
     pub fn long_streak(&self) -> Option<usize> {
         (self.streak.0 >= STREAK.0 && self.streak.1 >= STREAK.1).then_some(self.streak.0)
     }
 
-    /// Counts a warning and says whether to show it: the first, the second, the fourth, the eighth…
+    /// Counts a warning and returns whether to show it: the 1st, 2nd, 4th, 8th…
     pub fn is_warning_due(&mut self) -> bool {
         self.warnings += 1;
         self.warnings.is_power_of_two()

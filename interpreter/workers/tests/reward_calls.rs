@@ -1,4 +1,4 @@
-//! What functions with the signatures of TRL and verl are given, and what is taken from them.
+//! Arguments and results of reward functions with the signatures of TRL and verl.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! What a reward starts ends with it, whatever it is and however it hides.
+//! Subprocesses of a reward are killed with it, even if they daemonize.
 
 #![cfg(target_os = "linux")]
 

@@ -253,12 +253,12 @@ def now():
 "#;
 
 fn declared(name: &str, options: &str) -> String {
-    format!(r#"env e() = python("games.py:{name}", turns: 2, {options})"#)
+    format!(r#"env e() = python("adapters.py:{name}", turns: 2, {options})"#)
 }
 
 #[test]
 fn factories_partials_and_instances_are_environments_and_no_tool_is_called_to_find_out() {
-    let folder = folder(&[("games.py", GAMES)]);
+    let folder = folder(&[("adapters.py", GAMES)]);
     for (name, options, rewards, level) in [
         ("annotated", "", Unread, 1),
         ("bare", "", Read, 2),
@@ -306,7 +306,7 @@ fn factories_partials_and_instances_are_environments_and_no_tool_is_called_to_fi
 
 #[test]
 fn every_instance_is_closed_also_after_an_exception_and_a_timeout() {
-    let folder = folder(&[("games.py", GAMES)]);
+    let folder = folder(&[("adapters.py", GAMES)]);
     let mut env = folder
         .start(&declared("Closing", "timeout: 2"), Read)
         .unwrap();
@@ -329,7 +329,7 @@ fn every_instance_is_closed_also_after_an_exception_and_a_timeout() {
 
 #[test]
 fn the_model_reads_the_new_text_of_an_observation_once() {
-    let folder = folder(&[("games.py", GAMES)]);
+    let folder = folder(&[("adapters.py", GAMES)]);
     for (options, opening, reply) in [
         (
             "",

@@ -1,4 +1,4 @@
-//! Tables of text: a line of column names, then one row per line.
+//! CSV reader: a header line, then one row per line.
 
 use std::io::{Cursor, Read};
 use std::path::Path;
@@ -7,14 +7,13 @@ use csv::{ErrorKind, ReaderBuilder, StringRecord};
 use rlhf_lang::graph::{Data, Elem};
 use serde_json::{Map, Value as Json};
 
-use super::csv_dialect::{Dialect, START};
-use super::csv_spaces::Tight;
+use super::csv_dialect::{Dialect, SNIFFED_BYTES};
+use super::csv_normalizer::Normalizer;
 use super::{input, jsonl};
 use crate::unreadable::Unreadable;
 use crate::{Extent, Row, Sink, coerce};
 
-/// Gives the rows to `sink` until it is full; what follows them is not parsed. True where the file has no
-/// others.
+/// Feeds rows to `sink` until it is full, without parsing the rest. Returns whether the file was read to its end.
 pub(crate) fn read(
     data: &Data,
     path: &Path,
@@ -25,10 +24,10 @@ pub(crate) fn read(
     let source = input::open(path).map_err(unreadable)?;
     let mut bytes = source.bytes.take(extent.bytes());
     let mut start = vec![];
-    let begun = bytes.by_ref().take(START).read_to_end(&mut start);
+    let begun = bytes.by_ref().take(SNIFFED_BYTES).read_to_end(&mut start);
     begun.map_err(unreadable)?;
     let dialect = Dialect::of(data, &start);
-    let text = Tight::new(
+    let text = Normalizer::new(
         Cursor::new(start).chain(bytes),
         dialect.separator,
         dialect.spaced,
@@ -43,7 +42,7 @@ pub(crate) fn read(
     let mut above = dialect.above;
     let complete = loop {
         let read = reader.read_record(&mut record);
-        // The row that goes through the cut is left.
+        // Drops the row that the byte limit truncates.
         let text = reader.get_ref();
         if text.taken >= extent.bytes() && reader.position().byte() >= text.passed {
             break false;
@@ -91,7 +90,7 @@ pub(crate) fn read(
     }
 }
 
-/// The column names, without spaces around them.
+/// The trimmed column names.
 fn header(data: &Data, record: &StringRecord) -> Result<Vec<String>, Box<Unreadable>> {
     let declared = |name: &str| data.columns.iter().any(|c| c.source == name);
     let names = record.iter().map(|name| {

@@ -1,5 +1,4 @@
-//! How a csv file is written: what stands between its cells and where its column names are. Both are found by the
-//! names that the program declares.
+//! Sniffs a CSV file's dialect, such as its separator and header row, using the declared column names.
 
 use std::sync::LazyLock;
 
@@ -7,34 +6,34 @@ use csv::{ByteRecord, ReaderBuilder};
 use regex::bytes::Regex;
 use rlhf_lang::graph::Data;
 
-use super::csv_spaces::Tight;
+use super::csv_normalizer::Normalizer;
 
-/// In the order in which they are preferred.
+/// Candidate separators in order of preference.
 const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
 
-/// So many bytes show how a file is written.
-pub(crate) const START: u64 = 1 << 16;
+/// Bytes that are sniffed.
+pub(crate) const SNIFFED_BYTES: u64 = 1 << 16;
 
-/// So many rows are looked at.
-const LOOKED_AT: usize = 32;
+/// Rows that are sniffed.
+const SNIFFED_ROWS: usize = 32;
 
-/// How a file is written.
+/// The dialect of a CSV file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dialect {
-    /// Between cells.
+    /// The cell separator.
     pub separator: u8,
-    /// Rows above the one with the column names: a title, or what Excel is told.
+    /// Rows above the header: a title, or Excel's `sep=` line.
     pub above: usize,
     /// A space follows every separator.
     pub spaced: bool,
-    /// Quotes inside cells stand behind a backslash.
+    /// Quotes inside cells are escaped with a backslash.
     pub escaped: bool,
-    /// Rows begin with their number, for which there is no name.
+    /// Rows start with an index column that has no header.
     pub numbered: bool,
 }
 
 impl Dialect {
-    /// By the beginning of a file. Without any name that is declared, by the separator that gives most columns.
+    /// Sniffs the start of a file. If no declared name is found, the separator that gives most columns wins.
     pub(crate) fn of(data: &Data, start: &[u8]) -> Dialect {
         let escaped = escaped(start);
         let mut best: Option<((usize, usize), Dialect)> = None;
@@ -66,8 +65,8 @@ impl Dialect {
         )
     }
 
-    /// A number that is written with a decimal comma, as programs do that separate cells by something else. Where
-    /// three digits follow, the comma may be one between thousands.
+    /// Converts a decimal comma, common with other separators, to a point. A comma before three digits may be a thousands
+    /// separator, and is left alone.
     pub(crate) fn decimal(&self, cell: &str) -> Option<String> {
         let (whole, fraction) = cell.trim().split_once(',')?;
         let digits = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
@@ -83,17 +82,17 @@ fn records(start: &[u8], separator: u8, escaped: bool) -> Vec<ByteRecord> {
         .has_headers(false)
         .flexible(true)
         .delimiter(separator)
-        .from_reader(Tight::new(start, separator, false, escaped));
+        .from_reader(Normalizer::new(start, separator, false, escaped));
     let records = reader.byte_records().map_while(Result::ok);
-    let mut records: Vec<ByteRecord> = records.take(LOOKED_AT).collect();
-    // The last may be cut.
-    if start.len() as u64 == START && records.len() > 1 {
+    let mut records: Vec<ByteRecord> = records.take(SNIFFED_ROWS).collect();
+    // The last record may be truncated.
+    if start.len() as u64 == SNIFFED_BYTES && records.len() > 1 {
         records.pop();
     }
     records
 }
 
-/// The row with the names, and how good it is: how many names of the program it has; without any, how many cells.
+/// The header's index and its score: the number of declared names in it, or without any its number of cells.
 fn names(data: &Data, records: &[ByteRecord]) -> Option<(usize, (usize, usize))> {
     let full = |record: &ByteRecord| record.iter().filter(|c| !c.trim_ascii().is_empty()).count();
     let named = |record: &ByteRecord| {
@@ -106,7 +105,7 @@ fn names(data: &Data, records: &[ByteRecord]) -> Option<(usize, (usize, usize))>
     };
     let mut best = (0, named(records.first()?));
     for (index, record) in records.iter().enumerate().skip(1) {
-        // One word of the program may stand in any row; above a table stand single cells.
+        // One declared name may occur in any row; rows above a header have a single cell.
         let certain = |found: usize| {
             found > 1 || full(record) > 1 && records[..index].iter().all(|above| full(above) <= 1)
         };
@@ -127,7 +126,7 @@ fn names(data: &Data, records: &[ByteRecord]) -> Option<(usize, (usize, usize))>
     }
 }
 
-/// Whether a column of the file has a declared one, or holds it as a field.
+/// Whether a column of the file is a declared one, or contains it as a nested field.
 fn is_root(name: &[u8], source: &[u8]) -> bool {
     let rest = source.strip_prefix(name);
     !name.is_empty() && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(b"."))
@@ -137,8 +136,8 @@ fn spaced(names: &ByteRecord) -> bool {
     names.len() > 1 && names.iter().skip(1).all(|name| name.starts_with(b" "))
 }
 
-/// Whether a cell in quotes has one behind a backslash and goes on: a quote that ends the cell has nothing behind it,
-/// and one that stands for itself another quote.
+/// Whether a quoted cell continues after a backslash and a quote: a closing quote is followed by no text, and a standard escaped
+/// quote by another quote.
 fn escaped(start: &[u8]) -> bool {
     static CELL: LazyLock<Regex> = LazyLock::new(|| {
         let pattern = r#"(?m)(?:^|[,;|\t]) *"[^"]*\\"\w"#;
@@ -147,7 +146,7 @@ fn escaped(start: &[u8]) -> bool {
     CELL.is_match(start)
 }
 
-/// R leaves out the name of the column with the rows' numbers.
+/// Whether rows start with an index column without a header, as R writes it.
 fn numbered(records: &[ByteRecord]) -> bool {
     let (Some(names), rows) = (records.first(), records.get(1..).unwrap_or_default()) else {
         return false;

@@ -1,5 +1,4 @@
-//! The text of a file: unpacked where it is compressed, and in UTF-8 where it is in UTF-16, as Excel and Notepad
-//! save it.
+//! Opens a text file: decompresses it, and transcodes UTF-16, as Excel and Notepad save it, to UTF-8.
 
 use std::fs::File;
 use std::io::{Cursor, Error, ErrorKind, Read, Result, Seek, SeekFrom};
@@ -12,22 +11,22 @@ use flate2::read::{DeflateDecoder, MultiGzDecoder};
 use lzma_rust2::XzReader;
 use zip::{CompressionMethod, ZipArchive};
 
-/// How compressed files begin.
+/// Magic bytes of compressed files.
 const GZIP: &[u8] = b"\x1f\x8b";
 const BZIP2: &[u8] = b"BZh";
 const XZ: &[u8] = b"\xfd7zXZ";
 const ZSTD: &[u8] = b"\x28\xb5\x2f\xfd";
 const ZIP: &[u8] = b"PK\x03\x04";
 
-/// A file that is open.
+/// An open text file.
 pub(crate) struct Input {
-    /// Its text.
+    /// The decoded text.
     pub bytes: Box<dyn Read>,
-    /// The bytes are those of the file, so that a part of it can be read again.
+    /// Whether the bytes are the file's own, so that a row can be read again by its offset.
     pub plain: bool,
 }
 
-/// Opens a file. An error of the kind [`ErrorKind::Unsupported`] is about an archive that is not one packed file.
+/// Opens a file. [`ErrorKind::Unsupported`] means an archive that is not a single compressed file.
 pub(crate) fn open(path: &Path) -> Result<Input> {
     let mut file = File::open(path)?;
     let start = start(&mut file)?;
@@ -64,14 +63,14 @@ pub(crate) fn open(path: &Path) -> Result<Input> {
     })
 }
 
-/// As many bytes as tell compressed files and encodings apart.
+/// Reads enough bytes to detect compression and encoding.
 fn start(bytes: &mut impl Read) -> Result<Vec<u8>> {
     let mut start = vec![];
     bytes.take(5).read_to_end(&mut start)?;
     Ok(start)
 }
 
-/// UTF-16 by its mark, or by the zeros between the letters of a text that begins in ASCII.
+/// Detects UTF-16 by its byte order mark, or by the zero bytes of a text that starts in ASCII.
 fn utf16(start: &[u8]) -> Option<&'static Encoding> {
     match *start {
         [0xff, 0xfe, ..] => Some(UTF_16LE),
@@ -82,7 +81,7 @@ fn utf16(start: &[u8]) -> Option<&'static Encoding> {
     }
 }
 
-/// The only file of an archive, beside what macOS adds.
+/// Opens the only file of a zip archive, ignoring macOS metadata.
 fn archived(file: File) -> Result<Box<dyn Read>> {
     let unfit = |why: String| Error::new(ErrorKind::Unsupported, why);
     let mut archive = ZipArchive::new(file).map_err(|e| Error::new(ErrorKind::InvalidData, e))?;

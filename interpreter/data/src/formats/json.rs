@@ -1,4 +1,4 @@
-//! JSON that is one value: a list of objects, or another form in which people and pandas keep a table.
+//! JSON reader: a list of objects, or another layout in which people and pandas store a table.
 //!
 //! | form | rows |
 //! |---|---|
@@ -18,14 +18,14 @@ use rlhf_lang::graph::{Data, DataFormat, Elem};
 use serde::de::IgnoredAny;
 use serde_json::Value as Json;
 
-use super::raw_json::{self, Broken, Parts};
+use super::raw_json::{self, Entries, SyntaxError};
 use super::{input, jsonl, object};
-use crate::unreadable::{Before, Excerpt, Unreadable, slip};
-use crate::{Extent, LONGEST, Row, Sink, describe};
+use crate::unreadable::{Excerpt, FilePrefix, Unreadable, json_hint};
+use crate::{Extent, MAX_ROW_BYTES, Row, Sink, describe};
 
 const LIST: &str = "a list of objects, such as [{\"question\": \"2 + 3 =\", \"answer\": \"5\"}]";
 
-/// Whether a file has one object per line, so that its lines can be read one by one.
+/// Whether a file is JSON Lines, which can be read line by line.
 pub(crate) fn has_lines(data: &Data, path: &Path) -> std::io::Result<bool> {
     let mut file = BufReader::new(input::open(path)?.bytes);
     let Some(first) = next_line(&mut file)? else {
@@ -34,23 +34,28 @@ pub(crate) fn has_lines(data: &Data, path: &Path) -> std::io::Result<bool> {
     if !first.starts_with('{') {
         return Ok(data.format == DataFormat::Jsonl && !first.starts_with('['));
     }
-    let first = object::without_words(&first);
+    let first = object::without_non_finite(&first);
     Ok(match serde_json::from_str::<IgnoredAny>(&first) {
         Ok(_) if next_line(&mut file)?.is_some() => true,
-        Ok(_) => matches!(shape(data, &first), Ok(Shape::Row) | Err(_)),
-        // The object ends on another line, unless this one has no end.
+        Ok(_) => matches!(layout(data, &first), Ok(Layout::Row) | Err(_)),
+        // The object spans several lines, unless this line exceeds the limit.
         Err(e) if e.is_eof() => {
-            data.format == DataFormat::Jsonl && first.len() as u64 + 2 > LONGEST
+            data.format == DataFormat::Jsonl && first.len() as u64 + 2 > MAX_ROW_BYTES
         }
         // Another object follows on the line.
         Err(e) => first.as_bytes().get(e.column().saturating_sub(1)) != Some(&b'{'),
     })
 }
 
-/// The next line with a text.
+/// The next non-blank line.
 fn next_line(file: &mut impl BufRead) -> std::io::Result<Option<String>> {
     let mut line = vec![];
-    while file.by_ref().take(LONGEST).read_until(b'\n', &mut line)? > 0 {
+    while file
+        .by_ref()
+        .take(MAX_ROW_BYTES)
+        .read_until(b'\n', &mut line)?
+        > 0
+    {
         let text = String::from_utf8_lossy(&line);
         let text = text.trim_start_matches('\u{feff}').trim();
         if !text.is_empty() {
@@ -61,8 +66,8 @@ fn next_line(file: &mut impl BufRead) -> std::io::Result<Option<String>> {
     Ok(None)
 }
 
-/// Gives the rows to `sink` until it is full; what follows them is not parsed. True where the file has no
-/// others. The text is held while it is read.
+/// Feeds rows to `sink` until it is full, without parsing the rest. Returns whether the file was read to its end. The text is held
+/// in memory meanwhile.
 pub(crate) fn read(
     data: &Data,
     path: &Path,
@@ -73,11 +78,11 @@ pub(crate) fn read(
     let source = input::open(path);
     let read = source.and_then(|s| s.bytes.take(extent.bytes()).read_to_end(&mut bytes));
     let read = read.map_err(|e| jsonl::not_opened(data, &e))?;
-    let cut = read as u64 == extent.bytes();
+    let truncated = read as u64 == extent.bytes();
     let text = match std::str::from_utf8(&bytes) {
         Ok(text) => text,
-        // The cut may go through a character.
-        Err(e) if cut && e.error_len().is_none() => {
+        // The byte limit may split a character.
+        Err(e) if truncated && e.error_len().is_none() => {
             std::str::from_utf8(&bytes[..e.valid_up_to()]).unwrap_or_default()
         }
         Err(e) => {
@@ -87,12 +92,12 @@ pub(crate) fn read(
             return Err(jsonl::not_utf8(data, line, rest, good.len() - start));
         }
     };
-    let text = object::without_words(text.trim_start_matches('\u{feff}'));
+    let text = object::without_non_finite(text.trim_start_matches('\u{feff}'));
     let first = text.trim_start().chars().next();
-    if first.is_none() && !cut {
+    if first.is_none() && !truncated {
         return Ok(true);
     }
-    let mut table = Table {
+    let mut table = RowReader {
         data,
         sink,
         count: 0,
@@ -106,57 +111,57 @@ pub(crate) fn read(
     match done {
         Ok(()) => Ok(true),
         Err(Stop::Full) => Ok(false),
-        // The row that goes through the cut is left.
-        Err(Stop::Broken(broken)) if cut && broken.ends => match count {
-            // One object may hold them all.
+        // Drops the row that the byte limit truncates.
+        Err(Stop::SyntaxError(broken)) if truncated && broken.ends => match count {
+            // One object may hold all rows.
             0 if first == Some('{') => self::read(data, path, Extent::All, sink),
             0 => Err(jsonl::no_whole_row(data)),
             _ => Ok(false),
         },
-        Err(Stop::Broken(broken)) => Err(malformed(data, &text, &broken)),
-        Err(Stop::Odd(message, help)) => Err(Unreadable::new(data, message, help)),
+        Err(Stop::SyntaxError(broken)) => Err(malformed(data, &text, &broken)),
+        Err(Stop::NotTable(message, help)) => Err(Unreadable::new(data, message, help)),
     }
 }
 
-/// Why no further row is read.
+/// The reason why reading stopped.
 enum Stop {
-    /// There are enough.
+    /// The sink is full.
     Full,
-    /// The text is no JSON.
-    Broken(Broken),
-    /// Something else stands where rows are: what is said of it, and the way out.
-    Odd(String, String),
+    /// The text is not valid JSON.
+    SyntaxError(SyntaxError),
+    /// The JSON is not a table: the message and the help text.
+    NotTable(String, String),
 }
 
-impl From<Broken> for Stop {
-    fn from(broken: Broken) -> Stop {
-        Stop::Broken(broken)
+impl From<SyntaxError> for Stop {
+    fn from(broken: SyntaxError) -> Stop {
+        Stop::SyntaxError(broken)
     }
 }
 
-/// Takes the rows of a text.
-struct Table<'a> {
+/// Feeds the rows of a JSON text to a sink.
+struct RowReader<'a> {
     data: &'a Data,
     sink: &'a mut dyn Sink,
     count: usize,
 }
 
-impl Table<'_> {
-    /// The text of a row, which begins at a byte of the file's.
+impl RowReader<'_> {
+    /// Reads one row, whose text starts at byte `at` of the file.
     fn row(&mut self, text: &str, at: usize) -> Result<(), Stop> {
         let number = self.count + 1;
         if self.sink.full() {
             return Err(Stop::Full);
         }
         let row = object::read(self.data, text);
-        let object = match row.map_err(|error| Broken::of(&error, text, at))? {
+        let object = match row.map_err(|error| SyntaxError::of(&error, text, at))? {
             Json::Object(object) => object,
             other => {
                 let (path, found) = (&self.data.path, describe(&other));
                 let message = format!("row {number} of `{path}` is {found}, not an object");
                 let pandas = "; `to_json(…, orient=\"records\")` of pandas writes it";
                 let more = if other.is_array() { pandas } else { "" };
-                return Err(Stop::Odd(message, format!("{LIST}{more}")));
+                return Err(Stop::NotTable(message, format!("{LIST}{more}")));
             }
         };
         self.count = number;
@@ -170,11 +175,11 @@ impl Table<'_> {
         Ok(())
     }
 
-    /// The items of a list that begins at a byte of the file's text, `whole`.
+    /// Reads the items of a list that starts at byte `at` of the file's text `whole`.
     fn list(&mut self, list: &str, at: usize, whole: &str) -> Result<(), Stop> {
-        let mut rows = Parts::of(list);
+        let mut rows = Entries::of(list);
         while let Some(row) = rows.next() {
-            let row = row.map_err(|broken| Broken {
+            let row = row.map_err(|broken| SyntaxError {
                 at: at + broken.at,
                 ..broken
             });
@@ -185,7 +190,7 @@ impl Table<'_> {
         if rest.trim().is_empty() {
             Ok(())
         } else {
-            Err(Stop::Broken(Broken {
+            Err(Stop::SyntaxError(SyntaxError {
                 at: whole.len() - rest.trim_start().len(),
                 reason: "trailing characters".into(),
                 ends: false,
@@ -193,7 +198,7 @@ impl Table<'_> {
         }
     }
 
-    /// Objects one after the other, or one that holds the rows.
+    /// Reads concatenated objects, or one object that holds the rows.
     fn objects(&mut self, text: &str) -> Result<(), Stop> {
         let (first, mut end) = raw_json::value(text, 0)?;
         if text[end..].trim().is_empty() {
@@ -208,54 +213,54 @@ impl Table<'_> {
         Ok(())
     }
 
-    /// The rows that one object holds.
+    /// Reads the rows of a single object.
     fn only(&mut self, object: &str, whole: &str) -> Result<(), Stop> {
-        match shape(self.data, object)? {
-            Shape::Row => self.row(object, 0),
-            Shape::List(list) => {
+        match layout(self.data, object)? {
+            Layout::Row => self.row(object, 0),
+            Layout::List(list) => {
                 let at = whole.find(list).unwrap_or_default();
                 self.list(list, at, &whole[..at + list.len()])
             }
-            Shape::Lists(names) => {
+            Layout::Lists(names) => {
                 let path = &self.data.path;
                 let message = format!("`{path}` is an object with the lists {}", names.join(", "));
                 let help = "a data set is one list of objects: write each to a file of its own";
-                Err(Stop::Odd(message, help.into()))
+                Err(Stop::NotTable(message, help.into()))
             }
-            Shape::Rows(rows) => rows.iter().try_for_each(|row| self.row(row, 0)),
+            Layout::Rows(rows) => rows.iter().try_for_each(|row| self.row(row, 0)),
         }
     }
 
-    /// What is neither a list nor an object.
+    /// Rejects a value that is neither a list nor an object.
     fn other(&mut self, text: &str) -> Result<(), Stop> {
-        let found: Json = serde_json::from_str(text).map_err(|e| Broken::of(&e, text, 0))?;
+        let found: Json = serde_json::from_str(text).map_err(|e| SyntaxError::of(&e, text, 0))?;
         let (path, found) = (&self.data.path, describe(&found));
         let message = format!("`{path}` is {found}, and a data set is a list of objects");
-        Err(Stop::Odd(message, LIST.into()))
+        Err(Stop::NotTable(message, LIST.into()))
     }
 }
 
-/// What one object is.
-enum Shape<'a> {
-    /// A row.
+/// The layout of a top-level object.
+enum Layout<'a> {
+    /// A single row.
     Row,
-    /// The list of rows in it.
+    /// A wrapper around one list of rows.
     List(&'a str),
-    /// Several such lists, by their names.
+    /// A wrapper around several lists: their names.
     Lists(Vec<String>),
-    /// The texts of its rows, which are kept otherwise.
+    /// Another layout, converted to one JSON text per row.
     Rows(Vec<String>),
 }
 
-fn shape<'a>(data: &Data, text: &'a str) -> Result<Shape<'a>, Broken> {
-    let fields: IndexMap<String, &str> = Parts::of(text).collect::<Result<_, _>>()?;
+fn layout<'a>(data: &Data, text: &'a str) -> Result<Layout<'a>, SyntaxError> {
+    let fields: IndexMap<String, &str> = Entries::of(text).collect::<Result<_, _>>()?;
     let begins = |field: &str, with: &str| {
         let text = field.chars().filter(|c| !c.is_whitespace());
         text.take(with.len()).eq(with.chars())
     };
     let declared = data.columns.iter();
     let declared = declared.filter_map(|c| Some((c.elem, *fields.get(&c.source)?)));
-    // Any value could be a `json` cell, so such a column says nothing of the form.
+    // Any value could be a `json` cell, so such a column says nothing about the layout.
     let declared: Vec<(Elem, &str)> = declared.filter(|(elem, _)| *elem != Elem::Json).collect();
     // A column is a list, or an object with a key for each row.
     let column = |(elem, field): &(Elem, &str)| match elem {
@@ -264,7 +269,7 @@ fn shape<'a>(data: &Data, text: &'a str) -> Result<Shape<'a>, Broken> {
     };
     let all = |with: char| fields.values().all(|field| field.starts_with(with));
     if !declared.is_empty() && declared.iter().all(column) && (all('{') || all('[')) {
-        return Ok(Shape::Rows(columns(&fields)?));
+        return Ok(Layout::Rows(columns(&fields)?));
     }
     let holds = |source: &str, name: &String| {
         let rest = source.strip_prefix(name.as_str());
@@ -275,41 +280,43 @@ fn shape<'a>(data: &Data, text: &'a str) -> Result<Shape<'a>, Broken> {
         sources.any(|source| fields.keys().any(|name| holds(source, name)))
     };
     if named(&fields) {
-        return Ok(Shape::Row);
+        return Ok(Layout::Row);
     }
     if !fields.is_empty() && fields.values().all(|field| field.starts_with('{')) {
-        let first: Result<_, _> = Parts::of(fields[0]).collect();
+        let first: Result<_, _> = Entries::of(fields[0]).collect();
         if named(&first?) {
             let rows = fields.values().map(|row| row.to_string());
-            return Ok(Shape::Rows(rows.collect()));
+            return Ok(Layout::Rows(rows.collect()));
         }
     }
     if let (Some(names), Some(rows)) = (fields.get("columns"), fields.get("data"))
         && begins(rows, "[[")
         && let Ok(names) = serde_json::from_str::<Vec<String>>(names)
     {
-        let cells = |row: Result<(String, &str), Broken>| {
-            let cells: Vec<_> = Parts::of(row?.1).collect::<Result<_, _>>()?;
+        let cells = |row: Result<(String, &str), SyntaxError>| {
+            let cells: Vec<_> = Entries::of(row?.1).collect::<Result<_, _>>()?;
             let cells = cells.into_iter().map(|(_, cell)| cell);
             Ok(joined(names.iter().map(String::as_str).zip(cells)))
         };
-        return Ok(Shape::Rows(
-            Parts::of(rows).map(cells).collect::<Result<_, Broken>>()?,
+        return Ok(Layout::Rows(
+            Entries::of(rows)
+                .map(cells)
+                .collect::<Result<_, SyntaxError>>()?,
         ));
     }
     let lists: Vec<_> = fields.iter().filter(|(_, f)| begins(f, "[{")).collect();
     Ok(match lists[..] {
-        [] => Shape::Row,
-        [(_, list)] => Shape::List(list),
-        _ => Shape::Lists(lists.iter().map(|(name, _)| format!("`{name}`")).collect()),
+        [] => Layout::Row,
+        [(_, list)] => Layout::List(list),
+        _ => Layout::Lists(lists.iter().map(|(name, _)| format!("`{name}`")).collect()),
     })
 }
 
-/// Rows of a table that is kept column by column.
-fn columns(fields: &IndexMap<String, &str>) -> Result<Vec<String>, Broken> {
+/// Transposes a columnar table to rows.
+fn columns(fields: &IndexMap<String, &str>) -> Result<Vec<String>, SyntaxError> {
     let mut rows: IndexMap<String, Vec<(&str, &str)>> = IndexMap::new();
     for (name, column) in fields {
-        for part in Parts::of(column) {
+        for part in Entries::of(column) {
             let (key, cell) = part?;
             rows.entry(key).or_default().push((name, cell));
         }
@@ -320,13 +327,13 @@ fn columns(fields: &IndexMap<String, &str>) -> Result<Vec<String>, Broken> {
         .collect())
 }
 
-/// The text of a row.
+/// The JSON text of a row.
 fn joined<'a>(cells: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     let cells = cells.map(|(name, cell)| format!("{}: {cell}", Json::from(name)));
     format!("{{{}}}", cells.collect::<Vec<_>>().join(", "))
 }
 
-fn malformed(data: &Data, text: &str, broken: &Broken) -> Box<Unreadable> {
+fn malformed(data: &Data, text: &str, broken: &SyntaxError) -> Box<Unreadable> {
     let (at, reason) = (broken.at.min(text.len()), &broken.reason);
     let before = &text.as_bytes()[..at];
     let start = before
@@ -341,7 +348,11 @@ fn malformed(data: &Data, text: &str, broken: &Broken) -> Box<Unreadable> {
         at - start + 1
     );
     let rest = text.get(at..).unwrap_or_default().trim_start();
-    let help = slip(reason, rest).unwrap_or("a data set is a list of objects: [{…}, {…}]");
-    let excerpt = Excerpt::new(&Before::of(&text[..start]), &text[start..end], at - start);
+    let help = json_hint(reason, rest).unwrap_or("a data set is a list of objects: [{…}, {…}]");
+    let excerpt = Excerpt::new(
+        &FilePrefix::of(&text[..start]),
+        &text[start..end],
+        at - start,
+    );
     Unreadable::at(data, message, help, excerpt)
 }

@@ -1,4 +1,4 @@
-//! One JSON object per line.
+//! JSON Lines reader: one object per line.
 
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -7,36 +7,36 @@ use rlhf_lang::graph::{Data, DataFormat};
 use serde_json::Value as Json;
 
 use super::{input, object};
-use crate::unreadable::{Before, Excerpt, Unreadable, slip};
-use crate::{LONGEST, Row, Sink, describe};
+use crate::unreadable::{Excerpt, FilePrefix, Unreadable, json_hint};
+use crate::{MAX_ROW_BYTES, Row, Sink, describe};
 
-const MARK: &[u8] = "\u{feff}".as_bytes();
+const BOM: &[u8] = "\u{feff}".as_bytes();
 const EXAMPLE: &str =
     "one JSON object per line, such as {\"question\": \"2 + 3 =\", \"answer\": \"5\"}";
 
-/// What to do about a text that is in no encoding that is certain.
+/// Help text for a file in an unknown encoding.
 pub(crate) const OTHER_ENCODING: &str =
     "save it as UTF-8; `iconv -f WINDOWS-1252 -t UTF-8` converts most older files";
 
-/// Gives the rows to `sink` until it is full; true where the file has no others.
+/// Feeds rows to `sink` until it is full. Returns whether the file was read to its end.
 pub(crate) fn read(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Unreadable>> {
     let unreadable = |e: std::io::Error| not_opened(data, &e);
     let source = input::open(path).map_err(unreadable)?;
     let plain = source.plain;
     let mut file = BufReader::new(source.bytes);
-    let (mut before, mut bytes, mut count, mut at) = (Before::default(), vec![], 0, 0);
+    let (mut before, mut bytes, mut count, mut at) = (FilePrefix::default(), vec![], 0, 0);
     for number in 1.. {
         bytes.clear();
-        let mut rest = file.by_ref().take(LONGEST + 1);
+        let mut rest = file.by_ref().take(MAX_ROW_BYTES + 1);
         let read = rest.read_until(b'\n', &mut bytes).map_err(unreadable)?;
         if read == 0 {
             break;
         }
-        if bytes.len() as u64 > LONGEST {
+        if bytes.len() as u64 > MAX_ROW_BYTES {
             return Err(too_long(data, number));
         }
-        if number == 1 && bytes.starts_with(MARK) {
-            bytes.drain(..MARK.len());
+        if number == 1 && bytes.starts_with(BOM) {
+            bytes.drain(..BOM.len());
         }
         let start = at + (read - bytes.len()) as u64;
         at += read as u64;
@@ -74,7 +74,7 @@ fn too_long(data: &Data, number: usize) -> Box<Unreadable> {
     Unreadable::new(data, message, EXAMPLE)
 }
 
-/// The first row does not end within what is read of a file.
+/// D300 for a first row that exceeds the byte limit.
 pub(crate) fn no_whole_row(data: &Data) -> Box<Unreadable> {
     let message = format!(
         "the first row of `{}` is longer than {}",
@@ -89,10 +89,10 @@ pub(crate) fn no_whole_row(data: &Data) -> Box<Unreadable> {
 }
 
 fn megabytes() -> String {
-    format!("{} MB", LONGEST >> 20)
+    format!("{} MB", MAX_ROW_BYTES >> 20)
 }
 
-/// The file is there and does not open.
+/// D300 for a file that exists but cannot be read.
 pub(crate) fn not_opened(data: &Data, error: &std::io::Error) -> Box<Unreadable> {
     let why = match error.kind() {
         std::io::ErrorKind::PermissionDenied => "permission denied".to_string(),
@@ -109,7 +109,7 @@ pub(crate) fn not_opened(data: &Data, error: &std::io::Error) -> Box<Unreadable>
     Unreadable::new(data, message, help)
 }
 
-/// `rest` starts with the byte that is no text.
+/// D300 for invalid UTF-8; `rest` starts with the invalid byte.
 pub(crate) fn not_utf8(data: &Data, line: usize, rest: &[u8], column: usize) -> Box<Unreadable> {
     let byte = rest.first().copied().unwrap_or_default();
     let message = format!(
@@ -117,7 +117,7 @@ pub(crate) fn not_utf8(data: &Data, line: usize, rest: &[u8], column: usize) -> 
         data.path,
         column + 1
     );
-    // What other programs save by default on some systems.
+    // The extension may name another format.
     let format =
         DataFormat::of_path(&data.path).filter(|f| *f != data.format && *f != DataFormat::Jsonl);
     if let Some(format) = format {
@@ -133,7 +133,7 @@ pub(crate) fn not_utf8(data: &Data, line: usize, rest: &[u8], column: usize) -> 
 fn not_an_object(
     data: &Data,
     number: usize,
-    before: &Before,
+    before: &FilePrefix,
     line: &str,
     found: &Json,
 ) -> Box<Unreadable> {
@@ -148,11 +148,11 @@ fn not_an_object(
 fn malformed(
     data: &Data,
     number: usize,
-    before: &Before,
+    before: &FilePrefix,
     line: &str,
     error: &serde_json::Error,
 ) -> Box<Unreadable> {
-    // serde_json counts lines within the row; the file's line is what helps.
+    // serde_json counts lines within the row; the message needs the file's line.
     let reason = error.to_string();
     let reason = reason.split(" at line ").next().unwrap_or(&reason);
     let message = format!(
@@ -162,6 +162,6 @@ fn malformed(
     );
     let at = error.column().saturating_sub(1);
     let rest = line.get(at..).unwrap_or_default();
-    let help = slip(reason, rest.trim_start()).unwrap_or(EXAMPLE);
+    let help = json_hint(reason, rest.trim_start()).unwrap_or(EXAMPLE);
     Unreadable::at(data, message, help, Excerpt::new(before, line, at))
 }

@@ -2,7 +2,7 @@
 
 pub(crate) mod csv;
 mod csv_dialect;
-mod csv_spaces;
+mod csv_normalizer;
 pub(crate) mod input;
 pub(crate) mod json;
 pub(crate) mod jsonl;

@@ -1,4 +1,4 @@
-//! The text of a row in JSON.
+//! Parses one row from JSON.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -10,21 +10,21 @@ use serde_json::Value as Json;
 
 use crate::coerce;
 
-/// A row, its declared cells as [`coerce::fit`] leaves them.
+/// Parses a row and coerces its declared cells with [`coerce::fit`].
 pub(crate) fn read(data: &Data, text: &str) -> serde_json::Result<Json> {
-    // Big integers are kept where Python may get the row's values.
+    // Big integers are kept exact if Python may get the row's values.
     let is_exact = data.has_python_reward || data.columns.iter().any(|c| c.elem.is_json());
     let parse = |text: &str| -> serde_json::Result<Json> {
         let wrapped = is_exact
             .then(|| big_integers::wrap(text))
             .filter(|wrapped| wrapped != text);
-        // An error is that of the text as it is written.
+        // Errors refer to the original text.
         let exact = wrapped.and_then(|wrapped| serde_json::from_str(&wrapped).ok());
         exact.map_or_else(|| serde_json::from_str(text), Ok)
     };
     let (mut row, text) = match parse(text) {
         Ok(row) => (row, Cow::Borrowed(text)),
-        Err(error) => match without_words(text) {
+        Err(error) => match without_non_finite(text) {
             Cow::Borrowed(_) => return Err(error),
             text => (parse(&text)?, text),
         },
@@ -35,10 +35,10 @@ pub(crate) fn read(data: &Data, text: &str) -> serde_json::Result<Json> {
     Ok(row)
 }
 
-/// A text with null for the words that Python writes for a missing and for an endless number, and JSON does not
-/// have. What follows them stays in its place, but after a `NaN` without a space before it.
-pub(crate) fn without_words(text: &str) -> Cow<'_, str> {
-    /// Strings are matched too, so that what is in them stays.
+/// Replaces Python's `NaN` and `Infinity`, which are not JSON, with null. Byte offsets are preserved, except after a `NaN` without
+/// a space before it.
+pub(crate) fn without_non_finite(text: &str) -> Cow<'_, str> {
+    /// Strings are matched too, so that their contents stay unchanged.
     static WORDS: LazyLock<Regex> = LazyLock::new(|| {
         let pattern = r#"(?s)"(?:[^"\\]|\\.)*"| ?\bNaN\b|-?\bInfinity\b"#;
         Regex::new(pattern).expect("the pattern is constant")
@@ -66,13 +66,16 @@ mod tests {
     #[test]
     fn pythons_words_are_null_outside_of_strings() {
         let text = r#"{"a": NaN, "b": -Infinity, "c": "NaN \" Infinity", "d": [NaN]}"#;
-        let plain = without_words(text);
+        let plain = without_non_finite(text);
         let row: Json = serde_json::from_str(&plain).expect("JSON without words");
         assert_eq!(
             row,
             serde_json::json!({"a": null, "b": null, "c": "NaN \" Infinity", "d": [null]})
         );
         assert_eq!(text.find("\"c\""), plain.find("\"c\""));
-        assert!(matches!(without_words(r#"{"a": "NaN"}"#), Cow::Borrowed(_)));
+        assert!(matches!(
+            without_non_finite(r#"{"a": "NaN"}"#),
+            Cow::Borrowed(_)
+        ));
     }
 }

@@ -1,4 +1,4 @@
-//! Parquet files: only the declared columns are decoded, a page of each at a time.
+//! Parquet reader: decodes only the declared columns, one page of each at a time.
 
 use std::fs::File;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,17 +15,16 @@ use rlhf_text::big_integers;
 use serde_json::{Map, Number, Value as Json};
 
 use super::jsonl;
-use crate::conversation::beside;
+use crate::conversation::implicit_columns;
 use crate::unreadable::Unreadable;
 use crate::{Row, Sink, coerce, for_rewards};
 
-const WAY_OUT: &str = "`pyarrow.parquet.read_table(path)` tells whether the file is whole";
+const HELP: &str = "`pyarrow.parquet.read_table(path)` tells whether the file is whole";
 
-/// The thread in which files are decoded: what the decoder does not expect of a damaged file is a panic
-/// there, and a diagnostic here.
+/// Name of the decoding thread. The decoder may panic on a damaged file; such a panic becomes a diagnostic.
 pub const DECODER: &str = "parquet";
 
-/// Gives the rows to `sink` until it is full; true where the file has no others.
+/// Feeds rows to `sink` until it is full. Returns whether the file was read to its end.
 pub(crate) fn read(
     data: &Data,
     path: &Path,
@@ -34,7 +33,7 @@ pub(crate) fn read(
     let decode = || catch_unwind(AssertUnwindSafe(|| decode(data, path, sink)));
     let decoded = std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name(DECODER.into());
-        // Its panics are caught within it.
+        // Panics are caught inside the thread.
         let running = thread.spawn_scoped(scope, decode);
         running.map(|thread| thread.join().unwrap_or_else(Err))
     });
@@ -42,7 +41,7 @@ pub(crate) fn read(
         Ok(Ok(read)) => read,
         Ok(Err(_)) => {
             let message = format!("`{}` is damaged and cannot be decoded", data.path);
-            Err(Unreadable::new(data, message, WAY_OUT))
+            Err(Unreadable::new(data, message, HELP))
         }
         Err(error) => Err(jsonl::not_opened(data, &error)),
     }
@@ -54,11 +53,11 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Unr
     let schema = reader.metadata().file_metadata().schema();
     let fields = schema.get_fields();
     let paths: Vec<&str> = data.columns.iter().map(|c| c.source.as_str()).collect();
-    let read = [&paths[..], beside(data), for_rewards(data)].concat();
+    let read = [&paths[..], implicit_columns(data), for_rewards(data)].concat();
     let wanted = needed(fields, &read).map_err(|e| failed(data, &e))?;
     let there = |path: &&str| reaches(fields, path);
     let (there, lacking): (Vec<&str>, Vec<&str>) = paths.into_iter().partition(there);
-    // The names of the file, for the message about one that it does not have.
+    // The file's column names, for the message about a missing column.
     let names = if lacking.is_empty() {
         Map::new()
     } else {
@@ -76,7 +75,7 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Unr
         let mut object = names.clone();
         object.extend(cells);
         coerce::fit(data, &mut object, None);
-        // A field of what is null is null.
+        // A field of a null struct is null.
         for path in &there {
             if !object.contains_key(*path) {
                 object.insert((*path).into(), Json::Null);
@@ -117,7 +116,7 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Unr
     }
 }
 
-/// The paths of the fields of Parquet's type JSON, which `datasets` decodes. One that is read as text stays encoded.
+/// Paths of the fields with Parquet's JSON type, which `datasets` decodes. One that is read as text stays encoded.
 fn json_fields(data: &Data, schema: &SchemaDescriptor) -> Vec<Vec<String>> {
     let is_text = |path: &str| {
         let mut columns = data.columns.iter();
@@ -131,7 +130,7 @@ fn json_fields(data: &Data, schema: &SchemaDescriptor) -> Vec<Vec<String>> {
     paths.filter(|path| !is_text(&path.join("."))).collect()
 }
 
-/// Parses the JSON texts at a path of the schema, in which a list takes two names.
+/// Parses the JSON strings at a schema path, in which a list takes two components.
 fn decode_json(cell: &mut Json, path: &[String]) {
     match (cell, path) {
         (Json::Array(items), [_, _, rest @ ..]) => {
@@ -153,7 +152,7 @@ fn decode_json(cell: &mut Json, path: &[String]) {
     }
 }
 
-/// The fields that hold some paths, without those of their fields that no path needs.
+/// Projects the schema onto `paths`, dropping the nested fields that none of them needs.
 fn needed(fields: &[TypePtr], paths: &[&str]) -> Result<Vec<TypePtr>, ParquetError> {
     let mut needed = vec![];
     for field in fields {
@@ -177,7 +176,7 @@ fn needed(fields: &[TypePtr], paths: &[&str]) -> Result<Vec<TypePtr>, ParquetErr
     Ok(needed)
 }
 
-/// What a path has after the name of a field, if it begins with it.
+/// Strips a field's name from the start of a path.
 fn rest<'p>(field: &TypePtr, path: &'p str) -> Option<&'p str> {
     let rest = path.strip_prefix(field.name())?;
     match rest {
@@ -186,8 +185,7 @@ fn rest<'p>(field: &TypePtr, path: &'p str) -> Option<&'p str> {
     }
 }
 
-/// Whether a path leads to a field, as far as a schema tells: it does not know how long lists are, nor what is in a
-/// text.
+/// Whether a path may lead to a field. The schema knows neither the lengths of lists nor the contents of strings.
 fn reaches(fields: &[TypePtr], path: &str) -> bool {
     fields.iter().any(|field| match rest(field, path) {
         None => false,
@@ -203,7 +201,7 @@ fn is_struct(field: &TypePtr) -> bool {
         && info.repetition() != Repetition::REPEATED
 }
 
-/// An object with the names of the fields, and theirs in them.
+/// An object with the schema's nested field names and null values.
 fn outline(fields: &[TypePtr]) -> Map<String, Json> {
     let cell = |field: &TypePtr| {
         if is_struct(field) {
@@ -219,18 +217,17 @@ fn outline(fields: &[TypePtr]) -> Map<String, Json> {
 }
 
 fn failed(data: &Data, error: &ParquetError) -> Box<Unreadable> {
-    let said = error.to_string();
-    let said = said.rsplit("Parquet error: ").next().unwrap_or(&said);
-    let said = said.lines().next().unwrap_or_default();
+    let problem = error.to_string();
+    let problem = problem.rsplit("Parquet error: ").next().unwrap_or(&problem);
+    let problem = problem.lines().next().unwrap_or_default();
     let message = format!(
-        "`{}` is not a parquet file that can be read: {said}",
+        "`{}` is not a parquet file that can be read: {problem}",
         data.path
     );
-    Unreadable::new(data, message, WAY_OUT)
+    Unreadable::new(data, message, HELP)
 }
 
-/// A cell as the other formats would hold it. Numbers that are not finite are none; bytes are text where
-/// they are UTF-8; dates and times are written out.
+/// Converts a cell to JSON. Non-finite numbers are null, bytes are a string if they are UTF-8, dates and times are strings.
 fn json(field: &Field) -> Json {
     match field {
         Field::Null => Json::Null,
@@ -246,7 +243,7 @@ fn json(field: &Field) -> Json {
         Field::Float16(n) => real(f64::from(*n)),
         Field::Float(n) => real(f64::from(*n)),
         Field::Double(n) => real(*n),
-        // With all its digits.
+        // A string keeps all digits.
         Field::Decimal(_) => Json::String(field.to_string()),
         Field::Str(s) => Json::String(s.clone()),
         Field::Bytes(bytes) => match std::str::from_utf8(bytes.data()) {

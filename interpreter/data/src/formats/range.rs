@@ -4,7 +4,7 @@ use rlhf_lang::graph::Data;
 
 use crate::{Row, Sink};
 
-/// Gives the rows to `sink` until it is full; true where there are no others.
+/// Feeds rows to `sink` until it is full. Returns whether the range is exhausted.
 pub(crate) fn read(data: &Data, sink: &mut dyn Sink) -> bool {
     let (start, stop) = data.path.split_once("..").unwrap_or_default();
     let end = |text: &str| text.parse::<u64>().unwrap_or(0);

@@ -1,36 +1,36 @@
-//! JSON as it is written: the texts of a value's parts.
+//! Raw JSON: iterates over the source text of a value's items or fields.
 
 use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value as Json};
 
-/// Where a text is no JSON.
+/// A JSON syntax error.
 #[derive(Debug)]
-pub(crate) struct Broken {
-    /// The byte of the text.
+pub(crate) struct SyntaxError {
+    /// Byte offset in the text.
     pub at: usize,
-    /// What is said of it.
+    /// The parser's message.
     pub reason: String,
-    /// The text ends too early.
+    /// Whether the text ends too early.
     pub ends: bool,
 }
 
-impl Broken {
-    fn new(at: usize, reason: &str) -> Broken {
-        Broken {
+impl SyntaxError {
+    fn new(at: usize, reason: &str) -> SyntaxError {
+        SyntaxError {
             at,
             reason: reason.into(),
             ends: false,
         }
     }
 
-    /// An error of the parser about a text that begins at a byte.
-    pub(crate) fn of(error: &serde_json::Error, text: &str, from: usize) -> Broken {
+    /// Converts a parser error in a text that starts at byte `from`.
+    pub(crate) fn of(error: &serde_json::Error, text: &str, from: usize) -> SyntaxError {
         let reason = error.to_string();
         let lines = text
             .split_inclusive('\n')
             .take(error.line().saturating_sub(1));
         let at = lines.map(str::len).sum::<usize>() + error.column().saturating_sub(1);
-        Broken {
+        SyntaxError {
             at: from + at.min(text.len()),
             reason: reason.split(" at line ").next().unwrap_or(&reason).into(),
             ends: error.is_eof(),
@@ -38,19 +38,19 @@ impl Broken {
     }
 }
 
-/// The items of a list or the fields of an object, each with its number or name.
-pub(crate) struct Parts<'a> {
+/// Iterator over the items of a list or the fields of an object, each with its index or key.
+pub(crate) struct Entries<'a> {
     text: &'a str,
     at: usize,
     count: usize,
-    /// What ends it; nothing at the end.
+    /// The closing bracket; `None` once exhausted.
     close: Option<u8>,
 }
 
-impl<'a> Parts<'a> {
-    /// Of a text that begins with a bracket.
-    pub(crate) fn of(text: &'a str) -> Parts<'a> {
-        let mut parts = Parts {
+impl<'a> Entries<'a> {
+    /// Iterates over a text that starts with a bracket.
+    pub(crate) fn of(text: &'a str) -> Entries<'a> {
+        let mut parts = Entries {
             text,
             at: 0,
             count: 0,
@@ -65,19 +65,19 @@ impl<'a> Parts<'a> {
         parts
     }
 
-    /// The byte after the parts that were taken.
+    /// The byte after the consumed entries.
     pub(crate) fn end(&self) -> usize {
         self.at
     }
 
-    /// The next byte that is no white space.
+    /// The next non-whitespace byte.
     fn peek(&mut self) -> Option<u8> {
         let rest = self.text.as_bytes().get(self.at..)?;
         self.at += rest.iter().position(|b| !b" \t\r\n".contains(b))?;
         self.text.as_bytes().get(self.at).copied()
     }
 
-    fn part(&mut self, close: u8) -> Result<Option<(String, &'a str)>, Broken> {
+    fn part(&mut self, close: u8) -> Result<Option<(String, &'a str)>, SyntaxError> {
         match (self.peek(), self.count) {
             (Some(byte), _) if byte == close => {
                 self.at += 1;
@@ -87,22 +87,22 @@ impl<'a> Parts<'a> {
             (Some(b','), _) => {
                 self.at += 1;
                 if self.peek() == Some(close) {
-                    return Err(Broken::new(self.at, "trailing comma"));
+                    return Err(SyntaxError::new(self.at, "trailing comma"));
                 }
             }
             (Some(_), _) if close == b']' => {
-                return Err(Broken::new(self.at, "expected `,` or `]`"));
+                return Err(SyntaxError::new(self.at, "expected `,` or `]`"));
             }
-            (Some(_), _) => return Err(Broken::new(self.at, "expected `,` or `}`")),
+            (Some(_), _) => return Err(SyntaxError::new(self.at, "expected `,` or `}`")),
             (None, _) => {}
         }
         let mut name = self.count.to_string();
         if close == b'}' {
             let (at, key) = (self.at, self.value()?);
-            name =
-                serde_json::from_str(key).map_err(|_| Broken::new(at, "key must be a string"))?;
+            name = serde_json::from_str(key)
+                .map_err(|_| SyntaxError::new(at, "key must be a string"))?;
             if self.peek().is_some_and(|byte| byte != b':') {
-                return Err(Broken::new(self.at, "expected `:`"));
+                return Err(SyntaxError::new(self.at, "expected `:`"));
             }
             self.at += 1;
         }
@@ -110,7 +110,7 @@ impl<'a> Parts<'a> {
         Ok(Some((name, self.value()?)))
     }
 
-    fn value(&mut self) -> Result<&'a str, Broken> {
+    fn value(&mut self) -> Result<&'a str, SyntaxError> {
         self.peek();
         let (value, end) = value(self.text, self.at.min(self.text.len()))?;
         self.at = end;
@@ -118,8 +118,8 @@ impl<'a> Parts<'a> {
     }
 }
 
-impl<'a> Iterator for Parts<'a> {
-    type Item = Result<(String, &'a str), Broken>;
+impl<'a> Iterator for Entries<'a> {
+    type Item = Result<(String, &'a str), SyntaxError>;
 
     fn next(&mut self) -> Option<Self::Item> {
         let part = self.part(self.close?).transpose();
@@ -130,8 +130,8 @@ impl<'a> Iterator for Parts<'a> {
     }
 }
 
-/// The value that begins at a byte of a text or after it, and the byte after the value.
-pub(crate) fn value(text: &str, from: usize) -> Result<(&str, usize), Broken> {
+/// The first value at or after byte `from`, and the byte after it.
+pub(crate) fn value(text: &str, from: usize) -> Result<(&str, usize), SyntaxError> {
     let rest = &text[from..];
     let mut values = Deserializer::from_str(rest).into_iter::<IgnoredAny>();
     match values.next() {
@@ -139,15 +139,15 @@ pub(crate) fn value(text: &str, from: usize) -> Result<(&str, usize), Broken> {
             let end = values.byte_offset();
             Ok((rest[..end].trim(), from + end))
         }
-        Some(Err(error)) => Err(Broken::of(&error, rest, from)),
-        None => Err(Broken {
+        Some(Err(error)) => Err(SyntaxError::of(&error, rest, from)),
+        None => Err(SyntaxError {
             ends: true,
-            ..Broken::new(text.len(), "EOF while parsing a value")
+            ..SyntaxError::new(text.len(), "EOF while parsing a value")
         }),
     }
 }
 
-/// What a text has at a path, as [`crate::path::find`] goes it, with its numbers as texts.
+/// Looks up a path as [`crate::path::find`] does, returning numbers verbatim as strings.
 pub(crate) fn find(text: &str, path: &str) -> Option<Json> {
     let text = text.trim();
     if path.is_empty() {
@@ -155,14 +155,14 @@ pub(crate) fn find(text: &str, path: &str) -> Option<Json> {
     }
     match text.as_bytes().first()? {
         b'{' | b'[' => {
-            let parts: Vec<_> = Parts::of(text).collect::<Result<_, _>>().ok()?;
-            // Of two fields with a name the last one counts.
+            let parts: Vec<_> = Entries::of(text).collect::<Result<_, _>>().ok()?;
+            // The last of duplicate keys wins.
             let part = |name: &str| parts.iter().rev().find(|(n, _)| n == name).map(|(_, p)| *p);
             let own = part(path).map(|part| (part, ""));
             let dots = path.match_indices('.');
             let inner = dots.filter_map(|(dot, _)| Some((part(&path[..dot])?, &path[dot + 1..])));
-            let mut places = own.into_iter().chain(inner);
-            places.find_map(|(part, rest)| find(part, rest))
+            let mut offsets = own.into_iter().chain(inner);
+            offsets.find_map(|(part, rest)| find(part, rest))
         }
         b'"' => find(&serde_json::from_str::<String>(text).ok()?, path),
         _ => None,
@@ -172,7 +172,9 @@ pub(crate) fn find(text: &str, path: &str) -> Option<Json> {
 fn spelled(text: &str) -> Option<Json> {
     match text.as_bytes().first()? {
         b'-' | b'0'..=b'9' => Some(Json::String(text.into())),
-        b'[' => Parts::of(text).map(|part| spelled(part.ok()?.1)).collect(),
+        b'[' => Entries::of(text)
+            .map(|part| spelled(part.ok()?.1))
+            .collect(),
         _ => serde_json::from_str(text).ok(),
     }
 }
@@ -206,7 +208,7 @@ mod tests {
             ("{1: 2}", 0, 1, "key must be a string"),
             (r#"[{"a": }]"#, 0, 7, "expected value"),
         ] {
-            let mut parts = Parts::of(text);
+            let mut parts = Entries::of(text);
             assert_eq!(
                 parts.by_ref().take(count).filter(Result::is_ok).count(),
                 count
@@ -216,10 +218,10 @@ mod tests {
             assert!(parts.next().is_none());
         }
         for text in ["[1, 2", "[1,", r#"{"a""#, r#"{"a":"#, "["] {
-            let broken = Parts::of(text).find_map(Result::err).expect("an error");
+            let broken = Entries::of(text).find_map(Result::err).expect("an error");
             assert!(broken.ends, "{text}: {}", broken.reason);
         }
-        let mut whole = Parts::of(" [1, [2]] 3");
+        let mut whole = Entries::of(" [1, [2]] 3");
         assert_eq!((whole.by_ref().count(), whole.end()), (2, 9));
     }
 }

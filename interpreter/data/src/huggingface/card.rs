@@ -1,27 +1,25 @@
-//! What a Hugging Face data set says of its own configurations and splits.
+//! Reads the configurations and splits that a Hugging Face dataset card declares.
 
 use super::yaml::Yaml;
 
-/// The files that say it: the head of the card, and YAML alone, which replaces what the card says.
+/// Files with this metadata: the card's front matter, and a YAML file that overrides it.
 pub const CARDS: [&str; 2] = ["README.md", ".huggingface.yaml"];
 
 /// One item of `configs:`.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Configuration {
     pub name: String,
-    /// It is the one to take where none is named.
+    /// Whether it is used when none is named.
     pub default: bool,
-    /// `data_dir`: the folder that its files are in.
+    /// `data_dir`: the folder of its files.
     pub folder: Option<String>,
-    /// `data_files`: splits, each with the patterns of its files. Without it the names of files say which
-    /// are which.
+    /// `data_files`: each split with its glob patterns. Without it, splits are inferred from file names.
     pub splits: Option<Vec<(String, Vec<String>)>>,
 }
 
-/// The configurations in their order; none where nothing is said. `text` gives what is in a file of
-/// [`CARDS`].
+/// The declared configurations in order, possibly none. `text` reads a file of [`CARDS`].
 ///
-/// The error says what is wrong in which file.
+/// The error names the file and the problem.
 pub(crate) fn configurations(
     text: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Vec<Configuration>, String> {
@@ -32,14 +30,14 @@ pub(crate) fn configurations(
         } else {
             Some(text.as_str())
         };
-        // Whatever else is written there is none of a reader's business, right or wrong.
+        // Other metadata is not parsed, so errors in it do not matter.
         let Some(yaml) = yaml.filter(|yaml| yaml.lines().any(|l| l.starts_with("configs"))) else {
             continue;
         };
         let yaml = Yaml::read(yaml).map_err(|e| format!("{name} is no YAML: {e}"))?;
-        let said = yaml.get("configs").and_then(Yaml::list);
-        if let Some(said) = said.filter(|said| !said.is_empty()) {
-            let read = said.iter().map(|one| configuration(one));
+        let declared = yaml.get("configs").and_then(Yaml::list);
+        if let Some(declared) = declared.filter(|declared| !declared.is_empty()) {
+            let read = declared.iter().map(|one| configuration(one));
             let read = read.collect::<Result<_, _>>();
             let mut all: Vec<Configuration> = read.map_err(|e| format!("{name}: {e}"))?;
             let described = described(&yaml);
@@ -55,7 +53,7 @@ pub(crate) fn configurations(
     Ok(vec![])
 }
 
-/// The YAML between two lines `---` at the beginning.
+/// The YAML front matter between two `---` lines.
 fn head(text: &str) -> Option<&str> {
     let text = text.trim_start_matches('\u{feff}').trim_start();
     let rest = text.strip_prefix("---")?;
@@ -102,7 +100,7 @@ fn configuration(yaml: &Yaml) -> Result<Configuration, String> {
     })
 }
 
-/// The three forms of `data_files`.
+/// Parses the three forms of `data_files`.
 fn splits(files: &Yaml) -> Option<Vec<(String, Vec<String>)>> {
     let split = |item: &Yaml| {
         let name = item.get("split").and_then(text)?;

@@ -1,42 +1,41 @@
-//! Which configuration of a Hugging Face data set is meant, and what splits it has.
+//! Selects the configuration and the split of a Hugging Face dataset.
 
 use std::collections::BTreeSet;
 
 use rlhf_lang::graph::{Data, DataFormat};
 
 use super::card::{self, Configuration};
-use super::dataset_files::Refusal;
+use super::dataset_files::SelectError;
 use super::pattern::Pattern;
 use super::splits::{self, Split};
 
-/// A file with rows.
+/// A data file of the dataset.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct File<'n> {
-    /// Its path in the data set.
+    /// Path within the dataset.
     pub path: &'n str,
-    /// Its path below the folder of the configuration.
+    /// Path relative to the configuration's folder.
     pub inner: &'n str,
 }
 
-/// What there is to choose a split from.
-pub(crate) struct Set<'n> {
+/// The files and splits of one configuration.
+pub(crate) struct ConfigFiles<'n> {
     pub files: Vec<File<'n>>,
     splits: Vec<Split>,
-    /// The card names the splits.
-    said: bool,
+    /// Whether the card declares the splits.
+    declared: bool,
 }
 
-/// The configuration that the declaration names, else the one to take where none is named. A name is that of
-/// the card, or that of a folder.
+/// Selects the declared configuration, else the default. A name refers to the card or to a folder.
 pub(crate) fn choose<'n>(
     data: &Data,
     files: Vec<File<'n>>,
     text: &dyn Fn(&str) -> Option<String>,
-) -> Result<Set<'n>, Refusal> {
+) -> Result<ConfigFiles<'n>, SelectError> {
     let id = &data.path;
     if files.is_empty() {
-        let endings: Vec<&str> = DataFormat::FILES.iter().map(|f| f.name()).collect();
-        let help = format!("files that are read end in .{}", endings.join(", ."));
+        let extensions: Vec<&str> = DataFormat::FILES.iter().map(|f| f.name()).collect();
+        let help = format!("files that are read end in .{}", extensions.join(", ."));
         return Err((format!("`{id}` has no file with rows"), help));
     }
     let wrong = |what: String| {
@@ -44,10 +43,10 @@ pub(crate) fn choose<'n>(
             "`configs` in its head says which files are which split; without it their names do";
         (format!("`{id}` cannot be read: {what}"), help.into())
     };
-    let said = card::configurations(text).map_err(wrong)?;
+    let declared = card::configurations(text).map_err(wrong)?;
     let chosen = match &data.config {
-        Some(name) => said.iter().find(|c| c.name == *name),
-        None => usual(id, &said)?,
+        Some(name) => declared.iter().find(|c| c.name == *name),
+        None => default_config(id, &declared)?,
     };
     let files: Vec<File> = match (chosen, &data.config) {
         (
@@ -58,9 +57,9 @@ pub(crate) fn choose<'n>(
             _,
         ) => files.into_iter().filter_map(|f| f.inside(folder)).collect(),
         (None, Some(name)) => match files.iter().filter_map(|f| f.below(name)).collect() {
-            // As `datasets` calls all of a set whose card names none.
-            none if Vec::is_empty(&none) && said.is_empty() && name == "default" => files,
-            none if none.is_empty() => return Err(unknown(id, name, &said, &files)),
+            // `datasets` calls the whole dataset `default` if its card names no configuration.
+            none if Vec::is_empty(&none) && declared.is_empty() && name == "default" => files,
+            none if none.is_empty() => return Err(unknown(id, name, &declared, &files)),
             below => below,
         },
         _ => files,
@@ -68,10 +67,10 @@ pub(crate) fn choose<'n>(
     let Some(named) = chosen.and_then(|c| c.splits.as_ref()) else {
         let paths: Vec<&str> = files.iter().map(|f| f.inner).collect();
         let splits = splits::by_names(&paths);
-        return Ok(Set {
+        return Ok(ConfigFiles {
             files,
             splits,
-            said: false,
+            declared: false,
         });
     };
     let split = |(name, paths): &(String, Vec<String>)| {
@@ -83,17 +82,20 @@ pub(crate) fn choose<'n>(
         })
     };
     let splits = named.iter().map(split).collect::<Result<_, _>>();
-    Ok(Set {
+    Ok(ConfigFiles {
         files,
         splits: splits.map_err(wrong)?,
-        said: true,
+        declared: true,
     })
 }
 
-/// The one configuration, or the one that is the default.
-fn usual<'c>(id: &str, said: &'c [Configuration]) -> Result<Option<&'c Configuration>, Refusal> {
-    let defaults = said.iter().filter(|c| c.default);
-    let defaults: Vec<&Configuration> = match said {
+/// The only configuration, or the default one.
+fn default_config<'c>(
+    id: &str,
+    declared: &'c [Configuration],
+) -> Result<Option<&'c Configuration>, SelectError> {
+    let defaults = declared.iter().filter(|c| c.default);
+    let defaults: Vec<&Configuration> = match declared {
         [] => return Ok(None),
         [one] => vec![one],
         _ => defaults.collect(),
@@ -101,23 +103,23 @@ fn usual<'c>(id: &str, said: &'c [Configuration]) -> Result<Option<&'c Configura
     match defaults[..] {
         [one] => Ok(Some(one)),
         _ => {
-            let all = said.iter().map(|c| c.name.as_str()).collect();
+            let all = declared.iter().map(|c| c.name.as_str()).collect();
             Err((
                 format!(
                     "`{id}` has the configurations {}, and none is named",
                     quoted(&all)
                 ),
-                format!("as in `hf(\"{id}\", config: \"{}\")`", said[0].name),
+                format!("as in `hf(\"{id}\", config: \"{}\")`", declared[0].name),
             ))
         }
     }
 }
 
-fn unknown(id: &str, name: &str, said: &[Configuration], files: &[File]) -> Refusal {
-    let named: BTreeSet<&str> = said.iter().map(|c| c.name.as_str()).collect();
+fn unknown(id: &str, name: &str, declared: &[Configuration], files: &[File]) -> SelectError {
+    let named: BTreeSet<&str> = declared.iter().map(|c| c.name.as_str()).collect();
     let folders = files.iter().filter_map(|f| f.path.rsplit_once('/'));
     let folders = folders.map(|(folder, _)| folder.split('/').next_back().unwrap_or(folder));
-    let help = match said {
+    let help = match declared {
         [] => match folders.collect::<BTreeSet<_>>() {
             none if none.is_empty() => "it has one configuration: leave out `config:`".into(),
             folders => format!("it has the folders {}", quoted(&folders)),
@@ -132,7 +134,7 @@ impl<'n> File<'n> {
         File { path, inner: path }
     }
 
-    /// Seen from the folder that a card names.
+    /// The file relative to a card's `data_dir`.
     fn inside(self, folder: &str) -> Option<File<'n>> {
         let folder = folder.trim_start_matches("./").trim_end_matches('/');
         let inner = match folder {
@@ -142,7 +144,7 @@ impl<'n> File<'n> {
         Some(File { inner, ..self })
     }
 
-    /// Seen from a folder with this name, wherever it is.
+    /// The file relative to a folder of this name at any depth.
     fn below(&self, name: &str) -> Option<File<'n>> {
         let (mut at, parts) = (0, self.path.split('/'));
         for part in parts {
@@ -155,17 +157,17 @@ impl<'n> File<'n> {
         None
     }
 
-    /// Another path of the data set, seen from the same folder.
+    /// Makes another path of the dataset relative to the same folder.
     pub fn inner_of<'p>(&self, path: &'p str) -> &'p str {
         path.get(self.path.len() - self.inner.len()..)
             .unwrap_or(path)
     }
 }
 
-impl Set<'_> {
-    /// The split that the declaration names, else `train` or the only one. Another word for it does as well, and
-    /// the name of shards outside of `data/` where no card names the splits.
-    pub fn split(&self, data: &Data) -> Result<Split, Refusal> {
+impl ConfigFiles<'_> {
+    /// Selects the declared split, else `train` or the only one. Synonyms match too, and so does the name of shards outside `data/`
+    /// if no card declares the splits.
+    pub fn split(&self, data: &Data) -> Result<Split, SelectError> {
         let id = &data.path;
         let names: BTreeSet<&str> = self.splits.iter().map(|s| s.name.as_str()).collect();
         let called = |name: &str| self.splits.iter().find(|s| s.name == name).cloned();
@@ -187,7 +189,7 @@ impl Set<'_> {
             });
         };
         let paths: Vec<&str> = self.files.iter().map(|f| f.inner).collect();
-        let shards = || splits::of_shards(asked, &paths).filter(|_| !self.said);
+        let shards = || splits::of_shards(asked, &paths).filter(|_| !self.declared);
         let keyword = || {
             let wanted = splits::of_keyword(asked)?;
             let mut same = self
@@ -213,15 +215,15 @@ impl Set<'_> {
     }
 }
 
-/// `` `a`, `b` ``, the first of many.
+/// Lists names as `` `a`, `b` ``, abbreviating a long list.
 fn quoted(names: &BTreeSet<&str>) -> String {
-    const SHOWN: usize = 12;
+    const MAX_SHOWN: usize = 12;
     let shown: Vec<String> = names
         .iter()
-        .take(SHOWN)
+        .take(MAX_SHOWN)
         .map(|name| format!("`{name}`"))
         .collect();
-    match names.len().saturating_sub(SHOWN) {
+    match names.len().saturating_sub(MAX_SHOWN) {
         0 => shown.join(", "),
         more => format!("{} and {more} more", shown.join(", ")),
     }

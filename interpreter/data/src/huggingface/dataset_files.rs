@@ -1,7 +1,7 @@
-//! Which files of a Hugging Face data set are a split of it: those that `datasets` reads.
+//! Resolves a split of a Hugging Face dataset to the files that `datasets` would read.
 //!
-//! The card may name configurations, their splits and files (`card.rs`); else the names of the files say
-//! which are which (`splits.rs`). A split is of one format: the one that most of its files have.
+//! The card may declare configurations, splits and files (`card.rs`); otherwise they are inferred from file names (`splits.rs`). A
+//! split has one format: that of most of its files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,8 +14,8 @@ use super::splits::{Shard, Split};
 
 pub use super::card::CARDS;
 
-/// Endings of files with rows, and what such files are. Of several that are as frequent the first is read.
-const ENDINGS: [(&str, &str); 11] = [
+/// Extensions of data files with their formats. The first wins a tie.
+const EXTENSIONS: [(&str, &str); 11] = [
     ("parquet", "parquet"),
     ("arrow", "Arrow"),
     ("jsonl", "json"),
@@ -29,20 +29,19 @@ const ENDINGS: [(&str, &str); 11] = [
     ("geoparquet", "parquet"),
 ];
 
-/// Files about other files, by whose number no format is chosen.
-const ABOUT: [&str; 3] = ["metadata.csv", "metadata.jsonl", "metadata.parquet"];
+/// Metadata files, which do not count towards the choice of a format.
+const METADATA_FILES: [&str; 3] = ["metadata.csv", "metadata.jsonl", "metadata.parquet"];
 
-/// What is wrong, and a way out.
-pub(crate) type Refusal = (String, String);
+/// An error message and its help text.
+pub(crate) type SelectError = (String, String);
 
-/// The files of the split and the configuration that an `hf` data set names, in the order of its rows.
+/// The files of the split and configuration that an `hf` dataset declares, in row order.
 ///
-/// `names` are the paths of all its files, with `/` between their parts; of a set that is not all there the
-/// answer may be another one. `text` gives what is in one of [`CARDS`] if the set has it: who downloads the
-/// files needs those of them that `names` has, too.
+/// `names` are the `/`-separated paths of all its files; an incomplete list may change the result. `text` reads a file of [`CARDS`]
+/// if the dataset has it, so a downloader must also fetch those of them that are in `names`.
 ///
-/// D300 where there is no such split, where there is a choice, and where a file is missing that the card or
-/// `-of-00003` in the names of others tells of.
+/// D300 if the split does not exist or is ambiguous, or if a file is missing that the card or a shard name such as `-of-00003`
+/// implies.
 pub fn select(
     data: &Data,
     names: &[String],
@@ -57,11 +56,11 @@ fn files(
     data: &Data,
     names: &[String],
     text: &dyn Fn(&str) -> Option<String>,
-) -> std::result::Result<Vec<String>, Refusal> {
+) -> std::result::Result<Vec<String>, SelectError> {
     let id = &data.path;
     let mut files: Vec<File> = names
         .iter()
-        .filter(|name| endings(name).next().is_some())
+        .filter(|name| extensions(name).next().is_some())
         .map(|name| File::new(name))
         .collect();
     files.sort_by_key(|file| file.path);
@@ -73,7 +72,7 @@ fn files(
     Ok(files.iter().map(|file| file.path.to_string()).collect())
 }
 
-/// The files of a split, those of the first pattern first.
+/// The files of a split in the order of its patterns.
 fn in_order<'n>(split: &Split, files: &[File<'n>]) -> Vec<File<'n>> {
     let mut seen = BTreeSet::new();
     let mut found = vec![];
@@ -85,19 +84,22 @@ fn in_order<'n>(split: &Split, files: &[File<'n>]) -> Vec<File<'n>> {
 }
 
 /// The files of the most frequent format.
-fn one_format<'n>(id: &str, files: &[File<'n>]) -> std::result::Result<Vec<File<'n>>, Refusal> {
-    let about = |f: &File| ABOUT.contains(&f.path.rsplit('/').next().unwrap_or_default());
+fn one_format<'n>(id: &str, files: &[File<'n>]) -> std::result::Result<Vec<File<'n>>, SelectError> {
+    let about = |f: &File| METADATA_FILES.contains(&f.path.rsplit('/').next().unwrap_or_default());
     let own = files.iter().filter(|f| !about(f)).count() > 0;
     let counted = || files.iter().filter(|f| !own || !about(f));
     let count = |ending: &str| {
         counted()
-            .filter(|f| endings(f.path).any(|e| e == ending))
+            .filter(|f| extensions(f.path).any(|e| e == ending))
             .count()
     };
-    // The last of those that are as many is the first of the table.
-    let most = ENDINGS.iter().rev().max_by_key(|(ending, _)| count(ending));
+    // `max_by_key` keeps the last maximum, which is the table's first.
+    let most = EXTENSIONS
+        .iter()
+        .rev()
+        .max_by_key(|(ending, _)| count(ending));
     let format = most.map_or("", |(_, format)| format);
-    let of_format = |f: &&File| endings(f.path).any(|e| kind(e) == Some(format));
+    let of_format = |f: &&File| extensions(f.path).any(|e| kind(e) == Some(format));
     match format {
         "Arrow" => Err((
             format!("`{id}` holds Arrow files of `save_to_disk`, which are not read"),
@@ -111,13 +113,13 @@ fn one_format<'n>(id: &str, files: &[File<'n>]) -> std::result::Result<Vec<File<
     }
 }
 
-/// Refuses a split of which a file is missing. `named` are its files, `read` those of them that are read.
+/// Rejects a split with a missing file. `named` are its files, `read` the subset that is read.
 fn whole(
     id: &str,
     split: &Split,
     named: &[File],
     read: &[File],
-) -> std::result::Result<(), Refusal> {
+) -> std::result::Result<(), SelectError> {
     let exact = split.patterns.iter().filter(|p| p.is_exact());
     let exact = exact.filter(|p| !named.iter().any(|f| p.matches(f.inner)));
     let mut missing: Vec<String> = exact.map(|p| p.text().to_string()).collect();
@@ -129,16 +131,16 @@ fn whole(
     }
     for ((_, count), group) in &groups {
         let there: BTreeSet<usize> = group.iter().map(|(_, s)| s.index).collect();
-        // Some count from 1.
+        // Some datasets number shards from 1.
         let first = usize::from(!there.contains(&0) && there.contains(count));
         let (file, shard) = group[0];
         let gaps = (first..first + count).filter(|i| !there.contains(i));
         let gaps = gaps.map(|i| shard.path(i));
-        // A card may name some of the shards alone.
+        // A card may select only some of the shards.
         missing.extend(gaps.filter(|path| split.has(file.inner_of(path))));
     }
     let name = &split.name;
-    let said = match &missing[..] {
+    let declared = match &missing[..] {
         [] if named.is_empty() => {
             let patterns: Vec<&str> = split.patterns.iter().map(|p| p.text()).collect();
             format!("no file is `{}`", patterns.join("`, `"))
@@ -148,27 +150,27 @@ fn whole(
         [first, ..] => format!("{} files are missing, `{first}` first", missing.len()),
     };
     Err((
-        format!("`{id}` has not all files of the split `{name}`: {said}"),
+        format!("`{id}` has not all files of the split `{name}`: {declared}"),
         "its card or the names of its other files tell of them: download or copy the set again"
             .into(),
     ))
 }
 
-/// What a file with this path is read as.
+/// The format of a file by its extension.
 pub(crate) fn format(path: &str) -> DataFormat {
-    let known = endings(path).find_map(|ending| match ending {
+    let known = extensions(path).find_map(|ending| match ending {
         "ndjson" => Some(DataFormat::Jsonl),
         _ => DataFormat::named(ending).or_else(|| DataFormat::named(kind(ending)?)),
     });
     known.unwrap_or(DataFormat::Jsonl)
 }
 
-/// All known endings of a name: what compresses a file is put behind its own.
-fn endings(path: &str) -> impl Iterator<Item = &'static str> {
+/// All known extensions of a file name; that of its compression may follow them.
+fn extensions(path: &str) -> impl Iterator<Item = &'static str> {
     let name = path.rsplit('/').next().unwrap_or_default();
     let parts = name.split('.').skip(1);
     parts.filter_map(|part| {
-        ENDINGS
+        EXTENSIONS
             .iter()
             .map(|(e, _)| *e)
             .find(|e| part.eq_ignore_ascii_case(e))
@@ -176,6 +178,6 @@ fn endings(path: &str) -> impl Iterator<Item = &'static str> {
 }
 
 fn kind(ending: &str) -> Option<&'static str> {
-    let known = ENDINGS.iter().find(|(e, _)| *e == ending);
+    let known = EXTENSIONS.iter().find(|(e, _)| *e == ending);
     known.map(|(_, format)| *format)
 }

@@ -1,9 +1,9 @@
-//! Patterns of paths, as `datasets` has them.
+//! Glob patterns with the rules of `datasets`.
 
 use glob::MatchOptions;
 
-/// Described by their names, not by patterns: they hold no rows.
-const DESCRIBING: [&str; 6] = [
+/// Metadata files, which only match a pattern that names them.
+const METADATA_FILES: [&str; 6] = [
     "README.md",
     "config.json",
     "dataset_info.json",
@@ -18,12 +18,12 @@ const OPTIONS: MatchOptions = MatchOptions {
     require_literal_leading_dot: false,
 };
 
-/// `*` is within a folder, `**` any number of folders.
+/// A glob: `*` matches within a folder, `**` any number of folders.
 #[derive(Clone, Debug)]
 pub(crate) struct Pattern(glob::Pattern);
 
 impl Pattern {
-    /// The error says what is wrong with the text.
+    /// Compiles a pattern; the error is a message.
     pub fn new(text: &str) -> Result<Pattern, String> {
         let bare = text.trim_start_matches("./");
         let pattern = glob::Pattern::new(bare);
@@ -32,21 +32,20 @@ impl Pattern {
             .map_err(|e| format!("`{text}` is no pattern of paths: {}", e.msg))
     }
 
-    /// As it was written.
+    /// The pattern's source.
     pub fn text(&self) -> &str {
         self.0.as_str()
     }
 
-    /// It is the path of one file.
+    /// Whether the pattern has no wildcards.
     pub fn is_exact(&self) -> bool {
         !self.text().contains(['*', '?', '['])
     }
 
-    /// What is hidden, lies in a folder like `__pycache__` or describes the data set has to be named by the
-    /// pattern itself.
+    /// Whether a path matches. Hidden files, folders like `__pycache__` and metadata files must be named explicitly.
     pub fn matches(&self, path: &str) -> bool {
         let of = self.text();
-        let describes = |path| DESCRIBING.contains(&name(path)) && name(path) != name(of);
+        let describes = |path| METADATA_FILES.contains(&name(path)) && name(path) != name(of);
         self.0.matches_with(path, OPTIONS) && !describes(path) && special(path) == special(of)
     }
 }
@@ -55,7 +54,7 @@ fn name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or_default()
 }
 
-/// How many parts of a path are hidden, and how many of its folders begin with `__`.
+/// The numbers of hidden components and of folders starting with `__` in a path.
 fn special(path: &str) -> (usize, usize) {
     let hidden = path.split('/').filter(|part| part.starts_with('.'));
     let folders = path.rsplit('/').skip(1).filter(|p| p.starts_with("__"));

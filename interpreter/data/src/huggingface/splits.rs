@@ -1,4 +1,4 @@
-//! Which files are which split where only their names say it: the rules of `datasets` (its `data_files.py`).
+//! Infers splits from file names, by the rules of `data_files.py` in `datasets`.
 //!
 //! | the first of these that there is | splits |
 //! |---|---|
@@ -7,13 +7,13 @@
 //! | files with a keyword in their name: `train1.jsonl`, `x.test.csv` | those of the keywords |
 //! | any file | `train` |
 //!
-//! A keyword is a word of its own: between hyphens, underscores, dots, blanks or digits.
+//! A keyword is delimited by hyphens, underscores, dots, spaces or digits.
 
 use std::collections::BTreeSet;
 
 use super::pattern::Pattern;
 
-/// What a split is called, with the words that stand for it.
+/// The standard splits with their keywords.
 const KEYWORDS: [(&str, &[&str]); 3] = [
     ("train", &["train", "training"]),
     ("validation", &["validation", "valid", "dev", "val"]),
@@ -43,13 +43,13 @@ impl Split {
     }
 }
 
-/// The splits of files with these paths: train, validation and test first, others by their names.
+/// Infers the splits of `paths`: train, validation and test first, then the others by name.
 pub(crate) fn by_names(paths: &[&str]) -> Vec<Split> {
     let sharded = sharded(paths);
     if !sharded.is_empty() {
         return sharded;
     }
-    // Of many files most have no word that counts, which is known sooner than that no pattern fits.
+    // Most files have no keyword, which is faster to check than the patterns.
     let words = || KEYWORDS.iter().flat_map(|(_, words)| words.iter());
     let worded = |path: &&&str| words().any(|word| path.contains(word));
     let worded: Vec<&str> = paths.iter().filter(worded).copied().collect();
@@ -89,7 +89,7 @@ fn sharded(paths: &[&str]) -> Vec<Split> {
         .collect()
 }
 
-/// The split whose name is that of shards in any folder, such as `train_sft-00000-of-00002.parquet`.
+/// The split of the shards with this name in any folder, such as `train_sft-00000-of-00002.parquet`.
 pub(crate) fn of_shards(name: &str, paths: &[&str]) -> Option<Split> {
     let shards = paths.iter().filter_map(|path| Shard::of(path));
     let before: BTreeSet<&str> = shards
@@ -99,13 +99,13 @@ pub(crate) fn of_shards(name: &str, paths: &[&str]) -> Option<Split> {
     (!before.is_empty()).then(|| split(name, before.into_iter().map(shards_of)))
 }
 
-/// The pattern of all shards with the same text before their number.
+/// The pattern of all shards with this prefix.
 fn shards_of(before: &str) -> String {
     let number = "[0-9]".repeat(5);
     format!("{}{number}-of-{number}*.*", glob::Pattern::escape(before))
 }
 
-/// All patterns are made of those above, which are right.
+/// Builds a split from this module's patterns, which are all valid.
 fn split(name: &str, patterns: impl IntoIterator<Item = String>) -> Split {
     let patterns = patterns.into_iter().filter_map(|p| Pattern::new(&p).ok());
     Split {
@@ -114,26 +114,26 @@ fn split(name: &str, patterns: impl IntoIterator<Item = String>) -> Split {
     }
 }
 
-/// The split that a word stands for.
+/// The standard split of a keyword.
 pub(crate) fn of_keyword(word: &str) -> Option<&'static str> {
     let known = KEYWORDS.iter().find(|(_, words)| words.contains(&word));
     known.map(|(name, _)| *name)
 }
 
-/// A file that says how many there are: `train-00000-of-00002.parquet`.
+/// A shard's file name: `train-00000-of-00002.parquet`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Shard<'n> {
-    /// What is before the number.
+    /// The path before the index.
     pub before: &'n str,
-    /// From 0, or from 1.
+    /// The shard's index, from 0 or from 1.
     pub index: usize,
     pub count: usize,
-    /// What is after the count.
+    /// The path after the count.
     pub after: &'n str,
 }
 
 impl<'n> Shard<'n> {
-    /// Reads the last such numbers of a path.
+    /// Parses the last `NNNNN-of-NNNNN` of a path.
     pub fn of(path: &'n str) -> Option<Shard<'n>> {
         let (head, tail) = path.rsplit_once("-of-")?;
         let (before, index) = head.split_at_checked(head.len().checked_sub(5)?)?;
@@ -152,13 +152,13 @@ impl<'n> Shard<'n> {
         })
     }
 
-    /// The split it names.
+    /// The split name in the prefix.
     pub fn split(&self) -> Option<&'n str> {
         let name = self.before.rsplit('/').next()?.strip_suffix('-')?;
         Some(name).filter(|name| !name.is_empty())
     }
 
-    /// The path of another one of them.
+    /// The path of the sibling shard `index`.
     pub fn path(&self, index: usize) -> String {
         format!(
             "{}{index:05}-of-{:05}{}",

@@ -1,37 +1,37 @@
-//! YAML as a card is written in: every scalar is a text, whatever it looks like.
+//! Minimal YAML for dataset cards: every scalar is a string.
 
 use std::collections::HashMap;
 use std::rc::Rc;
 
 use saphyr_parser::{Event, Parser};
 
-/// No card has so many lists and maps within each other.
-const DEEPEST: usize = 64;
+/// Maximum nesting depth.
+const MAX_DEPTH: usize = 64;
 
-/// Bytes that all aliases together may stand for.
-const REPEATED: usize = 16 << 20;
+/// Bytes that all aliases together may expand to.
+const MAX_ALIAS_BYTES: usize = 16 << 20;
 
-/// A value. What an alias stands for is shared.
+/// A YAML value. Aliases share the value of their anchor.
 #[derive(Debug)]
 pub(crate) enum Yaml {
     Text(String),
     List(Vec<Rc<Yaml>>),
-    /// Keys and values in turn.
+    /// Alternating keys and values.
     Map(Vec<Rc<Yaml>>),
 }
 
 impl Yaml {
-    /// Reads the first document. The error says what is wrong, and where.
+    /// Parses the first document. The error has the problem and its position.
     pub fn read(text: &str) -> Result<Rc<Yaml>, String> {
         let mut open: Vec<(usize, Vec<Rc<Yaml>>)> = vec![];
         let mut anchors: HashMap<usize, Rc<Yaml>> = HashMap::new();
-        let mut room = REPEATED;
+        let mut budget = MAX_ALIAS_BYTES;
         for event in Parser::new_from_str(text) {
             let (event, _) = event.map_err(|e| e.to_string())?;
             let (anchor, value) = match event {
                 Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
                     open.push((anchor, vec![]));
-                    if open.len() > DEEPEST {
+                    if open.len() > MAX_DEPTH {
                         return Err("its lists and maps are nested too deeply".into());
                     }
                     continue;
@@ -46,13 +46,13 @@ impl Yaml {
                 }
                 Event::Scalar(text, _, anchor, _) => (anchor, Rc::new(Yaml::Text(text.into()))),
                 Event::Alias(anchor) => match anchors.get(&anchor) {
-                    Some(value) if value.fits(&mut room, open.len()) => (anchor, value.clone()),
+                    Some(value) if value.fits(&mut budget, open.len()) => (anchor, value.clone()),
                     Some(_) => return Err("its aliases repeat too much".into()),
                     None => return Err("an alias refers to a value that contains it".into()),
                 },
                 _ => continue,
             };
-            // Without a name the number is 0.
+            // A value without an anchor has the id 0.
             anchors.insert(anchor, value.clone());
             match open.last_mut() {
                 Some((_, inside)) => inside.push(value),
@@ -62,7 +62,7 @@ impl Yaml {
         Ok(Rc::new(Yaml::Map(vec![])))
     }
 
-    /// What a map has for a key; the last, if it is there twice.
+    /// A map's value for a key; the last of duplicate keys wins.
     pub fn get(&self, key: &str) -> Option<&Yaml> {
         let Yaml::Map(inside) = self else {
             return None;
@@ -88,14 +88,14 @@ impl Yaml {
         }
     }
 
-    /// Takes its size, with what aliases stand for, from `room`.
-    fn fits(&self, room: &mut usize, depth: usize) -> bool {
-        *room = room.saturating_sub(size_of::<Yaml>() + self.text().map_or(0, str::len));
+    /// Charges the value's size, with aliases expanded, to `budget`; false if that is exhausted.
+    fn fits(&self, budget: &mut usize, depth: usize) -> bool {
+        *budget = budget.saturating_sub(size_of::<Yaml>() + self.text().map_or(0, str::len));
         match self {
-            _ if *room == 0 || depth > DEEPEST => false,
+            _ if *budget == 0 || depth > MAX_DEPTH => false,
             Yaml::Text(_) => true,
             Yaml::List(inside) | Yaml::Map(inside) => {
-                inside.iter().all(|value| value.fits(room, depth + 1))
+                inside.iter().all(|value| value.fits(budget, depth + 1))
             }
         }
     }

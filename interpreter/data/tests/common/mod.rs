@@ -1,4 +1,4 @@
-//! Small files as data sets.
+//! Small files as datasets.
 #![allow(dead_code)] // not every test reads all of it
 
 use rlhf_data::{Column as Cells, Table, load};

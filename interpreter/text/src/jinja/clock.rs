@@ -1,4 +1,4 @@
-//! Today's date for the templates that write it into the system prompt.
+//! `strftime_now`, for chat templates that put the date into the system prompt.
 
 use std::fmt::Write;
 use std::sync::LazyLock;
@@ -7,14 +7,13 @@ use chrono::format::{Item, StrftimeItems};
 use chrono::{Local, NaiveDateTime};
 use regex::Regex;
 
-/// The current time where this machine is, by a `strftime` format.
+/// The current local time in a `strftime` format.
 pub(crate) fn now(format: &str) -> String {
     at(Local::now().naive_local(), format)
 }
 
-/// What Python's `datetime.strftime` writes for a time without a zone. Codes that it does not know stay as they are.
+/// Python's `datetime.strftime` for a naive time. Unknown codes stay as they are.
 fn at(time: NaiveDateTime, format: &str) -> String {
-    // The pattern is a constant that compiles.
     static CODE: LazyLock<Regex> =
         LazyLock::new(|| Regex::new("%[-_0]?.").expect("a valid pattern"));
     let write = |found: &regex::Captures| {

@@ -1,4 +1,4 @@
-//! What a template is given: lists and objects that are written as Python writes them.
+//! Template inputs: lists and dicts that print as in Python.
 
 use std::fmt::{self, Formatter};
 use std::sync::Arc;
@@ -10,11 +10,11 @@ use serde_json::Value as Json;
 
 use super::python;
 
-/// What JSON can hold, for a template.
+/// Converts a JSON-serializable value to a template value.
 pub(crate) fn data(value: &(impl Serialize + ?Sized)) -> Value {
     match serde_json::to_value(value) {
         Ok(json) => of_json(json),
-        // As minijinja says what went wrong, where the template reads it.
+        // minijinja reports the error when the template reads the value.
         Err(_) => Value::from_serialize(value),
     }
 }
@@ -31,7 +31,7 @@ fn of_json(json: Json) -> Value {
             let entries = entries
                 .into_iter()
                 .map(|(key, value)| (key, of_json(value)));
-            Value::from_object(Entries(entries.collect()))
+            Value::from_object(Dict(entries.collect()))
         }
         plain => Value::from_serialize(plain),
     }
@@ -59,9 +59,9 @@ impl Object for List {
 }
 
 #[derive(Debug)]
-struct Entries(IndexMap<String, Value>);
+struct Dict(IndexMap<String, Value>);
 
-impl Object for Entries {
+impl Object for Dict {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
         self.get_value_by_str(key.as_str()?)
     }

@@ -1,4 +1,4 @@
-//! Filters that minijinja lacks, or that do less or something else there.
+//! Jinja filters that minijinja lacks or implements differently.
 
 use std::sync::LazyLock;
 
@@ -6,24 +6,19 @@ use minijinja::value::{ArgType, Kwargs, Value, ValueKind};
 use minijinja::{Environment, State, filters};
 use regex::Regex;
 
-use super::python::{Json, joined, text};
-use super::{Made, limits, methods, refused};
+use super::python::{JsonOptions, joined, text};
+use super::{JinjaResult, invalid, limits, methods};
 
 pub(super) fn add(environment: &mut Environment) {
     environment.add_filter("center", |v: &Value, width: Option<usize>| {
-        methods::centred(&text(v), width.unwrap_or(80), ' ')
+        methods::center(&text(v), width.unwrap_or(80), ' ')
     });
     environment.add_filter("count", length);
-    environment.add_filter(
-        "e",
-        |v: &Value| if v.is_safe() { v.clone() } else { escape(v) },
-    );
-    environment.add_filter(
-        "escape",
-        |v: &Value| if v.is_safe() { v.clone() } else { escape(v) },
-    );
+    let escape_once = |v: &Value| if v.is_safe() { v.clone() } else { escape(v) };
+    environment.add_filter("e", escape_once);
+    environment.add_filter("escape", escape_once);
     environment.add_filter("first", |v: &Value| {
-        Made::Ok(v.try_iter()?.next().unwrap_or_default())
+        JinjaResult::Ok(v.try_iter()?.next().unwrap_or_default())
     });
     environment.add_filter("float", float);
     environment.add_filter("forceescape", escape);
@@ -32,11 +27,11 @@ pub(super) fn add(environment: &mut Environment) {
     environment.add_filter("items", items);
     environment.add_filter("join", join);
     environment.add_filter("last", |v: &Value| {
-        Made::Ok(v.try_iter()?.last().unwrap_or_default())
+        JinjaResult::Ok(v.try_iter()?.last().unwrap_or_default())
     });
     environment.add_filter("length", length);
     environment.add_filter("max", |state: &State, v: Value, by: Kwargs| {
-        Made::Ok(
+        JinjaResult::Ok(
             filters::sort(state, v, by)?
                 .try_iter()?
                 .last()
@@ -44,7 +39,7 @@ pub(super) fn add(environment: &mut Environment) {
         )
     });
     environment.add_filter("min", |state: &State, v: Value, by: Kwargs| {
-        Made::Ok(
+        JinjaResult::Ok(
             filters::sort(state, v, by)?
                 .try_iter()?
                 .next()
@@ -67,8 +62,8 @@ pub(super) fn add(environment: &mut Environment) {
     environment.add_filter("wordcount", |v: &Value| words(&text(v)));
 }
 
-/// An argument that may be named.
-fn named<'a, T>(given: Option<T>, named: &'a Kwargs, name: &'a str) -> Made<Option<T>>
+/// An argument given by position or by keyword.
+fn named<'a, T>(given: Option<T>, named: &'a Kwargs, name: &'a str) -> JinjaResult<Option<T>>
 where
     Option<T>: ArgType<'a, Output = Option<T>>,
 {
@@ -79,7 +74,7 @@ where
     }
 }
 
-/// A number, or a truth as 1 or 0.
+/// A number, or a boolean as 1 or 0.
 fn number(value: &Value) -> Option<f64> {
     match value.kind() {
         ValueKind::Bool => Some(f64::from(u8::from(value.is_true()))),
@@ -87,11 +82,11 @@ fn number(value: &Value) -> Option<f64> {
     }
 }
 
-fn length(value: &Value) -> Made<usize> {
+fn length(value: &Value) -> JinjaResult<usize> {
     match value.len() {
         Some(length) => Ok(length),
         None if value.is_undefined() => Ok(0),
-        None => Err(refused(format!(
+        None => Err(invalid(format!(
             "a value of type {} has no length",
             value.kind()
         ))),
@@ -113,8 +108,13 @@ fn escape(value: &Value) -> Value {
     Value::from_safe_string(out)
 }
 
-/// A number, or the beginning of a text as one; `default` (0) for what is none.
-fn int(value: &Value, default: Option<Value>, base: Option<u32>, by_name: Kwargs) -> Made<Value> {
+/// A number or a numeric string, truncated to an integer; otherwise `default` (0).
+fn int(
+    value: &Value,
+    default: Option<Value>,
+    base: Option<u32>,
+    by_name: Kwargs,
+) -> JinjaResult<Value> {
     let default = named(default, &by_name, "default")?.unwrap_or_else(|| 0.into());
     let base = named(base, &by_name, "base")?.unwrap_or(10);
     by_name.assert_all_used()?;
@@ -139,7 +139,7 @@ fn int(value: &Value, default: Option<Value>, base: Option<u32>, by_name: Kwargs
     Ok(whole.map_or(default, Value::from))
 }
 
-fn float(value: &Value, default: Option<Value>, by_name: Kwargs) -> Made<Value> {
+fn float(value: &Value, default: Option<Value>, by_name: Kwargs) -> JinjaResult<Value> {
     let default = named(default, &by_name, "default")?.unwrap_or_else(|| 0.0.into());
     by_name.assert_all_used()?;
     let found = match value.as_str() {
@@ -155,7 +155,7 @@ fn indent(
     first: Option<bool>,
     blank: Option<bool>,
     by_name: Kwargs,
-) -> Made<String> {
+) -> JinjaResult<String> {
     let width = named(width, &by_name, "width")?.unwrap_or_else(|| 4.into());
     let first = named(first, &by_name, "first")?.unwrap_or(false);
     let blank = named(blank, &by_name, "blank")?.unwrap_or(false);
@@ -164,7 +164,7 @@ fn indent(
         Some(width) => limits::spend(width).map(|()| " ".repeat(width))?,
         None => text(&width),
     };
-    // A break at the end is kept, and begins a line that is empty.
+    // A trailing newline is kept and starts an empty line.
     let whole = text(value) + "\n";
     let mut out = String::new();
     for (i, line) in methods::lines(&whole, false).into_iter().enumerate() {
@@ -180,7 +180,7 @@ fn indent(
     Ok(out)
 }
 
-fn items(value: &Value) -> Made<Value> {
+fn items(value: &Value) -> JinjaResult<Value> {
     match value.kind() {
         ValueKind::Undefined => Ok(Vec::<Value>::new().into()),
         _ => filters::items(value),
@@ -192,7 +192,7 @@ fn join(
     between: Option<String>,
     by: Option<String>,
     by_name: Kwargs,
-) -> Made<String> {
+) -> JinjaResult<String> {
     let between = named(between, &by_name, "d")?.unwrap_or_default();
     let by = named(by, &by_name, "attribute")?;
     by_name.assert_all_used()?;
@@ -202,8 +202,8 @@ fn join(
     )
 }
 
-/// What stands at a path such as `function.name` in an item, or the item.
-fn attribute(item: Value, path: Option<&str>) -> Made<Value> {
+/// The attribute of an item at a path such as `function.name`, or the item itself.
+fn attribute(item: Value, path: Option<&str>) -> JinjaResult<Value> {
     let parts = path.into_iter().flat_map(|path| path.split('.'));
     let mut found = item;
     for part in parts {
@@ -215,7 +215,7 @@ fn attribute(item: Value, path: Option<&str>) -> Made<Value> {
     Ok(found)
 }
 
-fn replace(value: &Value, old: &Value, new: &Value, count: Option<usize>) -> Made<String> {
+fn replace(value: &Value, old: &Value, new: &Value, count: Option<usize>) -> JinjaResult<String> {
     let (value, old, new) = (text(value), text(old), text(new));
     limits::replacing(&value, &old, &new)?;
     Ok(match count {
@@ -224,13 +224,13 @@ fn replace(value: &Value, old: &Value, new: &Value, count: Option<usize>) -> Mad
     })
 }
 
-/// Python rounds what lies exactly between two numbers to the even one.
+/// Rounds half to even, as Python does.
 fn round(
     value: &Value,
     precision: Option<i32>,
     method: Option<String>,
     by_name: Kwargs,
-) -> Made<Value> {
+) -> JinjaResult<Value> {
     let precision = named(precision, &by_name, "precision")?.unwrap_or(0);
     let method = named(method, &by_name, "method")?;
     by_name.assert_all_used()?;
@@ -241,16 +241,21 @@ fn round(
         Some("floor") => (x * scale).floor() / scale,
         None | Some("common") if value.is_integer() && precision >= 0 => return Ok(value.clone()),
         None | Some("common") if precision >= 0 => {
-            // All digits of the number are looked at, so 2.675 is below the middle, as it is in truth.
+            // Formatting uses the exact binary value, so 2.675 rounds down.
             let written = format!("{x:.*}", precision.min(400) as usize);
             written.parse().unwrap_or(x)
         }
         None | Some("common") => (x * scale).round_ties_even() / scale,
-        Some(_) => return Err(refused("method must be common, ceil or floor")),
+        Some(_) => return Err(invalid("method must be common, ceil or floor")),
     }))
 }
 
-fn sum(value: &Value, by: Option<String>, start: Option<f64>, by_name: Kwargs) -> Made<Value> {
+fn sum(
+    value: &Value,
+    by: Option<String>,
+    start: Option<f64>,
+    by_name: Kwargs,
+) -> JinjaResult<Value> {
     let by = named(by, &by_name, "attribute")?;
     let start = named(start, &by_name, "start")?.unwrap_or(0.0);
     by_name.assert_all_used()?;
@@ -267,7 +272,7 @@ fn sum(value: &Value, by: Option<String>, start: Option<f64>, by_name: Kwargs) -
     })
 }
 
-/// Each word with a capital; a word begins behind a space, a hyphen or a bracket that opens.
+/// Capitalizes each word; a word starts after a space, a hyphen or an opening bracket.
 fn title(value: &Value) -> String {
     let mut begins = true;
     let mut out = String::new();
@@ -282,16 +287,16 @@ fn title(value: &Value) -> String {
     out
 }
 
-/// The beginning of a text that is longer than `length` and `leeway`, up to a space unless words may be cut.
+/// Truncates a text longer than `length` plus `leeway`, at a space unless `killwords` is set.
 fn truncate(
     value: &Value,
     length: Option<usize>,
-    cut_words: Option<bool>,
+    killwords: Option<bool>,
     end: Option<String>,
     by_name: Kwargs,
-) -> Made<String> {
+) -> JinjaResult<String> {
     let length = named(length, &by_name, "length")?.unwrap_or(255);
-    let cut_words = named(cut_words, &by_name, "killwords")?.unwrap_or(false);
+    let killwords = named(killwords, &by_name, "killwords")?.unwrap_or(false);
     let end = named(end, &by_name, "end")?.unwrap_or_else(|| "...".to_string());
     let leeway = by_name.get::<Option<usize>>("leeway")?.unwrap_or(5);
     by_name.assert_all_used()?;
@@ -299,30 +304,29 @@ fn truncate(
     if whole.chars().count() <= length.saturating_add(leeway) {
         return Ok(whole);
     }
-    let room = length.checked_sub(end.chars().count());
-    let room = room.ok_or_else(|| refused("length is less than that of the end"))?;
-    let start: String = whole.chars().take(room).collect();
+    let available = length.checked_sub(end.chars().count());
+    let available = available.ok_or_else(|| invalid("length is less than that of the end"))?;
+    let start: String = whole.chars().take(available).collect();
     let kept = match start.rsplit_once(' ') {
-        Some((words, _)) if !cut_words => words,
+        Some((words, _)) if !killwords => words,
         _ => &start,
     };
     Ok(format!("{kept}{end}"))
 }
 
 fn words(text: &str) -> usize {
-    // The pattern is a constant that compiles.
     static WORD: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\w+").expect("a valid pattern"));
     WORD.find_iter(text).count()
 }
 
-/// `json.dumps` with the arguments that `transformers` gives it; Jinja's own filter would escape for HTML.
+/// `json.dumps` with the arguments of `transformers`; Jinja's own filter would escape HTML.
 fn to_json(
     value: &Value,
     ascii: Option<bool>,
     indent: Option<Value>,
     separators: Option<Vec<String>>,
     by_name: Kwargs,
-) -> Made<String> {
+) -> JinjaResult<String> {
     let indent = named(indent, &by_name, "indent")?.filter(|indent| !indent.is_none());
     limits::spend(indent.as_ref().and_then(Value::as_usize).unwrap_or(0))?;
     let indent = indent.map(|indent| match indent.as_str() {
@@ -332,14 +336,14 @@ fn to_json(
     let separators = match named(separators, &by_name, "separators")?.as_deref() {
         Some([items, keys]) => (items.clone(), keys.clone()),
         Some(_) => {
-            return Err(refused(
+            return Err(invalid(
                 "two separators are needed: between items, and after a key",
             ));
         }
         None if indent.is_some() => (",".to_string(), ": ".to_string()),
         None => (", ".to_string(), ": ".to_string()),
     };
-    let json = Json {
+    let json = JsonOptions {
         indent,
         separators,
         ascii: named(ascii, &by_name, "ensure_ascii")?.unwrap_or(false),

@@ -1,7 +1,7 @@
-//! A template comes with a checkpoint, from anybody: how much one rendering may do.
+//! Resource limits of one rendering: a chat template comes with a checkpoint and is untrusted.
 //!
-//! minijinja counts steps but not bytes, and a text that doubles fills the memory in thirty steps. So the values that a
-//! template joins, repeats, filters or writes are counted too.
+//! minijinja counts steps but not bytes, and a string that doubles fills the memory in thirty steps. So the values that a template
+//! joins, repeats, filters or writes count against a byte budget.
 
 use std::cell::Cell;
 use std::io;
@@ -11,29 +11,29 @@ use minijinja::value::Value;
 use minijinja::{Environment, Error, ErrorKind, Template};
 use serde::Serialize;
 
-use super::Made;
+use super::JinjaResult;
 
-/// Enough for a template that compares each of five hundred messages with all others.
-const STEPS: u64 = 5_000_000;
-/// Bytes of all values together.
-const BYTES: usize = 256 << 20;
-/// The filter that counts a value and leaves it as it is.
-const COUNTED: &str = "counted_against_the_limit";
+/// Step limit, enough for a template that compares each of 500 messages with all others.
+const MAX_STEPS: u64 = 5_000_000;
+/// Byte budget for all values together.
+const MAX_BYTES: usize = 256 << 20;
+/// Name of the identity filter that charges its value to the budget.
+const COUNT_FILTER: &str = "counted_against_the_limit";
 
 thread_local! {
-    /// Of the rendering in this thread; none when it has asked for more.
-    static LEFT: Cell<Option<usize>> = const { Cell::new(Some(BYTES)) };
+    /// Remaining budget of this thread's rendering; `None` once it is exceeded.
+    static BUDGET: Cell<Option<usize>> = const { Cell::new(Some(MAX_BYTES)) };
 }
 
 pub(super) fn add(environment: &mut Environment) {
-    environment.set_fuel(Some(STEPS));
-    environment.add_filter(COUNTED, |value: Value| count(&value).map(|()| value));
+    environment.set_fuel(Some(MAX_STEPS));
+    environment.add_filter(COUNT_FILTER, |value: Value| count(&value).map(|()| value));
 }
 
-/// Renders with a new allowance. Every limit ends in an error of the kind [`ErrorKind::OutOfFuel`].
-pub fn render(template: &Template, variables: impl Serialize) -> Made<String> {
-    LEFT.set(Some(BYTES));
-    let mut written = Counted(vec![]);
+/// Renders with a fresh budget. Exceeding any limit is an [`ErrorKind::OutOfFuel`] error.
+pub fn render(template: &Template, variables: impl Serialize) -> JinjaResult<String> {
+    BUDGET.set(Some(MAX_BYTES));
+    let mut written = CountingWriter(vec![]);
     let made = template
         .render_captured_to(variables, &mut written)
         .map(drop);
@@ -41,10 +41,10 @@ pub fn render(template: &Template, variables: impl Serialize) -> Made<String> {
     Ok(String::from_utf8_lossy(&written.0).into_owned())
 }
 
-/// The output, with the template's own text.
-struct Counted(Vec<u8>);
+/// Output buffer that charges every write, including the template's literal text.
+struct CountingWriter(Vec<u8>);
 
-impl io::Write for Counted {
+impl io::Write for CountingWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         spend(bytes.len()).map_err(io::Error::other)?;
         self.0.write(bytes)
@@ -55,29 +55,30 @@ impl io::Write for Counted {
     }
 }
 
-/// Takes bytes from the allowance, before they are allocated.
-pub(super) fn spend(bytes: usize) -> Made<()> {
-    LEFT.set(LEFT.get().and_then(|left| left.checked_sub(bytes)));
-    LEFT.get()
+/// Charges bytes to the budget, before they are allocated.
+pub(super) fn spend(bytes: usize) -> JinjaResult<()> {
+    BUDGET.set(BUDGET.get().and_then(|left| left.checked_sub(bytes)));
+    BUDGET
+        .get()
         .map(drop)
         .ok_or_else(|| Error::from(ErrorKind::OutOfFuel))
 }
 
-/// Spends the size of a text, or of a list without its items.
-pub(super) fn count(value: &Value) -> Made<()> {
+/// Charges the size of a string, or of a list without its items.
+pub(super) fn count(value: &Value) -> JinjaResult<()> {
     let items = || value.len().unwrap_or(1).saturating_mul(size_of::<Value>());
     spend(value.as_str().map_or_else(items, str::len))
 }
 
-/// Spends what replacing adds to a text.
-pub(super) fn replacing(text: &str, old: &str, new: &str) -> Made<()> {
+/// Charges the bytes that a replacement adds to a string.
+pub(super) fn replacing(text: &str, old: &str, new: &str) -> JinjaResult<()> {
     spend(text.matches(old).count().saturating_mul(new.len()))
 }
 
-/// Counts what stands before each `+`, `~`, `*` and `|`. A filter binds tighter than those, so no meaning changes.
+/// Inserts the counting filter before each `+`, `~`, `*` and `|`. A filter binds tighter, so the meaning is unchanged.
 pub(super) fn with_counting(source: &str) -> String {
     let (mut counted, mut done, mut is_behind_value) = (String::new(), 0, false);
-    // What is no token is said when the template is parsed.
+    // Lexer errors are reported later, when the template is parsed.
     for (token, span) in tokenize(
         source,
         false,
@@ -89,10 +90,10 @@ pub(super) fn with_counting(source: &str) -> String {
         if is_behind_value && matches!(token, Token::Plus | Token::Tilde | Token::Mul | Token::Pipe)
         {
             let at = span.start_offset as usize;
-            counted.extend([&source[done..at], "|", COUNTED]);
+            counted.extend([&source[done..at], "|", COUNT_FILTER]);
             done = at;
         }
-        // `f(*list)` multiplies nothing.
+        // `f(*list)` is no multiplication.
         is_behind_value = !matches!(token, Token::ParenOpen | Token::Comma);
     }
     counted + &source[done..]

@@ -1,14 +1,19 @@
-//! Methods of Python's texts and lists that `minijinja_contrib` lacks or reads otherwise.
+//! Methods of Python's `str` and `list` that `minijinja_contrib` lacks or implements differently.
 
 use minijinja::value::{Kwargs, Value, ValueKind, from_args};
 use minijinja::{Error, ErrorKind, State};
 use minijinja_contrib::pycompat;
 
 use super::python::{joined, text};
-use super::{Made, limits, refused};
+use super::{JinjaResult, invalid, limits};
 
-/// Calls a method of a value that is no function of the template.
-pub(super) fn call(state: &State, value: &Value, method: &str, args: &[Value]) -> Made<Value> {
+/// Calls a method that minijinja does not know.
+pub(super) fn call(
+    state: &State,
+    value: &Value,
+    method: &str,
+    args: &[Value],
+) -> JinjaResult<Value> {
     limits::count(value)?;
     if let ("replace", Some(whole), [old, new, ..]) = (method, value.as_str(), args) {
         limits::replacing(whole, &text(old), &text(new))?;
@@ -25,7 +30,7 @@ pub(super) fn call(state: &State, value: &Value, method: &str, args: &[Value]) -
     }
 }
 
-fn list_method(value: &Value, method: &str, args: &[Value]) -> Made<Value> {
+fn list_method(value: &Value, method: &str, args: &[Value]) -> JinjaResult<Value> {
     let is_list = matches!(value.kind(), ValueKind::Seq | ValueKind::Iterable);
     match method {
         REVERSED => {
@@ -45,23 +50,23 @@ fn list_method(value: &Value, method: &str, args: &[Value]) -> Made<Value> {
         "index" if is_list => {
             let (item,): (&Value,) = from_args(args)?;
             let place = value.try_iter()?.position(|i| i == *item);
-            let place = place.ok_or_else(|| refused(format!("{item} is not in the list")))?;
+            let place = place.ok_or_else(|| invalid(format!("{item} is not in the list")))?;
             Ok(place.into())
         }
         _ => Err(Error::from(ErrorKind::UnknownMethod)),
     }
 }
 
-/// What stands for `x[::-1]`.
+/// Name of the method that replaces `x[::-1]`.
 pub(super) const REVERSED: &str = "__reversed__";
 
-fn text_method(s: &str, method: &str, args: &[Value]) -> Made<Value> {
+fn text_method(s: &str, method: &str, args: &[Value]) -> JinjaResult<Value> {
     let no_args = || from_args::<()>(args);
-    let all = |is: fn(char) -> bool| -> Made<Value> {
+    let all = |is: fn(char) -> bool| -> JinjaResult<Value> {
         no_args()?;
         Ok((!s.is_empty() && s.chars().all(is)).into())
     };
-    let is = |yes: bool| -> Made<Value> { no_args().map(|()| yes.into()) };
+    let is = |yes: bool| -> JinjaResult<Value> { no_args().map(|()| yes.into()) };
     Ok(match method {
         REVERSED => s.chars().rev().collect::<String>().into(),
         "casefold" => {
@@ -72,9 +77,9 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> Made<Value> {
             let (width, fill): (usize, Option<char>) = from_args(args)?;
             let fill = fill.unwrap_or(' ');
             let missing = width.saturating_sub(s.chars().count());
-            let space = fill.to_string().repeat(missing.min(MOST));
+            let space = fill.to_string().repeat(missing.min(MAX_PADDING));
             match method {
-                "center" => centred(s, width, fill),
+                "center" => center(s, width, fill),
                 "ljust" => format!("{s}{space}"),
                 _ => format!("{space}{s}"),
             }
@@ -84,7 +89,7 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> Made<Value> {
             let (part, start, stop): (&str, Option<i64>, Option<i64>) = from_args(args)?;
             let (before, within) = between(s, start, stop);
             if method == "count" {
-                // Between two characters and at both ends is room for an empty text.
+                // An empty string matches between any two characters and at both ends.
                 return Ok(within.matches(part).count().into());
             }
             let found = if method.starts_with('r') {
@@ -95,7 +100,7 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> Made<Value> {
             match found {
                 Some(at) => (before + within[..at].chars().count()).into(),
                 None if method.ends_with("find") => (-1).into(),
-                None => return Err(refused("substring not found")),
+                None => return Err(invalid("substring not found")),
             }
         }
         "endswith" | "startswith" => {
@@ -104,8 +109,8 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> Made<Value> {
             let fits = |part: &Value| {
                 let part = part
                     .as_str()
-                    .ok_or_else(|| refused(format!("{method} takes texts")))?;
-                Made::Ok(match method {
+                    .ok_or_else(|| invalid(format!("{method} takes texts")))?;
+                JinjaResult::Ok(match method {
                     "endswith" => within.ends_with(part),
                     _ => within.starts_with(part),
                 })
@@ -114,7 +119,9 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> Made<Value> {
                 Some(_) => fits(part)?.into(),
                 None => {
                     let each = part.try_iter()?.map(|part| fits(&part));
-                    each.collect::<Made<Vec<bool>>>()?.contains(&true).into()
+                    each.collect::<JinjaResult<Vec<bool>>>()?
+                        .contains(&true)
+                        .into()
                 }
             }
         }
@@ -139,14 +146,10 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> Made<Value> {
             .into()
         }
         "partition" | "rpartition" => {
-            let (mark,): (&str,) = from_args(args)?;
+            let (sep,): (&str,) = from_args(args)?;
             let parts = match method {
-                "partition" => s
-                    .split_once(mark)
-                    .map_or([s, "", ""], |(a, b)| [a, mark, b]),
-                _ => s
-                    .rsplit_once(mark)
-                    .map_or(["", "", s], |(a, b)| [a, mark, b]),
+                "partition" => s.split_once(sep).map_or([s, "", ""], |(a, b)| [a, sep, b]),
+                _ => s.rsplit_once(sep).map_or(["", "", s], |(a, b)| [a, sep, b]),
             };
             parts.map(Value::from).to_vec().into()
         }
@@ -159,15 +162,15 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> Made<Value> {
             s.strip_suffix(part).unwrap_or(s).into()
         }
         "rsplit" | "split" => {
-            let (mark, most, by_name): (Option<Value>, Option<i64>, Kwargs) = from_args(args)?;
-            let mark = mark.or(by_name.get("sep")?).filter(|mark| !mark.is_none());
-            let most = most.or(by_name.get("maxsplit")?).unwrap_or(-1);
+            let (sep, maxsplit, by_name): (Option<Value>, Option<i64>, Kwargs) = from_args(args)?;
+            let sep = sep.or(by_name.get("sep")?).filter(|sep| !sep.is_none());
+            let maxsplit = maxsplit.or(by_name.get("maxsplit")?).unwrap_or(-1);
             by_name.assert_all_used()?;
-            let most = usize::try_from(most).unwrap_or(usize::MAX);
+            let maxsplit = usize::try_from(maxsplit).unwrap_or(usize::MAX);
             let parts = split(
                 s,
-                mark.as_ref().map(text).as_deref(),
-                most,
+                sep.as_ref().map(text).as_deref(),
+                maxsplit,
                 method == "rsplit",
             )?;
             parts
@@ -196,7 +199,7 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> Made<Value> {
         }
         "zfill" => {
             let (width,): (usize,) = from_args(args)?;
-            let zeros = "0".repeat(width.saturating_sub(s.chars().count()).min(MOST));
+            let zeros = "0".repeat(width.saturating_sub(s.chars().count()).min(MAX_PADDING));
             match s.strip_prefix(['+', '-']) {
                 Some(rest) => format!("{}{zeros}{rest}", &s[..1]),
                 None => format!("{zeros}{s}"),
@@ -207,38 +210,38 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> Made<Value> {
     })
 }
 
-/// The most characters by which a text is filled up, so that a template's slip takes no memory without end.
-const MOST: usize = 1 << 20;
+/// Maximum padding in characters, so that a faulty template cannot exhaust the memory.
+const MAX_PADDING: usize = 1 << 20;
 
-/// A text in the middle of `width` characters, as Python puts it there.
-pub(super) fn centred(s: &str, width: usize, fill: char) -> String {
-    let missing = width.saturating_sub(s.chars().count()).min(MOST);
+/// Python's `str.center`.
+pub(super) fn center(s: &str, width: usize, fill: char) -> String {
+    let missing = width.saturating_sub(s.chars().count()).min(MAX_PADDING);
     let left = missing / 2 + (missing & width & 1);
     let space = |n: usize| fill.to_string().repeat(n);
     format!("{}{s}{}", space(left), space(missing - left))
 }
 
-/// Without white space, or the characters of a set, at both ends.
+/// Python's `str.strip`.
 pub(super) fn stripped<'s>(s: &'s str, set: Option<&str>) -> &'s str {
     s.trim_matches(|c| set.map_or_else(|| is_space(c), |set| set.contains(c)))
 }
 
-/// Whether Python's `str.isspace` is true.
+/// Python's `str.isspace` for one character.
 fn is_space(c: char) -> bool {
     c.is_whitespace() || ('\x1c'..='\x1f').contains(&c)
 }
 
-/// Whether there are letters with a case, and these are small.
+/// Python's `str.islower`.
 pub(super) fn is_lower(s: &str) -> bool {
     s.contains(char::is_lowercase) && !s.contains(char::is_uppercase)
 }
 
-/// Whether there are letters with a case, and these are capitals.
+/// Python's `str.isupper`.
 pub(super) fn is_upper(s: &str) -> bool {
     s.contains(char::is_uppercase) && !s.contains(char::is_lowercase)
 }
 
-/// `s[start:stop]`, and how many characters stand before it.
+/// `s[start:stop]`, and its offset in characters.
 fn between(s: &str, start: Option<i64>, stop: Option<i64>) -> (usize, &str) {
     let length = s.chars().count();
     let place = |at: i64| match usize::try_from(at) {
@@ -251,14 +254,19 @@ fn between(s: &str, start: Option<i64>, stop: Option<i64>) -> (usize, &str) {
     (start, &s[byte(start)..byte(stop)])
 }
 
-/// `s.split(mark, most)`, or from the right.
-fn split<'s>(s: &'s str, mark: Option<&str>, most: usize, right: bool) -> Made<Vec<&'s str>> {
-    let limit = most.saturating_add(1);
-    let mut parts: Vec<&str> = match (mark, right) {
-        (Some(""), _) => return Err(refused("empty separator")),
-        (Some(mark), false) => s.splitn(limit, mark).collect(),
-        (Some(mark), true) => s.rsplitn(limit, mark).collect(),
-        (None, _) => words(s, most, right),
+/// Python's `str.split`, or `str.rsplit` if `right`.
+fn split<'s>(
+    s: &'s str,
+    sep: Option<&str>,
+    maxsplit: usize,
+    right: bool,
+) -> JinjaResult<Vec<&'s str>> {
+    let limit = maxsplit.saturating_add(1);
+    let mut parts: Vec<&str> = match (sep, right) {
+        (Some(""), _) => return Err(invalid("empty separator")),
+        (Some(sep), false) => s.splitn(limit, sep).collect(),
+        (Some(sep), true) => s.rsplitn(limit, sep).collect(),
+        (None, _) => words(s, maxsplit, right),
     };
     if right {
         parts.reverse();
@@ -266,8 +274,8 @@ fn split<'s>(s: &'s str, mark: Option<&str>, most: usize, right: bool) -> Made<V
     Ok(parts)
 }
 
-/// The parts of a text between white space, the last first where they are cut from the right.
-fn words(s: &str, most: usize, right: bool) -> Vec<&str> {
+/// Splits at whitespace; the parts are in reverse order if `right`.
+fn words(s: &str, maxsplit: usize, right: bool) -> Vec<&str> {
     let mut parts = vec![];
     let mut rest = if right {
         s.trim_end_matches(is_space)
@@ -276,7 +284,7 @@ fn words(s: &str, most: usize, right: bool) -> Vec<&str> {
     };
     while !rest.is_empty() {
         let cut = match right {
-            _ if parts.len() == most => None,
+            _ if parts.len() == maxsplit => None,
             true => rest.rfind(is_space),
             false => rest.find(is_space),
         };
@@ -296,7 +304,7 @@ fn words(s: &str, most: usize, right: bool) -> Vec<&str> {
     parts
 }
 
-/// The lines of a text, with their breaks or without; a break at the end begins none.
+/// Python's `str.splitlines`.
 pub(super) fn lines(s: &str, keep: bool) -> Vec<&str> {
     let breaks = |c: char| {
         matches!(

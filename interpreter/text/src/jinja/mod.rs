@@ -1,4 +1,4 @@
-//! Jinja as `transformers` runs it: minijinja, with what differs from jinja2 in Python put right.
+//! Jinja as `transformers` runs it: minijinja, adapted to behave like Python's jinja2.
 //!
 //! `tests/reference/jinja.py` runs the same expressions in jinja2.
 
@@ -19,7 +19,7 @@ use regex::{Captures, Regex};
 pub(crate) use data::data;
 pub(crate) use limits::render;
 
-type Made<T> = std::result::Result<T, Error>;
+type JinjaResult<T> = std::result::Result<T, Error>;
 
 /// An environment with the settings, functions and filters that chat templates are written for.
 pub(crate) fn environment() -> Environment<'static> {
@@ -36,17 +36,15 @@ pub(crate) fn environment() -> Environment<'static> {
     limits::add(&mut environment);
     conditions::add(&mut environment);
     filters::add(&mut environment);
-    environment.add_function("raise_exception", |message: String| -> Made<Value> {
-        Err(refused(message))
+    environment.add_function("raise_exception", |message: String| -> JinjaResult<Value> {
+        Err(invalid(message))
     });
     environment.add_function("strftime_now", |format: String| clock::now(&format));
     environment
 }
 
-/// A template's text as [`environment`] takes it: `x[::-1]` becomes a method, since minijinja panics where `x` is
-/// empty.
+/// Rewrites a template's source for [`environment`]: `x[::-1]` becomes a method call, since minijinja panics on an empty `x`.
 pub(crate) fn rewritten(source: &str) -> String {
-    // The patterns are constants that compile.
     static TAG: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"(?s)\{[{%].*?[%}]\}").expect("a valid pattern"));
     static BACKWARDS: LazyLock<Regex> =
@@ -56,6 +54,6 @@ pub(crate) fn rewritten(source: &str) -> String {
     limits::with_counting(&TAG.replace_all(source, rewrite))
 }
 
-fn refused(message: impl Into<std::borrow::Cow<'static, str>>) -> Error {
+fn invalid(message: impl Into<std::borrow::Cow<'static, str>>) -> Error {
     Error::new(ErrorKind::InvalidOperation, message)
 }

@@ -1,4 +1,4 @@
-//! Values as Python writes them: `str(x)`, `repr(x)` and `json.dumps(x)`.
+//! Python's formatting of values: `str(x)`, `repr(x)` and `json.dumps(x)`.
 
 use std::fmt::Write;
 use std::sync::LazyLock;
@@ -6,19 +6,19 @@ use std::sync::LazyLock;
 use minijinja::value::{Value, ValueKind};
 use regex::Regex;
 
-use super::{Made, limits, refused};
+use super::{JinjaResult, invalid, limits};
 
-/// `str(x)`: what a template writes for a value.
+/// `str(x)`, a template's output for a value.
 pub(super) fn text(value: &Value) -> String {
     match value.as_str() {
         Some(text) => text.to_string(),
         None if value.is_undefined() => String::new(),
-        None => shown(value),
+        None => repr(value),
     }
 }
 
-/// `repr(x)`: how a value looks within a list.
-fn shown(value: &Value) -> String {
+/// `repr(x)`, used for the items of a list.
+fn repr(value: &Value) -> String {
     if limits::count(value).is_err() {
         // The rendering fails as a whole.
         return String::new();
@@ -40,30 +40,33 @@ fn shown(value: &Value) -> String {
 }
 
 /// `between.join(items)`
-pub(super) fn joined(items: impl Iterator<Item = Made<Value>>, between: &str) -> Made<String> {
+pub(super) fn joined(
+    items: impl Iterator<Item = JinjaResult<Value>>,
+    between: &str,
+) -> JinjaResult<String> {
     let texts = items.map(|item| {
         let text = text(&item?);
         limits::spend(text.len() + between.len() + size_of::<String>()).map(|()| text)
     });
-    Ok(texts.collect::<Made<Vec<String>>>()?.join(between))
+    Ok(texts.collect::<JinjaResult<Vec<String>>>()?.join(between))
 }
 
 /// `[1, 'two']`
 pub(super) fn list(items: impl Iterator<Item = Value>) -> String {
-    let items: Vec<String> = items.map(|item| shown(&item)).collect();
+    let items: Vec<String> = items.map(|item| repr(&item)).collect();
     format!("[{}]", items.join(", "))
 }
 
 /// `{'one': 1}`
 pub(super) fn dict(entries: impl Iterator<Item = (Value, Value)>) -> String {
-    let entry = |(key, value): (Value, Value)| format!("{}: {}", shown(&key), shown(&value));
+    let entry = |(key, value): (Value, Value)| format!("{}: {}", repr(&key), repr(&value));
     let entries: Vec<String> = entries.map(entry).collect();
     format!("{{{}}}", entries.join(", "))
 }
 
-/// A text in quotes: single ones, unless these alone stand in it.
+/// `repr` of a string: single quotes, unless it contains those and no double quotes.
 fn quoted(text: &str) -> String {
-    // What Python's `str.isprintable` is false for; the pattern is a constant that compiles.
+    // Characters for which Python's `str.isprintable` is false.
     static HIDDEN: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"[\p{C}\p{Z}&&[^ ]]").expect("a valid pattern"));
     let quote = if text.contains('\'') && !text.contains('"') {
@@ -92,8 +95,7 @@ fn quoted(text: &str) -> String {
     out
 }
 
-/// Whole numbers as they are; others with the fewest digits that name them, and with an exponent where they are
-/// very small or large.
+/// `repr` of a number: floats have the shortest digits that round-trip, and an exponent if very small or large.
 fn number(value: &Value) -> String {
     let Some(x) = f64::try_from(value.clone())
         .ok()
@@ -105,7 +107,7 @@ fn number(value: &Value) -> String {
         return x.to_string().to_lowercase();
     }
     let scientific = format!("{x:e}");
-    // Rust writes every finite number so.
+    // Rust formats every finite number with an exponent here.
     let (digits, exponent) = scientific.split_once('e').expect("an exponent");
     match exponent.parse::<i32>().unwrap_or_default() {
         -4..=15 => format!("{x:?}"),
@@ -116,26 +118,26 @@ fn number(value: &Value) -> String {
     }
 }
 
-/// How `json.dumps` writes.
+/// Options of `json.dumps`.
 #[derive(Debug)]
-pub(super) struct Json {
-    /// What a level adds at the beginning of a line; without it all is one line.
+pub(super) struct JsonOptions {
+    /// Indentation per level; `None` writes a single line.
     pub indent: Option<String>,
-    /// Between entries, and behind a key.
+    /// Item separator and key separator.
     pub separators: (String, String),
     pub ascii: bool,
     pub sorted: bool,
 }
 
-impl Json {
+impl JsonOptions {
     /// `json.dumps(value)`
-    pub(super) fn write(&self, value: &Value) -> Made<String> {
+    pub(super) fn write(&self, value: &Value) -> JinjaResult<String> {
         let mut out = String::new();
         self.value(&mut out, value, 0)?;
         Ok(out)
     }
 
-    fn value(&self, out: &mut String, value: &Value, depth: usize) -> Made<()> {
+    fn value(&self, out: &mut String, value: &Value, depth: usize) -> JinjaResult<()> {
         limits::count(value)?;
         limits::spend(
             self.separators.0.len() + self.indent.as_ref().map_or(0, String::len) * depth,
@@ -160,7 +162,7 @@ impl Json {
                 self.each(out, ['{', '}'], &pairs, depth, |out, (key, value)| {
                     match key.kind() {
                         ValueKind::String => self.value(out, key, depth)?,
-                        // Other keys become texts: `true`, `1`.
+                        // Other keys become strings: `true`, `1`.
                         _ => {
                             let mut inner = String::new();
                             self.value(&mut inner, key, depth)?;
@@ -171,7 +173,7 @@ impl Json {
                     self.value(out, value, depth + 1)
                 })?;
             }
-            other => return Err(refused(format!("{other} is not JSON serializable"))),
+            other => return Err(invalid(format!("{other} is not JSON serializable"))),
         }
         Ok(())
     }
@@ -182,8 +184,8 @@ impl Json {
         [open, close]: [char; 2],
         items: &[T],
         depth: usize,
-        write: impl Fn(&mut String, &T) -> Made<()>,
-    ) -> Made<()> {
+        write: impl Fn(&mut String, &T) -> JinjaResult<()>,
+    ) -> JinjaResult<()> {
         let line = |out: &mut String, depth: usize| {
             if let Some(indent) = &self.indent {
                 out.push('\n');

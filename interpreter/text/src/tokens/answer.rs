@@ -1,4 +1,4 @@
-//! A prompt and its response from the data as token ids: the one place that makes them, for runs and checks.
+//! Tokenizes a prompt with a response from the dataset, for runs and checks alike.
 
 use std::ops::Range;
 
@@ -8,12 +8,12 @@ use rlhf_lang::diag::Diagnostic;
 use super::{Ending, Tokens, Turn};
 use crate::Conversation;
 
-/// Words of the data.
+/// A prompt or a response from the dataset.
 #[derive(Clone, Copy, Debug)]
 pub enum Said<'a> {
-    /// A text as it is.
+    /// Plain text.
     Text(&'a str),
-    /// Messages, which the chat template writes.
+    /// Messages, rendered by the chat template.
     Chat(&'a Conversation),
 }
 
@@ -29,71 +29,73 @@ impl<'a> From<&'a Conversation> for Said<'a> {
     }
 }
 
-/// A prompt with its response.
+/// A tokenized prompt with its response.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Answer {
     /// The prompt's tokens, at least one.
     pub prompt: Vec<u32>,
-    /// All that follows it, with the end token, uncut.
+    /// The response's tokens, including EOS; not truncated.
     pub response: Vec<u32>,
-    /// Whether each response token is one that the assistant says and that is to be learnt.
+    /// Loss mask: whether each response token belongs to an assistant message that is trained on.
     pub assistant: Vec<bool>,
-    /// What is said, as a text.
+    /// The response as text.
     pub text: String,
-    /// What a reader of the data should know of it: warnings without a place.
+    /// Warnings about this example, without labels.
     pub remarks: Vec<Diagnostic>,
 }
 
-/// Tokens and the bytes of the text that they stand for.
-pub(crate) type Pieces = (Vec<u32>, Vec<Range<usize>>);
+/// Token ids and their byte offsets in the text.
+pub(crate) type TokenSpans = (Vec<u32>, Vec<Range<usize>>);
 
-/// What a tokenizer does at the edges of a text.
+/// A tokenizer's behaviour at the start of a text.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Edges {
-    /// The tokens that it puts before a text, such as BOS.
+pub(crate) struct TextStart {
+    /// Special tokens that it prepends, such as BOS.
     before: Vec<u32>,
-    /// A text that stands alone has the tokens that it has behind another one.
-    alike: bool,
+    /// Whether a text has the same tokens alone as after other text: no prefix space is added.
+    is_context_free: bool,
 }
 
-impl Edges {
-    pub(crate) fn of(tokenizer: &tokenizers::Tokenizer) -> Edges {
+impl TextStart {
+    pub(crate) fn of(tokenizer: &tokenizers::Tokenizer) -> TextStart {
         let ids = |text: &str| {
             let encoding = tokenizer.encode_fast(text, false);
             encoding.map_or(vec![], |e| e.get_ids().to_vec())
         };
         let line = ids("\n");
-        let alike = |text: &&str| ids(&format!("\n{text}")) == [line.clone(), ids(text)].concat();
+        let is_context_free =
+            |text: &&str| ids(&format!("\n{text}")) == [line.clone(), ids(text)].concat();
         let around = tokenizer.encode("a", true).ok();
         let before = around.map(|e| {
             let added = e.get_special_tokens_mask().iter().take_while(|m| **m == 1);
             e.get_ids()[..added.count()].to_vec()
         });
-        Edges {
+        TextStart {
             before: before.unwrap_or_default(),
-            alike: ["a", "1", "The"].iter().all(alike),
+            is_context_free: ["a", "1", "The"].iter().all(is_context_free),
         }
     }
 }
 
 impl Tokens {
-    /// The tokens that a model is asked with. A chat asks for the assistant's answer. What the tokenizer puts
-    /// behind a text is left out, since the model goes on there. None for an empty text where it puts nothing
-    /// before one either.
+    /// Tokenizes a prompt; a chat ends with the generation prompt. Special tokens that the tokenizer appends are dropped, since the
+    /// model continues there. Empty for an empty text if the tokenizer prepends nothing.
     pub fn prompt(&self, prompt: Said) -> Result<Vec<u32>> {
         match prompt {
-            Said::Text(text) => Ok([&self.edges.before[..], &self.encode(text, false)?].concat()),
+            Said::Text(text) => {
+                Ok([&self.text_start.before[..], &self.encode(text, false)?].concat())
+            }
             Said::Chat(chat) => self.chat(chat),
         }
     }
 
-    /// A prompt and its response. The prompt has the tokens of [`Tokens::prompt`], and the response those that
-    /// it has behind them, also where a tokenizer puts a space before a text that stands alone.
+    /// Tokenizes a prompt as [`Tokens::prompt`] does, and the response as its continuation, without the prefix space that a
+    /// tokenizer may add to a text on its own.
     ///
-    /// A text ends with the end token that belongs there, unless it brings one. Behind an empty prompt, its
-    /// first token is the prompt.
+    /// A text response gets the matching EOS token unless it ends with one. After an empty prompt, its first token becomes the
+    /// prompt.
     ///
-    /// An error for messages that the template does not write behind the prompt, and D310 without a template.
+    /// Fails for messages that the template does not render after the prompt; D310 without a template.
     pub fn answer(&self, prompt: Said, response: Said) -> Result<Answer> {
         if let Said::Chat(chat) = prompt
             && chat.sampled().is_some()
@@ -104,33 +106,33 @@ impl Tokens {
                 ..answer
             });
         }
-        let (before, text, ending, mut asked) = match (prompt, response) {
+        let (before, text, ending, mut prompt_ids) = match (prompt, response) {
             (Said::Chat(prompt), Said::Chat(response)) => return self.turns(prompt, response),
             (Said::Text(_), Said::Chat(_)) => {
                 let message = "messages answer a chat, and this prompt is a text";
                 return Err(failure(message));
             }
             (Said::Text(before), Said::Text(text)) => {
-                let asked = self.prompt(prompt)?;
+                let prompt_ids = self.prompt(prompt)?;
                 (
                     before.to_string(),
                     text.to_string(),
                     self.end_of_text(),
-                    asked,
+                    prompt_ids,
                 )
             }
             (Said::Chat(prompt), Said::Text(text)) => {
                 let before = self.render(prompt, Turn::Open)?;
-                let text = format!("{}{text}", self.answering.gap);
-                let asked = self.encode(&before, false)?;
-                (before, text, self.end_of_turn(), asked)
+                let text = format!("{}{text}", self.turn_format.gap);
+                let prompt_ids = self.encode(&before, false)?;
+                (before, text, self.end_of_turn(), prompt_ids)
             }
         };
-        let mut response_ids = self.ended(&before, text, ending)?;
-        if asked.is_empty() && response_ids.len() > 1 {
-            asked.push(response_ids.remove(0));
+        let mut response_ids = self.encode_with_eos(&before, text, ending)?;
+        if prompt_ids.is_empty() && response_ids.len() > 1 {
+            prompt_ids.push(response_ids.remove(0));
         }
-        if asked.is_empty() {
+        if prompt_ids.is_empty() {
             return Err(Box::new(
                 failure("the prompt and the response are empty")
                     .help("a model needs at least one token to continue from"),
@@ -141,7 +143,7 @@ impl Tokens {
             Said::Chat(_) => "",
         };
         Ok(Answer {
-            prompt: asked,
+            prompt: prompt_ids,
             assistant: vec![true; response_ids.len()],
             response: response_ids,
             text: said.into(),
@@ -149,39 +151,44 @@ impl Tokens {
         })
     }
 
-    /// The tokens of a text behind another, with what ends it. One that the text brings is not doubled.
-    fn ended(&self, before: &str, text: String, ending: Option<&Ending>) -> Result<Vec<u32>> {
+    /// Tokenizes `text` as the continuation of `before` and appends EOS, unless the text ends with one.
+    fn encode_with_eos(
+        &self,
+        before: &str,
+        text: String,
+        ending: Option<&Ending>,
+    ) -> Result<Vec<u32>> {
         let brought = text.trim_end();
         let ends = |id: &u32| {
             self.text_of(*id)
                 .is_some_and(|end| !end.is_empty() && brought.ends_with(&end))
         };
         if self.eos().iter().any(ends) {
-            return Ok(self.behind(before, brought)?.0);
+            return Ok(self.encode_after(before, brought)?.0);
         }
         let Some(Ending { text: end, id }) = ending else {
-            return Ok(self.behind(before, &text)?.0);
+            return Ok(self.encode_after(before, &text)?.0);
         };
-        let ids = self.behind(before, &format!("{text}{end}"))?.0;
+        let ids = self.encode_after(before, &format!("{text}{end}"))?.0;
         if ids.last() == Some(id) {
             return Ok(ids);
         }
-        // A token that is not read from texts.
-        let mut ids = self.behind(before, &text)?.0;
+        // The tokenizer does not match this token in text.
+        let mut ids = self.encode_after(before, &text)?.0;
         ids.push(*id);
         Ok(ids)
     }
 
-    /// The tokens that a text has behind another, whose own tokens stay as they are. Of a text of megabytes only a beginning
-    /// is read, which is longer than any response may be.
-    pub(crate) fn behind(&self, before: &str, text: &str) -> Result<Pieces> {
-        let text = self.readable(text);
-        if !self.edges.alike {
+    /// Tokenizes `text` as the continuation of `before`, whose tokens stay unchanged. Of a text of megabytes only a prefix is
+    /// tokenized, which is longer than any response may be.
+    pub(crate) fn encode_after(&self, before: &str, text: &str) -> Result<TokenSpans> {
+        let text = self.bounded_text(text);
+        if !self.text_start.is_context_free {
             let first = self.encode(before, false)?;
             if let Some(pieces) = self.rest(&first, before.len(), &format!("{before}{text}"))? {
                 return Ok(pieces);
             }
-            // A token would reach over the border. Behind a line break no space is put before a text.
+            // A token would span the boundary. After a newline no prefix space is added.
             let line = self.encode("\n", false)?;
             if let Some(pieces) = self.rest(&line, 1, &format!("\n{text}"))? {
                 return Ok(pieces);
@@ -191,15 +198,15 @@ impl Tokens {
         Ok(pieces.unwrap_or_default())
     }
 
-    /// The pieces of a text behind its first tokens, which end at a byte; none where it begins with others.
-    fn rest(&self, first: &[u32], from: usize, text: &str) -> Result<Option<Pieces>> {
+    /// The tokens of `text` after the tokens `first`, which end at byte `from`; `None` if it starts with others.
+    fn rest(&self, first: &[u32], from: usize, text: &str) -> Result<Option<TokenSpans>> {
         let encoding = self.tokenizer.encode(text, false);
         let encoding = encoding.map_err(|e| failure(format!("the tokenizer failed: {e}")))?;
         let Some(ids) = encoding.get_ids().strip_prefix(first) else {
             return Ok(None);
         };
-        let places = encoding.get_offsets()[first.len()..].iter();
-        let places = places.map(|(lo, hi)| lo.saturating_sub(from)..hi.saturating_sub(from));
-        Ok(Some((ids.to_vec(), places.collect())))
+        let offsets = encoding.get_offsets()[first.len()..].iter();
+        let offsets = offsets.map(|(lo, hi)| lo.saturating_sub(from)..hi.saturating_sub(from));
+        Ok(Some((ids.to_vec(), offsets.collect())))
     }
 }

@@ -1,43 +1,43 @@
-//! What ends a response.
+//! EOS tokens: the end of a plain response and of an assistant turn.
 
 use super::{Tokens, Turn};
 use crate::{Conversation, Message};
 
-/// A text that no data has and no template changes.
-pub(crate) const MARK: &str = "qzjxmarkqzjx";
+/// Sentinel content that occurs in no dataset and that no template changes.
+pub(crate) const SENTINEL: &str = "qzjxmarkqzjx";
 
-/// What follows the last word of a response.
+/// The suffix of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ending {
-    /// All that is written, the end token last.
+    /// The suffix as text, ending with the EOS token.
     pub text: String,
-    /// The end token.
+    /// The id of the EOS token.
     pub id: u32,
 }
 
-/// An answer as a template writes it.
+/// The template's framing of an assistant turn.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Answering {
-    /// White space between the request for an answer and the answer.
+pub(crate) struct TurnFormat {
+    /// Whitespace between the generation prompt and the content.
     pub gap: String,
-    /// What ends it.
+    /// The suffix after the content.
     pub end: Option<Ending>,
-    /// Whether the template writes no end of its own, so that the next role's mark is the end token, as in GLM.
+    /// Whether the template writes no end of turn, so that the next role's token serves as EOS, as in GLM.
     pub ends_by_role: bool,
 }
 
-impl Answering {
-    /// Asks the template of `tokens`, whose checkpoint names `stops` as end tokens: the first of them behind
-    /// an answer ends it, else the last of the tokenizer's added tokens there, else the one that opens the user's next message.
-    pub(crate) fn of(tokens: &Tokens, stops: &[u32]) -> Answering {
+impl TurnFormat {
+    /// Probes the template. `stops` are the checkpoint's EOS ids: the first of them after the content ends a turn, else the last
+    /// added token there, else the one that opens the next user message.
+    pub(crate) fn of(tokens: &Tokens, stops: &[u32]) -> TurnFormat {
         let asked = Conversation::user("What is said?");
-        let whole = asked.followed_by(&[Message::new("assistant", MARK)]);
+        let whole = asked.followed_by(&[Message::new("assistant", SENTINEL)]);
         let by_role = || tokens.opening_end(&whole, &Message::new("user", "And then?"), stops);
         let Ok(whole) = tokens.render(&whole, Turn::Closed) else {
-            return Answering::default();
+            return TurnFormat::default();
         };
-        let Some((before, after)) = whole.rsplit_once(MARK) else {
-            return Answering::default();
+        let Some((before, after)) = whole.rsplit_once(SENTINEL) else {
+            return TurnFormat::default();
         };
         let open = tokens.render(&asked, Turn::Open).ok();
         let gap = open.and_then(|open| before.strip_prefix(open.as_str()));
@@ -56,7 +56,7 @@ impl Answering {
             id,
         });
         let by_role = end.is_none().then(by_role).flatten();
-        Answering {
+        TurnFormat {
             gap: gap.into(),
             ends_by_role: by_role.is_some(),
             end: end.or(by_role),
@@ -65,7 +65,7 @@ impl Answering {
 }
 
 impl Tokens {
-    /// The one of `stops` with which the template opens the message `next` behind a conversation.
+    /// The token of `stops` with which the template opens the message `next` after an assistant turn.
     pub(crate) fn opening_end(
         &self,
         chat: &Conversation,
@@ -74,14 +74,14 @@ impl Tokens {
     ) -> Option<Ending> {
         let answered = chat.with([
             Message::new("user", "What is said?"),
-            Message::new("assistant", MARK),
+            Message::new("assistant", SENTINEL),
             next.clone(),
         ]);
         let text = self.render(&answered, Turn::Closed).ok()?;
-        self.leading_end(text.rsplit_once(MARK)?.1, stops)
+        self.leading_end(text.rsplit_once(SENTINEL)?.1, stops)
     }
 
-    /// The one of `stops` that a text begins with, and the white space before it.
+    /// The token of `stops` that a text starts with, including the whitespace before it.
     pub(crate) fn leading_end(&self, text: &str, stops: &[u32]) -> Option<Ending> {
         stops.iter().find_map(|&id| {
             let end = self.text_of(id).filter(|end| !end.is_empty())?;
@@ -93,28 +93,26 @@ impl Tokens {
         })
     }
 
-    /// The ids that end a response when a model writes: those that the checkpoint names
-    /// (`generation_config.json`, else `config.json`), in their order, the tokenizer's `eos_token`, and what the
-    /// template writes behind an answer. A trained model has to stop at each of them.
+    /// The ids that stop generation: those of `generation_config.json` (else `config.json`) in their order, the tokenizer's
+    /// `eos_token`, and the template's end of turn. A trained model has to stop at each of them.
     pub fn eos(&self) -> &[u32] {
         &self.eos
     }
 
-    /// What ends a response to a chat: as the template ends an answer; a text's end where it writes none.
+    /// The suffix of a chat response: the template's end of turn, else [`Tokens::end_of_text`].
     pub fn end_of_turn(&self) -> Option<&Ending> {
-        self.answering.end.as_ref().or(self.end_of_text.as_ref())
+        self.turn_format.end.as_ref().or(self.end_of_text.as_ref())
     }
 
-    /// What ends a response to a plain text: the tokenizer's `eos_token`; the checkpoint's first end token where
-    /// it has none.
+    /// The suffix of a plain-text response: the tokenizer's `eos_token`, else the checkpoint's first EOS id.
     pub fn end_of_text(&self) -> Option<&Ending> {
         self.end_of_text.as_ref()
     }
 
-    /// The end token that the template writes behind an answer and that the checkpoint's own settings do not
-    /// stop at: other programs would let a model that was trained on chats write on.
+    /// The template's end of turn if the checkpoint's config does not list it as EOS: other engines would not stop a model that was
+    /// trained on chats.
     pub fn unlisted_end(&self) -> Option<&Ending> {
-        let end = self.answering.end.as_ref()?;
+        let end = self.turn_format.end.as_ref()?;
         (!self.listed.contains(&end.id)).then_some(end)
     }
 }

@@ -1,4 +1,4 @@
-//! Texts of many megabytes. Tokenising takes 150 bytes of memory per byte, so such a text is first counted in chunks.
+//! Guards against huge texts. Tokenizing takes 150 bytes of memory per byte, so their tokens are first counted in chunks.
 
 use rlhf_base::Result;
 use rlhf_lang::diag::Diagnostic;
@@ -7,30 +7,30 @@ use rlhf_lang::display::number;
 use super::Tokens;
 use crate::Message;
 
-/// Bytes of a chunk; shorter texts are tokenised without counting.
+/// Chunk size in bytes; shorter texts are tokenized without counting.
 const CHUNK: usize = 1 << 18;
-/// Shorter conversations are rendered without counting.
+/// Conversations with at most this many messages are rendered without counting.
 const MESSAGES: usize = 128;
-/// The context length that is assumed until a model's is known.
+/// Context length assumed until the model's is known.
 pub(super) const POSITIONS: usize = 1 << 20;
-/// Bytes per token beyond which a text is taken not to fit.
+/// Bytes per token beyond which a text is assumed not to fit the context.
 pub const DENSEST: usize = 32;
 
 impl Tokens {
-    /// This tokenizer for a model with a context length.
+    /// Sets the model's context length.
     pub fn within(self, positions: usize) -> Tokens {
         Tokens { positions, ..self }
     }
 
-    /// The beginning of a text that is surely longer than the context; all of a text that may fit.
-    pub(super) fn readable<'t>(&self, text: &'t str) -> &'t str {
+    /// A prefix of `text` that certainly exceeds the context length, or all of a text that may fit.
+    pub(super) fn bounded_text<'t>(&self, text: &'t str) -> &'t str {
         let (mut read, mut count) = (0, 0);
         while text.len() - read > CHUNK {
             let end = (read..=read + CHUNK)
                 .rfind(|end| text.is_char_boundary(*end))
                 .unwrap_or(text.len());
             let chunk = self.tokenizer.encode_fast(&text[read..end], false);
-            // A chunk's border may add a few tokens.
+            // A chunk boundary may add a few tokens.
             count += chunk.map_or(0, |ids| ids.len().saturating_sub(16));
             read = end;
             if count > self.positions || read > DENSEST * self.positions {
@@ -40,16 +40,16 @@ impl Tokens {
         text
     }
 
-    /// The first messages, as many as are surely longer than the context; all that may fit. Each answer renders all before it.
-    pub(super) fn readable_messages<'m>(&self, messages: &'m [Message]) -> &'m [Message] {
+    /// A prefix of `messages` that certainly exceeds the context length, or all. Each assistant turn renders all before it.
+    pub(super) fn bounded_messages<'m>(&self, messages: &'m [Message]) -> &'m [Message] {
         let mut count = 0;
         let overflows = |message: &Message| {
-            // A template may leave out a thought.
+            // A template may drop the reasoning.
             let text = message.text();
             let said = text.rsplit("</think>").next().unwrap_or_default();
             count += 1 + self
                 .tokenizer
-                .encode_fast(self.readable(said), false)
+                .encode_fast(self.bounded_text(said), false)
                 .map_or(0, |ids| ids.len());
             count > 2 * self.positions
         };
@@ -59,9 +59,9 @@ impl Tokens {
         last.map_or(messages, |last| &messages[..=last])
     }
 
-    /// M119 for a text that is surely longer than the context.
+    /// M119 for a text that certainly exceeds the context length.
     pub(super) fn check_length(&self, text: &str) -> Result<()> {
-        if self.readable(text).len() == text.len() {
+        if self.bounded_text(text).len() == text.len() {
             return Ok(());
         }
         let size = number::bytes(text.len() as u64);

@@ -1,14 +1,14 @@
 //! A model's tokenizer and chat template.
 
 mod answer;
+mod dropped_fields;
 pub(crate) mod ending;
-mod left_out;
 mod length;
+mod loading;
 mod padding;
 mod reply;
-mod shown;
-mod stored;
 mod template;
+mod template_message;
 mod turns;
 
 use std::collections::HashSet;
@@ -20,9 +20,9 @@ use serde_json::{Map, Value as Json};
 use tokenizers::Tokenizer;
 
 use crate::Conversation;
-use answer::Edges;
-use ending::Answering;
-use stored::Stored;
+use answer::TextStart;
+use ending::TurnFormat;
+use loading::TokenizerFiles;
 use template::{Rendered, Template};
 
 pub use answer::{Answer, Said};
@@ -35,36 +35,36 @@ pub use padding::Padding;
 pub struct Tokens {
     tokenizer: Tokenizer,
     pub(crate) eos: Vec<u32>,
-    /// Those of them that the checkpoint names.
+    /// The EOS ids that the checkpoint's config lists.
     listed: Vec<u32>,
     bos: Option<u32>,
     pad: Option<u32>,
     template: Option<Template>,
-    edges: Edges,
+    text_start: TextStart,
     end_of_text: Option<Ending>,
-    answering: Answering,
-    left_out: left_out::Known,
+    turn_format: TurnFormat,
+    dropped_fields: dropped_fields::DroppedFieldCache,
     /// The context length of the model.
     positions: usize,
 }
 
-/// How a rendered conversation ends.
+/// The end of a rendered conversation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn {
-    /// With the generation prompt: the assistant is about to speak.
+    /// With the generation prompt (`add_generation_prompt=True`).
     Open,
-    /// After the last message.
+    /// Without the generation prompt.
     Closed,
 }
 
 impl Tokens {
     /// Reads the tokenizer, the chat template and the EOS ids of a checkpoint's folder.
     pub fn load(dir: &Path) -> Result<Tokens> {
-        let Stored {
+        let TokenizerFiles {
             tokenizer,
             special,
             config,
-        } = stored::read(dir)?;
+        } = loading::read(dir)?;
         let listed = eos_ids(dir)?;
         let template = match template::source(dir, &config)? {
             None => None,
@@ -79,19 +79,19 @@ impl Tokens {
         let mut tokens = Tokens {
             bos: named("bos_token"),
             pad: named("pad_token"),
-            edges: Edges::of(&tokenizer),
+            text_start: TextStart::of(&tokenizer),
             tokenizer,
             eos: vec![],
             template,
             end_of_text: end,
-            answering: Answering::default(),
-            left_out: left_out::Known::default(),
+            turn_format: TurnFormat::default(),
+            dropped_fields: dropped_fields::DroppedFieldCache::default(),
             listed,
             positions: length::POSITIONS,
         };
         let stops = [&tokens.listed[..], own.as_slice()].concat();
-        tokens.answering = Answering::of(&tokens, &stops);
-        let turn = tokens.answering.end.as_ref().map(|end| end.id);
+        tokens.turn_format = TurnFormat::of(&tokens, &stops);
+        let turn = tokens.turn_format.end.as_ref().map(|end| end.id);
         let mut seen = HashSet::new();
         tokens.eos = stops
             .into_iter()
@@ -101,13 +101,13 @@ impl Tokens {
         Ok(tokens)
     }
 
-    /// A tokenizer.json for a copy of a checkpoint's folder, where transformers 4 and 5 would read the one that is
-    /// there in two ways. It goes with the class `PreTrainedTokenizerFast` and these special tokens.
+    /// A `tokenizer.json` and its special tokens for an exported checkpoint, to be loaded as `PreTrainedTokenizerFast`. `None`
+    /// unless transformers 4 and 5 would read the folder's own file differently.
     pub fn common(dir: &Path) -> Result<Option<(String, Map<String, Json>)>> {
-        stored::common(dir)
+        loading::common(dir)
     }
 
-    /// Token ids of a text. `special` adds what the tokenizer puts around a text, such as BOS.
+    /// Token ids of a text. `special` is `add_special_tokens`: it adds BOS and the like.
     ///
     /// M119 for a text of megabytes that cannot fit into the context.
     pub fn encode(&self, text: &str, special: bool) -> Result<Vec<u32>> {
@@ -123,7 +123,7 @@ impl Tokens {
     /// The text of token ids, without special tokens.
     pub fn decode(&self, ids: &[u32]) -> String {
         self.tokenizer.decode(ids, true).unwrap_or_else(|_| {
-            // A decoder that refuses the sequence: the tokens as they are.
+            // Falls back to the raw tokens if the decoder rejects the sequence.
             ids.iter()
                 .filter_map(|id| self.tokenizer.id_to_token(*id))
                 .collect()
@@ -154,8 +154,7 @@ impl Tokens {
         texts
     }
 
-    /// A conversation through the template, with the generation prompt. The template writes every
-    /// special token itself, so none is added.
+    /// Tokenizes a conversation with the generation prompt. The template writes all special tokens, so none is added.
     pub fn chat(&self, chat: &Conversation) -> Result<Vec<u32>> {
         match chat.sampled() {
             Some((ids, [])) => Ok(ids.to_vec()),
@@ -164,14 +163,14 @@ impl Tokens {
         }
     }
 
-    /// A conversation as text. [`Tokens::chat`] tokenises the open one.
+    /// Applies the chat template. [`Tokens::chat`] tokenizes the result for [`Turn::Open`].
     ///
     /// D310 without a template.
     pub fn render(&self, chat: &Conversation, turn: Turn) -> Result<String> {
-        Ok(self.marked(chat, turn)?.text)
+        Ok(self.render_marked(chat, turn)?.text)
     }
 
-    fn marked(&self, chat: &Conversation, turn: Turn) -> Result<Rendered> {
+    fn render_marked(&self, chat: &Conversation, turn: Turn) -> Result<Rendered> {
         match &self.template {
             Some(template) => template.render(chat, turn),
             None => Err(Box::new(
@@ -187,12 +186,12 @@ impl Tokens {
         }
     }
 
-    /// The template's text.
+    /// The chat template's source.
     pub fn template(&self) -> Option<&str> {
         self.template.as_ref().map(Template::text)
     }
 
-    /// Whether [`Tokens::chat`] can work.
+    /// Whether the checkpoint has a chat template.
     pub fn has_template(&self) -> bool {
         self.template.is_some()
     }
@@ -204,20 +203,20 @@ impl Tokens {
         theirs.iter().all(|(token, id)| own.get(token) == Some(id))
     }
 
-    /// The largest id; ids may leave some out.
+    /// The largest token id; ids need not be contiguous.
     pub fn last_id(&self) -> Option<u32> {
         let own = (self.tokenizer.get_vocab_size(false) as u32).checked_sub(1);
         let added = self.tokenizer.get_added_tokens_decoder();
         own.max(added.into_keys().max())
     }
 
-    /// The number of token ids.
+    /// The vocabulary size, including added tokens.
     pub fn vocab(&self) -> usize {
         self.tokenizer.get_vocab_size(true)
     }
 }
 
-/// A JSON object in a file; empty where there is no file.
+/// Reads a JSON object from a file; empty if the file is missing.
 fn object(path: &Path) -> Result<Map<String, Json>> {
     if !path.is_file() {
         return Ok(Map::new());
@@ -228,7 +227,7 @@ fn object(path: &Path) -> Result<Map<String, Json>> {
         .map_err(|e| failure(format!("`{}` is not a JSON object: {e}", path.display())))
 }
 
-/// The end tokens that a checkpoint names.
+/// The EOS ids in a checkpoint's config files.
 fn eos_ids(dir: &Path) -> Result<Vec<u32>> {
     let named = |file: &str| -> Result<Vec<u32>> {
         let config = object(&dir.join(file))?;

@@ -1,19 +1,19 @@
-//! Padding: the token that fills up a batch of texts, and the rows that fill up an embedding.
+//! Padding: the pad token of a batch, and the unused ids of a padded vocabulary.
 
 use super::Tokens;
 
-/// A token that no text ends with, so that the last one before it is the text's own.
+/// A pad token that ends no text, so that the last token before the padding is the text's own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Padding {
-    /// Its id.
+    /// The token id.
     pub id: u32,
-    /// Its name in the vocabulary.
+    /// The token's string in the vocabulary.
     pub text: String,
 }
 
 impl Tokens {
-    /// What fills up a batch for a model that scores the last token of a text: the checkpoint's own padding, unless
-    /// texts end with it; else another special token, rather one that is meant for it or for nothing.
+    /// The pad token for a model that scores the last token: the checkpoint's own unless it is an EOS token; else another special
+    /// token, preferably one named for padding or an unused one.
     pub fn padding(&self) -> Option<Padding> {
         let special = self.tokenizer.get_added_tokens_decoder().into_iter();
         let special = special.filter(|(id, token)| token.special && !self.eos.contains(id));
@@ -34,13 +34,13 @@ impl Tokens {
         };
         let special = special.map(|(id, token)| (rank(id, &token.content), id, token.content));
         let chosen = special.min().map(|(_, id, text)| (id, text));
-        let (id, text) = chosen.or_else(|| self.unwritten())?;
+        let (id, text) = chosen.or_else(|| self.unused_token())?;
         Some(Padding { id, text })
     }
 
-    /// An ordinary token whose name does not occur in texts, so that making it special changes no tokenization. The best is
-    /// the last word with the sign for a space; a vocabulary without words has the byte 0, or else that sign alone.
-    fn unwritten(&self) -> Option<(u32, String)> {
+    /// An ordinary token whose string never occurs in text, so that making it special changes no tokenization. Preferably the last
+    /// word with a space marker; a vocabulary without words has byte 0, or else the marker alone.
+    fn unused_token(&self) -> Option<(u32, String)> {
         let merit = |name: &str| match name.chars().count() {
             3.. if name.starts_with(['Ġ', '▁']) => Some(3),
             _ if name == "Ā" || name == "<0x00>" => Some(2),
@@ -54,15 +54,12 @@ impl Tokens {
             .max()?;
         Some((id, name))
     }
-}
 
-impl Tokens {
-    /// The ids below `rows` without a token. Checkpoints pad their vocabulary to a round number, and what a model says
-    /// there has no text.
+    /// The ids below `rows` that have no token. Checkpoints pad their vocabulary to a round size, and such ids decode to nothing.
     pub fn vacant(&self, rows: usize) -> Vec<u32> {
         let mut is_taken = vec![false; rows];
         let named = self.tokenizer.get_vocab(true).into_values();
-        // An id that ends responses has its meaning without a text.
+        // An EOS id has a meaning even without a string.
         for id in named.chain(self.eos().iter().copied()) {
             if let Some(taken) = is_taken.get_mut(id as usize) {
                 *taken = true;

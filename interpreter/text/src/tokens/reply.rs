@@ -1,41 +1,42 @@
-//! What stands between two turns of a model. Nothing that it wrote goes through the template: a mark stands in its place, since
-//! templates rewrite earlier answers, and text does not always give the tokens back that it came from.
+//! The tokens between two turns of a multi-turn rollout. A sentinel replaces the sampled text in the template, since templates
+//! rewrite earlier turns, and re-tokenizing a text does not always give the sampled ids.
 
 use rlhf_base::Result;
 use rlhf_lang::diag::Diagnostic;
 
-use super::ending::MARK;
+use super::ending::SENTINEL;
 use super::{Tokens, Turn};
 use crate::{Conversation, Message};
 
 impl Tokens {
-    /// The tokens behind `written`, a turn in the conversation `of`: its end, `messages`, and the request for the next answer.
+    /// The tokens after `written`, a sampled turn of the conversation `of`: its end, `messages`, and the generation prompt.
     ///
-    /// D317 where the template refuses them.
+    /// D317 if the template rejects the messages.
     pub fn reply(
         &self,
         of: &Conversation,
         written: &[u32],
         messages: &[Message],
     ) -> Result<Vec<u32>> {
-        let mut ids = self.encode(&self.behind_answer(of, messages)?, false)?;
-        // An end token may swallow the spaces beside it, so it is tokenised along and dropped afterwards.
+        let mut ids = self.encode(&self.render_after_turn(of, messages)?, false)?;
+        // An EOS token may strip adjacent spaces, so it is tokenized too and dropped afterwards.
         let is_space =
             |id: &u32| !self.eos.contains(id) && self.decode_all(&[*id]).trim().is_empty();
         let spaces = ids.iter().take_while(|id| is_space(id)).count();
         let is_end = |id: Option<&u32>| id.is_some_and(|id| self.eos.contains(id));
         let (own, next) = (written.last(), ids.get(spaces));
-        // Where the end token is the next role's mark, another one cannot stand in for it.
-        if is_end(own) && is_end(next) && (own == next || !self.answering.ends_by_role) {
+        // If EOS is the next role's token, a different EOS token cannot replace it.
+        if is_end(own) && is_end(next) && (own == next || !self.turn_format.ends_by_role) {
             ids.drain(..=spaces);
         }
         Ok(ids)
     }
 
-    /// D317 unless the template shows a message of this kind behind an answer.
+    /// D317 unless the template renders a message of this kind after an assistant turn.
     pub fn check_reply(&self, like: &Message) -> Result<()> {
         let words = "And what then?";
-        let written = self.behind_answer(&Conversation::new([]), &[like.with("content", words)])?;
+        let written =
+            self.render_after_turn(&Conversation::new([]), &[like.with("content", words)])?;
         if written.contains(words) {
             return Ok(());
         }
@@ -45,15 +46,15 @@ impl Tokens {
         )))
     }
 
-    /// The text of token ids with their special tokens.
+    /// The text of token ids, including special tokens.
     pub(crate) fn decode_all(&self, ids: &[u32]) -> String {
         self.tokenizer
             .decode(ids, false)
             .unwrap_or_else(|_| self.decode(ids))
     }
 
-    fn behind_answer(&self, of: &Conversation, messages: &[Message]) -> Result<String> {
-        // A system message may hold switches of the template.
+    fn render_after_turn(&self, of: &Conversation, messages: &[Message]) -> Result<String> {
+        // A system message may hold switches for the template.
         let system = of
             .messages
             .iter()
@@ -61,7 +62,7 @@ impl Tokens {
             .count();
         let before = [
             Message::new("user", "What is said?"),
-            Message::new("assistant", MARK),
+            Message::new("assistant", SENTINEL),
         ];
         let whole = of.with([&of.messages[..system], &before, messages].concat());
         let text = self.render(&whole, Turn::Open);
@@ -73,7 +74,7 @@ impl Tokens {
             }
         })?;
         let (_, behind) = text
-            .split_once(MARK)
+            .split_once(SENTINEL)
             .ok_or_else(|| no_reply("it leaves out earlier answers"))?;
         Ok(behind.into())
     }

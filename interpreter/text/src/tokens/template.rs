@@ -1,4 +1,4 @@
-//! Chat templates: Jinja as `transformers` runs it.
+//! Loads and renders chat templates as `transformers` does.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,28 +13,27 @@ use rlhf_base::{Result, failure};
 use serde_json::{Map, Value as Json, json};
 
 use super::Turn;
-use super::shown::{Shown, in_parts};
+use super::template_message::{TemplateMessage, in_parts};
 use crate::jinja;
 use crate::{Conversation, Message};
 
-/// How the bytes between `{% generation %}` marks are told apart while a conversation is rendered: characters
-/// that Unicode keeps out of texts.
-const OPENS: char = '\u{fdd0}';
-const CLOSES: char = '\u{fdd1}';
+/// Unicode noncharacters that delimit `{% generation %}` blocks during rendering.
+const BLOCK_START: char = '\u{fdd0}';
+const BLOCK_END: char = '\u{fdd1}';
 
-/// The names of the templates for conversations, and for those with tools.
+/// Names of the default template and of the one for conversations with tools.
 const CHAT: &str = "chat";
 const TOOLS: &str = "tool_use";
 
-/// Bytes that a template may write beside what it makes of the conversation.
-const OWN_TEXT: usize = 1 << 20;
+/// Bytes that a template may output in addition to the conversation's content.
+const MAX_OWN_TEXT: usize = 1 << 20;
 
-/// A conversation as text.
+/// A rendered conversation.
 #[derive(Debug, PartialEq)]
 pub(super) struct Rendered {
     pub text: String,
-    /// The bytes of it that the template marks as said by the assistant.
-    pub said: Vec<Range<usize>>,
+    /// Byte ranges of the `{% generation %}` blocks.
+    pub generated: Vec<Range<usize>>,
 }
 
 /// A compiled template.
@@ -43,20 +42,20 @@ pub(super) struct Template {
     environment: Environment<'static>,
     text: String,
     reads_parts: OnceLock<bool>,
-    /// Bytes of the shortest conversation at which it met a limit. That takes long, so longer ones are not tried.
-    too_much: AtomicUsize,
+    /// Bytes of the shortest conversation that hit a limit. Hitting one is slow, so longer ones are not tried.
+    failing_size: AtomicUsize,
 }
 
-/// The texts of a checkpoint's templates.
+/// The sources of a checkpoint's chat templates.
 pub(super) struct Source {
-    /// For conversations.
+    /// The default template.
     text: String,
-    /// For conversations with tools, where that is another one.
+    /// The `tool_use` template, if there is one.
     with_tools: Option<String>,
 }
 
-/// The templates, as `AutoTokenizer` finds them: in `chat_template.jinja` and `additional_chat_templates/`, else in the
-/// tokenizer's configuration. Of several that are named, `default` is the one for conversations.
+/// Finds the templates as `AutoTokenizer` does: in `chat_template.jinja` and `additional_chat_templates/`, else in the tokenizer's
+/// configuration. In a list of named templates, `default` is the one for conversations.
 pub(super) fn source(dir: &Path, config: &Map<String, Json>) -> Result<Option<Source>> {
     let written = |name: &str| {
         let file = dir.join(name);
@@ -69,7 +68,7 @@ pub(super) fn source(dir: &Path, config: &Map<String, Json>) -> Result<Option<So
         return Ok(Some(Source { text, with_tools }));
     }
     let separate = super::object(&dir.join("chat_template.json"))?;
-    // Only the processors of models that also see or hear read the second file.
+    // Only the processors of multimodal models read the second file.
     let entry = [config, &separate]
         .into_iter()
         .find_map(|c| c.get("chat_template"));
@@ -93,7 +92,9 @@ pub(super) fn source(dir: &Path, config: &Map<String, Json>) -> Result<Option<So
 impl Template {
     pub(super) fn new(source: Source, special: &Map<String, Json>) -> Result<Template> {
         let mut environment = jinja::environment();
-        environment.add_filter(SAID, |text: String| format!("{OPENS}{text}{CLOSES}"));
+        environment.add_filter(GENERATION_FILTER, |text: String| {
+            format!("{BLOCK_START}{text}{BLOCK_END}")
+        });
         for (name, token) in special {
             environment.add_global(name.clone(), jinja::data(token));
         }
@@ -111,7 +112,7 @@ impl Template {
             environment,
             text: source.text,
             reads_parts: OnceLock::new(),
-            too_much: AtomicUsize::new(usize::MAX),
+            failing_size: AtomicUsize::new(usize::MAX),
         })
     }
 
@@ -123,7 +124,7 @@ impl Template {
         let messages = &conversation.messages;
         let plain = messages.iter().any(in_parts) && !self.reads_parts();
         let written = self.write(conversation, turn, plain).or_else(|refused| {
-            // Many templates take every message to have a content.
+            // Many templates assume that every message has content.
             let silent = |message: &Message| message.get("content").is_none();
             if !plain && messages.iter().any(silent) {
                 self.write(conversation, turn, true)
@@ -140,7 +141,7 @@ impl Template {
         Ok(Rendered::of(&written.map_err(refused)?))
     }
 
-    /// What the template writes; with `plain`, of messages whose contents are all texts.
+    /// Runs the template; `plain` flattens every content to a string.
     fn write(
         &self,
         conversation: &Conversation,
@@ -148,7 +149,9 @@ impl Template {
         plain: bool,
     ) -> std::result::Result<String, Error> {
         let messages = conversation.messages.iter();
-        let messages: Vec<Shown> = messages.map(|message| Shown { message, plain }).collect();
+        let messages: Vec<TemplateMessage> = messages
+            .map(|message| TemplateMessage { message, plain })
+            .collect();
         let mut variables: BTreeMap<&str, Value> =
             BTreeMap::from([("tools", Value::from(())), ("documents", Value::from(()))]);
         let given = conversation.variables();
@@ -172,21 +175,23 @@ impl Template {
                 .to_string()
                 .len()
         };
-        let too_much = self.too_much.load(Ordering::Relaxed);
-        if too_much < usize::MAX && given() >= too_much {
+        let failing_size = self.failing_size.load(Ordering::Relaxed);
+        if failing_size < usize::MAX && given() >= failing_size {
             return Err(excessive());
         }
         match jinja::render(&template, variables) {
-            Ok(text) if text.len() <= OWN_TEXT || text.len() <= OWN_TEXT + 16 * given() => Ok(text),
+            Ok(text) if text.len() <= MAX_OWN_TEXT || text.len() <= MAX_OWN_TEXT + 16 * given() => {
+                Ok(text)
+            }
             Err(error) if error.kind() != ErrorKind::OutOfFuel => Err(error),
             _ => {
-                self.too_much.fetch_min(given(), Ordering::Relaxed);
+                self.failing_size.fetch_min(given(), Ordering::Relaxed);
                 Err(excessive())
             }
         }
     }
 
-    /// Whether the template writes the texts of a content that is a list of parts.
+    /// Whether the template renders content that is a list of parts.
     fn reads_parts(&self) -> bool {
         *self.reads_parts.get_or_init(|| {
             let text = Message::new("user", "What is said?");
@@ -202,30 +207,29 @@ impl Template {
 
 impl Rendered {
     fn of(marked: &str) -> Rendered {
-        let (mut text, mut said, mut start) = (String::with_capacity(marked.len()), vec![], 0);
+        let (mut text, mut generated, mut start) = (String::with_capacity(marked.len()), vec![], 0);
         for c in marked.chars() {
             match c {
-                OPENS => start = text.len(),
-                CLOSES => said.push(start..text.len()),
+                BLOCK_START => start = text.len(),
+                BLOCK_END => generated.push(start..text.len()),
                 c => text.push(c),
             }
         }
-        Rendered { text, said }
+        Rendered { text, generated }
     }
 }
 
-/// The filter that stands in the place of `{% generation %}`.
-const SAID: &str = "said_by_the_assistant";
+/// Name of the filter that replaces `{% generation %}`.
+const GENERATION_FILTER: &str = "said_by_the_assistant";
 
-/// `transformers` marks what the assistant says with a block of its own, which Jinja does not know.
+/// Rewrites `{% generation %}`, an extension of `transformers` that marks assistant text, to a filter block.
 fn with_blocks(source: &str) -> String {
-    // The pattern is a constant that compiles.
     let marks = Regex::new(r"\{%([-+]?)\s*(end)?generation\s*([-+]?)%\}").expect("a valid pattern");
     marks
         .replace_all(source, |found: &regex::Captures| {
             let block = match found.get(2) {
                 Some(_) => "endfilter".to_string(),
-                None => format!("filter {SAID}"),
+                None => format!("filter {GENERATION_FILTER}"),
             };
             format!("{{%{} {block} {}%}}", &found[1], &found[3])
         })

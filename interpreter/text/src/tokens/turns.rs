@@ -1,4 +1,4 @@
-//! Messages of the data as the response to a chat: what the template writes after the prompt.
+//! Tokenizes dataset messages as the response to a chat prompt, with the assistant mask.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -6,32 +6,32 @@ use std::ops::Range;
 use rlhf_base::{Result, failure};
 use rlhf_lang::diag::Diagnostic;
 
-use super::ending::MARK;
+use super::ending::SENTINEL;
 use super::template::Rendered;
 use super::{Answer, Tokens, Turn};
-use crate::{Conversation, Message, remark};
+use crate::{Conversation, Message, warning};
 
-/// A conversation as text, and the bytes of it that are learnt.
-struct Written {
+/// A rendered conversation and the byte ranges that are trained on.
+struct MaskedText {
     text: String,
-    learnt: Vec<Range<usize>>,
+    trained: Vec<Range<usize>>,
 }
 
-/// A prompt with the messages after it, and what the template has written of them so far.
-struct Whole {
+/// A prompt with its response messages, and their cached renderings.
+struct Dialogue {
     chat: Conversation,
-    /// The response begins with this message.
+    /// Index of the response's first message.
     from: usize,
-    /// How the prompt ends.
+    /// The end of the rendered prompt.
     turn: Turn,
     prompt: String,
-    /// All messages.
+    /// The rendering of all messages.
     text: String,
 }
 
-impl Whole {
-    /// The first messages as text.
-    fn beginning(&self, tokens: &Tokens, count: usize, turn: Turn) -> Result<Cow<'_, str>> {
+impl Dialogue {
+    /// Renders the first `count` messages.
+    fn render_prefix(&self, tokens: &Tokens, count: usize, turn: Turn) -> Result<Cow<'_, str>> {
         if (count, turn) == (self.from, self.turn) {
             return Ok(self.prompt.as_str().into());
         }
@@ -44,61 +44,60 @@ impl Whole {
 }
 
 impl Tokens {
-    /// What the template writes of `response` after `prompt`. The assistant's tokens are those between the
-    /// template's `{% generation %}` marks; of a template without them, what it writes after asking for an
-    /// answer, up to the end token.
+    /// Tokenizes `response` as the template renders it after `prompt`. Assistant tokens are those inside `{% generation %}` blocks;
+    /// without such blocks, those from the generation prompt up to EOS.
     ///
-    /// Some templates leave the thoughts out of earlier answers. Then every answer stands as the model gives it
-    /// when it is asked, and stays so in what follows.
+    /// Some templates drop the reasoning of earlier turns. Then every turn is rendered as the model would generate it, and stays so
+    /// in the context of later turns.
     pub(super) fn turns(&self, prompt: &Conversation, response: &Conversation) -> Result<Answer> {
         let Some(first) = response.messages.first() else {
             return Err(Box::new(no_answer(prompt)));
         };
-        // Both are of one row, whose variables a question that the program writes does not have.
+        // Both come from one row, but a prompt built by the program lacks the row's variables.
         let prompt = match prompt.variables().next() {
             Some(_) => prompt.clone(),
             None => response.with(prompt.messages.clone()),
         };
-        let whole = prompt.followed_by(self.readable_messages(&response.messages));
+        let dialogue = prompt.followed_by(self.bounded_messages(&response.messages));
         let turn = match first.role() {
             "assistant" => Turn::Open,
             _ => Turn::Closed,
         };
         let mut before = self.render(&prompt, turn)?;
-        let Rendered { text, said } = self.marked(&whole, Turn::Closed)?;
+        let Rendered { text, generated } = self.render_marked(&dialogue, Turn::Closed)?;
         let from = prompt.messages.len();
-        let mut remarks = self.left_out(&whole, from);
-        let whole = Whole {
-            chat: whole,
+        let mut remarks = self.dropped_fields(&dialogue, from);
+        let dialogue = Dialogue {
+            chat: dialogue,
             from,
             turn,
             prompt: before.clone(),
             text,
         };
-        if turn == Turn::Open && !whole.text.starts_with(&before) {
+        if turn == Turn::Open && !dialogue.text.starts_with(&before) {
             let shorter = self
-                .asked(&whole, from)?
+                .turn_prompt(&dialogue, from)?
                 .filter(|asked| before.len() > asked.len() && before.starts_with(asked));
             if let Some(asked) = shorter {
-                remarks.push(asked_otherwise(&before[asked.len()..]));
+                remarks.push(prompt_mismatch(&before[asked.len()..]));
                 before = asked;
             }
         }
-        let mut written = match self.in_place(&whole, &before, said)? {
+        let mut written = match self.render_whole(&dialogue, &before, generated)? {
             Some(written) => written,
             None => {
                 remarks.push(rewritten());
-                self.as_asked(&whole, &before)?
+                self.render_per_turn(&dialogue, &before)?
                     .ok_or_else(no_continuation)?
             }
         };
-        if self.answering.ends_by_role {
-            self.end_by_role(&whole, &mut written);
+        if self.turn_format.ends_by_role {
+            self.end_by_role(&dialogue, &mut written);
         }
-        let (ids, places) = self.behind(&before, &written.text[before.len()..])?;
-        let learnt = |place: &Range<usize>| {
+        let (ids, offsets) = self.encode_after(&before, &written.text[before.len()..])?;
+        let trained = |place: &Range<usize>| {
             let (lo, hi) = (place.start + before.len(), place.end + before.len());
-            lo < hi && written.learnt.iter().any(|s| lo < s.end && s.start < hi)
+            lo < hi && written.trained.iter().any(|s| lo < s.end && s.start < hi)
         };
         let text = match &response.messages[..] {
             [one] => one.text().into(),
@@ -106,15 +105,19 @@ impl Tokens {
         };
         Ok(Answer {
             prompt: self.encode(&before, false)?,
-            assistant: places.iter().map(learnt).collect(),
+            assistant: offsets.iter().map(trained).collect(),
             response: ids,
             text,
             remarks,
         })
     }
 
-    /// Adds the next role's mark to each answer that is learnt. Behind the last answer it writes the one that would follow.
-    fn end_by_role(&self, Whole { chat, .. }: &Whole, Written { text, learnt }: &mut Written) {
+    /// Extends each trained turn by the next role's token. After the last turn, appends the one that would follow.
+    fn end_by_role(
+        &self,
+        Dialogue { chat, .. }: &Dialogue,
+        MaskedText { text, trained }: &mut MaskedText,
+    ) {
         if let Some(last) = chat
             .messages
             .last()
@@ -132,29 +135,28 @@ impl Tokens {
                     .map(|end| end.text.as_str()),
             );
         }
-        for answer in learnt {
+        for answer in trained {
             answer.end += self
                 .leading_end(&text[answer.end..], &self.eos)
                 .map_or(0, |end| end.text.len());
         }
     }
 
-    /// The conversation as the template writes it whole; none where the answers in it are not those that the
-    /// model would give.
-    fn in_place(
+    /// The template's rendering of the whole conversation; `None` if its assistant turns differ from what the model would generate.
+    fn render_whole(
         &self,
-        whole: &Whole,
+        dialogue: &Dialogue,
         before: &str,
-        said: Vec<Range<usize>>,
-    ) -> Result<Option<Written>> {
-        let text = &whole.text;
+        generated: Vec<Range<usize>>,
+    ) -> Result<Option<MaskedText>> {
+        let text = &dialogue.text;
         if !text.starts_with(before) {
             return Ok(None);
         }
-        let places = || -> Result<Option<Vec<Range<usize>>>> {
+        let offsets = || -> Result<Option<Vec<Range<usize>>>> {
             let mut found = vec![];
-            for (i, message) in answers(whole) {
-                let Some((asked, answer)) = self.given(whole, i)? else {
+            for (i, message) in answers(dialogue) {
+                let Some((asked, answer)) = self.prompt_and_turn(dialogue, i)? else {
                     return Ok(None);
                 };
                 let there = text.strip_prefix(asked.as_str());
@@ -167,48 +169,48 @@ impl Tokens {
             }
             Ok(Some(found))
         };
-        let learnt = match said.is_empty() {
-            true => places()?,
-            false if answers(whole).all(|(_, message)| message.is_learnt()) => Some(said),
-            false => places()?.map(|learnt| {
+        let trained = match generated.is_empty() {
+            true => offsets()?,
+            false if answers(dialogue).all(|(_, message)| message.is_learnt()) => Some(generated),
+            false => offsets()?.map(|trained| {
                 let within = |mark: &Range<usize>| {
                     let overlaps = |l: &Range<usize>| l.start < mark.end && mark.start < l.end;
-                    learnt.iter().any(overlaps)
+                    trained.iter().any(overlaps)
                 };
-                said.into_iter().filter(within).collect()
+                generated.into_iter().filter(within).collect()
             }),
         };
-        Ok(learnt.map(|learnt| Written {
+        Ok(trained.map(|trained| MaskedText {
             text: text.clone(),
-            learnt,
+            trained,
         }))
     }
 
-    /// What the template writes when it asks for a message of the assistant, and then of the message, up to its
-    /// end token. None where the first is not how the second begins.
-    fn given(&self, whole: &Whole, i: usize) -> Result<Option<(String, String)>> {
-        let Some(asked) = self.asked(whole, i)? else {
+    /// The rendered prompt of assistant message `i`, and the rendered message up to EOS. `None` if the prompt is no prefix of the
+    /// conversation with that message.
+    fn prompt_and_turn(&self, dialogue: &Dialogue, i: usize) -> Result<Option<(String, String)>> {
+        let Some(asked) = self.turn_prompt(dialogue, i)? else {
             return Ok(None);
         };
-        let said = whole.beginning(self, i + 1, Turn::Closed)?;
+        let said = dialogue.render_prefix(self, i + 1, Turn::Closed)?;
         let answer = said.strip_prefix(asked.as_str());
         Ok(answer.map(|answer| {
-            let answer = answer[..self.ended_at(answer)].to_string();
+            let answer = answer[..self.eos_offset(answer)].to_string();
             (asked, answer)
         }))
     }
 
-    /// What the template writes before message `i` when it asks for it. Where it asks with words that no answer
-    /// follows, such as the begin of a thought, these are left out.
-    fn asked(&self, whole: &Whole, i: usize) -> Result<Option<String>> {
-        let before = whole.chat.with(&whole.chat.messages[..i]);
-        let mut asked = whole.beginning(self, i, Turn::Open)?.into_owned();
-        let answer = before.followed_by(&[Message::new("assistant", MARK)]);
+    /// The rendered prompt of message `i`, without the end of the generation prompt that a rendered turn does not have, such as an
+    /// opening `<think>`.
+    fn turn_prompt(&self, dialogue: &Dialogue, i: usize) -> Result<Option<String>> {
+        let before = dialogue.chat.with(&dialogue.chat.messages[..i]);
+        let mut asked = dialogue.render_prefix(self, i, Turn::Open)?.into_owned();
+        let answer = before.followed_by(&[Message::new("assistant", SENTINEL)]);
         let said = self.render(&answer, Turn::Closed)?;
         if said.starts_with(&asked) {
             return Ok(Some(asked));
         }
-        let closed = whole.beginning(self, i, Turn::Closed)?;
+        let closed = dialogue.render_prefix(self, i, Turn::Closed)?;
         let Some((request, answer)) = asked
             .strip_prefix(&*closed)
             .zip(said.strip_prefix(&*closed))
@@ -220,22 +222,22 @@ impl Tokens {
         Ok(Some(asked))
     }
 
-    /// Bytes of the whole tokens that two texts begin with alike: `<think>` and `</think>` share none.
+    /// Bytes of the common prefix of two texts, in whole tokens: `<think>` and `</think>` share none.
     fn common_tokens(&self, a: &str, b: &str) -> Result<usize> {
-        let ((ours, places), (theirs, _)) = (self.behind("", a)?, self.behind("", b)?);
+        let ((ours, offsets), (theirs, _)) = (self.encode_after("", a)?, self.encode_after("", b)?);
         let alike = ours.iter().zip(&theirs).take_while(|(a, b)| a == b).count();
-        let mut ends = places[..alike].iter().map(|place| place.end);
+        let mut ends = offsets[..alike].iter().map(|place| place.end);
         Ok(ends
             .rfind(|end| a.get(..*end).is_some_and(|common| b.starts_with(common)))
             .unwrap_or(0))
     }
 
-    /// The byte behind the first end token of a text, or before it if it opens the next message; the length where it has none.
-    fn ended_at(&self, text: &str) -> usize {
+    /// The byte after a text's first EOS token, or before it if it opens the next message; the length if there is none.
+    fn eos_offset(&self, text: &str) -> usize {
         let ends = self.eos().iter().filter_map(|id| self.text_of(*id));
         let ends = ends.filter(|end| !end.is_empty());
         let own = |end: &str| {
-            if self.answering.ends_by_role {
+            if self.turn_format.ends_by_role {
                 0
             } else {
                 end.len()
@@ -245,18 +247,18 @@ impl Tokens {
         ends.min().unwrap_or(text.len())
     }
 
-    /// The conversation with every answer as the model gives it when it is asked. None where the template does
-    /// not tell what stands between the answers.
-    fn as_asked(&self, whole: &Whole, before: &str) -> Result<Option<Written>> {
-        let (mut text, mut learnt, mut last) = (String::new(), vec![], None);
-        for (i, message) in answers(whole) {
-            let Some((unused, answer)) = self.given_behind(whole, i)? else {
+    /// The conversation with every assistant turn as the model would generate it. `None` if the text between the turns cannot be
+    /// derived from the template.
+    fn render_per_turn(&self, dialogue: &Dialogue, before: &str) -> Result<Option<MaskedText>> {
+        let (mut text, mut trained, mut last) = (String::new(), vec![], None);
+        for (i, message) in answers(dialogue) {
+            let Some((unused, answer)) = self.turn_after_prompt(dialogue, i)? else {
                 return Ok(None);
             };
             match last {
-                None => text = whole.beginning(self, i, Turn::Open)?.into_owned(),
-                Some(last) => match self.behind_mark(whole, last, i, Turn::Open)? {
-                    Some(between) => text += &between[self.ended_at(&between)..],
+                None => text = dialogue.render_prefix(self, i, Turn::Open)?.into_owned(),
+                Some(last) => match self.render_after(dialogue, last, i, Turn::Open)? {
+                    Some(between) => text += &between[self.eos_offset(&between)..],
                     None => return Ok(None),
                 },
             }
@@ -264,35 +266,35 @@ impl Tokens {
                 text.truncate(text.len() - unused.len());
             }
             if message.is_learnt() {
-                learnt.push(text.len()..text.len() + answer.len());
+                trained.push(text.len()..text.len() + answer.len());
             }
             text += &answer;
             last = Some(i);
         }
-        let end = whole.chat.messages.len();
+        let end = dialogue.chat.messages.len();
         let rest = match last {
-            Some(last) => self.behind_mark(whole, last, end, Turn::Closed)?,
+            Some(last) => self.render_after(dialogue, last, end, Turn::Closed)?,
             None => None,
         };
-        let rest = rest.map(|rest| rest[self.ended_at(&rest)..].to_string());
+        let rest = rest.map(|rest| rest[self.eos_offset(&rest)..].to_string());
         let there = text.starts_with(before);
-        Ok(rest.filter(|_| there).map(|rest| Written {
+        Ok(rest.filter(|_| there).map(|rest| MaskedText {
             text: text + &rest,
-            learnt,
+            trained,
         }))
     }
 
-    /// The end of the request for message `i` that the template leaves out when it writes the answer, and the answer behind the
-    /// rest.
-    fn given_behind(&self, whole: &Whole, i: usize) -> Result<Option<(String, String)>> {
+    /// The end of the generation prompt that the template omits when it renders message `i`, and the rendered message after the
+    /// rest of that prompt.
+    fn turn_after_prompt(&self, dialogue: &Dialogue, i: usize) -> Result<Option<(String, String)>> {
         let Some(before) = i.checked_sub(1) else {
             return Ok(self
-                .given(whole, i)?
+                .prompt_and_turn(dialogue, i)?
                 .map(|(_, answer)| (String::new(), answer)));
         };
-        let asked = self.behind_mark(whole, before, i, Turn::Open)?;
-        let said = self.behind_mark(whole, before, i + 1, Turn::Closed)?;
-        let closed = self.behind_mark(whole, before, i, Turn::Closed)?;
+        let asked = self.render_after(dialogue, before, i, Turn::Open)?;
+        let said = self.render_after(dialogue, before, i + 1, Turn::Closed)?;
+        let closed = self.render_after(dialogue, before, i, Turn::Closed)?;
         let (Some(asked), Some(said), Some(closed)) = (asked, said, closed) else {
             return Ok(None);
         };
@@ -303,31 +305,41 @@ impl Tokens {
         };
         let answer = &said[kept..];
         let is_answer = kept == asked.len() || kept > closed.len();
-        Ok(is_answer.then(|| (asked[kept..].into(), answer[..self.ended_at(answer)].into())))
+        Ok(is_answer.then(|| {
+            (
+                asked[kept..].into(),
+                answer[..self.eos_offset(answer)].into(),
+            )
+        }))
     }
 
-    /// What the template writes behind the content of message `i`, up to message `end`.
-    fn behind_mark(
+    /// The rendered text after the content of message `i`, up to message `end`.
+    fn render_after(
         &self,
-        Whole { chat, .. }: &Whole,
+        Dialogue { chat, .. }: &Dialogue,
         i: usize,
         end: usize,
         turn: Turn,
     ) -> Result<Option<String>> {
         let mut messages = chat.messages[..end].to_vec();
-        messages[i] = messages[i].with("content", MARK);
+        messages[i] = messages[i].with("content", SENTINEL);
         let text = self.render(&chat.with(messages), turn)?;
-        Ok(text.rsplit_once(MARK).map(|(_, behind)| behind.into()))
+        Ok(text.rsplit_once(SENTINEL).map(|(_, behind)| behind.into()))
     }
 }
 
 /// The assistant's messages in the response.
-fn answers(whole: &Whole) -> impl Iterator<Item = (usize, &Message)> {
-    let messages = whole.chat.messages.iter().enumerate().skip(whole.from);
+fn answers(dialogue: &Dialogue) -> impl Iterator<Item = (usize, &Message)> {
+    let messages = dialogue
+        .chat
+        .messages
+        .iter()
+        .enumerate()
+        .skip(dialogue.from);
     messages.filter(|(_, message)| message.role() == "assistant")
 }
 
-/// A conversation in which the assistant says nothing.
+/// The error for a response without messages.
 fn no_answer(prompt: &Conversation) -> Diagnostic {
     let mut roles: Vec<String> = vec![];
     for message in prompt.messages.iter() {
@@ -351,7 +363,7 @@ fn no_answer(prompt: &Conversation) -> Diagnostic {
 }
 
 fn rewritten() -> Diagnostic {
-    remark(
+    warning(
         "D308",
         "the template writes earlier answers in another way than the model gives them",
         "each answer is trained as it is asked for, and the next ones read it so; a chat_template.jinja \
@@ -359,8 +371,8 @@ fn rewritten() -> Diagnostic {
     )
 }
 
-fn asked_otherwise(words: &str) -> Diagnostic {
-    remark(
+fn prompt_mismatch(words: &str) -> Diagnostic {
+    warning(
         "D308",
         format!(
             "the template asks for an answer with {words:?}, in another way than it writes one"

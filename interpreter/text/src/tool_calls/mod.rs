@@ -1,27 +1,27 @@
-//! Calls of tools in what a model writes. A template's form is the one that reads back a call which the template has written.
+//! Tool calls in model output. A template's format is the one whose parser reads back a call that the template has rendered.
 
 mod parse;
 mod typed;
 
+use rlhf_base::Result;
 use rlhf_lang::diag::Diagnostic;
 use serde::Serialize;
 use serde_json::{Map, Value as Json, json};
 
 pub use parse::THOUGHTS;
 
-use crate::tokens::ending::MARK;
+use crate::tokens::ending::SENTINEL;
 use crate::tokens::{Tokens, Turn};
 use crate::{Conversation, Message};
-use rlhf_base::Result;
 
-/// How calls are written.
+/// The syntax of tool calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
     /// `<tool_call>{"name": …, "arguments": …}</tool_call>`: Qwen2.5, Qwen3, SmolLM3, MiMo, Granite 4.
     Tagged,
     /// `<function=f><parameter=x>…</parameter></function>`: Qwen3-Coder, Seed-OSS.
     Elements,
-    /// `[TOOL_CALLS]f[ARGS]{…}`, or a JSON list behind the mark: Mistral.
+    /// `[TOOL_CALLS]f[ARGS]{…}`, or a JSON list after the tag: Mistral.
     Marked,
     /// The turn is `{"name": …, "parameters": …}`: Llama 3.1 and later.
     Bare,
@@ -31,31 +31,31 @@ pub enum Form {
     Pythonic,
 }
 
-/// Where the generation prompt leaves the model.
+/// Whether the generation prompt ends inside a reasoning block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Position {
+enum TurnStart {
     InThought,
     InAnswer,
 }
 
-/// A call of a tool.
+/// A parsed tool call.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct ToolCall {
     pub name: String,
     pub arguments: Map<String, Json>,
-    /// The id that the model gave it, in forms that have this.
+    /// The id that the model gave the call, in formats that have one.
     #[serde(skip_serializing)]
     pub id: Option<String>,
 }
 
-/// A call, or what the model is told about one that does not parse.
+/// A tool call, or the parse error that the model is shown.
 pub type Attempt = std::result::Result<ToolCall, String>;
 
-/// Tokens at the end of a prompt that are searched for the beginning of a thought.
+/// Tokens at the end of a prompt that are searched for an opening reasoning tag.
 const TAIL: usize = 32;
 
 impl Tokens {
-    /// How this template's calls are written. D316 where it shows no tools, or has a form that is not known.
+    /// Detects the template's tool-call format. D316 if it renders no tools or its format is unknown.
     pub fn call_form(&self) -> Result<Form> {
         let properties = json!({ "city": { "type": "string", "description": "A city." } });
         let parameters =
@@ -63,7 +63,7 @@ impl Tokens {
         let function =
             json!({ "name": "forecast", "description": "The weather.", "parameters": parameters });
         let tools = [json!({ "type": "function", "function": function })];
-        let asked = Conversation::user(MARK).also_given([("tools".into(), json!(tools))]);
+        let asked = Conversation::user(SENTINEL).also_given([("tools".into(), json!(tools))]);
         let shown = self.render(&asked, Turn::Open)?;
         if !shown.contains("forecast") {
             return Err(no_tools("shows none"));
@@ -80,13 +80,13 @@ impl Tokens {
             .unwrap_or_default();
         let answer = whole
             .strip_prefix(&shown)
-            .or_else(|| Some(whole.split_once(MARK)?.1))
+            .or_else(|| Some(whole.split_once(SENTINEL)?.1))
             .unwrap_or_default();
         let reads = |form: &Form| {
-            let (_, attempts) = parse::read(*form, answer, Position::InAnswer, &tools);
+            let (_, attempts) = parse::read(*form, answer, TurnStart::InAnswer, &tools);
             matches!(&attempts[..], [Ok(read), ..] if read.name == call.name && read.arguments == call.arguments)
         };
-        // SmolLM3's template describes its calls and writes none.
+        // SmolLM3's template describes the format but renders no calls.
         let described =
             (!answer.contains("Bern") && shown.contains("<tool_call>")).then_some(Form::Tagged);
         let form = [
@@ -103,7 +103,7 @@ impl Tokens {
             .ok_or_else(|| no_tools("writes their calls in an unknown form"))
     }
 
-    /// A turn as a message, and the calls in it. `asked` are the tokens before the turn, `tools` the schemas.
+    /// Parses a sampled turn into a message and its tool calls. `asked` are the tokens before the turn, `tools` the schemas.
     pub fn read_calls(
         &self,
         form: Form,
@@ -116,9 +116,9 @@ impl Tokens {
             .iter()
             .any(|(open, _)| request.trim_end().ends_with(open));
         let start = if opens {
-            Position::InThought
+            TurnStart::InThought
         } else {
-            Position::InAnswer
+            TurnStart::InAnswer
         };
         let is_ended = turn.last().is_some_and(|last| self.eos.contains(last));
         let text = self.decode_all(&turn[..turn.len() - usize::from(is_ended)]);
@@ -130,7 +130,7 @@ impl Tokens {
     }
 }
 
-/// The message that answers the call with this number in its turn.
+/// The tool message that answers call `number` of a turn.
 pub fn result(attempt: &Attempt, number: usize, content: &str) -> Message {
     let name = attempt.as_ref().map_or("unknown", |call| &call.name);
     Message::new("tool", content)
@@ -146,7 +146,7 @@ fn calling(content: &str, attempts: &[Attempt]) -> Message {
     )
 }
 
-/// Mistral's templates refuse an id that has not nine characters.
+/// The id of a call. Mistral's templates require exactly nine characters.
 fn id(attempt: &Attempt, number: usize) -> String {
     let own = attempt.as_ref().ok().and_then(|call| call.id.clone());
     own.filter(|id| id.chars().count() == 9)

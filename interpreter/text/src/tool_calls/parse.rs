@@ -1,4 +1,4 @@
-//! The parser of tool calls. It reads a turn from left to right, so a mark inside an argument is text.
+//! The tool-call parser. It reads a turn from left to right, so a tag inside an argument is text.
 
 use std::sync::LazyLock;
 
@@ -7,10 +7,10 @@ use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value as Json};
 
 use super::typed::{Argument, call, schema_of};
-use super::{Attempt, Form, Position};
+use super::{Attempt, Form, TurnStart};
 use crate::{big_integers, python_literal};
 
-/// The marks that open a thought, each with the one that closes it.
+/// Opening and closing tags of reasoning blocks.
 pub const THOUGHTS: [(&str, &str); 3] = [
     ("<think>", "</think>"),
     ("<seed:think>", "</seed:think>"),
@@ -18,20 +18,20 @@ pub const THOUGHTS: [(&str, &str); 3] = [
 ];
 const PYTHON_TAG: &str = "<|python_tag|>";
 
-/// Every mark with a meaning in some form.
-static MARKS: LazyLock<Regex> = LazyLock::new(|| {
-    let marks = r"</?(seed:)?think>|\[/?THINK\]|<(seed:)?tool_call>|<function=|<function_calls>|\[TOOL_CALLS\]|<\|python_tag\|>";
-    Regex::new(marks).expect("the pattern is constant")
+/// Every tag that has a meaning in some format.
+static TAGS: LazyLock<Regex> = LazyLock::new(|| {
+    let tags = r"</?(seed:)?think>|\[/?THINK\]|<(seed:)?tool_call>|<function=|<function_calls>|\[TOOL_CALLS\]|<\|python_tag\|>";
+    Regex::new(tags).expect("the pattern is constant")
 });
 
-/// The error of a call that cannot be read, without its frame.
+/// A parse result; the error is the bare reason.
 type Parsed<T> = Result<T, String>;
 
-/// The calls in a turn, and the text before the first. `tools` are their schemas.
+/// Returns the text before a turn's first call, and its calls. `tools` are the schemas.
 pub(super) fn read<'t>(
     form: Form,
     text: &'t str,
-    start: Position,
+    start: TurnStart,
     tools: &[Json],
 ) -> (&'t str, Vec<Attempt>) {
     let mut parser = Parser {
@@ -39,78 +39,78 @@ pub(super) fn read<'t>(
         tools,
         attempts: vec![],
     };
-    let (mut has_thought, mut before) = (start == Position::InThought, 0);
+    let (mut has_thought, mut before) = (start == TurnStart::InThought, 0);
     if has_thought {
         parser.skip_thought();
     }
-    // Only the beginning of an answer can be a call without a mark.
+    // A call without a tag is only possible at the start of the answer.
     let mut begins = true;
     loop {
         if parser.attempts.is_empty() {
             before = text.len() - parser.rest.len();
         }
-        if form == Form::Bare && std::mem::take(&mut begins) && parser.sees_bare_call() {
+        if form == Form::Bare && std::mem::take(&mut begins) && parser.at_bare_call() {
             parser.enclosed(PYTHON_TAG, None, Parser::json_calls);
         }
-        let Some(found) = MARKS.find(parser.rest) else {
+        let Some(found) = TAGS.find(parser.rest) else {
             return (text[..before].trim_end(), parser.attempts);
         };
         if parser.attempts.is_empty() {
             before += found.start();
         }
-        let mark = found.as_str();
+        let tag = found.as_str();
         let line = parser.rest[..found.start()]
             .rsplit('\n')
             .next()
             .unwrap_or_default();
         parser.rest = &parser.rest[found.end()..];
-        match (form, mark) {
-            // A mark within a sentence that is never closed is only mentioned.
+        match (form, tag) {
+            // An unclosed tag within a sentence is only a mention.
             _ if THOUGHTS.iter().any(|(open, close)| {
-                *open == mark && (line.trim().is_empty() || parser.rest.contains(close))
+                *open == tag && (line.trim().is_empty() || parser.rest.contains(close))
             }) =>
             {
                 parser.skip_thought();
                 (has_thought, begins) = (true, true);
             }
-            // Some models close a thought that nothing has opened: all before was a draft.
-            _ if !has_thought && THOUGHTS.iter().any(|(_, close)| *close == mark) => {
+            // Some models close a reasoning block that was never opened: everything before was a draft.
+            _ if !has_thought && THOUGHTS.iter().any(|(_, close)| *close == tag) => {
                 parser.attempts.clear();
                 (has_thought, begins) = (true, true);
             }
             (Form::Tagged, "<tool_call>") => {
-                parser.enclosed(mark, Some("</tool_call>"), Parser::json_calls)
+                parser.enclosed(tag, Some("</tool_call>"), Parser::json_calls)
             }
             (Form::Keyed, "<tool_call>") => {
-                parser.enclosed(mark, Some("</tool_call>"), Parser::keyed_call)
+                parser.enclosed(tag, Some("</tool_call>"), Parser::keyed_call)
             }
             (Form::Elements, "<tool_call>") => {
-                parser.enclosed(mark, Some("</tool_call>"), Parser::function_element)
+                parser.enclosed(tag, Some("</tool_call>"), Parser::function_element)
             }
             (Form::Elements, "<seed:tool_call>") => {
-                parser.enclosed(mark, Some("</seed:tool_call>"), Parser::function_element)
+                parser.enclosed(tag, Some("</seed:tool_call>"), Parser::function_element)
             }
             (Form::Elements, "<function=") => _ = parser.attempt(Parser::element_call),
             (Form::Pythonic, "<function_calls>") => {
-                parser.enclosed(mark, Some("</function_calls>"), Parser::python_call)
+                parser.enclosed(tag, Some("</function_calls>"), Parser::python_call)
             }
-            (Form::Marked, "[TOOL_CALLS]") => parser.enclosed(mark, None, Parser::marked_calls),
-            (Form::Bare, PYTHON_TAG) => parser.enclosed(mark, None, Parser::json_calls),
+            (Form::Marked, "[TOOL_CALLS]") => parser.enclosed(tag, None, Parser::marked_calls),
+            (Form::Bare, PYTHON_TAG) => parser.enclosed(tag, None, Parser::json_calls),
             _ => {}
         }
     }
 }
 
 struct Parser<'t, 's> {
-    /// The text that is still to be read.
+    /// The remaining input.
     rest: &'t str,
     tools: &'s [Json],
     attempts: Vec<Attempt>,
 }
 
-/// The marks around a value that is written without quotes.
+/// The tags around an unquoted value.
 struct Delimiters {
-    /// The mark that begins an argument; its key follows.
+    /// The tag that opens an argument; its key follows.
     key: &'static str,
     key_end: &'static str,
     value_end: &'static str,
@@ -118,18 +118,18 @@ struct Delimiters {
 }
 
 impl<'t> Parser<'t, '_> {
-    fn sees(&self, text: &str) -> bool {
+    fn peek(&self, text: &str) -> bool {
         self.rest.trim_start().starts_with(text)
     }
 
-    fn takes(&mut self, text: &str) -> bool {
+    fn eat(&mut self, text: &str) -> bool {
         let rest = self.rest.trim_start().strip_prefix(text);
         rest.inspect(|rest| self.rest = rest).is_some()
     }
 
     fn expect(&mut self, text: &str) -> Parsed<()> {
         let next: String = self.rest.trim_start().chars().take(20).collect();
-        self.takes(text)
+        self.eat(text)
             .then_some(())
             .ok_or_else(|| match next.as_str() {
                 "" => format!("{text} is missing"),
@@ -149,15 +149,14 @@ impl<'t> Parser<'t, '_> {
         }
     }
 
-    /// A thought that is never closed takes the rest of the turn.
+    /// Skips a reasoning block; an unclosed one takes the rest of the turn.
     fn skip_thought(&mut self) {
-        let closes =
-            |mark: &regex::Match| THOUGHTS.iter().any(|(_, close)| *close == mark.as_str());
-        let end = MARKS.find_iter(self.rest).find(closes);
-        self.rest = end.map_or("", |mark| &self.rest[mark.end()..]);
+        let closes = |tag: &regex::Match| THOUGHTS.iter().any(|(_, close)| *close == tag.as_str());
+        let end = TAGS.find_iter(self.rest).find(closes);
+        self.rest = end.map_or("", |tag| &self.rest[tag.end()..]);
     }
 
-    /// Whether `read` could read on; if not, the model is told why.
+    /// Runs `read` and returns whether it succeeded; an error is recorded for the model.
     fn attempt(&mut self, read: fn(&mut Self) -> Parsed<()>) -> bool {
         let why = read(self).err();
         let failed = why.is_some();
@@ -166,12 +165,12 @@ impl<'t> Parser<'t, '_> {
         !failed
     }
 
-    /// Calls up to the closing mark, the next opening one, or the end. Anything else there is an error.
+    /// Parses calls up to the closing tag, the next opening tag, or the end. Anything else there is an error.
     fn enclosed(&mut self, open: &str, close: Option<&str>, read: fn(&mut Self) -> Parsed<()>) {
         while self.attempt(read) {
-            let _ = self.takes(";") || self.takes(",");
-            let is_closed = close.is_some_and(|close| self.takes(close));
-            if is_closed || self.sees(open) || self.rest.trim().is_empty() {
+            let _ = self.eat(";") || self.eat(",");
+            let is_closed = close.is_some_and(|close| self.eat(close));
+            if is_closed || self.peek(open) || self.rest.trim().is_empty() {
                 break;
             }
         }
@@ -188,8 +187,8 @@ impl<'t> Parser<'t, '_> {
         serde_json::from_str(&big_integers::wrap(text)).map_err(|e| e.to_string())
     }
 
-    /// Whether the text begins with a call, whole or broken, rather than with an answer in JSON.
-    fn sees_bare_call(&self) -> bool {
+    /// Whether the text starts with a call, valid or malformed, rather than with an answer in JSON.
+    fn at_bare_call(&self) -> bool {
         let has_arguments =
             |has: &dyn Fn(&str) -> bool| has("name") && (has("parameters") || has("arguments"));
         let is_call = |json: &Json| {
@@ -203,7 +202,7 @@ impl<'t> Parser<'t, '_> {
             attempts: vec![],
             ..*self
         };
-        (self.sees("{") || self.sees("["))
+        (self.peek("{") || self.peek("["))
             && match ahead.json() {
                 Ok(json) => is_call(&json) || is_call(&json[0]),
                 Err(_) => has_arguments(&|key| {
@@ -239,7 +238,7 @@ impl<'t> Parser<'t, '_> {
     }
 
     fn push_json(&mut self, name: &str, arguments: Json, id: Option<&str>) -> Parsed<()> {
-        // OpenAI's API has the object in a string, and some models write it so.
+        // OpenAI's API encodes the object as a string, and some models do too.
         let unquoted = arguments
             .as_str()
             .and_then(|text| serde_json::from_str(&big_integers::wrap(text)).ok());
@@ -258,11 +257,11 @@ impl<'t> Parser<'t, '_> {
 
     /// `f[CALL_ID]id[ARGS]{…}`, or a list in JSON.
     fn marked_calls(&mut self) -> Parsed<()> {
-        if self.sees("[") || self.sees("{") {
+        if self.peek("[") || self.peek("{") {
             return self.json_calls();
         }
         let name = self.name()?;
-        let id = self.takes("[CALL_ID]").then(|| self.name()).transpose()?;
+        let id = self.eat("[CALL_ID]").then(|| self.name()).transpose()?;
         self.expect("[ARGS]")?;
         let arguments = self.json()?;
         self.push_json(name, arguments, id)
@@ -273,12 +272,12 @@ impl<'t> Parser<'t, '_> {
         let name = self.name()?;
         self.expect("(")?;
         let mut arguments = vec![];
-        while !self.takes(")") {
+        while !self.eat(")") {
             let key = self.name().and_then(|key| self.expect("=").map(|()| key));
             let key = key.map_err(|why| format!("{why}; an argument is written name=value"))?;
             let start = self.rest;
             let value = match self.json() {
-                Ok(value) if self.sees(",") || self.sees(")") => value,
+                Ok(value) if self.peek(",") || self.peek(")") => value,
                 _ => {
                     let value;
                     (value, self.rest) = python_literal::leading(start)
@@ -287,7 +286,7 @@ impl<'t> Parser<'t, '_> {
                 }
             };
             arguments.push((key.into(), Argument::Value(value)));
-            if !self.sees(")") {
+            if !self.peek(")") {
                 self.expect(",")?;
             }
         }
@@ -300,9 +299,9 @@ impl<'t> Parser<'t, '_> {
         self.element_call()
     }
 
-    /// `f><parameter=x>…</parameter></function>`. A line break on either side of a value belongs to the marks.
+    /// `f><parameter=x>…</parameter></function>`. A newline on either side of a value belongs to the tags.
     fn element_call(&mut self) -> Parsed<()> {
-        let marks = Delimiters {
+        let tags = Delimiters {
             key: "<parameter=",
             key_end: ">",
             value_end: "</parameter>",
@@ -311,24 +310,24 @@ impl<'t> Parser<'t, '_> {
         let name = self.name()?;
         self.expect(">")?;
         let mut arguments = vec![];
-        while self.takes(marks.key) {
+        while self.eat(tags.key) {
             let key = self.name()?;
-            self.expect(marks.key_end)?;
-            let value = self.unquoted(name, &marks)?;
+            self.expect(tags.key_end)?;
+            let value = self.unquoted(name, &tags)?;
             let value = value.strip_prefix('\n').unwrap_or(value);
             arguments.push((
                 key.into(),
                 Argument::Unquoted(value.strip_suffix('\n').unwrap_or(value)),
             ));
         }
-        self.expect(marks.call_end)?;
+        self.expect(tags.call_end)?;
         self.attempts.push(call(self.tools, name, arguments, None));
         Ok(())
     }
 
     /// `f<arg_key>x</arg_key><arg_value>…</arg_value>`
     fn keyed_call(&mut self) -> Parsed<()> {
-        let marks = Delimiters {
+        let tags = Delimiters {
             key: "<arg_key>",
             key_end: "</arg_key>",
             value_end: "</arg_value>",
@@ -336,49 +335,49 @@ impl<'t> Parser<'t, '_> {
         };
         let name = self.name()?;
         let mut arguments = vec![];
-        while self.takes(marks.key) {
+        while self.eat(tags.key) {
             let key = self.name()?;
-            self.expect(marks.key_end)?;
+            self.expect(tags.key_end)?;
             self.expect("<arg_value>")?;
-            arguments.push((key.into(), Argument::Unquoted(self.unquoted(name, &marks)?)));
+            arguments.push((key.into(), Argument::Unquoted(self.unquoted(name, &tags)?)));
         }
-        if !self.sees(marks.call_end) && !self.rest.trim().is_empty() {
-            self.expect(marks.key)?;
+        if !self.peek(tags.call_end) && !self.rest.trim().is_empty() {
+            self.expect(tags.key)?;
         }
         self.attempts.push(call(self.tools, name, arguments, None));
         Ok(())
     }
 
-    /// A value that may hold its own closing mark. It ends at the first such mark behind which the call continues, and which
-    /// leaves no later one without an argument to close.
-    fn unquoted(&mut self, tool: &str, marks: &Delimiters) -> Parsed<&'t str> {
+    /// Parses a value that may contain its own closing tag. It ends at the first such tag after which the call continues and which
+    /// leaves no later closing tag unmatched.
+    fn unquoted(&mut self, tool: &str, tags: &Delimiters) -> Parsed<&'t str> {
         let text = self.rest;
-        let behind = |at: usize| &text[at + marks.value_end.len()..];
+        let after = |at: usize| &text[at + tags.value_end.len()..];
         let ends_here = |at: &usize| {
-            let next = behind(*at).trim_start();
+            let next = after(*at).trim_start();
             let continues =
-                next.is_empty() || next.starts_with(marks.key) || next.starts_with(marks.call_end);
+                next.is_empty() || next.starts_with(tags.key) || next.starts_with(tags.call_end);
             continues
                 && next
-                    .split_once(marks.value_end)
-                    .is_none_or(|(between, _)| between.contains(marks.key))
+                    .split_once(tags.value_end)
+                    .is_none_or(|(between, _)| between.contains(tags.key))
         };
-        let missing = || format!("{} is missing", marks.value_end);
-        let mut ends = text.match_indices(marks.value_end).map(|(at, _)| at);
+        let missing = || format!("{} is missing", tags.value_end);
+        let mut ends = text.match_indices(tags.value_end).map(|(at, _)| at);
         let first = ends.clone().next().ok_or_else(missing)?;
         let end = ends.find(ends_here).unwrap_or(first);
         let value = &text[..end];
-        self.rest = behind(end);
+        self.rest = after(end);
         // A value that runs into the next argument of this tool was not closed.
         let last_key = value
-            .rsplit_once(marks.key)
-            .and_then(|(_, rest)| rest.split_once(marks.key_end));
+            .rsplit_once(tags.key)
+            .and_then(|(_, rest)| rest.split_once(tags.key_end));
         let is_declared = |key: &str| {
             schema_of(self.tools, tool)
                 .is_some_and(|schema| schema["properties"].get(key).is_some())
         };
         match last_key {
-            Some((key, rest)) if is_declared(key) && !rest.contains(marks.value_end) => {
+            Some((key, rest)) if is_declared(key) && !rest.contains(tags.value_end) => {
                 Err(missing())
             }
             _ => Ok(value),

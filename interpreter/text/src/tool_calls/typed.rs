@@ -1,4 +1,4 @@
-//! Arguments of tool calls with the types of the tool's JSON schema.
+//! Coerces the arguments of tool calls to the types of the tool's JSON schema.
 
 use serde_json::{Map, Number, Value as Json};
 
@@ -9,14 +9,14 @@ use crate::{as_text, big_integers, python_literal};
 const TYPES: [&str; 7] = [
     "null", "integer", "number", "boolean", "object", "array", "string",
 ];
-/// Whole numbers are exact in f64 below this one: 2^53.
+/// Integers below 2^53 are exact in f64.
 const EXACT: f64 = 9_007_199_254_740_992.0;
 
 /// An argument as the model wrote it.
 pub(super) enum Argument<'t> {
-    /// In JSON or as a literal of Python.
+    /// JSON or a Python literal.
     Value(Json),
-    /// Without quotes: only the schema tells a string from a number.
+    /// Unquoted text: only the schema tells a string from a number.
     Unquoted(&'t str),
 }
 
@@ -108,7 +108,7 @@ fn alternatives(schema: &Json) -> Vec<(&str, &Json)> {
     all
 }
 
-/// A value keeps its type where the schema allows it. Otherwise a scalar is read as its text would be: `"20"` is 20.
+/// Keeps a value's type if the schema allows it. Otherwise a scalar is converted via its text: `"20"` is 20.
 fn of_value(value: &Json, schema: &Json) -> Option<Json> {
     if schema["enum"]
         .as_array()
@@ -122,7 +122,7 @@ fn of_value(value: &Json, schema: &Json) -> Option<Json> {
     let is_scalar =
         !value.is_array() && !value.is_object() || big_integers::digits(value).is_some();
     let converted = || of_text(&as_text::text(value).filter(|_| is_scalar)?, schema);
-    // 1.10 is no string: its last digit is gone.
+    // A float cannot become a string: 1.10 has lost its last digit.
     same.or_else(|| converted().filter(|typed| !(typed.is_string() && value.is_f64())))
 }
 
@@ -197,7 +197,7 @@ fn of_text(text: &str, schema: &Json) -> Option<Json> {
             },
             "object" | "array" => as_kind(&literal()?, kind, schema),
             "string" => Some(text.into()),
-            // Without a type, a value is what JSON reads or what a template writes of Python's values, and else a string.
+            // Without a type, a value is parsed as JSON or as a Python literal, and is otherwise a string.
             _ => {
                 let is_python =
                     word.starts_with(['[', '{']) || ["True", "False", "None"].contains(&word);

@@ -1,8 +1,8 @@
-"""Makes modules of the texts in the first argument, and runs `main` of the last one."""
+"""Loads the sources in the first argument as modules, and runs `main` of the last one."""
 
 import sys
 
-# A file in the working directory must not stand in for one of Python's own modules.
+# A file in the working directory must not shadow a module of the standard library.
 if sys.path[:1] == [""]:
     del sys.path[0]
 

@@ -1,4 +1,4 @@
-"""A process that plays one episode after another: its environment is constructed once and reset often."""
+"""An episode worker: constructs its environment once and resets it for each episode."""
 
 import asyncio
 import dataclasses
@@ -11,33 +11,33 @@ import sys
 import traceback
 from typing import Any, NoReturn
 
-from failures import Wrong, check_signals, failure, signals_heard, survive_job_signals
-from games import Game, Json, Outcome, game_of
-from openenv_client import Remote
+from adapters import Adapter, Json, StepResult, adapter_for
+from failures import InterfaceError, check_signals, failure, received_signals, survive_job_signals
+from openenv_client import OpenEnvAdapter
 from user_code import attribute, import_code
 
-# Characters of a text that are passed on: more than any context holds.
-LONGEST = 8 << 20
+# Maximum characters of an observation: more than any context holds.
+MAX_CHARS = 8 << 20
 
 
 class Stopped(BaseException):
-    """The supervisor has given up the request."""
+    """The supervisor has cancelled the request."""
 
 
 def load(target: Json) -> Any:
     """The class, function or object that the program names."""
     if (found := attribute(import_code(target), target["name"])) is None:
-        raise Wrong(f"there is no `{target['name']}` in it")
+        raise InterfaceError(f"there is no `{target['name']}` in it")
     return found
 
 
-def send(line: socket.socket, message: Json) -> None:
-    line.sendall(json.dumps(message, allow_nan=False, ensure_ascii=False).encode(errors="replace") + b"\n")
+def send(channel: socket.socket, message: Json) -> None:
+    channel.sendall(json.dumps(message, allow_nan=False, ensure_ascii=False).encode(errors="replace") + b"\n")
 
 
-def work(line: socket.socket, target: Json, source: Any) -> NoReturn:
-    """Answers requests until one fails. `source` is None where the file is not imported yet."""
-    own, game = os.getpid(), Game([])
+def work(channel: socket.socket, target: Json, source: Any) -> NoReturn:
+    """Serves requests until one fails. `source` is None if the file is not imported yet."""
+    own, adapter = os.getpid(), Adapter([])
 
     def stop(*_: Any) -> None:
         if os.getpid() != own:
@@ -46,53 +46,53 @@ def work(line: socket.socket, target: Json, source: Any) -> NoReturn:
 
     try:
         survive_job_signals()
-        signals_heard.clear()
+        received_signals.clear()
         asyncio.set_event_loop(asyncio.new_event_loop())
         if target["url"]:
-            game = Remote(target["url"], target["secrets"], target["show"])
+            adapter = OpenEnvAdapter(target["url"], target["secrets"], target["show"])
         else:
-            game = game_of(load(target) if source is None else source, target)
-        if game.closes:
+            adapter = adapter_for(load(target) if source is None else source, target)
+        if adapter.closes:
             signal.signal(signal.SIGHUP, stop)
-        send(line, {"ready": True, "closes": game.closes})
-        for request in line.makefile("rb"):
-            found = answer(game, json.loads(request))
+        send(channel, {"ready": True, "closes": adapter.closes})
+        for request in channel.makefile("rb"):
+            found = answer(adapter, json.loads(request))
             if os.getpid() != own:  # A tool has forked, and this is its child.
                 break
             check_signals()
-            send(line, found)
+            send(channel, found)
     except BaseException as raised:  # noqa: BLE001
         if os.getpid() == own:
-            send(line, {"error": failure(raised, target["file"])})
+            send(channel, {"error": failure(raised, target["file"])})
     finally:
         try:
             if os.getpid() == own:
                 signal.signal(signal.SIGHUP, signal.SIG_IGN)
-                game.close()
+                adapter.close()
         except Exception:  # noqa: BLE001
             traceback.print_exc()
         finally:
             os._exit(0)
 
 
-def answer(game: Game, request: Json) -> Json:
+def answer(adapter: Adapter, request: Json) -> Json:
     if request["do"] == "describe":
-        tools = {"tools": game.tools, "schemas": game.schemas()}
-        return tools | {"has_state": game.has_state, "closes": game.closes, "warnings": game.warnings()}
+        tools = {"tools": adapter.tools, "schemas": adapter.schemas()}
+        return tools | {"has_state": adapter.has_state, "closes": adapter.closes, "warnings": adapter.warnings()}
     warnings = []
     if request["do"] == "reset":
-        if request["is_first"] and isinstance(game, Remote):
-            warnings = game.try_seed(request["arguments"])
+        if request["is_first"] and isinstance(adapter, OpenEnvAdapter):
+            warnings = adapter.try_seed(request["arguments"])
         # A signal between two turns may have ended a process of the episode; one before `reset` has not.
-        signals_heard.clear()
+        received_signals.clear()
         seed(request["seed"])
-        found = Outcome([game.reset(request["arguments"], request["seed"])])
+        found = StepResult([adapter.reset(request["arguments"], request["seed"])])
     elif request["do"] == "turn":
-        game.is_last_try = request["is_last_try"]
-        found = game.turn(request["text"], request["calls"])
+        adapter.is_last_try = request["is_last_try"]
+        found = adapter.turn(request["text"], request["calls"])
     else:
-        found = Outcome([], game.final_reward())
-    return dataclasses.asdict(found) | {"said": [text[:LONGEST] for text in found.said], "warnings": warnings}
+        found = StepResult([], adapter.final_reward())
+    return dataclasses.asdict(found) | {"observations": [text[:MAX_CHARS] for text in found.observations], "warnings": warnings}
 
 
 def seed(number: int) -> None:

@@ -1,4 +1,4 @@
-//! Environments: the user's tools, classes and servers, each open episode in a worker process of its own.
+//! Environments: the user's tools, classes and servers, with one worker process per open episode.
 
 mod replay;
 mod supervisor;
@@ -17,43 +17,43 @@ use serde::Serialize;
 use serde_json::{Value as Json, json};
 
 use crate::failure_counts::FailureCounts;
-use crate::reward::answer::Failure;
+use crate::reward::results::Failure;
 use crate::reward::{Python, interrupted, outage};
 use crate::service::outage::Outage;
-use replay::{Script, Seat, Step};
-use supervisor::{Answer, Supervisor};
+use replay::{Action, EpisodeLog, Slot};
+use supervisor::{Supervisor, WorkerReply};
 
-/// What is asked for an episode. It has one request at a time, and begins with `Reset`.
+/// A request of an episode. The first is `Reset`, and only one is in flight at a time.
 #[derive(Debug, Serialize)]
 #[serde(tag = "do", rename_all = "lowercase")]
 pub enum Request {
-    /// The arguments are an object.
+    /// Starts the episode; `arguments` is an object.
     Reset { arguments: Json, seed: u32 },
-    /// An environment reads the calls if it has tools, else the text.
+    /// A model turn. An environment with tools reads the calls, any other the text.
     Turn { text: String, calls: Vec<ToolCall> },
-    /// What the episode has earned beside the rewards of its turns.
+    /// Asks for the episode's final reward, in addition to those of its turns.
     Reward,
 }
 
-/// What comes of a request.
+/// An environment's result for a request.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcome {
-    /// One text, or one per call.
+    /// One observation, or one per tool call.
     pub said: Vec<String>,
     pub reward: f64,
     pub done: bool,
-    /// The environment has ended the episode by a limit of its own.
+    /// Whether the environment has ended the episode at a limit of its own.
     pub truncated: bool,
 }
 
-/// Why a request came to nothing.
+/// The failure of a request.
 #[derive(Clone, Debug)]
 pub struct Failed(Failure);
 
-/// An episode's number with what came of its request.
+/// An episode's id with the result of its request.
 pub type News = (usize, std::result::Result<Outcome, Failed>);
 
-/// Whether a program reads what the episodes of an environment earn.
+/// Whether a program reads the rewards of an environment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rewards {
     Read,
@@ -62,30 +62,30 @@ pub enum Rewards {
 
 /// A running environment.
 pub struct Environment {
-    /// As the program declares it.
+    /// The program's declaration.
     pub declared: Reward,
-    /// The JSON schemas of its tools; none where it reads text.
+    /// The JSON schemas of its tools; empty if it reads text.
     pub tools: Vec<Json>,
-    /// The schemas that arguments are held to, which allow any value for a class that JSON has no type for.
+    /// The schemas that validate arguments; they allow any value for a class without a JSON type.
     pub schemas: Vec<Json>,
     /// Whether an episode is lost with its worker.
     pub has_state: bool,
-    /// Warnings from its start that have not been shown yet.
+    /// Warnings that have not been shown yet.
     pub warnings: Vec<Diagnostic>,
     supervisor: Supervisor,
     restart: (Rewards, PathBuf, Python),
-    seats: Vec<Option<Seat>>,
-    /// The seats whose workers have a request, and those whose request is sent at a later time.
-    asked: BTreeSet<usize>,
+    slots: Vec<Option<Slot>>,
+    /// The slots with a request in flight, and those whose request is delayed until a time.
+    in_flight: BTreeSet<usize>,
     paused: BTreeMap<usize, Instant>,
-    /// The latest episode that succeeded.
-    control: Option<Arc<Script>>,
+    /// The latest successful episode, replayed as a probe.
+    probe: Option<Arc<EpisodeLog>>,
     outage: Outage,
     counts: FailureCounts,
 }
 
 impl Failed {
-    /// In a few words.
+    /// A short description.
     pub fn what(&self) -> &str {
         &self.0.what
     }
@@ -101,7 +101,7 @@ impl Environment {
     ) -> Result<Environment> {
         let (
             supervisor,
-            Answer {
+            WorkerReply {
                 tools,
                 schemas,
                 has_state,
@@ -117,56 +117,57 @@ impl Environment {
             warnings: warnings.into_iter().map(|w| w.about(declared)).collect(),
             supervisor,
             restart: (rewards, base.into(), python.clone()),
-            seats: vec![],
-            asked: BTreeSet::new(),
+            slots: vec![],
+            in_flight: BTreeSet::new(),
             paused: BTreeMap::new(),
-            control: None,
+            probe: None,
             outage: outage(declared),
             counts: FailureCounts::default(),
         })
     }
 
-    /// Sends a request without waiting. A new episode takes the first seat that is free.
+    /// Sends a request without waiting. A new episode takes the first free slot.
     pub fn ask(&mut self, episode: usize, request: &Request) {
-        let is_first = self.seats.is_empty();
-        let seat = self
-            .seat(Some(episode))
-            .or(self.seat(None))
-            .unwrap_or(self.seats.len());
-        self.seats
-            .resize_with(self.seats.len().max(seat + 1), || None);
+        let is_first = self.slots.is_empty();
+        let slot = self
+            .slot(Some(episode))
+            .or(self.slot(None))
+            .unwrap_or(self.slots.len());
+        self.slots
+            .resize_with(self.slots.len().max(slot + 1), || None);
         let mut message = json!(request);
         message["needs_state"] =
             (self.has_state && !matches!(request, Request::Reset { .. })).into();
         message["is_first"] = is_first.into();
         let has_state = self.has_state;
-        self.seats[seat]
-            .get_or_insert_with(|| Seat::new(episode, has_state))
+        self.slots[slot]
+            .get_or_insert_with(|| Slot::new(episode, has_state))
             .begin(message);
-        self.send(seat);
+        self.send(slot);
     }
 
-    /// Frees the seat of an episode that has ended.
+    /// Frees the slot of a finished episode.
     pub fn leave(&mut self, episode: usize) {
         let left = self
-            .seat(Some(episode))
-            .and_then(|seat| self.seats[seat].take());
-        if let Some(seat) = left.filter(|seat| !seat.has_failed && seat.played.len() > 1) {
-            self.control = Some(Arc::new(seat.played));
+            .slot(Some(episode))
+            .and_then(|slot| self.slots[slot].take());
+        if let Some(slot) = left.filter(|slot| !slot.has_failed && slot.played.len() > 1) {
+            self.probe = Some(Arc::new(slot.played));
         }
     }
 
-    /// All that has come, after waiting so long at most for the first. A supervisor that died is replaced, and episodes that an
-    /// outage broke are replayed: R403 when it lasts longer than `timeout`.
+    /// Returns all available results, waiting at most `within` for the first. Restarts a dead supervisor, and replays episodes that
+    /// an outage interrupted: R403 if it lasts longer than `timeout`.
     pub fn news(&mut self, within: Duration) -> Result<Vec<News>> {
         let (mut news, start) = (vec![], Instant::now());
         loop {
             let now = Instant::now();
-            while let Some((&seat, _)) = self.paused.iter().find(|(_, time)| **time <= now) {
-                self.paused.remove(&seat);
-                self.send(seat);
+            while let Some((&slot, _)) = self.paused.iter().find(|(_, time)| **time <= now) {
+                self.paused.remove(&slot);
+                self.send(slot);
             }
-            if !self.paused.is_empty() || !self.asked.is_empty() && self.declared.timeout.is_some()
+            if !self.paused.is_empty()
+                || !self.in_flight.is_empty() && self.declared.timeout.is_some()
             {
                 advance();
             }
@@ -190,16 +191,16 @@ impl Environment {
                     self.warnings
                         .extend(warnings.map(|w| w.about(&self.declared)));
                     let outcome = Outcome {
-                        said: answer.said,
+                        said: answer.observations,
                         reward: answer.reward,
                         done: answer.done,
                         truncated: answer.truncated,
                     };
-                    news.extend(self.hear(answer.seat, answer.error.map_or(Ok(outcome), Err))?);
+                    news.extend(self.on_reply(answer.slot, answer.error.map_or(Ok(outcome), Err))?);
                 }
                 Err(failure) => {
-                    for seat in self.asked.clone() {
-                        news.extend(self.hear(seat, Err(failure.clone()))?);
+                    for slot in self.in_flight.clone() {
+                        news.extend(self.on_reply(slot, Err(failure.clone()))?);
                     }
                     let (rewards, base, python) = &self.restart;
                     self.supervisor = Supervisor::start(&self.declared, *rewards, base, python)?.0;
@@ -208,18 +209,18 @@ impl Environment {
         }
     }
 
-    /// The reward of an episode that failed at a place; R406 where the program has none.
+    /// The `otherwise` reward of an episode that failed at `place`; R406 if the program has none.
     pub fn otherwise(&self, place: &str, failed: &Failed) -> Result<f64> {
         let help = "`otherwise: 0` would give such an episode a reward and let the run continue";
         self.declared
             .otherwise
             .as_ref()
             .and_then(|value| value.number())
-            .ok_or_else(|| Box::new(self.told(place, failed, help)))
+            .ok_or_else(|| Box::new(self.diagnostic(place, failed, help)))
     }
 
-    /// What is said after a call of `episodes` episodes, of which some failed: R406 as a warning the first, the second, the
-    /// fourth… time, and as an error where none has ever succeeded, or none in several calls in a row.
+    /// Records a batch of `episodes` episodes with their failures. R406 is a warning the 1st, 2nd, 4th… time, and an error if no
+    /// episode has ever succeeded, or none in several consecutive batches.
     pub fn judge(
         &mut self,
         failures: &[(String, Failed)],
@@ -238,7 +239,7 @@ impl Environment {
             .map(|n| format!("all episodes of {n} batches in a row")))
         {
             let help = format!("{all} have failed; from `otherwise` alone nothing is learnt");
-            return Err(Box::new(self.told(place, first, &help)));
+            return Err(Box::new(self.diagnostic(place, first, &help)));
         }
         let then = if self.has_state {
             "they ended with the reward of `otherwise`"
@@ -252,42 +253,42 @@ impl Environment {
         Ok(self
             .counts
             .is_warning_due()
-            .then(|| self.told(place, first, &help)))
+            .then(|| self.diagnostic(place, first, &help)))
     }
 
-    /// The seat of an episode, or the first free one.
-    fn seat(&self, episode: Option<usize>) -> Option<usize> {
-        self.seats
+    /// The slot of an episode, or the first free one.
+    fn slot(&self, episode: Option<usize>) -> Option<usize> {
+        self.slots
             .iter()
-            .position(|seat| seat.as_ref().map(|seat| seat.episode) == episode)
+            .position(|slot| slot.as_ref().map(|slot| slot.episode) == episode)
     }
 
-    fn send(&mut self, seat: usize) {
-        let Some(mut message) = self.seats[seat].as_mut().map(Seat::request) else {
+    fn send(&mut self, slot: usize) {
+        let Some(mut message) = self.slots[slot].as_mut().map(Slot::request) else {
             return;
         };
-        message["seat"] = seat.into();
-        self.asked.insert(seat);
+        message["slot"] = slot.into();
+        self.in_flight.insert(slot);
         self.supervisor.send(&message);
     }
 
-    /// Takes the answer of a seat's worker; it is news unless the seat has more to ask.
-    fn hear(
+    /// Handles the reply of a slot's worker; returns a result unless the slot has more requests to send.
+    fn on_reply(
         &mut self,
         index: usize,
         answer: std::result::Result<Outcome, Failure>,
     ) -> Result<Option<News>> {
-        let was_asked = self.asked.remove(&index);
-        let Some(Some(seat)) = self.seats.get_mut(index).filter(|_| was_asked) else {
+        let was_asked = self.in_flight.remove(&index);
+        let Some(Some(slot)) = self.slots.get_mut(index).filter(|_| was_asked) else {
             return Ok(None);
         };
         if answer.is_err() && is_stopping() {
             return Err(interrupted(&self.declared));
         }
         Ok(
-            match seat.hear(answer, self.control.as_ref(), &self.outage)? {
-                Step::Done(result) => Some((seat.episode, result.map_err(Failed))),
-                Step::Ask(time) => {
+            match slot.on_reply(answer, self.probe.as_ref(), &self.outage)? {
+                Action::Done(result) => Some((slot.episode, result.map_err(Failed))),
+                Action::Send(time) => {
                     self.paused.insert(index, time);
                     None
                 }
@@ -295,11 +296,11 @@ impl Environment {
         )
     }
 
-    fn told(&self, place: &str, Failed(failure): &Failed, help: &str) -> Diagnostic {
+    fn diagnostic(&self, place: &str, Failed(failure): &Failed, help: &str) -> Diagnostic {
         let message = format!(
             "`{}` failed on {place}: {}",
             self.declared.name,
-            failure.said()
+            failure.summary()
         );
         Diagnostic::error("R406", self.declared.span, message)
             .help(format!("{}\n{help}", failure.trace()).trim_start())

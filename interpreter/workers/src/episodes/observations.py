@@ -5,21 +5,21 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from failures import Wrong
+from failures import InterfaceError
 
 # Fields that would tell the model its reward.
 HIDDEN = ("reward", "done", "truncated", "metadata")
 
 
 class Transcript:
-    """The observations of one episode. Where a field holds the whole history, the model reads only its new lines."""
+    """The observations of one episode. If a field holds the whole history, the model reads only its new lines."""
 
     def __init__(self, show: str | None) -> None:
         self.show = show
         self.last: dict[str, str] = {}
 
     def text(self, observation: Any) -> str:
-        """A string as it is; of several fields, each that has a value, behind its name."""
+        """Formats an observation: a string unchanged, several fields as `name: value` without the empty ones."""
         observation = plain(observation)
         if not isinstance(observation, dict):
             return as_text(observation)
@@ -33,7 +33,7 @@ class Transcript:
 
 
 def as_text(value: Any) -> str:
-    """Messages are their contents, one below the other; other lists and objects are JSON."""
+    """Messages become their contents, one per line; other lists and objects become JSON."""
     if value is None or isinstance(value, list | dict) and not value:
         return ""
     if isinstance(value, list) and all(isinstance(item, dict) and isinstance(item.get("content"), str) for item in value):
@@ -42,7 +42,7 @@ def as_text(value: Any) -> str:
 
 
 def plain(value: Any) -> Any:
-    """A value made of JSON's types: models, dataclasses and named tuples become dicts, arrays lists."""
+    """Converts to JSON types: models, dataclasses and named tuples become dicts, arrays lists."""
     if value is None or isinstance(value, str | int | float):
         return value
     for method in ("model_dump", "_asdict", "tolist"):
@@ -70,12 +70,12 @@ def field(observation: dict[str, Any], path: str) -> Any:
             value = value[name]
         elif value is not None:
             has = f"; it has {', '.join(value)}" if isinstance(value, dict) else ""
-            raise Wrong(f'`show: "{path}"`: the observation has no field `{name}`{has}')
+            raise InterfaceError(f'`show: "{path}"`: the observation has no field `{name}`{has}')
     return value
 
 
 def without_copies(fields: dict[str, str]) -> dict[str, str]:
-    """Leaves out a field of several lines that a later one repeats."""
+    """Drops a multi-line field that a later one repeats."""
     texts = list(fields.values())
     return {
         name: text
@@ -85,7 +85,7 @@ def without_copies(fields: dict[str, str]) -> dict[str, str]:
 
 
 def new_lines(before: str, text: str) -> str:
-    """The lines that a text has behind an earlier one; all of it where it does not continue that one."""
+    """The lines that `text` adds to `before`; all of it if it is no continuation."""
     rest = text.removeprefix(before)
     continues = rest != text and rest.strip() and (before.endswith("\n") or rest.startswith("\n"))
     return rest.lstrip("\n") if continues else text

@@ -7,22 +7,22 @@ import re
 import urllib.request
 from typing import Any
 
-from failures import Wrong
-from games import Game, Json, Outcome, error, outcome
+from adapters import Adapter, Json, StepResult, error, step_result
+from failures import InterfaceError
 from observations import Transcript, as_text
 from tool_schema import tool
 
-# Seconds to connect, and bytes of an answer.
-PATIENCE, LONGEST = 20, 16 << 20
-# Turns of the trial episodes, which games of guessing and of words accept.
+# Connection timeout in seconds, and size limit of a reply in bytes.
+CONNECT_TIMEOUT, MAX_REPLY_BYTES = 20, 16 << 20
+# Turns of the trial episodes, which number-guessing and word games accept.
 TRIAL_TURNS = ("[7]", "[crane]", "13")
 
 
-class Invalid(Wrong):
+class InvalidAction(InterfaceError):
     """An action that does not fit the server's schema."""
 
 
-class Remote(Game):
+class OpenEnvAdapter(Adapter):
     """An action with one text field gets each turn's text. A server of MCP tools offers those; any other action is a tool."""
 
     has_state = closes = True
@@ -34,12 +34,12 @@ class Remote(Game):
         for header in self.headers.items():
             request.add_unredirected_header(*header)
         try:
-            with urllib.request.urlopen(request, timeout=PATIENCE) as answer:
-                action = json.loads(answer.read(LONGEST))["action"]
+            with urllib.request.urlopen(request, timeout=CONNECT_TIMEOUT) as answer:
+                action = json.loads(answer.read(MAX_REPLY_BYTES))["action"]
         except OSError as raised:
-            raise Wrong(f"no OpenEnv server answers: {getattr(raised, 'reason', raised)}") from None
+            raise InterfaceError(f"no OpenEnv server answers: {getattr(raised, 'reason', raised)}") from None
         except (ValueError, KeyError, TypeError):
-            raise Wrong("`/schema` gives no schema of an OpenEnv server") from None
+            raise InterfaceError("`/schema` gives no schema of an OpenEnv server") from None
         self.connect()
         fields = {name: field for name, field in action.get("properties", {}).items() if name != "metadata"}
         needed = action.get("required") or list(fields)
@@ -57,10 +57,10 @@ class Remote(Game):
         from websockets.sync.client import connect
 
         address = f"ws{self.url.removeprefix('http')}/ws"
-        self.socket = connect(address, additional_headers=self.headers, open_timeout=PATIENCE, max_size=LONGEST)
+        self.socket = connect(address, additional_headers=self.headers, open_timeout=CONNECT_TIMEOUT, max_size=MAX_REPLY_BYTES)
 
     def close(self) -> None:
-        """The server frees the session before it hangs up."""
+        """The server frees the session before it disconnects."""
         from websockets.exceptions import ConnectionClosed
 
         with contextlib.suppress(ConnectionClosed, TimeoutError):
@@ -75,7 +75,7 @@ class Remote(Game):
         return []
 
     def try_seed(self, arguments: Json) -> list[Json]:
-        """Plays one seed three times, the last in a new session. A server that fails in this is not judged."""
+        """Tests the seeding: plays one seed three times, the last in a new session. A failure gives no warning."""
         try:
             first, again = self.trial(arguments), self.trial(arguments)
             self.close()
@@ -92,9 +92,9 @@ class Remote(Game):
         opening = self.reset(arguments, 1)
         try:
             state = without_ids(self.ask("state", {}))
-        except Wrong:
+        except InterfaceError:
             state = None
-        replies: list[Outcome] = []
+        replies: list[StepResult] = []
         for text in () if self.tools else TRIAL_TURNS:
             if not replies or not replies[-1].done:
                 replies.append(self.turn(text, []))
@@ -106,14 +106,14 @@ class Remote(Game):
         try:
             self.socket.send(json.dumps({"type": kind, "data": data}))
         except ConnectionClosed:
-            pass  # A server that hangs up says why first.
+            pass  # A server sends its reason before it disconnects.
         answer = json.loads(self.socket.recv())
         if answer["type"] != "error":
             return answer["data"]
         message, code = answer["data"].get("message"), answer["data"].get("code")
         if code == "VALIDATION_ERROR":
-            raise Invalid(f"{message}: {answer['data'].get('errors')}")
-        raise Wrong(f"the server says: {message}" + (" `workers:` limits the sessions" if code == "CAPACITY_REACHED" else ""))
+            raise InvalidAction(f"{message}: {answer['data'].get('errors')}")
+        raise InterfaceError(f"the server says: {message}" + (" `workers:` limits the sessions" if code == "CAPACITY_REACHED" else ""))
 
     def reset(self, arguments: Json, seed: int) -> str:
         from websockets.exceptions import ConnectionClosed
@@ -125,25 +125,25 @@ class Remote(Game):
             self.connect()
             return self.transcript.text(self.ask("reset", data)["observation"])
 
-    def turn(self, text: str, calls: list[Json]) -> Outcome:
+    def turn(self, text: str, calls: list[Json]) -> StepResult:
         if not self.tools:
             return self.act({self.field: text})
-        total = Outcome([])
+        total = StepResult([])
         for call in calls:
             if total.done or all(call["name"] != one["function"]["name"] for one in self.tools):
-                total.said.append(error("The episode has ended." if total.done else f"Tool {call['name']} not found."))
+                total.observations.append(error("The episode has ended." if total.done else f"Tool {call['name']} not found."))
                 continue
             mcp = {"type": "call_tool", "tool_name": call["name"], "arguments": call["arguments"]}
             one = self.act(mcp if self.is_mcp else call["arguments"])
-            total = Outcome(total.said + one.said, total.reward + one.reward, one.done)
+            total = StepResult(total.observations + one.observations, total.reward + one.reward, one.done)
         return total
 
-    def act(self, action: Json) -> Outcome:
+    def act(self, action: Json) -> StepResult:
         try:
             answer = self.ask("step", action)
-        except Invalid as raised:
-            return Outcome([error(str(raised))])
-        return outcome(answer | {"observation": tool_result(answer["observation"])} if self.is_mcp else answer, self.transcript)
+        except InvalidAction as raised:
+            return StepResult([error(str(raised))])
+        return step_result(answer | {"observation": tool_result(answer["observation"])} if self.is_mcp else answer, self.transcript)
 
     def final_reward(self) -> float:
         return 0.0

@@ -1,7 +1,7 @@
-//! An episode's requests, kept so that it can be played again after an outage.
+//! Records an episode's requests, to replay it after an outage.
 //!
-//! After a failure the seat first plays the control, an earlier episode that succeeded. If that succeeds again, the failure is
-//! the episode's own. If not, the seat waits, replays the episode up to the request that failed, and repeats that request.
+//! After a failure the slot first replays the probe, an earlier successful episode. If that succeeds again, the failure is the
+//! episode's own. If not, the slot waits, replays the episode up to the failed request, and retries that request.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,49 +10,49 @@ use rlhf_base::Result;
 use serde_json::Value as Json;
 
 use super::Outcome;
-use crate::reward::answer::Failure;
+use crate::reward::results::Failure;
 use crate::reward::retry::TRIES;
 use crate::service::outage::{Cause, Outage};
 
-/// Requests with their outcomes, from `reset` on.
-pub(super) type Script = Vec<(Json, Outcome)>;
+/// Requests with their results, from `reset` on.
+pub(super) type EpisodeLog = Vec<(Json, Outcome)>;
 
-/// An open episode.
-pub(super) struct Seat {
+/// The state of an open episode.
+pub(super) struct Slot {
     pub episode: usize,
-    pub played: Script,
+    pub played: EpisodeLog,
     pub has_failed: bool,
     /// Whether a new worker needs the earlier requests.
     has_state: bool,
-    /// The request that the episode waits for.
+    /// The episode's pending request.
     request: Json,
     phase: Phase,
-    /// The last failure of that request, the tries that count against it, and the pauses that did not.
+    /// The pending request's last failure, its counted attempts, and its outage pauses, which do not count.
     failure: Option<Failure>,
     tries: u32,
     pauses: u32,
 }
 
-/// The request that a seat's worker has, or gets next.
+/// The request that a slot's worker has, or gets next.
 enum Phase {
     Live,
-    /// Of the control, by its index.
-    Control(Arc<Script>, usize),
-    /// Of those that were played, by its index.
+    /// A request of the probe, by its index.
+    Probe(Arc<EpisodeLog>, usize),
+    /// An earlier request of this episode, by its index.
     Replay(usize),
 }
 
-/// A seat's next step.
-pub(super) enum Step {
-    /// Send [`Seat::request`], not before this time.
-    Ask(Instant),
-    /// The episode's request has this result.
+/// A slot's next action.
+pub(super) enum Action {
+    /// Send [`Slot::request`], not before this time.
+    Send(Instant),
+    /// The pending request has this result.
     Done(std::result::Result<Outcome, Failure>),
 }
 
-impl Seat {
-    pub fn new(episode: usize, has_state: bool) -> Seat {
-        Seat {
+impl Slot {
+    pub fn new(episode: usize, has_state: bool) -> Slot {
+        Slot {
             episode,
             played: vec![],
             has_failed: false,
@@ -65,7 +65,7 @@ impl Seat {
         }
     }
 
-    /// Takes the episode's next request.
+    /// Sets the episode's next request.
     pub fn begin(&mut self, request: Json) {
         if request["do"] == "reset" {
             self.played.clear();
@@ -77,60 +77,60 @@ impl Seat {
     /// The request to send now.
     pub fn request(&mut self) -> Json {
         match &self.phase {
-            Phase::Control(control, at) => control[*at].0.clone(),
+            Phase::Probe(probe, at) => probe[*at].0.clone(),
             Phase::Replay(at) => self.played[*at].0.clone(),
             Phase::Live => {
                 self.request["is_last_try"] = (self.tries + 1 >= TRIES).into();
                 let request = self.request.clone();
-                // A server's seed is tried once.
+                // A server's seeding is tested only once.
                 self.request["is_first"] = false.into();
                 request
             }
         }
     }
 
-    /// Takes the worker's answer. R403 when an outage lasts too long, or a replay differs from the episode.
-    pub fn hear(
+    /// Handles the worker's reply. R403 if an outage lasts too long, or a replay diverges from the episode.
+    pub fn on_reply(
         &mut self,
         answer: std::result::Result<Outcome, Failure>,
-        control: Option<&Arc<Script>>,
+        probe: Option<&Arc<EpisodeLog>>,
         outage: &Outage,
-    ) -> Result<Step> {
-        let now = Step::Ask(Instant::now());
+    ) -> Result<Action> {
+        let now = Action::Send(Instant::now());
         match (std::mem::replace(&mut self.phase, Phase::Live), answer) {
             (Phase::Live, Ok(outcome)) => {
                 outage.end();
                 self.played.push((self.request.take(), outcome.clone()));
-                Ok(Step::Done(Ok(outcome)))
+                Ok(Action::Done(Ok(outcome)))
             }
             (Phase::Replay(at), Ok(outcome)) if outcome == self.played[at].1 => {
                 self.replay_from(at + 1);
                 Ok(now)
             }
             (Phase::Replay(_), Ok(_)) => self.diverged(outage),
-            (Phase::Control(control, at), Ok(outcome)) => {
+            (Phase::Probe(probe, at), Ok(outcome)) => {
                 let has_ended = outcome.done || outcome.truncated;
-                if at + 1 < control.len() && !has_ended {
-                    self.phase = Phase::Control(control, at + 1);
+                if at + 1 < probe.len() && !has_ended {
+                    self.phase = Phase::Probe(probe, at + 1);
                     return Ok(now);
                 }
                 outage.end();
                 Ok(self.count_try(outage))
             }
-            (Phase::Control(played, _), Err(failure)) => {
-                self.phase = Phase::Control(control.cloned().unwrap_or(played), 0);
+            (Phase::Probe(played, _), Err(failure)) => {
+                self.phase = Phase::Probe(probe.cloned().unwrap_or(played), 0);
                 self.wait(&failure, outage)
             }
             (_, Err(failure)) => {
                 self.failure = Some(failure.clone());
-                match (failure.cause, control) {
+                match (failure.cause, probe) {
                     (Cause::Unavailable, _) => {
                         self.replay_from(0);
                         self.wait(&failure, outage)
                     }
                     (Cause::Result, _) | (_, None) => Ok(self.count_try(outage)),
-                    (_, Some(control)) => {
-                        self.phase = Phase::Control(control.clone(), 0);
+                    (_, Some(probe)) => {
+                        self.phase = Phase::Probe(probe.clone(), 0);
                         Ok(now)
                     }
                 }
@@ -144,14 +144,14 @@ impl Seat {
         }
     }
 
-    fn wait(&mut self, failure: &Failure, outage: &Outage) -> Result<Step> {
+    fn wait(&mut self, failure: &Failure, outage: &Outage) -> Result<Action> {
         self.pauses += 1;
-        let next = outage.next_try(Instant::now(), &failure.said(), Duration::ZERO);
-        next.map(Step::Ask).map_err(|what| outage.error(&what))
+        let next = outage.next_try(Instant::now(), &failure.summary(), Duration::ZERO);
+        next.map(Action::Send).map_err(|what| outage.error(&what))
     }
 
-    /// Counts a failure that is not known to be an outage; the last one is the episode's.
-    fn count_try(&mut self, outage: &Outage) -> Step {
+    /// Counts a failure that is not known to be an outage; the last allowed one fails the episode.
+    fn count_try(&mut self, outage: &Outage) -> Action {
         self.tries += 1;
         let needed = match self.failure.as_ref().map(|failure| failure.cause) {
             Some(Cause::Transient) => TRIES,
@@ -162,14 +162,14 @@ impl Seat {
             return self.fail();
         }
         self.replay_from(0);
-        Step::Ask(Instant::now() + outage.pause(self.tries - 1))
+        Action::Send(Instant::now() + outage.pause(self.tries - 1))
     }
 
-    /// An environment that ignores its seed cannot be replayed. One failure of the control may be chance; more are an outage.
-    fn diverged(&mut self, outage: &Outage) -> Result<Step> {
+    /// Handles a diverged replay: the environment ignores its seed. One probe failure may be chance; more are an outage.
+    fn diverged(&mut self, outage: &Outage) -> Result<Action> {
         match &self.failure {
             Some(failure) if failure.cause == Cause::Unavailable || self.pauses >= TRIES => {
-                let mut error = outage.error(&failure.said());
+                let mut error = outage.error(&failure.summary());
                 error.help = Some("it is back, but replayed an open episode differently; resume the run. An environment that follows its seed continues by itself".into());
                 Err(error)
             }
@@ -177,8 +177,8 @@ impl Seat {
         }
     }
 
-    fn fail(&mut self) -> Step {
+    fn fail(&mut self) -> Action {
         self.has_failed = true;
-        Step::Done(Err(self.failure.take().unwrap_or_default()))
+        Action::Done(Err(self.failure.take().unwrap_or_default()))
     }
 }

@@ -1,4 +1,4 @@
-//! The Python process that keeps the workers of an environment: `supervisor.py`.
+//! Client of `supervisor.py`, the Python process that manages an environment's workers.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -16,48 +16,48 @@ use serde_json::{Value as Json, json};
 
 use super::Rewards;
 use crate::process::Code;
-use crate::process::json_lines::Line;
+use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
+use crate::process::json_lines::JsonChannel;
 use crate::process::log::{Log, Tail};
-use crate::process::process_guard::{GUARD, Guarded, how};
-use crate::reward::answer::Failure;
+use crate::reward::results::Failure;
 use crate::reward::worker::{FAILURES, USER_CODE};
 use crate::reward::{Python, START};
 use crate::service::outage::Cause;
 
-/// How long the `close` of an environment may take.
-const CLOSING: Duration = Duration::from_secs(10);
+/// Timeout of an environment's `close`.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Each after those that it imports.
+/// The embedded Python modules, in import order.
 const MODULES: [(&str, &str); 9] = [
     ("guard", GUARD),
     ("failures", FAILURES),
     ("user_code", USER_CODE),
     ("tool_schema", include_str!("tool_schema.py")),
     ("observations", include_str!("observations.py")),
-    ("games", include_str!("games.py")),
+    ("adapters", include_str!("adapters.py")),
     ("openenv_client", include_str!("openenv_client.py")),
     ("episode_worker", include_str!("episode_worker.py")),
     ("supervisor", include_str!("supervisor.py")),
 ];
 
-/// What the worker of a seat answers, to any request.
+/// A worker's reply to any request.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Answer {
-    pub seat: usize,
+pub(super) struct WorkerReply {
+    pub slot: usize,
     pub error: Option<Failure>,
     pub tools: Vec<Json>,
     pub has_state: bool,
     pub closes: bool,
     pub schemas: Vec<Json>,
     pub warnings: Vec<Warning>,
-    pub said: Vec<String>,
+    pub observations: Vec<String>,
     pub reward: f64,
     pub done: bool,
     pub truncated: bool,
 }
 
-/// A warning about an environment, which continues a sentence that begins with its name.
+/// A warning about an environment; `message` continues a sentence that begins with its name.
 #[derive(Deserialize)]
 pub(super) struct Warning {
     pub code: String,
@@ -72,29 +72,29 @@ impl Warning {
     }
 }
 
-/// A running supervisor. Dropped, it ends with everything it has started.
+/// A running supervisor. Dropping it kills its process tree.
 pub(super) struct Supervisor {
-    line: Line,
-    /// A thread reads them, so that the process never waits to write while this one does.
-    answers: Receiver<Answer>,
-    process: Guarded,
+    channel: JsonChannel,
+    /// Replies, read by a thread so that the two processes never both block on a write.
+    answers: Receiver<WorkerReply>,
+    process: GuardedProcess,
     tail: Tail,
     /// Whether its environments have a `close` to wait for.
     closes: bool,
 }
 
 impl Supervisor {
-    /// Starts the process, and gives what its first worker says of the environment.
+    /// Starts the process, and returns its first worker's description of the environment.
     pub(super) fn start(
         env: &Reward,
         rewards: Rewards,
         base: &Path,
         python: &Python,
-    ) -> Result<(Supervisor, Answer)> {
+    ) -> Result<(Supervisor, WorkerReply)> {
         let params: Vec<&String> = env.params.iter().map(|(name, _)| name).collect();
         let mut target = json!({
             "parent": std::process::id(), "file": "", "url": "", "params": params, "secrets": env.secrets,
-            "timeout": env.timeout, "start": python.start.as_secs_f64(), "closing": CLOSING.as_secs_f64(),
+            "timeout": env.timeout, "start": python.start.as_secs_f64(), "closing": CLOSE_TIMEOUT.as_secs_f64(),
             "show": env.options.show, "is_scored": rewards == Rewards::Read,
         });
         let (code, span, help) = match &env.source {
@@ -123,36 +123,36 @@ impl Supervisor {
                 )
             }
         };
-        let unready = |failure: Failure| {
-            let message = format!("`{}` cannot start: {}", env.name, failure.said());
+        let start_error = |failure: Failure| {
+            let message = format!("`{}` cannot start: {}", env.name, failure.summary());
             Box::new(
                 Diagnostic::error(code, span, message)
                     .help(format!("{}\n{help}", failure.trace()).trim_start()),
             )
         };
         let no_python = |e| {
-            unready(Failure::plain(format!(
+            start_error(Failure::plain(format!(
                 "`{}`: {e}",
                 python.executable.display()
             )))
         };
         let mut supervisor = Supervisor::spawn(env, &target, python).map_err(no_python)?;
-        supervisor.send(&json!({ "seat": 0, "do": "describe", "needs_state": false }));
-        let greeting = receive(
+        supervisor.send(&json!({ "slot": 0, "do": "describe", "needs_state": false }));
+        let handshake = receive(
             &supervisor.answers,
             Instant::now().checked_add(python.start),
         );
-        match supervisor.read(greeting) {
-            Ok(Some(Answer {
+        match supervisor.read(handshake) {
+            Ok(Some(WorkerReply {
                 error: Some(failure),
                 ..
             }))
-            | Err(failure) => Err(unready(failure)),
+            | Err(failure) => Err(start_error(failure)),
             Ok(Some(answer)) => {
                 supervisor.closes = answer.closes;
                 Ok((supervisor, answer))
             }
-            Ok(None) => Err(unready(Failure::plain(format!(
+            Ok(None) => Err(start_error(Failure::plain(format!(
                 "no answer within {} s",
                 python.start.as_secs()
             )))),
@@ -162,11 +162,11 @@ impl Supervisor {
     fn spawn(env: &Reward, target: &Json, python: &Python) -> std::io::Result<Supervisor> {
         let (own, theirs) = UnixStream::pair()?;
         let (printed, out) = std::io::pipe()?;
-        let process = Guarded::start(
+        let process = GuardedProcess::start(
             Command::new(&python.executable)
                 .args(["-u", "-c", include_str!("boot.py")])
                 .args([json!(MODULES).to_string(), target.to_string()])
-                // The order of a set of texts is part of what follows from the seed.
+                // The iteration order of a set of strings must be reproducible too.
                 .env(
                     "PYTHONHASHSEED",
                     std::env::var_os("PYTHONHASHSEED").unwrap_or("0".into()),
@@ -176,16 +176,16 @@ impl Supervisor {
                 .stderr(out),
             &env.secrets,
         )?;
-        let (mut reader, (sender, answers)) = (Line::new(own.try_clone()?), channel());
+        let (mut reader, (sender, answers)) = (JsonChannel::new(own.try_clone()?), channel());
         std::thread::spawn(move || {
             let mut answers =
                 std::iter::from_fn(|| serde_json::from_slice(&reader.receive(None).ok()?).ok());
             answers.try_for_each(|answer| sender.send(answer).ok());
-            // When the work is given up, all environments start to close at the same time.
-            reader.hang_up();
+            // On cancellation, all environments start to close at once.
+            reader.shutdown();
         });
         Ok(Supervisor {
-            line: Line::new(own),
+            channel: JsonChannel::new(own),
             answers,
             process,
             tail: Tail::follow(printed, Log::open(python.log.as_deref())),
@@ -193,10 +193,10 @@ impl Supervisor {
         })
     }
 
-    /// A process that cannot be written to is ended, which [`Supervisor::receive`] then tells.
+    /// Sends a request. A process that cannot be written to is killed, which [`Supervisor::receive`] then reports.
     pub(super) fn send(&mut self, request: &Json) {
         if self
-            .line
+            .channel
             .send(request, Some(Instant::now() + START))
             .is_err()
             && !is_given_up()
@@ -205,24 +205,27 @@ impl Supervisor {
         }
     }
 
-    /// An answer that comes within a time; a failure if the process is gone.
+    /// Waits at most `within` for a reply; fails if the process is gone.
     pub(super) fn receive(
         &mut self,
         within: Duration,
-    ) -> std::result::Result<Option<Answer>, Failure> {
+    ) -> std::result::Result<Option<WorkerReply>, Failure> {
         self.read(self.answers.recv_timeout(within))
     }
 
     fn read(
         &mut self,
-        received: std::result::Result<Answer, RecvTimeoutError>,
-    ) -> std::result::Result<Option<Answer>, Failure> {
+        received: std::result::Result<WorkerReply, RecvTimeoutError>,
+    ) -> std::result::Result<Option<WorkerReply>, Failure> {
         match received {
             Ok(answer) => Ok(Some(answer)),
             Err(RecvTimeoutError::Disconnected) if !is_given_up() => {
-                let what = format!("the process of its workers {}", how(self.process.end()));
+                let what = format!(
+                    "the process of its workers {}",
+                    describe_exit(self.process.end())
+                );
                 Err(Failure {
-                    trace: self.tail.last_words(),
+                    trace: self.tail.text(),
                     ..Failure::new(Cause::Call, what)
                 })
             }
@@ -233,8 +236,8 @@ impl Supervisor {
 
 impl Drop for Supervisor {
     fn drop(&mut self) {
-        self.line.hang_up();
+        self.channel.shutdown();
         self.process
-            .farewell(CLOSING * u32::from(self.closes) + Duration::from_secs(1));
+            .wait_for_exit(CLOSE_TIMEOUT * u32::from(self.closes) + Duration::from_secs(1));
     }
 }

@@ -1,6 +1,6 @@
 """The JSON schema of a function, from its annotations and its docstring in Google's style.
 
-It equals that of transformers, which the user's Python need not have. What transformers refuses as missing is left out: an
+It equals that of transformers, which the user's Python need not have. Where transformers raises, this is lenient: an
 argument without an annotation has the type of its default, or none.
 """
 
@@ -24,7 +24,7 @@ def of_function(function: Callable[..., Any], unknown: str | None = "object") ->
     sections = dict(zip(parts[::2], parts[1::2], strict=True))
     entries = re.split(r"^\s*(\w+)(?: \(.*?\))?:", sections.get("Args", ""), flags=re.MULTILINE)
     about = {name: " ".join(text.split()) for name, text in zip(entries[1::2], entries[2::2], strict=True)}
-    # `rate=1` does not say that a rate is whole.
+    # `rate=1` does not imply an integer.
     by_default = {bool: bool, int: float, float: float, str: str}
     hints = {p.name: by_default.get(type(p.default), Any) for p in named} | typing.get_type_hints(function)
     properties = {p.name: of_type(hints[p.name], unknown) | {"description": about.get(p.name, "")} for p in named}

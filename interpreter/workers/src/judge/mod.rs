@@ -1,4 +1,6 @@
 //! LLM judges: requests to a chat-completions API, and the verdict in an answer.
 
-pub(crate) mod grade;
-pub(crate) mod verdict;
+mod client;
+mod verdict;
+
+pub(crate) use client::{JudgeClient, TRIES};

@@ -1,4 +1,4 @@
-//! The result in a judge's answer. Where one would have to guess, there is none.
+//! Extracts the score or verdict from a judge's answer. An ambiguous answer has none.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -9,9 +9,9 @@ use rlhf_text::tool_calls::THOUGHTS;
 use serde_json::Value as Json;
 
 const LABELS: [&str; 4] = ["score", "rating", "grade", "verdict"];
-/// Words before a label that make it the result of the whole rather than of a part.
+/// Words that mark a label as the overall result rather than a partial one.
 const WHOLE: &str = "(?:final|overall|total|revised)";
-/// With what would make it one end of a range, or the beginning of a sum or of a number with a comma; such a number does not parse.
+/// A number, including any continuation as a range, a sum or with a comma, so that such a match does not parse.
 const NUMBER: &str = r"(?<result>[-+]?(?:[0-9]+(?:\.[0-9]+)?|\.[0-9]+)(?:e[-+]?[0-9]+)?(?:(?:,|[ \t]*(?:-|–|\+|to|or)[ \t]*)[0-9])?)";
 const WORD: &str = r"(?<result>yes|no|true|false|correct|incorrect)\b";
 /// The end of a verdict, which tells it from the `Correct` of "Correct answer not reached".
@@ -19,13 +19,13 @@ const WORD_END: &str = r"(?:(?m:[ \t]*(?:[^\w\s]|_|\r?$))| (?:because|since|as|a
 
 /// The patterns of one type of result.
 struct Patterns {
-    /// `[[7]]`, `<score>` and `[RESULT]`, of which the last counts.
+    /// `[[7]]`, `<score>` and `[RESULT]`; the last match wins.
     enclosed: Regex,
-    /// `Final score:`, of which the last counts.
+    /// `Final score:`; the last match wins.
     whole: Regex,
-    /// `Score:` at the start of a line, of a sentence, or anywhere. Several may belong to parts of the response, so they must agree.
+    /// `Score:` at the start of a line, of a sentence, or anywhere. Several matches may be partial scores, so they must agree.
     labelled: [Regex; 3],
-    /// A label, with a result or without.
+    /// A label, with or without a result.
     label: Regex,
     boxed: Regex,
     /// An answer that is the result alone.
@@ -38,7 +38,7 @@ static NUMBERS: LazyLock<Patterns> = LazyLock::new(|| {
         &format!(r"^[*`]*{NUMBER}(?:\s*(?:/|out of)\s*[0-9]+)?[*`.]*$"),
     )
 });
-static TRUTHS: LazyLock<Patterns> = LazyLock::new(|| {
+static BOOLEANS: LazyLock<Patterns> = LazyLock::new(|| {
     Patterns::new(
         &format!("{WORD}{WORD_END}"),
         &format!(r"^\W*{WORD}[*_ ]*(?:[.,:;!\n]|$)"),
@@ -111,7 +111,7 @@ fn regex(pattern: &str) -> Regex {
     Regex::new(&format!("(?i){pattern}")).expect("it is written here")
 }
 
-/// An answer without its quotations that hold a result: those are the response's words, not the judge's.
+/// Removes quotations that contain a result: they are the response's words, not the judge's.
 fn without_quotations<'a>(answer: &'a str, patterns: &Patterns) -> Cow<'a, str> {
     static QUOTED: LazyLock<Regex> = LazyLock::new(|| regex(r#""[^"\n]*"|“[^”\n]*”"#));
     QUOTED.replace_all(answer, |quoted: &Captures| {
@@ -125,7 +125,7 @@ fn without_quotations<'a>(answer: &'a str, patterns: &Patterns) -> Cow<'a, str> 
     })
 }
 
-/// The result of a type in an answer. A `pattern` narrows the answer to the first group of its last match.
+/// Extracts a result of type `result`. A `pattern` narrows the answer to the first group of its last match.
 pub(crate) fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Option<Json> {
     let mut answer = THOUGHTS
         .iter()
@@ -144,7 +144,7 @@ pub(crate) fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Optio
     }
     let (patterns, parse): (_, fn(&str) -> Option<Json>) = match result {
         Elem::Text => return Some(answer.into()),
-        Elem::Bool => (&TRUTHS, |word| {
+        Elem::Bool => (&BOOLEANS, |word| {
             Some(
                 ["yes", "true", "correct"]
                     .contains(&word.to_lowercase().as_str())
@@ -164,7 +164,7 @@ pub(crate) fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Optio
     }
 }
 
-/// The value of an object's label. One in a nested object counts only where it is the only one.
+/// The value under a label in a JSON object. A nested one counts only if it is unique.
 fn labelled(json: &Json) -> Option<&Json> {
     let fields = json.as_object()?;
     let named = |name: String| {

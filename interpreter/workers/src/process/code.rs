@@ -1,4 +1,4 @@
-//! The code that `python("…:name")` names: a file, an installed module, or a module of the standard library.
+//! Resolves `python("…:name")` to a file, an installed module, or a module of the standard library.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -10,19 +10,19 @@ use rlhf_lang::graph::{PythonOptions, Reward, RewardSource};
 use rlhf_lang::source::Span;
 use serde_json::{Value as Json, json};
 
-/// Where Python code is.
+/// The location of Python code.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Code {
-    /// By its absolute path.
+    /// A file, by its absolute path.
     File(PathBuf),
-    /// Python looks for it, in the program's folder too.
+    /// A module that Python imports, also from the program's folder.
     Module,
-    /// By its source.
+    /// A module of the standard library, by its source.
     Shipped(&'static str),
 }
 
 impl Code {
-    /// The code of a name, seen from the program's folder; none for a file that is not there.
+    /// Resolves a name against the program's folder; `None` for a missing file.
     pub fn find(folder: &Path, name: &str) -> Option<Code> {
         let file = find(folder, name).filter(|path| !path.is_dir());
         let file = file
@@ -33,7 +33,7 @@ impl Code {
             .or_else(|| is_module(name).then_some(Code::Module))
     }
 
-    /// D312 where [`Code::find`] finds none.
+    /// Resolves a name as [`Code::find`] does; D312 if it is not found.
     pub fn require(folder: &Path, name: &str, span: Span) -> Result<Code> {
         Code::find(folder, name).ok_or_else(|| {
             let (message, help) = match find(folder, name) {
@@ -69,7 +69,7 @@ impl Code {
         }
     }
 
-    /// Checksums of the local files of a program's rewards and environments, by the names of these.
+    /// Checksums of the local files of a program's rewards and environments, by reward name.
     pub fn checksums(rewards: &[Reward], folder: &Path) -> BTreeMap<String, u32> {
         let checksum = |reward: &Reward| {
             let RewardSource::Python { file, .. } = &reward.source else {

@@ -1,24 +1,24 @@
-//! The environment in which reward code runs.
+//! Environment variables of reward processes: hides secrets and restores the library path.
 
 use std::env;
 use std::process::Command;
 
 use url::Url;
 
-/// The variable that the dynamic linker reads.
+/// The dynamic linker's search path.
 pub const LIBRARY_PATH: &str = if cfg!(target_os = "macos") {
     "DYLD_LIBRARY_PATH"
 } else {
     "LD_LIBRARY_PATH"
 };
 
-/// In a rank: what [`LIBRARY_PATH`] was before libtorch was put into it.
+/// A rank's copy of [`LIBRARY_PATH`] from before libtorch was added.
 pub const USERS_LIBRARY_PATH: &str = "RLHF_USERS_LIBRARY_PATH";
 
-/// Tells the worker which variables it lacks, so that it can explain a failure that names one.
+/// Lists the hidden variables for the worker, so that it can explain a failure that names one.
 const HIDDEN: &str = "RLHF_HIDDEN";
 
-/// Endings of words in the names of secrets: `HF_TOKEN`, `PGPASSWORD`; not `MAX_TOKENS`.
+/// Word suffixes in the names of secrets: `HF_TOKEN`, `PGPASSWORD`; not `MAX_TOKENS`.
 const ENDINGS: [&str; 9] = [
     "TOKEN",
     "SECRET",
@@ -30,7 +30,7 @@ const ENDINGS: [&str; 9] = [
     "CREDENTIAL",
     "CREDENTIALS",
 ];
-/// Whole words of that kind.
+/// Whole words in the names of secrets.
 const WORDS: [&str; 10] = [
     "KEY",
     "KEYS",
@@ -58,7 +58,7 @@ pub fn is_secret(name: &str, value: &str) -> bool {
             .any(|url| url.password().is_some() || !url.username().is_empty())
 }
 
-/// A web address without user, password and query, any of which may be a key. Other text stays as it is.
+/// Strips user, password and query from a URL, since any of them may be a key. Other text stays unchanged.
 pub fn without_credentials(text: &str) -> String {
     let Some((scheme @ ("http" | "https"), rest)) = text.split_once("://") else {
         return text.into();
@@ -71,7 +71,7 @@ pub fn without_credentials(text: &str) -> String {
     )
 }
 
-/// Gives a command the user's environment without its secrets, but for those that are `named`.
+/// Gives a command the user's environment without secrets, except those that are `named`.
 pub(crate) fn prepare(command: &mut Command, named: &[String]) {
     let mut hidden = vec![];
     for (name, value) in env::vars_os() {
@@ -85,7 +85,7 @@ pub(crate) fn prepare(command: &mut Command, named: &[String]) {
     restore_libraries(command);
 }
 
-/// Gives a command the user's libraries: their Python may have another torch, which must not load the rank's libtorch.
+/// Restores the user's library path: their Python may have another torch, which must not load the rank's libtorch.
 fn restore_libraries(command: &mut Command) {
     match env::var_os(USERS_LIBRARY_PATH) {
         Some(path) if path.is_empty() => command.env_remove(LIBRARY_PATH),

@@ -8,13 +8,13 @@ import sys
 import traceback
 from typing import Any
 
-# The most that is said of an exception and of where it was raised, in characters.
-SAID, TRACED = 2_000, 20_000
+# Maximum characters of an exception's message and of its traceback.
+MAX_MESSAGE, MAX_TRACEBACK = 2_000, 20_000
 
 # A scheduler sends these to every process of a job.
 JOB_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 # The job signals that this process got during its current call.
-signals_heard: list[int] = []
+received_signals: list[int] = []
 
 # Exceptions of the standard library, requests, urllib3, httpx, aiohttp, openai and websockets, by name, the most specific first.
 CAUSES = {
@@ -28,8 +28,8 @@ CAUSES = {
 STATUSES = {408: "transient", 429: "unavailable", 500: "transient", 502: "unavailable", 503: "unavailable", 504: "transient"}
 
 
-class Wrong(Exception):
-    """A result that is not what was declared, in a few words."""
+class InterfaceError(Exception):
+    """The user's code breaks the declared interface; reported without a traceback."""
 
 
 class Signalled(ConnectionAbortedError):
@@ -37,8 +37,8 @@ class Signalled(ConnectionAbortedError):
 
 
 def failure(error: BaseException, path: str) -> dict[str, Any]:
-    """What is told of an exception: the line of the user's file, a few words, the traceback, its cause."""
-    if isinstance(error, Wrong):
+    """Describes an exception: the line of the user's file, a short message, the traceback, its cause."""
+    if isinstance(error, InterfaceError):
         return {"line": None, "what": str(error), "trace": "", "cause": cause_of(error)}
     tb = error.__traceback__
     # The first frames are this driver's and the import system's.
@@ -50,23 +50,23 @@ def failure(error: BaseException, path: str) -> dict[str, Any]:
             line = frame.lineno
     if isinstance(error, SyntaxError) and error.filename == path:
         line = error.lineno
-    said = str(error.msg if isinstance(error, SyntaxError) else error)[:SAID]
+    message = str(error.msg if isinstance(error, SyntaxError) else error)[:MAX_MESSAGE]
     for hidden in os.environ.get("RLHF_HIDDEN", "").split():
-        if hidden in said:
-            said += f' (rewards see that secret only with `env: ["{hidden}"]`)'
+        if hidden in message:
+            message += f' (rewards see that secret only with `env: ["{hidden}"]`)'
             break
     if isinstance(error, ModuleNotFoundError):
-        said += f" (in {sys.executable}; RLHF_PYTHON names another Python)"
+        message += f" (in {sys.executable}; RLHF_PYTHON names another Python)"
     name = type(error).__name__
     trace = "".join(traceback.format_exception(type(error), error, tb))
-    return {"line": line, "what": f"{name}: {said}" if said else name, "trace": trace[-TRACED:], "cause": cause_of(error)}
+    return {"line": line, "what": f"{name}: {message}" if message else name, "trace": trace[-MAX_TRACEBACK:], "cause": cause_of(error)}
 
 
 def survive_job_signals() -> None:
-    """Notes job signals instead of dying. Programs and forks that the user's code starts get the defaults."""
+    """Records job signals instead of dying. Programs and forks that the user's code starts get the default handlers."""
 
     def note(number: int, _: Any) -> None:
-        signals_heard.append(number)
+        received_signals.append(number)
 
     def in_child() -> None:
         for number in JOB_SIGNALS:
@@ -87,13 +87,13 @@ def survive_job_signals() -> None:
 
 def check_signals() -> None:
     """Raises Signalled if a job signal came since `signals_heard` was cleared."""
-    if signals_heard:
-        raise Signalled(f"the call was interrupted by {signal.Signals(signals_heard[0]).name}")
+    if received_signals:
+        raise Signalled(f"the call was interrupted by {signal.Signals(received_signals[0]).name}")
 
 
 def cause_of(error: BaseException) -> str:
     """`unavailable`, `transient` or `call`, as in `outage.rs`. The innermost exception of the chain that is known decides."""
-    if signals_heard:
+    if received_signals:
         return "transient"
     chain: list[BaseException] = []
     link: BaseException | None = error

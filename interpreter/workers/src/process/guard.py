@@ -1,12 +1,12 @@
-"""Ends everything that a reward has started.
+"""Kills every process that a reward has started.
 
-A reward may run what a model wrote: programs without an end, programs that leave their parent and their process group.
-`guard` puts a process between the interpreter and the reward that adopts all of them and outlives them.
+A reward may run model-written code: infinite loops, or programs that leave their parent and their process group.
+`guard` puts a subreaper between the interpreter and the reward, which adopts all of them and outlives them.
 """
 
 import sys
 
-# What Python imports is its own, not a file of the same name in the folder one happens to stand in.
+# A file in the working directory must not shadow a module of the standard library.
 if sys.path[:1] == [""]:
     del sys.path[0]
 
@@ -16,89 +16,89 @@ import signal
 import time
 from types import FrameType
 
-# How long a reward that is no longer needed may take to end by itself: it removes its temporary files then.
-FAREWELL = 0.5
-# How often a parent that died is looked for, in seconds.
-GLANCE = 0.1
+# Seconds that a reward has to exit by itself, so that it can remove its temporary files.
+GRACE = 0.5
+# Polling interval for the parent's death, in seconds.
+POLL_INTERVAL = 0.1
 # `EX_TEMPFAIL`, as in `command.rs`.
 TRY_AGAIN = 75
 
 
-def guard(parent: int, lifeline: int | None = None, farewell: float = FAREWELL) -> None:
-    """Returns in a new process, with all signals as they are by default.
+def guard(parent: int, lifeline: int | None = None, grace: float = GRACE) -> None:
+    """Forks, and returns in the child with default signal handlers.
 
-    The old one stays until the new one has ended, `parent` is gone, or it gets SIGALRM. Then it ends everything that
-    is left below it, and ends as the new process did. When the other end of the socket `lifeline` is closed, the new process
-    has a moment to end by itself.
+    The guard waits until the child has exited, `parent` is gone, or it gets SIGALRM. Then it kills all remaining
+    descendants, and exits with the child's status. When the peer closes the socket `lifeline`, the child
+    has `grace` seconds to exit by itself.
 
     SIGTERM and SIGINT, which a scheduler sends to every process of a job, do not end the guard. Without a lifeline they make
     its exit status TRY_AGAIN.
     """
-    adopt()
-    told = set()
+    become_subreaper()
+    signals = set()
     handled = (signal.SIGCHLD, signal.SIGALRM, signal.SIGTERM, signal.SIGINT)
 
     def note(number: int, _: FrameType | None) -> None:
-        told.add(number)
+        signals.add(number)
 
-    heard, bell = os.pipe()
-    os.set_blocking(heard, False)
-    os.set_blocking(bell, False)
-    signal.set_wakeup_fd(bell, warn_on_full_buffer=False)
+    wakeup_read, wakeup_write = os.pipe()
+    os.set_blocking(wakeup_read, False)
+    os.set_blocking(wakeup_write, False)
+    signal.set_wakeup_fd(wakeup_write, warn_on_full_buffer=False)
     for number in handled:
         signal.signal(number, note)
     child = os.fork()
     if child == 0:
         signal.set_wakeup_fd(-1)
-        os.close(heard)
-        os.close(bell)
+        os.close(wakeup_read)
+        os.close(wakeup_write)
         for number in (*handled, signal.SIGPIPE, signal.SIGXFSZ):
             signal.signal(number, signal.SIG_DFL)
         # `kill 0`, a usual last line of a script, does not reach the guard.
         os.setpgid(0, 0)
         return
     try:
-        os.setpgid(child, child)  # whoever comes first
+        os.setpgid(child, child)  # races with the child's own call
     except OSError:
-        pass  # It runs a program already, or has ended.
+        pass  # It has already called exec, or exited.
     if lifeline is None:
-        # The reward's pipes are its own: they close with the last process that writes into them.
+        # The guard must not hold the reward's pipes: they close with their last writer.
         for number in range(3):
             os.close(number)
     events = select.poll()
-    events.register(heard, select.POLLIN)
+    events.register(wakeup_read, select.POLLIN)
     if lifeline is not None:
         events.register(lifeline, getattr(select, "POLLRDHUP", select.POLLHUP))
-    status, until = None, None
-    while status is None and signal.SIGALRM not in told and (until is None or time.monotonic() < until):
-        # A parent's death closes the lifeline too. Only a child with something to give back gets its time then.
-        if os.getppid() != parent and farewell <= FAREWELL:
+    status, deadline = None, None
+    while status is None and signal.SIGALRM not in signals and (deadline is None or time.monotonic() < deadline):
+        # A parent's death closes the lifeline too. Only a child with resources to release gets its grace period then.
+        if os.getppid() != parent and grace <= GRACE:
             break
-        for number, _ in events.poll(1000 * GLANCE):
-            if number == heard:
-                os.read(heard, 4096)
+        for number, _ in events.poll(1000 * POLL_INTERVAL):
+            if number == wakeup_read:
+                os.read(wakeup_read, 4096)
             else:
                 events.unregister(number)
-                until = time.monotonic() + farewell
+                deadline = time.monotonic() + grace
         status = reap(child)
-    ended = sweep(child)
-    if lifeline is None and told & {signal.SIGTERM, signal.SIGINT}:
+    ended = kill_descendants(child)
+    if lifeline is None and signals & {signal.SIGTERM, signal.SIGINT}:
         os._exit(TRY_AGAIN)
-    end_like(ended if status is None else status)
+    exit_like(ended if status is None else status)
 
 
-def adopt() -> None:
-    """Makes whoever loses its parent below this process its child."""
+def become_subreaper() -> None:
+    """Makes this process a subreaper, which adopts orphaned descendants."""
     try:
         import ctypes
 
         ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER
     except (ImportError, OSError, AttributeError):
-        pass  # Not on Linux: what leaves its process group is lost there.
+        pass  # Outside Linux, a process that leaves its process group escapes.
 
 
 def reap(child: int) -> int | None:
-    """Waits for all that has ended; how the child has, if it is among them."""
+    """Reaps all exited children; returns the status of `child` if it is among them."""
     found = None
     while True:
         try:
@@ -111,11 +111,11 @@ def reap(child: int) -> int | None:
             found = status
 
 
-def sweep(child: int) -> int:
-    """Ends everything below this process; how the child ended, if it had not before."""
+def kill_descendants(child: int) -> int:
+    """Kills all descendants; returns the status of `child` if it had not been reaped before."""
     found = 0
     while True:
-        for pid in below(os.getpid(), child):
+        for pid in descendants(os.getpid(), child):
             try:
                 os.kill(pid, signal.SIGKILL)
             except ProcessLookupError:
@@ -128,8 +128,8 @@ def sweep(child: int) -> int:
             found = status
 
 
-def below(root: int, child: int) -> list[int]:
-    """The processes that descend from one now."""
+def descendants(root: int, child: int) -> list[int]:
+    """The current descendants of `root`."""
     parents = {}
     try:
         names = os.listdir("/proc")
@@ -138,10 +138,10 @@ def below(root: int, child: int) -> list[int]:
     for name in filter(str.isdigit, names):
         try:
             with open(f"/proc/{name}/stat", "rb") as stat:
-                # The name of a program, in brackets, may hold anything.
+                # The program's name, in parentheses, may contain anything.
                 parents[int(name)] = int(stat.read().rpartition(b")")[2].split()[1])
         except (OSError, IndexError):
-            pass  # It has just ended.
+            pass  # It has just exited.
     found, open_ = [], [root]
     while open_:
         open_ = [pid for pid, parent in parents.items() if parent in open_]
@@ -149,8 +149,8 @@ def below(root: int, child: int) -> list[int]:
     return found
 
 
-def end_like(status: int) -> None:
-    """Ends as another process did."""
+def exit_like(status: int) -> None:
+    """Exits with another process's wait status."""
     code = os.waitstatus_to_exitcode(status)
     if code < 0:
         import resource

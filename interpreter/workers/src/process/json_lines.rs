@@ -1,4 +1,4 @@
-//! JSON lines to and from a process, each within its time.
+//! JSON lines over a Unix socket, with deadlines.
 
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -7,57 +7,57 @@ use std::time::{Duration, Instant};
 use rlhf_base::progress::{self, PULSE};
 use serde::Serialize;
 
-/// Bytes of an answer at most. A reward that gives more is broken, and would fill the memory.
-const LONGEST: usize = 256 << 20;
+/// Size limit of a reply in bytes. A reward that sends more is broken, and would fill the memory.
+const MAX_REPLY_BYTES: usize = 256 << 20;
 
-/// How long is waited for what should be there.
-const GLANCE: Duration = Duration::from_millis(1);
+/// Timeout of the last read after a deadline.
+const LAST_READ: Duration = Duration::from_millis(1);
 
 /// One end of a socket.
 #[derive(Debug)]
-pub(crate) struct Line {
+pub(crate) struct JsonChannel {
     stream: UnixStream,
-    /// What has arrived and was not taken yet.
+    /// Received bytes that have not been returned yet.
     read: Vec<u8>,
 }
 
-/// Why nothing was sent, or nothing came.
+/// The failure of a send or a receive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Broken {
-    /// The time is over.
-    Late,
-    /// Nobody is at the other end.
+pub(crate) enum ChannelError {
+    /// The deadline has passed.
+    Timeout,
+    /// The peer has closed the socket.
     Closed,
-    /// More has come than an answer has.
-    Long,
+    /// The reply exceeds the size limit.
+    TooLong,
 }
 
-impl Line {
-    pub(crate) fn new(stream: UnixStream) -> Line {
-        Line {
+impl JsonChannel {
+    pub(crate) fn new(stream: UnixStream) -> JsonChannel {
+        JsonChannel {
             stream,
             read: vec![],
         }
     }
 
-    /// Tells the other end that nothing more will be asked.
-    pub(crate) fn hang_up(&self) {
-        // It may be gone.
+    /// Shuts down the writing side: no more requests follow.
+    pub(crate) fn shutdown(&self) {
+        // The peer may be gone.
         let _ = self.stream.shutdown(std::net::Shutdown::Write);
     }
 
     pub(crate) fn send(
         &mut self,
         message: &impl Serialize,
-        until: Option<Instant>,
-    ) -> Result<(), Broken> {
-        // Numbers, texts and names are all that is sent, and these JSON can hold.
-        let text = serde_json::to_string(message).map_err(|_| Broken::Closed)? + "\n";
+        deadline: Option<Instant>,
+    ) -> Result<(), ChannelError> {
+        // Messages hold only numbers and strings, so serialization does not fail.
+        let text = serde_json::to_string(message).map_err(|_| ChannelError::Closed)? + "\n";
         let text = rlhf_text::big_integers::unwrap(&text);
         let mut rest = text.as_bytes();
         while !rest.is_empty() {
-            pulse(until)?;
-            let wait = left(until)?.unwrap_or(PULSE).min(PULSE);
+            pulse(deadline)?;
+            let wait = left(deadline)?.unwrap_or(PULSE).min(PULSE);
             let limit = self.stream.set_write_timeout(Some(wait));
             match limit.and_then(|()| self.stream.write(rest)) {
                 Ok(n) => rest = &rest[n..],
@@ -67,33 +67,33 @@ impl Line {
         Ok(())
     }
 
-    /// The next line.
-    pub(crate) fn receive(&mut self, until: Option<Instant>) -> Result<Vec<u8>, Broken> {
+    /// Receives the next line.
+    pub(crate) fn receive(&mut self, deadline: Option<Instant>) -> Result<Vec<u8>, ChannelError> {
         let (mut searched, mut buffer) = (0, vec![0; 1 << 16]);
         let mut looked = false;
         loop {
-            pulse(until)?;
+            pulse(deadline)?;
             if let Some(end) = self.read[searched..].iter().position(|b| *b == b'\n') {
                 progress::advance();
                 let rest = self.read.split_off(searched + end + 1);
                 return Ok(std::mem::replace(&mut self.read, rest));
             }
             searched = self.read.len();
-            if searched > LONGEST {
-                return Err(Broken::Long);
+            if searched > MAX_REPLY_BYTES {
+                return Err(ChannelError::TooLong);
             }
-            let wait = match left(until) {
-                // Who was stopped for a while looks once more: the answer may be here.
-                Err(Broken::Late) if !looked => {
+            let wait = match left(deadline) {
+                // A process that was suspended reads once more: the reply may have arrived.
+                Err(ChannelError::Timeout) if !looked => {
                     looked = true;
-                    Some(GLANCE)
+                    Some(LAST_READ)
                 }
                 wait => wait?,
             };
             let wait = wait.unwrap_or(PULSE).min(PULSE);
             let limit = self.stream.set_read_timeout(Some(wait));
             match limit.and_then(|()| self.stream.read(&mut buffer)) {
-                Ok(0) => return Err(Broken::Closed),
+                Ok(0) => return Err(ChannelError::Closed),
                 Ok(n) => {
                     self.read.extend_from_slice(&buffer[..n]);
                     looked = false;
@@ -104,28 +104,28 @@ impl Line {
     }
 }
 
-/// Ends a wait that is given up; one with a limit counts as progress.
-fn pulse(until: Option<Instant>) -> Result<(), Broken> {
+/// Ends a cancelled wait; one with a deadline counts as progress.
+fn pulse(deadline: Option<Instant>) -> Result<(), ChannelError> {
     if progress::is_given_up() {
-        return Err(Broken::Late);
+        return Err(ChannelError::Timeout);
     }
-    until.inspect(|_| progress::advance());
+    deadline.inspect(|_| progress::advance());
     Ok(())
 }
 
-/// The time that is left; none without a limit.
-fn left(until: Option<Instant>) -> Result<Option<Duration>, Broken> {
-    let left = until.map(|until| until.saturating_duration_since(Instant::now()));
+/// The time until the deadline, if there is one.
+fn left(deadline: Option<Instant>) -> Result<Option<Duration>, ChannelError> {
+    let left = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
     match left {
-        Some(Duration::ZERO) => Err(Broken::Late),
+        Some(Duration::ZERO) => Err(ChannelError::Timeout),
         left => Ok(left),
     }
 }
 
-/// Whether to go on after an error; the time that is left is looked at next.
-fn again(error: ErrorKind) -> Result<(), Broken> {
+/// Whether to retry after an I/O error; the caller checks the deadline next.
+fn again(error: ErrorKind) -> Result<(), ChannelError> {
     match error {
         ErrorKind::Interrupted | ErrorKind::WouldBlock | ErrorKind::TimedOut => Ok(()),
-        _ => Err(Broken::Closed),
+        _ => Err(ChannelError::Closed),
     }
 }

@@ -1,4 +1,4 @@
-//! What rewards print: a file of the run, and the last lines for the report of a crash.
+//! Captures the output of rewards: a log file of the run, and the tail for crash reports.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -7,39 +7,39 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Bytes after which the file begins anew: rewards that print may do so a million times.
-const LONGEST: u64 = 64 << 20;
+/// Bytes after which the log is truncated: a reward that prints may do so a million times.
+const MAX_LOG_BYTES: u64 = 64 << 20;
 
-/// Bytes that are kept for the report of a crash.
+/// Bytes kept for a crash report.
 const TAIL: usize = 4000;
 
-/// What is still on its way when a process has ended arrives within this time.
-const ARRIVAL: Duration = Duration::from_millis(500);
+/// Time to wait for the remaining output after a process has exited.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The file; nothing where there is none.
+/// The log file, if any.
 #[derive(Clone, Debug)]
 pub(crate) struct Log(Option<Arc<File>>);
 
 impl Log {
-    /// Opens it for appending, as several processes do.
+    /// Opens the log for appending; several processes share it.
     pub(crate) fn open(path: Option<&Path>) -> Log {
         let open = |path| rlhf_base::untrusted::append(path).ok();
         Log(path.and_then(open).map(Arc::new))
     }
 
-    /// The log is a convenience: a full disk does not stop the run here.
+    /// Best-effort write: a full disk does not stop the run here.
     fn write(&self, bytes: &[u8]) {
         let Some(mut file) = self.0.as_deref() else {
             return;
         };
-        if file.metadata().is_ok_and(|m| m.len() > LONGEST) && file.set_len(0).is_ok() {
+        if file.metadata().is_ok_and(|m| m.len() > MAX_LOG_BYTES) && file.set_len(0).is_ok() {
             let _ = file.write_all(b"(what was printed earlier is left out)\n");
         }
         let _ = file.write_all(bytes);
     }
 }
 
-/// The last that a process has printed.
+/// The last output of a process.
 #[derive(Debug)]
 pub(crate) struct Tail {
     bytes: Arc<Mutex<Vec<u8>>>,
@@ -47,7 +47,7 @@ pub(crate) struct Tail {
 }
 
 impl Tail {
-    /// Reads a pipe to its end, for the log and for this.
+    /// Drains a pipe in a thread, into the log and the tail.
     pub(crate) fn follow(mut pipe: impl Read + Send + 'static, log: Log) -> Tail {
         let bytes = Arc::new(Mutex::new(vec![]));
         let (kept, (end, done)) = (bytes.clone(), channel());
@@ -60,15 +60,15 @@ impl Tail {
                 let old = kept.len().saturating_sub(TAIL);
                 kept.drain(..old);
             }
-            // Nobody may want to know.
+            // The receiver may be gone.
             let _ = end.send(());
         });
         Tail { bytes, done }
     }
 
-    /// What a process that has ended printed last.
-    pub(crate) fn last_words(&self) -> String {
-        let _ = self.done.recv_timeout(ARRIVAL);
+    /// The last output of a process that has exited.
+    pub(crate) fn text(&self) -> String {
+        let _ = self.done.recv_timeout(DRAIN_TIMEOUT);
         let bytes = self.bytes.lock().unwrap_or_else(|e| e.into_inner());
         String::from_utf8_lossy(&bytes).trim().to_string()
     }

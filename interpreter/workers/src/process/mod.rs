@@ -2,8 +2,8 @@
 
 mod code;
 pub mod environment;
+pub(crate) mod guard;
 pub(crate) mod json_lines;
 pub(crate) mod log;
-pub(crate) mod process_guard;
 
 pub use code::Code;

@@ -68,7 +68,7 @@ def package_root(path: Path) -> Path | None:
 def import_file(path: str) -> ModuleType:
     module_name = os.path.splitext(os.path.basename(path))[0]
     if module_name in sys.stdlib_module_names:
-        # `numbers.py` is no reason for anybody to import it in place of Python's own.
+        # A user's `numbers.py` must not shadow the standard library's.
         module_name = f"reward_{module_name}"
         sys.path.append(os.path.dirname(path))
     else:
@@ -82,10 +82,10 @@ def import_file(path: str) -> ModuleType:
     return module
 
 
-def take_line() -> socket.socket:
-    """The socket that standard input is. The user's code reads nothing of it."""
-    line = socket.socket(fileno=os.dup(0))
+def take_socket() -> socket.socket:
+    """Takes over the socket on standard input, so that the user's code cannot read from it."""
+    channel = socket.socket(fileno=os.dup(0))
     nothing = os.open(os.devnull, os.O_RDONLY)
     os.dup2(nothing, 0)
     os.close(nothing)
-    return line
+    return channel

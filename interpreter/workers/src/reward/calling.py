@@ -1,4 +1,4 @@
-"""How functions of the user are called: as TRL calls them, as verl does, or with the arguments as they are declared."""
+"""Calling conventions of reward functions: TRL's, verl's, or the declared arguments in order."""
 
 import ast
 import functools
@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from types import SimpleNamespace
 from typing import Any
 
-# What a declared argument may be called beside the name that the function gives it.
+# Declared names that may supply each of a function's parameters.
 ALIASES = {
     "completions": ("completion", "response", "responses"),
     "prompts": ("prompt", "question"),
@@ -21,14 +21,14 @@ ALIASES = {
 ALIASES["solution_strs"] = ("solution_str", *ALIASES["solution_str"])
 ALIASES["ground_truths"] = ("ground_truth", *ALIASES["ground_truth"])
 
-# What the run gives to a function that asks for it, unless the program declares an argument of that name.
+# Arguments from the run context, unless the program declares one of the same name.
 VERL = ("data_source", "extra_info")
 VERL_LISTS = ("data_sources", "extra_infos")
 PLAIN = ("completion_ids", "trainer_state", "log_extra", "log_metric")
 TRL = ("prompts", *PLAIN)
 
-# Longer texts of a reward are cut in `samples.jsonl`.
-LONGEST = 10_000
+# Longer texts of a reward are truncated in `samples.jsonl`.
+MAX_CHARS = 10_000
 
 
 @dataclass
@@ -58,13 +58,13 @@ class Signature:
 
 @dataclass
 class Convention:
-    """How a function is called."""
+    """The calling convention of a function."""
 
-    # `each`: once a response; `batch`: once for all; `together`: once a response, many at a time.
+    # `each`: once per response; `batch`: once per batch; `concurrent`: once per response, concurrently.
     style: str
-    # The name that each declared argument goes by, if any; without names they are given in their order.
+    # The keyword of each declared argument, if any; without keywords the arguments are positional.
     keywords: list[str | None] | None
-    # What it is given by the run.
+    # The arguments that it takes from the run context.
     given: list[str]
     # The names of the declared arguments, and of the function's own.
     declared: list[str]
@@ -72,8 +72,8 @@ class Convention:
     # verl's functions get `data_source` and `extra_info` even where the row has no such column.
     is_verl: bool = False
 
-    def arguments(self, calls: list[list], run: "Run") -> tuple[list, dict[str, Any]]:
-        """The arguments of one call: of lists for a whole batch."""
+    def arguments(self, calls: list[list], run: "RunContext") -> tuple[list, dict[str, Any]]:
+        """The arguments of one call; lists if it takes a whole batch."""
         columns = [list(column) for column in zip(*calls)] if self.style == "batch" else calls[0]
         known = [name for name in self.given if self.is_verl or name not in VERL or any(name in row for row in run.rows)]
         given = {name: run.given(name, self, calls) for name in known}
@@ -81,22 +81,22 @@ class Convention:
             return columns, given
         return [], {name: column for name, column in zip(self.keywords, columns) if name is not None} | given
 
-    def beside(self, call: list) -> dict[str, Any]:
+    def unnamed(self, call: list) -> dict[str, Any]:
         """The declared arguments of a call that the function does not name itself."""
         pairs = zip(self.declared, self.keywords or [], call)
         return {name: value for name, keyword, value in pairs if keyword not in self.names}
 
 
 def convention(function: Callable, declared: list[str]) -> Convention:
-    """How a function is called with such arguments.
+    """Infers a function's calling convention for the declared arguments.
 
-    Raises LookupError with what the function takes where neither the declaration nor the run has it.
+    Raises LookupError for a required parameter that neither the declaration nor the run context supplies.
     """
     own = Signature.of(function)
     names = set(own.names)
     if "environments" in own.needed and "environments" not in declared:
         raise LookupError("`environments`, which stay in their own processes; the rollout's member `.reward` is their reward")
-    # `fn(**kwargs)` says nothing of itself; the declaration does.
+    # `fn(**kwargs)` reveals no convention, so the declaration decides.
     is_open = own.takes_any and not names and not own.takes_more
     if {"solution_str", "ground_truth"} <= (set(declared) if is_open else names):
         style, offered, wanted = "each", VERL, []
@@ -106,11 +106,11 @@ def convention(function: Callable, declared: list[str]) -> Convention:
         style, offered, wanted = "batch", TRL + VERL, ["completions"]
     else:
         beyond = own.names[len(declared) :]
-        return Convention(awaited(function, "each"), None, [name for name in PLAIN + VERL if name in beyond], declared, names)
+        return Convention(async_style(function, "each"), None, [name for name in PLAIN + VERL if name in beyond], declared, names)
     keywords: list[str | None] = list(declared)
     for name in itertools.chain(own.names, wanted if own.takes_any else []):
         if name not in keywords:
-            # What the function asks for by another name is taken from there only where nobody else has it.
+            # An alias supplies a parameter only if no other parameter needs it.
             found = (a for a in ALIASES.get(name, ()) if a in keywords and (a not in names or name not in offered))
             alias = min(found, key=lambda a: a in names, default=None)
             if alias is not None:
@@ -121,7 +121,7 @@ def convention(function: Callable, declared: list[str]) -> Convention:
         raise LookupError(f"`{lacking[0]}`, which the reward does not declare")
     if not own.takes_any:
         keywords = [name if name in names else None for name in keywords]
-    return Convention(awaited(function, style), keywords, given, declared, names, offered in (VERL, VERL_LISTS))
+    return Convention(async_style(function, style), keywords, given, declared, names, offered in (VERL, VERL_LISTS))
 
 
 def configured(found: Any, args: dict[str, Any] | None, declared: list[str]) -> Any:
@@ -139,21 +139,21 @@ def configured(found: Any, args: dict[str, Any] | None, declared: list[str]) -> 
         return functools.partial(found, **args)
     made = found(**args)
     if not callable(made):
-        raise Wrong(f"called with `args`, it returned {shown(made)}, not a function")
+        raise InterfaceError(f"called with `args`, it returned {short_repr(made)}, not a function")
     return made
 
 
-def awaited(function: Callable, style: str) -> str:
-    """A function that is called once a response and waits rather than computes is called for many at a time."""
+def async_style(function: Callable, style: str) -> str:
+    """Turns the style `each` into `concurrent` for an `async def`."""
     while hasattr(function, "func"):  # functools.partial
         function = function.func
     waits = inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(getattr(function, "__call__", None))
-    return "together" if waits and style == "each" else style
+    return "concurrent" if waits and style == "each" else style
 
 
 @dataclass
-class Run:
-    """What the run gives to a call, and what the call tells it."""
+class RunContext:
+    """The run context of a call, and the logs that the call writes."""
 
     completion_ids: list[list[int]] = field(default_factory=list)
     prompts: list[Any] = field(default_factory=list)
@@ -166,7 +166,7 @@ class Run:
     metrics: dict[str, list[float]] = field(default_factory=dict)
 
     def given(self, name: str, how: Convention, calls: list[list]) -> Any:
-        """One of the arguments that no program declares."""
+        """The value of an argument from the run context."""
         batch = how.style == "batch"
         if name == "completion_ids":
             return self.completion_ids if batch else next(iter(self.completion_ids), None)
@@ -186,7 +186,7 @@ class Run:
         elif name.startswith("data_source"):
             cells = [self.data_source if row.get("data_source") is None else row["data_source"] for row in rows]
         else:
-            cells = [extra_info(row.get("extra_info"), how.beside(call)) for row, call in zip(rows, calls)]
+            cells = [extra_info(row.get("extra_info"), how.unnamed(call)) for row, call in zip(rows, calls)]
         return cells if batch else cells[0]
 
     def log_extra(self, column: str, values: Iterable) -> None:
@@ -194,13 +194,13 @@ class Run:
         self.extra.setdefault(str(column), []).extend(plain(value) for value in values)
 
     def log_metric(self, name: str, value: float) -> None:
-        """A number of `metrics.jsonl`; of several the mean is kept."""
+        """A metric of `metrics.jsonl`; several values are averaged."""
         number = float(value)
         if math.isfinite(number):
             self.metrics.setdefault(str(name), []).append(number)
 
-    def tell(self, result: dict[str, Any], at: int, calls: int) -> None:
-        """What a result has beside its score: shown with the response, and numbers as metrics, too."""
+    def log_result(self, result: dict[str, Any], at: int, calls: int) -> None:
+        """Logs a result's fields other than `score`: as columns of the response, and numbers also as metrics."""
         for name, value in result.items():
             if name == "score":
                 continue
@@ -214,7 +214,7 @@ class Run:
 
 
 class TrainerState(SimpleNamespace):
-    """What a reward may ask of `transformers.TrainerState`."""
+    """The part of `transformers.TrainerState` that rewards read."""
 
     def __init__(self, **known: Any) -> None:
         super().__init__(
@@ -259,19 +259,19 @@ def as_text(prompt: Any) -> Any:
 
 
 def plain(value: Any) -> Any:
-    """A value as JSON can hold it."""
+    """Converts a value to a JSON scalar."""
     if hasattr(value, "tolist"):
         value = value.tolist()  # an array or a scalar of numpy or torch
     if value is None or isinstance(value, int) and abs(value) < 2**53:
         return value
     if isinstance(value, float):
         return value if math.isfinite(value) else None
-    text = value if isinstance(value, str) else shown(value, LONGEST)
-    return text if len(text) <= LONGEST else text[: LONGEST - 1] + "…"
+    text = value if isinstance(value, str) else short_repr(value, MAX_CHARS)
+    return text if len(text) <= MAX_CHARS else text[: MAX_CHARS - 1] + "…"
 
 
-def shown(value: Any, longest: int = 60) -> str:
-    """The beginning of a value as Python writes it, however large it is."""
+def short_repr(value: Any, longest: int = 60) -> str:
+    """A truncated `repr`, cheap even for a huge value."""
     if isinstance(value, (str, bytes, list, tuple)):
         value = value[:longest]
     text = repr(value)
@@ -279,7 +279,7 @@ def shown(value: Any, longest: int = 60) -> str:
 
 
 def outcome(result: Any, kind: str) -> dict[str, Any]:
-    """A result as the declared type: `value` or `text`, or `error` with what is wrong."""
+    """Converts a result to the declared type: `value` or `text`, or `error` with the problem."""
     x = result["score"] if isinstance(result, dict) and "score" in result else result
     if not isinstance(x, (bool, int, float, str, bytes)) and hasattr(x, "item"):
         x = x.item()  # a scalar of numpy or torch
@@ -293,23 +293,23 @@ def outcome(result: Any, kind: str) -> dict[str, Any]:
     if right.get(kind):
         return {"value": float(x)}
     hint = " (a factory is called with `args: {}`)" if callable(x) else ""
-    return {"error": {"line": None, "what": f"returned {shown(x)}, not {kind}{hint}", "trace": ""}}
+    return {"error": {"line": None, "what": f"returned {short_repr(x)}, not {kind}{hint}", "trace": ""}}
 
 
-def outcomes(found: Any, calls: int, kind: str, run: Run) -> list[dict[str, Any] | str]:
-    """The results of a whole batch; `none` for what the function leaves to other rewards.
+def outcomes(found: Any, calls: int, kind: str, run: RunContext) -> list[dict[str, Any] | str]:
+    """The results of a whole batch; `none` for responses that the function leaves to other rewards.
 
-    Raises ValueError where they are not as many as the calls.
+    Raises ValueError unless there is one result per call.
     """
     if hasattr(found, "tolist"):
         found = found.tolist()
     if not isinstance(found, Iterable) or isinstance(found, (str, bytes, dict)):
-        raise ValueError(f"returned {shown(found)}, not a list")
+        raise ValueError(f"returned {short_repr(found)}, not a list")
     results: Sequence = list(itertools.islice(found, calls + 1))
     if len(results) != calls:
         count = len(found) if hasattr(found, "__len__") else len(results)
         raise ValueError(f"returned {count} values for {calls} completions")
     for at, result in enumerate(results):
         if isinstance(result, dict):
-            run.tell(result, at, calls)
+            run.log_result(result, at, calls)
     return ["none" if result is None else outcome(result, kind) for result in results]

@@ -1,10 +1,10 @@
-"""Becomes a program behind a guard.
+"""Execs a program under a guard.
 
-Arguments: the interpreter's process, its LC_CTYPE, and the words of the command. `guard.py` stands before this text.
+Arguments: the interpreter's pid, its LC_CTYPE, and the words of the command. `guard.py` is prepended to this source.
 """
 
 guard(int(sys.argv[1]))
-# Python sets it for itself where no language is chosen.
+# Python sets it for itself in the C locale.
 if sys.argv[2]:
     os.environ["LC_CTYPE"] = sys.argv[2]
 else:

@@ -1,4 +1,4 @@
-//! Rewards by a program of its own: one JSON object per line in, one number per line out.
+//! Rewards from an external program: one JSON object per line in, one number per line out.
 
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
@@ -14,26 +14,25 @@ use rlhf_lang::graph::{Elem, Reward};
 use rlhf_lang::source::Span;
 use serde_json::Value as Json;
 
-use super::answer::{Answer, Failure, Outcome};
+use super::results::{CallResult, CallResults, Failure};
 use super::{Python, brief, limit, object, outcome};
+use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
 use crate::process::log::{Log, Tail};
-use crate::process::process_guard::{GUARD, Guarded, how};
 use crate::service::outage::Cause;
 
-/// Becomes the program, below a guard.
-const BECOME: &str = include_str!("command.py");
+/// Python code that execs the program under a guard.
+const EXEC: &str = include_str!("command.py");
 
-/// Bytes of the answers to a call at most: a number has fewer.
-const LONGEST: u64 = 1 << 16;
+/// Output limit per call in bytes, far more than a number takes.
+const MAX_REPLY_BYTES: u64 = 1 << 16;
 
-/// A program that has closed its output has given all its answers. So much longer it may take to end.
-const FAREWELL: Duration = Duration::from_secs(1);
+/// Time for a program to exit after it has closed its output, which completes its results.
+const EXIT_GRACE: Duration = Duration::from_secs(1);
 
-/// `EX_TEMPFAIL`: the exit status that asks for another try. A guard that got SIGTERM or SIGINT ends with it too.
+/// `EX_TEMPFAIL`: the exit status that asks for a retry. A guard that got SIGTERM or SIGINT exits with it too.
 const TRY_AGAIN: i32 = 75;
 
-/// A program with its arguments. It is started for every batch, gets the end of its input after the last
-/// call, and so may write its answers as late as it likes.
+/// A program with its arguments. It is started for every batch and gets EOF after the last call, so it may buffer its output.
 pub(super) struct RewardCommand {
     python: PathBuf,
     path: PathBuf,
@@ -42,8 +41,8 @@ pub(super) struct RewardCommand {
 }
 
 impl RewardCommand {
-    /// Splits the words as a shell does, without running one. A path is looked for in the program's folder
-    /// and in the working directory, a bare name by the system.
+    /// Splits the command as a shell does, without running one. A path is resolved against the program's folder, then the working
+    /// directory; a bare name against `PATH`.
     pub(super) fn find(
         command: &str,
         span: Span,
@@ -78,7 +77,7 @@ impl RewardCommand {
                     )
                 })?,
         };
-        // What names a file of the program's folder is that file, wherever the run was started.
+        // An argument that names a file in the program's folder refers to it, whatever the working directory.
         let argument = |word: &String| {
             if base.join(word).is_file() {
                 base.join(word).display().to_string()
@@ -94,9 +93,8 @@ impl RewardCommand {
         })
     }
 
-    /// The results of the calls: contiguous shares of them to as many processes as the program says, one
-    /// without that.
-    pub(super) fn score(&self, reward: &Reward, calls: &[Vec<Json>]) -> Vec<Answer> {
+    /// Scores the calls, split into contiguous chunks over `workers:` processes (default 1).
+    pub(super) fn score(&self, reward: &Reward, calls: &[Vec<Json>]) -> Vec<CallResults> {
         let workers = reward.workers.unwrap_or(1).clamp(1, calls.len().max(1));
         let size = calls.len().div_ceil(workers).max(1);
         std::thread::scope(|scope| {
@@ -113,23 +111,23 @@ impl RewardCommand {
                 let lost = Failure::plain("the thread that runs it panicked".into());
                 thread
                     .join()
-                    .unwrap_or_else(|_| Answer::failed(at, count, &lost))
+                    .unwrap_or_else(|_| CallResults::failed(at, count, &lost))
             });
             answers.collect()
         })
     }
 
-    fn share(&self, reward: &Reward, at: usize, calls: &[Vec<Json>]) -> Answer {
+    fn share(&self, reward: &Reward, at: usize, calls: &[Vec<Json>]) -> CallResults {
         let lines = calls.iter().map(|call| {
             format!(
                 "{}\n",
                 rlhf_text::big_integers::unwrap(&object(reward, call).to_string())
             )
         });
-        let longest = LONGEST * (1 + calls.len() as u64);
+        let longest = MAX_REPLY_BYTES * (1 + calls.len() as u64);
         let ran = match self.run(lines.collect(), longest, reward) {
             Ok(ran) => ran,
-            Err(failure) => return Answer::failed(at, calls.len(), &failure),
+            Err(failure) => return CallResults::failed(at, calls.len(), &failure),
         };
         let answers: Vec<&str> = ran.out.lines().collect();
         let result = |i: usize| match answers.get(i).filter(|_| !ran.asks_again()) {
@@ -137,7 +135,7 @@ impl RewardCommand {
             None => {
                 let count = answers.len();
                 let lines = if count == 1 { "line" } else { "lines" };
-                let (how, calls) = (how(ran.status), calls.len());
+                let (how, calls) = (describe_exit(ran.status), calls.len());
                 let what = format!("the program {how} after {count} {lines} for {calls} calls");
                 Err(Failure {
                     trace: ran.err.clone(),
@@ -145,21 +143,21 @@ impl RewardCommand {
                 })
             }
         };
-        Answer::of(at, (0..calls.len()).map(result))
+        CallResults::of(at, (0..calls.len()).map(result))
     }
 
-    /// Runs the program once. The limit is for all of it: its answers, its end, and what it has left behind.
+    /// Runs the program once. The timeout covers its output, its exit, and the processes that it leaves behind.
     fn run(
         &self,
         input: String,
         longest: u64,
         reward: &Reward,
-    ) -> std::result::Result<Ran, Failure> {
+    ) -> std::result::Result<ProgramOutput, Failure> {
         let limit = limit(reward);
         let until = limit.and_then(|limit| Instant::now().checked_add(limit));
         let mut command = Command::new(&self.python);
         command
-            .args(["-I", "-S", "-c", &[GUARD, BECOME].concat()])
+            .args(["-I", "-S", "-c", &[GUARD, EXEC].concat()])
             .arg(std::process::id().to_string())
             .arg(std::env::var_os("LC_CTYPE").unwrap_or_default())
             .arg(&self.path)
@@ -167,7 +165,7 @@ impl RewardCommand {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
-        let mut program = Guarded::start(&mut command, &reward.secrets).map_err(|e| {
+        let mut program = GuardedProcess::start(&mut command, &reward.secrets).map_err(|e| {
             let python = self.python.display();
             Failure::new(
                 Cause::Call,
@@ -182,13 +180,13 @@ impl RewardCommand {
             .map(|err| Tail::follow(err, self.log.clone()));
         let (send, answers) = channel();
         std::thread::spawn(move || {
-            // A program that does not read everything is judged by its answers.
+            // A program that does not read all input is judged by its output.
             let _ = stdin.map(|mut stdin| stdin.write_all(input.as_bytes()));
         });
         std::thread::spawn(move || {
             let mut bytes = vec![];
             if let Some(stdout) = stdout {
-                // What was read before a failure counts.
+                // Output before a read error still counts.
                 let _ = stdout.take(longest).read_to_end(&mut bytes);
             }
             send.send(bytes)
@@ -205,34 +203,34 @@ impl RewardCommand {
             program.end();
             return Err(Failure::plain("it writes more than numbers".into()));
         }
-        let status = program.farewell(FAREWELL).or_else(|| program.end());
-        Ok(Ran {
+        let status = program.wait_for_exit(EXIT_GRACE).or_else(|| program.end());
+        Ok(ProgramOutput {
             out: String::from_utf8_lossy(&out).into_owned(),
-            err: err.map(|err| err.last_words()).unwrap_or_default(),
+            err: err.map(|err| err.text()).unwrap_or_default(),
             status,
         })
     }
 }
 
-/// Whether the system finds a program by its bare name.
+/// Whether `PATH` has a program of this name.
 fn on_path(name: &str) -> bool {
     let folders = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&folders).any(|folder| folder.join(name).is_file())
 }
 
-/// What a program did.
-struct Ran {
+/// The output and exit status of a program.
+struct ProgramOutput {
     out: String,
     err: String,
     status: Option<ExitStatus>,
 }
 
-impl Ran {
+impl ProgramOutput {
     fn asks_again(&self) -> bool {
         self.status.and_then(|status| status.code()) == Some(TRY_AGAIN)
     }
 
-    /// The cause of missing answers, by the exit status and the last line of standard error.
+    /// The cause of missing results, by the exit status and the last line of stderr.
     fn cause(&self) -> Cause {
         let last = self.err.lines().last().unwrap_or_default().to_lowercase();
         let signs = [
@@ -250,7 +248,7 @@ impl Ran {
     }
 }
 
-fn answer(reward: &Reward, line: &str) -> std::result::Result<Outcome, Failure> {
+fn answer(reward: &Reward, line: &str) -> std::result::Result<CallResult, Failure> {
     let word = line.trim();
     let value = match word {
         "" | "none" | "None" | "nan" | "NaN" => Json::Null,

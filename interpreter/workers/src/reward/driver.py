@@ -1,8 +1,7 @@
-"""Runs one function of the user's file for the interpreter: a JSON line for every request and for every answer.
+"""A reward worker: serves one function of the user's file, with a JSON line per request and per reply.
 
-Arguments: the interpreter's process, the target of `import_code` as JSON, the declared result (float, int, bool or text), and the names
-of the declared arguments. Standard input is a socket. `guard.py`, `failures.py`, `user_code.py` and `calling.py` stand before this
-text.
+Arguments: the interpreter's pid, the target of `import_code` as JSON, the declared result (float, int, bool or text), and the names
+of the declared arguments. Standard input is a socket. `guard.py`, `failures.py`, `user_code.py` and `calling.py` are prepended.
 """
 
 import json
@@ -10,8 +9,8 @@ import socket
 import traceback
 from collections.abc import Awaitable
 
-class Forked:
-    """Children that the user's code forks and may forget. Each call could leave one, until the system has no room."""
+class ForkedChildren:
+    """Children that the user's code forks and may never reap. Their zombies would fill the process table."""
 
     def __init__(self) -> None:
         self.running: set[int] = set()
@@ -26,8 +25,8 @@ class Forked:
 
         os.fork = noted
 
-    def bury(self) -> None:
-        """Waits for those that had ended by the last time: who has not asked for them since will not."""
+    def reap(self) -> None:
+        """Reaps the children that had already exited at the previous call, which the user's code has evidently forgotten."""
         processes = sys.modules.get("multiprocessing.process")
         asked_for = {child.pid for child in getattr(processes, "_children", ())}
         for pid in self.ended - asked_for:
@@ -47,20 +46,20 @@ class Forked:
 
 
 class Worker:
-    """The user's function and the line to the interpreter."""
+    """The user's function and the socket to the interpreter."""
 
-    def __init__(self, line: socket.socket, path: str, kind: str) -> None:
-        self.line, self.path, self.kind = line, path, kind
+    def __init__(self, channel: socket.socket, path: str, kind: str) -> None:
+        self.channel, self.path, self.kind = channel, path, kind
         self.own = os.getpid()
-        self.forked = Forked()
+        self.forked = ForkedChildren()
         self.loop = None
 
     def reply(self, message: dict[str, Any]) -> None:
         text = json.dumps(message, allow_nan=False, ensure_ascii=False)
-        self.line.sendall(text.encode(errors="replace") + b"\n")
+        self.channel.sendall(text.encode(errors="replace") + b"\n")
 
     def wait(self, found: Awaitable) -> Any:
-        """What an `async def` comes to. Its loop stays the same, for what the user keeps from call to call."""
+        """Awaits a result. The event loop is reused, for objects that the user keeps between calls."""
         import asyncio
 
         async def result() -> Any:
@@ -71,8 +70,8 @@ class Worker:
             asyncio.set_event_loop(self.loop)
         return self.loop.run_until_complete(result())
 
-    def alone(self, error: BaseException | None = None) -> None:
-        """Ends a process that the user's code has forked and let come back: it is not the one that was asked."""
+    def exit_if_forked(self, error: BaseException | None = None) -> None:
+        """Exits if this is a fork of the user's code that has returned into the worker."""
         if os.getpid() == self.own:
             return
         code = 0 if error is None else 1
@@ -88,17 +87,17 @@ class Worker:
         os._exit(code & 0xFF)
 
     def serve(self, function: Callable, how: Convention) -> None:
-        """Answers until the interpreter hangs up."""
-        for request in self.line.makefile("rb"):
-            self.forked.bury()
+        """Serves requests until the interpreter disconnects."""
+        for request in self.channel.makefile("rb"):
+            self.forked.reap()
             asked = json.loads(request)
-            signals_heard.clear()
-            if how.style == "together":
-                self.wait(self.together(function, how, asked))
+            received_signals.clear()
+            if how.style == "concurrent":
+                self.wait(self.run_concurrently(function, how, asked))
             else:
-                self.reply({"id": asked["id"], "at": 0} | self.answer(function, how, asked["calls"], Run(**asked["run"])))
+                self.reply({"id": asked["id"], "at": 0} | self.answer(function, how, asked["calls"], RunContext(**asked["run"])))
 
-    def answer(self, function: Callable, how: Convention, calls: list[list], run: Run) -> dict[str, Any]:
+    def answer(self, function: Callable, how: Convention, calls: list[list], run: RunContext) -> dict[str, Any]:
         """The results of one call of the function."""
         try:
             args, named = how.arguments(calls, run)
@@ -108,30 +107,30 @@ class Worker:
             check_signals()
             results = self.results(found, how, len(calls), run)
         except BaseException as error:  # sys.exit() in a reward must not end the worker
-            self.alone(error)
+            self.exit_if_forked(error)
             failed = failure(error, self.path)
             wants_messages = "string indices" in failed["what"] or "'str' object has no attribute 'get'" in failed["what"]
             if wants_messages and "completions" in (how.keywords or []):
                 failed["what"] += " (TRL passes messages where the prompt is a chat: declare `completions: chat`)"
             return {"error": failed}
-        self.alone()
+        self.exit_if_forked()
         return {"results": results, "extra": run.extra, "metrics": run.metrics}
 
-    def results(self, found: Any, how: Convention, calls: int, run: Run) -> list[dict[str, Any]]:
+    def results(self, found: Any, how: Convention, calls: int, run: RunContext) -> list[dict[str, Any]]:
         if how.style == "batch":
             try:
                 return outcomes(found, calls, self.kind, run)
             except ValueError as error:
-                raise Wrong(str(error)) from None
+                raise InterfaceError(str(error)) from None
         if isinstance(found, dict):
-            run.tell(found, 0, 1)
+            run.log_result(found, 0, 1)
         return [outcome(found, self.kind)]
 
-    async def together(self, function: Callable, how: Convention, asked: dict[str, Any]) -> None:
-        """Calls a function that waits for all calls of a request at a time, and answers each when it is done."""
+    async def run_concurrently(self, function: Callable, how: Convention, asked: dict[str, Any]) -> None:
+        """Runs all calls of a request concurrently, and replies to each when it is done."""
         import asyncio
 
-        room, limit = asyncio.Semaphore(asked["most"]), asked["limit"]
+        semaphore, limit = asyncio.Semaphore(asked["concurrency"]), asked["limit"]
 
         async def call(args: list, named: dict[str, Any]) -> Any:
             try:
@@ -141,7 +140,7 @@ class Worker:
 
         async def answer(at: int, args: list) -> dict[str, Any]:
             given = {name: x[at : at + 1] if isinstance(x, list) else x for name, x in asked["run"].items()}
-            run = Run(**given)
+            run = RunContext(**given)
             began = time.monotonic()
             try:
                 found = await asyncio.wait_for(call(*how.arguments([args], run)), limit)
@@ -150,22 +149,22 @@ class Worker:
                 check_signals()
                 return {"results": self.results(found, how, 1, run), "extra": run.extra, "metrics": run.metrics}
             except BaseException as error:
-                self.alone(error)
-                # The user's own limits are shorter.
+                self.exit_if_forked(error)
+                # The user's own timeouts are shorter.
                 is_late = isinstance(error, asyncio.TimeoutError) and limit and time.monotonic() - began >= limit
-                return {"results": [{"error": failure(Wrong(f"no answer within {limit:g} s") if is_late else error, self.path)}]}
+                return {"results": [{"error": failure(InterfaceError(f"no answer within {limit:g} s") if is_late else error, self.path)}]}
 
         async def one(at: int, args: list) -> None:
-            async with room:
+            async with semaphore:
                 found = await answer(at, args)
-            self.alone()
+            self.exit_if_forked()
             self.reply({"id": asked["id"], "at": at} | found)
 
         await asyncio.gather(*(one(at, args) for at, args in enumerate(asked["calls"])))
 
 
 def load(target: dict[str, Any], declared: list[str]) -> Any:
-    """The function that a target names; a list of its module's functions where that has none of the name."""
+    """The function that a target names; if it is missing, the names of its module's functions."""
     module = import_code(target)
     function = configured(attribute(module, target["name"]), target["args"], declared)
     if callable(function):
@@ -177,17 +176,17 @@ def load(target: dict[str, Any], declared: list[str]) -> Any:
 def main() -> None:
     parent, target, kind, declared = sys.argv[1], json.loads(sys.argv[2]), sys.argv[3], sys.argv[4:]
     path = target["file"]
-    line = take_line()
-    guard(int(parent), line.fileno())
+    channel = take_socket()
+    guard(int(parent), channel.fileno())
     survive_job_signals()
     sys.argv = [path]
-    worker = Worker(line, path, kind)
+    worker = Worker(channel, path, kind)
     try:
         function = load(target, declared)
     except BaseException as error:
-        worker.alone(error)
+        worker.exit_if_forked(error)
         return worker.reply({"error": failure(error, path)})
-    worker.alone()
+    worker.exit_if_forked()
     if isinstance(function, list):
         return worker.reply({"missing": function})
     try:

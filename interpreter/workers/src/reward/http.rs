@@ -1,23 +1,23 @@
-//! Rewards behind a web address: one request a batch.
+//! Rewards from an HTTP service: one request per batch.
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Reward;
 use serde_json::{Value as Json, json};
 
-use super::answer::{Answer, Failure};
-use super::kept::{Kept, key};
+use super::cache::{ReplyCache, key};
+use super::results::{CallResults, Failure};
 use super::{Progress, object, outcome};
 use crate::service::outage::Cause;
-use crate::service::{Access, Refused, Service, Unset};
+use crate::service::{MissingKey, RequestError, Service, ServiceConfig};
 
-/// Where the answer is an object, its list stands under one of these names.
+/// Keys under which a reply object holds its list.
 const NAMES: [&str; 2] = ["scores", "rewards"];
-/// Bytes of an answer at most, and as many more for each call.
-const LONGEST: u64 = 1 << 16;
+/// Size limit of a reply: this many bytes, plus as many per call.
+const MAX_REPLY_BYTES: u64 = 1 << 16;
 
-/// D312 where a variable with a key is not set.
-pub(crate) fn connect(reward: &Reward, access: &Access) -> rlhf_base::Result<Service> {
-    Service::new(access).map_err(|Unset(name)| {
+/// Creates the client; D312 if a variable with an API key is not set.
+pub(crate) fn connect(reward: &Reward, access: &ServiceConfig) -> rlhf_base::Result<Service> {
+    Service::new(access).map_err(|MissingKey(name)| {
         let message = format!(
             "the environment variable `{name}` holds no token for `{}`",
             reward.name
@@ -27,56 +27,56 @@ pub(crate) fn connect(reward: &Reward, access: &Access) -> rlhf_base::Result<Ser
     })
 }
 
-/// R403 for a refusal that every request would get.
-pub(crate) fn cannot_be_asked(reward: &Reward, what: &str, help: &str) -> Box<Diagnostic> {
+/// R403 for an HTTP error that every request would get.
+pub(crate) fn rejected(reward: &Reward, what: &str, help: &str) -> Box<Diagnostic> {
     let message = format!("`{}` cannot be asked: {what}", reward.name);
     Box::new(Diagnostic::error("R403", reward.span, message).help(help))
 }
 
-/// The body is a list of objects, one a call, with the arguments by their names; the answer is a list of as many numbers, or
-/// an object with that list as `scores` or `rewards`. `null` is none.
+/// Scores the calls. The body is a list with one object of named arguments per call; the reply is a list of as many numbers, or an
+/// object with that list as `scores` or `rewards`. `null` is none.
 ///
-/// Such a service may answer the same calls differently later, so only a repeated iteration takes kept answers.
+/// A service may score the same calls differently later, so only a repeated iteration uses cached replies.
 pub(crate) fn score(
     service: &Service,
-    kept: &Kept,
+    cache: &ReplyCache,
     reward: &Reward,
     calls: &[Vec<Json>],
     progress: &Progress,
-) -> Answer {
+) -> CallResults {
     if calls.is_empty() {
-        return Answer::default();
+        return CallResults::default();
     }
     let body = Json::Array(calls.iter().map(|call| object(reward, call)).collect());
     let key = key(&json!([progress.global_step, body]));
-    let values = match kept.get(&key) {
+    let values = match cache.get(&key) {
         Some(Json::Array(values)) if values.len() == calls.len() => Ok(values),
         _ => ask(service, &body, calls.len())
-            .inspect(|values| kept.write(json!({ "key": key, "value": values }))),
+            .inspect(|values| cache.write(json!({ "key": key, "value": values }))),
     };
     match values {
-        Ok(values) => Answer::of(0, values.iter().map(|v| outcome(reward, v))),
-        Err(refused) => Answer::failed(0, calls.len(), &Failure::from(refused)),
+        Ok(values) => CallResults::of(0, values.iter().map(|v| outcome(reward, v))),
+        Err(refused) => CallResults::failed(0, calls.len(), &Failure::from(refused)),
     }
 }
 
-fn ask(service: &Service, body: &Json, calls: usize) -> Result<Vec<Json>, Refused> {
-    let answer = service.ask(body, LONGEST * (1 + calls as u64))?;
+fn ask(service: &Service, body: &Json, calls: usize) -> Result<Vec<Json>, RequestError> {
+    let answer = service.ask(body, MAX_REPLY_BYTES * (1 + calls as u64))?;
     let list = match answer {
         Json::Object(mut object) => NAMES.iter().find_map(|name| object.remove(*name)),
         other => Some(other),
     };
-    let without_keys = |value: Json| {
+    let redact = |value: Json| {
         value
             .as_str()
-            .map(|text| service.without_keys(text).into())
+            .map(|text| service.redact(text).into())
             .unwrap_or(value)
     };
     match list {
         Some(Json::Array(values)) if values.len() == calls => {
-            Ok(values.into_iter().map(without_keys).collect())
+            Ok(values.into_iter().map(redact).collect())
         }
-        Some(Json::Array(values)) => Err(Refused::new(
+        Some(Json::Array(values)) => Err(RequestError::new(
             Cause::Call,
             format!(
                 "{} gave {} numbers for {calls} calls",
@@ -84,6 +84,6 @@ fn ask(service: &Service, body: &Json, calls: usize) -> Result<Vec<Json>, Refuse
                 values.len()
             ),
         )),
-        _ => Err(service.wrong("no list of numbers, nor with one as `scores`")),
+        _ => Err(service.bad_reply("no list of numbers, nor with one as `scores`")),
     }
 }

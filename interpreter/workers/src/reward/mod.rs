@@ -1,12 +1,11 @@
-//! External rewards: the user's Python in worker processes, a program of its own, or a service behind a web
-//! address. A crash, a hang or a wrong result is a diagnostic and not a dead run, and what a reward has started ends
-//! with it.
+//! External rewards: the user's Python in worker processes, an external program, or an HTTP service. A crash, a hang or a wrong
+//! result becomes a diagnostic, and a reward's subprocesses are killed with it.
 
-pub(crate) mod answer;
+pub(crate) mod cache;
 mod command;
 pub(crate) mod http;
-pub(crate) mod kept;
 mod python;
+pub(crate) mod results;
 pub(crate) mod retry;
 mod run_context;
 pub(crate) mod worker;
@@ -25,42 +24,42 @@ use rlhf_text::row::Scalar;
 use serde_json::{Map, Value as Json, json};
 
 use crate::failure_counts::FailureCounts;
-use crate::judge::grade;
+use crate::judge;
 use crate::service::outage::Outage;
-use crate::service::{Access, Service};
-use answer::{Failure, Outcome};
-use kept::Kept;
+use crate::service::{Service, ServiceConfig};
+use cache::ReplyCache;
+use results::{CallResult, Failure};
 
-pub use answer::Told;
+pub use results::Told;
 pub use run_context::{Part, Progress, Setting};
 
-/// Where Python is and where its output goes.
+/// The Python that runs the user's code.
 #[derive(Clone, Debug)]
 pub struct Python {
     /// The executable.
     pub executable: PathBuf,
     /// A file to which everything the user's code prints is appended.
     pub log: Option<PathBuf>,
-    /// How long importing the user's file may take.
+    /// Timeout for importing the user's file.
     pub start: Duration,
 }
 
-/// Importing a file may load models; past this it hangs.
+/// Default import timeout; importing a file may load models.
 pub const START: Duration = Duration::from_secs(300);
 
-/// So many names of a file are listed.
-const LISTED: usize = 12;
+/// Function names that a message lists at most.
+const MAX_LISTED: usize = 12;
 
-/// What answers the calls of one reward.
+/// The workers or the service that score one reward.
 pub struct Pool {
     reward: Reward,
     source: Source,
-    /// What a service has answered.
-    kept: Kept,
+    /// Cached replies of a service.
+    cache: ReplyCache,
     outage: Outage,
-    control: Mutex<Option<retry::Control>>,
+    probe: Mutex<Option<retry::Probe>>,
     counts: Mutex<FailureCounts>,
-    /// Whether this is a trial, which waits for no outage.
+    /// Whether this is a trial, which does not wait out an outage.
     is_trial: bool,
     /// Whether this is a trial of a reward with `otherwise`: none is a result then, as it is in the run.
     is_lenient: bool,
@@ -70,28 +69,27 @@ enum Source {
     Python(python::Workers),
     Command(command::RewardCommand),
     Http(Service),
-    Grade(grade::Grader),
+    Grade(judge::JudgeClient),
 }
 
 /// Results of a batch of calls.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Scored {
-    /// In the order of the calls; booleans as 0 and 1. In a trial NaN for those that the reward leaves to others.
+    /// Scores in call order; booleans as 0 and 1. In a trial, NaN for calls that the reward leaves to others.
     pub values: Vec<f64>,
-    /// In their place, of a reward of type `text`.
+    /// The results of a `text` reward, instead of `values`.
     pub texts: Vec<String>,
-    /// What the reward tells beside them.
+    /// Metrics and columns that the reward logged.
     pub told: Told,
-    /// The share of the calls that failed, from 0 to 1.
+    /// The fraction of the calls that failed, from 0 to 1.
     pub failed: f64,
-    /// R403 when calls failed and `otherwise` took their place: the first, the second, the fourth, the eighth
-    /// … time, since thousands of iterations may have the same to say.
+    /// R403 if `otherwise` replaced failed calls; only the 1st, 2nd, 4th, 8th… time, since thousands of iterations may repeat it.
     pub warning: Option<Diagnostic>,
 }
 
 impl Pool {
-    /// Makes a reward ready to be called. `base` is the program's folder. Python is started and imports
-    /// the user's file; a command is started by every batch; a web address is not asked yet.
+    /// Prepares a reward; `base` is the program's folder. Python starts and imports the user's file; a command starts with each
+    /// batch; a service gets no request yet.
     ///
     /// D312 when there is no such file, function or program, or the file cannot be imported.
     pub fn start(reward: &Reward, base: &Path, python: &Python) -> Result<Pool> {
@@ -108,7 +106,7 @@ impl Pool {
                 judge,
                 ..
             } => {
-                let access = Access {
+                let access = ServiceConfig {
                     url,
                     headers,
                     token: reward.secrets.first(),
@@ -117,27 +115,27 @@ impl Pool {
                 let service = http::connect(reward, &access)?;
                 match judge {
                     None => Source::Http(service),
-                    Some(judge) => Source::Grade(grade::Grader::new(&service, judge)?),
+                    Some(judge) => Source::Grade(judge::JudgeClient::new(&service, judge)?),
                 }
             }
         };
         Ok(Pool {
             reward: reward.clone(),
             source,
-            kept: Kept::default(),
+            cache: ReplyCache::default(),
             outage: outage(reward),
-            control: Mutex::default(),
+            probe: Mutex::default(),
             counts: Mutex::default(),
             is_trial: false,
             is_lenient: false,
         })
     }
 
-    /// The same where what a service answers is kept in `folder`, and what it answered in earlier starts is taken from there.
+    /// Caches a service's replies in `folder`, and reuses those from before a resume.
     pub fn keeping(mut self, folder: &Path, rank: usize) -> Result<Pool> {
         if matches!(self.source, Source::Http(_) | Source::Grade(_)) {
-            let kept = Kept::open(folder, &self.reward.name, rank);
-            self.kept = kept.map_err(|e| {
+            let cache = ReplyCache::open(folder, &self.reward.name, rank);
+            self.cache = cache.map_err(|e| {
                 failure(format!(
                     "answers cannot be kept in `{}`: {e}",
                     folder.display()
@@ -147,14 +145,14 @@ impl Pool {
         Ok(self)
     }
 
-    /// The same for finding mistakes: the first call that fails ends all, whatever `otherwise` says.
+    /// Makes this a trial, for finding mistakes: the first failed call is an error, regardless of `otherwise`.
     pub fn on_trial(mut self) -> Pool {
         self.is_trial = true;
         self.is_lenient = self.reward.otherwise.take().is_some();
         self
     }
 
-    /// Whether the reward is a function that takes a part of the [`Setting`].
+    /// Whether the reward function takes this field of the [`Setting`].
     pub fn asks(&self, part: Part) -> bool {
         match &self.source {
             Source::Python(workers) => part.names().iter().any(|name| workers.asks(name)),
@@ -162,7 +160,7 @@ impl Pool {
         }
     }
 
-    /// Starts all workers, which else start when they pay.
+    /// Starts all workers now instead of on demand.
     pub fn start_all(&self) -> Result<()> {
         match &self.source {
             Source::Python(workers) => workers.start_all(),
@@ -170,15 +168,15 @@ impl Pool {
         }
     }
 
-    /// As the program declares it.
+    /// The program's declaration.
     pub fn reward(&self) -> &Reward {
         &self.reward
     }
 
-    /// The result of each list of arguments, called in such a setting. `place` names a call: `row 3`.
+    /// Scores each list of arguments. `place` names a call for messages: `row 3`.
     ///
-    /// R403 when a call fails, or gives none or no finite number, and the reward has no `otherwise`; when it
-    /// answers nothing any more, since nothing can be learnt from `otherwise` alone; and after an outage of `timeout` seconds.
+    /// R403 if a call fails, or returns none or a non-finite number, and the reward has no `otherwise`; if all calls keep failing,
+    /// since `otherwise` alone gives no learning signal; and after an outage of `timeout` seconds.
     pub fn score(
         &self,
         calls: &[Vec<Json>],
@@ -201,15 +199,15 @@ impl Pool {
         });
         for (i, result) in results {
             match result {
-                Outcome::Text(text) => texts[i].clone_from(text),
-                Outcome::Value(x) => values[i] = *x,
-                Outcome::None if self.is_lenient => (values[i], left) = (f64::NAN, left + 1),
-                Outcome::None if otherwise.is_some() => left += 1,
-                Outcome::None => failures.push((place(i), none(&self.reward))),
-                Outcome::Error(failure) => failures.push((place(i), failure.clone())),
+                CallResult::Text(text) => texts[i].clone_from(text),
+                CallResult::Value(x) => values[i] = *x,
+                CallResult::None if self.is_lenient => (values[i], left) = (f64::NAN, left + 1),
+                CallResult::None if otherwise.is_some() => left += 1,
+                CallResult::None => failures.push((place(i), none(&self.reward))),
+                CallResult::Error(failure) => failures.push((place(i), failure.clone())),
             }
         }
-        let warning = self.judge(&failures, left, calls.len())?;
+        let warning = self.check_failures(&failures, left, calls.len())?;
         Ok(Scored {
             values,
             texts,
@@ -219,14 +217,14 @@ impl Pool {
         })
     }
 
-    /// What is said of the calls that failed, and of those that were left to other rewards.
-    fn judge(
+    /// The error or warning for the calls that failed or were left to other rewards.
+    fn check_failures(
         &self,
         failures: &[(String, Failure)],
         left: usize,
         calls: usize,
     ) -> Result<Option<Diagnostic>> {
-        // The signal may have come during a control.
+        // The signal may have arrived during a probe.
         if is_given_up() || is_stopping() && !failures.is_empty() {
             return Err(interrupted(&self.reward));
         }
@@ -260,38 +258,30 @@ impl Pool {
     }
 
     fn fatal(&self, at: &str, failure: &Failure) -> Box<Diagnostic> {
-        let help = match failure.trace() {
-            trace if trace.is_empty() => String::new(),
-            trace => format!("{trace}\n"),
-        };
-        let message = format!("`{}` failed on {at}: {}", self.reward.name, failure.said());
-        Box::new(
-            Diagnostic::error("R403", self.reward.span, message).help(format!(
-                "{help}`otherwise: {}` would give such a call a value and let the run continue",
-                if self.reward.result == Elem::Text {
-                    "\"\""
-                } else {
-                    "0"
-                }
-            )),
-        )
+        let is_text = self.reward.result == Elem::Text;
+        let value = if is_text { "\"\"" } else { "0" };
+        let help =
+            format!("`otherwise: {value}` would give such a call a value and let the run continue");
+        self.error(&format!("{at}: {}", failure.summary()), failure, &help)
     }
 
     fn broken(&self, at: &str, first: &Failure, all: &str) -> Box<Diagnostic> {
-        let message = format!(
-            "`{}` failed on {all} (now on {at}: {})",
-            self.reward.name,
-            first.said()
-        );
-        let help = match first.trace() {
-            trace if trace.is_empty() => String::new(),
-            trace => format!("{trace}\n"),
-        };
-        Box::new(
-            Diagnostic::error("R403", self.reward.span, message).help(format!(
-                "{help}`otherwise` stands in for a call now and then; from it alone nothing is learnt"
-            )),
+        let help = "`otherwise` stands in for a call now and then; from it alone nothing is learnt";
+        self.error(
+            &format!("{all} (now on {at}: {})", first.summary()),
+            first,
+            help,
         )
+    }
+
+    /// R403, with the failure's traceback above the help text.
+    fn error(&self, on: &str, failure: &Failure, help: &str) -> Box<Diagnostic> {
+        let message = format!("`{}` failed on {on}", self.reward.name);
+        let help = match failure.trace() {
+            trace if trace.is_empty() => help.into(),
+            trace => format!("{trace}\n{help}"),
+        };
+        Box::new(Diagnostic::error("R403", self.reward.span, message).help(help))
     }
 
     fn warning(
@@ -304,7 +294,7 @@ impl Pool {
         let name = &self.reward.name;
         let message = format!(
             "`{name}` failed on {failed} of {calls} responses (first on {at}: {}); `otherwise: {value}` used",
-            first.said()
+            first.summary()
         );
         let mut warning = Diagnostic::warning("R403", self.reward.span, message);
         let trace = first.trace();
@@ -315,7 +305,7 @@ impl Pool {
     }
 }
 
-/// The outages of a reward or an environment.
+/// The outage tracker of a reward or an environment.
 pub(crate) fn outage(reward: &Reward) -> Outage {
     Outage::new(
         "R403",
@@ -325,16 +315,15 @@ pub(crate) fn outage(reward: &Reward) -> Outage {
     )
 }
 
-/// The error of a call that ends with the run.
+/// The error of a call that is cancelled with the run.
 pub(crate) fn interrupted(reward: &Reward) -> Box<Diagnostic> {
     failure(format!("`{}` was given up with the run", reward.name))
 }
 
-/// A text, a number, or true or false as 1 and 0, as the reward declares it; none and what is not finite are
-/// failures.
-pub(crate) fn outcome(reward: &Reward, value: &Json) -> std::result::Result<Outcome, Failure> {
+/// Converts a value to the declared type: a text, a number, or a boolean as 1 or 0. None and non-finite numbers are failures.
+pub(crate) fn outcome(reward: &Reward, value: &Json) -> std::result::Result<CallResult, Failure> {
     let found = match (reward.result, value) {
-        (Elem::Text, Json::String(text)) => return Ok(Outcome::Text(text.clone())),
+        (Elem::Text, Json::String(text)) => return Ok(CallResult::Text(text.clone())),
         (Elem::Bool, Json::Bool(b)) => Some(f64::from(*b)),
         (Elem::Int, Json::Number(n)) => n.as_f64().filter(|x| x.fract() == 0.0),
         (Elem::Float, Json::Number(n)) => n.as_f64(),
@@ -343,7 +332,7 @@ pub(crate) fn outcome(reward: &Reward, value: &Json) -> std::result::Result<Outc
     };
     found
         .filter(|x| x.is_finite())
-        .map(Outcome::Value)
+        .map(CallResult::Value)
         .ok_or_else(|| {
             let shown = match value {
                 Json::Null => "none".to_string(),
@@ -353,7 +342,7 @@ pub(crate) fn outcome(reward: &Reward, value: &Json) -> std::result::Result<Outc
         })
 }
 
-/// At most 60 characters.
+/// Truncates a text to 60 characters.
 fn brief(text: &str) -> String {
     match text.char_indices().nth(57) {
         Some((end, _)) if text.chars().count() > 60 => format!("{}...", &text[..end]),
@@ -368,12 +357,12 @@ fn object(reward: &Reward, call: &[Json]) -> Json {
     Json::Object(named)
 }
 
-/// No result, where the program has nothing in its place.
+/// The failure for a result of none without `otherwise`.
 fn none(reward: &Reward) -> Failure {
     Failure::plain(format!("returned none, not {}", reward.result.name()))
 }
 
-/// The limit of a call.
+/// The timeout of a call.
 fn limit(reward: &Reward) -> Option<Duration> {
     let seconds = reward.timeout?;
     Duration::try_from_secs_f64(seconds).ok()
@@ -391,7 +380,7 @@ pub fn no_function<'a>(
     if let Some(near) = alike(function, names.clone()) {
         return d.help(format!("a similar one: `{near}`"));
     }
-    let names: Vec<&str> = names.take(LISTED).collect();
+    let names: Vec<&str> = names.take(MAX_LISTED).collect();
     if names.is_empty() {
         d.help("it defines no functions")
     } else {

@@ -12,33 +12,33 @@ use rlhf_lang::graph::{Reward, RewardSource};
 use rlhf_lang::source::Span;
 use serde_json::Value as Json;
 
-use super::answer::{Answer, Outcome};
+use super::results::{CallResult, CallResults};
 use super::run_context::Setting;
-use super::worker::{Style, Target, Unready, Worker};
+use super::worker::{CallStyle, StartError, Target, Worker};
 use super::{Python, limit, no_function};
 use crate::process::Code;
 use crate::process::log::Log;
 use crate::service::outage::Cause;
 
-/// How often a worker that does not pay yet is thought of again.
-const GLANCE: Duration = Duration::from_millis(2);
+/// Polling interval of a worker slot that is not worth starting yet.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Worker processes for one reward.
 pub(super) struct Workers {
     target: Target,
-    /// What the program calls the function.
+    /// The file, the function's name and its span in the program.
     function: (String, String, Span),
     slots: Vec<Mutex<Option<Worker>>>,
-    style: Style,
+    style: CallStyle,
     asks: Vec<String>,
-    /// How long the first worker took to import the file.
+    /// The first worker's import time.
     import: Duration,
-    /// Microseconds in which calls were waited for.
+    /// Microseconds spent waiting for calls so far.
     waited: AtomicU64,
 }
 
-/// Calls that workers take one after another.
-struct Shared<'c> {
+/// The work queue of one batch.
+struct WorkQueue<'c> {
     calls: &'c [Vec<Json>],
     setting: &'c Setting,
     next: AtomicUsize,
@@ -47,8 +47,8 @@ struct Shared<'c> {
 }
 
 impl Workers {
-    /// Starts a worker, which imports the user's file. Of several (4, or as many as there are cores, unless the program
-    /// says) the others start when they pay: calls have been waited for as long as an import takes.
+    /// Starts one worker, which imports the user's file. The others (`workers:`, by default at most 4 and one per core) start on
+    /// demand, once calls have taken as long as an import.
     pub(super) fn start(reward: &Reward, base: &Path, python: &Python) -> Result<Workers> {
         let RewardSource::Python {
             file,
@@ -72,7 +72,7 @@ impl Workers {
             target,
             function: (file.clone(), function.clone(), *span),
             slots: vec![],
-            style: Style::Each,
+            style: CallStyle::Each,
             asks: vec![],
             import: Duration::ZERO,
             waited: AtomicU64::new(0),
@@ -83,25 +83,25 @@ impl Workers {
         (workers.style, workers.asks) = (first.style, first.asks.clone());
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let count = match workers.style {
-            Style::Each => reward.workers.unwrap_or(cores.min(4)).max(1),
-            Style::Batch | Style::Together => 1,
+            CallStyle::Each => reward.workers.unwrap_or(cores.min(4)).max(1),
+            CallStyle::Batch | CallStyle::Concurrent => 1,
         };
         workers.slots.push(Mutex::new(Some(first)));
         workers.slots.resize_with(count, || Mutex::new(None));
         Ok(workers)
     }
 
-    /// Whether the function takes an argument that the run can give.
+    /// Whether the function takes this argument of the run context.
     pub(super) fn asks(&self, name: &str) -> bool {
         self.asks.iter().any(|asked| asked == name)
     }
 
     /// Whether the function is called once per response.
     pub(super) fn calls_singly(&self) -> bool {
-        self.style != Style::Batch
+        self.style != CallStyle::Batch
     }
 
-    /// Starts the workers that wait until they pay.
+    /// Starts all workers that are not running yet.
     pub(super) fn start_all(&self) -> Result<()> {
         let start = |slot: &Mutex<Option<Worker>>| -> Result<()> {
             let mut slot = slot.lock().unwrap_or_else(|e| e.into_inner());
@@ -123,21 +123,20 @@ impl Workers {
         })
     }
 
-    /// The results of the calls. The workers share them; a call that runs past the timeout costs its
-    /// worker, and a new one takes its place.
+    /// Scores the calls across the workers. A worker whose call times out is killed and replaced.
     pub(super) fn score(
         &self,
         reward: &Reward,
         calls: &[Vec<Json>],
         setting: &Setting,
-    ) -> Result<Vec<Answer>> {
+    ) -> Result<Vec<CallResults>> {
         if calls.is_empty() {
             return Ok(vec![]);
         }
-        if self.style != Style::Each {
+        if self.style != CallStyle::Each {
             return self.whole(reward, calls, setting);
         }
-        let shared = Shared {
+        let shared = WorkQueue {
             calls,
             setting,
             next: AtomicUsize::new(0),
@@ -160,13 +159,13 @@ impl Workers {
         Ok(shares.into_iter().flatten().collect())
     }
 
-    /// One request for all calls.
+    /// Sends all calls in one request.
     fn whole(
         &self,
         reward: &Reward,
         calls: &[Vec<Json>],
         setting: &Setting,
-    ) -> Result<Vec<Answer>> {
+    ) -> Result<Vec<CallResults>> {
         let mut slot = self.slots[0].lock().unwrap_or_else(|e| e.into_inner());
         let mut worker = match slot.take() {
             Some(worker) => worker,
@@ -180,8 +179,8 @@ impl Workers {
         Ok(answers)
     }
 
-    /// What one worker does of the calls.
-    fn share(&self, reward: &Reward, index: usize, shared: &Shared) -> Result<Vec<Answer>> {
+    /// One worker's loop over the queue.
+    fn share(&self, reward: &Reward, index: usize, shared: &WorkQueue) -> Result<Vec<CallResults>> {
         let mut slot = self.slots[index].lock().unwrap_or_else(|e| e.into_inner());
         let mut share = Vec::new();
         let left = || {
@@ -191,8 +190,8 @@ impl Workers {
         while left() {
             let mut worker = match slot.take() {
                 Some(worker) => worker,
-                None if !self.pays(index, shared) => {
-                    std::thread::sleep(GLANCE);
+                None if !self.is_worth_starting(index, shared) => {
+                    std::thread::sleep(POLL_INTERVAL);
                     continue;
                 }
                 None => self
@@ -208,7 +207,7 @@ impl Workers {
             let failure = answers
                 .iter()
                 .flat_map(|a| &a.results)
-                .find_map(Outcome::failure);
+                .find_map(CallResult::failure);
             if failure.is_none() || worker.alive() {
                 *slot = Some(worker);
             }
@@ -221,35 +220,34 @@ impl Workers {
         Ok(share)
     }
 
-    /// Whether it is time for one worker more: who waits so long before paying for it has never paid twice what the
-    /// best guess would have cost.
-    fn pays(&self, index: usize, shared: &Shared) -> bool {
+    /// Whether to start worker `index`: waiting until its import cost has accrued is within twice the optimum (ski rental).
+    fn is_worth_starting(&self, index: usize, shared: &WorkQueue) -> bool {
         let before = Duration::from_micros(self.waited.load(Ordering::Relaxed));
         before + shared.start.elapsed() >= self.import * index as u32
     }
 
     fn worker(&self) -> Result<Worker> {
-        Worker::start(&self.target).map_err(|unready| self.unready(unready))
+        Worker::start(&self.target).map_err(|start_error| self.start_error(start_error))
     }
 
-    fn unready(&self, unready: Unready) -> Box<Diagnostic> {
+    fn start_error(&self, start_error: StartError) -> Box<Diagnostic> {
         let (file, function, span) = &self.function;
-        Box::new(match unready {
-            Unready::NoPython(e) => {
+        Box::new(match start_error {
+            StartError::NoPython(e) => {
                 let python = self.target.python.display();
                 let message = format!("`{python}` cannot be started: {e}");
                 Diagnostic::error("", *span, message)
                     .help("rewards written in Python need a Python 3")
             }
-            Unready::Import(failure) => {
-                let message = format!("`{file}` cannot be imported: {}", failure.said());
+            StartError::Import(failure) => {
+                let message = format!("`{file}` cannot be imported: {}", failure.summary());
                 Diagnostic::error("D312", *span, message).help(failure.trace())
             }
-            Unready::Missing(names) => {
+            StartError::Missing(names) => {
                 let names = names.iter().map(String::as_str);
                 no_function(file, function, names, *span)
             }
-            Unready::Arguments(what) => {
+            StartError::Arguments(what) => {
                 let message = format!("`{function}` of `{file}` takes {what}");
                 let declared = self.target.params.join(", ");
                 Diagnostic::error("D312", *span, message).help(format!(
@@ -261,11 +259,11 @@ impl Workers {
 }
 
 impl Drop for Workers {
-    /// They end at a time.
+    /// Signals all workers first, so that they exit in parallel.
     fn drop(&mut self) {
         for slot in &mut self.slots {
             let slot = slot.get_mut().unwrap_or_else(|e| e.into_inner());
-            slot.iter().for_each(Worker::hang_up);
+            slot.iter().for_each(Worker::shutdown);
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Repeating the calls of a batch until every failure that is left is the fault of its response.
+//! Retries the calls of a batch until every remaining failure is caused by its response.
 //!
-//! Where a failure could be either, a control decides: a call that was answered before is made again. If that fails too, the
-//! reward is unavailable and the run waits.
+//! A probe decides an ambiguous failure: a call that succeeded before is repeated. If that fails too, the reward is unavailable and
+//! the run waits.
 
 use std::sync::PoisonError;
 use std::time::Instant;
@@ -10,18 +10,18 @@ use rlhf_base::Result;
 use rlhf_base::progress::{is_given_up, is_stopping};
 use serde_json::Value as Json;
 
-use super::answer::{Answer, Failure, Outcome};
-use super::kept::Kept;
+use super::cache::ReplyCache;
+use super::results::{CallResult, CallResults, Failure};
 use super::{Pool, Setting, Source, http, interrupted};
-use crate::judge::grade;
+use crate::judge;
 use crate::service::outage::{Cause, sleep_until};
 
-/// Tries of a call that fails with [`Cause::Transient`] while the control is answered.
+/// Attempts of a call that fails with [`Cause::Transient`] while the probe succeeds.
 pub(crate) const TRIES: u32 = 3;
 
-/// Calls that were answered.
+/// Calls that succeeded before, repeated as a health check.
 #[derive(Clone)]
-pub(crate) struct Control {
+pub(crate) struct Probe {
     calls: Vec<Vec<Json>>,
     setting: Setting,
     /// The score of a single call.
@@ -29,8 +29,12 @@ pub(crate) struct Control {
 }
 
 impl Pool {
-    /// The answers to a batch, in the order of its calls. R403 when an outage lasts longer than `timeout:`.
-    pub(crate) fn answers(&self, calls: &[Vec<Json>], setting: &Setting) -> Result<Vec<Answer>> {
+    /// The results of a batch in call order. R403 if an outage lasts longer than `timeout:`.
+    pub(crate) fn answers(
+        &self,
+        calls: &[Vec<Json>],
+        setting: &Setting,
+    ) -> Result<Vec<CallResults>> {
         let (mut answers, mut most_answered) = (vec![], 0);
         let (mut tries, mut outages) = (0, 0);
         self.outage.end();
@@ -41,7 +45,7 @@ impl Pool {
             }
             answers = self.complete(answers, calls, setting)?;
             let results = answers.iter().flat_map(|answer| &answer.results);
-            let failures: Vec<&Failure> = results.clone().filter_map(Outcome::failure).collect();
+            let failures: Vec<&Failure> = results.clone().filter_map(CallResult::failure).collect();
             if is_given_up() || is_stopping() && !failures.is_empty() {
                 return Err(interrupted(&self.reward));
             }
@@ -49,7 +53,7 @@ impl Pool {
             if answered > most_answered {
                 (most_answered, began) = (answered, Instant::now());
                 self.outage.end();
-                self.keep_control(&answers, calls, setting);
+                self.keep_probe(&answers, calls, setting);
             }
             let ends_run =
                 |f: &&Failure| self.reward.otherwise.is_none() && f.cause < Cause::Transient;
@@ -63,28 +67,26 @@ impl Pool {
             if worst.cause == Cause::Refused
                 || (worst.cause == Cause::Transient && outages >= TRIES)
             {
-                self.find_control(calls, setting)?;
+                self.find_probe(calls, setting)?;
             }
-            let mut control = self.control(worst, answered)?;
-            if control.is_some() {
+            let mut probe = self.probe(worst, answered)?;
+            if probe.is_some() {
                 outages += 1;
-                while let Some(failure) = control {
+                while let Some(failure) = probe {
                     self.wait(began, &failure)?;
-                    control = match worst.cause {
+                    probe = match worst.cause {
                         Cause::Unavailable => None,
-                        _ => self.ask_control()?.flatten(),
+                        _ => self.run_probe()?.flatten(),
                     };
                 }
                 continue;
             }
             tries += 1;
             let needed = match (worst.cause, &self.source) {
-                (Cause::Transient, Source::Grade(_)) => grade::TRIES,
+                (Cause::Transient, Source::Grade(_)) => judge::TRIES,
                 (Cause::Transient, _) => TRIES,
-                // The outage may have ended just before the control.
-                _ if outages > 0
-                    || self.has_control() && (answered == 0 || !self.calls_singly()) =>
-                {
+                // The outage may have ended just before the probe.
+                _ if outages > 0 || self.has_probe() && (answered == 0 || !self.calls_singly()) => {
                     2
                 }
                 _ => 1,
@@ -97,64 +99,66 @@ impl Pool {
         }
     }
 
-    /// The failure that shows an outage, if there is one, after a try whose `worst` failure is this.
-    fn control(&self, worst: &Failure, answered: usize) -> Result<Option<Failure>> {
+    /// The failure that indicates an outage, if any, after an attempt whose most severe failure is `worst`.
+    fn probe(&self, worst: &Failure, answered: usize) -> Result<Option<Failure>> {
         if worst.cause == Cause::Unavailable {
             return Ok(Some(worst.clone()));
         }
         let is_service = matches!(self.source, Source::Http(_));
         let suspect = is_service && answered == 0 && worst.cause >= Cause::Refused;
-        Ok(self
-            .ask_control()?
-            .unwrap_or(suspect.then(|| worst.clone())))
+        Ok(self.run_probe()?.unwrap_or(suspect.then(|| worst.clone())))
     }
 
-    /// Gives a service that has no control yet the first or the last call of a batch, if it answers that alone. Otherwise one bad
-    /// response in the first batch of a resumed run would end it on every try.
-    fn find_control(&self, calls: &[Vec<Json>], setting: &Setting) -> Result<()> {
+    /// Tries a batch's first and last call alone as the probe of a service that has none yet. Otherwise one bad response in the
+    /// first batch would end a resumed run every time.
+    fn find_probe(&self, calls: &[Vec<Json>], setting: &Setting) -> Result<()> {
         if matches!(self.source, Source::Http(_)) && calls.len() > 1 {
             for alone in [0, calls.len() - 1]
                 .into_iter()
-                .filter(|_| !self.has_control())
+                .filter(|_| !self.has_probe())
             {
                 let (calls, setting) = (&calls[alone..=alone], &setting.select(&[alone]));
-                self.keep_control(&self.ask(&Kept::default(), calls, setting)?, calls, setting);
+                self.keep_probe(
+                    &self.ask(&ReplyCache::default(), calls, setting)?,
+                    calls,
+                    setting,
+                );
             }
         }
         Ok(())
     }
 
-    /// Pauses after a failure that no response is to blame for.
+    /// Backs off after a failure that no response caused.
     fn wait(&self, began: Instant, failure: &Failure) -> Result<()> {
         if is_given_up() || is_stopping() {
             return Err(interrupted(&self.reward));
         }
         if failure.cause == Cause::Refused {
             let help = "it refuses every request; see its key, its account and its address, then resume the run";
-            return Err(http::cannot_be_asked(&self.reward, &failure.what, help));
+            return Err(http::rejected(&self.reward, &failure.what, help));
         }
         let next = self
             .outage
-            .next_try(began, &failure.said(), failure.retry_after);
+            .next_try(began, &failure.summary(), failure.retry_after);
         sleep_until(next.map_err(|what| self.outage.error(&what))?);
         Ok(())
     }
 
-    /// Makes the calls that `earlier` answers leave open; all of them where the reward sees a whole batch.
+    /// Repeats the calls that are unresolved in `earlier`; all of them if the reward takes whole batches.
     fn complete(
         &self,
-        mut earlier: Vec<Answer>,
+        mut earlier: Vec<CallResults>,
         calls: &[Vec<Json>],
         setting: &Setting,
-    ) -> Result<Vec<Answer>> {
+    ) -> Result<Vec<CallResults>> {
         earlier.retain(|answer| self.calls_singly() && is_settled(answer));
         if earlier.is_empty() {
-            earlier = self.ask(&self.kept, calls, setting)?;
+            earlier = self.ask(&self.cache, calls, setting)?;
         } else {
             let is_answered = |i: &usize| earlier.binary_search_by_key(i, |a| a.at).is_ok();
             let open: Vec<usize> = (0..calls.len()).filter(|i| !is_answered(i)).collect();
             let own: Vec<Vec<Json>> = open.iter().map(|i| calls[*i].clone()).collect();
-            for mut answer in self.ask(&self.kept, &own, &setting.select(&open))? {
+            for mut answer in self.ask(&self.cache, &own, &setting.select(&open))? {
                 answer.at = open[answer.at];
                 earlier.push(answer);
             }
@@ -163,35 +167,40 @@ impl Pool {
         Ok(earlier)
     }
 
-    fn ask(&self, kept: &Kept, calls: &[Vec<Json>], setting: &Setting) -> Result<Vec<Answer>> {
+    fn ask(
+        &self,
+        cache: &ReplyCache,
+        calls: &[Vec<Json>],
+        setting: &Setting,
+    ) -> Result<Vec<CallResults>> {
         let (reward, progress) = (&self.reward, &setting.trainer_state);
         Ok(match &self.source {
             Source::Python(workers) => workers.score(reward, calls, setting)?,
             Source::Command(program) => program.score(reward, calls),
-            Source::Http(service) => vec![http::score(service, kept, reward, calls, progress)],
-            Source::Grade(grader) => vec![grader.score(kept, reward, calls)?],
+            Source::Http(service) => vec![http::score(service, cache, reward, calls, progress)],
+            Source::Grade(grader) => vec![grader.score(cache, reward, calls)?],
         })
     }
 
-    /// Whether each answer is that of one call, which does not see the others.
+    /// Whether each call is scored on its own.
     fn calls_singly(&self) -> bool {
         matches!(&self.source, Source::Python(workers) if workers.calls_singly())
     }
 
-    /// Keeps the batch, or the best response so far: one without code, say, may be scored while the sandbox is away.
-    fn keep_control(&self, answers: &[Answer], calls: &[Vec<Json>], setting: &Setting) {
-        let value = |answer: &Answer| match answer.results[..] {
-            [Outcome::Value(x)] => Some((x, answer.at)),
-            [Outcome::Text(_)] => Some((0.0, answer.at)),
+    /// Keeps the batch as the probe, or the best response so far: one without code, say, may be scored while the sandbox is down.
+    fn keep_probe(&self, answers: &[CallResults], calls: &[Vec<Json>], setting: &Setting) {
+        let value = |answer: &CallResults| match answer.results[..] {
+            [CallResult::Value(x)] => Some((x, answer.at)),
+            [CallResult::Text(_)] => Some((0.0, answer.at)),
             _ => None,
         };
-        let mut control = self.control.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);
         let is_whole = answers.iter().all(is_settled);
         let (score, chosen): (f64, Vec<usize>) = match &self.source {
             Source::Grade(_) => return,
             _ if self.calls_singly() => {
                 let is_better = |(score, _): &(f64, usize)| {
-                    control
+                    probe
                         .as_ref()
                         .is_none_or(|old| *score > old.score || (*score == old.score && is_whole))
                 };
@@ -207,35 +216,35 @@ impl Pool {
             _ if is_whole => (0.0, (0..calls.len()).collect()),
             _ => return,
         };
-        *control = Some(Control {
+        *probe = Some(Probe {
             calls: chosen.iter().map(|i| calls[*i].clone()).collect(),
             setting: setting.select(&chosen),
             score,
         });
     }
 
-    fn has_control(&self) -> bool {
-        let control = self.control.lock().unwrap_or_else(PoisonError::into_inner);
-        control.is_some() || matches!(self.source, Source::Grade(_))
+    fn has_probe(&self) -> bool {
+        let probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);
+        probe.is_some() || matches!(self.source, Source::Grade(_))
     }
 
-    /// The failure of the control, if it fails. The outer none: there is no control yet.
-    fn ask_control(&self) -> Result<Option<Option<Failure>>> {
+    /// Runs the probe and returns its failure, if any; `None` if there is no probe yet.
+    fn run_probe(&self) -> Result<Option<Option<Failure>>> {
         if let Source::Grade(grader) = &self.source {
-            return Ok(Some(grader.control(&self.reward).err().map(Failure::from)));
+            return Ok(Some(grader.probe(&self.reward).err().map(Failure::from)));
         }
-        let control = self
-            .control
+        let probe = self
+            .probe
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone();
-        let Some(Control { calls, setting, .. }) = control else {
+        let Some(Probe { calls, setting, .. }) = probe else {
             return Ok(None);
         };
-        let answers = self.ask(&Kept::default(), &calls, &setting)?;
+        let answers = self.ask(&ReplyCache::default(), &calls, &setting)?;
         let results = answers.iter().flat_map(|answer| &answer.results);
         let is_answered = results.clone().any(|result| result.failure().is_none());
-        let mut failures = results.filter_map(Outcome::failure);
+        let mut failures = results.filter_map(CallResult::failure);
         Ok(Some(
             failures
                 .find(|f| f.cause > Cause::Result || !is_answered)
@@ -244,8 +253,8 @@ impl Pool {
     }
 }
 
-/// Whether every call of an answer has returned, with a score or with something else.
-fn is_settled(answer: &Answer) -> bool {
-    let mut failures = answer.results.iter().filter_map(Outcome::failure);
+/// Whether every call has returned, with a score or with another value.
+fn is_settled(answer: &CallResults) -> bool {
+    let mut failures = answer.results.iter().filter_map(CallResult::failure);
     failures.all(|f| f.cause == Cause::Result)
 }

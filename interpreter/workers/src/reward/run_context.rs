@@ -1,4 +1,4 @@
-//! What the run gives to functions that ask for it by name, beside the arguments that a program declares.
+//! Arguments that a reward function can request by name, in addition to those that the program declares.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -6,38 +6,37 @@ use std::sync::Arc;
 use serde::Serialize;
 use serde_json::{Map, Value as Json};
 
-/// Where a batch of calls stands in the run.
+/// The run's context for a batch of calls.
 #[derive(Clone, Debug, Default)]
 pub struct Setting {
-    /// The tokens of the response that each call scores; empty where none is scored.
+    /// Token ids of each call's response; empty if no response is scored.
     pub completion_ids: Vec<Vec<u32>>,
-    /// Its prompt, a text or messages.
+    /// Each call's prompt, a text or messages.
     pub prompts: Vec<Json>,
-    /// The path or the id of the data set.
+    /// The dataset's path or id.
     pub data_source: String,
     /// The cells of each call's row that are passed without a declaration.
     pub rows: Vec<Arc<Map<String, Json>>>,
-    /// How far the run is.
+    /// The run's progress.
     pub trainer_state: Progress,
 }
 
-/// How far a run is, by the names of `transformers.TrainerState`.
+/// A run's progress, with the field names of `transformers.TrainerState`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Progress {
-    /// Passes over the data.
+    /// Epochs so far.
     pub epoch: f64,
-    /// Iterations that are done.
+    /// Completed iterations.
     pub global_step: usize,
     /// Iterations of the program's schedule.
     pub max_steps: usize,
-    /// Passes over the data in all, the last one perhaps in part.
+    /// Total epochs; the last may be partial.
     pub num_train_epochs: usize,
-    /// Rows of an iteration.
+    /// Rows per iteration.
     pub train_batch_size: usize,
 }
 
-/// A part of a setting that a function can ask for. Each costs time, so whoever makes a setting asks
-/// before, by [`super::Pool::asks`].
+/// An optional field of a [`Setting`]. Each takes time to build, so callers check [`super::Pool::asks`] first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// [`Setting::completion_ids`]
@@ -49,7 +48,7 @@ pub enum Part {
 }
 
 impl Part {
-    /// The arguments that are made of it.
+    /// The names of the arguments that need this field.
     pub(super) fn names(self) -> &'static [&'static str] {
         match self {
             Part::CompletionIds => &["completion_ids"],
@@ -59,9 +58,9 @@ impl Part {
     }
 }
 
-/// The setting of some of the calls.
+/// A borrowed context for a range of calls.
 #[derive(Serialize)]
-pub(crate) struct Given<'s> {
+pub(crate) struct ContextSlice<'s> {
     completion_ids: &'s [Vec<u32>],
     prompts: &'s [Json],
     data_source: &'s str,
@@ -70,7 +69,7 @@ pub(crate) struct Given<'s> {
 }
 
 impl Setting {
-    /// The setting of some of the calls.
+    /// The context of a subset of the calls.
     pub(super) fn select(&self, calls: &[usize]) -> Setting {
         fn some<T: Clone>(all: &[T], calls: &[usize]) -> Vec<T> {
             calls.iter().filter_map(|i| all.get(*i).cloned()).collect()
@@ -84,8 +83,8 @@ impl Setting {
         }
     }
 
-    pub(super) fn of(&self, calls: Range<usize>) -> Given<'_> {
-        Given {
+    pub(super) fn of(&self, calls: Range<usize>) -> ContextSlice<'_> {
+        ContextSlice {
             completion_ids: self.completion_ids.get(calls.clone()).unwrap_or_default(),
             rows: self.rows.get(calls.clone()).unwrap_or_default(),
             prompts: self.prompts.get(calls).unwrap_or_default(),

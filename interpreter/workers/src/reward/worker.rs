@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
-use super::answer::{Answer, Failure};
-use super::run_context::Given;
-use crate::process::json_lines::{Broken, Line};
+use super::results::{CallResults, Failure};
+use super::run_context::ContextSlice;
+use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
+use crate::process::json_lines::{ChannelError, JsonChannel};
 use crate::process::log::{Log, Tail};
-use crate::process::process_guard::{GUARD, Guarded, how};
 use crate::service::outage::Cause;
 
 pub(crate) const USER_CODE: &str = include_str!("../process/user_code.py");
@@ -21,61 +21,61 @@ pub(crate) const FAILURES: &str = include_str!("../process/failures.py");
 const CALLING: &str = include_str!("calling.py");
 const DRIVER: &str = include_str!("driver.py");
 
-/// So many calls of a function that waits run side by side, unless the program says.
-const TOGETHER: usize = 256;
+/// Default number of concurrent calls of an async function.
+const DEFAULT_CONCURRENCY: usize = 256;
 
-/// A worker that ends calls at their limit itself has so much longer to say so.
+/// Extra time for a worker that enforces timeouts itself to report one.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// A worker that hangs up has ended, or is about to.
-const ENDING: Duration = Duration::from_secs(1);
+/// Time for a worker to exit after the socket is closed.
+const EXIT_GRACE: Duration = Duration::from_secs(1);
 
-/// What a worker runs.
+/// The launch configuration of a worker.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     pub python: PathBuf,
     /// The file, the function and its options, as `user_code.py` reads them.
     pub code: Json,
-    /// What the program declares, by name.
+    /// Names of the declared parameters.
     pub params: Vec<String>,
-    /// `float`, `int` or `bool`.
+    /// The declared result type.
     pub result: &'static str,
-    /// The secrets that it may see.
+    /// Secret environment variables that the worker may see.
     pub secrets: Vec<String>,
-    /// Where the user's output goes.
+    /// The log for the user's output.
     pub log: Log,
-    /// How long the import may take.
+    /// The import timeout.
     pub start: Duration,
 }
 
-/// How a function is called.
+/// The way a function is called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Style {
-    /// Once a response.
+pub(crate) enum CallStyle {
+    /// Once per response.
     Each,
-    /// Once for all, with lists.
+    /// Once per batch, with lists.
     Batch,
-    /// Once a response, for many at a time: it waits rather than computes.
-    Together,
+    /// Once per response, concurrently: an `async def`.
+    Concurrent,
 }
 
-/// Why a worker did not start.
-pub(crate) enum Unready {
-    /// No process: the interpreter could not be started.
+/// The failure of a worker's start.
+pub(crate) enum StartError {
+    /// Python could not be started.
     NoPython(std::io::Error),
-    /// The file failed while it was imported.
+    /// Importing the file failed.
     Import(Failure),
-    /// No such function; those there are.
+    /// The function does not exist: the names of those that do.
     Missing(Vec<String>),
-    /// The function wants an argument that the program does not declare: what it takes.
+    /// The function requires an argument that the program does not declare: its description.
     Arguments(String),
 }
 
-/// The first thing a worker says.
+/// A worker's first message.
 #[derive(Deserialize)]
-struct Greeting {
-    ready: Option<Style>,
+struct Handshake {
+    ready: Option<CallStyle>,
     #[serde(default)]
     asks: Vec<String>,
     wants: Option<String>,
@@ -83,45 +83,45 @@ struct Greeting {
     missing: Option<Vec<String>>,
 }
 
-/// Some calls. Only answers with its number are taken for answers to it.
+/// A request with some calls. Only replies with the same `id` belong to it.
 #[derive(Serialize)]
-struct Request<'r> {
+struct WorkerRequest<'r> {
     id: u64,
     calls: &'r [Vec<Json>],
-    run: Given<'r>,
+    run: ContextSlice<'r>,
     limit: Option<f64>,
-    most: usize,
+    concurrency: usize,
 }
 
 #[derive(Deserialize)]
 struct Reply {
     id: u64,
-    /// All calls failed for one reason.
+    /// A failure of all calls.
     error: Option<Failure>,
     #[serde(flatten)]
-    answer: Answer,
+    answer: CallResults,
 }
 
-/// A running process. Dropped, it ends with everything it has started.
+/// A running worker process. Dropping it kills its process tree.
 pub(crate) struct Worker {
-    /// Closed before the process is ended, which then has a moment to end by itself.
-    line: Line,
-    process: Guarded,
+    /// Closed first, so that the process has a moment to exit by itself.
+    channel: JsonChannel,
+    process: GuardedProcess,
     tail: Tail,
     asked: u64,
-    /// How its function is called.
-    pub style: Style,
-    /// What the function takes of what the run can give.
+    /// The way the function is called.
+    pub style: CallStyle,
+    /// The arguments of the run context that the function takes.
     pub asks: Vec<String>,
 }
 
 impl Worker {
     /// Starts the process and waits until the user's file is imported.
-    pub(crate) fn start(target: &Target) -> Result<Worker, Unready> {
-        let (own, theirs) = UnixStream::pair().map_err(Unready::NoPython)?;
-        let (printed, out) = std::io::pipe().map_err(Unready::NoPython)?;
-        let err = out.try_clone().map_err(Unready::NoPython)?;
-        let process = Guarded::start(
+    pub(crate) fn start(target: &Target) -> Result<Worker, StartError> {
+        let (own, theirs) = UnixStream::pair().map_err(StartError::NoPython)?;
+        let (printed, out) = std::io::pipe().map_err(StartError::NoPython)?;
+        let err = out.try_clone().map_err(StartError::NoPython)?;
+        let process = GuardedProcess::start(
             Command::new(&target.python)
                 .args([
                     "-u",
@@ -137,59 +137,58 @@ impl Worker {
             &target.secrets,
         );
         let mut worker = Worker {
-            line: Line::new(own),
-            process: process.map_err(Unready::NoPython)?,
+            channel: JsonChannel::new(own),
+            process: process.map_err(StartError::NoPython)?,
             tail: Tail::follow(printed, target.log.clone()),
             asked: 0,
-            style: Style::Each,
+            style: CallStyle::Each,
             asks: vec![],
         };
         let limit = Some(target.start);
-        let greeting = worker.receive(until(limit), limit);
-        let greeting: Greeting = greeting.map_err(Unready::Import)?;
-        match greeting {
-            Greeting {
+        let handshake = worker.receive(until(limit), limit);
+        let handshake: Handshake = handshake.map_err(StartError::Import)?;
+        match handshake {
+            Handshake {
                 error: Some(failure),
                 ..
-            } => Err(Unready::Import(failure)),
-            Greeting {
+            } => Err(StartError::Import(failure)),
+            Handshake {
                 missing: Some(names),
                 ..
-            } => Err(Unready::Missing(names)),
-            Greeting {
+            } => Err(StartError::Missing(names)),
+            Handshake {
                 wants: Some(what), ..
-            } => Err(Unready::Arguments(what)),
-            Greeting { ready, asks, .. } => {
-                worker.style = ready.unwrap_or(Style::Each);
+            } => Err(StartError::Arguments(what)),
+            Handshake { ready, asks, .. } => {
+                worker.style = ready.unwrap_or(CallStyle::Each);
                 worker.asks = asks;
                 Ok(worker)
             }
         }
     }
 
-    /// The answers to some calls, each within the limit. After a failure the process may be gone: ask
-    /// [`Worker::alive`].
+    /// Runs the calls, each within `limit`. After a failure the process may be gone: check [`Worker::alive`].
     pub(crate) fn ask(
         &mut self,
         calls: &[Vec<Json>],
-        run: Given,
+        run: ContextSlice,
         limit: Option<Duration>,
-        most: Option<usize>,
-    ) -> Vec<Answer> {
+        concurrency: Option<usize>,
+    ) -> Vec<CallResults> {
         self.asked += 1;
-        let request = Request {
+        let request = WorkerRequest {
             id: self.asked,
             calls,
             run,
             limit: limit.map(|l| l.as_secs_f64()),
-            most: most.unwrap_or(TOGETHER).max(1),
+            concurrency: concurrency.unwrap_or(DEFAULT_CONCURRENCY).max(1),
         };
         let patience = match self.style {
-            Style::Together => limit.map(|l| l + GRACE),
+            CallStyle::Concurrent => limit.map(|l| l + GRACE),
             _ => limit,
         };
-        let sent = self.line.send(&request, until(limit));
-        let mut answers: Vec<Answer> = vec![];
+        let sent = self.channel.send(&request, until(limit));
+        let mut answers: Vec<CallResults> = vec![];
         let mut open = vec![true; calls.len()];
         let mut failure = sent.map_err(|broken| self.broken(broken, limit)).err();
         while failure.is_none() && open.contains(&true) {
@@ -208,19 +207,19 @@ impl Worker {
         }
         if let Some(failure) = failure {
             let left = open.iter().enumerate().filter(|(_, open)| **open);
-            answers.extend(left.map(|(i, _)| Answer::failed(i, 1, &failure)));
+            answers.extend(left.map(|(i, _)| CallResults::failed(i, 1, &failure)));
         }
         answers
     }
 
     /// Whether another call can be made.
     pub(crate) fn alive(&mut self) -> bool {
-        self.process.runs()
+        self.process.is_running()
     }
 
-    /// Says that it is no longer needed, so that several can end at a time.
-    pub(crate) fn hang_up(&self) {
-        self.line.hang_up();
+    /// Tells the worker to exit without waiting, so that several can exit in parallel.
+    pub(crate) fn shutdown(&self) {
+        self.channel.shutdown();
     }
 
     fn receive<T: for<'d> Deserialize<'d>>(
@@ -228,7 +227,7 @@ impl Worker {
         until: Option<Instant>,
         limit: Option<Duration>,
     ) -> Result<T, Failure> {
-        let line = self.line.receive(until);
+        let line = self.channel.receive(until);
         let line = line.map_err(|broken| self.broken(broken, limit))?;
         serde_json::from_slice(&line).map_err(|e| {
             self.process.end();
@@ -236,31 +235,37 @@ impl Worker {
         })
     }
 
-    /// Why nothing was said. The process is over then.
-    fn broken(&mut self, broken: Broken, limit: Option<Duration>) -> Failure {
-        if broken != Broken::Closed {
+    /// Kills the process after a channel error, and describes the failure.
+    fn broken(&mut self, broken: ChannelError, limit: Option<Duration>) -> Failure {
+        if broken != ChannelError::Closed {
             self.process.end();
             let seconds = limit.unwrap_or_default().as_secs_f64();
             return Failure::new(
                 Cause::Call,
                 match broken {
-                    Broken::Long => "its answer is too long".into(),
+                    ChannelError::TooLong => "its answer is too long".into(),
                     _ => format!("no answer within {seconds} s"),
                 },
             );
         }
-        let status = self.process.farewell(ENDING).or_else(|| self.process.end());
+        let status = self
+            .process
+            .wait_for_exit(EXIT_GRACE)
+            .or_else(|| self.process.end());
         Failure {
-            trace: self.tail.last_words(),
-            ..Failure::new(Cause::Call, format!("the worker process {}", how(status)))
+            trace: self.tail.text(),
+            ..Failure::new(
+                Cause::Call,
+                format!("the worker process {}", describe_exit(status)),
+            )
         }
     }
 }
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        self.hang_up();
-        self.process.farewell(ENDING);
+        self.shutdown();
+        self.process.wait_for_exit(EXIT_GRACE);
     }
 }
 

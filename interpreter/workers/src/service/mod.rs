@@ -1,4 +1,4 @@
-//! JSON to and from a URL: within limits, with the cause of each failure, and with keys that no message repeats.
+//! JSON over HTTP: timeouts, size limits, classified failures, and API keys redacted from messages.
 
 pub(crate) mod outage;
 
@@ -14,39 +14,39 @@ use url::Url;
 use crate::process::environment::without_credentials;
 use outage::Cause;
 
-/// Looking up an address has a limit of the system's own, and it may be longer than that of the request.
+/// Extra wait after a request's timeout, which the system's DNS lookup may exceed.
 const GRACE: Duration = Duration::from_secs(1);
-/// Characters of what a service says that a message quotes.
+/// Characters of a reply that a message quotes.
 const QUOTED: usize = 160;
-/// Bytes of a refusal that are read.
+/// Bytes of an error reply that are read.
 const REFUSAL: u64 = 1 << 16;
 
-/// How a service is asked.
-pub(crate) struct Access<'a> {
+/// The connection settings of a service.
+pub(crate) struct ServiceConfig<'a> {
     pub url: &'a str,
-    /// The variable with its bearer token.
+    /// The environment variable with the bearer token.
     pub token: Option<&'a String>,
-    /// `$NAME` in a value is a variable.
+    /// Extra headers; `$NAME` in a value is an environment variable.
     pub headers: &'a [(String, String)],
-    /// Seconds of one request.
+    /// Timeout of one request in seconds.
     pub timeout: Option<f64>,
 }
 
-/// A service that is asked with POST.
+/// An HTTP client that POSTs JSON.
 #[derive(Clone)]
 pub(crate) struct Service {
     agent: ureq::Agent,
     url: String,
     headers: Vec<(String, String)>,
-    /// What some services repeat when they refuse it.
+    /// API keys to redact, since some services echo them in errors.
     keys: Vec<String>,
     limit: Option<Duration>,
 }
 
-/// A request without a result.
+/// A failed request.
 #[derive(Clone, Debug)]
-pub(crate) struct Refused {
-    /// A sentence that begins with the address.
+pub(crate) struct RequestError {
+    /// A sentence that begins with the URL.
     pub what: String,
     pub status: Option<u16>,
     pub cause: Cause,
@@ -54,11 +54,11 @@ pub(crate) struct Refused {
     pub retry_after: Duration,
 }
 
-/// A variable of the environment that holds no key.
-pub(crate) struct Unset(pub String);
+/// The name of an environment variable that holds no valid key.
+pub(crate) struct MissingKey(pub String);
 
 impl Service {
-    pub fn new(access: &Access) -> Result<Service, Unset> {
+    pub fn new(access: &ServiceConfig) -> Result<Service, MissingKey> {
         let bearer = access
             .token
             .map(|name| ("Authorization".to_string(), format!("Bearer ${name}")));
@@ -71,7 +71,7 @@ impl Service {
                     .trim()
                     .to_string();
                 if key.is_empty() || !key.bytes().all(|byte| byte.is_ascii_graphic()) {
-                    return Err(Unset(variable.into()));
+                    return Err(MissingKey(variable.into()));
                 }
                 value.extend([&template[copied..place.start], &key]);
                 copied = place.end;
@@ -86,7 +86,7 @@ impl Service {
         if let Some(limit) = limit {
             builder = builder.timeout(limit);
         }
-        // A redirect drops `Authorization`, but would take any other header to another host.
+        // A redirect drops `Authorization`, but would send any other header to another host.
         if !access.headers.is_empty() {
             builder = builder.redirects(0);
         }
@@ -99,8 +99,8 @@ impl Service {
         })
     }
 
-    /// The same service at a path below its address.
-    pub fn below(&self, route: &str) -> Service {
+    /// A client for `route` below this service's URL.
+    pub fn route(&self, route: &str) -> Service {
         let (path, query) = self
             .url
             .split_at(self.url.find('?').unwrap_or(self.url.len()));
@@ -112,48 +112,48 @@ impl Service {
         }
     }
 
-    /// Its address as messages show it.
+    /// The URL without credentials, for messages.
     pub fn shown(&self) -> String {
         without_credentials(&self.url)
     }
 
-    /// The answer, which has less than `longest` bytes.
-    pub fn ask(&self, body: &Json, longest: u64) -> Result<Json, Refused> {
-        let text = self.in_time(body, longest)?;
+    /// POSTs `body` and parses the reply, which must be shorter than `longest` bytes.
+    pub fn ask(&self, body: &Json, longest: u64) -> Result<Json, RequestError> {
+        let text = self.post_with_timeout(body, longest)?;
         serde_json::from_slice(&text).map_err(|e| {
             let start = self.quoted(&String::from_utf8_lossy(&text));
             if e.is_eof() {
                 let what = format!("the answer of {} broke off after `{start}`", self.shown());
-                Refused::new(Cause::Transient, what)
+                RequestError::new(Cause::Transient, what)
             } else {
-                self.wrong(&format!("no JSON: `{start}`"))
+                self.bad_reply(&format!("no JSON: `{start}`"))
             }
         })
     }
 
-    /// A request of whose answer only the status counts.
-    pub fn tell(&self, body: &Json) -> Result<(), Refused> {
-        self.in_time(body, REFUSAL).map(drop)
+    /// POSTs `body` and checks only the status.
+    pub fn tell(&self, body: &Json) -> Result<(), RequestError> {
+        self.post_with_timeout(body, REFUSAL).map(drop)
     }
 
-    /// It answered with something that is of no use.
-    pub fn wrong(&self, with: &str) -> Refused {
-        Refused::new(
+    /// The error for an unusable reply.
+    pub fn bad_reply(&self, with: &str) -> RequestError {
+        RequestError::new(
             Cause::Call,
             format!("{} answered with {with}", self.shown()),
         )
     }
 
-    pub fn without_keys(&self, said: &str) -> String {
+    pub fn redact(&self, said: &str) -> String {
         self.keys
             .iter()
             .fold(said.into(), |said, key| said.replace(key, "…"))
     }
 
-    /// The beginning of what it said, in one line.
+    /// The start of a reply on one line, with keys redacted.
     pub fn quoted(&self, said: &str) -> String {
         let said = self
-            .without_keys(said)
+            .redact(said)
             .split_whitespace()
             .collect::<Vec<_>>()
             .join(" ");
@@ -163,20 +163,20 @@ impl Service {
         }
     }
 
-    /// One request, within the limit whatever hangs.
-    fn in_time(&self, body: &Json, longest: u64) -> Result<Vec<u8>, Refused> {
+    /// Runs one request in a thread, so that the timeout holds whatever hangs.
+    fn post_with_timeout(&self, body: &Json, longest: u64) -> Result<Vec<u8>, RequestError> {
         let service = self.clone();
         let body = rlhf_text::big_integers::unwrap(&body.to_string()).to_string();
         let (send, answer) = channel();
-        // Nobody may wait any more.
+        // The receiver may be gone.
         std::thread::spawn(move || drop(send.send(service.post(&body, longest))));
         let until = self
             .limit
             .and_then(|limit| Instant::now().checked_add(limit.saturating_add(GRACE)));
-        receive(&answer, until).unwrap_or_else(|_| Err(self.late()))
+        receive(&answer, until).unwrap_or_else(|_| Err(self.timeout_error()))
     }
 
-    fn post(&self, body: &str, longest: u64) -> Result<Vec<u8>, Refused> {
+    fn post(&self, body: &str, longest: u64) -> Result<Vec<u8>, RequestError> {
         let request = self
             .agent
             .post(&self.url)
@@ -192,7 +192,7 @@ impl Service {
                 let cause = std::error::Error::source(&error)
                     .and_then(|e| e.downcast_ref::<std::io::Error>());
                 if cause.is_some_and(|e| e.kind() == ErrorKind::TimedOut) {
-                    return Err(self.late());
+                    return Err(self.timeout_error());
                 }
                 let reason = cause
                     .map(ToString::to_string)
@@ -202,7 +202,7 @@ impl Service {
                     ureq::ErrorKind::Dns | ureq::ErrorKind::ConnectionFailed => Cause::Unavailable,
                     _ => Cause::Transient,
                 };
-                return Err(Refused::new(
+                return Err(RequestError::new(
                     cause,
                     format!("{} did not answer: {}", self.shown(), self.quoted(&reason)),
                 ));
@@ -210,21 +210,21 @@ impl Service {
         };
         let mut text = vec![];
         match answer.into_reader().take(longest).read_to_end(&mut text) {
-            Err(e) if e.kind() == ErrorKind::TimedOut => Err(self.late()),
-            Err(e) => Err(Refused::new(
+            Err(e) if e.kind() == ErrorKind::TimedOut => Err(self.timeout_error()),
+            Err(e) => Err(RequestError::new(
                 Cause::Transient,
                 format!("the answer of {} broke off: {e}", self.shown()),
             )),
-            Ok(n) if n as u64 >= longest => Err(self.wrong("more than was asked for")),
+            Ok(n) if n as u64 >= longest => Err(self.bad_reply("more than was asked for")),
             Ok(_) => Ok(text),
         }
     }
 
-    fn refusal(&self, answer: ureq::Response) -> Refused {
+    fn refusal(&self, answer: ureq::Response) -> RequestError {
         let status = answer.status();
         let retry_after = answer.header("Retry-After").and_then(retry_after);
         let mut text = vec![];
-        // The status says enough where the rest is lost.
+        // The status suffices if the body is lost.
         let _ = answer.into_reader().take(REFUSAL).read_to_end(&mut text);
         let object: Json = serde_json::from_slice(&text).unwrap_or_default();
         let message = ["/error/message", "/message", "/detail"]
@@ -237,7 +237,7 @@ impl Service {
             .iter()
             .any(|key| object["error"][key] == "insufficient_quota");
         let meant = if has_no_credit { 402 } else { status };
-        Refused {
+        RequestError {
             status: Some(meant),
             cause: match meant {
                 429 | 503 => Cause::Unavailable,
@@ -245,21 +245,21 @@ impl Service {
                 _ => Cause::Refused,
             },
             retry_after: retry_after.unwrap_or_default(),
-            ..self.wrong(&format!("status {status}: {said}"))
+            ..self.bad_reply(&format!("status {status}: {said}"))
         }
     }
 
-    fn late(&self) -> Refused {
-        Refused::new(
+    fn timeout_error(&self) -> RequestError {
+        RequestError::new(
             Cause::Transient,
             format!("{} did not answer in time", self.shown()),
         )
     }
 }
 
-impl Refused {
-    pub fn new(cause: Cause, what: String) -> Refused {
-        Refused {
+impl RequestError {
+    pub fn new(cause: Cause, what: String) -> RequestError {
+        RequestError {
             what,
             status: None,
             cause,
@@ -279,7 +279,7 @@ fn retry_after(header: &str) -> Option<Duration> {
     }
 }
 
-/// What may be a key in an address.
+/// The parts of a URL that may be API keys.
 fn keys_of(url: &str) -> Vec<String> {
     let Ok(url) = Url::parse(url) else {
         return vec![];

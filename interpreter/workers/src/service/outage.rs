@@ -9,26 +9,26 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::Span;
 use serde::Deserialize;
 
-/// The first pause; each further one is twice as long, up to the longest.
+/// The first backoff pause; it doubles up to the maximum.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(15);
-/// The limit of an outage where the program gives no `timeout:`.
+/// The limit of an outage if the program gives no `timeout:`.
 const DEFAULT_LIMIT: Duration = Duration::from_secs(300);
 /// The time between warnings. A `Retry-After` up to this long is honoured under any limit.
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// The cause of a failure, from the surest fault of the response to the surest outage.
+/// The cause of a failure, ordered from certainly the response's fault to certainly an outage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Cause {
-    /// The call returned something that is no score.
+    /// The call returned a value that is not a score.
     #[default]
     Result,
     /// The call raised, timed out or died. An outage can look like this.
     Call,
     /// Status 4xx: the request is wrong, or the account is.
     Refused,
-    /// A broken connection, a request that timed out, a server error. Another try may succeed.
+    /// A broken connection, a request that timed out, a server error. A retry may succeed.
     Transient,
     /// No connection, a rate limit, status 503. No response is to blame.
     Unavailable,
@@ -37,7 +37,7 @@ pub(crate) enum Cause {
 /// The outages of one reward, environment or engine.
 #[derive(Debug)]
 pub(crate) struct Outage {
-    /// The code, place and subject of warnings.
+    /// The code, span and subject of warnings.
     code: &'static str,
     span: Span,
     subject: String,
@@ -67,20 +67,20 @@ impl Outage {
         }
     }
 
-    /// Notes an answer: the limit and the pauses start again.
+    /// Records a success, which resets the time limit and the backoff.
     pub fn end(&self) {
         let mut state = self.state();
         (state.since, state.pauses) = (None, 0);
     }
 
-    /// The pause after so many earlier ones, with jitter. A short limit still leaves room for several tries.
+    /// The backoff after `earlier` pauses, with jitter. A short limit still allows several attempts.
     pub fn pause(&self, earlier: u32) -> Duration {
         let pause = (FIRST_PAUSE * (1 << earlier.min(8))).min(LONGEST_PAUSE);
         let jitter = (RandomState::new().hash_one(()) % 1024) as f64 / 2048.0;
         pause.min(self.limit / 10).mul_f64(1.0 - jitter)
     }
 
-    /// The time of the next try, after one that `began` then and failed with `what`. Callers that fail during one pause share it.
+    /// The time of the next attempt, after one that `began` then and failed with `what`. Callers that fail during a pause share it.
     ///
     /// Past the limit the error is `what` with the reason to give up.
     pub fn next_try(
@@ -125,7 +125,7 @@ impl Outage {
     }
 }
 
-/// Sleeps until a time, or until the process is told to end.
+/// Sleeps until `time`, cancellation or a stop signal.
 pub(crate) fn sleep_until(time: Instant) {
     while Instant::now() < time && !progress::is_given_up() && !progress::is_stopping() {
         progress::advance();

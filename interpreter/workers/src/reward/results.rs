@@ -1,4 +1,4 @@
-//! What calls of a reward come to, and what it tells beside that.
+//! Results of reward calls, and the metrics and columns that a reward logs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,27 +6,27 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
-use crate::service::Refused;
+use crate::service::RequestError;
 use crate::service::outage::Cause;
 
-/// Why a call has no result.
+/// The failure of a call.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub(crate) struct Failure {
     /// The line of the user's file.
     pub line: Option<u64>,
-    /// In a few words: `ZeroDivisionError: division by zero`.
+    /// A short description: `ZeroDivisionError: division by zero`.
     pub what: String,
     /// The traceback, or the last output of a process that died; may be empty.
     pub trace: String,
     #[serde(default)]
     pub cause: Cause,
-    /// The pause that a service asks for.
+    /// The pause that a service's `Retry-After` asks for.
     #[serde(skip)]
     pub retry_after: Duration,
 }
 
-impl From<Refused> for Failure {
-    fn from(refused: Refused) -> Failure {
+impl From<RequestError> for Failure {
+    fn from(refused: RequestError) -> Failure {
         Failure {
             retry_after: refused.retry_after,
             ..Failure::new(refused.cause, refused.what)
@@ -44,13 +44,13 @@ impl Failure {
         }
     }
 
-    /// A result that is no score.
+    /// A failure for a return value that is not a score.
     pub(crate) fn plain(what: String) -> Failure {
         Failure::new(Cause::Result, what)
     }
 
     /// `line 12, ZeroDivisionError: division by zero`
-    pub(crate) fn said(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         match self.line {
             Some(line) => format!("line {line}, {}", self.what),
             None => self.what.clone(),
@@ -67,77 +67,77 @@ impl Failure {
 /// The result of one call.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Outcome {
+pub(crate) enum CallResult {
     /// A number; true and false are 1 and 0.
     Value(f64),
-    /// What a reward of type `text` says.
+    /// The result of a `text` reward.
     Text(String),
     /// The function leaves this response to other rewards, as TRL's may.
     None,
-    /// There is none.
+    /// The call failed.
     Error(Failure),
 }
 
-impl Outcome {
+impl CallResult {
     pub(crate) fn failure(&self) -> Option<&Failure> {
         match self {
-            Outcome::Error(failure) => Some(failure),
+            CallResult::Error(failure) => Some(failure),
             _ => None,
         }
     }
 }
 
-/// The results of some calls in a row.
+/// The results of consecutive calls.
 #[derive(Clone, Debug, Default, Deserialize)]
-pub(crate) struct Answer {
-    /// The first of the calls.
+pub(crate) struct CallResults {
+    /// Index of the first call.
     #[serde(default)]
     pub at: usize,
-    /// One a call.
+    /// One result per call.
     #[serde(default)]
-    pub results: Vec<Outcome>,
-    /// Columns with a value for each of the calls, as far as they go.
+    pub results: Vec<CallResult>,
+    /// Logged columns with one value per call; they may end early.
     #[serde(default)]
     extra: BTreeMap<String, Vec<Json>>,
-    /// Numbers that were logged.
+    /// Logged metrics.
     #[serde(default)]
     metrics: BTreeMap<String, Vec<f64>>,
 }
 
-impl Answer {
-    /// The results of calls from `at` on, and nothing else.
+impl CallResults {
+    /// The results of the calls from `at` on, without logs.
     pub(crate) fn of(
         at: usize,
-        results: impl IntoIterator<Item = Result<Outcome, Failure>>,
-    ) -> Answer {
-        Answer {
+        results: impl IntoIterator<Item = Result<CallResult, Failure>>,
+    ) -> CallResults {
+        CallResults {
             at,
             results: results
                 .into_iter()
-                .map(|result| result.unwrap_or_else(Outcome::Error))
+                .map(|result| result.unwrap_or_else(CallResult::Error))
                 .collect(),
-            ..Answer::default()
+            ..CallResults::default()
         }
     }
 
-    /// So many calls from `at` on fail for one reason.
-    pub(crate) fn failed(at: usize, calls: usize, failure: &Failure) -> Answer {
-        Answer::of(at, std::iter::repeat_n(Err(failure.clone()), calls))
+    /// The same failure for `calls` calls from `at` on.
+    pub(crate) fn failed(at: usize, calls: usize, failure: &Failure) -> CallResults {
+        CallResults::of(at, std::iter::repeat_n(Err(failure.clone()), calls))
     }
 }
 
-/// What a reward tells beside its scores.
+/// The metrics and per-response columns that a reward logs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Told {
-    /// The means of the numbers it logged, by their names.
+    /// The mean of each logged metric, by name.
     pub metrics: BTreeMap<String, f64>,
-    /// What it said of each response, in the order of the calls; shorter where it said nothing of the last.
+    /// The logged columns of each response, in call order; trailing responses without any are omitted.
     pub extra: Vec<Map<String, Json>>,
 }
 
 impl Told {
-    /// Of all answers, in the order of their calls: the same whichever came first.
-    pub(crate) fn of(answers: &[Answer]) -> Told {
+    /// Merges the logs in call order, so that the result does not depend on timing.
+    pub(crate) fn of(answers: &[CallResults]) -> Told {
         let (mut told, mut numbers) = (Told::default(), BTreeMap::<&str, Vec<f64>>::new());
         for answer in answers {
             for (name, own) in &answer.metrics {
@@ -162,7 +162,7 @@ impl Told {
         told
     }
 
-    /// Whether there is nothing to tell.
+    /// Whether nothing was logged.
     pub fn is_empty(&self) -> bool {
         self.metrics.is_empty() && self.extra.is_empty()
     }

@@ -1,4 +1,4 @@
-//! Rewards from a language model behind a chat-completions API: one request a prompt, several at a time.
+//! LLM-as-a-judge rewards over a chat-completions API: one request per prompt, several in parallel.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,45 +12,45 @@ use rlhf_text::as_text;
 use serde_json::{Value as Json, json};
 
 use super::verdict;
-use crate::reward::answer::{Answer, Failure};
-use crate::reward::kept::{Kept, key};
+use crate::reward::cache::{ReplyCache, key};
+use crate::reward::results::{CallResults, Failure};
 use crate::reward::{http, outcome};
 use crate::service::outage::Cause;
-use crate::service::{Refused, Service};
+use crate::service::{RequestError, Service};
 
-/// Tries of a prompt that times out or meets a server error while the judge answers others.
+/// Attempts of a prompt that times out or gets a server error while the judge answers others.
 pub(crate) const TRIES: u32 = 5;
 const WORKERS: usize = 8;
-/// Bytes of an answer, its reasoning included.
-const LONGEST: u64 = 1 << 22;
+/// Size limit of a reply in bytes, including its reasoning.
+const MAX_REPLY_BYTES: u64 = 1 << 22;
 
 static PLACEHOLDER: LazyLock<Regex> =
     LazyLock::new(|| Regex::new(r"\{(\w+)\}").expect("it is written here"));
 
-/// A judge that can be asked.
-pub(crate) struct Grader {
+/// Client of one judge.
+pub(crate) struct JudgeClient {
     service: Service,
     judge: Judge,
     pattern: Option<Regex>,
 }
 
-impl Grader {
-    pub(crate) fn new(service: &Service, judge: &Judge) -> rlhf_base::Result<Grader> {
+impl JudgeClient {
+    pub(crate) fn new(service: &Service, judge: &Judge) -> rlhf_base::Result<JudgeClient> {
         let pattern = judge.pattern.as_deref().map(Regex::new).transpose();
-        Ok(Grader {
-            service: service.below("/chat/completions"),
+        Ok(JudgeClient {
+            service: service.route("/chat/completions"),
             judge: judge.clone(),
             pattern: pattern.map_err(|e| failure(e.to_string()))?,
         })
     }
 
-    /// R403 for a key or an address that is wrong, whatever `otherwise` says.
+    /// Scores the calls. A wrong API key or URL is R403, regardless of `otherwise`.
     pub(crate) fn score(
         &self,
-        kept: &Kept,
+        cache: &ReplyCache,
         reward: &Reward,
         calls: &[Vec<Json>],
-    ) -> rlhf_base::Result<Answer> {
+    ) -> rlhf_base::Result<CallResults> {
         let bodies: Vec<Json> = calls
             .iter()
             .map(|call| self.request(reward, call))
@@ -59,16 +59,16 @@ impl Grader {
         let open: HashMap<&String, &Json> = keys
             .iter()
             .zip(&bodies)
-            .filter(|(key, _)| kept.get(key).is_none())
+            .filter(|(key, _)| cache.get(key).is_none())
             .collect();
-        let refused = self.ask_all(kept, reward, &Vec::from_iter(open));
+        let refused = self.ask_all(cache, reward, &Vec::from_iter(open));
         if let Some((refused, help)) = refused
             .values()
             .find_map(|refused| Some((refused, advice(refused)?)))
         {
-            return Err(http::cannot_be_asked(reward, &refused.what, help));
+            return Err(http::rejected(reward, &refused.what, help));
         }
-        let result = |key: &String| match kept.get(key) {
+        let result = |key: &String| match cache.get(key) {
             Some(Json::Object(unread)) => {
                 let why = unread.get("unread").and_then(Json::as_str);
                 Err(Failure::plain(why.unwrap_or_default().into()))
@@ -85,26 +85,26 @@ impl Grader {
                 .map(Failure::from)
                 .unwrap_or_default()),
         };
-        Ok(Answer::of(
+        Ok(CallResults::of(
             0,
             keys.iter().map(|key| outcome(reward, &result(key)?)),
         ))
     }
 
-    /// Asks the prompt with `ok` for every argument. No response can make that fail.
-    pub(crate) fn control(&self, reward: &Reward) -> Result<(), Refused> {
+    /// Health probe: sends the prompt with `ok` for every argument, so no response can make it fail.
+    pub(crate) fn probe(&self, reward: &Reward) -> Result<(), RequestError> {
         let body = self.request(reward, &vec![json!("ok"); reward.params.len()]);
         self.ask(reward.result, &body).map(drop)
     }
 
-    /// Keeps what is answered, and says why the others were not. All workers stop at an outage, or when the run is lost anyway.
+    /// Caches the replies and returns the errors of the other prompts. All threads stop at an outage or a fatal error.
     fn ask_all(
         &self,
-        kept: &Kept,
+        cache: &ReplyCache,
         reward: &Reward,
         open: &[(&String, &Json)],
-    ) -> HashMap<String, Refused> {
-        let (next, given_up) = (AtomicUsize::new(0), OnceLock::<Refused>::new());
+    ) -> HashMap<String, RequestError> {
+        let (next, given_up) = (AtomicUsize::new(0), OnceLock::<RequestError>::new());
         let work = || {
             let mut refusals = vec![];
             while let Some((key, body)) = open.get(next.fetch_add(1, Ordering::Relaxed)) {
@@ -113,14 +113,13 @@ impl Grader {
                     .map_or_else(|| Ok(self.ask(reward.result, body)), Err)
                 {
                     Ok(Ok((value, answer))) => {
-                        kept.write(json!({ "key": key, "value": value, "prompt": body["messages"][0]["content"], "answer": answer }));
-                        kept.remember(key, value);
+                        cache.write(json!({ "key": key, "value": value, "prompt": body["messages"][0]["content"], "answer": answer }));
+                        cache.remember(key, value);
                         continue;
                     }
                     Ok(Err(mut refused)) => {
                         let is_unclear = refused.cause == Cause::Transient && !is_given_up();
-                        if is_unclear && (given_up.get().is_some() || self.control(reward).is_err())
-                        {
+                        if is_unclear && (given_up.get().is_some() || self.probe(reward).is_err()) {
                             refused.cause = Cause::Unavailable;
                         }
                         let is_lost = match refused.cause {
@@ -150,7 +149,7 @@ impl Grader {
     }
 
     fn request(&self, reward: &Reward, call: &[Json]) -> Json {
-        // In one pass, so that braces in a response stay text.
+        // A single pass, so that braces in a response stay text.
         let prompt = PLACEHOLDER.replace_all(&self.judge.prompt, |found: &Captures| {
             let at = reward.params.iter().position(|(name, _)| *name == found[1]);
             at.map_or_else(
@@ -170,18 +169,18 @@ impl Grader {
         body
     }
 
-    /// The result, or as `unread` why the answer holds none; and the answer.
-    fn ask(&self, result: Elem, body: &Json) -> Result<(Json, String), Refused> {
+    /// Returns the verdict, or under `unread` why there is none, and the judge's text.
+    fn ask(&self, result: Elem, body: &Json) -> Result<(Json, String), RequestError> {
         let service = &self.service;
-        let answer = service.ask(body, LONGEST)?;
+        let answer = service.ask(body, MAX_REPLY_BYTES)?;
         let choice = &answer["choices"][0];
         if !choice["message"].is_object() {
-            return Err(service.wrong(&format!(
+            return Err(service.bad_reply(&format!(
                 "no chat completion: `{}`",
                 service.quoted(&answer.to_string())
             )));
         }
-        let text = service.without_keys(choice["message"]["content"].as_str().unwrap_or_default());
+        let text = service.redact(choice["message"]["content"].as_str().unwrap_or_default());
         let unread = |why: &str| json!({ "unread": format!("the judge's answer {why}: `{}`", service.quoted(&text)) });
         let value = if choice["finish_reason"] == "length" {
             unread("was cut off")
@@ -193,8 +192,8 @@ impl Grader {
     }
 }
 
-/// What helps against a refusal that every request would get.
-fn advice(refused: &Refused) -> Option<&'static str> {
+/// Help text for an HTTP error that every request would get.
+fn advice(refused: &RequestError) -> Option<&'static str> {
     match refused.status? {
         402 => Some("its account has no credit left; add some, then resume the run"),
         401 => Some(
@@ -207,7 +206,7 @@ fn advice(refused: &Refused) -> Option<&'static str> {
     }
 }
 
-/// An argument as the judge reads it.
+/// Formats an argument for the judge's prompt.
 fn written(argument: &Json) -> String {
     match argument {
         Json::Null => String::new(),

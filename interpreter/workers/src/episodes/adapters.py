@@ -1,4 +1,4 @@
-"""One interface for the kinds of environments: functions, classes with tools, and classes with `step`."""
+"""Adapters with one interface for all environments: functions, classes with tools, and classes with `step`."""
 
 import asyncio
 import functools
@@ -11,33 +11,33 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from failures import Wrong, cause_of
+from failures import InterfaceError, cause_of
 from observations import Transcript
 from tool_schema import of_function
 
 Json = dict[str, Any]
 
-# A URL or a host as the argument of a tool. If that cannot be reached, the model has chosen badly.
+# A URL or a host as a tool's argument. If it is unreachable, that is the model's mistake and no outage.
 ADDRESS = re.compile(r"\w+://\S+|(localhost|[\w-]+(\.[\w-]+)*\.[a-z]{2,}|\d+(\.\d+){3})(:\d+)?(/\S*)?")
 
 
 @dataclass
-class Outcome:
-    """What comes of a turn: one text, or one per call."""
+class StepResult:
+    """The result of a turn: one observation, or one per tool call."""
 
-    said: list[str]
+    observations: list[str]
     reward: float = 0.0
     done: bool = False
     truncated: bool = False
 
 
-class Game:
-    """Functions as tools. They keep nothing from turn to turn."""
+class Adapter:
+    """Functions as tools, without state between turns."""
 
     has_state = False
-    # Whether it holds something that `close` gives back.
+    # Whether it holds resources that `close` releases.
     closes = False
-    # Whether the model is told of a broken connection or a server error, which is otherwise tried again.
+    # Whether a broken connection or a server error is reported to the model instead of retried.
     is_last_try = True
 
     def __init__(self, functions: list[Callable[..., Any]]) -> None:
@@ -45,7 +45,7 @@ class Game:
         self.functions = {tool["function"]["name"]: function for tool, function in zip(self.tools, functions, strict=True)}
 
     def schemas(self) -> list[Json]:
-        """The schemas that arguments are held to. Those that the model reads call any unknown class an object."""
+        """The schemas that validate arguments. Those shown to the model give any unknown class the type `object`."""
         return [of_function(function, unknown=None) for function in self.functions.values()]
 
     def warnings(self) -> list[Json]:
@@ -66,12 +66,12 @@ class Game:
     def reset(self, arguments: Json, seed: int) -> str:
         return ""
 
-    def turn(self, text: str, calls: list[Json]) -> Outcome:
-        return Outcome([self.call(**call) for call in calls])
+    def turn(self, text: str, calls: list[Json]) -> StepResult:
+        return StepResult([self.call(**call) for call in calls])
 
     def final_reward(self) -> float:
-        """What the episode has earned beside the rewards of its turns."""
-        raise Wrong("functions give no reward; a class with `get_reward` does")
+        """The episode's final reward, in addition to those of its turns."""
+        raise InterfaceError("functions give no reward; a class with `get_reward` does")
 
     def call(self, name: str, arguments: Json) -> str:
         if name not in self.functions:
@@ -85,11 +85,11 @@ class Game:
                 raise
             return error(str(raised))
         if not self.has_state and hasattr(result, "reset") and hasattr(result, "step"):
-            raise Wrong(f"`{name}` was taken for a tool, and returns an environment; `args: {{}}` makes it a factory")
+            raise InterfaceError(f"`{name}` was taken for a tool, and returns an environment; `args: {{}}` makes it a factory")
         return str(result)
 
 
-class WithTools(Game):
+class ToolAdapter(Adapter):
     """An object whose public methods are tools, as in TRL."""
 
     has_state = True
@@ -119,59 +119,59 @@ class WithTools(Game):
         if hasattr(self.instance, "get_reward"):
             return number(awaited(self.instance.get_reward()), "get_reward")
         if not hasattr(self.instance, "reward"):
-            raise Wrong("it gives no reward: `step` returns one, or there is `get_reward()` or an attribute `reward`")
+            raise InterfaceError("it gives no reward: `step` returns one, or there is `get_reward()` or an attribute `reward`")
         return number(self.instance.reward or 0, "reward")
 
 
-class WithStep(WithTools):
+class GymAdapter(ToolAdapter):
     """An object whose `step` gets the text of each turn, as in Gymnasium."""
 
     def reset(self, arguments: Json, seed: int) -> str:
         self.has_rewarded = False
         return super().reset(arguments, seed)
 
-    def turn(self, text: str, calls: list[Json]) -> Outcome:
+    def turn(self, text: str, calls: list[Json]) -> StepResult:
         found = awaited(self.instance.step(text))
         if found is None:
-            return Outcome([], done=True)
+            return StepResult([], done=True)
         if isinstance(found, str):
-            return Outcome([found])
+            return StepResult([found])
         self.has_rewarded = True
-        return outcome(found, self.transcript)
+        return step_result(found, self.transcript)
 
     def final_reward(self) -> float:
         keeps_one = hasattr(self.instance, "get_reward") or hasattr(self.instance, "reward")
         return super().final_reward() if keeps_one and not self.has_rewarded else 0.0
 
 
-def game_of(source: Any, target: Json) -> Game:
-    """The game that a name in the user's code stands for. The program declares arguments for its `reset`."""
+def adapter_for(source: Any, target: Json) -> Adapter:
+    """The adapter for an object of the user's code. The program declares the arguments of its `reset`."""
     declared, args = target["params"], target["args"]
     if is_factory(source, target):
         instance = awaited(source(**args or {}))
     elif args is not None:
-        raise Wrong("`args` go to a class or a factory, and it is neither")
+        raise InterfaceError("`args` go to a class or a factory, and it is neither")
     elif hasattr(source, "reset"):
         instance = source
     else:
         functions = list(source) if isinstance(source, list | tuple) else [source]
         if not functions or not all(inspect.isroutine(unbound(function)) for function in functions):
-            raise Wrong(f"it is {reprlib.repr(source)}, not a class, a function or a list of functions")
+            raise InterfaceError(f"it is {reprlib.repr(source)}, not a class, a function or a list of functions")
         if declared:
-            raise Wrong(f"functions have no `reset` that could take `{declared[0]}`")
-        return Game(functions)
+            raise InterfaceError(f"functions have no `reset` that could take `{declared[0]}`")
+        return Adapter(functions)
     if not hasattr(instance, "reset") and not inspect.isclass(unbound(source)):
-        raise Wrong(f"it was taken for a factory, and returned {reprlib.repr(instance)}, which has no `reset`; tools give no reward")
+        raise InterfaceError(f"it was taken for a factory, and returned {reprlib.repr(instance)}, which has no `reset`; tools give no reward")
     tools = target["tools"]
     if tools is None:
         methods = [name for name, _ in inspect.getmembers(type(instance), inspect.isfunction) if not name.startswith("_")]
         tools = [name for name in methods if name not in ("reset", "get_reward") and not is_cleanup(instance, name)]
         tools = [] if callable(getattr(instance, "step", None)) else tools
     if unknown := [name for name in tools if not callable(getattr(instance, name, None))]:
-        raise Wrong(f"`tools` names `{unknown[0]}`, which is no method of it")
+        raise InterfaceError(f"`tools` names `{unknown[0]}`, which is no method of it")
     if not hasattr(instance, "reset") or not tools and not hasattr(instance, "step"):
-        raise Wrong("the class needs `reset`, and `step` or methods that are tools")
-    return (WithTools if tools else WithStep)(instance, tools, target["show"])
+        raise InterfaceError("the class needs `reset`, and `step` or methods that are tools")
+    return (ToolAdapter if tools else GymAdapter)(instance, tools, target["show"])
 
 
 def is_factory(source: Any, target: Json) -> bool:
@@ -207,7 +207,7 @@ def unbound(source: Any) -> Any:
     return unbound(source.func) if isinstance(source, functools.partial) else source
 
 
-def outcome(found: Any, transcript: Transcript) -> Outcome:
+def step_result(found: Any, transcript: Transcript) -> StepResult:
     """Reads Gymnasium's tuples, and objects with `observation`, `reward` and `done`."""
     if isinstance(found, tuple) and 3 <= len(found) <= 5:
         observation, reward, done, truncated = *found[:3], len(found) == 5 and found[3]
@@ -215,8 +215,8 @@ def outcome(found: Any, transcript: Transcript) -> Outcome:
         observation, reward, done = member(found, "observation", found), member(found, "reward"), member(found, "done")
         truncated = member(found, "truncated")
     else:
-        raise Wrong(f"`step` returned {reprlib.repr(found)}, not a text, None or (text, reward, done)")
-    return Outcome([transcript.text(observation)], number(reward or 0, "step"), bool(done), bool(truncated))
+        raise InterfaceError(f"`step` returned {reprlib.repr(found)}, not a text, None or (text, reward, done)")
+    return StepResult([transcript.text(observation)], number(reward or 0, "step"), bool(done), bool(truncated))
 
 
 def member(of: Any, name: str, otherwise: Any = None) -> Any:
@@ -225,17 +225,17 @@ def member(of: Any, name: str, otherwise: Any = None) -> Any:
 
 def number(reward: Any, source: str) -> float:
     if not hasattr(reward, "__float__") or not math.isfinite(reward):
-        raise Wrong(f"`{source}` gave the reward {reprlib.repr(reward)}, not a finite number")
+        raise InterfaceError(f"`{source}` gave the reward {reprlib.repr(reward)}, not a finite number")
     return float(reward)
 
 
 def error(why: str) -> str:
-    """What TRL tells a model of a call that failed."""
+    """A failed tool call's message for the model, as in TRL."""
     return str({"error": why})
 
 
 def awaited(found: Any) -> Any:
-    """What an `async def` comes to, on the one loop of this worker."""
+    """Awaits a result if it is awaitable, on this worker's event loop."""
     if not inspect.isawaitable(found):
         return found
     try:

@@ -1,4 +1,4 @@
-//! What services have answered, kept in the run's directory so that nothing is paid for twice.
+//! Cache of service replies in the run directory, so that no request is paid for twice.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -11,23 +11,23 @@ use serde::Deserialize;
 use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
 
-/// Bytes of a line that are read at a time.
-const LONGEST: u64 = 1 << 26;
+/// Maximum bytes of a line that are read at a time.
+const MAX_LINE_BYTES: u64 = 1 << 26;
 
 /// Results by the key of their request.
 #[derive(Default)]
-pub(crate) struct Kept {
-    known: Mutex<HashMap<String, Json>>,
+pub(crate) struct ReplyCache {
+    entries: Mutex<HashMap<String, Json>>,
     file: Option<Mutex<File>>,
 }
 
 #[derive(Deserialize)]
-struct Line {
+struct Entry {
     key: String,
     value: Json,
 }
 
-/// A digest of all that decides an answer.
+/// The cache key: a SHA-256 digest of everything that determines a reply.
 pub(crate) fn key(request: &Json) -> String {
     Sha256::digest(request.to_string())[..16]
         .iter()
@@ -35,11 +35,11 @@ pub(crate) fn key(request: &Json) -> String {
         .collect()
 }
 
-impl Kept {
-    /// Each rank writes `NAME.RANK.jsonl` and reads those of all: a run may go on under another plan.
-    pub(crate) fn open(folder: &Path, name: &str, rank: usize) -> io::Result<Kept> {
+impl ReplyCache {
+    /// Opens the cache. Each rank writes `NAME.RANK.jsonl` and reads all ranks' files: a run may resume under another plan.
+    pub(crate) fn open(folder: &Path, name: &str, rank: usize) -> io::Result<ReplyCache> {
         untrusted::folder(folder)?;
-        let mut known = HashMap::new();
+        let mut entries = HashMap::new();
         for entry in std::fs::read_dir(folder)? {
             let entry = entry?;
             if entry.file_type()?.is_file()
@@ -49,9 +49,14 @@ impl Kept {
                     .starts_with(&format!("{name}."))
             {
                 let (mut reader, mut line) = (BufReader::new(File::open(entry.path())?), vec![]);
-                while reader.by_ref().take(LONGEST).read_until(b'\n', &mut line)? > 0 {
-                    known.extend(
-                        serde_json::from_slice(&line).map(|Line { key, value }| (key, value)),
+                while reader
+                    .by_ref()
+                    .take(MAX_LINE_BYTES)
+                    .read_until(b'\n', &mut line)?
+                    > 0
+                {
+                    entries.extend(
+                        serde_json::from_slice(&line).map(|Entry { key, value }| (key, value)),
                     );
                     line.clear();
                 }
@@ -62,38 +67,38 @@ impl Kept {
         if file.metadata()?.len() > 0 {
             file.write_all(b"\n")?;
         }
-        Ok(Kept {
-            known: Mutex::new(known),
+        Ok(ReplyCache {
+            entries: Mutex::new(entries),
             file: Some(Mutex::new(file)),
         })
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<Json> {
-        self.known
+        self.entries
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .get(key)
             .cloned()
     }
 
-    /// Keeps a result for this start of the run.
+    /// Caches a result in memory.
     pub(crate) fn remember(&self, key: &str, value: Json) {
-        self.known
+        self.entries
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .insert(key.into(), value);
     }
 
-    /// Keeps one for later starts. They read its `key` and `value`; the rest is for people.
+    /// Appends an entry for resumed runs. They read its `key` and `value`; the other fields are for people.
     pub(crate) fn write(&self, line: Json) {
         if let Some(file) = &self.file {
             let line = format!("{line}\n");
-            // On a full disk a resumed run asks again, which is better than ending this one.
+            // On a full disk a resumed run repeats the request, which is better than failing this run.
             let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
             if let Ok(length) = file.metadata().map(|file| file.len())
                 && file.write_all(line.as_bytes()).is_err()
             {
-                // A part of the line would become one with the next.
+                // A partial line would merge with the next.
                 let _ = file.set_len(length);
             }
         }

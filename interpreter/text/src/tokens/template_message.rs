@@ -1,4 +1,4 @@
-//! Messages as `transformers` hands them to a chat template.
+//! Messages as `transformers` passes them to a chat template.
 
 use serde::ser::SerializeMap;
 use serde::{Serialize, Serializer};
@@ -6,17 +6,17 @@ use serde_json::Value as Json;
 
 use crate::Message;
 
-/// The names under which data have an assistant's thoughts; templates read the first or the second.
+/// Keys under which datasets store an assistant's reasoning; templates read the first or the second.
 const REASONING: [&str; 3] = ["reasoning_content", "thinking", "reasoning"];
 
-/// A message as the template sees it: without what is null, its thoughts under the names that templates read.
-pub(super) struct Shown<'a> {
+/// A message as the template sees it: without nulls, and with its reasoning under the keys that templates read.
+pub(super) struct TemplateMessage<'a> {
     pub message: &'a Message,
-    /// The content as one text, whatever the data have.
+    /// Whether the content is flattened to one string.
     pub plain: bool,
 }
 
-impl Serialize for Shown<'_> {
+impl Serialize for TemplateMessage<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let message = self.message;
         let mut map = serializer.serialize_map(None)?;

@@ -1,6 +1,6 @@
-//! A tokenizer's files, read as `AutoTokenizer` reads them.
+//! Loads a tokenizer's files as `AutoTokenizer` does.
 //!
-//! Where transformers 4 and 5 differ, a checkpoint is read as the one that wrote its `config.json`, else as 5.
+//! If transformers 4 and 5 differ, the version that wrote the checkpoint's `config.json` decides; the default is 5.
 
 use std::path::Path;
 
@@ -13,8 +13,8 @@ use tokenizers::{AddedToken, NormalizerWrapper, Tokenizer};
 
 use super::object;
 
-/// A checkpoint's tokenizer, and what its configuration calls the special tokens.
-pub(super) struct Stored {
+/// A checkpoint's tokenizer with its configuration and named special tokens.
+pub(super) struct TokenizerFiles {
     pub tokenizer: Tokenizer,
     /// `bos_token`, `eos_token` and so on, as the template sees them.
     pub special: Map<String, Json>,
@@ -22,7 +22,7 @@ pub(super) struct Stored {
     pub config: Map<String, Json>,
 }
 
-/// What tokens are named after; others belong to a model.
+/// The standard special tokens; others are model-specific.
 const NAMES: [&str; 7] = [
     "bos_token",
     "eos_token",
@@ -33,23 +33,23 @@ const NAMES: [&str; 7] = [
     "mask_token",
 ];
 
-pub(super) fn read(dir: &Path) -> Result<Stored> {
+pub(super) fn read(dir: &Path) -> Result<TokenizerFiles> {
     let config = object(&dir.join("tokenizer_config.json"))?;
     let model = object(&dir.join("config.json"))?;
     let mut tokenizer = file(dir)?;
     let class = Class::of(&config, &model, wrote_four(&model));
     let special = class.read(dir, &mut tokenizer, &config)?;
     add_tokens(dir, &mut tokenizer, &config, &special)?;
-    Ok(Stored {
+    Ok(TokenizerFiles {
         tokenizer,
         special,
         config,
     })
 }
 
-/// A tokenizer.json that transformers 4 and 5 both read as this checkpoint is read here, if they take the class for
-/// `PreTrainedTokenizerFast`, which has no special tokens of its own: they come along. None where both agree on the
-/// files as they are.
+/// A `tokenizer.json` that transformers 4 and 5 both read as the checkpoint is read here, given the class
+/// `PreTrainedTokenizerFast`. That class has no default special tokens, so they are returned too. `None` if both versions agree on
+/// the existing files.
 pub(super) fn common(dir: &Path) -> Result<Option<(String, Map<String, Json>)>> {
     let config = object(&dir.join("tokenizer_config.json"))?;
     let model = object(&dir.join("config.json"))?;
@@ -71,11 +71,11 @@ pub(super) fn common(dir: &Path) -> Result<Option<(String, Map<String, Json>)>> 
     if four? == five? {
         return Ok(None);
     }
-    let stored = read(dir)?;
-    let text = stored.tokenizer.to_string(true);
+    let loading = read(dir)?;
+    let text = loading.tokenizer.to_string(true);
     Ok(Some((
         text.map_err(|e| failure(e.to_string()))?,
-        stored.special,
+        loading.special,
     )))
 }
 
@@ -96,7 +96,7 @@ fn file(dir: &Path) -> Result<Tokenizer> {
     }
     let mut tokenizer = Tokenizer::from_file(&path)
         .map_err(|e| failure(format!("`{}` cannot be read: {e}", path.display())))?;
-    // A prompt is never cut or padded, whatever the file says.
+    // A prompt is never truncated or padded, whatever the file says.
     tokenizer.with_padding(None);
     tokenizer
         .with_truncation(None)
@@ -104,11 +104,11 @@ fn file(dir: &Path) -> Result<Tokenizer> {
     Ok(tokenizer)
 }
 
-/// The class that transformers makes of the files.
+/// The tokenizer class that transformers instantiates.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Class {
     kind: TokenizerClass,
-    /// Whether it is that of transformers 4.
+    /// Whether it is the class of transformers 4 rather than 5.
     four: bool,
 }
 
@@ -119,7 +119,7 @@ enum TokenizerClass {
     GptNeoX,
     Llama,
     Qwen2,
-    /// All is in tokenizer.json.
+    /// `PreTrainedTokenizerFast`: `tokenizer.json` defines everything.
     Plain,
 }
 
@@ -133,7 +133,7 @@ impl Class {
             .filter(|class| !class.is_null());
         let named = text(named.or(model.get("tokenizer_class")));
         let kind = match (named.trim_end_matches("Fast"), &*family) {
-            // transformers 5 takes no class of these families at its word.
+            // transformers 5 ignores the declared class for these families.
             ("LlamaTokenizer", "mistral" | "mistral3" | "ministral3" | "mixtral" | "phi3")
                 if !four =>
             {
@@ -157,7 +157,7 @@ impl Class {
         Class { kind, four }
     }
 
-    /// Whether nothing is changed of a tokenizer.json.
+    /// Whether the class uses `tokenizer.json` unchanged.
     fn takes_the_file(self) -> bool {
         !matches!(
             self.kind,
@@ -165,7 +165,7 @@ impl Class {
         )
     }
 
-    /// Makes what tokenizer.json holds the tokenizer of this class, and gives the special tokens.
+    /// Adapts the tokenizer of `tokenizer.json` to this class, and returns the special tokens.
     fn read(
         self,
         dir: &Path,
@@ -177,7 +177,7 @@ impl Class {
         Ok(special)
     }
 
-    /// The special tokens of a configuration that names none.
+    /// The class's default special tokens.
     fn special(self) -> &'static [(&'static str, &'static str)] {
         match self.kind {
             TokenizerClass::Gemma => &[
@@ -206,7 +206,7 @@ impl Class {
         }
     }
 
-    /// What the class changes of a tokenizer.json.
+    /// Applies the class's changes to `tokenizer.json`.
     fn adapt(
         self,
         tokenizer: &mut Tokenizer,
@@ -215,7 +215,7 @@ impl Class {
     ) -> Result<()> {
         let flag = |key: &str| config.get(key).and_then(Json::as_bool);
         match (self.kind, self.four) {
-            // transformers 4 writes around a text what the configuration says, and 5 what the file says.
+            // transformers 4 takes BOS and EOS insertion from the configuration, 5 from `tokenizer.json`.
             (TokenizerClass::Llama | TokenizerClass::Gemma, true) => {
                 let begins = flag("add_bos_token").unwrap_or(true);
                 let ends = flag("add_eos_token").unwrap_or(false);
@@ -226,7 +226,7 @@ impl Class {
                     ["add_bos_token", "add_eos_token"].map(|key| flag(key) == Some(true));
                 surround(tokenizer, special, four && begins, four && ends)
             }
-            // transformers 5 puts a space before the text, and with `legacy` behind each special token too.
+            // transformers 5 adds a prefix space, and with `legacy` also one after each special token.
             (TokenizerClass::Llama, false) if !by_bytes(tokenizer) => {
                 let scheme = match (flag("add_prefix_space"), flag("legacy")) {
                     (Some(false), _) => PrependScheme::Never,
@@ -242,7 +242,7 @@ impl Class {
     }
 }
 
-/// Whether a tokenizer splits bytes, as those of Llama 3 do.
+/// Whether a tokenizer is byte-level, as Llama 3's is.
 fn by_bytes(tokenizer: &Tokenizer) -> bool {
     let bytes = |part: &PreTokenizerWrapper| matches!(part, PreTokenizerWrapper::ByteLevel(_));
     tokenizer
@@ -253,7 +253,7 @@ fn by_bytes(tokenizer: &Tokenizer) -> bool {
         })
 }
 
-/// Writes the first and the last token of a text, or neither.
+/// Sets the post-processor that adds BOS, EOS, both or neither.
 fn surround(
     tokenizer: &mut Tokenizer,
     special: &Map<String, Json>,
@@ -286,7 +286,7 @@ fn surround(
     Ok(())
 }
 
-/// The text of a token that a configuration holds as such or with how it is matched.
+/// The text of a token stored as a string or as an `AddedToken` object.
 fn content(token: &Json) -> Option<&str> {
     token.get("content").unwrap_or(token).as_str()
 }
@@ -303,7 +303,7 @@ fn special_tokens(
             tokens.insert((*name).into(), (*text).into());
         }
     }
-    // This file comes last where it is read at all.
+    // This file takes precedence if it is read at all.
     let separate = if config.contains_key("added_tokens_decoder") {
         Map::new()
     } else {
@@ -326,7 +326,7 @@ fn special_tokens(
     Ok(tokens)
 }
 
-/// Adds the tokens that the other files name and tokenizer.json does not have, or not as special ones.
+/// Adds the tokens that the other files name and that `tokenizer.json` lacks or does not mark as special.
 fn add_tokens(
     dir: &Path,
     tokenizer: &mut Tokenizer,

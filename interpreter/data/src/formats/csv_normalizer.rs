@@ -1,27 +1,27 @@
-//! Two habits that the `csv` crate does not know: spaces between a separator and a cell, which make a quote after them
-//! part of it, and quotes behind a backslash, as Spark and MySQL write them.
+//! Normalizes two CSV variants that the `csv` crate misreads: spaces between a separator and an opening quote, and
+//! backslash-escaped quotes as Spark and MySQL write them.
 
 use std::io::{Read, Result};
 
-/// A text in which cells begin at the separator.
-pub(crate) struct Tight<R> {
+/// A reader that rewrites these variants to standard CSV.
+pub(crate) struct Normalizer<R> {
     from: R,
     separator: u8,
-    /// Every cell has a space before it, not only those in quotes.
+    /// Every cell has a leading space, not only quoted ones.
     spaced: bool,
-    /// A backslash before a quote inside a cell stands for a second quote.
+    /// Quotes inside a cell are escaped with a backslash.
     escaped: bool,
-    /// The last byte was such a backslash, perhaps.
+    /// The last byte was a backslash that may escape a quote.
     slash: bool,
     place: CellState,
-    /// Spaces that may yet be left out.
+    /// Pending spaces that may still be dropped.
     held: usize,
-    /// What is read and not given yet.
+    /// Output that has not been returned yet.
     ready: Vec<u8>,
     given: usize,
-    /// The bytes that were in the file so far.
+    /// Bytes read from the input so far.
     pub taken: u64,
-    /// Those that are left of them.
+    /// Bytes returned so far.
     pub passed: u64,
 }
 
@@ -30,13 +30,13 @@ enum CellState {
     Start,
     Bare,
     Quoted,
-    /// After a quote that ends the cell, or stands for itself if another one follows.
+    /// After a quote that closes the cell, or escapes the next one.
     Closed,
 }
 
-impl<R: Read> Tight<R> {
-    pub(crate) fn new(from: R, separator: u8, spaced: bool, escaped: bool) -> Tight<R> {
-        Tight {
+impl<R: Read> Normalizer<R> {
+    pub(crate) fn new(from: R, separator: u8, spaced: bool, escaped: bool) -> Normalizer<R> {
+        Normalizer {
             from,
             separator,
             spaced,
@@ -86,7 +86,7 @@ impl<R: Read> Tight<R> {
     }
 }
 
-impl<R: Read> Read for Tight<R> {
+impl<R: Read> Read for Normalizer<R> {
     fn read(&mut self, into: &mut [u8]) -> Result<usize> {
         while self.given == self.ready.len() {
             self.ready.clear();
@@ -118,7 +118,7 @@ mod tests {
     fn tight(text: &str, spaced: bool) -> String {
         let mut out = String::new();
         let escaped = text.contains('\\');
-        let mut tight = Tight::new(text.as_bytes(), b',', spaced, escaped);
+        let mut tight = Normalizer::new(text.as_bytes(), b',', spaced, escaped);
         tight.read_to_string(&mut out).expect("text stays text");
         out
     }

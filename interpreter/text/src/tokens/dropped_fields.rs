@@ -1,4 +1,4 @@
-//! What a chat template does not show of a conversation.
+//! Detects the fields of a conversation that a chat template drops (D311).
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -7,9 +7,9 @@ use rlhf_lang::diag::Diagnostic;
 use serde_json::Value as Json;
 
 use super::{Tokens, Turn};
-use crate::{Conversation, Message, remark};
+use crate::{Conversation, Message, warning};
 
-/// What an answer may consist of.
+/// Fields of an assistant message.
 const PARTS: [&str; 5] = [
     "content",
     "tool_calls",
@@ -18,27 +18,27 @@ const PARTS: [&str; 5] = [
     "reasoning",
 ];
 
-/// What was found of messages that have the same parts.
-pub(super) type Known = Mutex<HashMap<Vec<&'static str>, Vec<&'static str>>>;
+/// Cache from the fields that a message has to those that the template drops.
+pub(super) type DroppedFieldCache = Mutex<HashMap<Vec<&'static str>, Vec<&'static str>>>;
 
 impl Tokens {
-    /// D311 for each part of the answers from message `from` on that the template does not write, and for tools
-    /// that it does not. It is asked once about messages that have the same parts.
-    pub(super) fn left_out(&self, whole: &Conversation, from: usize) -> Vec<Diagnostic> {
+    /// D311 for each field that the template drops from the assistant messages from index `from` on, and for dropped tools. The
+    /// template is probed once per set of fields.
+    pub(super) fn dropped_fields(&self, whole: &Conversation, from: usize) -> Vec<Diagnostic> {
         let mut found = vec![];
         for (i, message) in whole.messages.iter().enumerate().skip(from) {
             let has = parts(message);
-            if message.role() == "assistant" && self.loses_thoughts(whole, i) {
+            if message.role() == "assistant" && self.drops_reasoning(whole, i) {
                 let number = i + 1;
-                found.push(said(format!(
+                found.push(dropped_warning(format!(
                     "the thoughts in message {number} are not in what the template writes"
                 )));
             }
-            // A content alone is what every template writes.
+            // Every template renders plain content.
             if message.role() != "assistant" || matches!(has[..], [] | ["content"]) {
                 continue;
             }
-            let lost = self.remembered(&has, || self.lost(whole, i, &has));
+            let lost = self.cached(&has, || self.lost(whole, i, &has));
             let trained = if lost.len() == has.len() {
                 ", and its answer is trained as an empty one"
             } else {
@@ -46,13 +46,13 @@ impl Tokens {
             };
             found.extend(lost.iter().map(|part| {
                 let number = i + 1;
-                said(format!(
+                dropped_warning(format!(
                     "`{part}` of message {number} is not in what the template writes{trained}"
                 ))
             }));
         }
         if whole.variables().any(|(name, _)| name == "tools") {
-            let lost = self.remembered(&["tools"], || {
+            let lost = self.cached(&["tools"], || {
                 let others = whole.variables().filter(|(name, _)| *name != "tools");
                 let others = others
                     .map(|(name, json)| (name.clone(), json.clone()))
@@ -63,13 +63,13 @@ impl Tokens {
                 same.then_some("tools").into_iter().collect()
             });
             let message = "the row's `tools` are not in what the template writes";
-            found.extend(lost.iter().map(|_| said(message.into())));
+            found.extend(lost.iter().map(|_| dropped_warning(message.into())));
         }
         found
     }
 
-    /// Whether the template leaves out the thoughts that a content begins with.
-    fn loses_thoughts(&self, whole: &Conversation, i: usize) -> bool {
+    /// Whether the template drops the reasoning at the start of a message's content.
+    fn drops_reasoning(&self, whole: &Conversation, i: usize) -> bool {
         let text = whole.messages[i].text();
         let Some((thoughts, _)) = text.split_once("</think>") else {
             return false;
@@ -79,22 +79,22 @@ impl Tokens {
         written.is_ok_and(|written| !written.contains(thoughts))
     }
 
-    fn remembered(
+    fn cached(
         &self,
         has: &[&'static str],
         look: impl FnOnce() -> Vec<&'static str>,
     ) -> Vec<&'static str> {
-        let known = |known: &Known| known.lock().ok()?.get(has).cloned();
-        known(&self.left_out).unwrap_or_else(|| {
+        let known = |known: &DroppedFieldCache| known.lock().ok()?.get(has).cloned();
+        known(&self.dropped_fields).unwrap_or_else(|| {
             let lost = look();
-            if let Ok(mut known) = self.left_out.lock() {
+            if let Ok(mut known) = self.dropped_fields.lock() {
                 known.insert(has.to_vec(), lost.clone());
             }
             lost
         })
     }
 
-    /// The parts of a message without which the template writes the same.
+    /// The fields of a message whose removal does not change the rendered text.
     fn lost(&self, whole: &Conversation, i: usize, has: &[&'static str]) -> Vec<&'static str> {
         let write = |message: Message| {
             let mut messages = whole.messages[..=i].to_vec();
@@ -110,7 +110,7 @@ impl Tokens {
     }
 }
 
-/// The parts of a message that say something.
+/// The non-empty fields of a message.
 fn parts(message: &Message) -> Vec<&'static str> {
     let says = |part: &&str| match message.get(part) {
         None => false,
@@ -121,8 +121,8 @@ fn parts(message: &Message) -> Vec<&'static str> {
     PARTS.into_iter().filter(says).collect()
 }
 
-fn said(message: String) -> Diagnostic {
-    remark(
+fn dropped_warning(message: String) -> Diagnostic {
+    warning(
         "D311",
         message,
         "a chat_template.jinja beside the weights that writes it is read first; or take a checkpoint \
