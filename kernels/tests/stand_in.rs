@@ -266,11 +266,11 @@ fn what_a_gpu_cannot_capture_is_refused() -> Result<(), String> {
 fn attention(
     lengths: &[(i64, i64)],
     window: Option<usize>,
-    grad: &Tensor,
+    [grad, d_lse]: [&Tensor; 2],
     inputs: [&Tensor; 3],
-) -> [Tensor; 4] {
+) -> [Tensor; 5] {
     let [q, k, v] = inputs.map(|x| x.to_kind(Kind::Float).set_requires_grad(true));
-    let (mut row, mut column, mut out) = (0, 0, Vec::new());
+    let (mut row, mut column, mut out, mut lse) = (0, 0, vec![], vec![]);
     for &(rows, columns) in lengths {
         let group = q.size()[1] / k.size()[1];
         let keys = |x: &Tensor| {
@@ -285,15 +285,19 @@ fn attention(
         }
         let queries = q.narrow(0, row, rows).transpose(0, 1);
         let scores = queries.matmul(&keys(&k).transpose(1, 2)) * 0.3;
-        let shares = scores
-            .masked_fill(&seen.logical_not(), f64::NEG_INFINITY)
-            .softmax(-1, Kind::Float);
-        out.push(shares.matmul(&keys(&v)).transpose(0, 1));
+        let scores = scores.masked_fill(&seen.logical_not(), f64::NEG_INFINITY);
+        out.push(
+            scores
+                .softmax(-1, Kind::Float)
+                .matmul(&keys(&v))
+                .transpose(0, 1),
+        );
+        lse.push(scores.logsumexp(-1, false).tr());
         (row, column) = (row + rows, column + columns);
     }
-    let out = Tensor::cat(&out, 0);
-    (&out * grad).sum(Kind::Float).backward();
-    [out, q.grad(), k.grad(), v.grad()]
+    let (out, lse) = (Tensor::cat(&out, 0), Tensor::cat(&lse, 0));
+    ((&out * grad).sum(Kind::Float) + (&lse * d_lse).sum(Kind::Float)).backward();
+    [out, lse, q.grad(), k.grad(), v.grad()]
 }
 
 #[test]
@@ -305,14 +309,23 @@ fn flash_attention_is_a_softmax_over_what_is_seen() -> Result<(), String> {
     let inputs = [(18, 4), (25, 2), (25, 2)]
         .map(|(tokens, heads)| numbers(&[tokens, heads, 8]).to_kind(Kind::BFloat16));
     let grad = numbers(&[18, 4, 8]).neg();
-    for window in [None, Some(3)] {
+    for (window, d_lse) in [
+        (None, None),
+        (Some(3), None),
+        (Some(3), Some(numbers(&[18, 4]))),
+    ] {
         let sequences = Sequences::new(&lengths, 0.3, window, GPU);
         let [q, k, v] = inputs.each_ref().map(|x| x.to_device(GPU));
         let saved = sequences.forward(&q, &k, &v)?;
         let down = grad.to_kind(Kind::BFloat16).to_device(GPU);
-        let [d_q, d_k, d_v] = sequences.backward(&down, [&q, &k, &v], &saved);
-        let expected = attention(&lengths, window, &grad, inputs.each_ref());
-        for (found, expected) in [&saved.out, &d_q, &d_k, &d_v].into_iter().zip(&expected) {
+        let on_gpu = d_lse.as_ref().map(|d_lse| d_lse.to_device(GPU));
+        let [d_q, d_k, d_v] = sequences.backward(&down, on_gpu.as_ref(), [&q, &k, &v], &saved);
+        let d_lse = d_lse.unwrap_or_else(|| Tensor::from(0f32));
+        let expected = attention(&lengths, window, [&grad, &d_lse], inputs.each_ref());
+        for (found, expected) in [&saved.out, &saved.lse(), &d_q, &d_k, &d_v]
+            .into_iter()
+            .zip(&expected)
+        {
             let apart = found.to_device(Device::Cpu).to_kind(Kind::Float) - expected;
             let apart = apart.abs().max().double_value(&[]);
             assert!(apart < 0.02, "{apart} with window {window:?}");

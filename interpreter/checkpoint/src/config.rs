@@ -1,6 +1,5 @@
 //! What `config.json` says about a model: its shape, before any weight is read.
 
-use std::ops::Range;
 use std::path::Path;
 
 use serde_json::Value;
@@ -9,17 +8,16 @@ use crate::architecture::{self, HeadKind};
 use crate::composite::Composite;
 use crate::delta::{self, Delta, DeltaLayers};
 use crate::family::{
-    EmbedScale, Encoding, Extension, Family, Heads, Otherwise, QkNorm, QueryScale, Residual, Width,
-    Windows,
+    EmbedScale, Encoding, Family, Heads, Otherwise, QkNorm, QueryScale, Residual, Width, Windows,
 };
 use crate::fields::{Fields, short};
-use crate::names::{Ahead, MlpNames, QkvNames};
-use crate::quantization::Quantization;
+use crate::files;
+use crate::layers::CustomBlock;
+use crate::names::{Ahead, MlpNames};
 use crate::rope::{self, Rope, Ropes};
 use crate::routing;
 pub use crate::routing::Routing;
 use crate::{Activation, Error, NormKind, Result};
-use crate::{files, granite};
 
 /// The shape of a decoder.
 #[derive(Clone, Debug, PartialEq)]
@@ -50,6 +48,10 @@ pub struct Config {
     pub qk_norm: Option<QkNorm>,
     /// The layers that have a state in the place of attention.
     pub delta: Option<DeltaLayers>,
+    /// The family's own token mixer, in the place of attention.
+    pub mixer: Option<CustomBlock>,
+    /// The family's own MLP or MoE.
+    pub mlp: Option<CustomBlock>,
     /// Layers behind the last one that a checkpoint may hold, and that are not computed.
     pub ahead: usize,
     /// How positions enter.
@@ -145,26 +147,21 @@ pub enum Branches {
 impl Config {
     /// The same shape with another number of layers, whose kinds follow each other as here.
     pub fn with_layers(&self, layers: usize) -> Config {
-        self.of_layers(0..layers)
-    }
-
-    /// The shape of some layers; behind the last one the kinds begin again.
-    pub fn of_layers(&self, layers: Range<usize>) -> Config {
-        fn keep<T: Clone>(all: &mut Vec<T>, layers: &Range<usize>) {
-            *all = layers.clone().map(|i| all[i % all.len()].clone()).collect();
+        fn keep<T: Clone>(all: &mut Vec<T>, layers: usize) {
+            *all = all.iter().cycle().take(layers).cloned().collect();
         }
         let mut config = self.clone();
-        config.layers = layers.len();
-        keep(&mut config.windows, &layers);
+        config.layers = layers;
+        keep(&mut config.windows, layers);
         if let Positions::Rotary(ropes) = &mut config.encoding {
-            keep(&mut ropes.of_layer, &layers);
+            keep(&mut ropes.of_layer, layers);
         }
         if let Some(routing) = &mut config.routing {
-            keep(&mut routing.layers, &layers);
-            keep(&mut routing.biases, &layers);
+            keep(&mut routing.layers, layers);
+            keep(&mut routing.biases, layers);
         }
         if let Some(delta) = &mut config.delta {
-            keep(&mut delta.layers, &layers);
+            keep(&mut delta.layers, layers);
         }
         config
     }
@@ -218,10 +215,6 @@ impl Config {
         let (family, head) = architecture::of_config(json)?;
         let fields = Fields(json);
         fields.refuse(family.off)?;
-        Quantization::from_json(json)?;
-        if family.extension == Extension::GraniteHybrid {
-            granite::expect_dense(&fields)?;
-        }
         let sizes = &family.sizes;
         let activation = activation(family, &fields)?;
         let hidden = fields.size(&sizes.hidden)?;
@@ -253,8 +246,10 @@ impl Config {
         };
         let eps = fields.number(family.eps.0)?.unwrap_or(family.eps.1);
         let has_qk_norm = family.names.qk_norm.is_some() && fields.flag(family.qk_norm.0)?;
-        let config = Config {
+        let mut config = Config {
             family,
+            mixer: None,
+            mlp: None,
             within: None,
             qk_norm: has_qk_norm.then_some(family.qk_norm.1),
             delta: match family.names.delta {
@@ -307,12 +302,13 @@ impl Config {
             head,
             init_range: fields.number("initializer_range")?.unwrap_or(0.02),
         };
-        match family.extension {
-            Extension::Absent => Ok(config),
-            Extension::Granite | Extension::GraniteHybrid => {
-                granite::with_multipliers(config, &fields)
-            }
+        (family.extend)(&mut config, &fields)?;
+        if config.heads.saturating_mul(config.head_dim) > MOST_COLUMNS {
+            return Err(Error::new(
+                "its sizes make a model of more weights than any machine holds",
+            ));
         }
+        Ok(config)
     }
 
     /// Factor of the output of the last norm, where it is not 1. Scaling the states spares a pass over the logits.
@@ -321,39 +317,12 @@ impl Config {
             .then(|| 1.0 / self.logit_divisor)
     }
 
-    /// Columns of the fused query, key and value projection.
-    pub fn qkv_width(&self) -> usize {
-        (self.heads + 2 * self.kv_heads) * self.head_dim
-    }
-
-    /// Columns of the gates of attention's heads; 0 without any.
-    pub fn gates_width(&self) -> usize {
-        match self.family.names.qkv {
-            QkvNames::Gated(_) => self.heads * self.head_dim,
-            _ => 0,
-        }
-    }
-
     /// The sizes of layer `index`, where it is a gated delta layer.
     pub fn delta(&self, index: usize) -> Option<&Delta> {
         self.delta
             .as_ref()
             .filter(|delta| delta.layers[index])
             .map(|delta| &delta.shape)
-    }
-
-    /// How many layers have attention.
-    pub fn attention_layers(&self) -> usize {
-        (0..self.layers)
-            .filter(|i| self.delta(*i).is_none())
-            .count()
-    }
-
-    /// The place of a layer among those with attention, or among the others.
-    pub fn among_its_kind(&self, index: usize) -> usize {
-        (0..index)
-            .filter(|i| self.delta(*i).is_some() == self.delta(index).is_some())
-            .count()
     }
 
     /// Whether a tensor, by its name in the family, is of a layer that predicts ahead.
@@ -396,6 +365,9 @@ impl Config {
 
 /// Layers beyond which a number is a mistake, and not worth the memory of a list.
 const MOST_LAYERS: usize = 1 << 20;
+
+/// Columns of all heads beyond which sums of such sizes could overflow.
+const MOST_COLUMNS: usize = 1 << 50;
 
 /// Query heads, key and value heads, and the width of one.
 fn attention(family: &Family, fields: &Fields, hidden: usize) -> Result<(usize, usize, usize)> {

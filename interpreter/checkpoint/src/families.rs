@@ -4,15 +4,15 @@
 //! leave out what equals them: `tests/reference/config_defaults.py` writes them down for the tests.
 
 use crate::family::{
-    Bias, EmbedScale, Encoding, ExpertFields, Extension, Family, Heads, Otherwise, QkNorm,
-    QueryScale, Residual, Router, Scaling, SharedExpert, Size, Sizes, Width, Windows,
+    Bias, EmbedScale, Encoding, ExpertFields, Family, Heads, Otherwise, QkNorm, QueryScale,
+    Residual, Router, Scaling, SharedExpert, SigmoidRouter, Size, Sizes, Width, Windows,
 };
 use crate::names::{
     GEMMA2_NAMES, GEMMA3_NAMES, GLM4_MOE_NAMES, GPT_NEOX_NAMES, GPT2_NAMES, GRANITE4_NAMES,
     LLAMA_NAMES, MIXTRAL_NAMES, OLMO_NAMES, PHI3_NAMES, QWEN3_5_NAMES, QWEN3_MOE_NAMES,
     QWEN3_NAMES,
 };
-use crate::{Activation, NormKind};
+use crate::{Activation, NormKind, granite};
 
 const fn size(names: &'static [&'static str], default: usize) -> Size {
     Size { names, default }
@@ -45,6 +45,7 @@ const LLAMA: Family = Family {
     encoding: Encoding::Rotary,
     theta: 10_000.0,
     scaling: Scaling::Named,
+    rope_parameters: "{}",
     residual: Residual::Sequential,
     embed_scale: EmbedScale::One,
     query_scale: QueryScale::Width,
@@ -55,8 +56,8 @@ const LLAMA: Family = Family {
     gelu: Activation::Gelu,
     tied: Otherwise::No,
     experts: None,
-    extension: Extension::Absent,
-    off: &[],
+    extend: |_, _| Ok(()),
+    off: &["quantization_config"],
     names: &LLAMA_NAMES,
 };
 
@@ -339,10 +340,9 @@ const MINISTRAL3: Family = Family {
     },
     window: None,
     eps: ("rms_norm_eps", 1e-5),
-    scaling: Scaling::GrowingQueries(
-        r#"{"type": "yarn", "rope_theta": 1e6, "factor": 16, "original_max_position_embeddings": 16384,
-            "mscale": 1, "mscale_all_dim": 1, "llama_4_scaling_beta": 0.1}"#,
-    ),
+    scaling: Scaling::GrowingQueries,
+    rope_parameters: r#"{"type": "yarn", "rope_theta": 1e6, "factor": 16,
+        "original_max_position_embeddings": 16384, "mscale": 1, "mscale_all_dim": 1, "llama_4_scaling_beta": 0.1}"#,
     ..MISTRAL
 };
 
@@ -439,7 +439,12 @@ const GLM4_MOE: Family = Family {
         chosen: 8,
         width: Some(size(&["moe_intermediate_size"], 1408)),
         normalised: Bias::Config("norm_topk_prob", Otherwise::Yes),
-        router: Router::Sigmoid,
+        router: Router::Sigmoid(SigmoidRouter {
+            groups: 1,
+            kept: 1,
+            factor: 1.0,
+            dense_layers: 1,
+        }),
         shared: SharedExpert::Count(size(&["n_shared_experts"], 1)),
     }),
     names: &GLM4_MOE_NAMES,
@@ -473,7 +478,7 @@ const OLMO3: Family = Family {
 const GRANITE: Family = Family {
     architecture: "GraniteForCausalLM",
     model_type: "granite",
-    extension: Extension::Granite,
+    extend: granite::apply_multipliers,
     ..LLAMA
 };
 
@@ -486,7 +491,7 @@ const GRANITE4: Family = Family {
     },
     mlp_bias: Bias::Never,
     encoding: Encoding::RotaryIfNamed,
-    extension: Extension::GraniteHybrid,
+    extend: granite::read_hybrid,
     names: &GRANITE4_NAMES,
     ..LLAMA
 };

@@ -1,8 +1,9 @@
 //! What a family of checkpoints is: its options with their names and defaults, and what its tensors are
 //! called. The families themselves are in [`families`](crate::families).
 
+use crate::fields::Fields;
 use crate::names::Names;
-use crate::{Activation, NormKind};
+use crate::{Activation, Config, NormKind, Result};
 
 /// Whether a projection has a bias.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,9 +70,8 @@ pub enum Scaling {
     /// `longrope` is the only one: `su` and `yarn` are its earlier names. The positions of pre-training
     /// stand outside of its options; where `config.json` does not say them they are this many.
     LongRope(usize),
-    /// By its word; beyond the positions of pre-training queries grow as well, so sequences end there. The text is
-    /// the JSON of the options where `config.json` has none.
-    GrowingQueries(&'static str),
+    /// By its word; beyond the positions of pre-training queries grow as well, so sequences end there.
+    GrowingQueries,
 }
 
 /// What the two branches of a layer read.
@@ -154,7 +154,7 @@ pub struct Sizes {
 }
 
 /// Routing of a mixture of experts: names in `config.json` and what holds where it says nothing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ExpertFields {
     /// Number of experts.
     pub experts: Size,
@@ -171,12 +171,21 @@ pub struct ExpertFields {
 }
 
 /// How a router's logits become scores.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Router {
     /// By a softmax.
     Softmax,
-    /// By sigmoids, with `n_group`, `topk_group`, `routed_scaling_factor` and `first_k_dense_replace` as in DeepSeek-V3.
-    Sigmoid,
+    /// By sigmoids, with group-limited routing as in DeepSeek-V3.
+    Sigmoid(SigmoidRouter),
+}
+
+/// Defaults of `n_group`, `topk_group`, `routed_scaling_factor` and `first_k_dense_replace`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct SigmoidRouter {
+    pub groups: usize,
+    pub kept: usize,
+    pub factor: f64,
+    pub dense_layers: usize,
 }
 
 /// The width of the expert that every token goes through.
@@ -199,19 +208,8 @@ pub enum QkNorm {
     Whole,
 }
 
-/// Mathematics that the other fields of a [`Family`] do not describe.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Extension {
-    /// None.
-    Absent,
-    /// Granite's multipliers of the embedding, of attention, of the residual branches and of the logits.
-    Granite,
-    /// Granite's multipliers, in a class that may also have Mamba layers and experts. Those are refused.
-    GraniteHybrid,
-}
-
 /// A family of checkpoints: one entry of the table.
-#[derive(Debug, PartialEq)]
+#[derive(Debug)]
 pub struct Family {
     /// The name in `architectures` of `config.json`.
     pub architecture: &'static str,
@@ -265,10 +263,18 @@ pub struct Family {
     pub tied: Otherwise,
     /// A mixture of experts in place of the MLP.
     pub experts: Option<ExpertFields>,
-    /// Further mathematics.
-    pub extension: Extension,
+    /// Default of `rope_parameters`, as JSON.
+    pub rope_parameters: &'static str,
+    /// Reads the options that the other fields do not describe. It may give the model its own token mixer or MLP.
+    pub(crate) extend: fn(&mut Config, &Fields) -> Result<()>,
     /// Options that change the mathematics in a way that is not written: absent, null, false or 0.
     pub off: &'static [&'static str],
     /// What the tensors are called.
     pub names: &'static Names,
+}
+
+impl PartialEq for Family {
+    fn eq(&self, other: &Family) -> bool {
+        self.model_type == other.model_type
+    }
 }

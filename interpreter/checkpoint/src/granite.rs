@@ -10,18 +10,18 @@ use crate::{Error, Result};
 ///
 /// A layer computes x + m · f(norm(x)). The stream is held as y = x / m instead: the layer is then y + f(norm(m · y)), and
 /// RMSNorm of m · y with ε is that of y with ε / m². So no layer multiplies anything.
-pub(crate) fn with_multipliers(mut config: Config, fields: &Fields) -> Result<Config> {
+pub(crate) fn apply_multipliers(config: &mut Config, fields: &Fields) -> Result<()> {
     let read = |key| fields.positive(key).map(|value| value.unwrap_or(1.0));
     let residual = read("residual_multiplier")?;
     config.norm.eps /= residual * residual;
     config.embed_scale = Some(read("embedding_multiplier")? / residual);
     config.query_scale = read("attention_multiplier")?;
     config.logit_divisor = read("logits_scaling")?;
-    Ok(config)
+    Ok(())
 }
 
-/// Refuses Mamba layers and experts, which are also the defaults of transformers' class.
-pub(crate) fn expect_dense(fields: &Fields) -> Result<()> {
+/// Reads Granite 4. Refuses Mamba layers and experts, which are also the defaults of transformers' class.
+pub(crate) fn read_hybrid(config: &mut Config, fields: &Fields) -> Result<()> {
     let refuse = |why: String| {
         let help = "supported: Granite 3 and Granite 4 with attention in every layer and no experts, such as \
                     ibm-granite/granite-4.0-350m";
@@ -39,7 +39,7 @@ pub(crate) fn expect_dense(fields: &Fields) -> Result<()> {
         return refuse(format!("`{key}`: {} is not supported", short(kind)));
     }
     match fields.number("num_local_experts")?.unwrap_or(8.0) {
-        0.0 => Ok(()),
+        0.0 => apply_multipliers(config, fields),
         experts => refuse(format!(
             "`num_local_experts` is {experts}; Granite's experts are not supported"
         )),

@@ -17,10 +17,12 @@ pub mod family;
 mod fields;
 pub mod files;
 mod granite;
+pub mod layers;
 pub mod names;
 pub mod quantization;
 pub mod rope;
 pub mod routing;
+pub mod shard;
 
 pub use architecture::HeadKind;
 pub use config::Config;

@@ -146,12 +146,9 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
     for key in ["rope_parameters", "rope_scaling"] {
         nested = fields.object(key)?.filter(|o| !o.is_empty()).or(nested);
     }
-    let nested = match (nested, family.scaling) {
-        (Some(map), _) => Value::Object(map.clone()),
-        (None, Scaling::GrowingQueries(default)) => {
-            serde_json::from_str(default).expect("the table holds JSON")
-        }
-        (None, _) => Value::Null,
+    let nested = match nested {
+        Some(map) => Value::Object(map.clone()),
+        None => serde_json::from_str(family.rope_parameters).expect("the table holds JSON"),
     };
     let inner = Fields(&nested);
     let either = |keys: &[&str]| -> Result<Option<f64>> {
@@ -201,7 +198,7 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
         None => inner.text("type")?.unwrap_or("default"),
     };
     let (kind, original) = match family.scaling {
-        Scaling::Named | Scaling::GrowingQueries(_) => {
+        Scaling::Named | Scaling::GrowingQueries => {
             (kind, inside.or(outside).unwrap_or(positions as f64))
         }
         Scaling::LongRope(default) => {
@@ -216,7 +213,7 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
     let grows = inner
         .number("llama_4_scaling_beta")?
         .is_some_and(|beta| beta != 0.0);
-    if grows && matches!(family.scaling, Scaling::GrowingQueries(_)) {
+    if grows && family.scaling == Scaling::GrowingQueries {
         rope.limit = Some(original as usize);
     }
     Ok(rope)

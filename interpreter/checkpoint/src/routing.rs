@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::family::{ExpertFields, Otherwise, Router, SharedExpert};
+use crate::family::{ExpertFields, Otherwise, Router, SharedExpert, SigmoidRouter};
 use crate::fields::Fields;
 use crate::{Error, Result};
 
@@ -31,6 +31,28 @@ pub struct Routing {
     /// Of each layer, what is added to the scores to choose by; empty for zeros. Nothing trains them and bf16 would choose
     /// other experts, so they stand here and not among the weights, with which they are read.
     pub biases: Vec<Vec<f32>>,
+}
+
+/// The top-k rule of an MoE's router. The fields are those of [`Routing`].
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct RouterRule {
+    pub experts: usize,
+    pub chosen: usize,
+    pub scoring: Scoring,
+    pub normalised: bool,
+    pub factor: f64,
+}
+
+impl Routing {
+    pub(crate) fn rule(&self) -> RouterRule {
+        RouterRule {
+            experts: self.experts,
+            chosen: self.chosen,
+            scoring: self.scoring,
+            normalised: self.normalised,
+            factor: self.factor,
+        }
+    }
 }
 
 /// How a router's logits become scores, and which experts may be chosen.
@@ -69,10 +91,14 @@ pub(crate) fn read(
     };
     let (scoring, factor, first) = match family.router {
         Router::Softmax => (Scoring::Softmax, 1.0, 0),
-        Router::Sigmoid => (
-            scoring(fields, experts, chosen)?,
-            fields.positive("routed_scaling_factor")?.unwrap_or(1.0),
-            fields.number("first_k_dense_replace")?.unwrap_or(1.0) as usize,
+        Router::Sigmoid(defaults) => (
+            scoring(fields, &defaults, experts, chosen)?,
+            fields
+                .positive("routed_scaling_factor")?
+                .unwrap_or(defaults.factor),
+            fields
+                .number("first_k_dense_replace")?
+                .map_or(defaults.dense_layers, |n| n as usize),
         ),
     };
     let width = match &family.width {
@@ -105,10 +131,15 @@ pub(crate) fn read(
     }))
 }
 
-fn scoring(fields: &Fields, experts: usize, chosen: usize) -> Result<Scoring> {
+fn scoring(
+    fields: &Fields,
+    defaults: &SigmoidRouter,
+    experts: usize,
+    chosen: usize,
+) -> Result<Scoring> {
     let (groups, kept) = (
-        fields.count("n_group")?.unwrap_or(1),
-        fields.count("topk_group")?.unwrap_or(1),
+        fields.count("n_group")?.unwrap_or(defaults.groups),
+        fields.count("topk_group")?.unwrap_or(defaults.kept),
     );
     let each = experts / groups;
     if !experts.is_multiple_of(groups) || each < 2 || kept > groups || kept * each < chosen {

@@ -4,6 +4,8 @@ use std::fmt;
 use std::ops::Range;
 use std::str::FromStr;
 
+pub use rlhf_checkpoint::shard::part;
+use rlhf_checkpoint::shard::{ModelShard, ShardIndex};
 use serde::{Deserialize, Serialize};
 
 /// The most devices that a plan is made for.
@@ -296,9 +298,16 @@ impl Mesh {
     }
 }
 
-/// The `index`-th of `parts` consecutive ranges over `count` items, whose sizes differ by at most one.
-pub fn part(count: usize, parts: usize, index: usize) -> Range<usize> {
-    count * index / parts..count * (index + 1) / parts
+impl Mesh {
+    /// The shard of a model that the rank at these coordinates holds.
+    pub fn shard(&self, at: Coordinates) -> ModelShard {
+        let shard = |index, count| ShardIndex { index, count };
+        ModelShard {
+            tp: shard(at.tp, self.layout.tp),
+            pp: shard(at.pp, self.layout.pp),
+            ep: self.layout.ep,
+        }
+    }
 }
 
 #[cfg(test)]

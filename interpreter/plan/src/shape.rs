@@ -1,9 +1,8 @@
-//! The sizes of a decoder: all of its configuration that planning needs to know.
+//! The sizes of a decoder that planning needs, folded from the description of its layers.
 
 use rlhf_checkpoint::architecture::is_named;
 use rlhf_checkpoint::config::Positions;
-use rlhf_checkpoint::family::QkNorm;
-use rlhf_checkpoint::names::MlpNames;
+use rlhf_checkpoint::layers::{Layer, NormOp, Op, Role};
 use rlhf_checkpoint::{Config, NormKind};
 use rlhf_lang::graph::Model;
 use serde::{Deserialize, Serialize};
@@ -22,9 +21,9 @@ pub struct ModelShape {
     pub kv_heads: u64,
     /// Width of one head.
     pub head_dim: u64,
-    /// Width of the MLP that a token goes through: of all its experts together where it has several.
+    /// Width of the MLP; in an MoE, of all experts of a token together.
     pub intermediate: u64,
-    /// Experts of a layer that has several; 0 for a model without.
+    /// Experts of an MoE layer; 0 for a dense model.
     pub experts: u64,
     /// Parameters of all MLPs, experts and routers.
     pub mlps: u64,
@@ -40,7 +39,7 @@ pub struct ModelShape {
     pub positions: u64,
     /// The output head is the embedding.
     pub tied: bool,
-    /// What stands in the place of attention, where that is more than its heads tell.
+    /// Token mixers that are more than plain attention.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mixers: Option<Mixers>,
     /// Details that decide the memory of a pass. Profiles do not store them.
@@ -55,6 +54,8 @@ pub struct PassShape {
     pub has_balance_loss: bool,
     /// Whether its checkpoint is an adapter, whose terms a frozen copy holds beside the shared base.
     pub starts_from_adapter: bool,
+    /// Whether LoRA leaves its experts without adapters.
+    pub has_frozen_experts: bool,
     /// Experts per token; 0 for a dense model.
     pub chosen_experts: u64,
     /// Inputs of QK norms that a layer keeps per token for the backward pass, on average.
@@ -63,66 +64,112 @@ pub struct PassShape {
     pub branch_norms: u64,
 }
 
-/// Gated delta layers among those with attention, or attention with norms over all heads.
+/// Sizes of token mixers that head counts do not determine: gated DeltaNet, MLA, or QK norms over all heads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mixers {
-    /// Parameters of all of them, and of all attention.
+    /// Parameters of the mixers of all layers.
     pub parameters: u64,
-    /// Layers that cache keys and values.
+    /// Layers with a KV cache.
     pub attention_layers: u64,
-    /// Numbers in f32 that decoding keeps of a sequence, whatever its length.
+    /// Elements in f32 of a sequence's recurrent state, whatever its length.
     pub state: u64,
-    /// Numbers that a layer keeps of a token for the way back, on average.
+    /// Activations per token that a layer saves for the backward pass, on average.
     pub kept: u64,
-    /// Numbers in f32 that the way back through one layer makes of a token.
+    /// Temporary elements in f32 per token in the backward pass of one layer.
     pub transient: u64,
-    /// Parts that each is cut into at most; tensor-parallel ranks divide this.
+    /// Most shards of a mixer; `tp` divides this.
     pub parts: u64,
 }
 
-impl Mixers {
-    /// `vectors` are the parameters of one attention's norms and biases.
-    fn of(config: &Config, vectors: u64) -> Option<Mixers> {
-        let [hidden, layers, attention_layers] =
-            [config.hidden, config.layers, config.attention_layers()].map(|n| n as u64);
-        let times = u64::saturating_mul;
-        let columns = (config.qkv_width() as u64)
-            .saturating_add((config.gates_width() + config.heads * config.head_dim) as u64);
-        let attention = Mixers {
-            parameters: times(
-                attention_layers,
-                times(hidden, columns).saturating_add(vectors),
-            ),
-            attention_layers,
-            state: 0,
-            kept: columns,
-            transient: 0,
-            parts: 1,
-        };
-        let Some(delta) = config.delta.as_ref().map(|delta| delta.shape) else {
-            return (config.qk_norm == Some(QkNorm::Whole)).then_some(attention);
-        };
-        let (count, own) = (
-            layers - attention_layers,
-            (delta.width() + delta.values()) as u64,
+/// Sums over the descriptions of all layers. Sizes that no model has saturate.
+#[derive(Default)]
+struct LayerTotals {
+    /// Parameters of the norms around blocks.
+    norms: u64,
+    /// Parameters of token mixers, and those among them that are no matrices.
+    mixers: u64,
+    mixer_vectors: u64,
+    mlps: u64,
+    /// Columns of the mixers' values.
+    values: u64,
+    qk_norm_inputs: u64,
+    post_norms: u64,
+    attention_layers: u64,
+    state: u64,
+    transient: u64,
+    /// Most shards of any mixer that is more than a projection and attention.
+    parts: Option<u64>,
+    has_bare_linears: bool,
+}
+
+impl LayerTotals {
+    fn of(config: &Config) -> LayerTotals {
+        let mut totals = LayerTotals::default();
+        for (layer, count) in Layer::distinct(config) {
+            totals.add(&layer, count as u64, config.heads);
+        }
+        totals
+    }
+
+    fn add(&mut self, layer: &Layer, count: u64, heads: usize) {
+        let add = |sum: &mut u64, each: u64| *sum = sum.saturating_add(each.saturating_mul(count));
+        let [mixer, mlp] = &layer.blocks;
+        let norms = [mixer.norm, mixer.post_norm, mlp.norm, mlp.post_norm];
+        let is_of = |norm: &NormOp, id| norm.weight == id || norm.bias == Some(id);
+        for (id, param) in layer.params.iter().enumerate() {
+            if norms.iter().flatten().any(|norm| is_of(norm, id)) {
+                add(&mut self.norms, param.elements());
+            } else if mlp.params.contains(&id) {
+                add(&mut self.mlps, param.elements());
+            } else {
+                add(&mut self.mixers, param.elements());
+                add(
+                    &mut self.mixer_vectors,
+                    u64::from(!param.is_linear()) * param.elements(),
+                );
+            }
+            self.has_bare_linears |= param.role == Role::BareLinear;
+        }
+        add(
+            &mut self.post_norms,
+            norms[1].iter().chain(&norms[3]).count() as u64,
         );
-        let vectors = (delta.channels() * delta.taps + 2 * delta.heads + delta.value_dim) as u64;
-        // Pieces have 64 tokens, some matrices of them by them, and a state with its gradient.
-        let of_head = 10 * (64 + delta.key_dim + delta.value_dim) + 4 * delta.state() / 64;
-        Some(Mixers {
-            parameters: attention
-                .parameters
-                .saturating_add(times(count, hidden * own + vectors)),
-            state: count * (delta.heads * delta.state()) as u64,
-            kept: times(attention_layers, columns).saturating_add(count * own) / layers.max(1),
-            transient: (delta.heads * of_head + 6 * delta.channels()) as u64,
-            parts: delta.key_heads as u64,
-            ..attention
-        })
+        mixer.widths[1..]
+            .iter()
+            .for_each(|width| add(&mut self.values, *width as u64));
+        for op in layer.ops() {
+            let parts = match op {
+                Op::Linear(_) => None,
+                Op::Function(..) => Some(heads),
+                Op::Attention(op) => {
+                    add(&mut self.attention_layers, 1);
+                    let normed = op
+                        .qk_norm
+                        .map_or(0, |_| op.shape.queries() + op.shape.keys());
+                    add(&mut self.qk_norm_inputs, normed as u64);
+                    op.norms_all_heads()
+                        .then_some(1)
+                        .or(op.is_gated.then_some(heads))
+                }
+                Op::GatedDelta(op) => {
+                    let delta = op.shape;
+                    add(&mut self.state, (delta.heads * delta.state()) as u64);
+                    // A chunk of 64 tokens has some 64 × 64 matrices, and a state with its gradient.
+                    let of_head =
+                        10 * (64 + delta.key_dim + delta.value_dim) + 4 * delta.state() / 64;
+                    self.transient = (delta.heads * of_head + 6 * delta.channels()) as u64;
+                    Some(delta.key_heads)
+                }
+            };
+            // Every layout divides the attention heads, so any other limit decides.
+            if self.parts.is_none_or(|known| known == heads as u64) {
+                self.parts = parts.map(|parts| parts as u64).or(self.parts);
+            }
+        }
     }
 }
 
-/// Weights that no model has. What is computed of fewer fits in 64 bits.
+/// A parameter count that no model reaches. Estimates for smaller ones fit in 64 bits.
 const MOST: u64 = 1 << 50;
 
 impl ModelShape {
@@ -159,98 +206,44 @@ impl ModelShape {
 
     /// The sizes of a model of this configuration; an error where no machine holds it.
     pub fn of(config: &Config) -> Result<Self, String> {
-        let names = config.family.names;
-        let times = u64::saturating_mul;
-        let sum = |numbers: &[u64]| numbers.iter().fold(0, |a, b| u64::saturating_add(a, *b));
         let (layers, hidden) = (config.layers as u64, config.hidden as u64);
-        let (head_dim, positions) = (config.head_dim as u64, config.positions as u64);
-        let norm = match config.norm.kind {
-            NormKind::Rms => hidden,
-            NormKind::Layer => 2 * hidden,
-        };
-        let is = |there: bool, parameters: u64| if there { parameters } else { 0 };
-        let norms = [
-            names.input_norm,
-            names.post_norm,
-            names.attention_norm,
-            names.mlp_norm,
-        ];
-        let of_attention = sum(&[
-            match config.qk_norm {
-                None => 0,
-                Some(QkNorm::Head) => 2 * head_dim,
-                Some(QkNorm::Whole) => times((config.heads + config.kv_heads) as u64, head_dim),
-            },
-            is(config.qkv_bias, config.qkv_width() as u64),
-            is(config.o_bias, hidden),
-        ]);
-        let mixers = Mixers::of(config, of_attention);
-        let vectors = [
-            norm * norms.iter().flatten().count() as u64,
-            is(mixers.is_none(), of_attention),
-        ];
-        let width = config.intermediate as u64;
-        let wide = match names.mlp {
-            MlpNames::Plain(_) => width,
-            MlpNames::Gated(_) | MlpNames::FusedGated(_) => 2 * width,
-        };
-        let matrices = times(hidden, wide + width);
-        let dense = matrices.saturating_add(is(config.mlp_bias, wide + hidden));
-        let (mlps, intermediate, experts) = match &config.routing {
-            None => (times(layers, dense), width, 0),
-            Some(routing) => {
-                let (count, width) = (routing.experts as u64, routing.width as u64);
-                let sparse = routing.layers.iter().filter(|sparse| **sparse).count() as u64;
-                let shared = routing.shared as u64;
-                let gate = names
-                    .experts
-                    .as_ref()
-                    .is_some_and(|names| names.shared_gate.is_some());
-                let layer = times(
-                    hidden,
-                    sum(&[times(3 * width + 1, count), times(3, shared), gate.into()]),
-                );
-                (
-                    times(sparse, layer).saturating_add(times(layers - sparse, dense)),
-                    times(width, routing.chosen as u64).saturating_add(shared),
-                    count,
-                )
-            }
-        };
+        let (totals, routing) = (LayerTotals::of(config), config.routing.as_ref());
+        let per_layer = |total: u64| total / layers.max(1);
+        let mixers = totals.parts.map(|parts| Mixers {
+            parameters: totals.mixers,
+            attention_layers: totals.attention_layers,
+            state: totals.state,
+            kept: per_layer(totals.values),
+            transient: totals.transient,
+            parts,
+        });
+        let mixer_vectors = mixers.map_or(totals.mixer_vectors, |_| 0);
         let shape = ModelShape {
             layers,
             hidden,
             heads: config.heads as u64,
             kv_heads: config.kv_heads as u64,
-            head_dim,
-            intermediate,
-            experts,
-            mlps,
-            vectors: sum(&vectors),
-            last_norm: norm,
-            places: is(
-                config.encoding == Positions::Learned,
-                times(positions, hidden),
-            ),
+            head_dim: config.head_dim as u64,
+            intermediate: routing.map_or(config.intermediate, |r| r.width * r.chosen + r.shared)
+                as u64,
+            experts: routing.map_or(0, |routing| routing.experts as u64),
+            mlps: totals.mlps,
+            vectors: per_layer(totals.norms.saturating_add(mixer_vectors)),
+            last_norm: hidden * (1 + u64::from(config.norm.kind == NormKind::Layer)),
+            places: u64::from(config.encoding == Positions::Learned)
+                * config.positions as u64
+                * hidden,
             vocab: config.vocab as u64,
-            positions,
+            positions: config.positions as u64,
             tied: config.tied,
             mixers,
             passes: PassShape {
                 has_balance_loss: config.balance().is_some(),
                 starts_from_adapter: false,
-                chosen_experts: config
-                    .routing
-                    .as_ref()
-                    .map_or(0, |routing| routing.chosen as u64),
-                qk_norm_inputs: is(
-                    config.qk_norm.is_some(),
-                    times(
-                        times((config.heads + config.kv_heads) as u64, head_dim),
-                        config.attention_layers() as u64,
-                    ) / layers.max(1),
-                ),
-                branch_norms: norms[2..].iter().flatten().count() as u64,
+                has_frozen_experts: totals.has_bare_linears,
+                chosen_experts: routing.map_or(0, |routing| routing.chosen as u64),
+                qk_norm_inputs: per_layer(totals.qk_norm_inputs),
+                branch_norms: per_layer(totals.post_norms),
             },
         };
         match shape.parameters() {
@@ -275,7 +268,7 @@ impl ModelShape {
         }
     }
 
-    /// Whether so many ranks can share the attention of a layer.
+    /// Whether so many tensor-parallel ranks can shard the token mixers.
     pub fn shares_heads(&self, ranks: u64) -> bool {
         self.heads.is_multiple_of(ranks)
             && shares(self.kv_heads, ranks)
@@ -284,18 +277,18 @@ impl ModelShape {
                 .is_none_or(|mixers| mixers.parts.is_multiple_of(ranks))
     }
 
-    /// Layers that cache keys and values.
+    /// Layers with a KV cache.
     pub fn attention_layers(&self) -> u64 {
         self.mixers
             .map_or(self.layers, |mixers| mixers.attention_layers)
     }
 
-    /// Numbers in f32 that decoding keeps of a sequence beside its keys and values.
+    /// Elements in f32 of the recurrent state that decoding keeps per sequence, beside the KV cache.
     pub fn state(&self) -> u64 {
         self.mixers.map_or(0, |mixers| mixers.state)
     }
 
-    /// Parameters of a layer that a token goes through.
+    /// Active parameters of a layer, per token.
     pub fn active(&self) -> f64 {
         let mlp = match self.experts {
             0 => self.mlps as f64 / self.layers as f64,
@@ -304,7 +297,7 @@ impl ModelShape {
         self.attention() + mlp
     }
 
-    /// Parameters of a layer that so many tokens need: no more experts than there are.
+    /// Parameters of a layer that a batch of so many tokens reads, at most all experts.
     pub fn read(&self, tokens: f64) -> f64 {
         let all = self.mlps as f64 / self.layers as f64;
         let needed = (self.active() - self.attention()) * tokens.max(1.0);
@@ -338,7 +331,7 @@ impl ModelShape {
     }
 }
 
-/// Whether so many ranks can share `heads` key and value heads: each has some, or some ranks have the same.
+/// Whether so many ranks can shard `heads` KV heads, or replicate them evenly.
 pub(crate) fn shares(heads: u64, ranks: u64) -> bool {
     heads.is_multiple_of(ranks) || ranks.is_multiple_of(heads)
 }

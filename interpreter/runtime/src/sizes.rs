@@ -27,6 +27,8 @@ pub struct Sizes {
     pub vocabulary_block: usize,
     /// Logits that training keeps for the backward pass, unless it recomputes.
     pub kept_logits: i64,
+    /// Elements of the inputs of an op without a kernel that are computed at a time.
+    pub function_elements: i64,
     /// Elements of a gradient bucket in an all-reduce.
     pub bucket: i64,
     /// Tokens of a KV page, in place of the device's choice. CPU kernels keep their layout, and only the scheduler counts so.
@@ -45,6 +47,7 @@ const REAL: Sizes = Sizes {
     head_logits: memory::HEAD_LOGITS as i64,
     vocabulary_block: 256,
     kept_logits: memory::KEPT_LOGITS as i64,
+    function_elements: 1 << 24,
     bucket: 1 << 25,
     page: None,
     cached_sequences: f64::INFINITY,
@@ -60,6 +63,7 @@ const SMALL: Sizes = Sizes {
     head_logits: 128,
     vocabulary_block: 16,
     kept_logits: 256,
+    function_elements: 300,
     bucket: 1000,
     page: Some(2),
     cached_sequences: 1.5,

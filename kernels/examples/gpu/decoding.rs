@@ -135,7 +135,7 @@ fn attention(bench: &mut Bench) -> Result<(), String> {
                 layers.layer(0),
                 scratch,
                 Span::of(&queries)?,
-                to,
+                (to, None),
             )
         },
         error,

@@ -102,6 +102,7 @@ struct AttendArguments {
     cached: KvPointers,
     parts: u64,
     out: Floats,
+    lse: u64,
     kv_heads: i64,
     group_size: i64,
     dim: i64,
@@ -358,6 +359,8 @@ impl AttentionPlan {
 
     /// `softmax(q kᵀ · scale) v` for every row: `queries` and `out` are `[rows, heads · dim]`; `step`, `[1]`, counts the
     /// completed steps.
+    ///
+    /// `lse`, `[rows, heads]`, gets the log-sum-exp of each head's scores.
     pub fn attend(
         &self,
         machine: &impl Machine,
@@ -365,7 +368,7 @@ impl AttentionPlan {
         layer: KvLayer,
         scratch: Out<f32>,
         queries: Span<Real>,
-        out: Out<Real>,
+        (out, lse): (Out<Real>, Option<Out<f32>>),
     ) -> Result<(), String> {
         let AttentionShape {
             heads,
@@ -377,6 +380,8 @@ impl AttentionPlan {
         layer.expect_len(self.cache)?;
         queries.expect_len(self.rows * heads * dim, "elements of queries")?;
         out.expect_len(self.rows * heads * dim, "elements of results")?;
+        lse.iter()
+            .try_for_each(|lse| lse.expect_len(self.rows * heads, "elements of the log-sum-exp"))?;
         let arguments = AttendArguments {
             splits: self.table.start(self.first_split()),
             rows: self.table.start(1),
@@ -385,6 +390,7 @@ impl AttentionPlan {
             cached: layer.cached(),
             parts: scratch.start(),
             out: out.floats(),
+            lse: lse.map_or(0, |lse| lse.start()),
             kv_heads: kv_heads as i64,
             group_size: self.shape.group_size() as i64,
             dim: dim as i64,

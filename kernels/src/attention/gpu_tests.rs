@@ -96,7 +96,7 @@ fn by_kernel(
     rule: &ScoreConfig,
     done: usize,
     kind: Kind,
-) -> Result<Tensor, String> {
+) -> Result<[Tensor; 2], String> {
     let mut places = filled.places.clone();
     places.iter_mut().for_each(|place| place.own.len -= done);
     let reads = AttentionPlan::new(&filled.slots, &places, rule, done + 1, Device::Cpu)?;
@@ -104,6 +104,10 @@ fn by_kernel(
     let queries = Tensor::from_slice(&filled.queries).to_kind(kind);
     let step = Tensor::from_slice(&[done as i64]);
     let mut out = queries.zeros_like();
+    let mut lse = Tensor::zeros(
+        [(places.len() * filled.slots.shape().heads) as i64],
+        tch::kind::FLOAT_CPU,
+    );
     // Stale scratch is NaN.
     let mut scratch = Tensor::full(
         [reads.scratch() as i64],
@@ -119,9 +123,9 @@ fn by_kernel(
         layers.layer(0),
         scratch,
         queries,
-        Out::of(&mut out)?,
+        (Out::of(&mut out)?, Some(Out::of(&mut lse)?)),
     )?;
-    Ok(out.to_kind(Kind::Float))
+    Ok([out.to_kind(Kind::Float), lse])
 }
 
 /// Heads, KV heads and head size.
@@ -154,15 +158,16 @@ proptest! {
         let shape = AttentionShape { layers: 1, heads, kv_heads, dim };
         let filled = fill(shape, &groups).map_err(TestCaseError::fail)?;
         let rule = ScoreConfig { window, cap, ..ScoreConfig::plain(dim) };
-        let mut expected = Panels::new(heads * dim);
-        attend(&filled.cache, 0, &filled.queries, &filled.places, &rule, &mut expected);
+        let (mut expected, mut lse) = (Panels::new(heads * dim), Panels::new(heads));
+        attend(&filled.cache, 0, &filled.queries, &filled.places, &rule, &mut expected, Some(&mut lse));
         let expected = Tensor::from_slice(&expected.to_rows());
         // Every sample had a position before the first step.
         let shortest = filled.places.iter().map(|place| place.own.len).min().unwrap_or(1);
         let done = steps.min(shortest - 1);
-        let ours = by_kernel(&filled, &rule, done, Kind::Float).map_err(TestCaseError::fail)?;
+        let [ours, our_lse] = by_kernel(&filled, &rule, done, Kind::Float).map_err(TestCaseError::fail)?;
+        prop_assert!(our_lse.allclose(&Tensor::from_slice(&lse.to_rows()), 1e-5, 2e-5, false));
         prop_assert!(ours.allclose(&expected, 1e-5, 2e-5, false), "{:?}", (ours - &expected).abs().max());
-        let half = by_kernel(&filled, &rule, done, Kind::BFloat16).map_err(TestCaseError::fail)?;
+        let [half, _] = by_kernel(&filled, &rule, done, Kind::BFloat16).map_err(TestCaseError::fail)?;
         prop_assert!(half.allclose(&expected, 0.05, 0.1, false), "{:?}", (half - &expected).abs().max());
     }
 }
@@ -222,7 +227,7 @@ fn beyond_the_last_step_nothing_is_written() -> Result<(), String> {
             layers.layer(0),
             scratch,
             Span::of(&queries)?,
-            to,
+            (to, None),
         )?;
         let expected = if written { 1.0 } else { 7.0 };
         assert_eq!(out, numbers(16) * expected, "step {done}");

@@ -39,6 +39,8 @@ struct Attend {
     float *parts;
     // Shaped like `queries`.
     Floats out;
+    // [rows, kv_heads * group_size]: the log-sum-exp of the scores; null if nobody reads it.
+    float *lse;
     i64 kv_heads, group_size, dim;
     float scale;
     // Soft cap; infinite for none.
@@ -177,6 +179,7 @@ KERNEL(attention_join, attention::THREADS, attention::Attend) {
         return sum;
     };
     const float norm = weighted(dim);
+    if (a.lse && lane == 0) a.lse[i64(blockIdx.x) * heads + head] = row.count > 0 ? top + logf(norm) : 0;
     for (int d = lane; d < dim; d += WARP) {
         a.out.set((i64(blockIdx.x) * heads + head) * dim + d, row.count > 0 ? weighted(d) / norm : 0);
     }

@@ -167,6 +167,8 @@ fn floats(lanes: &mut [Lanes]) -> &mut [f32] {
 }
 
 /// `softmax(q kᵀ · scale) v` for every token: `queries` as [`store`] wrote them, `out` `[tokens, heads · dim]`.
+///
+/// `lse`, `[places, heads]`, gets the log-sum-exp of each head's scores.
 pub fn attend(
     cache: &KvCache,
     layer: usize,
@@ -174,6 +176,7 @@ pub fn attend(
     places: &[TokenSlot],
     rule: &ScoreConfig,
     out: &mut Panels,
+    lse: Option<&mut Panels>,
 ) {
     let AttentionShape {
         heads,
@@ -187,6 +190,11 @@ pub fn attend(
     assert_eq!(out.features(), width, "the output's features");
     out.resize(places.len());
     let floats = SharedSlice::new(out.floats_mut());
+    let lse = lse.map(|lse| {
+        lse.widen(heads);
+        lse.resize(places.len());
+        SharedSlice::new(lse.floats_mut())
+    });
     // One work item per panel and KV head: rows of a group read the same prompt, and items write different cache lines.
     for_each(places.len().div_ceil(LANES) * kv_heads, |item| {
         let (p, head) = (item / kv_heads, item % kv_heads);
@@ -201,6 +209,12 @@ pub fn attend(
                 let at = Panels::index(width, r, head * group_size * dim + i);
                 // SAFETY: a row's features of a head are this item's alone.
                 unsafe { floats.write(at, value) };
+            }
+            if let Some(lse) = lse {
+                for (h, (top, sum)) in (head * group_size..).zip(&work.sums_of_exp) {
+                    // SAFETY: as above.
+                    unsafe { lse.write(Panels::index(heads, r, h), top + sum.ln()) };
+                }
             }
         }
     });
@@ -217,6 +231,8 @@ struct Workspace {
     sums: Vec<Lanes>,
     /// `[group_size, dim]`.
     result: Vec<f32>,
+    /// Of each query head the largest scaled score m, and Σ exp(score − m).
+    sums_of_exp: Vec<(f32, f32)>,
 }
 
 impl Workspace {
@@ -228,6 +244,7 @@ impl Workspace {
             tiles: vec![Lanes::ZERO; group_size],
             sums: vec![Lanes::ZERO; group_size * dim.div_ceil(LANES)],
             result: vec![0.0; group_size * dim],
+            sums_of_exp: vec![(0.0, 0.0); group_size],
         }
     }
 
@@ -278,15 +295,15 @@ impl Workspace {
 
         // Soft-capped scores are already scaled.
         let scale = rule.cap.map_or(rule.scale, |_| 1.0);
-        let mut norms = vec![0f32; group_size];
-        for (h, norm) in norms.iter_mut().enumerate() {
-            let mut top = f32::NEG_INFINITY;
+        for (h, sum_of_exp) in self.sums_of_exp.iter_mut().enumerate() {
+            let (mut top, mut norm) = (f32::NEG_INFINITY, 0.0);
             each_span(&mut self.scores, group_size, spans.clone(), h, |scores| {
                 top = scores.iter().fold(top, |top, &s| top.max(s));
             });
             each_span(&mut self.scores, group_size, spans.clone(), h, |scores| {
-                *norm += exponentials(scores, scale, top);
+                norm += exponentials(scores, scale, top);
             });
+            *sum_of_exp = (top * scale, norm);
         }
 
         self.result.fill(0.0);
@@ -322,7 +339,7 @@ impl Workspace {
             }
             at += group_size * len;
         }
-        for (result, norm) in self.result.chunks_exact_mut(dim).zip(&norms) {
+        for (result, (_, norm)) in self.result.chunks_exact_mut(dim).zip(&self.sums_of_exp) {
             result.iter_mut().for_each(|r| *r /= norm);
         }
     }

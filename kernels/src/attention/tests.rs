@@ -131,7 +131,7 @@ fn prefill_then_decoding_equals_attention_of_the_whole_sequence() {
             .collect();
         let qkv = Panels::from_rows(&flat(&start), features);
         store(&mut cache, 1, &qkv, &places, Some(&rotary), &mut queries);
-        attend(&cache, 1, &queries, &places, &rule, &mut out);
+        attend(&cache, 1, &queries, &places, &rule, &mut out, None);
         check(out.to_rows(), 0, 0);
 
         for step in 0..more {
@@ -154,7 +154,7 @@ fn prefill_then_decoding_equals_attention_of_the_whole_sequence() {
                 .collect();
             let qkv = Panels::from_rows(&now, features);
             store(&mut cache, 1, &qkv, &places, Some(&rotary), &mut queries);
-            attend(&cache, 1, &queries, &places, &rule, &mut out);
+            attend(&cache, 1, &queries, &places, &rule, &mut out, None);
             for s in 0..samples {
                 check(out.row(s).collect(), s, prompt + step);
             }

@@ -84,7 +84,7 @@ impl States {
     pub fn advance(
         &mut self,
         layer: usize,
-        weights: &Weights<Vec<f32>>,
+        weights: &Weights<&[f32]>,
         slots: &[usize],
         projected: &Panels,
         out: &mut Panels,
@@ -190,13 +190,13 @@ fn runs(slots: &[usize]) -> impl Iterator<Item = std::ops::Range<usize>> {
 
 dispatch! {
     /// Updates a head's state with one row's token, and returns the head's output.
-    fn one_token(shape: &Delta, weights: &Weights<Vec<f32>>, head: usize, projected: &Panels, row: usize, state: &mut [f32]) -> Vec<f32> = body
+    fn one_token(shape: &Delta, weights: &Weights<&[f32]>, head: usize, projected: &Panels, row: usize, state: &mut [f32]) -> Vec<f32> = body
 }
 
 #[inline(always)]
 fn body<const FMA: bool>(
     shape: &Delta,
-    weights: &Weights<Vec<f32>>,
+    weights: &Weights<&[f32]>,
     head: usize,
     projected: &Panels,
     row: usize,

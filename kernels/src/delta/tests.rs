@@ -178,7 +178,7 @@ fn decoding_equals_the_recurrence_on_both_devices() -> Result<(), Box<dyn std::e
             let mut out = Panels::new(0);
             host.advance(
                 1,
-                &weights.map(floats),
+                &weights.map(floats).map(Vec::as_slice),
                 &slots,
                 &Panels::from_rows(&floats(&input), shape.width()),
                 &mut out,

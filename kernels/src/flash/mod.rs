@@ -51,6 +51,13 @@ pub fn serves(device: Device, kind: Kind, dim: usize) -> bool {
         && cuda::is_ampere_or_later(device)
 }
 
+impl Saved {
+    /// The log-sum-exp of each head's scores, f32 `[queries, heads]`.
+    pub fn lse(&self) -> Tensor {
+        self.lse.tr()
+    }
+}
+
 impl Sequences {
     /// Sequences with these query and key lengths. Scores are multiplied by `scale`; a query attends to at most `window` keys,
     /// its own included.
@@ -107,14 +114,32 @@ impl Sequences {
     }
 
     /// The gradients of queries, keys and values, given the output's gradient.
-    pub fn backward(&self, grad: &Tensor, [q, k, v]: [&Tensor; 3], saved: &Saved) -> [Tensor; 3] {
+    ///
+    /// `d_lse`, `[queries, heads]`, is the gradient of [`Saved::lse`]. FlashAttention takes none, but it reads the output only for
+    /// D = `grad` · out in dS = P ∘ (dP − D). So the output is shifted along `grad` until that product is D − `d_lse`. Where a
+    /// head's `grad` is 0, its `d_lse` must be 0 too.
+    pub fn backward(
+        &self,
+        grad: &Tensor,
+        d_lse: Option<&Tensor>,
+        [q, k, v]: [&Tensor; 3],
+        saved: &Saved,
+    ) -> [Tensor; 3] {
+        let shifted = d_lse.map(|d_lse| {
+            let grad = grad.to_kind(Kind::Float);
+            let squares = grad
+                .square()
+                .sum_dim_intlist(-1, false, Kind::Float)
+                .clamp_min(1e-36);
+            (&saved.out - grad * (d_lse / squares).unsqueeze(-1)).to_kind(saved.out.kind())
+        });
         let window = self.window.map(|window| window as i64 - 1);
         let (d_q, d_k, d_v) = Tensor::internal_flash_attention_backward(
             grad,
             q,
             k,
             v,
-            &saved.out,
+            shifted.as_ref().unwrap_or(&saved.out),
             &saved.lse,
             &self.queries,
             &self.keys,

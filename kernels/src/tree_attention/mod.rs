@@ -16,7 +16,7 @@ use crate::math::{exp, largest, sum_of};
 use crate::parallel::{SharedSlice, for_each};
 use crate::product::blocked::{Onto, Operand, Threads, multiply, ranges};
 use crate::simd::dispatch;
-use crate::slices::{AsF32, written};
+use crate::slices::{AsF32, slice_mut, written};
 
 /// Tokens per query block.
 const QUERIES: usize = 32;
@@ -71,29 +71,34 @@ impl TreeAttention {
     }
 
     /// Forward pass: `[tokens, heads · dim]` from `qkv`, `[tokens, (heads + 2 · kv_heads) · dim]` after RoPE.
-    pub fn forward(&self, qkv: &Tensor) -> Tensor {
+    ///
+    /// The second result is the log-sum-exp of each head's scores, f32 `[tokens, heads]`.
+    pub fn forward(&self, qkv: &Tensor) -> (Tensor, Tensor) {
         let numbers: &[f32] = &AsF32::of(qkv);
-        written(
-            &[self.tokens as i64, self.out_width() as i64],
-            qkv.kind(),
-            |out| {
-                let out = SharedSlice::new(out);
-                for_each(self.items(), |i| {
-                    WorkItem::new(self, i, numbers).forward(out)
-                });
-            },
-        )
+        let [out_shape, lse_shape] =
+            [self.out_width(), self.shape.heads].map(|width| [self.tokens as i64, width as i64]);
+        let mut lse = Tensor::empty(lse_shape, tch::kind::FLOAT_CPU);
+        let out = written(&out_shape, qkv.kind(), |out| {
+            let (out, lse) = (SharedSlice::new(out), SharedSlice::new(slice_mut(&mut lse)));
+            for_each(self.items(), |i| {
+                WorkItem::new(self, i, numbers).forward(out, lse)
+            });
+        });
+        (out, lse)
     }
 
-    /// Backward pass: the gradient of `qkv`, given that of the output.
-    pub fn backward(&self, qkv: &Tensor, d_out: &Tensor) -> Tensor {
+    /// Backward pass: the gradient of `qkv`, given those of the output and of the log-sum-exp.
+    pub fn backward(&self, qkv: &Tensor, d_out: &Tensor, d_lse: Option<&Tensor>) -> Tensor {
+        let d_lse = d_lse.map(AsF32::of);
+        let d_lse = d_lse.as_deref();
         let (numbers, d_out): (&[f32], &[f32]) = (&AsF32::of(qkv), &AsF32::of(d_out));
         let AttentionShape { kv_heads, dim, .. } = self.shape;
         written(&qkv.size(), qkv.kind(), |d_qkv| {
             let d_qkv = SharedSlice::new(d_qkv);
             let d_prefix = vec![OnceLock::new(); self.items()];
             for_each(self.items(), |i| {
-                d_prefix[i].get_or_init(|| WorkItem::new(self, i, numbers).backward(d_out, d_qkv));
+                d_prefix[i]
+                    .get_or_init(|| WorkItem::new(self, i, numbers).backward(d_out, d_lse, d_qkv));
             });
             // Prefix gradients are summed in branch order, whichever thread computed them.
             for_each(2 * kv_heads, |i| {
@@ -164,6 +169,7 @@ struct WorkItem<'a> {
     qkv: &'a [f32],
     queries: Columns,
     out: Columns,
+    lse: Columns,
     /// Columns of its keys and of its values.
     pair: [Columns; 2],
     /// Keys and values of all tokens that it attends to, `[positions, dim]`.
@@ -179,6 +185,8 @@ struct QueryBlock {
     seen: Range<usize>,
     /// `[rows, seen positions]`.
     probabilities: Vec<f32>,
+    /// Log-sum-exp of each row.
+    lse: Vec<f32>,
     /// Derivative of the soft cap at each score; empty without a cap.
     d_caps: Vec<f32>,
 }
@@ -208,28 +216,40 @@ impl<'a> WorkItem<'a> {
                 pitch: of.out_width(),
                 ..queries
             },
+            lse: Columns {
+                first: head * of.shape.group_size(),
+                count: of.shape.group_size(),
+                pitch: of.shape.heads,
+            },
             pair,
             keys,
             values,
         }
     }
 
-    fn forward(&self, out: SharedSlice<f32>) {
+    fn forward(&self, out: SharedSlice<f32>, all_lse: SharedSlice<f32>) {
         let dim = self.of.shape.dim;
         for tokens in ranges(self.branch.tokens.clone(), QUERIES) {
             let QueryBlock {
                 seen,
                 probabilities,
+                lse,
                 ..
             } = self.weights(&tokens);
             let mixed = Operand::row_major(&probabilities, seen.len() / dim)
                 .times(Operand::column_major(&self.values[seen], dim));
+            self.lse.scatter(&lse, all_lse, tokens.clone());
             self.out.scatter(&mixed, out, tokens);
         }
     }
 
     /// Writes the gradients of the branch's own tokens, and returns its terms of the prefix's key and value gradients.
-    fn backward(&self, d_out: &[f32], d_qkv: SharedSlice<f32>) -> [Vec<f32>; 2] {
+    fn backward(
+        &self,
+        d_out: &[f32],
+        d_lse: Option<&[f32]>,
+        d_qkv: SharedSlice<f32>,
+    ) -> [Vec<f32>; 2] {
         let dim = self.of.shape.dim;
         let mut d_pair = [(); 2].map(|()| vec![0.0; self.keys.len()]);
         for tokens in ranges(self.branch.tokens.clone(), QUERIES) {
@@ -238,15 +258,18 @@ impl<'a> WorkItem<'a> {
                 seen,
                 probabilities,
                 d_caps,
+                ..
             } = self.weights(&tokens);
             let (width, d_out) = (seen.len() / dim, self.out.gather(d_out, tokens.clone()));
             let mut d_scores = Operand::row_major(&d_out, dim)
                 .times(Operand::row_major(&self.values[seen.clone()], dim));
-            for (d, p) in d_scores
+            let d_lse = d_lse.map(|d_lse| self.lse.gather(d_lse, tokens.clone()));
+            let rows = d_scores
                 .chunks_exact_mut(width)
-                .zip(probabilities.chunks_exact(width))
-            {
-                let mean = sum_of(d, p, |d, p| d * p);
+                .zip(probabilities.chunks_exact(width));
+            for (row, (d, p)) in rows.enumerate() {
+                let mean =
+                    sum_of(d, p, |d, p| d * p) - d_lse.as_ref().map_or(0.0, |d_lse| d_lse[row]);
                 d.iter_mut()
                     .zip(p)
                     .for_each(|(d, p)| *d = (*d - mean) * p * self.of.rule.scale);
@@ -304,30 +327,36 @@ impl<'a> WorkItem<'a> {
             d_caps = scores.iter().map(|x| 1.0 - x * x).collect();
             scale = cap;
         }
+        let mut lse = vec![];
         for (r, row) in scores.chunks_exact_mut(end - first).enumerate() {
             let own = position + r / self.of.shape.group_size();
             let (from, to) = (oldest(own) - first, own + 1 - first);
             row[..from].fill(0.0);
-            softmax(&mut row[from..to], scale);
+            lse.push(softmax(&mut row[from..to], scale));
             row[to..].fill(0.0);
         }
         QueryBlock {
             queries,
             seen,
             probabilities: scores,
+            lse,
             d_caps,
         }
     }
 }
 
-dispatch! { fn softmax(x: &mut [f32], scale: f32) = softmax_body }
+dispatch! {
+    /// Softmax of `x · scale` in place; returns its log-sum-exp.
+    fn softmax(x: &mut [f32], scale: f32) -> f32 = softmax_body
+}
 
 #[inline(always)]
-fn softmax_body<const FMA: bool>(x: &mut [f32], scale: f32) {
+fn softmax_body<const FMA: bool>(x: &mut [f32], scale: f32) -> f32 {
     let top = largest(x);
     for x in x.iter_mut() {
         *x = exp::<FMA>((*x - top) * scale);
     }
     let share = 1.0 / sum_of(x, x, |x, _| x);
     x.iter_mut().for_each(|x| *x *= share);
+    top * scale - share.ln()
 }

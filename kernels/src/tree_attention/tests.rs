@@ -48,12 +48,14 @@ fn branches_attend_as_under_a_mask() {
         if let Some(cap) = cap.map(f64::from) {
             scores = (scores / cap).tanh() * cap;
         }
-        let probabilities = (scores + Tensor::from_slice(&mask).view([120, 120])).softmax(-1, None);
+        let scores = scores + Tensor::from_slice(&mask).view([120, 120]);
+        let (probabilities, lse) = (scores.softmax(-1, None), scores.logsumexp(-1, false).tr());
         let out = probabilities
             .bmm(&heads([8, 8, 8, 9, 9, 9]))
             .transpose(0, 1)
             .reshape([120, 60]);
-        (&out * &d_out).sum(None).backward();
+        let d_lse = numbers(3, &[120, 6]);
+        ((&out * &d_out).sum(None) + (&lse * &d_lse).sum(None)).backward();
 
         let ours = TreeAttention::new(
             shape,
@@ -65,7 +67,13 @@ fn branches_attend_as_under_a_mask() {
             &branches,
         );
         let single = qkv.detach().to_kind(Kind::Float);
-        assert_near(&ours.forward(&single), &out, 2e-6);
-        assert_near(&ours.backward(&single, &d_out), &qkv.grad(), 2e-6);
+        let (our_out, our_lse) = ours.forward(&single);
+        assert_near(&our_out, &out, 2e-6);
+        assert_near(&our_lse, &lse, 2e-6);
+        assert_near(
+            &ours.backward(&single, &d_out, Some(&d_lse)),
+            &qkv.grad(),
+            2e-6,
+        );
     }
 }

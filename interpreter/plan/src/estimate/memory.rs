@@ -311,6 +311,11 @@ pub(crate) fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
     let all = lora.targets.is_empty() || !lora.targets.iter().all(known);
     let rows = layers
         .iter()
+        .take(if shape.passes.has_frozen_experts {
+            4
+        } else {
+            layers.len()
+        })
         .filter(|(name, ..)| all || lora.targets.iter().any(|t| t.ends_with(name)))
         .fold(0u64, |sum, (_, input, output)| {
             sum.saturating_add(*input).saturating_add(*output)
@@ -505,6 +510,7 @@ mod tests {
         passes: PassShape {
             has_balance_loss: false,
             starts_from_adapter: false,
+            has_frozen_experts: false,
             chosen_experts: 0,
             qk_norm_inputs: 0,
             branch_norms: 0,

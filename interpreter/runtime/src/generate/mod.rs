@@ -5,19 +5,14 @@
 //! bit for bit.
 
 mod backend;
-mod decoder;
-mod ends;
+mod cpu;
+mod cuda;
 mod environment;
 mod external;
-mod feed_forward;
-mod gpu;
-mod mixer;
-mod network;
 mod pool;
 mod sampling;
 mod scheduler;
 mod uncached;
-mod weights;
 
 use std::sync::Arc;
 
@@ -31,7 +26,8 @@ use tch::Device;
 use crate::fault::{Fault, Result};
 use crate::model::{Dtype, Model};
 use crate::sizes::SIZES;
-use decoder::Decoder;
+use cpu::CpuBackend;
+use cuda::{CudaBackend, Turns};
 pub use environment::{EngineLoad, Environment, Observation, Turn};
 pub use external::External;
 use scheduler::{GenerationContext, Scheduler};
@@ -276,21 +272,19 @@ fn decode(
     // The cached decoders need all layers of the stage in memory, in f32 or bf16.
     let on_gpu = model.device() != Device::Cpu;
     let is_uncached =
-        model.dtype() == Dtype::F64 || model.is_sharded() || on_gpu && !gpu::serves(model);
+        model.dtype() == Dtype::F64 || model.is_sharded() || on_gpu && !model.has_cuda_decoder();
     let limit = request.sampling.max_tokens;
     let page = SIZES.page.unwrap_or(if on_gpu {
         kv_cache::gpu_page(limit)
     } else {
         kv_cache::SMALLEST_PAGE
     });
-    let turns = environment
-        .as_ref()
-        .map_or(gpu::Turns::One, |_| gpu::Turns::Several);
+    let turns = environment.as_ref().map_or(Turns::One, |_| Turns::Several);
     let most = (SIZES.cached_sequences * (request.longest_prompt() + limit + 1) as f64) as usize;
     let tokens = request.cache.tokens.min(most).min(match turns {
-        gpu::Turns::One => request.wanted(page),
+        Turns::One => request.wanted(page),
         // Replies have any length.
-        gpu::Turns::Several => usize::MAX,
+        Turns::Several => usize::MAX,
     });
     let request = &GenerationRequest {
         cache: CacheSize {
@@ -312,11 +306,11 @@ fn decode(
         return Scheduler::new(call, &mut Uncached::new(model, request), environment).run(poll);
     }
     if !on_gpu {
-        return Scheduler::new(call, &mut Decoder::new(model, request)?, environment).run(poll);
+        return Scheduler::new(call, &mut CpuBackend::new(model, request)?, environment).run(poll);
     }
-    let mut decoder = gpu::Decoder::new(model, request, page, turns)?;
+    let mut decoder = CudaBackend::new(model, request, page, turns)?;
     let generated = Scheduler::new(call, &mut decoder, environment).run(poll)?;
-    decoder.keep_recordings()?;
+    decoder.keep_graphs()?;
     Ok(generated)
 }
 

@@ -1,10 +1,8 @@
-//! Decoder models: shape, weights, forward, training pass, optimizer, saving.
+//! A rank's shard of a decoder: its flat parameter buffer, and everything that computes with it or stores it.
 //!
-//! One generic decoder described by [`Config`]: RMSNorm or LayerNorm, rotary or learned positions,
-//! grouped-query attention within a window or without, gated or plain MLP or a mixture of experts. Each
-//! family of checkpoints is an entry of a table of `rlhf-checkpoint`.
+//! `rlhf_checkpoint::layers` describes the layers, [`executors`] run that description, and [`ops`] are their operators.
 
-mod body;
+pub(crate) mod executors;
 pub(crate) mod io;
 mod lora;
 pub(crate) mod ops;
@@ -24,13 +22,13 @@ use tch::{Device, Kind, Tensor};
 
 use crate::fault::{Fault, Result};
 use lora::adapted::LocalAdapters;
-use ops::linear::{Matrix, Projection};
+use ops::linear::{Matrix, Weight};
 use parallel::zero::{Storage, ZeroShards};
 use params::nf4::FourBits;
 use params::offload::OffloadBuffer;
 use params::weights::Slot;
 
-pub(crate) use ops::{linear_backward, logits, logits_into, logits_kind, times};
+pub(crate) use ops::{linear_backward, logits, times};
 pub use rlhf_checkpoint::{Config, HeadKind, architecture, config, names};
 
 pub use io::fingerprint::fingerprint;
@@ -39,25 +37,22 @@ pub use io::rectangle::Rectangle;
 pub(crate) use io::save::{LazyTensor, write_tensors};
 pub use io::weight_files::WeightFiles;
 pub use lora::adapters::{AdapterMap, Adapters, BaseFormat, LoraConfig};
-pub(crate) use ops::embed_scale;
-pub(crate) use ops::gated_parts;
 pub use ops::lm_head::TokenScores;
-pub use ops::moe::RouterStats;
+pub use ops::router::RouterStats;
 pub use optim::adamw::{AdamW, MomentFormat};
 pub use optim::ema::Ema;
 pub use parallel::ownership::{ADAPTERS, OwnedPart, Replicas};
 pub use parallel::process_groups::{ConnectionLost, ProcessGroups, unwind_if_lost};
-pub use parallel::shard::{ModelShard, ShardIndex};
 pub use parallel::shard_map::{Buffer, ShardMap};
-pub use params::extent::{Extent, Replication};
 pub use params::init::WeightInit;
 pub use params::map::{ParameterMap, parameter_count};
-pub use params::weights::{Layer, Weights};
+pub use params::weights::Weights;
 pub use passes::language::LivePass;
 pub use passes::pack::{Packed, PrefixSharing};
 pub use passes::scalar::{ScalarPass, ScalarValues, ValuedStates};
+pub use rlhf_checkpoint::shard::ModelShard;
 
-/// The type that parameters and matrix products are in. Norms, softmax and losses are in f32 at least.
+/// The dtype of parameters and GEMMs. Norms, softmax and losses are in f32 at least.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dtype {
     /// 64-bit floating point, in which plans can be compared: nothing but the order of sums differs.
@@ -69,7 +64,7 @@ pub enum Dtype {
 }
 
 impl Dtype {
-    /// The same type in libtorch's words.
+    /// The dtype in libtorch.
     pub fn kind(self) -> Kind {
         match self {
             Dtype::F64 => Kind::Double,
@@ -78,7 +73,7 @@ impl Dtype {
         }
     }
 
-    /// The type of moments and exact weights: f32 at least.
+    /// The dtype of optimizer moments and master weights: f32 at least.
     pub fn wide(self) -> Dtype {
         match self {
             Dtype::F64 => Dtype::F64,
@@ -86,7 +81,7 @@ impl Dtype {
         }
     }
 
-    /// Bytes of one number.
+    /// Bytes of one element.
     pub fn bytes(self) -> usize {
         match self {
             Dtype::F64 => 8,
@@ -96,8 +91,8 @@ impl Dtype {
     }
 }
 
-/// State that remembers where the weights are in memory. The model only drops it when they move, so it need not know
-/// the type.
+/// CUDA graphs, which hold the weights' addresses. The model only drops them when the weights move, so it need not know
+/// their type.
 #[derive(Debug, Default)]
 pub struct DecodingCache(Mutex<Option<Box<dyn Any + Send>>>);
 
@@ -108,21 +103,18 @@ impl DecodingCache {
     }
 }
 
-/// Which part of a model a rank holds, and with whom it works.
+/// A rank's shard of a model, with its process groups and its device.
 #[derive(Clone, Debug)]
 pub struct ModelPart {
-    /// The part.
     pub shard: ModelShard,
-    /// The ranks that hold the others.
     pub groups: ProcessGroups,
-    /// Where its numbers are.
     pub device: Device,
-    /// How the matrices of its layers are held.
+    /// Storage of the layers' matrices.
     pub base: BaseFormat,
 }
 
 impl ModelPart {
-    /// All of it, alone, in the memory of the host.
+    /// The whole model on one rank, on the CPU.
     pub fn whole() -> ModelPart {
         ModelPart {
             shard: ModelShard::WHOLE,
@@ -132,7 +124,7 @@ impl ModelPart {
         }
     }
 
-    /// This rank's part in a mesh; none for a rank that is not in it. Every rank of the run asks for the same
+    /// This rank's shard in a mesh; none for a rank outside it. Every rank of the run asks for the same
     /// meshes in the same order.
     pub fn of(
         world: &dyn World,
@@ -142,7 +134,7 @@ impl ModelPart {
         let groups = ProcessGroups::new(world, mesh)?;
         let seat = mesh.coordinates(world.rank());
         Ok(groups.zip(seat).map(|(groups, seat)| ModelPart {
-            shard: ModelShard::at(mesh, seat),
+            shard: mesh.shard(seat),
             groups,
             device,
             base: BaseFormat::Full,
@@ -150,18 +142,16 @@ impl ModelPart {
     }
 }
 
-/// A decoder with a language head or a scalar one, or a part of it.
+/// A decoder with an LM head or a scalar head, or a shard of it.
 #[derive(Debug)]
 pub struct Model {
-    /// What decoding on a GPU keeps between calls.
+    /// CUDA graphs that decoding keeps between calls.
     pub decoding: Arc<DecodingCache>,
-    /// The shape of what is here.
+    /// The configuration of the whole model.
     pub config: Config,
-    /// Views of the parameters; without layers where replicas share them.
-    pub weights: Weights<Tensor, Projection>,
-    /// Which part of the whole this is.
+    /// Views of the parameters; without the layers under ZeRO-3.
+    pub weights: Weights<Tensor, Weight>,
     pub shard: ModelShard,
-    /// The ranks that have the others.
     pub groups: ProcessGroups,
     /// Tokens above which a training pass recomputes its activations, also where its layout keeps them.
     pub recompute_above: usize,
@@ -169,24 +159,23 @@ pub struct Model {
     zero_shards: ZeroShards,
     flat: Tensor,
     gradient: Option<Tensor>,
-    /// How far the gradients of its layers are.
-    progress: params::gradients::Progress,
+    progress: params::gradients::Reduction,
     adapted: Option<Rc<LocalAdapters>>,
-    /// The layers, where they are not in `flat`.
+    /// The layers in NF4, which are then not in `flat`.
     four_bits: Option<Rc<FourBits>>,
-    /// Whether the numbers are those of another model too.
+    /// Whether `flat` is shared with another model.
     lent: bool,
     offload_buffer: OffloadBuffer,
     dtype: Dtype,
 }
 
 impl Model {
-    /// A model of the shape that `dir/config.json` describes, all weights drawn anew.
+    /// A model of the shape that `dir/config.json` describes, with randomly initialised weights.
     pub fn draw(dir: &Path, head: HeadKind, dtype: Dtype, draws: &WeightInit) -> Result<Model> {
         Model::draw_part(dir, head, dtype, draws, &ModelPart::whole())
     }
 
-    /// Draws a part of a model: the numbers that it has in the whole one.
+    /// Initialises a shard with the values that it has in the whole model.
     pub fn draw_part(
         dir: &Path,
         head: HeadKind,
@@ -201,7 +190,7 @@ impl Model {
         Ok(model)
     }
 
-    /// A model of this shape whose numbers mean nothing, but are as large as those of others.
+    /// A model filled with noise of realistic magnitude, for profiling.
     pub fn noise(config: &Config, dtype: Dtype, device: Device) -> Result<Model> {
         let part = ModelPart {
             device,
@@ -212,7 +201,7 @@ impl Model {
         Ok(model)
     }
 
-    /// A part of a model of this shape whose parameters have no values yet.
+    /// A shard whose parameters are uninitialised.
     pub fn blank(whole: &Config, dtype: Dtype, part: &ModelPart) -> Result<Model> {
         let parts = rlhf_plan::shape::ModelShape::of(whole)
             .ok()
@@ -242,7 +231,7 @@ impl Model {
         let model = Model {
             decoding: Arc::default(),
             weights: layout.weights.ends(|_| Tensor::new()),
-            config: part.shard.of(whole),
+            config: whole.clone(),
             shard: part.shard,
             groups: part.groups.clone(),
             layout: Arc::new(layout),
@@ -260,12 +249,12 @@ impl Model {
         Ok(model.viewed())
     }
 
-    /// The same part of a plain model of the same shape over other numbers.
+    /// This shard, without adapters or NF4, over another flat buffer.
     pub fn over(&self, flat: Tensor, dtype: Dtype) -> Model {
         self.with(self.zero_shards.clone(), flat, dtype).viewed()
     }
 
-    /// The same with another share of its layers, and without views yet.
+    /// This shard with other ZeRO shards and another buffer, and without views yet.
     fn with(&self, shares: ZeroShards, flat: Tensor, dtype: Dtype) -> Model {
         Model {
             decoding: Arc::default(),
@@ -292,7 +281,7 @@ impl Model {
         self
     }
 
-    /// How [`Model::flat`] lies.
+    /// The layout of [`Model::flat`].
     fn storage(&self) -> Storage {
         match self.four_bits {
             Some(_) => Storage::Sharded,
@@ -300,7 +289,7 @@ impl Model {
         }
     }
 
-    /// Makes [`Model::weights`] views of where the numbers are now.
+    /// Points [`Model::weights`] at the current buffers.
     fn view(&mut self) {
         let end = |slot: &Slot| {
             self.zero_shards
@@ -311,7 +300,7 @@ impl Model {
         if !self.is_sharded() {
             weights
                 .layers
-                .extend((0..self.config.layers).map(|i| self.layer_in(i, &self.flat, 0)));
+                .extend((0..self.layout.layers.len()).map(|i| self.layer_in(i, &self.flat, 0)));
         }
         if let Some(adapted) = &self.adapted
             && let Some(head) = &adapted.head
@@ -321,24 +310,26 @@ impl Model {
         self.weights = weights;
     }
 
-    /// A layer in a buffer that begins with element `start` of the layout, unless it is held in four bits.
-    fn layer_in(&self, index: usize, buffer: &Tensor, start: i64) -> Layer<Tensor, Projection> {
-        let held = |slot: &Slot| match &self.four_bits {
-            Some(layers) => layers.at(slot),
-            None => Matrix::Dense(slot.back(start).view(buffer)),
-        };
-        let projection = |slot: &Slot, _| Projection {
-            matrix: held(slot),
+    /// Views of a layer's parameters in a buffer that begins at element `start` of the layout, unless they are in NF4.
+    fn layer_in(&self, index: usize, buffer: &Tensor, start: i64) -> Vec<Weight> {
+        let weight = |slot: &Slot| Weight {
+            matrix: match &self.four_bits {
+                Some(layers) => layers.at(slot),
+                None => Matrix::Dense(slot.back(start).view(buffer)),
+            },
             term: self
                 .adapted
                 .as_ref()
                 .and_then(|adapted| adapted.term(slot, &adapted.working)),
         };
-        self.layout.weights.layers[index].map(&|slot| held(slot).dense(), &projection)
+        self.layout.weights.layers[index]
+            .iter()
+            .map(weight)
+            .collect()
     }
 
-    /// The parameters as they were loaded, frozen, for a model that nothing trains: the base of an adapted
-    /// model is shared, in another case they are copied.
+    /// A frozen reference with the parameters as they were loaded. It shares the base of a model with adapters, and copies any
+    /// other.
     pub fn anchor(&self, dtype: Dtype) -> Model {
         if self.is_plain() || dtype != self.dtype {
             return self.snapshot_in(dtype);
@@ -352,7 +343,7 @@ impl Model {
         .viewed()
     }
 
-    /// The same among ranks that hold it alike, and share their work in another way.
+    /// This shard with other process groups, which shard it in the same way.
     pub fn with_groups(self, groups: &ProcessGroups) -> Model {
         Model {
             groups: groups.clone(),
@@ -360,7 +351,7 @@ impl Model {
         }
     }
 
-    /// A plain copy of the parameters as they are now, in a type of its own.
+    /// A plain copy of the parameters as they are now, in another dtype.
     pub fn snapshot_in(&self, dtype: Dtype) -> Model {
         self.over(self.merged(dtype, self.device()), dtype)
     }
@@ -370,24 +361,24 @@ impl Model {
         self.snapshot_in(self.dtype)
     }
 
-    /// All parameters, one after another in the order of [`Model::layout`]; where replicas share layers, those
-    /// that are not in one and the own part of each. Adapters and layers in four bits are not among them.
+    /// The flat buffer of parameters, in the order of [`Model::layout`]. Under ZeRO-3 it holds those outside the layers, then
+    /// the local shard of each layer. Adapters and NF4 layers are not in it.
     pub fn flat(&self) -> &Tensor {
         &self.flat
     }
 
-    /// The gradient added up since the last optimizer step, f32 at least, in the order of [`Model::flat`] unless it has
+    /// The gradient accumulated since the last optimizer step, f32 at least, in the order of [`Model::flat`] unless it has
     /// adapters; none before the first backward pass.
     pub fn gradient(&self) -> Option<&Tensor> {
         self.gradient.as_ref()
     }
 
-    /// What an optimizer changes: all parameters, or the numbers of the adapters.
+    /// The trainable parameters: the flat buffer, or the adapters.
     pub fn trained(&self) -> &Tensor {
         self.adapters().map_or(&self.flat, Adapters::flat)
     }
 
-    /// Follows a change of [`Model::trained`], and begins a new gradient.
+    /// Propagates an update of [`Model::trained`] to the working copies and the replicas, and zeroes the gradient.
     pub fn after_step(&mut self) {
         match &self.adapted {
             Some(adapted) => adapted.refresh(),
@@ -398,15 +389,15 @@ impl Model {
         }
     }
 
-    /// Drops the gradient that passes have added up, without an update. All ranks of the mesh take part.
+    /// Drops the gradient that passes have accumulated, without an update. All ranks of the mesh take part.
     pub fn discard_gradient(&mut self) {
         drop(self.settled_gradient());
         self.after_step();
     }
 
-    /// Moves all numbers to a device; `changed` says whether they may be others than when they last came from the host.
+    /// Moves the weights to a device. `changed` says whether they may differ from their last offloaded copy.
     ///
-    /// A gradient goes, as it is zero between calls. A model with adapters and the frozen one that shares its base stay
+    /// The gradient is freed, as it is zero between calls. A model with adapters and the frozen one that shares its base stay
     /// where they are: moved, each would have a base of its own.
     pub fn place(&mut self, device: Device, changed: bool) {
         if self.device() == device || self.lent || !self.is_plain() {
@@ -418,17 +409,17 @@ impl Model {
         self.view();
     }
 
-    /// Where each parameter lies.
+    /// The slots of the parameters.
     pub fn layout(&self) -> &ParameterMap {
         &self.layout
     }
 
-    /// Where the parameters are. Tokens enter a pass from the memory of the host, and numbers leave it to there.
+    /// The parameters' device. A pass takes its tokens from the host and returns its results there.
     pub fn device(&self) -> Device {
         self.flat.device()
     }
 
-    /// The type of the parameters.
+    /// The dtype of the parameters.
     pub fn dtype(&self) -> Dtype {
         self.dtype
     }

@@ -12,7 +12,7 @@ use rlhf_plan::program::CopyId;
 
 use super::*;
 use crate::exec::messages::HEADER;
-use crate::model::{Dtype, Model, ModelPart, ModelShard};
+use crate::model::{Dtype, Model, ModelPart};
 
 const RANKS: usize = 8;
 
@@ -47,7 +47,7 @@ fn layouts() -> Vec<Mesh> {
 fn held(mesh: &Mesh, rank: usize) -> Option<Tensor> {
     let seat = mesh.coordinates(rank)?;
     let part = ModelPart {
-        shard: ModelShard::at(mesh, seat),
+        shard: mesh.shard(seat),
         ..ModelPart::whole()
     };
     let model = Model::load_part(&fixture(), Dtype::F32, &part).expect("a model");

@@ -1,14 +1,14 @@
 //! Loading a checkpoint: maps its tensors to parameters and reads a rank's shard of each.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
 use rlhf_base::progress;
-use rlhf_checkpoint::adapter::STACKED;
 use rlhf_checkpoint::composite;
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};
+use crate::model::ModelShard;
 use crate::model::architecture::{SCALAR_HEAD, classification};
 use crate::model::config::Config;
 use crate::model::io::checkpoint_tensor::{CheckpointTensor, INCOMPLETE};
@@ -17,9 +17,8 @@ use crate::model::io::tensor_order::FormLayout as _;
 use crate::model::io::weight_files::{SavedTensor, TensorSource, WeightFiles};
 use crate::model::lora::merge_loss::MergeLoss;
 use crate::model::lora::peft::PeftAdapter;
-use crate::model::parallel::shard::ModelShard;
 use crate::model::params::map::ParameterMap;
-use crate::model::params::weights::Parameter;
+use crate::model::params::weights::{Parameter, StackEntry};
 use crate::model::params::{init, nf4};
 use crate::model::{BaseFormat, Buffer, Dtype, HeadKind, Model, ModelPart, WeightInit};
 
@@ -57,8 +56,21 @@ pub struct Checkpoint {
 /// The tensor that holds a parameter.
 struct Location {
     tensor: CheckpointTensor,
-    /// For stacked experts: the index of the parameter's matrix in the tensor, and the matrices per expert.
-    block: Option<(usize, i64)>,
+    /// Whether the tensor stacks all experts of a layer.
+    is_stacked: bool,
+}
+
+impl Location {
+    fn stack<'p>(&self, parameter: &'p Parameter) -> Option<&'p StackEntry> {
+        parameter.stack.as_ref().filter(|_| self.is_stacked)
+    }
+
+    /// The shape of the tensor that holds a parameter.
+    fn shape(&self, parameter: &Parameter) -> Vec<i64> {
+        let alone = || parameter.form.shape(&parameter.extent.whole);
+        self.stack(parameter)
+            .map_or_else(alone, |stack| stack.shape.clone())
+    }
 }
 
 impl Checkpoint {
@@ -189,26 +201,19 @@ impl Checkpoint {
             None => composite::module_name(self.config.within, name),
         };
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
-        let mut tensors: Vec<SavedTensor> = vec![];
-        for mut tensor in SavedTensor::of_decoder(whole, &layout, dtype) {
-            let stack = self
-                .locations
-                .get(&tensor.name)
-                .filter(|location| location.block.is_some());
-            tensor.name = stored_name(&tensor.name);
-            if let (Some(location), TensorSource::Parameters(own)) = (stack, &tensor.source) {
-                // The model orders experts as the stacked tensor does.
-                if let Some(SavedTensor {
-                    source: TensorSource::Parameters(earlier),
-                    ..
-                }) = tensors.last_mut().filter(|last| last.name == tensor.name)
-                {
-                    earlier.extend(own);
-                    continue;
+        let is_stacked = |name: &str| {
+            self.locations
+                .get(name)
+                .is_some_and(|location| location.is_stacked)
+        };
+        let mut tensors = SavedTensor::of_decoder(whole, &layout, dtype, is_stacked);
+        for tensor in &mut tensors {
+            tensor.name = match &tensor.source {
+                TensorSource::Parameters(indices) => {
+                    stored_name(&layout.parameters[indices[0]].name)
                 }
-                tensor.shape = self.shape(&layout.parameters[own[0]], location);
-            }
-            tensors.push(tensor);
+                _ => stored_name(&tensor.name),
+            };
         }
         for tensor in self.others {
             tensors.push(SavedTensor {
@@ -337,29 +342,14 @@ impl Checkpoint {
         wanted: &Rectangle,
     ) -> Result<Tensor> {
         let whole = &parameter.extent.whole;
-        location.tensor.expect(&self.shape(parameter, location))?;
-        let first = location
-            .block
-            .map_or(0, |(index, _)| index as i64 * whole.iter().product::<i64>());
+        location.tensor.expect(&location.shape(parameter))?;
+        let index = location.stack(parameter).map_or(0, |stack| stack.index);
+        let first = index as i64 * whole.iter().product::<i64>();
         parameter
             .form
             .read_rectangle(whole, wanted, |columns, stored| {
                 location.tensor.rectangle((first, columns), stored)
             })
-    }
-
-    /// The shape of the tensor that holds a parameter.
-    fn shape(&self, parameter: &Parameter, location: &Location) -> Vec<i64> {
-        match (
-            location.block,
-            &self.config.routing,
-            &parameter.extent.whole[..],
-        ) {
-            (Some((_, each)), Some(routing), &[rows, columns]) => {
-                vec![routing.experts as i64, each * rows, columns]
-            }
-            (.., shape) => parameter.form.shape(shape),
-        }
     }
 
     fn read_choice_biases(&mut self) -> Result<()> {
@@ -382,37 +372,6 @@ impl Checkpoint {
         Ok(())
     }
 
-    /// The parameters in a tensor, under their unstacked names: the tensor itself, or the matrices of all experts.
-    fn contents(&self, tensor: &CheckpointTensor) -> Vec<(String, Location)> {
-        let name = tensor.name.as_str();
-        let location = |block| Location {
-            tensor: tensor.clone(),
-            block,
-        };
-        let stacked = || {
-            let (names, routing) = self
-                .config
-                .family
-                .names
-                .experts
-                .as_ref()
-                .zip(self.config.routing.as_ref())?;
-            let (start, own) = STACKED
-                .iter()
-                .find_map(|(end, own)| Some((name.strip_suffix(end)?, *own)))?;
-            let all = (0..routing.experts).flat_map(|e| {
-                own.iter()
-                    .map(move |p| format!("{start}{e}.{}.weight", names.projections[*p]))
-            });
-            Some(
-                all.zip(0..)
-                    .map(|(name, i)| (name, location(Some((i, own.len() as i64)))))
-                    .collect(),
-            )
-        };
-        stacked().unwrap_or_else(|| vec![(name.into(), location(None))])
-    }
-
     /// The location of a parameter; for a tied embedding or head, of the other one if only that is stored.
     fn location(&self, name: &str) -> Option<&Location> {
         let names = self.config.family.names;
@@ -431,18 +390,28 @@ impl Checkpoint {
     fn locate_parameters(&mut self) -> Result<()> {
         let names = self.config.family.names;
         let layout = ParameterMap::new(&self.config, &ModelShard::WHOLE);
-        let parameters = layout.parameters.iter().map(|p| p.name.clone());
         // An unused head may be stored.
-        let spare = format!("{}.weight", names.head);
-        let known: HashSet<String> = parameters
-            .chain([spare])
-            .chain(
-                self.config
-                    .choice_biases()
-                    .into_iter()
-                    .map(|(_, name)| name),
-            )
-            .collect();
+        let (spare, biases) = (
+            format!("{}.weight", names.head),
+            self.config.choice_biases(),
+        );
+        let alone = layout
+            .parameters
+            .iter()
+            .map(|p| &p.name)
+            .chain([&spare])
+            .chain(biases.iter().map(|(_, name)| name));
+        // The parameters in each tensor that a checkpoint may have.
+        let mut contents: HashMap<&str, Vec<&str>> =
+            alone.map(|name| (&name[..], vec![&name[..]])).collect();
+        for parameter in &layout.parameters {
+            if let Some(stack) = &parameter.stack {
+                contents
+                    .entry(&stack.name)
+                    .or_default()
+                    .push(&parameter.name);
+            }
+        }
         let mut unknown = vec![];
         for tensor in CheckpointTensor::list(&self.dir)? {
             let name = &tensor.name;
@@ -450,18 +419,22 @@ impl Checkpoint {
                 self.others.push(tensor);
                 continue;
             }
-            for (own, location) in self.contents(&tensor) {
-                let Some(full) = full_name(&own, names.body, |name| known.contains(name)) else {
-                    let ignored = names.ignored.iter().any(|end| name.ends_with(end))
-                        || self.config.is_ahead(name);
-                    if !ignored && !name.starts_with(VALUE_HEAD) {
-                        unknown.push(name.clone());
-                    }
-                    break;
+            let Some(full) = full_name(name, names.body, |name| contents.contains_key(name)) else {
+                let is_ignored = names.ignored.iter().any(|end| name.ends_with(end))
+                    || self.config.is_ahead(name);
+                if !is_ignored && !name.starts_with(VALUE_HEAD) {
+                    unknown.push(name.clone());
+                }
+                continue;
+            };
+            for &parameter in &contents[&full[..]] {
+                let location = Location {
+                    tensor: tensor.clone(),
+                    is_stacked: parameter != full,
                 };
-                match self.locations.get(&full) {
-                    Some(first) => expect_same(&full, &first.tensor, &tensor)?,
-                    None => drop(self.locations.insert(full, location)),
+                match self.locations.get(parameter) {
+                    Some(first) => expect_same(parameter, &first.tensor, &tensor)?,
+                    None => drop(self.locations.insert(parameter.into(), location)),
                 }
             }
         }
@@ -508,11 +481,18 @@ impl Checkpoint {
             let name = parameter.name.as_str();
             let is_replaced = self.peft.as_ref().is_some_and(|c| c.replaces(name));
             match self.location(name) {
-                Some(location) => location.tensor.expect(&self.shape(parameter, location))?,
+                Some(location) => location.tensor.expect(&location.shape(parameter))?,
                 None if is_replaced || drawn == Some(name) => {}
-                None => missing.push(name),
+                None => missing.push(
+                    parameter
+                        .stack
+                        .as_ref()
+                        .filter(|stack| stack.is_required)
+                        .map_or(name, |stack| &stack.name),
+                ),
             }
         }
+        missing.dedup();
         let Some(first) = missing.first() else {
             return Ok(());
         };

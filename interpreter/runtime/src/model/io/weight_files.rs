@@ -46,22 +46,42 @@ pub(crate) enum TensorSource {
 }
 
 impl SavedTensor {
-    /// The tensors of a decoder, under its family's names.
+    /// The tensors of a decoder, under its family's names. Experts are stacked where transformers requires that, and where
+    /// `is_stacked` says so of their parameters.
     pub(crate) fn of_decoder(
         whole: &Config,
         layout: &ParameterMap,
         dtype: Dtype,
+        is_stacked: impl Fn(&str) -> bool,
     ) -> Vec<SavedTensor> {
-        let parameters = layout
-            .parameters
-            .iter()
-            .enumerate()
-            .map(|(index, parameter)| SavedTensor {
-                name: parameter.name.clone(),
-                kind: dtype.kind(),
-                shape: parameter.form.shape(&parameter.slot.shape),
-                source: TensorSource::Parameters(vec![index]),
-            });
+        let mut parameters: Vec<SavedTensor> = vec![];
+        for (index, parameter) in layout.parameters.iter().enumerate() {
+            let stack = parameter
+                .stack
+                .as_ref()
+                .filter(|stack| stack.is_required || is_stacked(&parameter.name));
+            let (name, shape) = match stack {
+                Some(stack) => (stack.name.clone(), stack.shape.clone()),
+                None => (
+                    parameter.name.clone(),
+                    parameter.form.shape(&parameter.slot.shape),
+                ),
+            };
+            // The model orders experts as the stacked tensor does.
+            match parameters
+                .last_mut()
+                .filter(|last| last.name == name)
+                .map(|last| &mut last.source)
+            {
+                Some(TensorSource::Parameters(earlier)) => earlier.push(index),
+                _ => parameters.push(SavedTensor {
+                    name,
+                    kind: dtype.kind(),
+                    shape,
+                    source: TensorSource::Parameters(vec![index]),
+                }),
+            }
+        }
         let biases = whole
             .choice_biases()
             .into_iter()
@@ -76,7 +96,7 @@ impl SavedTensor {
                     source: TensorSource::Constant(biases),
                 })
             });
-        parameters.chain(biases).collect()
+        parameters.into_iter().chain(biases).collect()
     }
 
     fn bytes(&self) -> u64 {
@@ -88,7 +108,7 @@ impl WeightFiles {
     /// The files of a decoder alone, for `writers` ranks to write. A tied head is not stored twice.
     pub fn new(whole: &Config, dtype: Dtype, writers: usize) -> WeightFiles {
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
-        let tensors = SavedTensor::of_decoder(whole, &layout, dtype);
+        let tensors = SavedTensor::of_decoder(whole, &layout, dtype, |_| false);
         WeightFiles::of(layout, tensors, writers)
     }
 

@@ -1,11 +1,11 @@
 //! LoRA on a model shard: the low-rank terms that passes add to the frozen base, the reduction of their gradients to the adapters,
 //! and merging.
 
-use std::cell::RefCell;
 use std::collections::HashMap;
 use std::path::Path;
 use std::rc::Rc;
 
+use rlhf_checkpoint::layers::{Replication, Role};
 use rlhf_comm::Combine;
 use tch::{Device, Kind, Tensor};
 
@@ -13,10 +13,10 @@ use crate::fault::Result;
 use crate::model::lora::adapters::{AdapterMap, Adapters, TargetModule};
 use crate::model::lora::merge_loss::MergeLoss;
 use crate::model::lora::peft::PeftAdapter;
-use crate::model::ops::linear::Term;
+use crate::model::ops::linear::LoraTerm;
 use crate::model::ops::wide;
 use crate::model::parallel::zero::{Storage, length};
-use crate::model::params::extent::Replication;
+use crate::model::params::extent::SliceTensor as _;
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::{Cursor, Parameter, Slot};
 use crate::model::{Config, Dtype, LoraConfig, Model, WeightInit, unwind_if_lost};
@@ -81,7 +81,7 @@ impl WorkingCopyLink {
             master: rectangle(master),
             working: rectangle(working),
             scale,
-            counted: rows.held != Replication::Alike || rows.counted,
+            counted: rows.replication != Replication::Replicated || rows.is_primary,
         }
     }
 }
@@ -95,14 +95,10 @@ impl LocalAdapters {
             .map(|target| target.weight.clone())
             .zip(0..)
             .collect();
-        let matrices = RefCell::new(vec![]);
-        for layer in &layout.weights.layers {
-            layer.map(&|_| (), &|slot, stacked| {
-                matrices.borrow_mut().push((slot, stacked))
-            });
-        }
+        let params = (0..layout.layers.len()).flat_map(|layer| layout.params(layer));
         let (mut cursor, mut terms, mut links) = (Cursor(0), HashMap::new(), vec![]);
-        for (slot, stacked) in matrices.into_inner() {
+        for (param, slot) in params.filter(|(param, _)| param.role == Role::Linear) {
+            let stacked = param.stacked() as i64;
             let row = |p: &Parameter| (p.slot.offset - slot.offset) / slot.shape[1];
             let mut experts = vec![vec![]; stacked as usize];
             for parameter in layout.within(slot) {
@@ -156,9 +152,9 @@ impl LocalAdapters {
     }
 
     /// The low-rank term of the projection at `slot`, in a buffer laid out like [`LocalAdapters::working`].
-    pub(crate) fn term(&self, slot: &Slot, buffer: &Tensor) -> Option<Term> {
+    pub(crate) fn term(&self, slot: &Slot, buffer: &Tensor) -> Option<LoraTerm> {
         let [a, b] = self.terms.get(&slot.offset)?;
-        Some(Term {
+        Some(LoraTerm {
             a: a.view(buffer),
             b: b.view(buffer),
         })

@@ -5,6 +5,7 @@
 
 use rlhf_checkpoint::adapter::is_named;
 use rlhf_checkpoint::composite::module_name;
+use rlhf_checkpoint::layers::Role;
 use tch::Tensor;
 
 use crate::fault::{Fault, Result};
@@ -75,7 +76,7 @@ impl AdapterMap {
     /// target that matches no linear layer of `model`.
     pub fn new(whole: &Config, lora: &LoraConfig, model: &str) -> Result<AdapterMap> {
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
-        let linears = linears(whole, &layout);
+        let linears = linears(&layout);
         let mut cursor = Cursor(0);
         let rank = lora.rank as i64;
         let targets: Vec<TargetModule> = linears
@@ -139,18 +140,11 @@ impl Adapters {
 }
 
 /// The linear layers of the body by module, with their weights.
-pub(crate) fn linears<'l>(
-    config: &Config,
-    layout: &'l ParameterMap,
-) -> Vec<(&'l str, &'l Parameter)> {
-    let linear = |p: &'l Parameter| {
-        let inside = p.name.starts_with(config.family.names.layer)
-            && p.slot.shape.len() == 2
-            && p.form != Form::Taps;
-        let module = p.name.strip_suffix(".weight").filter(|_| inside)?;
-        Some((module, p))
-    };
-    layout.parameters.iter().filter_map(linear).collect()
+pub(crate) fn linears(layout: &ParameterMap) -> Vec<(&str, &Parameter)> {
+    let weights = layout.parameters.iter().filter(|p| p.role == Role::Linear);
+    weights
+        .filter_map(|p| Some((p.name.strip_suffix(".weight")?, p)))
+        .collect()
 }
 
 fn last(module: &str) -> &str {

@@ -11,11 +11,11 @@ use rlhf_checkpoint::names::Form;
 use tch::{Kind, Tensor};
 
 use crate::fault::{Fault, Result};
+use crate::model::ModelShard;
 use crate::model::config::Config;
 use crate::model::io::load::full_name;
 use crate::model::io::tensor_file::{RawTensor, SafetensorsFile};
 use crate::model::io::tensor_order::FormLayout as _;
-use crate::model::parallel::shard::ModelShard;
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::Parameter;
 use crate::model::{Adapters, Dtype};

@@ -209,7 +209,7 @@ impl AdapterMap {
     ) -> BTreeSet<&'t str> {
         let modules: HashSet<&str> = modules.map(|target| target.module.as_str()).collect();
         let layout = ParameterMap::new(&self.whole, &ModelShard::WHOLE);
-        let all = linears(&self.whole, &layout).into_iter();
+        let all = linears(&layout).into_iter();
         let all: Vec<String> = all
             .map(|(module, _)| module_name(self.whole.within, module))
             .collect();

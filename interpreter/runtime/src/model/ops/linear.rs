@@ -1,169 +1,211 @@
-//! A matrix of a layer as passes and decoding compute with it, and where its gradient goes.
+//! Linear layers on tensors, dense or NF4, with LoRA terms and their gradients.
 
+use rlhf_checkpoint::layers::LinearOp;
 use rlhf_kernels::nf4::Nf4;
 use rlhf_kernels::product::{add_product, product_onto};
 use tch::Tensor;
 
 use crate::model::ops::{biased, expect_kernel, times, variant, wide};
 
-/// `x ↦ x Wᵀ + x Aᵀ Bᵀ`.
+/// A parameter of a layer as ops compute with it: `W`, or `W + B A` with LoRA.
 #[derive(Debug)]
-pub struct Projection {
-    /// W, `[out, in]`.
+pub struct Weight {
     pub matrix: Matrix,
-    /// What adapters add.
-    pub term: Option<Term>,
+    pub term: Option<LoraTerm>,
 }
 
-/// How a matrix is held.
+/// The storage of a parameter.
 #[derive(Debug)]
 pub enum Matrix {
-    /// In the model's type.
+    /// In the model's dtype.
     Dense(Tensor),
-    /// In four bits, with room for it in the model's type. All matrices of a model have the same room, one at a time.
+    /// In NF4, with the workspace into which a model's matrices are dequantised one at a time.
     Nf4(Nf4, Tensor),
 }
 
-/// The adapters of all modules that a [`Projection`] joins, as one. Those of stacked experts are stacked too.
+/// The LoRA adapters of all modules that a [`Weight`] fuses. Those of stacked experts are stacked too.
 #[derive(Debug)]
-pub struct Term {
-    /// Their A, one below another, `[ranks, in]`.
+pub struct LoraTerm {
+    /// The modules' A, concatenated, `[ranks, in]`.
     pub a: Tensor,
-    /// Their B times alpha/rank, each in its module's rows and its A's columns, `[out, ranks]`.
+    /// Their B times alpha / rank, block-diagonal, `[out, ranks]`.
     pub b: Tensor,
 }
 
-/// Where a backward pass adds the gradient of a [`Projection`], in f32 at least.
+/// The buffer in which backward passes accumulate a [`Weight`]'s gradient, f32 at least.
 #[derive(Debug)]
 pub(crate) enum GradBuffer {
-    /// W is trained.
-    Matrix(Tensor),
-    /// W is frozen.
-    Term(Option<Term>),
+    /// Gradient of the parameter itself.
+    Dense(Tensor),
+    /// Gradient of the LoRA term of a frozen matrix, if it has one.
+    Lora(Option<LoraTerm>),
 }
 
-impl Projection {
-    /// `x · selfᵀ + bias`.
-    pub(crate) fn apply(&self, x: &Tensor, bias: Option<&Tensor>) -> Tensor {
-        biased(self.with_term(x, times(x, &self.matrix.dense().tr())), bias)
-    }
+/// A linear layer bound to its layer's parameters.
+#[derive(Clone, Copy)]
+pub(crate) struct Linear<'w> {
+    op: &'w LinearOp,
+    params: &'w [Weight],
+    /// The expert, and the number of stacked experts.
+    expert: [i64; 2],
+}
 
-    /// `x · selfᵀ` in f32 at least, from factors of that type: for a small matrix whose results are compared.
-    pub(crate) fn apply_wide(&self, x: &Tensor) -> Tensor {
-        let widened = |t: &Tensor| t.to_kind(wide(x.kind()));
-        self.with_term(x, times(&widened(x), &widened(&self.matrix.dense()).tr()))
-    }
-
-    /// `start + x · selfᵀ`.
-    pub(crate) fn onto(&self, start: &Tensor, x: &Tensor) -> Tensor {
-        self.with_term(x, product_onto(start, x, &self.matrix.dense().tr()))
-    }
-
-    fn with_term(&self, x: &Tensor, mut y: Tensor) -> Tensor {
-        if let Some(Term { a, b }) = &self.term {
-            add_product(&mut y, &times(x, &a.tr()), &b.tr());
+impl<'w> Linear<'w> {
+    pub fn new(op: &'w LinearOp, params: &'w [Weight]) -> Self {
+        Linear {
+            op,
+            params,
+            expert: [0, 1],
         }
-        y
     }
 
-    /// The gradient of its input, given that of its output.
-    pub(crate) fn backward_input(&self, d_y: &Tensor) -> Tensor {
-        let mut d_x = times(d_y, &self.matrix.dense());
-        if let Some(Term { a, b }) = &self.term {
-            add_product(&mut d_x, &times(d_y, b), a);
+    /// One of `count` stacked experts.
+    pub fn expert(self, index: usize, count: usize) -> Self {
+        let expert = [index as i64, count as i64];
+        Linear { expert, ..self }
+    }
+
+    /// W in the model's dtype. See [`Matrix::dense`].
+    pub fn matrix(&self) -> Tensor {
+        let (matrix, rows) = (&self.params[self.op.weight].matrix, self.op.outputs as i64);
+        match self.expert {
+            [_, 1] => matrix.dense(),
+            [index, _] => matrix.narrow(index * rows, rows).dense(),
+        }
+    }
+
+    pub fn term(&self) -> Option<LoraTerm> {
+        self.own_term(&self.params[self.op.weight].term)
+    }
+
+    pub fn bias(&self) -> Option<Tensor> {
+        Some(self.own_rows(&self.params[self.op.bias?].matrix.dense()))
+    }
+
+    /// `x Wᵀ`, without the bias.
+    pub fn product(&self, x: &Tensor) -> Tensor {
+        self.with_term(x, times(x, &self.matrix().tr()))
+    }
+
+    /// `x Wᵀ + b`, with the bias only on the rank that owns it.
+    pub fn forward(&self, x: &Tensor) -> Tensor {
+        biased(self.product(x), self.bias().filter(|_| self.op.owns_bias))
+    }
+
+    /// `x Wᵀ + b` computed in f32 at least, for router logits.
+    pub fn forward_wide(&self, x: &Tensor) -> Tensor {
+        let widened = |t: &Tensor| t.to_kind(wide(x.kind()));
+        let y = times(&widened(x), &widened(&self.matrix()).tr());
+        biased(self.with_term(x, y), self.bias())
+    }
+
+    /// `residual + x Wᵀ + b`, in one GEMM.
+    pub fn forward_onto(&self, residual: &Tensor, x: &Tensor) -> Tensor {
+        let y = product_onto(residual, x, &self.matrix().tr());
+        biased(self.with_term(x, y), self.bias())
+    }
+
+    /// The gradient of the input, given that of the output.
+    pub fn backward_input(&self, d_y: &Tensor) -> Tensor {
+        let mut d_x = times(d_y, &self.matrix());
+        if let Some(LoraTerm { a, b }) = self.term() {
+            add_product(&mut d_x, &times(d_y, &b), &a);
         }
         d_x
     }
 
-    /// Adds the gradients of what is trained of it, and of its bias.
-    pub(crate) fn add_gradient(
-        &self,
-        x: &Tensor,
-        d_y: &Tensor,
-        sink: &mut GradBuffer,
-        d_bias: Option<&mut Tensor>,
-    ) {
-        match sink {
-            GradBuffer::Matrix(d_matrix) => {
-                add_product(d_matrix, &d_y.tr(), x);
-                if let Some(d_bias) = d_bias {
-                    *d_bias += d_y.sum_dim_intlist(0, false, wide(d_y.kind()));
+    /// Accumulates the gradients of the weight and the bias, or of the LoRA term.
+    pub fn backward_weights(&self, grads: &[GradBuffer], x: &Tensor, d_y: &Tensor) {
+        match &grads[self.op.weight] {
+            GradBuffer::Dense(d_weight) => {
+                add_product(&mut self.own_rows(d_weight), &d_y.tr(), x);
+                if let Some(bias) = self.op.bias {
+                    let mut d_bias = self.own_rows(&grads[bias].dense());
+                    d_bias += d_y.sum_dim_intlist(0, false, wide(d_y.kind()));
                 }
             }
-            GradBuffer::Term(d_term) => {
-                if let (Some(Term { a, b }), Some(d_term)) = (&self.term, d_term) {
-                    add_product(&mut d_term.a, &times(d_y, b).tr(), x);
+            GradBuffer::Lora(d_term) => {
+                if let Some((LoraTerm { a, b }, mut d_term)) =
+                    self.term().zip(self.own_term(d_term))
+                {
+                    add_product(&mut d_term.a, &times(d_y, &b).tr(), x);
                     add_product(&mut d_term.b, &d_y.tr(), &times(x, &a.tr()));
                 }
             }
         }
     }
 
-    /// That of one of `count` stacked experts.
-    pub(crate) fn expert(&self, e: usize, count: usize) -> Projection {
-        Projection {
-            matrix: self.matrix.expert(e, count),
-            term: self.term.as_ref().map(|term| term.expert(e, count)),
+    /// Accumulates the gradients of the parameters and returns that of `x`.
+    pub fn backward(&self, grads: &[GradBuffer], x: &Tensor, d_y: &Tensor) -> Tensor {
+        self.backward_weights(grads, x, d_y);
+        self.backward_input(d_y)
+    }
+
+    fn with_term(&self, x: &Tensor, mut y: Tensor) -> Tensor {
+        if let Some(LoraTerm { a, b }) = self.term() {
+            add_product(&mut y, &times(x, &a.tr()), &b.tr());
         }
+        y
+    }
+
+    fn own_term(&self, stacked: &Option<LoraTerm>) -> Option<LoraTerm> {
+        stacked.as_ref().map(|term| LoraTerm {
+            a: self.own_rows(&term.a),
+            b: self.own_rows(&term.b),
+        })
+    }
+
+    fn own_rows(&self, stacked: &Tensor) -> Tensor {
+        let [index, count] = self.expert;
+        if count == 1 {
+            return stacked.shallow_clone();
+        }
+        let rows = stacked.size()[0] / count;
+        stacked.narrow(0, index * rows, rows)
     }
 }
 
-impl Matrix {
-    /// In the model's type. One in four bits is valid until the next is asked for.
-    pub fn dense(&self) -> Tensor {
-        match self {
-            Matrix::Dense(matrix) => matrix.shallow_clone(),
-            Matrix::Nf4(weights, room) => {
-                let [rows, columns] = weights.size();
-                let mut matrix = room.narrow(0, 0, rows * columns).view([rows, columns]);
-                expect_kernel(variant(room).expand(weights, &mut matrix));
-                matrix
-            }
-        }
-    }
-
-    /// Some of its rows, in the same memory.
-    pub(crate) fn narrow(&self, first: i64, count: i64) -> Matrix {
-        match self {
-            Matrix::Dense(matrix) => Matrix::Dense(matrix.narrow(0, first, count)),
-            Matrix::Nf4(weights, room) => {
-                Matrix::Nf4(weights.narrow(first, count), room.shallow_clone())
-            }
-        }
-    }
-
-    fn expert(&self, e: usize, count: usize) -> Matrix {
-        let all = match self {
-            Matrix::Dense(matrix) => matrix.size()[0],
-            Matrix::Nf4(weights, _) => weights.size()[0],
-        };
-        let rows = all / count as i64;
-        self.narrow(e as i64 * rows, rows)
-    }
-}
-
-impl Term {
-    fn expert(&self, e: usize, count: usize) -> Term {
-        Term {
-            a: of_expert(&self.a, e, count),
-            b: of_expert(&self.b, e, count),
+impl Weight {
+    /// A vector or another parameter that is never quantised.
+    pub(crate) fn tensor(&self) -> &Tensor {
+        match &self.matrix {
+            Matrix::Dense(tensor) => tensor,
+            Matrix::Nf4(..) => unreachable!("only the weights of linear layers are in NF4"),
         }
     }
 }
 
 impl GradBuffer {
-    /// That of one of `count` stacked experts.
-    pub(crate) fn expert(&self, e: usize, count: usize) -> GradBuffer {
+    /// The gradient of a parameter that is no linear layer's weight.
+    pub fn dense(&self) -> Tensor {
         match self {
-            GradBuffer::Matrix(matrix) => GradBuffer::Matrix(of_expert(matrix, e, count)),
-            GradBuffer::Term(term) => {
-                GradBuffer::Term(term.as_ref().map(|term| term.expert(e, count)))
-            }
+            GradBuffer::Dense(tensor) => tensor.shallow_clone(),
+            GradBuffer::Lora(_) => unreachable!("only the weights of linear layers have adapters"),
         }
     }
 }
 
-fn of_expert(stacked: &Tensor, e: usize, count: usize) -> Tensor {
-    let rows = stacked.size()[0] / count as i64;
-    stacked.narrow(0, e as i64 * rows, rows)
+impl Matrix {
+    /// The matrix in the model's dtype. One dequantised from NF4 is valid until the next is.
+    pub fn dense(&self) -> Tensor {
+        match self {
+            Matrix::Dense(matrix) => matrix.shallow_clone(),
+            Matrix::Nf4(weights, workspace) => {
+                let [rows, columns] = weights.size();
+                let mut matrix = workspace.narrow(0, 0, rows * columns).view([rows, columns]);
+                expect_kernel(variant(workspace).expand(weights, &mut matrix));
+                matrix
+            }
+        }
+    }
+
+    /// A view of some rows.
+    pub(crate) fn narrow(&self, first: i64, count: i64) -> Matrix {
+        match self {
+            Matrix::Dense(matrix) => Matrix::Dense(matrix.narrow(0, first, count)),
+            Matrix::Nf4(weights, workspace) => {
+                Matrix::Nf4(weights.narrow(first, count), workspace.shallow_clone())
+            }
+        }
+    }
 }

@@ -1,57 +1,31 @@
-//! The decoder's operators with their gradients, written out.
+//! The ops of a decoder on libtorch tensors, with their gradients.
 //!
-//! Gradients are explicit rather than recorded: weight gradients add straight into the model's flat
-//! buffer, nothing is kept that can be computed again cheaply, and a stage of layers can run alone.
+//! Gradients are written out, except in [`function`]: weight gradients then accumulate straight into the flat buffer, cheap
+//! activations are recomputed, and a pipeline stage can run alone.
 
 pub(crate) mod attention;
-pub(crate) mod flash;
+pub(crate) mod embedding;
+pub(crate) mod function;
 pub(crate) mod linear;
 pub(crate) mod lm_head;
+pub(crate) mod mlp;
 pub(crate) mod moe;
 pub(crate) mod norm;
+pub(crate) mod rope;
+pub(crate) mod router;
 
-use rlhf_checkpoint::Config;
-use rlhf_checkpoint::family::EmbedScale;
-use rlhf_checkpoint::rope::Rope;
 use rlhf_kernels::Variant;
 use rlhf_kernels::product::{add_product, has_f32_output, product};
 use tch::{Device, Kind, Tensor};
 
-/// Factor of embeddings in this type. transformers rounds Gemma's to the type.
-pub(crate) fn embed_scale(config: &Config, dtype: Kind) -> Option<f64> {
-    if config.family.embed_scale != EmbedScale::RootHidden {
-        return config.embed_scale;
-    }
-    let scale = Tensor::from(config.embed_scale?).to_kind(dtype);
-    Some(scale.double_value(&[]))
+/// Whether a forward pass saves activations for a backward pass.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Mode {
+    Inference,
+    Training,
 }
 
-/// Views of a projection whose heads have gates: queries and gates, both `[lines, heads, width]`, then keys and values.
-pub(crate) fn gated_parts(config: &Config, projected: &Tensor) -> [Tensor; 3] {
-    let (both, all) = (2 * config.gates_width() as i64, projected.size()[1]);
-    let heads = projected
-        .narrow(1, 0, both)
-        .unflatten(1, [-1, 2, config.head_dim as i64]);
-    [
-        heads.select(2, 0),
-        heads.select(2, 1),
-        projected.narrow(1, both, all - both),
-    ]
-}
-
-/// Cosines and sines of rotary positions, both f32 `[tokens, width / 2]`.
-pub(crate) fn angles(rope: &Rope, positions: &[i64]) -> (Tensor, Tensor) {
-    let frequencies = Tensor::from_slice(&rope.frequencies());
-    let positions = Tensor::from_slice(positions).to_kind(Kind::Float);
-    let angles = positions.outer(&frequencies);
-    if rope.attention == 1.0 {
-        (angles.cos(), angles.sin())
-    } else {
-        (angles.cos() * rope.attention, angles.sin() * rope.attention)
-    }
-}
-
-/// The type of norms, sums and gradients beside numbers of this type: f32 at least.
+/// The dtype of norms, sums and gradients beside tensors of this dtype: f32 at least.
 pub fn wide(kind: Kind) -> Kind {
     match kind {
         Kind::Double => Kind::Double,
@@ -59,14 +33,12 @@ pub fn wide(kind: Kind) -> Kind {
     }
 }
 
-/// What a kernel's launcher gives. An error is a fault of ours or of the GPU, and ends the call as a fault of libtorch's
-/// own operators does.
+/// Unwraps the result of a kernel launch. An error is a bug or a GPU fault, and ends the call as a libtorch error does.
 pub fn expect_kernel<T>(result: Result<T, String>) -> T {
     result.unwrap_or_else(|why| panic!("{why}"))
 }
 
-/// Neighbouring parts of a flat tensor, starts and lengths, for work that several operators do one after another: on
-/// the processor what they share then stays in its cache.
+/// Chunks of a flat tensor, as starts and lengths, for several element-wise ops in a row. On a CPU a chunk stays in the cache.
 pub fn sweep(flat: &Tensor) -> impl Iterator<Item = (i64, i64)> + use<> {
     let len = flat.size()[0];
     let piece = match flat.device() {
@@ -78,7 +50,7 @@ pub fn sweep(flat: &Tensor) -> impl Iterator<Item = (i64, i64)> + use<> {
         .map(move |start| (start, piece.min(len - start)))
 }
 
-/// What computes operators on tensors like this one.
+/// The kernel implementation for tensors of this device and dtype.
 pub fn variant(tensor: &Tensor) -> Variant {
     expect_kernel(Variant::of(tensor))
 }
@@ -88,15 +60,15 @@ pub fn times(a: &Tensor, b: &Tensor) -> Tensor {
     product(a, b, a.kind())
 }
 
-pub fn biased(mut y: Tensor, bias: Option<&Tensor>) -> Tensor {
+pub fn biased(mut y: Tensor, bias: Option<Tensor>) -> Tensor {
     if let Some(bias) = bias {
         y += bias;
     }
     y
 }
 
-/// The type in which a device gives logits of these hidden states. In bf16 one of 16 to 32 would be off by up to 0.06, which
-/// shows in importance ratios; GPUs from the A100 on write the f32 sums that they have anyway.
+/// The dtype of logits. In bf16 a logit of 16 to 32 would be off by up to 0.06, which shows in importance ratios. GPUs from
+/// the A100 on write their f32 accumulators instead.
 pub fn logits_kind(kind: Kind, device: Device) -> Kind {
     if device == Device::Cpu || has_f32_output(device) {
         wide(kind)
@@ -114,7 +86,7 @@ pub fn logits(hidden: &Tensor, weight: &Tensor) -> Tensor {
     )
 }
 
-/// The same on a GPU into `out`, which it gives back.
+/// [`logits`] on a GPU, written into `out` and returned.
 pub fn logits_into(out: &Tensor, hidden: &Tensor, weight: &Tensor) -> Tensor {
     if out.kind() == hidden.kind() {
         hidden.mm_out(out, &weight.tr())
@@ -123,7 +95,7 @@ pub fn logits_into(out: &Tensor, hidden: &Tensor, weight: &Tensor) -> Tensor {
     }
 }
 
-/// Adds to `d_weight` (f32) its gradient in `x · weightᵀ`, given that of the product.
+/// Accumulates into `d_weight` (f32) the weight gradient of `x · weightᵀ`, given the gradient of the product.
 pub fn linear_backward(x: &Tensor, grad: &Tensor, d_weight: &mut Tensor) {
     add_product(d_weight, &grad.tr(), x);
 }

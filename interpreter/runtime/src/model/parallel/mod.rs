@@ -3,7 +3,6 @@
 pub(crate) mod grad_reduce;
 pub(crate) mod ownership;
 pub(crate) mod process_groups;
-pub(crate) mod shard;
 pub(crate) mod shard_map;
 pub(crate) mod tensor_parallel;
 pub(crate) mod zero;

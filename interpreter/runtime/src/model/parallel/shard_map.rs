@@ -6,9 +6,9 @@ use std::ops::Range;
 use rlhf_plan::layout::Mesh;
 use rlhf_plan::reallocate::{Holding, Tile};
 
+use crate::model::ModelShard;
 use crate::model::config::Config;
 use crate::model::io::rectangle::Rectangle;
-use crate::model::parallel::shard::ModelShard;
 use crate::model::parallel::zero::{Storage, ZeroShards, length};
 use crate::model::params::map::ParameterMap;
 
@@ -89,7 +89,7 @@ impl ParameterMap {
                         },
                         offset: from + before - parameter.slot.offset,
                         at: at + from + before - span.start,
-                        is_counted: rows.counted,
+                        is_counted: rows.is_primary,
                     });
                 }
                 start += count;
@@ -119,7 +119,7 @@ impl ShardMap {
     fn held_by(&self, mesh: &Mesh, rank: usize, buffer: Buffer) -> Holding {
         let mut tiles = vec![];
         if let Some(seat) = mesh.coordinates(rank) {
-            let layout = ParameterMap::new(&self.whole, &ModelShard::at(mesh, seat));
+            let layout = ParameterMap::new(&self.whole, &mesh.shard(seat));
             let shards = ZeroShards::new(&layout, seat.dp, mesh.layout.dp, mesh.layout.zero);
             let spans = match buffer {
                 Buffer::Weights | Buffer::Ema => shards.spans(),

@@ -1,4 +1,4 @@
-//! Where the work of tensor-parallel ranks parts and meets again.
+//! Tensor-parallel collectives around a block: all-reduce, or all-gather and reduce-scatter with sequence parallelism.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,81 +11,75 @@ use crate::model::parallel::process_groups::{
 };
 use crate::model::parallel::zero::length;
 
-/// The way between what tensor-parallel ranks compute alike, the residual stream, and what each computes for
-/// its part of a layer.
+/// Megatron's f and g operators for one pass (Shoeybi et al., 2019).
 ///
-/// Without sequence parallelism the stream is whole on every rank. With it (Korthikanti et al., 2022) each
-/// holds some of its lines, and the two ways are a gathering and a scattered sum.
+/// Without sequence parallelism every rank holds the whole residual. With it (Korthikanti et al., 2022) each holds some tokens.
 #[derive(Clone, Debug)]
 pub struct TensorParallel {
     group: Arc<dyn Group>,
-    /// Lines of the whole stream.
-    lines: i64,
-    /// This rank's lines of it; none where the stream is whole.
-    part: Option<Range<i64>>,
+    /// Tokens of the pass.
+    tokens: i64,
+    /// This rank's tokens under sequence parallelism.
+    local: Option<Range<i64>>,
 }
 
 impl TensorParallel {
-    /// For a stream of so many lines.
-    pub fn new(groups: &ProcessGroups, lines: i64) -> TensorParallel {
+    pub fn new(groups: &ProcessGroups, tokens: i64) -> TensorParallel {
         let (place, count) = (groups.tensor.place(), groups.tensor.members().len());
         TensorParallel {
             group: groups.tensor.clone(),
-            lines,
-            part: (groups.layout.sp && count > 1)
-                .then(|| own_rows(lines, place as i64, count as i64)),
+            tokens,
+            local: (groups.layout.sp && count > 1)
+                .then(|| own_rows(tokens, place as i64, count as i64)),
         }
     }
 
-    /// Whether each layer is whole here.
+    /// Whether layers are unsharded.
     pub fn is_alone(&self) -> bool {
         self.group.members().len() == 1
     }
 
-    /// This rank's lines of something that every rank has whole.
-    pub fn share(&self, whole: &Tensor) -> Tensor {
-        match &self.part {
+    /// This rank's rows of the residual, of a tensor that every rank has whole.
+    pub fn local_rows(&self, whole: &Tensor) -> Tensor {
+        match &self.local {
             None => whole.shallow_clone(),
-            Some(part) => whole.narrow(0, part.start, length(part)),
+            Some(local) => whole.narrow(0, local.start, length(local)),
         }
     }
 
-    /// Lines of the whole stream.
-    pub fn lines(&self) -> i64 {
-        self.lines
+    /// Tokens of the pass.
+    pub fn tokens(&self) -> i64 {
+        self.tokens
     }
 
-    /// Lines that this rank has of the stream.
-    pub fn held(&self) -> i64 {
-        self.part.as_ref().map_or(self.lines, length)
+    /// Tokens of this rank's residual.
+    pub fn local_tokens(&self) -> i64 {
+        self.local.as_ref().map_or(self.tokens, length)
     }
 
-    /// From the stream to the parts of a layer: all lines.
-    pub fn enter(&self, own: &Tensor) -> Tensor {
-        match self.part {
-            None => own.shallow_clone(),
-            Some(_) => all_gather_rows(&*self.group, own, self.lines),
+    /// Enters a tensor-parallel region: all-gathers the tokens under sequence parallelism.
+    pub fn gather(&self, local: &Tensor) -> Tensor {
+        match self.local {
+            None => local.shallow_clone(),
+            Some(_) => all_gather_rows(&*self.group, local, self.tokens),
         }
     }
 
-    /// From the parts of a layer to the stream: the sum of what each rank has for all lines.
-    pub fn leave(&self, partial: Tensor) -> Tensor {
+    /// Leaves a tensor-parallel region: sums the ranks' partial results into this rank's rows of the residual.
+    pub fn reduce(&self, partial: Tensor) -> Tensor {
+        if self.local.is_some() && partial.numel() > 0 {
+            return reduce_scatter_rows(&*self.group, &partial);
+        }
+        self.all_reduce(partial)
+    }
+
+    /// Sums a tensor over the ranks, with or without sequence parallelism.
+    pub fn all_reduce(&self, partial: Tensor) -> Tensor {
         if self.is_alone() || partial.numel() == 0 {
             return partial;
         }
-        if self.part.is_some() {
-            return reduce_scatter_rows(&*self.group, &partial);
-        }
-        let partial = partial.contiguous();
-        unwind_if_lost(self.group.all_reduce(&partial, Combine::Sum));
-        partial
-    }
-
-    /// The sum over all ranks of something small, whatever the stream is.
-    pub fn sum(&self, partial: Tensor) -> Tensor {
-        if !self.is_alone() && partial.numel() > 0 {
-            unwind_if_lost(self.group.all_reduce(&partial, Combine::Sum));
-        }
-        partial
+        let sum = partial.contiguous();
+        unwind_if_lost(self.group.all_reduce(&sum, Combine::Sum));
+        sum
     }
 }

@@ -10,12 +10,13 @@ use rlhf_comm::Group;
 use tch::Tensor;
 
 use crate::model::Model;
-use crate::model::ops::linear::Projection;
+use crate::model::ops::linear::Weight;
 use crate::model::parallel::process_groups::{
     PendingTensor, all_gather_rows, begin_all_gather_rows, own_rows,
 };
+use crate::model::params::extent::SliceTensor as _;
 use crate::model::params::map::ParameterMap;
-use crate::model::params::weights::{Layer, Parameter, Slot};
+use crate::model::params::weights::{Parameter, Slot};
 use crate::watchdog;
 
 /// The layout of a flat buffer on one replica.
@@ -41,15 +42,15 @@ pub(crate) struct ZeroShards {
 #[derive(Debug)]
 pub(crate) enum LayerRef<'m> {
     /// Views of the model's own buffer.
-    Local(&'m Layer<Tensor, Projection>),
+    Local(&'m [Weight]),
     /// All-gathered from the ZeRO-3 shards; freed on drop.
-    Gathered(Box<Layer<Tensor, Projection>>),
+    Gathered(Vec<Weight>),
 }
 
 impl Deref for LayerRef<'_> {
-    type Target = Layer<Tensor, Projection>;
+    type Target = [Weight];
 
-    fn deref(&self) -> &Layer<Tensor, Projection> {
+    fn deref(&self) -> &[Weight] {
         match self {
             LayerRef::Local(layer) => layer,
             LayerRef::Gathered(layer) => layer,
@@ -291,11 +292,11 @@ impl Model {
             None => (i, LayerRef::Local(&self.weights.layers[i])),
             Some(pending) => (
                 i,
-                LayerRef::Gathered(Box::new(self.layer_in(
+                LayerRef::Gathered(self.layer_in(
                     i,
                     &pending.wait(),
                     self.zero_shards.layers[i].start,
-                ))),
+                )),
             ),
         })
     }

@@ -1,9 +1,9 @@
-//! Gradients of a part of a model: where a backward pass adds them, and what ranks owe each other before they
-//! are of use.
+//! A rank's flat gradient buffer: accumulation, the reductions over tensor-parallel ranks and replicas, and the gradient norm.
 
 use std::rc::Rc;
 use std::sync::Arc;
 
+use rlhf_checkpoint::layers::{Param, Replication, Role};
 use rlhf_comm::Combine;
 use tch::Tensor;
 
@@ -13,28 +13,27 @@ use crate::model::ops::{expect_kernel, variant, wide};
 use crate::model::parallel::grad_reduce::{GradDestination, GradReducer};
 use crate::model::parallel::process_groups::{ProcessGroups, unwind_if_lost};
 use crate::model::parallel::zero::{Storage, ZeroShards, length};
-use crate::model::params::extent::Replication;
 use crate::model::params::map::ParameterMap;
-use crate::model::params::weights::{Layer, NormWeights, Parameter, Slot, Weights};
+use crate::model::params::weights::{NormWeights, Parameter, Slot, Weights};
 use crate::model::{HeadKind, Model};
 use crate::sizes::SIZES;
 
-/// How far the gradients of layers are that every replica has whole.
+/// The state of the layers' gradient reduction, where replicas do not shard gradients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Progress {
-    /// More passes may add to them.
+pub(crate) enum Reduction {
+    /// More micro-batches may accumulate.
     #[default]
     Open,
-    /// The next pass is the last.
+    /// The next backward pass is the last, and overlaps the reduction.
     Last,
-    /// They are summed over the ranks.
-    Settled,
+    /// The gradients are summed over the ranks.
+    Done,
 }
 
-/// Where a backward pass adds gradients.
+/// The gradient buffers of one backward pass.
 #[derive(Debug)]
 pub(crate) struct Gradients {
-    /// Those of the ends. Of a model with adapters they are for nobody, and tables have no rows.
+    /// Gradients of the parameters outside the layers. Under LoRA nothing reads them, and the embeddings have no rows.
     ends: Weights<Tensor>,
     adapted: Option<Rc<LocalAdapters>>,
     buffer: Tensor,
@@ -42,26 +41,26 @@ pub(crate) struct Gradients {
     zero_shards: ZeroShards,
     groups: ProcessGroups,
     layout: Arc<ParameterMap>,
-    /// The gradients of the layer that is being computed, where layers are shared.
+    /// The current layer's unsharded gradients, from ZeRO-2 on.
     open: Option<Tensor>,
-    /// Whether whole layers are settled as they are finished.
+    /// Whether unsharded layers are reduced as they are finished.
     is_last: bool,
     sums: GradReducer,
 }
 
 impl Gradients {
-    /// Those of the embedding and of learned positions, where they are trained.
+    /// Gradients of the token and position embeddings, unless they are frozen.
     pub(crate) fn tables(&mut self) -> Option<(&mut Tensor, Option<&mut Tensor>)> {
         let tables = (&mut self.ends.embed, self.ends.positions.as_mut());
         self.adapted.is_none().then_some(tables)
     }
 
-    /// Those of the last norm.
+    /// Gradients of the final norm.
     pub(crate) fn norm(&mut self) -> &mut NormWeights<Tensor> {
         &mut self.ends.norm
     }
 
-    /// That of the head, where it is trained.
+    /// Gradient of the head, unless it is frozen.
     pub(crate) fn head(&self) -> Option<Tensor> {
         match &self.adapted {
             Some(adapted) => Some(adapted.head.as_ref()?.view(&self.buffer)),
@@ -69,17 +68,23 @@ impl Gradients {
         }
     }
 
-    /// Those of a layer, until it is finished.
-    pub(crate) fn layer(&mut self, index: usize) -> Layer<Tensor, GradBuffer> {
-        let (slots, like) = (
-            &self.layout.weights.layers[index],
+    /// The gradient buffers of a layer's parameters, valid until [`Gradients::finish`].
+    pub(crate) fn layer(&mut self, index: usize) -> Vec<GradBuffer> {
+        let (params, like) = (
+            self.layout.params(index),
             (self.buffer.kind(), self.buffer.device()),
         );
         if let Some(adapted) = &self.adapted {
-            let unread = |slot: &Slot| Tensor::zeros(&slot.shape[..], like);
-            return slots.map(&unread, &|slot, _| {
-                GradBuffer::Term(adapted.term(slot, &self.buffer))
-            });
+            let buffer = |(param, slot): (&Param, &Slot)| match param.role {
+                Role::Linear | Role::BareLinear => {
+                    GradBuffer::Lora(adapted.term(slot, &self.buffer))
+                }
+                // Kernels accumulate these gradients, and nothing reads them.
+                Role::Scale(_) | Role::Other => {
+                    GradBuffer::Dense(Tensor::zeros(&slot.shape[..], like))
+                }
+            };
+            return params.map(buffer).collect();
         }
         let layer = self.zero_shards.layer(index);
         let (buffer, start) = match self.storage {
@@ -89,11 +94,12 @@ impl Gradients {
                 layer.start,
             ),
         };
-        let view = |slot: &Slot| slot.back(start).view(buffer);
-        slots.map(&view, &|slot, _| GradBuffer::Matrix(view(slot)))
+        params
+            .map(|(_, slot)| GradBuffer::Dense(slot.back(start).view(buffer)))
+            .collect()
     }
 
-    /// Begins to sum a layer's gradients over the ranks, unless later passes add to them here. Layers come last first.
+    /// Starts reducing a layer's gradients, unless later micro-batches still accumulate into them. Layers come in reverse order.
     pub(crate) fn finish(&mut self, index: usize) {
         let layer = self.zero_shards.layer(index).clone();
         let whole = match self.open.take() {
@@ -106,7 +112,7 @@ impl Gradients {
             .parameters
             .iter()
             .filter(|p| layer.contains(&p.slot.offset));
-        settle(
+        reduce_partial(
             inside.map(|p| (p, p.slot.back(layer.start).view(&whole))),
             &self.groups,
         );
@@ -123,12 +129,12 @@ impl Gradients {
         }
     }
 
-    /// Waits for what is still on its way.
+    /// Waits for the reductions in flight.
     pub(crate) fn wait(&mut self) {
         self.sums.finish();
     }
 
-    /// Makes what this replica updates of a bucket the sum over all.
+    /// All-reduces a bucket over the replicas; under ZeRO, reduce-scatters it.
     fn sum_in_place(&mut self, bucket: Tensor) {
         if self.zero_shards.zero() > 0 {
             let own = self.zero_shards.own(bucket.size()[0]);
@@ -146,7 +152,7 @@ impl Gradients {
 }
 
 impl Model {
-    /// Where a backward pass adds gradients; they are zeros when there are none.
+    /// The gradient buffers, allocated as zeros on first use.
     pub(crate) fn gradients(&mut self) -> Gradients {
         let storage = self.zero_shards.gradients();
         let like = (wide(self.flat.kind()), self.flat.device());
@@ -178,11 +184,11 @@ impl Model {
         }
     }
 
-    /// The same for a pass that goes back through all layers.
+    /// The gradient buffers for a backward pass through all layers.
     pub(crate) fn pass_gradients(&mut self) -> Gradients {
-        let is_last = self.progress == Progress::Last;
+        let is_last = self.progress == Reduction::Last;
         if is_last {
-            self.progress = Progress::Settled;
+            self.progress = Reduction::Done;
         }
         Gradients {
             is_last,
@@ -195,29 +201,29 @@ impl Model {
     pub fn last_backward(&mut self, pass: impl FnOnce(&mut Model)) {
         let has_whole_layers =
             self.adapted.is_none() && self.zero_shards.gradients() == Storage::Replicated;
-        if has_whole_layers && !self.groups.is_alone() && self.progress == Progress::Open {
-            self.progress = Progress::Last;
+        if has_whole_layers && !self.groups.is_alone() && self.progress == Reduction::Open {
+            self.progress = Reduction::Last;
         }
         pass(self);
-        if self.progress == Progress::Last {
+        if self.progress == Reduction::Last {
             let mut gradients = self.pass_gradients();
-            (0..self.config.layers)
+            (0..self.layout.layers.len())
                 .rev()
                 .for_each(|layer| gradients.finish(layer));
             gradients.wait();
         }
     }
 
-    /// The gradient of [`Model::trained`], of which what this rank updates is that of all rows and all parts of the model:
-    /// after the last backward pass, on every rank of the mesh.
+    /// The gradient of [`Model::trained`], fully reduced in the ranges that this rank updates. Every rank of the mesh calls this
+    /// after the last backward pass.
     pub(crate) fn settled_gradient(&mut self) -> Tensor {
         self.last_backward(|_| ());
-        self.progress = Progress::Open;
+        self.progress = Reduction::Open;
         // Without a pass the gradient is zeros, so that an update is the same under every layout.
         let gradients = self.gradients();
         let gradient = gradients.buffer.shallow_clone();
         if self.adapted.is_none() && !self.groups.is_alone() {
-            self.settle_ends(gradients);
+            self.reduce_ends(gradients);
         }
         match &self.adapted {
             Some(adapted) => self.adapters_gradient(adapted, &gradient),
@@ -230,7 +236,7 @@ impl Model {
         self.gradient = None;
     }
 
-    fn settle_ends(&self, mut gradients: Gradients) {
+    fn reduce_ends(&self, mut gradients: Gradients) {
         let (shares, storage, buffer) = (
             &self.zero_shards,
             gradients.storage,
@@ -241,7 +247,7 @@ impl Model {
             .parameters
             .iter()
             .filter(|p| shares.layer_of(&p.slot).is_none());
-        settle(
+        reduce_partial(
             ends.map(|p| (p, shares.end_slot(&p.slot, storage).view(&buffer))),
             &self.groups,
         );
@@ -252,7 +258,7 @@ impl Model {
         gradients.wait();
     }
 
-    /// Adds the gradients of an embedding and of a head that are one matrix on two stages.
+    /// Sums the gradients of a tied embedding and head between the first and the last pipeline stage.
     fn join_tied(&self, gradient: &Tensor, storage: Storage) {
         let stages = &self.groups.stages;
         let last = stages.members().len() - 1;
@@ -267,11 +273,11 @@ impl Model {
         let theirs = own.zeros_like();
         unwind_if_lost(stages.send(&own.copy(), other));
         unwind_if_lost(stages.receive(&theirs, other));
-        // Both stages add the same two numbers, so they keep the same matrix.
+        // Both stages add the same two tensors, so they keep the same matrix.
         own += theirs;
     }
 
-    /// What this rank updates of [`Model::trained`].
+    /// The ranges of [`Model::trained`] that this rank updates.
     pub(crate) fn updated(&self) -> Vec<UpdateRange> {
         if self.adapted.is_some() {
             return vec![UpdateRange {
@@ -293,25 +299,25 @@ impl Model {
             .collect()
     }
 
-    /// The L2 norm of the settled gradient of [`Model::trained`] over all parts of the model.
+    /// The L2 norm of the reduced gradient of [`Model::trained`] over all shards of the model.
     pub(crate) fn norm(&self, gradient: &Tensor) -> f64 {
         match self.adapted {
-            // Every rank has all of them.
+            // Every rank has all adapters.
             Some(_) => square(gradient).sqrt(),
             None => self.squared_norm(gradient).sqrt(),
         }
     }
 
-    /// The squared length of a settled gradient over all parts of the model, each number counted once.
+    /// The squared norm of a reduced gradient over all shards, each element counted once.
     fn squared_norm(&self, gradient: &Tensor) -> f64 {
         let shares = &self.zero_shards;
-        let silent = self.layout.silent();
+        let secondary = self.layout.secondary();
         let mut sum = 0.0;
         let spans = shares.updated(shares.gradients()).into_iter();
         for ((start, len), (origin, _)) in spans.zip(shares.updated(Storage::Replicated)) {
-            // In the order of the layout, in which another rank may speak for some of the numbers.
+            // Elements whose primary replica is on another rank are skipped.
             let (mut at, end) = (origin, origin + len);
-            for gap in silent.iter().filter(|g| g.end > origin && g.start < end) {
+            for gap in secondary.iter().filter(|g| g.end > origin && g.start < end) {
                 sum += square(&gradient.narrow(0, start + at - origin, (gap.start - at).max(0)));
                 at = gap.end.min(end);
             }
@@ -320,7 +326,7 @@ impl Model {
         if self.groups.is_alone() {
             return sum;
         }
-        // Replicas that update everything have equal gradients: the first speaks for all.
+        // Replicas that update everything have equal gradients: only the first counts.
         let counts = shares.zero() > 0 || self.groups.data.place() == 0;
         let total = Tensor::from_slice(&[if counts { sum } else { 0.0 }]);
         unwind_if_lost(self.groups.all.all_reduce(&total, Combine::Sum));
@@ -328,33 +334,35 @@ impl Model {
     }
 }
 
-/// Neighbouring numbers that one rank updates.
+/// Contiguous elements that one rank updates.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct UpdateRange {
-    /// Where they begin among the weights.
+    /// Offset in the weights.
     pub(crate) weights: i64,
-    /// Where their gradients do.
+    /// Offset in the gradient.
     pub(crate) gradient: i64,
-    /// How many they are.
     pub(crate) len: i64,
 }
 
-/// The sum of squares, its pieces added in f64.
+/// The sum of squares, accumulated in f64 over chunks.
 fn square(numbers: &Tensor) -> f64 {
     expect_kernel(variant(numbers).squares(numbers))
 }
 
-/// Gradients of which each tensor-parallel rank has a part.
-struct Parted {
+/// A gradient of which each tensor-parallel rank has a partial sum.
+struct PartialGradient {
     own: Tensor,
-    /// Own rows among those of all ranks that hold others.
+    /// First local row in `padded`.
     at: i64,
-    /// Room for all of them, zeros but for the own.
-    room: Tensor,
+    /// The rows of all ranks, zeros except for the local ones.
+    padded: Tensor,
 }
 
-/// Adds up gradients of which each tensor-parallel rank has a part, in one exchange.
-fn settle<'p>(placed: impl Iterator<Item = (&'p Parameter, Tensor)>, groups: &ProcessGroups) {
+/// Sums the partial gradients of replicated parameters over the tensor-parallel ranks, in one all-reduce.
+fn reduce_partial<'p>(
+    placed: impl Iterator<Item = (&'p Parameter, Tensor)>,
+    groups: &ProcessGroups,
+) {
     let (ranks, place) = (groups.tensor.members().len(), groups.tensor.place());
     if ranks == 1 {
         return;
@@ -366,30 +374,37 @@ fn settle<'p>(placed: impl Iterator<Item = (&'p Parameter, Tensor)>, groups: &Pr
             let count = rows.range.end - rows.range.start;
             let own = gradient.narrow(0, first, count);
             first += count;
-            let (others, at) = match rows.held {
-                Replication::Summed => (1, 0),
-                Replication::Stream if groups.layout.sp => (1, 0),
-                Replication::Twins(twins) => (ranks / twins, place / twins),
-                Replication::Apart | Replication::Alike | Replication::Stream => continue,
+            let (others, at) = match rows.replication {
+                Replication::Partial => (1, 0),
+                Replication::OnResidual if groups.layout.sp => (1, 0),
+                Replication::KvReplicas(replicas) => (ranks / replicas, place / replicas),
+                Replication::Sharded | Replication::Replicated | Replication::OnResidual => {
+                    continue;
+                }
             };
             let mut shape = own.size();
             shape[0] *= others as i64;
-            let room = Tensor::zeros(shape.as_slice(), (own.kind(), own.device()));
+            let padded = Tensor::zeros(shape.as_slice(), (own.kind(), own.device()));
             let at = at as i64 * count;
-            room.narrow(0, at, count).copy_(&own);
-            parts.push(Parted { own, at, room });
+            padded.narrow(0, at, count).copy_(&own);
+            parts.push(PartialGradient { own, at, padded });
         }
     }
     if parts.is_empty() {
         return;
     }
-    let flat: Vec<Tensor> = parts.iter().map(|p| p.room.view(-1)).collect();
+    let flat: Vec<Tensor> = parts.iter().map(|p| p.padded.view(-1)).collect();
     let all = Tensor::cat(&flat, 0);
     unwind_if_lost(groups.tensor.all_reduce(&all, Combine::Sum));
     let mut begin = 0;
-    for Parted { mut own, at, room } in parts {
-        let len = room.numel() as i64;
-        let summed = all.narrow(0, begin, len).view(room.size().as_slice());
+    for PartialGradient {
+        mut own,
+        at,
+        padded,
+    } in parts
+    {
+        let len = padded.numel() as i64;
+        let summed = all.narrow(0, begin, len).view(padded.size().as_slice());
         begin += len;
         own.copy_(&summed.narrow(0, at, own.size()[0]));
     }

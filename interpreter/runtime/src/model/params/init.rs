@@ -1,27 +1,27 @@
-//! Weights drawn by the run's seed: each number is a function of seed, model, tensor and place alone.
+//! Seeded weight initialisation. Each element depends only on the seed, the model, the tensor and its index, so not on sharding.
 
 use std::sync::OnceLock;
 
+use rlhf_checkpoint::layers::Init;
 use rlhf_kernels::parallel;
 use rlhf_kernels::philox::{self, Stream};
 use tch::{Device, Kind, Tensor};
 
 use crate::model::Model;
 use crate::model::architecture::SCALAR_HEAD;
-use crate::model::names::DeltaNames;
 use crate::model::params::weights::Parameter;
 
-/// The random numbers from which a model's new weights are made.
+/// The key of the random numbers that initialise a model.
 #[derive(Clone, Copy, Debug)]
 pub struct WeightInit<'a> {
-    /// The run's.
+    /// The run's seed.
     pub seed: u64,
     /// The model's name in the program: two critics of one run start apart.
     pub model: &'a str,
 }
 
-/// Numbers that one thread draws at a time.
-const PIECE: usize = 1 << 14;
+/// Elements that one thread draws at a time.
+const CHUNK: usize = 1 << 14;
 
 impl WeightInit<'_> {
     /// Normal numbers around 0, f32, for the tensor `name` (Box and Muller, 1958).
@@ -55,41 +55,14 @@ impl WeightInit<'_> {
     }
 }
 
-/// Draws all parameters as transformers starts a model: matrices normal with the configuration's
-/// `initializer_range`, norms the identity, biases 0; rates of forgetting uniform up to 16, with biases of 1.
+/// Initialises all parameters as their descriptions say, which follow transformers.
 pub(crate) fn fill(model: &Model, draws: &WeightInit) {
     for parameter in &model.layout.parameters {
-        let vector = |x: f64| {
-            let shape = parameter.extent.whole.as_slice();
-            model.put(
-                parameter,
-                &Tensor::full(shape, x, (Kind::Float, Device::Cpu)),
-            );
-        };
-        let is = |part: fn(&DeltaNames) -> &str| {
-            model
-                .config
-                .family
-                .names
-                .delta
-                .as_ref()
-                .is_some_and(|names| parameter.name.contains(part(names)))
-        };
-        match parameter.extent.whole.len() {
-            1 if is(|names| names.log_rate) => {
-                let rates = draws.uniform(&parameter.name, &parameter.extent.whole, 7.995) + 8.005;
-                model.put(parameter, &rates.log());
-            }
-            1 if is(|names| names.bias) || is(|names| names.norm) => vector(1.0),
-            1 if parameter.name.ends_with(".bias") => vector(0.0),
-            1 => vector(1.0 - model.config.norm.offset),
-            _ => normal(model, parameter, draws),
-        }
+        initialise(model, parameter, draws);
     }
 }
 
-/// Gives all parameters numbers of the size that [`fill`] draws, in a tenth of the time: for measurements, to which
-/// the numbers themselves mean nothing.
+/// Fills all parameters with noise of the magnitude that [`fill`] gives, in a tenth of the time, for profiling.
 pub(crate) fn fill_with_noise(model: &Model) {
     let spread = model.config.init_range * 3f64.sqrt();
     let _ = model.flat.shallow_clone().uniform_(-spread, spread);
@@ -101,34 +74,40 @@ pub(crate) fn fill_with_noise(model: &Model) {
     }
 }
 
-/// Draws the head of a scalar model.
+/// Initialises the head of a scalar model.
 pub(crate) fn fill_head(model: &Model, draws: &WeightInit) {
     let name = format!("{SCALAR_HEAD}.weight");
     let mut parameters = model.layout.parameters.iter();
     if let Some(head) = parameters.find(|p| p.name == name) {
-        normal(model, head, draws);
+        initialise(model, head, draws);
     }
 }
 
-fn normal(model: &Model, parameter: &Parameter, draws: &WeightInit) {
-    let shape = &parameter.extent.whole;
-    let drawn = draws.normal(&parameter.name, shape, model.config.init_range);
-    model.put(parameter, &drawn);
+fn initialise(model: &Model, parameter: &Parameter, draws: &WeightInit) {
+    let (name, shape) = (&parameter.name, &parameter.extent.whole[..]);
+    let values = match parameter.init {
+        Init::Normal => draws.normal(name, shape, model.config.init_range),
+        Init::Constant(value) => Tensor::full(shape, value, (Kind::Float, Device::Cpu)),
+        Init::LogOfUniform { centre, radius } => {
+            (draws.uniform(name, shape, radius) + centre).log()
+        }
+    };
+    model.put(parameter, &values);
 }
 
 fn tensor(shape: &[i64], number: impl Fn(u64) -> f32 + Sync) -> Tensor {
     let count = shape.iter().product::<i64>() as usize;
-    let pieces = count.div_ceil(PIECE);
-    let drawn: Vec<OnceLock<Vec<f32>>> = (0..pieces).map(|_| Default::default()).collect();
-    parallel::for_each(pieces, |p| {
-        let end = count.min((p + 1) * PIECE);
-        let numbers = (p * PIECE..end).map(|i| number(i as u64)).collect();
-        // Each piece is drawn once, so its cell is empty.
+    let chunks = count.div_ceil(CHUNK);
+    let drawn: Vec<OnceLock<Vec<f32>>> = (0..chunks).map(|_| Default::default()).collect();
+    parallel::for_each(chunks, |p| {
+        let end = count.min((p + 1) * CHUNK);
+        let numbers = (p * CHUNK..end).map(|i| number(i as u64)).collect();
+        // Each chunk is drawn once, so its cell is empty.
         let _ = drawn[p].set(numbers);
     });
     let numbers: Vec<f32> = drawn
         .into_iter()
-        .flat_map(|piece| piece.into_inner().unwrap_or_default())
+        .flat_map(|chunk| chunk.into_inner().unwrap_or_default())
         .collect();
     Tensor::from_slice(&numbers).view(shape)
 }

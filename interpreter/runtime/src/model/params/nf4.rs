@@ -1,25 +1,25 @@
-//! Layers whose matrices are held in four bits. Norms, biases, convolutions and routers keep the model's type.
+//! A frozen base in NF4, as in QLoRA. Norms, biases, convolutions and replicated matrices such as routers keep the model's dtype.
 
 use std::collections::BTreeMap;
 
+use rlhf_checkpoint::layers::{Replication, Role};
 use rlhf_kernels::nf4::Nf4;
 use tch::{Device, Kind, Tensor};
 
-use crate::model::names::Form;
 use crate::model::ops::linear::Matrix;
-use crate::model::params::extent::Replication;
+use crate::model::params::extent::SliceTensor as _;
 use crate::model::params::map::ParameterMap;
 use crate::model::params::weights::{Parameter, Slot};
 
-/// What the layers of a part hold, by where it would begin in a flat buffer.
+/// The parameters of the local layers, by the offset that they would have in a flat buffer.
 #[derive(Debug)]
 pub(crate) struct FourBits(BTreeMap<i64, Matrix>);
 
 impl FourBits {
     /// Layers whose parameters have no values yet.
     pub(crate) fn blank(layout: &ParameterMap, like: (Kind, Device)) -> FourBits {
-        let slots = || layout.weights.layers.iter().flat_map(|layer| layer.slots());
-        let room = Tensor::empty([slots().map(Slot::len).max().unwrap_or(0)], like);
+        let slots = || layout.weights.layers.iter().flatten();
+        let workspace = Tensor::empty([slots().map(Slot::len).max().unwrap_or(0)], like);
         let blank = |slot: &Slot| {
             let first = &layout.within(slot)[0];
             let extent = &first.extent;
@@ -29,7 +29,7 @@ impl FourBits {
                 let columns = extent.columns.start as usize..extent.columns.end as usize;
                 Matrix::Nf4(
                     Nf4::blank(slot.shape[0], columns, like.1),
-                    room.shallow_clone(),
+                    workspace.shallow_clone(),
                 )
             };
             (slot.offset, held)
@@ -37,7 +37,7 @@ impl FourBits {
         FourBits(slots().map(blank).collect())
     }
 
-    /// What lies at a slot of a layer, or at that of one of its parameters.
+    /// The parameter at a slot of a layer, or one of the stored tensors that it fuses.
     pub(crate) fn at(&self, slot: &Slot) -> Matrix {
         let (start, held) = self
             .0
@@ -48,7 +48,7 @@ impl FourBits {
         held.narrow((slot.offset - start) / columns, slot.shape[0])
     }
 
-    /// Fills what is here of a parameter, given the whole tensor.
+    /// Fills the local shard of a parameter, given the whole tensor.
     pub(crate) fn put(&self, parameter: &Parameter, whole: &Tensor) {
         match self.at(&parameter.slot) {
             Matrix::Dense(mut own) => own.copy_(&parameter.extent.of(whole)),
@@ -57,7 +57,7 @@ impl FourBits {
     }
 }
 
-/// The values that a whole parameter of a layer has in a model of type `kind` with `bits: 4`.
+/// The values that a whole parameter of a layer has in a model of dtype `kind` with `bits: 4`.
 pub(crate) fn rounded(parameter: &Parameter, whole: Tensor, kind: Kind) -> Tensor {
     if !is_rounded(parameter) {
         return whole;
@@ -68,11 +68,11 @@ pub(crate) fn rounded(parameter: &Parameter, whole: Tensor, kind: Kind) -> Tenso
     Matrix::Nf4(matrix, Tensor::empty([rows * columns], (kind, Device::Cpu))).dense()
 }
 
-/// Whether a parameter of a layer is held in four bits.
+/// Whether a parameter of a layer is quantised.
 fn is_rounded(parameter: &Parameter) -> bool {
-    let routes = matches!(
-        parameter.extent.rows[0].held,
-        Replication::Alike | Replication::Summed
+    let is_replicated = matches!(
+        parameter.extent.rows[0].replication,
+        Replication::Replicated | Replication::Partial
     );
-    parameter.slot.shape.len() == 2 && parameter.form != Form::Taps && !routes
+    matches!(parameter.role, Role::Linear | Role::BareLinear) && !is_replicated
 }

@@ -1,14 +1,14 @@
-//! Where numbers wait that leave their GPU between calls.
+//! Pinned host buffers for tensors that are offloaded from their GPU between calls.
 
 use rlhf_kernels::cuda::{Pinned, gpu};
 use tch::{Device, Tensor};
 
-/// Pinned memory of the host for one tensor. It is kept, since pinning takes long.
+/// Pinned host memory for one tensor. It is reused, since pinning is slow.
 #[derive(Debug, Default)]
 pub struct OffloadBuffer(Option<Pinned>);
 
 impl OffloadBuffer {
-    /// Moves a tensor to a device. One that has not `changed` since it was last on the host leaves nothing to copy there.
+    /// Moves a tensor to a device. One that has not `changed` since it was last on the host is not copied there again.
     pub fn place(&mut self, tensor: &mut Tensor, device: Device, changed: bool) {
         let from = tensor.device();
         let (Device::Cuda(ordinal), Device::Cpu) = (from, device) else {

@@ -7,10 +7,9 @@ use tch::{Device, Tensor};
 
 use crate::batch::TokenBatch;
 use crate::model::Model;
-use crate::model::body::{Body, Tape};
+use crate::model::executors::train::{Activations, Observers, TrainExecutor};
 use crate::model::ops::lm_head::{LmHead, TokenScores};
-use crate::model::ops::moe::RouterStats;
-use crate::model::ops::norm::Passes as _;
+use crate::model::ops::router::RouterStats;
 use crate::model::ops::wide;
 use crate::model::params::gradients::Gradients;
 use crate::model::passes::pack::{Packed, PrefixSharing};
@@ -74,29 +73,27 @@ impl Model {
     ) {
         let packed = pack(rows, self.sharing()).on(self.device());
         if !packed.is_empty() {
-            let _ = Body::new(self, &packed).forward_counted(self, router_stats);
+            let observers = Observers {
+                router_stats: Some(router_stats),
+                state: None,
+            };
+            let _ = TrainExecutor::new(self, &packed).forward(self, observers);
         }
     }
 
     /// Logits after each token of one sequence, f32 at least, `[len, vocabulary]`, for comparisons. The model must be unsharded.
     pub fn forward_logits(&self, ids: &[u32]) -> Tensor {
         let packed = Packed::sequence(ids).on(self.device());
-        let residual = Body::new(self, &packed).forward(self);
+        let residual = TrainExecutor::new(self, &packed).forward(self, Observers::default());
         self.logits(&residual)
     }
 
     /// Next-token logits of each sequence over this rank's vocabulary shard, `[rows, shard]`; none except on the last stage.
     pub fn last_logits(&self, rows: &TokenBatch) -> Option<Tensor> {
         let packed = Packed::whole(rows, self.sharing()).on(self.device());
-        let residual = Body::new(self, &packed).forward(self);
+        let residual = TrainExecutor::new(self, &packed).forward(self, Observers::default());
         let last = self.shard.is_last();
         last.then(|| self.logits(&residual.index_select(0, &packed.last)))
-    }
-
-    /// Runs this stage's layers and passes each layer's queries, keys and values after RoPE to `show`, `[packed, (heads + 2 ·
-    /// kv_heads) · width]`. Returns the residual after the stage's last layer.
-    pub fn shown(&self, packed: &Packed, show: &mut dyn FnMut(usize, &Tensor)) -> Tensor {
-        Body::new(self, packed).forward_shown(self, &mut RouterStats::default(), show)
     }
 
     /// Logits of rows of the residual, over this rank's vocabulary shard.
@@ -116,13 +113,14 @@ impl Model {
         if packed.is_empty() {
             return None;
         }
-        let residual = Body::reading(self, packed, indices).forward(self);
+        let residual =
+            TrainExecutor::reading(self, packed, indices).forward(self, Observers::default());
         let last = self.shard.is_last();
         last.then(|| self.last_norm(&residual.index_select(0, indices)))
     }
 
     fn last_norm(&self, residual: &Tensor) -> Tensor {
-        self.scaled(self.config.norm.forward(residual, &self.weights.norm))
+        self.scaled(self.weights.norm.forward(&self.config.norm, residual))
     }
 
     /// Hidden states, or their gradient, times [`crate::model::Config::state_scale`].
@@ -177,7 +175,7 @@ fn head(model: &Model, temperature: f64) -> LmHead<'_> {
 pub(crate) struct Trunk {
     packed: Packed,
     /// The layers and their saved activations; none without tokens.
-    layers: Option<(Body, Tape)>,
+    layers: Option<(TrainExecutor, Activations)>,
     indices: Tensor,
     /// The residual at `indices`, `[indices, hidden]`; none except on the last stage.
     residual: Option<Tensor>,
@@ -190,10 +188,10 @@ impl Trunk {
     pub(crate) fn forward(model: &Model, packed: Packed, indices: Tensor) -> Trunk {
         let (mut layers, mut residual) = (None, None);
         if !packed.is_empty() {
-            let body = Body::reading(model, &packed, &indices);
-            let (all, tape) = body.forward_taped(model);
+            let executor = TrainExecutor::reading(model, &packed, &indices);
+            let (all, saved) = executor.forward_saving(model);
             residual = model.shard.is_last().then(|| all.index_select(0, &indices));
-            layers = Some((body, tape));
+            layers = Some((executor, saved));
         }
         Trunk {
             packed,
@@ -229,23 +227,19 @@ impl Trunk {
     pub(crate) fn backward(self, model: &Model, grads: &mut Gradients, d_hidden: Option<Tensor>) {
         let d_residual = self.residual.zip(d_hidden).map(|(residual, d_hidden)| {
             let mut d_chosen = residual.zeros_like();
-            let (rule, weights) = (&model.config.norm, &model.weights.norm);
-            let d_norm = grads.norm();
-            rule.backward(
-                &residual,
-                weights,
-                &model.scaled(d_hidden),
-                &mut d_chosen,
-                d_norm,
-            );
+            let (rule, d_hidden) = (&model.config.norm, model.scaled(d_hidden));
+            model
+                .weights
+                .norm
+                .backward(rule, &residual, &d_hidden, &mut d_chosen, grads.norm());
             let shape = [self.packed.len(), model.config.hidden as i64];
             let kind = wide(residual.kind());
             Tensor::zeros(shape, (kind, residual.device()))
                 .index_add_(0, &self.indices, &d_chosen.to_kind(kind))
                 .to_kind(residual.kind())
         });
-        if let Some((body, tape)) = self.layers {
-            body.backward(model, grads, tape, d_residual, self.whole);
+        if let Some((executor, saved)) = self.layers {
+            executor.backward(model, grads, saved, d_residual, self.whole);
         }
     }
 }

@@ -3,7 +3,7 @@
 use tch::{Device, Tensor};
 
 use crate::batch::TokenBatch;
-use crate::model::ops::moe::RouterStats;
+use crate::model::ops::router::RouterStats;
 use crate::model::ops::wide;
 use crate::model::passes::language::Trunk;
 use crate::model::passes::pack::{Packed, PrefixSharing};

@@ -1,0 +1,162 @@
+//! The ops of a layer. They are as coarse as the fused kernels that compute them, and their sizes are those of one rank.
+
+use std::ops::Range;
+
+use super::{ParamId, ValueId};
+use crate::config::{Gate, Norm};
+use crate::delta::Delta;
+use crate::routing::RouterRule;
+
+/// An op inside a residual block.
+#[derive(Clone, Debug)]
+pub enum Op {
+    /// A column-parallel or replicated linear layer.
+    Linear(LinearOp),
+    /// Causal attention. Its state per sequence is the KV cache.
+    Attention(AttentionOp),
+    /// Gated DeltaNet. Its state per sequence is a matrix per head.
+    GatedDelta(DeltaOp),
+    /// A function of each token's values and of these vector parameters.
+    Function(Function, Vec<ParamId>),
+}
+
+/// The last op of a residual block, which is row-parallel.
+#[derive(Clone, Debug)]
+pub enum Output {
+    /// An output projection.
+    Linear(LinearOp),
+    /// A dense MLP.
+    Mlp(MlpOp),
+    /// An MoE, which reads the block's input.
+    Moe(Box<MoeOp>),
+}
+
+/// Token-wise ops without a kernel. Each is defined once, on libtorch tensors, in the runtime's `model/ops/function.rs`:
+/// autograd supplies its gradient, and both decoders call it.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Function {
+    /// RMSNorm of the input's first columns, as many as its weight has.
+    RmsNorm { eps: f64 },
+}
+
+/// `x Wᵀ + b`. The weights and biases of experts are stacked along their rows.
+#[derive(Clone, Copy, Debug)]
+pub struct LinearOp {
+    /// `[outputs, inputs]`.
+    pub weight: ParamId,
+    /// `[outputs]`.
+    pub bias: Option<ParamId>,
+    /// Output features; of one expert where several are stacked.
+    pub outputs: usize,
+    /// Whether this rank's partial output includes the bias. Of ranks whose outputs are summed, only one does.
+    pub owns_bias: bool,
+}
+
+/// RMSNorm or LayerNorm.
+#[derive(Clone, Copy, Debug)]
+pub struct NormOp {
+    pub rule: Norm,
+    /// Columns that are normalised together.
+    pub width: usize,
+    pub weight: ParamId,
+    pub bias: Option<ParamId>,
+}
+
+/// Grouped-query attention over fused queries, keys and values: QK norm, RoPE, softmax, output gate.
+///
+/// It overwrites its input, which no other op may read.
+#[derive(Clone, Copy, Debug)]
+pub struct AttentionOp {
+    pub shape: AttentionConfig,
+    /// Index into [`Config::ropes`](crate::Config::ropes). RoPE rotates the first elements of each head.
+    pub rope: Option<usize>,
+    /// Norms of queries and of keys: per head, or over all heads at once.
+    pub qk_norm: Option<[NormOp; 2]>,
+    /// Whether each head's query is followed by a gate, whose sigmoid multiplies that head's output.
+    pub is_gated: bool,
+    /// A second output: the log-sum-exp of each head's scores, f32 at least, `[tokens, heads]`. Its gradient must vanish
+    /// wherever that of the head's output does, as when it rescales the output.
+    pub lse: Option<ValueId>,
+}
+
+/// Heads and score options of attention. Layers that agree in these share one plan of a batch.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct AttentionConfig {
+    pub heads: usize,
+    pub kv_heads: usize,
+    /// Width of a head.
+    pub dim: usize,
+    /// Factor of `q · k`.
+    pub scale: f64,
+    /// Soft cap c of the scaled scores x, which become c · tanh(x / c).
+    pub cap: Option<f64>,
+    /// Sliding window: the keys that a query sees at most, its own included.
+    pub window: Option<usize>,
+}
+
+/// Gated DeltaNet between its projections: short convolution, delta rule, gated RMSNorm.
+#[derive(Clone, Copy, Debug)]
+pub struct DeltaOp {
+    pub shape: Delta,
+    /// The convolution's taps, `A_log`, `dt_bias` and the norm's weight.
+    pub params: [ParamId; 4],
+}
+
+/// `down(activation(up(x)))`; with a gated activation, such as SwiGLU, `up` is the fused gate and up projection.
+#[derive(Clone, Copy, Debug)]
+pub struct MlpOp {
+    pub up: LinearOp,
+    pub activation: ActivationOp,
+    /// Input features of `down`.
+    pub width: usize,
+    pub down: LinearOp,
+}
+
+/// The activation of an MLP.
+#[derive(Clone, Copy, Debug)]
+pub enum ActivationOp {
+    /// One that the kernels fuse.
+    Fused(Gate),
+    /// Any other, without parameters.
+    Function(Function),
+}
+
+/// A mixture of experts (MoE) with top-k routing.
+#[derive(Clone, Debug)]
+pub struct MoeOp {
+    pub router: RouterRule,
+    /// Router logits, replicated.
+    pub logits: LinearOp,
+    /// Added to the scores for top-k selection only; empty for zeros.
+    pub selection_bias: Vec<f32>,
+    /// Experts of which this rank holds a shard.
+    pub local: Range<usize>,
+    /// The local experts, stacked.
+    pub experts: MlpOp,
+    /// The shared expert, and the linear layer whose sigmoid gates its output.
+    pub shared: Option<(MlpOp, Option<LinearOp>)>,
+}
+
+impl AttentionOp {
+    /// Whether its QK norms go over all heads at once, as in OLMo 2. Tensor parallelism cannot shard those.
+    pub fn norms_all_heads(&self) -> bool {
+        self.qk_norm.is_some_and(|[q, _]| q.width != self.shape.dim)
+    }
+}
+
+impl AttentionConfig {
+    /// Columns of all queries, and of the output.
+    pub fn queries(&self) -> usize {
+        self.heads * self.dim
+    }
+
+    /// Columns of all keys, and of all values.
+    pub fn keys(&self) -> usize {
+        self.kv_heads * self.dim
+    }
+
+    /// Columns of fused queries, keys and values.
+    pub fn qkv(&self) -> usize {
+        self.queries() + 2 * self.keys()
+    }
+}

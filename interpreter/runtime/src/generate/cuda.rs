@@ -1,0 +1,318 @@
+//! The generation backend on a GPU: multi-step decoding, where each step replays a CUDA graph and samples on the device.
+//!
+//! The host reads the sampled tokens only after a round of steps, so the GPU seldom waits for it. Rows that end within a round
+//! decode on, and their tokens are dropped. Batches are padded to the full size, half of it, a quarter…, so few graphs exist.
+
+use std::sync::Arc;
+
+use rlhf_kernels::attention::gpu::{LARGEST_PAGE, PagedLayout};
+use rlhf_kernels::cuda::{self, Gpu, Out, Real, Span, nvtx};
+use rlhf_kernels::delta::States;
+use rlhf_kernels::sample::gpu::{History, Logits, Requests, drawn};
+use rlhf_plan::kv_cache;
+use tch::{Device, Kind, Tensor};
+
+use super::GenerationRequest;
+use super::backend::{Backend, BatchLimits, DecodeStep, DrawRequest};
+use super::sampling::DrawResult;
+use crate::fault::{Fault, Result};
+use crate::model::Model;
+use crate::model::executors::begin_states;
+use crate::model::executors::cuda_decode::{CudaExecutor, GraphCache, GraphSteps, kernel_fault};
+
+const _: () = assert!(
+    kv_cache::LARGEST_PAGE <= LARGEST_PAGE,
+    "the attention kernels read whole pages"
+);
+
+/// Steps of a round.
+const ROUND: usize = 8;
+/// Smallest batch. libtorch takes a single row for a bias, and its GEMM for that allocates a workspace, which a CUDA graph
+/// capture must not.
+const FEWEST_ROWS: usize = 2;
+/// Smallest batch of episodes, where the tokens of observations take rows too.
+const EPISODE_ROWS: usize = 32;
+
+/// The number of turns that the responses of a call may have.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Turns {
+    One,
+    Several,
+}
+
+/// This rank's shard of a model, with its KV cache.
+pub(super) struct CudaBackend<'a> {
+    model: &'a Model,
+    request: &'a GenerationRequest<'a>,
+    turns: Turns,
+    gpu: Gpu,
+    slots: PagedLayout,
+    /// KV pages that have memory.
+    pool: usize,
+    states: Option<States>,
+    graphs: GraphCache,
+}
+
+/// Samples on the device during some steps, and keeps the tokens and log-probabilities there, `[steps, rows]`.
+struct DeviceSampler<'a> {
+    request: &'a GenerationRequest<'a>,
+    draws: Requests,
+    tokens: Tensor,
+    logps: Tensor,
+}
+
+impl<'a> CudaBackend<'a> {
+    /// A backend with its pool of KV pages, each of `page` tokens.
+    pub(super) fn new(
+        model: &'a Model,
+        request: &'a GenerationRequest<'a>,
+        page: usize,
+        turns: Turns,
+    ) -> Result<Self> {
+        let Device::Cuda(ordinal) = model.device() else {
+            return Err(Fault::new("a model on the CPU is decoded there"));
+        };
+        let positions = match turns {
+            Turns::One => request.longest_prompt() + request.sampling.max_tokens,
+            Turns::Several => model.config.positions,
+        };
+        let mut backend = CudaBackend {
+            model,
+            request,
+            turns,
+            gpu: kernel_fault(cuda::gpu(ordinal))?,
+            slots: kernel_fault(PagedLayout::new(model.kv_cache_shape(), page, &[]))?,
+            pool: 0,
+            states: model.recurrent_states(),
+            graphs: GraphCache::take(model, positions)?,
+        };
+        backend.resize(request.cache.tokens.min(request.wanted(page)) / page)?;
+        Ok(backend)
+    }
+
+    /// Frees the KV cache, and leaves the CUDA graphs to the model's next call.
+    pub(super) fn keep_graphs(self) -> Result<()> {
+        self.graphs.keep(self.model)
+    }
+
+    /// Grows the pool where the reserved pages exceed it: for long observations, or a response that exceeds the capacity alone.
+    fn allocate(&mut self) -> Result<()> {
+        let (needed, capacity) = (
+            self.slots.pages.count(),
+            self.request.cache.tokens / self.slots.pages.size(),
+        );
+        if needed <= self.pool {
+            return Ok(());
+        }
+        // Growing copies the cache, so it takes a quarter more where the capacity allows.
+        self.resize((needed + needed / 4).min(capacity).max(needed))
+    }
+
+    fn resize(&mut self, pages: usize) -> Result<()> {
+        self.pool = pages;
+        kernel_fault(
+            self.graphs
+                .kv_cache
+                .grow(self.slots.elements(pages), self.model.device()),
+        )
+    }
+
+    fn executor(&mut self) -> (CudaExecutor<'_>, &mut GraphSteps) {
+        let executor = CudaExecutor {
+            model: self.model,
+            gpu: self.gpu.clone(),
+            rope: &self.graphs.rope,
+            kv_cache: &self.graphs.kv_cache,
+            slots: &self.slots,
+            states: self.states.as_ref(),
+        };
+        (executor, &mut self.graphs.steps)
+    }
+}
+
+impl Backend for CudaBackend<'_> {
+    fn limits(&self) -> BatchLimits {
+        BatchLimits {
+            tokens: match self.turns {
+                Turns::One => self.request.max_running(),
+                Turns::Several => self.request.max_running().max(EPISODE_ROWS),
+            },
+            repeats: match self.model.shard.pp.count {
+                // A recurrent state cannot drop tokens that were sampled after the end of a turn.
+                1 if self.states.is_some() && self.turns == Turns::Several => 1,
+                // A round reaches into one further page at most.
+                1 => ROUND.min(self.slots.pages.size()),
+                // The first pipeline stage needs the last one's tokens.
+                _ => 1,
+            },
+            in_flight: 1,
+        }
+    }
+
+    fn prefill(
+        &mut self,
+        prompts: &[(usize, Arc<[u32]>)],
+        draws: &[DrawRequest],
+    ) -> Result<Vec<DrawResult>> {
+        let _range = nvtx::range("prefill");
+        for (slot, prompt) in prompts {
+            self.slots.pages.reserve(*slot, prompt.len());
+            self.states
+                .iter_mut()
+                .for_each(|states| states.begin(*slot, None));
+        }
+        self.allocate()?;
+        // GEMMs of another size round differently, and which episodes start together depends on the environment's timing.
+        let together = if self.turns == Turns::One {
+            prompts.len()
+        } else {
+            1
+        };
+        let (model, request, (executor, _)) = (self.model, self.request, self.executor());
+        let residuals = prompts
+            .chunks(together)
+            .filter_map(|prompts| executor.prefill(prompts).transpose());
+        let logits = residuals.map(|residual| Ok(model.whole_logits(model.logits(&residual?))));
+        let logits = match &logits.collect::<Result<Vec<Tensor>>>()?[..] {
+            [] => return Ok(vec![]),
+            [all] => all.shallow_clone(),
+            parts => Tensor::cat(parts, 0),
+        };
+        let (mut sampler, like) = (
+            DeviceSampler::new(request, draws, 1, model.device())?,
+            (Kind::Int64, model.device()),
+        );
+        sampler.sample(
+            &executor.gpu,
+            &Tensor::zeros([1], like),
+            &logits,
+            &Tensor::empty([draws.len() as i64], like),
+        )?;
+        sampler.read()
+    }
+
+    fn step(&mut self, step: &DecodeStep) -> Result<Vec<DrawResult>> {
+        let _range = nvtx::range("decode round");
+        for place in &step.places {
+            self.slots
+                .pages
+                .reserve(place.own.slot, place.own.len + step.repeats - 1);
+        }
+        self.allocate()?;
+        begin_states(&mut self.states, &step.places);
+        let rows = match self.turns {
+            Turns::One => padded(self.limits().tokens, step.tokens.len()),
+            // One batch size, for the same reason as in `prefill`.
+            Turns::Several => self.limits().tokens,
+        }
+        .max(FEWEST_ROWS);
+        let (model, request, (executor, steps)) = (self.model, self.request, self.executor());
+        let graph = steps.of(rows, model)?;
+        graph.begin(&executor, &step.places, step.repeats)?;
+        let of_rows = |mut values: Vec<i64>| {
+            values.resize(rows, 0);
+            Tensor::from_slice(&values).to_device(model.device())
+        };
+        let positions = of_rows(
+            step.places
+                .iter()
+                .map(|place| place.position as i64)
+                .collect(),
+        );
+        let tokens = of_rows(step.tokens.iter().map(|token| i64::from(*token)).collect());
+        let samples = model.shard.is_last() && !step.draws.is_empty();
+        let sampler =
+            samples.then(|| DeviceSampler::new(request, &step.draws, step.repeats, model.device()));
+        let mut sampler = sampler.transpose()?;
+        for _ in 0..step.repeats {
+            let _range = nvtx::range("decode step");
+            if let Some((logits, sampler)) = executor
+                .forward(graph, &tokens, &positions)?
+                .zip(sampler.as_mut())
+            {
+                sampler.sample(
+                    &executor.gpu,
+                    &graph.counter,
+                    &model.whole_logits(logits),
+                    &tokens,
+                )?;
+            }
+            graph.counter += 1;
+        }
+        sampler.map_or(Ok(vec![]), |sampler| sampler.read())
+    }
+
+    fn release(&mut self, slot: usize) {
+        self.slots.pages.release(slot);
+        self.states
+            .iter_mut()
+            .for_each(|states| states.release(slot));
+    }
+
+    fn allocated_tokens(&self) -> usize {
+        self.slots.pages.held()
+    }
+}
+
+impl<'a> DeviceSampler<'a> {
+    fn new(
+        request: &'a GenerationRequest<'a>,
+        draws: &[DrawRequest],
+        steps: usize,
+        device: Device,
+    ) -> Result<Self> {
+        let shape = [steps as i64, draws.len() as i64];
+        Ok(DeviceSampler {
+            request,
+            draws: kernel_fault(Requests::new(draws, steps, device))?,
+            tokens: Tensor::empty(shape, (Kind::Int64, device)),
+            logps: Tensor::empty(shape, (Kind::Float, device)),
+        })
+    }
+
+    /// Samples the step that `counter` names from the whole vocabulary's logits, and writes the tokens to the first rows of
+    /// `next` too. Padding rows keep their token.
+    fn sample(
+        &mut self,
+        gpu: &Gpu,
+        counter: &Tensor,
+        logits: &Tensor,
+        next: &Tensor,
+    ) -> Result<()> {
+        let mut next = next.narrow(0, 0, self.tokens.size()[1]);
+        kernel_fault((|| {
+            let from = Logits {
+                logits: Span::<Real>::of(logits)?,
+                vocabulary: logits.size()[1] as usize,
+                rule: self.request.rule(),
+                stream: self.request.stream(),
+            };
+            let history = History {
+                tokens: Out::of(&mut self.tokens)?,
+                logps: Out::of(&mut self.logps)?,
+            };
+            self.draws
+                .sample(gpu, Span::of(counter)?, &from, Out::of(&mut next)?, history)
+        })())
+    }
+
+    /// Copies the results of all steps to the host.
+    fn read(&self) -> Result<Vec<DrawResult>> {
+        let tokens = Vec::<i64>::try_from(self.tokens.to_device(Device::Cpu).view(-1))?;
+        let logps = Vec::<f32>::try_from(self.logps.to_device(Device::Cpu).view(-1))?;
+        Ok(tokens
+            .into_iter()
+            .zip(logps)
+            .map(|(token, logp)| drawn(token, logp))
+            .collect())
+    }
+}
+
+/// The batch size for so many running rows: the smallest of `all`, half of it, a quarter… that holds them.
+fn padded(all: usize, running: usize) -> usize {
+    let halves = std::iter::successors(Some(all), |rows| (*rows > 1).then(|| rows.div_ceil(2)));
+    halves
+        .take_while(|rows| *rows >= running)
+        .last()
+        .unwrap_or(all)
+}

@@ -1,0 +1,245 @@
+//! Causal attention over packed tokens that share prefixes, with its gradient: output gate, QK norm, RoPE, softmax.
+//!
+//! The softmax runs in a kernel on CPUs, in FlashAttention on GPUs, and in plain libtorch ops where neither applies.
+
+mod blocks;
+mod flash;
+
+use rlhf_checkpoint::layers::{AttentionConfig, AttentionOp};
+use rlhf_kernels::attention::{AttentionShape, ScoreConfig};
+use rlhf_kernels::tree_attention::{Branch, TreeAttention};
+use tch::{Device, Kind, Tensor};
+
+use crate::model::ops::linear::{GradBuffer, Weight};
+use crate::model::ops::rope::RopeTables;
+use crate::model::ops::{Mode, norm};
+use crate::model::{Model, PrefixSharing};
+use blocks::BlockAttention;
+use flash::FlashAttention;
+
+/// The attention of one packed batch, for all layers of one shape.
+#[derive(Debug)]
+pub(crate) struct PackedAttention {
+    pub shape: AttentionConfig,
+    backend: AttentionBackend,
+}
+
+#[derive(Debug)]
+enum AttentionBackend {
+    Kernel(TreeAttention),
+    Flash(FlashAttention),
+    Blocks(BlockAttention),
+}
+
+/// Activations of an attention op that its backward pass needs.
+#[derive(Debug)]
+pub(crate) struct SavedAttention {
+    /// Queries, keys and values after QK norm and RoPE.
+    pub qkv: Tensor,
+    /// Queries and keys before their norms, one row per application of a norm.
+    unnormed: Option<[Tensor; 2]>,
+    /// The sigmoids of the output gates, and the gated output.
+    gates: Option<[Tensor; 2]>,
+    /// FlashAttention's output and log-sum-exp, by chunk.
+    flash: Vec<rlhf_kernels::flash::Saved>,
+    /// Attention probabilities of the blocks that keep them.
+    probabilities: Vec<Option<Tensor>>,
+}
+
+impl PackedAttention {
+    pub fn new(
+        shape: AttentionConfig,
+        branches: &[Branch],
+        (kind, device): (Kind, Device),
+    ) -> PackedAttention {
+        let backend = if has_flash(shape.cap, shape.dim, kind, device) {
+            AttentionBackend::Flash(FlashAttention::new(shape, branches, device))
+        } else if device == Device::Cpu && kind != Kind::Double {
+            AttentionBackend::Kernel(TreeAttention::new(
+                kernel_shape(&shape),
+                kernel_scores(&shape),
+                branches,
+            ))
+        } else {
+            AttentionBackend::Blocks(BlockAttention::new(&shape, branches, device))
+        };
+        PackedAttention { shape, backend }
+    }
+
+    /// The output `[tokens, heads · dim]` and, if the op asks for it, the log-sum-exp. It may overwrite `projected`.
+    pub fn forward(
+        &self,
+        op: &AttentionOp,
+        params: &[Weight],
+        rope: &RopeTables,
+        projected: Tensor,
+        mode: Mode,
+    ) -> (Tensor, Option<Tensor>, SavedAttention) {
+        let (mut qkv, mut gates) = (projected, None);
+        if op.is_gated {
+            let [queries, logits, rest] = gated_parts(&op.shape, &qkv);
+            gates = Some(logits.sigmoid().flatten(1, 2));
+            qkv = Tensor::cat(&[queries.flatten(1, 2), rest], 1);
+        }
+        let unnormed = op.qk_norm.map(|norms| {
+            let parts = queries_and_keys(&op.shape, &qkv);
+            [0, 1].map(|i| {
+                // A copy, since the view is overwritten.
+                let rows = parts[i].reshape([-1, norms[i].width as i64]).copy();
+                parts[i]
+                    .shallow_clone()
+                    .copy_(&norm::forward(&norms[i], params, &rows).view_as(&parts[i]));
+                rows
+            })
+        });
+        rope.rotate(op, &mut qkv, 1.0);
+        let (mut flash, mut probabilities) = (vec![], vec![]);
+        let (mut out, lse) = match &self.backend {
+            AttentionBackend::Kernel(kernel) => {
+                let (out, lse) = kernel.forward(&qkv);
+                (out, op.lse.and(Some(lse)))
+            }
+            AttentionBackend::Flash(plan) => (
+                plan.forward(&qkv, &mut flash),
+                op.lse.map(|_| flash::lse(&flash)),
+            ),
+            AttentionBackend::Blocks(blocks) => {
+                let saved = (mode == Mode::Training).then_some(&mut probabilities);
+                (
+                    blocks.forward(&qkv, saved),
+                    op.lse.map(|_| blocks.lse(&qkv)),
+                )
+            }
+        };
+        let gates = gates.map(|gates| {
+            out = &out * &gates;
+            [gates, out.shallow_clone()]
+        });
+        let saved = SavedAttention {
+            qkv,
+            unnormed,
+            gates,
+            flash,
+            probabilities,
+        };
+        (out, lse, saved)
+    }
+
+    /// Accumulates the gradients of the QK norms and returns that of the op's input.
+    pub fn backward(
+        &self,
+        op: &AttentionOp,
+        (params, grads): (&[Weight], &[GradBuffer]),
+        rope: &RopeTables,
+        saved: &SavedAttention,
+        mut d_out: Tensor,
+        d_lse: Option<Tensor>,
+    ) -> Tensor {
+        let d_gates = saved.gates.as_ref().map(|[gates, out]| {
+            let d_gates = &d_out * out * (1.0 - gates);
+            d_out = &d_out * gates;
+            d_gates
+        });
+        let (qkv, d_lse) = (&saved.qkv, d_lse.as_ref());
+        let mut d_qkv = match &self.backend {
+            AttentionBackend::Kernel(kernel) => kernel.backward(qkv, &d_out, d_lse),
+            AttentionBackend::Flash(flash) => flash.backward(qkv, &saved.flash, &d_out, d_lse),
+            AttentionBackend::Blocks(blocks) => {
+                blocks.backward(qkv, &saved.probabilities, &d_out, d_lse)
+            }
+        };
+        drop(d_out);
+        rope.rotate(op, &mut d_qkv, -1.0);
+        if let Some((norms, unnormed)) = op.qk_norm.as_ref().zip(saved.unnormed.as_ref()) {
+            for (i, mut part) in queries_and_keys(&op.shape, &d_qkv).into_iter().enumerate() {
+                let d_normed = part.reshape_as(&unnormed[i]).copy();
+                let mut d_rows = d_normed.zeros_like();
+                norm::backward(
+                    &norms[i],
+                    params,
+                    grads,
+                    &unnormed[i],
+                    &d_normed,
+                    &mut d_rows,
+                );
+                part.copy_(&d_rows.view_as(&part));
+            }
+        }
+        let Some(d_gates) = d_gates else {
+            return d_qkv;
+        };
+        let (queries, width) = (op.shape.queries() as i64, op.shape.qkv() as i64);
+        let d_projected = Tensor::empty(
+            [d_qkv.size()[0], width + queries],
+            (d_qkv.kind(), d_qkv.device()),
+        );
+        let parts = [
+            d_qkv.narrow(1, 0, queries),
+            d_gates,
+            d_qkv.narrow(1, queries, width - queries),
+        ];
+        for (mut to, part) in gated_parts(&op.shape, &d_projected).into_iter().zip(parts) {
+            to.copy_(&part.reshape_as(&to));
+        }
+        d_projected
+    }
+}
+
+impl Model {
+    /// The prefixes that the sequences of a pass share. An MoE's balance loss counts the tokens of every response, a gated
+    /// DeltaNet passes its state on only where a branch ends, and a GPU without FlashAttention needs few, large blocks.
+    pub fn sharing(&self) -> PrefixSharing {
+        let (config, device) = (&self.config, self.device());
+        let takes_branches = device == Device::Cpu
+            || has_flash(
+                config.attention_cap,
+                config.head_dim,
+                self.flat.kind(),
+                device,
+            );
+        if takes_branches && config.routing.is_none() && config.delta.is_none() {
+            PrefixSharing::Prefixes
+        } else {
+            PrefixSharing::Prompts
+        }
+    }
+}
+
+/// Views of a projection whose heads have output gates: queries and gates, both `[tokens, heads, dim]`, then keys and values.
+pub(crate) fn gated_parts(shape: &AttentionConfig, projected: &Tensor) -> [Tensor; 3] {
+    let both = 2 * shape.queries() as i64;
+    let heads = projected
+        .narrow(1, 0, both)
+        .unflatten(1, [-1, 2, shape.dim as i64]);
+    let rest = projected.narrow(1, both, 2 * shape.keys() as i64);
+    [heads.select(2, 0), heads.select(2, 1), rest]
+}
+
+/// Views of the queries and of the keys.
+pub(crate) fn queries_and_keys(shape: &AttentionConfig, qkv: &Tensor) -> [Tensor; 2] {
+    let (queries, keys) = (shape.queries() as i64, shape.keys() as i64);
+    [qkv.narrow(1, 0, queries), qkv.narrow(1, queries, keys)]
+}
+
+/// The heads of one attention layer, as the kernels take them.
+pub(crate) fn kernel_shape(shape: &AttentionConfig) -> AttentionShape {
+    AttentionShape {
+        layers: 1,
+        heads: shape.heads,
+        kv_heads: shape.kv_heads,
+        dim: shape.dim,
+    }
+}
+
+/// Scale, soft cap and window of attention, as the kernels take them.
+pub(crate) fn kernel_scores(shape: &AttentionConfig) -> ScoreConfig {
+    ScoreConfig {
+        scale: shape.scale as f32,
+        cap: shape.cap.map(|cap| cap as f32),
+        window: shape.window,
+    }
+}
+
+fn has_flash(cap: Option<f64>, dim: usize, kind: Kind, device: Device) -> bool {
+    cap.is_none() && rlhf_kernels::flash::serves(device, kind, dim)
+}
