@@ -8,9 +8,10 @@ use std::sync::Arc;
 use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::graph::{Graph, Member, NodeKind, Train, ValueId};
 use rlhf_runtime::batch::TokenBatch;
-use rlhf_runtime::exec::{Drawn, Step, Update, update};
 use rlhf_runtime::expr::Env;
+use rlhf_runtime::frame::Rollout;
 use rlhf_runtime::model::{AdamW, Dtype, Model};
+use rlhf_runtime::train::{OptimizerStep, Update, update};
 use rlhf_runtime::value::Value;
 use serde::Deserialize;
 use tch::Tensor;
@@ -158,7 +159,7 @@ impl Prepared {
         let mut updates = vec![];
         for _ in &self.fixture.updates {
             let mut env = self.env.clone();
-            let step = Step {
+            let step = OptimizerStep {
                 optimizer: &mut optimizer,
                 lr: o.lr,
                 clip_norm: Some(o.max_norm),
@@ -179,16 +180,16 @@ impl Prepared {
         (updates, weights)
     }
 
-    fn drawn(&self) -> Drawn {
+    fn drawn(&self) -> Rollout {
         let rows = rows(&self.fixture);
         let flat: Vec<f64> = self.fixture.logp.iter().flatten().copied().collect();
-        Drawn {
-            rollout: self.train.forwards[0].rollout,
+        Rollout {
+            id: self.train.forwards[0].rollout,
             logp: Tensor::from_slice(&flat),
             finished: vec![true; rows.responses.len()],
             texts: vec![Arc::from(""); rows.responses.len()],
             rows,
-            asked: vec![],
+            chats: vec![],
             episodes: vec![],
         }
     }

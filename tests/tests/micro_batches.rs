@@ -11,9 +11,10 @@ use rlhf_lang::graph::{
 };
 use rlhf_plan::coupling::Coupling;
 use rlhf_runtime::batch::TokenBatch;
-use rlhf_runtime::exec::{Drawn, Update, measure};
 use rlhf_runtime::expr::{self, Env};
+use rlhf_runtime::frame::Rollout;
 use rlhf_runtime::model::{Dtype, Model};
+use rlhf_runtime::train::{Update, measure};
 use rlhf_runtime::value::Value;
 use rlhf_tests::Checkpoint;
 use tch::Tensor;
@@ -121,7 +122,7 @@ struct Prepared {
     graph: Graph,
     train: Train,
     env: Env,
-    drawn: HashMap<RolloutId, Drawn>,
+    drawn: HashMap<RolloutId, Rollout>,
     rows: AxisId,
     policy: Model,
 }
@@ -210,7 +211,7 @@ impl Prepared {
 
     fn measure(&self, rows: &[usize], micro_tokens: usize) -> (Update, Tensor) {
         let mut model = self.policy.snapshot();
-        let drawn: Vec<Drawn> = self
+        let drawn: Vec<Rollout> = self
             .train
             .forwards
             .iter()
@@ -238,7 +239,7 @@ impl Prepared {
     }
 }
 
-fn sampled(graph: &Graph, rollout: RolloutId, draw: &Draw, policy: &Model) -> Drawn {
+fn sampled(graph: &Graph, rollout: RolloutId, draw: &Draw, policy: &Model) -> Rollout {
     let group = if graph.rollout(rollout).group.is_some() {
         3
     } else {
@@ -263,25 +264,25 @@ fn sampled(graph: &Graph, rollout: RolloutId, draw: &Draw, policy: &Model) -> Dr
     // As an older version would have sampled.
     let tokens: Vec<f32> = rows.responses.iter().flatten().map(|t| *t as f32).collect();
     let shift = Tensor::from_slice(&tokens).sin() * 0.1;
-    Drawn {
-        rollout,
+    Rollout {
+        id: rollout,
         logp: own + shift,
         finished: vec![true; rows.responses.len()],
         texts: vec![Arc::from(""); rows.responses.len()],
         rows,
-        asked: vec![],
+        chats: vec![],
         episodes: vec![],
     }
 }
 
 fn bind(
     graph: &Graph,
-    made: Drawn,
+    made: Rollout,
     members: &[(Member, ValueId)],
     env: &mut Env,
-    drawn: &mut HashMap<RolloutId, Drawn>,
+    drawn: &mut HashMap<RolloutId, Rollout>,
 ) {
-    let tokens = graph.rollout(made.rollout).tokens;
+    let tokens = graph.rollout(made.id).tokens;
     let parents = graph.axis(tokens).parents.clone();
     env.shapes.set_ragged(tokens, parents, made.rows.offsets());
     for (member, value) in members {
@@ -289,7 +290,7 @@ fn bind(
         let axes = graph.value(*value).ty.axes.clone();
         env.values.insert(*value, Value::num(axes, &made.logp));
     }
-    drawn.insert(made.rollout, made);
+    drawn.insert(made.id, made);
 }
 
 fn load(seed: u64) -> Model {

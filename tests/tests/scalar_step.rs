@@ -6,9 +6,10 @@ use std::sync::Arc;
 use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::graph::{Graph, NodeKind, Train};
 use rlhf_runtime::batch::TokenBatch;
-use rlhf_runtime::exec::{Drawn, Step, Update, update};
 use rlhf_runtime::expr::Env;
+use rlhf_runtime::frame::Rollout;
 use rlhf_runtime::model::{AdamW, Dtype, Model, WeightInit};
+use rlhf_runtime::train::{OptimizerStep, Update, update};
 use tch::{Kind, Tensor};
 
 /// Tokens and ends weigh unlike, so that a number of the wrong kind shows.
@@ -59,7 +60,7 @@ fn training(graph: &Graph) -> Train {
 }
 
 /// The rollout of the fixture.
-fn drawn(train: &Train) -> Drawn {
+fn drawn(train: &Train) -> Rollout {
     let text = std::fs::read_to_string(folder().join("rows.json")).expect("a committed fixture");
     let json: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     let lists = |key: &str| -> Vec<Vec<u32>> {
@@ -71,13 +72,13 @@ fn drawn(train: &Train) -> Drawn {
         responses: lists("responses"),
         env_tokens: vec![],
     };
-    Drawn {
-        rollout: train.forwards[0].rollout,
+    Rollout {
+        id: train.forwards[0].rollout,
         logp: Tensor::zeros([rows.tokens() as i64], (Kind::Float, tch::Device::Cpu)),
         finished: vec![true; rows.responses.len()],
         texts: vec![Arc::from(""); rows.responses.len()],
         rows,
-        asked: vec![],
+        chats: vec![],
         episodes: vec![],
     }
 }
@@ -103,7 +104,7 @@ fn run(mut model: Model, micro_tokens: usize) -> (Vec<Update>, Tensor) {
         .set_ragged(rollout.tokens, parents, rows.offsets());
     let mut optimizer = AdamW::new(&model, (0.9, 0.95), 1e-4, 0.1);
     let mut step = || {
-        let step = Step {
+        let step = OptimizerStep {
             optimizer: &mut optimizer,
             lr: 1e-2,
             clip_norm: Some(1.0),

@@ -350,6 +350,82 @@ fn the_runtime_sees_graphs_and_never_syntax() {
     assert!(found.is_empty(), "{found:#?}");
 }
 
+const RUNTIME: &str = "interpreter/runtime/src/";
+
+/// The runtime's folders and top-level files, from the bottom up. Each imports only from lines above its own.
+const RUNTIME_LAYERS: [&[&str]; 12] = [
+    &["batch", "fault", "sizes"],
+    &["device", "events", "stop", "value"],
+    &["data", "watchdog"],
+    &["model"],
+    &["expr", "generate"],
+    &["chat", "eval", "frame", "setup"],
+    &["ranks"],
+    &["profile", "save", "train"],
+    &["rollout"],
+    &["interpret"],
+    &["executable"],
+    &["bin", "lib"],
+];
+
+/// The top-level modules that code names by `crate::`, also within `crate::{…}`.
+fn imported_modules(text: &str) -> BTreeSet<String> {
+    let code: String = text.lines().filter(|line| !is_comment(line)).collect();
+    let mut found = BTreeSet::new();
+    for path in code.split("crate::").skip(1) {
+        let paths = match path.strip_prefix('{') {
+            Some(group) => group
+                .split(';')
+                .next()
+                .unwrap_or(group)
+                .split(',')
+                .collect(),
+            None => vec![path],
+        };
+        found.extend(paths.into_iter().map(|path| first_word(path).to_string()));
+    }
+    found
+}
+
+fn first_word(text: &str) -> &str {
+    let mut words = text
+        .trim()
+        .split(|c: char| !c.is_alphanumeric() && c != '_');
+    words.next().unwrap_or_default()
+}
+
+#[test]
+fn the_modules_of_the_runtime_import_each_other_in_one_order() {
+    let layer = |module: &str| {
+        RUNTIME_LAYERS
+            .iter()
+            .position(|layer| layer.contains(&module))
+    };
+    let mut found = vec![];
+    for (path, text) in sources() {
+        let Some(own) = path.strip_prefix(RUNTIME).map(first_word) else {
+            continue;
+        };
+        assert!(
+            layer(own).is_some(),
+            "`{own}` needs a place in RUNTIME_LAYERS"
+        );
+        let imported = imported_modules(&text).into_iter();
+        let upward = imported.filter(|other| other != own && layer(other) >= layer(own));
+        found.extend(upward.map(|other| format!("{path} imports {other}")));
+    }
+    assert!(found.is_empty(), "{found:#?}");
+}
+
+#[test]
+fn a_model_knows_neither_programs_nor_estimates() {
+    let found = breaking(
+        &format!("{RUNTIME}model/"),
+        &["rlhf_lang", "rlhf_plan::estimate"],
+    );
+    assert!(found.is_empty(), "{found:#?}");
+}
+
 #[test]
 fn unsafe_code_is_in_the_kernels_and_where_ranks_speak_alone() {
     // Split, so that this line is not found.

@@ -1,4 +1,4 @@
-//! Prompts and responses as token ids: what every model call reads.
+//! Prompts and responses as token ids: the input of every model call.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,14 +15,14 @@ pub struct TokenBatch {
     pub group: usize,
     /// Response tokens; a response may be empty.
     pub responses: Vec<Vec<u32>>,
-    /// What others said within each response; empty where nobody did in any.
+    /// Environment tokens within each response; empty if no response has any.
     pub env_tokens: Vec<Vec<EnvTokens>>,
 }
 
-/// Tokens between two turns of a response. A model reads them, and they are never scored.
+/// The environment's tokens between two turns of a response. They are inputs, and masked from the loss.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct EnvTokens {
-    /// The place in the response of the token that follows them.
+    /// Index in the response of the token that follows them.
     pub before: usize,
     pub tokens: Vec<u32>,
 }
@@ -43,20 +43,20 @@ impl TokenBatch {
         self.responses.iter().map(Vec::len).sum()
     }
 
-    /// What others said within a response.
+    /// The environment's tokens within a response.
     pub fn env_tokens(&self, response: usize) -> &[EnvTokens] {
         self.env_tokens.get(response).map_or(&[], Vec::as_slice)
     }
 
-    /// All that follows the prompt of a response, each token with whether the model wrote it.
+    /// All tokens after the prompt of a response, each with whether the model generated it.
     pub fn sequence(&self, response: usize) -> Vec<(u32, bool)> {
         let (mut env_tokens, mut all) = (self.env_tokens(response).iter().peekable(), vec![]);
         for (at, token) in self.responses[response].iter().enumerate() {
-            let others = env_tokens.next_if(|env_tokens| env_tokens.before == at);
+            let others = env_tokens.next_if(|reply| reply.before == at);
             all.extend(
                 others
                     .iter()
-                    .flat_map(|env_tokens| &env_tokens.tokens)
+                    .flat_map(|reply| &reply.tokens)
                     .map(|token| (*token, false)),
             );
             all.push((*token, true));
@@ -69,11 +69,11 @@ impl TokenBatch {
         let env_tokens = self
             .env_tokens(response)
             .iter()
-            .map(|env_tokens| env_tokens.tokens.len());
+            .map(|reply| reply.tokens.len());
         self.responses[response].len() + env_tokens.sum::<usize>()
     }
 
-    /// Where each response starts in a flat per-token tensor, and the end: `rows + 1` numbers.
+    /// Offset of each response in a flat per-token tensor, and the total: `responses + 1` entries.
     pub fn offsets(&self) -> Vec<usize> {
         let mut offsets = Vec::with_capacity(self.responses.len() + 1);
         let mut at = 0;
@@ -135,7 +135,7 @@ impl TokenBatch {
         }
     }
 
-    /// The responses to some prompts, by their places among all.
+    /// Indices of the responses to some prompts.
     pub fn responses_of<'a>(&self, prompts: &'a [usize]) -> impl Iterator<Item = usize> + use<'a> {
         let group = self.group;
         prompts.iter().flat_map(move |p| p * group..(p + 1) * group)
@@ -156,7 +156,7 @@ impl TokenBatch {
         self.regrouped(prompts.collect(), group, responses.iter().copied())
     }
 
-    /// Rows of the same prompts as one: each prompt with its responses of the first, then of the next.
+    /// Merges batches of the same prompts: each prompt has its responses of the first batch, then of the next.
     pub fn side_by_side(parts: &[&TokenBatch]) -> TokenBatch {
         let prompts = parts.first().map_or(vec![], |part| part.prompts.clone());
         let group = parts.iter().map(|part| part.group).sum::<usize>().max(1);

@@ -1,11 +1,12 @@
 //! `rlhf chat`: one model that answers conversations, with the template and the decoder that training uses.
 
+use crate::events::emit;
 use std::cell::RefCell;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use rlhf_checkpoint::files;
-use rlhf_kernels::{parallel, philox};
+use rlhf_kernels::philox;
 use rlhf_plan::job::{ChatJob, Event};
 use rlhf_text::{Conversation, Message, Said, Tokens};
 
@@ -16,14 +17,8 @@ use crate::model::{Checkpoint, Model, ModelPart};
 
 /// Answers every line until there is none left or `stop` is raised. A conversation that cannot be answered gets a diagnostic
 /// and ends nothing.
-pub fn run(
-    job: &ChatJob,
-    lines: impl Iterator<Item = String>,
-    emit: &dyn Fn(Event),
-    stop: &AtomicBool,
-) -> Result<()> {
-    tch::set_num_threads(job.threads.max(1) as i32);
-    parallel::set_threads(job.threads.max(1)).map_err(Fault::new)?;
+pub fn run(job: &ChatJob, lines: impl Iterator<Item = String>, stop: &AtomicBool) -> Result<()> {
+    device::set_threads(job.threads)?;
     let (dir, adapter) = (
         Path::new(&job.checkpoint),
         job.adapter.as_deref().map(Path::new),
@@ -59,7 +54,7 @@ pub fn run(
     for (turn, line) in (0..).zip(lines) {
         let messages = serde_json::from_str(&line)
             .map_err(|e| Fault::new(format!("not a conversation: {e}")))?;
-        emit(match chat.answer(messages, turn, emit, stop) {
+        emit(match chat.answer(messages, turn, stop) {
             Ok(finished) => Event::Answered { finished },
             Err(fault) => Event::Diagnostic(*fault.diagnostic),
         });
@@ -75,14 +70,8 @@ struct Chat<'a> {
 }
 
 impl Chat<'_> {
-    /// Gives whether the model ended the answer itself.
-    fn answer(
-        &self,
-        messages: Vec<Message>,
-        turn: u64,
-        emit: &dyn Fn(Event),
-        stop: &AtomicBool,
-    ) -> Result<bool> {
+    /// Streams one answer. Returns whether it ended by EOS.
+    fn answer(&self, messages: Vec<Message>, turn: u64, stop: &AtomicBool) -> Result<bool> {
         let Chat {
             job,
             tokens,
@@ -129,7 +118,7 @@ impl Chat<'_> {
             sent.push_str(&text);
             emit(Event::Text { text });
         };
-        // A character whose bytes lie in several tokens is held back until it is whole.
+        // A character whose bytes lie in several tokens is held back until it is complete.
         let grown = |ids: &[u32]| {
             send(
                 tokens
@@ -137,14 +126,14 @@ impl Chat<'_> {
                     .trim_end_matches(char::REPLACEMENT_CHARACTER),
             )
         };
-        let drawn = generate::stream(
+        let generated = generate::stream(
             model,
             ending,
             &request,
             &mut |_| !stop.load(Ordering::SeqCst),
             &grown,
         )?;
-        send(&tokens.decode(&drawn.responses[0]));
-        Ok(drawn.finished[0])
+        send(&tokens.decode(&generated.responses[0]));
+        Ok(generated.finished[0])
     }
 }

@@ -9,9 +9,9 @@ use tch::Device;
 use crate::fault::{Fault, Result};
 
 /// Set by schedulers that give each process its own GPUs.
-const BOUND: &str = "CUDA_VISIBLE_DEVICES";
+const VISIBLE_DEVICES: &str = "CUDA_VISIBLE_DEVICES";
 
-/// The device of a rank that is alone.
+/// The CPU, or GPU 0: the device of a single rank.
 pub fn first(kind: job::DeviceType) -> Result<Device> {
     if kind == job::DeviceType::Cpu {
         return Ok(Device::Cpu);
@@ -22,39 +22,45 @@ pub fn first(kind: job::DeviceType) -> Result<Device> {
         Err(why) => why,
     };
     Err(Fault::new(format!("no GPU can be used: {why}"))
-        .help("`--device cpu` runs the same program on the processor"))
+        .help("`--device cpu` runs the same program on the CPU"))
 }
 
-/// What to do about too few GPUs.
-const ENOUGH: &str = "each rank computes on a GPU of its own: let `CUDA_VISIBLE_DEVICES` show as many as there are ranks \
+/// Sets the number of CPU threads, for libtorch and for the kernels.
+pub fn set_threads(threads: usize) -> Result<()> {
+    tch::set_num_threads(threads.max(1) as i32);
+    rlhf_kernels::parallel::set_threads(threads.max(1)).map_err(Fault::new)
+}
+
+/// Help text for too few GPUs.
+const TOO_FEW_GPUS: &str = "each rank computes on a GPU of its own: let `CUDA_VISIBLE_DEVICES` show as many as there are ranks \
                       on the machine, or ask for as many `--ranks` as it shows";
 
 /// Refuses ranks that would share a GPU. Where each sees a single one, only together can they tell whether it is the same.
 pub fn distinct(uuids: &[String]) -> Result<()> {
-    match alike(uuids) {
+    match first_duplicate(uuids) {
         None => Ok(()),
         Some((first, second)) => {
-            let visible = seen(tch::Cuda::device_count().max(0) as usize);
+            let visible = describe_visible(tch::Cuda::device_count().max(0) as usize);
             let message = format!("ranks {first} and {second} have the same GPU: {visible}");
-            Err(Fault::new(message).help(ENOUGH))
+            Err(Fault::new(message).help(TOO_FEW_GPUS))
         }
     }
 }
 
-/// The first two that are the same.
-fn alike<T: PartialEq>(all: &[T]) -> Option<(usize, usize)> {
+/// Indices of the first two equal elements.
+fn first_duplicate<T: PartialEq>(all: &[T]) -> Option<(usize, usize)> {
     let first =
         |(second, own)| Some((all[..second].iter().position(|other| other == own)?, second));
     all.iter().enumerate().find_map(first)
 }
 
-/// Bytes of a GPU that are taken and all that it has. libtorch keeps what it once took, so this is the most so far.
+/// Used and total bytes of a GPU. libtorch's caching allocator frees nothing, so the first is the peak so far.
 pub fn memory(ordinal: usize) -> Option<(u64, u64)> {
     let (free, all) = cuda::gpu(ordinal).and_then(|gpu| gpu.memory()).ok()?;
     Some(((all - free) as u64, all as u64))
 }
 
-/// Waits until a device has done all that it was given, and says if some of it failed.
+/// Synchronizes with a device, and reports its asynchronous errors.
 pub fn settle(device: Device) -> Result<()> {
     match device {
         Device::Cuda(ordinal) => cuda::gpu(ordinal)
@@ -64,23 +70,23 @@ pub fn settle(device: Device) -> Result<()> {
     }
 }
 
-/// The GPU of the rank at a place among those that see the same `gpus`.
+/// The CUDA ordinal of a rank, given its index among the ranks that see the same `gpus`.
 pub fn ordinal(place: usize, gpus: usize) -> Result<usize> {
     match place {
         // Where a scheduler gave several ranks the same one, `distinct` names them.
-        _ if gpus == 1 && env::var_os(BOUND).is_some() => Ok(0),
+        _ if gpus == 1 && env::var_os(VISIBLE_DEVICES).is_some() => Ok(0),
         _ if place < gpus => Ok(place),
         _ => {
-            let visible = seen(gpus);
+            let visible = describe_visible(gpus);
             let message = format!("rank {place} of this machine has no GPU: {visible}");
-            Err(Fault::new(message).help(ENOUGH))
+            Err(Fault::new(message).help(TOO_FEW_GPUS))
         }
     }
 }
 
-/// How many GPUs a process sees, and by whose wish.
-fn seen(gpus: usize) -> String {
-    let shown = env::var(BOUND).map(|shown| format!(" by `{BOUND}={shown}`"));
+/// Describes the number of visible GPUs, and the variable that limits it.
+fn describe_visible(gpus: usize) -> String {
+    let shown = env::var(VISIBLE_DEVICES).map(|shown| format!(" by `{VISIBLE_DEVICES}={shown}`"));
     let shown = shown.unwrap_or_default();
     match gpus {
         1 => format!("1 is visible{shown}"),
@@ -88,7 +94,7 @@ fn seen(gpus: usize) -> String {
     }
 }
 
-/// Largest resident memory of this process in bytes; 0 where the system does not say.
+/// Peak resident memory of this process in bytes; 0 where the system does not report it.
 pub fn peak_memory() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|l| l.strip_prefix("VmHWM:"));
@@ -110,7 +116,7 @@ mod tests {
 
     #[test]
     fn the_first_two_ranks_with_one_gpu_are_found() {
-        assert_eq!(alike(&[7, 5, 9]), None);
-        assert_eq!(alike(&[7, 5, 9, 5, 7]), Some((1, 3)));
+        assert_eq!(first_duplicate(&[7, 5, 9]), None);
+        assert_eq!(first_duplicate(&[7, 5, 9, 5, 7]), Some((1, 3)));
     }
 }

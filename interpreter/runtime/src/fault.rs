@@ -1,18 +1,18 @@
-//! What can go wrong on a rank, as a diagnostic that the command line renders over the program's text.
+//! Failures of a rank, as diagnostics that the command line renders over the program's text.
 
 use rlhf_comm::CommError;
 use rlhf_lang::diag::{Diagnostic, Label, Level};
 use rlhf_lang::source::Span;
 use rlhf_plan::job::Event;
 
-/// A failure with a code, a message, a place in the program and a way out.
+/// A failure with a code, a message, a span in the program and a help text.
 #[derive(Clone, Debug)]
 pub struct Fault {
-    /// What is shown.
+    /// The diagnostic that the user sees.
     pub diagnostic: Box<Diagnostic>,
-    /// The failure of the connection to other ranks that this is, if it is one: a consequence of theirs.
+    /// The communication failure behind it, if it is only the consequence of another rank's failure.
     pub lost: Option<CommError>,
-    /// Whether the call did not fail but was given up, because the run ends.
+    /// Whether the call did not fail but was cancelled, because the run ends.
     pub is_given_up: bool,
 }
 
@@ -20,7 +20,7 @@ pub struct Fault {
 pub type Result<T> = std::result::Result<T, Fault>;
 
 impl Fault {
-    /// A failure without a page of its own.
+    /// A failure without a code.
     pub fn new(message: impl Into<String>) -> Self {
         Self::code("", message)
     }
@@ -34,7 +34,7 @@ impl Fault {
         }
     }
 
-    /// The end of a call that the run does not need, because it ends before this iteration.
+    /// The cancellation of a call, because the run ends before its iteration.
     pub fn given_up() -> Self {
         Fault {
             is_given_up: true,
@@ -58,21 +58,21 @@ impl Fault {
         }
     }
 
-    /// R402 for what libtorch says where there is no more memory, on a GPU or on the host.
-    pub fn full(said: &str) -> Option<Self> {
+    /// R402 if a message of libtorch reports out of memory, on a GPU or on the host.
+    pub fn full(text: &str) -> Option<Self> {
         const FULL: [&str; 2] = ["out of memory", "can't allocate memory"];
-        let line = said.lines().next().unwrap_or(said);
-        let is_full = FULL.iter().any(|words| said.contains(words));
+        let line = text.lines().next().unwrap_or(text);
+        let is_full = FULL.iter().any(|words| text.contains(words));
         is_full.then(|| Self::code("R402", format!("out of memory: {line}")))
     }
 
-    /// R402 for ranks that are out of step; `detail` says where.
+    /// R402 for ranks whose collectives do not match; `detail` says where.
     pub fn mismatch(detail: &str) -> Self {
         Self::code("R402", format!("ranks issued different collectives: {detail}"))
             .help("this is a bug in rlhf; please report it with the program and the plan. Another layout for this call may avoid it")
     }
 
-    /// Points at a place, unless the failure points at one already.
+    /// Points at a span, unless the failure has one already.
     pub fn at(mut self, span: Span) -> Self {
         if self.diagnostic.labels.is_empty() {
             self.diagnostic.labels.push(Label {
@@ -91,11 +91,45 @@ impl Fault {
         })
     }
 
-    /// Says what would work, unless that is said already.
+    /// Adds a help text, unless the failure has one already.
     pub fn help(mut self, text: impl Into<String>) -> Self {
         self.diagnostic.help.get_or_insert_with(|| text.into());
         self
     }
+}
+
+/// The payload of an unwinding that carries a communication failure from a model's pass up to [`guarded`].
+#[derive(Debug)]
+struct ConnectionLost(CommError);
+
+/// Returns the result of a collective, or unwinds to the [`guarded`] around the program's call.
+pub fn unwind_if_lost<T>(result: rlhf_comm::Result<T>) -> T {
+    // Unlike a panic, this prints nothing.
+    result.unwrap_or_else(|broken| std::panic::resume_unwind(Box::new(ConnectionLost(broken))))
+}
+
+/// Runs a call and turns an unwinding into its failure: a lost connection, or a panic in libtorch's bindings, as when memory runs
+/// out. Earlier training can then still be saved.
+pub fn guarded<T>(call: impl FnOnce() -> Result<T>) -> Result<T> {
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(call))
+        .unwrap_or_else(|payload| Err(unwound(payload)))
+}
+
+fn unwound(payload: Box<dyn std::any::Any + Send>) -> Fault {
+    if let Some(ConnectionLost(broken)) = payload.downcast_ref::<ConnectionLost>() {
+        return Fault::from(broken.clone());
+    }
+    let text = payload.downcast_ref::<String>().map(String::as_str);
+    let text = text
+        .or_else(|| payload.downcast_ref::<&str>().copied())
+        .unwrap_or("no words");
+    // tch says `called … on an Err value: Torch("first line\n C++ stack")`.
+    let text = text.split_once("Torch(\"").map_or(text, |(_, inner)| inner);
+    let text = text.split("\\n").next().unwrap_or(text);
+    Fault::full(text).unwrap_or_else(|| {
+        Fault::new(format!("libtorch: {text}"))
+            .help("`rank.log` in the run directory has the whole report")
+    })
 }
 
 impl std::fmt::Display for Fault {
@@ -146,7 +180,7 @@ impl From<std::io::Error> for Fault {
 
 impl From<tch::TchError> for Fault {
     fn from(e: tch::TchError) -> Self {
-        // The first line says what; the rest is a C++ stack.
+        // The first line is the message; the rest is a C++ stack trace.
         let text = e.to_string();
         Fault::new(format!(
             "libtorch: {}",

@@ -1,4 +1,4 @@
-//! The thresholds at which work is cut into pieces. None of them changes a number beyond rounding.
+//! Size limits of passes, chunks, KV pages and buckets. None of them changes a result beyond rounding.
 //!
 //! `RLHF_TEST_SIZES=small` shrinks all of them together, so that the tiny models of tests cross each one.
 
@@ -23,7 +23,7 @@ pub struct Sizes {
     pub sampled_rows: usize,
     /// Logits of one chunk of the head.
     pub head_logits: i64,
-    /// A chunk of the vocabulary is a multiple of this many tokens, which matrix products take together.
+    /// Alignment of a vocabulary chunk, in tokens, for efficient matrix products.
     pub vocabulary_block: usize,
     /// Logits that training keeps for the backward pass, unless it recomputes.
     pub kept_logits: i64,
@@ -33,7 +33,7 @@ pub struct Sizes {
     pub bucket: i64,
     /// Tokens of a KV page, in place of the device's choice. CPU kernels keep their layout, and only the scheduler counts so.
     pub page: Option<usize>,
-    /// Longest sequences that the KV cache holds at most, whatever memory allows.
+    /// Capacity of the KV cache at most, in sequences of the longest length, whatever memory allows.
     pub cached_sequences: f64,
 }
 

@@ -1,4 +1,4 @@
-//! The ranks' agreement on the iteration after which a run ends early.
+//! The stop protocol: the ranks' agreement on the iteration after which a run ends early.
 //!
 //! A state can be saved only between iterations. So a rank *commits* to an iteration in the shared store before it changes a model
 //! in it. A signal or a failure closes the run there: all ranks finish the committed iteration, and no later one can be committed.
@@ -19,7 +19,7 @@ const COMMITMENT: &str = "commitment";
 /// Raised when the `rlhf` that started this rank is gone. To the other processes of the run that is a loss, not a wish to stop.
 pub static IS_ORPHANED: AtomicBool = AtomicBool::new(false);
 
-/// One rank's part in the agreement. Its main thread and its watchdog share it.
+/// One rank's part in the stop protocol, shared by its main thread and its watchdog.
 #[derive(Debug)]
 pub struct Stop {
     control: Arc<dyn Control>,
@@ -30,17 +30,17 @@ pub struct Stop {
     done: AtomicUsize,
 }
 
-/// The text that all ranks share.
+/// The value that all ranks share, as JSON in the store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Commitment {
     /// The latest iteration that a rank has committed to.
     iteration: usize,
-    end: Option<End>,
+    end: Option<StopTime>,
 }
 
-/// The time at which ranks give up their calls.
+/// The time at which ranks cancel their calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum End {
+pub enum StopTime {
     /// When all have finished the committed iteration.
     AfterIteration,
     /// Now: a rank is lost, so they may never finish it.
@@ -76,7 +76,7 @@ impl Stop {
     pub fn commit(&self, iteration: usize) -> Result<()> {
         let commitment = self.update(|commitment| match commitment.end {
             Some(_) => commitment,
-            None if self.is_asked() => commitment.closed(End::AfterIteration),
+            None if self.is_asked() => commitment.closed(StopTime::AfterIteration),
             None => Commitment {
                 iteration: commitment.iteration.max(iteration),
                 end: None,
@@ -99,42 +99,42 @@ impl Stop {
     }
 
     /// Closes the run for a rank that runs no more calls: it ends after this rank's last iteration at the latest.
-    pub fn leave(&self, end: End) {
+    pub fn leave(&self, end: StopTime) {
         let done = self.done();
         let closed = self.update(|commitment| Commitment {
             iteration: commitment.iteration.min(done),
             ..commitment.closed(end)
         });
-        if closed.is_err() || end == End::AtOnce {
+        if closed.is_err() || end == StopTime::AtOnce {
             self.give_up();
         }
     }
 
-    /// Makes this rank's calls fail, and the collectives that it is part of.
+    /// Cancels this rank's calls, and aborts the collectives that it is part of.
     pub fn give_up(&self) {
         progress::give_up();
         self.control.abort(Traffic::Collectives);
     }
 
-    /// One look of the watchdog: closes the run if that was asked, and gives up once the time has come. `counted` is the
-    /// iteration for which this rank has said that it is finished.
+    /// One poll of the watchdog: closes the run if a stop was requested, and cancels calls once that is due. `counted` is the
+    /// iteration that this rank has already reported as finished.
     pub(crate) fn poll(&self, counted: &mut Option<usize>) -> Result<()> {
         let commitment = self.update(|commitment| {
             if self.is_asked() {
-                commitment.closed(End::AfterIteration)
+                commitment.closed(StopTime::AfterIteration)
             } else {
                 commitment
             }
         })?;
         let is_due = match commitment.end {
-            Some(End::AtOnce) => true,
-            Some(End::AfterIteration) if self.done() >= commitment.iteration => {
+            Some(StopTime::AtOnce) => true,
+            Some(StopTime::AfterIteration) if self.done() >= commitment.iteration => {
                 let is_new = counted.replace(commitment.iteration) != Some(commitment.iteration);
                 self.control
                     .add(&format!("finished/{}", commitment.iteration), is_new.into())?
                     == self.ranks as i64
             }
-            Some(End::AfterIteration) | None => false,
+            Some(StopTime::AfterIteration) | None => false,
         };
         if is_due {
             self.give_up();
@@ -142,7 +142,7 @@ impl Stop {
         Ok(())
     }
 
-    /// Changes the commitment atomically, and gives it as it is then.
+    /// Changes the commitment by compare-and-swap, and returns its new value.
     fn update(&self, change: impl Fn(Commitment) -> Commitment) -> Result<Commitment> {
         let mut text = self.control.get(COMMITMENT)?;
         loop {
@@ -162,7 +162,7 @@ impl Stop {
 }
 
 impl Commitment {
-    fn closed(self, end: End) -> Commitment {
+    fn closed(self, end: StopTime) -> Commitment {
         Commitment {
             end: self.end.max(Some(end)),
             ..self
@@ -198,7 +198,7 @@ mod tests {
         );
         failing.finished(2);
         assert!(trainer.commit(3).is_ok());
-        failing.leave(End::AfterIteration);
+        failing.leave(StopTime::AfterIteration);
         assert!(trainer.commit(2).is_ok() && trainer.commit(3).is_err());
     }
 }

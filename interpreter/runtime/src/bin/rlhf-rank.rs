@@ -2,5 +2,5 @@
 //! one package.
 
 fn main() -> std::process::ExitCode {
-    rlhf_runtime::rank::main()
+    rlhf_runtime::executable::main()
 }

@@ -1,4 +1,4 @@
-//! Sampling by a server: every turn of every response is one request.
+//! Sampling by an inference server (vLLM or SGLang): every turn of every response is one request.
 
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
@@ -13,14 +13,14 @@ use super::{
 use crate::fault::Result;
 use crate::model::Model;
 
-/// How long answers are waited for before the partner is asked again.
-const PULSE: Duration = Duration::from_millis(10);
+/// Time to wait for the server before the environment is polled again.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A server that has the weights of `model`.
 #[derive(Clone, Copy)]
 pub struct External<'a> {
     pub server: &'a Server,
-    /// What it calls them.
+    /// The name under which the server has loaded them.
     pub version: &'a str,
     pub model: &'a Model,
     pub ending: TokenizerInfo<'a>,
@@ -29,7 +29,7 @@ pub struct External<'a> {
 
 /// A response so far.
 #[derive(Clone, Default)]
-struct Sequence {
+struct RemoteSequence {
     /// The prompt and all that followed it.
     context: Vec<u32>,
     tokens: Vec<u32>,
@@ -40,7 +40,7 @@ struct Sequence {
 type Answers = Sender<(usize, rlhf_base::Result<Written>)>;
 
 impl External<'_> {
-    /// What [`super::generate`] gives, or with a partner [`super::generate_episodes`].
+    /// Samples as [`super::generate`] does, or with an environment as [`super::generate_episodes`] does.
     pub fn generate(
         &self,
         mut environment: Option<&mut dyn Environment>,
@@ -52,8 +52,8 @@ impl External<'_> {
             rows: request.prompts.len() * request.group,
             ..GenerationProgress::default()
         };
-        let mut sequences = vec![Sequence::default(); progress.rows];
-        let seats = environment
+        let mut sequences = vec![RemoteSequence::default(); progress.rows];
+        let max_open = environment
             .as_ref()
             .and_then(|environment| environment.max_episodes())
             .unwrap_or(usize::MAX)
@@ -61,11 +61,11 @@ impl External<'_> {
         let (answers, arrived) = channel();
         let (mut entered, mut in_flight) = (0, 0);
         while progress.done < progress.rows && poll(progress) {
-            let mut news = vec![];
-            while entered < progress.rows.min(progress.done + seats) {
+            let mut observations = vec![];
+            while entered < progress.rows.min(progress.done + max_open) {
                 match &mut environment {
                     Some(environment) => environment.reset(entered),
-                    None => news.push((
+                    None => observations.push((
                         entered,
                         Observation::Prompt(request.prompts[entered / request.group].to_vec()),
                     )),
@@ -73,14 +73,14 @@ impl External<'_> {
                 entered += 1;
             }
             if let Some(environment) = &mut environment {
-                news.extend(environment.observations(if in_flight == 0 {
+                observations.extend(environment.observations(if in_flight == 0 {
                     EngineLoad::Idle
                 } else {
                     EngineLoad::Busy
                 })?);
             }
-            for (s, heard) in news {
-                match heard {
+            for (s, observation) in observations {
+                match observation {
                     Observation::Prompt(tokens) | Observation::Reply(tokens) => {
                         sequences[s].context.extend(tokens);
                         self.send(s, &sequences[s], &answers);
@@ -90,7 +90,7 @@ impl External<'_> {
                 }
             }
             let first = (in_flight > 0)
-                .then(|| arrived.recv_timeout(PULSE).ok())
+                .then(|| arrived.recv_timeout(POLL_INTERVAL).ok())
                 .flatten();
             for (s, written) in first.into_iter().chain(arrived.try_iter()) {
                 in_flight -= 1;
@@ -122,20 +122,20 @@ impl External<'_> {
         })
     }
 
-    fn free_positions(&self, sequence: &Sequence) -> usize {
+    fn free_positions(&self, sequence: &RemoteSequence) -> usize {
         self.model
             .config
             .positions
             .saturating_sub(sequence.context.len())
     }
 
-    fn left(&self, sequence: &Sequence) -> usize {
+    fn left(&self, sequence: &RemoteSequence) -> usize {
         (self.request.sampling.max_tokens - sequence.tokens.len())
             .min(self.free_positions(sequence))
     }
 
-    /// Asks for the next turn of response `s`, without waiting for it.
-    fn send(&self, s: usize, sequence: &Sequence, answers: &Answers) {
+    /// Requests the next turn of response `s`, without waiting for it.
+    fn send(&self, s: usize, sequence: &RemoteSequence, answers: &Answers) {
         let GenerationRequest {
             rows,
             group,
@@ -143,9 +143,9 @@ impl External<'_> {
             key,
             ..
         } = *self.request;
-        let (drawn, max_tokens) = (sequence.tokens.len(), self.left(sequence));
+        let (sampled, max_tokens) = (sequence.tokens.len(), self.left(sequence));
         let place = format!(
-            "{} {} {} {} {} {drawn}",
+            "{} {} {} {} {} {sampled}",
             key.seed,
             key.call,
             key.iteration,
@@ -155,7 +155,7 @@ impl External<'_> {
         let ask = Ask {
             prompt: sequence.context.clone(),
             max_tokens,
-            min_tokens: sampling.min_tokens.saturating_sub(drawn).min(max_tokens),
+            min_tokens: sampling.min_tokens.saturating_sub(sampled).min(max_tokens),
             temperature: sampling.temperature,
             top_p: sampling.top_p,
             min_p: sampling.min_p,
@@ -174,19 +174,14 @@ impl External<'_> {
         std::thread::spawn(move || drop(answers.send((s, server.sample(&ask, &version)))));
     }
 
-    /// Adds a turn, which ends where it would if it were sampled here.
-    fn extend(&self, sequence: &mut Sequence, written: Written) -> Result<()> {
+    /// Appends a turn, truncated where local decoding would have ended it.
+    fn extend(&self, sequence: &mut RemoteSequence, written: Written) -> Result<()> {
         let (turn, vocab) = (sequence.tokens.len(), self.model.config.vocab);
         let help = "start it with the checkpoint that the program names, so that it has the same tokenizer";
         for (token, logp) in written.tokens.into_iter().zip(written.logp) {
             if token as usize >= vocab {
-                return Err(self
-                    .server
-                    .fault(
-                        &format!("wrote token {token}, and the model has {vocab}"),
-                        help,
-                    )
-                    .into());
+                let does = format!("wrote token {token}, and the model has {vocab}");
+                return Err(self.server.fault(&does, help).into());
             }
             sequence.context.push(token);
             sequence.tokens.push(token);
@@ -202,12 +197,8 @@ impl External<'_> {
             "stopped after {} tokens, with neither an end token nor a stop string",
             sequence.tokens.len() - turn
         );
-        Err(self
-            .server
-            .fault(
-                &does,
-                &format!("it may have aborted the request or have a shorter context; else {help}"),
-            )
-            .into())
+        let help =
+            format!("it may have aborted the request or have a shorter context; else {help}");
+        Err(self.server.fault(&does, &help).into())
     }
 }

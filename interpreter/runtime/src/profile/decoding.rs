@@ -1,11 +1,11 @@
-//! Sampling responses: prompts, then one token of each response at a time.
+//! Times generation: prefill, decode steps and sampling.
 
 use std::sync::Arc;
 
 use rlhf_plan::estimate::profile::{Op, Point};
 use tch::Device;
 
-use super::timing::{Clock, Turns};
+use super::timing::{Clock, Stopwatch};
 use super::{FEW, MORE, Subject, layer};
 use crate::fault::Result;
 use crate::generate::{
@@ -13,28 +13,28 @@ use crate::generate::{
 };
 use crate::model::{HeadKind, Model};
 
-/// Responses that are decoded together. Beyond the last a step takes as long for each.
+/// Batch sizes of decode steps. Beyond the last, the time per response is constant.
 const TOGETHER: [usize; 4] = [1, 4, 16, 64];
-/// Prompts that are computed together.
+/// Batch sizes of prefill passes.
 const PROMPTS: [usize; 3] = [1, 4, 16];
 /// Tokens of each prompt.
 const PROMPT: usize = 32;
-/// Steps of which the one in the middle counts.
+/// Decode steps that are timed; the median counts.
 const STEPS: usize = 5;
-/// Steps on a GPU, which takes several at a time.
+/// Decode steps on a GPU, which runs several between two host syncs.
 const GPU_STEPS: usize = 32;
 
-/// Seconds of a layer in a prompt and in a step, and of drawing a token.
-pub fn measure(subject: &Subject, turns: &Turns) -> Result<Vec<Point>> {
+/// Seconds per layer in prefill and in a decode step, and seconds to sample a token.
+pub fn measure(subject: &Subject, stopwatch: &Stopwatch) -> Result<Vec<Point>> {
     let few = subject.model(FEW, HeadKind::Language)?;
     let more = subject.model(MORE, HeadKind::Language)?;
     let mut points = vec![];
     for prompts in PROMPTS {
         let prefill = |model: &Model| {
-            turns.least(|| {
-                let (done, seconds) = turns
+            stopwatch.least(|| {
+                let (done, seconds) = stopwatch
                     .clock
-                    .time(|| steps(model, &turns.clock, prompts, 1, 1));
+                    .time(|| steps(model, &stopwatch.clock, prompts, 1, 1));
                 done.map(|_| [seconds])
             })
         };
@@ -50,8 +50,9 @@ pub fn measure(subject: &Subject, turns: &Turns) -> Result<Vec<Point>> {
             _ => GPU_STEPS,
         };
         let step = |model: &Model| {
-            turns.least(|| {
-                let mut seconds = steps(model, &turns.clock, together / group, group, taken + 1)?;
+            stopwatch.least(|| {
+                let mut seconds =
+                    steps(model, &stopwatch.clock, together / group, group, taken + 1)?;
                 seconds.sort_by(f64::total_cmp);
                 Ok([seconds[seconds.len() / 2]])
             })
@@ -99,7 +100,7 @@ fn steps(
         padding_ids: &[],
         decode: &|_| String::new(),
     };
-    // A GPU takes several steps between two looks at it.
+    // A GPU takes several steps between two polls.
     let mut marks = vec![];
     generate(model, ending, &request, &mut |progress| {
         marks.push((clock.now(), progress.tokens / progress.rows));

@@ -1,29 +1,29 @@
-//! How fast ranks reach each other.
+//! Measures latency and bandwidth between ranks.
 
 use rlhf_comm::Combine;
 use rlhf_plan::estimate::cluster::Link;
 use tch::{Device, Kind, Tensor};
 
-use super::timing::Turns;
+use super::timing::Stopwatch;
 use crate::fault::Result;
 
-/// Numbers of a message that is small: a token's state.
+/// Elements of a latency-bound message: one token's hidden state.
 const SMALL: i64 = 1 << 10;
-/// Numbers of one whose bytes are all that counts.
+/// Elements of a bandwidth-bound message.
 const LARGE: i64 = 1 << 22;
 
-/// The link that explains how long ranks take to add up what they have, in a ring; none for one rank.
-pub fn link(turns: &Turns, device: Device) -> Result<Option<Link>> {
-    let ranks = turns.ranks.members().len() as f64;
+/// The link that explains the times of two ring all-reduces; none for one rank.
+pub fn link(stopwatch: &Stopwatch, device: Device) -> Result<Option<Link>> {
+    let ranks = stopwatch.ranks.members().len() as f64;
     if ranks < 2.0 {
         return Ok(None);
     }
     let seconds = |count: i64| -> Result<f64> {
         let numbers = Tensor::zeros([count], (Kind::Float, device));
-        let [seconds] = turns.least(|| {
-            let (done, seconds) = turns
+        let [seconds] = stopwatch.least(|| {
+            let (done, seconds) = stopwatch
                 .clock
-                .time(|| turns.ranks.all_reduce(&numbers, Combine::Sum));
+                .time(|| stopwatch.ranks.all_reduce(&numbers, Combine::Sum));
             done?;
             Ok([seconds])
         })?;

@@ -1,8 +1,8 @@
-//! How long the work of a run takes on this machine: `rlhf-rank profile`.
+//! `rlhf-rank profile`: times the work of a run on this machine, for the planner.
 //!
-//! What is timed is what a run does, on models of a few layers whose numbers mean nothing. What two numbers of layers
-//! differ in is the time of a layer; what a language head adds to a scalar one is the time of the head. Several ranks
-//! measure at the same time, as they would work: they share caches and the way to memory.
+//! The run's own code is timed, on models of a few layers with random weights. The difference between two depths is the time of a
+//! layer; that between a language head and a scalar head is the time of the LM head. Ranks measure simultaneously, as they would
+//! work: they share caches and memory bandwidth.
 
 mod decoding;
 mod exchange;
@@ -12,7 +12,6 @@ mod timing;
 use std::path::Path;
 use std::time::Duration;
 
-use rlhf_kernels::parallel;
 use rlhf_lang::graph;
 use rlhf_plan::estimate::machine::Measurement;
 use rlhf_plan::estimate::profile::{Op, Point, Profile};
@@ -22,27 +21,26 @@ use tch::{Device, Kind, Tensor};
 
 use crate::device;
 use crate::device::peak_memory;
-use crate::exec::Emit;
+use crate::events::emit;
 use crate::fault::{Fault, Result};
 use crate::model::{Config, Dtype, HeadKind, Model};
-use crate::rendezvous::{Meeting, Waits, meet};
-use timing::Turns;
+use crate::ranks::rendezvous::{Meeting, Waits, meet};
+use timing::Stopwatch;
 
-/// Ranks measure the same for as long, so none waits long for another.
+/// Timeout of collectives. All ranks measure the same work, so none waits long for another.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 /// Layers of the two models that are compared.
 const FEW: usize = 1;
 const MORE: usize = 4;
 
-/// Measures all models. Rank 0 tells what all have found.
-pub fn run(job: &ProfileJob, party: Option<&Party>, emit: Emit) -> Result<()> {
-    tch::set_num_threads(job.threads.max(1) as i32);
-    parallel::set_threads(job.threads.max(1)).map_err(Fault::new)?;
-    let Meeting { world, device, .. } = meet(party, job.device, (PATIENCE, Waits::Limited), emit)?;
+/// Measures all models. Rank 0 reports the results.
+pub fn run(job: &ProfileJob, party: Option<&Party>) -> Result<()> {
+    device::set_threads(job.threads)?;
+    let Meeting { world, device, .. } = meet(party, job.device, (PATIENCE, Waits::Limited))?;
     let process = match device {
         Device::Cuda(ordinal) => {
-            // The first matrix product brings its library's workspace.
+            // The first matrix product allocates cuBLAS's workspace.
             let numbers = Tensor::ones([64, 64], (Kind::Float, device));
             drop(numbers.matmul(&numbers));
             device::settle(device)?;
@@ -50,8 +48,8 @@ pub fn run(job: &ProfileJob, party: Option<&Party>, emit: Emit) -> Result<()> {
         }
         _ => peak_memory(),
     };
-    let turns = Turns::new(&*world, device)?;
-    let link = exchange::link(&turns, device)?;
+    let stopwatch = Stopwatch::new(&*world, device)?;
+    let link = exchange::link(&stopwatch, device)?;
     let mut points = vec![];
     for (directory, dtype) in &job.models {
         let subject = Subject::read(Path::new(directory), *dtype, device)?;
@@ -62,7 +60,7 @@ pub fn run(job: &ProfileJob, party: Option<&Party>, emit: Emit) -> Result<()> {
                 let text = format!("{name} in {}", subject.name());
                 emit(Event::Note { text });
             }
-            points.extend(measure(&subject, &turns)?);
+            points.extend(measure(&subject, &stopwatch)?);
         }
     }
     if world.rank() == 0 {
@@ -77,9 +75,9 @@ pub fn run(job: &ProfileJob, party: Option<&Party>, emit: Emit) -> Result<()> {
     Ok(())
 }
 
-type Measure = fn(&Subject, &Turns) -> Result<Vec<Point>>;
+type Measure = fn(&Subject, &Stopwatch) -> Result<Vec<Point>>;
 
-/// What is measured: models like this one.
+/// The architecture, dtype and device to profile.
 struct Subject {
     config: Config,
     shape: ModelShape,
@@ -106,7 +104,7 @@ impl Subject {
         self.dtype.name()
     }
 
-    /// Such a model with so many layers.
+    /// A model of this architecture with so many layers and random weights.
     fn model(&self, layers: usize, head: HeadKind) -> Result<Model> {
         let mut config = self.config.with_layers(layers);
         config.head = head;
@@ -117,7 +115,7 @@ impl Subject {
         Model::noise(&config, dtype, self.device)
     }
 
-    /// A measurement of work on `size` things, which took so many seconds.
+    /// A measurement of an op on `size` tokens, rows or parameters.
     fn point(&self, op: Op, size: f64, context: f64, seconds: f64) -> Point {
         Point {
             op,
@@ -125,7 +123,7 @@ impl Subject {
             dtype: self.dtype,
             size,
             context,
-            // What is too short for the clock took some time all the same.
+            // Work that is too short for the clock still took some time.
             seconds: seconds.max(SHORTEST),
         }
     }
@@ -134,7 +132,7 @@ impl Subject {
 /// Seconds below which differences of two measurements mean nothing.
 const SHORTEST: f64 = 1e-7;
 
-/// What each of the layers takes by which two models differ.
+/// Seconds per layer, from two models of different depth.
 fn layer(few: f64, more: f64) -> f64 {
     (more - few) / (MORE - FEW) as f64
 }

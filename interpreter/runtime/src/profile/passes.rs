@@ -1,4 +1,4 @@
-//! Packed passes with and without gradients, and the optimizer's step.
+//! Times packed forward and backward passes, and the optimizer step.
 
 use std::sync::Arc;
 
@@ -6,15 +6,15 @@ use rlhf_plan::estimate::profile::{Op, Point};
 use rlhf_plan::estimate::work::Batch;
 use tch::{Kind, Tensor};
 
-use super::timing::Turns;
+use super::timing::Stopwatch;
 use super::{FEW, MORE, Subject, layer};
 use crate::batch::TokenBatch;
 use crate::fault::Result;
 use crate::model::{AdamW, HeadKind, LivePass, Model, ScalarPass, ValuedStates};
 
-/// Tokens of the passes that are measured. Beyond the last a layer takes as long for each token.
+/// Tokens of the measured passes. Beyond the last, a layer's time per token is constant.
 const TOKENS: [usize; 4] = [32, 128, 512, 1024];
-/// Response tokens of the passes whose head is measured, which goes through longer ones in pieces.
+/// Response tokens of the passes whose LM head is measured. It computes longer ones in chunks.
 const SCORED: [usize; 3] = [16, 96, 384];
 /// Tokens of a prompt with its responses, at most.
 const TREE: usize = 128;
@@ -22,14 +22,14 @@ const TREE: usize = 128;
 const GROUP: usize = 3;
 
 /// Seconds of a layer, of the head and of the optimizer.
-pub fn measure(subject: &Subject, turns: &Turns) -> Result<Vec<Point>> {
+pub fn measure(subject: &Subject, stopwatch: &Stopwatch) -> Result<Vec<Point>> {
     let mut points = vec![];
     let mut few = subject.model(FEW, HeadKind::Scalar)?;
     let mut more = subject.model(MORE, HeadKind::Scalar)?;
     for tokens in TOKENS {
         let (batch, rows) = rows(tokens);
-        let a = body(&mut few, &rows, turns)?;
-        let b = body(&mut more, &rows, turns)?;
+        let a = body(&mut few, &rows, stopwatch)?;
+        let b = body(&mut more, &rows, stopwatch)?;
         let context = batch.pairs() / batch.tokens();
         for (i, op) in [Op::Forward, Op::Backward].into_iter().enumerate() {
             let seconds = layer(a[i], b[i]);
@@ -40,16 +40,16 @@ pub fn measure(subject: &Subject, turns: &Turns) -> Result<Vec<Point>> {
     let mut whole = subject.model(FEW, HeadKind::Language)?;
     for tokens in SCORED {
         let (batch, rows) = rows(tokens * (GROUP + 1) / GROUP);
-        let a = body(&mut few, &rows, turns)?;
-        let b = head(&mut whole, &rows, turns)?;
+        let a = body(&mut few, &rows, stopwatch)?;
+        let b = head(&mut whole, &rows, stopwatch)?;
         let scored = batch.prompts * batch.group * batch.response;
         for (i, op) in [Op::Head, Op::HeadBackward].into_iter().enumerate() {
             points.push(subject.point(op, scored, 0.0, b[i] - a[i]));
         }
     }
     let mut optimizer = AdamW::new(&whole, (0.9, 0.999), 1e-8, 0.0);
-    let [seconds] = turns.least(|| {
-        let (_, seconds) = turns
+    let [seconds] = stopwatch.least(|| {
+        let (_, seconds) = stopwatch
             .clock
             .time(|| optimizer.step(&mut whole, 1e-9, Some(1.0)));
         Ok([seconds])
@@ -63,7 +63,7 @@ pub fn measure(subject: &Subject, turns: &Turns) -> Result<Vec<Point>> {
 fn rows(tokens: usize) -> (Batch, TokenBatch) {
     let prompts = tokens.div_ceil(TREE);
     let part = (tokens / prompts / (GROUP + 1)).max(2);
-    // No two begin alike, so every token is computed.
+    // No two share a prefix, so every token is computed.
     let ids = |seed: usize| (0..part).map(move |i| ((seed + 3 * i) % 11) as u32);
     let rows = TokenBatch {
         prompts: (0..prompts)
@@ -82,34 +82,34 @@ fn rows(tokens: usize) -> (Batch, TokenBatch) {
     (batch, rows)
 }
 
-/// Seconds of a pass of a scalar model, and those that its gradient adds.
-fn body(model: &mut Model, rows: &TokenBatch, turns: &Turns) -> Result<[f64; 2]> {
-    turns.least(|| {
-        let (_, scoring) = turns
+/// Seconds of a scalar model's forward pass, and those that training adds.
+fn body(model: &mut Model, rows: &TokenBatch, stopwatch: &Stopwatch) -> Result<[f64; 2]> {
+    stopwatch.least(|| {
+        let (_, scoring) = stopwatch
             .clock
             .time(|| model.values(rows, ValuedStates::Before));
-        let (_, training) = turns.clock.time(|| {
+        let (_, training) = stopwatch.clock.time(|| {
             let pass = ScalarPass::forward(model, rows, ValuedStates::Before);
-            let mut slopes = pass.values();
-            slopes.before = slopes.before.ones_like() * SLOPE;
-            pass.backward(model, &slopes);
+            let mut gradients = pass.values();
+            gradients.before = gradients.before.ones_like() * GRADIENT;
+            pass.backward(model, &gradients);
         });
         Ok([scoring, training - scoring])
     })
 }
 
-/// The same of a language model.
-fn head(model: &mut Model, rows: &TokenBatch, turns: &Turns) -> Result<[f64; 2]> {
-    turns.least(|| {
-        let (_, scoring) = turns.clock.time(|| model.score(rows, 1.0, false));
-        let (_, training) = turns.clock.time(|| {
+/// Seconds of a language model's forward pass, and those that training adds.
+fn head(model: &mut Model, rows: &TokenBatch, stopwatch: &Stopwatch) -> Result<[f64; 2]> {
+    stopwatch.least(|| {
+        let (_, scoring) = stopwatch.clock.time(|| model.score(rows, 1.0, false));
+        let (_, training) = stopwatch.clock.time(|| {
             let pass = LivePass::forward(model, rows, 1.0, false);
-            let slopes: Tensor = pass.logp().ones_like().to_kind(Kind::Float) * SLOPE;
-            pass.backward(model, &slopes, None);
+            let gradients: Tensor = pass.logp().ones_like().to_kind(Kind::Float) * GRADIENT;
+            pass.backward(model, &gradients, None);
         });
         Ok([scoring, training - scoring])
     })
 }
 
-/// A gradient of the size that losses have.
-const SLOPE: f64 = 1e-3;
+/// An output gradient of typical size.
+const GRADIENT: f64 = 1e-3;

@@ -1,4 +1,4 @@
-//! Measuring the same thing several times, on all ranks at once.
+//! Repeated measurements, on all ranks at once.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -9,44 +9,44 @@ use tch::{Device, Tensor};
 use crate::device;
 use crate::fault::Result;
 
-/// Turns that are taken at least: the first pays for fresh memory and cold caches.
+/// Repetitions at least: the first pays for fresh memory and cold caches.
 const LEAST: usize = 2;
-/// Seconds after which no further turn is taken.
+/// Seconds after which no further repetition begins.
 const LONG: f64 = 0.3;
-/// Turns that are taken at most.
+/// Repetitions at most.
 const MOST: usize = 25;
 
-/// The ranks that take turns together.
-pub struct Turns {
-    /// All of them.
+/// Repeats a measurement in lockstep on all ranks.
+pub struct Stopwatch {
+    /// The group of all ranks.
     pub ranks: Arc<dyn Group>,
-    /// What this one measures with.
+    /// This rank's clock.
     pub clock: Clock,
 }
 
-impl Turns {
-    pub fn new(world: &dyn World, device: Device) -> Result<Turns> {
+impl Stopwatch {
+    pub fn new(world: &dyn World, device: Device) -> Result<Stopwatch> {
         let all: Vec<usize> = (0..world.size()).collect();
-        Ok(Turns {
+        Ok(Stopwatch {
             ranks: world.group(&all)?,
             clock: Clock::start(device),
         })
     }
 
-    /// The least seconds of each of `N` parts that `turn` measures, where a part takes as long as on the slowest rank.
-    /// Whatever else the machine does only ever adds to them.
+    /// The minimum seconds of each of `N` parts that `measure` times, where a part takes as long as on the slowest rank. Other load
+    /// on the machine only ever adds time.
     pub fn least<const N: usize>(
         &self,
-        mut turn: impl FnMut() -> Result<[f64; N]>,
+        mut measure: impl FnMut() -> Result<[f64; N]>,
     ) -> Result<[f64; N]> {
         let mut least = [f64::INFINITY; N];
         let mut all = 0.0;
         for taken in 1..=MOST {
-            let parts = self.slowest(turn()?)?;
+            let parts = self.slowest(measure()?)?;
             for (least, part) in least.iter_mut().zip(parts) {
                 *least = least.min(part);
             }
-            // All ranks know the same numbers, so they stop together.
+            // All ranks have the same times, so they stop together.
             all += parts.iter().sum::<f64>();
             if taken >= LEAST && all > LONG {
                 break;
@@ -55,7 +55,7 @@ impl Turns {
         Ok(least)
     }
 
-    /// The largest of each of all ranks' numbers, for which they wait for each other.
+    /// The elementwise maximum over all ranks. Also a barrier.
     fn slowest<const N: usize>(&self, own: [f64; N]) -> Result<[f64; N]> {
         let numbers = Tensor::from_slice(&own);
         self.ranks.all_reduce(&numbers, Combine::Max)?;
@@ -63,17 +63,16 @@ impl Turns {
     }
 }
 
-/// Seconds as everyone counts them. What other processes take of the cores is in them: measurements are repeated, and
-/// the least counts.
+/// A wall clock. It includes the time that other processes take, so measurements are repeated and the minimum counts.
 ///
-/// A GPU is waited for, as it goes on when its work is queued.
+/// It synchronizes with a GPU, whose work is asynchronous.
 pub struct Clock {
     since: Instant,
     device: Device,
 }
 
 impl Clock {
-    /// Begins now, for work on a device.
+    /// Starts a clock for work on a device.
     pub fn start(device: Device) -> Clock {
         Clock {
             since: Instant::now(),
@@ -81,12 +80,12 @@ impl Clock {
         }
     }
 
-    /// Seconds since it began.
+    /// Seconds since the start.
     pub fn now(&self) -> f64 {
         self.since.elapsed().as_secs_f64()
     }
 
-    /// What something gives, and the seconds that it takes.
+    /// The result of some work, and the seconds that it takes.
     pub fn time<T>(&self, work: impl FnOnce() -> T) -> (T, f64) {
         let start = self.now();
         let result = work();

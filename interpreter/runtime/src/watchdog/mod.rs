@@ -1,4 +1,4 @@
-//! The threads that watch a rank while its main thread computes or waits: for a stop, and for silence.
+//! Threads that watch a rank while its main thread computes or waits: for a stop request, and for a stall.
 //!
 //! Every rank adds to one counter in the shared store when its work has advanced. The run is *silent* while that counter stands
 //! still, so a long call on one rank keeps all others waiting without a limit. One thread asks the store, which blocks while rank 0
@@ -19,19 +19,19 @@ use rustix::time::{ClockId, clock_gettime};
 use tch::Device;
 
 use crate::events;
-use crate::fault::{Fault, Result};
-use crate::model::unwind_if_lost;
-use crate::stop::{End, Stop};
+use crate::fault::{Fault, Result, unwind_if_lost};
+
+use crate::stop::{Stop, StopTime};
 use stall::{Note, Stall};
 
-/// The pause between two looks. Silence is counted in these, so the time for which the whole job is suspended does not count.
+/// The polling interval. Silence is counted in ticks, so the time for which the whole job is suspended does not count.
 const TICK: Duration = Duration::from_millis(100);
-/// The store gets about this many looks per tick at most, from all ranks together.
-const LOOKS: usize = 128;
+/// Polls of the store per tick at most, from all ranks together.
+const POLLS_PER_TICK: usize = 128;
 /// The time that the ranks of a stalled run get to meet for a save, and then to leave that meeting.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// Counts a step of a model's call, and ends that call by unwinding once it is given up.
+/// Counts a step of a model's call as progress, and unwinds out of that call once it is cancelled.
 pub fn step() {
     progress::advance();
     if progress::is_given_up() {
@@ -45,12 +45,12 @@ pub fn step() {
 
 /// The watchdog of a rank.
 pub struct Watchdog {
-    shared: Arc<Shared>,
+    shared: Arc<WatchState>,
     poller: Cell<Option<JoinHandle<()>>>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct WatchState {
     stop: Stop,
     control: Arc<dyn Control>,
     rank: usize,
@@ -59,7 +59,7 @@ struct Shared {
     patience: Duration,
     /// The silence after which the stalled ranks are named.
     warning: Duration,
-    /// The instruction that the main thread is at, in words.
+    /// The main thread's current instruction, for messages.
     place: Mutex<String>,
     /// Ticks since the run last advanced, and since the store last answered.
     silent: AtomicU64,
@@ -68,7 +68,7 @@ struct Shared {
     stall: Mutex<Option<Stall>>,
     /// The error of a run that was silent for too long.
     failure: OnceLock<Fault>,
-    /// Ticks since the patience ran out; none before, and while the run saves.
+    /// Ticks since `--patience` ran out; none before, and while the run saves.
     overdue: Mutex<Option<u32>>,
     is_over: AtomicBool,
 }
@@ -81,7 +81,7 @@ impl Watchdog {
         patience: Duration,
         asked: Arc<AtomicBool>,
     ) -> Watchdog {
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(WatchState {
             stop: Stop::new(world, asked),
             control: world.control(),
             rank: world.rank(),
@@ -105,7 +105,7 @@ impl Watchdog {
             }
         });
         let poller = thread::spawn(move || {
-            // The store goes with rank 0.
+            // The store ends with rank 0.
             if polled.poll().is_err() {
                 polled.stop.give_up();
             }
@@ -126,7 +126,7 @@ impl Watchdog {
         *lock(&self.shared.place) = place;
     }
 
-    /// Notes that the last save begins. It gets the whole patience again, also after a stall.
+    /// Notes that the last save begins. It gets the whole `--patience` again, also after a stall.
     pub fn note_last_save(&self) {
         self.note("the last save".into());
         *lock(&self.shared.overdue) = None;
@@ -142,7 +142,7 @@ impl Watchdog {
         self.shared.is_over.store(true, Ordering::SeqCst);
         if let Some(poller) = self.poller.take() {
             poller.thread().unpark();
-            // It has nothing to tell.
+            // The thread has no result.
             let _ = poller.join();
         }
     }
@@ -154,15 +154,15 @@ impl Drop for Watchdog {
     }
 }
 
-impl Shared {
-    /// Exchanges news with the other ranks until the run is over.
+impl WatchState {
+    /// Publishes this rank's progress and polls the other ranks', until the run is over.
     fn poll(&self) -> Result<()> {
-        let pause = TICK * self.ranks.div_ceil(LOOKS) as u32;
+        let pause = TICK * self.ranks.div_ceil(POLLS_PER_TICK) as u32;
         let (mut steps, mut cpu, mut total) = (progress::steps(), cpu_time(), 0);
         let (mut counted, mut noted) = (None, None);
         while !self.is_over.load(Ordering::SeqCst) {
             if self.control.has_lost_a_rank() {
-                self.stop.leave(End::AtOnce);
+                self.stop.leave(StopTime::AtOnce);
             }
             self.stop.poll(&mut counted)?;
             let (steps_before, cpu_before) = (steps, cpu);

@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::fault::{Fault, Result};
 
-/// Ranks that a message names.
+/// Ranks that a message names at most.
 const NAMED: usize = 3;
-/// Characters of a place that are published: the store returns a kilobyte per key.
+/// Characters of a location that are published: the store returns a kilobyte per key.
 const LONGEST_PLACE: usize = 60;
 
 /// The state of a rank, as its watchdog publishes it.
@@ -25,7 +25,7 @@ pub struct Note {
 /// The cause of a silence.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Stall {
-    /// The ranks and their places, in words.
+    /// The stalled ranks and their locations, for messages.
     ranks: String,
     /// Whether their watchdogs are silent too, so that they cannot take part in a save.
     pub is_frozen: bool,
@@ -64,7 +64,7 @@ impl Stall {
         Ok(serde_json::from_str(&control.get(&key)?).ok())
     }
 
-    /// The cause where the store itself does not answer.
+    /// The cause if the store itself does not answer.
     pub fn of_store() -> Stall {
         Stall {
             ranks: "rank 0 does not respond".into(),

@@ -5,9 +5,11 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use rlhf_comm::alone::Alone;
-use rlhf_comm::{Combine, CommError, Group, Pending, World};
+use rlhf_comm::{Combine, Group, Pending, World};
 use rlhf_plan::layout::{Layout, Mesh};
 use tch::{Device, Kind, Tensor};
+
+pub use crate::fault::unwind_if_lost;
 
 /// The process groups of one rank in one mesh.
 #[derive(Clone, Debug)]
@@ -24,16 +26,6 @@ pub struct ProcessGroups {
     pub rows: Arc<dyn Group>,
     /// All ranks of the mesh.
     pub all: Arc<dyn Group>,
-}
-
-/// The unwind payload of a failed collective. It passes through the model's code and is caught at the program's call.
-#[derive(Debug)]
-pub struct ConnectionLost(pub CommError);
-
-/// Unwraps the result of a collective, or unwinds with [`ConnectionLost`].
-pub fn unwind_if_lost<T>(result: rlhf_comm::Result<T>) -> T {
-    // Not a panic: nothing is printed, and the executor makes a diagnostic of it.
-    result.unwrap_or_else(|broken| std::panic::resume_unwind(Box::new(ConnectionLost(broken))))
 }
 
 impl ProcessGroups {

@@ -1,0 +1,175 @@
+//! The rank executable: `rlhf-rank run|eval|profile|chat JOB.json`.
+//!
+//! Started by `rlhf`, not by people. Events go to standard output, one JSON object per line; `stop` or the end of standard input
+//! requests an orderly stop. One rank of several gets its [`Party`] as arguments after the job.
+
+use std::io::BufRead;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use rlhf_base::progress;
+use rlhf_lang::graph::ValueId;
+use rlhf_plan::job::{EvalJob, Event, HEARTBEAT_MILLIS, Job, Party, ProfileJob};
+use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group, kill_process};
+use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
+
+use crate::chat;
+use crate::eval::{self, EvalRequest};
+use crate::events::emit;
+use crate::fault::{Fault, Result};
+use crate::interpret;
+use crate::profile;
+use crate::stop::IS_ORPHANED;
+
+/// Time that a rank may go without progress once its parent is gone.
+const ORPHANED: Duration = Duration::from_secs(5);
+
+/// Runs the subcommand on the command line.
+pub fn main() -> ExitCode {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let outcome = match args
+        .iter()
+        .map(String::as_str)
+        .collect::<Vec<_>>()
+        .as_slice()
+    {
+        ["run", path, ..] => run(path, &args[2..]),
+        ["eval", path] => read(path).and_then(|job: EvalJob| evaluate(job)),
+        ["chat", path] => run_chat(path),
+        ["profile", path, ..] => run_profile(path, &args[2..]),
+        _ => Err(Fault::new(
+            "usage: rlhf-rank run|eval|profile|chat JOB.json",
+        )),
+    };
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(fault) => {
+            if let Some(broken) = fault.lost {
+                emit(Event::Lost {
+                    text: broken.message,
+                });
+            }
+            emit(Event::Diagnostic(*fault.diagnostic));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(path: &str, party: &[String]) -> Result<()> {
+    let party = Party::read(party).map_err(Fault::new)?;
+    let stop = stop_flag(party.as_ref());
+    progress::report_to(|warning| emit(Event::Diagnostic(warning)));
+    // A file beyond `ulimit -f` is then an error of writing, and no longer the end of the process.
+    let _ = signal_hook::flag::register(SIGXFSZ, Arc::default());
+    std::thread::spawn(|| {
+        loop {
+            emit(Event::Alive);
+            std::thread::sleep(Duration::from_millis(HEARTBEAT_MILLIS));
+        }
+    });
+    let job: Job = read(path)?;
+    interpret::run(&job, party.as_ref(), &stop)
+}
+
+/// A profile has nothing to save, so it has no stop protocol and ends with its parent.
+fn run_profile(path: &str, party: &[String]) -> Result<()> {
+    let party = Party::read(party).map_err(Fault::new)?;
+    let job: ProfileJob = read(path)?;
+    profile::run(&job, party.as_ref())
+}
+
+/// Reads the input in a thread, so that an answer ends when nobody waits for it any more.
+fn run_chat(path: &str) -> Result<()> {
+    static GONE: AtomicBool = AtomicBool::new(false);
+    let (send, lines) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        let mut input = std::io::stdin().lines().map_while(std::io::Result::ok);
+        // Sending fails only when the chat is over.
+        let _ = input.try_for_each(|line| send.send(line));
+        GONE.store(true, Ordering::SeqCst);
+    });
+    chat::run(&read(path)?, lines.into_iter(), &GONE)
+}
+
+fn read<T: serde::de::DeserializeOwned>(path: &str) -> Result<T> {
+    let text = std::fs::read_to_string(path)
+        .map_err(|e| Fault::new(format!("cannot read `{path}`: {e}")))?;
+    serde_json::from_str(&text)
+        .map_err(|e| Fault::new(format!("`{path}` is not a job of this version: {e}")))
+}
+
+fn evaluate(job: EvalJob) -> Result<()> {
+    let inputs = job
+        .inputs
+        .into_iter()
+        .enumerate()
+        .map(|(i, json)| (ValueId(i as u32), json))
+        .collect();
+    let request = EvalRequest {
+        graph: job.graph,
+        root: job.root,
+        inputs,
+        grad: job.grad,
+    };
+    let mut answer = eval::run(&request)?;
+    let grad = answer.get_mut("grad").map(serde_json::Value::take);
+    emit(Event::Value {
+        value: answer["value"].take(),
+        grad,
+    });
+    Ok(())
+}
+
+/// A flag that is raised on a signal, and when the parent says `stop` or exits. A rank of several that then hangs, waiting for
+/// others, is killed.
+fn stop_flag(party: Option<&Party>) -> Arc<AtomicBool> {
+    let flag = Arc::new(AtomicBool::new(false));
+    // A scheduler that ends a job may signal every process, and the models are still to be saved.
+    for signal in [SIGINT, SIGTERM] {
+        // Registering fails only for signals that cannot be handled.
+        let _ = signal_hook::flag::register(signal, flag.clone());
+        let _ = signal_hook::flag::register(signal, progress::stopping_flag());
+    }
+    let raised = flag.clone();
+    let several = party.is_some();
+    std::thread::spawn(move || {
+        for line in std::io::stdin()
+            .lock()
+            .lines()
+            .map_while(std::io::Result::ok)
+        {
+            if line.trim() == "stop" {
+                raised.store(true, Ordering::SeqCst);
+            }
+        }
+        IS_ORPHANED.store(true, Ordering::SeqCst);
+        raised.store(true, Ordering::SeqCst);
+        // A committed iteration is finished, unless it waits for a reward that may never end.
+        wait_for_silence();
+        progress::give_up();
+        if several {
+            wait_for_silence();
+            kill_self();
+        }
+    });
+    flag
+}
+
+fn wait_for_silence() {
+    let mut steps = None;
+    while steps.replace(progress::steps()) != steps {
+        std::thread::sleep(ORPHANED);
+    }
+}
+
+/// Kills this process, with its reward workers if it leads its process group.
+fn kill_self() {
+    // Neither can fail: a process may always signal itself.
+    let _ = if getpgrp() == getpid() {
+        kill_current_process_group(Signal::KILL)
+    } else {
+        kill_process(getpid(), Signal::KILL)
+    };
+}

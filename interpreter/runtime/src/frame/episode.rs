@@ -1,0 +1,66 @@
+//! The record of an episode: a response of several turns, between which an environment replies.
+
+use rlhf_text::Message;
+use serde::{Deserialize, Serialize};
+
+use crate::batch::EnvTokens;
+
+/// An episode, apart from the tokens that the model generated.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Episode {
+    /// The text that `reset` returned, which ends the last message of the prompt.
+    pub opening: String,
+    /// The prompt's tokens, with the opening and the tools.
+    pub prompt: Vec<u32>,
+    /// The environment's reply before each turn but the first.
+    pub env_tokens: Vec<EnvTokens>,
+    /// All messages after the prompt. The model has not read a final reply.
+    pub messages: Vec<Message>,
+    /// The reward of each turn.
+    pub rewards: Vec<f64>,
+    /// The sum of the turns' rewards; `otherwise` also if it failed before its first turn.
+    pub reward: f64,
+    pub end: EpisodeEnd,
+    /// Whether a request failed. With functions as tools the model is told, and the episode continues.
+    pub has_failed: bool,
+}
+
+/// The reason for which an episode ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EpisodeEnd {
+    /// The environment said so, or the model called no tool.
+    #[default]
+    Done,
+    /// By a limit of the environment's own.
+    Truncated,
+    /// By `turns:`.
+    Turns,
+    /// The response reached its token limit.
+    Tokens,
+    /// A reply did not fit into the model's positions.
+    Context,
+    /// See R406.
+    Failed,
+}
+
+impl Episode {
+    /// The turn of each of the `tokens` that the model generated, and the reward there: a turn's reward is on its last token.
+    pub fn by_token(&self, tokens: usize) -> impl Iterator<Item = (usize, f64)> {
+        (0..tokens).map(move |at| {
+            let turn = self.env_tokens.partition_point(|reply| reply.before <= at);
+            let end = self
+                .env_tokens
+                .get(turn)
+                .map_or(tokens, |reply| reply.before);
+            (
+                turn,
+                if at + 1 == end {
+                    self.rewards[turn]
+                } else {
+                    0.0
+                },
+            )
+        })
+    }
+}

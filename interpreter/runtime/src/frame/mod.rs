@@ -1,0 +1,165 @@
+//! The values of one iteration or evaluation: what the calls of a program read and write.
+
+mod episode;
+mod response_index;
+mod reward_info;
+mod rollout;
+
+use std::collections::{BTreeMap, HashMap};
+
+use indexmap::IndexMap;
+use rlhf_data::Table;
+use rlhf_lang::graph::{AxisId, ExprRef, Graph, Metric, NodeId, RolloutId, StateId, ValueId};
+use rlhf_plan::job::Report;
+
+use crate::data;
+use crate::expr::{self, Env};
+use crate::fault::{Fault, Result};
+use crate::value::{Data, Value, align};
+pub use episode::{Episode, EpisodeEnd};
+pub use response_index::{ResponseIndex, per_token};
+pub use reward_info::{EarlyRewards, LOGGED_SAMPLES, RewardInfo, ScoredResponses};
+pub use rollout::Rollout;
+
+/// Indices of data rows by their axis, in the order in which the program names the data sets.
+pub type BatchRows = BTreeMap<AxisId, Vec<usize>>;
+
+/// The values of one iteration or one evaluation.
+#[derive(Default)]
+pub struct Frame {
+    /// Iteration, from 1; 0 before the first.
+    pub iteration: usize,
+    /// The round of a step with `rounds:`, from 0.
+    pub round: usize,
+    /// Rows of the data sets.
+    pub rows: BatchRows,
+    /// The program's values so far.
+    pub env: Env,
+    /// The states of the next iteration.
+    pub next: HashMap<StateId, Value>,
+    /// Responses by rollout.
+    pub rollouts: HashMap<RolloutId, Rollout>,
+    /// Rewards that were called early, and whose nodes have not run yet.
+    pub early_rewards: EarlyRewards,
+    /// Metrics and extra data of rewards, by node.
+    pub reward_info: HashMap<NodeId, RewardInfo>,
+    /// The program's metrics.
+    pub metrics: IndexMap<String, Option<f64>>,
+    /// Built-in metrics of training and rewards; shown after the program's.
+    pub late_metrics: IndexMap<String, Option<f64>>,
+    /// Seconds by call.
+    pub seconds: IndexMap<String, f64>,
+    /// Tokens that were sampled.
+    pub sampled_tokens: usize,
+}
+
+impl Frame {
+    /// Loads a data set's columns at this frame's rows.
+    pub fn load(
+        &mut self,
+        table: &Table,
+        axis: AxisId,
+        columns: &[(usize, ValueId)],
+    ) -> Result<()> {
+        let taken: Vec<usize> = columns.iter().map(|(column, _)| *column).collect();
+        let values = data::values(table, &taken, axis, &self.rows[&axis])?;
+        let named = columns.iter().map(|(_, value)| *value);
+        self.env.values.extend(named.zip(values));
+        Ok(())
+    }
+
+    /// Logs a scalar.
+    pub fn report_metric(&mut self, graph: &Graph, metric: &Metric) -> Result<()> {
+        let value = expr::eval(graph, metric.expr, &self.env).and_then(|v| v.as_f64());
+        let value = value.map_err(|f| f.at(metric.span))?;
+        self.metrics
+            .insert(metric.name.clone(), value.is_finite().then_some(value));
+        Ok(())
+    }
+
+    /// The report of this frame.
+    pub fn finish(mut self, total_seconds: f64) -> Report {
+        self.metrics.extend(self.late_metrics);
+        Report {
+            iteration: self.iteration,
+            metrics: self.metrics,
+            seconds: self.seconds,
+            total_seconds,
+            sampled_tokens: self.sampled_tokens,
+            ..Report::default()
+        }
+    }
+
+    /// The data row at each position of an axis; empty for an axis that is not one of rows.
+    pub fn data_rows(&self, graph: &Graph, axis: AxisId) -> Result<Vec<usize>> {
+        let origin = graph.origin(axis);
+        let Some(rows) = self.rows.get(&origin) else {
+            return Ok(vec![]);
+        };
+        Ok(self
+            .env
+            .shapes
+            .positions(axis, origin)?
+            .into_iter()
+            .map(|r| rows[r])
+            .collect())
+    }
+
+    /// The row of the data set that each prompt of a rollout comes from.
+    pub fn prompt_rows(&self, graph: &Graph, rollout: RolloutId) -> Result<Vec<usize>> {
+        let declared = graph.rollout(rollout);
+        let shapes = &self.env.shapes;
+
+        let beside = declared.over.map_or(Ok(1), |a| shapes.length(a))?;
+        let rows = self.data_rows(graph, declared.rows)?.into_iter();
+        Ok(rows.flat_map(|r| std::iter::repeat_n(r, beside)).collect())
+    }
+
+    /// The tokens of a rollout that has been sampled.
+    pub fn rollout(&self, graph: &Graph, id: RolloutId) -> Result<&Rollout> {
+        self.rollouts.get(&id).ok_or_else(|| missing(graph, id))
+    }
+
+    /// Responses per prompt of a rollout.
+    pub fn group_size(&self, graph: &Graph, rollout: RolloutId) -> Result<usize> {
+        let group = graph.rollout(rollout).group;
+        group.map_or(Ok(1), |axis| self.env.shapes.length(axis))
+    }
+
+    /// Evaluates an expression for each prompt of a rollout: broadcast over its rows and the axis beside them.
+    pub fn per_prompt(&self, graph: &Graph, e: ExprRef, rollout: RolloutId) -> Result<Value> {
+        let declared = graph.rollout(rollout);
+        let axes: Vec<_> = std::iter::once(declared.rows)
+            .chain(declared.over)
+            .collect();
+        let value = tch::no_grad(|| expr::eval(graph, e, &self.env))?;
+        align(&value, &axes, &self.env.shapes)
+    }
+
+    /// The prompts of a rollout as JSON: texts, or messages.
+    pub fn prompt_texts(
+        &self,
+        graph: &Graph,
+        prompt: ExprRef,
+        rollout: RolloutId,
+    ) -> Result<Vec<serde_json::Value>> {
+        let value = self.per_prompt(graph, prompt, rollout)?;
+        Ok(match &value.data {
+            Data::Chat(chats) => chats.iter().map(|chat| serde_json::json!(chat)).collect(),
+            _ => value
+                .texts()?
+                .iter()
+                .map(|t| serde_json::json!(t.as_deref()))
+                .collect(),
+        })
+    }
+}
+
+/// The failure of reading a rollout that is not there.
+pub fn missing(graph: &Graph, rollout: RolloutId) -> Fault {
+    // The instruction order puts a rollout before its readers; a plan that does not is at fault.
+    Fault::new(format!(
+        "`{}` is read before it is sampled",
+        graph.rollout(rollout).name
+    ))
+}

@@ -1,0 +1,98 @@
+//! Metrics and per-response data that external rewards return beside their scores.
+
+use std::collections::{BTreeMap, HashMap};
+
+use rlhf_lang::graph::{NodeId, RolloutId};
+use rlhf_workers::reward::{Scored, Told};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value as Json};
+
+use super::Frame;
+
+/// Responses of a rollout that `samples.jsonl` keeps per iteration.
+pub const LOGGED_SAMPLES: usize = 64;
+
+/// The metrics and extra data of one reward node.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct RewardInfo {
+    /// Prefix of its metrics' names, as in `exact/format`. No metric of a program has such a name.
+    name: String,
+    /// The responses that it scored.
+    rollout: Option<RolloutId>,
+    /// Extra data of the responses that `samples.jsonl` keeps, by response.
+    responses: BTreeMap<usize, Map<String, Json>>,
+    metrics: BTreeMap<String, f64>,
+}
+
+/// The responses that the calls of a reward score, one a call.
+#[derive(Debug)]
+pub struct ScoredResponses {
+    pub rollout: RolloutId,
+    pub responses: Vec<usize>,
+}
+
+/// Results of rewards that were called concurrently with an earlier one, by node.
+pub type EarlyRewards = HashMap<NodeId, (rlhf_base::Result<Scored>, Option<ScoredResponses>)>;
+
+impl RewardInfo {
+    /// Takes what the calls of a reward have logged.
+    pub fn of(name: String, logged: Told, scored: Option<ScoredResponses>) -> RewardInfo {
+        let mut responses = BTreeMap::new();
+        let calls = scored.iter().flat_map(|scored| &scored.responses);
+        for (response, extra) in calls.zip(logged.extra) {
+            if *response < LOGGED_SAMPLES && !extra.is_empty() {
+                responses.entry(*response).or_insert(extra);
+            }
+        }
+        RewardInfo {
+            name,
+            rollout: scored.map(|scored| scored.rollout),
+            responses,
+            metrics: logged.metrics,
+        }
+    }
+}
+
+impl Frame {
+    /// Records the metrics and extra data of a reward that ran here or on another rank.
+    pub fn record_reward_info(&mut self, id: NodeId, info: RewardInfo) {
+        let named = info.metrics.iter().map(|(name, x)| {
+            let name = format!("{}/{name}", info.name);
+            (name, x.is_finite().then_some(*x))
+        });
+        self.late_metrics.extend(named);
+        self.reward_info.insert(id, info);
+    }
+
+    /// Records the extra data of the first round, with the mean of each metric over all rounds.
+    pub fn merge_reward_info(&mut self, mut rounds: Vec<Frame>) {
+        for (id, mut info) in std::mem::take(&mut rounds[0].reward_info)
+            .into_iter()
+            .collect::<BTreeMap<_, _>>()
+        {
+            let later = rounds.iter().filter_map(|round| round.reward_info.get(&id));
+            let mut all = BTreeMap::<String, Vec<f64>>::new();
+            for (name, x) in std::iter::once(&info).chain(later).flat_map(|r| &r.metrics) {
+                all.entry(name.clone()).or_default().push(*x);
+            }
+            let mean =
+                |(name, xs): (String, Vec<f64>)| (name, xs.iter().sum::<f64>() / xs.len() as f64);
+            info.metrics = all.into_iter().map(mean).collect();
+            self.record_reward_info(id, info);
+        }
+    }
+
+    /// The extra data of a response, by the name of the reward.
+    pub fn reward_extras(
+        &self,
+        rollout: RolloutId,
+        response: usize,
+    ) -> BTreeMap<&str, &Map<String, Json>> {
+        let scored = self
+            .reward_info
+            .values()
+            .filter(|r| r.rollout == Some(rollout));
+        let extra = scored.filter_map(|r| Some((r.name.as_str(), r.responses.get(&response)?)));
+        extra.collect()
+    }
+}

@@ -1,0 +1,144 @@
+//! Runs one call of the program, by handing it to the part of the rank that owns its state.
+
+use std::time::Instant;
+
+use rlhf_base::progress;
+use rlhf_kernels::cuda::nvtx;
+use rlhf_lang::display::number;
+use rlhf_lang::graph::{Node, NodeId, NodeKind};
+use rlhf_plan::job::Event;
+use tch::Device;
+
+use super::Rank;
+use crate::fault::{Fault, Result, guarded};
+use crate::frame::Frame;
+use crate::{device, events, expr, rollout, train};
+
+impl Rank<'_> {
+    /// Runs one node. Failures point at its statement.
+    pub fn call(&mut self, id: NodeId, frame: &mut Frame) -> Result<()> {
+        let job = self.setup.job;
+        let node = job.graph.dag.node(id);
+        let start = Instant::now();
+        // These two need no other rank, and serve the last report after the run's calls were cancelled.
+        let is_local = matches!(node.kind, NodeKind::Load { .. } | NodeKind::Map { .. });
+        if !is_local {
+            if progress::is_given_up() {
+                return Err(Fault::given_up());
+            }
+            self.begin_instruction(&node.name, frame.iteration);
+        }
+        let _range = nvtx::range(&format!("call {}", node.name));
+        guarded(|| {
+            self.dispatch(id, node, frame)?;
+            self.compare_collectives(id, node)?;
+            if is_local {
+                device::settle(self.setup.device)?
+            } else {
+                self.comm.synchronize()?
+            }
+            self.trainer.end_call();
+            tch::no_grad(|| frame.env.settle(&job.graph))
+        })
+        .map_err(|f| self.with_memory_forecast(&node.name, f).at(node.span))?;
+        if !is_local {
+            frame
+                .seconds
+                .insert(node.name.clone(), start.elapsed().as_secs_f64());
+        }
+        Ok(())
+    }
+
+    /// Fails unless the ranks that ran a model's call together have issued the same collectives.
+    fn compare_collectives(&self, id: NodeId, node: &Node) -> Result<()> {
+        if !matches!(
+            node.kind,
+            NodeKind::Generate { .. } | NodeKind::Forward(_) | NodeKind::Train(_)
+        ) {
+            return Ok(());
+        }
+        match self.copies.model(id)?.groups.mismatched_group()? {
+            Some(ranks) => Err(Fault::mismatch(&format!(
+                "in `{}`, among ranks {ranks:?}",
+                node.name
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    fn dispatch(&mut self, id: NodeId, node: &Node, frame: &mut Frame) -> Result<()> {
+        let (setup, copies) = (self.setup, &mut self.copies);
+        match &node.kind {
+            NodeKind::Load {
+                data,
+                axis,
+                columns,
+                ..
+            } => frame.load(&setup.tables[data.0 as usize], *axis, columns),
+            NodeKind::Map { expr, value } => {
+                let computed =
+                    tch::no_grad(|| expr::eval_kept(setup.graph, *expr, &mut frame.env))?;
+                frame.env.values.insert(*value, computed);
+                Ok(())
+            }
+            NodeKind::Generate { .. } => {
+                self.generator
+                    .generate(id, copies, self.comm.messages(), frame)
+            }
+            NodeKind::Answer { .. } => rollout::answer(setup, node, frame),
+            NodeKind::Select { .. } => rollout::select(setup, node, frame),
+            NodeKind::Reward { .. } => self.rewards.score(id, frame),
+            NodeKind::Forward(forward) => {
+                train::forward(setup, id, forward, copies.model(id)?, frame)
+            }
+            NodeKind::Train(train) => {
+                self.trainer
+                    .train(node, train, copies.get_mut(copies.id(id)?)?, frame)
+            }
+            NodeKind::Blend {
+                model,
+                toward,
+                rate,
+                ..
+            } => self
+                .trainer
+                .update_ema((id, *model), *toward, *rate, copies, frame),
+            NodeKind::Next { state, expr } => self.schedule.next_state(node, *state, *expr, frame),
+        }
+    }
+
+    /// Adds the plan's memory forecast to an out-of-memory failure.
+    fn with_memory_forecast(&self, call: &str, mut fault: Fault) -> Fault {
+        if !fault.diagnostic.message.starts_with("out of memory") {
+            return fault;
+        }
+        let rank = self.setup.rank;
+        let counted = self.setup.job.counted.get(rank).copied().unwrap_or(0);
+        let all = match self.setup.device {
+            Device::Cuda(ordinal) => device::memory(ordinal).map(|(_, all)| all),
+            _ => None,
+        };
+        let of = all.map_or(String::new(), |all| format!(" of {}", number::bytes(all)));
+        let cause = fault.diagnostic.message.replacen("out of memory: ", "", 1);
+        fault.diagnostic.message = format!(
+            "`{call}` on rank {rank} ran out of memory; the plan counts on {}{of}: {cause}",
+            number::bytes(counted)
+        );
+        fault.help(
+            "`{ recompute: true }` or `offload: optimizer` in `place`, a smaller `minibatch`, shorter prompts or responses, or more ranks \
+             need less; `rlhf plan` says how much",
+        )
+    }
+
+    /// Announces this rank's next instruction, so that it can be named if the rank stalls or dies.
+    pub fn begin_instruction(&self, call: &str, iteration: usize) {
+        self.watchdog
+            .note(format!("`{call}` of iteration {iteration}"));
+        events::emit(Event::Progress {
+            iteration,
+            call: call.to_string(),
+            done: 0,
+            total: 1,
+        });
+    }
+}

@@ -1,0 +1,134 @@
+//! The end of an iteration: the summary that the ranks exchange, and the report of rank 0.
+//!
+//! If ranks [overlap iterations](rlhf_plan::program::RankProgram), one is closed when the calls of the next are done: a rank that
+//! samples the next waits for no training, and none gets further ahead.
+
+use std::collections::{HashMap, VecDeque};
+use std::time::Instant;
+
+use rlhf_comm::Combine;
+use rlhf_lang::graph::Scope;
+use rlhf_plan::job::{Event, Report};
+use rlhf_plan::program::Instruction;
+use tch::Tensor;
+
+use super::Rank;
+use crate::events;
+use crate::fault::{Fault, Result, guarded};
+use crate::frame::Frame;
+use crate::ranks::Topic;
+use crate::save::Position;
+
+/// An iteration that this rank has begun, and that not all ranks are known to have finished.
+pub struct OpenIteration {
+    /// The values computed so far.
+    pub frame: Frame,
+    /// The position that it began at.
+    pub before: Position,
+    /// The start of its reported time.
+    pub start: Instant,
+    /// The instructions that are left for the report alone.
+    pub rest: Vec<Instruction>,
+    /// This rank's summary, if it was sent without waiting for the others'.
+    pub announced: Option<Tensor>,
+    /// Bytes of weights that all ranks have moved, once they have said so.
+    pub moved_bytes: u64,
+}
+
+impl Rank<'_> {
+    /// Agrees with the other ranks whether it is time to save. Returns the bytes of weights that all ranks have
+    /// moved since the last time.
+    fn agree(&mut self) -> Result<u64> {
+        let summary = self.summary();
+        self.comm.all().all_reduce(&summary, Combine::Sum)?;
+        Ok(self.apply(&summary))
+    }
+
+    /// Sends this rank's summary to all others, and waits for none.
+    pub fn announce(&mut self) -> Result<Tensor> {
+        let summary = self.summary();
+        let parcel = vec![summary.shallow_clone()];
+        let others = self.others();
+        guarded(|| {
+            let mut others = others.iter();
+            others.try_for_each(|other| self.comm.messages().send(Topic::End, &parcel, *other))
+        })?;
+        Ok(summary)
+    }
+
+    /// Receives the others' summaries after [`Rank::announce`]. Returns the bytes of weights that all ranks have moved.
+    fn collect(&mut self, announced: Tensor) -> Result<u64> {
+        let mut sum = announced;
+        for other in self.others() {
+            let parcel = guarded(|| self.comm.messages().receive(Topic::End, other))?;
+            let summary = parcel.first();
+            // Not in place: this rank's summary may still be in flight.
+            sum = &sum + summary.ok_or_else(|| Fault::new("a rank that has nothing to tell"))?;
+        }
+        Ok(self.apply(&sum))
+    }
+
+    /// The bytes of weights that this rank has moved since the last summary, and its two requests to save.
+    fn summary(&mut self) -> Tensor {
+        let [models, state] = self.saver.requests();
+        Tensor::from_slice(&[self.copies.take_moved() as i64, models.into(), state.into()])
+    }
+
+    /// Takes in the sum of all ranks' summaries. Returns the bytes that they moved.
+    fn apply(&mut self, sum: &Tensor) -> u64 {
+        self.saver.agreed([1, 2].map(|i| sum.int64_value(&[i]) > 0));
+        sum.int64_value(&[0]) as u64
+    }
+
+    fn others(&self) -> Vec<usize> {
+        let own = self.setup.rank;
+        (0..self.setup.world_size)
+            .filter(|rank| *rank != own)
+            .collect()
+    }
+
+    /// Waits until all ranks have finished the oldest open iteration, and reports it.
+    pub fn close(&mut self, open: &mut VecDeque<OpenIteration>) -> Result<()> {
+        let Some(oldest) = open.front_mut() else {
+            return Ok(());
+        };
+        oldest.moved_bytes = match oldest.announced.take() {
+            Some(announced) => self.collect(announced)?,
+            None => self.agree()?,
+        };
+        // An iteration without an update is not committed yet, and a reported one is never taken back.
+        self.watchdog.stop().commit(oldest.frame.iteration)?;
+        self.watchdog.stop().finished(oldest.frame.iteration);
+        self.generator.set_restored(HashMap::new());
+        open.pop_front()
+            .map_or(Ok(()), |oldest| self.report(oldest))
+    }
+
+    /// Reports an iteration that all ranks have finished.
+    pub fn report(&mut self, mut ended: OpenIteration) -> Result<()> {
+        let moved_bytes = ended
+            .announced
+            .take()
+            .map_or(Ok(ended.moved_bytes), |announced| self.collect(announced))?;
+        let mut frame = ended.frame;
+        self.run_list(&ended.rest, Scope::Step, &mut frame)?;
+        if self.setup.rank > 0 {
+            return Ok(());
+        }
+        for metric in &self.setup.graph.metrics {
+            frame.report_metric(self.setup.graph, metric)?;
+        }
+        self.trainer.warn_of_zero_gradients(&frame);
+        self.saver.log_samples(&frame);
+        let mut report = Report {
+            moved_bytes,
+            ..frame.finish(ended.start.elapsed().as_secs_f64())
+        };
+        if let Some(gpu_usage) = &self.gpu_usage {
+            gpu_usage.read(&mut report);
+        }
+        self.saver.log_metrics("step", &report);
+        events::emit(Event::Iteration(report));
+        Ok(())
+    }
+}

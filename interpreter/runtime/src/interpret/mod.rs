@@ -1,0 +1,221 @@
+//! The interpreter's loop. It reads from the top down:
+//!
+//! `run` loads the models and saves them at the end; `training_loop` iterates, reports, evaluates and saves; `iterate` takes a
+//! batch; `run_list` walks this rank's instructions; `execute` does one. `calls.rs` hands each kind of call to its owner.
+
+mod calls;
+mod gpu_usage;
+mod iteration_end;
+mod refill;
+mod schedule;
+mod shutdown;
+mod start;
+mod transfer;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::{Duration, Instant};
+
+use rlhf_lang::graph::Scope;
+use rlhf_plan::job::{Event, Job, Party, Report};
+use rlhf_plan::program::Instruction;
+use tch::Device;
+
+use crate::fault::{Result, guarded};
+use crate::frame::Frame;
+use crate::ranks::{Communicator, WeightCopies, agreement};
+use crate::rollout::{Generator, Rewards};
+use crate::save::{Saver, TrainingState};
+use crate::setup::Setup;
+use crate::train::Trainer;
+use crate::watchdog::Watchdog;
+use crate::{device, events};
+use gpu_usage::GpuUsage;
+use iteration_end::OpenIteration;
+use schedule::Schedule;
+
+/// One rank of a run. Each part owns its state, and the loop hands it what it needs of the others.
+struct Rank<'a> {
+    setup: &'a Setup<'a>,
+    watchdog: &'a Watchdog,
+    schedule: Schedule<'a>,
+    saver: Saver<'a>,
+    comm: Communicator,
+    copies: WeightCopies<'a>,
+    generator: Generator<'a>,
+    rewards: Rewards<'a>,
+    trainer: Trainer<'a>,
+    /// Present on rank 0, if it has a GPU.
+    gpu_usage: Option<GpuUsage>,
+}
+
+/// Runs a job to its end, or until `stop` is raised: then calls that have changed no model are cancelled, and the state is saved.
+/// Writes `metrics.jsonl`, `samples.jsonl` and the trained models into the run directory.
+///
+/// `party` says which of several ranks this is; without it the run has one.
+pub fn run(job: &Job, party: Option<&Party>, stop: &Arc<AtomicBool>) -> Result<()> {
+    let meeting = agreement::meet(job, party)?;
+    let patience = Duration::from_secs_f64(job.patience);
+    let watchdog = &Watchdog::start(&*meeting.world, meeting.device, patience, stop.clone());
+    let setup = &mut None;
+    let started = guarded(move || Rank::start(job, meeting, watchdog, setup));
+    let mut rank = started.map_err(|fault| watchdog.failure().unwrap_or(fault))?;
+    events::emit(Event::Ready {
+        iterations: rank.setup.last,
+        done: rank.saver.resumed().iteration,
+    });
+    let mut open = VecDeque::new();
+    let fault = guarded(|| rank.training_loop(&mut open)).err();
+    let ended = guarded(|| rank.shut_down(fault, open));
+    watchdog.end();
+    // Workers, and what they have started, end before anybody hears that the run is over.
+    drop((rank.rewards, rank.generator));
+    let verdict = ended?;
+    events::emit(Event::Done {
+        iteration: verdict.iteration,
+        stopped: verdict.is_stopped,
+        complete: verdict.is_complete,
+        peak_memory: match rank.setup.device {
+            Device::Cuda(ordinal) => device::memory(ordinal).map_or(0, |(taken, _)| taken),
+            _ => device::peak_memory(),
+        },
+    });
+    Ok(())
+}
+
+impl Rank<'_> {
+    /// All iterations with their evaluations. If it fails, `open` has those that a save may need.
+    fn training_loop(&mut self, open: &mut VecDeque<OpenIteration>) -> Result<()> {
+        let (job, last) = (self.setup.job, self.setup.last);
+        let begun = self.saver.resumed().iteration;
+        self.watchdog.stop().finished(begun);
+        if !self.saver.resumed().evaluated {
+            self.evaluations(begun)?;
+        }
+        for iteration in begun + 1..=last {
+            // Sample, score and train.
+            self.watchdog.stop().reaches(iteration)?;
+            self.iterate(iteration, open)?;
+
+            // Report. With `stale` rollouts iterations overlap, and each is reported when the calls of the next are done.
+            if open.len() > 1 {
+                self.close(open)?;
+                open[0].start = Instant::now();
+            }
+            if self.setup.program.overlaps {
+                self.watchdog.stop().finished(iteration);
+            }
+            let evaluates = self.setup.evaluates_after(iteration);
+            if !self.setup.program.overlaps || evaluates || iteration == last {
+                self.close(open)?;
+            }
+
+            // Evaluate, then save on all ranks together. After the last iteration `run` saves.
+            self.evaluations(iteration)?;
+            if (evaluates || self.saver.is_due()) && iteration < last && !job.no_save {
+                // A run that resumes here needs the metrics of all earlier iterations.
+                self.close(open)?;
+                self.watchdog.stop().reaches(iteration + 1)?;
+                self.watchdog
+                    .note(format!("the save after iteration {iteration}"));
+                let training = TrainingState {
+                    copies: &self.copies,
+                    position: self.schedule.position(),
+                    skipped: self.trainer.skipped(),
+                    rollouts: vec![],
+                };
+                self.saver.save_checkpoint(iteration, &training)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens an iteration and runs its calls.
+    fn iterate(&mut self, iteration: usize, open: &mut VecDeque<OpenIteration>) -> Result<()> {
+        let Setup { job, program, .. } = self.setup;
+        let start = Instant::now();
+        if let Some(gpu_usage) = &self.gpu_usage {
+            gpu_usage.begin();
+        }
+        let before = self.schedule.position().clone();
+        let mut cursors = before.cursors.clone();
+        let rows = self.schedule.step_rows(iteration, &mut cursors, |_| true)?;
+        let frame = self.schedule.frame(iteration, rows)?;
+
+        open.push_back(OpenIteration {
+            frame,
+            before,
+            start,
+            rest: vec![],
+            announced: None,
+            moved_bytes: 0,
+        });
+        let newest = open.len() - 1;
+        let own = &mut open[newest];
+        let done = self.refill(&mut own.frame, &mut cursors)?;
+        let mut list = program.step.clone();
+        if program.overlaps {
+            own.rest = list.split_off(program.reports(&job.graph, &job.placement).max(done));
+        }
+        self.run_list(&list[done..], Scope::Step, &mut own.frame)?;
+        self.schedule.advance(cursors, &mut own.frame);
+        own.announced = program.overlaps.then(|| self.announce()).transpose()?;
+        Ok(())
+    }
+
+    /// Runs instructions of the step or of an evaluation.
+    fn run_list(&mut self, list: &[Instruction], scope: Scope, frame: &mut Frame) -> Result<()> {
+        list.iter()
+            .try_for_each(|instruction| self.execute(*instruction, scope, frame))
+    }
+
+    /// Runs one instruction of a list.
+    fn execute(&mut self, instruction: Instruction, scope: Scope, frame: &mut Frame) -> Result<()> {
+        match instruction {
+            Instruction::Call(node) => self.call(node, frame),
+            Instruction::Send { node, to } => self.send(node, to, frame),
+            Instruction::Receive { node, from } => self.receive(node, from, frame),
+            Instruction::Reallocate { from, to } => self.reallocate((from, to), scope, frame),
+            Instruction::Offload(copy) => self.copies.offload(copy),
+            Instruction::Reload(copy) => self.copies.reload(copy),
+        }
+    }
+
+    /// Runs the evaluations that are due after an iteration.
+    fn evaluations(&mut self, iteration: usize) -> Result<()> {
+        let mut report = Report {
+            iteration,
+            ..Report::default()
+        };
+        for (index, eval) in self.setup.graph.evals.iter().enumerate() {
+            if !self.setup.is_due(index, iteration) {
+                continue;
+            }
+            self.watchdog.stop().reaches(iteration + 1)?;
+            let start = Instant::now();
+            let rows = self.schedule.eval_rows(index);
+            let mut frame = self.schedule.frame(iteration, rows)?;
+            let scope = Scope::Eval(index as u32);
+            self.run_list(&self.setup.program.evals[index], scope, &mut frame)?;
+            if self.setup.rank > 0 {
+                continue;
+            }
+            for metric in &eval.metrics {
+                frame.report_metric(self.setup.graph, metric)?;
+            }
+            let part = frame.finish(start.elapsed().as_secs_f64());
+            report.metrics.extend(part.metrics);
+            report.seconds.extend(part.seconds);
+            report.total_seconds += part.total_seconds;
+            report.sampled_tokens += part.sampled_tokens;
+        }
+        let is_reported = self.setup.evaluates_after(iteration) && self.setup.rank == 0;
+        self.saver
+            .evaluated(iteration, is_reported.then_some(&report));
+        if is_reported {
+            events::emit(Event::Eval(report));
+        }
+        Ok(())
+    }
+}

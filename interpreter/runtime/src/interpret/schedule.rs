@@ -1,0 +1,304 @@
+//! The data schedule and the carried state: the rows and the values of `state`s that each iteration begins with.
+
+use std::collections::{BTreeSet, HashMap};
+
+use rlhf_data::Table;
+use rlhf_lang::graph::{
+    AxisId, AxisSize, Const, DataId, ExprRef, Graph, Node, NodeKind, RowOrder, Scope, State,
+    StateId,
+};
+use tch::Tensor;
+
+use crate::data::{self, Order};
+use crate::expr;
+use crate::expr::Env;
+use crate::fault::{Fault, Result};
+use crate::frame::{BatchRows, Frame};
+use crate::save::{Cursors, Position};
+use crate::setup::Setup;
+use crate::value::{Data, Value};
+
+/// Rows on which a `where` condition is evaluated at a time.
+const BLOCK: usize = 1024;
+
+/// The run's position between iterations, from which the frame of the next one is made.
+pub struct Schedule<'a> {
+    setup: &'a Setup<'a>,
+    position: Position,
+}
+
+impl<'a> Schedule<'a> {
+    /// The position before the first iteration. D314 unless each data set of the step fills a batch.
+    pub fn new(setup: &'a Setup) -> Result<Self> {
+        let position = Position {
+            cursors: Cursors::new(),
+            states: first_states(setup.graph, &setup.tables),
+        };
+        let schedule = Schedule { setup, position };
+        for (data, axis, _) in setup.graph.loads(Scope::Step) {
+            schedule.batch_at(data, axis, 0)?;
+        }
+        Ok(schedule)
+    }
+
+    /// The position after the last iteration that this rank has finished.
+    pub fn position(&self) -> &Position {
+        &self.position
+    }
+
+    pub fn resume(&mut self, position: Position) {
+        self.position = position;
+    }
+
+    /// Moves past an iteration that has read the data up to `cursors`.
+    pub fn advance(&mut self, cursors: Cursors, frame: &mut Frame) {
+        self.position.cursors = cursors;
+        self.position.states.extend(frame.next.drain());
+    }
+
+    /// A frame over some rows, with nothing computed yet.
+    pub fn frame(&self, iteration: usize, rows: BatchRows) -> Result<Frame> {
+        let mut env = Env {
+            iteration: iteration.max(1) as f64,
+            iterations: self.setup.scheduled as f64,
+            states: self.states_at(&rows)?,
+            ..Env::default()
+        };
+        for (index, axis) in self.setup.graph.axes.iter().enumerate() {
+            if let AxisSize::Fixed(n) = axis.size {
+                env.shapes.set(AxisId(index as u32), n);
+            }
+        }
+        for (axis, rows) in &rows {
+            env.shapes.set(*axis, rows.len());
+        }
+        Ok(Frame {
+            iteration,
+            rows,
+            env,
+            ..Frame::default()
+        })
+    }
+
+    /// A frame over rows of one data set, its columns loaded.
+    pub fn frame_over(&self, iteration: usize, of: AxisId, rows: Vec<usize>) -> Result<Frame> {
+        let graph = self.setup.graph;
+        let mut frame = self.frame(iteration, [(of, rows)].into())?;
+        for id in graph.dag.order() {
+            if let NodeKind::Load {
+                data,
+                axis,
+                columns,
+                ..
+            } = &graph.dag.node(id).kind
+                && *axis == of
+            {
+                frame.load(&self.setup.tables[data.0 as usize], of, columns)?;
+            }
+        }
+        Ok(frame)
+    }
+
+    /// The states as a frame over some rows reads them.
+    fn states_at(&self, rows: &BatchRows) -> Result<HashMap<StateId, Value>> {
+        let (graph, mut states) = (self.setup.graph, self.position.states.clone());
+        for node in graph.dag.order() {
+            if let NodeKind::Load { data, axis, .. } = graph.dag.node(node).kind
+                && let Some(rows) = rows.get(&axis)
+            {
+                let rows =
+                    Tensor::f_from_slice(&rows.iter().map(|row| *row as i64).collect::<Vec<_>>())?;
+                for (id, all) in self
+                    .position
+                    .states
+                    .iter()
+                    .filter(|(id, _)| graph.states[id.0 as usize].per == Some(data))
+                {
+                    states.insert(
+                        *id,
+                        Value {
+                            axes: vec![axis],
+                            data: all.data.take(&rows)?,
+                        },
+                    );
+                }
+            }
+        }
+        Ok(states)
+    }
+
+    /// Computes the next value of a state. Until the iteration ends, everything reads the old one.
+    pub fn next_state(
+        &self,
+        node: &Node,
+        state: StateId,
+        value: ExprRef,
+        frame: &mut Frame,
+    ) -> Result<()> {
+        let graph = self.setup.graph;
+        let mut value = tch::no_grad(|| expr::eval(graph, value, &frame.env))?;
+        let numbers = value.numbers()?;
+        if let Some(number) = numbers.iter().find(|number| !number.is_finite()) {
+            let message = format!(
+                "`{}` became {number} at iteration {}",
+                node.name, frame.iteration
+            );
+            return Err(Fault::code("R401", message)
+                .help("every later iteration would read it; `if` or `clamp` keeps it finite"));
+        }
+        let per = graph.states[state.0 as usize].per;
+        if let Some((_, batch, _)) = graph
+            .loads(Scope::Step)
+            .find(|(data, ..)| Some(*data) == per)
+        {
+            let mut all = self.position.states[&state].numbers()?;
+            let rows = frame.data_rows(graph, *value.axes.first().unwrap_or(&batch))?;
+            for (row, number) in rows.into_iter().zip(numbers.iter().cycle()) {
+                all[row] = *number;
+            }
+            let all = Tensor::f_from_slice(&all)?;
+            value = match value.data {
+                Data::Bool(_) => Value::bool(vec![], &all),
+                _ => Value::num(vec![], &all),
+            };
+        }
+        frame.next.insert(state, value);
+        Ok(())
+    }
+
+    /// The next batch of each of the step's axes that is `wanted`.
+    pub fn step_rows(
+        &self,
+        iteration: usize,
+        cursors: &mut Cursors,
+        wanted: impl Fn(AxisId) -> bool,
+    ) -> Result<BatchRows> {
+        let (graph, mut batches) = (self.setup.graph, BatchRows::new());
+        for (data, axis, filter) in graph
+            .loads(Scope::Step)
+            .filter(|(_, axis, _)| wanted(*axis))
+        {
+            let cursor = cursors
+                .entry(graph.data[data.0 as usize].name.clone())
+                .or_default();
+            let (rows, read) = match filter {
+                Some(filter) => self.filtered((data, axis, filter), iteration, *cursor)?,
+                None => (
+                    self.batch_at(data, axis, *cursor)?,
+                    graph.most(axis).unwrap_or(1),
+                ),
+            };
+            *cursor += read;
+            batches.insert(axis, rows);
+        }
+        Ok(batches)
+    }
+
+    /// The rows of an evaluation: all of its data set, or the first `n` of `[B: n]`.
+    pub fn eval_rows(&self, eval: usize) -> BatchRows {
+        let graph = self.setup.graph;
+        let rows = |data: DataId, axis| {
+            (0..self.setup.tables[data.0 as usize].rows())
+                .take(graph.most(axis).unwrap_or(usize::MAX))
+                .collect()
+        };
+        graph
+            .loads(Scope::Eval(eval as u32))
+            .map(|(data, axis, _)| (axis, rows(data, axis)))
+            .collect()
+    }
+
+    fn batch_at(&self, data: DataId, axis: AxisId, cursor: usize) -> Result<Vec<usize>> {
+        let graph = self.setup.graph;
+        let (rows, batch) = (
+            self.setup.tables[data.0 as usize].rows(),
+            graph.most(axis).unwrap_or(1),
+        );
+        let (read, batches) = (cursor / batch, data::batches(rows, batch).max(1));
+        data::batch_rows(
+            self.order(data),
+            (read / batches) as u64,
+            rows,
+            batch,
+            read % batches,
+        )
+        .map_err(|f| f.at(graph.data[data.0 as usize].path_span))
+    }
+
+    /// A batch of the next rows that meet a condition, and how many were read for it.
+    fn filtered(
+        &self,
+        (data, axis, filter): (DataId, AxisId, ExprRef),
+        iteration: usize,
+        cursor: usize,
+    ) -> Result<(Vec<usize>, usize)> {
+        let graph = self.setup.graph;
+        let (all, batch) = (
+            self.setup.tables[data.0 as usize].rows(),
+            graph.most(axis).unwrap_or(1),
+        );
+        let (mut taken, mut read) = (vec![], 0);
+        // The rest of this epoch and the next one show every row.
+        for (epoch, first) in [(cursor / all, cursor % all), (cursor / all + 1, 0)] {
+            for block in data::batch_rows(self.order(data), epoch as u64, all, all, 0)?[first..]
+                .chunks(BLOCK)
+            {
+                let frame = self.frame_over(iteration, axis, block.to_vec())?;
+                let known: BTreeSet<usize> = taken.iter().copied().collect();
+                for (row, holds) in block
+                    .iter()
+                    .zip(expr::eval(graph, filter, &frame.env)?.numbers()?)
+                {
+                    read += 1;
+                    taken.extend((holds != 0.0 && !known.contains(row)).then_some(*row));
+                    if taken.len() == batch {
+                        return Ok((taken, read));
+                    }
+                }
+            }
+        }
+        let message = format!(
+            "iteration {iteration}: {} of {all} rows meet this condition; a batch has {batch}",
+            taken.len()
+        );
+        let fault = Fault::code("D314", message).at(graph.expr(filter).span);
+        if taken.is_empty() {
+            return Err(fault.help("resuming would end here too; a new run with a wider condition can begin with the saved model"));
+        }
+        self.setup
+            .warn_once(fault.help("they are repeated to fill it"));
+        Ok((taken.into_iter().cycle().take(batch).collect(), read))
+    }
+
+    /// The order of a data set's rows. Each data set of the step has its own.
+    fn order(&self, data: DataId) -> Order {
+        let earlier = self
+            .setup
+            .graph
+            .loads(Scope::Step)
+            .take_while(|(own, ..)| *own != data)
+            .count();
+        match self.setup.graph.order {
+            RowOrder::Shuffled => Order::Seeded(self.setup.job.seed ^ (earlier as u64) << 48),
+            RowOrder::Data => Order::Data,
+        }
+    }
+}
+
+/// The states before the first iteration. One per row has an element for every row of its data set.
+fn first_states(graph: &Graph, tables: &[Table]) -> HashMap<StateId, Value> {
+    let first = |state: &State| {
+        let rows = Vec::from_iter(state.per.map(|data| tables[data.0 as usize].rows() as i64));
+        match &state.init {
+            Const::Bool(b) => Value::bool(vec![], &Tensor::from(*b).expand(rows, false)),
+            init => Value::num(
+                vec![],
+                &Tensor::from(init.number().unwrap_or(f64::NAN)).expand(rows, false),
+            ),
+        }
+    };
+    (0..)
+        .map(StateId)
+        .zip(graph.states.iter().map(first))
+        .collect()
+}

@@ -1,0 +1,167 @@
+//! The end of a run, however it comes: the ranks compare where they are, save what is consistent, and agree on the failure.
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
+
+use rlhf_base::progress;
+use rlhf_comm::Traffic;
+use rlhf_lang::graph::NodeId;
+use tch::Device;
+
+use super::Rank;
+use super::iteration_end::OpenIteration;
+use super::transfer::parcel;
+use crate::fault::{Fault, Result, guarded};
+use crate::ranks::Parcel;
+use crate::save::{RankStatus, TrainingState, Verdict};
+use crate::stop::{IS_ORPHANED, StopTime};
+
+impl Rank<'_> {
+    /// Ends the run with all other ranks, after this rank's loop has ended or has failed with `fault`.
+    pub fn shut_down(
+        &mut self,
+        fault: Option<Fault>,
+        mut open: VecDeque<OpenIteration>,
+    ) -> Result<Verdict> {
+        let stop = self.watchdog.stop();
+        let is_consequence = |fault: &Fault| fault.lost.is_some() || progress::is_given_up();
+        let stall = self.watchdog.failure().filter(|_| fault.is_some());
+        let own = stall.or(fault.clone().filter(|fault| !is_consequence(fault)));
+        if let Some(fault) = &fault {
+            let has_lost_a_rank =
+                fault.lost.is_some() && !fault.is_given_up && !progress::is_given_up();
+            stop.leave(if has_lost_a_rank {
+                StopTime::AtOnce
+            } else {
+                StopTime::AfterIteration
+            });
+            self.comm.messages().leave();
+            // On a GPU an update may have read a collective that failed.
+            if self.setup.device != Device::Cpu && is_consequence(fault) {
+                self.trainer.distrust_call();
+            }
+        }
+        let orphaned = fault
+            .as_ref()
+            .filter(|_| IS_ORPHANED.load(Ordering::SeqCst));
+        let orphaned =
+            orphaned.map(|_| Fault::code("R402", "the `rlhf` process that started it is gone"));
+        // The signal that stops a rank may have ended a program that its reward had started.
+        let failure = orphaned
+            .as_ref()
+            .or(own.as_ref().filter(|_| !stop.is_asked()));
+        let status = self.status(&open, fault.is_some(), failure);
+        self.saver.join();
+        let verdict = self.saver.verdict(&status).and_then(|verdict| {
+            self.save_last(&verdict, &mut open)
+                .map(|saved| (verdict, saved))
+        });
+        let (verdict, saved) = match verdict {
+            Ok(ended) => {
+                // Messages that nobody takes would hold up the exit.
+                self.comm.abort(Traffic::Messages);
+                ended
+            }
+            Err(lost) => {
+                self.comm.abort(Traffic::Checkpoints);
+                self.saver.save_alone(&status, &self.copies, self.watchdog);
+                return Err(self.watchdog.failure().or(own).unwrap_or(lost));
+            }
+        };
+        let failure = match (&verdict.failure, own) {
+            (Some(_), Some(own)) => Some(own),
+            (Some((rank, failure)), None) => Some(Fault::of_other_rank(*rank, failure)),
+            (None, _)
+                if verdict.is_complete
+                    || !verdict.is_early
+                    || (verdict.is_stopped && verdict.is_resumable) =>
+            {
+                None
+            }
+            (None, own) => Some(
+                own.or(fault.filter(|fault| fault.lost.is_some()))
+                    .unwrap_or_else(Fault::given_up),
+            ),
+        };
+        let Some(failure) = failure else {
+            return saved.map(|()| verdict);
+        };
+        if let Err(unsaved) = saved {
+            self.setup.warn(unsaved);
+        }
+        Err(failure)
+    }
+
+    fn status(
+        &self,
+        open: &VecDeque<OpenIteration>,
+        is_early: bool,
+        failure: Option<&Fault>,
+    ) -> RankStatus {
+        let (stop, changes) = (self.watchdog.stop(), self.trainer.changes());
+        let changed = self.setup.changed_models().into_iter();
+        let held = changed.filter(|(_, copy)| self.copies.get(*copy).is_ok());
+        let iterations = open.iter().map(|open| open.frame.iteration);
+        let mut rollouts = vec![];
+        for iteration in iterations.chain([self.saver.resumed().iteration + 1]) {
+            let calls = self.setup.stale_calls().into_iter();
+            let own =
+                calls.filter(|(node, _)| self.stale_rollout(iteration, *node, open).is_some());
+            rollouts.extend(own.map(|(node, _)| (iteration, node)));
+        }
+        let known = open.front().map_or(stop.done(), |o| o.frame.iteration - 1);
+        RankStatus {
+            done: stop.done(),
+            earliest: known.max(changes.latest_iteration()),
+            changes: held.map(|(id, _)| (id.0, changes.count(id))).collect(),
+            rollouts,
+            failure: failure.map(|f| (f.diagnostic.code.clone(), f.diagnostic.message.clone())),
+            is_asked: stop.is_asked(),
+            is_early,
+        }
+    }
+
+    /// The parcel of a call with `stale` in an iteration, if this rank has its rollout.
+    fn stale_rollout(
+        &self,
+        iteration: usize,
+        node: u32,
+        open: &VecDeque<OpenIteration>,
+    ) -> Option<Parcel> {
+        let call = self.setup.graph.dag.node(NodeId(node));
+        let found = open.iter().find(|open| open.frame.iteration == iteration);
+        let sampled = found.and_then(|open| parcel(self.setup, call, &open.frame).ok());
+        sampled.or_else(|| self.generator.restored(iteration, NodeId(node)))
+    }
+
+    /// Writes the last save. The outer error is one of the connection, the inner one of the disk.
+    fn save_last(
+        &mut self,
+        verdict: &Verdict,
+        open: &mut VecDeque<OpenIteration>,
+    ) -> Result<Result<()>> {
+        self.watchdog.note_last_save();
+        let iteration = verdict.iteration;
+        // If iterations overlap, the last one that all have finished may not be reported yet.
+        let is_unreported = open.front().is_some_and(|o| o.frame.iteration <= iteration);
+        if let Some(last) = is_unreported.then(|| open.pop_front()).flatten()
+            && self.setup.rank == 0
+            && let Err(fault) = guarded(|| self.report(last))
+        {
+            self.setup.warn(fault);
+        }
+        let own = |(node, rank): (&u32, &usize)| {
+            let parcel = self.stale_rollout(iteration + 1, *node, open);
+            (*node, parcel.filter(|_| *rank == self.setup.rank))
+        };
+        let training = TrainingState {
+            copies: &self.copies,
+            position: open
+                .front()
+                .map_or(self.schedule.position(), |next| &next.before),
+            skipped: self.trainer.skipped(),
+            rollouts: verdict.rollouts.iter().map(own).collect(),
+        };
+        self.saver.save_last(verdict, &training)
+    }
+}

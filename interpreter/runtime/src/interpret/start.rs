@@ -1,0 +1,155 @@
+//! The start of a rank: it connects to the others, checks what can be checked early, and loads the models.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use rlhf_lang::graph::{ExprRef, NodeKind, Op};
+use rlhf_plan::job::Job;
+use rlhf_plan::program::RankProgram;
+use tch::Device;
+
+use super::Rank;
+use super::gpu_usage::GpuUsage;
+use super::schedule::Schedule;
+use crate::device;
+use crate::fault::Result;
+use crate::ranks::agreement::{self, MemorySizes};
+use crate::ranks::rendezvous::{Machines, Meeting};
+use crate::ranks::{Communicator, Restore, WeightCopies};
+use crate::rollout::{self, Environments, Generator, RolloutCall, StartingRewards};
+use crate::save::{ResumeState, RunLogs, Saver, Writers};
+use crate::setup::Setup;
+use crate::train::Trainer;
+use crate::watchdog::Watchdog;
+
+/// Rows of a data set whose prompts are measured before the run; later ones are checked when they come.
+const CHECKED_ROWS: usize = 4096;
+
+impl<'a> Rank<'a> {
+    /// Does everything before the first iteration. All ranks take part. The [`Setup`] that the parts borrow is put into `slot`.
+    pub fn start<'job: 'a>(
+        job: &'job Job,
+        meeting: Meeting,
+        watchdog: &'a Watchdog,
+        slot: &'a mut Option<Setup<'job>>,
+    ) -> Result<Self> {
+        let (world, device, mut machines) = (meeting.world, meeting.device, meeting.machines);
+        let resumed = ResumeState::read(job.resume.as_deref(), &job.graph)?;
+        if world.size() > 1 {
+            agreement::check_same_job(job, &resumed, &*world)?;
+        }
+        let writers = Writers::connect(job, &*world)?;
+        rollout::check_leaders(job)?;
+        let mut placement = job.placement.clone();
+        match machines.block() {
+            // One machine can rehearse the routes of a plan for several.
+            Some(size) if size == world.size() => {
+                machines = Machines::blocks(size, placement.machine)
+            }
+            // Small results prefer a sender nearby only where machines are blocks; weights always do.
+            block => placement.machine = block.unwrap_or(world.size()),
+        }
+        let program = RankProgram::new(&job.graph, &placement, world.rank());
+        device::set_threads(job.threads)?;
+
+        let rewards = StartingRewards::new(job, &program);
+        let setup = &*slot.insert(Setup::load(job, program, world.size(), device)?);
+        let environments = Environments::start(job, setup.rank)?;
+        let logs = (setup.rank == 0).then(|| RunLogs::open(Path::new(&job.out)));
+        let logs = logs.transpose()?;
+        let gpu_usage = match device {
+            Device::Cuda(ordinal) if setup.rank == 0 => Some(GpuUsage::new(ordinal)),
+            _ => None,
+        };
+        let mut copies = WeightCopies::connect(setup, &*world, machines)?;
+        let mut comm = Communicator::connect(world, device)?;
+        let sizes = MemorySizes::agree(job, comm.all())?;
+        let mut schedule = Schedule::new(setup)?;
+        check_lengths(setup, &schedule)?;
+        copies.warm_up(comm.messages())?;
+
+        let skipped = resumed.updates.skipped.clone();
+        let trainer = Trainer::new(setup, watchdog.stop(), &sizes, skipped);
+        let mut saver = Saver::new(setup, writers, logs, resumed, sizes.pass_tokens)?;
+        let mut generator = Generator::new(setup, environments, sizes.kv_caches);
+        match saver.load_resume_state(&copies)? {
+            None => copies.load_models(None, comm.messages())?,
+            Some(state) => {
+                let restore: Restore =
+                    &|id, part, local| saver.restore(&state.tensors, id, part, local);
+                copies.load_models(Some(restore), comm.messages())?;
+                schedule.resume(state.position);
+                generator.set_restored(state.rollouts);
+            }
+        }
+        saver.plan_exports(&copies)?;
+        Ok(Rank {
+            rewards: rewards.join(setup)?,
+            setup,
+            watchdog,
+            schedule,
+            saver,
+            comm,
+            copies,
+            generator,
+            trainer,
+            gpu_usage,
+        })
+    }
+}
+
+/// Tokenizes the prompts that depend on data alone, and refuses those that leave too few positions for the response, before any
+/// weight is read.
+fn check_lengths(setup: &Setup, schedule: &Schedule) -> Result<()> {
+    let graph = setup.graph;
+    for id in graph.dag.order() {
+        let node = graph.dag.node(id);
+        let Ok(call) = RolloutCall::of(setup, node) else {
+            continue;
+        };
+        let declared = graph.rollout(call.rollout);
+        let rows = graph.origin(declared.rows);
+        // A condition on rows may be there to leave out the long ones.
+        let takes_all = graph
+            .loads(node.scope)
+            .any(|(_, axis, filter)| axis == rows && filter.is_none());
+        let Some(table) = table_of(setup, call.prompt).filter(|_| takes_all) else {
+            continue;
+        };
+        let count = setup.tables[table].rows().min(CHECKED_ROWS);
+        let mut frame = schedule.frame_over(0, rows, (0..count).collect())?;
+        frame.env.settle(graph)?;
+        // The arguments of an environment may give a prompt axes whose lengths only a run knows.
+
+        if declared.over.is_some() || !graph.expr(call.prompt).ty.axes.contains(&declared.rows) {
+            continue;
+        }
+        let (_, prompts) = call.tokenize(&frame).map_err(|f| f.at(node.span))?;
+        call.check_lengths(&prompts, &frame)?;
+    }
+    Ok(())
+}
+
+/// The data set whose columns are all that an expression reads, if that is so.
+fn table_of(setup: &Setup, root: ExprRef) -> Option<usize> {
+    let graph = setup.graph;
+    let mut loaded = HashMap::new();
+    for id in graph.dag.order() {
+        if let NodeKind::Load { data, columns, .. } = &graph.dag.node(id).kind {
+            loaded.extend(columns.iter().map(|(_, value)| (*value, data.0 as usize)));
+        }
+    }
+    let mut found = None;
+    let mut open = vec![root];
+    while let Some(e) = open.pop() {
+        let expr = graph.expr(e);
+        if let Op::Value(value) = &expr.op {
+            let table = *loaded.get(value)?;
+            if *found.get_or_insert(table) != table {
+                return None;
+            }
+        }
+        open.extend(&expr.args);
+    }
+    found
+}

@@ -1,0 +1,155 @@
+//! Checks that all ranks have the same job: processes that people or clusters start may have different command lines, or different
+//! versions of a file.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rlhf_comm::{Combine, Group, World};
+use rlhf_kernels::philox;
+use rlhf_lang::graph::Graph;
+use rlhf_plan::job::{Job, Party};
+use rlhf_plan::kv_cache::CacheBudget;
+use serde::Serialize;
+use tch::Tensor;
+
+use super::rendezvous::{Meeting, Waits};
+use crate::fault::{Fault, Result};
+use crate::ranks::rendezvous;
+use crate::sizes::SIZES;
+
+const STATE: &str = "state to resume from";
+
+/// Fails on all ranks, naming what differs, unless every rank has the same program, params, seed and plan.
+pub fn check_same_job(job: &Job, resumed: &impl Serialize, world: &dyn World) -> Result<()> {
+    let all: Vec<usize> = (0..world.size()).collect();
+    let ranks = world.group(&all)?;
+    let params = &job.graph.params;
+    let names: Vec<&str> = params.iter().map(|p| p.name.as_str()).collect();
+    let values: Vec<u64> = params.iter().map(|p| digest(&p.value)).collect();
+    let settings = [
+        ("program", digest(&(&job.graph.name, &names))),
+        ("params", digest(&values)),
+        ("program", digest(&bare(&job.graph))),
+        ("--seed", digest(&job.seed)),
+        ("--iterations", digest(&job.iterations)),
+        ("--no-save", digest(&job.no_save)),
+        ("--skip-non-finite", digest(&job.skip_non_finite)),
+        ("plan", digest(&job.placement)),
+        (STATE, digest(resumed)),
+        ("type of numbers", digest(&(job.dtype, job.exact))),
+    ];
+    let different = differing(&*ranks, &settings.map(|(_, digest)| digest))?;
+    let Some(first) = different.first() else {
+        return Ok(());
+    };
+    let (what, here) = match settings[*first].0 {
+        "params" => {
+            // All have as many: their names are the same.
+            let own = differing(&*ranks, &values)?;
+            let param = own.first().and_then(|i| params.get(*i));
+            match param {
+                Some(p) => (format!("`{}`", p.name), format!(" {}", value(&p.value))),
+                None => ("params".into(), String::new()),
+            }
+        }
+        what => (what.into(), String::new()),
+    };
+    Err(Fault::new(format!(
+        "the processes of this run do not have the same {what}"
+    ))
+    .help(match here.as_str() {
+        "" if what == STATE => {
+            "every machine needs the run directory: put it on a shared file system, or copy it"
+                .into()
+        }
+        "" => "each is started with the same command line, and with the same files".into(),
+        here => format!("here it is{here}; each is started with the same command line"),
+    }))
+}
+
+/// Sizes that follow from free memory. That differs between machines, so all ranks take the minimum.
+#[derive(Debug)]
+pub struct MemorySizes {
+    /// Tokens of a micro-batch in training.
+    pub pass_tokens: usize,
+    /// Tokens above which a training pass recomputes its activations.
+    pub recompute_above: usize,
+    /// The KV cache of each `generate` call, by node.
+    pub kv_caches: BTreeMap<u32, CacheBudget>,
+}
+
+impl MemorySizes {
+    /// The minimum over the jobs of all ranks.
+    pub fn agree(job: &Job, ranks: &dyn Group) -> Result<MemorySizes> {
+        let mut sizes = MemorySizes {
+            pass_tokens: job.pass_tokens,
+            recompute_above: job
+                .recompute_above
+                .unwrap_or(usize::MAX)
+                .min(SIZES.recompute_above),
+            kv_caches: job.kv_caches.clone(),
+        };
+        let mut all = vec![&mut sizes.pass_tokens, &mut sizes.recompute_above];
+        for CacheBudget { capacity, .. } in sizes.kv_caches.values_mut() {
+            all.extend([&mut capacity.tokens, &mut capacity.sequences]);
+        }
+        let negated: Vec<i64> = all
+            .iter()
+            .map(|size| -i64::try_from(**size).unwrap_or(i64::MAX))
+            .collect();
+        let negated = Tensor::from_slice(&negated);
+        ranks.all_reduce(&negated, Combine::Max)?;
+        for (size, least) in all.into_iter().zip(Vec::<i64>::try_from(&negated)?) {
+            *size = -least as usize;
+        }
+        Ok(sizes)
+    }
+}
+
+/// The program without paths, which may differ between machines, and without the plan, which is compared by itself.
+fn bare(graph: &Graph) -> Graph {
+    let mut graph = graph.clone();
+    graph.place = None;
+    graph.data.iter_mut().for_each(|data| data.path.clear());
+    graph
+}
+
+fn value(value: &impl Serialize) -> String {
+    serde_json::to_string(value).unwrap_or_default()
+}
+
+/// A hash that is not negative as an i64, so that it can be negated.
+fn digest(setting: &impl Serialize) -> u64 {
+    philox::hash(&value(setting)) >> 1
+}
+
+/// The indices at which the ranks' values differ; the same on all ranks.
+fn differing(ranks: &dyn Group, own: &[u64]) -> Result<Vec<usize>> {
+    let numbers: Vec<i64> = own.iter().map(|n| *n as i64).collect();
+    let opposite = numbers.iter().map(|n| -n);
+    let both: Vec<i64> = numbers.iter().copied().chain(opposite).collect();
+    let both = Tensor::from_slice(&both);
+    // One all-reduce gives the maximum and the negated minimum.
+    ranks.all_reduce(&both, Combine::Max)?;
+    let both = Vec::<i64>::try_from(&both)?;
+    let places = 0..own.len();
+    Ok(places
+        .filter(|i| both[*i] != -both[own.len() + i])
+        .collect())
+}
+
+/// The rendezvous of a run. Fails if the plan is for another number of ranks.
+pub fn meet(job: &Job, party: Option<&Party>) -> Result<Meeting> {
+    let meeting = rendezvous::meet(
+        party,
+        job.device,
+        (Duration::from_secs_f64(job.patience), Waits::Watched),
+    )?;
+    match party.filter(|party| party.ranks != job.placement.ranks) {
+        Some(party) => Err(Fault::new(format!(
+            "the plan is for {} ranks; {} were started",
+            job.placement.ranks, party.ranks
+        ))),
+        None => Ok(meeting),
+    }
+}

@@ -1,0 +1,393 @@
+//! The copies of each model's weights, one per layout, and the weight sync (reallocation) between them.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+
+use rlhf_comm::World;
+use rlhf_lang::graph::{Lora, ModelId, NodeId};
+use rlhf_plan::layout::{Mesh, Offload};
+use rlhf_plan::program::{CopyId, Instruction};
+use tch::{Device, Tensor};
+
+use super::loading::model_dtype;
+use super::messages::{Messages, Topic};
+use super::rendezvous::Machines;
+use super::reshard::ReshardPlan;
+use crate::fault::{Fault, Result};
+use crate::model::{AdamW, AdapterMap, Buffer, Dtype, Ema, Model, ModelPart};
+use crate::setup::Setup;
+
+/// This rank's shard of a copy, with its training state.
+#[derive(Debug)]
+pub struct LocalCopy {
+    /// The shard of the weights.
+    pub model: Model,
+    /// Moments and master weights, if this copy is trained.
+    pub optimizer: Option<AdamW>,
+    /// The EMA state, if it follows another model.
+    pub average: Option<Ema>,
+    /// Merged late weights from a resume state of format 1, which calls read until the adapters are next synced.
+    pub interim: Option<Model>,
+}
+
+/// The destination of a resharding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum ReshardTarget {
+    Copy(CopyId),
+    /// The host memory of a rank, which hands the weights to an inference server.
+    Host(usize),
+}
+
+impl ReshardTarget {
+    fn copy(self) -> Option<CopyId> {
+        match self {
+            ReshardTarget::Copy(copy) => Some(copy),
+            ReshardTarget::Host(_) => None,
+        }
+    }
+}
+
+/// This rank's shards of all copies of the run's models.
+pub struct WeightCopies<'a> {
+    pub(super) setup: &'a Setup<'a>,
+    /// This rank's shard and process groups of each copy; none where it is not in the mesh.
+    parts: Vec<Option<ModelPart>>,
+    local: Vec<Option<LocalCopy>>,
+    /// The iteration at whose end each copy had its weights. Every rank knows it of every copy that it reshards.
+    versions: Vec<usize>,
+    /// Resharding plans, each made on first use.
+    plans: HashMap<(CopyId, ReshardTarget, Buffer), ReshardPlan>,
+    machines: Machines,
+    /// Bytes that this rank has sent since [`WeightCopies::take_moved`].
+    moved: u64,
+}
+
+impl<'a> WeightCopies<'a> {
+    /// Creates the process groups of every copy. Nothing is loaded yet.
+    pub fn connect(setup: &'a Setup, world: &dyn World, machines: Machines) -> Result<Self> {
+        let parts = setup.program.copies.iter();
+        let parts = parts.map(|copy| ModelPart::of(world, &copy.mesh, setup.device));
+        let parts = parts.collect::<rlhf_comm::Result<Vec<_>>>()?;
+        Ok(WeightCopies {
+            setup,
+            local: parts.iter().map(|_| None).collect(),
+            versions: vec![0; parts.len()],
+            parts,
+            plans: HashMap::new(),
+            machines,
+            moved: 0,
+        })
+    }
+
+    /// Frees the gradients on this rank's GPU, which are zeros between updates, so that a KV cache can have their memory.
+    pub fn free_gradients(&mut self) {
+        if self.setup.device != Device::Cpu {
+            for local in self.local.iter_mut().flatten() {
+                local.model.free_gradient();
+            }
+        }
+    }
+
+    /// Bytes of weights that this rank has sent to others since the last call.
+    pub fn take_moved(&mut self) -> u64 {
+        std::mem::take(&mut self.moved)
+    }
+
+    /// The dtype of a copy's weights, which every rank knows.
+    pub fn dtype(&self, id: CopyId) -> Dtype {
+        let copy = self.setup.program.copy(id);
+        match model_dtype(self.setup.job, copy.model) {
+            // Adapters are exact whatever their base is.
+            Dtype::Bf16 if copy.exact && self.setup.graph.model(copy.model).lora.is_none() => {
+                Dtype::F32
+            }
+            dtype => dtype,
+        }
+    }
+
+    /// This rank's shard and process groups of a copy; none if it is not in the mesh.
+    pub fn part(&self, id: CopyId) -> Option<&ModelPart> {
+        self.parts[id.0 as usize].as_ref()
+    }
+
+    /// Stores a loaded copy.
+    pub(super) fn put(&mut self, id: CopyId, local: LocalCopy) {
+        self.local[id.0 as usize] = Some(local);
+    }
+
+    /// Removes a copy.
+    pub(super) fn take(&mut self, id: CopyId) -> Result<LocalCopy> {
+        let local = self.local[id.0 as usize].take();
+        local.ok_or_else(|| Fault::new("a copy that is not on this rank"))
+    }
+
+    /// The copy that a call reads or changes.
+    pub fn id(&self, node: NodeId) -> Result<CopyId> {
+        let found = self.setup.program.copy_of.get(&node.0).copied();
+        found.ok_or_else(|| Fault::new("a call of a model without weights"))
+    }
+
+    /// This rank's shard of a copy.
+    pub fn get(&self, id: CopyId) -> Result<&LocalCopy> {
+        let local = self.local[id.0 as usize].as_ref();
+        local.ok_or_else(|| Fault::new("a call on a rank without its weights"))
+    }
+
+    /// This rank's shard of a copy, mutable.
+    pub fn get_mut(&mut self, id: CopyId) -> Result<&mut LocalCopy> {
+        let local = self.local[id.0 as usize].as_mut();
+        local.ok_or_else(|| Fault::new("a call on a rank without its weights"))
+    }
+
+    /// The weights that a call reads.
+    pub fn model(&self, node: NodeId) -> Result<&Model> {
+        let local = self.get(self.id(node)?)?;
+        Ok(local.interim.as_ref().unwrap_or(&local.model))
+    }
+
+    /// Any loaded copy of a model in the model's own dtype that is sharded like `mesh`. Valid before training begins.
+    pub(super) fn sharded_like(&self, model: ModelId, mesh: &Mesh) -> Option<&Model> {
+        let copies = self.setup.program.copies.iter().zip(&self.local);
+        let own = copies.filter(|(c, _)| {
+            c.model == model && (!c.exact || trained_lora(self.setup, model).is_some())
+        });
+        let mut alike = own.filter(|(c, _)| c.mesh.shards_like(mesh));
+        alike.find_map(|(_, local)| Some(&local.as_ref()?.model))
+    }
+
+    /// The copy that an EMA update moves towards.
+    fn toward(&self, node: NodeId) -> Result<CopyId> {
+        let found = self.setup.program.toward.get(&node.0).copied();
+        found.ok_or_else(|| Fault::new("an average without a model to follow"))
+    }
+
+    /// Runs the EMA update of a node.
+    pub fn update_ema(&mut self, node: NodeId, rate: f64) -> Result<()> {
+        let (moved, toward) = (self.id(node)?, self.toward(node)?);
+        let average = self.get_mut(moved)?.average.take();
+        let mut average =
+            average.ok_or_else(|| Fault::new("an average without a model that moves"))?;
+        for (at, piece) in self.get(toward)?.exact() {
+            average.step_from(at, &self.get(moved)?.model, &piece, rate);
+        }
+        self.get_mut(moved)?.average = Some(average);
+        Ok(())
+    }
+
+    /// Whether a copy has the weights of the end of an iteration.
+    pub fn has_version(&self, id: CopyId, iteration: usize) -> bool {
+        self.versions[id.0 as usize] == iteration
+    }
+
+    /// Weight sync: reshards the copy `from`, as of the end of an iteration, into the copy `to`.
+    pub fn reallocate(
+        &mut self,
+        (from, to): (CopyId, CopyId),
+        iteration: usize,
+        messages: &mut Messages,
+    ) -> Result<()> {
+        let target = to.0 as usize;
+        let local = self.local[target].as_ref();
+        let weights = local.map(|local| local.tensor(Buffer::Weights));
+        let ends = (from, ReshardTarget::Copy(to));
+        self.moved += self.reshard(ends, self.buffer(from, to), weights, messages)?;
+        self.versions[target] = iteration;
+        if let Some(local) = self.local[target]
+            .as_mut()
+            .filter(|local| local.model.adapters().is_some())
+        {
+            local.model.after_step();
+            local.interim = None;
+        }
+        Ok(())
+    }
+
+    /// Offloads to the host what the plan says of a copy: the optimizer, or everything. Does nothing on a CPU.
+    pub fn offload(&mut self, id: CopyId) -> Result<()> {
+        self.place(id, Device::Cpu)
+    }
+
+    /// Brings an offloaded copy back to the device.
+    pub fn reload(&mut self, id: CopyId) -> Result<()> {
+        self.place(id, self.setup.device)
+    }
+
+    fn place(&mut self, id: CopyId, device: Device) -> Result<()> {
+        let whole = self.setup.program.copy(id).mesh.layout.offload == Some(Offload::Host);
+        let follows =
+            |i: &Instruction| matches!(i, Instruction::Reallocate { to, .. } if *to == id);
+        let lists = std::iter::once(&self.setup.program.step).chain(&self.setup.program.evals);
+        let follows = lists.flatten().any(follows);
+        let local = self.get_mut(id)?;
+        let changed = follows || local.optimizer.is_some() || local.average.is_some();
+        if let Some(optimizer) = &mut local.optimizer {
+            optimizer.place(device);
+        }
+        if whole {
+            local.model.place(device, changed);
+            if let Some(average) = &mut local.average {
+                average.place(device);
+            }
+        }
+        Ok(())
+    }
+
+    /// Reshards the weights that `from` was loaded with, without adapters, into `base`: this rank's shard of the copy `to`, if it
+    /// has one.
+    pub(super) fn copy_base(
+        &self,
+        (from, to): (CopyId, CopyId),
+        base: Option<&Model>,
+        messages: &mut Messages,
+    ) -> Result<()> {
+        let [source, target] = [from, to].map(|id| &self.setup.program.copy(id).mesh);
+        let config = self.setup.model_shape(self.setup.program.copy(to).model);
+        let plan = ReshardPlan::new(&config, (source, Buffer::Weights), target, &self.machines)?;
+        if self.setup.device != Device::Cpu {
+            plan.warm_up(Topic::Weights(to), self.setup.device, messages)?;
+        }
+        let flat = |model: Option<&Model>| Some(model?.flat().shallow_clone());
+        let buffers = (flat(self.get(from).ok().map(|c| &c.model)), flat(base));
+        plan.execute(Topic::Weights(to), buffers, self.setup.device, messages)?;
+        Ok(())
+    }
+
+    /// Gathers the weights that a call reads on the first rank of its mesh; none on other ranks, and if [`WeightCopies::model`] is not
+    /// sharded.
+    pub fn gather_on_first(
+        &mut self,
+        node: NodeId,
+        messages: &mut Messages,
+    ) -> Result<Option<Model>> {
+        let id = self.id(node)?;
+        let Mesh { first, layout, .. } = self.setup.program.copy(id).mesh;
+        if layout.tp * layout.pp == 1 && layout.zero < 3 {
+            return Ok(None);
+        }
+        let config = &self.setup.model_shape(self.setup.program.copy(id).model);
+        let all = (self.setup.rank == first)
+            .then(|| Model::blank(config, self.dtype(id), &ModelPart::whole()))
+            .transpose()?;
+        let weights = all.as_ref().map(|all| all.flat().shallow_clone());
+        let ends = (id, ReshardTarget::Host(first));
+        self.reshard(ends, Buffer::Weights, weights, messages)?;
+        Ok(all)
+    }
+
+    /// Reshards a copy's weights into another copy, or onto a host. Returns the bytes that this rank sent.
+    fn reshard(
+        &mut self,
+        (from, target): (CopyId, ReshardTarget),
+        buffer: Buffer,
+        target_buffer: Option<Tensor>,
+        messages: &mut Messages,
+    ) -> Result<u64> {
+        let (local, to) = (self.local[from.0 as usize].as_ref(), target.copy());
+        // An engine gets the weights from the host, with adapters merged.
+        let source_buffer = local.map(|local| match to {
+            None if !local.model.is_plain() => local.model.merged(local.model.dtype(), Device::Cpu),
+            _ => local.tensor(buffer),
+        });
+        let on = to.map_or(Device::Cpu, |_| self.setup.device);
+        let plan = self.plan((from, target, buffer))?;
+        let topic = Topic::Weights(to.unwrap_or(from));
+        plan.execute(topic, (source_buffer, target_buffer), on, messages)
+    }
+
+    fn plan(
+        &mut self,
+        (from, to, buffer): (CopyId, ReshardTarget, Buffer),
+    ) -> Result<&ReshardPlan> {
+        Ok(match self.plans.entry((from, to, buffer)) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => {
+                let source = &self.setup.program.copy(from).mesh;
+                let target = match to {
+                    ReshardTarget::Copy(to) => self.setup.program.copy(to).mesh,
+                    ReshardTarget::Host(first) => Mesh {
+                        first,
+                        ..Mesh::default()
+                    },
+                };
+                let model = self.setup.program.copy(from).model;
+                let config = &self.setup.model_shape(model);
+                let name = &self.setup.graph.model(model).name;
+                unknown.insert(match to.copy().and(trained_lora(self.setup, model)) {
+                    Some(lora) => {
+                        let count = AdapterMap::new(config, &lora.into(), name)?.count;
+                        ReshardPlan::whole(count as u64, source, &target, &self.machines)?
+                    }
+                    None => ReshardPlan::new(config, (source, buffer), &target, &self.machines)?,
+                })
+            }
+        })
+    }
+
+    /// Sends one element over every connection between GPUs that will be used. NCCL connects on first use, which might hang amid
+    /// work that waits for other ranks.
+    pub fn warm_up(&mut self, messages: &mut Messages) -> Result<()> {
+        if self.setup.device == Device::Cpu {
+            return Ok(());
+        }
+        for part in self.parts.iter().flatten() {
+            part.groups.warm_up(self.setup.device)?;
+        }
+        let lists = std::iter::once(&self.setup.program.step).chain(&self.setup.program.evals);
+        let moves = lists.flatten().filter_map(|instruction| match instruction {
+            Instruction::Reallocate { from, to } => Some((*from, *to)),
+            _ => None,
+        });
+        for (from, to) in moves.collect::<Vec<_>>() {
+            let on = self.setup.device;
+            let buffer = self.buffer(from, to);
+            let plan = self.plan((from, ReshardTarget::Copy(to), buffer))?;
+            plan.warm_up(Topic::Weights(to), on, messages)?;
+        }
+        Ok(())
+    }
+
+    /// The buffer that is synced from a copy: an EMA follows the master weights, which an optimizer keeps for bf16 models.
+    fn buffer(&self, from: CopyId, to: CopyId) -> Buffer {
+        let narrow = self.dtype(from) == Dtype::Bf16;
+        if self.setup.program.copy(to).exact && narrow {
+            Buffer::Master
+        } else {
+            Buffer::Weights
+        }
+    }
+}
+
+/// The `lora:` of a model that is trained through adapters. Only these move between its copies.
+fn trained_lora<'a>(setup: &Setup<'a>, model: ModelId) -> Option<&'a Lora> {
+    let lora = setup.graph.model(model).lora.as_ref();
+    lora.filter(|_| setup.graph.changes(model))
+}
+
+impl LocalCopy {
+    /// The weights at their highest precision, in pieces, each with its offset in a plain [`Model::flat`]. All replicas take part.
+    fn exact(&self) -> Box<dyn Iterator<Item = (i64, Tensor)> + '_> {
+        if !self.model.is_plain() {
+            return Box::new(self.model.merged_pieces());
+        }
+        let master = self.optimizer.as_ref().and_then(|o| o.master());
+        let all = master.map_or(self.model.flat().shallow_clone(), |m| self.model.exact(m));
+        Box::new(std::iter::once((0, all)))
+    }
+
+    /// The buffer that has the weights at their highest precision, and its tensor.
+    pub fn exact_buffer(&self) -> (Buffer, Tensor) {
+        let master = self.optimizer.as_ref().and_then(AdamW::master);
+        match (master, self.average.as_ref().and_then(Ema::exact)) {
+            (Some(master), _) => (Buffer::Master, master.shallow_clone()),
+            (_, Some(ema)) => (Buffer::Ema, ema.shallow_clone()),
+            _ => (Buffer::Weights, self.model.trained().shallow_clone()),
+        }
+    }
+
+    /// The master weights if these are asked for and exist, else the trained parameters: the weights, or the adapters.
+    fn tensor(&self, buffer: Buffer) -> Tensor {
+        let master = self.optimizer.as_ref().and_then(AdamW::master);
+        let master = master.filter(|_| buffer == Buffer::Master);
+        master.unwrap_or(self.model.trained()).shallow_clone()
+    }
+}

@@ -1,0 +1,375 @@
+//! Loads this rank's shard of every copy of every model.
+
+use std::path::Path;
+
+use rlhf_checkpoint::continuation::Continuation;
+use rlhf_lang::graph::{self, Base, Dtype, Graph, Init, ModelId, ModelKind, NodeKind};
+use rlhf_plan::job::{Event, Job};
+use rlhf_plan::program::CopyId;
+
+use super::copies::{LocalCopy, WeightCopies};
+use super::messages::Messages;
+use crate::events;
+use crate::fault::{Fault, Result};
+use crate::model::{self, AdamW, Checkpoint, Ema, HeadKind, Model, ModelPart, WeightInit};
+use crate::setup::{Setup, adapter, continuation};
+
+/// A model's own dtype, else its origin's, else the run's.
+pub(super) fn model_dtype(job: &Job, id: ModelId) -> model::Dtype {
+    let declared = job.graph.model(id);
+    let dtype = match (declared.dtype, &declared.kind) {
+        (Some(dtype), _) => dtype,
+        (None, ModelKind::Frozen(origin)) => return model_dtype(job, *origin),
+        (None, _) => job.dtype,
+    };
+    if job.exact {
+        model::Dtype::F64
+    } else {
+        dtype.into()
+    }
+}
+
+impl From<Base> for model::BaseFormat {
+    fn from(base: Base) -> Self {
+        match base {
+            Base::Full => Self::Full,
+            Base::Nf4 => Self::Nf4,
+        }
+    }
+}
+
+impl From<graph::Moments> for model::MomentFormat {
+    fn from(moments: graph::Moments) -> Self {
+        match moments {
+            graph::Moments::Full => Self::Full,
+            graph::Moments::Bytes => Self::Bytes,
+        }
+    }
+}
+
+impl From<&graph::Lora> for model::LoraConfig {
+    fn from(lora: &graph::Lora) -> Self {
+        Self {
+            rank: lora.rank,
+            alpha: lora.alpha,
+            targets: lora.targets.clone(),
+        }
+    }
+}
+
+impl From<Dtype> for model::Dtype {
+    fn from(dtype: Dtype) -> Self {
+        match dtype {
+            Dtype::F32 => model::Dtype::F32,
+            Dtype::Bf16 => model::Dtype::Bf16,
+        }
+    }
+}
+
+/// The directory of the PEFT adapter that a model's `lora:` continues.
+fn continued(job: &Job, id: ModelId) -> Result<Option<&Path>> {
+    let found = continuation(job, id)?;
+    Ok(found.and_then(|(dir, way)| (way == Continuation::Continued).then_some(dir)))
+}
+
+/// Fills this rank's shard of a copy from the resume state.
+pub type Restore<'r> = &'r dyn Fn(CopyId, &ModelPart, &mut LocalCopy) -> Result<()>;
+
+impl WeightCopies<'_> {
+    /// Loads all copies, with `restore` if the run resumes. All ranks take part.
+    pub fn load_models(&mut self, restore: Option<Restore>, messages: &mut Messages) -> Result<()> {
+        let graph = self.setup.graph;
+        let mut ids: Vec<CopyId> = (0..self.setup.program.copies.len() as u32)
+            .map(CopyId)
+            .collect();
+        // A frozen model is declared after its origin, whose weights it may take.
+        ids.sort_by_key(|id| (self.setup.program.copy(*id).model, *id));
+        for (index, &id) in ids.iter().enumerate() {
+            let copy = *self.setup.program.copy(id);
+            let (declared, part) = (graph.model(copy.model), self.part(id).cloned());
+            let shape = self.setup.model_shape(copy.model);
+            let donor = self.donor(id, &ids[..index]);
+            let blank = part
+                .as_ref()
+                .filter(|_| donor.is_some() || self.is_restored(copy.model));
+            let blank = blank
+                .map(|part| Model::blank(&shape, self.dtype(id), part))
+                .transpose()
+                .map_err(|f| f.at(declared.span))?;
+            if let Some(donor) = donor {
+                self.copy_base((donor, id), blank.as_ref(), messages)?;
+            }
+            let Some(part) = part else {
+                continue;
+            };
+            let mut model = match blank {
+                Some(blank) if self.is_restored(copy.model) => blank,
+                base => self.load(id, &part, base)?,
+            };
+            if let (Some(routing), Some(weight)) = (&mut model.config.routing, declared.balance) {
+                routing.balance = weight;
+            }
+            let changed = |kind: &dyn Fn(&NodeKind) -> bool| {
+                let of = self.setup.program.copy_of.iter().filter(|(_, c)| **c == id);
+                let mut nodes = of.map(|(node, _)| &graph.dag.node(graph::NodeId(*node)).kind);
+                nodes.any(kind)
+            };
+            let trained = changed(&|kind| matches!(kind, NodeKind::Train(_)));
+            let follows = changed(&|kind| matches!(kind, NodeKind::Blend { .. }));
+            let optim = declared.optim.as_ref().filter(|_| trained);
+            let mut local = LocalCopy {
+                optimizer: optim.map(|optim| {
+                    let betas = (optim.beta1, optim.beta2);
+                    AdamW::with_moments(
+                        &model,
+                        betas,
+                        optim.eps,
+                        optim.weight_decay,
+                        optim.moments.into(),
+                    )
+                }),
+                average: follows.then(|| Ema::new(&model)),
+                interim: None,
+                model,
+            };
+            if let Some(restore) = restore.filter(|_| self.is_restored(copy.model)) {
+                restore(id, &part, &mut local)?;
+            }
+            self.put(id, local);
+            if copy.mesh.layout.offload.is_some() {
+                // The next model may need its memory.
+                self.offload(id)?;
+            }
+        }
+        // Adapters come last: frozen models are made from them as they were at the start.
+        for id in ids {
+            let is_done = self.is_restored(self.setup.program.copy(id).model);
+            let part = self.part(id).filter(|_| !is_done).cloned();
+            if let Some((restore, part)) = restore.zip(part) {
+                let mut local = self.take(id)?;
+                restore(id, &part, &mut local)?;
+                self.put(id, local);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a model gets all its weights from the resume state.
+    fn is_restored(&self, model: ModelId) -> bool {
+        self.setup.job.resume.is_some() && self.setup.is_stored_whole(model)
+    }
+
+    /// The copy among those `loaded` from which another is resharded, so that the checkpoint is read once. All ranks find the same.
+    fn donor(&self, id: CopyId, loaded: &[CopyId]) -> Option<CopyId> {
+        let graph = self.setup.graph;
+        let origin = |model: ModelId| match graph.model(model).kind {
+            ModelKind::Frozen(origin) => origin,
+            _ => model,
+        };
+        let (copy, dtype) = (self.setup.program.copy(id), self.dtype(id));
+        let (root, declared) = (origin(copy.model), graph.model(origin(copy.model)));
+        let is_read = declared.init == Init::Checkpoint
+            && origin(root) == root
+            && declared
+                .lora
+                .as_ref()
+                .is_none_or(|lora| lora.base == Base::Full);
+        if !is_read || self.is_restored(copy.model) || dtype != model_dtype(self.setup.job, root) {
+            return None;
+        }
+        let holds_base = |other: &&CopyId| {
+            let model = self.setup.program.copy(**other).model;
+            // A frozen copy may have the adapters merged.
+            let has_base = model == root || (origin(model) == root && declared.lora.is_none());
+            has_base && !self.is_restored(model) && self.dtype(**other) == dtype
+        };
+        let mut donors = loaded.iter().filter(holds_base);
+        let lies_alike = |other: &CopyId| {
+            self.setup.program.copy(*other).model == root
+                && self.setup.program.copy(*other).mesh.shards_like(&copy.mesh)
+        };
+        // Then `load` takes or shares the weights that are on this rank.
+        let is_here =
+            (copy.model != root || declared.lora.is_some()) && donors.clone().any(lies_alike);
+        donors.next().copied().filter(|_| !is_here)
+    }
+
+    /// Makes a copy from its `base`, if that has come from another copy, else from the copies on this rank or from the checkpoint.
+    fn load(&self, id: CopyId, part: &ModelPart, base: Option<Model>) -> Result<Model> {
+        let graph = self.setup.graph;
+        let copy = *self.setup.program.copy(id);
+        let dtype = self.dtype(id);
+        let declared = graph.model(copy.model);
+        let ModelKind::Frozen(origin) = declared.kind else {
+            let Some(lora) = declared.lora.as_ref().filter(|_| graph.changes(copy.model)) else {
+                let base =
+                    base.map_or_else(|| read_model(self.setup, copy.model, dtype, part), Ok)?;
+                return self.with_first_adapters(copy.model, base);
+            };
+            let mut model = match self.sharded_like(copy.model, &copy.mesh) {
+                Some(other) => other.anchor(dtype).with_groups(&part.groups),
+                None => base.map_or_else(|| read_model(self.setup, copy.model, dtype, part), Ok)?,
+            };
+            let init = WeightInit {
+                seed: self.setup.job.seed,
+                model: &declared.name,
+            };
+            model
+                .adapt(&self.setup.model_shape(copy.model), &lora.into(), &init)
+                .map_err(|f| f.at(declared.span))?;
+            if let Some(dir) = continued(self.setup.job, copy.model)? {
+                model.continue_from(dir).map_err(|f| f.at(declared.span))?;
+            }
+            return Ok(model);
+        };
+        let here = |mut model: Model| -> Result<Model> {
+            // The origin may be on the host.
+            model.place(part.device, true);
+            Ok(model)
+        };
+        match self
+            .sharded_like(origin, &copy.mesh)
+            .filter(|_| !self.is_restored(origin))
+        {
+            Some(first) if graph.changes(copy.model) || first.dtype() != dtype => {
+                here(first.snapshot_in(dtype))
+            }
+            Some(first) => self.with_first_adapters(origin, here(first.anchor(dtype))?),
+            // The origin is sharded differently, or has the weights of the resume state.
+            None => {
+                let read = base.map_or_else(
+                    || {
+                        read_model(
+                            self.setup,
+                            origin,
+                            model_dtype(self.setup.job, origin),
+                            part,
+                        )
+                    },
+                    Ok,
+                )?;
+                let read = self.with_first_adapters(origin, read)?;
+                let serves =
+                    read.dtype() == dtype && (read.is_plain() || !graph.changes(copy.model));
+                Ok(if serves {
+                    read
+                } else {
+                    read.snapshot_in(dtype)
+                })
+            }
+        }
+    }
+
+    /// A model's initial weights, frozen, given its base: with the adapter that its `lora:` continues, if there is one.
+    fn with_first_adapters(&self, id: ModelId, mut base: Model) -> Result<Model> {
+        let declared = self.setup.graph.model(id);
+        if let (Some(dir), Some(lora)) = (continued(self.setup.job, id)?, &declared.lora) {
+            base.adapt_frozen(
+                &self.setup.model_shape(id),
+                &lora.into(),
+                &declared.name,
+                dir,
+            )
+            .map_err(|f| f.at(declared.span))?;
+        }
+        Ok(base)
+    }
+}
+
+/// Reads or randomly initializes a shard of a model as it is declared, without the adapters of its `lora:`.
+pub fn read_model(
+    setup: &Setup,
+    id: ModelId,
+    dtype: model::Dtype,
+    part: &ModelPart,
+) -> Result<Model> {
+    let index = id.0 as usize;
+    let declared = setup.graph.model(id);
+    let (checkpoint, head, span) = match &declared.kind {
+        ModelKind::Causal { checkpoint, span } => (checkpoint, HeadKind::Language, *span),
+        ModelKind::Scalar {
+            checkpoint, span, ..
+        } => (checkpoint, HeadKind::Scalar, *span),
+        ModelKind::Frozen(origin) => return read_model(setup, *origin, dtype, part),
+    };
+    let init = WeightInit {
+        seed: setup.job.seed,
+        model: &declared.name,
+    };
+    let dir = Path::new(&setup.job.checkpoints[index]);
+    let note = |text: String| {
+        if setup.rank == 0 {
+            events::emit(Event::Note { text });
+        }
+    };
+    let trained = setup.graph.changes(id);
+    let adapter = adapter(setup.job, id);
+    let base = declared.lora.as_ref().map_or(Base::Full, |lora| lora.base);
+    let part = &ModelPart {
+        base: base.into(),
+        ..part.clone()
+    };
+    let model = match declared.init {
+        Init::Random => {
+            note(format!("drawing {} from {checkpoint}", declared.name));
+            Model::draw_part(dir, head, dtype, &init, part)
+        }
+        Init::Checkpoint => {
+            let stored = Checkpoint::open(dir, adapter);
+            let mut stored = stored.map_err(|f| f.at(span))?;
+            let mut text = format!("loading {} from {checkpoint}", declared.name);
+            if stored.is_on_nf4() {
+                text += ", on its base in NF4";
+            }
+            match continuation(setup.job, id)? {
+                Some((_, Continuation::Continued)) => stored = stored.unmerged(),
+                Some((_, Continuation::Merged(why))) => text += &format!(", merged since {why}"),
+                None => {}
+            }
+            note(text);
+            if part.groups.all.place() == 0
+                && let Some(lost) = stored
+                    .merge_loss(dtype, base.into())
+                    .map_err(|f| f.at(span))?
+            {
+                let warning = rounded_away(checkpoint, lost, base).at(span);
+                setup.warn_once_on_rank(warning.diagnostic.message.clone(), warning);
+            }
+            if let Some(remark) = stored.remark() {
+                setup.warn_once(remark.at(span));
+            }
+            match head {
+                HeadKind::Language => stored.language(dtype, part),
+                HeadKind::Scalar => stored.scalar(dtype, &init, part),
+            }
+        }
+    };
+    let model = model.map_err(|f| f.at(span))?;
+    let read = setup.config(id).head == HeadKind::Scalar || adapter.is_some();
+    if head == HeadKind::Scalar && !read && !trained && !is_origin(setup.graph, index) {
+        let name = &declared.name;
+        let message = format!(
+            "`{name}` gives random numbers: `{checkpoint}` has no scalar head and nothing trains one"
+        );
+        let help = "a trained reward model or critic is named instead, such as `runs/reward/judge`";
+        setup.warn(Fault::new(message).at(span).help(help));
+    }
+    Ok(model)
+}
+
+/// The warning that merging the adapter `checkpoint` loses a share of its change.
+fn rounded_away(checkpoint: &str, lost: f64, base: Base) -> Fault {
+    let (format, wider) = match base {
+        Base::Full => ("bf16", "`dtype: f32` merges it exactly"),
+        Base::Nf4 => ("NF4", "without `bits: 4` less is lost"),
+    };
+    let percent = 100.0 * lost;
+    Fault::new(format!("merging `{checkpoint}` into {format} rounds away {percent:.0} % of its change"))
+        .help(format!("a `lora:` with its rank and targets keeps a plain LoRA adapter apart from its base; {wider}"))
+}
+
+/// Whether another model is the frozen copy of this one.
+fn is_origin(graph: &Graph, index: usize) -> bool {
+    let of = |m: &graph::Model| matches!(m.kind, ModelKind::Frozen(of) if of.0 as usize == index);
+    graph.models.iter().any(of)
+}

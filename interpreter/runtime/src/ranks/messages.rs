@@ -1,0 +1,229 @@
+//! Point-to-point messages between ranks: results of calls, weights, and the traffic of saves.
+//!
+//! A rank receives as late as it can, so it may want parcels in another order than they arrive. Each has a topic, and one that
+//! arrives early is buffered.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+
+use rlhf_comm::Group;
+use rlhf_lang::graph::NodeId;
+use rlhf_plan::program::CopyId;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tch::{Device, Kind, Tensor};
+
+use crate::fault::{Fault, Result, guarded, unwind_if_lost};
+
+/// Tensors of one parcel at most.
+const MAX_TENSORS: usize = 5;
+
+/// Bytes of the header before every parcel.
+#[cfg(test)]
+pub const HEADER: i64 = 8 * (2 + 2 * MAX_TENSORS as i64);
+
+/// The tag of a parcel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Topic {
+    /// The results of a node.
+    Results(NodeId),
+    /// Weights on their way to a copy, or from one to an engine.
+    Weights(CopyId),
+    /// A rank's announcement that it has finished an iteration.
+    End,
+    /// The last parcel of a rank that leaves its loop early.
+    Leaving,
+    /// Any parcel of a save, which has a group of its own.
+    Checkpoint,
+}
+
+const LEAVING: i64 = i64::MIN + 1;
+const CHECKPOINT: i64 = i64::MIN + 2;
+
+impl Topic {
+    fn number(self) -> i64 {
+        match self {
+            Topic::Results(node) => i64::from(node.0),
+            Topic::Weights(copy) => -1 - i64::from(copy.0),
+            Topic::End => i64::MIN,
+            Topic::Leaving => LEAVING,
+            Topic::Checkpoint => CHECKPOINT,
+        }
+    }
+
+    fn of(number: i64) -> Topic {
+        match number {
+            0.. => Topic::Results(NodeId(number as u32)),
+            i64::MIN => Topic::End,
+            LEAVING => Topic::Leaving,
+            CHECKPOINT => Topic::Checkpoint,
+            _ => Topic::Weights(CopyId((-1 - number) as u32)),
+        }
+    }
+}
+
+/// The payload of a message: flat tensors.
+pub type Parcel = Vec<Tensor>;
+
+/// Parcels between the ranks of a run.
+#[derive(Debug)]
+pub struct Messages {
+    ranks: Arc<dyn Group>,
+    /// The device on which tensors from other GPUs arrive.
+    device: Device,
+    /// Arrived and not yet taken, by sender and topic.
+    early: HashMap<(usize, Topic), VecDeque<Parcel>>,
+    /// The ranks that send nothing more.
+    left: HashSet<usize>,
+}
+
+impl Messages {
+    /// `ranks` is a group of all ranks, which nothing else uses.
+    pub fn new(ranks: Arc<dyn Group>, device: Device) -> Messages {
+        Messages {
+            ranks,
+            device,
+            early: HashMap::new(),
+            left: HashSet::new(),
+        }
+    }
+
+    /// This rank.
+    pub fn place(&self) -> usize {
+        self.ranks.place()
+    }
+
+    /// Sends a parcel without waiting.
+    pub fn send(&self, topic: Topic, parcel: &Parcel, to: usize) -> Result<()> {
+        let mut header = vec![0i64; 2 + 2 * MAX_TENSORS];
+        header[0] = topic.number();
+        header[1] = parcel.len() as i64;
+        for (i, tensor) in parcel.iter().enumerate() {
+            let kind = KINDS.iter().position(|k| *k == tensor.kind());
+            let kind = kind.ok_or_else(|| Fault::new("a result of a type that is not sent"))?;
+            let on_gpu = tensor.device() != Device::Cpu;
+            header[2 + 2 * i] = (2 * kind + usize::from(on_gpu)) as i64;
+            header[3 + 2 * i] = tensor.numel() as i64;
+        }
+        unwind_if_lost(self.ranks.send(&Tensor::from_slice(&header), to));
+        for tensor in parcel.iter().filter(|t| t.numel() > 0) {
+            unwind_if_lost(self.ranks.send(&tensor.contiguous(), to));
+        }
+        Ok(())
+    }
+
+    /// Tells all other ranks that this one sends nothing more, so that none waits for it.
+    pub fn leave(&self) {
+        for other in (0..self.ranks.members().len()).filter(|other| *other != self.place()) {
+            // A rank that is gone waits for nothing.
+            let _ = guarded(|| self.send(Topic::Leaving, &vec![], other));
+        }
+    }
+
+    /// Waits for the next parcel of a topic from a rank. Fails if that rank leaves without sending it.
+    pub fn receive(&mut self, topic: Topic, from: usize) -> Result<Parcel> {
+        let parcel = self.receive_all(topic, &[from])?.pop();
+        Ok(parcel.unwrap_or_default())
+    }
+
+    /// Waits for one parcel from each of several ranks. GPU tensors arrive in one NCCL group call.
+    pub fn receive_all(&mut self, topic: Topic, from: &[usize]) -> Result<Vec<Parcel>> {
+        let (mut parcels, mut open) = (vec![], vec![]);
+        for &from in from {
+            parcels.push(loop {
+                let early = self.early.get_mut(&(from, topic));
+                if let Some(parcel) = early.and_then(VecDeque::pop_front) {
+                    break parcel;
+                }
+                if self.left.contains(&from) {
+                    self.receive_into(&open);
+                    return Err(Fault::given_up());
+                }
+                let (other, parcel) = self.receive_header(from)?;
+                if other == Topic::Leaving {
+                    self.left.insert(from);
+                    continue;
+                }
+                let tensors = parcel.iter().filter(|tensor| tensor.numel() > 0);
+                let tensors = tensors.map(|tensor| (tensor.shallow_clone(), from));
+                if other == topic {
+                    open.extend(tensors);
+                    break parcel;
+                }
+                self.receive_into(&tensors.collect::<Vec<_>>());
+                let early = self.early.entry((from, other)).or_default();
+                early.push_back(parcel);
+            });
+        }
+        self.receive_into(&open);
+        Ok(parcels)
+    }
+
+    /// Receives the header of a rank's next parcel, and allocates its tensors.
+    fn receive_header(&self, from: usize) -> Result<(Topic, Parcel)> {
+        let header = Tensor::zeros([2 + 2 * MAX_TENSORS as i64], (Kind::Int64, Device::Cpu));
+        unwind_if_lost(self.ranks.receive(&header, from));
+        let header = Vec::<i64>::try_from(&header)?;
+        let tensor = |part: &[i64]| {
+            let kind = KINDS.get(part[0] as usize / 2).copied();
+            let device = match part[0] % 2 {
+                0 => Device::Cpu,
+                _ => self.device,
+            };
+            Tensor::empty([part[1]], (kind.unwrap_or(Kind::Double), device))
+        };
+        let parts = header[2..].chunks(2).take(header[1] as usize);
+        Ok((Topic::of(header[0]), parts.map(tensor).collect()))
+    }
+
+    fn receive_into(&self, tensors: &[(Tensor, usize)]) {
+        let tensors = tensors.iter().map(|(tensor, from)| (tensor, *from));
+        unwind_if_lost(self.ranks.receive_all(&tensors.collect::<Vec<_>>()));
+    }
+}
+
+/// The dtypes that can be sent.
+const KINDS: [Kind; 4] = [Kind::Int64, Kind::Float, Kind::Double, Kind::BFloat16];
+
+/// Serializes values as JSON, eight bytes to an i64. Such tensors can be concatenated.
+pub fn pack_json<T: Serialize>(values: &[T]) -> Result<Tensor> {
+    let mut bytes = vec![];
+    for value in values {
+        serde_json::to_writer(&mut bytes, value).map_err(|e| Fault::new(e.to_string()))?;
+    }
+    bytes.resize(bytes.len().next_multiple_of(8), b' ');
+    let words = bytes.as_chunks().0.iter().copied().map(i64::from_le_bytes);
+    Ok(Tensor::f_from_slice(&words.collect::<Vec<_>>())?)
+}
+
+/// Reads the output of [`pack_json`].
+pub fn unpack_json<T: DeserializeOwned>(words: &Tensor) -> Result<Vec<T>> {
+    let bytes: Vec<u8> = Vec::<i64>::try_from(words)?
+        .into_iter()
+        .flat_map(i64::to_le_bytes)
+        .collect();
+    let values = serde_json::Deserializer::from_slice(&bytes).into_iter();
+    values
+        .map(|value| value.map_err(|e| Fault::new(e.to_string())))
+        .collect()
+}
+
+/// Broadcasts values from the first member of a group.
+pub fn broadcast_json<T: Serialize + DeserializeOwned>(
+    group: &dyn Group,
+    own: Vec<T>,
+) -> Result<Vec<T>> {
+    if group.members().len() == 1 {
+        return Ok(own);
+    }
+    let mut words = pack_json(&own)?;
+    let length = Tensor::from_slice(&[words.numel() as i64]);
+    group.broadcast(&length, 0)?;
+    if group.place() > 0 {
+        words = Tensor::empty([length.int64_value(&[0])], (Kind::Int64, Device::Cpu));
+    }
+    if words.numel() > 0 {
+        group.broadcast(&words, 0)?;
+    }
+    unpack_json(&words)
+}

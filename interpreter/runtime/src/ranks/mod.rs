@@ -1,0 +1,62 @@
+//! Ranks and what they share: the rendezvous, messages, the copies of each model's weights, and resharding between them.
+
+pub mod agreement;
+mod copies;
+mod loading;
+mod messages;
+pub mod rendezvous;
+mod reshard;
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use rlhf_comm::{Group, Traffic, World};
+use tch::Device;
+
+use crate::device;
+use crate::fault::Result;
+pub use copies::{LocalCopy, WeightCopies};
+pub use loading::{Restore, read_model};
+pub use messages::{Messages, Parcel, Topic, broadcast_json, pack_json, unpack_json};
+
+/// This rank's connections to all others, outside the process groups of models and of saves.
+pub struct Communicator {
+    world: Rc<dyn World>,
+    all: Arc<dyn Group>,
+    messages: Messages,
+    device: Device,
+}
+
+impl Communicator {
+    /// Creates the groups. All ranks take part.
+    pub fn connect(world: Rc<dyn World>, device: Device) -> Result<Communicator> {
+        let ranks: Vec<usize> = (0..world.size()).collect();
+        Ok(Communicator {
+            messages: Messages::new(world.dedicated_group("messages", &ranks)?, device),
+            all: world.group(&ranks)?,
+            world,
+            device,
+        })
+    }
+
+    /// The process group of all ranks.
+    pub fn all(&self) -> &dyn Group {
+        &*self.all
+    }
+
+    pub fn messages(&mut self) -> &mut Messages {
+        &mut self.messages
+    }
+
+    /// Waits for the device and for asynchronous communication, so that a call's time is its own, and nothing is kept of a
+    /// call that failed.
+    pub fn synchronize(&self) -> Result<()> {
+        device::settle(self.device)?;
+        Ok(self.all.synchronize()?)
+    }
+
+    /// Aborts one kind of traffic, so that nothing waits for it any more.
+    pub fn abort(&self, traffic: Traffic) {
+        self.world.control().abort(traffic);
+    }
+}

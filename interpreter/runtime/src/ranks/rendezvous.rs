@@ -1,0 +1,189 @@
+//! The rendezvous: ranks connect, find out which of them share a machine, and take a device each.
+//!
+//! They ask each other, not the launcher, so it does not matter how they were laid out: in blocks, cyclically or unevenly.
+
+use std::rc::Rc;
+use std::time::Duration;
+use std::{env, fs};
+
+use rlhf_comm::World;
+use rlhf_comm::alone::Alone;
+use rlhf_comm::gloo::{self, Gloo};
+use rlhf_comm::nccl::Nccl;
+use rlhf_kernels::{cuda, philox};
+use rlhf_plan::job::{self, Party};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tch::Device;
+
+use crate::fault::{Fault, Result};
+use crate::{device, events};
+
+/// Time without an answer from the rendezvous address after which the user is warned.
+const SILENCE: Duration = Duration::from_secs(20);
+
+/// The result of the rendezvous.
+pub struct Meeting {
+    /// The communication backend: gloo, with NCCL on GPUs.
+    pub world: Rc<dyn World>,
+    /// This rank's device.
+    pub device: Device,
+    /// The machine of every rank.
+    pub machines: Machines,
+}
+
+/// For each rank the first rank of its machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Machines(Vec<usize>);
+
+impl Machines {
+    /// Machines that have `size` consecutive ranks each.
+    pub fn blocks(ranks: usize, size: usize) -> Machines {
+        Machines((0..ranks).map(|rank| rank - rank % size.max(1)).collect())
+    }
+
+    fn named<T: PartialEq>(names: &[T]) -> Machines {
+        Machines(
+            names
+                .iter()
+                .filter_map(|own| names.iter().position(|name| name == own))
+                .collect(),
+        )
+    }
+
+    /// The id of a rank's machine.
+    pub fn of(&self, rank: usize) -> usize {
+        self.0[rank]
+    }
+
+    /// The number of ranks per machine, if all machines have consecutive blocks of that size.
+    pub fn block(&self) -> Option<usize> {
+        let size = self.0.iter().take_while(|first| **first == 0).count();
+        (*self == Machines::blocks(self.0.len(), size)).then_some(size)
+    }
+}
+
+/// The timeout of collectives after the rendezvous.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Waits {
+    /// The timeout of the rendezvous itself.
+    Limited,
+    /// No timeout: a watchdog aborts them.
+    Watched,
+}
+
+/// Waits for the other ranks of a party, and connects to them.
+pub fn meet(
+    party: Option<&Party>,
+    kind: job::DeviceType,
+    (patience, waits): (Duration, Waits),
+) -> Result<Meeting> {
+    // A machine without GPUs says so before it waits for others.
+    let first = device::first(kind)?;
+    let Some(&Party {
+        rank,
+        ranks,
+        ref meet,
+    }) = party
+    else {
+        return Ok(Meeting {
+            world: Rc::new(Alone::default()),
+            device: first,
+            machines: Machines::blocks(1, 1),
+        });
+    };
+    // Every group connects all its members with each other: the usual 1,024 files are used up by some 300 ranks.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // If the limit stays, a run that needs more reports that.
+    let _ = setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: maximum,
+            maximum,
+        },
+    );
+    if rank > 0 && gloo::is_silent(meet, patience.min(SILENCE)) {
+        warn(
+            &format!(
+                "{meet} does not answer; rank {rank} keeps trying for {} s",
+                patience.as_secs()
+            ),
+            "open that port between the machines, or name another address of the first one with RLHF_MEET=HOST:PORT",
+        );
+    }
+    let gloo = Gloo::meet(&gloo::Rendezvous {
+        rank,
+        ranks,
+        meet,
+        timeout: patience,
+    })?;
+    gloo.watch(|detail| events::abort(Fault::mismatch(&detail)));
+    let machine = machine_name();
+    let machines = Machines::named(&gloo.gather("machine", &digest(&machine))?);
+    let limited = |gloo: Gloo| match waits {
+        Waits::Limited => gloo,
+        Waits::Watched => gloo.without_time_limit(),
+    };
+    if kind == job::DeviceType::Cpu {
+        return Ok(Meeting {
+            world: Rc::new(limited(gloo)),
+            device: first,
+            machines,
+        });
+    }
+    let visible = cuda::uuids().map_err(Fault::new)?;
+    // Ranks that see the same GPUs take them in turn.
+    let views = gloo.gather("view", &digest(&format!("{machine} {visible:?}")))?;
+    let place = views[..rank]
+        .iter()
+        .filter(|view| **view == views[rank])
+        .count();
+    let ordinal = device::ordinal(place, visible.len())?;
+    device::distinct(&gloo.gather("gpu", &visible[ordinal])?)?;
+    if rank == 0 && (0..ranks).any(|other| views[other] != views[machines.of(other)]) {
+        warn(
+            "ranks of one machine do not see each other's GPUs, so NCCL may copy through the host, several times slower",
+            "start one task per machine with `--gpus-per-node`, as `rlhf launch slurm` does, rather than with \
+             `--gpus-per-task` or `--gpu-bind`",
+        );
+    }
+    Ok(Meeting {
+        world: Rc::new(Nccl::new(limited(gloo), ordinal)?),
+        device: Device::Cuda(ordinal),
+        machines,
+    })
+}
+
+/// Identifies a machine as NCCL does: by `NCCL_HOSTID`, else by host name and boot id. Containers with networks of their own count
+/// as machines too.
+fn machine_name() -> String {
+    env::var("NCCL_HOSTID").unwrap_or_else(|_| {
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let network = fs::read_link("/proc/self/ns/net").unwrap_or_default();
+        format!(
+            "{:?} {boot} {}",
+            rustix::system::uname().nodename(),
+            network.display()
+        )
+    })
+}
+
+fn digest(text: &str) -> String {
+    philox::hash(text).to_string()
+}
+
+fn warn(message: &str, help: &str) {
+    events::emit(Fault::new(message).help(help).warning());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranks_know_their_machines_in_any_layout() {
+        let layout = |names: &str| Machines::named(names.as_bytes());
+        assert_eq!(layout("abab"), Machines(vec![0, 1, 0, 1]));
+        let blocks = ["aaaa", "aabb", "aab", "abab", "abb"].map(|names| layout(names).block());
+        assert_eq!(blocks, [Some(4), Some(2), Some(2), None, None]);
+    }
+}

@@ -1,0 +1,157 @@
+//! Multi-turn rollouts: the environments of a run, and the episodes that a call runs in them.
+
+mod replica;
+mod runner;
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use rlhf_kernels::philox;
+use rlhf_lang::graph::{NodeKind, RewardId, Scope, With};
+use rlhf_plan::job::Job;
+use rlhf_workers::episodes::{Environment as Workers, Rewards};
+
+use super::call_key;
+use super::prompts::{Prompt, RolloutCall};
+use super::reward_calls::cells;
+use super::sampler::Sampled;
+use crate::fault::Result;
+use crate::frame::Frame;
+use crate::generate::{Environment, Generated};
+use crate::model::{Config, ProcessGroups};
+use replica::ReplicaEnvironment;
+use runner::{EpisodeConfig, EpisodeRunner, EpisodeStart};
+
+/// The worker pools of the environments that this rank runs.
+pub struct Environments(HashMap<RewardId, Workers>);
+
+/// The episodes of one replica in one call, before they begin.
+pub struct Episodes<'a> {
+    /// None on a rank that does not run this environment.
+    workers: Option<&'a mut Workers>,
+    config: EpisodeConfig<'a>,
+    max_episodes: Option<usize>,
+}
+
+impl Environments {
+    /// Starts the environments of the calls in which `rank` is the first of a replica.
+    pub fn start(job: &Job, rank: usize) -> Result<Environments> {
+        let mut started = HashMap::new();
+        for id in job.graph.dag.order() {
+            if let NodeKind::Generate {
+                with: Some(With { env, .. }),
+                engine,
+                ..
+            } = &job.graph.dag.node(id).kind
+                && let Some(seat) = job
+                    .placement
+                    .mesh(id)
+                    .and_then(|mesh| mesh.coordinates(rank))
+                && (seat.tp, seat.pp) == (0, 0)
+                && (engine.is_none() || seat.dp == 0)
+                && !started.contains_key(env)
+            {
+                let declared = &job.graph.rewards[env.0 as usize];
+                let rewards = if job.graph.reads_reward(*env) {
+                    Rewards::Read
+                } else {
+                    Rewards::Unread
+                };
+                let (base, python) = (Path::new(&job.base), super::python(job));
+                started.insert(*env, Workers::start(declared, rewards, base, &python)?);
+            }
+        }
+        Ok(Environments(started))
+    }
+
+    /// Prepares `group` episodes of a model for each start.
+    pub fn episodes<'a>(
+        &'a mut self,
+        call: RolloutCall<'a>,
+        env: RewardId,
+        starts: Vec<EpisodeStart>,
+        group: usize,
+    ) -> Episodes<'a> {
+        Episodes {
+            workers: self.0.get_mut(&env),
+            config: EpisodeConfig {
+                starts,
+                group,
+                tokens: call.setup.tokenizer(call.model),
+                is_scored: call.setup.graph.reads_reward(env),
+            },
+            max_episodes: call.setup.graph.rewards[env.0 as usize].workers,
+        }
+    }
+}
+
+/// Calls `sample` with the environment of the replica `groups`, if there are episodes to run, and collects their records.
+pub fn with_environment(
+    episodes: Option<Episodes>,
+    model: &Config,
+    groups: &ProcessGroups,
+    sample: impl FnOnce(Option<&mut dyn Environment>) -> Result<Generated>,
+) -> Result<Sampled> {
+    let Some(Episodes {
+        workers,
+        config,
+        max_episodes,
+    }) = episodes
+    else {
+        return Ok(Sampled {
+            generated: sample(None)?,
+            ..Sampled::default()
+        });
+    };
+    let is_first = groups.tensor.place() == 0 && groups.stages.place() == 0;
+    let runner = workers
+        .filter(|_| is_first)
+        .map(|workers| EpisodeRunner::new(workers, config, model));
+    let mut environment = ReplicaEnvironment {
+        runner: runner.transpose()?,
+        groups,
+        max_episodes,
+    };
+    let generated = sample(Some(&mut environment))?;
+    let (episodes, warnings) = environment.finish()?;
+    Ok(Sampled {
+        generated,
+        episodes,
+        warnings,
+    })
+}
+
+/// The start of the episodes of each prompt. `keys` has the prompts' RNG keys.
+pub(super) fn starts(
+    call: RolloutCall,
+    with: &With,
+    asked: &[Prompt],
+    keys: &[u64],
+    frame: &Frame,
+) -> Result<Vec<EpisodeStart>> {
+    let (setup, node) = (call.setup, call.node);
+    let params = &setup.graph.rewards[with.env.0 as usize].params;
+    let mut columns = vec![];
+    for (arg, (name, elem)) in with.args.iter().zip(params) {
+        let value = frame.per_prompt(setup.graph, *arg, call.rollout)?;
+        columns.push((name, cells(&value, name, *elem)?));
+    }
+    let rows = call.rows(frame)?;
+    // A group's episodes have one seed, and every evaluation has the same seeds.
+    let iteration = match node.scope {
+        Scope::Step => frame.iteration,
+        Scope::Eval(_) => 0,
+    };
+    let key = format!("{} {}", setup.job.seed, call_key(node, frame));
+    let start = |(i, asked): (usize, &Prompt)| EpisodeStart {
+        chat: asked.chat(),
+        arguments: columns
+            .iter()
+            .map(|(name, cells)| (*name, cells[i].clone()))
+            .collect(),
+        // 31 bits, which every generator takes.
+        seed: (philox::hash(&format!("{} {iteration} {key}", keys[i])) >> 33) as u32,
+        row: rows[i],
+    };
+    Ok(asked.iter().enumerate().map(start).collect())
+}

@@ -1,0 +1,407 @@
+//! The rules of an episode: turns become requests to an environment, and its replies become tokens.
+
+use std::time::Duration;
+
+use rlhf_text::tool_calls::{self, Attempt, Form};
+use rlhf_text::{Conversation, DENSEST, Message, Tokens};
+use rlhf_workers::episodes::{Environment, Failed, Outcome, Request};
+use serde_json::{Value as Json, json};
+
+use crate::batch::EnvTokens;
+use crate::fault::{Fault, Result};
+use crate::frame::{Episode, EpisodeEnd};
+use crate::generate::{EngineLoad, Observation, RESIZE, Turn};
+use crate::model::Config;
+
+/// Time that an idle engine waits for an observation. The ranks that share its model get a broadcast this often.
+const IDLE: Duration = Duration::from_millis(250);
+
+/// The initial state of the episodes of one prompt.
+pub struct EpisodeStart {
+    pub chat: Conversation,
+    pub arguments: Json,
+    pub seed: u32,
+    /// The row of the data, from 0.
+    pub row: usize,
+}
+
+/// The episodes that one call runs.
+pub struct EpisodeConfig<'a> {
+    pub starts: Vec<EpisodeStart>,
+    pub group: usize,
+    pub tokens: &'a Tokens,
+
+    /// Whether the program reads the episodes' rewards.
+    pub is_scored: bool,
+}
+
+/// Runs the episodes of a call against the environment's workers.
+pub struct EpisodeRunner<'a> {
+    env: &'a mut Environment,
+    config: EpisodeConfig<'a>,
+    model: &'a Config,
+    /// The format of tool calls, if there are tools.
+    form: Option<Form>,
+    episodes: Vec<Episode>,
+    waiting: Vec<Waiting>,
+    observations: Vec<(usize, Observation)>,
+    /// The first failure of each episode, with its location.
+    failures: Vec<Option<(String, Failed)>>,
+}
+
+/// The request that an episode has made last.
+#[derive(Clone, Default)]
+enum Waiting {
+    #[default]
+    Reset,
+    Turn(PendingTurn),
+    Reward,
+}
+
+#[derive(Clone)]
+struct PendingTurn {
+    tokens: Vec<u32>,
+    finished: bool,
+    room: Option<usize>,
+    attempts: Vec<Attempt>,
+}
+
+impl<'a> EpisodeRunner<'a> {
+    /// D316 and D317 where the model's template cannot hold these episodes.
+    pub fn new(
+        env: &'a mut Environment,
+        mut config: EpisodeConfig<'a>,
+        model: &'a Config,
+    ) -> Result<Self> {
+        let mut form = None;
+        if !env.tools.is_empty() {
+            let may_be_factory = matches!(&env.tools[..], [only] if only["function"]["parameters"]["required"].is_null());
+            form = Some(config.tokens.call_form().map_err(|mut d| {
+                if let Some(help) = d.help.as_mut().filter(|_| may_be_factory) {
+                    *help += "; a function that returns an environment needs `args: {}`";
+                }
+                d
+            })?);
+            for start in &mut config.starts {
+                start.chat = start
+                    .chat
+                    .clone()
+                    .also_given([("tools".into(), json!(env.tools))]);
+            }
+        } else if env.declared.turns > Some(1) {
+            config.tokens.check_reply(&Message::new("user", ""))?;
+        }
+        let count = config.starts.len() * config.group;
+        Ok(EpisodeRunner {
+            env,
+            config,
+            model,
+            form,
+            episodes: vec![Episode::default(); count],
+            waiting: vec![Waiting::Reset; count],
+            observations: vec![],
+            failures: vec![None; count],
+        })
+    }
+
+    pub(super) fn reset(&mut self, e: usize) {
+        let start = self.start(e);
+        let request = Request::Reset {
+            arguments: start.arguments.clone(),
+            seed: start.seed,
+        };
+        self.env.ask(e, &request);
+    }
+
+    pub(super) fn step(
+        &mut self,
+        e: usize,
+        Turn {
+            tokens,
+            finished,
+            room,
+        }: Turn,
+    ) {
+        let text = self.config.tokens.decode(tokens);
+        let episode = &self.episodes[e];
+        let asked = episode
+            .env_tokens
+            .last()
+            .map_or(&episode.prompt, |reply| &reply.tokens);
+        let (message, attempts) = match self.form.filter(|_| finished) {
+            Some(form) => self
+                .config
+                .tokens
+                .read_calls(form, asked, tokens, &self.env.schemas),
+            None => (Message::new("assistant", &text), vec![]),
+        };
+        self.episodes[e].messages.push(message);
+        self.episodes[e].rewards.push(0.0);
+        if self.form.is_some() && attempts.is_empty() {
+            return self.conclude(
+                e,
+                if finished {
+                    EpisodeEnd::Done
+                } else {
+                    EpisodeEnd::Tokens
+                },
+            );
+        }
+        let calls = attempts.iter().flatten().cloned().collect();
+        self.env.ask(e, &Request::Turn { text, calls });
+        self.waiting[e] = Waiting::Turn(PendingTurn {
+            tokens: tokens.to_vec(),
+            finished,
+            room,
+            attempts,
+        });
+    }
+
+    pub(super) fn observations(&mut self, load: EngineLoad) -> Result<Vec<(usize, Observation)>> {
+        let waits = load == EngineLoad::Idle && self.observations.is_empty();
+        for (e, outcome) in self.env.news(if waits { IDLE } else { Duration::ZERO })? {
+            match (std::mem::take(&mut self.waiting[e]), outcome) {
+                (Waiting::Reset, Ok(outcome)) => self.open(e, outcome.said.concat())?,
+                (Waiting::Turn(turn), Ok(outcome)) => self.reply(e, &turn, outcome)?,
+                (Waiting::Reward, Ok(outcome)) => {
+                    self.add_reward(e, outcome.reward);
+                    self.close(e);
+                }
+                (waiting, Err(failed)) => self.fail(e, waiting, failed)?,
+            }
+        }
+        Ok(std::mem::take(&mut self.observations))
+    }
+
+    /// The episodes, all of which have ended, and warnings about them.
+    pub(super) fn finish(mut self) -> Result<(Vec<Episode>, Vec<Fault>)> {
+        let failures: Vec<_> = self.failures.drain(..).flatten().collect();
+        let judged = self.env.judge(&failures, self.episodes.len())?;
+        let mut warnings = Vec::from_iter(judged.map(|d| Fault::from(Box::new(d))));
+        warnings.extend(
+            self.env
+                .warnings
+                .drain(..)
+                .map(|d| Fault::from(Box::new(d))),
+        );
+        let name = &self.env.declared.name;
+        if let Some(e) = self
+            .episodes
+            .iter()
+            .position(|episode| episode.end == EpisodeEnd::Context)
+        {
+            let message = format!(
+                "what `{name}` said on {} does not fit into the model's {} positions",
+                self.location(e),
+                self.model.positions
+            );
+            warnings.push(Fault::code("M119", message).help(
+                "such episodes end unfinished; no reply is cut, so shorten it in the environment",
+            ));
+        }
+        let is_truncated_at_once =
+            |episode: &Episode| episode.end == EpisodeEnd::Tokens && episode.env_tokens.is_empty();
+        if self.env.declared.turns > Some(1)
+            && !self.episodes.is_empty()
+            && self.episodes.iter().all(is_truncated_at_once)
+        {
+            let message = format!(
+                "no episode with `{name}` had a second turn: each used up its tokens in the first"
+            );
+            warnings.push(Fault::new(message).help("the limit of the response axis is for all turns together; raise it, or end turns with `stop:`"));
+        }
+        for (start, group) in self
+            .config
+            .starts
+            .iter()
+            .zip(self.episodes.chunks_mut(self.config.group))
+        {
+            let mut prompts = group
+                .iter()
+                .map(|episode| &episode.prompt)
+                .filter(|prompt| !prompt.is_empty());
+            let first = match prompts.next() {
+                Some(prompt) => prompt.clone(),
+                None => self.config.tokens.chat(&start.chat)?,
+            };
+            if prompts.any(|prompt| *prompt != first) {
+                let message = format!(
+                    "`{name}` began the episodes of row {} differently",
+                    start.row + 1
+                );
+                warnings.push(Fault::code("R407", message).help("their mean is no baseline; draw from `random` or from the `seed` that `reset` may take"));
+            }
+            // An episode that never began is an empty response to its group's prompt.
+            for episode in group.iter_mut().filter(|episode| episode.prompt.is_empty()) {
+                episode.prompt.clone_from(&first);
+            }
+        }
+        Ok((self.episodes, warnings))
+    }
+
+    fn start(&self, e: usize) -> &EpisodeStart {
+        &self.config.starts[e / self.config.group]
+    }
+
+    fn location(&self, e: usize) -> String {
+        let (row, response) = (self.start(e).row + 1, e % self.config.group + 1);
+        match self.episodes[e].rewards.len() {
+            0 => format!("row {row}, response {response}, in `reset`"),
+            turn => format!("row {row}, response {response}, turn {turn}"),
+        }
+    }
+
+    fn open(&mut self, e: usize, opening: String) -> Result<()> {
+        let positions = self.model.positions;
+        let encode = || {
+            self.config
+                .tokens
+                .chat(&self.start(e).chat.extended(&opening))
+        };
+        let Some(prompt) = self.encode_within(opening.len(), positions - 1, encode)? else {
+            let message = format!(
+                "the prompt of row {} is longer than the model's {positions} positions",
+                self.start(e).row + 1
+            );
+            return Err(Fault::code("M119", message)
+                .help("it holds the tools' descriptions and what `reset` returns: shorten these"));
+        };
+        self.observations
+            .push((e, Observation::Prompt(prompt.clone())));
+        (self.episodes[e].prompt, self.episodes[e].opening) = (prompt, opening);
+        Ok(())
+    }
+
+    fn reply(&mut self, e: usize, turn: &PendingTurn, outcome: Outcome) -> Result<()> {
+        self.add_reward(e, outcome.reward);
+        let bytes: usize = outcome.said.iter().map(String::len).sum();
+        let messages = self.messages(turn, outcome.said);
+        let next = match turn.room {
+            _ if !turn.finished => Err(EpisodeEnd::Tokens),
+            _ if outcome.done => Err(EpisodeEnd::Done),
+            _ if outcome.truncated => Err(EpisodeEnd::Truncated),
+            _ if Some(self.episodes[e].rewards.len()) >= self.env.declared.turns => {
+                Err(EpisodeEnd::Turns)
+            }
+            None => Err(EpisodeEnd::Tokens),
+            Some(room) => {
+                let encode = || {
+                    self.config
+                        .tokens
+                        .reply(&self.start(e).chat, &turn.tokens, &messages)
+                };
+                self.encode_within(bytes, room, encode)?
+                    .ok_or(EpisodeEnd::Context)
+            }
+        };
+        let episode = &mut self.episodes[e];
+        if next.is_ok() || (1..=DENSEST * self.model.positions).contains(&bytes) {
+            episode.messages.extend(messages);
+        }
+        match next {
+            Ok(tokens) => {
+                let before =
+                    episode.env_tokens.last().map_or(0, |reply| reply.before) + turn.tokens.len();
+                self.observations
+                    .push((e, Observation::Reply(tokens.clone())));
+                episode.env_tokens.push(EnvTokens { before, tokens });
+            }
+            Err(end) => self.conclude(e, end),
+        }
+        Ok(())
+    }
+
+    /// The reply as messages: the user's, or a result for each tool call, with an error for one that did not parse.
+    fn messages(&self, turn: &PendingTurn, said: Vec<String>) -> Vec<Message> {
+        let mut said = said.into_iter();
+        if self.form.is_none() {
+            return said.map(|text| Message::new("user", text)).collect();
+        }
+        let result = |(number, attempt): (usize, &Attempt)| {
+            let text = attempt
+                .as_ref()
+                .map_or_else(|why| error(why), |_| said.next().unwrap_or_default());
+            tool_calls::result(attempt, number, &text)
+        };
+        turn.attempts.iter().enumerate().map(result).collect()
+    }
+
+    /// Tokenizes a text of so many bytes; none if it has more than `room` tokens.
+    fn encode_within(
+        &self,
+        bytes: usize,
+        room: usize,
+        encode: impl Fn() -> rlhf_base::Result<Vec<u32>>,
+    ) -> Result<Option<Vec<u32>>> {
+        if bytes > DENSEST * room {
+            return Ok(None);
+        }
+        let (tokens, vocab) = match encode() {
+            Err(too_long) if too_long.code == "M119" => return Ok(None),
+            tokens => (tokens?, self.model.vocab),
+        };
+        if let Some(token) = tokens.iter().find(|token| **token as usize >= vocab) {
+            let name = &self.env.declared.name;
+            return Err(Fault::new(format!(
+                "what `{name}` says has token {token}; the model has {vocab}"
+            ))
+            .help(RESIZE));
+        }
+        Ok((tokens.len() <= room).then_some(tokens))
+    }
+
+    fn add_reward(&mut self, e: usize, reward: f64) {
+        let episode = &mut self.episodes[e];
+        episode.reward += reward;
+        if let Some(last) = episode.rewards.last_mut() {
+            *last += reward;
+        }
+    }
+
+    fn conclude(&mut self, e: usize, end: EpisodeEnd) {
+        self.episodes[e].end = end;
+        if !self.config.is_scored {
+            return self.close(e);
+        }
+        self.waiting[e] = Waiting::Reward;
+        self.env.ask(e, &Request::Reward);
+    }
+
+    fn close(&mut self, e: usize) {
+        self.env.leave(e);
+        self.observations.push((e, Observation::Over));
+    }
+
+    fn fail(&mut self, e: usize, waiting: Waiting, failed: Failed) -> Result<()> {
+        let location = self.location(e);
+        self.episodes[e].has_failed = true;
+        self.failures[e].get_or_insert((location.clone(), failed.clone()));
+        match waiting {
+            // Stateless tools lose nothing with their worker.
+            Waiting::Reset if !self.env.has_state => self.open(e, String::new()),
+            Waiting::Turn(turn) if !self.env.has_state => {
+                let said = vec![error(failed.what()); turn.attempts.len()];
+                self.reply(
+                    e,
+                    &turn,
+                    Outcome {
+                        said,
+                        ..Outcome::default()
+                    },
+                )
+            }
+            _ => {
+                let episode = &mut self.episodes[e];
+                episode.rewards.fill(0.0);
+                (episode.reward, episode.end) = (0.0, EpisodeEnd::Failed);
+                self.add_reward(e, self.env.otherwise(&location, &failed)?);
+                self.close(e);
+                Ok(())
+            }
+        }
+    }
+}
+
+fn error(why: &str) -> String {
+    json!({ "error": why }).to_string()
+}

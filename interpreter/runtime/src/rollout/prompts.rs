@@ -1,0 +1,176 @@
+//! Prompts: from the program's expressions to token ids.
+
+use std::sync::Arc;
+
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::{AxisSize, ExprRef, ModelId, Node, NodeKind, RolloutId};
+use rlhf_text::{Conversation, Said};
+
+use crate::fault::{Fault, Result};
+use crate::frame::Frame;
+use crate::setup::Setup;
+use crate::value::{Data, Value};
+
+/// The prompts of a rollout, and their token ids.
+pub type TokenizedPrompts = (Vec<Prompt>, Vec<Arc<[u32]>>);
+
+/// A prompt before tokenization.
+#[derive(PartialEq)]
+pub enum Prompt {
+    /// A text to continue.
+    Text(Arc<str>),
+    /// A conversation in which the model is the assistant.
+    Chat(Conversation),
+}
+
+impl Prompt {
+    /// The elements of a value, which belong to these rows of the data.
+    pub fn all(value: &Value, chat: bool, rows: &[usize]) -> Result<Vec<Prompt>> {
+        match &value.data {
+            Data::Chat(chats) => Ok(chats.iter().cloned().map(Prompt::Chat).collect()),
+            Data::Text(texts) => {
+                let prompt = |(i, text): (usize, &Option<Arc<str>>)| match text {
+                    Some(text) if chat => Ok(Prompt::Chat(Conversation::user(&**text))),
+                    Some(text) => Ok(Prompt::Text(text.clone())),
+                    None => Err(Fault::new(format!(
+                        "the prompt of row {} is none",
+                        row_number(rows, i)
+                    ))),
+                };
+                texts.iter().enumerate().map(prompt).collect()
+            }
+            other => Err(Fault::new(format!(
+                "a prompt is text or chat; this is {}",
+                other.kind()
+            ))),
+        }
+    }
+
+    /// The prompt as messages.
+    pub fn chat(&self) -> Conversation {
+        match self {
+            Prompt::Text(text) => Conversation::user(&**text),
+            Prompt::Chat(chat) => chat.clone(),
+        }
+    }
+
+    /// The prompt as a tokenizer's input.
+    pub fn said(&self) -> Said<'_> {
+        match self {
+            Prompt::Text(text) => Said::Text(text),
+            Prompt::Chat(chat) => Said::Chat(chat),
+        }
+    }
+}
+
+/// The facts that `generate` and `answer` nodes have in common.
+#[derive(Clone, Copy)]
+pub struct RolloutCall<'a> {
+    pub setup: &'a Setup<'a>,
+    pub node: &'a Node,
+    pub model: ModelId,
+    pub prompt: ExprRef,
+    chat: bool,
+    pub rollout: RolloutId,
+    /// The limit of the response axis.
+    pub max_tokens: usize,
+}
+
+impl<'a> RolloutCall<'a> {
+    /// Fails for other kinds of nodes.
+    pub fn of(setup: &'a Setup, node: &'a Node) -> Result<Self> {
+        let (NodeKind::Generate {
+            model,
+            prompt,
+            chat,
+            rollout,
+            ..
+        }
+        | NodeKind::Answer {
+            model,
+            prompt,
+            chat,
+            rollout,
+            ..
+        }) = node.kind
+        else {
+            return Err(Fault::new("a call that has no prompts"));
+        };
+        let graph = setup.graph;
+        let AxisSize::Ragged(max_tokens) = graph.axis(graph.rollout(rollout).tokens).size else {
+            return Err(Fault::new("a response axis is ragged"));
+        };
+        Ok(RolloutCall {
+            setup,
+            node,
+            model,
+            prompt,
+            chat,
+            rollout,
+            max_tokens,
+        })
+    }
+
+    /// The data row of each prompt.
+    pub fn rows(self, frame: &Frame) -> Result<Vec<usize>> {
+        frame.prompt_rows(self.setup.graph, self.rollout)
+    }
+
+    /// Evaluates the prompts.
+    pub fn prompts(self, frame: &Frame) -> Result<Vec<Prompt>> {
+        if let Some(earlier) = self.setup.graph.continued(self.prompt) {
+            self.setup.check_vocabulary(self.model, earlier)?;
+        }
+        let value = frame.per_prompt(self.setup.graph, self.prompt, self.rollout)?;
+        Prompt::all(&value, self.chat, &self.rows(frame)?)
+    }
+
+    /// Evaluates and tokenizes the prompts.
+    pub fn tokenize(self, frame: &Frame) -> Result<TokenizedPrompts> {
+        let (prompts, rows) = (self.prompts(frame)?, self.rows(frame)?);
+        let encode = |(i, prompt): (usize, &Prompt)| {
+            let ids = self.setup.tokenizer(self.model).prompt(prompt.said());
+            Ok(ids.map_err(|d| in_row(d, row_number(&rows, i)))?.into())
+        };
+        let ids: Result<_> = prompts.iter().enumerate().map(encode).collect();
+        Ok((prompts, ids?))
+    }
+
+    /// Refuses prompts that leave too few positions for the response, and empty ones that a model has to continue.
+    pub fn check_lengths(self, prompts: &[Arc<[u32]>], frame: &Frame) -> Result<()> {
+        let (graph, max) = (self.setup.graph, self.max_tokens);
+        let empty = prompts.iter().position(|prompt| prompt.is_empty());
+        if let (NodeKind::Generate { .. }, Some(i)) = (&self.node.kind, empty) {
+            let row = row_number(&self.rows(frame)?, i);
+            return Err(Fault::new(format!("the prompt of row {row} has no tokens"))
+                .at(graph.expr(self.prompt).span)
+                .help("a model needs at least one token to continue from"));
+        }
+        let positions = self.setup.config(self.model).positions;
+        let longest = prompts.iter().enumerate().max_by_key(|(_, p)| p.len());
+        let Some((at, prompt)) = longest.filter(|(_, p)| p.len() + max > positions) else {
+            return Ok(());
+        };
+        let model = &graph.model(self.model).name;
+        let (row, length) = (row_number(&self.rows(frame)?, at), prompt.len());
+        let message = format!(
+            "prompt of {length} tokens (row {row}) + response ≤ {max} exceeds `{model}`'s {positions} positions"
+        );
+        let help = match positions.saturating_sub(length) {
+            0 => "the prompt alone is too long: leave it out or shorten it".to_string(),
+            room => format!("responses of at most {room} tokens fit, or leave out longer prompts"),
+        };
+        Err(Fault::code("M119", message).at(self.node.span).help(help))
+    }
+}
+
+/// The number, from 1, by which messages name the data row of prompt `i`.
+pub fn row_number(rows: &[usize], i: usize) -> usize {
+    rows.get(i).unwrap_or(&i) + 1
+}
+
+/// Prefixes a diagnostic with the number of its data row.
+pub fn in_row(mut diagnostic: Box<Diagnostic>, row: usize) -> Fault {
+    diagnostic.message = format!("row {row}: {}", diagnostic.message);
+    Fault::from(diagnostic)
+}

@@ -1,0 +1,165 @@
+//! The two ways to sample the responses of a call: decoding on its own ranks, and an inference server.
+
+use rlhf_lang::graph::{Engine, NodeId};
+
+use super::engines::Engines;
+use super::episode::{Episodes, with_environment};
+use crate::fault::{Fault, Result};
+use crate::frame::Episode;
+use crate::generate::{self, Generated, GenerationProgress, GenerationRequest, TokenizerInfo};
+use crate::model::{Model, ProcessGroups};
+use crate::ranks::{Messages, WeightCopies, broadcast_json};
+use crate::setup::Setup;
+
+/// A source of responses for one `generate` call. All ranks of the call make one and use it together.
+pub trait Sampler {
+    /// The ranks that sample together. Their data-parallel replicas divide the prompts.
+    fn groups(&self) -> &ProcessGroups;
+
+    /// Limit on the responses in flight.
+    fn max_rows(&self) -> usize;
+
+    /// Samples the responses to this replica's prompts, and returns them on each of its ranks.
+    fn sample(&mut self, call: SampleCall) -> Result<Sampled>;
+}
+
+/// One replica's share of a `generate` call.
+pub struct SampleCall<'a> {
+    pub request: &'a GenerationRequest<'a>,
+    pub ending: TokenizerInfo<'a>,
+    /// The episodes to run, if the call has an environment.
+    pub episodes: Option<Episodes<'a>>,
+    /// Receives progress; see [`generate::generate`].
+    pub poll: &'a mut dyn FnMut(GenerationProgress) -> bool,
+}
+
+/// The responses of one replica.
+#[derive(Default)]
+pub struct Sampled {
+    pub generated: Generated,
+    /// One per response if the call has an environment.
+    pub episodes: Vec<Episode>,
+    /// Warnings about the episodes, on the rank that ran the environment.
+    pub warnings: Vec<Fault>,
+}
+
+/// Decodes with the call's copy of the weights.
+pub struct LocalSampler<'a> {
+    model: &'a Model,
+    max_rows: usize,
+}
+
+impl<'a> LocalSampler<'a> {
+    /// Frees the rank's gradients first, for the KV cache.
+    pub fn new(setup: &Setup, id: NodeId, copies: &'a mut WeightCopies) -> Result<Self> {
+        copies.free_gradients();
+        Ok(LocalSampler {
+            model: copies.model(id)?,
+            max_rows: setup.layout(id).decode.unwrap_or(generate::MAX_ROWS),
+        })
+    }
+}
+
+impl Sampler for LocalSampler<'_> {
+    fn groups(&self) -> &ProcessGroups {
+        &self.model.groups
+    }
+
+    fn max_rows(&self) -> usize {
+        self.max_rows
+    }
+
+    fn sample(&mut self, call: SampleCall) -> Result<Sampled> {
+        // ZeRO-3 shards are all-gathered once for the whole call.
+        let gathered = self.model.is_sharded().then(|| self.model.gathered());
+        let model = gathered.as_ref().unwrap_or(self.model);
+        let SampleCall {
+            request,
+            ending,
+            episodes,
+            poll,
+        } = call;
+        with_environment(
+            episodes,
+            &model.config,
+            self.groups(),
+            |environment| match environment {
+                None => generate::generate(model, ending, request, poll),
+                Some(environment) => {
+                    generate::generate_episodes(model, ending, request, environment, poll)
+                }
+            },
+        )
+    }
+}
+
+/// Samples through an inference server. The call's first rank alone talks to it, and broadcasts the responses.
+pub struct RemoteSampler<'a> {
+    setup: &'a Setup<'a>,
+    id: NodeId,
+    engines: &'a mut Engines,
+    engine: &'a Engine,
+    shard: &'a Model,
+    /// The whole model on the first rank, if `shard` is only a part of it.
+    gathered: Option<Model>,
+    alone: ProcessGroups,
+}
+
+impl<'a> RemoteSampler<'a> {
+    /// Gathers the weights on the call's first rank.
+    pub fn new(
+        setup: &'a Setup,
+        id: NodeId,
+        (engines, engine): (&'a mut Engines, &'a Engine),
+        copies: &'a mut WeightCopies,
+        messages: &mut Messages,
+    ) -> Result<Self> {
+        Ok(RemoteSampler {
+            gathered: copies.gather_on_first(id, messages)?,
+            shard: copies.model(id)?,
+            alone: ProcessGroups::alone(),
+            setup,
+            id,
+            engines,
+            engine,
+        })
+    }
+}
+
+impl Sampler for RemoteSampler<'_> {
+    fn groups(&self) -> &ProcessGroups {
+        &self.alone
+    }
+
+    fn max_rows(&self) -> usize {
+        self.engine.workers
+    }
+
+    fn sample(&mut self, call: SampleCall) -> Result<Sampled> {
+        let SampleCall {
+            request,
+            ending,
+            episodes,
+            poll,
+        } = call;
+        let (mesh, mut own) = (&*self.shard.groups.all, Sampled::default());
+        if mesh.place() == 0 {
+            let model = self.gathered.as_ref().unwrap_or(self.shard);
+            own = with_environment(episodes, &model.config, &self.alone, |environment| {
+                let Some(probe) = request.prompts.first() else {
+                    return Ok(Generated::default());
+                };
+                let server = self.engines.get(self.setup, self.engine, self.id, probe)?;
+                server.sync_weights(self.setup, self.id, request.key.iteration as usize, model)?;
+                server.generate(model, ending, request, environment, poll)
+            })?;
+        }
+        let all = broadcast_json(mesh, vec![(own.generated, own.episodes)])?;
+        let (generated, episodes) = all.into_iter().next().unwrap_or_default();
+        Ok(Sampled {
+            generated,
+            episodes,
+            warnings: own.warnings,
+        })
+    }
+}

@@ -1,0 +1,86 @@
+//! Compares the inputs of a resumed run with those that it had: data, reward code and weights.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use rlhf_lang::graph::{Init, ModelId, ModelKind};
+
+use super::Saver;
+use crate::fault::{Fault, Result};
+use crate::model::fingerprint;
+use crate::setup::{Setup, adapter};
+
+/// The fingerprint of each checkpoint that a resumed run reads weights from, by the name of its model.
+pub fn fingerprints(setup: &Setup) -> Result<BTreeMap<String, u32>> {
+    let graph = setup.graph;
+    let mut found = BTreeMap::new();
+    for mut id in (0..graph.models.len() as u32)
+        .map(ModelId)
+        .filter(|id| !setup.is_stored_whole(*id))
+    {
+        while let ModelKind::Frozen(origin) = graph.model(id).kind {
+            id = origin;
+        }
+        let (declared, index) = (graph.model(id), id.0 as usize);
+        if declared.init == Init::Checkpoint && !found.contains_key(&declared.name) {
+            let own = fingerprint(
+                Path::new(&setup.job.checkpoints[index]),
+                adapter(setup.job, id),
+            );
+            found.insert(declared.name.clone(), own.map_err(|f| f.at(declared.span))?);
+        }
+    }
+    Ok(found)
+}
+
+impl Saver<'_> {
+    /// Warns of changed data and reward code, and refuses changed weights unless the job allows them.
+    pub(super) fn compare_inputs(&self) -> Result<()> {
+        let graph = self.setup.graph;
+        let has_changed =
+            |now: &BTreeMap<String, u32>, before: &BTreeMap<String, u32>, name: &str| {
+                now.get(name)
+                    .zip(before.get(name))
+                    .is_some_and(|(now, before)| now != before)
+            };
+        let tables = self.setup.tables.iter().zip(&self.resumed.data);
+        for (data, (table, before)) in graph.data.iter().zip(tables) {
+            if table.checksum() == *before {
+                continue;
+            }
+            let message = format!("`{}` has changed since the run read it", data.path);
+            self.setup.warn(Fault::new(message).at(data.path_span).help(
+                "the run resumes with the rows as they are now; its numbers are not those of a run that never ended",
+            ));
+        }
+        for reward in &graph.rewards {
+            if has_changed(&self.scripts, &self.resumed.scripts, &reward.name) {
+                let message = format!(
+                    "the Python file of `{}` has changed since the run read it",
+                    reward.name
+                );
+                self.setup.warn(Fault::new(message).at(reward.span).help(
+                    "the run resumes with the code as it is now, so its rewards may mean something else from here on",
+                ));
+            }
+        }
+        for (model, dir) in graph.models.iter().zip(&self.setup.job.checkpoints) {
+            if !has_changed(&self.weights, &self.resumed.weights, &model.name) {
+                continue;
+            }
+            let fault = Fault::new(format!(
+                "the weights of `{}` in `{dir}` have changed since the run read them",
+                model.name
+            ))
+            .at(model.span);
+            if !self.setup.job.allows_other_weights {
+                return Err(fault.help(
+                    "put the earlier weights back, or resume with these by `--allow-other-weights`",
+                ));
+            }
+            self.setup
+                .warn(fault.help("the run resumes with the weights as they are now"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,216 @@
+//! Export of a trained model as a Hugging Face directory: weights, the source's tokenizer, its configuration.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rlhf_checkpoint::composite::Saved;
+use rlhf_checkpoint::files;
+use rlhf_lang::graph::ModelId;
+use rlhf_text::{Padding, Tokens};
+use serde::Serialize;
+use tch::Tensor;
+
+use super::export_config::{Entries, describe, stopping};
+use crate::fault::{Fault, Result};
+use crate::model::{Checkpoint, Config, Dtype, HeadKind, Model, WeightFiles};
+use crate::setup::{Setup, text_folder};
+
+/// The checkpoint that a model started from, which provides the files beside its weights.
+#[derive(Clone, Debug)]
+pub struct SourceCheckpoint {
+    /// The checkpoint's directory.
+    dir: PathBuf,
+    /// The directory of its tokenizer; an adapter may have one of its own.
+    text: PathBuf,
+    tokens: Arc<Tokens>,
+}
+
+/// The files of one model's directory.
+pub struct Export {
+    pub files: WeightFiles,
+    whole: Config,
+    dtype: Dtype,
+    source: SourceCheckpoint,
+    /// Whether the other parts of a composite model, such as its vision tower, are saved with the decoder.
+    has_other_parts: bool,
+}
+
+/// Writes an unsharded model into an empty directory.
+pub fn write(dir: &Path, model: &Model, source: SourceCheckpoint) -> Result<()> {
+    let export = Export::new(&model.config, model.dtype(), source, 1)?;
+    export.files.write_all(dir, model)?;
+    export.write_description(dir)
+}
+
+impl Export {
+    /// Plans the files of a model with the configuration `whole`, whose weights so many ranks write.
+    pub fn new(
+        whole: &Config,
+        dtype: Dtype,
+        source: SourceCheckpoint,
+        writers: usize,
+    ) -> Result<Export> {
+        let has_weights = [files::WEIGHTS, files::INDEX]
+            .iter()
+            .any(|file| source.dir.join(file).is_file());
+        // transformers has no class for most composite models with a scalar head, and a random model has no other parts.
+        let has_other_parts = whole
+            .within
+            .is_some_and(|class| class.saved == Saved::Whole)
+            && whole.head == HeadKind::Language
+            && has_weights;
+        let files = if has_other_parts {
+            Checkpoint::open(&source.dir, None)?.weight_files(whole, dtype, writers)?
+        } else {
+            WeightFiles::new(whole, dtype, writers)
+        };
+        Ok(Export {
+            files,
+            whole: whole.clone(),
+            dtype,
+            source,
+            has_other_parts,
+        })
+    }
+
+    /// Writes everything but the weights: their index, the tokenizer and `config.json`.
+    pub fn write_description(&self, dir: &Path) -> Result<()> {
+        self.files.write_index(dir)?;
+        let mut config = self.config()?;
+        let padding = self.source.write_text(dir, self.whole.head, &config)?;
+        describe(&mut config, (&self.whole, self.dtype), padding.as_ref());
+        write_json(&dir.join(files::CONFIG), &config)
+    }
+
+    /// Writes the files that concern text, which an adapter's directory has too.
+    pub fn write_tokenizer(&self, dir: &Path) -> Result<()> {
+        self.source
+            .write_text(dir, self.whole.head, &self.config()?)
+            .map(drop)
+    }
+
+    /// The source's `config.json`, or the decoder's part of it where that is saved alone.
+    fn config(&self) -> Result<Entries> {
+        let config = object(&self.source.dir.join(files::CONFIG))?;
+        Ok(match self.whole.within.filter(|_| !self.has_other_parts) {
+            Some(class) => class.decoder(&config.into())?,
+            None => config,
+        })
+    }
+}
+
+impl SourceCheckpoint {
+    /// The source of a model of a run.
+    pub fn of(setup: &Setup, model: ModelId) -> Self {
+        SourceCheckpoint {
+            dir: PathBuf::from(&setup.job.checkpoints[model.0 as usize]),
+            text: text_folder(setup.job, model).into(),
+            tokens: setup.tokenizer(model).clone(),
+        }
+    }
+
+    /// Writes the tokenizer, chat templates and generation settings. The source's other files are left out: its description, its
+    /// licence, the files of other tools.
+    ///
+    /// Returns the padding token of a model that scores the last token of a text.
+    fn write_text(&self, dir: &Path, head: HeadKind, config: &Entries) -> Result<Option<Padding>> {
+        for name in files::untouched() {
+            copy(&self.text.join(name), &dir.join(name))?;
+        }
+        let templates = "additional_chat_templates";
+        for entry in fs::read_dir(self.text.join(templates))
+            .into_iter()
+            .flatten()
+        {
+            let entry = entry?;
+            fs::create_dir_all(dir.join(templates))?;
+            copy(&entry.path(), &dir.join(templates).join(entry.file_name()))?;
+        }
+        // An adapter has no settings for generation.
+        let settings = "generation_config.json";
+        copy(&self.dir.join(settings), &dir.join(settings))?;
+        let generation = object(&self.dir.join(settings))?;
+        if let Some(stopping) = stopping(&generation, config, self.tokens.eos()) {
+            write_json(&dir.join(settings), &stopping)?;
+        }
+        let padding = match head {
+            HeadKind::Language => None,
+            _ => self.tokens.padding(),
+        };
+        let common = Tokens::common(&self.text)?;
+        if let Some((tokenizer, _)) = &common {
+            write_text(&dir.join("tokenizer.json"), tokenizer)?;
+        }
+        for name in ["tokenizer_config.json", "special_tokens_map.json"] {
+            let before = object(&self.text.join(name))?;
+            let mut entries = before.clone();
+            if let Some(padding) = &padding {
+                entries.insert("pad_token".into(), padding.text.clone().into());
+            }
+            if name == "tokenizer_config.json" {
+                // As in config.json, it names Python files of the source.
+                entries.remove("auto_map");
+                if let Some((_, special)) = &common {
+                    entries.insert("tokenizer_class".into(), "PreTrainedTokenizerFast".into());
+                    for (token, text) in special {
+                        entries.entry(token.clone()).or_insert(text.clone());
+                    }
+                }
+            }
+            let is_there = name == "tokenizer_config.json" || !before.is_empty();
+            if entries != before && is_there {
+                write_json(&dir.join(name), &entries)?;
+            }
+        }
+        Ok(padding)
+    }
+}
+
+/// A JSON object in a file; empty where there is no file.
+fn object(path: &Path) -> Result<Entries> {
+    if !path.exists() {
+        return Ok(Entries::new());
+    }
+    let text = fs::read_to_string(path)?;
+    let not_json = |e| Fault::new(format!("`{}` is not a JSON object: {e}", path.display()));
+    serde_json::from_str(&text).map_err(not_json)
+}
+
+fn copy(from: &Path, to: &Path) -> Result<()> {
+    if from.is_file() {
+        fs::copy(from, to)?;
+        File::open(to)?.sync_all()?;
+    }
+    Ok(())
+}
+
+/// Refuses a tensor of the model `name` that is not finite.
+pub fn finite(name: &str, tensor: Tensor) -> Result<Tensor> {
+    // One pass without a temporary: a NaN becomes both the minimum and the maximum.
+    let (least, largest) = tensor.aminmax(None, false);
+    if [least, largest]
+        .iter()
+        .all(|x| x.double_value(&[]).is_finite())
+    {
+        return Ok(tensor);
+    }
+    Err(Fault::code(
+        "R401",
+        format!("the weights of `{name}` are no longer finite and are not saved"),
+    ))
+}
+
+/// Writes a JSON file and syncs it.
+pub fn write_json(path: &Path, value: &impl Serialize) -> Result<()> {
+    let text = serde_json::to_string_pretty(value).map_err(|e| Fault::new(e.to_string()))?;
+    write_text(path, &text)
+}
+
+fn write_text(path: &Path, text: &str) -> Result<()> {
+    let mut file = File::create(path)?;
+    file.write_all(text.as_bytes())?;
+    file.sync_all()?;
+    Ok(())
+}

@@ -1,0 +1,203 @@
+//! The `config.json` and `generation_config.json` of an exported model, so that every tool computes with it as the run did.
+
+use rlhf_text::Padding;
+use serde_json::{Map, Value, json};
+
+use crate::model::architecture::classification;
+use crate::model::names::Ahead;
+use crate::model::{Config, Dtype, HeadKind};
+
+/// A JSON object.
+pub type Entries = Map<String, Value>;
+
+/// Turns the source's `config.json` into that of the trained model, with keys that transformers 4 and 5 both read.
+pub fn describe(
+    entries: &mut Entries,
+    (whole, dtype): (&Config, Dtype),
+    padding: Option<&Padding>,
+) {
+    let dtype = match dtype {
+        Dtype::F64 => "float64",
+        Dtype::F32 => "float32",
+        Dtype::Bf16 => "bfloat16",
+    };
+    let was_tied = Config::from_json(&Value::Object(entries.clone())).is_ok_and(|c| c.tied);
+    let update = |entries: &mut Entries| {
+        both(entries, ["dtype", "torch_dtype"], dtype.into());
+        for_both_versions(entries);
+        // The weights may have a head of their own whatever the source said, and `text_config` may disagree with the rest.
+        if was_tied != whole.tied || whole.within.is_some() {
+            entries.insert("tie_word_embeddings".into(), whole.tied.into());
+        }
+    };
+    update(entries);
+    if let Ahead::Behind(key) = whole.family.names.ahead {
+        // Multi-token prediction layers are not saved.
+        entries.insert(key.into(), 0.into());
+    }
+    if let Some(Value::Object(decoder)) = entries.get_mut("text_config") {
+        update(decoder);
+    }
+    if whole.head == HeadKind::Language {
+        return;
+    }
+    let class = classification(whole.family);
+    entries.insert("architectures".into(), json!([class]));
+    // transformers counts the labels here; without them it would make a head of two.
+    entries.insert("id2label".into(), json!({ "0": "LABEL_0" }));
+    entries.insert("label2id".into(), json!({ "LABEL_0": 0 }));
+    entries.remove("num_labels");
+    // transformers scores the last token that is not padding.
+    entries.insert("pad_token_id".into(), json!(padding.map(|p| p.id)));
+}
+
+/// Adds, for keys that only one of transformers 4 and 5 reads, those of the other.
+fn for_both_versions(entries: &mut Entries) {
+    rotary(entries);
+    let experts = ["num_experts", "num_local_experts"];
+    if let Some(count) = experts.iter().find_map(|key| entries.get(*key)).cloned() {
+        both(entries, experts, count);
+    }
+    // It names Python files of the source. The model was computed as transformers' own class does it.
+    entries.remove("auto_map");
+    // Weights are saved dequantized.
+    entries.remove(rlhf_checkpoint::quantization::KEY);
+}
+
+fn both(entries: &mut Entries, keys: [&str; 2], value: Value) {
+    for key in keys {
+        entries.insert(key.into(), value.clone());
+    }
+}
+
+/// RoPE settings: transformers 5 writes `rope_parameters`, which 4 does not know. If there is `rope_scaling` too, both read that.
+fn rotary(entries: &mut Entries) {
+    let is_scaled = entries.get("rope_scaling").is_some_and(Value::is_object);
+    let Some(Value::Object(parameters)) = entries.get("rope_parameters").filter(|_| !is_scaled)
+    else {
+        return;
+    };
+    let mut scaling = parameters.clone();
+    if let Some(Value::Object(full)) = scaling.remove("full_attention") {
+        let local = scaling
+            .get("sliding_attention")
+            .and_then(|rope| rope.get("rope_theta"));
+        entries.extend(local.map(|theta| ("rope_local_base_freq".into(), theta.clone())));
+        scaling = full;
+    }
+    // GPT-NeoX has keys of its own.
+    let [theta, part] = match entries.get("model_type").and_then(Value::as_str) {
+        Some("gpt_neox") => ["rotary_emb_base", "rotary_pct"],
+        _ => ["rope_theta", "partial_rotary_factor"],
+    };
+    for (inner, outer) in [("rope_theta", theta), ("partial_rotary_factor", part)] {
+        if let Some(value) = scaling.remove(inner) {
+            entries.insert(outer.into(), value);
+        }
+    }
+    let kind = ["rope_type", "type"]
+        .iter()
+        .find_map(|key| scaling.get(*key))
+        .cloned();
+    let kind = kind.unwrap_or_else(|| "default".into());
+    if kind == "default" && !scaling.contains_key("mrope_section") {
+        return;
+    }
+    if entries
+        .get("model_type")
+        .is_some_and(|family| family == "phi3")
+    {
+        // It takes these three alone, and reads the rest beside them.
+        let key = "original_max_position_embeddings";
+        if let (None, Some(original)) = (entries.get(key), scaling.get(key)) {
+            entries.insert(key.into(), original.clone());
+        }
+        scaling.retain(|key, _| ["long_factor", "short_factor"].contains(&&**key));
+        scaling.insert("type".into(), kind);
+    }
+    entries.insert("rope_scaling".into(), scaling.into());
+}
+
+/// The source's `generation_config.json` with all `stops`, the EOS tokens that the model was trained with; none if it has them
+/// already. `config` is the `config.json`, which counts where there is no such file.
+pub fn stopping(generation: &Entries, config: &Entries, stops: &[u32]) -> Option<Entries> {
+    let known = generation
+        .get("eos_token_id")
+        .or(config.get("eos_token_id"));
+    let mut ids = match known {
+        Some(Value::Array(ids)) => ids.clone(),
+        Some(Value::Null) | None => vec![],
+        Some(id) => vec![id.clone()],
+    };
+    let before = ids.len();
+    for id in stops {
+        if !ids.contains(&json!(id)) {
+            ids.push(json!(id));
+        }
+    }
+    if ids.len() == before {
+        return None;
+    }
+    let mut generation = generation.clone();
+    if generation.is_empty() {
+        for key in ["bos_token_id", "pad_token_id"] {
+            generation.extend(config.get(key).map(|id| (key.into(), id.clone())));
+        }
+    }
+    // With this mark, transformers 4 would take the end token of config.json.
+    generation.remove("_from_model_config");
+    let one = ids.first().filter(|_| ids.len() == 1).cloned();
+    generation.insert("eos_token_id".into(), one.unwrap_or(ids.into()));
+    Some(generation)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn entries(json: Value) -> Entries {
+        json.as_object().cloned().unwrap_or_default()
+    }
+
+    /// `tests/reference/saved_configs.py` wrote the fixture.
+    #[test]
+    fn a_configuration_of_transformers_5_has_the_words_of_4_too() {
+        let text = include_str!("../../tests/fixtures/configs.json");
+        let models: Vec<Value> = serde_json::from_str(text).expect("a list");
+        for model in models {
+            let mut made = entries(model["five"].clone());
+            for_both_versions(&mut made);
+            let words = entries(model["four"].clone())
+                .into_iter()
+                .filter(|(key, value)| {
+                    let is_read = ["rope", "rotary", "experts", "original"]
+                        .iter()
+                        .any(|part| key.contains(part));
+                    is_read && !value.is_null()
+                });
+            for (key, value) in words {
+                assert_eq!(made.get(&key), Some(&value), "{key} of {}", model["four"]);
+            }
+            // Their own words stay.
+            assert_eq!(
+                made.get("rope_parameters"),
+                model["five"].get("rope_parameters")
+            );
+        }
+    }
+
+    #[test]
+    fn a_saved_model_stops_where_it_was_taught_to_and_keeps_the_rest() {
+        let source = entries(json!({"eos_token_id": [7, 8], "temperature": 0.6}));
+        let config = entries(json!({"eos_token_id": 7, "pad_token_id": 0, "vocab_size": 9}));
+        assert_eq!(stopping(&source, &config, &[8]), None);
+        let taught = entries(json!({"eos_token_id": [7, 8, 5], "temperature": 0.6}));
+        assert_eq!(stopping(&source, &config, &[5, 7]), Some(taught));
+        assert_eq!(stopping(&Entries::new(), &config, &[7]), None);
+        let made = entries(json!({"eos_token_id": [7, 5], "pad_token_id": 0}));
+        assert_eq!(stopping(&Entries::new(), &config, &[5]), Some(made));
+        let marked = entries(json!({"_from_model_config": true}));
+        let one = entries(json!({"eos_token_id": 5}));
+        assert_eq!(stopping(&marked, &Entries::new(), &[5]), Some(one));
+    }
+}

@@ -1,0 +1,156 @@
+//! The logs of a run: `metrics.jsonl` and `samples.jsonl`.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+
+use rlhf_base::untrusted;
+use rlhf_plan::job::{MetricsLine, Report};
+use rlhf_text::Message;
+use rustix::fs::{FlockOperation, flock};
+use serde::Serialize;
+use serde_json::{Map, Value};
+
+use crate::fault::{Fault, Result};
+use crate::frame::EpisodeEnd;
+
+/// Bytes of lines that wait for a full disk at most; later ones are dropped.
+const UNWRITTEN: usize = 64 << 20;
+
+/// The files of a run directory that this rank writes.
+pub struct RunLogs {
+    metrics: Log,
+    samples: Log,
+    /// A lock that keeps others from resuming the run, even when this rank's parent is gone.
+    _lock: File,
+}
+
+/// A file of JSON lines. Those that a full disk does not take wait in memory for the next try.
+struct Log {
+    path: PathBuf,
+    unwritten: String,
+}
+
+/// One sampled response.
+#[derive(Serialize)]
+pub struct Sample<'a> {
+    /// Iteration, from 1; evaluations are not sampled here.
+    pub iteration: usize,
+    /// The call that sampled it.
+    pub call: &'a str,
+    /// The row of the data set, from 0.
+    pub row: usize,
+    /// The response's index among those of its row.
+    pub sample: usize,
+    /// The prompt: text, or messages.
+    pub prompt: Value,
+    /// The response.
+    pub response: &'a str,
+    /// Ended by EOS or a stop string.
+    pub finished: bool,
+    /// The program's reward, where it has one.
+    pub reward: Option<f64>,
+    /// Present for an episode.
+    #[serde(flatten)]
+    pub turns: Option<EpisodeRecord<'a>>,
+    /// The extra data of external rewards, by their names.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub extra: BTreeMap<&'a str, &'a Map<String, Value>>,
+}
+
+/// The messages and rewards of an episode.
+#[derive(Serialize)]
+pub struct EpisodeRecord<'a> {
+    pub messages: &'a [Message],
+    pub turn_rewards: &'a [f64],
+    pub end: EpisodeEnd,
+}
+
+impl RunLogs {
+    /// Opens the files of an existing run directory for appending.
+    pub fn open(out: &Path) -> Result<Self> {
+        let lock = File::open(out)?;
+        // A file system without locks cannot keep anybody away.
+        let _ = flock(&lock, FlockOperation::NonBlockingLockShared);
+        let log = |name| Log {
+            path: out.join(name),
+            unwritten: String::new(),
+        };
+        let metrics = log("metrics.jsonl");
+        // A run on given responses has no samples, but every run has metrics.
+        untrusted::append(&metrics.path).map_err(|e| cannot_write(&metrics.path, &e))?;
+        Ok(RunLogs {
+            metrics,
+            samples: log("samples.jsonl"),
+            _lock: lock,
+        })
+    }
+
+    /// Appends a line to `metrics.jsonl`. `kind` is `step` or `eval`.
+    pub fn metrics(&mut self, kind: &str, report: &Report) -> Result<()> {
+        self.metrics.push(&MetricsLine {
+            kind: kind.into(),
+            report: report.clone(),
+        })?;
+        self.samples.flush().and(self.metrics.flush())
+    }
+
+    /// Adds a line for `samples.jsonl`, which is written with the metrics of its iteration.
+    pub fn sample(&mut self, sample: &Sample) -> Result<()> {
+        self.samples.push(sample)
+    }
+
+    /// Syncs all lines so far to the disk. A run that resumes does not write them again.
+    pub fn sync(&mut self) -> Result<()> {
+        for log in [&mut self.metrics, &mut self.samples] {
+            log.flush()?;
+            if log.path.exists() {
+                untrusted::append(&log.path)
+                    .and_then(|file| file.sync_data())
+                    .map_err(|e| cannot_write(&log.path, &e))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Log {
+    fn push(&mut self, line: &impl Serialize) -> Result<()> {
+        let text = serde_json::to_string(line).map_err(|e| Fault::new(e.to_string()))? + "\n";
+        if self.unwritten.len() < UNWRITTEN {
+            self.unwritten += &rlhf_text::big_integers::unwrap(&text);
+        }
+        Ok(())
+    }
+
+    /// The file is opened anew each time, in case someone has removed it.
+    fn flush(&mut self) -> Result<()> {
+        if self.unwritten.is_empty() {
+            return Ok(());
+        }
+        let appended = untrusted::append(&self.path).and_then(|mut file| {
+            let before = file.metadata()?.len();
+            let written = file.write_all(self.unwritten.as_bytes());
+            let mut whole = self.unwritten.len();
+            if written.is_err() {
+                // The part of a line that a full disk took would become one with the next.
+                let taken = file.metadata()?.len().saturating_sub(before) as usize;
+                whole = self
+                    .unwritten
+                    .bytes()
+                    .take(taken)
+                    .rposition(|byte| byte == b'\n')
+                    .map_or(0, |end| end + 1);
+                file.set_len(before + whole as u64)?;
+            }
+            self.unwritten.drain(..whole);
+            written
+        });
+        appended.map_err(|e| cannot_write(&self.path, &e))
+    }
+}
+
+fn cannot_write(path: &Path, e: &std::io::Error) -> Fault {
+    Fault::new(format!("cannot write `{}`: {e}", path.display()))
+}

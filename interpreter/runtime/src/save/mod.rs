@@ -1,0 +1,351 @@
+//! Checkpoint saving: the models that a run changes, its resume state, and its logs.
+//!
+//! A save is sharded: each rank writes the parameters that it owns. A save in mid-run is asynchronous: it copies them to the host
+//! and writes them in a thread, beside the next iterations. At most one save is under way.
+
+mod changed_inputs;
+mod contents;
+mod directory;
+pub mod export;
+mod export_config;
+mod last;
+mod logs;
+mod resume_state;
+mod retention;
+mod samples;
+mod snapshot;
+mod timer;
+mod verdict;
+mod writers;
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::Path;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use rlhf_checkpoint::continuation::Continuation;
+use rlhf_checkpoint::files::BASE_SUFFIX;
+use rlhf_lang::graph::{Base, ModelId};
+use rlhf_plan::job::Report;
+use rlhf_plan::program::CopyId;
+use rlhf_workers::process::Code;
+
+use crate::events;
+use crate::fault::{Fault, Result, guarded};
+use crate::frame::Frame;
+use crate::model::{Dtype, ModelPart, Replicas};
+use crate::ranks::{WeightCopies, read_model};
+use crate::setup::{Setup, continuation};
+use export::{Export, SourceCheckpoint};
+pub use logs::RunLogs;
+pub use resume_state::{Cursors, Position, ResumeState};
+use retention::Score;
+pub use snapshot::TrainingState;
+use timer::{SaveCost, SaveTimer};
+use verdict::{Decision, RollCallAnswer, roll_call};
+pub use verdict::{RankStatus, Verdict};
+pub use writers::Writers;
+use writers::{FetchPart, Save};
+
+/// Decides when this rank saves, and writes its part of the run directory.
+pub struct Saver<'a> {
+    setup: &'a Setup<'a>,
+    writers: Arc<Writers>,
+    /// Present on rank 0.
+    logs: Option<RunLogs>,
+    /// The state that this start resumed from; the default for a new run.
+    resumed: ResumeState,
+    /// Checksums of the Python files as this start found them, by reward.
+    scripts: BTreeMap<String, u32>,
+    /// Fingerprints of the checkpoints as this start found them, by model; on rank 0.
+    weights: BTreeMap<String, u32>,
+    /// The agreed size of a micro-batch, which a resumed run keeps.
+    micro_tokens: usize,
+    /// The files of each model that is saved, and the base of its adapters.
+    exports: HashMap<ModelId, Arc<Export>>,
+    adapter_bases: HashMap<ModelId, (String, Base)>,
+    /// Timers for saves of the models between evaluations, and for the resume state along with them.
+    model_timer: SaveTimer,
+    state_timer: SaveTimer,
+    pending: Option<PendingSave>,
+    /// The iteration of the models on disk, if this start has saved them.
+    saved_models: Option<usize>,
+    /// The iteration of the resume state on disk, and whether its evaluations have run.
+    saved_state: Option<(usize, bool)>,
+    /// The last iteration whose evaluations have run to their end.
+    evaluated: Option<usize>,
+    /// The latest evaluation's score, on rank 0.
+    score: Option<Score>,
+}
+
+/// An asynchronous save.
+struct PendingSave {
+    iteration: usize,
+    /// Whether the iteration's evaluations have run, if the resume state is saved too.
+    state: Option<bool>,
+    blocked: Duration,
+    /// Returns whether all was saved, and the time that this took.
+    thread: JoinHandle<(bool, Duration)>,
+}
+
+impl<'a> Saver<'a> {
+    /// Takes the checksums of the run's inputs. `logs` are present on rank 0.
+    pub fn new(
+        setup: &'a Setup,
+        writers: Writers,
+        logs: Option<RunLogs>,
+        resumed: ResumeState,
+        micro_tokens: usize,
+    ) -> Result<Self> {
+        let now = Instant::now();
+        Ok(Saver {
+            setup,
+            writers: Arc::new(writers),
+            logs,
+            scripts: Code::checksums(&setup.graph.rewards, setup.job.base.as_ref()),
+            weights: match setup.rank {
+                0 => changed_inputs::fingerprints(setup)?,
+                _ => BTreeMap::new(),
+            },
+            micro_tokens,
+            exports: HashMap::new(),
+            adapter_bases: HashMap::new(),
+            model_timer: SaveTimer::new(timer::MIN_INTERVAL, now),
+            state_timer: SaveTimer::new(Duration::ZERO, now),
+            pending: None,
+            saved_models: None,
+            saved_state: Some((resumed.iteration, resumed.evaluated)),
+            evaluated: resumed.evaluated.then_some(resumed.iteration),
+            score: None,
+            resumed,
+        })
+    }
+
+    /// The state that this start resumed from; at iteration 0 for a new run.
+    pub fn resumed(&self) -> &ResumeState {
+        &self.resumed
+    }
+
+    /// Logs an iteration's samples, for the next [`Saver::log_metrics`] to write.
+    pub fn log_samples(&mut self, frame: &Frame) {
+        let write = |logs| samples::write(self.setup.graph, frame, logs);
+        if let Some(Err(fault)) = self.logs.as_mut().map(write) {
+            self.setup.warn_once(fault);
+        }
+    }
+
+    /// Appends to `metrics.jsonl`. A failure is a warning: a full disk must not end training that may still be saved.
+    pub fn log_metrics(&mut self, kind: &str, report: &Report) {
+        if let Some(Err(fault)) = self.logs.as_mut().map(|logs| logs.metrics(kind, report)) {
+            self.setup.warn_once(fault);
+        }
+    }
+
+    /// Notes that no evaluation is left after an iteration. A `report` of some may make its models the best ones.
+    pub fn evaluated(&mut self, iteration: usize, report: Option<&Report>) {
+        self.evaluated = Some(iteration);
+        if let Some(report) = report {
+            self.score = Score::of(self.setup.job, report);
+            self.log_metrics("eval", report);
+        }
+    }
+
+    /// Whether no evaluation is left to run after an iteration that is finished.
+    fn is_evaluated(&self, iteration: usize) -> bool {
+        self.evaluated >= Some(iteration) || !self.setup.evaluates_after(iteration)
+    }
+
+    /// Whether it is time to save the models, and the resume state. Clocks differ, so only rank 0 ever says so.
+    pub fn requests(&mut self) -> [bool; 2] {
+        if self.setup.rank > 0 {
+            return [false; 2];
+        }
+        if matches!(&self.pending, Some(save) if save.thread.is_finished()) {
+            self.join();
+        }
+        let now = Instant::now();
+        [&mut self.model_timer, &mut self.state_timer].map(|timer| timer.expire(now))
+    }
+
+    /// Takes in the [`Saver::requests`] that the ranks have agreed on.
+    pub fn agreed(&mut self, [models, state]: [bool; 2]) {
+        self.model_timer.set_due(models);
+        self.state_timer.set_due(state);
+    }
+
+    /// Whether all ranks save at the end of this iteration.
+    pub fn is_due(&self) -> bool {
+        self.model_timer.due()
+    }
+
+    /// Waits for the save that is under way.
+    pub fn join(&mut self) {
+        if let Some(save) = self.pending.take() {
+            // The thread reports its failures itself.
+            let written = save.thread.join().unwrap_or_default();
+            self.record_end(save.iteration, save.state, save.blocked, written);
+        }
+    }
+
+    fn record_end(
+        &mut self,
+        iteration: usize,
+        state: Option<bool>,
+        blocked: Duration,
+        (is_saved, writing): (bool, Duration),
+    ) {
+        let (cost, now) = (SaveCost { blocked, writing }, Instant::now());
+        self.model_timer.saved(cost, now);
+        self.saved_models = is_saved.then_some(iteration);
+        if let Some(evaluated) = state {
+            self.state_timer.saved(cost, now);
+            self.saved_state = is_saved.then_some((iteration, evaluated));
+        }
+    }
+
+    /// Plans the files of every model that is saved, so that a save cannot fail on one rank before it meets the others.
+    pub fn plan_exports(&mut self, copies: &WeightCopies) -> Result<()> {
+        if self.setup.job.no_save {
+            return Ok(());
+        }
+        if let Some(rank) = self.writers.can_write.iter().position(|can| !can) {
+            self.setup.warn(Fault::new(format!("rank {rank} does not see the run directory, so rank 0 writes its shards")).help(
+                "that is slow, and resuming needs the directory on every machine: name one on a shared file system with `--out`",
+            ));
+        }
+        for (id, copy) in self.setup.changed_models() {
+            let holders = self.setup.program.copy(copy).mesh.ranks();
+            let writers = holders.filter(|rank| self.writers.can_write[*rank]).count();
+            let source = SourceCheckpoint::of(self.setup, id);
+            let (config, dtype) = (self.setup.model_shape(id), copies.dtype(copy));
+            let export = Export::new(&config, dtype, source, writers)?;
+            self.exports.insert(id, Arc::new(export));
+            self.adapter_bases
+                .insert(id, snapshot::adapters_base(self.setup.job, id)?);
+        }
+        Ok(())
+    }
+
+    /// Saves the models after an iteration, and the resume state if it is due. All ranks take part. A failure is a warning: a full
+    /// disk must not end training that may still be saved later.
+    pub fn save_checkpoint(&mut self, iteration: usize, training: &TrainingState) -> Result<()> {
+        let start = Instant::now();
+        self.join();
+        let state = self.state_timer.due().then(|| self.is_evaluated(iteration));
+        self.model_timer.begun();
+        if state.is_some() {
+            self.state_timer.begun();
+        }
+        let changed = self.setup.changed_models();
+        if let Err(fault) = self.prepare_models(training.copies, iteration, &changed) {
+            self.setup.warn(fault);
+        }
+        let logs = state.map_or(Ok(()), |_| self.sync_logs());
+        let mut snapshot = self.snapshot(iteration, training.copies, &changed, Replicas::All)?;
+        if state.is_some() {
+            self.save_resume_state(&mut snapshot, training, logs)?;
+        }
+        let (writers, rank) = (self.writers.clone(), self.setup.rank);
+        if snapshot.bytes() > self.setup.job.snapshot_memory {
+            let fetch = |index: usize| snapshot.numbers[index]();
+            let written = write_in_mid_run(&writers, rank, &snapshot.save, &fetch);
+            drop(snapshot);
+            self.record_end(iteration, state, start.elapsed(), written);
+            return Ok(());
+        }
+        let (save, copies) = snapshot.copied();
+        let thread = thread::spawn(move || {
+            write_in_mid_run(&writers, rank, &save, &|i| copies[i].shallow_clone())
+        });
+        self.pending = Some(PendingSave {
+            iteration,
+            state,
+            blocked: start.elapsed(),
+            thread,
+        });
+        Ok(())
+    }
+
+    /// Warns if rounding takes much of the adapters' change from the merged model: the first time, and at the end of the run.
+    fn warn_of_merging(&self, copies: &WeightCopies, iteration: usize, id: ModelId, copy: CopyId) {
+        let declared = self.setup.graph.model(id);
+        let name = &declared.name;
+        let key = format!("merging {name}, last: {}", iteration >= self.setup.last);
+        if self.setup.rank != self.setup.program.copy(copy).mesh.first
+            || self.setup.has_warned(&key)
+        {
+            return;
+        }
+        let Some(lost) = copies.get(copy).ok().and_then(|c| c.model.merge_loss()) else {
+            return;
+        };
+        let percent = 100.0 * lost;
+        let message = format!(
+            "iteration {iteration}: merging the adapters into bf16 rounds away {percent:.0} % of their change in the saved `{name}`"
+        );
+        let help = format!(
+            "`{name}-adapter` has all of it: load that with PEFT, or as a checkpoint with the same `lora:`"
+        );
+        self.setup
+            .warn_once_on_rank(key, Fault::new(message).at(declared.span).help(help));
+    }
+
+    fn sync_logs(&mut self) -> Result<()> {
+        self.logs.as_mut().map_or(Ok(()), RunLogs::sync)
+    }
+
+    /// The work before a save of models that needs no other rank.
+    fn prepare_models(
+        &self,
+        copies: &WeightCopies,
+        iteration: usize,
+        models: &[(ModelId, CopyId)],
+    ) -> Result<()> {
+        models.iter().try_for_each(|(model, copy)| {
+            self.warn_of_merging(copies, iteration, *model, *copy);
+            guarded(|| self.write_merged_base(*model, copies.dtype(*copy)))
+        })
+    }
+
+    /// Writes `<run>/<model>-base` once, on rank 0, for new adapters on a merged one: no other checkpoint has their base.
+    fn write_merged_base(&self, id: ModelId, dtype: Dtype) -> Result<()> {
+        let (job, out) = (self.setup.job, Path::new(&self.setup.job.out));
+        let name = base_folder(&job.graph.model(id).name);
+        if self.setup.rank > 0
+            || out.join(&name).is_dir()
+            || !matches!(continuation(job, id)?, Some((_, Continuation::Merged(_))))
+        {
+            return Ok(());
+        }
+        let base = read_model(self.setup, id, dtype, &ModelPart::whole())?;
+        let source = SourceCheckpoint::of(self.setup, id);
+        directory::write_whole(out, &name, |dir| export::write(dir, &base, source)).map(drop)
+    }
+}
+
+/// Writes a save unless some rank has left the loop before it. Returns whether all was saved, and the time that this took.
+fn write_in_mid_run(
+    writers: &Writers,
+    rank: usize,
+    save: &Save,
+    numbers: FetchPart,
+) -> (bool, Duration) {
+    let start = Instant::now();
+    let saved =
+        roll_call(writers, RollCallAnswer::MidRun, |_| None).and_then(|decision| match decision {
+            Decision::Save => writers.write(save, numbers).map(|()| true),
+            Decision::Again | Decision::End(_) => Ok(false),
+        });
+    // The main thread reports a lost rank.
+    if let Err(fault @ Fault { lost: None, .. }) = &saved
+        && rank == 0
+    {
+        events::emit(fault.clone().warning());
+    }
+    (saved.unwrap_or(false), start.elapsed())
+}
+
+fn base_folder(model: &str) -> String {
+    format!("{model}{BASE_SUFFIX}")
+}

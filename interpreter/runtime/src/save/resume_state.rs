@@ -1,0 +1,341 @@
+//! The resume state: all that a run needs to resume as if it had never ended.
+//!
+//! It is of the end of an iteration, complete or absent, and independent of the layout. `state.json` is a [`ResumeState`]; the
+//! tensors are described in [`crate::model::io::stored_state`].
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::Path;
+
+use rlhf_data::Table;
+use rlhf_lang::graph::{Graph, ModelId, NodeId, StateId};
+use rlhf_plan::job::STATE;
+use rlhf_plan::program::CopyId;
+use serde::{Deserialize, Serialize};
+use tch::{Kind, Tensor};
+
+use super::Saver;
+use super::snapshot::TrainingState;
+use crate::fault::{Fault, Result};
+use crate::model::io::stored_state::{LATE, MOMENTS, StoredState, WEIGHTS};
+use crate::model::{Buffer, Model, ModelPart};
+use crate::ranks::{LocalCopy, Parcel, WeightCopies};
+use crate::setup::step_load;
+use crate::value::{Data, Value};
+
+/// Changes when an older reader would go wrong.
+const FORMAT_VERSION: u32 = 3;
+
+/// The types of the tensors in a rollout's parcel, for those that are empty and so not stored.
+const ROLLOUT_KINDS: [Kind; 4] = [Kind::Int64, Kind::Int64, Kind::Float, Kind::Int64];
+
+/// The contents of `state.json`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct ResumeState {
+    format_version: u32,
+    /// The iteration after which the run resumes; 0 for a new run.
+    pub iteration: usize,
+    /// Whether its evaluations have run.
+    pub evaluated: bool,
+    #[serde(flatten)]
+    pub updates: UpdateCounts,
+    /// Checksums of the data sets, in the order of the program.
+    pub data: Vec<u32>,
+    /// Checksums of the Python files of rewards and environments, by the names of these.
+    #[serde(default)]
+    pub scripts: BTreeMap<String, u32>,
+    /// Fingerprints of the checkpoints that a resumed run reads, by model. Since format 3.
+    #[serde(default)]
+    pub weights: BTreeMap<String, u32>,
+    /// States by name, as Rust writes numbers: reading gives the same bits. Those per row have spaces between.
+    states: BTreeMap<String, String>,
+    /// The position in the data. Since format 2.
+    #[serde(default)]
+    pub cursors: Cursors,
+    /// The ranks that wrote a shard. Since format 3.
+    #[serde(default)]
+    pub shards: Vec<usize>,
+    /// The calls with `stale` whose rollouts of the next iteration are stored, by name. Late weights are stored for the others.
+    /// Since format 3.
+    #[serde(default)]
+    rollouts: Vec<String>,
+}
+
+/// Counts of the trained models, by name.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct UpdateCounts {
+    /// Optimizer steps.
+    updates: BTreeMap<String, i32>,
+    /// The iteration of each update that was skipped because it was not finite. Since format 3.
+    #[serde(default)]
+    pub skipped: BTreeMap<String, Vec<usize>>,
+}
+
+/// The state of a run between two iterations, apart from its models.
+#[derive(Clone, Debug)]
+pub struct Position {
+    pub cursors: Cursors,
+    /// The values of the program's `state`s.
+    pub states: HashMap<StateId, Value>,
+}
+
+/// Rows that the step has read in all epochs, whether it took or skipped them, by the name of their data set.
+pub type Cursors = BTreeMap<String, usize>;
+
+/// The contents of a resume state beside `state.json`.
+pub struct Restored {
+    /// Weights and moments, for [`Saver::restore`].
+    pub tensors: StoredState,
+    pub position: Position,
+    /// The `stale` rollouts of the next iteration that this rank needs, by iteration and node.
+    pub rollouts: HashMap<(usize, u32), Parcel>,
+}
+
+impl UpdateCounts {
+    /// Adds the counts of another rank.
+    pub fn merge(&mut self, other: UpdateCounts) {
+        self.updates.extend(other.updates);
+        self.skipped.extend(other.skipped);
+    }
+}
+
+impl ResumeState {
+    /// Reads the state of a run that resumes; without a directory the run is new.
+    pub fn read(dir: Option<&str>, graph: &Graph) -> Result<ResumeState> {
+        let Some(dir) = dir else {
+            return Ok(ResumeState::default());
+        };
+        let path = Path::new(dir).join(STATE);
+        let unreadable = |why: String| {
+            Fault::new(format!("`{}` cannot be read: {why}", path.display()))
+                .help("every machine of the run needs the run directory")
+        };
+        let text = std::fs::read_to_string(&path).map_err(|e| unreadable(e.to_string()))?;
+        let mut read: ResumeState =
+            serde_json::from_str(&text).map_err(|e| unreadable(e.to_string()))?;
+        if read.format_version == 1 {
+            // Every iteration took one batch of one data set.
+            read.cursors.extend(
+                step_load(graph)
+                    .map(|(data, batch)| (graph.data[data].name.clone(), read.iteration * batch)),
+            );
+        } else if !(2..=FORMAT_VERSION).contains(&read.format_version) {
+            return Err(unreadable("another version of rlhf wrote it".into()));
+        }
+        Ok(read)
+    }
+
+    /// Whether a run that resumed from here can save its state after an iteration. Format 1 has late adapters merged, so they
+    /// cannot be saved again before they are synced with the trained ones.
+    pub fn can_save_state_at(&self, iteration: usize) -> bool {
+        self.format_version != 1 || iteration > self.iteration
+    }
+}
+
+/// The name of a tensor of a stored rollout.
+pub fn rollout_name(graph: &Graph, node: u32, index: usize) -> String {
+    format!("next-rollout/{}/{index}", graph.dag.node(NodeId(node)).name)
+}
+
+impl Saver<'_> {
+    /// The contents of `state.json` as far as this rank knows them. `rollouts` are the nodes whose next rollouts are stored.
+    pub(super) fn resume_state(
+        &self,
+        iteration: usize,
+        training: &TrainingState,
+        rollouts: &[u32],
+    ) -> Result<ResumeState> {
+        let graph = self.setup.graph;
+        let TrainingState {
+            copies, position, ..
+        } = training;
+        let mut updates = UpdateCounts::default();
+        for (model, copy) in self.setup.changed_models() {
+            let name = &graph.model(model).name;
+            if let Some(optimizer) = copies.get(copy).ok().and_then(|c| c.optimizer.as_ref()) {
+                updates.updates.insert(name.clone(), optimizer.steps());
+                let skipped = training.skipped.get(name).into_iter().flatten();
+                let skipped = skipped.copied().filter(|at| *at <= iteration).collect();
+                updates.skipped.insert(name.clone(), skipped);
+            }
+        }
+        let states = graph.states.iter().enumerate().map(|(i, state)| {
+            let value = position.states.get(&StateId(i as u32));
+            let text = value.map(state_to_text).transpose()?;
+            Ok((state.name.clone(), text.unwrap_or_default()))
+        });
+        Ok(ResumeState {
+            format_version: FORMAT_VERSION,
+            iteration,
+            evaluated: self.is_evaluated(iteration),
+            updates,
+            cursors: position.cursors.clone(),
+            data: self.setup.tables.iter().map(Table::checksum).collect(),
+            scripts: self.scripts.clone(),
+            weights: self.weights.clone(),
+            states: states.collect::<Result<_>>()?,
+            shards: vec![],
+            rollouts: rollouts
+                .iter()
+                .map(|node| graph.dag.node(NodeId(*node)).name.clone())
+                .collect(),
+        })
+    }
+
+    /// One late copy of each model that has a call with `stale` whose rollout is not `stored`. Late weights are synced only after
+    /// their last call, so that copy is still the old one.
+    pub(super) fn late_copies(&self, stored: &[u32]) -> BTreeMap<ModelId, CopyId> {
+        let mut calls = self.setup.stale_calls();
+        calls.retain(|(node, _)| !stored.contains(node));
+        let with_model = |(_, copy)| (self.setup.program.copy(copy).model, copy);
+        calls.into_iter().map(with_model).collect()
+    }
+
+    /// Loads the state that the run resumes from, if it does, apart from the models.
+    pub fn load_resume_state(&self, copies: &WeightCopies) -> Result<Option<Restored>> {
+        let Some(dir) = self.setup.job.resume.as_deref().map(Path::new) else {
+            return Ok(None);
+        };
+        self.compare_inputs()?;
+        let (mut states, mut rollouts) = (HashMap::new(), HashMap::new());
+        let graph = self.setup.graph;
+        for (i, state) in graph.states.iter().enumerate() {
+            let text = self.resumed.states.get(&state.name);
+            let rows = state
+                .per
+                .map(|data| self.setup.tables[data.0 as usize].rows() as i64);
+            let value = text.and_then(|text| state_from_text(text, rows.as_slice()));
+            let value = value.ok_or_else(|| match rows {
+                Some(rows) => {
+                    Fault::new(format!("`{}` was not stored for {rows} rows", state.name))
+                        .at(state.span)
+                        .help("a state per row resumes with the rows that the run began with")
+                }
+                None => self.lacking(&state.name),
+            })?;
+            states.insert(StateId(i as u32), value);
+        }
+        let stored = StoredState::open(dir, &self.resumed.shards)?;
+        for node in self.resumed_rollouts() {
+            if copies.part(copies.id(NodeId(node))?).is_some() {
+                let mut parcel = vec![];
+                for (index, kind) in ROLLOUT_KINDS.into_iter().enumerate() {
+                    let vector = stored.vector(&rollout_name(graph, node, index))?;
+                    parcel.push(vector.unwrap_or(Tensor::empty([0], (kind, tch::Device::Cpu))));
+                }
+                rollouts.insert((self.resumed.iteration + 1, node), parcel);
+            }
+        }
+        Ok(Some(Restored {
+            tensors: stored,
+            position: Position {
+                cursors: self.resumed.cursors.clone(),
+                states,
+            },
+            rollouts,
+        }))
+    }
+
+    /// Fills a copy from the stored tensors. All its ranks take part. Copies that are synced from another are not stored.
+    pub fn restore(
+        &self,
+        stored: &StoredState,
+        id: CopyId,
+        part: &ModelPart,
+        local: &mut LocalCopy,
+    ) -> Result<()> {
+        let copy = self.setup.program.copy(id);
+        let name = &self.setup.graph.model(copy.model).name;
+        let whole = self.setup.model_shape(copy.model);
+        let fill = |model: &Model, of: &str, buffer, numbers: &Tensor| {
+            stored.fill((model, &whole), (name, of), buffer, numbers)
+        };
+        let LocalCopy {
+            model,
+            optimizer,
+            average,
+            interim,
+        } = local;
+        let late = self.late_copies(&self.resumed_rollouts());
+        if copy.late && late.contains_key(&copy.model) {
+            if self.resumed.format_version == 1 && model.adapters().is_some() {
+                let merged = interim.insert(Model::blank(&whole, model.dtype(), part)?);
+                return fill(merged, LATE, Buffer::Weights, merged.flat());
+            }
+            fill(model, LATE, Buffer::Weights, model.trained())?;
+            model.after_step();
+        } else if let Some(optimizer) = optimizer {
+            let steps = self.resumed.updates.updates.get(name);
+            let steps = steps.ok_or_else(|| self.lacking(name))?;
+            optimizer.resume(model, *steps, |model, buffer, numbers| match buffer {
+                Buffer::FirstMoment => fill(model, MOMENTS[0], buffer, numbers),
+                Buffer::SecondMoment => fill(model, MOMENTS[1], buffer, numbers),
+                _ => fill(model, WEIGHTS, buffer, numbers),
+            })?;
+        } else if let Some(average) = average {
+            let weights = average.exact().unwrap_or(model.flat());
+            fill(model, WEIGHTS, Buffer::Ema, weights)?;
+            if let Some(exact) = average.exact() {
+                model.flat().shallow_clone().copy_(exact);
+            }
+        }
+        Ok(())
+    }
+
+    /// The nodes whose rollouts the resumed state has.
+    fn resumed_rollouts(&self) -> Vec<u32> {
+        let name = |node: &u32| &self.setup.graph.dag.node(NodeId(*node)).name;
+        let nodes = self.setup.stale_calls().into_iter().map(|(node, _)| node);
+        nodes
+            .filter(|node| self.resumed.rollouts.contains(name(node)))
+            .collect()
+    }
+
+    fn lacking(&self, name: &str) -> Fault {
+        Fault::new(format!(
+            "`{}` has nothing of `{name}`",
+            self.setup.job.resume.as_deref().unwrap_or_default()
+        ))
+        .help("it is of another program; a new run can begin with the trained model instead")
+    }
+}
+
+/// A state as text.
+fn state_to_text(value: &Value) -> Result<String> {
+    let word = |x: &f64| match value.data {
+        Data::Bool(_) => (*x != 0.0).to_string(),
+        _ => format!("{x:?}"),
+    };
+    Ok(Vec::from_iter(value.numbers()?.iter().map(word)).join(" "))
+}
+
+fn state_from_text(text: &str, sizes: &[i64]) -> Option<Value> {
+    let flags: Option<Vec<bool>> = text.split(' ').map(|word| word.parse().ok()).collect();
+    let numbers: Option<Vec<f64>> = text.split(' ').map(|word| word.parse().ok()).collect();
+    Some(match flags {
+        Some(flags) => Value::bool(vec![], &Tensor::from_slice(&flags).f_reshape(sizes).ok()?),
+        None => Value::num(
+            vec![],
+            &Tensor::from_slice(&numbers?).f_reshape(sizes).ok()?,
+        ),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn states_keep_every_bit() {
+        for x in [0.1, 1.0 / 3.0, 5e-324, -1e300, 2.0] {
+            let value = state_from_text(&state_to_text(&Value::scalar(x)).expect("a number"), &[]);
+            let read = value.and_then(|v| v.as_f64().ok()).expect("a number");
+            assert_eq!(read.to_bits(), f64::to_bits(x));
+        }
+        let flag = Value::bool(vec![], &Tensor::from(true));
+        assert_eq!(state_to_text(&flag).expect("a flag"), "true");
+        assert!(matches!(
+            state_from_text("false", &[]).expect("a flag").data,
+            Data::Bool(_)
+        ));
+    }
+}

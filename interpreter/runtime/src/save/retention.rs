@@ -1,0 +1,129 @@
+//! Checkpoint retention: `--keep` and `--keep-best`.
+//!
+//! Kept checkpoints are hard links to the files of a save. That is safe because a save writes new files and never changes old ones.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use rlhf_base::untrusted;
+use rlhf_plan::job::{BEST, Criterion, Job, KEPT, Keep, Report, SCORE};
+use serde::{Deserialize, Serialize};
+
+use super::directory::write_whole;
+use super::export::write_json;
+use crate::fault::Result;
+
+/// Decides which saves of a run stay.
+pub struct Retention {
+    keep: Keep,
+    out: PathBuf,
+    /// The score of the checkpoint in [`BEST`].
+    best: Option<Score>,
+}
+
+/// The value of an evaluation by which checkpoints are compared.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Score {
+    criterion: Criterion,
+    value: f64,
+    pub iteration: usize,
+}
+
+impl Score {
+    /// The score in an evaluation's report, if the job keeps the best checkpoint.
+    pub fn of(job: &Job, report: &Report) -> Option<Score> {
+        let criterion = job.keep.best.clone()?;
+        let (Criterion::Max(metric) | Criterion::Min(metric)) = &criterion;
+        Some(Score {
+            value: (*report.metrics.get(metric)?)?,
+            criterion,
+            iteration: report.iteration,
+        })
+    }
+
+    /// Whether it is strictly better, so that of equal checkpoints the earlier stays.
+    fn beats(&self, other: &Score) -> bool {
+        match self.criterion {
+            Criterion::Max(_) => self.value > other.value,
+            Criterion::Min(_) => self.value < other.value,
+        }
+    }
+}
+
+impl Retention {
+    /// A resumed run has to beat the best of its earlier starts.
+    pub fn new(job: &Job) -> Retention {
+        let out = PathBuf::from(&job.out);
+        let stored = job
+            .resume
+            .as_ref()
+            .and_then(|_| untrusted::read(&out.join(BEST).join(SCORE)).ok());
+        let best: Option<Score> = stored.and_then(|text| serde_json::from_str(&text).ok());
+        Retention {
+            best: best.filter(|best| Some(&best.criterion) == job.keep.best.as_ref()),
+            keep: job.keep.clone(),
+            out,
+        }
+    }
+
+    /// Keeps the directories that were just saved, if they are to stay, and removes the expired ones.
+    pub fn saved(
+        &mut self,
+        iteration: usize,
+        score: Option<Score>,
+        models: &[PathBuf],
+    ) -> Result<()> {
+        if iteration == 0 {
+            return Ok(());
+        }
+        let fill = |dir: &Path| models.iter().try_for_each(|model| link_into(model, dir));
+        if let Some(score) =
+            score.filter(|score| self.best.as_ref().is_none_or(|best| score.beats(best)))
+        {
+            write_whole(&self.out, BEST, |dir| {
+                fill(dir).and_then(|()| write_json(&dir.join(SCORE), &score))
+            })?;
+            self.best = Some(score);
+        }
+        if self.keep.last > 0 {
+            write_whole(&self.out, &format!("{KEPT}{iteration}"), fill)?;
+            self.prune(iteration)?;
+        }
+        Ok(())
+    }
+
+    /// Removes all but the latest kept checkpoints. Those of later iterations, which a resumed run is about to repeat, count only
+    /// once it has reached them.
+    fn prune(&self, iteration: usize) -> Result<()> {
+        let numbered = fs::read_dir(&self.out)?.flatten().filter_map(|entry| {
+            let number: usize = entry
+                .file_name()
+                .to_str()?
+                .strip_prefix(KEPT)?
+                .parse()
+                .ok()?;
+            (number <= iteration).then(|| (number, entry.path()))
+        });
+        let mut kept: Vec<(usize, PathBuf)> = numbered.collect();
+        kept.sort();
+        for (_, path) in kept.iter().rev().skip(self.keep.last) {
+            fs::remove_dir_all(path)?;
+        }
+        Ok(())
+    }
+}
+
+/// Puts a file or a directory into another one; by copying, where the file system has no hard links.
+fn link_into(from: &Path, dir: &Path) -> Result<()> {
+    let to = dir.join(from.file_name().unwrap_or_default());
+    if from.is_dir() {
+        fs::create_dir(&to)?;
+        for entry in fs::read_dir(from)? {
+            link_into(&entry?.path(), &to)?;
+        }
+    } else if fs::hard_link(from, &to).is_err() {
+        fs::copy(from, &to)?;
+        fs::File::open(&to)?.sync_all()?;
+    }
+    Ok(())
+}

@@ -1,0 +1,253 @@
+//! This rank's part of a save: the directories, and closures that fetch their tensors from the models.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use rlhf_base::files;
+use rlhf_checkpoint::adapter::Adapter;
+use rlhf_checkpoint::continuation::Continuation;
+use rlhf_lang::graph::{Base, ModelId};
+use rlhf_plan::job::{Job, RESUME};
+use rlhf_plan::program::CopyId;
+use tch::{Device, Kind, Tensor};
+
+use super::contents::{Directory, DirectoryKind, PartInfo, ResumeFiles};
+use super::resume_state::{Position, rollout_name};
+use super::retention::Score;
+use super::writers::{Save, Writers};
+use super::{Saver, base_folder};
+use crate::fault::Result;
+use crate::model::io::stored_state::{LATE, MOMENTS, WEIGHTS, tensor_name};
+use crate::model::{AdapterMap, Buffer, OwnedPart, Rectangle, Replicas};
+use crate::ranks::{Parcel, WeightCopies};
+use crate::setup::continuation;
+
+/// A save whose tensors are still those of the live models.
+pub struct Snapshot<'m> {
+    pub save: Save,
+    /// Fetches the tensor of a part, by the part's index.
+    pub numbers: Vec<Box<dyn Fn() -> Tensor + 'm>>,
+}
+
+/// The state of training at the end of an iteration, which a save reads.
+pub struct TrainingState<'a> {
+    pub copies: &'a WeightCopies<'a>,
+    pub position: &'a Position,
+    /// The iterations of skipped updates, by model.
+    pub skipped: &'a BTreeMap<String, Vec<usize>>,
+    /// The calls with `stale` whose rollouts of the next iteration are stored in the place of late weights, by node. One rank has
+    /// each parcel.
+    pub rollouts: Vec<(u32, Option<Parcel>)>,
+}
+
+impl<'m> Snapshot<'m> {
+    /// The bytes of a copy of its tensors.
+    pub fn bytes(&self) -> u64 {
+        let parts = self.save.directories.iter().flat_map(|d| &d.parts);
+        parts
+            .map(|(part, _)| part.rectangle.area() as u64 * part.kind.elt_size_in_bytes() as u64)
+            .sum()
+    }
+
+    /// The save with a copy of its tensors on the host, so that the models may change.
+    pub fn copied(self) -> (Save, Vec<Tensor>) {
+        let copy = |numbers: Tensor| {
+            rlhf_base::progress::advance();
+            numbers.to_device_(Device::Cpu, numbers.kind(), false, true)
+        };
+        let copies = self.numbers.iter().map(|fetch| copy(fetch())).collect();
+        (self.save, copies)
+    }
+
+    /// Writes the save from the live models, on all ranks together.
+    pub fn write(&self, writers: &Writers) -> Result<()> {
+        writers.write(&self.save, &|index| self.numbers[index]())
+    }
+
+    /// Adds parts of one dtype, under the names that `name` gives their tensors.
+    fn add_parts(
+        &mut self,
+        parts: Vec<OwnedPart<'m>>,
+        kind: Kind,
+        name: impl Fn(&str) -> String,
+    ) -> Vec<(PartInfo, usize)> {
+        let info = |part: OwnedPart<'m>| {
+            self.numbers.push(part.numbers);
+            let info = PartInfo {
+                tensor: name(part.tensor),
+                rectangle: part.rectangle,
+                kind,
+            };
+            (info, self.numbers.len() - 1)
+        };
+        parts.into_iter().map(info).collect()
+    }
+}
+
+impl Saver<'_> {
+    /// The score of the evaluation after an iteration, on rank 0.
+    pub(super) fn score_at(&self, iteration: usize) -> Option<Score> {
+        self.score.clone().filter(|s| s.iteration == iteration)
+    }
+
+    /// A save of some models, each with the copy that changes.
+    pub(super) fn snapshot<'m>(
+        &self,
+        iteration: usize,
+        copies: &'m WeightCopies,
+        models: &[(ModelId, CopyId)],
+        replicas: Replicas,
+    ) -> Result<Snapshot<'m>> {
+        let save = Save {
+            iteration,
+            score: self.score_at(iteration),
+            directories: vec![],
+        };
+        let mut snapshot = Snapshot {
+            save,
+            numbers: vec![],
+        };
+        for model in models {
+            self.add_model(&mut snapshot, copies, *model, replicas)?;
+        }
+        Ok(snapshot)
+    }
+
+    /// Adds `<run>/<model>`, and `<run>/<model>-adapter` for a model with adapters.
+    fn add_model<'m>(
+        &self,
+        snapshot: &mut Snapshot<'m>,
+        copies: &'m WeightCopies,
+        (id, copy): (ModelId, CopyId),
+        replicas: Replicas,
+    ) -> Result<()> {
+        let (declared, export) = (self.setup.graph.model(id), &self.exports[&id]);
+        let local = copies.get(copy).ok().map(|local| &local.model);
+        let holders = match replicas {
+            Replicas::All => self.setup.program.copy(copy).mesh.ranks(),
+            Replicas::OnlyThis => 0..1,
+        };
+        let parts = local.map(|model| {
+            let parts = model.owned_weights(replicas);
+            snapshot.add_parts(parts, model.dtype().kind(), str::to_string)
+        });
+        snapshot.save.directories.push(Directory {
+            name: declared.name.clone(),
+            content: DirectoryKind::Model(Arc::clone(export)),
+            holders: holders.clone(),
+            parts: parts.unwrap_or_default(),
+        });
+        let Some(lora) = &declared.lora else {
+            return Ok(());
+        };
+        let map = AdapterMap::new(&self.setup.model_shape(id), &lora.into(), &declared.name)?;
+        let parts = local.map(|model| {
+            let parts = model.owned_adapters(model.trained(), replicas);
+            snapshot.add_parts(parts, model.trained().kind(), str::to_string)
+        });
+        snapshot.save.directories.push(Directory {
+            name: format!("{}-adapter", declared.name),
+            content: DirectoryKind::Adapter(
+                Arc::clone(export),
+                Box::new(map),
+                self.adapter_bases[&id].clone(),
+            ),
+            holders,
+            parts: parts.unwrap_or_default(),
+        });
+        Ok(())
+    }
+
+    /// Adds `<run>/resume-state`. `logs` says whether the metrics and samples up to here are on the disk.
+    pub(super) fn save_resume_state<'m>(
+        &self,
+        snapshot: &mut Snapshot<'m>,
+        training: &TrainingState<'m>,
+        logs: Result<()>,
+    ) -> Result<()> {
+        let (graph, copies) = (self.setup.graph, training.copies);
+        let mut buffers = vec![];
+        for (model, copy) in self.setup.changed_models() {
+            let Ok(local) = copies.get(copy) else {
+                continue;
+            };
+            let (exact, numbers) = local.exact_buffer();
+            buffers.push((model, local, WEIGHTS, exact, numbers));
+            if let Some([first, second]) = local.optimizer.as_ref().map(|o| o.moments()) {
+                buffers.extend([
+                    (model, local, MOMENTS[0], Buffer::FirstMoment, first),
+                    (model, local, MOMENTS[1], Buffer::SecondMoment, second),
+                ]);
+            }
+        }
+        let stored: Vec<u32> = training.rollouts.iter().map(|(node, _)| *node).collect();
+        for (model, copy) in self.late_copies(&stored) {
+            if let Ok(local) = copies.get(copy) {
+                let weights = local.model.trained().shallow_clone();
+                buffers.push((model, local, LATE, Buffer::Weights, weights));
+            }
+        }
+        let mut parts = vec![];
+        for (model, local, stored, buffer, numbers) in buffers {
+            let name = |tensor: &str| tensor_name(&graph.model(model).name, stored, tensor);
+            let owned = local.model.owned_parts(buffer, &numbers);
+            parts.extend(snapshot.add_parts(owned, numbers.kind(), name));
+        }
+        for (node, parcel) in &training.rollouts {
+            let vectors = parcel.iter().flatten().enumerate();
+            for (index, vector) in vectors.filter(|(_, vector)| vector.numel() > 0) {
+                let part = OwnedPart::within(vector, 0, "", Rectangle::whole(&vector.size()));
+                parts.extend(snapshot.add_parts(vec![part], vector.kind(), |_| {
+                    rollout_name(graph, *node, index)
+                }));
+            }
+        }
+        let state_json = self.resume_state(snapshot.save.iteration, training, &stored)?;
+        let job = Job {
+            pass_tokens: self.micro_tokens,
+            ..self.setup.job.clone()
+        };
+        snapshot.save.directories.push(Directory {
+            name: RESUME.into(),
+            content: DirectoryKind::State(Box::new(ResumeFiles {
+                state_json,
+                job,
+                logs,
+            })),
+            holders: 0..self.setup.world_size,
+            parts,
+        });
+        Ok(())
+    }
+}
+
+/// The name of the checkpoint under a model's adapters, and whether training quantizes it.
+pub(super) fn adapters_base(job: &Job, id: ModelId) -> Result<(String, Base)> {
+    let declared = job.graph.model(id);
+    let absolute =
+        |dir: &Path| -> Result<String> { Ok(std::path::absolute(dir)?.display().to_string()) };
+    let mut format = declared.lora.as_ref().map_or(Base::Full, |lora| lora.base);
+    let mut name = declared.kind.checkpoint().unwrap_or_default().to_string();
+    let mut is_local = false;
+    match continuation(job, id)? {
+        None => {}
+        Some((_, Continuation::Merged(_))) => {
+            let dir = Path::new(&job.out).join(base_folder(&declared.name));
+            return Ok((absolute(&dir)?, Base::Full));
+        }
+        Some((dir, Continuation::Continued)) => {
+            let first = Adapter::load(dir)?;
+            if first.is_on_nf4() {
+                format = Base::Nf4;
+            }
+            name = first.base.unwrap_or_default();
+            is_local = dir.join(&name).is_dir();
+        }
+    }
+    // A hub id means the same everywhere; a path does only when it is absolute.
+    if is_local || name.starts_with('~') || files::find(Path::new(&job.base), &name).is_some() {
+        name = absolute(Path::new(&job.checkpoints[id.0 as usize]))?;
+    }
+    Ok((name, format))
+}

@@ -1,0 +1,185 @@
+//! The roll call before a save. At the end of a run the ranks compare where they are, and decide what is consistent to save.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::writers::Writers;
+use crate::fault::Result;
+
+/// A rank's answer in the roll call before a save.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum RollCallAnswer {
+    /// The rank saves in mid-run, and training continues.
+    MidRun,
+    /// The state of a rank that has left its loop.
+    Ended(RankStatus),
+}
+
+/// The result of a roll call.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Decision {
+    /// All ranks save in mid-run.
+    Save,
+    /// Some have ended and some have not: those skip their save, and the others ask again.
+    Again,
+    End(Verdict),
+}
+
+/// The state of a rank that has left its loop.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct RankStatus {
+    /// The last iteration that it has finished.
+    pub done: usize,
+    /// The earliest iteration at whose end it could resume: it has changed no model since, and knows that position in the data.
+    pub earliest: usize,
+    /// The number of changes that this start has made to each model that it holds; none for a model that is partly changed.
+    pub changes: BTreeMap<u32, Option<usize>>,
+    /// The rollouts with `stale` that it has, as iteration and node.
+    pub rollouts: Vec<(usize, u32)>,
+    /// The code and the message of its own failure.
+    pub failure: Option<(String, String)>,
+    /// Whether it was asked to stop.
+    pub is_asked: bool,
+    pub is_early: bool,
+}
+
+/// The end of the run, as all ranks agree on it.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Verdict {
+    /// The last iteration that all have finished.
+    pub iteration: usize,
+    /// Whether nothing of the program is left to do.
+    pub is_complete: bool,
+    /// Whether the run ends because a rank was asked to stop.
+    pub is_stopped: bool,
+    /// Whether it ends before its last iteration or evaluation.
+    pub is_early: bool,
+    /// Whether no model has changed since that iteration.
+    pub is_resumable: bool,
+    /// The first rank that failed, and its failure.
+    pub failure: Option<(usize, (String, String))>,
+    /// The models that are saved, and whether the resume state is.
+    pub(super) models: Vec<u32>,
+    pub(super) saves_state: bool,
+    /// Whether the models may be the best so far. A resumed run does not evaluate them again, so they are saved before the state.
+    pub(super) is_scored: bool,
+    /// The rank that stores each rollout of the next iteration, by node.
+    pub rollouts: BTreeMap<u32, usize>,
+}
+
+/// One roll call. `end` is called on rank 0 when all ranks have ended.
+pub fn roll_call(
+    writers: &Writers,
+    own: RollCallAnswer,
+    end: impl FnOnce(&[RankStatus]) -> Option<Verdict>,
+) -> Result<Decision> {
+    writers.roll_call(own, |answers: Vec<RollCallAnswer>| {
+        let ranks = answers.len();
+        let ended = answers.into_iter().filter_map(|answer| match answer {
+            RollCallAnswer::MidRun => None,
+            RollCallAnswer::Ended(status) => Some(status),
+        });
+        match ended.collect::<Vec<_>>() {
+            ended if ended.is_empty() => Decision::Save,
+            ended if ended.len() < ranks => Decision::Again,
+            ended => end(&ended).map_or(Decision::Again, Decision::End),
+        }
+    })
+}
+
+impl Verdict {
+    /// The most that can be saved, given the states of all ranks.
+    pub(super) fn of(ranks: &[RankStatus]) -> Verdict {
+        let iteration = ranks.iter().map(|rank| rank.done).min().unwrap_or(0);
+        let failure = ranks
+            .iter()
+            .enumerate()
+            .find_map(|(number, rank)| Some((number, rank.failure.clone()?)));
+        let is_early = ranks.iter().any(|rank| rank.is_early);
+        let mut changes: BTreeMap<u32, Option<usize>> = BTreeMap::new();
+        let mut rollouts = BTreeMap::new();
+        for (number, rank) in ranks.iter().enumerate() {
+            for (model, count) in &rank.changes {
+                changes
+                    .entry(*model)
+                    .and_modify(|all| *all = all.filter(|all| Some(*all) == *count))
+                    .or_insert(*count);
+            }
+            for (_, node) in rank.rollouts.iter().filter(|(of, _)| *of == iteration + 1) {
+                rollouts.entry(*node).or_insert(number);
+            }
+        }
+        let is_resumable = ranks.iter().all(|rank| rank.earliest <= iteration)
+            && changes.values().all(Option::is_some);
+        let is_updated = changes.values().any(|count| *count != Some(0));
+        let is_saved =
+            |(_, count): &(&u32, &Option<usize>)| count.is_some() && (is_updated || !is_early);
+        Verdict {
+            iteration,
+            is_stopped: failure.is_none() && ranks.iter().any(|rank| rank.is_asked),
+            is_early,
+            is_resumable,
+            failure,
+            models: changes
+                .iter()
+                .filter(is_saved)
+                .map(|(model, _)| *model)
+                .collect(),
+            saves_state: is_resumable && iteration > 0,
+            rollouts,
+            ..Verdict::default()
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A rank that has left its loop after an iteration, with so many updates of model 0.
+    fn trainer(done: usize, updates: Option<usize>) -> RankStatus {
+        RankStatus {
+            done,
+            earliest: done,
+            changes: [(0, updates)].into(),
+            is_early: true,
+            ..RankStatus::default()
+        }
+    }
+
+    #[test]
+    fn a_sampler_that_is_ahead_stores_its_rollout_with_the_state_of_the_trainer() {
+        let sampler = RankStatus {
+            done: 4,
+            earliest: 3,
+            rollouts: vec![(4, 7), (5, 7)],
+            is_early: true,
+            ..RankStatus::default()
+        };
+        let verdict = Verdict::of(&[trainer(3, Some(3)), sampler]);
+        assert_eq!(
+            (verdict.iteration, verdict.saves_state, verdict.models),
+            (3, true, vec![0])
+        );
+        assert_eq!(verdict.rollouts, [(7, 1)].into());
+    }
+
+    #[test]
+    fn after_an_update_in_an_unfinished_iteration_only_the_model_is_saved() {
+        let updated = RankStatus {
+            earliest: 4,
+            ..trainer(3, Some(4))
+        };
+        let verdict = Verdict::of(&[updated.clone(), updated]);
+        assert_eq!((verdict.saves_state, verdict.models), (false, vec![0]));
+    }
+
+    #[test]
+    fn shards_of_different_ages_are_never_saved() {
+        for other in [Some(4), None] {
+            let verdict = Verdict::of(&[trainer(3, Some(3)), trainer(3, other)]);
+            assert_eq!((verdict.saves_state, verdict.models), (false, vec![]));
+        }
+    }
+}

@@ -1,0 +1,294 @@
+//! The distributed write of a save. It has a process group of its own, so it runs beside training, and after the run's collectives
+//! were aborted.
+//!
+//! Every save begins with a roll call. Then each rank writes its files into a staging directory, and rank 0 renames that when all
+//! have reported.
+
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rlhf_base::progress;
+use rlhf_comm::alone::Alone;
+use rlhf_comm::{Group, World};
+use rlhf_kernels::philox;
+use rlhf_lang::diag::Diagnostic;
+use rlhf_plan::job::{Event, Job, STAGING};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tch::{Device, Tensor};
+
+use super::contents::{Directory, DirectoryKind, PartInfo, WritablePart};
+use super::directory;
+use super::retention::{Retention, Score};
+use crate::events;
+use crate::fault::{Fault, Result, guarded};
+use crate::model::Rectangle;
+use crate::ranks::{Messages, Topic, pack_json, unpack_json};
+
+/// One rank's handle on the ranks that save.
+pub struct Writers {
+    group: Arc<dyn Group + Send + Sync>,
+    /// The run directory, by the path that this rank has for it.
+    out: PathBuf,
+    /// Whether each rank sees the run directory. Rank 0 writes for those that do not.
+    pub can_write: Vec<bool>,
+    /// Part of every staging directory's name. A network file system caches names, so none is used twice.
+    token: u64,
+    saves: AtomicUsize,
+    retention: Arc<Mutex<Retention>>,
+}
+
+/// The directories that are saved at one time, in their order.
+pub struct Save {
+    pub iteration: usize,
+    pub directories: Vec<Directory>,
+    /// The evaluation of these models, on rank 0.
+    pub score: Option<Score>,
+}
+
+/// Fetches the tensor of this rank's part with an index.
+pub type FetchPart<'a> = &'a dyn Fn(usize) -> Tensor;
+
+impl Writers {
+    /// Connects all ranks, and finds those that see the run directory of rank 0.
+    pub fn connect(job: &Job, world: &dyn World) -> Result<Writers> {
+        let mut writers = Writers {
+            group: world.for_checkpoints()?,
+            out: PathBuf::from(&job.out),
+            can_write: vec![true],
+            token: philox::hash(&format!(
+                "{:?} {}",
+                std::time::SystemTime::now(),
+                std::process::id()
+            )),
+            saves: AtomicUsize::new(0),
+            retention: Arc::new(Mutex::new(Retention::new(job))),
+        };
+        if world.rank() == 0 {
+            directory::remove_unfinished(&writers.out);
+        }
+        if world.size() > 1 {
+            writers.probe()?;
+        }
+        Ok(writers)
+    }
+
+    /// Rank 0 by itself, when others are lost.
+    pub fn alone(&self) -> Result<Writers> {
+        Ok(Writers {
+            group: Alone::default().for_checkpoints()?,
+            out: self.out.clone(),
+            can_write: vec![true],
+            token: !self.token,
+            saves: AtomicUsize::new(0),
+            retention: self.retention.clone(),
+        })
+    }
+
+    /// Gathers the ranks' answers on rank 0, and broadcasts its decision.
+    pub fn roll_call<T: Serialize + DeserializeOwned, D: Serialize + DeserializeOwned>(
+        &self,
+        own: T,
+        decide: impl FnOnce(Vec<T>) -> D,
+    ) -> Result<D> {
+        guarded(|| {
+            let mut messages = self.messages();
+            let Some(all) = self.gather(&mut messages, own)? else {
+                return receive(&mut messages, 0);
+            };
+            let decision = decide(all);
+            (1..self.group.members().len())
+                .try_for_each(|rank| send(&messages, &decision, rank))?;
+            Ok(decision)
+        })
+    }
+
+    /// Writes a save, on all ranks together. Every directory is tried; the first failure is returned on every rank.
+    pub fn write(&self, save: &Save, numbers: FetchPart) -> Result<()> {
+        let staging = self.staging(1 + self.saves.fetch_add(1, Ordering::SeqCst));
+        let written = guarded(|| self.write_directories(save, &staging, numbers));
+        if self.group.place() == 0 {
+            // The next start removes what stays.
+            let _ = std::fs::remove_dir_all(&staging);
+        }
+        let failure: Option<Diagnostic> = written?.map(|fault| *fault.diagnostic);
+        let failure = self.roll_call((), |_| failure)?;
+        failure.map_or(Ok(()), |failure| Err(Box::new(failure).into()))
+    }
+
+    /// Writes every directory, and returns the first failure on rank 0. An error is one of the connection.
+    fn write_directories(
+        &self,
+        save: &Save,
+        staging: &Path,
+        numbers: FetchPart,
+    ) -> Result<Option<Fault>> {
+        let mut messages = self.messages();
+        let (mut failure, mut models) = (None, vec![]);
+        let is_model =
+            |directory: &&Directory| !matches!(directory.content, DirectoryKind::State(_));
+        let model_count = save.directories.iter().filter(is_model).count();
+        for directory in &save.directories {
+            let dir = staging.join(&directory.name);
+            let written = self.write_files(directory, &dir, numbers, &mut messages)?;
+            let Some(receipts) = self.gather(&mut messages, directory.receipt(written))? else {
+                continue;
+            };
+            let completed = directory.complete(&dir, receipts);
+            let published = directory::publish(&dir, &self.out.join(&directory.name), completed)
+                .and_then(|path| {
+                    if !is_model(&directory) {
+                        return Ok(());
+                    }
+                    events::emit(Event::Saved {
+                        iteration: save.iteration,
+                        path: path.display().to_string(),
+                    });
+                    models.push(path);
+                    if models.len() < model_count {
+                        return Ok(());
+                    }
+                    let mut retention = self
+                        .retention
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner);
+                    retention.saved(save.iteration, save.score.clone(), &models)
+                });
+            failure = failure.or(published.err());
+        }
+        Ok(failure)
+    }
+
+    /// Sends this rank's parts to their writers, and writes its own files, one at a time. The inner error is one of writing, after
+    /// which all that others send is still received.
+    fn write_files(
+        &self,
+        directory: &Directory,
+        dir: &Path,
+        numbers: FetchPart,
+        messages: &mut Messages,
+    ) -> Result<Result<()>> {
+        let (rank, files) = (self.group.place(), directory.files(&self.can_write));
+        let own = directory.parts_by_file(rank, files.len());
+        let mut written = Ok(());
+        for (file, parts) in files
+            .iter()
+            .zip(&own)
+            .filter(|(file, _)| file.holders.contains(&rank) && file.writer != rank)
+        {
+            let labels: Vec<String> = parts
+                .iter()
+                .map(|(info, _)| info.rectangle.label(&info.tensor))
+                .collect();
+            send(messages, &labels, file.writer)?;
+            for (_, index) in parts {
+                // A part that cannot be made, for want of memory say, is an empty parcel: the ranks stay in step.
+                let part = guarded(|| Ok(numbers(*index).to_device(Device::Cpu)));
+                let parcel = Vec::from_iter(part.as_ref().ok().map(Tensor::shallow_clone));
+                messages.send(Topic::Checkpoint, &parcel, file.writer)?;
+                written = written.and(part.map(drop));
+            }
+        }
+        for (number, file) in files
+            .iter()
+            .enumerate()
+            .filter(|(_, file)| file.writer == rank)
+        {
+            let mut parts: Vec<WritablePart> = vec![];
+            for holder in file.holders.clone() {
+                if holder != rank {
+                    parts.extend(receive_parts(messages, holder)?);
+                    continue;
+                }
+                for (info, index) in &own[number] {
+                    parts.push((info.clone(), Box::new(|| numbers(*index))));
+                }
+            }
+            written = written.and_then(|()| guarded(|| directory.write_file(number, dir, &parts)));
+        }
+        Ok(written)
+    }
+
+    /// Lets every rank look for a directory that rank 0 makes: in its own run directory, and under the path that rank 0 has.
+    fn probe(&mut self) -> Result<()> {
+        let first = std::path::absolute(&self.out)?;
+        let (token, first) = self.roll_call((), |_| {
+            // If it cannot be made, no other rank finds it.
+            let _ = std::fs::create_dir(self.staging(0));
+            (self.token, first)
+        })?;
+        self.token = token;
+        let name = self.staging(0).file_name().unwrap_or_default().to_owned();
+        let found = [self.out.clone(), first]
+            .into_iter()
+            .find(|out| out.join(&name).is_dir());
+        self.can_write = self.roll_call(found.is_some() || self.group.place() == 0, |all| {
+            let _ = std::fs::remove_dir(self.staging(0));
+            all
+        })?;
+        self.out = found.unwrap_or(self.out.clone());
+        Ok(())
+    }
+
+    fn staging(&self, save: usize) -> PathBuf {
+        self.out
+            .join(format!("{STAGING}{:016x}-{save}", self.token))
+    }
+
+    /// The answers of all ranks on rank 0, and none on the others.
+    fn gather<T: Serialize + DeserializeOwned>(
+        &self,
+        messages: &mut Messages,
+        own: T,
+    ) -> Result<Option<Vec<T>>> {
+        if self.group.place() > 0 {
+            return send(messages, &own, 0).map(|()| None);
+        }
+        let others = (1..self.group.members().len()).map(|rank| receive(messages, rank));
+        std::iter::once(Ok(own))
+            .chain(others)
+            .collect::<Result<_>>()
+            .map(Some)
+    }
+
+    fn messages(&self) -> Messages {
+        Messages::new(self.group.clone(), Device::Cpu)
+    }
+}
+
+fn send<T: Serialize>(messages: &Messages, value: &T, to: usize) -> Result<()> {
+    messages.send(Topic::Checkpoint, &vec![pack_json(&[value])?], to)
+}
+
+fn receive<T: DeserializeOwned>(messages: &mut Messages, from: usize) -> Result<T> {
+    let json = messages
+        .receive(Topic::Checkpoint, from)?
+        .pop()
+        .ok_or_else(out_of_step)?;
+    unpack_json(&json)?.pop().ok_or_else(out_of_step)
+}
+
+/// The parts that one holder has of a file.
+fn receive_parts(messages: &mut Messages, from: usize) -> Result<Vec<WritablePart<'static>>> {
+    let labels: Vec<String> = receive(messages, from)?;
+    let mut parts: Vec<WritablePart> = vec![];
+    for label in &labels {
+        let (tensor, rectangle) = Rectangle::parse(label).ok_or_else(out_of_step)?;
+        if let Some(numbers) = messages.receive(Topic::Checkpoint, from)?.pop() {
+            let numbers = numbers.f_view(rectangle.shape())?;
+            let info = PartInfo {
+                tensor: tensor.into(),
+                rectangle,
+                kind: numbers.kind(),
+            };
+            parts.push((info, Box::new(move || numbers.shallow_clone())));
+        }
+        progress::advance();
+    }
+    Ok(parts)
+}
+
+fn out_of_step() -> Fault {
+    Fault::mismatch("an unexpected message in a save")
+}

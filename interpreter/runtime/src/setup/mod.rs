@@ -1,0 +1,248 @@
+//! The read-only facts of a run, which every call may consult: the job, this rank's instructions, data sets, tokenizers and
+//! model configurations. It also shows warnings, each once.
+
+mod token_checks;
+
+use std::cell::RefCell;
+use std::collections::{HashMap, HashSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rlhf_checkpoint::continuation::Continuation;
+use rlhf_checkpoint::files;
+use rlhf_data::Table;
+use rlhf_lang::graph::{Graph, Init, ModelId, ModelKind, NodeId, Schedule, Scope};
+use rlhf_plan::job::Job;
+use rlhf_plan::layout::Layout;
+use rlhf_plan::program::{CopyId, RankProgram};
+use rlhf_text::Tokens;
+use tch::Device;
+
+use crate::fault::{Fault, Result};
+use crate::model::{Checkpoint, Config, HeadKind};
+use crate::{data, events};
+
+/// Everything that is fixed before the first iteration. Only shared references to it exist.
+pub struct Setup<'a> {
+    pub job: &'a Job,
+    /// The job's program.
+    pub graph: &'a Graph,
+    pub rank: usize,
+    pub world_size: usize,
+    pub device: Device,
+    /// The instructions of this rank.
+    pub program: RankProgram,
+    /// Data sets, in the graph's order.
+    pub tables: Vec<Table>,
+    /// Iterations by the program's schedule, which `iterations` and learning rates refer to.
+    pub scheduled: usize,
+    /// The last iteration of this run; `--iterations` may make it less than `scheduled`.
+    pub last: usize,
+    /// By model; models of one checkpoint share theirs.
+    tokenizers: Vec<Arc<Tokens>>,
+    configs: Vec<Config>,
+    /// Keys of the warnings shown so far.
+    warned: RefCell<HashSet<String>>,
+}
+
+impl<'a> Setup<'a> {
+    /// Reads data sets, configurations and tokenizers, but no weights.
+    pub fn load(
+        job: &'a Job,
+        program: RankProgram,
+        world_size: usize,
+        device: Device,
+    ) -> Result<Self> {
+        let graph = &job.graph;
+        let load = |data| rlhf_data::load(data, Path::new(&job.base), Path::new(&job.out));
+        let tables: Vec<Table> = graph
+            .data
+            .iter()
+            .map(load)
+            .collect::<rlhf_base::Result<_>>()?;
+        // An epoch's incomplete last batch is dropped.
+        let scheduled = step_load(graph).map_or(0, |(table, batch)| match graph.schedule {
+            Schedule::Iterations(n) => n,
+            Schedule::Epochs(epochs) => epochs * data::batches(tables[table].rows(), batch),
+        });
+        let configs = configs(job)?;
+        Ok(Setup {
+            job,
+            graph,
+            rank: program.rank,
+            world_size,
+            device,
+            program,
+            tables,
+            scheduled,
+            last: scheduled.min(job.iterations.unwrap_or(usize::MAX)),
+            tokenizers: tokenizers(job, &configs)?,
+            configs,
+            warned: RefCell::default(),
+        })
+    }
+
+    pub fn tokenizer(&self, model: ModelId) -> &Arc<Tokens> {
+        &self.tokenizers[model.0 as usize]
+    }
+
+    /// The configuration of a whole model, with the head that its checkpoint has.
+    pub fn config(&self, model: ModelId) -> &Config {
+        &self.configs[model.0 as usize]
+    }
+
+    /// The configuration of a whole model, with the head that the program gives it.
+    pub fn model_shape(&self, model: ModelId) -> Config {
+        let mut config = self.configs[model.0 as usize].clone();
+        config.head = match self.graph.head(model) {
+            ModelKind::Scalar { .. } => HeadKind::Scalar,
+            _ => HeadKind::Language,
+        };
+        config
+    }
+
+    /// The layout that the plan gives a call. Its copy of the weights may have the `micro` and `decode` of another call.
+    pub fn layout(&self, id: NodeId) -> Layout {
+        let mesh = self.job.placement.mesh(id);
+        mesh.map(|mesh| mesh.layout).unwrap_or_default()
+    }
+
+    /// The models that the program changes, each with the copy that changes first.
+    pub fn changed_models(&self) -> Vec<(ModelId, CopyId)> {
+        let graph = self.graph;
+        let nodes = graph.dag.order().filter_map(|id| {
+            let model = graph.dag.node(id).kind.changes()?;
+            Some((model, *self.program.copy_of.get(&id.0)?))
+        });
+        let mut changed: Vec<(ModelId, CopyId)> = nodes.collect();
+        changed.sort();
+        changed.dedup();
+        changed
+    }
+
+    /// The calls with `stale`, by node, each with its late copy of the weights.
+    pub fn stale_calls(&self) -> Vec<(u32, CopyId)> {
+        let calls = self.program.copy_of.iter();
+        let late = calls.filter(|(_, copy)| self.program.copy(**copy).late);
+        late.map(|(node, copy)| (*node, *copy)).collect()
+    }
+
+    /// Whether a resume state has all weights of a model, so that its checkpoint is not read for it.
+    pub fn is_stored_whole(&self, model: ModelId) -> bool {
+        self.graph.changes(model) && self.graph.model(model).lora.is_none()
+    }
+
+    /// Whether an evaluation runs after an iteration. All of them do before the first one and after the last.
+    pub fn is_due(&self, eval: usize, iteration: usize) -> bool {
+        iteration.is_multiple_of(self.graph.evals[eval].every) || iteration == self.last
+    }
+
+    /// Whether any evaluation runs after an iteration.
+    pub fn evaluates_after(&self, iteration: usize) -> bool {
+        (0..self.graph.evals.len()).any(|eval| self.is_due(eval, iteration))
+    }
+
+    /// Shows a warning that every rank finds, on rank 0.
+    pub fn warn(&self, fault: Fault) {
+        if self.rank == 0 {
+            events::emit(fault.warning());
+        }
+    }
+
+    /// Shows a warning that every rank finds, once per code, or without a code once per message.
+    pub fn warn_once(&self, fault: Fault) {
+        let key = match fault.diagnostic.code.as_str() {
+            "" => &fault.diagnostic.message,
+            code => code,
+        };
+        if self.warned.borrow_mut().insert(key.into()) {
+            self.warn(fault);
+        }
+    }
+
+    /// Shows a warning that this rank alone finds, once per key.
+    pub fn warn_once_on_rank(&self, key: String, fault: Fault) {
+        if self.warned.borrow_mut().insert(key) {
+            events::emit(fault.warning());
+        }
+    }
+
+    /// Whether a warning with this key was shown.
+    pub fn has_warned(&self, key: &str) -> bool {
+        self.warned.borrow().contains(key)
+    }
+}
+
+/// The first data set of the step and its batch: (data index, rows per iteration).
+pub fn step_load(graph: &Graph) -> Option<(usize, usize)> {
+    let (data, axis, _) = graph.loads(Scope::Step).next()?;
+    Some((data.0 as usize, graph.most(axis)?))
+}
+
+/// The configuration of each model, with the head that its checkpoint has.
+fn configs(job: &Job) -> Result<Vec<Config>> {
+    let mut configs: Vec<Config> = vec![];
+    for (index, model) in job.graph.models.iter().enumerate() {
+        let dir = Path::new(&job.checkpoints[index]);
+
+        let config = match (&model.kind, model.init) {
+            // Declared after its origin.
+            (ModelKind::Frozen(origin), _) => Ok(configs[origin.0 as usize].clone()),
+            (_, Init::Random) => Config::load(dir).map_err(Fault::from),
+            (_, Init::Checkpoint) => {
+                Checkpoint::open(dir, adapter(job, ModelId(index as u32))).map(|found| found.config)
+            }
+        };
+        configs.push(config.map_err(|f| f.at(model.span))?);
+    }
+    Ok(configs)
+}
+
+/// The directory of the PEFT adapter that a model with `lora:` starts from, and whether it is continued or merged.
+pub fn continuation(job: &Job, id: ModelId) -> Result<Option<(&Path, Continuation)>> {
+    let declared = job.graph.model(id);
+
+    let (Some(dir), Some(lora), Init::Checkpoint) =
+        (adapter(job, id), &declared.lora, declared.init)
+    else {
+        return Ok(None);
+    };
+    let found = Continuation::of(dir, lora.rank, &lora.targets);
+    let found = found.map_err(|e| Fault::from(e).at(declared.span))?;
+    Ok(Some((dir, found)))
+}
+
+fn tokenizers(job: &Job, configs: &[Config]) -> Result<Vec<Arc<Tokens>>> {
+    let mut loaded: HashMap<PathBuf, Arc<Tokens>> = HashMap::new();
+    let mut all = vec![];
+    for (index, model) in job.graph.models.iter().enumerate() {
+        let dir = text_folder(job, ModelId(index as u32)).to_path_buf();
+        if !loaded.contains_key(&dir) {
+            let tokens = Tokens::load(&dir).map_err(|d| Fault::from(d).at(model.span))?;
+            // Models may share a tokenizer.
+            let positions = configs.iter().map(|config| config.positions).max();
+            loaded.insert(dir.clone(), Arc::new(tokens.within(positions.unwrap_or(0))));
+        }
+        all.push(loaded[&dir].clone());
+    }
+    Ok(all)
+}
+
+/// The folder of a model's tokenizer and chat template: that of its adapter, if that has its own.
+pub fn text_folder(job: &Job, model: ModelId) -> &Path {
+    // A frozen model has the tokenizer of its origin.
+    let origin = match job.graph.model(model).kind {
+        ModelKind::Frozen(origin) => origin,
+        _ => model,
+    };
+    let dir = Path::new(&job.checkpoints[model.0 as usize]);
+    files::text_folder(dir, adapter(job, origin))
+}
+
+/// The directory of the PEFT adapter that a model's checkpoint is, if it is one.
+pub fn adapter(job: &Job, model: ModelId) -> Option<&Path> {
+    job.adapters
+        .get(model.0 as usize)?
+        .as_deref()
+        .map(Path::new)
+}

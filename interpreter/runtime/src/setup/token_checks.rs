@@ -1,0 +1,68 @@
+//! Checks that a model can read a rollout's tokens.
+
+use std::sync::Arc;
+
+use rlhf_lang::graph::{Forward, ModelId, NodeKind, RolloutId};
+
+use super::Setup;
+use crate::batch::TokenBatch;
+use crate::fault::{Fault, Result};
+
+impl Setup<'_> {
+    /// M120 unless the tokens of a rollout mean the same to a model.
+    pub fn check_vocabulary(&self, model: ModelId, rollout: RolloutId) -> Result<()> {
+        let graph = self.graph;
+        let Some(
+            &(NodeKind::Generate { model: maker, .. } | NodeKind::Answer { model: maker, .. }),
+        ) = graph.maker(rollout)
+        else {
+            return Ok(());
+        };
+        let (own, theirs) = (self.tokenizer(model), self.tokenizer(maker));
+        if Arc::ptr_eq(own, theirs) || own.reads_tokens_of(theirs) {
+            return Ok(());
+        }
+        let [name, maker] = [model, maker].map(|id| &graph.model(id).name);
+        let rollout = &graph.rollout(rollout).name;
+        let message = format!(
+            "`{name}` uses another tokenizer than `{maker}`, whose tokens `{rollout}` holds"
+        );
+        Err(Fault::code("M120", message).help("take both models from checkpoints of one family"))
+    }
+
+    /// Refuses responses that the scoring model cannot read: of another vocabulary, or too long.
+    pub fn check_readable(&self, forward: &Forward, rows: &TokenBatch) -> Result<()> {
+        let graph = self.graph;
+        let index = forward.model.0 as usize;
+        let (name, config) = (&graph.models[index].name, &self.configs[index]);
+        self.check_vocabulary(forward.model, forward.rollout)
+            .map_err(|fault| fault.at(forward.span))?;
+
+        let longest = (0..rows.responses.len())
+            .map(|r| rows.prompts[r / rows.group].len() + rows.length(r))
+            .max();
+        if let Some(length) = longest.filter(|l| *l > config.positions) {
+            return Err(Fault::code(
+                "M119",
+                format!(
+                    "prompt + response of {length} tokens exceeds `{name}`'s {} positions",
+                    config.positions
+                ),
+            )
+            .at(forward.span)
+            .help("lower the limit of the response axis, or leave out longer prompts"));
+        }
+        let prompts = rows.prompts.iter().flat_map(|p| p.iter());
+        let replies = rows.env_tokens.iter().flatten().flat_map(|r| &r.tokens);
+        let responses = rows.responses.iter().flatten();
+        let largest = prompts.chain(replies).chain(responses).max();
+        if let Some(token) = largest.filter(|t| **t as usize >= config.vocab) {
+            return Err(Fault::new(format!(
+                "token {token} is outside `{name}`'s vocabulary of {}; its tokenizer does not fit its weights",
+                config.vocab
+            ))
+            .at(forward.span));
+        }
+        Ok(())
+    }
+}

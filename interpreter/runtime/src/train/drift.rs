@@ -1,0 +1,126 @@
+//! Drift: how far the log-probabilities of training are from those of sampling, before the first update.
+//!
+//! The mean importance ratio cannot show it: over tokens drawn from q, the mean of p/q is 1 in expectation for any p.
+
+use rlhf_lang::graph::{Forward, ForwardOutput, Graph, NodeKind, RolloutId, Selection, Train};
+use tch::{Kind, Tensor};
+
+use crate::fault::Fault;
+
+/// The mean of |log ratio| above which R404 warns.
+const MEAN_LIMIT: f64 = 0.05;
+/// PPO's usual clip range, and the share of tokens outside it above which R404 warns.
+const CLIP: f64 = 0.2;
+const OUTSIDE_LIMIT: f64 = 0.01;
+
+/// The disagreement of two passes over the same tokens.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Drift {
+    /// The mean of |log ratio|.
+    pub mean: f64,
+    /// The share of tokens whose ratio is outside the usual clip range.
+    pub outside: f64,
+}
+
+/// The forward call on which drift is measured: one over the model's own samples, at their temperature.
+#[derive(Clone, Copy, Debug)]
+pub struct OwnSamples {
+    /// Index of the forward call in the block.
+    pub forward: usize,
+    /// Updates by which the sampling weights may be older.
+    stale: usize,
+}
+
+impl Drift {
+    /// Compares log-probabilities `[tokens]`; none without tokens.
+    pub fn between(trained: &Tensor, sampled: &Tensor) -> Option<Drift> {
+        let gap = trained.to_kind(Kind::Double) - sampled.to_kind(Kind::Double);
+        let mean = |of: Tensor| of.mean(Kind::Double).double_value(&[]);
+        (gap.numel() > 0).then(|| Drift {
+            mean: mean(gap.abs()),
+            outside: mean(gap.expm1().abs().gt(CLIP)),
+        })
+    }
+
+    /// R404 if the same weights should have given the same log-probabilities and did not.
+    pub fn warning(self, graph: &Graph, train: &Train) -> Option<Fault> {
+        let own = OwnSamples::of(graph, train).filter(|own| own.stale == 0)?;
+        (self.mean > MEAN_LIMIT || self.outside > OUTSIDE_LIMIT).then(|| {
+            let message = format!(
+                "sampling and scoring disagree: before the first update |log ratio| averages {:.3}, and {:.1} % of the \
+                 importance ratios are outside {} to {}",
+                self.mean,
+                100.0 * self.outside,
+                1.0 - CLIP,
+                1.0 + CLIP
+            );
+            Fault::code("R404", message)
+                .at(train.forwards[own.forward].span)
+                .help("`dtype: f32` samples and scores with the same rounding")
+        })
+    }
+}
+
+impl OwnSamples {
+    /// The first such call among those with the freshest samples.
+    pub fn of(graph: &Graph, train: &Train) -> Option<OwnSamples> {
+        let own = |(index, forward): (usize, &Forward)| {
+            let NodeKind::Generate {
+                model,
+                sampling,
+                stale,
+                ..
+            } = sampler(graph, forward.rollout)?
+            else {
+                return None;
+            };
+            let has_logp = forward
+                .outputs
+                .iter()
+                .any(|(output, _)| *output == ForwardOutput::Logp);
+            (has_logp && *model == train.model && sampling.temperature == forward.temperature)
+                .then_some(OwnSamples {
+                    forward: index,
+                    stale: *stale,
+                })
+        };
+        train
+            .forwards
+            .iter()
+            .enumerate()
+            .filter_map(own)
+            .min_by_key(|own| own.stale)
+    }
+}
+
+/// The call that made a rollout's responses; none if they are scored after another prompt.
+fn sampler(graph: &Graph, rollout: RolloutId) -> Option<&NodeKind> {
+    let mut kinds = graph.dag.order().map(|id| &graph.dag.node(id).kind);
+    match kinds.find(|kind| kind.rollout() == Some(rollout))? {
+        NodeKind::Select {
+            by: Selection::Prompt { .. } | Selection::Steps { .. },
+            ..
+        } => None,
+        NodeKind::Select { from, .. } => sampler(graph, *from),
+        kind => Some(kind),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ratios_that_average_one_are_drift_all_the_same() {
+        // Ratios of 0.5, 1.5, 1 and 1.
+        let trained = Tensor::from_slice(&[0.25f64, 0.75, 0.5, 0.5]).log();
+        let drift =
+            Drift::between(&trained, &Tensor::from_slice(&[0.5f64; 4]).log()).expect("tokens");
+        assert!((drift.mean - 3f64.ln() / 4.0).abs() < 1e-12);
+        assert_eq!(drift.outside, 0.5);
+        assert_eq!(
+            Drift::between(&trained.narrow(0, 0, 0), &trained.narrow(0, 0, 0)),
+            None
+        );
+    }
+}

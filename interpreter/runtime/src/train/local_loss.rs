@@ -1,0 +1,218 @@
+//! The gradient of a loss at one micro-batch, at a cost that does not grow with the minibatch.
+//!
+//! The loss's terms are evaluated on a window: the rows that the micro-batch touches, and where a term reads single responses,
+//! only its members of their groups. The few responses in a window that belong to other micro-batches have zeros.
+
+use std::collections::HashMap;
+
+use rlhf_lang::graph::{self, AxisId, Graph, Train};
+use rlhf_plan::coupling::Coupling;
+use tch::Kind;
+
+use super::merged_forward::{OutputGradients, OutputSlice};
+use super::needed_rows::NeededRows;
+use super::outputs;
+use crate::expr::{Env, WeightedTerms};
+use crate::fault::{Fault, Result};
+use crate::frame::{ResponseIndex, Rollout};
+
+/// A loss whose [`Coupling`] stays within each micro-batch.
+pub struct LocalLoss<'a> {
+    graph: &'a Graph,
+    train: &'a Train,
+    rollouts: &'a [Rollout],
+    needed: &'a [NeededRows],
+    coupling: Coupling,
+    whole: WeightedTerms,
+    /// By forward call: the minibatch row that each row of its rollout belongs to.
+    origins: Vec<Vec<usize>>,
+    /// The rows of the latest window. The parts of a long group follow each other, and share them.
+    latest: Option<RowWindow>,
+    /// Model outputs in all windows so far.
+    pub evaluated: usize,
+}
+
+/// Whole rows of the minibatch.
+struct RowWindow {
+    axis: AxisId,
+    rows: Vec<usize>,
+    terms: WeightedTerms,
+    /// The positions that are left along `axis` and along every selection of it.
+    left: HashMap<AxisId, Vec<usize>>,
+}
+
+impl<'a> LocalLoss<'a> {
+    /// Evaluates what all micro-batches share. `rollouts` and `needed` are by forward call.
+    pub fn new(
+        graph: &'a Graph,
+        train: &'a Train,
+        env: &Env,
+        rollouts: &'a [Rollout],
+        needed: &'a [NeededRows],
+    ) -> Result<LocalLoss<'a>> {
+        let axes = train
+            .forwards
+            .iter()
+            .map(|forward| graph.rollout(forward.rollout).rows);
+        let origins = axes.map(|axis| env.shapes.positions(axis, graph.origin(axis)));
+        Ok(LocalLoss {
+            graph,
+            train,
+            rollouts,
+            needed,
+            coupling: Coupling::of(graph, train),
+            whole: WeightedTerms::new(graph, train, env)?,
+            origins: origins.collect::<Result<_>>()?,
+            latest: None,
+            evaluated: 0,
+        })
+    }
+
+    /// The loss's gradient with respect to the outputs of one micro-batch.
+    pub fn gradients(&mut self, pieces: &[OutputSlice]) -> Result<OutputGradients> {
+        // A term of single responses reads one forward call; a term of rows reads all, which then have the same rows.
+        let together = match self.coupling {
+            Coupling::Response => 1,
+            _ => pieces.len().max(1),
+        };
+        let mut gradients = vec![];
+        for pieces in pieces.chunks(together) {
+            gradients.extend(self.in_one_window(pieces)?);
+        }
+        Ok(gradients)
+    }
+
+    fn in_one_window(&mut self, pieces: &[OutputSlice]) -> Result<OutputGradients> {
+        let window = self.row_window(&pieces[0])?;
+        let (mut terms, mut members) = (window.terms.clone(), None);
+        if self.coupling == Coupling::Response {
+            members = Some(self.narrow(&pieces[0], &mut terms)?);
+        }
+        let (mut live, mut leaves) = (HashMap::new(), vec![]);
+        for piece in pieces {
+            let places = self.places(piece, &window, members.as_deref())?;
+            let mut own = vec![];
+            for (output, id) in &self.train.forwards[piece.forward].outputs {
+                let Some(outputs) = piece.outputs.get(*output) else {
+                    continue;
+                };
+                let leaf = places
+                    .scatter(*output, outputs)?
+                    .to_kind(Kind::Double)
+                    .set_requires_grad(true);
+                self.evaluated += leaf.numel();
+                live.insert(*id, outputs::value(self.graph, *id, &leaf, &terms.shapes)?);
+                own.push((*output, leaf));
+            }
+            leaves.push((piece.forward, places, own));
+        }
+        let forwards: Vec<usize> = pieces.iter().map(|piece| piece.forward).collect();
+        terms.backward(self.graph, &forwards, live)?;
+        self.latest = Some(window);
+        let mut gradients = vec![];
+        for (forward, places, own) in leaves {
+            for (output, leaf) in own.iter().filter(|(_, leaf)| leaf.grad().defined()) {
+                gradients.push((forward, *output, places.gather(*output, &leaf.grad())?));
+            }
+        }
+        Ok(gradients)
+    }
+
+    fn rollout(&self, piece: &OutputSlice) -> &'a graph::Rollout {
+        self.graph
+            .rollout(self.train.forwards[piece.forward].rollout)
+    }
+
+    /// Responses in each row of a piece's rollout.
+    fn per_row(&self, piece: &OutputSlice) -> usize {
+        self.rollouts[piece.forward].rows.responses.len() / self.origins[piece.forward].len()
+    }
+
+    /// The responses of a piece among all of the minibatch.
+    fn responses(&self, piece: &OutputSlice) -> Vec<usize> {
+        let needed = &self.needed[piece.forward];
+        piece
+            .responses
+            .iter()
+            .map(|r| needed.response(*r))
+            .collect()
+    }
+
+    /// The rows that a piece touches.
+    fn row_window(&mut self, piece: &OutputSlice) -> Result<RowWindow> {
+        let (axis, per_row) = (
+            self.graph.origin(self.rollout(piece).rows),
+            self.per_row(piece),
+        );
+        let rows = distinct(
+            self.responses(piece)
+                .into_iter()
+                .map(|r| self.origins[piece.forward][r / per_row]),
+        );
+        match self.latest.take() {
+            Some(latest) if latest.axis == axis && latest.rows == rows => Ok(latest),
+            _ => Ok(RowWindow {
+                terms: self.whole.restrict(axis, &rows)?,
+                left: self.whole.shapes.within(axis, &rows),
+                axis,
+                rows,
+            }),
+        }
+    }
+
+    /// Restricts `terms` to the positions that a piece has along the axes within a row. Returns the responses that are left of each row.
+    fn narrow(&self, piece: &OutputSlice, terms: &mut WeightedTerms) -> Result<Vec<usize>> {
+        let (rollout, responses) = (self.rollout(piece), self.responses(piece));
+        let (mut members, mut stride) = (vec![0], self.per_row(piece));
+        for axis in rollout.over.into_iter().chain(rollout.group) {
+            let length = self.whole.shapes.length(axis)?;
+            stride /= length;
+            let kept = distinct(responses.iter().map(|r| r / stride % length));
+            if kept.len() < length {
+                *terms = terms.restrict(axis, &kept)?;
+            }
+            members = members
+                .iter()
+                .flat_map(|first| kept.iter().map(move |at| first + at * stride))
+                .collect();
+        }
+        Ok(members)
+    }
+
+    /// The index of a piece's responses in a window that has these `members` of each row, or all.
+    fn places(
+        &self,
+        piece: &OutputSlice,
+        window: &RowWindow,
+        members: Option<&[usize]>,
+    ) -> Result<ResponseIndex> {
+        let per_row = self.per_row(piece);
+        let members = members.map_or_else(|| (0..per_row).collect(), <[usize]>::to_vec);
+        let rows = window
+            .left
+            .get(&self.rollout(piece).rows)
+            .into_iter()
+            .flatten();
+        let all: Vec<usize> = rows
+            .flat_map(|row| members.iter().map(move |member| row * per_row + member))
+            .collect();
+        let place: HashMap<usize, usize> = all.iter().copied().zip(0..).collect();
+        let own: Option<Vec<usize>> = self
+            .responses(piece)
+            .iter()
+            .map(|r| place.get(r).copied())
+            .collect();
+        let own =
+            own.ok_or_else(|| Fault::new("a response of a micro-batch lies outside its rows"))?;
+        let responses = &self.rollouts[piece.forward].rows.responses;
+        ResponseIndex::among(all.iter().map(|r| responses[*r].len()), own.into_iter())
+    }
+}
+
+/// The distinct positions, ascending.
+fn distinct(positions: impl Iterator<Item = usize>) -> Vec<usize> {
+    let mut all: Vec<usize> = positions.collect();
+    all.sort_unstable();
+    all.dedup();
+    all
+}

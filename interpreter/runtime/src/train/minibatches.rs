@@ -1,0 +1,84 @@
+//! Minibatches: the rows that each update reads.
+
+use std::collections::HashMap;
+
+use rlhf_lang::graph::{Forward, Graph, Train};
+use rlhf_plan::layout::part;
+
+use crate::data::permutation;
+use crate::expr::Env;
+use crate::fault::Result;
+use crate::frame::{BatchRows, Frame, Rollout, missing};
+
+/// The positions in the frame that each update of an epoch reads; `key` seeds their order. `minibatch:` counts the rows of one
+/// axis, and those of other data sets are spread evenly over the updates.
+pub fn of_epoch(
+    graph: &Graph,
+    train: &Train,
+    frame: &Frame,
+    key: [u64; 4],
+) -> Result<Vec<BatchRows>> {
+    let Some(over) = train.over.or(frame.rows.keys().next().copied()) else {
+        return Ok(vec![]);
+    };
+    let counted = graph.origin(over);
+    let positions = frame.env.shapes.positions(over, counted)?;
+    let size = train.minibatch.unwrap_or(positions.len()).max(1);
+    let count = positions.len().div_ceil(size);
+    let order = |n: usize| {
+        if train.shuffle && count > 1 {
+            permutation(&key, n)
+        } else {
+            (0..n).collect()
+        }
+    };
+    let own = |chunk: &[usize]| {
+        BatchRows::from([(counted, chunk.iter().map(|i| positions[*i]).collect())])
+    };
+    let mut updates: Vec<BatchRows> = order(positions.len()).chunks(size).map(own).collect();
+    for (axis, rows) in frame.rows.iter().filter(|(axis, _)| **axis != counted) {
+        // An update without any would count their mean as 0.
+        let order: Vec<usize> = order(rows.len())
+            .into_iter()
+            .cycle()
+            .take(count.max(rows.len()))
+            .collect();
+        for (i, update) in updates.iter_mut().enumerate() {
+            update.insert(*axis, order[part(order.len(), count, i)].to_vec());
+        }
+    }
+    Ok(updates)
+}
+
+/// The values of a minibatch, and its rollouts by forward call. `rows` are positions in the frame; of a selection of rows, the
+/// minibatch has those that are among them.
+pub fn select(
+    graph: &Graph,
+    train: &Train,
+    frame: &Frame,
+    rows: &BatchRows,
+) -> Result<(Env, Vec<Rollout>)> {
+    let shapes = &frame.env.shapes;
+    let (mut env, mut left) = (frame.env.clone(), HashMap::new());
+    for (axis, rows) in rows {
+        env = env.restrict(*axis, rows)?;
+        left.extend(shapes.within(*axis, rows));
+    }
+    let rollouts = |forward: &Forward| {
+        let whole = frame.rollout(graph, forward.rollout)?;
+        let axis = graph.rollout(forward.rollout).rows;
+        // A row may have several prompts, which stay together.
+        let each = whole.rows.prompts.len() / shapes.length(axis)?.max(1);
+        let own = left
+            .get(&axis)
+            .ok_or_else(|| missing(graph, forward.rollout))?;
+        let prompts: Vec<usize> = own.iter().flat_map(|r| r * each..(r + 1) * each).collect();
+        whole.select(&prompts)
+    };
+    let parts = train
+        .forwards
+        .iter()
+        .map(rollouts)
+        .collect::<Result<Vec<_>>>()?;
+    Ok((env, parts))
+}

@@ -1,0 +1,324 @@
+//! Training and forward calls: minibatches, micro-batches, the loss and its gradient, optimizer steps and EMA updates.
+
+mod drift;
+mod forward;
+mod local_loss;
+mod loss;
+mod merged_forward;
+pub(crate) mod metrics;
+mod micro_batches;
+mod minibatches;
+mod model_changes;
+mod needed_rows;
+mod non_finite;
+mod outputs;
+mod step;
+
+use std::collections::BTreeMap;
+
+use rlhf_kernels::philox;
+use rlhf_lang::graph::{ExprRef, Graph, ModelId, Node, NodeId, NodeKind, Op, Train};
+use rlhf_plan::job::Event;
+
+use crate::expr::Env;
+use crate::fault::{Fault, Result};
+use crate::frame::Frame;
+use crate::model::Model;
+use crate::ranks::agreement::MemorySizes;
+use crate::ranks::{LocalCopy, WeightCopies};
+use crate::setup::Setup;
+use crate::stop::Stop;
+use crate::{events, expr};
+pub use drift::Drift;
+pub(crate) use forward::forward;
+pub use loss::measure;
+pub(crate) use model_changes::ModelChanges;
+pub(crate) use outputs::distribution;
+pub use step::{OptimizerStep, Update, update};
+
+/// The code of a loss, a gradient or a learning rate that is not finite.
+const NOT_FINITE: &str = "R401";
+/// A schedule that ends at 0 may fall below it by this much through rounding.
+const ROUNDING: f64 = 1e-15;
+
+/// Consecutive iterations without a gradient after which R405 warns: so many are no chance.
+const ZERO_GRAD_STREAK: usize = 5;
+/// Gradient norms below this are rounding noise.
+const ZERO_GRAD: f64 = 1e-8;
+
+/// Makes all changes to this rank's models: optimizer steps and EMA updates.
+pub(crate) struct Trainer<'a> {
+    setup: &'a Setup<'a>,
+    stop: &'a Stop,
+    /// Tokens of a micro-batch at most.
+    micro_tokens: usize,
+    /// Tokens above which a pass recomputes its activations.
+    recompute_above: usize,
+    changes: ModelChanges,
+    /// The iteration of each update that was skipped because it was not finite, by model.
+    skipped: BTreeMap<String, Vec<usize>>,
+    /// Consecutive iterations that had no gradient.
+    zero_grad_streak: usize,
+}
+
+impl<'a> Trainer<'a> {
+    /// `skipped` has the skipped updates of earlier starts.
+    pub fn new(
+        setup: &'a Setup,
+        stop: &'a Stop,
+        sizes: &MemorySizes,
+        skipped: BTreeMap<String, Vec<usize>>,
+    ) -> Self {
+        Trainer {
+            setup,
+            stop,
+            micro_tokens: sizes.pass_tokens,
+            recompute_above: sizes.recompute_above,
+            changes: ModelChanges::default(),
+            skipped,
+            zero_grad_streak: 0,
+        }
+    }
+
+    /// The record of the changes so far.
+    pub fn changes(&self) -> &ModelChanges {
+        &self.changes
+    }
+
+    /// See [`ModelChanges::end_call`].
+    pub fn end_call(&mut self) {
+        self.changes.end_call();
+    }
+
+    /// See [`ModelChanges::distrust_call`].
+    pub fn distrust_call(&mut self) {
+        self.changes.distrust_call();
+    }
+
+    /// The iterations of the skipped updates, by model.
+    pub fn skipped(&self) -> &BTreeMap<String, Vec<usize>> {
+        &self.skipped
+    }
+
+    /// Runs all updates of a `train` node on this iteration's values: its epochs, minibatch after minibatch.
+    pub fn train(
+        &mut self,
+        node: &Node,
+        train: &Train,
+        local: &mut LocalCopy,
+        frame: &mut Frame,
+    ) -> Result<()> {
+        let graph = self.setup.graph;
+        let name = &graph.model(train.model).name;
+        let Some(optim) = &graph.model(train.model).optim else {
+            return Err(
+                Fault::new(format!("`{name}` has no `optim`, so it cannot be trained"))
+                    .at(node.span),
+            );
+        };
+        let lr = expr::eval(graph, optim.lr, &frame.env)?.as_f64()?;
+        if !(lr.is_finite() && lr >= -ROUNDING) {
+            let message = format!(
+                "iteration {}: the learning rate of `{name}` is {lr:e}; it must be finite and at least 0",
+                frame.iteration
+            );
+            return Err(Fault::code(NOT_FINITE, message)
+                .at(graph.expr(optim.lr).span)
+                .help("`max(…, 0)` keeps a schedule from becoming negative"));
+        }
+        let lr = lr.max(0.0);
+        for forward in &train.forwards {
+            self.setup
+                .check_readable(forward, &frame.rollout(graph, forward.rollout)?.rows)?;
+        }
+        let mut updates: Vec<Update> = vec![];
+        let mut skips = false;
+        for epoch in 0..train.epochs {
+            let key = [
+                self.setup.job.seed,
+                philox::hash(&node.name),
+                frame.iteration as u64,
+                epoch as u64,
+            ];
+            let minibatches = minibatches::of_epoch(graph, train, frame, key)?;
+            let total = train.epochs * minibatches.len();
+            skips |= minibatches.is_empty();
+            for minibatch in &minibatches {
+                events::emit(Event::Progress {
+                    iteration: frame.iteration,
+                    call: node.name.clone(),
+                    done: updates.len(),
+                    total,
+                });
+                let (mut env, rollouts) = minibatches::select(graph, train, frame, minibatch)?;
+                if needed_rows::reads_nothing(graph, train, &env)? {
+                    skips = true;
+                    continue;
+                }
+                let Some(optimizer) = local.optimizer.as_mut() else {
+                    continue;
+                };
+                local.model.recompute_above = self.recompute_above;
+                let step = OptimizerStep {
+                    optimizer,
+                    lr,
+                    clip_norm: optim.clip_norm,
+                };
+                let model = &mut local.model;
+                let done = measure(graph, train, &mut env, &rollouts, model, self.micro_tokens)
+                    .and_then(|measured| {
+                        let grad_norm =
+                            self.changes
+                                .make(self.stop, (train.model, frame.iteration), || {
+                                    let grad_norm = step.take(model);
+                                    Ok((grad_norm, grad_norm.is_finite()))
+                                })?;
+                        measured.with_norm(grad_norm, graph, train)
+                    });
+                let done = match done.map_err(|f| at_iteration(f, frame.iteration).at(node.span)) {
+                    Ok(done) => done,
+                    Err(fault) => {
+                        self.skip_update((name, model), frame.iteration, fault)?;
+                        continue;
+                    }
+                };
+                if updates.is_empty()
+                    && let Some(warning) = done.drift.and_then(|drift| drift.warning(graph, train))
+                {
+                    self.setup.warn_once(warning);
+                }
+                updates.push(done);
+            }
+        }
+        if skips && !is_paused(graph, &frame.env) {
+            self.setup
+                .warn_once(nothing_left(graph, train).at(node.span));
+        }
+        let skipped = self.skipped.get(name).into_iter().flatten();
+        let skipped = skipped.filter(|at| **at == frame.iteration).count();
+        let skipped = (self.setup.job.skip_non_finite > 0).then_some(skipped);
+        let summary = metrics::summarize(train, &updates, lr, skipped);
+        metrics::record(graph, train, &summary, frame);
+        Ok(())
+    }
+
+    /// EMA update: moves a frozen model towards the current weights of another.
+    pub fn update_ema(
+        &mut self,
+        (id, model): (NodeId, ModelId),
+        toward: ModelId,
+        rate: ExprRef,
+        copies: &mut WeightCopies,
+        frame: &Frame,
+    ) -> Result<()> {
+        let graph = self.setup.graph;
+        let span = graph.expr(rate).span;
+        let rate = tch::no_grad(|| expr::eval(graph, rate, &frame.env))?.as_f64()?;
+        if !(0.0..=1.0).contains(&rate) {
+            let message = format!(
+                "the rate towards `{}` is {rate} at iteration {}",
+                graph.model(toward).name,
+                frame.iteration
+            );
+            return Err(Fault::new(message)
+                .at(span)
+                .help("0 keeps the model, 1 takes the other's weights"));
+        }
+        if rate > 0.0 {
+            let blend = || tch::no_grad(|| copies.update_ema(id, rate)).map(|()| ((), true));
+            self.changes
+                .make(self.stop, (model, frame.iteration), blend)?;
+        }
+        Ok(())
+    }
+
+    /// Warns once if no training had a gradient in several consecutive iterations.
+    pub fn warn_of_zero_gradients(&mut self, frame: &Frame) {
+        let graph = self.setup.graph;
+        let nodes = graph.dag.order().map(|id| graph.dag.node(id));
+        let trains = nodes.filter_map(|node| match &node.kind {
+            NodeKind::Train(train) => Some((node, train)),
+            _ => None,
+        });
+        let trains: Vec<_> = trains.collect();
+        // After the block's own metrics come the loss and the norm; without rows both are NaN.
+        let moves = trains.iter().any(|(_, train)| {
+            let numbers = metrics::recorded(graph, train, frame);
+            let norm = numbers.get(train.metrics.len() + 1);
+            norm.is_some_and(|norm| *norm > ZERO_GRAD)
+        });
+        self.zero_grad_streak = if moves { 0 } else { self.zero_grad_streak + 1 };
+        let (Some((node, _)), ZERO_GRAD_STREAK) = (trains.first(), self.zero_grad_streak) else {
+            return;
+        };
+        let message = format!("{ZERO_GRAD_STREAK} iterations had no gradient: nothing is learnt");
+        let fault = Fault::code("R405", message).help(
+            "most often all responses to a prompt get the same reward; samples.jsonl in the run's directory has \
+             prompts, responses and rewards",
+        );
+        self.setup.warn_once(fault.at(node.span));
+    }
+
+    /// Drops an update whose loss or gradient is not finite, if `--skip-non-finite` allows one more. Otherwise the fault is returned.
+    fn skip_update(
+        &mut self,
+        (name, model): (&str, &mut Model),
+        iteration: usize,
+        mut fault: Fault,
+    ) -> Result<()> {
+        if fault.diagnostic.code != NOT_FINITE {
+            return Err(fault);
+        }
+        let skipped = self.skipped.entry(name.into()).or_default();
+        let allowed = self.setup.job.skip_non_finite;
+        if skipped.len() >= allowed {
+            let way_out = format!(
+                "`--skip-non-finite {}` skips this update, also on resuming",
+                skipped.len() + 1
+            );
+            let help = fault.diagnostic.help.get_or_insert_default();
+            *help = if help.is_empty() {
+                way_out
+            } else {
+                format!("{help}. {way_out}")
+            };
+            return Err(fault);
+        }
+        skipped.push(iteration);
+        fault.diagnostic.message += &format!(
+            "; the update is skipped ({} of at most {allowed})",
+            skipped.len()
+        );
+        model.discard_gradient();
+        if model.groups.all.place() == 0 {
+            events::emit(fault.warning());
+        }
+        Ok(())
+    }
+}
+
+/// Whether an empty selection has a condition on the iteration or on a scalar state: then training pauses on purpose.
+fn is_paused(graph: &Graph, env: &Env) -> bool {
+    let is_clock = |e: ExprRef| {
+        matches!(graph.expr(e).op, Op::Iteration | Op::State(_)) && graph.expr(e).ty.axes.is_empty()
+    };
+    graph.exprs.iter().any(|expr| {
+        matches!(expr.op, Op::Restrict(part) if env.shapes.length(part).is_ok_and(|n| n == 0))
+            && graph.unfolded(expr.args[1]).into_iter().any(is_clock)
+    })
+}
+
+/// The warning for a skipped update. A loss over no rows has no gradient, and an optimizer step would still move the weights by its
+/// moments.
+fn nothing_left(graph: &Graph, train: &Train) -> Fault {
+    let name = &graph.model(train.model).name;
+    Fault::new(format!(
+        "no row is left for an update of `train {name}`, which is skipped"
+    ))
+    .help("a larger batch gives more rows to choose from; `count` of the condition, logged, shows how many are left")
+}
+
+fn at_iteration(mut fault: Fault, iteration: usize) -> Fault {
+    fault.diagnostic.message = format!("iteration {iteration}: {}", fault.diagnostic.message);
+    fault
+}

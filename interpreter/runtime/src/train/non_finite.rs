@@ -1,0 +1,134 @@
+//! Explains a loss that is NaN or infinite.
+
+use std::collections::HashMap;
+
+use rlhf_lang::graph::show::formula;
+use rlhf_lang::graph::{Binary, ExprRef, Graph, NodeKind, Op, Reduce, Scope, Train, ValueId};
+
+use crate::expr::{self, Env, NonFinite};
+use crate::fault::Fault;
+
+/// R401 for a loss that is none or not finite. It names the first model output that is not finite, or else a count of zero by which
+/// the loss was divided, or the first none that it was computed from.
+pub fn not_finite(graph: &Graph, train: &Train, env: &Env, loss: f64) -> Fault {
+    let name = &graph.model(train.model).name;
+    let subject = format!("the loss of `train {name}` became {loss}");
+    let span = graph.expr(train.loss).span;
+    let live = train.forwards.iter().flat_map(|f| &f.outputs);
+    let live = live.map(|(_, value)| *value);
+    if let Some((value, found)) = live
+        .into_iter()
+        .find_map(|v| Some((v, first_non_finite(graph, env, v)?)))
+    {
+        let of = &graph.value(value).name;
+        let message = format!("{subject}: `{of}` is {} at {}", found.number, found.place);
+        return Fault::code("R401", message).at(span).help(CAUSES);
+    }
+    if let Some((count, place)) = zero_count_in(graph, train.loss, env) {
+        let count = formula(graph, count);
+        let place = match place.as_str() {
+            "" => String::new(),
+            place => format!(" at {place}"),
+        };
+        let message = format!("{subject}: there is nothing to learn from, `{count}` is 0{place}");
+        return Fault::code("R401", message).at(span).help(format!(
+            "a limit of the responses may cut off all that counts, and a larger one keeps it; rows without any are \
+             best left out of the data; `max({count}, 1)` passes over them"
+        ));
+    }
+    let Some((value, found)) = none_in(graph, train.loss, env) else {
+        return Fault::code("R401", subject).at(span).help(CAUSES);
+    };
+    let of = &graph.value(value).name;
+    Fault::code("R401", format!("{subject}: `{of}` is none at {}", found.place))
+        .at(span)
+        .help("`last_number` of a text without a number is none, and so is what is computed from it; `last_number(…, otherwise: 0)` gives a number")
+}
+
+const CAUSES: &str = "a division by a standard deviation of 0, an `exp` of a large difference or a learning rate that is too high are the usual causes";
+
+fn first_non_finite(graph: &Graph, env: &Env, value: ValueId) -> Option<NonFinite> {
+    let value = env.values.get(&value)?;
+    let found = expr::first_non_finite(value, graph, &env.shapes);
+    found.ok().flatten()
+}
+
+/// The denominator of a 0 / 0 in the loss, and its position. A standard deviation does not count: it says nothing of how much there
+/// is to learn.
+fn zero_count_in(graph: &Graph, loss: ExprRef, env: &Env) -> Option<(ExprRef, String)> {
+    let non_finite = |e: ExprRef| {
+        let value = tch::no_grad(|| expr::eval(graph, e, env)).ok()?;
+        expr::first_non_finite(&value, graph, &env.shapes).ok()
+    };
+    let is_spread = |e: &ExprRef| {
+        let op = &graph.expr(*e).op;
+        matches!(op, Op::Reduce { op, .. } if matches!(op, Reduce::Std | Reduce::Var))
+    };
+    let mut parts = subexpressions(graph, loss);
+    parts.sort_unstable_by_key(|e| e.0);
+    parts.into_iter().find_map(|e| {
+        let expr = graph.expr(e);
+        let (Op::Binary(Binary::Div), [numerator, denominator]) = (&expr.op, &expr.args[..]) else {
+            return None;
+        };
+        let finite = non_finite(*numerator)?.is_none() && non_finite(*denominator)?.is_none();
+        let found = non_finite(e)??;
+        let counts = !self::subexpressions(graph, *denominator)
+            .iter()
+            .any(is_spread);
+        (finite && counts && found.number.is_nan()).then_some((*denominator, found.place))
+    })
+}
+
+/// The value furthest back that has a none, among those from which the loss was computed.
+fn none_in(graph: &Graph, loss: ExprRef, env: &Env) -> Option<(ValueId, NonFinite)> {
+    let nodes = graph.order(Scope::Step).into_iter();
+    let maps = nodes.filter_map(|id| match &graph.dag.node(id).kind {
+        NodeKind::Map { expr, value } => Some((*value, *expr)),
+        _ => None,
+    });
+    let maps: HashMap<ValueId, ExprRef> = maps.collect();
+    let (mut from, mut found) = (loss, None);
+    // A value is computed from earlier ones, so this ends.
+    loop {
+        let nones = values(graph, from).into_iter();
+        let next = nones.filter_map(|v| {
+            Some((
+                v,
+                first_non_finite(graph, env, v).filter(|n| n.number.is_nan())?,
+            ))
+        });
+        let Some((value, none)) = next.min_by_key(|(v, _)| v.0) else {
+            return found;
+        };
+        found = Some((value, none));
+        match maps.get(&value) {
+            Some(expr) => from = *expr,
+            None => return found,
+        }
+    }
+}
+
+/// The values that an expression reads.
+fn values(graph: &Graph, root: ExprRef) -> Vec<ValueId> {
+    let parts = subexpressions(graph, root).into_iter();
+    let read = parts.filter_map(|e| match graph.expr(e).op {
+        Op::Value(value) => Some(value),
+        _ => None,
+    });
+    read.collect()
+}
+
+/// An expression and all its subexpressions.
+fn subexpressions(graph: &Graph, root: ExprRef) -> Vec<ExprRef> {
+    let (mut found, mut open, mut seen) = (vec![], vec![root], vec![false; root.0 as usize + 1]);
+    while let Some(e) = open.pop() {
+        // Operands precede their users.
+        if std::mem::replace(&mut seen[e.0 as usize], true) {
+            continue;
+        }
+        found.push(e);
+        open.extend(&graph.expr(e).args);
+    }
+    found
+}

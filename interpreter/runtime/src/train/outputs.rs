@@ -1,0 +1,291 @@
+//! Forward and backward passes in the program's terms (`logp`, `entropy`, `value`…), whatever head the model has.
+
+use rlhf_kernels::cuda::nvtx;
+use rlhf_lang::graph::{Forward, ForwardOutput, Graph, ValueId};
+use tch::{Device, Tensor};
+
+use crate::batch::TokenBatch;
+use crate::fault::Result;
+use crate::frame::{ResponseIndex, per_token};
+use crate::model::{LivePass, Model, Packed, RouterStats, ScalarPass, ScalarValues, ValuedStates};
+use crate::value::{Shapes, Value, storage};
+
+/// The output tensors of a pass, each `[tokens]` or `[responses]`.
+#[derive(Debug, Default)]
+pub struct Outputs(Vec<(ForwardOutput, Tensor)>);
+
+impl Outputs {
+    /// The tensor of an output, if it was requested.
+    pub fn get(&self, output: ForwardOutput) -> Option<&Tensor> {
+        let found = self.0.iter().find(|(o, _)| *o == output);
+        found.map(|(_, numbers)| numbers)
+    }
+
+    /// The total length of all outputs.
+    pub fn count(&self) -> usize {
+        self.0
+            .iter()
+            .map(|(_, numbers)| numbers.size()[0] as usize)
+            .sum()
+    }
+
+    /// The outputs of some responses.
+    pub fn select(&self, index: &ResponseIndex) -> Result<Outputs> {
+        let part = |(output, numbers): &(ForwardOutput, Tensor)| {
+            Ok((*output, index.gather(*output, numbers)?))
+        };
+        Ok(Outputs(self.0.iter().map(part).collect::<Result<_>>()?))
+    }
+
+    /// Maps each output's tensor.
+    pub fn map(
+        &self,
+        mut f: impl FnMut(ForwardOutput, &Tensor) -> Result<Tensor>,
+    ) -> Result<Outputs> {
+        let each = self.0.iter();
+        let each = each.map(|(output, numbers)| Ok((*output, f(*output, numbers)?)));
+        Ok(Outputs(each.collect::<Result<_>>()?))
+    }
+
+    /// Concatenates the outputs of several micro-batches.
+    pub fn joined(parts: &[Outputs], model: &Model, forward: &Forward) -> Result<Outputs> {
+        empty_outputs(model, forward).map(|output, none| {
+            let of = parts.iter().filter_map(|part| part.get(output));
+            let of: Vec<&Tensor> = of.collect();
+            if of.is_empty() {
+                Ok(none.shallow_clone())
+            } else {
+                Ok(Tensor::f_cat(&of, 0)?)
+            }
+        })
+    }
+
+    /// Adds the hidden states `[tokens, hidden]`, if the call requests distributions.
+    fn with_states(mut self, forward: &Forward, states: impl FnOnce() -> Tensor) -> Outputs {
+        self.0
+            .extend(distribution(forward).map(|_| (ForwardOutput::Distribution, states())));
+        self
+    }
+
+    fn of_values(values: &ScalarValues, outputs: &[ForwardOutput]) -> Outputs {
+        let of = |output| {
+            if per_token(output) {
+                (output, values.before.shallow_clone())
+            } else {
+                (output, values.after.shallow_clone())
+            }
+        };
+        Outputs(outputs.iter().copied().map(of).collect())
+    }
+
+    fn of_scores(logp: Tensor, entropy: Option<Tensor>) -> Outputs {
+        let entropy = entropy.map(|numbers| (ForwardOutput::Entropy, numbers));
+        let logp = (ForwardOutput::Logp, logp);
+        Outputs([Some(logp), entropy].into_iter().flatten().collect())
+    }
+}
+
+/// An output as a value over the axes that the program gives it. It stays in the autograd graph.
+pub fn value(graph: &Graph, id: ValueId, numbers: &Tensor, shapes: &Shapes) -> Result<Value> {
+    let axes = graph.value(id).ty.axes.clone();
+    let sizes = storage(&axes, shapes)?;
+    Ok(Value::num(axes, &numbers.f_reshape(sizes)?))
+}
+
+/// The value that stands for a call's distributions, if it requests them.
+pub fn distribution(forward: &Forward) -> Option<ValueId> {
+    Some(
+        forward
+            .outputs
+            .iter()
+            .find(|(output, _)| *output == ForwardOutput::Distribution)?
+            .1,
+    )
+}
+
+/// The outputs of a pass over no rows.
+fn empty_outputs(model: &Model, forward: &Forward) -> Outputs {
+    let empty = || Tensor::zeros([0], (model.dtype().wide().kind(), Device::Cpu));
+    match RequestedHead::of(forward) {
+        RequestedHead::Language { entropy } => Outputs::of_scores(empty(), entropy.then(empty))
+            .with_states(forward, || model.states(None, 0)),
+        RequestedHead::Scalar(_) => Outputs(
+            requested(forward)
+                .into_iter()
+                .map(|o| (o, empty()))
+                .collect(),
+        ),
+    }
+}
+
+/// Whether a call has an output for every response, also for one without tokens.
+pub fn has_output_per_response(forward: &Forward) -> bool {
+    forward
+        .outputs
+        .iter()
+        .any(|(output, _)| !per_token(*output))
+}
+
+/// Runs a forward pass without saving activations.
+pub fn score(model: &Model, rows: &TokenBatch, forward: &Forward) -> Outputs {
+    match RequestedHead::of(forward) {
+        RequestedHead::Language { entropy } if distribution(forward).is_some() => {
+            let (scores, states) = model.score_with_states(rows, forward.temperature, entropy);
+            Outputs::of_scores(scores.logp, scores.entropy).with_states(forward, || states)
+        }
+        RequestedHead::Language { entropy } => {
+            let scores = model.score(rows, forward.temperature, entropy);
+            Outputs::of_scores(scores.logp, scores.entropy)
+        }
+        RequestedHead::Scalar(states) => {
+            Outputs::of_values(&model.values(rows, states), &requested(forward))
+        }
+    }
+}
+
+/// Counts the tokens that the MoE router sends to each expert.
+pub fn count_routing(
+    model: &Model,
+    rows: &TokenBatch,
+    forward: &Forward,
+    router_stats: &mut RouterStats,
+) {
+    match RequestedHead::of(forward) {
+        RequestedHead::Language { .. } => model.count_routing(rows, Packed::rows, router_stats),
+        RequestedHead::Scalar(states) => model.count_routing(
+            rows,
+            |rows, sharing| states.packed(rows, sharing),
+            router_stats,
+        ),
+    }
+}
+
+/// A forward pass that has saved its activations for backward.
+#[derive(Debug)]
+pub enum SavedPass {
+    /// Through a language head.
+    Language(LivePass),
+    /// Through a scalar head, for these outputs.
+    Scalar(ScalarPass, Vec<ForwardOutput>),
+}
+
+impl SavedPass {
+    /// Runs the forward pass. For `repeated`, see [`Packed::repeated`].
+    pub fn forward(
+        model: &Model,
+        rows: &TokenBatch,
+        repeated: usize,
+        forward: &Forward,
+    ) -> SavedPass {
+        let _range = nvtx::range("forward pass");
+        let marked = |packed| Packed { repeated, ..packed };
+        match RequestedHead::of(forward) {
+            RequestedHead::Language { entropy } => {
+                let packed = marked(Packed::rows(rows, model.sharing()));
+                SavedPass::Language(LivePass::of_packed(
+                    model,
+                    packed,
+                    forward.temperature,
+                    entropy,
+                ))
+            }
+            RequestedHead::Scalar(states) => {
+                let packed = marked(states.packed(rows, model.sharing()));
+                SavedPass::Scalar(
+                    ScalarPass::of_packed(model, rows, packed, states),
+                    requested(forward),
+                )
+            }
+        }
+    }
+
+    /// The MoE routing of its tokens; none without tokens.
+    pub fn router_stats(&self) -> Option<&RouterStats> {
+        match self {
+            SavedPass::Language(pass) => pass.router_stats(),
+            SavedPass::Scalar(pass, _) => pass.router_stats(),
+        }
+    }
+
+    /// Makes this pass one of several whose routing is `whole`, for the MoE balance loss. Without `whole` it is the only one.
+    pub fn part_of(self, whole: Option<&RouterStats>) -> SavedPass {
+        match (self, whole) {
+            (SavedPass::Language(pass), Some(whole)) => SavedPass::Language(pass.part_of(whole)),
+            (SavedPass::Scalar(pass, outputs), Some(whole)) => {
+                SavedPass::Scalar(pass.part_of(whole), outputs)
+            }
+            (live, None) => live,
+        }
+    }
+
+    /// The outputs of the pass.
+    pub fn outputs(&self, model: &Model, forward: &Forward) -> Outputs {
+        match self {
+            SavedPass::Language(pass) => Outputs::of_scores(pass.logp(), pass.entropy())
+                .with_states(forward, || pass.states(model)),
+            SavedPass::Scalar(pass, outputs) => Outputs::of_values(&pass.values(), outputs),
+        }
+    }
+
+    /// The backward pass: accumulates into the gradient of `model`. `gradient` gives d loss / d output, if the loss reads that
+    /// output.
+    pub fn backward(self, model: &mut Model, gradient: impl Fn(ForwardOutput) -> Option<Tensor>) {
+        let _range = nvtx::range("backward pass");
+        match self {
+            SavedPass::Language(pass) => {
+                let d_logp =
+                    gradient(ForwardOutput::Logp).unwrap_or_else(|| pass.logp().zeros_like());
+                let d_entropy = gradient(ForwardOutput::Entropy);
+                pass.with_state_gradient(gradient(ForwardOutput::Distribution))
+                    .backward(model, &d_logp, d_entropy.as_ref());
+            }
+            SavedPass::Scalar(pass, outputs) => {
+                let mut grads = pass.values();
+                grads.before = grads.before.zeros_like();
+                grads.after = grads.after.zeros_like();
+                for output in outputs {
+                    let Some(d) = gradient(output) else {
+                        continue;
+                    };
+                    if per_token(output) {
+                        grads.before += d
+                    } else {
+                        grads.after += d
+                    }
+                }
+                pass.backward(model, &grads);
+            }
+        }
+    }
+}
+
+/// The head that a call's outputs come from. A model has one head, so they agree.
+enum RequestedHead {
+    Language { entropy: bool },
+    Scalar(ValuedStates),
+}
+
+impl RequestedHead {
+    fn of(forward: &Forward) -> RequestedHead {
+        let asked = |output| forward.outputs.iter().any(|(o, _)| *o == output);
+        let after = asked(ForwardOutput::End) || asked(ForwardOutput::Score);
+        match (asked(ForwardOutput::Value), after) {
+            (false, false) => RequestedHead::Language {
+                entropy: asked(ForwardOutput::Entropy),
+            },
+            (true, false) => RequestedHead::Scalar(ValuedStates::Before),
+            (false, true) => RequestedHead::Scalar(ValuedStates::After),
+            (true, true) => RequestedHead::Scalar(ValuedStates::All),
+        }
+    }
+}
+
+/// Whether two calls request the same outputs at the same temperature.
+pub fn same_head(a: &Forward, b: &Forward) -> bool {
+    a.temperature == b.temperature && requested(a) == requested(b)
+}
+
+/// The outputs that a call requests.
+fn requested(forward: &Forward) -> Vec<ForwardOutput> {
+    forward.outputs.iter().map(|(o, _)| *o).collect()
+}

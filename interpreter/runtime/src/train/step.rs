@@ -1,0 +1,81 @@
+//! One update of a model: the loss of a minibatch, its gradient and the optimizer step.
+
+use rlhf_kernels::cuda::nvtx;
+use rlhf_lang::graph::{Graph, Train};
+
+use super::NOT_FINITE;
+use super::drift::Drift;
+use super::loss::measure;
+use crate::expr::Env;
+use crate::fault::{Fault, Result};
+use crate::frame::Rollout;
+use crate::model::{AdamW, Model};
+
+/// The measurements of one update.
+#[derive(Clone, Debug)]
+pub struct Update {
+    /// The loss before the step.
+    pub loss: f64,
+    /// The global gradient norm before clipping.
+    pub grad_norm: f64,
+    /// Metrics in the order of the `train` block; none and NaN as NaN.
+    pub metrics: Vec<f64>,
+    /// The load-balancing loss of an MoE before the step, without its weight.
+    pub balance: Option<f64>,
+    /// The drift from sampling before the step, where a rollout is the model's own.
+    pub drift: Option<Drift>,
+    /// Model outputs at which the loss was differentiated, each counted as often as it was: the cost of the loss on the host.
+    pub differentiated: usize,
+}
+
+/// An optimizer with the settings of one step.
+pub struct OptimizerStep<'a> {
+    /// Moments and master weights.
+    pub optimizer: &'a mut AdamW,
+    /// Learning rate of this step.
+    pub lr: f64,
+    /// Largest global gradient norm.
+    pub clip_norm: Option<f64>,
+}
+
+/// Updates `model` on a minibatch: `env` holds its values, `rollouts` its rollouts by forward call. No micro-batch has more than
+/// `micro_tokens` tokens, unless one response with its prompt has.
+///
+/// The loss is the program's scalar over the minibatch. Autograd gives its gradient with respect to the model's outputs (`[tokens]`
+/// or `[responses]`), and the model's backward pass continues from there.
+pub fn update(
+    graph: &Graph,
+    train: &Train,
+    env: &mut Env,
+    rollouts: &[Rollout],
+    model: &mut Model,
+    step: OptimizerStep,
+    micro_tokens: usize,
+) -> Result<Update> {
+    let measured = measure(graph, train, env, rollouts, model, micro_tokens)?;
+    let grad_norm = step.take(model);
+    measured.with_norm(grad_norm, graph, train)
+}
+
+impl OptimizerStep<'_> {
+    /// Steps the optimizer, unless the gradient is not finite. Returns the gradient's norm.
+    pub(super) fn take(self, model: &mut Model) -> f64 {
+        let _range = nvtx::range("optimizer step");
+        self.optimizer.step(model, self.lr, self.clip_norm)
+    }
+}
+
+impl Update {
+    /// R401 for a norm that is not finite.
+    pub(super) fn with_norm(self, grad_norm: f64, graph: &Graph, train: &Train) -> Result<Update> {
+        if grad_norm.is_finite() {
+            return Ok(Update { grad_norm, ..self });
+        }
+        let message = format!(
+            "the gradient of `train {}` became {grad_norm}",
+            graph.model(train.model).name
+        );
+        Err(Fault::code(NOT_FINITE, message)
+            .help("a division by 0 or an `exp` of a large difference in the loss, or a learning rate that is too high, are the usual causes"))
+    }
+}
