@@ -1,1 +1,60 @@
-"""`python -m rlhf` starts the `rlhf` command. There is no Python interface."""
+"""Checks, plans and runs `.rlhf` programs through the JSON output of the `rlhf` executable; see docs/python.md.
+
+A program is a path or the name of a shipped algorithm. Further keywords set its params, as does `params`, which also
+takes names that are keywords of the function. `options` takes any flag of the command, as in `{"no_save": True}`.
+"""
+
+import json
+
+from ._command import NONE, Arguments, StrPath, arguments, capture
+from ._records import Diagnostic, Done, Error, Eval, Event, Iteration, Plan, Saved, failure, parse
+from ._run import Run
+from ._run_dir import RunDir, load_run
+
+__all__ = [
+    "Diagnostic", "Done", "Error", "Eval", "Event", "Iteration", "Plan", "Run", "RunDir", "Saved",
+    "check", "load_run", "plan", "resume", "run",
+]  # fmt: skip
+
+
+def check(
+    program: StrPath, /, *, params: Arguments = NONE, options: Arguments = NONE, **more: object
+) -> list[Diagnostic]:
+    """Returns a program's errors, warnings and hints. Raises `Error` only if it cannot be checked at all."""
+    ended = capture(arguments("check", {**options, "format": "json"}, program, dict(**params, **more)))
+    diagnostics = [parse(Diagnostic, json.loads(line)) for line in ended.stdout.splitlines()]
+    if ended.returncode != 0 and not (ended.returncode == 1 and diagnostics):
+        raise failure(diagnostics, ended.returncode, ended.stderr.decode(errors="replace"))
+    return diagnostics
+
+
+def plan(
+    program: StrPath, /, *, on: StrPath | None = None, layout: str | None = None,
+    params: Arguments = NONE, options: Arguments = NONE, **more: object,
+) -> Plan:  # fmt: skip
+    """Searches for the fastest plan on a cluster such as `"2x8:h100-80g"`, or estimates a given `layout`."""
+    flags = {"on": on, "layout": layout, **options, "json": True}
+    ended = capture(arguments("plan", flags, program, dict(**params, **more)))
+    answer = json.loads(ended.stdout or "{}")
+    diagnostics = [parse(Diagnostic, fields) for fields in answer.get("diagnostics", [])]
+    if ended.returncode != 0:
+        raise failure(diagnostics, ended.returncode, ended.stderr.decode(errors="replace"))
+    return parse(Plan, {**answer, "diagnostics": diagnostics})
+
+
+def run(
+    program: StrPath, /, *, out: StrPath | None = None, iterations: int | None = None, seed: int | None = None,
+    device: str | None = None, ranks: int | None = None, quiet: bool = False,
+    params: Arguments = NONE, options: Arguments = NONE, **more: object,
+) -> Run:  # fmt: skip
+    """Starts training and returns at once. Unless `quiet`, the command's table is copied to `sys.stderr`."""
+    flags = {"out": out, "iterations": iterations, "seed": seed, "device": device, "ranks": ranks, **options}
+    return Run(arguments("run", {**flags, "json": True}, program, dict(**params, **more)), out, quiet=quiet)
+
+
+def resume(
+    directory: StrPath, /, *, iterations: int | None = None, quiet: bool = False, options: Arguments = NONE
+) -> Run:
+    """Resumes a run from its last save. `iterations` counts from the beginning of the run."""
+    flags = {"resume": directory, "iterations": iterations, **options, "json": True}
+    return Run(arguments("run", flags), directory, quiet=quiet)

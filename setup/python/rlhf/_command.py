@@ -1,0 +1,74 @@
+"""The `rlhf` executable: its path, arguments and environment."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from importlib.metadata import distributions
+from pathlib import Path
+from types import MappingProxyType
+
+from ._records import Diagnostic, Error
+
+StrPath = str | os.PathLike[str]
+Arguments = Mapping[str, object]
+NONE: Arguments = MappingProxyType({})
+
+
+def executable() -> str:
+    """Finds `RLHF_EXECUTABLE`, else the `rlhf` of this package's checkout, else the one installed with it."""
+    named = os.environ.get("RLHF_EXECUTABLE")
+    if found := next(filter(shutil.which, [named] if named else _candidates()), None):
+        return found
+    advice = "correct or unset RLHF_EXECUTABLE" if named else "install rlhf-lang again"
+    raise Error([Diagnostic(f"the executable `{named or 'rlhf'}` is missing", help=advice)])
+
+
+def _candidates() -> Iterator[str]:
+    setup = Path(__file__).resolve().parent.parent.parent
+    if (setup / "common.sh").is_file():
+        yield str(setup.parent / "rlhf")
+    # The installer's record knows where scripts went: an environment, the user's folder, a prefix.
+    for wheel in distributions(name="rlhf-lang"):
+        yield from (str(file.locate()) for file in wheel.files or [] if file.name == "rlhf")
+
+
+def environment() -> dict[str, str]:
+    """Makes rewards run in this Python, with the folders it imports from, unless `RLHF_PYTHON` names another."""
+    if os.environ.get("RLHF_PYTHON"):
+        return dict(os.environ)
+    # The standard library and installed packages are left out: they would break a reward that starts another Python.
+    library = os.path.dirname(os.__file__)
+    own = [path for path in map(os.path.abspath, sys.path) if not path.startswith(library) and "-packages" not in path]
+    paths = [*filter(os.path.isdir, own), os.environ.get("PYTHONPATH", "")]
+    return {**os.environ, "RLHF_PYTHON": sys.executable, "PYTHONPATH": os.pathsep.join(filter(None, paths))}
+
+
+def arguments(verb: str, flags: Arguments, program: StrPath | None = None, params: Arguments = NONE) -> list[str]:
+    """Builds a command line. Flags and params that are `None` keep their defaults."""
+    words = [executable(), verb]
+    for name, value in flags.items():
+        flag = "--" + name.replace("_", "-")
+        if value is not None and value is not False:
+            values = value if isinstance(value, list | tuple) else [value]
+            words.append(flag if value is True else f"{flag}={','.join(map(_text, values))}")
+    if program is not None:
+        path = os.fspath(program)
+        # `lr=1.rlhf` alone would be read as a param.
+        words += ["--", os.path.join(".", path) if "=" in path else path]
+    return words + [f"{name}={_text(value)}" for name, value in params.items() if value is not None]
+
+
+def _text(value: object) -> str:
+    if hasattr(value, "tolist"):  # NumPy and PyTorch
+        value = value.tolist()
+    if isinstance(value, str | os.PathLike):
+        return os.fsdecode(value)
+    return json.dumps(value, ensure_ascii=False, default=os.fspath)
+
+
+def capture(words: list[str]) -> subprocess.CompletedProcess[bytes]:
+    """Runs a short command to its end."""
+    return subprocess.run(words, env=environment(), stdin=subprocess.DEVNULL, capture_output=True, check=False)

@@ -1,0 +1,125 @@
+"""A training run in progress: its process and its events."""
+
+import atexit
+import json
+import os
+import signal
+import sys
+import threading
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from queue import SimpleQueue
+from subprocess import DEVNULL, PIPE, Popen
+from typing import final
+
+from ._command import StrPath, environment
+from ._records import Diagnostic, Done, Eval, Event, Iteration, Saved, failure, parse
+from ._run_dir import RunDir, load_run
+
+EVENTS: dict[str, type[Event]] = {kind.__name__.lower(): kind for kind in (Iteration, Eval, Saved, Done, Diagnostic)}
+
+
+@final
+class Run:
+    """A run that trains in the background. Iterating yields its events; leaving the loop or a `with` stops it."""
+
+    def __init__(self, words: list[str], directory: StrPath | None, *, quiet: bool) -> None:
+        #: The run directory. Without `out` it is known from the first event of training.
+        self.dir = None if directory is None else Path(directory).absolute()
+        #: The warnings and errors so far.
+        self.diagnostics: list[Diagnostic] = []
+        self._events: SimpleQueue[Event | None] = SimpleQueue()
+        self._stderr: deque[str] = deque(maxlen=20)
+        self._ended = threading.Event()
+        self._owner, self._cwd, self._stopped, self._reported = os.getpid(), Path.cwd(), False, False
+        # In its own session it misses the terminal's Ctrl-C, which with ours would count as two and discard the save.
+        self._process = Popen(words, env=environment(), stdin=DEVNULL, stdout=PIPE, stderr=PIPE, start_new_session=True)
+        # The guard stops the run if this process dies without `atexit`, as a notebook's kernel does on a restart.
+        guard = f"read _ || kill -TERM -{self._process.pid}"
+        self._guard = Popen(guard, shell=True, stdin=PIPE, stdout=DEVNULL, stderr=DEVNULL, start_new_session=True)
+        self._echo = threading.Thread(target=self._read_stderr, kwargs={"quiet": quiet}, daemon=True)
+        self._echo.start()
+        threading.Thread(target=self._read_events, daemon=True).start()
+        atexit.register(self.stop)
+
+    def __iter__(self) -> Iterator[Event]:
+        try:
+            while (event := self._events.get()) is not None:
+                yield event
+            self._events.put(None)  # ends later loops too
+        finally:
+            self.stop()
+
+    def __enter__(self) -> "Run":
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.stop()
+
+    def wait(self) -> RunDir:
+        """Waits for the end of the run and opens its directory. Raises `Error` if it failed."""
+        deque(self, maxlen=0)
+        if self.dir is None or self._status_is_failure():
+            raise self._failure()
+        return load_run(self.dir)
+
+    def stop(self) -> None:
+        """Saves and ends the run, and waits for that; a KeyboardInterrupt meanwhile ends it without saving.
+
+        Raises `Error`, once, if the run failed or was stopped from outside.
+        """
+        if os.getpid() != self._owner:  # a forked child does not own the run
+            return
+        self._end(signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
+        atexit.unregister(self.stop)
+        if self._status_is_failure() and not self._reported:
+            self._reported = True
+            raise self._failure()
+
+    def _end(self, first: signal.Signals, *harder: signal.Signals) -> None:
+        try:
+            if self._process.returncode is None:
+                self._stopped = True
+                with suppress(ProcessLookupError):
+                    os.killpg(self._process.pid, first)
+            self._ended.wait()
+        except KeyboardInterrupt:
+            if harder:
+                self._end(*harder)
+            raise
+
+    def _status_is_failure(self) -> bool:
+        status = self._process.returncode
+        return status != 0 and not (self._stopped and (status == 130 or status < 0))
+
+    def _failure(self) -> Exception:
+        return failure(self.diagnostics, self._process.returncode, "".join(self._stderr))
+
+    def _read_events(self) -> None:
+        assert self._process.stdout
+        with self._process.stdout as lines:
+            for line in lines:
+                with suppress(ValueError, KeyError, TypeError):  # half a line, or an event of another version
+                    fields = json.loads(line)
+                    self.dir = self._cwd / fields["dir"] if "dir" in fields else self.dir
+                    event: Event = parse(EVENTS[fields["event"]], fields)
+                    if isinstance(event, Diagnostic):
+                        self.diagnostics.append(event)
+                    if fields.get("level") != "error":  # errors are raised instead
+                        self._events.put(event)
+        self._process.wait()
+        self._guard.communicate(b"\n")
+        self._echo.join(timeout=2)  # a tracker's daemon may keep the pipe open
+        self._ended.set()
+        self._events.put(None)
+
+    def _read_stderr(self, *, quiet: bool) -> None:
+        assert self._process.stderr
+        with self._process.stderr as lines:
+            for line in lines:
+                self._stderr.append(line.decode(errors="replace"))
+                if not quiet:
+                    with suppress(OSError, ValueError):  # a closed stream must not keep the pipe from draining
+                        print(self._stderr[-1], end="", file=sys.stderr, flush=True)

@@ -1,0 +1,70 @@
+"""The files of a run directory."""
+
+import json
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from ._command import StrPath
+from ._records import Diagnostic, Error
+
+Row = dict[str, Any]
+
+
+@dataclass(frozen=True)
+class RunDir:
+    """A run directory. Each property reads its files anew, so it follows a run in progress."""
+
+    dir: Path
+
+    @property
+    def manifest(self) -> Row:
+        """`manifest.json`: the program, `params`, `seed`, `versions` and, once the run has ended, its `outcome`."""
+        return dict(json.loads((self.dir / "manifest.json").read_bytes()))
+
+    @property
+    def metrics(self) -> list[Row]:
+        """A flat row per iteration: `iteration`, the logged metrics, `total_seconds`, `seconds/CALL` and so on."""
+        return self._reports("step")
+
+    @property
+    def evals(self) -> list[Row]:
+        """A flat row per evaluation, with columns as in `metrics`."""
+        return self._reports("eval")
+
+    @property
+    def samples(self) -> list[Row]:
+        """A row per logged response: `iteration`, `prompt`, `response`, `reward` and so on."""
+        return list(self._lines("samples.jsonl"))
+
+    @property
+    def checkpoints(self) -> dict[str, Path]:
+        """The saved models and adapters by name: `policy`, `checkpoint-best/policy`."""
+        configs = [*self.dir.glob("*/*config.json"), *self.dir.glob("checkpoint-*/*/*config.json")]
+        folders = {str(config.parent.relative_to(self.dir)): config.parent for config in sorted(configs)}
+        # A name with a dot is being written or replaced.
+        return {name: folder for name, folder in folders.items() if "." not in name}
+
+    def _reports(self, kind: str) -> list[Row]:
+        rows = {}  # of an iteration that was logged twice, the later line counts
+        for line in self._lines("metrics.jsonl"):
+            if line.pop("kind") == kind:
+                iteration, metrics = line.pop("iteration"), line.pop("metrics")
+                seconds = {f"seconds/{call}": time for call, time in line.pop("seconds").items()}
+                rows[iteration] = {"iteration": iteration, **metrics, **line, **seconds} | metrics
+        return [rows[iteration] for iteration in sorted(rows)]
+
+    def _lines(self, name: str) -> Iterator[Row]:
+        with suppress(FileNotFoundError), open(self.dir / name, "rb") as lines:
+            for line in lines:
+                with suppress(ValueError):  # a run that is writing, or was killed, leaves half a line
+                    yield json.loads(line)
+
+
+def load_run(directory: StrPath) -> RunDir:
+    """Opens the directory of a run, finished or not."""
+    if not Path(directory, "manifest.json").is_file():
+        raise Error([Diagnostic(f"`{directory}` has no manifest.json", help="name a run, such as runs/grpo-1")])
+    return RunDir(Path(directory).absolute())
