@@ -20,6 +20,7 @@ use clap::Parser;
 use rlhf_driver::ErrorKind;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::Sources;
+use serde_json::json;
 
 use args::{Cli, Command};
 use report::Format;
@@ -55,7 +56,19 @@ fn command() -> u8 {
         Command::Lsp => (Format::Human, command::lsp::lsp()),
     };
     let code = outcome.unwrap_or_else(|error| {
-        report::print(format, &error.sources, &error.diagnostics);
+        let (sources, diagnostics) = (&error.sources, &error.diagnostics);
+        report::print(format, sources, diagnostics);
+        match &cli.command {
+            Command::Run(args) if args.json => {
+                for d in diagnostics {
+                    output::object(&report::event(sources, d));
+                }
+            }
+            Command::Plan(args) if args.json => {
+                output::object(&json!({ "diagnostics": report::objects(sources, diagnostics) }));
+            }
+            _ => {}
+        }
         if error.kind == ErrorKind::Usage { 2 } else { 1 }
     });
     match output::failure() {

@@ -24,6 +24,7 @@ struct JsonPlan<'a> {
     runners_up: &'a [RunnerUp],
     /// [`Plan::optimality_gap`].
     left: Option<f64>,
+    diagnostics: serde_json::Value,
 }
 
 /// Searches for the fastest plan, or estimates a given one.
@@ -80,6 +81,7 @@ fn write(args: &PlanFor, plan: &Plan) -> Result<u8> {
             forecast: best,
             runners_up: &plan.runners_up,
             left: plan.optimality_gap,
+            diagnostics: report::objects(&plan.sources, &plan.diagnostics),
         };
         let text = serde_json::to_string_pretty(&answer)
             .map_err(|e| Error::failed(format!("the plan cannot be written: {e}"), "try again"))?;

@@ -45,6 +45,11 @@ pub fn object(sources: &Sources, d: &Diagnostic) -> Value {
     Value::Object(object)
 }
 
+/// A list of diagnostics, each as [`object`] gives it.
+pub fn objects(sources: &Sources, diagnostics: &[Diagnostic]) -> Value {
+    diagnostics.iter().map(|d| object(sources, d)).collect()
+}
+
 fn text(sources: &Sources, span: Span, text: &str) -> Value {
     let mut object = Map::new();
     place(sources, span, &mut object);

@@ -11,6 +11,7 @@ use rlhf_lang::source::Sources;
 
 pub use human::Style;
 use json::object;
+pub use json::objects;
 
 use crate::output;
 

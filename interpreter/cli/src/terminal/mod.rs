@@ -44,6 +44,8 @@ pub struct Terminal {
     mode: Mode,
     bar: ProgressBar,
     table: Option<Table>,
+    /// The run directory, from the launch of the ranks on; JSON events carry it.
+    dir: Option<String>,
     iterations: usize,
     /// Time at which the models were loaded, and the iterations finished since.
     start: Instant,
@@ -57,6 +59,7 @@ impl Terminal {
             mode,
             bar: ProgressBar::hidden(),
             table: None,
+            dir: None,
             iterations: 0,
             start: Instant::now(),
             finished: 0,
@@ -74,7 +77,12 @@ impl Terminal {
                 // Events that are not for scripts do not serialize.
                 event => serde_json::to_value(event).ok(),
             };
-            object.inspect(|object| BARS.suspend(|| output::object(object)));
+            if let Some(mut object) = object {
+                if let Some(dir) = &self.dir {
+                    object["dir"] = dir.as_str().into();
+                }
+                BARS.suspend(|| output::object(&object));
+            }
         }
         match event {
             Event::Note(line) => self.status(&line),
@@ -83,6 +91,7 @@ impl Terminal {
                 diagnostic,
                 sources,
             } => BARS.suspend(|| output::styled(&report::human(&sources, &diagnostic))),
+            Event::Launched { dir } => self.dir = Some(dir.display().to_string()),
             Event::Ready { iterations, done } => self.ready(iterations, done),
             Event::Progress { call, done, total } => {
                 let percent = (100 * done).checked_div(total).unwrap_or(0);
