@@ -53,18 +53,30 @@ eval every 2 over held {
 }
 """
 
-# Prints once it trains, and then goes on as its second argument says.
+# Prints a line once it trains, and then stays in the loop or exits, as its second argument says.
 CALLER = """\
 import sys, rlhf
-events = iter(rlhf.run("endless.rlhf", out=sys.argv[1], quiet=True, options={"threads": 1}))
-next(event for event in events if isinstance(event, rlhf.Iteration))
+run = rlhf.run("endless.rlhf", out=sys.argv[1], quiet=True, options={"threads": 1})
+if sys.argv[2] == "exit":
+    events = iter(run)
+    next(event for event in events if isinstance(event, rlhf.Iteration))
+    print("training")
+    sys.exit()
 try:
-    print("training", flush=True)
-    if sys.argv[2] == "loop":
-        for event in events:
-            pass
+    for event in run:
+        if isinstance(event, rlhf.Iteration) and event.iteration == 1:
+            print("training", flush=True)
 except KeyboardInterrupt:
     print(rlhf.load_run(sys.argv[1]).manifest["outcome"]["stopped"])
+"""
+
+# Holds the third iteration of the docs' example until the run is stopped, which draws its curves.
+GATE = """\
+import os, time
+def gate(t, trainer_state):
+    while trainer_state.global_step == 2 and not os.path.exists(CURVES):
+        time.sleep(0.05)
+    return 0.0
 """
 
 
@@ -117,16 +129,19 @@ class Training(Case):
 
     def test_the_example_of_the_docs_breaks_out_of_a_run_and_resumes_it(self) -> None:
         # The name of a shipped algorithm means the file in `algorithms/`, if there is one.
-        program = (ROOT / "algorithms/grpo.rlhf").read_text().replace("iterations: 30", "iterations: 12")
+        program = (ROOT / "algorithms/grpo.rlhf").read_text().replace("iterations: 30", "iterations: 4")
         program = re.sub("HuggingFaceTB/[^\"]*", "./model", program).replace("data/", "").replace("sums.held", "held")
         Path("algorithms").mkdir()
+        gate = 'reward gate(t: text) -> float = python("gate.py:gate", timeout: 60, otherwise: 0)\nmodel anchor'
+        program = program.replace("model anchor", gate).replace("relative(r, G)", "relative(r + gate(roll.text), G)")
         Path("algorithms/grpo.rlhf").write_text(program)
+        Path("algorithms/gate.py").write_text(GATE.replace("CURVES", repr(os.path.abspath("runs/first/curves.svg"))))
         example = (ROOT / "docs/python.md").read_text().split("```python\n")[1].split("```")[0]
         ran = subprocess.run([sys.executable, "-B", "-c", example], capture_output=True, text=True, check=False)
         self.assertEqual(ran.returncode, 0, ran.stderr)
         self.assertRegex(ran.stdout, r"(?s)^E013 .*policy\.loss")
         self.assertIn("stopped early", ran.stderr)
-        self.assertEqual([row["iteration"] for row in rlhf.load_run("runs/first").metrics], list(range(1, 13)))
+        self.assertEqual([row["iteration"] for row in rlhf.load_run("runs/first").metrics], [1, 2, 3, 4])
 
 
 class Errors(Case):
@@ -211,12 +226,14 @@ class Interrupts(Case):
     def test_ctrl_c_in_a_terminal_reaches_the_process_group(self) -> None:
         caller = self.caller("loop")
         os.killpg(caller.pid, signal.SIGINT)
+        self.assertEqual(caller.stdout.read(), "True\n")
         caller.wait()
         self.assert_saved_and_gone()
 
     def test_a_notebook_interrupts_the_kernel_alone(self) -> None:
         caller = self.caller("loop")
         caller.send_signal(signal.SIGINT)
+        self.assertEqual(caller.stdout.read(), "True\n")
         caller.wait()
         self.assert_saved_and_gone()
 
@@ -278,4 +295,6 @@ class Files(Case):
 
 
 if __name__ == "__main__":
+    # A shell's background jobs inherit an ignored SIGINT.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     unittest.main()
