@@ -14,6 +14,7 @@ use crate::fields::{Fields, short};
 use crate::files;
 use crate::layers::CustomBlock;
 use crate::names::{Ahead, MlpNames};
+use crate::quantization::Quantization;
 use crate::rope::{self, Rope, Ropes};
 use crate::routing;
 pub use crate::routing::Routing;
@@ -215,6 +216,7 @@ impl Config {
         let (family, head) = architecture::of_config(json)?;
         let fields = Fields(json);
         fields.refuse(family.off)?;
+        Quantization::from_json(json)?;
         let sizes = &family.sizes;
         let activation = activation(family, &fields)?;
         let hidden = fields.size(&sizes.hidden)?;

@@ -57,7 +57,7 @@ const LLAMA: Family = Family {
     tied: Otherwise::No,
     experts: None,
     extend: |_, _| Ok(()),
-    off: &["quantization_config"],
+    off: &[],
     names: &LLAMA_NAMES,
 };
 
