@@ -16,7 +16,7 @@ from transformers import AutoConfig, AutoModel, PretrainedConfig
 FAMILIES = [
     "llama", "mistral", "qwen2", "qwen3", "gemma", "gemma2", "phi3", "gpt2", "gpt_neox", "mixtral", "qwen3_moe",
     "gemma3_text", "smollm3", "ministral3", "gemma3", "qwen2_5_vl", "qwen3_vl", "seed_oss",
-    "qwen3_5_text", "qwen3_5_moe_text", "qwen3_5", "qwen3_5_moe", "olmo2", "olmo3", "granite",
+    "qwen3_5_text", "qwen3_5_moe_text", "qwen3_5", "qwen3_5_moe", "olmo2", "olmo3", "granite", "gpt_oss",
 ]
 DENSE_GRANITE = {"model_type": "granitemoehybrid", "num_local_experts": 0, "layer_types": ["attention"] * 32}
 SLIDING = {"use_sliding_window": True}

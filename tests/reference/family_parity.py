@@ -165,9 +165,16 @@ CONFIGS = {
         "granitemoehybrid", **GRANITE, layer_types=["attention"] * 2, num_local_experts=0, num_experts_per_tok=0,
         shared_intermediate_size=20, position_embedding_type="rope", mamba_n_heads=4, tie_word_embeddings=True,
     ),
+    # A low limit, so that the clamp of its SwiGLU shows.
+    "gpt-oss": of_type(
+        "gpt_oss", **GROUPED | dict(intermediate_size=12), head_dim=8, num_local_experts=4, num_experts_per_tok=2,
+        sliding_window=7, swiglu_limit=1.0, rope_parameters=YARN | dict(truncate=False),
+    ),
 }
 # Published checkpoints of these have the matrices of all experts stacked.
 STACKED = ["qwen3-5-moe-vision"]
+# Parameters whose gradient of the load-balancing loss is stored.
+BALANCED = ["gate.weight", "router.", "q_proj"]
 GROUP = 3
 TEMPERATURE = 0.7
 
@@ -262,7 +269,7 @@ def make(name, config, root):
         loss = balance(model, sequence)
         out["balance"] = loss.detach().reshape(1)
         loss.backward()
-        out |= {f"balance.{n}": g for n, g in gradients(model).items() if "gate.weight" in n or "q_proj" in n}
+        out |= {f"balance.{n}": g for n, g in gradients(model).items() if any(part in n for part in BALANCED)}
     save_file({n: t.contiguous() for n, t in out.items()}, folder / "expected.safetensors")
     rows = dict(sequence=sequence, prompts=prompts, group=GROUP, responses=responses)
     (folder / "rows.json").write_text(json.dumps(rows))

@@ -104,7 +104,7 @@ def logp(model, prompt=PROMPT):
 
 
 def routers(model):
-    return [module for name, module in model.named_modules() if name.endswith("mlp.gate")]
+    return [module for name, module in model.named_modules() if name.endswith(("mlp.gate", "mlp.router"))]
 
 
 def balance(model):

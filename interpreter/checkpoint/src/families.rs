@@ -3,6 +3,8 @@
 //! Defaults are those of the family's configuration class in transformers, since a `config.json` may
 //! leave out what equals them: `tests/reference/config_defaults.py` writes them down for the tests.
 
+mod gpt_oss;
+
 use crate::family::{
     Bias, EmbedScale, Encoding, ExpertFields, Family, Heads, Otherwise, QkNorm, QueryScale,
     Residual, Router, Scaling, SharedExpert, SigmoidRouter, Size, Sizes, Width, Windows,
@@ -520,4 +522,5 @@ pub static FAMILIES: &[Family] = &[
     OLMO3,
     GRANITE,
     GRANITE4,
+    gpt_oss::GPT_OSS,
 ];

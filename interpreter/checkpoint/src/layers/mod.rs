@@ -18,7 +18,7 @@ use crate::Config;
 use crate::config::Branches;
 use crate::shard::ModelShard;
 
-pub(crate) use builder::Builder;
+pub(crate) use builder::{Builder, Split};
 pub use ops::{
     ActivationOp, AttentionConfig, AttentionOp, DeltaOp, Function, LinearOp, MlpOp, MoeOp, NormOp,
     Op, Output,

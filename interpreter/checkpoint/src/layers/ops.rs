@@ -37,6 +37,11 @@ pub enum Output {
 pub enum Function {
     /// RMSNorm of the input's first columns, as many as its weight has.
     RmsNorm { eps: f64 },
+    /// Attention sinks. From attention's output and log-sum-exp, and a sink logit per head: the output of a softmax that has
+    /// the sink among its logits.
+    AttentionSinks,
+    /// gpt-oss's SwiGLU of interleaved gate and up features, (up + 1) · gate · σ(alpha · gate), both clamped to `limit`.
+    ClampedSwiGlu { alpha: f64, limit: f64 },
 }
 
 /// `x Wᵀ + b`. The weights and biases of experts are stacked along their rows.

@@ -31,4 +31,5 @@ pub const FAMILIES: &[&str] = &[
     "olmo3",
     "granite",
     "granite4",
+    "gpt-oss",
 ];

@@ -78,7 +78,7 @@ fn long_prompts_and_responses_are_packed_as_plain_sequences() -> Outcome {
 
 #[test]
 fn the_load_balancing_loss_and_its_gradient_equal_transformers() -> Outcome {
-    for name in ["mixtral", "qwen3-moe", "qwen3-5-moe"] {
+    for name in ["mixtral", "qwen3-moe", "qwen3-5-moe", "gpt-oss"] {
         let mut f = fixture(name)?;
         let routing = f.model.config.routing.as_mut().ok_or("has experts")?;
         routing.balance = 0.5;

@@ -41,8 +41,11 @@ fn gradients_of_every_weight_equal_autograds() -> Outcome {
         );
         let gradient = f.model.gradient().ok_or("there is a gradient")?;
         for parameter in &f.model.layout().parameters {
-            let expected = &f.expected[&format!("grad.{}", parameter.name)];
-            let off = relative(&parameter.stored(gradient), expected);
+            let expected = match parameter.stack.as_ref().filter(|stack| stack.is_required) {
+                Some(stack) => f.expected[&format!("grad.{}", stack.name)].get(stack.index as i64),
+                None => f.expected[&format!("grad.{}", parameter.name)].shallow_clone(),
+            };
+            let off = relative(&parameter.stored(gradient), &expected);
             assert!(off < 1e-4, "{name}: {} {off}", parameter.name);
         }
     }

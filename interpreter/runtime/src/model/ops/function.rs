@@ -15,6 +15,19 @@ fn apply(function: Function, inputs: &[Tensor], params: &[Tensor]) -> Tensor {
             let x = widened(&inputs[0].narrow(1, 0, params[0].size()[0]));
             &x * (x.square().mean_dim(1, true, x.kind()) + eps).rsqrt() * &params[0]
         }
+        Function::AttentionSinks => {
+            // The keys keep e^lse / (e^lse + e^sink) of the probability.
+            let kept = (&inputs[1] - &params[0]).sigmoid().unsqueeze(2);
+            (inputs[0].unflatten(1, [params[0].size()[0], -1]) * kept).flatten(1, 2)
+        }
+        Function::ClampedSwiGlu { alpha, limit } => {
+            let pairs = widened(&inputs[0]).unflatten(1, [-1, 2]);
+            let (gate, up) = (
+                pairs.select(2, 0).clamp_max(limit),
+                pairs.select(2, 1).clamp(-limit, limit),
+            );
+            (up + 1.0) * (&gate * alpha).sigmoid() * gate
+        }
     }
 }
 
