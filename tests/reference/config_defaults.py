@@ -16,7 +16,8 @@ from transformers import AutoConfig, AutoModel, PretrainedConfig
 FAMILIES = [
     "llama", "mistral", "qwen2", "qwen3", "gemma", "gemma2", "phi3", "gpt2", "gpt_neox", "mixtral", "qwen3_moe",
     "gemma3_text", "smollm3", "ministral3", "gemma3", "qwen2_5_vl", "qwen3_vl", "seed_oss",
-    "qwen3_5_text", "qwen3_5_moe_text", "qwen3_5", "qwen3_5_moe", "olmo2", "olmo3", "granite", "gpt_oss",
+    "qwen3_5_text", "qwen3_5_moe_text", "qwen3_5", "qwen3_5_moe", "olmo2", "olmo3", "granite", "gpt_oss", "deepseek_v3",
+    "glm4_moe_lite",
 ]
 DENSE_GRANITE = {"model_type": "granitemoehybrid", "num_local_experts": 0, "layer_types": ["attention"] * 32}
 SLIDING = {"use_sliding_window": True}
@@ -111,6 +112,9 @@ def values(whole: PretrainedConfig) -> dict[str, Any]:
         "ropes": [rope(config, layer) for layer in range(config.num_hidden_layers)],
         "experts": None,
     }
+    if hasattr(config, "kv_lora_rank"):
+        # MLA is expanded to heads of one width.
+        found["head_dim"] = max(config.qk_head_dim, config.v_head_dim)
     experts = either(config, "num_local_experts", "num_experts")
     if experts:
         found["experts"] = {

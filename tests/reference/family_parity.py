@@ -79,6 +79,7 @@ QWEN3_5_MOE = QWEN3_5 | MOE | dict(
 GRANITE = GROUPED | dict(
     embedding_multiplier=3.0, attention_multiplier=0.2, residual_multiplier=0.3, logits_scaling=1.7, rms_norm_eps=0.05
 )
+MLA = SMALL | MOE | dict(num_key_value_heads=4, n_routed_experts=8, kv_lora_rank=8, qk_rope_head_dim=4, qk_nope_head_dim=6)
 of_type = AutoConfig.for_model
 CONFIGS = {
     "llama-yarn": LlamaConfig(**GROUPED | dict(num_hidden_layers=1, head_dim=8), rope_parameters=YARN),
@@ -169,6 +170,15 @@ CONFIGS = {
     "gpt-oss": of_type(
         "gpt_oss", **GROUPED | dict(intermediate_size=12), head_dim=8, num_local_experts=4, num_experts_per_tok=2,
         sliding_window=7, swiglu_limit=1.0, rope_parameters=YARN | dict(truncate=False),
+    ),
+    "deepseek-v3": of_type(
+        "deepseek_v3", **MLA, q_lora_rank=10, v_head_dim=6, n_group=4, topk_group=2, first_k_dense_replace=1,
+        rope_parameters=YARN | dict(mscale=1.0, mscale_all_dim=0.8),
+    ),
+    # Queries without a latent, as in Moonlight, and values that are wider than keys.
+    "glm4-moe-lite": of_type(
+        "glm4_moe_lite", **MLA, q_lora_rank=None, v_head_dim=16, mlp_layer_types=["sparse", "dense"], rope_interleave=False,
+        attention_bias=True, n_shared_experts=2,
     ),
 }
 # Published checkpoints of these have the matrices of all experts stacked.

@@ -108,7 +108,7 @@ def routers(model):
 
 
 def balance(model):
-    """transformers' load-balancing loss. It has none for GLM: there it is DeepSeek-V3's, over all layers alike."""
+    """transformers' load-balancing loss. It has none for sigmoid routers: there it is DeepSeek-V3's, over all layers alike."""
     outputs = []
     hooks = [router.register_forward_hook(lambda _, __, output: outputs.append(output)) for router in routers(model)]
     model(torch.tensor([PROMPT + ANSWER]))
@@ -116,7 +116,7 @@ def balance(model):
         hook.remove()
     logits, _, chosen = (torch.cat(parts) for parts in zip(*outputs))
     experts = logits.shape[1]
-    if model.config.model_type != "glm4_moe":
+    if not hasattr(model.config, "n_group"):
         return load_balancing_loss_func((logits,), experts, chosen.shape[1])
     shares = logits.sigmoid() / logits.sigmoid().sum(-1, keepdim=True)
     return experts * (chosen.flatten().bincount(minlength=experts) / len(logits) * shares.mean(0)).sum()

@@ -3,6 +3,7 @@
 //! Defaults are those of the family's configuration class in transformers, since a `config.json` may
 //! leave out what equals them: `tests/reference/config_defaults.py` writes them down for the tests.
 
+mod deepseek;
 mod gpt_oss;
 
 use crate::family::{
@@ -523,4 +524,6 @@ pub static FAMILIES: &[Family] = &[
     GRANITE,
     GRANITE4,
     gpt_oss::GPT_OSS,
+    deepseek::DEEPSEEK_V3,
+    deepseek::GLM4_MOE_LITE,
 ];

@@ -32,4 +32,6 @@ pub const FAMILIES: &[&str] = &[
     "granite",
     "granite4",
     "gpt-oss",
+    "deepseek-v3",
+    "glm4-moe-lite",
 ];

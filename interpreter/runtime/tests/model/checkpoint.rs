@@ -76,7 +76,7 @@ fn what_config_json_asks_for_and_is_not_there_is_said() -> Outcome {
         (
             "LlamaForCausalLM",
             "MambaForCausalLM",
-            "`DIR/config.json`: architecture `MambaForCausalLM` is not supported [supported: GPT2, GPTNeoX, Gemma, ",
+            "`DIR/config.json`: architecture `MambaForCausalLM` is not supported [supported: DeepseekV3, GPT2, GPTNeoX, Gemma, ",
         ),
         (
             "\"silu\"",

@@ -28,6 +28,44 @@ fn apply(function: Function, inputs: &[Tensor], params: &[Tensor]) -> Tensor {
             );
             (up + 1.0) * (&gate * alpha).sigmoid() * gate
         }
+        Function::LatentHeads {
+            heads,
+            nope,
+            rope,
+            dim,
+            is_interleaved,
+        } => {
+            let [heads, nope, rope, dim] = [heads, nope, rope, dim].map(|n| n as i64);
+            let [q, kv] = [0, 1].map(|i| inputs[i].unflatten(1, [heads, -1]));
+            let shared_key = inputs[2].slice(1, -rope, None, 1).unsqueeze(1);
+            // RoPE here rotates element i with element i + rope / 2, so interleaved pairs are reordered.
+            let [q_rope, k_rope] = [q.slice(2, nope, None, 1), shared_key].map(|x| {
+                if is_interleaved {
+                    x.unflatten(2, [-1, 2]).transpose(2, 3).flatten(2, 3)
+                } else {
+                    x
+                }
+            });
+            let parts = [
+                Tensor::cat(&[q_rope, q.narrow(2, 0, nope)], 2),
+                Tensor::cat(
+                    &[k_rope.expand([-1, heads, -1], false), kv.narrow(2, 0, nope)],
+                    2,
+                ),
+                kv.slice(2, nope, None, 1),
+            ];
+            Tensor::cat(
+                &parts.map(|part| {
+                    part.constant_pad_nd([0, dim - part.size()[2]])
+                        .flatten(1, 2)
+                }),
+                1,
+            )
+        }
+        Function::TruncateHeads { dim, kept } => {
+            let heads = inputs[0].unflatten(1, [-1, dim as i64]);
+            heads.narrow(2, 0, kept as i64).flatten(1, 2)
+        }
     }
 }
 

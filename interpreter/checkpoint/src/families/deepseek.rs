@@ -1,0 +1,252 @@
+//! Families with multi-head latent attention (MLA; DeepSeek-AI, 2024, arXiv:2405.04434): DeepSeek-V3, whose class Kimi K2 and
+//! Moonlight use too, and GLM-4.7-Flash.
+
+use std::sync::Arc;
+
+use serde_json::Value;
+
+use super::{GLM4_MOE, LLAMA, size};
+use crate::config::Positions;
+use crate::family::{
+    Bias, Encoding, ExpertFields, Family, Heads, Otherwise, QkNorm, Router, SharedExpert,
+    SigmoidRouter, Sizes, Width,
+};
+use crate::fields::{Fields, short};
+use crate::layers::{
+    Builder, CustomBlock, DescribeBlock, Function, INPUT, Init, Op, Output, Replication, ValueId,
+};
+use crate::{Config, Error, Result, rope};
+
+const EXPERTS: ExpertFields = ExpertFields {
+    experts: size(&["n_routed_experts", "num_local_experts"], 256),
+    chosen: 8,
+    width: Some(size(&["moe_intermediate_size"], 2048)),
+    normalised: Bias::Config("norm_topk_prob", Otherwise::Yes),
+    router: Router::Sigmoid(SigmoidRouter {
+        groups: 8,
+        kept: 4,
+        factor: 2.5,
+        dense_layers: 3,
+    }),
+    shared: SharedExpert::Count(size(&["n_shared_experts"], 1)),
+};
+
+pub(super) const DEEPSEEK_V3: Family = Family {
+    architecture: "DeepseekV3ForCausalLM",
+    model_type: "deepseek_v3",
+    sizes: Sizes {
+        vocab: size(&["vocab_size"], 129_280),
+        hidden: size(&["hidden_size"], 7168),
+        intermediate: Width::Own(size(&["intermediate_size"], 18_432)),
+        layers: size(&["num_hidden_layers"], 61),
+        heads: size(&["num_attention_heads"], 128),
+        positions: size(&["max_position_embeddings"], 4096),
+    },
+    // `LatentAttention::read` replaces these.
+    heads: Heads::Grouped {
+        shared: None,
+        width: Some(64),
+    },
+    o_bias: LLAMA.o_bias,
+    qk_norm: (Bias::Never, QkNorm::Head),
+    eps: LLAMA.eps,
+    encoding: Encoding::Rotary,
+    experts: Some(EXPERTS),
+    extend: |config, fields| LatentAttention::read(config, fields, [1536, 128, 128]),
+    ..GLM4_MOE
+};
+
+pub(super) const GLM4_MOE_LITE: Family = Family {
+    architecture: "Glm4MoeLiteForCausalLM",
+    model_type: "glm4_moe_lite",
+    sizes: Sizes {
+        vocab: size(&["vocab_size"], 154_880),
+        hidden: size(&["hidden_size"], 2048),
+        intermediate: Width::Own(size(&["intermediate_size"], 10_240)),
+        layers: size(&["num_hidden_layers"], 47),
+        heads: size(&["num_attention_heads"], 20),
+        positions: size(&["max_position_embeddings"], 202_752),
+    },
+    eps: GLM4_MOE.eps,
+    experts: Some(ExpertFields {
+        experts: size(EXPERTS.experts.names, 64),
+        chosen: 4,
+        width: Some(size(&["moe_intermediate_size"], 1536)),
+        router: Router::Sigmoid(SigmoidRouter {
+            groups: 1,
+            kept: 1,
+            factor: 1.8,
+            dense_layers: 1,
+        }),
+        ..EXPERTS
+    }),
+    extend: |config, fields| {
+        read_mlp_layer_types(config, fields)?;
+        LatentAttention::read(config, fields, [768, 192, 256])
+    },
+    ..DEEPSEEK_V3
+};
+
+/// transformers gives the norms of the latents this ε, whatever `rms_norm_eps` says.
+const LATENT_EPS: f64 = 1e-6;
+
+/// MLA with its latents expanded to ordinary heads, which the KV cache then holds. Keys and values are padded to one width.
+#[derive(Clone, Copy, Debug)]
+struct LatentAttention {
+    /// Width of the queries' latent; none where queries are projected directly.
+    q_rank: Option<usize>,
+    /// Width of the latent of keys and values.
+    kv_rank: usize,
+    /// Elements of a query or key without RoPE.
+    nope: usize,
+    /// Elements of a query or key with RoPE. All heads share this part of the key.
+    rope: usize,
+    /// Width of a value.
+    value: usize,
+    /// Whether RoPE rotates adjacent elements, instead of the two halves.
+    is_interleaved: bool,
+}
+
+impl LatentAttention {
+    /// `defaults` are those of `q_lora_rank`, `qk_nope_head_dim` and `v_head_dim`.
+    fn read(config: &mut Config, fields: &Fields, defaults: [usize; 3]) -> Result<()> {
+        let count =
+            |key: &str, default: usize| fields.count(key).map(|count| count.unwrap_or(default));
+        let mla = LatentAttention {
+            // Null is not absent.
+            q_rank: fields
+                .count("q_lora_rank")?
+                .or((!fields.names("q_lora_rank")).then_some(defaults[0])),
+            kv_rank: count("kv_lora_rank", 512)?,
+            nope: count("qk_nope_head_dim", defaults[1])?,
+            rope: count("qk_rope_head_dim", 64)?,
+            value: count("v_head_dim", defaults[2])?,
+            is_interleaved: fields.is("rope_interleave", Otherwise::Yes)?,
+        };
+        config.kv_heads = config.heads;
+        // FlashAttention takes multiples of 8.
+        config.head_dim = (mla.nope + mla.rope).max(mla.value).next_multiple_of(8);
+        config.encoding = Positions::Rotary(rope::by_layer(
+            fields,
+            config.family,
+            &config.windows,
+            mla.rope,
+            config.positions,
+        )?);
+        config.query_scale = yarn_scale(fields)?.powi(2) / ((mla.nope + mla.rope) as f64).sqrt();
+        config.mixer = Some(CustomBlock(Arc::new(mla)));
+        Ok(())
+    }
+
+    /// A replicated projection of the block's input to `width` features, and the RMSNorm of the first `rank` of them.
+    fn latent(
+        b: &mut Builder,
+        [projection, norm]: [&str; 2],
+        width: usize,
+        rank: usize,
+    ) -> (ValueId, ValueId) {
+        let rows = [b.replicated(width, Replication::Partial)];
+        let projected = b.project(INPUT, &[(projection, &rows)], b.config.qkv_bias);
+        let weight = b.vector(
+            norm,
+            b.replicated(rank, Replication::Partial),
+            Init::Constant(1.0),
+        );
+        let norm = Op::Function(Function::RmsNorm { eps: LATENT_EPS }, vec![weight]);
+        (projected, b.op(norm, &[projected], rank))
+    }
+}
+
+impl DescribeBlock for LatentAttention {
+    fn describe(&self, b: &mut Builder) -> Output {
+        let (
+            heads,
+            LatentAttention {
+                nope, rope, value, ..
+            },
+        ) = (b.config.heads, *self);
+        let (x, q_proj) = match self.q_rank {
+            Some(rank) => {
+                let names = ["self_attn.q_a_proj", "self_attn.q_a_layernorm.weight"];
+                (Self::latent(b, names, rank, rank).1, "self_attn.q_b_proj")
+            }
+            None => (INPUT, "self_attn.q_proj"),
+        };
+        let q = b.project(x, &[(q_proj, &[b.sharded(heads, nope + rope)])], false);
+        let names = [
+            "self_attn.kv_a_proj_with_mqa",
+            "self_attn.kv_a_layernorm.weight",
+        ];
+        let (compressed, latent) = Self::latent(b, names, self.kv_rank + rope, self.kv_rank);
+        let kv = b.project(
+            latent,
+            &[("self_attn.kv_b_proj", &[b.sharded(heads, nope + value)])],
+            false,
+        );
+
+        let attention = b.attention();
+        let (local, dim) = (attention.shape.heads, attention.shape.dim);
+        let expand = Function::LatentHeads {
+            heads: local,
+            nope,
+            rope,
+            dim,
+            is_interleaved: self.is_interleaved,
+        };
+        let qkv = b.op(
+            Op::Function(expand, vec![]),
+            &[q, kv, compressed],
+            attention.shape.qkv(),
+        );
+        let out = b.op(Op::Attention(attention), &[qkv], attention.shape.queries());
+        if value < dim {
+            b.op(
+                Op::Function(Function::TruncateHeads { dim, kept: value }, vec![]),
+                &[out],
+                local * value,
+            );
+        }
+        b.project_out(value)
+    }
+}
+
+/// YaRN's attention temperature by `mscale_all_dim`, which multiplies queries and keys alike.
+fn yarn_scale(fields: &Fields) -> Result<f64> {
+    let options = fields
+        .first(&["rope_scaling", "rope_parameters"])
+        .and_then(|key| fields.get(key));
+    let options = Fields(options.unwrap_or(&Value::Null));
+    let is_scaled = options
+        .text("rope_type")?
+        .or(options.text("type")?)
+        .is_some_and(|kind| kind != "default");
+    let factor = options
+        .positive("factor")?
+        .filter(|_| is_scaled)
+        .map_or(1.0, |factor| factor.max(1.0));
+    Ok(0.1 * options.number("mscale_all_dim")?.unwrap_or(0.0) * factor.ln() + 1.0)
+}
+
+/// Reads which layers are MoE layers from `mlp_layer_types`; by default all but the first.
+fn read_mlp_layer_types(config: &mut Config, fields: &Fields) -> Result<()> {
+    let (key, layers) = ("mlp_layer_types", config.layers);
+    let is_moe = match fields.list(key)? {
+        None => (0..layers).map(|layer| layer > 0).collect(),
+        Some(types)
+            if types.len() == layers
+                && types.iter().all(|kind| kind == "dense" || kind == "sparse") =>
+        {
+            types.iter().map(|kind| kind == "sparse").collect()
+        }
+        Some(_) => {
+            let given = short(&fields.0[key]);
+            return Err(Error::new(format!(
+                "`{key}` should have \"dense\" or \"sparse\" for each of {layers} layers; it is {given}"
+            )));
+        }
+    };
+    if let Some(routing) = &mut config.routing {
+        routing.layers = is_moe;
+    }
+    Ok(())
+}
