@@ -41,9 +41,12 @@ FAMILIES = {
     "qwen3-moe": Family(max_tp=2, layers=2, experts=5),
     "qwen3-5": Family(max_tp=2, layers=4),
     "qwen3-5-moe": Family(max_tp=2, layers=2, experts=4),
+    "gpt-oss": Family(max_tp=4, layers=2, experts=4),
+    "deepseek-v3": Family(max_tp=4, layers=2, experts=8),
+    "glm4-moe-lite": Family(max_tp=4, layers=2, experts=8),
 }
 DEFAULT_FAMILY = "llama-tied-gqa"
-BALANCE_LOSS_FAMILIES = ["mixtral", "qwen3-moe", "qwen3-5-moe"]
+BALANCE_LOSS_FAMILIES = ["mixtral", "qwen3-moe", "qwen3-5-moe", "gpt-oss"]
 DELTA_FAMILIES = ["qwen3-5", "qwen3-5-moe"]
 # GPT-2 learns its positions, and the fixture has 128.
 LONG_CONTEXT_FAMILIES = [name for name in FAMILIES if name != "gpt2"]
@@ -195,7 +198,7 @@ def consistent(drawn: Features) -> Features:
     if not FAMILIES[features["family"]].experts:
         drop("balance_loss")
     elif get("balance_loss") and get("family") not in BALANCE_LOSS_FAMILIES:
-        # GLM's config.json has no key for it.
+        # The config.json of a sigmoid router has no key for it.
         features["balance_loss"] = "option"
     if not get("lora"):
         drop("from_adapter")

@@ -7,11 +7,11 @@ from cases import Case, draw_case
 from features import BALANCE_LOSS_FAMILIES, DELTA_FAMILIES, FEATURES, SCENARIO_PERIOD, SCENARIOS, scenario
 from plans import ALL_CALLS, DEGREES, SETTINGS
 
-FIXED_SEEDS = [229, 434, 1056, 1390, 1713, 1863, 2436, 3579, 4342, 4668, 5064, 5075, 5214, 5375, 5885]
+FIXED_SEEDS = [63, 293, 408, 874, 1892, 1895, 2378, 2398, 3105, 3458, 3579, 3932, 4390, 4480, 4611]
 
 # The fixed seeds need only some values of these: there are more families than seeds, and `ep: 4` takes four ranks.
 REQUIRED_VALUES: dict[str, list[object]] = {
-    "family": [*BALANCE_LOSS_FAMILIES, *DELTA_FAMILIES, "llama-tied-gqa", "gemma2", "gpt2", "glm4-moe", "granite4"],
+    "family": [*BALANCE_LOSS_FAMILIES, *DELTA_FAMILIES, "llama-tied-gqa", "gemma2", "gpt2", "glm4-moe", "granite4", "deepseek-v3"],
     "teacher": ["qwen3-5"],
     "ep": [2],
 }

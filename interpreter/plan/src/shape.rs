@@ -437,6 +437,18 @@ mod tests {
                 ),
                 30_532_122_624,
             ),
+            (
+                serde_json::json!({ "model_type": "gpt_oss" }),
+                116_829_156_672,
+            ),
+            (
+                serde_json::json!({ "model_type": "deepseek_v3" }),
+                671_026_404_352,
+            ),
+            (
+                serde_json::json!({ "model_type": "glm4_moe_lite" }),
+                29_943_390_976,
+            ),
         ];
         for (config, count) in cases {
             let shape = ModelShape::from_config(&config).map(|s| s.parameters());

@@ -39,7 +39,7 @@ fn has_gpus(test: &str, count: &str) -> bool {
 }
 
 /// One checkpoint for each way in which decoders differ.
-const MODELS: [&str; 15] = [
+const MODELS: [&str; 18] = [
     "llama-untied-biases",
     "qwen2",
     "qwen3",
@@ -55,6 +55,9 @@ const MODELS: [&str; 15] = [
     "olmo2",
     "granite",
     "mixtral",
+    "gpt-oss",
+    "deepseek-v3",
+    "glm4-moe-lite",
 ];
 
 /// A model of the fixture's shape with random weights and a head size that GPU kernels support.

@@ -12,7 +12,7 @@ use rlhf_runtime::model::{AdamW, Dtype, LivePass, Model, ModelPart};
 use tch::{Device, Kind, Tensor};
 
 /// One checkpoint for each way in which families differ under sharding.
-const FAMILIES: [&str; 16] = [
+const FAMILIES: [&str; 19] = [
     "llama-tied-gqa",
     "llama-untied-biases",
     "qwen3",
@@ -29,6 +29,9 @@ const FAMILIES: [&str; 16] = [
     "glm4-moe",
     "olmo3",
     "granite4",
+    "gpt-oss",
+    "deepseek-v3",
+    "glm4-moe-lite",
 ];
 
 fn folder(name: &str) -> PathBuf {

@@ -14,7 +14,7 @@ use super::*;
 const LAYOUTS: [&str; 5] = ["t2", "t4e2", "p2", "p3", "t2p2"];
 
 /// A checkpoint of every family, and of every way in which a layer can be made.
-const FAMILIES: [&str; 19] = [
+const FAMILIES: [&str; 22] = [
     "llama-tied-gqa",
     "llama-untied-biases",
     "qwen2",
@@ -34,6 +34,9 @@ const FAMILIES: [&str; 19] = [
     "qwen3-5",
     "qwen3-5-moe",
     "glm4-moe",
+    "gpt-oss",
+    "deepseek-v3",
+    "glm4-moe-lite",
 ];
 
 /// One libtorch thread per rank: OpenMP threads spin-wait, which takes CPU time from other ranks.
