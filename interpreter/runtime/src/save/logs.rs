@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::untrusted;
-use rlhf_plan::job::{MetricsLine, Report};
+use rlhf_plan::job::{METRICS, MetricsLine, Report, SAMPLES};
 use rlhf_text::Message;
 use rustix::fs::{FlockOperation, flock};
 use serde::Serialize;
@@ -77,12 +77,12 @@ impl RunLogs {
             path: out.join(name),
             unwritten: String::new(),
         };
-        let metrics = log("metrics.jsonl");
+        let metrics = log(METRICS);
         // A run on given responses has no samples, but every run has metrics.
         untrusted::append(&metrics.path).map_err(|e| cannot_write(&metrics.path, &e))?;
         Ok(RunLogs {
             metrics,
-            samples: log("samples.jsonl"),
+            samples: log(SAMPLES),
             _lock: lock,
         })
     }
