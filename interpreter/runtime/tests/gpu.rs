@@ -20,7 +20,8 @@ use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_runtime::batch::TokenBatch;
 use rlhf_runtime::device::first;
 use rlhf_runtime::generate::{
-    CacheSize, Generated, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo, generate,
+    CacheSize, Generated, GenerationRequest, MAX_ROWS, SampleKey, Sampling, TokenizerInfo,
+    generate, slow_path,
 };
 use rlhf_runtime::model::{AdamW, Dtype, HeadKind, LivePass, Model, ModelPart, WeightInit};
 use tch::{Device, Kind, Tensor};
@@ -290,6 +291,55 @@ fn sample(model: &Model, sampling: &Sampling) -> Result<Generated, rlhf_runtime:
         },
     };
     generate(model, ending, &request, &mut |_| true)
+}
+
+#[test]
+fn a_slow_path_of_decoding_is_named() -> Outcome {
+    if !has_gpu("a_slow_path_of_decoding_is_named") {
+        return Ok(());
+    }
+    let why = |name, device, dim| {
+        let model = model_with(name, Dtype::F32, on(device), &[("head_dim", dim)]);
+        model.map(|model| slow_path(&model).unwrap_or("fast"))
+    };
+    assert_eq!(
+        [why("qwen3", GPU, 8)?, why("gpt-oss", Device::Cpu, 8)?],
+        ["fast"; 2]
+    );
+    assert!(why("qwen3", GPU, 264)?.contains("no KV cache"));
+    assert!(why("gpt-oss", GPU, 8)?.contains("no CUDA graph"));
+    Ok(())
+}
+
+#[test]
+fn attention_sinks_have_their_gradient_under_flash_attention() -> Outcome {
+    if !has_gpu("attention_sinks_have_their_gradient_under_flash_attention") {
+        return Ok(());
+    }
+    // With all experts selected, rounding cannot change the routing.
+    let gradient = |device| -> Result<Tensor, Box<dyn std::error::Error>> {
+        let mut model = model_with(
+            "gpt-oss",
+            Dtype::Bf16,
+            on(device),
+            &[("num_experts_per_tok", 4)],
+        )?;
+        let [_, all, _] = step(&mut model, &rows())?;
+        let of_attention = model
+            .layout()
+            .parameters
+            .iter()
+            .filter(|p| p.name.contains("self_attn"));
+        Ok(Tensor::cat(
+            &of_attention
+                .map(|p| p.slot.view(&all).view(-1))
+                .collect::<Vec<_>>(),
+            0,
+        ))
+    };
+    let off = relative(&gradient(GPU)?, &gradient(Device::Cpu)?);
+    assert!(off < 0.05, "{off}");
+    Ok(())
 }
 
 #[test]

@@ -260,6 +260,20 @@ pub fn generate_episodes(
     decode(model, ending, request, Some(environment), poll, &|_| {})
 }
 
+/// The reason why a model on a GPU decodes on a slow path, if it does.
+pub fn slow_path(model: &Model) -> Option<&'static str> {
+    if model.device() == Device::Cpu || model.dtype() == Dtype::F64 {
+        None
+    } else if !model.has_cuda_decoder() {
+        Some(
+            "decoding has no KV cache: on GPUs it needs heads of at most 256 elements, a multiple of 4",
+        )
+    } else {
+        (!model.has_cuda_graph())
+            .then_some("decoding has no CUDA graph: the model has an MoE or an op without a kernel")
+    }
+}
+
 fn decode(
     model: &Model,
     ending: TokenizerInfo,

@@ -53,8 +53,12 @@ impl<'a> LocalSampler<'a> {
     /// Frees the rank's gradients first, for the KV cache.
     pub fn new(setup: &Setup, id: NodeId, copies: &'a mut WeightCopies) -> Result<Self> {
         copies.free_gradients();
+        let model = copies.model(id)?;
+        if let Some(why) = generate::slow_path(model).filter(|_| model.groups.all.place() == 0) {
+            setup.warn_once_on_rank(why.into(), Fault::new(why));
+        }
         Ok(LocalSampler {
-            model: copies.model(id)?,
+            model,
             max_rows: setup.layout(id).decode.unwrap_or(generate::MAX_ROWS),
         })
     }
