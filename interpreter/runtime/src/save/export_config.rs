@@ -35,6 +35,10 @@ pub fn describe(
         // Multi-token prediction layers are not saved.
         entries.insert(key.into(), 0.into());
     }
+    if whole.within.is_none() {
+        // Kimi K2 has DeepSeek-V3's class under a `model_type` that only its own Python files define.
+        entries.insert("model_type".into(), whole.family.model_type.into());
+    }
     if let Some(Value::Object(decoder)) = entries.get_mut("text_config") {
         update(decoder);
     }
