@@ -342,6 +342,13 @@ fn the_language_knows_no_files_clock_environment_or_terminal() {
 }
 
 #[test]
+fn executors_know_no_model_family() {
+    let words = ["family", "families", "names::", "model_type"];
+    let found = breaking("interpreter/runtime/src/model/executors", &words);
+    assert!(found.is_empty(), "{found:#?}");
+}
+
+#[test]
 fn the_runtime_sees_graphs_and_never_syntax() {
     let found = breaking(
         "interpreter/runtime/src",
