@@ -87,8 +87,18 @@ fn trains_alike(fixture: &str, options: &str, layout: &str) -> Scene {
 }
 
 #[test]
-fn an_fp8_moe_trains_in_bf16_under_tp_and_zero_3() {
-    trains_alike("qwen3-moe", "dtype: bf16", "d2t2z3");
+fn deepseek_v3_in_fp8_trains_in_bf16_under_tp_and_zero_3() {
+    trains_alike("deepseek-v3", "dtype: bf16", "d2t2z3");
+}
+
+#[test]
+fn gpt_oss_in_mxfp4_trains_in_bf16_under_tp_and_zero_3() {
+    trains_alike("gpt-oss", "dtype: bf16", "d2t2z3");
+}
+
+#[test]
+fn gpt_oss_in_mxfp4_is_the_base_of_qlora() {
+    trains_alike("gpt-oss", "dtype: f32, lora: { rank: 2, bits: 4 }", "d1");
 }
 
 #[test]

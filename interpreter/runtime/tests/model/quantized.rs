@@ -7,7 +7,13 @@ use rlhf_runtime::model::{Dtype, Model, fingerprint};
 use super::checkpoint::{copied, edit_config, refusal};
 use super::{Outcome, folder};
 
-const MODELS: [&str; 3] = ["qwen3-moe", "mistral", "gemma3-vision"];
+const MODELS: [&str; 5] = [
+    "qwen3-moe",
+    "mistral",
+    "gemma3-vision",
+    "deepseek-v3",
+    "gpt-oss",
+];
 const FP8: &str = "quantized/qwen3-moe/quantized";
 const SCALES: &str = "model-00002-of-00002.safetensors";
 
