@@ -53,12 +53,8 @@ impl TokenBatch {
         let (mut env_tokens, mut all) = (self.env_tokens(response).iter().peekable(), vec![]);
         for (at, token) in self.responses[response].iter().enumerate() {
             let others = env_tokens.next_if(|reply| reply.before == at);
-            all.extend(
-                others
-                    .iter()
-                    .flat_map(|reply| &reply.tokens)
-                    .map(|token| (*token, false)),
-            );
+            let others = others.iter().flat_map(|reply| &reply.tokens);
+            all.extend(others.map(|token| (*token, false)));
             all.push((*token, true));
         }
         all

@@ -53,14 +53,8 @@ impl Episode {
                 .env_tokens
                 .get(turn)
                 .map_or(tokens, |reply| reply.before);
-            (
-                turn,
-                if at + 1 == end {
-                    self.rewards[turn]
-                } else {
-                    0.0
-                },
-            )
+            let is_last = at + 1 == end;
+            (turn, if is_last { self.rewards[turn] } else { 0.0 })
         })
     }
 }

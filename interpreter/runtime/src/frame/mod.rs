@@ -96,20 +96,14 @@ impl Frame {
         let Some(rows) = self.rows.get(&origin) else {
             return Ok(vec![]);
         };
-        Ok(self
-            .env
-            .shapes
-            .positions(axis, origin)?
-            .into_iter()
-            .map(|r| rows[r])
-            .collect())
+        let positions = self.env.shapes.positions(axis, origin)?;
+        Ok(positions.into_iter().map(|r| rows[r]).collect())
     }
 
     /// The row of the data set that each prompt of a rollout comes from.
     pub fn prompt_rows(&self, graph: &Graph, rollout: RolloutId) -> Result<Vec<usize>> {
         let declared = graph.rollout(rollout);
         let shapes = &self.env.shapes;
-
         let beside = declared.over.map_or(Ok(1), |a| shapes.length(a))?;
         let rows = self.data_rows(graph, declared.rows)?.into_iter();
         Ok(rows.flat_map(|r| std::iter::repeat_n(r, beside)).collect())

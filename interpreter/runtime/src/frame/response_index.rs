@@ -45,32 +45,32 @@ impl ResponseIndex {
     }
 
     /// Scatters an output of these responses into zeros of the larger batch's size.
-    pub fn scatter(&self, output: ForwardOutput, numbers: &Tensor) -> Result<Tensor> {
+    pub fn scatter(&self, output: ForwardOutput, tensor: &Tensor) -> Result<Tensor> {
         let (at, count) = if per_token(output) {
             (&self.tokens, self.all_tokens)
         } else {
             (&self.responses, self.all_responses)
         };
         let kind = if output == ForwardOutput::Distribution {
-            numbers.kind()
+            tensor.kind()
         } else {
             Kind::Double
         };
         let zeros = Tensor::f_zeros(
-            [&[count], &numbers.size()[1..]].concat(),
-            (kind, numbers.device()),
+            [&[count], &tensor.size()[1..]].concat(),
+            (kind, tensor.device()),
         )?;
-        Ok(zeros.f_index_copy(0, at, &numbers.f_to_kind(kind)?)?)
+        Ok(zeros.f_index_copy(0, at, &tensor.f_to_kind(kind)?)?)
     }
 
     /// Gathers these responses' part of an output of the larger batch.
-    pub fn gather(&self, output: ForwardOutput, numbers: &Tensor) -> Result<Tensor> {
+    pub fn gather(&self, output: ForwardOutput, tensor: &Tensor) -> Result<Tensor> {
         let at = if per_token(output) {
             &self.tokens
         } else {
             &self.responses
         };
-        Ok(numbers.f_index_select(0, at)?)
+        Ok(tensor.f_index_select(0, at)?)
     }
 }
 

@@ -108,19 +108,10 @@ impl<'a> Schedule<'a> {
             {
                 let rows =
                     Tensor::f_from_slice(&rows.iter().map(|row| *row as i64).collect::<Vec<_>>())?;
-                for (id, all) in self
-                    .position
-                    .states
-                    .iter()
-                    .filter(|(id, _)| graph.states[id.0 as usize].per == Some(data))
-                {
-                    states.insert(
-                        *id,
-                        Value {
-                            axes: vec![axis],
-                            data: all.data.take(&rows)?,
-                        },
-                    );
+                let is_own = |id: &StateId| graph.states[id.0 as usize].per == Some(data);
+                for (id, all) in self.position.states.iter().filter(|(id, _)| is_own(id)) {
+                    let (axes, data) = (vec![axis], all.data.take(&rows)?);
+                    states.insert(*id, Value { axes, data });
                 }
             }
         }
@@ -210,19 +201,12 @@ impl<'a> Schedule<'a> {
 
     fn batch_at(&self, data: DataId, axis: AxisId, cursor: usize) -> Result<Vec<usize>> {
         let graph = self.setup.graph;
-        let (rows, batch) = (
-            self.setup.tables[data.0 as usize].rows(),
-            graph.most(axis).unwrap_or(1),
-        );
+        let rows = self.setup.tables[data.0 as usize].rows();
+        let batch = graph.most(axis).unwrap_or(1);
         let (read, batches) = (cursor / batch, data::batches(rows, batch).max(1));
-        data::batch_rows(
-            self.order(data),
-            (read / batches) as u64,
-            rows,
-            batch,
-            read % batches,
-        )
-        .map_err(|f| f.at(graph.data[data.0 as usize].path_span))
+        let epoch = (read / batches) as u64;
+        data::batch_rows(self.order(data), epoch, rows, batch, read % batches)
+            .map_err(|f| f.at(graph.data[data.0 as usize].path_span))
     }
 
     /// A batch of the next rows that meet a condition, and how many were read for it.
@@ -233,10 +217,8 @@ impl<'a> Schedule<'a> {
         cursor: usize,
     ) -> Result<(Vec<usize>, usize)> {
         let graph = self.setup.graph;
-        let (all, batch) = (
-            self.setup.tables[data.0 as usize].rows(),
-            graph.most(axis).unwrap_or(1),
-        );
+        let all = self.setup.tables[data.0 as usize].rows();
+        let batch = graph.most(axis).unwrap_or(1);
         let (mut taken, mut read) = (vec![], 0);
         // The rest of this epoch and the next one show every row.
         for (epoch, first) in [(cursor / all, cursor % all), (cursor / all + 1, 0)] {
@@ -272,12 +254,8 @@ impl<'a> Schedule<'a> {
 
     /// The order of a data set's rows. Each data set of the step has its own.
     fn order(&self, data: DataId) -> Order {
-        let earlier = self
-            .setup
-            .graph
-            .loads(Scope::Step)
-            .take_while(|(own, ..)| *own != data)
-            .count();
+        let loads = self.setup.graph.loads(Scope::Step);
+        let earlier = loads.take_while(|(own, ..)| *own != data).count();
         match self.setup.graph.order {
             RowOrder::Shuffled => Order::Seeded(self.setup.job.seed ^ (earlier as u64) << 48),
             RowOrder::Data => Order::Data,

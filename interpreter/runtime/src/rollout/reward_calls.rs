@@ -63,14 +63,10 @@ impl RewardCalls {
 pub fn result(reward: &Reward, scored: &Scored, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     let scores = &scored.values;
     match reward.result {
-        Elem::Text => Ok(Value::from_text(
-            axes.to_vec(),
-            scored
-                .texts
-                .iter()
-                .map(|text| Some(text.as_str().into()))
-                .collect(),
-        )),
+        Elem::Text => {
+            let texts = scored.texts.iter().map(|text| Some(text.as_str().into()));
+            Ok(Value::from_text(axes.to_vec(), texts.collect()))
+        }
         Elem::Bool => {
             let flags: Vec<bool> = scores.iter().map(|x| *x != 0.0).collect();
             Value::from_bool(axes.to_vec(), &flags, shapes)

@@ -127,26 +127,25 @@ impl Directory {
 
     /// Writes one of its files into `dir`, given the parts of all holders. Tensors that are not finite are refused.
     pub fn write_file(&self, file: usize, dir: &Path, parts: &[WritablePart]) -> Result<()> {
-        let finite = |numbers: &dyn Fn() -> Tensor| export::finite(&self.name, numbers());
+        let finite = |fetch: &dyn Fn() -> Tensor| export::finite(&self.name, fetch());
         let mut by_tensor: HashMap<&str, Vec<_>> = HashMap::new();
-        for (info, numbers) in parts {
+        for (info, fetch) in parts {
             by_tensor
                 .entry(&info.tensor)
                 .or_default()
-                .push((info.rectangle.clone(), numbers));
+                .push((info.rectangle.clone(), fetch));
         }
         let whole = |tensor: &str, shape: &[i64]| {
             let parts = by_tensor.get(tensor).map_or(&[][..], Vec::as_slice);
-            let whole = Rectangle::whole(shape).assemble(parts, |numbers, _| finite(numbers))?;
+            let whole = Rectangle::whole(shape).assemble(parts, |fetch, _| finite(fetch))?;
             whole.ok_or_else(|| Fault::new(format!("the ranks do not hold all of `{tensor}`")))
         };
         match &self.content {
             DirectoryKind::State(_) if parts.is_empty() => Ok(()),
             DirectoryKind::State(_) => {
-                let tensors = parts.iter().map(|(info, numbers)| {
-                    let tensor = LazyTensor::fallible(info.kind, &info.rectangle.shape(), || {
-                        finite(numbers)
-                    });
+                let tensors = parts.iter().map(|(info, fetch)| {
+                    let tensor =
+                        LazyTensor::fallible(info.kind, &info.rectangle.shape(), || finite(fetch));
                     (info.rectangle.label(&info.tensor), tensor)
                 });
                 write_tensors(dir, &shard_name(file), tensors.collect())

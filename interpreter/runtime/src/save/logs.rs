@@ -136,10 +136,8 @@ impl Log {
             if written.is_err() {
                 // The part of a line that a full disk took would become one with the next.
                 let taken = file.metadata()?.len().saturating_sub(before) as usize;
-                whole = self
-                    .unwritten
-                    .bytes()
-                    .take(taken)
+                let mut bytes = self.unwritten.bytes().take(taken);
+                whole = bytes
                     .rposition(|byte| byte == b'\n')
                     .map_or(0, |end| end + 1);
                 file.set_len(before + whole as u64)?;

@@ -248,7 +248,7 @@ impl<'a> Saver<'a> {
         }
         let (writers, rank) = (self.writers.clone(), self.setup.rank);
         if snapshot.bytes() > self.setup.job.snapshot_memory {
-            let fetch = |index: usize| snapshot.numbers[index]();
+            let fetch = |index: usize| snapshot.fetchers[index]();
             let written = write_in_mid_run(&writers, rank, &snapshot.save, &fetch);
             drop(snapshot);
             self.record_end(iteration, state, start.elapsed(), written);
@@ -329,12 +329,12 @@ fn write_in_mid_run(
     writers: &Writers,
     rank: usize,
     save: &Save,
-    numbers: FetchPart,
+    fetch: FetchPart,
 ) -> (bool, Duration) {
     let start = Instant::now();
     let saved =
         roll_call(writers, RollCallAnswer::MidRun, |_| None).and_then(|decision| match decision {
-            Decision::Save => writers.write(save, numbers).map(|()| true),
+            Decision::Save => writers.write(save, fetch).map(|()| true),
             Decision::Again | Decision::End(_) => Ok(false),
         });
     // The main thread reports a lost rank.

@@ -246,8 +246,8 @@ impl Saver<'_> {
         let copy = self.setup.program.copy(id);
         let name = &self.setup.graph.model(copy.model).name;
         let whole = self.setup.model_shape(copy.model);
-        let fill = |model: &Model, of: &str, buffer, numbers: &Tensor| {
-            stored.fill((model, &whole), (name, of), buffer, numbers)
+        let fill = |model: &Model, of: &str, buffer, tensor: &Tensor| {
+            stored.fill((model, &whole), (name, of), buffer, tensor)
         };
         let LocalCopy {
             model,
@@ -266,10 +266,10 @@ impl Saver<'_> {
         } else if let Some(optimizer) = optimizer {
             let steps = self.resumed.updates.updates.get(name);
             let steps = steps.ok_or_else(|| self.lacking(name))?;
-            optimizer.resume(model, *steps, |model, buffer, numbers| match buffer {
-                Buffer::FirstMoment => fill(model, MOMENTS[0], buffer, numbers),
-                Buffer::SecondMoment => fill(model, MOMENTS[1], buffer, numbers),
-                _ => fill(model, WEIGHTS, buffer, numbers),
+            optimizer.resume(model, *steps, |model, buffer, tensor| match buffer {
+                Buffer::FirstMoment => fill(model, MOMENTS[0], buffer, tensor),
+                Buffer::SecondMoment => fill(model, MOMENTS[1], buffer, tensor),
+                _ => fill(model, WEIGHTS, buffer, tensor),
             })?;
         } else if let Some(average) = average {
             let weights = average.exact().unwrap_or(model.flat());

@@ -96,12 +96,8 @@ impl Retention {
     /// once it has reached them.
     fn prune(&self, iteration: usize) -> Result<()> {
         let numbered = fs::read_dir(&self.out)?.flatten().filter_map(|entry| {
-            let number: usize = entry
-                .file_name()
-                .to_str()?
-                .strip_prefix(KEPT)?
-                .parse()
-                .ok()?;
+            let name = entry.file_name();
+            let number: usize = name.to_str()?.strip_prefix(KEPT)?.parse().ok()?;
             (number <= iteration).then(|| (number, entry.path()))
         });
         let mut kept: Vec<(usize, PathBuf)> = numbered.collect();

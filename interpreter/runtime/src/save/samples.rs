@@ -23,16 +23,12 @@ pub fn write(graph: &Graph, frame: &Frame, logs: &mut RunLogs) -> Result<()> {
         };
         let prompts = frame.prompt_texts(graph, *prompt, *rollout)?;
         let rows = frame.prompt_rows(graph, *rollout)?;
-        let per_row = sampled.texts.len()
-            / frame
-                .env
-                .shapes
-                .length(graph.rollout(*rollout).rows)?
-                .max(1);
+        let batch = frame.env.shapes.length(graph.rollout(*rollout).rows)?;
+        let per_row = sampled.texts.len() / batch.max(1);
         let group = sampled.texts.len() / rows.len().max(1);
         let reward = needs::reward(graph, *rollout);
         let rewards = reward.and_then(|value| frame.env.values.get(&value));
-        let rewards = rewards.map(Value::numbers).transpose()?;
+        let rewards = rewards.map_or(Ok(vec![]), Value::numbers)?;
         for (r, text) in sampled.texts.iter().enumerate().take(LOGGED_SAMPLES) {
             let episode = sampled.episodes.get(r);
             logs.sample(&Sample {
@@ -46,11 +42,7 @@ pub fn write(graph: &Graph, frame: &Frame, logs: &mut RunLogs) -> Result<()> {
                 ),
                 response: text,
                 finished: sampled.finished[r],
-                reward: rewards
-                    .as_ref()
-                    .and_then(|all| all.get(r))
-                    .copied()
-                    .filter(|x| x.is_finite()),
+                reward: rewards.get(r).copied().filter(|x| x.is_finite()),
                 turns: episode.map(|episode| EpisodeRecord {
                     messages: &episode.messages,
                     turn_rewards: &episode.rewards,

@@ -27,7 +27,7 @@ use crate::setup::continuation;
 pub struct Snapshot<'m> {
     pub save: Save,
     /// Fetches the tensor of a part, by the part's index.
-    pub numbers: Vec<Box<dyn Fn() -> Tensor + 'm>>,
+    pub fetchers: Vec<Box<dyn Fn() -> Tensor + 'm>>,
 }
 
 /// The state of training at the end of an iteration, which a save reads.
@@ -52,17 +52,17 @@ impl<'m> Snapshot<'m> {
 
     /// The save with a copy of its tensors on the host, so that the models may change.
     pub fn copied(self) -> (Save, Vec<Tensor>) {
-        let copy = |numbers: Tensor| {
+        let copy = |values: Tensor| {
             rlhf_base::progress::advance();
-            numbers.to_device_(Device::Cpu, numbers.kind(), false, true)
+            values.to_device_(Device::Cpu, values.kind(), false, true)
         };
-        let copies = self.numbers.iter().map(|fetch| copy(fetch())).collect();
+        let copies = self.fetchers.iter().map(|fetch| copy(fetch())).collect();
         (self.save, copies)
     }
 
     /// Writes the save from the live models, on all ranks together.
     pub fn write(&self, writers: &Writers) -> Result<()> {
-        writers.write(&self.save, &|index| self.numbers[index]())
+        writers.write(&self.save, &|index| self.fetchers[index]())
     }
 
     /// Adds parts of one dtype, under the names that `name` gives their tensors.
@@ -73,13 +73,13 @@ impl<'m> Snapshot<'m> {
         name: impl Fn(&str) -> String,
     ) -> Vec<(PartInfo, usize)> {
         let info = |part: OwnedPart<'m>| {
-            self.numbers.push(part.numbers);
+            self.fetchers.push(part.numbers);
             let info = PartInfo {
                 tensor: name(part.tensor),
                 rectangle: part.rectangle,
                 kind,
             };
-            (info, self.numbers.len() - 1)
+            (info, self.fetchers.len() - 1)
         };
         parts.into_iter().map(info).collect()
     }
@@ -106,7 +106,7 @@ impl Saver<'_> {
         };
         let mut snapshot = Snapshot {
             save,
-            numbers: vec![],
+            fetchers: vec![],
         };
         for model in models {
             self.add_model(&mut snapshot, copies, *model, replicas)?;
@@ -172,8 +172,8 @@ impl Saver<'_> {
             let Ok(local) = copies.get(copy) else {
                 continue;
             };
-            let (exact, numbers) = local.exact_buffer();
-            buffers.push((model, local, WEIGHTS, exact, numbers));
+            let (exact, values) = local.exact_buffer();
+            buffers.push((model, local, WEIGHTS, exact, values));
             if let Some([first, second]) = local.optimizer.as_ref().map(|o| o.moments()) {
                 buffers.extend([
                     (model, local, MOMENTS[0], Buffer::FirstMoment, first),
@@ -189,10 +189,10 @@ impl Saver<'_> {
             }
         }
         let mut parts = vec![];
-        for (model, local, stored, buffer, numbers) in buffers {
+        for (model, local, stored, buffer, values) in buffers {
             let name = |tensor: &str| tensor_name(&graph.model(model).name, stored, tensor);
-            let owned = local.model.owned_parts(buffer, &numbers);
-            parts.extend(snapshot.add_parts(owned, numbers.kind(), name));
+            let owned = local.model.owned_parts(buffer, &values);
+            parts.extend(snapshot.add_parts(owned, values.kind(), name));
         }
         for (node, parcel) in &training.rollouts {
             let vectors = parcel.iter().flatten().enumerate();

@@ -57,12 +57,8 @@ impl SaveTimer {
     }
 
     pub fn saved(&mut self, cost: SaveCost, now: Instant) {
-        self.next = Some(
-            now + self
-                .min_interval
-                .max(cost.blocked * PER_BLOCKED)
-                .max(cost.writing * PER_WRITING),
-        );
+        let earned = (cost.blocked * PER_BLOCKED).max(cost.writing * PER_WRITING);
+        self.next = Some(now + self.min_interval.max(earned));
     }
 }
 

@@ -53,15 +53,12 @@ pub type FetchPart<'a> = &'a dyn Fn(usize) -> Tensor;
 impl Writers {
     /// Connects all ranks, and finds those that see the run directory of rank 0.
     pub fn connect(job: &Job, world: &dyn World) -> Result<Writers> {
+        let (now, pid) = (std::time::SystemTime::now(), std::process::id());
         let mut writers = Writers {
             group: world.for_checkpoints()?,
             out: PathBuf::from(&job.out),
             can_write: vec![true],
-            token: philox::hash(&format!(
-                "{:?} {}",
-                std::time::SystemTime::now(),
-                std::process::id()
-            )),
+            token: philox::hash(&format!("{now:?} {pid}")),
             saves: AtomicUsize::new(0),
             retention: Arc::new(Mutex::new(Retention::new(job))),
         };
@@ -105,9 +102,9 @@ impl Writers {
     }
 
     /// Writes a save, on all ranks together. Every directory is tried; the first failure is returned on every rank.
-    pub fn write(&self, save: &Save, numbers: FetchPart) -> Result<()> {
+    pub fn write(&self, save: &Save, fetch: FetchPart) -> Result<()> {
         let staging = self.staging(1 + self.saves.fetch_add(1, Ordering::SeqCst));
-        let written = guarded(|| self.write_directories(save, &staging, numbers));
+        let written = guarded(|| self.write_directories(save, &staging, fetch));
         if self.group.place() == 0 {
             // The next start removes what stays.
             let _ = std::fs::remove_dir_all(&staging);
@@ -122,7 +119,7 @@ impl Writers {
         &self,
         save: &Save,
         staging: &Path,
-        numbers: FetchPart,
+        fetch: FetchPart,
     ) -> Result<Option<Fault>> {
         let mut messages = self.messages();
         let (mut failure, mut models) = (None, vec![]);
@@ -131,7 +128,7 @@ impl Writers {
         let model_count = save.directories.iter().filter(is_model).count();
         for directory in &save.directories {
             let dir = staging.join(&directory.name);
-            let written = self.write_files(directory, &dir, numbers, &mut messages)?;
+            let written = self.write_files(directory, &dir, fetch, &mut messages)?;
             let Some(receipts) = self.gather(&mut messages, directory.receipt(written))? else {
                 continue;
             };
@@ -149,10 +146,8 @@ impl Writers {
                     if models.len() < model_count {
                         return Ok(());
                     }
-                    let mut retention = self
-                        .retention
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner);
+                    let retention = self.retention.lock();
+                    let mut retention = retention.unwrap_or_else(PoisonError::into_inner);
                     retention.saved(save.iteration, save.score.clone(), &models)
                 });
             failure = failure.or(published.err());
@@ -166,17 +161,16 @@ impl Writers {
         &self,
         directory: &Directory,
         dir: &Path,
-        numbers: FetchPart,
+        fetch: FetchPart,
         messages: &mut Messages,
     ) -> Result<Result<()>> {
         let (rank, files) = (self.group.place(), directory.files(&self.can_write));
         let own = directory.parts_by_file(rank, files.len());
         let mut written = Ok(());
-        for (file, parts) in files
-            .iter()
-            .zip(&own)
-            .filter(|(file, _)| file.holders.contains(&rank) && file.writer != rank)
-        {
+        for (file, parts) in files.iter().zip(&own) {
+            if !file.holders.contains(&rank) || file.writer == rank {
+                continue;
+            }
             let labels: Vec<String> = parts
                 .iter()
                 .map(|(info, _)| info.rectangle.label(&info.tensor))
@@ -184,17 +178,13 @@ impl Writers {
             send(messages, &labels, file.writer)?;
             for (_, index) in parts {
                 // A part that cannot be made, for want of memory say, is an empty parcel: the ranks stay in step.
-                let part = guarded(|| Ok(numbers(*index).to_device(Device::Cpu)));
+                let part = guarded(|| Ok(fetch(*index).to_device(Device::Cpu)));
                 let parcel = Vec::from_iter(part.as_ref().ok().map(Tensor::shallow_clone));
                 messages.send(Topic::Checkpoint, &parcel, file.writer)?;
                 written = written.and(part.map(drop));
             }
         }
-        for (number, file) in files
-            .iter()
-            .enumerate()
-            .filter(|(_, file)| file.writer == rank)
-        {
+        for (number, file) in (0..).zip(&files).filter(|(_, f)| f.writer == rank) {
             let mut parts: Vec<WritablePart> = vec![];
             for holder in file.holders.clone() {
                 if holder != rank {
@@ -202,7 +192,7 @@ impl Writers {
                     continue;
                 }
                 for (info, index) in &own[number] {
-                    parts.push((info.clone(), Box::new(|| numbers(*index))));
+                    parts.push((info.clone(), Box::new(|| fetch(*index))));
                 }
             }
             written = written.and_then(|()| guarded(|| directory.write_file(number, dir, &parts)));
@@ -262,11 +252,10 @@ fn send<T: Serialize>(messages: &Messages, value: &T, to: usize) -> Result<()> {
 }
 
 fn receive<T: DeserializeOwned>(messages: &mut Messages, from: usize) -> Result<T> {
-    let json = messages
-        .receive(Topic::Checkpoint, from)?
+    let json = messages.receive(Topic::Checkpoint, from)?.pop();
+    unpack_json(&json.ok_or_else(out_of_step)?)?
         .pop()
-        .ok_or_else(out_of_step)?;
-    unpack_json(&json)?.pop().ok_or_else(out_of_step)
+        .ok_or_else(out_of_step)
 }
 
 /// The parts that one holder has of a file.
@@ -275,14 +264,14 @@ fn receive_parts(messages: &mut Messages, from: usize) -> Result<Vec<WritablePar
     let mut parts: Vec<WritablePart> = vec![];
     for label in &labels {
         let (tensor, rectangle) = Rectangle::parse(label).ok_or_else(out_of_step)?;
-        if let Some(numbers) = messages.receive(Topic::Checkpoint, from)?.pop() {
-            let numbers = numbers.f_view(rectangle.shape())?;
+        if let Some(part) = messages.receive(Topic::Checkpoint, from)?.pop() {
+            let part = part.f_view(rectangle.shape())?;
             let info = PartInfo {
                 tensor: tensor.into(),
                 rectangle,
-                kind: numbers.kind(),
+                kind: part.kind(),
             };
-            parts.push((info, Box::new(move || numbers.shallow_clone())));
+            parts.push((info, Box::new(move || part.shallow_clone())));
         }
         progress::advance();
     }

@@ -23,9 +23,9 @@ pub fn forward(
     setup.check_readable(forward, rows)?;
     let batching = Batching::scoring(model, &setup.layout(id), rows);
     let split = ReplicaBatch::new(rows, forward, &model.groups, batching)?;
-    let numbers = merged_forward::score(&split, model, forward)?;
+    let computed = merged_forward::score(&split, model, forward)?;
     for (output, id) in &forward.outputs {
-        let Some(numbers) = numbers.get(*output) else {
+        let Some(tensor) = computed.get(*output) else {
             continue;
         };
         if *output == ForwardOutput::Distribution {
@@ -39,10 +39,10 @@ pub fn forward(
             frame.env.insert_distributions(
                 graph,
                 *id,
-                Distributions::new(numbers, &head, &model.config, forward),
+                Distributions::new(tensor, &head, &model.config, forward),
             )?;
         } else {
-            let value = outputs::value(graph, *id, numbers, &frame.env.shapes)?;
+            let value = outputs::value(graph, *id, tensor, &frame.env.shapes)?;
             frame.env.values.insert(*id, value);
         }
     }

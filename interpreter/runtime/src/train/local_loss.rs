@@ -90,13 +90,13 @@ impl<'a> LocalLoss<'a> {
         }
         let (mut live, mut leaves) = (HashMap::new(), vec![]);
         for piece in pieces {
-            let places = self.places(piece, &window, members.as_deref())?;
+            let subset = self.subset(piece, &window, members.as_deref())?;
             let mut own = vec![];
             for (output, id) in &self.train.forwards[piece.forward].outputs {
                 let Some(outputs) = piece.outputs.get(*output) else {
                     continue;
                 };
-                let leaf = places
+                let leaf = subset
                     .scatter(*output, outputs)?
                     .to_kind(Kind::Double)
                     .set_requires_grad(true);
@@ -104,15 +104,15 @@ impl<'a> LocalLoss<'a> {
                 live.insert(*id, outputs::value(self.graph, *id, &leaf, &terms.shapes)?);
                 own.push((*output, leaf));
             }
-            leaves.push((piece.forward, places, own));
+            leaves.push((piece.forward, subset, own));
         }
         let forwards: Vec<usize> = pieces.iter().map(|piece| piece.forward).collect();
         terms.backward(self.graph, &forwards, live)?;
         self.latest = Some(window);
         let mut gradients = vec![];
-        for (forward, places, own) in leaves {
+        for (forward, subset, own) in leaves {
             for (output, leaf) in own.iter().filter(|(_, leaf)| leaf.grad().defined()) {
-                gradients.push((forward, *output, places.gather(*output, &leaf.grad())?));
+                gradients.push((forward, *output, subset.gather(*output, &leaf.grad())?));
             }
         }
         Ok(gradients)
@@ -131,24 +131,14 @@ impl<'a> LocalLoss<'a> {
     /// The responses of a piece among all of the minibatch.
     fn responses(&self, piece: &OutputSlice) -> Vec<usize> {
         let needed = &self.needed[piece.forward];
-        piece
-            .responses
-            .iter()
-            .map(|r| needed.response(*r))
-            .collect()
+        Vec::from_iter(piece.responses.iter().map(|r| needed.response(*r)))
     }
 
     /// The rows that a piece touches.
     fn row_window(&mut self, piece: &OutputSlice) -> Result<RowWindow> {
-        let (axis, per_row) = (
-            self.graph.origin(self.rollout(piece).rows),
-            self.per_row(piece),
-        );
-        let rows = distinct(
-            self.responses(piece)
-                .into_iter()
-                .map(|r| self.origins[piece.forward][r / per_row]),
-        );
+        let axis = self.graph.origin(self.rollout(piece).rows);
+        let (per_row, origins) = (self.per_row(piece), &self.origins[piece.forward]);
+        let rows = distinct(self.responses(piece).iter().map(|r| origins[r / per_row]));
         match self.latest.take() {
             Some(latest) if latest.axis == axis && latest.rows == rows => Ok(latest),
             _ => Ok(RowWindow {
@@ -180,7 +170,7 @@ impl<'a> LocalLoss<'a> {
     }
 
     /// The index of a piece's responses in a window that has these `members` of each row, or all.
-    fn places(
+    fn subset(
         &self,
         piece: &OutputSlice,
         window: &RowWindow,

@@ -33,12 +33,8 @@ pub fn measure(
     micro_tokens: usize,
 ) -> Result<Update> {
     let needed = needed_rows::by_forward(graph, train, env, rollouts)?;
-    let mut passes = merged_forward::merge(
-        &train.forwards,
-        &needed,
-        &model.groups,
-        Batching::training(model, micro_tokens),
-    )?;
+    let batching = Batching::training(model, micro_tokens);
+    let mut passes = merged_forward::merge(&train.forwards, &needed, &model.groups, batching)?;
     let mut loss = Loss {
         graph,
         train,
@@ -82,12 +78,8 @@ impl Loss<'_> {
         let has_prompt_per_row = |pass: usize| {
             let prompts =
                 [&self.rollouts[pass].rows, &self.needed[pass].rows].map(|rows| rows.prompts.len());
-            rows(pass) == rows(0)
-                && self
-                    .env
-                    .shapes
-                    .length(rows(0))
-                    .is_ok_and(|count| prompts == [count; 2])
+            let count = self.env.shapes.length(rows(0));
+            rows(pass) == rows(0) && count.is_ok_and(|count| prompts == [count; 2])
         };
         match (Coupling::of(self.graph, self.train), passes) {
             // All ranks evaluate such a loss together.
@@ -101,10 +93,8 @@ impl Loss<'_> {
     }
 
     fn reads_vocabulary(&self) -> bool {
-        self.train
-            .forwards
-            .iter()
-            .any(|f| outputs::distribution(f).is_some())
+        let mut forwards = self.train.forwards.iter();
+        forwards.any(|f| outputs::distribution(f).is_some())
     }
 
     /// Runs every micro-batch forward and backward once, and evaluates the loss itself when all are done.
@@ -113,18 +103,10 @@ impl Loss<'_> {
         passes: &mut [MergedForward],
         model: &mut Model,
     ) -> Result<Update> {
-        let mut local = LocalLoss::new(
-            self.graph,
-            self.train,
-            self.env,
-            self.rollouts,
-            &self.needed,
-        )?;
-        let balance = merged_forward::backward(
-            passes,
-            model,
-            GradSource::Own(&mut |pieces| local.gradients(pieces)),
-        )?;
+        let (graph, train) = (self.graph, self.train);
+        let mut local = LocalLoss::new(graph, train, self.env, self.rollouts, &self.needed)?;
+        let source = GradSource::Own(&mut |pieces| local.gradients(pieces));
+        let balance = merged_forward::backward(passes, model, source)?;
         let differentiated = local.evaluated;
         let mut outputs = vec![];
         for pass in passes {
@@ -186,14 +168,12 @@ impl Loss<'_> {
         let mut leaves = vec![];
         for (index, outputs) in outputs {
             for (output, value) in &self.train.forwards[*index].outputs {
-                let Some(outputs) = outputs
-                    .get(*output)
-                    .filter(|_| *output != ForwardOutput::Distribution)
-                else {
+                let is_leaf = *output != ForwardOutput::Distribution;
+                let Some(tensor) = outputs.get(*output).filter(|_| is_leaf) else {
                     continue;
                 };
                 let leaf = self.needed[*index]
-                    .scatter(*output, &outputs.detach())?
+                    .scatter(*output, &tensor.detach())?
                     .to_kind(Kind::Double)
                     .set_requires_grad(true);
                 let shaped = outputs::value(self.graph, *value, &leaf, &self.env.shapes)?;
@@ -224,17 +204,13 @@ impl Loss<'_> {
 
     /// The measurements of the update; an error for a loss that is not finite.
     fn update(&self, loss: &Tensor, outputs: &ForwardOutputs) -> Result<Update> {
-        let metrics = self
-            .train
-            .metrics
-            .iter()
-            .map(|m| expr::eval(self.graph, m.expr, self.env)?.as_f64());
+        let (graph, train, env) = (self.graph, self.train, &*self.env);
+        let metrics = train.metrics.iter();
+        let metrics = metrics.map(|m| expr::eval(graph, m.expr, env)?.as_f64());
         let metrics = tch::no_grad(|| metrics.collect::<Result<Vec<f64>>>())?;
         let loss = loss.double_value(&[]);
         if !loss.is_finite() {
-            return Err(non_finite::not_finite(
-                self.graph, self.train, self.env, loss,
-            ));
+            return Err(non_finite::not_finite(graph, train, env, loss));
         }
         Ok(Update {
             loss,

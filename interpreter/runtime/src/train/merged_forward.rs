@@ -32,7 +32,7 @@ pub struct MergedForward<'a> {
 /// A forward call of the block, by its index, and its responses in the merged batch.
 struct MergedCall {
     index: usize,
-    places: ResponseIndex,
+    subset: ResponseIndex,
     /// Range of the responses within each group of the tree.
     members: Range<usize>,
 }
@@ -176,7 +176,7 @@ impl<'a> MergedForward<'a> {
             });
             branches.push(MergedCall {
                 index: *index,
-                places: ResponseIndex::of(&rows, own)?,
+                subset: ResponseIndex::of(&rows, own)?,
                 members: before..before + part.group,
             });
             before += part.group;
@@ -239,7 +239,7 @@ impl<'a> MergedForward<'a> {
         }
         let branches = self.branches.iter();
         branches
-            .map(|b| Ok((b.index, outputs.select(&b.places)?)))
+            .map(|b| Ok((b.index, outputs.select(&b.subset)?)))
             .collect()
     }
 
@@ -253,14 +253,11 @@ impl<'a> MergedForward<'a> {
         later: usize,
     ) -> Result<RouterStats> {
         let (batches, stages) = (self.split.micro_batches(), &model.groups.stages);
-        let order = micro_batches::one_forward_one_backward(
-            stages.place(),
-            stages.members().len(),
-            batches.len(),
-        );
+        let (stage, stages) = (stages.place(), stages.members().len());
+        let order = micro_batches::one_forward_one_backward(stage, stages, batches.len());
         let mut known = vec![];
         if let GradSource::Known(gradients) = source {
-            let branches: Vec<_> = self.branches.iter().map(|b| (b.index, &b.places)).collect();
+            let branches: Vec<_> = self.branches.iter().map(|b| (b.index, &b.subset)).collect();
             for (output, all) in self.over_tree(gradients, &branches)? {
                 known.push((output, self.split.gather(output, &all)?));
             }
@@ -303,13 +300,8 @@ impl<'a> MergedForward<'a> {
             };
             let backward = |model: &mut Model| {
                 saved.backward(model, |output| {
-                    Some(
-                        gradients
-                            .iter()
-                            .find(|(o, _)| *o == output)?
-                            .1
-                            .shallow_clone(),
-                    )
+                    let (_, gradient) = gradients.iter().find(|(o, _)| *o == output)?;
+                    Some(gradient.shallow_clone())
                 })
             };
             if later == 0 && i + 1 == batches.len() {
@@ -330,7 +322,7 @@ impl<'a> MergedForward<'a> {
         differentiate: &mut dyn FnMut(&[OutputSlice]) -> Result<OutputGradients>,
     ) -> Result<ByOutput> {
         let _range = nvtx::range("loss");
-        let (mut pieces, mut places) = (vec![], vec![]);
+        let (mut pieces, mut subset) = (vec![], vec![]);
         for MergedCall { index, members, .. } in &self.branches {
             let located = span
                 .responses
@@ -352,9 +344,9 @@ impl<'a> MergedForward<'a> {
                 responses,
                 outputs: outputs.select(&own)?,
             });
-            places.push((*index, own));
+            subset.push((*index, own));
         }
-        let branches: Vec<_> = places.iter().map(|(index, own)| (*index, own)).collect();
+        let branches: Vec<_> = subset.iter().map(|(index, own)| (*index, own)).collect();
         self.over_tree(&differentiate(&pieces)?, &branches)
     }
 
@@ -366,12 +358,12 @@ impl<'a> MergedForward<'a> {
     ) -> Result<ByOutput> {
         let mut all: ByOutput = vec![];
         for (index, output, gradient) in gradients {
-            let Some((_, places)) = branches.iter().find(|(branch, _)| branch == index) else {
+            let Some((_, subset)) = branches.iter().find(|(branch, _)| branch == index) else {
                 continue;
             };
             let own = match self.branches.len() {
                 1 => gradient.shallow_clone(),
-                _ => places.scatter(*output, gradient)?,
+                _ => subset.scatter(*output, gradient)?,
             };
             match all.iter_mut().find(|(known, _)| known == output) {
                 Some((_, sum)) => *sum += own,

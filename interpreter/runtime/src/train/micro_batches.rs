@@ -39,12 +39,7 @@ impl Batching {
 
     /// For a call without a gradient. `layout` is the call's own: its copy of the weights may have that of another call.
     pub fn scoring(model: &Model, layout: &Layout, rows: &TokenBatch) -> Batching {
-        let longest_prompt = rows
-            .prompts
-            .iter()
-            .map(|prompt| prompt.len())
-            .max()
-            .unwrap_or(0);
+        let longest_prompt = rows.prompts.iter().map(|p| p.len()).max().unwrap_or(0);
         Batching {
             budget: Budget::of_scoring(layout, SIZES.scoring_tokens, longest_prompt),
             in_lockstep: model.is_sharded(),
@@ -108,12 +103,8 @@ impl ReplicaBatch {
     ) -> Result<ReplicaBatch> {
         let has_output =
             |r: usize| outputs::has_output_per_response(forward) || !all.responses[r].is_empty();
-        let schedule = Schedule::new(
-            all,
-            has_output,
-            (&groups.layout, groups.data.place()),
-            batching.budget,
-        );
+        let replica = (&groups.layout, groups.data.place());
+        let schedule = Schedule::new(all, has_output, replica, batching.budget);
         let own = all.select(&schedule.prompts);
         let offsets = own.offsets();
         let repeated = |first: usize| {
@@ -134,11 +125,8 @@ impl ReplicaBatch {
                 responses,
             }),
         };
-        let mut micro_batches: Vec<_> = schedule
-            .micro_batches
-            .into_iter()
-            .map(micro_batch)
-            .collect();
+        let ranges = schedule.micro_batches.into_iter();
+        let mut micro_batches: Vec<_> = ranges.map(micro_batch).collect();
         if batching.in_lockstep {
             micro_batches.resize_with(schedule.most, MicroBatch::filler);
         }

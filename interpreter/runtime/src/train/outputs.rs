@@ -18,21 +18,21 @@ impl Outputs {
     /// The tensor of an output, if it was requested.
     pub fn get(&self, output: ForwardOutput) -> Option<&Tensor> {
         let found = self.0.iter().find(|(o, _)| *o == output);
-        found.map(|(_, numbers)| numbers)
+        found.map(|(_, tensor)| tensor)
     }
 
     /// The total length of all outputs.
     pub fn count(&self) -> usize {
         self.0
             .iter()
-            .map(|(_, numbers)| numbers.size()[0] as usize)
+            .map(|(_, tensor)| tensor.size()[0] as usize)
             .sum()
     }
 
     /// The outputs of some responses.
     pub fn select(&self, index: &ResponseIndex) -> Result<Outputs> {
-        let part = |(output, numbers): &(ForwardOutput, Tensor)| {
-            Ok((*output, index.gather(*output, numbers)?))
+        let part = |(output, tensor): &(ForwardOutput, Tensor)| {
+            Ok((*output, index.gather(*output, tensor)?))
         };
         Ok(Outputs(self.0.iter().map(part).collect::<Result<_>>()?))
     }
@@ -43,7 +43,7 @@ impl Outputs {
         mut f: impl FnMut(ForwardOutput, &Tensor) -> Result<Tensor>,
     ) -> Result<Outputs> {
         let each = self.0.iter();
-        let each = each.map(|(output, numbers)| Ok((*output, f(*output, numbers)?)));
+        let each = each.map(|(output, tensor)| Ok((*output, f(*output, tensor)?)));
         Ok(Outputs(each.collect::<Result<_>>()?))
     }
 
@@ -79,28 +79,23 @@ impl Outputs {
     }
 
     fn of_scores(logp: Tensor, entropy: Option<Tensor>) -> Outputs {
-        let entropy = entropy.map(|numbers| (ForwardOutput::Entropy, numbers));
+        let entropy = entropy.map(|tensor| (ForwardOutput::Entropy, tensor));
         let logp = (ForwardOutput::Logp, logp);
         Outputs([Some(logp), entropy].into_iter().flatten().collect())
     }
 }
 
 /// An output as a value over the axes that the program gives it. It stays in the autograd graph.
-pub fn value(graph: &Graph, id: ValueId, numbers: &Tensor, shapes: &Shapes) -> Result<Value> {
+pub fn value(graph: &Graph, id: ValueId, tensor: &Tensor, shapes: &Shapes) -> Result<Value> {
     let axes = graph.value(id).ty.axes.clone();
     let sizes = storage(&axes, shapes)?;
-    Ok(Value::num(axes, &numbers.f_reshape(sizes)?))
+    Ok(Value::num(axes, &tensor.f_reshape(sizes)?))
 }
 
 /// The value that stands for a call's distributions, if it requests them.
 pub fn distribution(forward: &Forward) -> Option<ValueId> {
-    Some(
-        forward
-            .outputs
-            .iter()
-            .find(|(output, _)| *output == ForwardOutput::Distribution)?
-            .1,
-    )
+    let mut outputs = forward.outputs.iter();
+    Some(outputs.find(|(o, _)| *o == ForwardOutput::Distribution)?.1)
 }
 
 /// The outputs of a pass over no rows.
@@ -267,11 +262,11 @@ enum RequestedHead {
 
 impl RequestedHead {
     fn of(forward: &Forward) -> RequestedHead {
-        let asked = |output| forward.outputs.iter().any(|(o, _)| *o == output);
-        let after = asked(ForwardOutput::End) || asked(ForwardOutput::Score);
-        match (asked(ForwardOutput::Value), after) {
+        let requests = |output| forward.outputs.iter().any(|(o, _)| *o == output);
+        let after = requests(ForwardOutput::End) || requests(ForwardOutput::Score);
+        match (requests(ForwardOutput::Value), after) {
             (false, false) => RequestedHead::Language {
-                entropy: asked(ForwardOutput::Entropy),
+                entropy: requests(ForwardOutput::Entropy),
             },
             (true, false) => RequestedHead::Scalar(ValuedStates::Before),
             (false, true) => RequestedHead::Scalar(ValuedStates::After),

@@ -44,14 +44,14 @@ fn layouts() -> Vec<Mesh> {
 
 /// This rank's shard of the model, read from the checkpoint.
 fn held(mesh: &Mesh, rank: usize) -> Option<Tensor> {
-    let seat = mesh.coordinates(rank)?;
+    let at = mesh.coordinates(rank)?;
     let part = ModelPart {
-        shard: mesh.shard(seat),
+        shard: mesh.shard(at),
         ..ModelPart::whole()
     };
     let model = Model::load_part(&fixture(), Dtype::F32, &part).expect("a model");
     Some(match mesh.layout.zero {
-        3 => model.share_of(seat.dp, mesh.layout.dp),
+        3 => model.share_of(at.dp, mesh.layout.dp),
         _ => model.flat().shallow_clone(),
     })
 }

@@ -43,12 +43,12 @@ impl Environments {
                 engine,
                 ..
             } = &job.graph.dag.node(id).kind
-                && let Some(seat) = job
+                && let Some(at) = job
                     .placement
                     .mesh(id)
                     .and_then(|mesh| mesh.coordinates(rank))
-                && (seat.tp, seat.pp) == (0, 0)
-                && (engine.is_none() || seat.dp == 0)
+                && (at.tp, at.pp) == (0, 0)
+                && (engine.is_none() || at.dp == 0)
                 && !started.contains_key(env)
             {
                 let declared = &job.graph.rewards[env.0 as usize];

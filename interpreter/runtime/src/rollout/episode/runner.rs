@@ -83,10 +83,8 @@ impl<'a> EpisodeRunner<'a> {
                 d
             })?);
             for start in &mut config.starts {
-                start.chat = start
-                    .chat
-                    .clone()
-                    .also_given([("tools".into(), json!(env.tools))]);
+                let tools = [("tools".into(), json!(env.tools))];
+                start.chat = start.chat.clone().also_given(tools);
             }
         } else if env.declared.turns > Some(1) {
             config.tokens.check_reply(&Message::new("user", ""))?;
@@ -178,18 +176,11 @@ impl<'a> EpisodeRunner<'a> {
         let failures: Vec<_> = self.failures.drain(..).flatten().collect();
         let judged = self.env.judge(&failures, self.episodes.len())?;
         let mut warnings = Vec::from_iter(judged.map(|d| Fault::from(Box::new(d))));
-        warnings.extend(
-            self.env
-                .warnings
-                .drain(..)
-                .map(|d| Fault::from(Box::new(d))),
-        );
+        let others = self.env.warnings.drain(..);
+        warnings.extend(others.map(|d| Fault::from(Box::new(d))));
         let name = &self.env.declared.name;
-        if let Some(e) = self
-            .episodes
-            .iter()
-            .position(|episode| episode.end == EpisodeEnd::Context)
-        {
+        let overflows = |episode: &Episode| episode.end == EpisodeEnd::Context;
+        if let Some(e) = self.episodes.iter().position(overflows) {
             let message = format!(
                 "what `{name}` said on {} does not fit into the model's {} positions",
                 self.location(e),
@@ -210,12 +201,8 @@ impl<'a> EpisodeRunner<'a> {
             );
             warnings.push(Fault::new(message).help("the limit of the response axis is for all turns together; raise it, or end turns with `stop:`"));
         }
-        for (start, group) in self
-            .config
-            .starts
-            .iter()
-            .zip(self.episodes.chunks_mut(self.config.group))
-        {
+        let groups = self.episodes.chunks_mut(self.config.group);
+        for (start, group) in self.config.starts.iter().zip(groups) {
             let mut prompts = group
                 .iter()
                 .map(|episode| &episode.prompt)
@@ -381,14 +368,11 @@ impl<'a> EpisodeRunner<'a> {
             Waiting::Reset if !self.env.has_state => self.open(e, String::new()),
             Waiting::Turn(turn) if !self.env.has_state => {
                 let said = vec![error(failed.what()); turn.attempts.len()];
-                self.reply(
-                    e,
-                    &turn,
-                    Outcome {
-                        said,
-                        ..Outcome::default()
-                    },
-                )
+                let outcome = Outcome {
+                    said,
+                    ..Outcome::default()
+                };
+                self.reply(e, &turn, outcome)
             }
             _ => {
                 let episode = &mut self.episodes[e];
