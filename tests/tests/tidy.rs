@@ -425,6 +425,31 @@ fn the_modules_of_the_runtime_import_each_other_in_one_order() {
 }
 
 #[test]
+fn no_two_types_of_the_runtime_have_one_name() {
+    let mut files: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for (path, text) in sources()
+        .iter()
+        .filter(|(path, _)| path.starts_with(RUNTIME))
+    {
+        // Associated types and the types of unit tests are indented.
+        for line in text.lines().filter(|line| !line.starts_with(' ')) {
+            let mut words = line.split(' ').skip_while(|word| word.starts_with("pub"));
+            if let (Some("struct" | "enum" | "trait" | "type"), Some(name)) =
+                (words.next(), words.next())
+            {
+                files
+                    .entry(first_word(name).into())
+                    .or_default()
+                    .push(path.clone());
+            }
+        }
+    }
+    assert!(files.contains_key("Frame"), "the types are found");
+    files.retain(|_, files| files.len() > 1);
+    assert!(files.is_empty(), "{files:#?}");
+}
+
+#[test]
 fn a_model_knows_neither_programs_nor_estimates() {
     let found = breaking(
         &format!("{RUNTIME}model/"),

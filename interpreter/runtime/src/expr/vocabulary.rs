@@ -96,7 +96,7 @@ impl Env {
 #[derive(Debug)]
 pub struct VocabularyTape {
     ranks: Arc<dyn Group>,
-    reductions: RefCell<BTreeMap<ExprRef, Reduction>>,
+    reductions: RefCell<BTreeMap<ExprRef, VocabularyReduction>>,
 }
 
 impl VocabularyTape {
@@ -147,7 +147,7 @@ impl VocabularyTape {
 }
 
 #[derive(Debug)]
-struct Reduction {
+struct VocabularyReduction {
     /// Expressions with the vocabulary axis, operands first, and last the reduction itself.
     parts: BTreeSet<ExprRef>,
     /// The forward passes read, with each token's row of hidden states.
@@ -194,10 +194,10 @@ impl Evaluation<'_> {
         }
     }
 
-    fn reduction(&self, root: ExprRef) -> Result<Reduction> {
+    fn reduction(&self, root: ExprRef) -> Result<VocabularyReduction> {
         let axes = &self.graph.expr(root).ty.axes;
         let tokens = numel(axes, &self.shapes)?;
-        let mut found = Reduction {
+        let mut found = VocabularyReduction {
             parts: BTreeSet::new(),
             sources: BTreeMap::new(),
             operands: BTreeMap::new(),
@@ -234,7 +234,7 @@ impl Evaluation<'_> {
     }
 }
 
-impl Reduction {
+impl VocabularyReduction {
     /// The pass with the smallest LM head. Models of one tokenizer differ only in padding rows, which are left out.
     fn shortest(&self) -> &Distributions {
         self.sources
