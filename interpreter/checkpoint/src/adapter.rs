@@ -1,5 +1,4 @@
-//! What the `adapter_config.json` of a PEFT adapter says: on which checkpoint it stands, and how its
-//! matrices change the weights there.
+//! The `adapter_config.json` of a PEFT adapter: its base checkpoint, and how its factors change the base weights.
 //!
 //! Keys, defaults and patterns are those of PEFT's `LoraConfig`.
 
@@ -8,20 +7,19 @@ use std::path::Path;
 use regex::Regex;
 use serde_json::{Value, json};
 
-use crate::family::Otherwise;
 use crate::fields::{Fields, short};
 use crate::{Error, Result, files};
 
 /// A LoRA adapter (Hu et al., 2022, arXiv:2106.09685): W + s · B·A.
 #[derive(Clone, Debug)]
 pub struct Adapter {
-    /// The checkpoint that it stands on, where it says so: a hub id or a path.
+    /// The base checkpoint, if named: a hub id or a path.
     pub base: Option<String>,
-    /// What it was when its training began.
-    pub start: Start,
-    /// Whether rows of the changed weights have lengths of their own (DoRA: Liu et al., 2024, arXiv:2402.09353).
-    pub has_magnitudes: bool,
-    /// The `lora:` that trained it, where its folder says so.
+    /// The initialisation before training.
+    pub init: AdapterInit,
+    /// Whether each row of an adapted weight has a learned magnitude (DoRA: Liu et al., 2024, arXiv:2402.09353).
+    pub is_dora: bool,
+    /// The `lora:` that trained the adapter, if its directory records it.
     pub training: Option<Training>,
     /// `target_parameters`.
     parameters: Vec<String>,
@@ -29,18 +27,18 @@ pub struct Adapter {
     alpha: f64,
     ranks: Vec<(Regex, f64)>,
     alphas: Vec<(Regex, f64)>,
-    /// Whether s is alpha over the root of the rank (Kalajdzievski, 2023, arXiv:2312.03732).
-    by_root: bool,
+    /// Whether s is alpha / √rank (rsLoRA: Kalajdzievski, 2023, arXiv:2312.03732).
+    is_rslora: bool,
 }
 
 /// The options of `lora:` that PEFT's files cannot express.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Training {
-    /// Rank of every module. Stacked gate and up projections are stored with twice as much.
+    /// Rank of every module. Stacked gate and up projections are stored with twice this rank.
     pub rank: usize,
     /// Targets as the program named them; empty for all linear layers.
     pub targets: Vec<String>,
-    /// Whether the base was rounded to NF4.
+    /// Whether the base was quantised to NF4.
     pub is_on_nf4: bool,
 }
 
@@ -50,38 +48,38 @@ pub const EXPERTS: &str = "mlp.experts";
 /// The router of a layer in transformers 5.
 pub const ROUTER: &str = "mlp.gate";
 
-/// The parameters of [`EXPERTS`], each with the [`crate::names::ExpertNames::projections`] that an expert has there.
+/// The parameters of [`EXPERTS`], each with the indices of the [`crate::names::ExpertNames::projections`] it holds.
 pub const STACKED: [(&str, &[usize]); 2] = [("gate_up_proj", &[0, 1]), ("down_proj", &[2])];
 
-/// Prefix of the names of an adapter's tensors; some leave it out.
+/// Prefix of an adapter's tensor names; some adapters omit it.
 pub const PREFIX: &str = "base_model.model.";
 
 /// PEFT's name for the module inside a wrapper.
 pub const INNER: &str = "base_layer";
 
-/// Which adapter the weights had when training began. PEFT takes it from W, so that the whole is as before,
-/// and so does whoever reads the trained one.
+/// An adapter's `init_lora_weights`. PEFT subtracts the initial B·A from W, so that the model starts unchanged;
+/// loading the trained adapter must do the same.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Start {
-    /// One that changes nothing.
-    Nothing,
-    /// The largest singular values of W with their vectors (PiSSA: Meng et al., 2024, arXiv:2404.02948).
-    Principal,
-    /// The first columns of Q and rows of R, where W is QR (OLoRA: Büyükakyüz, 2024, arXiv:2406.01775).
-    Orthonormal,
+pub enum AdapterInit {
+    /// B·A starts at zero.
+    Zero,
+    /// The top singular values and vectors of W (PiSSA: Meng et al., 2024, arXiv:2404.02948).
+    Pissa,
+    /// The first columns of Q and rows of R, for W = QR (OLoRA: Büyükakyüz, 2024, arXiv:2406.01775).
+    Olora,
 }
 
-/// How one layer is changed.
+/// LoRA rank and scaling of one module.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Scale {
     /// Rows of A and columns of B.
     pub rank: usize,
-    /// What their product is multiplied by.
+    /// The scaling s of B·A.
     pub factor: f64,
 }
 
 /// Options under which an adapter does more than W + s · B·A.
-const OTHER: [&str; 9] = [
+const UNSUPPORTED: [&str; 9] = [
     "layer_replication",
     "alora_invocation_tokens",
     "trainable_token_indices",
@@ -93,7 +91,7 @@ const OTHER: [&str; 9] = [
     "megatron_config",
 ];
 
-const WAY_OUT: &str = "merge it with PEFT's `merge_and_unload()` and name the merged checkpoint";
+const MERGE_HELP: &str = "merge it with PEFT's `merge_and_unload()` and name the merged checkpoint";
 
 impl Adapter {
     /// Reads `adapter_config.json` in the directory of an adapter.
@@ -106,12 +104,12 @@ impl Adapter {
         Ok(adapter)
     }
 
-    /// The adapter described by the contents of an `adapter_config.json`.
+    /// Parses the contents of an `adapter_config.json`.
     pub fn from_json(json: &Value) -> Result<Adapter> {
         let fields = Fields(json);
         let other = |what: &str| {
             let error = Error::new(format!("{what} adapters are not read"));
-            Err(error.help(WAY_OUT))
+            Err(error.help(MERGE_HELP))
         };
         match fields.text("peft_type")? {
             Some("LORA") => {}
@@ -123,7 +121,7 @@ impl Adapter {
             Some(Value::Object(entries)) => !entries.is_empty(),
             Some(_) => true,
         };
-        if let Some(key) = OTHER.iter().find(is_on) {
+        if let Some(key) = UNSUPPORTED.iter().find(is_on) {
             return other(&format!("LoRA with `{key}`"));
         }
         Ok(Adapter {
@@ -131,26 +129,26 @@ impl Adapter {
                 .text("base_model_name_or_path")?
                 .filter(|name| !name.is_empty())
                 .map(str::to_string),
-            start: start(&fields)?,
-            has_magnitudes: fields.is("use_dora", Otherwise::No)?,
+            init: init(&fields)?,
+            is_dora: fields.bool_or("use_dora", false)?,
             training: None,
             parameters: texts(&fields, "target_parameters")?,
             rank: fields.count("r")?.unwrap_or(8),
             alpha: fields.number("lora_alpha")?.unwrap_or(8.0),
             ranks: pattern(&fields, "rank_pattern")?,
             alphas: pattern(&fields, "alpha_pattern")?,
-            by_root: fields.is("use_rslora", Otherwise::No)?,
+            is_rslora: fields.bool_or("use_rslora", false)?,
         })
     }
 
-    /// Whether it was trained on a base that was rounded to NF4.
+    /// Whether the adapter was trained on an NF4-quantised base (QLoRA).
     pub fn is_on_nf4(&self) -> bool {
         self.training
             .as_ref()
             .is_some_and(|training| training.is_on_nf4)
     }
 
-    /// The whole name of the parameter that a factor adapts, if `target_parameters` selects it. `module` is the factor's
+    /// The full name of the parameter that a factor adapts, if `target_parameters` selects it. `module` is the factor's
     /// name before `.lora_`. PEFT nests the wrappers of one module's parameters, the last parameter outermost.
     pub fn parameter(&self, module: &str) -> Option<String> {
         let (inner, holder): (Vec<&str>, Vec<&str>) =
@@ -167,7 +165,7 @@ impl Adapter {
             .nth(inner.len())
     }
 
-    /// How a module or a [parameter](Adapter::parameter), such as `model.layers.0.self_attn.q_proj`, is changed.
+    /// Rank and scaling of a module or [parameter](Adapter::parameter), such as `model.layers.0.self_attn.q_proj`.
     pub fn scale(&self, module: &str) -> Scale {
         let named = |patterns: &[(Regex, f64)]| {
             let mut patterns = patterns.iter();
@@ -175,7 +173,7 @@ impl Adapter {
         };
         let rank = named(&self.ranks).map_or(self.rank, |rank| rank as usize);
         let alpha = named(&self.alphas).unwrap_or(self.alpha);
-        let divisor = if self.by_root {
+        let divisor = if self.is_rslora {
             (rank as f64).sqrt()
         } else {
             rank as f64
@@ -213,7 +211,7 @@ impl Training {
     }
 }
 
-/// PEFT's rule: a target is a module's whole name, or its end after a dot.
+/// PEFT's matching rule: a target is a module's full name, or a suffix after a dot.
 pub fn is_named(module: &str, target: &str) -> bool {
     let rest = module.strip_suffix(target);
     rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
@@ -221,10 +219,10 @@ pub fn is_named(module: &str, target: &str) -> bool {
 
 fn read<T>(path: &Path, parse: impl Fn(&Value) -> Result<T>) -> Result<T> {
     let place = format!("`{}`", path.display());
-    let failed = |why: String| Error::new(why).within(&place);
+    let failed = |why: String| Error::new(why).context(&place);
     let text = std::fs::read_to_string(path).map_err(|e| failed(e.to_string()))?;
     let json = serde_json::from_str(&text).map_err(|e| failed(e.to_string()))?;
-    parse(&json).map_err(|error| error.within(&place))
+    parse(&json).map_err(|error| error.context(&place))
 }
 
 fn texts(fields: &Fields, key: &str) -> Result<Vec<String>> {
@@ -240,15 +238,15 @@ fn texts(fields: &Fields, key: &str) -> Result<Vec<String>> {
         .collect()
 }
 
-fn start(fields: &Fields) -> Result<Start> {
+fn init(fields: &Fields) -> Result<AdapterInit> {
     let key = "init_lora_weights";
     let Some(Value::String(name)) = fields.get(key) else {
-        return Ok(Start::Nothing);
+        return Ok(AdapterInit::Zero);
     };
     match name.to_lowercase().as_str() {
-        "pissa" => Ok(Start::Principal),
-        "olora" => Ok(Start::Orthonormal),
-        "gaussian" | "eva" | "orthogonal" | "mica" | "nora" => Ok(Start::Nothing),
+        "pissa" => Ok(AdapterInit::Pissa),
+        "olora" => Ok(AdapterInit::Olora),
+        "gaussian" | "eva" | "orthogonal" | "mica" | "nora" => Ok(AdapterInit::Zero),
         _ => {
             let error = Error::new(format!(
                 "`{key}` is \"{name}\": the weights that this adapter was trained on are not those of its base"
@@ -261,14 +259,14 @@ fn start(fields: &Fields) -> Result<Start> {
     }
 }
 
-/// Numbers by modules, each named by its whole name, its end or a regular expression for one of these.
+/// Parses `rank_pattern` or `alpha_pattern`. A key is a module's full name, a suffix, or a regex for either.
 fn pattern(fields: &Fields, key: &str) -> Result<Vec<(Regex, f64)>> {
     let entries = fields.object(key)?.into_iter().flatten();
     entries
         .map(|(name, value)| {
             let wrong = |what: String| Error::new(format!("`{key}`: {what}"));
             let regex = Regex::new(&format!(r"^(?:.*\.)?(?:{name})$")).map_err(|_| {
-                wrong(format!("`{name}` is no pattern that is understood")).help(WAY_OUT)
+                wrong(format!("`{name}` is no pattern that is understood")).help(MERGE_HELP)
             })?;
             let number = value.as_f64().filter(|n| *n > 0.0);
             let number = number.ok_or_else(|| {

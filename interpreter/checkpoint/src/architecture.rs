@@ -1,4 +1,4 @@
-//! Which class of transformers a checkpoint is of: a family, and what stands on its body.
+//! Resolves a checkpoint's transformers class to a model family and an output head.
 
 use serde_json::Value;
 
@@ -7,23 +7,23 @@ use crate::families::FAMILIES;
 use crate::family::Family;
 use crate::{Error, Result};
 
-/// What the last hidden states go through.
+/// The output head on the final hidden states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeadKind {
-    /// Logits over the vocabulary.
+    /// LM head: logits over the vocabulary.
     Language,
-    /// One number: a value or a score. A linear map without bias, `score.weight` `[1, hidden]`.
+    /// Value or reward head: a linear layer without bias, `score.weight` `[1, hidden]`.
     Scalar,
 }
 
-/// What transformers calls the tensor of a scalar head, whatever the family.
+/// transformers' name of the scalar head, in every family.
 pub const SCALAR_HEAD: &str = "score";
 
-/// Endings of the classes with a language head.
+/// Suffixes of the classes with an LM head.
 const LANGUAGE: [&str; 3] = ["ForCausalLM", "LMHeadModel", "ForConditionalGeneration"];
-/// Ending of the classes with a scalar head.
+/// Suffix of the classes with a scalar head.
 pub(crate) const CLASSIFICATION: &str = "ForSequenceClassification";
-/// Ending of the classes without a head.
+/// Suffix of the classes without a head.
 const BODY: &str = "Model";
 
 /// The family and the head that a `config.json` names: by `architectures`, else by `model_type`.
@@ -61,15 +61,15 @@ pub(crate) fn of_config(json: &Value) -> Result<(&'static Family, HeadKind)> {
     }
 }
 
-/// Whether a `config.json` says at all which family it is of.
+/// Whether a `config.json` names a family at all.
 pub fn is_named(json: &Value) -> bool {
     let keys = ["architectures", "model_type"];
     keys.iter().any(|key| json.get(key).is_some())
 }
 
-/// `LlamaForSequenceClassification` of the family of `LlamaForCausalLM`.
+/// A family's classifier class: `LlamaForSequenceClassification` for `LlamaForCausalLM`.
 pub fn classification(family: &Family) -> String {
-    // The plain name of such a family is that of the class with a vision tower.
+    // Without `Text`, the name is that of the class with a vision tower.
     let text = if family.model_type.ends_with("_text") {
         "Text"
     } else {
@@ -78,7 +78,7 @@ pub fn classification(family: &Family) -> String {
     format!("{}{text}{CLASSIFICATION}", stem(family.architecture))
 }
 
-/// The failure of reading a classifier of several labels; `place` says where it is.
+/// The error for a classifier with several labels; `place` is its location.
 pub fn several_labels(place: &str, labels: usize) -> Error {
     let message =
         format!("the classifier{place} has {labels} labels; a scalar head gives 1 number");
@@ -91,7 +91,7 @@ fn named(architecture: &str) -> Option<(&'static Family, HeadKind)> {
         let rest = architecture.strip_prefix(stem(family.architecture))?;
         let head = match rest.trim_start_matches("Text") {
             _ if architecture == family.architecture => HeadKind::Language,
-            // Its embedding is the head where the two are tied.
+            // A bare backbone: with tied weights its embedding is the LM head.
             BODY => HeadKind::Language,
             CLASSIFICATION => HeadKind::Scalar,
             _ => return None,
@@ -106,8 +106,7 @@ fn stem(architecture: &str) -> &str {
     stems.next().unwrap_or(architecture)
 }
 
-/// Labels of a classifier, where the configuration says: transformers writes `id2label` for any number
-/// but its default of 2.
+/// A classifier's number of labels, if configured: transformers writes `id2label` except for its default of 2.
 fn labels(json: &Value) -> Option<usize> {
     let listed = json.get("id2label").and_then(Value::as_object);
     let number = json.get("num_labels").and_then(Value::as_u64);

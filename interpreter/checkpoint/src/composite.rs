@@ -1,4 +1,4 @@
-//! Checkpoints that hold a decoder among other parts, such as a vision tower. The decoder alone is computed.
+//! Checkpoints that hold a decoder beside other modules, such as a vision tower. Only the decoder is run.
 
 use serde_json::{Map, Value, json};
 
@@ -7,29 +7,29 @@ use crate::families::FAMILIES;
 use crate::fields::Fields;
 use crate::{Error, Result};
 
-/// A class of such checkpoints.
+/// A transformers class of composite checkpoints.
 #[derive(Debug, PartialEq)]
 pub struct Composite {
     /// The name in `architectures` of `config.json`.
     pub architecture: &'static str,
-    /// Its `model_type`.
+    /// The outer `model_type`.
     pub model_type: &'static str,
-    /// The `model_type` of its decoder's family, unless `text_config` names another.
+    /// The `model_type` of the decoder's family, unless `text_config` names another.
     family: &'static str,
-    /// Where the defaults of its decoder differ from that family's, as JSON.
+    /// The decoder's defaults that differ from its family's, as JSON.
     defaults: &'static str,
-    /// The modules that are not the decoder.
+    /// Modules outside the decoder.
     others: &'static [&'static str],
-    /// What a trained language model is saved as.
+    /// The export format of a trained language model.
     pub saved: Saved,
 }
 
-/// What is written of a composite checkpoint.
+/// The exported part of a composite checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Saved {
-    /// All of it, with the other parts as they were.
+    /// All modules; those outside the decoder are copied unchanged.
     Whole,
-    /// The decoder, as a model of its family: transformers has no class for the whole.
+    /// Only the decoder, as a model of its family: transformers has no class for the whole.
     Decoder,
 }
 
@@ -53,7 +53,7 @@ const QWEN3_5: Composite = Composite {
     ..GEMMA3
 };
 
-/// Every class that loads.
+/// The supported composite classes.
 pub static COMPOSITES: &[Composite] = &[
     GEMMA3,
     Composite {
@@ -97,7 +97,7 @@ pub static COMPOSITES: &[Composite] = &[
     },
 ];
 
-/// Keys beside `text_config` that hold for the decoder.
+/// Top-level keys, outside `text_config`, that apply to the decoder.
 const SHARED: [&str; 7] = [
     "quantization_config",
     "id2label",
@@ -109,7 +109,7 @@ const SHARED: [&str; 7] = [
 ];
 
 impl Composite {
-    /// The class that a `config.json` names, if it is one of these.
+    /// Finds the composite class that a `config.json` names, if any.
     pub(crate) fn of(json: &Value) -> Option<&'static Composite> {
         COMPOSITES
             .iter()
@@ -119,12 +119,12 @@ impl Composite {
             })
     }
 
-    /// Whether a tensor belongs to another part than the decoder.
+    /// Whether a tensor is outside the decoder.
     pub fn is_other(&self, tensor: &str) -> bool {
         tensor.split('.').any(|part| self.others.contains(&part))
     }
 
-    /// The `config.json` that the decoder would have as a checkpoint of its own.
+    /// Builds the `config.json` that the decoder would have as a standalone checkpoint.
     pub fn decoder(&self, json: &Value) -> Result<Map<String, Value>> {
         let outer = Fields(json);
         let mut own: Map<String, Value> =
@@ -135,12 +135,12 @@ impl Composite {
         for key in SHARED {
             own.extend(outer.get(key).map(|value| (key.into(), value.clone())));
         }
-        // transformers 4 reads it inside and 5 outside. A head that is stored and differs is taken anyway.
+        // transformers 4 reads this key in `text_config`, 5 at the top level. A stored LM head that differs is loaded anyway.
         let tied = "tie_word_embeddings";
         if own.get(tied) != Some(&Value::Bool(true)) {
             own.extend(outer.get(tied).map(|value| (tied.into(), value.clone())));
         }
-        // The three parts of a position are equal for text, which makes them plain rotary positions.
+        // For text the three components of an M-RoPE position are equal, which is plain RoPE.
         for key in ["rope_parameters", "rope_scaling"] {
             if let Some(Value::Object(rope)) = own.get_mut(key) {
                 rope.retain(|key, _| !key.starts_with("mrope"));
@@ -169,10 +169,10 @@ impl Composite {
     }
 }
 
-/// What transformers and PEFT call a module of the decoder, given its name in the decoder's family.
-pub fn module_name(within: Option<&Composite>, module: &str) -> String {
+/// Maps a module's name in the decoder's family to its name in transformers and PEFT.
+pub fn module_name(composite: Option<&Composite>, module: &str) -> String {
     match (
-        within.map(|class| class.saved),
+        composite.map(|class| class.saved),
         module.strip_prefix("model."),
     ) {
         (Some(Saved::Whole), Some(rest)) => format!("model.{DECODER}.{rest}"),

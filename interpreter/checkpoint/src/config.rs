@@ -1,4 +1,4 @@
-//! What `config.json` says about a model: its shape, before any weight is read.
+//! A model's configuration, parsed from `config.json` before any weight is read.
 
 use std::path::Path;
 
@@ -8,75 +8,74 @@ use crate::architecture::{self, HeadKind};
 use crate::composite::Composite;
 use crate::delta::{self, Delta, DeltaLayers};
 use crate::family::{
-    EmbedScale, Encoding, Family, Heads, Otherwise, QkNorm, QueryScale, Residual, Width, Windows,
+    EmbedScale, Encoding, Family, Heads, QkNorm, QueryScale, Residual, Width, Windows,
 };
 use crate::fields::{Fields, short};
 use crate::files;
 use crate::layers::CustomBlock;
-use crate::names::{Ahead, MlpNames};
+use crate::names::{MlpNames, MtpLayers};
 use crate::quantization::Quantization;
 use crate::rope::{self, Rope, Ropes};
 use crate::routing;
 pub use crate::routing::Routing;
 use crate::{Activation, Error, NormKind, Result};
 
-/// The shape of a decoder.
+/// The configuration of a decoder.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// The family it belongs to.
+    /// The model family.
     pub family: &'static Family,
-    /// The class of its checkpoint, where that has other parts too.
-    pub within: Option<&'static Composite>,
-    /// Rows of the embedding and of the head.
+    /// The checkpoint's class, if it has modules besides the decoder.
+    pub composite: Option<&'static Composite>,
+    /// Vocabulary size.
     pub vocab: usize,
-    /// Width of the residual stream.
+    /// Hidden size.
     pub hidden: usize,
-    /// Width of the MLP.
+    /// Intermediate size of the MLP.
     pub intermediate: usize,
     /// Decoder layers.
     pub layers: usize,
     /// Query heads.
     pub heads: usize,
-    /// Key and value heads; divides `heads`.
+    /// KV heads; divides `heads`.
     pub kv_heads: usize,
-    /// Width of a head.
+    /// Head dimension.
     pub head_dim: usize,
-    /// Longest sequence, prompt and response together.
+    /// Maximum sequence length, prompt and response together.
     pub positions: usize,
-    /// Every norm.
+    /// Options of all norms.
     pub norm: Norm,
-    /// What the norms of queries and keys go over, where there are any.
+    /// Scope of QK-norm, if the model has it.
     pub qk_norm: Option<QkNorm>,
-    /// The layers that have a state in the place of attention.
+    /// The gated DeltaNet layers, which replace attention.
     pub delta: Option<DeltaLayers>,
-    /// The family's own token mixer, in the place of attention.
+    /// The family's own token mixer, which replaces attention.
     pub mixer: Option<CustomBlock>,
     /// The family's own MLP or MoE.
     pub mlp: Option<CustomBlock>,
-    /// Layers behind the last one that a checkpoint may hold, and that are not computed.
-    pub ahead: usize,
-    /// How positions enter.
+    /// Multi-token prediction (MTP) layers that a checkpoint may store after the last layer. They are not run.
+    pub mtp_layers: usize,
+    /// The position embedding.
     pub encoding: Positions,
-    /// What the two branches of a layer read.
+    /// Sequential or parallel attention and MLP.
     pub branches: Branches,
-    /// Of each layer, how many tokens back attention reaches, the token itself counted; none where it
-    /// reaches all.
+    /// Each layer's sliding window in tokens, including the current one; `None` for full attention.
     pub windows: Vec<Option<usize>>,
-    /// What attention's products are multiplied by.
+    /// Softmax scale of attention scores.
     pub query_scale: f64,
-    /// The bound c of attention's products x, which become c · tanh(x / c).
+    /// Soft cap c of attention scores: c · tanh(x / c).
     pub attention_cap: Option<f64>,
-    /// The same of logits.
+    /// Soft cap of the final logits.
     pub logit_cap: Option<f64>,
-    /// Divisor of a language head's logits.
+    /// Divisor of the LM head's logits.
     pub logit_divisor: f64,
-    /// What embeddings are multiplied by.
+    /// Multiplier of token embeddings.
     pub embed_scale: Option<f64>,
-    /// What stands between the matrices of an MLP.
+    /// The MLP's activation, gated or plain.
     pub gate: Gate,
-    /// The mixture of experts, where the model has one.
+    /// The MoE configuration, if any.
     pub routing: Option<Routing>,
-    /// Whether the head is the embedding.
+    /// Whether the LM head is tied to the embedding.
     pub tied: bool,
     /// Whether the query, key and value projections have biases.
     pub qkv_bias: bool,
@@ -84,34 +83,34 @@ pub struct Config {
     pub o_bias: bool,
     /// Whether the projections of the MLP have biases.
     pub mlp_bias: bool,
-    /// What stands on the body.
+    /// The output head.
     pub head: HeadKind,
-    /// Standard deviation of weights that are drawn anew.
+    /// Standard deviation of newly initialised weights.
     pub init_range: f64,
 }
 
-/// A norm apart from its weights.
+/// A norm's options, without its weights.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Norm {
-    /// Which norm.
+    /// RMSNorm or LayerNorm.
     pub kind: NormKind,
-    /// Added to the mean square.
+    /// ε, added to the mean square.
     pub eps: f64,
-    /// Added to the stored weight: 1 where checkpoints hold the distance from the identity.
+    /// Offset added to the stored weight: 1 for zero-centred weights, as in Gemma.
     pub offset: f64,
 }
 
-/// How the widened lines of an MLP become the input of its last matrix.
+/// The activation between an MLP's up and down projections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gate {
-    /// `f(gate) · up`, the two side by side: `[lines, 2 · width]` to `[lines, width]`.
+    /// GLU, such as SwiGLU: `f(gate) · up` of the concatenated two, `[tokens, 2 · width]` to `[tokens, width]`.
     Gated(Activation),
-    /// `f(x)`: `[lines, width]` to the same.
+    /// `f(x)`, elementwise on `[tokens, width]`.
     Plain(Activation),
 }
 
 impl Gate {
-    /// Columns of the widened lines for `width` columns of the last matrix.
+    /// Output features of the up projection, for `width` input features of the down projection.
     pub fn columns(self, width: usize) -> usize {
         match self {
             Gate::Gated(_) => 2 * width,
@@ -119,7 +118,7 @@ impl Gate {
         }
     }
 
-    /// The function.
+    /// The activation function.
     pub fn activation(self) -> Activation {
         match self {
             Gate::Gated(activation) | Gate::Plain(activation) => activation,
@@ -127,26 +126,26 @@ impl Gate {
     }
 }
 
-/// How positions enter a model.
+/// A model's position embedding.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Positions {
-    /// Queries and keys are turned.
+    /// RoPE on queries and keys.
     Rotary(Ropes),
-    /// A table with a vector a position.
+    /// Learned absolute positions.
     Learned,
 }
 
-/// What the two branches of a layer read.
+/// The arrangement of attention and MLP on the residual.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Branches {
-    /// The MLP reads what attention has added to.
+    /// The MLP follows attention.
     Sequential,
-    /// Both read the layer's input.
+    /// Both read the layer's input (parallel residual).
     Parallel,
 }
 
 impl Config {
-    /// The same shape with another number of layers, whose kinds follow each other as here.
+    /// Copies the configuration with another number of layers, repeating the pattern of layer types.
     pub fn with_layers(&self, layers: usize) -> Config {
         fn keep<T: Clone>(all: &mut Vec<T>, layers: usize) {
             *all = all.iter().cycle().take(layers).cloned().collect();
@@ -167,7 +166,7 @@ impl Config {
         config
     }
 
-    /// The different rotary positions of its layers.
+    /// The distinct RoPE configurations of the layers.
     pub fn ropes(&self) -> &[Rope] {
         match &self.encoding {
             Positions::Rotary(ropes) => &ropes.kinds,
@@ -175,7 +174,7 @@ impl Config {
         }
     }
 
-    /// Which of [`Config::ropes`] a layer has.
+    /// A layer's index into [`Config::ropes`]; `None` without RoPE.
     pub fn rope_of(&self, layer: usize) -> Option<usize> {
         match &self.encoding {
             Positions::Rotary(ropes) => ropes.of_layer[layer],
@@ -183,7 +182,7 @@ impl Config {
         }
     }
 
-    /// The weight of the load-balancing loss, where training has one.
+    /// The weight of the load-balancing loss, if training has one.
     pub fn balance(&self) -> Option<f64> {
         let weight = self.routing.as_ref()?.balance;
         (weight != 0.0).then_some(weight)
@@ -201,29 +200,29 @@ impl Config {
         })?;
         let json: Value = serde_json::from_str(&text)
             .map_err(|e| Error::new(format!("`{}` is not JSON: {e}", path.display())))?;
-        Config::from_json(&json).map_err(|error| error.within(&format!("`{}`", path.display())))
+        Config::from_json(&json).map_err(|error| error.context(&format!("`{}`", path.display())))
     }
 
-    /// The shape described by the contents of a `config.json`. What it leaves out has the family's defaults.
+    /// Parses the contents of a `config.json`. Missing keys take the family's defaults.
     pub fn from_json(json: &Value) -> Result<Config> {
         if let Some(class) = Composite::of(json) {
             let decoder = Config::from_json(&class.decoder(json)?.into())?;
             return Ok(Config {
-                within: Some(class),
+                composite: Some(class),
                 ..decoder
             });
         }
         let (family, head) = architecture::of_config(json)?;
         let fields = Fields(json);
-        fields.refuse(family.off)?;
+        fields.refuse(family.unsupported)?;
         Quantization::from_json(json)?;
         let sizes = &family.sizes;
         let activation = activation(family, &fields)?;
         let hidden = fields.size(&sizes.hidden)?;
         let layers = fields.size(&sizes.layers)?;
-        if layers > MOST_LAYERS {
+        if layers > MAX_LAYERS {
             return Err(Error::new(format!(
-                "`{}` is {layers}; no model has more than {MOST_LAYERS}",
+                "`{}` is {layers}; no model has more than {MAX_LAYERS}",
                 fields.first(sizes.layers.names).unwrap_or_default()
             )));
         }
@@ -252,14 +251,14 @@ impl Config {
             family,
             mixer: None,
             mlp: None,
-            within: None,
+            composite: None,
             qk_norm: has_qk_norm.then_some(family.qk_norm.1),
             delta: match family.names.delta {
                 Some(_) => Some(delta::read(&fields, layers, eps)?),
                 None => None,
             },
-            ahead: match family.names.ahead {
-                Ahead::Behind(key) => fields.number(key)?.unwrap_or(1.0) as usize,
+            mtp_layers: match family.names.mtp {
+                MtpLayers::Appended(key) => fields.number(key)?.unwrap_or(1.0) as usize,
                 _ => 0,
             },
             vocab: fields.size(&sizes.vocab)?,
@@ -277,7 +276,7 @@ impl Config {
             },
             encoding,
             branches: match family.residual {
-                Residual::Config if fields.is("use_parallel_residual", Otherwise::Yes)? => {
+                Residual::Config if fields.bool_or("use_parallel_residual", true)? => {
                     Branches::Parallel
                 }
                 _ => Branches::Sequential,
@@ -287,7 +286,7 @@ impl Config {
             attention_cap: cap(&fields, family.attention_cap)?,
             logit_cap: cap(&fields, family.logit_cap)?,
             logit_divisor: 1.0,
-            embed_scale: (family.embed_scale == EmbedScale::RootHidden)
+            embed_scale: (family.embed_scale == EmbedScale::SqrtHidden)
                 .then(|| (hidden as f64).sqrt()),
             gate: match family.names.mlp {
                 MlpNames::Plain(_) => Gate::Plain(activation),
@@ -297,7 +296,7 @@ impl Config {
                 Some(experts) => routing::read(experts, &fields, layers, intermediate)?,
                 None => None,
             },
-            tied: fields.is("tie_word_embeddings", family.tied)?,
+            tied: fields.bool_or("tie_word_embeddings", family.tied)?,
             qkv_bias: fields.flag(family.qkv_bias)?,
             o_bias: fields.flag(family.o_bias)?,
             mlp_bias: fields.flag(family.mlp_bias)?,
@@ -305,7 +304,7 @@ impl Config {
             init_range: fields.number("initializer_range")?.unwrap_or(0.02),
         };
         (family.extend)(&mut config, &fields)?;
-        if config.heads.saturating_mul(config.head_dim) > MOST_COLUMNS {
+        if config.heads.saturating_mul(config.head_dim) > MAX_FEATURES {
             return Err(Error::new(
                 "its sizes make a model of more weights than any machine holds",
             ));
@@ -313,13 +312,13 @@ impl Config {
         Ok(config)
     }
 
-    /// Factor of the output of the last norm, where it is not 1. Scaling the states spares a pass over the logits.
+    /// Multiplier of the final hidden states, unless it is 1. Scaling them saves a pass over the logits.
     pub fn state_scale(&self) -> Option<f64> {
         (self.head == HeadKind::Language && self.logit_divisor != 1.0)
             .then(|| 1.0 / self.logit_divisor)
     }
 
-    /// The sizes of layer `index`, where it is a gated delta layer.
+    /// The sizes of layer `index`, if it is a gated DeltaNet layer.
     pub fn delta(&self, index: usize) -> Option<&Delta> {
         self.delta
             .as_ref()
@@ -327,8 +326,8 @@ impl Config {
             .map(|delta| &delta.shape)
     }
 
-    /// Whether a tensor, by its name in the family, is of a layer that predicts ahead.
-    pub fn is_ahead(&self, tensor: &str) -> bool {
+    /// Whether a tensor, by its name in the family, belongs to an MTP layer.
+    pub fn is_mtp(&self, tensor: &str) -> bool {
         let names = self.family.names;
         let number = || {
             tensor
@@ -339,12 +338,12 @@ impl Config {
                 .ok()?
                 .checked_sub(self.layers)
         };
-        matches!(names.ahead, Ahead::Under(start) if tensor.starts_with(start))
-            || number().is_some_and(|n| n < self.ahead)
+        matches!(names.mtp, MtpLayers::Prefix(start) if tensor.starts_with(start))
+            || number().is_some_and(|n| n < self.mtp_layers)
     }
 
-    /// The biases by which routers choose, each with its layer and its name in a checkpoint.
-    pub fn choice_biases(&self) -> Vec<(usize, String)> {
+    /// Layer index and checkpoint name of each router's selection bias.
+    pub fn selection_biases(&self) -> Vec<(usize, String)> {
         let names = self.family.names;
         let name = |i| {
             Some((
@@ -352,46 +351,48 @@ impl Config {
                 format!(
                     "{}{i}.{}",
                     names.layer,
-                    self.experts(i).and(names.experts.as_ref())?.choice_bias?
+                    self.experts(i)
+                        .and(names.experts.as_ref())?
+                        .selection_bias?
                 ),
             ))
         };
         (0..self.layers).filter_map(name).collect()
     }
 
-    /// The mixture of experts of layer `index`, where it has one.
+    /// The MoE configuration of layer `index`, if it is an MoE layer.
     pub fn experts(&self, index: usize) -> Option<&Routing> {
         self.routing.as_ref().filter(|r| r.layers[index])
     }
 }
 
-/// Layers beyond which a number is a mistake, and not worth the memory of a list.
-const MOST_LAYERS: usize = 1 << 20;
+/// Sanity limit of layers, which bounds the memory of per-layer lists.
+const MAX_LAYERS: usize = 1 << 20;
 
-/// Columns of all heads beyond which sums of such sizes could overflow.
-const MOST_COLUMNS: usize = 1 << 50;
+/// Limit of heads · head_dim, so that sums of such sizes cannot overflow.
+const MAX_FEATURES: usize = 1 << 50;
 
-/// Query heads, key and value heads, and the width of one.
+/// Parses the query heads, the KV heads and the head dimension.
 fn attention(family: &Family, fields: &Fields, hidden: usize) -> Result<(usize, usize, usize)> {
     let heads = fields.size(&family.sizes.heads)?;
     let (kv_heads, width) = match family.heads {
-        Heads::Even => (heads, None),
-        Heads::Grouped { shared, width } => {
+        Heads::MultiHead => (heads, None),
+        Heads::Grouped { kv_heads, head_dim } => {
             let key = "num_key_value_heads";
             let kv_heads = match fields.count(key)? {
                 Some(count) => count,
-                // Null is not absent: each query then has its own.
-                None if fields.names(key) => heads,
-                None => shared.unwrap_or(heads),
+                // Null differs from absent: it means MHA.
+                None if fields.has_key(key) => heads,
+                None => kv_heads.unwrap_or(heads),
             };
-            (kv_heads, fields.count("head_dim")?.or(width))
+            (kv_heads, fields.count("head_dim")?.or(head_dim))
         }
     };
     if heads % kv_heads != 0 {
         let error = Error::new(format!(
             "{heads} attention heads are not a multiple of {kv_heads} key-value heads"
         ));
-        return Err(if fields.names("num_key_value_heads") {
+        return Err(if fields.has_key("num_key_value_heads") {
             error
         } else {
             error.help(format!(
@@ -431,8 +432,8 @@ fn activation(family: &Family, fields: &Fields) -> Result<Activation> {
 fn query_scale(family: &Family, fields: &Fields, head_dim: usize) -> Result<f64> {
     let width = 1.0 / (head_dim as f64).sqrt();
     match family.query_scale {
-        QueryScale::Width => Ok(width),
-        QueryScale::Optional if fields.is("scale_attn_weights", Otherwise::Yes)? => Ok(width),
+        QueryScale::HeadDim => Ok(width),
+        QueryScale::Optional if fields.bool_or("scale_attn_weights", true)? => Ok(width),
         QueryScale::Optional => Ok(1.0),
         QueryScale::Config => {
             let scalar = fields.positive("query_pre_attn_scalar")?.unwrap_or(256.0);
@@ -441,27 +442,27 @@ fn query_scale(family: &Family, fields: &Fields, head_dim: usize) -> Result<f64>
     }
 }
 
-/// A bound; null takes it away.
+/// Parses a soft cap; null disables it.
 fn cap(fields: &Fields, option: Option<(&str, Option<f64>)>) -> Result<Option<f64>> {
     match option {
-        Some((key, default)) if !fields.names(key) => Ok(default),
+        Some((key, default)) if !fields.has_key(key) => Ok(default),
         Some((key, _)) => fields.positive(key),
         None => Ok(None),
     }
 }
 
 fn windows(family: &Family, fields: &Fields, layers: usize) -> Result<Vec<Option<usize>>> {
-    let there = match family.windows {
+    let is_enabled = match family.windows {
         Windows::Never => false,
         Windows::All | Windows::Alternating | Windows::AllButEvery(_) => true,
-        Windows::AllIfUsed | Windows::FromLayer | Windows::Unturned => {
-            fields.is("use_sliding_window", Otherwise::No)?
+        Windows::AllIfUsed | Windows::FromLayer | Windows::NoRope => {
+            fields.bool_or("use_sliding_window", false)?
         }
     };
     let key = "sliding_window";
-    let width = match there {
+    let width = match is_enabled {
         false => None,
-        true if fields.names(key) => fields.count(key)?,
+        true if fields.has_key(key) => fields.count(key)?,
         true => family.window,
     };
     let Some(width) = width else {
@@ -479,15 +480,15 @@ fn windows(family: &Family, fields: &Fields, layers: usize) -> Result<Vec<Option
             let every = fields.count("sliding_window_pattern")?.unwrap_or(every);
             (1..=layers).map(|n| n % every != 0).collect()
         }
-        (Windows::Unturned, None) => rope::turned(fields, family, layers)?
+        (Windows::NoRope, None) => rope::uses_rope(fields, family, layers)?
             .iter()
-            .map(|turns| !turns)
+            .map(|has_rope| !has_rope)
             .collect(),
     };
     Ok(slides.into_iter().map(|s| s.then_some(width)).collect())
 }
 
-/// Whether each layer is of the `other` kind than full attention, from `layer_types`.
+/// Parses `layer_types`: whether each layer is of type `other` rather than full attention.
 pub(crate) fn layer_types(types: &[Value], layers: usize, other: &str) -> Result<Vec<bool>> {
     if types.len() != layers {
         return Err(Error::new(format!(

@@ -1,4 +1,4 @@
-//! Whether a model's `lora:` can continue the adapter that its checkpoint names. `rlhf check` and the ranks both decide here.
+//! Decides whether a model's `lora:` can continue training its checkpoint's adapter, for both `rlhf check` and the ranks.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -7,41 +7,41 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::adapter::{Adapter, EXPERTS, PREFIX, ROUTER, STACKED, Start, is_named};
+use crate::adapter::{Adapter, AdapterInit, EXPERTS, PREFIX, ROUTER, STACKED, is_named};
 use crate::architecture::SCALAR_HEAD;
 use crate::composite::COMPOSITES;
 use crate::families::FAMILIES;
 use crate::{Error, Result, files};
 
-/// How a model with `lora:` starts from an adapter.
+/// The initialisation of a model with `lora:` from an existing adapter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Continuation {
-    /// The adapter's factors are the first values of the model's own, on the same base.
+    /// The adapter's A and B initialise the model's LoRA factors, on the same base.
     Continued,
-    /// The adapter is merged into the base, and new factors are drawn.
-    Merged(Obstacle),
+    /// The adapter is merged into the base, and new factors are initialised.
+    Merged(MergeReason),
 }
 
-/// The reason why an adapter does not fit into those of a `lora:`.
+/// The reason why an adapter does not fit a `lora:` and is merged.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Obstacle {
-    /// It has this higher rank.
+pub enum MergeReason {
+    /// The adapter has this higher rank.
     Rank(usize),
-    /// It adapts this module, which is no target.
+    /// The adapter covers this module, which is not a target.
     Target(String),
-    /// It does more than add B·A to linear layers of the body; the text completes "it …".
+    /// The adapter does more than add B·A to the backbone's linear layers; the text completes "it …".
     Kind(String),
 }
 
 impl Continuation {
-    /// Decides for the adapter in `dir`. Only the header of its weights is read. Empty `targets` are all linear layers.
+    /// Decides for the adapter in `dir`. Reads only the safetensors header. Empty `targets` mean all linear layers.
     pub fn of(dir: &Path, rank: usize, targets: &[String]) -> Result<Continuation> {
         let adapter = Adapter::load(dir)?;
-        let kind = |why: String| Ok(Continuation::Merged(Obstacle::Kind(why)));
-        if adapter.has_magnitudes {
+        let kind = |why: String| Ok(Continuation::Merged(MergeReason::Kind(why)));
+        if adapter.is_dora {
             return kind("is DoRA".into());
         }
-        if adapter.start != Start::Nothing {
+        if adapter.init != AdapterInit::Zero {
             return kind("changed its base when it was initialised".into());
         }
         let is_target = |module: &str| targets.iter().any(|target| is_named(module, target));
@@ -77,36 +77,36 @@ impl Continuation {
             }
         }
         Ok(match outside {
-            _ if highest > rank => Continuation::Merged(Obstacle::Rank(highest)),
-            Some(module) => Continuation::Merged(Obstacle::Target(module)),
+            _ if highest > rank => Continuation::Merged(MergeReason::Rank(highest)),
+            Some(module) => Continuation::Merged(MergeReason::Target(module)),
             None => Continuation::Continued,
         })
     }
 }
 
-impl Obstacle {
-    /// The change of `lora:` that removes it, if there is one.
+impl MergeReason {
+    /// The change to `lora:` that avoids the merge, if any.
     pub fn remedy(&self) -> Option<String> {
         match self {
-            Obstacle::Rank(rank) => Some(format!("`rank: {rank}` or more")),
-            Obstacle::Target(_) => Some("`targets:` that include its own".into()),
-            Obstacle::Kind(_) => None,
+            MergeReason::Rank(rank) => Some(format!("`rank: {rank}` or more")),
+            MergeReason::Target(_) => Some("`targets:` that include its own".into()),
+            MergeReason::Kind(_) => None,
         }
     }
 }
 
-impl std::fmt::Display for Obstacle {
+impl std::fmt::Display for MergeReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Obstacle::Rank(rank) => write!(f, "it has rank {rank}"),
-            Obstacle::Target(module) => write!(f, "it adapts `{module}`, which is no target"),
-            Obstacle::Kind(why) => write!(f, "it {why}"),
+            MergeReason::Rank(rank) => write!(f, "it has rank {rank}"),
+            MergeReason::Target(module) => write!(f, "it adapts `{module}`, which is no target"),
+            MergeReason::Kind(why) => write!(f, "it {why}"),
         }
     }
 }
 
-/// The linear layers that an adapted module or parameter stands for, in the spelling of each family that may have them.
-/// `*` takes the place of an expert's number, so only a target that selects all experts names them.
+/// Lists the linear layers behind an adapted module or parameter, as each family that may have them names them.
+/// `*` replaces the expert index, so only a target that selects all experts matches.
 fn linear_layers(adapted: &str) -> Vec<Vec<String>> {
     let adapted = adapted.strip_suffix(".weight").unwrap_or(adapted);
     let mut spellings = vec![vec![adapted.to_string()]];
@@ -131,7 +131,7 @@ fn linear_layers(adapted: &str) -> Vec<Vec<String>> {
     spellings
 }
 
-/// The entries of a safetensors file by name.
+/// Reads a safetensors header: the entries by tensor name.
 fn header(path: &Path) -> Result<BTreeMap<String, Value>> {
     if !path.is_file() {
         let error = Error::new(format!("no adapter weights `{}`", path.display()));
@@ -140,7 +140,7 @@ fn header(path: &Path) -> Result<BTreeMap<String, Value>> {
     let read = || -> std::io::Result<_> {
         let (mut file, mut length, mut bytes) = (File::open(path)?, [0; 8], vec![]);
         file.read_exact(&mut length)?;
-        file.take(u64::from_le_bytes(length).min(files::LONGEST_HEADER))
+        file.take(u64::from_le_bytes(length).min(files::MAX_HEADER_BYTES))
             .read_to_end(&mut bytes)?;
         Ok(serde_json::from_slice(&bytes)?)
     };

@@ -1,70 +1,70 @@
-//! Gated delta layers (Yang et al., 2024, arXiv:2412.06464), which keep a state in the place of attention's cache.
+//! Gated DeltaNet (Yang et al., 2024, arXiv:2412.06464): linear attention, with a recurrent state instead of a KV cache.
 
 use crate::Result;
 use crate::config::layer_types;
 use crate::fields::Fields;
 
-/// Their sizes, and which layers they are.
+/// The gated DeltaNet layers of a model.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DeltaLayers {
-    /// The sizes of each.
+    /// The sizes, equal in all of them.
     pub shape: Delta,
-    /// Whether each layer is one.
+    /// Whether each decoder layer is a DeltaNet layer.
     pub layers: Vec<bool>,
 }
 
-/// The sizes of one.
+/// The sizes of a gated DeltaNet layer.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Delta {
-    /// Heads of queries and keys.
+    /// Query and key heads.
     pub key_heads: usize,
-    /// Heads of values, each with a state; a multiple of those.
+    /// Value heads, each with a recurrent state; a multiple of `key_heads`.
     pub heads: usize,
-    /// Width of a query and of a key.
+    /// Head dimension of queries and keys.
     pub key_dim: usize,
-    /// Width of a value.
+    /// Head dimension of values.
     pub value_dim: usize,
-    /// Tokens that the convolution reads, the latest among them.
+    /// Kernel size of the causal convolution, including the current token.
     pub taps: usize,
-    /// Added to the mean square in the norm of a head's output.
+    /// ε of the RMSNorm on each head's output.
     pub eps: f64,
 }
 
 impl Delta {
-    /// Columns of all queries, and of all keys.
+    /// Total width of the queries, and of the keys.
     pub fn keys(&self) -> usize {
         self.key_heads * self.key_dim
     }
 
-    /// Columns of all values, of the gate, and of the output.
+    /// Total width of the values, of the output gate, and of the output.
     pub fn values(&self) -> usize {
         self.heads * self.value_dim
     }
 
-    /// Columns that go through the convolution: queries, keys and values.
+    /// Channels of the convolution: queries, keys and values.
     pub fn channels(&self) -> usize {
         2 * self.keys() + self.values()
     }
 
-    /// Columns of the layer's projection: those, the gate, and of each head the strengths of writing and of forgetting.
+    /// Output features of the input projection: the channels, the output gate, and each head's write strength and decay.
     pub fn width(&self) -> usize {
         self.channels() + self.values() + 2 * self.heads
     }
 
-    /// Numbers that a head keeps of a sequence: its state, and the inputs of its convolution.
+    /// Cached elements per head and sequence: the recurrent state and the convolution state.
     pub fn state(&self) -> usize {
         self.key_dim * self.value_dim + (self.taps - 1) * (2 * self.key_dim + self.value_dim)
     }
 }
 
-/// Sizes beyond which a number is a mistake. Their products then fit in 64 bits.
-const LARGEST: usize = 1 << 12;
+/// Sanity limit of sizes, so that their products fit in 64 bits.
+const MAX_SIZE: usize = 1 << 12;
 
 pub(crate) fn read(fields: &Fields, layers: usize, eps: f64) -> Result<DeltaLayers> {
     let size = |key: &str, default: usize| match fields.count(key)?.unwrap_or(default) {
-        size @ ..=LARGEST => Ok(size),
+        size @ ..=MAX_SIZE => Ok(size),
         size => Err(crate::Error::new(format!(
-            "`{key}` should be at most {LARGEST}; it is {size}"
+            "`{key}` should be at most {MAX_SIZE}; it is {size}"
         ))),
     };
     let shape = Delta {

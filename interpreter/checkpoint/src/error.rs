@@ -1,11 +1,11 @@
-//! Why a checkpoint cannot be read.
+//! The error of reading a checkpoint.
 
-/// What is wrong, with the file, the key and the value, and what would work.
+/// A problem, with its file, key and value, and a suggested fix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Error {
-    /// What is wrong.
+    /// The problem.
     pub message: String,
-    /// A way out, where one is known.
+    /// A suggested fix, if known.
     pub help: Option<String>,
 }
 
@@ -13,7 +13,7 @@ pub struct Error {
 pub type Result<T> = std::result::Result<T, Error>;
 
 impl Error {
-    /// A failure without a way out.
+    /// An error without help.
     pub fn new(message: impl Into<String>) -> Error {
         Error {
             message: message.into(),
@@ -21,7 +21,7 @@ impl Error {
         }
     }
 
-    /// The same failure with a way out.
+    /// Adds a suggested fix.
     pub fn help(self, text: impl Into<String>) -> Error {
         Error {
             help: Some(text.into()),
@@ -29,8 +29,8 @@ impl Error {
         }
     }
 
-    /// The same failure, said of this place.
-    pub fn within(self, place: &str) -> Error {
+    /// Prefixes the message with a location.
+    pub fn context(self, place: &str) -> Error {
         Error {
             message: format!("{place}: {}", self.message),
             ..self

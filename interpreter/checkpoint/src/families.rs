@@ -1,14 +1,14 @@
-//! The Hugging Face families that load, an entry each.
+//! The table of supported Hugging Face model families.
 //!
-//! Defaults are those of the family's configuration class in transformers, since a `config.json` may
-//! leave out what equals them: `tests/reference/config_defaults.py` writes them down for the tests.
+//! Defaults are those of the family's configuration class in transformers, since a `config.json` may omit them.
+//! `tests/reference/config_defaults.py` records them for the tests.
 
 mod deepseek;
 mod gpt_oss;
 
 use crate::family::{
-    Bias, EmbedScale, Encoding, ExpertFields, Family, Heads, Otherwise, QkNorm, QueryScale,
-    Residual, Router, Scaling, SharedExpert, SigmoidRouter, Size, Sizes, Width, Windows,
+    EmbedScale, Encoding, ExpertFields, Family, Flag, Heads, QkNorm, QueryScale, Residual, Router,
+    Scaling, SharedExpert, SigmoidRouter, Size, Sizes, Width, Windows,
 };
 use crate::names::{
     GEMMA2_NAMES, GEMMA3_NAMES, GLM4_MOE_NAMES, GPT_NEOX_NAMES, GPT2_NAMES, GRANITE4_NAMES,
@@ -33,16 +33,16 @@ const LLAMA: Family = Family {
         positions: size(&["max_position_embeddings"], 2048),
     },
     heads: Heads::Grouped {
-        shared: None,
-        width: None,
+        kv_heads: None,
+        head_dim: None,
     },
-    qkv_bias: Bias::Config("attention_bias", Otherwise::No),
-    o_bias: Bias::Config("attention_bias", Otherwise::No),
-    mlp_bias: Bias::Config("mlp_bias", Otherwise::No),
+    qkv_bias: Flag::Config("attention_bias", false),
+    o_bias: Flag::Config("attention_bias", false),
+    mlp_bias: Flag::Config("mlp_bias", false),
     windows: Windows::Never,
     window: None,
     norm: NormKind::Rms,
-    qk_norm: (Bias::Always, QkNorm::Head),
+    qk_norm: (Flag::Always, QkNorm::Head),
     eps: ("rms_norm_eps", 1e-6),
     norm_offset: 0.0,
     encoding: Encoding::Rotary,
@@ -51,16 +51,16 @@ const LLAMA: Family = Family {
     rope_parameters: "{}",
     residual: Residual::Sequential,
     embed_scale: EmbedScale::One,
-    query_scale: QueryScale::Width,
+    query_scale: QueryScale::HeadDim,
     attention_cap: None,
     logit_cap: None,
     activation_field: "hidden_act",
     activation: Activation::Silu,
     gelu: Activation::Gelu,
-    tied: Otherwise::No,
+    tied: false,
     experts: None,
     extend: |_, _| Ok(()),
-    off: &[],
+    unsupported: &[],
     names: &LLAMA_NAMES,
 };
 
@@ -73,15 +73,15 @@ const MISTRAL: Family = Family {
         ..LLAMA.sizes
     },
     heads: Heads::Grouped {
-        shared: Some(8),
-        width: None,
+        kv_heads: Some(8),
+        head_dim: None,
     },
-    qkv_bias: Bias::Never,
-    o_bias: Bias::Never,
-    mlp_bias: Bias::Never,
+    qkv_bias: Flag::Never,
+    o_bias: Flag::Never,
+    mlp_bias: Flag::Never,
     windows: Windows::All,
     window: Some(4096),
-    off: &["attention_bias", "layer_types"],
+    unsupported: &["attention_bias", "layer_types"],
     ..LLAMA
 };
 
@@ -95,12 +95,12 @@ const QWEN2: Family = Family {
         ..LLAMA.sizes
     },
     heads: Heads::Grouped {
-        shared: Some(32),
-        width: None,
+        kv_heads: Some(32),
+        head_dim: None,
     },
-    qkv_bias: Bias::Always,
-    o_bias: Bias::Never,
-    mlp_bias: Bias::Never,
+    qkv_bias: Flag::Always,
+    o_bias: Flag::Never,
+    mlp_bias: Flag::Never,
     windows: Windows::FromLayer,
     window: Some(4096),
     ..LLAMA
@@ -110,8 +110,8 @@ const QWEN3: Family = Family {
     architecture: "Qwen3ForCausalLM",
     model_type: "qwen3",
     heads: Heads::Grouped {
-        shared: Some(32),
-        width: Some(128),
+        kv_heads: Some(32),
+        head_dim: Some(128),
     },
     qkv_bias: LLAMA.qkv_bias,
     o_bias: LLAMA.o_bias,
@@ -131,17 +131,17 @@ const GEMMA: Family = Family {
         positions: size(&["max_position_embeddings"], 8192),
     },
     heads: Heads::Grouped {
-        shared: Some(16),
-        width: Some(256),
+        kv_heads: Some(16),
+        head_dim: Some(256),
     },
-    mlp_bias: Bias::Never,
+    mlp_bias: Flag::Never,
     norm_offset: 1.0,
-    embed_scale: EmbedScale::RootHidden,
+    embed_scale: EmbedScale::SqrtHidden,
     activation: Activation::GeluTanh,
-    // Early configurations name the exact function and mean the approximation.
+    // Early configurations say `gelu` but mean the tanh approximation.
     gelu: Activation::GeluTanh,
-    tied: Otherwise::Yes,
-    off: &["use_bidirectional_attention"],
+    tied: true,
+    unsupported: &["use_bidirectional_attention"],
     ..LLAMA
 };
 
@@ -156,8 +156,8 @@ const GEMMA2: Family = Family {
         ..GEMMA.sizes
     },
     heads: Heads::Grouped {
-        shared: Some(4),
-        width: Some(256),
+        kv_heads: Some(4),
+        head_dim: Some(256),
     },
     windows: Windows::Alternating,
     window: Some(4096),
@@ -180,14 +180,14 @@ const PHI3: Family = Family {
         positions: size(&["max_position_embeddings"], 4096),
         ..LLAMA.sizes
     },
-    qkv_bias: Bias::Never,
-    o_bias: Bias::Never,
-    mlp_bias: Bias::Never,
+    qkv_bias: Flag::Never,
+    o_bias: Flag::Never,
+    mlp_bias: Flag::Never,
     windows: Windows::All,
     eps: ("rms_norm_eps", 1e-5),
-    encoding: Encoding::PartRotary("partial_rotary_factor", 1.0),
+    encoding: Encoding::PartialRotary("partial_rotary_factor", 1.0),
     scaling: Scaling::LongRope(4096),
-    off: &["attention_bias"],
+    unsupported: &["attention_bias"],
     names: &PHI3_NAMES,
     ..LLAMA
 };
@@ -195,7 +195,7 @@ const PHI3: Family = Family {
 const GPT2: Family = Family {
     architecture: "GPT2LMHeadModel",
     model_type: "gpt2",
-    // transformers knows the common names as well.
+    // transformers also accepts the standard keys.
     sizes: Sizes {
         vocab: size(&["vocab_size"], 50_257),
         hidden: size(&["n_embd", "hidden_size"], 768),
@@ -204,18 +204,18 @@ const GPT2: Family = Family {
         heads: size(&["n_head", "num_attention_heads"], 12),
         positions: size(&["n_positions", "max_position_embeddings"], 1024),
     },
-    heads: Heads::Even,
-    qkv_bias: Bias::Always,
-    o_bias: Bias::Always,
-    mlp_bias: Bias::Always,
+    heads: Heads::MultiHead,
+    qkv_bias: Flag::Always,
+    o_bias: Flag::Always,
+    mlp_bias: Flag::Always,
     norm: NormKind::Layer,
     eps: ("layer_norm_epsilon", 1e-5),
     encoding: Encoding::Learned,
     query_scale: QueryScale::Optional,
     activation_field: "activation_function",
     activation: Activation::GeluTanh,
-    tied: Otherwise::Yes,
-    off: &["scale_attn_by_inverse_layer_idx", "add_cross_attention"],
+    tied: true,
+    unsupported: &["scale_attn_by_inverse_layer_idx", "add_cross_attention"],
     names: &GPT2_NAMES,
     ..LLAMA
 };
@@ -231,13 +231,13 @@ const GPT_NEOX: Family = Family {
         heads: size(&["num_attention_heads"], 64),
         ..LLAMA.sizes
     },
-    heads: Heads::Even,
-    qkv_bias: Bias::Config("attention_bias", Otherwise::Yes),
-    o_bias: Bias::Config("attention_bias", Otherwise::Yes),
-    mlp_bias: Bias::Always,
+    heads: Heads::MultiHead,
+    qkv_bias: Flag::Config("attention_bias", true),
+    o_bias: Flag::Config("attention_bias", true),
+    mlp_bias: Flag::Always,
     norm: NormKind::Layer,
     eps: ("layer_norm_eps", 1e-5),
-    encoding: Encoding::PartRotary("rotary_pct", 0.25),
+    encoding: Encoding::PartialRotary("rotary_pct", 0.25),
     residual: Residual::Config,
     activation: Activation::Gelu,
     names: &GPT_NEOX_NAMES,
@@ -252,13 +252,13 @@ const MIXTRAL: Family = Family {
     theta: 1_000_000.0,
     experts: Some(ExpertFields {
         experts: size(&["num_local_experts", "num_experts"], 8),
-        chosen: 2,
+        top_k: 2,
         width: None,
-        normalised: Bias::Always,
+        normalised: Flag::Always,
         router: Router::Softmax,
         shared: SharedExpert::Absent,
     }),
-    off: &["attention_bias", "router_jitter_noise"],
+    unsupported: &["attention_bias", "router_jitter_noise"],
     names: &MIXTRAL_NAMES,
     ..MISTRAL
 };
@@ -273,15 +273,15 @@ const QWEN3_MOE: Family = Family {
         ..QWEN3.sizes
     },
     heads: Heads::Grouped {
-        shared: Some(4),
-        width: None,
+        kv_heads: Some(4),
+        head_dim: None,
     },
     windows: Windows::AllIfUsed,
     experts: Some(ExpertFields {
         experts: size(&["num_experts", "num_local_experts"], 128),
-        chosen: 8,
+        top_k: 8,
         width: Some(size(&["moe_intermediate_size"], 768)),
-        normalised: Bias::Config("norm_topk_prob", Otherwise::No),
+        normalised: Flag::Config("norm_topk_prob", false),
         router: Router::Softmax,
         shared: SharedExpert::Absent,
     }),
@@ -318,13 +318,13 @@ const SMOLLM3: Family = Family {
         ..LLAMA.sizes
     },
     heads: Heads::Grouped {
-        shared: Some(4),
-        width: None,
+        kv_heads: Some(4),
+        head_dim: None,
     },
-    windows: Windows::Unturned,
+    windows: Windows::NoRope,
     encoding: Encoding::RotaryButEvery(4),
     theta: 2_000_000.0,
-    tied: Otherwise::Yes,
+    tied: true,
     ..LLAMA
 };
 
@@ -338,12 +338,12 @@ const MINISTRAL3: Family = Family {
         ..MISTRAL.sizes
     },
     heads: Heads::Grouped {
-        shared: Some(8),
-        width: Some(128),
+        kv_heads: Some(8),
+        head_dim: Some(128),
     },
     window: None,
     eps: ("rms_norm_eps", 1e-5),
-    scaling: Scaling::GrowingQueries,
+    scaling: Scaling::ScaledQueries,
     rope_parameters: r#"{"type": "yarn", "rope_theta": 1e6, "factor": 16,
         "original_max_position_embeddings": 16384, "mscale": 1, "mscale_all_dim": 1, "llama_4_scaling_beta": 0.1}"#,
     ..MISTRAL
@@ -361,11 +361,11 @@ const SEED_OSS: Family = Family {
         ..LLAMA.sizes
     },
     heads: Heads::Grouped {
-        shared: Some(8),
-        width: Some(128),
+        kv_heads: Some(8),
+        head_dim: Some(128),
     },
-    qkv_bias: Bias::Config("attention_bias", Otherwise::Yes),
-    o_bias: Bias::Config("attention_out_bias", Otherwise::No),
+    qkv_bias: Flag::Config("attention_bias", true),
+    o_bias: Flag::Config("attention_out_bias", false),
     ..LLAMA
 };
 
@@ -379,15 +379,15 @@ const QWEN3_5: Family = Family {
         ..QWEN3.sizes
     },
     heads: Heads::Grouped {
-        shared: Some(4),
-        width: Some(256),
+        kv_heads: Some(4),
+        head_dim: Some(256),
     },
-    qkv_bias: Bias::Never,
-    o_bias: Bias::Never,
+    qkv_bias: Flag::Never,
+    o_bias: Flag::Never,
     windows: Windows::Never,
     norm_offset: 1.0,
-    encoding: Encoding::PartRotary("partial_rotary_factor", 0.25),
-    off: &["attention_bias"],
+    encoding: Encoding::PartialRotary("partial_rotary_factor", 0.25),
+    unsupported: &["attention_bias"],
     names: &QWEN3_5_NAMES,
     ..QWEN3
 };
@@ -397,20 +397,20 @@ const QWEN3_5_MOE: Family = Family {
     model_type: "qwen3_5_moe_text",
     sizes: Sizes {
         hidden: size(&["hidden_size"], 2048),
-        // No layer has such an MLP.
+        // Unused: no layer has a dense MLP.
         intermediate: Width::FourTimes("intermediate_size"),
         layers: size(&["num_hidden_layers"], 40),
         ..QWEN3_5.sizes
     },
     heads: Heads::Grouped {
-        shared: Some(2),
-        width: Some(256),
+        kv_heads: Some(2),
+        head_dim: Some(256),
     },
     experts: Some(ExpertFields {
         experts: size(&["num_experts"], 256),
-        chosen: 8,
+        top_k: 8,
         width: Some(size(&["moe_intermediate_size"], 512)),
-        normalised: Bias::Always,
+        normalised: Flag::Always,
         router: Router::Softmax,
         shared: SharedExpert::Wide(size(&["shared_expert_intermediate_size"], 512)),
     }),
@@ -429,22 +429,22 @@ const GLM4_MOE: Family = Family {
         ..LLAMA.sizes
     },
     heads: Heads::Grouped {
-        shared: Some(8),
-        width: None,
+        kv_heads: Some(8),
+        head_dim: None,
     },
-    o_bias: Bias::Never,
-    mlp_bias: Bias::Never,
-    qk_norm: (Bias::Config("use_qk_norm", Otherwise::No), QkNorm::Head),
+    o_bias: Flag::Never,
+    mlp_bias: Flag::Never,
+    qk_norm: (Flag::Config("use_qk_norm", false), QkNorm::Head),
     eps: ("rms_norm_eps", 1e-5),
-    encoding: Encoding::PartRotary("partial_rotary_factor", 0.5),
+    encoding: Encoding::PartialRotary("partial_rotary_factor", 0.5),
     experts: Some(ExpertFields {
         experts: size(&["n_routed_experts", "num_local_experts"], 128),
-        chosen: 8,
+        top_k: 8,
         width: Some(size(&["moe_intermediate_size"], 1408)),
-        normalised: Bias::Config("norm_topk_prob", Otherwise::Yes),
+        normalised: Flag::Config("norm_topk_prob", true),
         router: Router::Sigmoid(SigmoidRouter {
             groups: 1,
-            kept: 1,
+            top_groups: 1,
             factor: 1.0,
             dense_layers: 1,
         }),
@@ -461,8 +461,8 @@ const OLMO2: Family = Family {
         vocab: size(&["vocab_size"], 50_304),
         ..LLAMA.sizes
     },
-    mlp_bias: Bias::Never,
-    qk_norm: (Bias::Always, QkNorm::Whole),
+    mlp_bias: Flag::Never,
+    qk_norm: (Flag::Always, QkNorm::Whole),
     eps: ("rms_norm_eps", 1e-5),
     names: &OLMO_NAMES,
     ..LLAMA
@@ -492,14 +492,14 @@ const GRANITE4: Family = Family {
         intermediate: Width::Own(size(&["shared_intermediate_size"], 1024)),
         ..LLAMA.sizes
     },
-    mlp_bias: Bias::Never,
+    mlp_bias: Flag::Never,
     encoding: Encoding::RotaryIfNamed,
     extend: granite::read_hybrid,
     names: &GRANITE4_NAMES,
     ..LLAMA
 };
 
-/// Every family that loads.
+/// The supported families.
 pub static FAMILIES: &[Family] = &[
     LLAMA,
     MISTRAL,

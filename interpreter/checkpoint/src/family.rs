@@ -1,181 +1,170 @@
-//! What a family of checkpoints is: its options with their names and defaults, and what its tensors are
-//! called. The families themselves are in [`families`](crate::families).
+//! The schema of a model family: configuration keys, defaults and tensor names. The table is in
+//! [`families`](crate::families).
 
 use crate::fields::Fields;
 use crate::names::Names;
 use crate::{Activation, Config, NormKind, Result};
 
-/// Whether a projection has a bias.
+/// A boolean option of a family, such as whether a projection has a bias.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bias {
-    /// Never.
+pub enum Flag {
+    /// Fixed to false.
     Never,
-    /// Always.
+    /// Fixed to true.
     Always,
-    /// As this boolean of `config.json` says; the second is what holds where it says nothing.
-    Config(&'static str, Otherwise),
+    /// A key of `config.json`, and its default.
+    Config(&'static str, bool),
 }
 
-/// What a boolean option is where `config.json` does not have it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Otherwise {
-    /// As if it were `true`.
-    Yes,
-    /// As if it were `false`.
-    No,
-}
-
-/// Which layers attend within `sliding_window` only.
+/// The layers with sliding-window attention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Windows {
-    /// None; `sliding_window` means nothing.
+    /// None; `sliding_window` is ignored.
     Never,
-    /// All, where `sliding_window` is a number.
+    /// All, if `sliding_window` is a number.
     All,
-    /// All, where `use_sliding_window` is true.
+    /// All, if `use_sliding_window` is true.
     AllIfUsed,
-    /// Those from `max_window_layers` on, where `use_sliding_window` is true; or as `layer_types` says.
+    /// Layers from `max_window_layers` on, if `use_sliding_window` is true; `layer_types` overrides.
     FromLayer,
-    /// Every second, beginning with the first; or as `layer_types` says.
+    /// Every second layer, starting with the first; `layer_types` overrides.
     Alternating,
-    /// All but every `sliding_window_pattern`-th, by default every this many; or as `layer_types` says.
+    /// All but every `sliding_window_pattern`-th, with this default; `layer_types` overrides.
     AllButEvery(usize),
-    /// Those without rotary positions, where `use_sliding_window` is true; or as `layer_types` says.
-    Unturned,
+    /// The NoPE layers, which have no RoPE, if `use_sliding_window` is true; `layer_types` overrides.
+    NoRope,
 }
 
-/// How a token's position enters.
+/// A family's position embedding.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Encoding {
-    /// Queries and keys are turned whole.
+    /// RoPE on the whole head.
     Rotary,
-    /// Of each query and key a fraction is turned: `partial_rotary_factor`, or the field of the older
-    /// configurations named here, or this fraction.
-    PartRotary(&'static str, f64),
-    /// Turned whole; in layers with a sliding window by options of their own, whose base is this by default.
+    /// RoPE on a fraction of the head: `partial_rotary_factor`, else this legacy key, else this default.
+    PartialRotary(&'static str, f64),
+    /// RoPE with separate options for sliding-window layers, whose theta has this default.
     RotaryByWindow(f64),
-    /// Turned whole where `no_rope_layers` has a 1; by default in all layers but every this many.
+    /// RoPE in layers with a 1 in `no_rope_layers`; by default every n-th layer is NoPE.
     RotaryButEvery(usize),
-    /// Rotary where `position_embedding_type` is `rope`; otherwise there are no positions.
+    /// RoPE if `position_embedding_type` is `rope`, else NoPE.
     RotaryIfNamed,
-    /// A learned vector a position is added to the embedding.
+    /// Learned absolute positions, added to the token embedding.
     Learned,
 }
 
-/// How the scaling of rotary positions is described.
+/// A family's convention for `rope_scaling`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scaling {
-    /// By the word that it has in transformers.
+    /// transformers' standard `rope_type`s.
     Named,
-    /// `longrope` is the only one: `su` and `yarn` are its earlier names. The positions of pre-training
-    /// stand outside of its options; where `config.json` does not say them they are this many.
+    /// Only `longrope`, formerly `su` or `yarn`. `original_max_position_embeddings` is a top-level key, with this
+    /// default.
     LongRope(usize),
-    /// By its word; beyond the positions of pre-training queries grow as well, so sequences end there.
-    GrowingQueries,
+    /// Standard types. Beyond the original context length queries are scaled too (Llama 4), so sequences end there.
+    ScaledQueries,
 }
 
-/// What the two branches of a layer read.
+/// The arrangement of attention and MLP on the residual.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Residual {
-    /// The MLP reads what attention has added to.
+    /// The MLP follows attention.
     Sequential,
-    /// As `use_parallel_residual` says, by default both read the layer's input.
+    /// Set by `use_parallel_residual`; parallel by default.
     Config,
 }
 
-/// What the embedding is multiplied by.
+/// The multiplier of token embeddings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EmbedScale {
-    /// Nothing.
+    /// No scaling.
     One,
-    /// The root of the residual stream's width.
-    RootHidden,
+    /// √hidden.
+    SqrtHidden,
 }
 
-/// The product before the softmax of attention is multiplied by this.
+/// The softmax scale of attention scores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueryScale {
-    /// One over the root of the head's width.
-    Width,
-    /// One over the root of `query_pre_attn_scalar`.
+    /// 1 / √head_dim.
+    HeadDim,
+    /// 1 / √`query_pre_attn_scalar`.
     Config,
-    /// One over the root of the head's width, or 1 where `scale_attn_weights` is false.
+    /// 1 / √head_dim, or 1 if `scale_attn_weights` is false.
     Optional,
 }
 
 /// A size in `config.json`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size {
-    /// What it is called: the first of these that is there.
+    /// Alternative keys; the first one present is used.
     pub names: &'static [&'static str],
-    /// What it is where `config.json` does not say.
+    /// The value if no key is present.
     pub default: usize,
 }
 
-/// Width of the MLP.
+/// Intermediate size of the MLP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Width {
-    /// A size of its own.
+    /// A size with a fixed default.
     Own(Size),
-    /// What this key says, by default four times the residual stream's.
+    /// The value of this key, by default 4 · hidden.
     FourTimes(&'static str),
 }
 
-/// How attention is divided among heads.
+/// The layout of attention heads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Heads {
-    /// Each query has a key and a value of its own, and together the heads are as wide as the residual
-    /// stream.
-    Even,
-    /// `num_key_value_heads` and `head_dim` may say otherwise.
+    /// Multi-head attention (MHA): one KV head per query head, and head_dim = hidden / heads.
+    MultiHead,
+    /// Grouped-query attention (GQA), by `num_key_value_heads` and `head_dim`.
     Grouped {
-        /// Key and value heads where `config.json` has no such key; else as many as query heads.
-        shared: Option<usize>,
-        /// Width of a head where `config.json` has none; else the residual stream's over the heads.
-        width: Option<usize>,
+        /// Default of `num_key_value_heads`; `None` for the number of query heads.
+        kv_heads: Option<usize>,
+        /// Default of `head_dim`; `None` for hidden / heads.
+        head_dim: Option<usize>,
     },
 }
 
 /// Sizes in `config.json`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sizes {
-    /// Rows of the embedding and of the head.
+    /// Vocabulary size.
     pub vocab: Size,
-    /// Width of the residual stream.
+    /// Hidden size.
     pub hidden: Size,
-    /// Width of the MLP.
+    /// Intermediate size of the MLP.
     pub intermediate: Width,
-    /// Layers.
+    /// Decoder layers.
     pub layers: Size,
     /// Query heads.
     pub heads: Size,
-    /// Longest sequence.
+    /// Maximum sequence length.
     pub positions: Size,
 }
 
-/// Routing of a mixture of experts: names in `config.json` and what holds where it says nothing.
+/// The MoE keys of `config.json`, with their defaults.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct ExpertFields {
-    /// Number of experts.
+    /// Number of routed experts.
     pub experts: Size,
-    /// Experts that a token goes through: `num_experts_per_tok`.
-    pub chosen: usize,
-    /// Width of an expert; none where it is that of the MLP.
+    /// Default of `num_experts_per_tok`.
+    pub top_k: usize,
+    /// Intermediate size of an expert; `None` if it is the dense MLP's.
     pub width: Option<Size>,
-    /// Whether the chosen probabilities are made to sum to 1.
-    pub normalised: Bias,
-    /// How experts are chosen.
+    /// Whether the top-k weights are renormalised to sum to 1.
+    pub normalised: Flag,
+    /// The router's scoring function.
     pub router: Router,
-    /// The expert that every token goes through.
+    /// The shared expert.
     pub shared: SharedExpert,
 }
 
-/// How a router's logits become scores.
+/// The scoring function of a family's router.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Router {
-    /// By a softmax.
+    /// Softmax over all experts.
     Softmax,
-    /// By sigmoids, with group-limited routing as in DeepSeek-V3.
+    /// Sigmoid, with group-limited routing as in DeepSeek-V3.
     Sigmoid(SigmoidRouter),
 }
 
@@ -183,93 +172,93 @@ pub enum Router {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct SigmoidRouter {
     pub groups: usize,
-    pub kept: usize,
+    pub top_groups: usize,
     pub factor: f64,
     pub dense_layers: usize,
 }
 
-/// The width of the expert that every token goes through.
+/// Intermediate size of the shared expert, which processes every token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SharedExpert {
-    /// There is none.
+    /// No shared expert.
     Absent,
-    /// A size of its own.
+    /// An explicit size.
     Wide(Size),
-    /// That of so many other experts.
+    /// A multiple of a routed expert's size.
     Count(Size),
 }
 
-/// What norms of queries and keys go over, where the family has names for them.
+/// The scope of QK-norm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QkNorm {
-    /// Each head by itself.
+    /// Per head.
     Head,
-    /// All heads at once.
+    /// Across all heads.
     Whole,
 }
 
-/// A family of checkpoints: one entry of the table.
+/// A model family: one entry of the table.
 #[derive(Debug)]
 pub struct Family {
     /// The name in `architectures` of `config.json`.
     pub architecture: &'static str,
     /// The family's `model_type`.
     pub model_type: &'static str,
-    /// Its sizes.
+    /// Keys and defaults of the sizes.
     pub sizes: Sizes,
-    /// Its heads.
+    /// MHA or GQA.
     pub heads: Heads,
     /// Biases of the query, key and value projections.
-    pub qkv_bias: Bias,
+    pub qkv_bias: Flag,
     /// Bias of the attention's output projection.
-    pub o_bias: Bias,
+    pub o_bias: Flag,
     /// Biases of the projections of the MLP.
-    pub mlp_bias: Bias,
+    pub mlp_bias: Flag,
     /// Layers with a sliding window.
     pub windows: Windows,
-    /// Tokens within the window where `config.json` has no `sliding_window`.
+    /// Default of `sliding_window`, in tokens.
     pub window: Option<usize>,
-    /// Which norm.
+    /// RMSNorm or LayerNorm.
     pub norm: NormKind,
-    /// Whether queries and keys have the norms that [`Names`] has names for, and what those go over.
-    pub qk_norm: (Bias, QkNorm),
-    /// Field of the norms' ε, and what it is where `config.json` has none.
+    /// Whether the QK-norm listed in [`Names`] is used, and its scope.
+    pub qk_norm: (Flag, QkNorm),
+    /// Key and default of the norms' ε.
     pub eps: (&'static str, f64),
-    /// Added to the weights of norms.
+    /// Offset added to norm weights.
     pub norm_offset: f64,
-    /// How positions enter.
+    /// The position embedding.
     pub encoding: Encoding,
-    /// Base of rotary wavelengths where `config.json` has none.
+    /// Default of `rope_theta`.
     pub theta: f64,
-    /// How rotary positions are scaled.
+    /// The convention for `rope_scaling`.
     pub scaling: Scaling,
-    /// What the branches of a layer read.
+    /// Sequential or parallel attention and MLP.
     pub residual: Residual,
-    /// What the embedding is multiplied by.
+    /// Multiplier of token embeddings.
     pub embed_scale: EmbedScale,
-    /// What attention's products are multiplied by.
+    /// Softmax scale of attention scores.
     pub query_scale: QueryScale,
-    /// Field of the bound c of attention's products x, c · tanh(x / c), and its default.
+    /// Key and default of the soft cap c of attention scores: c · tanh(x / c).
     pub attention_cap: Option<(&'static str, Option<f64>)>,
-    /// The same of logits.
+    /// Key and default of the soft cap of the final logits.
     pub logit_cap: Option<(&'static str, Option<f64>)>,
-    /// The field that names the activation.
+    /// Key of the activation.
     pub activation_field: &'static str,
-    /// The activation where `config.json` names none.
+    /// The default activation.
     pub activation: Activation,
-    /// What the word `gelu` means.
+    /// The variant that `gelu` denotes.
     pub gelu: Activation,
-    /// Whether the head is the embedding where `config.json` does not say.
-    pub tied: Otherwise,
-    /// A mixture of experts in place of the MLP.
+    /// Default of `tie_word_embeddings`.
+    pub tied: bool,
+    /// The MoE that replaces the MLP.
     pub experts: Option<ExpertFields>,
     /// Default of `rope_parameters`, as JSON.
     pub rope_parameters: &'static str,
     /// Reads the options that the other fields do not describe. It may give the model its own token mixer or MLP.
     pub(crate) extend: fn(&mut Config, &Fields) -> Result<()>,
-    /// Options that change the mathematics in a way that is not written: absent, null, false or 0.
-    pub off: &'static [&'static str],
-    /// What the tensors are called.
+    /// Unimplemented options that would change the computation. They must be absent, null, false or 0.
+    pub unsupported: &'static [&'static str],
+    /// Tensor names.
     pub names: &'static Names,
 }
 

@@ -1,42 +1,42 @@
-//! The entries of a `config.json`, each of the kind that is asked for.
+//! Typed access to the entries of a `config.json`.
 //!
-//! An entry that is null counts as absent. One of another kind is an error with its key and value.
+//! A null entry counts as absent. An entry of the wrong type is an error that names its key and value.
 
 use serde_json::{Map, Value};
 
-use crate::family::{Bias, Otherwise, Size};
+use crate::family::{Flag, Size};
 use crate::{Error, Result};
 
 /// The entries of a JSON object.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Fields<'a>(pub(crate) &'a Value);
 
-/// Sizes are less than this.
-const LARGEST: u64 = 1 << 31;
+/// Exclusive upper bound of sizes.
+const MAX_SIZE: u64 = 1 << 31;
 
 impl<'a> Fields<'a> {
-    /// What stands under a key.
+    /// The non-null value of a key.
     pub(crate) fn get(&self, key: &str) -> Option<&'a Value> {
         self.0.get(key).filter(|value| !value.is_null())
     }
 
-    /// Whether a key is there, if only with null.
-    pub(crate) fn names(&self, key: &str) -> bool {
+    /// Whether a key is present, even as null.
+    pub(crate) fn has_key(&self, key: &str) -> bool {
         self.0.get(key).is_some()
     }
 
-    /// The first of these keys that stands for something.
+    /// The first of `keys` with a non-null value.
     pub(crate) fn first(&self, keys: &[&'static str]) -> Option<&'static str> {
         keys.iter().copied().find(|key| self.get(key).is_some())
     }
 
-    /// A number that is not negative.
+    /// A non-negative number.
     pub(crate) fn number(&self, key: &str) -> Result<Option<f64>> {
         let fits = |n: f64| n.is_finite() && n >= 0.0;
         self.of_kind(key, "a number", |v| v.as_f64().filter(|n| fits(*n)))
     }
 
-    /// A number above 0.
+    /// A positive number.
     pub(crate) fn positive(&self, key: &str) -> Result<Option<f64>> {
         let fits = |n: f64| n.is_finite() && n > 0.0;
         self.of_kind(key, "a positive number", |v| {
@@ -44,15 +44,15 @@ impl<'a> Fields<'a> {
         })
     }
 
-    /// A whole number above 0.
+    /// A positive integer.
     pub(crate) fn count(&self, key: &str) -> Result<Option<usize>> {
         let count = self.get(key).and_then(Value::as_u64);
         let kind = match count {
-            Some(n) if n >= LARGEST => format!("less than {LARGEST}"),
+            Some(n) if n >= MAX_SIZE => format!("less than {MAX_SIZE}"),
             _ => "a positive number".into(),
         };
         self.of_kind(key, &kind, |_| {
-            let count = count.filter(|n| (1..LARGEST).contains(n))?;
+            let count = count.filter(|n| (1..MAX_SIZE).contains(n))?;
             Some(count as usize)
         })
     }
@@ -65,16 +65,16 @@ impl<'a> Fields<'a> {
         }
     }
 
-    pub(crate) fn is(&self, key: &str, otherwise: Otherwise) -> Result<bool> {
-        let said = self.of_kind(key, "true or false", Value::as_bool)?;
-        Ok(said.unwrap_or(otherwise == Otherwise::Yes))
+    pub(crate) fn bool_or(&self, key: &str, default: bool) -> Result<bool> {
+        let value = self.of_kind(key, "true or false", Value::as_bool)?;
+        Ok(value.unwrap_or(default))
     }
 
-    pub(crate) fn flag(&self, bias: Bias) -> Result<bool> {
-        match bias {
-            Bias::Never => Ok(false),
-            Bias::Always => Ok(true),
-            Bias::Config(key, otherwise) => self.is(key, otherwise),
+    pub(crate) fn flag(&self, flag: Flag) -> Result<bool> {
+        match flag {
+            Flag::Never => Ok(false),
+            Flag::Always => Ok(true),
+            Flag::Config(key, default) => self.bool_or(key, default),
         }
     }
 
@@ -90,15 +90,14 @@ impl<'a> Fields<'a> {
         self.of_kind(key, "an object", Value::as_object)
     }
 
-    /// An error for options that change the mathematics in a way that is not written, unless they are
-    /// absent, null, false or 0.
-    pub(crate) fn refuse(&self, off: &[&str]) -> Result<()> {
+    /// Rejects unimplemented options that would change the computation, unless they are absent, null, false or 0.
+    pub(crate) fn refuse(&self, unsupported: &[&str]) -> Result<()> {
         let on = |value: &&Value| match value {
             Value::Bool(false) => false,
             Value::Number(n) => n.as_f64() != Some(0.0),
             _ => true,
         };
-        for key in off {
+        for key in unsupported {
             if let Some(value) = self.get(key).filter(on) {
                 let shown = match value {
                     Value::Array(_) | Value::Object(_) => "there".to_string(),
@@ -126,11 +125,11 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// A value as JSON, cut where it is long.
+/// Formats a value as JSON, truncated if long.
 pub(crate) fn short(value: &Value) -> String {
-    const MOST: usize = 60;
+    const MAX_CHARS: usize = 60;
     let text = value.to_string();
-    match text.char_indices().nth(MOST) {
+    match text.char_indices().nth(MAX_CHARS) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
     }

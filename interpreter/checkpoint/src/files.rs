@@ -1,32 +1,32 @@
-//! The files of a checkpoint's directory, by what they are read for.
+//! File names in a checkpoint directory, grouped by purpose.
 
 use std::path::Path;
 
-/// The shape of the model.
+/// The model configuration.
 pub const CONFIG: &str = "config.json";
 
-/// Weights in one file.
+/// Unsharded weights.
 pub const WEIGHTS: &str = "model.safetensors";
 
-/// Which of several files holds which tensor.
+/// The index of a sharded checkpoint: each tensor's file.
 pub const INDEX: &str = "model.safetensors.index.json";
 
-/// What a PEFT adapter is in place of [`CONFIG`].
+/// A PEFT adapter's counterpart of [`CONFIG`].
 pub const ADAPTER_CONFIG: &str = "adapter_config.json";
 
 /// The weights of a PEFT adapter.
 pub const ADAPTER_WEIGHTS: &str = "adapter_model.safetensors";
 
-/// The longest header that safetensors allows, in bytes.
-pub const LONGEST_HEADER: u64 = 100_000_000;
+/// The limit of a safetensors header.
+pub const MAX_HEADER_BYTES: u64 = 100_000_000;
 
-/// The end of the name of a run's folder that holds the base of a model's adapters: `policy-base`.
+/// Suffix of the folder in a run directory that holds the base of a model's adapters: `policy-base`.
 pub const BASE_SUFFIX: &str = "-base";
 
 /// The [`crate::adapter::Training`] of an adapter. PEFT warns of unknown keys in [`ADAPTER_CONFIG`], so it is a file of its own.
 pub const ADAPTER_TRAINING: &str = "adapter_training.json";
 
-/// What text becomes tokens by, how a chat is written, and which tokens end a response.
+/// The tokenizer, the chat template and the stop tokens.
 pub const TEXT: [&str; 6] = [
     "tokenizer.json",
     "tokenizer_config.json",
@@ -36,7 +36,7 @@ pub const TEXT: [&str; 6] = [
     "generation_config.json",
 ];
 
-/// What only other tools read: those that build a tokenizer from its vocabulary, converters, processors of pictures.
+/// Files that only other tools read: slow tokenizers, converters, image preprocessors.
 pub const OTHER_TOOLS: [&str; 8] = [
     "added_tokens.json",
     "vocab.json",
@@ -48,17 +48,17 @@ pub const OTHER_TOOLS: [&str; 8] = [
     "video_preprocessor_config.json",
 ];
 
-/// All that is read of a checkpoint beside its weights.
+/// The files read from a checkpoint besides its weights.
 pub fn without_weights() -> impl Iterator<Item = &'static str> {
     [CONFIG].into_iter().chain(TEXT)
 }
 
-/// What training leaves as it was: a trained model's directory has copies.
+/// The files that training does not change; an export copies them.
 pub fn untouched() -> impl Iterator<Item = &'static str> {
     TEXT.into_iter().chain(OTHER_TOOLS)
 }
 
-/// The folder of a model's tokenizer and chat template: that of its adapter, if that has its own.
+/// The folder of a model's tokenizer and chat template: the adapter's, if it has a tokenizer.
 pub fn text_folder<'a>(checkpoint: &'a Path, adapter: Option<&'a Path>) -> &'a Path {
     adapter
         .filter(|dir| dir.join(TEXT[0]).is_file())

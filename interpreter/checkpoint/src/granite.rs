@@ -1,4 +1,4 @@
-//! Granite: its multipliers, and the part of Granite 4 that loads.
+//! Granite's multipliers, and the supported subset of Granite 4.
 
 use serde_json::Value;
 
@@ -8,8 +8,8 @@ use crate::{Error, Result};
 
 /// Applies the multipliers of the embedding, of the residual branches and of the logits to a Llama's `config`.
 ///
-/// A layer computes x + m · f(norm(x)). The stream is held as y = x / m instead: the layer is then y + f(norm(m · y)), and
-/// RMSNorm of m · y with ε is that of y with ε / m². So no layer multiplies anything.
+/// A layer computes x + m · f(norm(x)). The residual is held as y = x / m instead: the layer is then y + f(norm(m · y)), and
+/// RMSNorm of m · y with ε is that of y with ε / m². So no layer needs the multiplier.
 pub(crate) fn apply_multipliers(config: &mut Config, fields: &Fields) -> Result<()> {
     let read = |key| fields.positive(key).map(|value| value.unwrap_or(1.0));
     let residual = read("residual_multiplier")?;

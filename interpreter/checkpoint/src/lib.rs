@@ -1,9 +1,7 @@
-//! What a Hugging Face checkpoint says about its model before any weight is read: the family, the
-//! shape, what its tensors are called, and which files it has.
+//! Metadata of a Hugging Face checkpoint, read before any weight: model family, shape, tensor names and files.
 //!
-//! Each family is an entry of the table in [`families`], with the names and the defaults of its
-//! configuration class in transformers. The planner, the checks and the ranks all read a `config.json`
-//! here.
+//! Each family is an entry of the table in [`families`], with the keys and defaults of its configuration class in
+//! transformers. The planner, the checks and the ranks all parse `config.json` here.
 
 pub mod adapter;
 pub mod architecture;
@@ -28,22 +26,22 @@ pub use architecture::HeadKind;
 pub use config::Config;
 pub use error::{Error, Result};
 
-/// An elementwise function between the matrices of an MLP.
+/// The activation function of an MLP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activation {
-    /// x · σ(x).
+    /// SiLU: x · σ(x).
     Silu,
-    /// x · Φ(x) with Φ by the error function.
+    /// Exact GELU: x · Φ(x), by erf.
     Gelu,
-    /// x · Φ(x) with Φ by the hyperbolic tangent (Hendrycks and Gimpel, 2016).
+    /// GELU with the tanh approximation of Φ (Hendrycks and Gimpel, 2016).
     GeluTanh,
 }
 
-/// Which norm a row goes through.
+/// The type of a normalisation layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NormKind {
-    /// x / √(mean(x²) + ε) · w (Zhang and Sennrich, 2019).
+    /// RMSNorm: x / √(mean(x²) + ε) · w (Zhang and Sennrich, 2019).
     Rms,
-    /// (x − mean(x)) / √(var(x) + ε) · w + b (Ba et al., 2016).
+    /// LayerNorm: (x − mean(x)) / √(var(x) + ε) · w + b (Ba et al., 2016).
     Layer,
 }

@@ -1,24 +1,24 @@
-//! What families call their tensors, and how they lie in the file.
+//! Each family's tensor names and storage layouts.
 
-/// How a stored matrix or bias relates to the decoder's `[out, in]` or `[out]`.
+/// The stored layout of a weight or bias, relative to the decoder's `[out, in]` or `[out]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Form {
-    /// The same.
+    /// Stored as is.
     Plain,
     /// Stored `[in, out]`.
     Transposed,
-    /// Queries, keys and values stored head by head, for as many heads.
+    /// Fused QKV interleaved by head, for this many heads.
     Interleaved(i64),
-    /// The taps of a convolution, `[channels, taps]`, stored `[channels, 1, taps]`.
-    Taps,
+    /// A depthwise conv1d weight, `[channels, taps]`, stored `[channels, 1, taps]`.
+    Conv1d,
 }
 
 impl Form {
-    /// The shape in the file of what has this shape in the decoder.
+    /// Maps a shape in the decoder to the stored shape.
     pub fn shape(self, shape: &[i64]) -> Vec<i64> {
         match (self, shape) {
             (Form::Transposed, &[rows, columns]) => vec![columns, rows],
-            (Form::Taps, &[channels, taps]) => vec![channels, 1, taps],
+            (Form::Conv1d, &[channels, taps]) => vec![channels, 1, taps],
             _ => shape.to_vec(),
         }
     }
@@ -27,13 +27,13 @@ impl Form {
 /// Names of the query, key and value projections.
 #[derive(Debug, PartialEq, Eq)]
 pub enum QkvNames {
-    /// A tensor each.
+    /// Three tensors.
     Separate([&'static str; 3]),
-    /// A tensor each; behind each head's query stands a gate, whose sigmoid multiplies that head's output.
+    /// Three tensors; each head's query is followed by an output gate, whose sigmoid multiplies that head's output.
     Gated([&'static str; 3]),
     /// One tensor: queries, then keys, then values.
     Fused(&'static str),
-    /// One tensor with each head's query, key and value as neighbours.
+    /// One tensor: query, key and value of each head in turn.
     Interleaved(&'static str),
 }
 
@@ -42,73 +42,73 @@ pub enum QkvNames {
 pub enum MlpNames {
     /// Gate, up and down.
     Gated([&'static str; 3]),
-    /// Gate and up as one, and down.
+    /// Fused gate and up, and down.
     FusedGated([&'static str; 2]),
     /// Up and down, without a gate.
     Plain([&'static str; 2]),
 }
 
-/// Names of a mixture of experts.
+/// Tensor names of an MoE.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ExpertNames {
     /// The router, `[experts, hidden]`.
     pub router: &'static str,
-    /// What comes before an expert's number.
+    /// Prefix before the expert index.
     pub expert: &'static str,
     /// Gate, up and down of an expert.
     pub projections: [&'static str; 3],
-    /// What is added to the router's scores to choose experts, `[experts]`. It is no parameter.
-    pub choice_bias: Option<&'static str>,
-    /// What comes before the projections of the expert that every token goes through.
+    /// Bias added to the router's scores for top-k selection, `[experts]`. A buffer, not a parameter.
+    pub selection_bias: Option<&'static str>,
+    /// Prefix of the shared expert's projections.
     pub shared: Option<&'static str>,
-    /// `[1, hidden]`; its sigmoid multiplies that expert's output.
+    /// The shared expert's gate, `[1, hidden]`; its sigmoid multiplies the output.
     pub shared_gate: Option<&'static str>,
-    /// Whether PEFT converts adapters that have a module for each expert, as transformers 4 had for this family.
+    /// Whether PEFT converts adapters with one module per expert, this family's layout in transformers 4.
     pub peft_converts: bool,
 }
 
-/// Names of a gated delta layer.
+/// Tensor names of a gated DeltaNet layer.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DeltaNames {
-    /// The projections to queries, keys and values; to the output's gate; to the strength of writing; to that of forgetting.
+    /// Input projections: to QKV, the output gate z, the write strength b and the decay a.
     pub inputs: [&'static str; 4],
-    /// The convolution.
-    pub taps: &'static str,
-    /// The whole name of the logarithms of the rates of forgetting.
-    pub log_rate: &'static str,
-    /// The whole name of the biases of the strength of forgetting.
-    pub bias: &'static str,
+    /// The causal convolution.
+    pub conv1d: &'static str,
+    /// Full name of the log decay rates.
+    pub a_log: &'static str,
+    /// Full name of the decay's bias.
+    pub dt_bias: &'static str,
     /// The norm of each head's output.
     pub norm: &'static str,
     /// The output projection.
     pub out: &'static str,
 }
 
-/// Where checkpoints have layers that predict further ahead, which are not computed.
+/// The location of multi-token prediction (MTP) layers in a checkpoint. They are not run.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Ahead {
-    /// Nowhere.
-    Nowhere,
-    /// Under names that begin so.
-    Under(&'static str),
-    /// As so many more layers as this key of `config.json` says, by default one.
-    Behind(&'static str),
+pub enum MtpLayers {
+    /// No MTP layers.
+    Absent,
+    /// Under this name prefix.
+    Prefix(&'static str),
+    /// After the last decoder layer; this key of `config.json` gives their number, by default 1.
+    Appended(&'static str),
 }
 
-/// Tensor names. Those of a layer follow `layer` and the layer's number.
+/// Tensor names. A layer's names follow the prefix `layer` and the layer index.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Names {
-    /// What every name of the body begins with; some checkpoints leave it out.
+    /// Prefix of the backbone's names; some checkpoints omit it.
     pub body: &'static str,
     /// Token embedding, `[vocabulary, hidden]`.
     pub embed: &'static str,
-    /// Learned positions, `[positions, hidden]`.
+    /// Learned position embedding, `[positions, hidden]`.
     pub positions: Option<&'static str>,
-    /// Last norm, `[hidden]`.
+    /// Final norm, `[hidden]`.
     pub norm: &'static str,
-    /// Language model head, `[vocabulary, hidden]`; absent where it is tied to the embedding.
+    /// LM head, `[vocabulary, hidden]`; not stored if it is tied to the embedding.
     pub head: &'static str,
-    /// What comes before a layer's number.
+    /// Prefix before the layer index.
     pub layer: &'static str,
     /// Norm before attention.
     pub input_norm: Option<&'static str>,
@@ -118,7 +118,7 @@ pub struct Names {
     pub qk_norm: Option<[&'static str; 2]>,
     /// Output projection of attention.
     pub o: &'static str,
-    /// The gated delta layer that some layers have in the place of attention.
+    /// The gated DeltaNet that replaces attention in some layers.
     pub delta: Option<DeltaNames>,
     /// Norm of attention's output.
     pub attention_norm: Option<&'static str>,
@@ -126,16 +126,16 @@ pub struct Names {
     pub post_norm: Option<&'static str>,
     /// The MLP.
     pub mlp: MlpNames,
-    /// The mixture of experts that some layers have in its place.
+    /// The MoE that replaces the MLP in some layers.
     pub experts: Option<ExpertNames>,
     /// Norm of the MLP's output.
     pub mlp_norm: Option<&'static str>,
-    /// How matrices of a layer are stored.
+    /// Stored layout of a layer's matrices.
     pub matrices: Form,
-    /// Stored by some checkpoints and not a parameter.
+    /// Buffers that some checkpoints store; they are not loaded.
     pub ignored: &'static [&'static str],
-    /// Layers that are stored and not computed.
-    pub ahead: Ahead,
+    /// MTP layers, which are stored but not run.
+    pub mtp: MtpLayers,
 }
 
 const LLAMA: Names = Names {
@@ -157,7 +157,7 @@ const LLAMA: Names = Names {
     mlp_norm: None,
     matrices: Form::Plain,
     ignored: &["rotary_emb.inv_freq"],
-    ahead: Ahead::Nowhere,
+    mtp: MtpLayers::Absent,
 };
 
 const QWEN3: Names = Names {
@@ -241,7 +241,7 @@ const QWEN_EXPERTS: ExpertNames = ExpertNames {
     router: "mlp.gate",
     expert: "mlp.experts.",
     projections: ["gate_proj", "up_proj", "down_proj"],
-    choice_bias: None,
+    selection_bias: None,
     shared: None,
     shared_gate: None,
     peft_converts: true,
@@ -261,9 +261,9 @@ pub(crate) static QWEN3_5_NAMES: Names = Names {
             "linear_attn.in_proj_b",
             "linear_attn.in_proj_a",
         ],
-        taps: "linear_attn.conv1d",
-        log_rate: "linear_attn.A_log",
-        bias: "linear_attn.dt_bias",
+        conv1d: "linear_attn.conv1d",
+        a_log: "linear_attn.A_log",
+        dt_bias: "linear_attn.dt_bias",
         norm: "linear_attn.norm",
         out: "linear_attn.out_proj",
     }),
@@ -273,17 +273,17 @@ pub(crate) static QWEN3_5_NAMES: Names = Names {
         peft_converts: false,
         ..QWEN_EXPERTS
     }),
-    ahead: Ahead::Under("mtp."),
+    mtp: MtpLayers::Prefix("mtp."),
     ..QWEN3
 };
 
 pub(crate) static GLM4_MOE_NAMES: Names = Names {
     experts: Some(ExpertNames {
-        choice_bias: Some("mlp.gate.e_score_correction_bias"),
+        selection_bias: Some("mlp.gate.e_score_correction_bias"),
         shared: Some("mlp.shared_experts."),
         ..QWEN_EXPERTS
     }),
-    ahead: Ahead::Behind("num_nextn_predict_layers"),
+    mtp: MtpLayers::Appended("num_nextn_predict_layers"),
     ..QWEN3
 };
 

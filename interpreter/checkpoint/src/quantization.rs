@@ -38,7 +38,7 @@ impl Quantization {
             .get(KEY)
             .or(Fields(&json["text_config"]).get(KEY));
         let format = config.map(|config| of_method(Fields(config))).transpose();
-        format.map_err(|error| error.within(&format!("`{KEY}`")))
+        format.map_err(|error| error.context(&format!("`{KEY}`")))
     }
 }
 

@@ -1,78 +1,77 @@
-//! Rotary position embedding: its options, and angles by position.
+//! Rotary position embedding (RoPE): options, scaling and inverse frequencies.
 //!
-//! The turned part of a head is split in halves, as Hugging Face checkpoints store it: element `i` turns
-//! with element `i + width / 2` by `position · frequency_i`.
+//! Pairs follow Hugging Face's `rotate_half` layout: element `i` rotates with element `i + width / 2` by
+//! `position · frequency_i`.
 
 use std::f64::consts::TAU;
 
 use serde_json::{Value, json};
 
-use crate::family::{Encoding, Family, Otherwise, Scaling};
+use crate::family::{Encoding, Family, Scaling};
 use crate::fields::{Fields, short};
 use crate::{Error, Result};
 
-/// The rotary positions of all layers.
+/// The RoPE configurations of all layers.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Ropes {
-    /// The different ones.
+    /// The distinct configurations.
     pub kinds: Vec<Rope>,
-    /// Which of them each layer has; none where a layer turns nothing.
+    /// Each layer's index into `kinds`; `None` for a NoPE layer.
     pub of_layer: Vec<Option<usize>>,
 }
 
-/// Rotary position embedding: the base and how frequencies are scaled.
+/// One RoPE configuration: theta and frequency scaling.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rope {
-    /// Elements of a head that are turned, even; the first ones.
+    /// Rotary dimension: the leading elements of a head that are rotated; even.
     pub width: usize,
     /// Base of the geometric sequence of wavelengths.
     pub theta: f64,
-    /// Scaling beyond the positions of pre-training.
+    /// Scaling beyond the original context length.
     pub scaling: RopeScaling,
-    /// What queries and keys are multiplied by beside.
+    /// Multiplier of rotated queries and keys: `attention_factor`.
     pub attention: f64,
-    /// Longest sequence for which the frequencies hold; none where they hold for any.
+    /// Maximum sequence length for which the frequencies hold; `None` for any.
     pub limit: Option<usize>,
 }
 
-/// How rotary frequencies are scaled.
+/// The scaling of RoPE frequencies.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RopeScaling {
-    /// Not at all.
+    /// No scaling.
     None,
-    /// Every frequency divided by the factor.
+    /// Position interpolation: every frequency is divided by the factor.
     Linear {
         /// The divisor.
         factor: f64,
     },
-    /// Llama 3: long wavelengths divided by the factor, short ones kept, a blend between.
+    /// Llama 3: long wavelengths are scaled, short ones kept, those between interpolated.
     Llama3 {
-        /// The divisor of long wavelengths.
+        /// The divisor of low frequencies.
         factor: f64,
-        /// Wavelengths above `original / low` are divided.
+        /// Wavelengths above `original / low` are scaled.
         low: f64,
         /// Wavelengths below `original / high` are kept.
         high: f64,
-        /// Positions of pre-training.
+        /// Original context length.
         original: f64,
     },
-    /// YaRN (Peng et al., 2023): frequencies from the index `low` up to `high` pass over from kept to
-    /// divided by the factor.
+    /// YaRN (Peng et al., 2023): a linear ramp from unscaled frequencies at index `low` to scaled ones at `high`.
     Yarn {
         /// The divisor of low frequencies.
         factor: f64,
-        /// Indices below are kept.
+        /// Frequencies below this index are kept.
         low: f64,
-        /// Indices above are divided.
+        /// Frequencies above this index are scaled.
         high: f64,
     },
     /// LongRoPE (Ding et al., 2024): each frequency divided by its own factor.
-    Each(Vec<f64>),
+    LongRope(Vec<f64>),
 }
 
 const KINDS: &str = "supported: default, linear, dynamic, llama3, yarn, longrope";
 
-/// Reads the rotary positions of layers with these sliding windows.
+/// Parses each layer's RoPE configuration, given the layers' sliding windows.
 pub(crate) fn by_layer(
     fields: &Fields,
     family: &Family,
@@ -82,10 +81,13 @@ pub(crate) fn by_layer(
 ) -> Result<Ropes> {
     let read = |fields: &Fields| read(fields, family, head_dim, positions);
     let Encoding::RotaryByWindow(local) = family.encoding else {
-        let turned = turned(fields, family, windows.len())?;
+        let uses_rope = uses_rope(fields, family, windows.len())?;
         return Ok(Ropes {
             kinds: vec![read(fields)?],
-            of_layer: turned.into_iter().map(|turns| turns.then_some(0)).collect(),
+            of_layer: uses_rope
+                .into_iter()
+                .map(|rope| rope.then_some(0))
+                .collect(),
         });
     };
     fields.object("rope_parameters")?;
@@ -109,8 +111,8 @@ pub(crate) fn by_layer(
     })
 }
 
-/// Whether each layer turns its queries and keys.
-pub(crate) fn turned(fields: &Fields, family: &Family, layers: usize) -> Result<Vec<bool>> {
+/// Whether each layer has RoPE, as opposed to NoPE.
+pub(crate) fn uses_rope(fields: &Fields, family: &Family, layers: usize) -> Result<Vec<bool>> {
     if family.encoding == Encoding::RotaryIfNamed {
         let is_rotary = fields.text("position_embedding_type")? == Some("rope");
         return Ok(vec![is_rotary; layers]);
@@ -123,9 +125,9 @@ pub(crate) fn turned(fields: &Fields, family: &Family, layers: usize) -> Result<
         let every = fields.count("no_rope_layer_interval")?.unwrap_or(every);
         return Ok((1..=layers).map(|n| n % every != 0).collect());
     };
-    let turns = |layer: usize| Some(listed.get(layer)?.as_u64()? != 0);
+    let has_rope = |layer: usize| Some(listed.get(layer)?.as_u64()? != 0);
     (0..layers)
-        .map(turns)
+        .map(has_rope)
         .collect::<Option<_>>()
         .ok_or_else(|| {
             let given = short(&fields.0[key]);
@@ -135,12 +137,11 @@ pub(crate) fn turned(fields: &Fields, family: &Family, layers: usize) -> Result<
         })
 }
 
-/// Reads `rope_theta` with `rope_scaling`, or the `rope_parameters` of transformers 5, which count where
-/// there is no `rope_scaling`.
+/// Parses `rope_theta` with `rope_scaling`, or, without `rope_scaling`, the `rope_parameters` of transformers 5.
 ///
-/// Two scalings change with the length of a sequence, `dynamic` and `longrope`. A token would then be
-/// scored by other frequencies than those it was drawn with, so sequences are limited to the range in
-/// which the frequencies stay: [`Rope::limit`].
+/// `dynamic` and `longrope` scaling depend on the sequence length. A token would then be scored with other
+/// frequencies than it was sampled with, so sequences are limited to the range of constant frequencies:
+/// [`Rope::limit`].
 fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> Result<Rope> {
     let mut nested = None;
     for key in ["rope_parameters", "rope_scaling"] {
@@ -164,7 +165,7 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
     let theta = either(&["rope_theta", "rotary_emb_base"])?.unwrap_or(family.theta);
     let part = either(&["partial_rotary_factor"])?;
     let part = match family.encoding {
-        Encoding::PartRotary(older, default) => match part {
+        Encoding::PartialRotary(older, default) => match part {
             Some(part) => part,
             None => fields.positive(older)?.unwrap_or(default),
         },
@@ -198,7 +199,7 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
         None => inner.text("type")?.unwrap_or("default"),
     };
     let (kind, original) = match family.scaling {
-        Scaling::Named | Scaling::GrowingQueries => {
+        Scaling::Named | Scaling::ScaledQueries => {
             (kind, inside.or(outside).unwrap_or(positions as f64))
         }
         Scaling::LongRope(default) => {
@@ -213,7 +214,7 @@ fn read(fields: &Fields, family: &Family, head_dim: usize, positions: usize) -> 
     let grows = inner
         .number("llama_4_scaling_beta")?
         .is_some_and(|beta| beta != 0.0);
-    if grows && family.scaling == Scaling::GrowingQueries {
+    if grows && family.scaling == Scaling::ScaledQueries {
         rope.limit = Some(original as usize);
     }
     Ok(rope)
@@ -239,7 +240,7 @@ fn scaled_by(
             },
             ..plain
         },
-        // Frequencies change only beyond the positions of pre-training.
+        // Dynamic NTK changes frequencies only beyond the original context length.
         "dynamic" => Rope {
             limit: Some(positions),
             ..plain
@@ -294,7 +295,7 @@ fn yarn(plain: Rope, inner: &Fields, original: f64, positions: usize) -> Result<
     let index = |turns: f64| width * (original / (turns * TAU)).ln() / (2.0 * plain.theta.ln());
     let low = index(nonzero("beta_fast")?.unwrap_or(32.0));
     let high = index(nonzero("beta_slow")?.unwrap_or(1.0));
-    let (low, high) = if !inner.is("truncate", Otherwise::Yes)? {
+    let (low, high) = if !inner.bool_or("truncate", true)? {
         (low, high)
     } else {
         (low.floor(), high.ceil())
@@ -336,7 +337,7 @@ fn longrope(plain: Rope, inner: &Fields, original: f64, positions: usize) -> Res
         }
     });
     Ok(Rope {
-        scaling: RopeScaling::Each(factors),
+        scaling: RopeScaling::LongRope(factors),
         attention,
         limit: Some(original as usize),
         ..plain
@@ -344,7 +345,7 @@ fn longrope(plain: Rope, inner: &Fields, original: f64, positions: usize) -> Res
 }
 
 impl Rope {
-    /// Radians a position, `width / 2` of them, scaling included.
+    /// The `width / 2` scaled inverse frequencies (`inv_freq`), in radians per position.
     pub fn frequencies(&self) -> Vec<f32> {
         let half = self.width / 2;
         (0..half)
@@ -357,8 +358,7 @@ impl Rope {
 }
 
 impl RopeScaling {
-    /// Frequency `i`, which was `plain`. Llama 3's rule is from the reference code published with
-    /// Llama 3.1.
+    /// Scales `plain`, the frequency at index `i`. Llama 3's rule is from the reference code of Llama 3.1.
     fn apply(&self, plain: f64, i: usize) -> f64 {
         match self {
             RopeScaling::None => plain,
@@ -378,7 +378,7 @@ impl RopeScaling {
                 let divided = ((i as f64 - low) / span).clamp(0.0, 1.0);
                 divided * plain / factor + (1.0 - divided) * plain
             }
-            RopeScaling::Each(factors) => plain / factors[i],
+            RopeScaling::LongRope(factors) => plain / factors[i],
         }
     }
 }

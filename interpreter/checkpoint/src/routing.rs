@@ -1,35 +1,35 @@
-//! Mixtures of experts: their sizes, and how a router chooses.
+//! MoE configuration: expert sizes and top-k routing.
 
 use serde_json::Value;
 
-use crate::family::{ExpertFields, Otherwise, Router, SharedExpert, SigmoidRouter};
+use crate::family::{ExpertFields, Router, SharedExpert, SigmoidRouter};
 use crate::fields::Fields;
 use crate::{Error, Result};
 
-/// A mixture of experts.
+/// The MoE configuration of a model.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Routing {
-    /// Experts of a layer.
+    /// Routed experts per layer.
     pub experts: usize,
-    /// Experts that a token goes through.
-    pub chosen: usize,
-    /// Width of an expert.
+    /// Experts per token.
+    pub top_k: usize,
+    /// Intermediate size of an expert.
     pub width: usize,
-    /// Whether the chosen probabilities are divided by their sum.
+    /// Whether the top-k weights are renormalised to sum to 1.
     pub normalised: bool,
-    /// Whether each layer has experts.
+    /// Whether each layer is an MoE layer.
     pub layers: Vec<bool>,
     /// Weight of the load-balancing loss in training: a program's `balance:`, else `router_aux_loss_coef` where
     /// `output_router_logits` is true, else 0.
     pub balance: f64,
-    /// How experts are chosen.
+    /// The router's scoring function.
     pub scoring: Scoring,
-    /// What the shares of the chosen are multiplied by.
+    /// Multiplier of the top-k weights: `routed_scaling_factor`.
     pub factor: f64,
-    /// Width of the expert that every token goes through; 0 without one.
+    /// Intermediate size of the shared expert; 0 without one.
     pub shared: usize,
-    /// Of each layer, what is added to the scores to choose by; empty for zeros. Nothing trains them and bf16 would choose
-    /// other experts, so they stand here and not among the weights, with which they are read.
+    /// Each layer's expert selection bias (`e_score_correction_bias`); empty for zeros. It is not trained, and in bf16 it
+    /// would select other experts, so it is loaded with the weights but kept here.
     pub biases: Vec<Vec<f32>>,
 }
 
@@ -37,7 +37,7 @@ pub struct Routing {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RouterRule {
     pub experts: usize,
-    pub chosen: usize,
+    pub top_k: usize,
     pub scoring: Scoring,
     pub normalised: bool,
     pub factor: f64,
@@ -47,7 +47,7 @@ impl Routing {
     pub(crate) fn rule(&self) -> RouterRule {
         RouterRule {
             experts: self.experts,
-            chosen: self.chosen,
+            top_k: self.top_k,
             scoring: self.scoring,
             normalised: self.normalised,
             factor: self.factor,
@@ -55,16 +55,16 @@ impl Routing {
     }
 }
 
-/// How a router's logits become scores, and which experts may be chosen.
+/// A router's scoring function, and the experts eligible for top-k.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scoring {
-    /// By a softmax; any may.
+    /// Softmax; all experts are eligible.
     Softmax,
-    /// By sigmoids. Neighbouring experts form `groups`, of which those `kept` count whose two best have the largest sum.
-    Sigmoid { groups: usize, kept: usize },
+    /// Sigmoid, group-limited: of `groups` of adjacent experts, the `top_groups` with the largest top-2 sum are eligible.
+    Sigmoid { groups: usize, top_groups: usize },
 }
 
-/// The mixture of experts; none where a family that may have one says that there are 0.
+/// Parses the MoE options; `None` if the configuration has 0 experts.
 pub(crate) fn read(
     family: &ExpertFields,
     fields: &Fields,
@@ -76,12 +76,10 @@ pub(crate) fn read(
         return Ok(None);
     }
     let experts = fields.size(&family.experts)?;
-    let chosen = fields
-        .count("num_experts_per_tok")?
-        .unwrap_or(family.chosen);
-    if chosen > experts {
+    let top_k = fields.count("num_experts_per_tok")?.unwrap_or(family.top_k);
+    if top_k > experts {
         return Err(Error::new(format!(
-            "`num_experts_per_tok` is {chosen}; a layer has {experts} experts"
+            "`num_experts_per_tok` is {top_k}; a layer has {experts} experts"
         )));
     }
     let step = fields.count("decoder_sparse_step")?.unwrap_or(1);
@@ -92,7 +90,7 @@ pub(crate) fn read(
     let (scoring, factor, first) = match family.router {
         Router::Softmax => (Scoring::Softmax, 1.0, 0),
         Router::Sigmoid(defaults) => (
-            scoring(fields, &defaults, experts, chosen)?,
+            scoring(fields, &defaults, experts, top_k)?,
             fields
                 .positive("routed_scaling_factor")?
                 .unwrap_or(defaults.factor),
@@ -105,15 +103,14 @@ pub(crate) fn read(
         Some(size) => fields.size(size)?,
         None => intermediate,
     };
-    let balance =
-        if scoring == Scoring::Softmax && fields.is("output_router_logits", Otherwise::No)? {
-            fields.number("router_aux_loss_coef")?.unwrap_or(0.001)
-        } else {
-            0.0
-        };
+    let balance = if scoring == Scoring::Softmax && fields.bool_or("output_router_logits", false)? {
+        fields.number("router_aux_loss_coef")?.unwrap_or(0.001)
+    } else {
+        0.0
+    };
     Ok(Some(Routing {
         experts,
-        chosen,
+        top_k,
         width,
         scoring,
         factor,
@@ -135,18 +132,22 @@ fn scoring(
     fields: &Fields,
     defaults: &SigmoidRouter,
     experts: usize,
-    chosen: usize,
+    top_k: usize,
 ) -> Result<Scoring> {
-    let (groups, kept) = (
+    let (groups, top_groups) = (
         fields.count("n_group")?.unwrap_or(defaults.groups),
-        fields.count("topk_group")?.unwrap_or(defaults.kept),
+        fields.count("topk_group")?.unwrap_or(defaults.top_groups),
     );
     let each = experts / groups;
-    if !experts.is_multiple_of(groups) || each < 2 || kept > groups || kept * each < chosen {
+    if !experts.is_multiple_of(groups)
+        || each < 2
+        || top_groups > groups
+        || top_groups * each < top_k
+    {
         let message = format!(
-            "{chosen} of {experts} experts cannot be chosen from {kept} (`topk_group`) of {groups} groups (`n_group`)"
+            "{top_k} of {experts} experts cannot be chosen from {top_groups} (`topk_group`) of {groups} groups (`n_group`)"
         );
         return Err(Error::new(message));
     }
-    Ok(Scoring::Sigmoid { groups, kept })
+    Ok(Scoring::Sigmoid { groups, top_groups })
 }

@@ -1,4 +1,4 @@
-//! What a `config.json` leaves out is what transformers' configuration classes say, by
+//! Defaults of `config.json` against transformers' configuration classes, as recorded by
 //! `tests/reference/config_defaults.py`.
 
 use rlhf_checkpoint::config::Config;
@@ -15,14 +15,14 @@ fn activation(config: &Config) -> &'static str {
     }
 }
 
-/// The same values of a configuration that was read here.
+/// A parsed configuration's values, in the fixture's format.
 fn values(config: &Config) -> Value {
     let rope = |layer| {
         let rope = &config.ropes()[config.rope_of(layer)?];
         Some(json!([rope.theta, rope.width]))
     };
     let experts = config.routing.as_ref().map(|routing| {
-        json!({ "experts": routing.experts, "chosen": routing.chosen, "width": routing.width })
+        json!({ "experts": routing.experts, "chosen": routing.top_k, "width": routing.width })
     });
     json!({
         "vocab": config.vocab,
@@ -46,7 +46,7 @@ fn values(config: &Config) -> Value {
     })
 }
 
-/// Their values in the same words.
+/// Adapts transformers' values to the format of `values`.
 fn expected(theirs: &Value) -> Value {
     let mut values = theirs.clone();
     let entries = values.as_object_mut().expect("values by name");
@@ -57,18 +57,21 @@ fn expected(theirs: &Value) -> Value {
     values
 }
 
-/// Numbers as f64, since 1 and 1.0 are one number.
-fn alike(value: &Value) -> Value {
+/// Converts numbers to f64, so that 1 equals 1.0.
+fn as_floats(value: &Value) -> Value {
     match value {
         Value::Number(n) => json!(n.as_f64()),
-        Value::Array(list) => list.iter().map(alike).collect(),
-        Value::Object(entries) => entries.iter().map(|(k, v)| (k.clone(), alike(v))).collect(),
+        Value::Array(list) => list.iter().map(as_floats).collect(),
+        Value::Object(entries) => entries
+            .iter()
+            .map(|(k, v)| (k.clone(), as_floats(v)))
+            .collect(),
         other => other.clone(),
     }
 }
 
 #[test]
-fn absent_keys_are_what_transformers_takes_them_for() -> Result<(), Error> {
+fn absent_keys_take_the_defaults_of_transformers() -> Result<(), Error> {
     let cases: Vec<Value> = serde_json::from_str(CASES).expect("the script writes JSON");
     for family in rlhf_checkpoint::families::FAMILIES {
         let name = family.model_type;
@@ -84,8 +87,8 @@ fn absent_keys_are_what_transformers_takes_them_for() -> Result<(), Error> {
         let (ours, theirs) = (values(&config), expected(&case["values"]));
         for (key, value) in theirs.as_object().into_iter().flatten() {
             assert_eq!(
-                alike(&ours[key]),
-                alike(value),
+                as_floats(&ours[key]),
+                as_floats(value),
                 "`{key}` of {}",
                 case["config"]
             );

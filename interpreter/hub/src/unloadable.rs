@@ -19,7 +19,7 @@ pub fn refusal(checkpoint: &str, dir: &Path, span: Span) -> Option<Diagnostic> {
         super::is_id(checkpoint, Path::new(".")) && is_snapshot(dir),
         Config::from_json(&json),
     ) {
-        error = plain.within(&format!("`{checkpoint}`"));
+        error = plain.context(&format!("`{checkpoint}`"));
     }
     if let Some(reward) = classifier_reward(checkpoint, &json) {
         let rest = error

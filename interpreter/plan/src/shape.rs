@@ -224,7 +224,7 @@ impl ModelShape {
             heads: config.heads as u64,
             kv_heads: config.kv_heads as u64,
             head_dim: config.head_dim as u64,
-            intermediate: routing.map_or(config.intermediate, |r| r.width * r.chosen + r.shared)
+            intermediate: routing.map_or(config.intermediate, |r| r.width * r.top_k + r.shared)
                 as u64,
             experts: routing.map_or(0, |routing| routing.experts as u64),
             mlps: totals.mlps,
@@ -241,7 +241,7 @@ impl ModelShape {
                 has_balance_loss: config.balance().is_some(),
                 starts_from_adapter: false,
                 has_frozen_experts: totals.has_bare_linears,
-                chosen_experts: routing.map_or(0, |routing| routing.chosen as u64),
+                chosen_experts: routing.map_or(0, |routing| routing.top_k as u64),
                 qk_norm_inputs: per_layer(totals.qk_norm_inputs),
                 branch_norms: per_layer(totals.post_norms),
             },

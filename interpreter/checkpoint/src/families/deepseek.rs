@@ -8,8 +8,8 @@ use serde_json::Value;
 use super::{GLM4_MOE, LLAMA, size};
 use crate::config::Positions;
 use crate::family::{
-    Bias, Encoding, ExpertFields, Family, Heads, Otherwise, QkNorm, Router, SharedExpert,
-    SigmoidRouter, Sizes, Width,
+    Encoding, ExpertFields, Family, Flag, Heads, QkNorm, Router, SharedExpert, SigmoidRouter,
+    Sizes, Width,
 };
 use crate::fields::{Fields, short};
 use crate::layers::{
@@ -19,12 +19,12 @@ use crate::{Config, Error, Result, rope};
 
 const EXPERTS: ExpertFields = ExpertFields {
     experts: size(&["n_routed_experts", "num_local_experts"], 256),
-    chosen: 8,
+    top_k: 8,
     width: Some(size(&["moe_intermediate_size"], 2048)),
-    normalised: Bias::Config("norm_topk_prob", Otherwise::Yes),
+    normalised: Flag::Config("norm_topk_prob", true),
     router: Router::Sigmoid(SigmoidRouter {
         groups: 8,
-        kept: 4,
+        top_groups: 4,
         factor: 2.5,
         dense_layers: 3,
     }),
@@ -44,11 +44,11 @@ pub(super) const DEEPSEEK_V3: Family = Family {
     },
     // `LatentAttention::read` replaces these.
     heads: Heads::Grouped {
-        shared: None,
-        width: Some(64),
+        kv_heads: None,
+        head_dim: Some(64),
     },
     o_bias: LLAMA.o_bias,
-    qk_norm: (Bias::Never, QkNorm::Head),
+    qk_norm: (Flag::Never, QkNorm::Head),
     eps: LLAMA.eps,
     encoding: Encoding::Rotary,
     experts: Some(EXPERTS),
@@ -70,11 +70,11 @@ pub(super) const GLM4_MOE_LITE: Family = Family {
     eps: GLM4_MOE.eps,
     experts: Some(ExpertFields {
         experts: size(EXPERTS.experts.names, 64),
-        chosen: 4,
+        top_k: 4,
         width: Some(size(&["moe_intermediate_size"], 1536)),
         router: Router::Sigmoid(SigmoidRouter {
             groups: 1,
-            kept: 1,
+            top_groups: 1,
             factor: 1.8,
             dense_layers: 1,
         }),
@@ -116,12 +116,12 @@ impl LatentAttention {
             // Null is not absent.
             q_rank: fields
                 .count("q_lora_rank")?
-                .or((!fields.names("q_lora_rank")).then_some(defaults[0])),
+                .or((!fields.has_key("q_lora_rank")).then_some(defaults[0])),
             kv_rank: count("kv_lora_rank", 512)?,
             nope: count("qk_nope_head_dim", defaults[1])?,
             rope: count("qk_rope_head_dim", 64)?,
             value: count("v_head_dim", defaults[2])?,
-            is_interleaved: fields.is("rope_interleave", Otherwise::Yes)?,
+            is_interleaved: fields.bool_or("rope_interleave", true)?,
         };
         config.kv_heads = config.heads;
         // FlashAttention takes multiples of 8.

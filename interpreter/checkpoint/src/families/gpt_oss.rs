@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{LLAMA, size};
 use crate::family::{
-    Bias, ExpertFields, Family, Heads, Otherwise, Router, SharedExpert, Sizes, Width, Windows,
+    ExpertFields, Family, Flag, Heads, Router, SharedExpert, Sizes, Width, Windows,
 };
 use crate::fields::Fields;
 use crate::layers::{
@@ -26,12 +26,12 @@ pub(super) const GPT_OSS: Family = Family {
         positions: size(&["max_position_embeddings"], 131_072),
     },
     heads: Heads::Grouped {
-        shared: Some(8),
-        width: Some(64),
+        kv_heads: Some(8),
+        head_dim: Some(64),
     },
-    qkv_bias: Bias::Config("attention_bias", Otherwise::Yes),
-    o_bias: Bias::Config("attention_bias", Otherwise::Yes),
-    mlp_bias: Bias::Always,
+    qkv_bias: Flag::Config("attention_bias", true),
+    o_bias: Flag::Config("attention_bias", true),
+    mlp_bias: Flag::Always,
     windows: Windows::Alternating,
     window: Some(128),
     eps: ("rms_norm_eps", 1e-5),
@@ -39,10 +39,10 @@ pub(super) const GPT_OSS: Family = Family {
     rope_parameters: r#"{"rope_type": "yarn", "factor": 32, "truncate": false, "original_max_position_embeddings": 4096}"#,
     experts: Some(ExpertFields {
         experts: size(&["num_local_experts", "num_experts"], 128),
-        chosen: 4,
+        top_k: 4,
         width: None,
         // A softmax over the top logits equals the renormalised top of a softmax over all.
-        normalised: Bias::Always,
+        normalised: Flag::Always,
         router: Router::Softmax,
         shared: SharedExpert::Absent,
     }),

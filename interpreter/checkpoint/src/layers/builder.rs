@@ -232,7 +232,7 @@ impl<'a> Builder<'a> {
     pub fn convolution(&mut self, name: &str, channels: &[Split], taps: usize) -> ParamId {
         let part = StoredParam {
             name: format!("{name}.weight"),
-            form: Form::Taps,
+            form: Form::Conv1d,
             extent: extent(channels, Some(&Split::of(ShardIndex::WHOLE, taps, 1))),
             init: Init::Normal,
         };

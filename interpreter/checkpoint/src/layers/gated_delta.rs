@@ -35,9 +35,9 @@ pub(super) fn describe(b: &mut Builder, whole: &Delta, names: &DeltaNames) -> Ou
             ..*whole
         },
         params: [
-            b.convolution(names.taps, &channels, whole.taps),
-            b.vector(names.log_rate, heads.clone(), LOG_RATE),
-            b.vector(names.bias, heads, Init::Constant(1.0)),
+            b.convolution(names.conv1d, &channels, whole.taps),
+            b.vector(names.a_log, heads.clone(), LOG_RATE),
+            b.vector(names.dt_bias, heads, Init::Constant(1.0)),
             b.vector(&format!("{}.weight", names.norm), norm, Init::Constant(1.0)),
         ],
     };

@@ -57,7 +57,7 @@ impl Export {
             .any(|file| source.dir.join(file).is_file());
         // transformers has no class for most composite models with a scalar head, and a random model has no other parts.
         let has_other_parts = whole
-            .within
+            .composite
             .is_some_and(|class| class.saved == Saved::Whole)
             && whole.head == HeadKind::Language
             && has_weights;
@@ -94,7 +94,8 @@ impl Export {
     /// The source's `config.json`, or the decoder's part of it where that is saved alone.
     fn config(&self) -> Result<Entries> {
         let config = object(&self.source.dir.join(files::CONFIG))?;
-        Ok(match self.whole.within.filter(|_| !self.has_other_parts) {
+        let class = self.whole.composite.filter(|_| !self.has_other_parts);
+        Ok(match class {
             Some(class) => class.decoder(&config.into())?,
             None => config,
         })

@@ -4,7 +4,7 @@ use rlhf_text::Padding;
 use serde_json::{Map, Value, json};
 
 use crate::model::architecture::classification;
-use crate::model::names::Ahead;
+use crate::model::names::MtpLayers;
 use crate::model::{Config, Dtype, HeadKind};
 
 /// A JSON object.
@@ -26,16 +26,16 @@ pub fn describe(
         both(entries, ["dtype", "torch_dtype"], dtype.into());
         for_both_versions(entries);
         // The weights may have a head of their own whatever the source said, and `text_config` may disagree with the rest.
-        if was_tied != whole.tied || whole.within.is_some() {
+        if was_tied != whole.tied || whole.composite.is_some() {
             entries.insert("tie_word_embeddings".into(), whole.tied.into());
         }
     };
     update(entries);
-    if let Ahead::Behind(key) = whole.family.names.ahead {
+    if let MtpLayers::Appended(key) = whole.family.names.mtp {
         // Multi-token prediction layers are not saved.
         entries.insert(key.into(), 0.into());
     }
-    if whole.within.is_none() {
+    if whole.composite.is_none() {
         // Kimi K2 has DeepSeek-V3's class under a `model_type` that only its own Python files define.
         entries.insert("model_type".into(), whole.family.model_type.into());
     }

@@ -13,7 +13,7 @@ fn a_saved_model_is_the_file_that_was_loaded() -> Outcome {
     for &name in FAMILIES {
         let model = Model::load(&folder(name), Dtype::F32)?;
         let dir = tempfile::tempdir()?;
-        match model.config.within {
+        match model.config.composite {
             Some(_) => Checkpoint::open(&folder(name), None)?
                 .weight_files(&model.config, Dtype::F32, 1)?
                 .write_all(dir.path(), &model)?,

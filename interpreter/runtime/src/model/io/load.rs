@@ -198,7 +198,7 @@ impl Checkpoint {
                     .filter(|part| *part == composite::DECODER || !WRAPPERS.contains(part));
                 parts.collect::<Vec<_>>().join(".")
             }
-            None => composite::module_name(self.config.within, name),
+            None => composite::module_name(self.config.composite, name),
         };
         let layout = ParameterMap::new(whole, &ModelShard::WHOLE);
         let is_stacked = |name: &str| {
@@ -353,7 +353,7 @@ impl Checkpoint {
     }
 
     fn read_choice_biases(&mut self) -> Result<()> {
-        let named = self.config.choice_biases();
+        let named = self.config.selection_biases();
         let Some(routing) = &mut self.config.routing else {
             return Ok(());
         };
@@ -393,7 +393,7 @@ impl Checkpoint {
         // An unused head may be stored.
         let (spare, biases) = (
             format!("{}.weight", names.head),
-            self.config.choice_biases(),
+            self.config.selection_biases(),
         );
         let alone = layout
             .parameters
@@ -415,13 +415,17 @@ impl Checkpoint {
         let mut unknown = vec![];
         for tensor in CheckpointTensor::list(&self.dir)? {
             let name = &tensor.name;
-            if self.config.within.is_some_and(|class| class.is_other(name)) {
+            if self
+                .config
+                .composite
+                .is_some_and(|class| class.is_other(name))
+            {
                 self.others.push(tensor);
                 continue;
             }
             let Some(full) = full_name(name, names.body, |name| contents.contains_key(name)) else {
-                let is_ignored = names.ignored.iter().any(|end| name.ends_with(end))
-                    || self.config.is_ahead(name);
+                let is_ignored =
+                    names.ignored.iter().any(|end| name.ends_with(end)) || self.config.is_mtp(name);
                 if !is_ignored && !name.starts_with(VALUE_HEAD) {
                     unknown.push(name.clone());
                 }

@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rlhf_checkpoint::files::LONGEST_HEADER;
+use rlhf_checkpoint::files::MAX_HEADER_BYTES;
 use safetensors::tensor::{Dtype as Stored, Metadata, TensorInfo};
 use tch::{Device, Kind, Tensor};
 
@@ -62,7 +62,7 @@ impl SafetensorsFile {
                 )),
             });
         }
-        if header > LONGEST_HEADER {
+        if header > MAX_HEADER_BYTES {
             return Err(broken(
                 "is not a safetensors file: its header is too long".into(),
             ));

@@ -29,7 +29,7 @@ impl FormLayout for Form {
         match self {
             Form::Transposed if stored.dim() == 2 => stored.tr(),
             Form::Interleaved(heads) => regrouped(stored, [heads, 3]),
-            Form::Taps => stored.squeeze_dim(1),
+            Form::Conv1d => stored.squeeze_dim(1),
             _ => stored.shallow_clone(),
         }
     }
@@ -38,7 +38,7 @@ impl FormLayout for Form {
         match self {
             Form::Transposed if tensor.dim() == 2 => tensor.tr().contiguous(),
             Form::Interleaved(heads) => regrouped(tensor, [3, heads]),
-            Form::Taps => tensor.unsqueeze(1),
+            Form::Conv1d => tensor.unsqueeze(1),
             _ => tensor.shallow_clone(),
         }
     }
@@ -107,7 +107,7 @@ mod tests {
             Form::Plain,
             Form::Transposed,
             Form::Interleaved(2),
-            Form::Taps,
+            Form::Conv1d,
         ] {
             let stored = form.stored(&matrix);
             assert_eq!(stored.size(), form.shape(&[12, 5]));

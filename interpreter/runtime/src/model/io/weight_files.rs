@@ -83,7 +83,7 @@ impl SavedTensor {
             }
         }
         let biases = whole
-            .choice_biases()
+            .selection_biases()
             .into_iter()
             .filter_map(|(layer, name)| {
                 let routing = whole.routing.as_ref()?;

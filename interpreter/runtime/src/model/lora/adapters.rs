@@ -82,11 +82,11 @@ impl AdapterMap {
         let targets: Vec<TargetModule> = linears
             .iter()
             .filter(|(module, _)| {
-                let module = &module_name(whole.within, module);
+                let module = &module_name(whole.composite, module);
                 lora.targets.is_empty() || lora.targets.iter().any(|t| is_named(module, t))
             })
             .map(|(module, parameter)| TargetModule {
-                module: module_name(whole.within, module),
+                module: module_name(whole.composite, module),
                 a: cursor.slot(&[rank, parameter.slot.shape[1]]),
                 b: cursor.slot(&[parameter.slot.shape[0], rank]),
                 weight: parameter.name.clone(),

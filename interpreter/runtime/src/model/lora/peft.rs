@@ -4,7 +4,9 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
-use rlhf_checkpoint::adapter::{Adapter, EXPERTS, INNER, PREFIX, ROUTER, STACKED, Scale, Start};
+use rlhf_checkpoint::adapter::{
+    Adapter, AdapterInit, EXPERTS, INNER, PREFIX, ROUTER, STACKED, Scale,
+};
 use rlhf_checkpoint::composite::module_name;
 use rlhf_checkpoint::files;
 use rlhf_checkpoint::names::Form;
@@ -83,7 +85,7 @@ impl PeftAdapter {
         let is_known = |name: &str| known.contains(name);
         for tensor in tensors {
             if config
-                .within
+                .composite
                 .is_some_and(|class| class.is_other(&tensor.name))
             {
                 peft.expect_zero(&tensor)?;
@@ -142,8 +144,9 @@ impl PeftAdapter {
                 .low_rank
                 .entry(module.to_string())
                 .or_insert_with(|| LowRank {
-                    scale: parameter_scale
-                        .unwrap_or_else(|| self.adapter.scale(&module_name(config.within, module))),
+                    scale: parameter_scale.unwrap_or_else(|| {
+                        self.adapter.scale(&module_name(config.composite, module))
+                    }),
                     block,
                     a: None,
                     b: None,
@@ -250,7 +253,7 @@ impl PeftAdapter {
         let product = b.mm(&a) * factor;
         let base = self.base(change.scale, stored, dtype);
         let Some(magnitude) = &change.magnitude else {
-            return if self.adapter.has_magnitudes {
+            return if self.adapter.is_dora {
                 Err(self.unreadable(format!("has no magnitudes for `{module}`")))
             } else {
                 Ok(base + product)
@@ -369,16 +372,16 @@ impl PeftAdapter {
     /// from the weights and rounds them to their dtype.
     fn base(&self, scale: Scale, stored: Tensor, dtype: Dtype) -> Tensor {
         let rank = scale.rank as i64;
-        let first = match self.adapter.start {
-            Start::Nothing => return stored,
-            Start::Principal => {
+        let first = match self.adapter.init {
+            AdapterInit::Zero => return stored,
+            AdapterInit::Pissa => {
                 let (u, s, v) = stored.svd(true, true);
                 let rank = rank.min(s.size()[0]);
                 let root = (s.narrow(0, 0, rank) / scale.factor).sqrt();
                 let (b, a) = (u.narrow(1, 0, rank) * &root, v.narrow(1, 0, rank) * &root);
                 b.mm(&a.tr())
             }
-            Start::Orthonormal => {
+            AdapterInit::Olora => {
                 let (q, r) = Tensor::linalg_qr(&stored, "reduced");
                 let rank = rank.min(r.size()[0]);
                 q.narrow(1, 0, rank).mm(&r.narrow(0, 0, rank))

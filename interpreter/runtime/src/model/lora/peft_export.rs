@@ -211,7 +211,7 @@ impl AdapterMap {
         let layout = ParameterMap::new(&self.whole, &ModelShard::WHOLE);
         let all = linears(&layout).into_iter();
         let all: Vec<String> = all
-            .map(|(module, _)| module_name(self.whole.within, module))
+            .map(|(module, _)| module_name(self.whole.composite, module))
             .collect();
         let others = all
             .iter()

@@ -89,7 +89,7 @@ impl Model {
     pub(crate) fn embed_scale(&self) -> Option<f64> {
         let scale = self.config.embed_scale?;
         Some(match self.config.family.embed_scale {
-            EmbedScale::RootHidden => Tensor::from(scale)
+            EmbedScale::SqrtHidden => Tensor::from(scale)
                 .to_kind(self.dtype.kind())
                 .double_value(&[]),
             EmbedScale::One => scale,

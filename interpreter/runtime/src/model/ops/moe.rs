@@ -157,7 +157,7 @@ impl Dispatch {
         let counts = routes.counts[op.local.clone()].to_vec();
         let order = sorted.narrow(0, before, counts.iter().sum());
         Dispatch {
-            tokens: order.floor_divide_scalar(op.router.chosen as i64),
+            tokens: order.floor_divide_scalar(op.router.top_k as i64),
             order,
             counts,
         }

@@ -37,7 +37,7 @@ impl Routes {
                 let scores = logits.forward(x).softmax(-1, kind);
                 (scores.shallow_clone(), scores)
             }
-            Scoring::Sigmoid { groups, kept } => {
+            Scoring::Sigmoid { groups, top_groups } => {
                 let scores = logits.forward_wide(x).sigmoid();
                 let biased = match &op.selection_bias[..] {
                     [] => scores.shallow_clone(),
@@ -47,13 +47,13 @@ impl Routes {
                 let merits = top(&grouped, 2).0.sum_dim_intlist(-1, false, kind);
                 let mask = merits.full_like(f64::NEG_INFINITY).scatter_value(
                     1,
-                    &top(&merits, kept).1,
+                    &top(&merits, top_groups).1,
                     0.0,
                 );
                 (scores, (grouped + mask.unsqueeze(2)).flatten(1, 2))
             }
         };
-        let experts = top(&eligible, rule.chosen).1;
+        let experts = top(&eligible, rule.top_k).1;
         let top_scores = scores.gather(1, &experts, false);
         let weights = if rule.normalised {
             &top_scores / row_sums(&top_scores)
@@ -107,10 +107,10 @@ pub(crate) fn route_row(op: &MoeOp, logits: &[f32]) -> Vec<(usize, f32)> {
         Scoring::Softmax => {
             let max = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
             let scores: Vec<f32> = logits.iter().map(|l| (l - max).exp()).collect();
-            let (total, experts) = (scores.iter().sum(), top_k(&scores, rule.chosen));
+            let (total, experts) = (scores.iter().sum(), top_k(&scores, rule.top_k));
             (scores, total, experts)
         }
-        Scoring::Sigmoid { groups, kept } => {
+        Scoring::Sigmoid { groups, top_groups } => {
             let scores: Vec<f32> = logits.iter().copied().map(sigmoid).collect();
             let mut biased = scores.clone();
             biased
@@ -120,10 +120,10 @@ pub(crate) fn route_row(op: &MoeOp, logits: &[f32]) -> Vec<(usize, f32)> {
             let each = biased.len() / groups;
             let merit = |group: &[f32]| top_k(group, 2).iter().map(|e| group[*e]).sum();
             let merits: Vec<f32> = biased.chunks(each).map(merit).collect();
-            for group in &top_k(&merits, groups)[kept..] {
+            for group in &top_k(&merits, groups)[top_groups..] {
                 biased[group * each..][..each].fill(f32::NEG_INFINITY);
             }
-            (scores, 1.0, top_k(&biased, rule.chosen))
+            (scores, 1.0, top_k(&biased, rule.top_k))
         }
     };
     let total = if rule.normalised {
