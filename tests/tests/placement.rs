@@ -16,7 +16,7 @@ use std::process::{Child, Command, Stdio};
 use rlhf_comm::gloo::meeting_point;
 use rlhf_lang::compile::{Request, compile};
 use rlhf_lang::graph::{Dtype, Graph, ModelId, NodeId};
-use rlhf_plan::job::{DeviceType, Job, Party, patience};
+use rlhf_plan::job::{DeviceType, Job, RankArgs, patience};
 use rlhf_plan::layout::{Layout, Mesh};
 use rlhf_plan::placement::Placement;
 use rlhf_plan::program::RankProgram;
@@ -303,7 +303,7 @@ fn run_with(scene: &Scene, mut job: Job, out: &str, settings: Settings) -> Left 
     let meet = meeting_point();
     let ranks = placement.ranks;
     let start = |rank| {
-        let party = Party {
+        let rank_args = RankArgs {
             rank,
             ranks,
             meet: meet.clone(),
@@ -311,7 +311,7 @@ fn run_with(scene: &Scene, mut job: Job, out: &str, settings: Settings) -> Left 
         let mut command = Command::new(rlhf_tests::executable("rlhf-rank"));
         command.arg("run").arg(scene.path(&file));
         if ranks > 1 {
-            command.args(party.words());
+            command.args(rank_args.words());
         }
         let child = command
             .stdin(Stdio::piped())

@@ -1,4 +1,4 @@
-//! Where the command line keeps files, and how it writes them so that nobody reads half of one.
+//! The command line's directories, and atomic file writes.
 
 use std::fs::Permissions;
 use std::io::Write;

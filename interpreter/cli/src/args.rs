@@ -64,7 +64,7 @@ pub struct Check {
     /// Programs, or names of shipped algorithms, and `name=value` for their params
     #[arg(required = true, value_name = "FILE|name=value")]
     pub words: Vec<String>,
-    /// How problems are printed
+    /// Format of diagnostics
     #[arg(long, value_enum, default_value_t = Format::Human)]
     pub format: Format,
     /// Fail on warnings too
@@ -129,7 +129,7 @@ pub struct Graph {
     /// Write here instead of to standard output
     #[arg(short, long, value_name = "OUT")]
     pub output: Option<PathBuf>,
-    /// Where calls run, with `--program`
+    /// Placement of calls, with `--program`
     #[command(flatten)]
     pub plan: Plan,
 }
@@ -222,7 +222,7 @@ pub struct Benchmark {
     /// Tasks of the harness, several with commas
     #[arg(long, required = true, value_name = "TASK")]
     pub tasks: String,
-    /// Where to compute
+    /// Device to compute on
     #[arg(long, value_enum, value_name = "DEVICE", default_value_t = DeviceArg::Cpu)]
     pub device: DeviceArg,
     /// Options for the harness, such as --limit 100 --apply_chat_template
@@ -272,7 +272,7 @@ pub struct Chat {
     /// Seed of sampling
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub seed: u64,
-    /// Where to compute
+    /// Device to compute on
     #[arg(long, value_enum, value_name = "DEVICE", default_value_t = DeviceArg::Cpu)]
     pub device: DeviceArg,
 }
@@ -302,7 +302,7 @@ pub struct Profile {
     /// [default: a model of SmolLM2-135M's shape]
     #[arg(value_name = "FILE|name=value")]
     pub words: Vec<String>,
-    /// What to measure
+    /// Device to measure
     #[arg(long, value_enum, value_name = "DEVICE", default_value_t = DeviceArg::Cpu)]
     pub device: DeviceArg,
     /// Write here instead of to the cache directory, where plans look for it
@@ -378,7 +378,7 @@ pub struct Run {
     /// Threads per rank [default: one per core, shared by the ranks of a machine]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub threads: Option<u16>,
-    /// Where to compute [default: cpu]
+    /// Device to compute on [default: cpu]
     #[arg(long, value_enum, value_name = "DEVICE")]
     pub device: Option<DeviceArg>,
     /// On how many ranks, and what each does
@@ -524,7 +524,7 @@ pub struct Eval {
     /// Also print the gradient of the value with respect to this input; may be given several times
     #[arg(long, value_name = "NAME")]
     pub grad: Vec<String>,
-    /// How problems are printed
+    /// Format of diagnostics
     #[arg(long, value_enum, default_value_t = Format::Human)]
     pub format: Format,
 }

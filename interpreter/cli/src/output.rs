@@ -53,9 +53,9 @@ pub fn raw(text: &str) {
 }
 
 /// Writes text with its own ANSI colours to standard error. Its contents must have gone through [`escape`].
-pub fn styled(picture: &str) {
+pub fn styled(text: &str) {
     let mut stream = std::io::stderr().lock();
-    let _ = stream.write_all(picture.as_bytes());
+    let _ = stream.write_all(text.as_bytes());
 }
 
 /// Returns the error that left standard output incomplete, if any.

@@ -123,7 +123,7 @@ fn a_data_set_is_downloaded_once_and_then_found_in_the_cache() {
     let second = run("second");
     assert_eq!(second.code, 0, "{}{}", second.out, second.err);
     assert_eq!(hub.asked(), []);
-    // Its rows are checked like those of a file.
+    // The data set's rows are checked like a file's.
     let wrong = scene
         .read("sums.rlhf")
         .replace("answer: text", "answer: text, level: int from \"question\"");
@@ -273,7 +273,7 @@ fn a_snapshot_without_a_file_of_the_hub_is_not_complete() {
     );
     hub.mend();
     hub.asked();
-    // Its content is there, so it is linked and not fetched.
+    // The blob is cached, so it is linked, not fetched.
     assert_eq!(run(&scene, &hub, "second").code, 0);
     assert!(sent(&hub.asked()).is_empty());
     assert_eq!(scene.read(&file), "{}");
@@ -506,7 +506,7 @@ fn the_hub_is_asked_through_the_proxy_of_the_environment() {
     let ran = ran(&mut command);
     assert_eq!(ran.code, 0, "{}", said(&ran));
     let asked = hub.asked();
-    // What the hub keeps elsewhere is in NO_PROXY.
+    // The hub's storage host is in NO_PROXY.
     let through = asked
         .iter()
         .filter(|a| a.path.starts_with("http://hub.test/"));

@@ -61,7 +61,7 @@ fn a_plan_needs_no_more_than_a_configuration_and_is_what_runs() {
     let saved = scene.read("best.rlhf");
     let lists = scene.rlhf(&["graph", "large.rlhf", "--program", "--plan", "best.rlhf"]);
     assert_eq!(lists.code, 0, "{}", lists.err);
-    // The same search finds the same plan, and says so.
+    // A repeated search reports an unchanged plan.
     let again = scene.rlhf(&[&words[..], &["--detailed-exitcode"]].concat());
     assert_eq!((again.code, scene.read("best.rlhf")), (0, saved.clone()));
     holds(&again.out, &["the saved plan is the same"]);
@@ -190,7 +190,7 @@ fn a_plan_is_priced_on_its_own_devices() {
         &unknown.err,
         &["P206", "no device `a900` is known", "cluster.toml"],
     );
-    // The same plan in the program is no error, for a run does not need to know.
+    // Inside the program that plan is no error: a run does not check it.
     scene.write(
         "both.rlhf",
         &format!("{PROGRAM}\n{}", scene.read("mine.rlhf")),

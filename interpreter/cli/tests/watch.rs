@@ -47,7 +47,7 @@ impl Watching {
     /// Waits for a line that contains `part`; gives everything up to it.
     fn until(&self, part: &str) -> String {
         let mut all = String::new();
-        // What never comes would be waited for without end; how long an answer takes decides nothing.
+        // The timeout only prevents a hang; no assertion depends on timing.
         while let Ok(line) = self.lines.recv_timeout(PATIENCE) {
             all += &format!("{line}\n");
             if line.contains(part) {
@@ -111,7 +111,7 @@ fn a_save_of_the_same_text_is_no_reason_to_check() {
     watching.until("watching");
     save(&scene, "sums.rlhf", PROGRAM);
     scene.write("other.rlhf", "not looked at");
-    // What is said next is about the change that follows.
+    // The next output is about the following change.
     save(&scene, "sums.rlhf", &PROGRAM.replace("mean(r)", "mean(rr)"));
     let said = watching.until("watching");
     assert!(said.contains("1 error"), "{said}");

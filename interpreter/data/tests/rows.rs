@@ -475,7 +475,7 @@ fn only_the_head_is_read_where_that_is_asked_for() {
     let (lines, list) = (format!("{row}\n").repeat(300), vec![row; 300]);
     let dir = tempfile::tempdir().unwrap();
     let csv = format!("question,answer\n{}", "a,b\n".repeat(300));
-    // What follows the head is not even parsed.
+    // Text after the head is not even parsed.
     for (format, text, broken) in [
         ("jsonl", lines.clone(), format!("{lines}{{")),
         (

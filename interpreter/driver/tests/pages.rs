@@ -85,7 +85,7 @@ fn blocks(page: &str, section: &str) -> Vec<Block> {
         .collect()
 }
 
-/// What is said of an example: files by their names, and one program.
+/// Diagnostics of an example: named files and one program.
 fn said(example: &[Block]) -> (Sources, Vec<Diagnostic>) {
     let folder = Folder::new();
     let mut program = None;

@@ -1,4 +1,4 @@
-//! How long an editor waits: edits of a program of 500 lines, and hovers over it.
+//! Editor latency: edits of a program of 500 lines, and hovers over it.
 //!
 //! `cargo run --release -p rlhf-lsp --example speed -- [ROUNDS]` prints one JSON object; `bench/check`
 //! runs it beside the rest.

@@ -1,4 +1,4 @@
-//! What a plan is expected to do on a machine that `rlhf profile` has measured, as JSON: for `bench/plans`.
+//! A plan's forecast on a machine that `rlhf profile` has measured, as JSON: for `bench/plans`.
 //!
 //!     predict MACHINE.json PROGRAM.rlhf CONFIG.json PROMPT_TOKENS LAYOUT|PLAN.rlhf...
 //!

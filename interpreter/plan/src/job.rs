@@ -4,7 +4,7 @@
 //! standard error to libraries. The line `stop` on its standard input, or EOF, ends the run: calls that have changed no model
 //! are cancelled, and the state is saved.
 //!
-//! With several ranks each gets the same job and its own [`Party`], and `stop` reaches them one after another. Only rank 0's
+//! With several ranks each gets the same job and its own [`RankArgs`], and `stop` reaches them one after another. Only rank 0's
 //! iterations are shown, and after its [`Event::Done`] the others have a few seconds to exit. Of the others only errors count,
 //! and [`Event::Progress`], which locates a failure. EOF on the input of one of several ranks means that its launcher is gone:
 //! it exits within seconds.
@@ -209,7 +209,7 @@ pub const HEARTBEAT_MILLIS: u64 = 500;
 /// Rank, world size and rendezvous address, from a rank's command line: `rlhf-rank run JOB.json --rank 1 --ranks 4 --meet
 /// 127.0.0.1:29500`. Without them the rank runs alone.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Party {
+pub struct RankArgs {
     /// This rank.
     pub rank: usize,
     /// World size.
@@ -218,10 +218,10 @@ pub struct Party {
     pub meet: String,
 }
 
-impl Party {
+impl RankArgs {
     /// The command-line arguments that encode it.
     pub fn words(&self) -> [String; 6] {
-        let Party { rank, ranks, meet } = self;
+        let RankArgs { rank, ranks, meet } = self;
         [
             "--rank",
             &rank.to_string(),
@@ -233,8 +233,8 @@ impl Party {
         .map(str::to_string)
     }
 
-    /// Parses [`Party::words`]; `None` for no arguments.
-    pub fn read(words: &[String]) -> Result<Option<Party>, String> {
+    /// Parses [`RankArgs::words`]; `None` for no arguments.
+    pub fn read(words: &[String]) -> Result<Option<RankArgs>, String> {
         let words: Vec<&str> = words.iter().map(String::as_str).collect();
         let number = |text: &str| {
             let parsed = text.parse::<usize>();
@@ -242,7 +242,7 @@ impl Party {
         };
         match words[..] {
             [] => Ok(None),
-            ["--rank", rank, "--ranks", ranks, "--meet", meet] => Ok(Some(Party {
+            ["--rank", rank, "--ranks", ranks, "--meet", meet] => Ok(Some(RankArgs {
                 rank: number(rank)?,
                 ranks: number(ranks)?,
                 meet: meet.to_string(),
@@ -290,7 +290,7 @@ pub struct ChatJob {
     pub seed: u64,
 }
 
-/// A request to profile models on this machine. Several ranks get the same one and a [`Party`].
+/// A request to profile models on this machine. Several ranks get the same one and a [`RankArgs`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ProfileJob {
     /// Directories with a `config.json`, each with the dtype to measure in. No weights are read.

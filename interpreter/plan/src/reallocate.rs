@@ -25,7 +25,7 @@ pub struct Tile {
 
 /// A rank's shard of a model, before or after resharding.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Holding {
+pub struct RankShard {
     /// The rank.
     pub rank: usize,
     /// Disjoint tiles.
@@ -134,8 +134,8 @@ impl Moves {
 /// Plans the transfers from `sources`, whose tiles may overlap as those of replicas do, to `targets`. Deterministic, so every
 /// rank derives the same plan.
 pub fn moves(
-    sources: &[Holding],
-    targets: &[Holding],
+    sources: &[RankShard],
+    targets: &[RankShard],
     machine_of: &dyn Fn(usize) -> usize,
 ) -> Result<Moves, Gap> {
     let mut choice = SenderChoice {
@@ -164,8 +164,8 @@ pub fn moves(
 
 /// The minimum traffic of any resharding: each missing element reaches a rank once, and a machine once.
 pub fn lower_bound(
-    sources: &[Holding],
-    targets: &[Holding],
+    sources: &[RankShard],
+    targets: &[RankShard],
     machine_of: &dyn Fn(usize) -> usize,
 ) -> Traffic {
     let mut traffic = Traffic::default();
@@ -206,13 +206,16 @@ struct Location {
 }
 
 /// The cells that a target needs, by matrix, row and column.
-fn cells<'h>(sources: &'h [Holding], targets: &'h [Holding]) -> impl Iterator<Item = Cell> + 'h {
+fn cells<'h>(
+    sources: &'h [RankShard],
+    targets: &'h [RankShard],
+) -> impl Iterator<Item = Cell> + 'h {
     let mut matrices: BTreeMap<u32, [Vec<(usize, &Tile)>; 2]> = BTreeMap::new();
-    for (side, holdings) in [sources, targets].into_iter().enumerate() {
-        for holding in holdings {
-            for tile in &holding.tiles {
+    for (side, shards) in [sources, targets].into_iter().enumerate() {
+        for shard in shards {
+            for tile in &shard.tiles {
                 let tiles = matrices.entry(tile.matrix).or_default();
-                tiles[side].push((holding.rank, tile));
+                tiles[side].push((shard.rank, tile));
             }
         }
     }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use proptest::prelude::*;
 use rlhf_plan::layout::{Layout, Mesh, part};
-use rlhf_plan::reallocate::{Gap, Holding, Moves, Tile, Traffic, lower_bound, moves};
+use rlhf_plan::reallocate::{Gap, Moves, RankShard, Tile, Traffic, lower_bound, moves};
 
 /// A matrix: its layer, its rows and columns, and whether tensor parallelism shards its rows.
 type Matrix = (usize, u64, u64, bool);
@@ -17,9 +17,9 @@ fn parts(count: u64, parts: usize, index: usize) -> Range<u64> {
 }
 
 /// The shards of a model on the ranks of a mesh, each in one contiguous buffer.
-fn holdings(mesh: &Mesh, layers: usize, matrices: &[Matrix]) -> Vec<Holding> {
+fn shards(mesh: &Mesh, layers: usize, matrices: &[Matrix]) -> Vec<RankShard> {
     let Layout { tp, pp, .. } = mesh.layout;
-    let holding = |rank: usize| {
+    let shard = |rank: usize| {
         let coords = mesh.coordinates(rank).expect("a rank of the mesh");
         let stage = part(layers, pp, coords.pp);
         let mut at = 0;
@@ -45,9 +45,9 @@ fn holdings(mesh: &Mesh, layers: usize, matrices: &[Matrix]) -> Vec<Holding> {
             }
             at += size;
         }
-        Holding { rank, tiles }
+        RankShard { rank, tiles }
     };
-    mesh.ranks().map(holding).collect()
+    mesh.ranks().map(shard).collect()
 }
 
 /// The elements of a tile with what they stand for: matrix, row and column in one number.
@@ -68,8 +68,8 @@ fn elements(tile: &Tile) -> impl Iterator<Item = (usize, u64)> {
 }
 
 /// The buffer of a holding with its numbers, or empty.
-fn buffer(holding: &Holding, filled: bool) -> Vec<u64> {
-    let all: Vec<(usize, u64)> = holding.tiles.iter().flat_map(elements).collect();
+fn buffer(shard: &RankShard, filled: bool) -> Vec<u64> {
+    let all: Vec<(usize, u64)> = shard.tiles.iter().flat_map(elements).collect();
     let length = all.iter().map(|(at, _)| at + 1).max().unwrap_or(0);
     let mut buffer = vec![0; length];
     for (at, number) in all.into_iter().filter(|_| filled) {
@@ -79,10 +79,10 @@ fn buffer(holding: &Holding, filled: bool) -> Vec<u64> {
 }
 
 /// Executes the transfers.
-fn carry_out(moves: &Moves, sources: &[Holding], targets: &[Holding]) -> Vec<Vec<u64>> {
+fn carry_out(moves: &Moves, sources: &[RankShard], targets: &[RankShard]) -> Vec<Vec<u64>> {
     let old: Vec<Vec<u64>> = sources.iter().map(|h| buffer(h, true)).collect();
     let mut new: Vec<Vec<u64>> = targets.iter().map(|h| buffer(h, false)).collect();
-    let index = |all: &[Holding], rank| {
+    let index = |all: &[RankShard], rank| {
         all.iter()
             .position(|h| h.rank == rank)
             .expect("it is there")
@@ -110,15 +110,15 @@ fn carry_out(moves: &Moves, sources: &[Holding], targets: &[Holding]) -> Vec<Vec
 }
 
 /// The lower bound, counted element by element.
-fn counted(sources: &[Holding], targets: &[Holding], machine: usize) -> Traffic {
-    let numbers = |h: &Holding| -> BTreeSet<u64> {
+fn counted(sources: &[RankShard], targets: &[RankShard], machine: usize) -> Traffic {
+    let numbers = |h: &RankShard| -> BTreeSet<u64> {
         h.tiles
             .iter()
             .flat_map(elements)
             .map(|(_, number)| number)
             .collect()
     };
-    let of = |all: &[Holding], wanted: &dyn Fn(usize) -> bool| -> BTreeSet<u64> {
+    let of = |all: &[RankShard], wanted: &dyn Fn(usize) -> bool| -> BTreeSet<u64> {
         all.iter()
             .filter(|h| wanted(h.rank))
             .flat_map(numbers)
@@ -161,8 +161,8 @@ proptest! {
     ) {
         let matrices: Vec<Matrix> =
             shapes.iter().map(|(layer, r, c, by)| (layer % layers, *r, *c, *by)).collect();
-        let sources = holdings(&from, layers, &matrices);
-        let targets = holdings(&to, layers, &matrices);
+        let sources = shards(&from, layers, &matrices);
+        let targets = shards(&to, layers, &matrices);
         let machine_of = |rank: usize| rank / machine;
         let moves = moves(&sources, &targets, &machine_of).expect("the sources have everything");
         let wanted: Vec<Vec<u64>> = targets.iter().map(|h| buffer(h, true)).collect();
@@ -186,8 +186,8 @@ fn replicas(dp: usize, tp: usize, first: usize) -> Mesh {
 #[test]
 fn neighbouring_pieces_are_one() {
     let matrices = [(0, 8, 6, true), (0, 8, 6, false)];
-    let sources = holdings(&replicas(1, 4, 0), 1, &matrices);
-    let whole = holdings(&replicas(1, 1, 0), 1, &matrices);
+    let sources = shards(&replicas(1, 4, 0), 1, &matrices);
+    let whole = shards(&replicas(1, 1, 0), 1, &matrices);
     let alike = moves(&whole, &whole, &|_| 0).expect("a copy");
     assert_eq!(alike.rounds.len(), 1);
     assert_eq!(alike.rounds[0][0].pieces.len(), 2, "a piece a matrix");
@@ -199,8 +199,8 @@ fn neighbouring_pieces_are_one() {
 #[test]
 fn an_element_that_no_rank_has_is_named() {
     let matrices = [(0, 4, 4, true)];
-    let half = holdings(&replicas(1, 2, 0), 1, &matrices);
-    let whole = holdings(&replicas(1, 1, 5), 1, &matrices);
+    let half = shards(&replicas(1, 2, 0), 1, &matrices);
+    let whole = shards(&replicas(1, 1, 5), 1, &matrices);
     let gap = moves(&half[..1], &whole, &|_| 0).expect_err("half is missing");
     let missing = Gap {
         rank: 5,
@@ -215,8 +215,8 @@ fn an_element_that_no_rank_has_is_named() {
 #[test]
 fn the_load_is_even_over_sources_and_over_those_who_fetch() {
     let matrices: Vec<Matrix> = (0..64).map(|_| (0, 8, 8, true)).collect();
-    let sources = holdings(&replicas(8, 1, 0), 1, &matrices);
-    let targets = holdings(&replicas(8, 1, 8), 1, &matrices);
+    let sources = shards(&replicas(8, 1, 0), 1, &matrices);
+    let targets = shards(&replicas(8, 1, 8), 1, &matrices);
     let moves = moves(&sources, &targets, &|rank| rank / 8).expect("replicas");
     let first = &moves.rounds[0];
     let numbers = |by: &dyn Fn(usize, usize) -> bool| -> u64 {
@@ -248,8 +248,8 @@ fn seventy_billion_parameters_on_64_ranks_take_few_pieces() {
         ..Layout::default()
     };
     let mesh = |layout| Mesh { first: 0, layout };
-    let sources = holdings(&mesh(layout(2, 8, 4)), 80, &matrices);
-    let targets = holdings(&mesh(layout(16, 4, 1)), 80, &matrices);
+    let sources = shards(&mesh(layout(2, 8, 4)), 80, &matrices);
+    let targets = shards(&mesh(layout(16, 4, 1)), 80, &matrices);
     let start = Instant::now();
     let moves = moves(&sources, &targets, &|rank| rank / 8).expect("all is there");
     println!("planned in {:?}", start.elapsed());

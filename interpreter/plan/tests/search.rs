@@ -218,7 +218,7 @@ fn late_weights_let_devices_sample_while_others_train() {
     // Through the third device a rollout is on its way for 27 seconds, and the second one after it waits for that.
     let three = seconds(&late, [0, 2, 1], [10.0, 6.0, 10.0]);
     assert!((three - 13.5).abs() < 1e-9, "{three}");
-    // The time line begins with the sampling of the next rollout beside the work on this one.
+    // The timeline begins with the sampling of the next rollout beside the work on this one.
     let tasks = run(&late, [0, 1, 1], Fixed([10.0, 2.0, 6.0], 1.0));
     let mut spans: Vec<(usize, bool, f64, f64)> = tasks
         .iter()
@@ -458,11 +458,11 @@ proptest! {
     }
 
     #[test]
-    fn a_larger_mesh_never_needs_more_memory_of_a_device(at in 0..3usize, cut in 0..3usize) {
+    fn a_larger_mesh_never_needs_more_memory_of_a_device(at in 0..3usize, dimension in 0..3usize) {
         let (graph, cluster) = (graph(PPO), cluster("8:h100-80g"));
         let layout = |size: usize| {
             let mut layout = Layout::default();
-            match cut {
+            match dimension {
                 0 => (layout.dp, layout.zero) = (size, 3),
                 1 => layout.tp = size,
                 _ => layout.pp = size,

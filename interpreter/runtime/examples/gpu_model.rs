@@ -161,9 +161,7 @@ fn compare(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     let alike: usize = ours.0.iter().zip(&theirs.0).map(alike).sum();
     let all: usize = ours.0.iter().map(Vec::len).sum();
     let apart = |a: &Tensor, b: &Tensor| (a - b).abs().max().double_value(&[]);
-    println!(
-        "in f32 against the processor: {alike} of {all} greedy tokens come before a difference"
-    );
+    println!("in f32 against the CPU: {alike} of {all} greedy tokens come before a difference");
     println!(
         "  log-probabilities apart by at most {:.1e}",
         apart(&ours.1, &theirs.1)
@@ -179,7 +177,7 @@ fn compare(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     if right {
         Ok(())
     } else {
-        Err("the GPU computes something else than the processor".into())
+        Err("the GPU's results differ from the CPU's".into())
     }
 }
 
@@ -224,8 +222,8 @@ fn training(dir: &Path, gpu: Device, sizes: &Sizes) -> Outcome<()> {
     let tokens = (sizes.prompts * (128 + 8 * 256)) as f64;
     let seconds = least(gpu, || {
         let live = LivePass::forward(&model, &rows, 1.0, false);
-        let slope = live.logp().ones_like() * -1e-3;
-        live.backward(&mut model, &slope, None);
+        let d_logp = live.logp().ones_like() * -1e-3;
+        live.backward(&mut model, &d_logp, None);
         adamw.step(&mut model, 1e-6, Some(1.0));
     })?;
     // Two FLOPs per weight forward, four backward, and the recomputed logits.

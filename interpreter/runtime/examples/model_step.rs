@@ -12,17 +12,17 @@ struct Watch(Instant, f64);
 
 impl Watch {
     fn start() -> Watch {
-        Watch(Instant::now(), processor())
+        Watch(Instant::now(), cpu_seconds())
     }
 
     fn read(&self) -> String {
-        let (clock, processor) = (self.0.elapsed().as_secs_f64(), processor() - self.1);
-        format!("{clock:.2} s ({processor:.2})")
+        let (clock, cpu) = (self.0.elapsed().as_secs_f64(), cpu_seconds() - self.1);
+        format!("{clock:.2} s ({cpu:.2})")
     }
 }
 
 /// CPU seconds used so far, from Linux's `/proc`; 0 elsewhere.
-fn processor() -> f64 {
+fn cpu_seconds() -> f64 {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = stat.rsplit(") ").next().unwrap_or("").split(' ');
     let ticks: f64 = fields

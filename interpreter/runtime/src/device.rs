@@ -73,7 +73,7 @@ pub fn settle(device: Device) -> Result<()> {
 /// The CUDA ordinal of a rank, given its index among the ranks that see the same `gpus`.
 pub fn ordinal(place: usize, gpus: usize) -> Result<usize> {
     match place {
-        // Where a scheduler gave several ranks the same one, `distinct` names them.
+        // If a scheduler gave several ranks the same GPU, `distinct` names them.
         _ if gpus == 1 && env::var_os(VISIBLE_DEVICES).is_some() => Ok(0),
         _ if place < gpus => Ok(place),
         _ => {

@@ -1,7 +1,7 @@
 //! The rank executable: `rlhf-rank run|eval|profile|chat JOB.json`.
 //!
 //! Started by `rlhf`, not by people. Events go to standard output, one JSON object per line; `stop` or the end of standard input
-//! requests an orderly stop. One rank of several gets its [`Party`] as arguments after the job.
+//! requests an orderly stop. One rank of several gets its [`RankArgs`] as arguments after the job.
 
 use std::io::BufRead;
 use std::process::ExitCode;
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use rlhf_base::progress;
 use rlhf_lang::graph::ValueId;
-use rlhf_plan::job::{EvalJob, Event, HEARTBEAT_MILLIS, Job, Party, ProfileJob};
+use rlhf_plan::job::{EvalJob, Event, HEARTBEAT_MILLIS, Job, ProfileJob, RankArgs};
 use rustix::process::{Signal, getpgrp, getpid, kill_current_process_group, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
 
@@ -57,9 +57,9 @@ pub fn main() -> ExitCode {
     }
 }
 
-fn run(path: &str, party: &[String]) -> Result<()> {
-    let party = Party::read(party).map_err(Fault::new)?;
-    let stop = stop_flag(party.as_ref());
+fn run(path: &str, rank_args: &[String]) -> Result<()> {
+    let rank_args = RankArgs::read(rank_args).map_err(Fault::new)?;
+    let stop = stop_flag(rank_args.as_ref());
     progress::report_to(|warning| emit(Event::Diagnostic(warning)));
     // A file beyond `ulimit -f` is then an error of writing, and no longer the end of the process.
     let _ = signal_hook::flag::register(SIGXFSZ, Arc::default());
@@ -70,14 +70,14 @@ fn run(path: &str, party: &[String]) -> Result<()> {
         }
     });
     let job: Job = read(path)?;
-    interpret::run(&job, party.as_ref(), &stop)
+    interpret::run(&job, rank_args.as_ref(), &stop)
 }
 
 /// A profile has nothing to save, so it has no stop protocol and ends with its parent.
-fn run_profile(path: &str, party: &[String]) -> Result<()> {
-    let party = Party::read(party).map_err(Fault::new)?;
+fn run_profile(path: &str, rank_args: &[String]) -> Result<()> {
+    let rank_args = RankArgs::read(rank_args).map_err(Fault::new)?;
     let job: ProfileJob = read(path)?;
-    profile::run(&job, party.as_ref())
+    profile::run(&job, rank_args.as_ref())
 }
 
 /// Reads the input in a thread, so that an answer ends when nobody waits for it any more.
@@ -124,7 +124,7 @@ fn evaluate(job: EvalJob) -> Result<()> {
 
 /// A flag that is raised on a signal, and when the parent says `stop` or exits. A rank of several that then hangs, waiting for
 /// others, is killed.
-fn stop_flag(party: Option<&Party>) -> Arc<AtomicBool> {
+fn stop_flag(rank_args: Option<&RankArgs>) -> Arc<AtomicBool> {
     let flag = Arc::new(AtomicBool::new(false));
     // A scheduler that ends a job may signal every process, and the models are still to be saved.
     for signal in [SIGINT, SIGTERM] {
@@ -133,7 +133,7 @@ fn stop_flag(party: Option<&Party>) -> Arc<AtomicBool> {
         let _ = signal_hook::flag::register(signal, progress::stopping_flag());
     }
     let raised = flag.clone();
-    let several = party.is_some();
+    let several = rank_args.is_some();
     std::thread::spawn(move || {
         for line in std::io::stdin()
             .lock()

@@ -117,7 +117,7 @@ fn expression(name: &str, b: &mut Build) -> ExprRef {
             b.reduce(Reduce::Mean, per_response, &[B, G])
         }
         "if_overflow" => {
-            // Where r ≤ 0 the branch not taken overflows: its derivative is infinite there.
+            // For r ≤ 0 the branch not taken overflows: its derivative is infinite there.
             let (lo, hi) = (b.num(-0.5), b.num(0.5));
             let zero = b.num(0.0);
             let taken = b.bin(Binary::Gt, r, zero);

@@ -196,7 +196,7 @@ fn a_function_with_verls_signature_gets_its_arguments_by_name() {
 
 #[test]
 fn a_program_reads_an_object_a_line_and_writes_a_number_a_line() {
-    // Its answers come at the end of its input, as a program that buffers them gives them.
+    // The script answers at the end of its input, like a program with buffered output.
     let folder = script(
         "score.py",
         "import json, sys\n\
@@ -397,7 +397,7 @@ fn a_service_that_stays_away_or_refuses_everything_ends_the_run_whatever_otherwi
         refused(&at(url.clone()), folder.path(), &ROWS).message,
         format!("`exact` cannot be asked: {url} answered with status 404: no such path")
     );
-    // Its port is closed now.
+    // The server's port is closed now.
     requests.join().unwrap();
     let away = Reward {
         timeout: Some(0.1),

@@ -21,7 +21,7 @@ proptest! {
 
     #[test]
     fn steps_of_the_kernel_are_the_plain_ones(
-        len in 1i64..3000, cut in 0f64..1.0, kind in 0..3usize, offset in 0i64..2,
+        len in 1i64..3000, split in 0f64..1.0, kind in 0..3usize, offset in 0i64..2,
         max_norm in prop::sample::select(vec![None, Some(1.0), Some(1e6)]),
         weight_decay in prop::sample::select(vec![0.0, 0.1]), beta1 in prop::sample::select(vec![0.9, 0.3]),
     ) {
@@ -36,7 +36,7 @@ proptest! {
         let mut expected = [numbers(&start), numbers(&first), numbers(&second)];
         for count in 1..4 {
             let gradient = Tensor::randn([len], (Kind::Float, Device::Cpu)).to_kind(kind);
-            let part = (cut * len as f64) as i64;
+            let part = (split * len as f64) as i64;
             let mut step = || -> Result<(), String> {
                 for (begin, at, len) in [(Begin::Zero, 0, part), (Begin::Continue, part, len - part)] {
                     let gradient = gradient.narrow(0, at, len);

@@ -11,7 +11,7 @@ use crate::cuda::{Out, Span};
 /// Per group, the prompt's length and the lengths of its responses.
 type Groups = Vec<(usize, Vec<usize>)>;
 
-/// The same random KV cache in CPU and GPU layout, and the last token of each sample.
+/// One random KV cache in both CPU and GPU layout, and the last token of each sample.
 struct Filled {
     cache: KvCache,
     slots: PagedLayout,

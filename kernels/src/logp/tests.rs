@@ -27,7 +27,7 @@ struct Batch {
 
 impl Batch {
     /// Shards `logits`, `[rows, vocabulary]`, over ranks, and each shard into chunks.
-    fn new(logits: &Tensor, targets: Tensor, rule: LogitTransform, cuts: &[Vec<i64>]) -> Batch {
+    fn new(logits: &Tensor, targets: Tensor, rule: LogitTransform, splits: &[Vec<i64>]) -> Batch {
         let rows = logits.size()[0];
         let rank = |ends: &Vec<i64>| Rank {
             chunks: ends
@@ -42,7 +42,7 @@ impl Batch {
             tops: zeros(&[rows], Kind::Double),
             sums: zeros(&[3, rows], Kind::Double),
         };
-        let ranks = cuts.iter().map(rank).collect();
+        let ranks = splits.iter().map(rank).collect();
         Batch {
             rule,
             targets,
@@ -110,7 +110,7 @@ proptest! {
 
     #[test]
     fn scores_and_gradients_over_chunks_and_ranks_are_those_of_whole_rows(
-        rows in 1i64..4, vocabulary in 1i64..3000, cuts in prop::collection::vec(0f64..1.0, 0..5), ranks in 1usize..4,
+        rows in 1i64..4, vocabulary in 1i64..3000, splits in prop::collection::vec(0f64..1.0, 0..5), ranks in 1usize..4,
         half in any::<bool>(), cap in prop::sample::select(vec![None, Some(6.0)]),
         temperature in prop::sample::select(vec![0.7, 1.0]), spread in prop::sample::select(vec![0.0, 1.0, 9.0]),
         impossible in any::<bool>(),
@@ -122,7 +122,7 @@ proptest! {
             let _ = logits.narrow(1, (targets[0] + 1) % vocabulary, 1).fill_(f64::NEG_INFINITY);
         }
         logits = logits.to_kind(kind);
-        let mut ends: Vec<i64> = cuts.iter().map(|cut| (cut * vocabulary as f64) as i64).collect();
+        let mut ends: Vec<i64> = splits.iter().map(|split| (split * vocabulary as f64) as i64).collect();
         ends.extend([0, vocabulary]);
         ends.sort_unstable();
         ends.dedup();

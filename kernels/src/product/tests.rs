@@ -16,7 +16,7 @@ const SIZES: [[i64; 3]; 9] = [
     [5, 1, 40],
 ];
 
-/// The same matrix column-major, inside wider rows, without a unit stride, and row-major.
+/// Copies of a matrix: column-major, inside wider rows, without a unit stride, and row-major.
 fn orders(matrix: &Tensor, kind: Kind) -> [Tensor; 4] {
     let m = matrix.to_kind(kind);
     [

@@ -223,11 +223,11 @@ fn rows_without_a_distribution_are_errors() {
 /// The draw of several ranks, each with the shard of logits between two boundaries.
 fn drawn_in_parts(
     logits: &[f32],
-    cuts: &[usize],
+    splits: &[usize],
     rule: &Rule,
     request: Request,
 ) -> Result<Draw, SampleError> {
-    let ends: Vec<usize> = [&[0], cuts, &[logits.len()]].concat();
+    let ends: Vec<usize> = [&[0], splits, &[logits.len()]].concat();
     let requests = [request];
     let part = |pair: &[usize]| VocabShard {
         logits: &logits[pair[0]..pair[1]],
@@ -254,7 +254,7 @@ proptest::proptest! {
     fn shards_of_a_row_draw_what_the_whole_row_does(
         steps in proptest::collection::vec(-40i32..41, 1..700),
         odd in proptest::collection::vec((0usize..700, 0usize..12), 0..4),
-        cuts in proptest::collection::vec(0usize..701, 0..5),
+        splits in proptest::collection::vec(0usize..701, 0..5),
         banned in proptest::collection::vec(0u32..700, 0..5),
         temperature in proptest::sample::select(vec![0.0, 0.25, 1.0, 1.7]),
         size in proptest::sample::select(vec![0.0f32, 0.1, 1.0]),
@@ -266,11 +266,11 @@ proptest::proptest! {
             let value = [f32::NAN, f32::INFINITY].get(which).copied();
             logits[at % count] = value.unwrap_or(f32::NEG_INFINITY);
         }
-        let mut cuts: Vec<usize> = cuts.iter().map(|at| at % (count + 1)).collect();
-        cuts.sort_unstable();
+        let mut splits: Vec<usize> = splits.iter().map(|at| at % (count + 1)).collect();
+        splits.sort_unstable();
         let rule = Rule { temperature, ..PLAIN };
         let whole = sample(&logits, &rule, &banned, u, &mut Scratch::default());
-        let parts = drawn_in_parts(&logits, &cuts, &rule, Request { row: 0, banned: &banned, u });
+        let parts = drawn_in_parts(&logits, &splits, &rule, Request { row: 0, banned: &banned, u });
         match (whole, parts) {
             (Ok(whole), Ok(parts)) => {
                 proptest::prop_assert_eq!(whole.token, parts.token);

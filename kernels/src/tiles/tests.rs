@@ -78,7 +78,7 @@ proptest! {
 
     #[test]
     fn moving_equals_packing_and_unpacking((tiles, len) in tiles(), columns in 1..50i64) {
-        // The same elements as rows of another width, the last one shorter.
+        // Views the elements as rows of another width, the last one shorter.
         let all = places(&tiles).len() as i64;
         let (rows, rest) = (all / columns, all % columns);
         let pitch = columns + 3;

@@ -107,7 +107,7 @@ fn a_large_batch_is_held_against_all_rows_and_no_more_of_them_than_it_takes() {
     let program = PROGRAM.replace("[B: 1]", "[B: 3000]");
     folder.write("rows.jsonl", &row.repeat(2999));
     assert_eq!(codes(&folder.check(&program).1), ["D314"]);
-    // What follows the batch is not looked at.
+    // Rows after the batch are not checked.
     folder.write("rows.jsonl", &(row.repeat(3000) + "{\"question\": [2]}\n"));
     assert!(folder.check(&program).1.is_empty());
 }

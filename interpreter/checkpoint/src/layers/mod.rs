@@ -58,7 +58,7 @@ pub struct Block {
     pub output: Output,
     /// Norm of the summed output.
     pub post_norm: Option<NormOp>,
-    /// Its parameters, those of the norms included.
+    /// The block's parameters, including the norms'.
     pub params: Range<ParamId>,
     /// Columns of each value on this rank.
     pub widths: Vec<usize>,

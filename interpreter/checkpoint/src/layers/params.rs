@@ -31,9 +31,9 @@ pub enum Role {
 /// One tensor of a checkpoint.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StoredParam {
-    /// Its name after the layer's prefix, or after the expert's.
+    /// The name after the layer's prefix, or after the expert's.
     pub name: String,
-    /// Its layout in the file.
+    /// The layout in the file.
     pub form: Form,
     /// This rank's shard.
     pub extent: Extent,

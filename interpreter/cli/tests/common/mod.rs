@@ -45,7 +45,7 @@ pub struct Scene {
     folder: tempfile::TempDir,
 }
 
-/// What a command did.
+/// The result of a command.
 #[allow(dead_code)] // not every test reads all of it
 pub struct Ran {
     pub code: i32,

@@ -11,7 +11,7 @@ use sha2::{Digest, Sha256};
 /// Every repository has this one commit.
 pub const COMMIT: &str = "0123456789012345678901234567890123456789";
 
-/// What a client wanted.
+/// A client's request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked {
     pub method: String,
@@ -43,7 +43,7 @@ struct State {
     store: String,
 }
 
-/// What the hub calls the content of a large file.
+/// The hub's hash of a large file.
 pub fn hash(text: &str) -> String {
     format!("{:x}", Sha256::digest(text))
 }
@@ -82,7 +82,7 @@ impl Hub {
         self.state().faults.clear();
     }
 
-    /// What was asked since the last call.
+    /// The requests since the last call.
     pub fn asked(&self) -> Vec<Asked> {
         std::mem::take(&mut self.state().asked)
     }

@@ -29,7 +29,7 @@ pub fn declared(format: &str, file: &str, columns: &[(&str, Elem)]) -> Data {
     }
 }
 
-/// What comes of a file `train.FORMAT` with this text.
+/// Loads a file `train.FORMAT` with this text.
 pub fn loaded(
     format: &str,
     text: impl AsRef<[u8]>,

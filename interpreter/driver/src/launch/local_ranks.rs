@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use rlhf_plan::job::Party;
+use rlhf_plan::job::RankArgs;
 
 use super::LauncherEnv;
 use crate::{Error, Result};
@@ -76,8 +76,8 @@ impl LocalRanks {
     }
 
     /// Returns a rank's rendezvous arguments; `None` for a single rank.
-    pub fn party(&self, rank: usize) -> Option<Party> {
-        (self.ranks > 1).then(|| Party {
+    pub fn rank_args(&self, rank: usize) -> Option<RankArgs> {
+        (self.ranks > 1).then(|| RankArgs {
             rank,
             ranks: self.ranks,
             meet: self.meet.clone(),

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
 use rlhf_base::untrusted;
-use rlhf_plan::job::Party;
+use rlhf_plan::job::RankArgs;
 use rlhf_workers::process::environment::{LIBRARY_PATH, USERS_LIBRARY_PATH};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
@@ -54,24 +54,24 @@ impl Launcher {
     /// `log`.
     pub fn start(
         &self,
-        party: Option<&Party>,
+        rank_args: Option<&RankArgs>,
         words: &[&OsStr],
         log: &Path,
         threads: usize,
         inbox: &Inbox,
     ) -> std::io::Result<RankProcess> {
-        let rank = party.map_or(0, |party| party.rank);
+        let rank = rank_args.map_or(0, |rank_args| rank_args.rank);
         let errors = untrusted::append(log)?;
         let mut child = Command::new(&self.rank)
             .args(words)
-            .args(party.into_iter().flat_map(Party::words))
+            .args(rank_args.into_iter().flat_map(RankArgs::words))
             .env(LIBRARY_PATH, self.library_path())
             .env(
                 USERS_LIBRARY_PATH,
                 std::env::var_os(LIBRARY_PATH).unwrap_or_default(),
             )
             .env("OMP_NUM_THREADS", threads.to_string())
-            .envs(settings::of_rank(party))
+            .envs(settings::of_rank(rank_args))
             // torchrun sets this when its own store is at the rendezvous address; ours is at another port.
             .env_remove("TORCHELASTIC_USE_AGENT_STORE")
             .stdin(Stdio::piped())

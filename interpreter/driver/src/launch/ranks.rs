@@ -96,7 +96,7 @@ impl Launcher {
         let start = |rank: usize| {
             let words = [OsStr::new(verb.word()), job.as_os_str()];
             let running = self.start(
-                local.party(rank).as_ref(),
+                local.rank_args(rank).as_ref(),
                 &words,
                 &out.join(rank_log(rank)),
                 threads,

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 
 use rlhf_base::disk;
-use rlhf_plan::job::Party;
+use rlhf_plan::job::RankArgs;
 
 /// Defaults as name, value, and other variables with which the user may have set the same.
 const SETTINGS: [(&str, &str, &[&str]); 6] = [
@@ -26,19 +26,19 @@ const SETTINGS: [(&str, &str, &[&str]); 6] = [
     ("CUDA_DEVICE_MAX_CONNECTIONS", "32", &[]),
 ];
 
-pub fn of_rank(party: Option<&Party>) -> impl Iterator<Item = (&'static str, OsString)> {
+pub fn of_rank(rank_args: Option<&RankArgs>) -> impl Iterator<Item = (&'static str, OsString)> {
     let is_open = |name: &&str| std::env::var_os(name).is_none();
     let fixed = SETTINGS
         .into_iter()
         .filter(move |(_, _, others)| others.iter().all(is_open));
     let kernels = disk::cache("kernels").map(|folder| ("RLHF_KERNELS", folder.into()));
     // With a rendezvous on loopback, NCCL's sockets stay on loopback too.
-    let is_local = |party: &&Party| {
+    let is_local = |rank_args: &&RankArgs| {
         ["127.", "localhost:", "[::1]"]
             .iter()
-            .any(|host| party.meet.starts_with(host))
+            .any(|host| rank_args.meet.starts_with(host))
     };
-    let network = party
+    let network = rank_args
         .filter(is_local)
         .map(|_| ("NCCL_SOCKET_IFNAME", "lo".into()));
     let all = fixed

@@ -37,7 +37,7 @@ pub struct Editor {
     folder: tempfile::TempDir,
     next: i32,
     version: i32,
-    /// What the server said it can.
+    /// The server's capabilities.
     pub capabilities: Value,
 }
 

@@ -159,7 +159,7 @@ mod tests {
         };
         Machine {
             format_version: FORMAT_VERSION,
-            processor: "a processor".into(),
+            processor: "a CPU".into(),
             cores: 4,
             shared: vec![shared(1), shared(2), shared(4)],
         }

@@ -32,11 +32,11 @@ fn names(graph: &Graph) -> BTreeSet<(String, bool)> {
 type Line = (bool, usize, [usize; 3], [bool; 4]);
 
 fn line() -> impl Strategy<Value = Line> {
-    let cut = [1usize..4, 1..4, 1..3];
+    let degrees = [1usize..4, 1..4, 1..3];
     (
         prop::bool::weighted(0.8),
         0usize..12,
-        cut,
+        degrees,
         any::<[bool; 4]>(),
     )
 }

@@ -36,7 +36,7 @@ pub fn eight() -> Forecast {
     }
 }
 
-/// The same algorithm with a larger policy on eight machines.
+/// A forecast for a larger policy on eight machines.
 pub fn sixty_four() -> Forecast {
     let spans = vec![
         span("roll", Activity::Generate, (0, 64), "d16t4p1", (0.0, 21.4)),

@@ -14,7 +14,7 @@ use crate::fault::Result;
 /// Prompts with their responses, sampled or taken from the data.
 #[derive(Debug)]
 pub struct Rollout {
-    /// Its declaration in the graph.
+    /// The declaration in the graph.
     pub id: RolloutId,
     /// Prompts and responses.
     pub rows: TokenBatch,

@@ -14,7 +14,7 @@ use crate::fault::Result;
 pub(super) trait Backend {
     fn limits(&self) -> BatchLimits;
 
-    /// Prefills each prompt into its cache slot. The `line` of a draw is the index of the prompt that it continues.
+    /// Prefills each prompt into its cache slot. A draw's `logits_row` is the index of the prompt that it continues.
     fn prefill(
         &mut self,
         prompts: &[(usize, Arc<[u32]>)],
@@ -47,7 +47,7 @@ pub(super) struct BatchLimits {
 pub(super) struct DecodeStep<'a> {
     pub tokens: Vec<u32>,
     pub places: Vec<TokenSlot>,
-    /// The tokens to sample. The `line` of each is the index of the token that it follows, ascending.
+    /// The tokens to sample. Each `logits_row` is the index of the token that it follows, ascending.
     pub draws: Vec<DrawRequest<'a>>,
     /// Repetitions, each fed with the tokens just sampled. More than 1 only if a draw follows every token.
     pub repeats: usize,

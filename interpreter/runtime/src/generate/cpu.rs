@@ -159,8 +159,8 @@ impl Backend for CpuBackend<'_> {
         let rows: Vec<usize> = step.draws.iter().map(|draw| draw.logits_row).collect();
         let draws = step.draws.iter().enumerate();
         let draws: Vec<DrawRequest> = draws
-            .map(|(line, draw)| DrawRequest {
-                logits_row: line,
+            .map(|(logits_row, draw)| DrawRequest {
+                logits_row,
                 ..*draw
             })
             .collect();

@@ -371,7 +371,7 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             self.call.request.group,
         );
         let (mut prompts, mut draws) = (vec![], vec![]);
-        for (line, p) in new.iter().enumerate() {
+        for (logits_row, p) in new.iter().enumerate() {
             let PromptState {
                 group,
                 tokens,
@@ -380,7 +380,8 @@ impl<'a, 'p> Scheduler<'a, 'p> {
             } = &self.prompts[*p];
             self.progress.recomputed += if firsts.is_empty() { 0 } else { tokens.len() };
             prompts.push((self.progress.rows + p, tokens.clone()));
-            draws.extend((0..size).map(|i| self.call.draw_request(line, group * size + i, 0)));
+            draws
+                .extend((0..size).map(|i| self.call.draw_request(logits_row, group * size + i, 0)));
         }
         Ok((Batch::Prefill(new), self.backend.prefill(&prompts, &draws)?))
     }
@@ -586,8 +587,8 @@ impl CacheUsage {
 }
 
 impl<'a> GenerationContext<'a> {
-    /// The draw at a position of response `s`, whose logits are in row `line`.
-    fn draw_request(&self, line: usize, s: usize, position: usize) -> DrawRequest<'a> {
+    /// The draw at a position of response `s`, whose logits are in row `logits_row`.
+    fn draw_request(&self, logits_row: usize, s: usize, position: usize) -> DrawRequest<'a> {
         let GenerationRequest {
             rows,
             group,
@@ -596,7 +597,7 @@ impl<'a> GenerationContext<'a> {
         } = *self.request;
         let is_early = position < sampling.min_tokens && !sampling.ignore_eos;
         DrawRequest {
-            logits_row: line,
+            logits_row,
             row: rows[s / group],
             sample: (s % group) as u32,
             position: position as u32,

@@ -33,7 +33,7 @@ impl<'a> Uncached<'a> {
         }
     }
 
-    /// Samples next tokens. The `line` of a draw is the index of the sequence that it continues.
+    /// Samples next tokens. A draw's `logits_row` is the index of the sequence that it continues.
     fn draw(&self, sequences: Vec<Arc<[u32]>>, draws: &[DrawRequest]) -> Result<Vec<DrawResult>> {
         let Some(logits) = self.model.next_logits(&TokenBatch::unanswered(sequences)) else {
             return Ok(vec![]);
@@ -83,7 +83,7 @@ impl Backend for Uncached<'_> {
             self.slots.entry(place.own.slot).or_default().push(*token);
         }
         let (mut sequences, mut draws) = (vec![], vec![]);
-        for (line, next) in step.draws.iter().enumerate() {
+        for (logits_row, next) in step.draws.iter().enumerate() {
             let place = step.places[next.logits_row];
             let spans = place.context.into_iter().chain([place.own]);
             sequences.push(
@@ -93,7 +93,7 @@ impl Backend for Uncached<'_> {
                     .collect(),
             );
             draws.push(DrawRequest {
-                logits_row: line,
+                logits_row,
                 ..*next
             });
         }

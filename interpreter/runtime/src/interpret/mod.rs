@@ -18,7 +18,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use rlhf_lang::graph::Scope;
-use rlhf_plan::job::{Event, Job, Party, Report};
+use rlhf_plan::job::{Event, Job, RankArgs, Report};
 use rlhf_plan::program::Instruction;
 use tch::Device;
 
@@ -53,9 +53,9 @@ struct Rank<'a> {
 /// Runs a job to its end, or until `stop` is raised: then calls that have changed no model are cancelled, and the state is saved.
 /// Writes `metrics.jsonl`, `samples.jsonl` and the trained models into the run directory.
 ///
-/// `party` says which of several ranks this is; without it the run has one.
-pub fn run(job: &Job, party: Option<&Party>, stop: &Arc<AtomicBool>) -> Result<()> {
-    let meeting = agreement::meet(job, party)?;
+/// `rank_args` says which of several ranks this is; without it the run has one.
+pub fn run(job: &Job, rank_args: Option<&RankArgs>, stop: &Arc<AtomicBool>) -> Result<()> {
+    let meeting = agreement::meet(job, rank_args)?;
     let patience = Duration::from_secs_f64(job.patience);
     let watchdog = &Watchdog::start(&*meeting.world, meeting.device, patience, stop.clone());
     let setup = &mut None;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use rlhf_lang::graph;
 use rlhf_plan::estimate::machine::Measurement;
 use rlhf_plan::estimate::profile::{Op, Point, Profile};
-use rlhf_plan::job::{Event, Party, ProfileJob};
+use rlhf_plan::job::{Event, ProfileJob, RankArgs};
 use rlhf_plan::shape::ModelShape;
 use tch::{Device, Kind, Tensor};
 
@@ -35,9 +35,9 @@ const FEW: usize = 1;
 const MORE: usize = 4;
 
 /// Measures all models. Rank 0 reports the results.
-pub fn run(job: &ProfileJob, party: Option<&Party>) -> Result<()> {
+pub fn run(job: &ProfileJob, rank_args: Option<&RankArgs>) -> Result<()> {
     device::set_threads(job.threads)?;
-    let Meeting { world, device, .. } = meet(party, job.device, (PATIENCE, Waits::Limited))?;
+    let Meeting { world, device, .. } = meet(rank_args, job.device, (PATIENCE, Waits::Limited))?;
     let process = match device {
         Device::Cuda(ordinal) => {
             // The first matrix product allocates cuBLAS's workspace.

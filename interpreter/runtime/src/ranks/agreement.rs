@@ -7,7 +7,7 @@ use std::time::Duration;
 use rlhf_comm::{Combine, Group, World};
 use rlhf_kernels::philox;
 use rlhf_lang::graph::Graph;
-use rlhf_plan::job::{Job, Party};
+use rlhf_plan::job::{Job, RankArgs};
 use rlhf_plan::kv_cache::CacheBudget;
 use serde::Serialize;
 use tch::Tensor;
@@ -139,16 +139,16 @@ fn differing(ranks: &dyn Group, own: &[u64]) -> Result<Vec<usize>> {
 }
 
 /// The rendezvous of a run. Fails if the plan is for another number of ranks.
-pub fn meet(job: &Job, party: Option<&Party>) -> Result<Meeting> {
+pub fn meet(job: &Job, rank_args: Option<&RankArgs>) -> Result<Meeting> {
     let meeting = rendezvous::meet(
-        party,
+        rank_args,
         job.device,
         (Duration::from_secs_f64(job.patience), Waits::Watched),
     )?;
-    match party.filter(|party| party.ranks != job.placement.ranks) {
-        Some(party) => Err(Fault::new(format!(
+    match rank_args.filter(|rank_args| rank_args.ranks != job.placement.ranks) {
+        Some(rank_args) => Err(Fault::new(format!(
             "the plan is for {} ranks; {} were started",
-            job.placement.ranks, party.ranks
+            job.placement.ranks, rank_args.ranks
         ))),
         None => Ok(meeting),
     }

@@ -11,7 +11,7 @@ use rlhf_comm::alone::Alone;
 use rlhf_comm::gloo::{self, Gloo};
 use rlhf_comm::nccl::Nccl;
 use rlhf_kernels::{cuda, philox};
-use rlhf_plan::job::{self, Party};
+use rlhf_plan::job::{self, RankArgs};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tch::Device;
 
@@ -71,19 +71,19 @@ pub enum Waits {
     Watched,
 }
 
-/// Waits for the other ranks of a party, and connects to them.
+/// Waits for the other ranks, and connects to them.
 pub fn meet(
-    party: Option<&Party>,
+    rank_args: Option<&RankArgs>,
     kind: job::DeviceType,
     (patience, waits): (Duration, Waits),
 ) -> Result<Meeting> {
     // A machine without GPUs says so before it waits for others.
     let first = device::first(kind)?;
-    let Some(&Party {
+    let Some(&RankArgs {
         rank,
         ranks,
         ref meet,
-    }) = party
+    }) = rank_args
     else {
         return Ok(Meeting {
             world: Rc::new(Alone::default()),

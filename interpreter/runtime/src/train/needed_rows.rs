@@ -12,7 +12,7 @@ use crate::frame::{ResponseIndex, Rollout};
 pub struct NeededRows {
     /// Prompts with responses.
     pub rows: TokenBatch,
-    /// Its index in the whole rollout; none if it is the whole.
+    /// Index into the whole rollout; `None` for all of it.
     part: Option<ResponseIndex>,
     /// Indices of the prompts in the whole batch.
     prompts: Vec<usize>,

@@ -15,7 +15,7 @@ pub enum World {
     Tokens,
     /// Like `Tokens`, with the rejected responses on an axis of their own.
     Unpaired,
-    /// Those six responses, each good or bad: `lp`, `ref` over tokens, `good`; `other`.
+    /// Six unpaired responses, each good or bad: `lp`, `ref` over tokens, `good`; `other`.
     Singles,
     /// `x`, two rows.
     Whiten,

@@ -15,7 +15,7 @@ use rlhf_base::disk;
 
 const MISSING: &str = include_str!("missing.py");
 
-/// What rewards may import of the packages that `setup/complete` installs.
+/// Modules that rewards may import from the packages that `setup/complete` installs.
 const WHOLE_SET: &str = "torch transformers tokenizers safetensors numpy huggingface_hub sympy mpmath networkx jinja2 regex \
                          yaml tqdm httpx filelock fsspec packaging typing_extensions markupsafe rich typer";
 
@@ -103,7 +103,7 @@ fn choose(needs: &[OsString]) -> String {
     let (to_install, left): (BTreeSet<String>, _) = own_lacks
         .into_iter()
         .partition(|name| can_complete && WHOLE_SET.split(' ').any(|known| known == name));
-    // What neither has may be optional, or on a path that the script adds itself.
+    // A module that both lack may be optional, or on a path that the script adds itself.
     let is_better = left.is_subset(&lacks) && left != lacks;
     if is_better && (to_install.is_empty() || complete_checkout(&to_install)) {
         own().unwrap_or(user)

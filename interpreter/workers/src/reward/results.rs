@@ -120,7 +120,7 @@ impl CallResults {
         }
     }
 
-    /// The same failure for `calls` calls from `at` on.
+    /// One failure, repeated for `calls` calls from `at` on.
     pub(crate) fn failed(at: usize, calls: usize, failure: &Failure) -> CallResults {
         CallResults::of(at, std::iter::repeat_n(Err(failure.clone()), calls))
     }

@@ -64,7 +64,7 @@ spec:
               value: "@nodes@"
             - name: RLHF_MEET
               value: @name@-0.@name@:29500
-            # The same in every pod of this Job, and another when the Job is created again.
+            # Equal in every pod of this Job; it changes when the Job is recreated.
             - name: RLHF_JOB
               valueFrom:
                 fieldRef:

@@ -111,7 +111,7 @@ pub(crate) fn backward(
         .collect()
 }
 
-/// The same rows of all tensors, a chunk at a time, which bounds the temporaries of a long pass.
+/// Splits all tensors into aligned row chunks, which bounds the temporaries of a long pass.
 fn chunks<'t>(tensors: impl IntoIterator<Item = &'t Tensor>) -> impl Iterator<Item = Vec<Tensor>> {
     let tensors: Vec<&Tensor> = tensors.into_iter().collect();
     let width: i64 = tensors.iter().map(|tensor| tensor.size()[1]).sum();

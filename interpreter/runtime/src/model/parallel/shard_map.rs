@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use rlhf_plan::layout::Mesh;
-use rlhf_plan::reallocate::{Holding, Tile};
+use rlhf_plan::reallocate::{RankShard, Tile};
 
 use crate::model::ModelShard;
 use crate::model::config::Config;
@@ -111,12 +111,12 @@ impl ShardMap {
     }
 
     /// The tiles of a buffer that each rank of a mesh holds.
-    pub fn held(&self, mesh: &Mesh, buffer: Buffer) -> Vec<Holding> {
+    pub fn held(&self, mesh: &Mesh, buffer: Buffer) -> Vec<RankShard> {
         let ranks = mesh.ranks();
         ranks.map(|rank| self.held_by(mesh, rank, buffer)).collect()
     }
 
-    fn held_by(&self, mesh: &Mesh, rank: usize, buffer: Buffer) -> Holding {
+    fn held_by(&self, mesh: &Mesh, rank: usize, buffer: Buffer) -> RankShard {
         let mut tiles = vec![];
         if let Some(seat) = mesh.coordinates(rank) {
             let layout = ParameterMap::new(&self.whole, &mesh.shard(seat));
@@ -149,7 +149,7 @@ impl ShardMap {
                 }
             }));
         }
-        Holding { rank, tiles }
+        RankShard { rank, tiles }
     }
 }
 

@@ -88,7 +88,7 @@ pub struct Parameter {
     pub extent: Extent,
     pub role: Role,
     pub init: Init,
-    /// Its place in checkpoints that stack the experts of a layer.
+    /// The location in checkpoints that stack the experts of a layer.
     pub stack: Option<StackEntry>,
 }
 

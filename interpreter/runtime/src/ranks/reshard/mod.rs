@@ -2,7 +2,7 @@
 
 use rlhf_kernels::tiles::{self, Tile};
 use rlhf_plan::layout::Mesh;
-use rlhf_plan::reallocate::{self, Holding, Moves, Piece};
+use rlhf_plan::reallocate::{self, Moves, Piece, RankShard};
 use tch::{Device, Kind, Tensor};
 
 use super::messages::{Messages, Topic};
@@ -39,7 +39,7 @@ impl ReshardPlan {
         };
         let [sources, targets] = [from, to].map(|mesh| {
             mesh.ranks()
-                .map(|rank| Holding {
+                .map(|rank| RankShard {
                     rank,
                     tiles: vec![all.clone()],
                 })
@@ -49,8 +49,8 @@ impl ReshardPlan {
     }
 
     fn between(
-        sources: &[Holding],
-        targets: &[Holding],
+        sources: &[RankShard],
+        targets: &[RankShard],
         machines: &Machines,
     ) -> Result<ReshardPlan> {
         let moves = reallocate::moves(sources, targets, &|rank| machines.of(rank));

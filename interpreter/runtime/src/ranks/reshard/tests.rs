@@ -117,13 +117,13 @@ fn weights_reach_every_layout_and_come_back_bit_for_bit_by_the_least_traffic() {
     let meet = meeting_point();
     let run = |rank: usize, meet: String| {
         move || {
-            let party = Rendezvous {
+            let rendezvous = Rendezvous {
                 rank,
                 ranks: RANKS,
                 meet: &meet,
                 timeout: Duration::from_secs(60),
             };
-            every_pair(Arc::new(Gloo::meet(&party).expect("all ranks meet")));
+            every_pair(Arc::new(Gloo::meet(&rendezvous).expect("all ranks meet")));
         }
     };
     let threads = (0..RANKS).map(|rank| std::thread::spawn(run(rank, meet.clone())));
