@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rlhf_data::{Extent, Part, Row, Rows, Unreadable};
+use rlhf_data::{DataFile, Extent, ReadError, Row, Rows};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Data, DataFormat, Elem};
 
@@ -22,7 +22,7 @@ pub type RowsKey = (Vec<PathBuf>, DataFormat, Vec<(String, Elem)>, Extent);
 /// A data set's files.
 pub struct Files {
     key: RowsKey,
-    parts: Vec<Part>,
+    parts: Vec<DataFile>,
     pub stamps: Vec<Stamp>,
 }
 
@@ -45,7 +45,7 @@ pub fn locate(
             None => return Ok(None),
         }
     }
-    let parts = rlhf_data::parts(&data, folder)?;
+    let parts = rlhf_data::data_files(&data, folder)?;
     let paths: Vec<PathBuf> = parts.iter().map(|p| p.path.clone()).collect();
     let stamps = match data.format {
         DataFormat::Range => vec![Some((data.path.as_str().into(), 0, 0))],
@@ -78,7 +78,7 @@ pub struct RowLoader<'a> {
 }
 
 /// True if all rows were read; the error names the unreadable file.
-type Read = Result<bool, Box<(Data, Unreadable)>>;
+type Read = Result<bool, Box<(Data, ReadError)>>;
 
 impl<'a> RowLoader<'a> {
     /// Drops the cached rows of files that are not among `files`.
@@ -138,12 +138,12 @@ impl<'a> RowLoader<'a> {
 }
 
 impl DataCache {
-    fn head(&mut self, files: &Files) -> Result<Arc<Rows>, Box<(Data, Unreadable)>> {
+    fn head(&mut self, files: &Files) -> Result<Arc<Rows>, Box<(Data, ReadError)>> {
         let kept = self.tables.get(&files.key);
         if let Some((_, rows)) = kept.filter(|(at, _)| *at == files.stamps) {
             return Ok(rows.clone());
         }
-        let rows = Arc::new(rlhf_data::read_parts(&files.parts, Extent::Head)?);
+        let rows = Arc::new(rlhf_data::read_files(&files.parts, Extent::Head)?);
         let entry = (files.stamps.clone(), rows.clone());
         self.tables.insert(files.key.clone(), entry);
         Ok(rows)

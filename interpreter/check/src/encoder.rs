@@ -10,7 +10,7 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Elem;
 use rlhf_plan::shape::ModelShape;
 use rlhf_text::row::{RowExpr, Scalar};
-use rlhf_text::{Answer, Conversation, Said, Tokens};
+use rlhf_text::{Conversation, EncodedExample, TextOrChatRef, Tokenizer};
 
 use super::rule::template;
 use super::view::Call;
@@ -20,7 +20,7 @@ pub struct Encoder<'a> {
     /// The call's index in the view.
     pub index: usize,
     pub call: &'a Call,
-    pub tokens: &'a Tokens,
+    pub tokens: &'a Tokenizer,
     /// The model's context length, if its configuration has one.
     pub positions: Option<usize>,
     /// Rows of the model's embedding, if its configuration is there.
@@ -75,10 +75,10 @@ pub struct Response {
 }
 
 /// A checkpoint's tokenizer, which knows the model's context length.
-pub fn tokenizer(folder: &Path) -> Result<Tokens, Box<Diagnostic>> {
-    let tokens = Tokens::load(folder)?;
+pub fn tokenizer(folder: &Path) -> Result<Tokenizer, Box<Diagnostic>> {
+    let tokens = Tokenizer::load(folder)?;
     Ok(match shape(folder) {
-        Some(shape) => tokens.within(shape.positions as usize),
+        Some(shape) => tokens.with_context_length(shape.positions as usize),
         None => tokens,
     })
 }
@@ -115,7 +115,7 @@ impl<'a> Encoder<'a> {
     pub fn new(
         index: usize,
         call: &'a Call,
-        tokens: &'a Tokens,
+        tokens: &'a Tokenizer,
         folder: &Path,
         paths: &[&'a str],
     ) -> Encoder<'a> {
@@ -246,7 +246,7 @@ impl<'a> Encoder<'a> {
             TextOrChat::Chat(answer) if answer.messages.is_empty() => Err(EncodeError::Unanswered),
             _ => self
                 .tokens
-                .answer(said(&asked), said(&answer))
+                .encode_example(said(&asked), said(&answer))
                 .map_err(EncodeError::Refused),
         };
         let chat = match (chat(asked), &answer) {
@@ -259,11 +259,11 @@ impl<'a> Encoder<'a> {
                 fault: Some(fault),
                 ..Example::default()
             },
-            Ok(Answer {
+            Ok(EncodedExample {
                 prompt,
                 response,
                 assistant,
-                remarks,
+                warnings: remarks,
                 ..
             }) => Example {
                 chat,
@@ -293,10 +293,10 @@ fn text_or_chat(value: Scalar) -> Option<TextOrChat> {
     }
 }
 
-fn said(made: &TextOrChat) -> Said<'_> {
+fn said(made: &TextOrChat) -> TextOrChatRef<'_> {
     match made {
-        TextOrChat::Text(text) => Said::Text(text),
-        TextOrChat::Chat(chat) => Said::Chat(chat),
+        TextOrChat::Text(text) => TextOrChatRef::Text(text),
+        TextOrChat::Chat(chat) => TextOrChatRef::Chat(chat),
     }
 }
 

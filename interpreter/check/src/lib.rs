@@ -28,7 +28,7 @@ use rlhf_hub::progress::Observer;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Graph, NodeKind, Reward, RewardSource};
 use rlhf_lang::source::Sources;
-use rlhf_text::Tokens;
+use rlhf_text::Tokenizer;
 use rlhf_workers::process::Code;
 use rlhf_workers::python;
 use serde::Serialize;
@@ -46,7 +46,7 @@ pub use allow::silence;
 pub use rlhf_data::Extent;
 pub use rule::checkpoint::CODE as CHECKPOINT;
 
-type LoadedTokenizer = Result<Arc<Tokens>, Box<Diagnostic>>;
+type LoadedTokenizer = Result<Arc<Tokenizer>, Box<Diagnostic>>;
 
 /// Whether rewards written in Python are called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use rayon::prelude::*;
 use rlhf_data::Row;
-use rlhf_text::Tokens;
+use rlhf_text::Tokenizer;
 
 use super::LoadedTokenizer;
 use super::data_cache::RowLoader;
@@ -42,7 +42,7 @@ pub fn check(
     load: &mut dyn FnMut(&PathBuf) -> LoadedTokenizer,
 ) -> Vec<Finding> {
     let mut found = vec![];
-    let mut loaded: Vec<Option<Arc<Tokens>>> = vec![];
+    let mut loaded: Vec<Option<Arc<Tokenizer>>> = vec![];
     for (index, call) in view.calls.iter().enumerate() {
         let tokens = call.folder.as_ref().map(&mut *load);
         loaded.push(match tokens {

@@ -49,7 +49,7 @@ pub fn check(
             None => {}
             Some(Err(wrong)) => {
                 let (part, unreadable) = *wrong;
-                found.push(*unreadable.drawn(&part, sources));
+                found.push(*unreadable.with_excerpt(&part, sources));
             }
             Some(Ok(complete)) => {
                 found.extend(problems.findings());

@@ -9,7 +9,7 @@ use rlhf_lang::graph::{Column as Declared, Data, Elem};
 use rlhf_text::row::{Cells, Scalar};
 use serde_json::{Map, Value as Json};
 
-use crate::conversation::{Odd, conversation};
+use crate::conversation::{ChatError, conversation};
 use crate::table::Column;
 use crate::{Row, advice, coerce, describe, path};
 
@@ -112,11 +112,11 @@ enum Mismatch {
     Message(String, String),
 }
 
-impl From<Odd> for Mismatch {
-    fn from(odd: Odd) -> Mismatch {
+impl From<ChatError> for Mismatch {
+    fn from(odd: ChatError) -> Mismatch {
         match odd {
-            Odd::Kind => Mismatch::Kind,
-            Odd::Part(problem, help) => Mismatch::Message(problem, help),
+            ChatError::Kind => Mismatch::Kind,
+            ChatError::Part(problem, help) => Mismatch::Message(problem, help),
         }
     }
 }

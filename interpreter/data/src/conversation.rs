@@ -25,15 +25,15 @@ pub(crate) fn implicit_columns(data: &Data) -> &'static [&'static str] {
 
 /// The reason why a cell is not a conversation.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Odd {
+pub enum ChatError {
     /// The cell has another JSON type.
     Kind,
     /// The conversation is malformed: the message and the help text.
     Part(String, String),
 }
 
-fn odd(problem: impl Into<String>, help: impl Into<String>) -> Odd {
-    Odd::Part(problem.into(), help.into())
+fn malformed(problem: impl Into<String>, help: impl Into<String>) -> ChatError {
+    ChatError::Part(problem.into(), help.into())
 }
 
 const FORM: &str = "a chat is a list of {\"role\": \"user\", \"content\": \"…\"}";
@@ -41,28 +41,28 @@ const FORM: &str = "a chat is a list of {\"role\": \"user\", \"content\": \"…\
 const NOTHING: &str = "a message that says nothing has the content \"\"; or leave out such rows";
 
 /// Parses a cell as a conversation, with the chat template variables of its `row`.
-pub fn conversation(cell: &Json, row: &Map<String, Json>) -> Result<Conversation, Odd> {
+pub fn conversation(cell: &Json, row: &Map<String, Json>) -> Result<Conversation, ChatError> {
     let messages = match &*parsed(cell)? {
         Json::Array(items) => items.iter().enumerate().map(message).collect(),
         one @ Json::Object(keys) if role_key(keys).is_some() => message((0, one)).map(|m| vec![m]),
-        _ => Err(Odd::Kind),
+        _ => Err(ChatError::Kind),
     };
-    Ok(Conversation::new(messages?).given(variables(row)?))
+    Ok(Conversation::new(messages?).with_variables(variables(row)?))
 }
 
 /// The cell itself, or the value that its text encodes.
-fn parsed(cell: &Json) -> Result<Cow<'_, Json>, Odd> {
+fn parsed(cell: &Json) -> Result<Cow<'_, Json>, ChatError> {
     let Json::String(text) = cell else {
         return Ok(Cow::Borrowed(cell));
     };
     match parse_container(text) {
         Some(list) => Ok(Cow::Owned(list)),
-        None if text.trim_start().starts_with("[{") => Err(odd(
+        None if text.trim_start().starts_with("[{") => Err(malformed(
             "the list of messages is written neither as JSON nor as Python prints it",
             "`json.dumps(messages)` writes such a cell; pandas' `to_json(path, orient=\"records\", \
              lines=True)` writes the whole table, to be read by `jsonl(…)`",
         )),
-        None => Err(Odd::Kind),
+        None => Err(ChatError::Kind),
     }
 }
 
@@ -81,15 +81,15 @@ fn role_key(keys: &Map<String, Json>) -> Option<&'static str> {
     ["role", "from"].into_iter().find(there)
 }
 
-fn message((index, item): (usize, &Json)) -> Result<Message, Odd> {
+fn message((index, item): (usize, &Json)) -> Result<Message, ChatError> {
     let number = index + 1;
     let Json::Object(keys) = item else {
         let problem = format!("message {number} is {}, not an object", describe(item));
-        return Err(odd(problem, FORM));
+        return Err(malformed(problem, FORM));
     };
     let lacks = |what: &str, help: &str| {
         let names = crate::cell::listed(keys);
-        odd(
+        malformed(
             format!("message {number} has no `{what}` (it has {names})"),
             help,
         )
@@ -100,7 +100,7 @@ fn message((index, item): (usize, &Json)) -> Result<Message, Odd> {
             "`{from}` of message {number} is {}, not text",
             describe(&keys[from])
         );
-        return Err(odd(problem, FORM));
+        return Err(malformed(problem, FORM));
     };
     let problem =
         if keys.get("content").is_some_and(|c| !c.is_null()) || !keys.contains_key("value") {
@@ -129,7 +129,7 @@ fn message((index, item): (usize, &Json)) -> Result<Message, Odd> {
         true => Ok(Message::of(made)),
         false if keys.contains_key(problem) => {
             let problem = format!("`{problem}` of message {number} is null");
-            Err(odd(problem, NOTHING))
+            Err(malformed(problem, NOTHING))
         }
         false => Err(lacks(problem, NOTHING)),
     }
@@ -159,7 +159,7 @@ fn calls(content: &Json) -> Option<Json> {
 }
 
 /// Rejects content that is neither text nor a list of text parts.
-fn check_content(content: &Json, key: &str, number: usize) -> Result<(), Odd> {
+fn check_content(content: &Json, key: &str, number: usize) -> Result<(), ChatError> {
     let parts = match content {
         Json::String(_) => return Ok(()),
         Json::Array(parts) => parts,
@@ -168,7 +168,7 @@ fn check_content(content: &Json, key: &str, number: usize) -> Result<(), Odd> {
                 "`{key}` of message {number} is {}, not text",
                 describe(other)
             );
-            return Err(odd(problem, FORM));
+            return Err(malformed(problem, FORM));
         }
     };
     let silent = |part: &&Json| !part.is_string() && !part.get("text").is_some_and(Json::is_string);
@@ -181,14 +181,14 @@ fn check_content(content: &Json, key: &str, number: usize) -> Result<(), Odd> {
         Some(kind) => format!("a {kind}"),
         None => describe(other).into(),
     };
-    Err(odd(
+    Err(malformed(
         format!("`{key}` of message {number} holds {what}; models here read text alone"),
         "leave out such rows, or the parts of a content that have no text",
     ))
 }
 
 /// A row's chat template variables: `tools`, and the entries of `chat_template_kwargs`.
-fn variables(row: &Map<String, Json>) -> Result<Map<String, Json>, Odd> {
+fn variables(row: &Map<String, Json>) -> Result<Map<String, Json>, ChatError> {
     let mut found = Map::new();
     let column = |name: &str| match row.get(name) {
         Some(Json::String(text)) if text.trim().is_empty() => Json::Null,
@@ -210,7 +210,7 @@ fn variables(row: &Map<String, Json>) -> Result<Map<String, Json>, Odd> {
             );
             let help =
                 "the template is shown this column beside the messages; another name keeps it out";
-            return Err(odd(problem, help));
+            return Err(malformed(problem, help));
         }
     }
     match column(others) {
@@ -218,7 +218,7 @@ fn variables(row: &Map<String, Json>) -> Result<Map<String, Json>, Odd> {
         Json::Object(variables) => found.extend(variables),
         other => {
             let problem = format!("`{others}` is {}, not an object", describe(&other));
-            return Err(odd(
+            return Err(malformed(
                 problem,
                 "it names what the template reads: {\"enable_thinking\": false}",
             ));

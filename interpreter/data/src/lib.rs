@@ -16,14 +16,14 @@ mod advice;
 mod cell;
 mod coerce;
 mod conversation;
+mod files;
 mod formats;
 pub mod huggingface;
 mod missing_columns;
-mod parts;
 mod path;
+mod read_error;
 mod stream;
 mod table;
-mod unreadable;
 
 use std::fs::File;
 use std::path::Path;
@@ -41,12 +41,12 @@ use missing_columns::SeenColumns;
 use table::IndexBuilder;
 
 pub use cell::problem;
-pub use conversation::{Odd, conversation};
+pub use conversation::{ChatError, conversation};
+pub use files::{DataFile, card, data_files};
 pub use formats::parquet::DECODER;
-pub use parts::{Part, card, parts};
+pub use read_error::{Excerpt, ReadError};
 pub use stream::stream;
 pub use table::{Column, Table};
-pub use unreadable::{Excerpt, Unreadable};
 
 /// Rows in the head of a dataset.
 pub const HEAD: usize = 256;
@@ -149,11 +149,7 @@ trait Sink {
 /// Reads rows of one file without type-checking their cells.
 ///
 /// D300 at the first read error.
-pub fn read(
-    data: &Data,
-    path: &Path,
-    extent: Extent,
-) -> std::result::Result<Rows, Box<Unreadable>> {
+pub fn read(data: &Data, path: &Path, extent: Extent) -> std::result::Result<Rows, Box<ReadError>> {
     let mut kept = RowBuffer::new(data, extent);
     let complete = feed(data, path, extent, &mut kept)?;
     Ok(kept.rows(complete))
@@ -161,10 +157,10 @@ pub fn read(
 
 /// Reads rows of all files of a dataset in order, as [`read`] does. With several files each row names its file; an error always
 /// does.
-pub fn read_parts(
-    parts: &[Part],
+pub fn read_files(
+    parts: &[DataFile],
     extent: Extent,
-) -> std::result::Result<Rows, Box<(Data, Unreadable)>> {
+) -> std::result::Result<Rows, Box<(Data, ReadError)>> {
     let Some(first) = parts.first() else {
         return Ok(Rows {
             rows: vec![],
@@ -190,7 +186,7 @@ fn feed(
     path: &Path,
     extent: Extent,
     sink: &mut (dyn Sink + Send),
-) -> std::result::Result<bool, Box<Unreadable>> {
+) -> std::result::Result<bool, Box<ReadError>> {
     match data.format {
         DataFormat::Jsonl | DataFormat::Json => match json::has_lines(data, path) {
             Ok(true) => jsonl::read(data, path, sink),
@@ -200,7 +196,7 @@ fn feed(
         DataFormat::Csv => csv::read(data, path, extent, sink),
         DataFormat::Parquet => parquet::read(data, path, sink),
         DataFormat::Range => Ok(range::read(data, sink)),
-        DataFormat::Hf => Err(Unreadable::new(
+        DataFormat::Hf => Err(ReadError::new(
             data,
             format!("`{}` is a data set, not one file", data.path),
             "name one of its files",
@@ -272,11 +268,11 @@ impl Sink for RowBuffer<'_> {
 /// D300 for an unreadable file, D301 for a missing column, D302 for a cell of the wrong type, D314 for files without rows.
 pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
     let (mut opened, mut seen) = (vec![], SeenColumns::none(data));
-    for part in parts(data, folder)? {
-        let fail = |e: std::io::Error| jsonl::not_opened(&part.data, &e).told();
+    for part in data_files(data, folder)? {
+        let fail = |e: std::io::Error| jsonl::not_opened(&part.data, &e).into_diagnostic();
         let file = File::open(&part.path).map_err(fail)?;
         let mut rows = IndexBuilder::new(&part.data, file, scratch, &mut seen);
-        feed(&part.data, &part.path, Extent::All, &mut rows).map_err(|u| u.told())?;
+        feed(&part.data, &part.path, Extent::All, &mut rows).map_err(|u| u.into_diagnostic())?;
         opened.push(rows.finish()?);
     }
     let table = Table::new(data, opened);

@@ -8,7 +8,7 @@ use rlhf_lang::graph::Data;
 use serde_json::Value as Json;
 
 use crate::missing_columns::SeenColumns;
-use crate::{Extent, Part, Row, Sink, Unreadable, feed};
+use crate::{DataFile, Extent, ReadError, Row, Sink, feed};
 
 /// Maximum rows of a batch.
 const ROWS: usize = 2048;
@@ -18,11 +18,11 @@ const BYTES: usize = 4 << 20;
 /// Passes the rows of all files to `see` in batches, while a thread reads ahead. With several files each row names its file; an
 /// error always does. Returns whether all rows were passed.
 pub fn stream(
-    parts: &[Part],
+    parts: &[DataFile],
     extent: Extent,
     see: &mut dyn FnMut(&[Row]) -> ControlFlow<()>,
-) -> Result<bool, Box<(Data, Unreadable)>> {
-    let Some(Part { data, .. }) = parts.first() else {
+) -> Result<bool, Box<(Data, ReadError)>> {
+    let Some(DataFile { data, .. }) = parts.first() else {
         return Ok(true);
     };
     let (sender, batches) = sync_channel(1);

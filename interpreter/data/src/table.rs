@@ -91,7 +91,7 @@ impl Table {
     }
 
     /// Bytes of memory that the index takes.
-    pub fn held(&self) -> usize {
+    pub fn index_bytes(&self) -> usize {
         let offsets = self.parts.iter().map(|part| part.offsets.capacity());
         offsets.sum::<usize>() * size_of::<RowOffset>()
     }

@@ -1,17 +1,17 @@
 //! The formats of conversations in `chat` columns.
 
-use rlhf_data::{Odd, conversation};
+use rlhf_data::{ChatError, conversation};
 use rlhf_text::{Conversation, Message};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-fn read(cell: Value) -> Result<Conversation, Odd> {
+fn read(cell: Value) -> Result<Conversation, ChatError> {
     conversation(&cell, &Map::new())
 }
 
 fn said(cell: Value) -> (String, String) {
     match read(cell) {
-        Err(Odd::Part(said, way_out)) => (said, way_out),
+        Err(ChatError::Part(said, way_out)) => (said, way_out),
         other => panic!("{other:?}"),
     }
 }
@@ -26,7 +26,7 @@ fn a_message_keeps_every_key_in_its_order() {
     let chat = read(messages.clone()).unwrap();
     assert_eq!(json!(chat).to_string(), messages.to_string());
     assert_eq!(chat.messages[2].text(), "18 C");
-    assert!(!chat.messages[1].is_learnt());
+    assert!(!chat.messages[1].is_trained());
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn a_list_that_is_written_in_a_text_is_read() {
         assert_eq!(read(json!(messages.to_string())).unwrap(), expected);
         assert_eq!(read(json!(text)), Ok(expected), "{text}");
     }
-    assert_eq!(read(json!("What is [1, 2]?")), Err(Odd::Kind));
+    assert_eq!(read(json!("What is [1, 2]?")), Err(ChatError::Kind));
     let (said, way_out) = said(json!("[{'role': 'user', 'content': 'Hi'}, ...]"));
     assert!(said.contains("neither as JSON nor as Python"), "{said}");
     assert!(way_out.contains("json.dumps"), "{way_out}");
@@ -113,7 +113,7 @@ fn a_row_gives_the_template_its_tools_and_variables() {
         &json!([]),
         json!({"tools": "a hammer"}).as_object().unwrap(),
     );
-    assert!(matches!(odd, Err(Odd::Part(said, _)) if said.starts_with("`tools` is text")));
+    assert!(matches!(odd, Err(ChatError::Part(said, _)) if said.starts_with("`tools` is text")));
 }
 
 #[test]

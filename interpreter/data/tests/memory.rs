@@ -56,7 +56,7 @@ fn rows_stay_on_the_disk() {
             peak < size / 5,
             "{format}: {peak} of {size} bytes at the peak"
         );
-        assert_eq!(rows.held(), ROWS * 16);
+        assert_eq!(rows.index_bytes(), ROWS * 16);
         let taken = rows.take(&[1], &[ROWS - 1, 0, 77]).unwrap();
         assert_eq!(taken, [Cells::Int(vec![(ROWS - 1) as f64, 0.0, 77.0])]);
     }

@@ -218,7 +218,7 @@ fn a_malformed_line_is_drawn_over_the_data() {
     let data = declared("jsonl", "d.jsonl", &QA);
     let mut sources = Sources::default();
     let unreadable = rlhf_data::read(&data, &path, Extent::Head).unwrap_err();
-    let d = unreadable.drawn(&data, &mut sources);
+    let d = unreadable.with_excerpt(&data, &mut sources);
     let span = d.span().unwrap();
     let source = sources.get(span.file);
     assert_eq!(source.name, "d.jsonl");
@@ -413,12 +413,15 @@ fn a_row_that_does_not_end_is_not_read_to_its_end() {
         std::fs::write(&path, format!("{before}{long}")).unwrap();
         let d = rlhf_data::read(&data, &path, Extent::Head)
             .unwrap_err()
-            .told();
+            .into_diagnostic();
         assert_eq!((d.code.as_str(), d.message.as_str()), ("D300", message));
         std::fs::write(&path, format!("{one}{long}")).unwrap();
         match rlhf_data::read(&data, &path, Extent::Head) {
             Ok(rows) => assert_eq!((rows.rows.len(), rows.complete), (1, false), "{format}"),
-            Err(u) => assert_eq!(u.told().message, "line 2 of `train` is longer than 64 MB"),
+            Err(u) => assert_eq!(
+                u.into_diagnostic().message,
+                "line 2 of `train` is longer than 64 MB"
+            ),
         }
     }
 }
@@ -437,7 +440,7 @@ fn a_line_far_down_is_told_and_not_drawn_elsewhere() {
         let mut sources = Sources::default();
         let d = rlhf_data::read(&data, &path, Extent::All)
             .unwrap_err()
-            .drawn(&data, &mut sources);
+            .with_excerpt(&data, &mut sources);
         assert!(
             d.message
                 .starts_with(&format!("line {number} of `d.jsonl`")),

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 use std::path::Path;
 
-use rlhf_data::{Extent, Part, Row, parts, read_parts, stream};
+use rlhf_data::{DataFile, Extent, Row, data_files, read_files, stream};
 use rlhf_lang::graph::{Column, Data, DataFormat, Elem};
 use rlhf_lang::source::Span;
 
@@ -27,7 +27,7 @@ fn set(format: &str, path: &str) -> Data {
 }
 
 /// 10,000 rows in each format; the directory `many` has them in two files.
-fn files(folder: &Path) -> Vec<Vec<Part>> {
+fn files(folder: &Path) -> Vec<Vec<DataFile>> {
     let numbers = 1..=10_000;
     let lines: Vec<String> = numbers.clone().map(|i| format!("{{\"i\": {i}}}")).collect();
     let write = |name: &str, text: String| std::fs::write(folder.join(name), text).unwrap();
@@ -45,7 +45,7 @@ fn files(folder: &Path) -> Vec<Vec<Part>> {
         .cloned()
         .collect::<Vec<_>>();
     sets.iter()
-        .map(|data| parts(data, folder).unwrap())
+        .map(|data| data_files(data, folder).unwrap())
         .collect()
 }
 
@@ -54,7 +54,7 @@ fn rows_come_in_batches_as_they_are_read_at_once() {
     let dir = tempfile::tempdir().unwrap();
     for parts in files(dir.path()) {
         for extent in [Extent::Head, Extent::First(3000), Extent::All] {
-            let whole = read_parts(&parts, extent).unwrap();
+            let whole = read_files(&parts, extent).unwrap();
             let (mut rows, mut batches): (Vec<Row>, usize) = (vec![], 0);
             let complete = stream(&parts, extent, &mut |batch| {
                 rows.extend_from_slice(batch);
@@ -87,10 +87,10 @@ fn a_row_that_cannot_be_read_is_told_whatever_came_before_it() {
     let dir = tempfile::tempdir().unwrap();
     let lines = "{\"i\": 1}\n".repeat(5000) + "{\"i\": \n";
     std::fs::write(dir.path().join("d.jsonl"), lines).unwrap();
-    let parts = parts(&set("jsonl", "d.jsonl"), dir.path()).unwrap();
+    let parts = data_files(&set("jsonl", "d.jsonl"), dir.path()).unwrap();
     let read = stream(&parts, Extent::All, &mut |_| ControlFlow::Continue(()));
     let (_, unreadable) = *read.unwrap_err();
-    let message = unreadable.told().message;
+    let message = unreadable.into_diagnostic().message;
     assert!(
         message.starts_with("line 5001 of `d.jsonl` is not a JSON object"),
         "{message}"

@@ -28,7 +28,7 @@ pub fn dataset(
     }
     let Some(name) = name(data) else {
         // Reading the path reports what is wrong with it.
-        return rlhf_data::parts(data, folder).map(|_| PathBuf::from(&data.path));
+        return rlhf_data::data_files(data, folder).map(|_| PathBuf::from(&data.path));
     };
     let settings = Settings::of_environment();
     let there = cached_snapshot(&settings, &name);
@@ -106,7 +106,7 @@ fn has_split(there: &Snapshot, data: &Data, folder: &Path) -> bool {
                 path,
                 ..data.clone()
             };
-            rlhf_data::parts(&here, folder).is_ok()
+            rlhf_data::data_files(&here, folder).is_ok()
         }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rlhf_checkpoint::files;
 use rlhf_kernels::philox;
 use rlhf_plan::job::{ChatJob, Event};
-use rlhf_text::{Conversation, Message, Said, Tokens};
+use rlhf_text::{Conversation, Message, TextOrChatRef, Tokenizer};
 
 use crate::device;
 use crate::fault::{Fault, Result};
@@ -23,7 +23,7 @@ pub fn run(job: &ChatJob, lines: impl Iterator<Item = String>, stop: &AtomicBool
         Path::new(&job.checkpoint),
         job.adapter.as_deref().map(Path::new),
     );
-    let tokens = Tokens::load(files::text_folder(dir, adapter))?;
+    let tokens = Tokenizer::load(files::text_folder(dir, adapter))?;
     let part = ModelPart {
         device: device::first(job.device)?,
         ..ModelPart::whole()
@@ -43,7 +43,7 @@ pub fn run(job: &ChatJob, lines: impl Iterator<Item = String>, stop: &AtomicBool
     }
     let chat = Chat {
         job,
-        padding_ids: tokens.vacant(model.config.vocab),
+        padding_ids: tokens.padding_ids(model.config.vocab),
         tokens,
         model,
     };
@@ -64,7 +64,7 @@ pub fn run(job: &ChatJob, lines: impl Iterator<Item = String>, stop: &AtomicBool
 
 struct Chat<'a> {
     job: &'a ChatJob,
-    tokens: Tokens,
+    tokens: Tokenizer,
     model: Model,
     padding_ids: Vec<u32>,
 }
@@ -79,8 +79,8 @@ impl Chat<'_> {
             padding_ids,
         } = self;
         let prompt = match messages.last().filter(|_| !tokens.has_template()) {
-            Some(last) => tokens.prompt(Said::Text(&last.text()))?,
-            None => tokens.prompt(Said::Chat(&Conversation::new(messages)))?,
+            Some(last) => tokens.prompt(TextOrChatRef::Text(&last.text()))?,
+            None => tokens.prompt(TextOrChatRef::Chat(&Conversation::new(messages)))?,
         };
         let (length, positions) = (prompt.len(), model.config.positions);
         if length >= positions {

@@ -6,7 +6,7 @@ use rlhf_lang::graph::{AxisId, Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
 use rlhf_runtime::rollout::reward_calls::{RewardCalls, result};
 use rlhf_runtime::value::{Shapes, Value};
-use rlhf_workers::reward::{Pool, Python, START, Setting};
+use rlhf_workers::reward::{IMPORT_TIMEOUT, Pool, Python, RunContext};
 
 #[test]
 fn arguments_are_broadcast_to_the_axes_of_the_result() {
@@ -36,7 +36,7 @@ fn arguments_are_broadcast_to_the_axes_of_the_result() {
     let python = Python {
         executable: std::env::var_os("RLHF_PYTHON").map_or("python3".into(), PathBuf::from),
         log: None,
-        start: START,
+        start: IMPORT_TIMEOUT,
     };
     let (b, g) = (AxisId(0), AxisId(1));
     let mut shapes = Shapes::new();
@@ -47,7 +47,7 @@ fn arguments_are_broadcast_to_the_axes_of_the_result() {
     let answer = Value::from_text(vec![b], vec![text("1"), text("2")]);
     let pool = Pool::start(&reward, dir.path(), &python).unwrap();
     let calls = RewardCalls::new(&reward, &[response, answer], &[b, g], &shapes, &[4, 9]).unwrap();
-    let scored = calls.make(&pool, &Setting::default()).unwrap();
+    let scored = calls.make(&pool, &RunContext::default()).unwrap();
     let value = result(&reward, &scored, &[b, g], &shapes).unwrap();
     assert_eq!(value.numbers().unwrap(), [1.0, 0.0, 1.0, 0.0]);
     assert_eq!(scored.warning, None);

@@ -58,7 +58,7 @@ impl Message {
     }
 
     /// Whether this is an assistant message that counts in the loss: `"weight": 0` marks one as context only.
-    pub fn is_learnt(&self) -> bool {
+    pub fn is_trained(&self) -> bool {
         let weight = self.get("weight").map(|weight| match weight {
             Json::Bool(learnt) => f64::from(u8::from(*learnt)),
             other => other.as_f64().unwrap_or(1.0),
@@ -115,7 +115,7 @@ impl Conversation {
     }
 
     /// Replaces the template variables.
-    pub fn given(self, variables: Map<String, Json>) -> Conversation {
+    pub fn with_variables(self, variables: Map<String, Json>) -> Conversation {
         let variables = (!variables.is_empty()).then(|| variables.into());
         Conversation { variables, ..self }
     }
@@ -134,15 +134,15 @@ impl Conversation {
     }
 
     /// Adds template variables, overriding those of the same name.
-    pub fn also_given(self, more: impl IntoIterator<Item = (String, Json)>) -> Conversation {
+    pub fn add_variables(self, more: impl IntoIterator<Item = (String, Json)>) -> Conversation {
         let mut variables = self.variables.as_deref().cloned().unwrap_or_default();
         variables.extend(more);
-        self.given(variables)
+        self.with_variables(variables)
     }
 
     /// Adds the options of a `chat(…)`, which the compiler has encoded as a JSON object, as template variables.
     pub fn with_options(self, options: &str) -> Conversation {
-        self.also_given(serde_json::from_str::<Map<String, Json>>(options).unwrap_or_default())
+        self.add_variables(serde_json::from_str::<Map<String, Json>>(options).unwrap_or_default())
     }
 
     /// A copy with `text` appended to the last message; after sampled messages it becomes a new user message.
@@ -161,7 +161,7 @@ impl Conversation {
     }
 
     /// Attaches the token ids of all messages, so that they are never re-tokenized from text.
-    pub fn of_tokens(self, ids: Arc<[u32]>) -> Conversation {
+    pub fn with_token_ids(self, ids: Arc<[u32]>) -> Conversation {
         Conversation {
             sampled: Some((ids, self.messages.len())),
             ..self

@@ -9,13 +9,15 @@ pub mod numbers;
 pub mod prefix;
 pub mod python_literal;
 pub mod row;
-mod tokens;
+mod tokenizer;
 pub mod tool_calls;
 
 use rlhf_lang::diag::{Diagnostic, Level};
 
 pub use conversation::{Conversation, Message};
-pub use tokens::{Answer, DENSEST, Ending, Padding, Said, Tokens, Turn};
+pub use tokenizer::{
+    EncodedExample, EndToken, MAX_BYTES_PER_TOKEN, Padding, TextOrChatRef, Tokenizer, Turn,
+};
 
 /// A warning without a label.
 fn warning(code: &str, message: impl Into<String>, help: &str) -> Diagnostic {

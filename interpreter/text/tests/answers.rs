@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use rlhf_data::conversation;
-use rlhf_text::{Answer, Conversation, Message, Said, Tokens};
+use rlhf_text::{Conversation, EncodedExample, Message, TextOrChatRef, Tokenizer};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -51,14 +51,14 @@ fn folder(name: &str) -> PathBuf {
 }
 
 /// One of the small tokenizers with a chat template.
-fn with_template(name: &str, template: &str) -> Tokens {
+fn with_template(name: &str, template: &str) -> Tokenizer {
     let dir = tempfile::tempdir().unwrap();
     for entry in std::fs::read_dir(folder(name)).unwrap() {
         let entry = entry.unwrap();
         std::fs::copy(entry.path(), dir.path().join(entry.file_name())).unwrap();
     }
     std::fs::write(dir.path().join("chat_template.jinja"), template).unwrap();
-    Tokens::load(dir.path()).unwrap()
+    Tokenizer::load(dir.path()).unwrap()
 }
 
 /// A template without its marks, which is asked turn by turn.
@@ -85,9 +85,9 @@ fn halves(whole: &Conversation, opening: usize) -> (Conversation, Conversation) 
     (whole.with(prompt), whole.with(rest))
 }
 
-fn answer(tokens: &Tokens, prompt: &Conversation, response: &Conversation) -> Answer {
+fn answer(tokens: &Tokenizer, prompt: &Conversation, response: &Conversation) -> EncodedExample {
     tokens
-        .answer(Said::Chat(prompt), Said::Chat(response))
+        .encode_example(TextOrChatRef::Chat(prompt), TextOrChatRef::Chat(response))
         .unwrap()
 }
 
@@ -122,16 +122,19 @@ fn messages_have_the_tokens_that_they_have_in_the_whole_conversation() {
 #[test]
 fn texts_have_the_tokens_of_prompt_and_answer_together() {
     for case in fixture().texts {
-        let tokens = Tokens::load(&folder(&case.tokenizer)).unwrap();
+        let tokens = Tokenizer::load(&folder(&case.tokenizer)).unwrap();
         let about = format!("{}: {:?}", case.tokenizer, case.asked);
         let made = tokens
-            .answer(Said::Text(&case.asked), Said::Text(&case.answer))
+            .encode_example(
+                TextOrChatRef::Text(&case.asked),
+                TextOrChatRef::Text(&case.answer),
+            )
             .unwrap();
         assert_eq!(made.prompt, case.prompt, "{about}");
         assert_eq!(made.response, case.response, "{about}");
         assert_eq!(made.text, case.answer);
         assert_eq!(
-            tokens.prompt(Said::Text(&case.asked)).unwrap(),
+            tokens.prompt(TextOrChatRef::Text(&case.asked)).unwrap(),
             case.prompt,
             "{about}"
         );
@@ -144,17 +147,22 @@ fn a_text_behind_a_chat_ends_as_the_template_ends_an_answer() {
     let tokens = with_template("tokenizer", template);
     let id = |text: &str| tokens.encode(text, false).unwrap()[0];
     let (end, turn) = (id("<|end|>"), id("<|start|>"));
-    let last = |prompt: Said, text: &str| {
-        let made = tokens.answer(prompt, Said::Text(text)).unwrap();
+    let last = |prompt: TextOrChatRef, text: &str| {
+        let made = tokens
+            .encode_example(prompt, TextOrChatRef::Text(text))
+            .unwrap();
         made.response[made.response.len() - 2..].to_vec()
     };
     let asked = Conversation::user("Hello");
     let nine = id("9");
-    assert_eq!(last(Said::Chat(&asked), "19"), [nine, turn]);
-    assert_eq!(last(Said::Text("Hello"), "19"), [nine, end]);
+    assert_eq!(last(TextOrChatRef::Chat(&asked), "19"), [nine, turn]);
+    assert_eq!(last(TextOrChatRef::Text("Hello"), "19"), [nine, end]);
     // One that is there is not doubled, and what stands behind it is no part of the response.
-    assert_eq!(last(Said::Chat(&asked), "19<|start|>\n"), [nine, turn]);
-    assert_eq!(last(Said::Text("Hello"), "19<|end|>"), [nine, end]);
+    assert_eq!(
+        last(TextOrChatRef::Chat(&asked), "19<|start|>\n"),
+        [nine, turn]
+    );
+    assert_eq!(last(TextOrChatRef::Text("Hello"), "19<|end|>"), [nine, end]);
     assert_eq!(tokens.eos(), [end, 0, turn]);
     assert_eq!(tokens.unlisted_end().unwrap().text, "<|start|>");
 }
@@ -171,13 +179,15 @@ fn a_text_without_anything_before_it_is_read_from_its_first_token() {
         r#"{"eos_token": "<|end|>"}"#,
     )
     .unwrap();
-    let tokens = Tokens::load(dir.path()).unwrap();
+    let tokens = Tokenizer::load(dir.path()).unwrap();
     let made = tokens
-        .answer(Said::Text(""), Said::Text("12 plus 7"))
+        .encode_example(TextOrChatRef::Text(""), TextOrChatRef::Text("12 plus 7"))
         .unwrap();
     let whole = tokens.encode("12 plus 7<|end|>", false).unwrap();
     assert_eq!([made.prompt, made.response].concat(), whole);
-    let empty = tokens.answer(Said::Text(""), Said::Text("")).unwrap_err();
+    let empty = tokens
+        .encode_example(TextOrChatRef::Text(""), TextOrChatRef::Text(""))
+        .unwrap_err();
     assert!(empty.help.is_some(), "{}", empty.message);
 }
 
@@ -224,7 +234,7 @@ fn what_the_template_leaves_out_is_said() {
     let row = json!({"tools": [{"name": "weather"}]});
     let whole = conversation(&messages, row.as_object().unwrap()).unwrap();
     let (prompt, rest) = halves(&whole, 1);
-    let said = answer(&tokens, &prompt, &rest).remarks;
+    let said = answer(&tokens, &prompt, &rest).warnings;
     let messages: Vec<&str> = said.iter().map(|d| d.message.as_str()).collect();
     assert_eq!(
         messages,
@@ -239,7 +249,7 @@ fn what_the_template_leaves_out_is_said() {
         json!({"tools": [{"name": "weather"}], "chat_template_kwargs": {"thoughts": true}});
     let whole = conversation(&json!(whole), thoughts.as_object().unwrap()).unwrap();
     let (prompt, rest) = halves(&whole, 1);
-    assert_eq!(answer(&all, &prompt, &rest).remarks, []);
+    assert_eq!(answer(&all, &prompt, &rest).warnings, []);
 }
 
 #[test]
@@ -316,7 +326,7 @@ fn words_that_no_answer_follows_are_no_part_of_the_prompt() {
         ids("<|start|>user\n12 plus 7?<|end|><|start|>assistant\n")
     );
     assert_eq!(made.response, ids("19<|end|>"));
-    let messages: Vec<&str> = made.remarks.iter().map(|d| d.message.as_str()).collect();
+    let messages: Vec<&str> = made.warnings.iter().map(|d| d.message.as_str()).collect();
     assert_eq!(
         messages,
         [
@@ -333,7 +343,7 @@ fn a_template_that_rewrites_the_prompt_gives_no_response() {
     let hello = Conversation::user("Hello");
     let refused = |response: &Conversation| {
         tokens
-            .answer(Said::Chat(&hello), Said::Chat(response))
+            .encode_example(TextOrChatRef::Chat(&hello), TextOrChatRef::Chat(response))
             .unwrap_err()
     };
     let d = refused(&hello);

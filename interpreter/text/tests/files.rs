@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use rlhf_text::Tokens;
+use rlhf_text::Tokenizer;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -55,7 +55,7 @@ struct Read {
 
 impl Read {
     fn of(dir: &Path, texts: &[String]) -> Read {
-        let tokens = Tokens::load(dir).unwrap();
+        let tokens = Tokenizer::load(dir).unwrap();
         let encoded = |special| {
             texts
                 .iter()
@@ -111,7 +111,7 @@ fn a_tokenizers_files_are_read_as_transformers_reads_them() {
 #[test]
 fn a_tokenizer_that_transformers_4_and_5_read_in_two_ways_is_saved_in_one() {
     stored(|dir, texts, case| {
-        let Some((common, special)) = Tokens::common(dir).unwrap() else {
+        let Some((common, special)) = Tokenizer::portable_json(dir).unwrap() else {
             return;
         };
         let mut config = case.files["tokenizer_config.json"].clone();
@@ -134,7 +134,7 @@ fn a_tokenizer_that_transformers_4_and_5_read_in_two_ways_is_saved_in_one() {
                 case.files
             );
         }
-        assert!(Tokens::common(dir).unwrap().is_none());
+        assert!(Tokenizer::portable_json(dir).unwrap().is_none());
     });
 }
 
@@ -171,7 +171,7 @@ fn a_template_is_found_where_transformers_finds_it() {
         (&[], None),
     ];
     for (files, expected) in cases {
-        let tokens = Tokens::load(folder(files).path()).unwrap();
+        let tokens = Tokenizer::load(folder(files).path()).unwrap();
         assert_eq!(tokens.template(), expected);
     }
 }
@@ -205,7 +205,7 @@ fn padding_is_a_token_that_no_text_ends_with() {
         (config("<|end|>", "<|end|>", &[]), "<|none|>"),
     ] {
         let dir = folder(&[("tokenizer_config.json", &config)]);
-        let padding = Tokens::load(dir.path()).unwrap().padding().unwrap();
+        let padding = Tokenizer::load(dir.path()).unwrap().padding().unwrap();
         assert_eq!(padding.text, expected);
     }
 }

@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Command;
 use std::sync::LazyLock;
 
-use rlhf_text::{Conversation, Message, Said, Tokens, Turn, big_integers};
+use rlhf_text::{Conversation, Message, TextOrChatRef, Tokenizer, Turn, big_integers};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -19,13 +19,13 @@ struct Case {
 
 impl Case {
     fn chat(&self) -> Conversation {
-        Conversation::new(self.messages.clone()).given(self.variables.clone())
+        Conversation::new(self.messages.clone()).with_variables(self.variables.clone())
     }
 }
 
 /// The schemas of tools; prompts, turns, and the calls in these as JSON.
 type Calls = (Vec<Value>, Vec<(String, String, String)>);
-type Template = (String, Tokens, Vec<Case>, Calls);
+type Template = (String, Tokenizer, Vec<Case>, Calls);
 
 static TEMPLATES: LazyLock<Vec<Template>> = LazyLock::new(|| {
     let python = std::env::var("RLHF_PYTHON").expect("./test sets it");
@@ -43,7 +43,7 @@ static TEMPLATES: LazyLock<Vec<Template>> = LazyLock::new(|| {
     assert!(made.unwrap().success());
     let read = |entry: fs::DirEntry| {
         let name = entry.file_name().into_string().unwrap();
-        let tokens = Tokens::load(&entry.path()).expect(&name);
+        let tokens = Tokenizer::load(&entry.path()).expect(&name);
         let cases = fs::read(entry.path().join("cases.json")).unwrap();
         let calls = fs::read(entry.path().join("calls.json")).unwrap();
         (
@@ -82,7 +82,7 @@ fn templates_write_what_they_write_in_transformers() {
 fn a_reply_has_the_tokens_that_end_the_whole_conversation() {
     for (name, tokens, cases, _) in &*TEMPLATES {
         // A user's reply with thinking unset, on and off; a tool's likewise.
-        let with_tools = if tokens.call_form().is_ok() {
+        let with_tools = if tokens.call_format().is_ok() {
             &cases[12..]
         } else {
             &[]
@@ -114,7 +114,7 @@ fn a_call_that_a_template_writes_is_read_back_and_a_broken_one_is_told() {
             .text
             .as_ref()
             .is_some_and(|text| text.contains("A forecast."));
-        let form = tokens.call_form();
+        let form = tokens.call_format();
         assert_eq!(form.is_ok(), shows, "{name}: {form:?}");
         let chat = cases[12].chat();
         let text = |count, turn| {
@@ -153,7 +153,7 @@ fn random_calls_are_read_back_as_they_were() {
     let mut forms = vec![];
     for (name, tokens, _, (tools, turns)) in &*TEMPLATES {
         // SmolLM3's template writes no calls.
-        let Some(form) = tokens.call_form().ok().filter(|_| name != "smollm3") else {
+        let Some(form) = tokens.call_format().ok().filter(|_| name != "smollm3") else {
             continue;
         };
         assert!(turns.len() >= 40, "{name}");
@@ -177,13 +177,13 @@ fn every_answer_is_learnt_with_an_end_token() {
         let said = [("assistant", "I."), ("user", "Why?"), ("assistant", "So.")];
         let said = Conversation::new(said.map(|(role, text)| Message::new(role, text)));
         let answer = tokens
-            .answer(Said::Chat(&asked), Said::Chat(&said))
+            .encode_example(TextOrChatRef::Chat(&asked), TextOrChatRef::Chat(&said))
             .expect(name);
         let learnt = answer
             .response
             .iter()
             .zip(&answer.assistant)
-            .filter(|(_, is_learnt)| **is_learnt);
+            .filter(|(_, is_trained)| **is_trained);
         assert_eq!(
             learnt.filter(|(id, _)| tokens.eos().contains(id)).count(),
             2,
@@ -204,10 +204,14 @@ fn the_next_roles_mark_ends_a_turn_and_no_token_is_cut() {
         let learnt = |messages: &[Message]| {
             let (asked, said) = (Conversation::user("?"), Conversation::new(messages));
             let answer = tokens
-                .answer(Said::Chat(&asked), Said::Chat(&said))
+                .encode_example(TextOrChatRef::Chat(&asked), TextOrChatRef::Chat(&said))
                 .unwrap();
             let pairs = answer.response.iter().zip(&answer.assistant);
-            text(&mut pairs.filter(|(_, is_learnt)| **is_learnt).map(|(id, _)| id))
+            text(
+                &mut pairs
+                    .filter(|(_, is_trained)| **is_trained)
+                    .map(|(id, _)| id),
+            )
         };
         let (plain, user) = (Message::new("assistant", "a"), Message::new("user", "b"));
         assert_eq!(

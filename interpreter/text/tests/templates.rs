@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use rlhf_text::{Conversation, Message, Tokens, Turn};
+use rlhf_text::{Conversation, Message, Tokenizer, Turn};
 use serde::Deserialize;
 
 #[derive(Deserialize)]
@@ -75,25 +75,25 @@ fn a_template_that_would_hang_or_fill_the_memory_is_refused() {
 #[test]
 fn of_a_conversation_far_beyond_the_context_only_a_beginning_is_rendered() {
     let template = "{% for m in messages %}{{ m.role }}: {{ m.content }}\n{% endfor %}{% if add_generation_prompt %}assistant: {% endif %}";
-    let tokens = with_template(template).within(64);
+    let tokens = with_template(template).with_context_length(64);
     let said = (0..60_000).map(|i| Message::new(["assistant", "user"][i % 2], "word"));
     let (asked, said) = (
         Conversation::user("?"),
         Conversation::new(Vec::from_iter(said)),
     );
     let length = tokens
-        .answer((&asked).into(), (&said).into())
+        .encode_example((&asked).into(), (&said).into())
         .unwrap()
         .response
         .len();
     assert!((65..10_000).contains(&length), "{length}");
 }
 
-fn with_template(text: &str) -> Tokens {
+fn with_template(text: &str) -> Tokenizer {
     let dir = tempfile::tempdir().unwrap();
     let small =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/tokenizer/tokenizer.json");
     fs::copy(small, dir.path().join("tokenizer.json")).unwrap();
     fs::write(dir.path().join("chat_template.jinja"), text).unwrap();
-    Tokens::load(dir.path()).unwrap()
+    Tokenizer::load(dir.path()).unwrap()
 }

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use rlhf_text::{Conversation, Message, Tokens, Turn};
+use rlhf_text::{Conversation, Message, Tokenizer, Turn};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -64,7 +64,7 @@ fn hello() -> Conversation {
 
 #[test]
 fn texts_have_the_ids_of_transformers_and_come_back() {
-    let tokens = Tokens::load(&small()).unwrap();
+    let tokens = Tokenizer::load(&small()).unwrap();
     for case in fixture().plain {
         assert_eq!(
             tokens.encode(&case.text, false).unwrap(),
@@ -89,7 +89,7 @@ fn templates_give_the_text_and_ids_of_transformers() {
     for chats in fixture().templates {
         let dir = copy();
         std::fs::write(dir.path().join("chat_template.jinja"), &chats.template).unwrap();
-        let tokens = Tokens::load(dir.path()).unwrap();
+        let tokens = Tokenizer::load(dir.path()).unwrap();
         for case in chats.cases {
             assert_eq!(
                 tokens.render(&case.messages, Turn::Open).unwrap(),
@@ -116,10 +116,12 @@ fn a_template_in_the_configuration_is_found_alone_or_among_named_ones() {
             "chat_template": &form,
         });
         std::fs::write(dir.path().join("tokenizer_config.json"), config.to_string()).unwrap();
-        let tokens = Tokens::load(dir.path()).unwrap();
+        let tokens = Tokenizer::load(dir.path()).unwrap();
         assert_eq!(tokens.render(&hello(), Turn::Open).unwrap(), "<|end|>Hello");
         let tools = json!({"tools": ["weather"]}).as_object().cloned().unwrap();
-        let written = tokens.render(&hello().given(tools), Turn::Open).unwrap();
+        let written = tokens
+            .render(&hello().with_variables(tools), Turn::Open)
+            .unwrap();
         let expected = if form.is_array() {
             "weather"
         } else {
@@ -131,16 +133,16 @@ fn a_template_in_the_configuration_is_found_alone_or_among_named_ones() {
 
 #[test]
 fn every_id_that_ends_a_response_is_known() {
-    assert_eq!(Tokens::load(&small()).unwrap().eos(), [2, 0]);
+    assert_eq!(Tokenizer::load(&small()).unwrap().eos(), [2, 0]);
     let dir = copy();
     std::fs::remove_file(dir.path().join("generation_config.json")).unwrap();
     std::fs::write(dir.path().join("config.json"), r#"{"eos_token_id": 7}"#).unwrap();
-    assert_eq!(Tokens::load(dir.path()).unwrap().eos(), [7, 2]);
+    assert_eq!(Tokenizer::load(dir.path()).unwrap().eos(), [7, 2]);
 }
 
 #[test]
 fn a_checkpoint_without_a_template_says_so() {
-    let tokens = Tokens::load(&small()).unwrap();
+    let tokens = Tokenizer::load(&small()).unwrap();
     assert!(!tokens.has_template());
     let fault = tokens.chat(&hello()).unwrap_err();
     assert_eq!(fault.code, "D310");
@@ -156,13 +158,13 @@ fn a_template_that_refuses_or_does_not_parse_says_why() {
     let dir = copy();
     let write = |text: &str| std::fs::write(dir.path().join("chat_template.jinja"), text).unwrap();
     write("a\n{{ raise_exception('system first') }}");
-    let tokens = Tokens::load(dir.path()).unwrap();
+    let tokens = Tokenizer::load(dir.path()).unwrap();
     assert_eq!(
         tokens.chat(&hello()).unwrap_err().message,
         "the chat template refused this conversation: system first (line 2 of the template)"
     );
     write("{% for m in messages %}");
-    let fault = Tokens::load(dir.path()).unwrap_err().message;
+    let fault = Tokenizer::load(dir.path()).unwrap_err().message;
     assert!(
         fault.starts_with("the chat template does not parse: "),
         "{fault}"
@@ -172,11 +174,11 @@ fn a_template_that_refuses_or_does_not_parse_says_why() {
 #[test]
 fn a_missing_or_broken_tokenizer_is_named() {
     let dir = tempfile::tempdir().unwrap();
-    let fault = Tokens::load(dir.path()).unwrap_err();
+    let fault = Tokenizer::load(dir.path()).unwrap_err();
     assert!(fault.message.ends_with("has no tokenizer.json"));
     assert!(fault.help.is_some());
     std::fs::write(dir.path().join("tokenizer.json"), "{").unwrap();
-    let fault = Tokens::load(dir.path()).unwrap_err();
+    let fault = Tokenizer::load(dir.path()).unwrap_err();
     assert!(fault.message.contains("cannot be read"));
 }
 
@@ -189,7 +191,7 @@ fn smollm2_equals_transformers() {
     let Some(dir) = std::env::var_os("RLHF_SMOLLM2") else {
         return;
     };
-    let tokens = Tokens::load(Path::new(&dir)).unwrap();
+    let tokens = Tokenizer::load(Path::new(&dir)).unwrap();
     for case in cases {
         assert_eq!(
             tokens.render(&case.messages, Turn::Open).unwrap(),
@@ -206,14 +208,16 @@ fn smollm2_equals_transformers() {
 #[test]
 fn a_text_of_megabytes_is_refused_as_a_prompt_and_truncated_as_a_response() {
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tokenizer");
-    let tokens = Tokens::load(fixture.as_ref()).unwrap().within(512);
+    let tokens = Tokenizer::load(fixture.as_ref())
+        .unwrap()
+        .with_context_length(512);
     let long = "wörd ".repeat(4 << 20);
     assert_eq!(
         tokens.prompt(long.as_str().into()).unwrap_err().code,
         "M119"
     );
     let response = tokens
-        .answer("?".into(), long.as_str().into())
+        .encode_example("?".into(), long.as_str().into())
         .unwrap()
         .response;
     assert!(

@@ -2,16 +2,17 @@
 
 use std::sync::LazyLock;
 
-use rlhf_text::tool_calls::Form::{self, *};
-use rlhf_text::{Tokens, big_integers};
+use rlhf_text::tool_calls::CallFormat::{self, *};
+use rlhf_text::{Tokenizer, big_integers};
 use serde_json::{Value, json};
 
-static TOKENS: LazyLock<Tokens> = LazyLock::new(|| {
-    Tokens::load(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tokenizer").as_ref()).unwrap()
+static TOKENS: LazyLock<Tokenizer> = LazyLock::new(|| {
+    Tokenizer::load(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tokenizer").as_ref())
+        .unwrap()
 });
 
 /// The arguments of each call of a tool `f(x)` as JSON, and `!` for an error.
-fn read_after(asked: &str, form: Form, turn: &str, x: &Value) -> String {
+fn read_after(asked: &str, form: CallFormat, turn: &str, x: &Value) -> String {
     let parameters = json!({ "properties": { "x": x, "y": {} }, "required": ["x"] });
     let tools = [json!({ "function": { "name": "f", "parameters": parameters } })];
     let ids = |text| TOKENS.encode(text, false).unwrap();

@@ -28,7 +28,7 @@ pub struct Server {
 
 /// A prompt with its sampling parameters.
 #[derive(Clone, Debug, Default)]
-pub struct Ask {
+pub struct SampleRequest {
     pub prompt: Vec<u32>,
     pub max_tokens: usize,
     pub min_tokens: usize,
@@ -44,7 +44,7 @@ pub struct Ask {
 
 /// A sampled response with its log-probabilities.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Written {
+pub struct SampledResponse {
     /// The token ids; never empty.
     pub tokens: Vec<u32>,
     pub logp: Vec<f32>,
@@ -113,7 +113,7 @@ impl Server {
     }
 
     /// Samples from weights `version`. Every parameter is sent, since a server's defaults come from its first checkpoint.
-    pub fn sample(&self, ask: &Ask, version: &str) -> Result<Written> {
+    pub fn sample(&self, ask: &SampleRequest, version: &str) -> Result<SampledResponse> {
         let mut settings = json!({
             "temperature": ask.temperature,
             "top_p": ask.top_p.unwrap_or(1.0),
@@ -211,7 +211,7 @@ impl Server {
         }
     }
 
-    fn read(&self, answer: &Json) -> Option<Written> {
+    fn read(&self, answer: &Json) -> Option<SampledResponse> {
         let pairs: Vec<(&Json, &Json)> = match self.declared.kind {
             EngineKind::Vllm => {
                 let choice = &answer["choices"][0];
@@ -234,7 +234,7 @@ impl Server {
             ))
         };
         let (tokens, logp) = pairs.into_iter().map(pair).collect::<Option<_>>()?;
-        Some(Written { tokens, logp })
+        Some(SampledResponse { tokens, logp })
     }
 
     fn refusal(&self, refused: RequestError) -> Box<Diagnostic> {

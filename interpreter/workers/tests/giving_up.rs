@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use common::{Folder, reset};
 use rlhf_base::progress;
-use rlhf_workers::episodes::{Request, Rewards};
-use rlhf_workers::reward::Setting;
+use rlhf_workers::episodes::{Request, RewardUse};
+use rlhf_workers::reward::RunContext;
 
 const USER: &str = r#"
 import os, time
@@ -37,30 +37,34 @@ fn calls_that_hang_end_when_the_work_is_given_up_and_leave_no_process() {
     let (hangs, raises) = (pool("hangs"), pool("raises"));
     let place = |_| String::new();
     let env = "env e() = python(\"user.py:Game\", turns: 2, otherwise: 0)";
-    let mut env = folder.start(env, Rewards::Unread).unwrap();
+    let mut env = folder.start(env, RewardUse::Unread).unwrap();
     reset(&mut env, 1);
 
-    assert!(raises.score(&[vec![]], &Setting::default(), &place).is_ok());
+    assert!(
+        raises
+            .score(&[vec![]], &RunContext::default(), &place)
+            .is_ok()
+    );
     progress::stopping_flag().store(true, Ordering::SeqCst);
     assert!(
         raises
-            .score(&[vec![]], &Setting::default(), &place)
+            .score(&[vec![]], &RunContext::default(), &place)
             .is_err()
     );
 
     let (text, calls) = (String::new(), vec![]);
-    env.ask(0, &Request::Turn { text, calls });
+    env.submit(0, &Request::Turn { text, calls });
     std::thread::scope(|scope| {
-        let scored = scope.spawn(|| hangs.score(&[vec![]], &Setting::default(), &place));
+        let scored = scope.spawn(|| hangs.score(&[vec![]], &RunContext::default(), &place));
         while folder.read("pids").lines().count() < 2 {
             std::thread::sleep(Duration::from_millis(10));
         }
         // Neither has a `timeout`.
         let steps = progress::steps();
-        assert!(env.news(Duration::from_millis(250)).unwrap().is_empty());
+        assert!(env.poll(Duration::from_millis(250)).unwrap().is_empty());
         assert_eq!(progress::steps(), steps);
         progress::give_up();
-        assert!(env.news(Duration::from_secs(9999)).is_err());
+        assert!(env.poll(Duration::from_secs(9999)).is_err());
         assert!(scored.join().unwrap().is_err());
     });
     drop((hangs, env));

@@ -3,8 +3,8 @@
 mod common;
 
 use common::{Folder, ask, reset, say};
-use rlhf_workers::episodes::{Environment, Request, Rewards};
-use rlhf_workers::reward::{Pool, Setting};
+use rlhf_workers::episodes::{Environment, Request, RewardUse};
+use rlhf_workers::reward::{Pool, RunContext};
 use serde_json::json;
 
 /// `sandbox()` raises the expressions in the file `plan`, one per call; an empty line is a call that succeeds.
@@ -82,7 +82,7 @@ fn pool(folder: &Folder, source: &str) -> Pool {
 
 fn score(pool: &Pool, texts: &[&str]) -> Result<(Vec<f64>, f64), String> {
     let calls: Vec<_> = texts.iter().map(|text| vec![json!(text)]).collect();
-    let scored = pool.score(&calls, &Setting::default(), &|i| format!("row {i}"));
+    let scored = pool.score(&calls, &RunContext::default(), &|i| format!("row {i}"));
     scored
         .map(|scored| (scored.values, scored.failed))
         .map_err(|d| format!("{} {}", d.code, d.message))
@@ -166,7 +166,7 @@ fn programs_and_forks_of_a_reward_die_of_sigterm() {
 fn environment(folder: &Folder, name: &str, timeout: u32) -> Environment {
     let env =
         format!("env e() = python(\"user.py:{name}\", turns: 9, timeout: {timeout}, otherwise: 0)");
-    folder.start(&env, Rewards::Unread).unwrap()
+    folder.start(&env, RewardUse::Unread).unwrap()
 }
 
 #[test]
@@ -178,7 +178,7 @@ fn an_episode_is_replayed_after_an_outage_or_a_signal() {
         say(&mut env, "1").unwrap();
         plan(&folder, outage);
         let outcome = say(&mut env, "10");
-        env.leave(0);
+        env.release(0);
         assert_eq!(folder.read("plan"), "");
         outcome
     };
@@ -204,8 +204,8 @@ fn an_environment_that_stays_away_or_cannot_be_replayed_ends_the_run() {
         reset(&mut env, 7);
         plan(&folder, outage);
         let (text, calls) = ("1".into(), vec![]);
-        env.ask(0, &Request::Turn { text, calls });
-        let error = env.news(std::time::Duration::from_secs(120)).unwrap_err();
+        env.submit(0, &Request::Turn { text, calls });
+        let error = env.poll(std::time::Duration::from_secs(120)).unwrap_err();
         assert!(error.code == "R403" && error.help.unwrap().contains(says));
     }
 }
@@ -224,6 +224,6 @@ fn a_model_reads_of_an_outage_only_where_it_chose_the_address() {
         };
         let (text, calls) = (String::new(), vec![call]);
         let outcome = ask(&mut env, Request::Turn { text, calls });
-        assert_eq!(outcome.unwrap().said, [said]);
+        assert_eq!(outcome.unwrap().observations, [said]);
     }
 }

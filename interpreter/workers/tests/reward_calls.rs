@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use rlhf_base::Result;
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
-use rlhf_workers::reward::{Part, Pool, Progress, Python, START, Scored, Setting};
+use rlhf_workers::reward::{
+    ContextField, IMPORT_TIMEOUT, Pool, Python, RunContext, Scored, TrainerState,
+};
 use serde_json::{Value as Json, json};
 
 /// A pool for the function `score` of such a file, and the folder that has it.
@@ -36,30 +38,30 @@ fn pool(
     let python = Python {
         executable: std::env::var_os("RLHF_PYTHON").map_or("python3".into(), PathBuf::from),
         log: None,
-        start: START,
+        start: IMPORT_TIMEOUT,
     };
     Ok((Pool::start(&reward, folder.path(), &python)?, folder))
 }
 
 /// Two responses, `ab` to `p` and `c` to `qq`, in the fourth of ten iterations.
-fn setting() -> Setting {
-    Setting {
+fn context() -> RunContext {
+    RunContext {
         completion_ids: vec![vec![5, 6], vec![7]],
         prompts: vec![json!("p"), json!([{"role": "user", "content": "qq"}])],
         rows: vec![],
         data_source: "openai/gsm8k".into(),
-        trainer_state: Progress {
+        trainer_state: TrainerState {
             epoch: 0.5,
             global_step: 3,
             max_steps: 10,
-            ..Progress::default()
+            ..TrainerState::default()
         },
     }
 }
 
 fn score(pool: &Pool, calls: &[Vec<Json>]) -> Scored {
     let place = |call: usize| format!("row {}", call + 1);
-    pool.score(calls, &setting(), &place).unwrap()
+    pool.score(calls, &context(), &place).unwrap()
 }
 
 const RESPONSE: (&str, Elem) = ("response", Elem::Text);
@@ -72,7 +74,7 @@ fn the_run_gives_trls_functions_what_no_program_declares() {
                 \x20   left = trainer_state.max_steps - trainer_state.global_step\n\
                 \x20   return [10 * left + len(ids) for ids in completion_ids]\n";
     let (pool, _folder) = pool(text, &[RESPONSE, ("answer", Elem::Text)], None).unwrap();
-    assert!(pool.asks(Part::CompletionIds) && pool.asks(Part::Prompts));
+    assert!(pool.asks(ContextField::CompletionIds) && pool.asks(ContextField::Prompts));
     let calls = [vec![json!("ab"), json!("1")], vec![json!("c"), json!("2")]];
     assert_eq!(score(&pool, &calls).values, [72.0, 71.0]);
 }
@@ -95,9 +97,9 @@ fn what_a_reward_logs_comes_with_its_scores() {
                 \x20   log_metric('length', 2)\n\
                 \x20   return [0.0, 1.0]\n";
     let (pool, _folder) = pool(text, &[RESPONSE], None).unwrap();
-    let told = score(&pool, &[vec![json!("ab")], vec![json!("c")]]).told;
-    assert_eq!(json!(told.metrics), json!({"length": 1.5}));
-    assert_eq!(json!(told.extra), json!([{"upper": "AB"}, {"upper": "C"}]));
+    let logs = score(&pool, &[vec![json!("ab")], vec![json!("c")]]).logs;
+    assert_eq!(json!(logs.metrics), json!({"length": 1.5}));
+    assert_eq!(json!(logs.extra), json!([{"upper": "AB"}, {"upper": "C"}]));
 }
 
 #[test]
@@ -115,9 +117,9 @@ fn verls_functions_are_given_the_data_set_and_what_they_do_not_name() {
         ],
     );
     assert_eq!(scored.values, [4.0, 5.0]);
-    assert_eq!(json!(scored.told.metrics), json!({"acc": 0.5}));
+    assert_eq!(json!(scored.logs.metrics), json!({"acc": 0.5}));
     assert_eq!(
-        json!(scored.told.extra),
+        json!(scored.logs.extra),
         json!([{"acc": true, "pred": "ab"}, {"acc": false, "pred": "c"}])
     );
 }

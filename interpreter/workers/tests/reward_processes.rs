@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
-use rlhf_workers::reward::{Pool, Python, START, Setting};
+use rlhf_workers::reward::{IMPORT_TIMEOUT, Pool, Python, RunContext};
 use serde_json::json;
 
 /// A folder with a script; its path marks every process that has it among its words.
@@ -40,7 +40,7 @@ impl Scene {
         let python = Python {
             executable: std::env::var_os("RLHF_PYTHON").map_or("python3".into(), PathBuf::from),
             log: None,
-            start: START,
+            start: IMPORT_TIMEOUT,
         };
         Pool::start(&reward, self.0.path(), &python).unwrap()
     }
@@ -77,7 +77,7 @@ impl Scene {
 fn scores(pool: &Pool, responses: &[&str]) -> Vec<f64> {
     let calls: Vec<_> = responses.iter().map(|r| vec![json!(r)]).collect();
     let place = |call: usize| format!("row {}", call + 1);
-    pool.score(&calls, &Setting::default(), &place)
+    pool.score(&calls, &RunContext::default(), &place)
         .unwrap()
         .values
 }

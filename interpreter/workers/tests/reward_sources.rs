@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
-use rlhf_workers::reward::{Pool, Python, START, Setting};
+use rlhf_workers::reward::{IMPORT_TIMEOUT, Pool, Python, RunContext};
 use serde_json::{Value as Json, json};
 
 fn reward(params: &[(&str, Elem)], source: RewardSource) -> Reward {
@@ -60,7 +60,7 @@ fn start(reward: &Reward, folder: &Path) -> rlhf_base::Result<Pool> {
     let python = Python {
         executable: std::env::var_os("RLHF_PYTHON").map_or("python3".into(), PathBuf::from),
         log: Some(folder.join("log")),
-        start: START,
+        start: IMPORT_TIMEOUT,
     };
     Pool::start(reward, folder, &python)
 }
@@ -85,14 +85,14 @@ fn calls(rows: &[(&str, &str)]) -> Vec<Vec<Json>> {
 
 fn scores(reward: &Reward, folder: &Path, rows: &[(&str, &str)]) -> Vec<f64> {
     let pool = start(reward, folder).unwrap();
-    pool.score(&calls(rows), &Setting::default(), &place)
+    pool.score(&calls(rows), &RunContext::default(), &place)
         .unwrap()
         .values
 }
 
 fn refused(reward: &Reward, folder: &Path, rows: &[(&str, &str)]) -> Diagnostic {
     let scored = start(reward, folder)
-        .and_then(|pool| pool.score(&calls(rows), &Setting::default(), &place));
+        .and_then(|pool| pool.score(&calls(rows), &RunContext::default(), &place));
     *scored.unwrap_err()
 }
 
@@ -123,7 +123,7 @@ fn a_function_with_trls_signature_gets_lists_once_a_batch() {
         vec![said("5"), json!("1"), json!("6")],
     ];
     assert_eq!(
-        pool.score(&calls, &Setting::default(), &place)
+        pool.score(&calls, &RunContext::default(), &place)
             .unwrap()
             .values,
         [15.0, 1.0]
@@ -179,7 +179,7 @@ fn a_function_with_verls_signature_gets_its_arguments_by_name() {
         vec![json!("4"), json!("5"), json!("sums")],
     ];
     assert_eq!(
-        pool.score(&calls, &Setting::default(), &place)
+        pool.score(&calls, &RunContext::default(), &place)
             .unwrap()
             .values,
         [1.0, 0.0]
@@ -414,7 +414,7 @@ fn a_service_that_stays_away_or_refuses_everything_ends_the_run_whatever_otherwi
     const BAD: (u16, &str) = (400, "too long");
     let (url, _requests) = service(&[GOOD, BAD, GOOD, BAD, GOOD, BAD, BAD]);
     let pool = start(&at(url), folder.path()).unwrap();
-    let score = || pool.score(&calls(&ROWS), &Setting::default(), &place);
+    let score = || pool.score(&calls(&ROWS), &RunContext::default(), &place);
     assert_eq!(score().unwrap().failed, 0.0);
     assert_eq!(score().unwrap().values, [-1.0; 3]);
     assert!(score().unwrap_err().message.contains("cannot be asked"));

@@ -6,7 +6,7 @@ use rlhf_base::Result;
 use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
 use rlhf_lang::source::Span;
-use rlhf_workers::reward::{Pool, Python, START, Setting};
+use rlhf_workers::reward::{IMPORT_TIMEOUT, Pool, Python, RunContext};
 use serde_json::{Value as Json, json};
 
 struct Setup {
@@ -49,7 +49,7 @@ impl Setup {
         let python = Python {
             executable: python(),
             log: Some(self.dir.path().join("log")),
-            start: START,
+            start: IMPORT_TIMEOUT,
         };
         Pool::start(&self.reward, self.dir.path(), &python)
     }
@@ -78,7 +78,7 @@ fn results_come_in_the_order_of_the_calls_whatever_the_code_prints_or_reads() {
     let texts: Vec<&str> = texts.iter().map(String::as_str).collect();
     let pool = setup.pool().unwrap();
     let scored = pool
-        .score(&calls(&texts), &Setting::default(), &place)
+        .score(&calls(&texts), &RunContext::default(), &place)
         .unwrap();
     assert_eq!(scored.values, (0..100).map(f64::from).collect::<Vec<_>>());
     assert_eq!(scored.warning, None);
@@ -94,7 +94,7 @@ fn a_call_that_raises_stops_the_run_with_its_line_and_traceback() {
     let fault = setup
         .pool()
         .unwrap()
-        .score(&calls(&["ab", ""]), &Setting::default(), &place)
+        .score(&calls(&["ab", ""]), &RunContext::default(), &place)
         .unwrap_err();
     assert_eq!(
         fault.message,
@@ -125,7 +125,7 @@ fn otherwise_takes_the_place_of_failures_and_they_are_counted() {
         "ok", "raise", "exit", "ok", "none", "text", "nan", "quit", "ok",
     ];
     let scored = pool
-        .score(&calls(&names), &Setting::default(), &place)
+        .score(&calls(&names), &RunContext::default(), &place)
         .unwrap();
     let expected = names.map(|n| if n == "ok" { 1.0 } else { -0.5 });
     assert_eq!(scored.values, expected);
@@ -145,7 +145,7 @@ fn otherwise_takes_the_place_of_failures_and_they_are_counted() {
     );
     // The workers that died were replaced.
     assert_eq!(
-        pool.score(&calls(&["ok"; 8]), &Setting::default(), &place)
+        pool.score(&calls(&["ok"; 8]), &RunContext::default(), &place)
             .unwrap()
             .values,
         [1.0; 8]
@@ -158,13 +158,13 @@ fn a_reward_that_never_answers_ends_the_run_whatever_otherwise_says() {
     setup.reward.otherwise = Some(rlhf_lang::graph::Const::Float(0.0));
     let pool = setup.pool().unwrap();
     assert!(
-        pool.score(&calls(&["a"; 4]), &Setting::default(), &place)
+        pool.score(&calls(&["a"; 4]), &RunContext::default(), &place)
             .unwrap()
             .warning
             .is_some()
     );
     let fault = pool
-        .score(&calls(&["a"; 4]), &Setting::default(), &place)
+        .score(&calls(&["a"; 4]), &RunContext::default(), &place)
         .unwrap_err();
     assert!(
         fault
@@ -176,14 +176,14 @@ fn a_reward_that_never_answers_ends_the_run_whatever_otherwise_says() {
     let pool = setup.pool().unwrap();
     // One answer is a sign of life.
     let mixed = ["a", "long enough"];
-    let mut told = (0..8).map(|_| {
-        pool.score(&calls(&mixed), &Setting::default(), &place)
+    let mut logs = (0..8).map(|_| {
+        pool.score(&calls(&mixed), &RunContext::default(), &place)
             .unwrap()
             .warning
             .is_some()
     });
-    let told: Vec<bool> = told.by_ref().collect();
-    assert_eq!(told, [true, true, false, true, false, false, false, true]);
+    let logs: Vec<bool> = logs.by_ref().collect();
+    assert_eq!(logs, [true, true, false, true, false, false, false, true]);
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn each_way_to_fail_is_told_apart() {
         let fault = setup
             .pool()
             .unwrap()
-            .score(&calls(&["a"]), &Setting::default(), &place)
+            .score(&calls(&["a"]), &RunContext::default(), &place)
             .unwrap_err();
         assert_eq!(
             fault.message,
@@ -244,7 +244,7 @@ fn results_are_of_the_declared_type() {
         let scored = setup
             .pool()
             .unwrap()
-            .score(&calls(&["a"]), &Setting::default(), &place);
+            .score(&calls(&["a"]), &RunContext::default(), &place);
         assert_eq!(scored.is_ok(), ok, "{result:?}: {body}");
     }
 }
@@ -262,7 +262,11 @@ fn a_hanging_call_ends_at_its_timeout() {
     setup.reward.workers = Some(1);
     let pool = setup.pool().unwrap();
     let scored = pool
-        .score(&calls(&["ok", "hang", "ok"]), &Setting::default(), &place)
+        .score(
+            &calls(&["ok", "hang", "ok"]),
+            &RunContext::default(),
+            &place,
+        )
         .unwrap();
     assert_eq!(scored.values, [1.0, 0.0, 1.0]);
     assert!(
@@ -311,7 +315,7 @@ fn a_python_that_cannot_be_started_is_named() {
     let python = Python {
         executable: "no-such-python".into(),
         log: None,
-        start: START,
+        start: IMPORT_TIMEOUT,
     };
     let fault = Pool::start(&setup.reward, setup.dir.path(), &python)
         .err()

@@ -9,8 +9,8 @@ mod real_packages;
 use common::{Folder, ask, reset, say, values};
 use rlhf_text::as_text;
 use rlhf_workers::episodes::Request;
-use rlhf_workers::episodes::Rewards::{Read, Unread};
-use rlhf_workers::reward::Setting;
+use rlhf_workers::episodes::RewardUse::{Read, Unread};
+use rlhf_workers::reward::RunContext;
 use serde_json::json;
 
 fn folder(files: &[(&str, &str)]) -> Folder {
@@ -43,7 +43,7 @@ fn a_json_column_reaches_python_as_json_loads_gives_it_and_a_prompt_as_json_dump
             .map(|(i, v)| json!([i, v, as_text::text(&v)]));
         let reward = r#"reward same(i: int, v: json, t: text) -> bool = python("same.py:same")"#;
         assert_eq!(
-            folder.score(reward, calls.collect(), &Setting::default()),
+            folder.score(reward, calls.collect(), &RunContext::default()),
             Ok(vec![1.0; 3])
         );
         assert_eq!(json!(values(&table, 1)).to_string(), "[[1,2,3],[],[]]");
@@ -131,19 +131,19 @@ def of_games(environments, **kwargs): ...
 #[test]
 fn a_function_gets_the_data_source_and_the_extra_info_of_its_row() {
     let folder = folder(&[("r.py", REWARDS)]);
-    let bare = Setting {
+    let bare = RunContext {
         data_source: "rows.jsonl".into(),
-        ..Setting::default()
+        ..RunContext::default()
     };
     let row = json!({ "data_source": "abc", "extra_info": { "tolerance": 0.5 } });
-    let with_row = Setting {
+    let with_row = RunContext {
         rows: vec![row.as_object().unwrap().clone().into()],
         ..bare.clone()
     };
     for (name, of_row, without) in [("verl", 5.5, 12.0), ("trl", 3.0, 1.0), ("plain", 3.0, 4.0)] {
         let reward =
             format!(r#"reward r(response: text, answer: text) -> float = python("r.py:{name}")"#);
-        let score = |setting| folder.score(&reward, json!([["a", "b"]]), setting).unwrap()[0];
+        let score = |context| folder.score(&reward, json!([["a", "b"]]), context).unwrap()[0];
         assert_eq!(
             (score(&with_row), score(&bare)),
             (of_row, without),
@@ -172,7 +172,7 @@ fn modules_files_in_packages_and_factories_are_named_as_they_are() {
     ]);
     let score = |source: &str| {
         let reward = format!("reward r(response: text, answer: text) -> float = python({source})");
-        folder.score(&reward, json!([["ab", "ab"]]), &Setting::default())
+        folder.score(&reward, json!([["ab", "ab"]]), &RunContext::default())
     };
     for (source, expected) in [
         (r#""operator:eq""#, 1.0),
@@ -341,7 +341,7 @@ fn the_model_reads_the_new_text_of_an_observation_once() {
         let mut env = folder.start(&declared("History", options), Read).unwrap();
         for _ in 0..2 {
             assert_eq!(reset(&mut env, 0), opening);
-            assert_eq!(say(&mut env, "1").unwrap().said, [reply]);
+            assert_eq!(say(&mut env, "1").unwrap().observations, [reply]);
         }
     }
     let mut env = folder

@@ -192,7 +192,7 @@ fn unsupervised(response: &Response, limit: usize) -> Option<Cause> {
         TextOrChat::Text(text) => return text.trim().is_empty().then_some(Cause::Empty),
         TextOrChat::Chat(chat) => chat,
     };
-    let learnt = || chat.messages.iter().filter(|m| m.is_learnt());
+    let learnt = || chat.messages.iter().filter(|m| m.is_trained());
     if !learnt().any(has_content) {
         return Some(Cause::NoAssistantToken);
     }

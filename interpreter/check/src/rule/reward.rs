@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Reward, RewardSource};
 use rlhf_workers::process::Code;
-use rlhf_workers::reward::{self, Pool, Python, START};
+use rlhf_workers::reward::{self, IMPORT_TIMEOUT, Pool, Python};
 
 use super::python_names;
 
@@ -50,7 +50,7 @@ fn program(reward: &Reward, folder: &Path) -> Option<Diagnostic> {
     let python = Python {
         executable: PathBuf::new(),
         log: None,
-        start: START,
+        start: IMPORT_TIMEOUT,
     };
     let started = Pool::start(reward, folder, &python);
     started.err().map(|d| *d)

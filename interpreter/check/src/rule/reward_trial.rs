@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use rlhf_data::Row;
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::graph::{Elem, Reward, RewardSource};
-use rlhf_text::Tokens;
+use rlhf_text::Tokenizer;
 use rlhf_text::row::Scalar;
 use rlhf_workers::process::Code;
-use rlhf_workers::reward::{Part, Pool, Progress, Python, Setting, argument};
+use rlhf_workers::reward::{ContextField, Pool, Python, RunContext, TrainerState, argument};
 use serde_json::Value as Json;
 
 use crate::data_cache::RowLoader;
@@ -338,7 +338,7 @@ fn pool(reward: &Reward, folder: &Path, python: &str) -> Result<Pool, Box<Diagno
         log: None,
         start: TIMEOUT,
     };
-    Ok(Pool::start(&reward, folder, &python)?.on_trial())
+    Ok(Pool::start(&reward, folder, &python)?.for_trial())
 }
 
 fn failure(d: Diagnostic, place: Subject, name: &str, reward: &Reward) -> Trial {
@@ -433,7 +433,7 @@ pub struct RewardContext<'v> {
     source: &'v str,
     /// The column with the answers.
     answers: &'v str,
-    tokens: OnceCell<Option<Tokens>>,
+    tokens: OnceCell<Option<Tokenizer>>,
 }
 
 impl<'v> RewardContext<'v> {
@@ -452,27 +452,31 @@ impl<'v> RewardContext<'v> {
     }
 
     /// The context for one call of the reward per row.
-    pub fn setting<'r>(&self, pool: &Pool, rows: impl Iterator<Item = &'r Row> + Clone) -> Setting {
-        let mut setting = Setting {
+    pub fn setting<'r>(
+        &self,
+        pool: &Pool,
+        rows: impl Iterator<Item = &'r Row> + Clone,
+    ) -> RunContext {
+        let mut setting = RunContext {
             data_source: self.source.to_string(),
-            trainer_state: Progress {
+            trainer_state: TrainerState {
                 max_steps: 100,
                 num_train_epochs: 1,
                 train_batch_size: 8,
-                ..Progress::default()
+                ..TrainerState::default()
             },
-            ..Setting::default()
+            ..RunContext::default()
         };
-        if pool.asks(Part::Prompts) {
+        if pool.asks(ContextField::Prompts) {
             let prompt = self.call.and_then(|call| call.prompt.as_ref());
             let value = |row: &Row| prompt?.eval(row).value;
             let text = |row| Json::from(value(row).as_ref().and_then(Scalar::text));
             setting.prompts = rows.clone().map(text).collect();
         }
-        if pool.asks(Part::Rows) {
+        if pool.asks(ContextField::Rows) {
             setting.rows = rows.clone().map(|row| row.for_rewards().into()).collect();
         }
-        if pool.asks(Part::CompletionIds) {
+        if pool.asks(ContextField::CompletionIds) {
             setting.completion_ids = rows.map(|row| self.ids(row)).collect();
         }
         setting
@@ -486,7 +490,7 @@ impl<'v> RewardContext<'v> {
         };
         let tokens = self.tokens.get_or_init(|| {
             let folder = self.call?.folder.as_ref()?;
-            Tokens::load(folder).ok()
+            Tokenizer::load(folder).ok()
         });
         let known = tokens.as_ref().and_then(|t| t.encode(&text, false).ok());
         let words = || (1..).zip(text.split_whitespace()).map(|(i, _)| i).collect();

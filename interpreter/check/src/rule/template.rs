@@ -6,7 +6,7 @@ use regex::Regex;
 use rlhf_base::files::alike;
 use rlhf_data::Row;
 use rlhf_lang::diag::Diagnostic;
-use rlhf_text::{Conversation, Message, Tokens, Turn};
+use rlhf_text::{Conversation, Message, Tokenizer, Turn};
 
 use crate::encoder::{EncodeError, Encoder, Example, Tally, TextOrChat};
 use crate::finding::{Finding, Subject};
@@ -314,7 +314,7 @@ fn unknown(encoder: &Encoder, row: &str, role: &str, more: &str) -> Finding {
 }
 
 /// The usual roles, and the words that the template compares with.
-pub fn roles(tokens: &Tokens) -> BTreeSet<String> {
+pub fn roles(tokens: &Tokenizer) -> BTreeSet<String> {
     let mut known: BTreeSet<String> = ROLES.iter().map(|r| r.to_string()).collect();
     // The pattern is a constant that compiles.
     let quoted =
@@ -325,7 +325,7 @@ pub fn roles(tokens: &Tokens) -> BTreeSet<String> {
 }
 
 /// Whether a message leaves no trace in the conversation.
-fn left_out(tokens: &Tokens, chat: &Conversation, index: usize) -> bool {
+fn left_out(tokens: &Tokenizer, chat: &Conversation, index: usize) -> bool {
     let mut probed = chat.messages.to_vec();
     probed[index] = probed[index].with("content", PROBE);
     let rendered = tokens.render(&chat.with(probed), Turn::Open);
@@ -333,7 +333,7 @@ fn left_out(tokens: &Tokens, chat: &Conversation, index: usize) -> bool {
 }
 
 /// The special tokens that the template writes around a message, and its fixed text before one.
-pub fn marks(tokens: &Tokens) -> Vec<String> {
+pub fn marks(tokens: &Tokenizer) -> Vec<String> {
     let Ok(text) = tokens.render(&Conversation::user(PROBE), Turn::Open) else {
         return vec![];
     };

@@ -2,7 +2,7 @@
 
 use rlhf_data::Row;
 use rlhf_lang::diag::Level;
-use rlhf_text::Tokens;
+use rlhf_text::Tokenizer;
 
 use crate::encoder::{Encoder, Example, Tally, TextOrChat};
 use crate::finding::{Finding, Subject};
@@ -180,8 +180,8 @@ fn size(encoder: &Encoder) -> Option<Finding> {
 pub fn check_vocabulary(
     view: &View,
     index: usize,
-    own: &Tokens,
-    makers: &Tokens,
+    own: &Tokenizer,
+    makers: &Tokenizer,
 ) -> Option<Finding> {
     let reader = view.readers.get(index)?;
     let call = view.calls.get(reader.call)?;

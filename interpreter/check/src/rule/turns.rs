@@ -49,7 +49,7 @@ pub fn check(encoder: &Encoder) -> Vec<Finding> {
     };
     let needs = &encoder.call.needs;
     let refusal = match needs {
-        TemplateNeeds { tools: true, .. } => encoder.tokens.call_form().err(),
+        TemplateNeeds { tools: true, .. } => encoder.tokens.call_format().err(),
         TemplateNeeds { replies: true, .. } => {
             encoder.tokens.check_reply(&Message::new("user", "")).err()
         }

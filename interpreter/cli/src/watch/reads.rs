@@ -33,7 +33,7 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
                 rlhf_data::huggingface::dataset_files::CARDS.map(|card| directory.join(card));
             paths.extend(cards.into_iter().filter(|card| card.exists()));
             paths.insert(directory);
-            let parts = rlhf_data::parts(set, &program.folder).unwrap_or_default();
+            let parts = rlhf_data::data_files(set, &program.folder).unwrap_or_default();
             paths.extend(parts.into_iter().map(|part| part.path));
         }
     }

@@ -10,7 +10,7 @@ use serde_json::{Map, Value as Json};
 use super::csv_dialect::{Dialect, SNIFFED_BYTES};
 use super::csv_normalizer::Normalizer;
 use super::{input, jsonl};
-use crate::unreadable::Unreadable;
+use crate::read_error::ReadError;
 use crate::{Extent, Row, Sink, coerce};
 
 /// Feeds rows to `sink` until it is full, without parsing the rest. Returns whether the file was read to its end.
@@ -19,7 +19,7 @@ pub(crate) fn read(
     path: &Path,
     extent: Extent,
     sink: &mut dyn Sink,
-) -> Result<bool, Box<Unreadable>> {
+) -> Result<bool, Box<ReadError>> {
     let unreadable = |e: std::io::Error| jsonl::not_opened(data, &e);
     let source = input::open(path).map_err(unreadable)?;
     let mut bytes = source.bytes.take(extent.bytes());
@@ -91,7 +91,7 @@ pub(crate) fn read(
 }
 
 /// The trimmed column names.
-fn header(data: &Data, record: &StringRecord) -> Result<Vec<String>, Box<Unreadable>> {
+fn header(data: &Data, record: &StringRecord) -> Result<Vec<String>, Box<ReadError>> {
     let declared = |name: &str| data.columns.iter().any(|c| c.source == name);
     let names = record.iter().map(|name| {
         if declared(name) {
@@ -106,7 +106,7 @@ fn header(data: &Data, record: &StringRecord) -> Result<Vec<String>, Box<Unreada
         if same > 1 {
             let message = format!("`{}` has {same} columns `{}`", data.path, column.source);
             let help = "give them different names on the line with the column names";
-            return Err(Unreadable::new(data, message, help));
+            return Err(ReadError::new(data, message, help));
         }
     }
     Ok(names)
@@ -125,7 +125,7 @@ fn object(data: &Data, dialect: &Dialect, names: &[String], cells: &[&str]) -> M
     cells.collect()
 }
 
-fn uneven(data: &Data, line: usize, found: usize, named: usize) -> Box<Unreadable> {
+fn uneven(data: &Data, line: usize, found: usize, named: usize) -> Box<ReadError> {
     let cells = match found {
         1 => "1 cell".into(),
         n => format!("{n} cells"),
@@ -139,20 +139,20 @@ fn uneven(data: &Data, line: usize, found: usize, named: usize) -> Box<Unreadabl
     } else {
         "a comma inside a cell needs quotes around the cell: \"1,250 apples\""
     };
-    Unreadable::new(data, message, help)
+    ReadError::new(data, message, help)
 }
 
-fn failed(data: &Data, error: &csv::Error) -> Box<Unreadable> {
+fn failed(data: &Data, error: &csv::Error) -> Box<ReadError> {
     let name = &data.path;
     let line = error.position().map_or(1, csv::Position::line);
     match error.kind() {
         ErrorKind::Io(e) => jsonl::not_opened(data, e),
-        ErrorKind::Utf8 { .. } => Unreadable::new(
+        ErrorKind::Utf8 { .. } => ReadError::new(
             data,
             format!("line {line} of `{name}` is not text in UTF-8"),
             jsonl::OTHER_ENCODING,
         ),
-        _ => Unreadable::new(
+        _ => ReadError::new(
             data,
             format!("line {line} of `{name}` cannot be read: {error}"),
             "a csv file has the column names on its first line and one row per line after it",

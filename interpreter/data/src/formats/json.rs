@@ -20,7 +20,7 @@ use serde_json::Value as Json;
 
 use super::raw_json::{self, Entries, SyntaxError};
 use super::{input, jsonl, object};
-use crate::unreadable::{Excerpt, FilePrefix, Unreadable, json_hint};
+use crate::read_error::{Excerpt, FilePrefix, ReadError, json_hint};
 use crate::{Extent, MAX_ROW_BYTES, Row, Sink, describe};
 
 const LIST: &str = "a list of objects, such as [{\"question\": \"2 + 3 =\", \"answer\": \"5\"}]";
@@ -73,7 +73,7 @@ pub(crate) fn read(
     path: &Path,
     extent: Extent,
     sink: &mut dyn Sink,
-) -> Result<bool, Box<Unreadable>> {
+) -> Result<bool, Box<ReadError>> {
     let mut bytes = vec![];
     let source = input::open(path);
     let read = source.and_then(|s| s.bytes.take(extent.bytes()).read_to_end(&mut bytes));
@@ -119,7 +119,7 @@ pub(crate) fn read(
             _ => Ok(false),
         },
         Err(Stop::SyntaxError(broken)) => Err(malformed(data, &text, &broken)),
-        Err(Stop::NotTable(message, help)) => Err(Unreadable::new(data, message, help)),
+        Err(Stop::NotTable(message, help)) => Err(ReadError::new(data, message, help)),
     }
 }
 
@@ -333,7 +333,7 @@ fn joined<'a>(cells: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     format!("{{{}}}", cells.collect::<Vec<_>>().join(", "))
 }
 
-fn malformed(data: &Data, text: &str, broken: &SyntaxError) -> Box<Unreadable> {
+fn malformed(data: &Data, text: &str, broken: &SyntaxError) -> Box<ReadError> {
     let (at, reason) = (broken.at.min(text.len()), &broken.reason);
     let before = &text.as_bytes()[..at];
     let start = before
@@ -354,5 +354,5 @@ fn malformed(data: &Data, text: &str, broken: &SyntaxError) -> Box<Unreadable> {
         &text[start..end],
         at - start,
     );
-    Unreadable::at(data, message, help, excerpt)
+    ReadError::at(data, message, help, excerpt)
 }

@@ -7,7 +7,7 @@ use rlhf_lang::graph::{Data, DataFormat};
 use serde_json::Value as Json;
 
 use super::{input, object};
-use crate::unreadable::{Excerpt, FilePrefix, Unreadable, json_hint};
+use crate::read_error::{Excerpt, FilePrefix, ReadError, json_hint};
 use crate::{MAX_ROW_BYTES, Row, Sink, describe};
 
 const BOM: &[u8] = "\u{feff}".as_bytes();
@@ -19,7 +19,7 @@ pub(crate) const OTHER_ENCODING: &str =
     "save it as UTF-8; `iconv -f WINDOWS-1252 -t UTF-8` converts most older files";
 
 /// Feeds rows to `sink` until it is full. Returns whether the file was read to its end.
-pub(crate) fn read(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Unreadable>> {
+pub(crate) fn read(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<ReadError>> {
     let unreadable = |e: std::io::Error| not_opened(data, &e);
     let source = input::open(path).map_err(unreadable)?;
     let plain = source.plain;
@@ -65,17 +65,17 @@ pub(crate) fn read(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool
     Ok(true)
 }
 
-fn too_long(data: &Data, number: usize) -> Box<Unreadable> {
+fn too_long(data: &Data, number: usize) -> Box<ReadError> {
     let message = format!(
         "line {number} of `{}` is longer than {}",
         data.path,
         megabytes()
     );
-    Unreadable::new(data, message, EXAMPLE)
+    ReadError::new(data, message, EXAMPLE)
 }
 
 /// D300 for a first row that exceeds the byte limit.
-pub(crate) fn no_whole_row(data: &Data) -> Box<Unreadable> {
+pub(crate) fn no_whole_row(data: &Data) -> Box<ReadError> {
     let message = format!(
         "the first row of `{}` is longer than {}",
         data.path,
@@ -85,7 +85,7 @@ pub(crate) fn no_whole_row(data: &Data) -> Box<Unreadable> {
         DataFormat::Csv => "a quote that is not closed takes what follows it into its cell",
         _ => "a data set is a list of objects: [{…}, {…}]",
     };
-    Unreadable::new(data, message, help)
+    ReadError::new(data, message, help)
 }
 
 fn megabytes() -> String {
@@ -93,7 +93,7 @@ fn megabytes() -> String {
 }
 
 /// D300 for a file that exists but cannot be read.
-pub(crate) fn not_opened(data: &Data, error: &std::io::Error) -> Box<Unreadable> {
+pub(crate) fn not_opened(data: &Data, error: &std::io::Error) -> Box<ReadError> {
     let why = match error.kind() {
         std::io::ErrorKind::PermissionDenied => "permission denied".to_string(),
         _ => error.to_string(),
@@ -106,11 +106,11 @@ pub(crate) fn not_opened(data: &Data, error: &std::io::Error) -> Box<Unreadable>
         }
         _ => "a data set is a file that can be read",
     };
-    Unreadable::new(data, message, help)
+    ReadError::new(data, message, help)
 }
 
 /// D300 for invalid UTF-8; `rest` starts with the invalid byte.
-pub(crate) fn not_utf8(data: &Data, line: usize, rest: &[u8], column: usize) -> Box<Unreadable> {
+pub(crate) fn not_utf8(data: &Data, line: usize, rest: &[u8], column: usize) -> Box<ReadError> {
     let byte = rest.first().copied().unwrap_or_default();
     let message = format!(
         "line {line} of `{}` is not text in UTF-8 (byte {byte:#04x} at column {})",
@@ -121,13 +121,13 @@ pub(crate) fn not_utf8(data: &Data, line: usize, rest: &[u8], column: usize) -> 
     let format =
         DataFormat::of_path(&data.path).filter(|f| *f != data.format && *f != DataFormat::Jsonl);
     if let Some(format) = format {
-        return Unreadable::new(
+        return ReadError::new(
             data,
             message,
             format!("`{format}(\"{}\")` reads it", data.path),
         );
     }
-    Unreadable::new(data, message, OTHER_ENCODING)
+    ReadError::new(data, message, OTHER_ENCODING)
 }
 
 fn not_an_object(
@@ -136,13 +136,13 @@ fn not_an_object(
     before: &FilePrefix,
     line: &str,
     found: &Json,
-) -> Box<Unreadable> {
+) -> Box<ReadError> {
     let message = format!(
         "line {number} of `{}` is {}, not a JSON object",
         data.path,
         describe(found)
     );
-    Unreadable::at(data, message, EXAMPLE, Excerpt::new(before, line, 0))
+    ReadError::at(data, message, EXAMPLE, Excerpt::new(before, line, 0))
 }
 
 fn malformed(
@@ -151,7 +151,7 @@ fn malformed(
     before: &FilePrefix,
     line: &str,
     error: &serde_json::Error,
-) -> Box<Unreadable> {
+) -> Box<ReadError> {
     // serde_json counts lines within the row; the message needs the file's line.
     let reason = error.to_string();
     let reason = reason.split(" at line ").next().unwrap_or(&reason);
@@ -163,5 +163,5 @@ fn malformed(
     let at = error.column().saturating_sub(1);
     let rest = line.get(at..).unwrap_or_default();
     let help = json_hint(reason, rest.trim_start()).unwrap_or(EXAMPLE);
-    Unreadable::at(data, message, help, Excerpt::new(before, line, at))
+    ReadError::at(data, message, help, Excerpt::new(before, line, at))
 }

@@ -16,7 +16,7 @@ use serde_json::{Map, Number, Value as Json};
 
 use super::jsonl;
 use crate::conversation::implicit_columns;
-use crate::unreadable::Unreadable;
+use crate::read_error::ReadError;
 use crate::{Row, Sink, coerce, for_rewards};
 
 const HELP: &str = "`pyarrow.parquet.read_table(path)` tells whether the file is whole";
@@ -29,7 +29,7 @@ pub(crate) fn read(
     data: &Data,
     path: &Path,
     sink: &mut (dyn Sink + Send),
-) -> Result<bool, Box<Unreadable>> {
+) -> Result<bool, Box<ReadError>> {
     let decode = || catch_unwind(AssertUnwindSafe(|| decode(data, path, sink)));
     let decoded = std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().name(DECODER.into());
@@ -41,13 +41,13 @@ pub(crate) fn read(
         Ok(Ok(read)) => read,
         Ok(Err(_)) => {
             let message = format!("`{}` is damaged and cannot be decoded", data.path);
-            Err(Unreadable::new(data, message, HELP))
+            Err(ReadError::new(data, message, HELP))
         }
         Err(error) => Err(jsonl::not_opened(data, &error)),
     }
 }
 
-fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Unreadable>> {
+fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<ReadError>> {
     let file = File::open(path).map_err(|e| jsonl::not_opened(data, &e))?;
     let reader = SerializedFileReader::new(file).map_err(|e| failed(data, &e))?;
     let schema = reader.metadata().file_metadata().schema();
@@ -216,7 +216,7 @@ fn outline(fields: &[TypePtr]) -> Map<String, Json> {
     cells.collect()
 }
 
-fn failed(data: &Data, error: &ParquetError) -> Box<Unreadable> {
+fn failed(data: &Data, error: &ParquetError) -> Box<ReadError> {
     let problem = error.to_string();
     let problem = problem.rsplit("Parquet error: ").next().unwrap_or(&problem);
     let problem = problem.lines().next().unwrap_or_default();
@@ -224,7 +224,7 @@ fn failed(data: &Data, error: &ParquetError) -> Box<Unreadable> {
         "`{}` is not a parquet file that can be read: {problem}",
         data.path
     );
-    Unreadable::new(data, message, HELP)
+    ReadError::new(data, message, HELP)
 }
 
 /// Converts a cell to JSON. Non-finite numbers are null, bytes are a string if they are UTF-8, dates and times are strings.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use rlhf_lang::graph::{NodeId, RolloutId};
-use rlhf_workers::reward::{Scored, Told};
+use rlhf_workers::reward::{RewardLogs, Scored};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
@@ -36,7 +36,7 @@ pub type EarlyRewards = HashMap<NodeId, (rlhf_base::Result<Scored>, Option<Score
 
 impl RewardInfo {
     /// Takes what the calls of a reward have logged.
-    pub fn of(name: String, logged: Told, scored: Option<ScoredResponses>) -> RewardInfo {
+    pub fn of(name: String, logged: RewardLogs, scored: Option<ScoredResponses>) -> RewardInfo {
         let mut responses = BTreeMap::new();
         let calls = scored.iter().flat_map(|scored| &scored.responses);
         for (response, extra) in calls.zip(logged.extra) {

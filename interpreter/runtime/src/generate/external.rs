@@ -4,7 +4,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
 use rlhf_kernels::philox;
-use rlhf_workers::engine::{Ask, Server, Written};
+use rlhf_workers::engine::{SampleRequest, SampledResponse, Server};
 
 use super::{
     EngineLoad, Environment, Generated, GenerationProgress, GenerationRequest, Observation,
@@ -37,7 +37,7 @@ struct RemoteSequence {
     finished: bool,
 }
 
-type Answers = Sender<(usize, rlhf_base::Result<Written>)>;
+type Answers = Sender<(usize, rlhf_base::Result<SampledResponse>)>;
 
 impl External<'_> {
     /// Samples as [`super::generate`] does, or with an environment as [`super::generate_episodes`] does.
@@ -152,7 +152,7 @@ impl External<'_> {
             rows[s / group],
             s % group
         );
-        let ask = Ask {
+        let ask = SampleRequest {
             prompt: sequence.context.clone(),
             max_tokens,
             min_tokens: sampling.min_tokens.saturating_sub(sampled).min(max_tokens),
@@ -175,7 +175,7 @@ impl External<'_> {
     }
 
     /// Appends a turn, truncated where local decoding would have ended it.
-    fn extend(&self, sequence: &mut RemoteSequence, written: Written) -> Result<()> {
+    fn extend(&self, sequence: &mut RemoteSequence, written: SampledResponse) -> Result<()> {
         let (turn, vocab) = (sequence.tokens.len(), self.model.config.vocab);
         let help = "start it with the checkpoint that the program names, so that it has the same tokenizer";
         for (token, logp) in written.tokens.into_iter().zip(written.logp) {

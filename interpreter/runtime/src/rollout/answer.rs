@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use rlhf_lang::graph::{ExprRef, Member, Node, NodeKind};
-use rlhf_text::{Answer, Said};
+use rlhf_text::{EncodedExample, TextOrChatRef};
 use tch::{Device, Kind, Tensor};
 
 use super::members::bind_rollout;
@@ -23,10 +23,10 @@ pub fn answer(setup: &Setup, node: &Node, frame: &mut Frame) -> Result<()> {
     let call = RolloutCall::of(setup, node)?;
     let (max, asked) = (call.max_tokens, call.prompts(frame)?);
     let mut answers = tokenize(call, &asked, *text, frame)?;
-    for remark in answers.iter_mut().flat_map(|a| a.remarks.drain(..)) {
+    for remark in answers.iter_mut().flat_map(|a| a.warnings.drain(..)) {
         setup.warn_once(Fault::from(Box::new(remark)).at(node.span));
     }
-    let take = |answer: &mut Answer| Arc::from(std::mem::take(&mut answer.prompt));
+    let take = |answer: &mut EncodedExample| Arc::from(std::mem::take(&mut answer.prompt));
     let prompts: Vec<Arc<[u32]>> = answers.iter_mut().map(take).collect();
     call.check_lengths(&prompts, frame)?;
     let finished: Vec<bool> = answers.iter().map(|r| r.response.len() <= max).collect();
@@ -78,24 +78,26 @@ fn tokenize(
     asked: &[Prompt],
     text: ExprRef,
     frame: &Frame,
-) -> Result<Vec<Answer>> {
+) -> Result<Vec<EncodedExample>> {
     let tokens = call.setup.tokenizer(call.model);
     let value = frame.per_prompt(call.setup.graph, text, call.rollout)?;
-    let responses: Vec<Said> = match &value.data {
-        Data::Chat(chats) => chats.iter().map(Said::from).collect(),
+    let responses: Vec<TextOrChatRef> = match &value.data {
+        Data::Chat(chats) => chats.iter().map(TextOrChatRef::from).collect(),
         _ => {
             let texts = value.texts()?.iter();
             texts
-                .map(|t| Said::Text(t.as_deref().unwrap_or_default()))
+                .map(|t| TextOrChatRef::Text(t.as_deref().unwrap_or_default()))
                 .collect()
         }
     };
     let rows = call.rows(frame)?;
     let answers = asked.iter().zip(responses).enumerate();
-    let answer = |(i, (asked, response)): (usize, (&Prompt, Said))| {
+    let answer = |(i, (asked, response)): (usize, (&Prompt, TextOrChatRef))| {
         let of_row = |diagnostic| in_row(diagnostic, row_number(&rows, i));
-        let mut answer = tokens.answer(asked.said(), response).map_err(of_row)?;
-        for remark in &mut answer.remarks {
+        let mut answer = tokens
+            .encode_example(asked.said(), response)
+            .map_err(of_row)?;
+        for remark in &mut answer.warnings {
             remark.message = format!("row {}: {}", row_number(&rows, i), remark.message);
         }
         Ok(answer)

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use rlhf_lang::graph::{AxisId, Node, NodeKind, RolloutId, Selection};
-use rlhf_text::Tokens;
+use rlhf_text::Tokenizer;
 
 use super::members::bind_rollout;
 use super::prompts::{Prompt, in_row};
@@ -128,7 +128,7 @@ fn split_steps(
 }
 
 /// Tokenizes prompts; equal neighbours only once.
-fn encoded(asked: &[Prompt], rows: &[usize], tokens: &Tokens) -> Result<Vec<Arc<[u32]>>> {
+fn encoded(asked: &[Prompt], rows: &[usize], tokens: &Tokenizer) -> Result<Vec<Arc<[u32]>>> {
     let mut all = vec![];
     for alike in asked.chunk_by(|a, b| a == b) {
         let row = rows[all.len()] + 1;

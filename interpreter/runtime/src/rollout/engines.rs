@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use rlhf_lang::graph::{Engine, EngineKind, NodeId, NodeKind, Scope};
 use rlhf_plan::job::Job;
-use rlhf_workers::engine::{Ask, Server, Written};
+use rlhf_workers::engine::{SampleRequest, SampledResponse, Server};
 
 use crate::batch::TokenBatch;
 use crate::fault::{Fault, Result};
@@ -48,7 +48,7 @@ pub struct RemoteEngine {
 /// A response of the server, and its log-probabilities by the weights that should have written it.
 struct Probe {
     version: String,
-    written: Written,
+    written: SampledResponse,
     own: Vec<f64>,
 }
 
@@ -167,13 +167,13 @@ impl RemoteEngine {
 
     /// R408 unless a response of the server has the log-probabilities that `model` gives it.
     fn verify(&mut self, model: &Model) -> Result<()> {
-        let ask = Ask {
+        let ask = SampleRequest {
             prompt: self.prompt.clone(),
             max_tokens: PROBE_TOKENS
                 .min(model.config.positions.saturating_sub(self.prompt.len() + 1))
                 .max(1),
             temperature: PROBE_TEMPERATURE,
-            ..Ask::default()
+            ..SampleRequest::default()
         };
         let written = self.server.sample(&ask, &self.version)?;
         let folder = self.folder.join(&self.version);

@@ -125,7 +125,7 @@ impl Rollout {
         let messages = Message::new("assistant", self.texts[steps.clone()].concat());
         self.chats[steps.end]
             .followed_by(&[messages])
-            .of_tokens(self.rows.prompts[steps.end].clone())
+            .with_token_ids(self.rows.prompts[steps.end].clone())
     }
 
     /// The conversation up to the last token of a response.
@@ -143,6 +143,6 @@ impl Rollout {
         let ids = prompt.chain(self.rows.sequence(r).into_iter().map(|(token, _)| token));
         self.chats[r]
             .followed_by(&messages[..read])
-            .of_tokens(ids.collect())
+            .with_token_ids(ids.collect())
     }
 }

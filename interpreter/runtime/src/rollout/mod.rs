@@ -162,7 +162,7 @@ impl<'a> Generator<'a> {
             ending: TokenizerInfo {
                 eos: tokenizer.eos(),
                 padding_ids: padding_ids
-                    .or_insert_with(|| tokenizer.vacant(setup.config(model).vocab)),
+                    .or_insert_with(|| tokenizer.padding_ids(setup.config(model).vocab)),
                 decode: &|ids| tokenizer.decode(ids),
             },
             poll: &mut report_progress(node, frame.iteration, max_tokens),
@@ -240,6 +240,6 @@ fn python(job: &Job) -> Python {
     Python {
         executable: PathBuf::from(&job.python),
         log: Some(Path::new(&job.out).join("rewards.log")),
-        start: reward::START,
+        start: reward::IMPORT_TIMEOUT,
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{AxisSize, ExprRef, ModelId, Node, NodeKind, RolloutId};
-use rlhf_text::{Conversation, Said};
+use rlhf_text::{Conversation, TextOrChatRef};
 
 use crate::fault::{Fault, Result};
 use crate::frame::Frame;
@@ -55,10 +55,10 @@ impl Prompt {
     }
 
     /// The prompt as a tokenizer's input.
-    pub fn said(&self) -> Said<'_> {
+    pub fn said(&self) -> TextOrChatRef<'_> {
         match self {
-            Prompt::Text(text) => Said::Text(text),
-            Prompt::Chat(chat) => Said::Chat(chat),
+            Prompt::Text(text) => TextOrChatRef::Text(text),
+            Prompt::Chat(chat) => TextOrChatRef::Chat(chat),
         }
     }
 }

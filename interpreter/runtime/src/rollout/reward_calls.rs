@@ -1,7 +1,7 @@
 //! External rewards over values: one call for each element of the arguments.
 
 use rlhf_lang::graph::{AxisId, Elem, Reward};
-use rlhf_workers::reward::{Pool, Scored, Setting, argument};
+use rlhf_workers::reward::{Pool, RunContext, Scored, argument};
 use serde_json::Value as Json;
 
 use crate::fault::Result;
@@ -47,7 +47,7 @@ impl RewardCalls {
     }
 
     /// Runs the calls in a worker pool.
-    pub fn make(&self, pool: &Pool, setting: &Setting) -> rlhf_base::Result<Scored> {
+    pub fn make(&self, pool: &Pool, setting: &RunContext) -> rlhf_base::Result<Scored> {
         let each = self.calls.len().checked_div(self.rows.len());
         let each = each.unwrap_or(0).max(1);
         let place = |i: usize| match self.rows.get(i / each) {

@@ -12,7 +12,7 @@ use rlhf_lang::graph::{
 };
 use rlhf_plan::job::{FAILED, Job};
 use rlhf_plan::program::{Instruction, RankProgram};
-use rlhf_workers::reward::{Part, Pool, Progress, Scored, Setting};
+use rlhf_workers::reward::{ContextField, Pool, RunContext, Scored, TrainerState};
 use serde_json::Map;
 
 use super::reward_calls::{self, RewardCalls};
@@ -27,7 +27,7 @@ struct PreparedReward<'p> {
     node: NodeId,
     pool: &'p Pool,
     calls: RewardCalls,
-    setting: Setting,
+    setting: RunContext,
     target: Option<ScoredResponses>,
 }
 
@@ -55,7 +55,7 @@ impl StartingRewards {
             let (reward, base, python) =
                 (reward.clone(), PathBuf::from(&job.base), super::python(job));
             let (answers, rank) = (Path::new(&job.out).join("answers"), program.rank);
-            let start = move || Pool::start(&reward, &base, &python)?.keeping(&answers, rank);
+            let start = move || Pool::start(&reward, &base, &python)?.with_cache(&answers, rank);
             is_called(id).then(|| std::thread::spawn(start))
         };
         StartingRewards(
@@ -110,17 +110,17 @@ impl Rewards<'_> {
         let scores = reward_calls::result(reward, &scored, axes, &frame.env.shapes)?;
         frame.env.values.insert(*value, scores);
         if reward.result == Elem::Text {
-            scored.told.extra.resize(scored.texts.len(), Map::new());
-            for (extra, text) in scored.told.extra.iter_mut().zip(&scored.texts) {
+            scored.logs.extra.resize(scored.texts.len(), Map::new());
+            for (extra, text) in scored.logs.extra.iter_mut().zip(&scored.texts) {
                 extra.insert("text".into(), text.as_str().into());
             }
         }
         // A reward may log a `failed` of its own.
-        let is_taken = scored.told.metrics.contains_key(FAILED);
+        let is_taken = scored.logs.metrics.contains_key(FAILED);
         let key = if is_taken { "calls/failed" } else { FAILED };
-        scored.told.metrics.insert(key.into(), scored.failed);
+        scored.logs.metrics.insert(key.into(), scored.failed);
         let name = name(self.setup.graph, id);
-        frame.record_reward_info(id, RewardInfo::of(name, scored.told, target));
+        frame.record_reward_info(id, RewardInfo::of(name, scored.logs, target));
         if let Some(warning) = scored.warning {
             events::emit(Fault::from(Box::new(warning)).at(node.span).warning());
         }
@@ -194,14 +194,14 @@ impl Rewards<'_> {
         (pool, calls): (&Pool, &RewardCalls),
         target: Option<&ScoredResponses>,
         frame: &Frame,
-    ) -> Result<Setting> {
-        let mut setting = Setting {
+    ) -> Result<RunContext> {
+        let mut setting = RunContext {
             trainer_state: self.progress(node.scope, frame.iteration),
-            ..Setting::default()
+            ..RunContext::default()
         };
         if let Some(data) = self.data_of(node) {
             setting.data_source = self.setup.graph.data[data].path.clone();
-            if pool.asks(Part::Rows) {
+            if pool.asks(ContextField::Rows) {
                 let mut read = HashMap::new();
                 for row in calls.rows() {
                     if let Entry::Vacant(unread) = read.entry(row) {
@@ -217,18 +217,18 @@ impl Rewards<'_> {
         let Some(sampled) = frame.rollouts.get(rollout) else {
             return Ok(setting);
         };
-        if pool.asks(Part::CompletionIds) {
+        if pool.asks(ContextField::CompletionIds) {
             let tokens = responses.iter().map(|r| sampled.rows.responses[*r].clone());
             setting.completion_ids = tokens.collect();
         }
         if let Some(prompt) =
-            prompt(self.setup.graph, *rollout).filter(|_| pool.asks(Part::Prompts))
+            prompt(self.setup.graph, *rollout).filter(|_| pool.asks(ContextField::Prompts))
         {
             let prompts = frame.prompt_texts(self.setup.graph, prompt, *rollout)?;
             let group = frame.group_size(self.setup.graph, *rollout)?.max(1);
             let own = responses.iter().map(|r| prompts[r / group].clone());
             setting.prompts = own.collect();
-        } else if pool.asks(Part::Prompts) {
+        } else if pool.asks(ContextField::Prompts) {
             setting.prompts = responses
                 .iter()
                 .map(|r| serde_json::json!(sampled.chats[*r]))
@@ -256,7 +256,7 @@ impl Rewards<'_> {
     }
 
     /// The trainer's state. An evaluation comes after its iteration, everything else is in the middle of it.
-    fn progress(&self, scope: Scope, iteration: usize) -> Progress {
+    fn progress(&self, scope: Scope, iteration: usize) -> TrainerState {
         let done = match scope {
             Scope::Step => iteration.saturating_sub(1),
             Scope::Eval(_) => iteration,
@@ -267,7 +267,7 @@ impl Rewards<'_> {
             .tables
             .get(table)
             .map_or(1, |table| table.rows().max(1));
-        Progress {
+        TrainerState {
             epoch: (done * batch) as f64 / rows as f64,
             global_step: done,
             max_steps: self.setup.scheduled,

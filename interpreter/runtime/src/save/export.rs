@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rlhf_checkpoint::composite::Saved;
 use rlhf_checkpoint::files;
 use rlhf_lang::graph::ModelId;
-use rlhf_text::{Padding, Tokens};
+use rlhf_text::{Padding, Tokenizer};
 use serde::Serialize;
 use tch::Tensor;
 
@@ -24,7 +24,7 @@ pub struct SourceCheckpoint {
     dir: PathBuf,
     /// The directory of its tokenizer; an adapter may have one of its own.
     text: PathBuf,
-    tokens: Arc<Tokens>,
+    tokens: Arc<Tokenizer>,
 }
 
 /// The files of one model's directory.
@@ -140,7 +140,7 @@ impl SourceCheckpoint {
             HeadKind::Language => None,
             _ => self.tokens.padding(),
         };
-        let common = Tokens::common(&self.text)?;
+        let common = Tokenizer::portable_json(&self.text)?;
         if let Some((tokenizer, _)) = &common {
             write_text(&dir.join("tokenizer.json"), tokenizer)?;
         }

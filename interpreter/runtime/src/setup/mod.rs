@@ -15,7 +15,7 @@ use rlhf_lang::graph::{Graph, Init, ModelId, ModelKind, NodeId, Schedule, Scope}
 use rlhf_plan::job::Job;
 use rlhf_plan::layout::Layout;
 use rlhf_plan::program::{CopyId, RankProgram};
-use rlhf_text::Tokens;
+use rlhf_text::Tokenizer;
 use tch::Device;
 
 use crate::fault::{Fault, Result};
@@ -39,7 +39,7 @@ pub struct Setup<'a> {
     /// The last iteration of this run; `--iterations` may make it less than `scheduled`.
     pub last: usize,
     /// By model; models of one checkpoint share theirs.
-    tokenizers: Vec<Arc<Tokens>>,
+    tokenizers: Vec<Arc<Tokenizer>>,
     configs: Vec<Config>,
     /// Keys of the warnings shown so far.
     warned: RefCell<HashSet<String>>,
@@ -82,7 +82,7 @@ impl<'a> Setup<'a> {
         })
     }
 
-    pub fn tokenizer(&self, model: ModelId) -> &Arc<Tokens> {
+    pub fn tokenizer(&self, model: ModelId) -> &Arc<Tokenizer> {
         &self.tokenizers[model.0 as usize]
     }
 
@@ -212,16 +212,19 @@ pub fn continuation(job: &Job, id: ModelId) -> Result<Option<(&Path, Continuatio
     Ok(Some((dir, found)))
 }
 
-fn tokenizers(job: &Job, configs: &[Config]) -> Result<Vec<Arc<Tokens>>> {
-    let mut loaded: HashMap<PathBuf, Arc<Tokens>> = HashMap::new();
+fn tokenizers(job: &Job, configs: &[Config]) -> Result<Vec<Arc<Tokenizer>>> {
+    let mut loaded: HashMap<PathBuf, Arc<Tokenizer>> = HashMap::new();
     let mut all = vec![];
     for (index, model) in job.graph.models.iter().enumerate() {
         let dir = text_folder(job, ModelId(index as u32)).to_path_buf();
         if !loaded.contains_key(&dir) {
-            let tokens = Tokens::load(&dir).map_err(|d| Fault::from(d).at(model.span))?;
+            let tokens = Tokenizer::load(&dir).map_err(|d| Fault::from(d).at(model.span))?;
             // Models may share a tokenizer.
             let positions = configs.iter().map(|config| config.positions).max();
-            loaded.insert(dir.clone(), Arc::new(tokens.within(positions.unwrap_or(0))));
+            loaded.insert(
+                dir.clone(),
+                Arc::new(tokens.with_context_length(positions.unwrap_or(0))),
+            );
         }
         all.push(loaded[&dir].clone());
     }

@@ -8,15 +8,15 @@ use rlhf_lang::diag::Diagnostic;
 use serde::Serialize;
 use serde_json::{Map, Value as Json, json};
 
-pub use parse::THOUGHTS;
+pub use parse::REASONING_TAGS;
 
-use crate::tokens::ending::SENTINEL;
-use crate::tokens::{Tokens, Turn};
+use crate::tokenizer::eos::SENTINEL;
+use crate::tokenizer::{Tokenizer, Turn};
 use crate::{Conversation, Message};
 
 /// The syntax of tool calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Form {
+pub enum CallFormat {
     /// `<tool_call>{"name": …, "arguments": …}</tool_call>`: Qwen2.5, Qwen3, SmolLM3, MiMo, Granite 4.
     Tagged,
     /// `<function=f><parameter=x>…</parameter></function>`: Qwen3-Coder, Seed-OSS.
@@ -49,21 +49,21 @@ pub struct ToolCall {
 }
 
 /// A tool call, or the parse error that the model is shown.
-pub type Attempt = std::result::Result<ToolCall, String>;
+pub type ParsedCall = std::result::Result<ToolCall, String>;
 
 /// Tokens at the end of a prompt that are searched for an opening reasoning tag.
 const TAIL: usize = 32;
 
-impl Tokens {
+impl Tokenizer {
     /// Detects the template's tool-call format. D316 if it renders no tools or its format is unknown.
-    pub fn call_form(&self) -> Result<Form> {
+    pub fn call_format(&self) -> Result<CallFormat> {
         let properties = json!({ "city": { "type": "string", "description": "A city." } });
         let parameters =
             json!({ "type": "object", "properties": properties, "required": ["city"] });
         let function =
             json!({ "name": "forecast", "description": "The weather.", "parameters": parameters });
         let tools = [json!({ "type": "function", "function": function })];
-        let asked = Conversation::user(SENTINEL).also_given([("tools".into(), json!(tools))]);
+        let asked = Conversation::user(SENTINEL).add_variables([("tools".into(), json!(tools))]);
         let shown = self.render(&asked, Turn::Open)?;
         if !shown.contains("forecast") {
             return Err(no_tools("shows none"));
@@ -82,20 +82,20 @@ impl Tokens {
             .strip_prefix(&shown)
             .or_else(|| Some(whole.split_once(SENTINEL)?.1))
             .unwrap_or_default();
-        let reads = |form: &Form| {
+        let reads = |form: &CallFormat| {
             let (_, attempts) = parse::read(*form, answer, TurnStart::InAnswer, &tools);
             matches!(&attempts[..], [Ok(read), ..] if read.name == call.name && read.arguments == call.arguments)
         };
         // SmolLM3's template describes the format but renders no calls.
-        let described =
-            (!answer.contains("Bern") && shown.contains("<tool_call>")).then_some(Form::Tagged);
+        let described = (!answer.contains("Bern") && shown.contains("<tool_call>"))
+            .then_some(CallFormat::Tagged);
         let form = [
-            Form::Tagged,
-            Form::Elements,
-            Form::Marked,
-            Form::Bare,
-            Form::Keyed,
-            Form::Pythonic,
+            CallFormat::Tagged,
+            CallFormat::Elements,
+            CallFormat::Marked,
+            CallFormat::Bare,
+            CallFormat::Keyed,
+            CallFormat::Pythonic,
         ]
         .into_iter()
         .find(reads);
@@ -106,13 +106,13 @@ impl Tokens {
     /// Parses a sampled turn into a message and its tool calls. `asked` are the tokens before the turn, `tools` the schemas.
     pub fn read_calls(
         &self,
-        form: Form,
+        form: CallFormat,
         asked: &[u32],
         turn: &[u32],
         tools: &[Json],
-    ) -> (Message, Vec<Attempt>) {
+    ) -> (Message, Vec<ParsedCall>) {
         let request = self.decode_all(&asked[asked.len().saturating_sub(TAIL)..]);
-        let opens = THOUGHTS
+        let opens = REASONING_TAGS
             .iter()
             .any(|(open, _)| request.trim_end().ends_with(open));
         let start = if opens {
@@ -123,7 +123,7 @@ impl Tokens {
         let is_ended = turn.last().is_some_and(|last| self.eos.contains(last));
         let text = self.decode_all(&turn[..turn.len() - usize::from(is_ended)]);
         let (before, attempts) = parse::read(form, &text, start, tools);
-        if attempts.is_empty() || attempts.iter().any(Attempt::is_err) {
+        if attempts.is_empty() || attempts.iter().any(ParsedCall::is_err) {
             return (Message::new("assistant", self.decode(turn)), attempts);
         }
         (calling(before, &attempts), attempts)
@@ -131,15 +131,15 @@ impl Tokens {
 }
 
 /// The tool message that answers call `number` of a turn.
-pub fn result(attempt: &Attempt, number: usize, content: &str) -> Message {
+pub fn result(attempt: &ParsedCall, number: usize, content: &str) -> Message {
     let name = attempt.as_ref().map_or("unknown", |call| &call.name);
     Message::new("tool", content)
         .with("name", name)
         .with("tool_call_id", id(attempt, number))
 }
 
-fn calling(content: &str, attempts: &[Attempt]) -> Message {
-    let call = |(number, attempt): (usize, &Attempt)| json!({ "id": id(attempt, number), "type": "function", "function": attempt.as_ref().ok() });
+fn calling(content: &str, attempts: &[ParsedCall]) -> Message {
+    let call = |(number, attempt): (usize, &ParsedCall)| json!({ "id": id(attempt, number), "type": "function", "function": attempt.as_ref().ok() });
     Message::new("assistant", content).with(
         "tool_calls",
         Vec::from_iter(attempts.iter().enumerate().map(call)),
@@ -147,7 +147,7 @@ fn calling(content: &str, attempts: &[Attempt]) -> Message {
 }
 
 /// The id of a call. Mistral's templates require exactly nine characters.
-fn id(attempt: &Attempt, number: usize) -> String {
+fn id(attempt: &ParsedCall, number: usize) -> String {
     let own = attempt.as_ref().ok().and_then(|call| call.id.clone());
     own.filter(|id| id.chars().count() == 9)
         .unwrap_or_else(|| format!("call{:05}", number % 100_000))

@@ -7,11 +7,11 @@ use serde::de::IgnoredAny;
 use serde_json::{Deserializer, Value as Json};
 
 use super::typed::{Argument, call, schema_of};
-use super::{Attempt, Form, TurnStart};
+use super::{CallFormat, ParsedCall, TurnStart};
 use crate::{big_integers, python_literal};
 
 /// Opening and closing tags of reasoning blocks.
-pub const THOUGHTS: [(&str, &str); 3] = [
+pub const REASONING_TAGS: [(&str, &str); 3] = [
     ("<think>", "</think>"),
     ("<seed:think>", "</seed:think>"),
     ("[THINK]", "[/THINK]"),
@@ -29,11 +29,11 @@ type Parsed<T> = Result<T, String>;
 
 /// Returns the text before a turn's first call, and its calls. `tools` are the schemas.
 pub(super) fn read<'t>(
-    form: Form,
+    form: CallFormat,
     text: &'t str,
     start: TurnStart,
     tools: &[Json],
-) -> (&'t str, Vec<Attempt>) {
+) -> (&'t str, Vec<ParsedCall>) {
     let mut parser = Parser {
         rest: text,
         tools,
@@ -49,7 +49,7 @@ pub(super) fn read<'t>(
         if parser.attempts.is_empty() {
             before = text.len() - parser.rest.len();
         }
-        if form == Form::Bare && std::mem::take(&mut begins) && parser.at_bare_call() {
+        if form == CallFormat::Bare && std::mem::take(&mut begins) && parser.at_bare_call() {
             parser.enclosed(PYTHON_TAG, None, Parser::json_calls);
         }
         let Some(found) = TAGS.find(parser.rest) else {
@@ -66,7 +66,7 @@ pub(super) fn read<'t>(
         parser.rest = &parser.rest[found.end()..];
         match (form, tag) {
             // An unclosed tag within a sentence is only a mention.
-            _ if THOUGHTS.iter().any(|(open, close)| {
+            _ if REASONING_TAGS.iter().any(|(open, close)| {
                 *open == tag && (line.trim().is_empty() || parser.rest.contains(close))
             }) =>
             {
@@ -74,28 +74,30 @@ pub(super) fn read<'t>(
                 (has_thought, begins) = (true, true);
             }
             // Some models close a reasoning block that was never opened: everything before was a draft.
-            _ if !has_thought && THOUGHTS.iter().any(|(_, close)| *close == tag) => {
+            _ if !has_thought && REASONING_TAGS.iter().any(|(_, close)| *close == tag) => {
                 parser.attempts.clear();
                 (has_thought, begins) = (true, true);
             }
-            (Form::Tagged, "<tool_call>") => {
+            (CallFormat::Tagged, "<tool_call>") => {
                 parser.enclosed(tag, Some("</tool_call>"), Parser::json_calls)
             }
-            (Form::Keyed, "<tool_call>") => {
+            (CallFormat::Keyed, "<tool_call>") => {
                 parser.enclosed(tag, Some("</tool_call>"), Parser::keyed_call)
             }
-            (Form::Elements, "<tool_call>") => {
+            (CallFormat::Elements, "<tool_call>") => {
                 parser.enclosed(tag, Some("</tool_call>"), Parser::function_element)
             }
-            (Form::Elements, "<seed:tool_call>") => {
+            (CallFormat::Elements, "<seed:tool_call>") => {
                 parser.enclosed(tag, Some("</seed:tool_call>"), Parser::function_element)
             }
-            (Form::Elements, "<function=") => _ = parser.attempt(Parser::element_call),
-            (Form::Pythonic, "<function_calls>") => {
+            (CallFormat::Elements, "<function=") => _ = parser.attempt(Parser::element_call),
+            (CallFormat::Pythonic, "<function_calls>") => {
                 parser.enclosed(tag, Some("</function_calls>"), Parser::python_call)
             }
-            (Form::Marked, "[TOOL_CALLS]") => parser.enclosed(tag, None, Parser::marked_calls),
-            (Form::Bare, PYTHON_TAG) => parser.enclosed(tag, None, Parser::json_calls),
+            (CallFormat::Marked, "[TOOL_CALLS]") => {
+                parser.enclosed(tag, None, Parser::marked_calls)
+            }
+            (CallFormat::Bare, PYTHON_TAG) => parser.enclosed(tag, None, Parser::json_calls),
             _ => {}
         }
     }
@@ -105,7 +107,7 @@ struct Parser<'t, 's> {
     /// The remaining input.
     rest: &'t str,
     tools: &'s [Json],
-    attempts: Vec<Attempt>,
+    attempts: Vec<ParsedCall>,
 }
 
 /// The tags around an unquoted value.
@@ -151,7 +153,11 @@ impl<'t> Parser<'t, '_> {
 
     /// Skips a reasoning block; an unclosed one takes the rest of the turn.
     fn skip_thought(&mut self) {
-        let closes = |tag: &regex::Match| THOUGHTS.iter().any(|(_, close)| *close == tag.as_str());
+        let closes = |tag: &regex::Match| {
+            REASONING_TAGS
+                .iter()
+                .any(|(_, close)| *close == tag.as_str())
+        };
         let end = TAGS.find_iter(self.rest).find(closes);
         self.rest = end.map_or("", |tag| &self.rest[tag.end()..]);
     }

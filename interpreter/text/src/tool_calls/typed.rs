@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Number, Value as Json};
 
-use super::{Attempt, ToolCall};
+use super::{ParsedCall, ToolCall};
 use crate::{as_text, big_integers, python_literal};
 
 /// The order in which the types of a union are tried, which is vLLM's.
@@ -32,7 +32,7 @@ pub(super) fn call(
     name: &str,
     written: Vec<(String, Argument)>,
     id: Option<&str>,
-) -> Attempt {
+) -> ParsedCall {
     let parameters = schema_of(tools, name).unwrap_or(&Json::Null);
     let mut arguments = Map::new();
     for (key, argument) in written {

@@ -37,9 +37,9 @@ pub enum Request {
 
 /// An environment's result for a request.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Outcome {
+pub struct StepResult {
     /// One observation, or one per tool call.
-    pub said: Vec<String>,
+    pub observations: Vec<String>,
     pub reward: f64,
     pub done: bool,
     /// Whether the environment has ended the episode at a limit of its own.
@@ -48,14 +48,14 @@ pub struct Outcome {
 
 /// The failure of a request.
 #[derive(Clone, Debug)]
-pub struct Failed(Failure);
+pub struct EpisodeFailure(Failure);
 
 /// An episode's id with the result of its request.
-pub type News = (usize, std::result::Result<Outcome, Failed>);
+pub type EpisodeResult = (usize, std::result::Result<StepResult, EpisodeFailure>);
 
 /// Whether a program reads the rewards of an environment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rewards {
+pub enum RewardUse {
     Read,
     Unread,
 }
@@ -73,7 +73,7 @@ pub struct Environment {
     /// Warnings that have not been shown yet.
     pub warnings: Vec<Diagnostic>,
     supervisor: Supervisor,
-    restart: (Rewards, PathBuf, Python),
+    restart: (RewardUse, PathBuf, Python),
     slots: Vec<Option<Slot>>,
     /// The slots with a request in flight, and those whose request is delayed until a time.
     in_flight: BTreeSet<usize>,
@@ -84,7 +84,7 @@ pub struct Environment {
     counts: FailureCounts,
 }
 
-impl Failed {
+impl EpisodeFailure {
     /// A short description.
     pub fn what(&self) -> &str {
         &self.0.what
@@ -95,7 +95,7 @@ impl Environment {
     /// Imports the user's file and constructs one instance, or connects to the server. `base` is the program's folder.
     pub fn start(
         declared: &Reward,
-        rewards: Rewards,
+        rewards: RewardUse,
         base: &Path,
         python: &Python,
     ) -> Result<Environment> {
@@ -127,7 +127,7 @@ impl Environment {
     }
 
     /// Sends a request without waiting. A new episode takes the first free slot.
-    pub fn ask(&mut self, episode: usize, request: &Request) {
+    pub fn submit(&mut self, episode: usize, request: &Request) {
         let is_first = self.slots.is_empty();
         let slot = self
             .slot(Some(episode))
@@ -147,7 +147,7 @@ impl Environment {
     }
 
     /// Frees the slot of a finished episode.
-    pub fn leave(&mut self, episode: usize) {
+    pub fn release(&mut self, episode: usize) {
         let left = self
             .slot(Some(episode))
             .and_then(|slot| self.slots[slot].take());
@@ -158,8 +158,8 @@ impl Environment {
 
     /// Returns all available results, waiting at most `within` for the first. Restarts a dead supervisor, and replays episodes that
     /// an outage interrupted: R403 if it lasts longer than `timeout`.
-    pub fn news(&mut self, within: Duration) -> Result<Vec<News>> {
-        let (mut news, start) = (vec![], Instant::now());
+    pub fn poll(&mut self, within: Duration) -> Result<Vec<EpisodeResult>> {
+        let (mut results, start) = (vec![], Instant::now());
         loop {
             let now = Instant::now();
             while let Some((&slot, _)) = self.paused.iter().find(|(_, time)| **time <= now) {
@@ -171,7 +171,7 @@ impl Environment {
             {
                 advance();
             }
-            let left = if news.is_empty() {
+            let left = if results.is_empty() {
                 within.saturating_sub(now - start)
             } else {
                 Duration::ZERO
@@ -184,23 +184,24 @@ impl Environment {
                 return Err(interrupted(&self.declared));
             }
             match received {
-                Ok(None) if left.is_zero() => return Ok(news),
+                Ok(None) if left.is_zero() => return Ok(results),
                 Ok(None) => {}
                 Ok(Some(answer)) => {
                     let warnings = answer.warnings.into_iter();
                     self.warnings
                         .extend(warnings.map(|w| w.about(&self.declared)));
-                    let outcome = Outcome {
-                        said: answer.observations,
+                    let outcome = StepResult {
+                        observations: answer.observations,
                         reward: answer.reward,
                         done: answer.done,
                         truncated: answer.truncated,
                     };
-                    news.extend(self.on_reply(answer.slot, answer.error.map_or(Ok(outcome), Err))?);
+                    results
+                        .extend(self.on_reply(answer.slot, answer.error.map_or(Ok(outcome), Err))?);
                 }
                 Err(failure) => {
                     for slot in self.in_flight.clone() {
-                        news.extend(self.on_reply(slot, Err(failure.clone()))?);
+                        results.extend(self.on_reply(slot, Err(failure.clone()))?);
                     }
                     let (rewards, base, python) = &self.restart;
                     self.supervisor = Supervisor::start(&self.declared, *rewards, base, python)?.0;
@@ -210,7 +211,7 @@ impl Environment {
     }
 
     /// The `otherwise` reward of an episode that failed at `place`; R406 if the program has none.
-    pub fn otherwise(&self, place: &str, failed: &Failed) -> Result<f64> {
+    pub fn otherwise(&self, place: &str, failed: &EpisodeFailure) -> Result<f64> {
         let help = "`otherwise: 0` would give such an episode a reward and let the run continue";
         self.declared
             .otherwise
@@ -221,9 +222,9 @@ impl Environment {
 
     /// Records a batch of `episodes` episodes with their failures. R406 is a warning the 1st, 2nd, 4th… time, and an error if no
     /// episode has ever succeeded, or none in several consecutive batches.
-    pub fn judge(
+    pub fn check_failures(
         &mut self,
-        failures: &[(String, Failed)],
+        failures: &[(String, EpisodeFailure)],
         episodes: usize,
     ) -> Result<Option<Diagnostic>> {
         self.counts
@@ -276,8 +277,8 @@ impl Environment {
     fn on_reply(
         &mut self,
         index: usize,
-        answer: std::result::Result<Outcome, Failure>,
-    ) -> Result<Option<News>> {
+        answer: std::result::Result<StepResult, Failure>,
+    ) -> Result<Option<EpisodeResult>> {
         let was_asked = self.in_flight.remove(&index);
         let Some(Some(slot)) = self.slots.get_mut(index).filter(|_| was_asked) else {
             return Ok(None);
@@ -287,7 +288,7 @@ impl Environment {
         }
         Ok(
             match slot.on_reply(answer, self.probe.as_ref(), &self.outage)? {
-                Action::Done(result) => Some((slot.episode, result.map_err(Failed))),
+                Action::Done(result) => Some((slot.episode, result.map_err(EpisodeFailure))),
                 Action::Send(time) => {
                     self.paused.insert(index, time);
                     None
@@ -296,7 +297,12 @@ impl Environment {
         )
     }
 
-    fn diagnostic(&self, place: &str, Failed(failure): &Failed, help: &str) -> Diagnostic {
+    fn diagnostic(
+        &self,
+        place: &str,
+        EpisodeFailure(failure): &EpisodeFailure,
+        help: &str,
+    ) -> Diagnostic {
         let message = format!(
             "`{}` failed on {place}: {}",
             self.declared.name,

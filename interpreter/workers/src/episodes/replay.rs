@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 use rlhf_base::Result;
 use serde_json::Value as Json;
 
-use super::Outcome;
+use super::StepResult;
 use crate::reward::results::Failure;
 use crate::reward::retry::TRIES;
 use crate::service::outage::{Cause, Outage};
 
 /// Requests with their results, from `reset` on.
-pub(super) type EpisodeLog = Vec<(Json, Outcome)>;
+pub(super) type EpisodeLog = Vec<(Json, StepResult)>;
 
 /// The state of an open episode.
 pub(super) struct Slot {
@@ -47,7 +47,7 @@ pub(super) enum Action {
     /// Send [`Slot::request`], not before this time.
     Send(Instant),
     /// The pending request has this result.
-    Done(std::result::Result<Outcome, Failure>),
+    Done(std::result::Result<StepResult, Failure>),
 }
 
 impl Slot {
@@ -92,7 +92,7 @@ impl Slot {
     /// Handles the worker's reply. R403 if an outage lasts too long, or a replay diverges from the episode.
     pub fn on_reply(
         &mut self,
-        answer: std::result::Result<Outcome, Failure>,
+        answer: std::result::Result<StepResult, Failure>,
         probe: Option<&Arc<EpisodeLog>>,
         outage: &Outage,
     ) -> Result<Action> {

@@ -14,14 +14,14 @@ use rlhf_lang::graph::{Reward, RewardSource};
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
-use super::Rewards;
+use super::RewardUse;
 use crate::process::Code;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
 use crate::process::json_lines::JsonChannel;
 use crate::process::log::{Log, Tail};
 use crate::reward::results::Failure;
 use crate::reward::worker::{FAILURES, USER_CODE};
-use crate::reward::{Python, START};
+use crate::reward::{IMPORT_TIMEOUT, Python};
 use crate::service::outage::Cause;
 
 /// Timeout of an environment's `close`.
@@ -87,7 +87,7 @@ impl Supervisor {
     /// Starts the process, and returns its first worker's description of the environment.
     pub(super) fn start(
         env: &Reward,
-        rewards: Rewards,
+        rewards: RewardUse,
         base: &Path,
         python: &Python,
     ) -> Result<(Supervisor, WorkerReply)> {
@@ -95,7 +95,7 @@ impl Supervisor {
         let mut target = json!({
             "parent": std::process::id(), "file": "", "url": "", "params": params, "secrets": env.secrets,
             "timeout": env.timeout, "start": python.start.as_secs_f64(), "closing": CLOSE_TIMEOUT.as_secs_f64(),
-            "show": env.options.show, "is_scored": rewards == Rewards::Read,
+            "show": env.options.show, "is_scored": rewards == RewardUse::Read,
         });
         let (code, span, help) = match &env.source {
             RewardSource::Python {
@@ -197,7 +197,7 @@ impl Supervisor {
     pub(super) fn send(&mut self, request: &Json) {
         if self
             .channel
-            .send(request, Some(Instant::now() + START))
+            .send(request, Some(Instant::now() + IMPORT_TIMEOUT))
             .is_err()
             && !is_given_up()
         {

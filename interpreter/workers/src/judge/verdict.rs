@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use regex::{Captures, Regex};
 use rlhf_lang::graph::Elem;
-use rlhf_text::tool_calls::THOUGHTS;
+use rlhf_text::tool_calls::REASONING_TAGS;
 use serde_json::Value as Json;
 
 const LABELS: [&str; 4] = ["score", "rating", "grade", "verdict"];
@@ -127,11 +127,15 @@ fn without_quotations<'a>(answer: &'a str, patterns: &Patterns) -> Cow<'a, str> 
 
 /// Extracts a result of type `result`. A `pattern` narrows the answer to the first group of its last match.
 pub(crate) fn read(answer: &str, result: Elem, pattern: Option<&Regex>) -> Option<Json> {
-    let mut answer = THOUGHTS
+    let mut answer = REASONING_TAGS
         .iter()
         .try_fold(answer, |rest, (_, close)| rest.rsplit(close).next())?
         .trim();
-    if result != Elem::Text && THOUGHTS.iter().any(|(open, _)| answer.starts_with(open)) {
+    if result != Elem::Text
+        && REASONING_TAGS
+            .iter()
+            .any(|(open, _)| answer.starts_with(open))
+    {
         return None;
     }
     if let Some(pattern) = pattern {

@@ -5,7 +5,7 @@ Arguments are names of packages, and absolute paths of scripts whose imports cou
 
 import sys
 
-# A file in the working directory must not stand in for one of Python's own modules.
+# A file in the working directory must not shadow a module of the standard library.
 if sys.path[:1] == [""]:
     del sys.path[0]
 
@@ -32,7 +32,7 @@ def never_runs(node: ast.AST) -> bool:
 
 
 def needed(script: Path) -> set[str]:
-    """What a script imports, by itself or through the modules beside it."""
+    """The packages that a script imports, directly or through the modules beside it."""
     packages: set[str] = set()
     seen = set(sys.stdlib_module_names)
     files = [script]
@@ -40,7 +40,7 @@ def needed(script: Path) -> set[str]:
         try:
             names = set(imports(ast.parse(files.pop().read_bytes()))) - seen
         except (OSError, SyntaxError, ValueError):
-            continue  # Importing it says what is wrong.
+            continue  # Importing it reports the error.
         seen |= names
         for name in names:
             beside = [*script.parent.glob(f"{name}.py"), *script.parent.glob(f"{name}/**/*.py")]

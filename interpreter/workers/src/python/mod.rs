@@ -1,4 +1,4 @@
-//! Which Python runs the user's code: rewards, trackers, the driver of Ray.
+//! Chooses the Python that runs the user's code: rewards, trackers, the Ray driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::env;
@@ -8,10 +8,10 @@ use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::SystemTime;
 
-use crate::process::Code;
+use rlhf_base::disk;
 use rlhf_lang::graph::{Graph, RewardSource};
 
-use rlhf_base::disk;
+use crate::process::Code;
 
 const MISSING: &str = include_str!("missing.py");
 
@@ -19,7 +19,7 @@ const MISSING: &str = include_str!("missing.py");
 const WHOLE_SET: &str = "torch transformers tokenizers safetensors numpy huggingface_hub sympy mpmath networkx jinja2 regex \
                          yaml tqdm httpx filelock fsspec packaging typing_extensions markupsafe rich typer";
 
-/// The user's: `RLHF_PYTHON`, else that of the active environment, else `python3`.
+/// The user's Python: `RLHF_PYTHON`, else that of the active environment, else `python3`.
 pub fn of_user() -> String {
     let active = || {
         ["VIRTUAL_ENV", "CONDA_PREFIX"]
@@ -30,7 +30,7 @@ pub fn of_user() -> String {
     named.or_else(active).unwrap_or_else(|| "python3".into())
 }
 
-/// That of the environment that `rlhf` is installed in, or of the checkout that it was built in.
+/// The Python of the environment that `rlhf` is installed in, or of the checkout that it was built in.
 pub fn own() -> Option<String> {
     let installed = || within(env::current_exe().ok()?.canonicalize().ok()?.parent()?);
     installed().or_else(|| within(&disk::path_from_env("RLHF_ROOT")?.join(".venv/bin")))
@@ -45,7 +45,7 @@ pub fn with_package(package: &str) -> String {
 /// the user's has, and more. None of the user's code runs for this.
 pub fn for_rewards(graph: &Graph, folder: &Path) -> String {
     type Scripts = Vec<(PathBuf, Option<SystemTime>)>;
-    // Checking, planning and running all ask, and an answer takes the start of a Python.
+    // Cached: checking, planning and running all ask, and each answer starts a Python.
     static CHOSEN: Mutex<BTreeMap<Scripts, String>> = Mutex::new(BTreeMap::new());
     let scripts = graph
         .rewards
@@ -122,11 +122,11 @@ fn missing(mut command: Command, needs: &[OsString]) -> Option<BTreeSet<String>>
         .output()
         .ok()
         .filter(|output| output.status.success())?;
-    // Whatever a site's own start-up prints comes before.
+    // Earlier lines may come from a site's start-up code.
     serde_json::from_str(String::from_utf8_lossy(&output.stdout).lines().last()?).ok()
 }
 
-/// A checkout without a GPU has little more than libtorch until something needs the rest.
+/// Runs `setup/complete`: a checkout without a GPU has little more than libtorch until something needs the rest.
 fn complete_checkout(packages: &BTreeSet<String>) -> bool {
     disk::path_from_env("RLHF_ROOT").is_some_and(|root| {
         let mut command = Command::new(root.join("setup/complete"));

@@ -6,7 +6,7 @@ use serde_json::{Value as Json, json};
 
 use super::cache::{ReplyCache, key};
 use super::results::{CallResults, Failure};
-use super::{Progress, object, outcome};
+use super::{TrainerState, object, outcome};
 use crate::service::outage::Cause;
 use crate::service::{MissingKey, RequestError, Service, ServiceConfig};
 
@@ -42,7 +42,7 @@ pub(crate) fn score(
     cache: &ReplyCache,
     reward: &Reward,
     calls: &[Vec<Json>],
-    progress: &Progress,
+    progress: &TrainerState,
 ) -> CallResults {
     if calls.is_empty() {
         return CallResults::default();

@@ -30,8 +30,8 @@ use crate::service::{Service, ServiceConfig};
 use cache::ReplyCache;
 use results::{CallResult, Failure};
 
-pub use results::Told;
-pub use run_context::{Part, Progress, Setting};
+pub use results::RewardLogs;
+pub use run_context::{ContextField, RunContext, TrainerState};
 
 /// The Python that runs the user's code.
 #[derive(Clone, Debug)]
@@ -45,7 +45,7 @@ pub struct Python {
 }
 
 /// Default import timeout; importing a file may load models.
-pub const START: Duration = Duration::from_secs(300);
+pub const IMPORT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Function names that a message lists at most.
 const MAX_LISTED: usize = 12;
@@ -80,7 +80,7 @@ pub struct Scored {
     /// The results of a `text` reward, instead of `values`.
     pub texts: Vec<String>,
     /// Metrics and columns that the reward logged.
-    pub told: Told,
+    pub logs: RewardLogs,
     /// The fraction of the calls that failed, from 0 to 1.
     pub failed: f64,
     /// R403 if `otherwise` replaced failed calls; only the 1st, 2nd, 4th, 8th… time, since thousands of iterations may repeat it.
@@ -132,7 +132,7 @@ impl Pool {
     }
 
     /// Caches a service's replies in `folder`, and reuses those from before a resume.
-    pub fn keeping(mut self, folder: &Path, rank: usize) -> Result<Pool> {
+    pub fn with_cache(mut self, folder: &Path, rank: usize) -> Result<Pool> {
         if matches!(self.source, Source::Http(_) | Source::Grade(_)) {
             let cache = ReplyCache::open(folder, &self.reward.name, rank);
             self.cache = cache.map_err(|e| {
@@ -146,14 +146,14 @@ impl Pool {
     }
 
     /// Makes this a trial, for finding mistakes: the first failed call is an error, regardless of `otherwise`.
-    pub fn on_trial(mut self) -> Pool {
+    pub fn for_trial(mut self) -> Pool {
         self.is_trial = true;
         self.is_lenient = self.reward.otherwise.take().is_some();
         self
     }
 
-    /// Whether the reward function takes this field of the [`Setting`].
-    pub fn asks(&self, part: Part) -> bool {
+    /// Whether the reward function takes this field of the [`RunContext`].
+    pub fn asks(&self, part: ContextField) -> bool {
         match &self.source {
             Source::Python(workers) => part.names().iter().any(|name| workers.asks(name)),
             _ => false,
@@ -180,10 +180,10 @@ impl Pool {
     pub fn score(
         &self,
         calls: &[Vec<Json>],
-        setting: &Setting,
+        context: &RunContext,
         place: &dyn Fn(usize) -> String,
     ) -> Result<Scored> {
-        let answers = self.answers(calls, setting)?;
+        let answers = self.answers(calls, context)?;
         let otherwise = self.reward.otherwise.as_ref();
         let mut texts = vec![String::new(); calls.len()];
         if let Some(Const::Text(text)) = otherwise {
@@ -211,7 +211,7 @@ impl Pool {
         Ok(Scored {
             values,
             texts,
-            told: Told::of(&answers),
+            logs: RewardLogs::of(&answers),
             failed: failures.len() as f64 / calls.len().max(1) as f64,
             warning,
         })

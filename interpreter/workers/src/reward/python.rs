@@ -13,7 +13,7 @@ use rlhf_lang::source::Span;
 use serde_json::Value as Json;
 
 use super::results::{CallResult, CallResults};
-use super::run_context::Setting;
+use super::run_context::RunContext;
 use super::worker::{CallStyle, StartError, Target, Worker};
 use super::{Python, limit, no_function};
 use crate::process::Code;
@@ -40,7 +40,7 @@ pub(super) struct Workers {
 /// The work queue of one batch.
 struct WorkQueue<'c> {
     calls: &'c [Vec<Json>],
-    setting: &'c Setting,
+    context: &'c RunContext,
     next: AtomicUsize,
     stop: AtomicBool,
     start: Instant,
@@ -128,17 +128,17 @@ impl Workers {
         &self,
         reward: &Reward,
         calls: &[Vec<Json>],
-        setting: &Setting,
+        context: &RunContext,
     ) -> Result<Vec<CallResults>> {
         if calls.is_empty() {
             return Ok(vec![]);
         }
         if self.style != CallStyle::Each {
-            return self.whole(reward, calls, setting);
+            return self.whole(reward, calls, context);
         }
         let shared = WorkQueue {
             calls,
-            setting,
+            context,
             next: AtomicUsize::new(0),
             stop: AtomicBool::new(false),
             start: Instant::now(),
@@ -164,14 +164,14 @@ impl Workers {
         &self,
         reward: &Reward,
         calls: &[Vec<Json>],
-        setting: &Setting,
+        context: &RunContext,
     ) -> Result<Vec<CallResults>> {
         let mut slot = self.slots[0].lock().unwrap_or_else(|e| e.into_inner());
         let mut worker = match slot.take() {
             Some(worker) => worker,
             None => self.worker()?,
         };
-        let given = setting.of(0..calls.len());
+        let given = context.of(0..calls.len());
         let answers = worker.ask(calls, given, limit(reward), reward.workers);
         if worker.alive() {
             *slot = Some(worker);
@@ -203,7 +203,7 @@ impl Workers {
                 *slot = Some(worker);
                 break;
             };
-            let mut answers = worker.ask(call, shared.setting.of(i..i + 1), limit(reward), None);
+            let mut answers = worker.ask(call, shared.context.of(i..i + 1), limit(reward), None);
             let failure = answers
                 .iter()
                 .flat_map(|a| &a.results)

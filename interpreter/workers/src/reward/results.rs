@@ -128,17 +128,17 @@ impl CallResults {
 
 /// The metrics and per-response columns that a reward logs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Told {
+pub struct RewardLogs {
     /// The mean of each logged metric, by name.
     pub metrics: BTreeMap<String, f64>,
     /// The logged columns of each response, in call order; trailing responses without any are omitted.
     pub extra: Vec<Map<String, Json>>,
 }
 
-impl Told {
+impl RewardLogs {
     /// Merges the logs in call order, so that the result does not depend on timing.
-    pub(crate) fn of(answers: &[CallResults]) -> Told {
-        let (mut told, mut numbers) = (Told::default(), BTreeMap::<&str, Vec<f64>>::new());
+    pub(crate) fn of(answers: &[CallResults]) -> RewardLogs {
+        let (mut logs, mut numbers) = (RewardLogs::default(), BTreeMap::<&str, Vec<f64>>::new());
         for answer in answers {
             for (name, own) in &answer.metrics {
                 numbers.entry(name).or_default().extend(own);
@@ -147,10 +147,10 @@ impl Told {
                 let values = column.iter().take(answer.results.len()).enumerate();
                 for (i, value) in values.filter(|(_, value)| !value.is_null()) {
                     let call = answer.at + i;
-                    if told.extra.len() <= call {
-                        told.extra.resize(call + 1, Map::new());
+                    if logs.extra.len() <= call {
+                        logs.extra.resize(call + 1, Map::new());
                     }
-                    told.extra[call].insert(name.clone(), value.clone());
+                    logs.extra[call].insert(name.clone(), value.clone());
                 }
             }
         }
@@ -158,8 +158,8 @@ impl Told {
             let mean = all.iter().sum::<f64>() / all.len() as f64;
             (name.to_string(), mean)
         });
-        told.metrics = means.collect();
-        told
+        logs.metrics = means.collect();
+        logs
     }
 
     /// Whether nothing was logged.

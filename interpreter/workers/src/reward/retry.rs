@@ -12,7 +12,7 @@ use serde_json::Value as Json;
 
 use super::cache::ReplyCache;
 use super::results::{CallResult, CallResults, Failure};
-use super::{Pool, Setting, Source, http, interrupted};
+use super::{Pool, RunContext, Source, http, interrupted};
 use crate::judge;
 use crate::service::outage::{Cause, sleep_until};
 
@@ -23,7 +23,7 @@ pub(crate) const TRIES: u32 = 3;
 #[derive(Clone)]
 pub(crate) struct Probe {
     calls: Vec<Vec<Json>>,
-    setting: Setting,
+    context: RunContext,
     /// The score of a single call.
     score: f64,
 }
@@ -33,7 +33,7 @@ impl Pool {
     pub(crate) fn answers(
         &self,
         calls: &[Vec<Json>],
-        setting: &Setting,
+        context: &RunContext,
     ) -> Result<Vec<CallResults>> {
         let (mut answers, mut most_answered) = (vec![], 0);
         let (mut tries, mut outages) = (0, 0);
@@ -43,7 +43,7 @@ impl Pool {
             if most_answered == 0 {
                 answers.clear();
             }
-            answers = self.complete(answers, calls, setting)?;
+            answers = self.complete(answers, calls, context)?;
             let results = answers.iter().flat_map(|answer| &answer.results);
             let failures: Vec<&Failure> = results.clone().filter_map(CallResult::failure).collect();
             if is_given_up() || is_stopping() && !failures.is_empty() {
@@ -53,7 +53,7 @@ impl Pool {
             if answered > most_answered {
                 (most_answered, began) = (answered, Instant::now());
                 self.outage.end();
-                self.keep_probe(&answers, calls, setting);
+                self.keep_probe(&answers, calls, context);
             }
             let ends_run =
                 |f: &&Failure| self.reward.otherwise.is_none() && f.cause < Cause::Transient;
@@ -67,7 +67,7 @@ impl Pool {
             if worst.cause == Cause::Refused
                 || (worst.cause == Cause::Transient && outages >= TRIES)
             {
-                self.find_probe(calls, setting)?;
+                self.find_probe(calls, context)?;
             }
             let mut probe = self.probe(worst, answered)?;
             if probe.is_some() {
@@ -111,17 +111,17 @@ impl Pool {
 
     /// Tries a batch's first and last call alone as the probe of a service that has none yet. Otherwise one bad response in the
     /// first batch would end a resumed run every time.
-    fn find_probe(&self, calls: &[Vec<Json>], setting: &Setting) -> Result<()> {
+    fn find_probe(&self, calls: &[Vec<Json>], context: &RunContext) -> Result<()> {
         if matches!(self.source, Source::Http(_)) && calls.len() > 1 {
             for alone in [0, calls.len() - 1]
                 .into_iter()
                 .filter(|_| !self.has_probe())
             {
-                let (calls, setting) = (&calls[alone..=alone], &setting.select(&[alone]));
+                let (calls, context) = (&calls[alone..=alone], &context.select(&[alone]));
                 self.keep_probe(
-                    &self.ask(&ReplyCache::default(), calls, setting)?,
+                    &self.ask(&ReplyCache::default(), calls, context)?,
                     calls,
-                    setting,
+                    context,
                 );
             }
         }
@@ -149,16 +149,16 @@ impl Pool {
         &self,
         mut earlier: Vec<CallResults>,
         calls: &[Vec<Json>],
-        setting: &Setting,
+        context: &RunContext,
     ) -> Result<Vec<CallResults>> {
         earlier.retain(|answer| self.calls_singly() && is_settled(answer));
         if earlier.is_empty() {
-            earlier = self.ask(&self.cache, calls, setting)?;
+            earlier = self.ask(&self.cache, calls, context)?;
         } else {
             let is_answered = |i: &usize| earlier.binary_search_by_key(i, |a| a.at).is_ok();
             let open: Vec<usize> = (0..calls.len()).filter(|i| !is_answered(i)).collect();
             let own: Vec<Vec<Json>> = open.iter().map(|i| calls[*i].clone()).collect();
-            for mut answer in self.ask(&self.cache, &own, &setting.select(&open))? {
+            for mut answer in self.ask(&self.cache, &own, &context.select(&open))? {
                 answer.at = open[answer.at];
                 earlier.push(answer);
             }
@@ -171,11 +171,11 @@ impl Pool {
         &self,
         cache: &ReplyCache,
         calls: &[Vec<Json>],
-        setting: &Setting,
+        context: &RunContext,
     ) -> Result<Vec<CallResults>> {
-        let (reward, progress) = (&self.reward, &setting.trainer_state);
+        let (reward, progress) = (&self.reward, &context.trainer_state);
         Ok(match &self.source {
-            Source::Python(workers) => workers.score(reward, calls, setting)?,
+            Source::Python(workers) => workers.score(reward, calls, context)?,
             Source::Command(program) => program.score(reward, calls),
             Source::Http(service) => vec![http::score(service, cache, reward, calls, progress)],
             Source::Grade(grader) => vec![grader.score(cache, reward, calls)?],
@@ -188,7 +188,7 @@ impl Pool {
     }
 
     /// Keeps the batch as the probe, or the best response so far: one without code, say, may be scored while the sandbox is down.
-    fn keep_probe(&self, answers: &[CallResults], calls: &[Vec<Json>], setting: &Setting) {
+    fn keep_probe(&self, answers: &[CallResults], calls: &[Vec<Json>], context: &RunContext) {
         let value = |answer: &CallResults| match answer.results[..] {
             [CallResult::Value(x)] => Some((x, answer.at)),
             [CallResult::Text(_)] => Some((0.0, answer.at)),
@@ -218,7 +218,7 @@ impl Pool {
         };
         *probe = Some(Probe {
             calls: chosen.iter().map(|i| calls[*i].clone()).collect(),
-            setting: setting.select(&chosen),
+            context: context.select(&chosen),
             score,
         });
     }
@@ -238,10 +238,10 @@ impl Pool {
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .clone();
-        let Some(Probe { calls, setting, .. }) = probe else {
+        let Some(Probe { calls, context, .. }) = probe else {
             return Ok(None);
         };
-        let answers = self.ask(&ReplyCache::default(), &calls, &setting)?;
+        let answers = self.ask(&ReplyCache::default(), &calls, &context)?;
         let results = answers.iter().flat_map(|answer| &answer.results);
         let is_answered = results.clone().any(|result| result.failure().is_none());
         let mut failures = results.filter_map(CallResult::failure);

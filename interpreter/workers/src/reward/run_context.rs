@@ -8,7 +8,7 @@ use serde_json::{Map, Value as Json};
 
 /// The run's context for a batch of calls.
 #[derive(Clone, Debug, Default)]
-pub struct Setting {
+pub struct RunContext {
     /// Token ids of each call's response; empty if no response is scored.
     pub completion_ids: Vec<Vec<u32>>,
     /// Each call's prompt, a text or messages.
@@ -18,12 +18,12 @@ pub struct Setting {
     /// The cells of each call's row that are passed without a declaration.
     pub rows: Vec<Arc<Map<String, Json>>>,
     /// The run's progress.
-    pub trainer_state: Progress,
+    pub trainer_state: TrainerState,
 }
 
 /// A run's progress, with the field names of `transformers.TrainerState`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
-pub struct Progress {
+pub struct TrainerState {
     /// Epochs so far.
     pub epoch: f64,
     /// Completed iterations.
@@ -36,24 +36,24 @@ pub struct Progress {
     pub train_batch_size: usize,
 }
 
-/// An optional field of a [`Setting`]. Each takes time to build, so callers check [`super::Pool::asks`] first.
+/// An optional field of a [`RunContext`]. Each takes time to build, so callers check [`super::Pool::asks`] first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
-    /// [`Setting::completion_ids`]
+pub enum ContextField {
+    /// [`RunContext::completion_ids`]
     CompletionIds,
-    /// [`Setting::prompts`]
+    /// [`RunContext::prompts`]
     Prompts,
-    /// [`Setting::rows`]
+    /// [`RunContext::rows`]
     Rows,
 }
 
-impl Part {
+impl ContextField {
     /// The names of the arguments that need this field.
     pub(super) fn names(self) -> &'static [&'static str] {
         match self {
-            Part::CompletionIds => &["completion_ids"],
-            Part::Prompts => &["prompts"],
-            Part::Rows => &["data_source", "extra_info", "data_sources", "extra_infos"],
+            ContextField::CompletionIds => &["completion_ids"],
+            ContextField::Prompts => &["prompts"],
+            ContextField::Rows => &["data_source", "extra_info", "data_sources", "extra_infos"],
         }
     }
 }
@@ -65,16 +65,16 @@ pub(crate) struct ContextSlice<'s> {
     prompts: &'s [Json],
     data_source: &'s str,
     rows: &'s [Arc<Map<String, Json>>],
-    trainer_state: &'s Progress,
+    trainer_state: &'s TrainerState,
 }
 
-impl Setting {
+impl RunContext {
     /// The context of a subset of the calls.
-    pub(super) fn select(&self, calls: &[usize]) -> Setting {
+    pub(super) fn select(&self, calls: &[usize]) -> RunContext {
         fn some<T: Clone>(all: &[T], calls: &[usize]) -> Vec<T> {
             calls.iter().filter_map(|i| all.get(*i).cloned()).collect()
         }
-        Setting {
+        RunContext {
             completion_ids: some(&self.completion_ids, calls),
             prompts: some(&self.prompts, calls),
             rows: some(&self.rows, calls),

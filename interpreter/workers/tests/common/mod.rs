@@ -6,8 +6,8 @@ use std::time::Duration;
 use rlhf_data::{Column, Table, load};
 use rlhf_lang::compile::{self, compile};
 use rlhf_lang::graph::Graph;
-use rlhf_workers::episodes::{Environment, Outcome, Request, Rewards};
-use rlhf_workers::reward::{Pool, Python, START, Setting};
+use rlhf_workers::episodes::{Environment, Request, RewardUse, StepResult};
+use rlhf_workers::reward::{IMPORT_TIMEOUT, Pool, Python, RunContext};
 use serde_json::{Value, json};
 
 pub struct Folder {
@@ -30,7 +30,7 @@ impl Folder {
             python: Python {
                 executable,
                 log: None,
-                start: START,
+                start: IMPORT_TIMEOUT,
             },
         }
     }
@@ -61,10 +61,15 @@ impl Folder {
     }
 
     /// The results of calls, or the message of the failure.
-    pub fn score(&self, reward: &str, calls: Value, setting: &Setting) -> Result<Vec<f64>, String> {
+    pub fn score(
+        &self,
+        reward: &str,
+        calls: Value,
+        context: &RunContext,
+    ) -> Result<Vec<f64>, String> {
         let calls: Vec<Vec<Value>> = serde_json::from_value(calls).unwrap();
         let pool = Pool::start(&graph(reward).rewards[0], self.dir.path(), &self.python);
-        let scored = pool.and_then(|pool| pool.score(&calls, setting, &|i| format!("row {i}")));
+        let scored = pool.and_then(|pool| pool.score(&calls, context, &|i| format!("row {i}")));
         scored.map(|scored| scored.values).map_err(|d| d.message)
     }
 
@@ -72,7 +77,7 @@ impl Folder {
         Pool::start(&graph(reward).rewards[0], self.dir.path(), &self.python).unwrap()
     }
 
-    pub fn start(&self, env: &str, rewards: Rewards) -> Result<Environment, String> {
+    pub fn start(&self, env: &str, rewards: RewardUse) -> Result<Environment, String> {
         Environment::start(
             &graph(env).rewards[0],
             rewards,
@@ -111,9 +116,9 @@ pub fn values(table: &Table, column: usize) -> Vec<Value> {
 }
 
 /// One request of episode 0.
-pub fn ask(env: &mut Environment, request: Request) -> Result<Outcome, String> {
-    env.ask(0, &request);
-    let (_, outcome) = env.news(Duration::from_secs(120)).unwrap().pop().unwrap();
+pub fn ask(env: &mut Environment, request: Request) -> Result<StepResult, String> {
+    env.submit(0, &request);
+    let (_, outcome) = env.poll(Duration::from_secs(120)).unwrap().pop().unwrap();
     outcome.map_err(|failed| failed.what().into())
 }
 
@@ -126,11 +131,11 @@ pub fn reset(env: &mut Environment, seed: u32) -> String {
         },
     )
     .unwrap()
-    .said
+    .observations
     .concat()
 }
 
-pub fn say(env: &mut Environment, text: &str) -> Result<Outcome, String> {
+pub fn say(env: &mut Environment, text: &str) -> Result<StepResult, String> {
     ask(
         env,
         Request::Turn {

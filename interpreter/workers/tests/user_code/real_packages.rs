@@ -29,7 +29,7 @@ fn a_row_of_parquet_reaches_python_as_datasets_gives_it() {
             .map(|(i, v)| json!([i, name, v]));
         let reward = r#"reward same(i: int, name: text, v: json) -> bool = python("same.py:same")"#;
         assert_eq!(
-            folder.score(reward, calls.collect(), &Setting::default()),
+            folder.score(reward, calls.collect(), &RunContext::default()),
             Ok(vec![1.0; 2]),
             "{name}"
         );
@@ -48,17 +48,17 @@ fn rewards_and_factories_of_trl_run_by_their_names() {
         [said(r"\boxed{2}"), r"$\frac12$"]
     ]);
     assert_eq!(
-        folder.score(reward, calls, &Setting::default()),
+        folder.score(reward, calls, &RunContext::default()),
         Ok(vec![1.0, 0.0])
     );
     let reward = r#"reward r(completion: text) -> float = python("trl.rewards:get_soft_overlong_punishment",
       args: { max_completion_len: 10, soft_punish_cache: 4 })"#;
-    let setting = Setting {
+    let context = RunContext {
         completion_ids: vec![vec![0; 6], vec![0; 8]],
-        ..Setting::default()
+        ..RunContext::default()
     };
     assert_eq!(
-        folder.score(reward, json!([["a"], ["b"]]), &setting),
+        folder.score(reward, json!([["a"], ["b"]]), &context),
         Ok(vec![0.0, -0.5])
     );
 }
@@ -114,7 +114,7 @@ fn games_of_textarena_and_gem_are_won_by_bisection_in_the_same_way_for_one_seed(
             loop {
                 let guess = (low + high) / 2;
                 let outcome = say(&mut env, &format!("{before}{guess}{after}")).unwrap();
-                let reply = outcome.said.concat();
+                let reply = outcome.observations.concat();
                 assert!(
                     !reply.contains(&opening[..30]) && !reply.contains("\\n"),
                     "{reply}"
@@ -163,7 +163,7 @@ fn a_classifier_from_the_hub_gives_the_probability_of_its_label() {
         folder.score(
             &reward,
             json!([[texts[0]], [texts[1]]]),
-            &Setting::default(),
+            &RunContext::default(),
         )
     };
     let scores = score("POSITIVE").unwrap();

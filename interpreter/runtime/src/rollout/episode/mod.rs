@@ -9,7 +9,7 @@ use std::path::Path;
 use rlhf_kernels::philox;
 use rlhf_lang::graph::{NodeKind, RewardId, Scope, With};
 use rlhf_plan::job::Job;
-use rlhf_workers::episodes::{Environment as Workers, Rewards};
+use rlhf_workers::episodes::{Environment as Workers, RewardUse};
 
 use super::call_key;
 use super::prompts::{Prompt, RolloutCall};
@@ -53,9 +53,9 @@ impl Environments {
             {
                 let declared = &job.graph.rewards[env.0 as usize];
                 let rewards = if job.graph.reads_reward(*env) {
-                    Rewards::Read
+                    RewardUse::Read
                 } else {
-                    Rewards::Unread
+                    RewardUse::Unread
                 };
                 let (base, python) = (Path::new(&job.base), super::python(job));
                 started.insert(*env, Workers::start(declared, rewards, base, &python)?);

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use rlhf_text::tool_calls::{self, Attempt, Form};
-use rlhf_text::{Conversation, DENSEST, Message, Tokens};
-use rlhf_workers::episodes::{Environment, Failed, Outcome, Request};
+use rlhf_text::tool_calls::{self, CallFormat, ParsedCall};
+use rlhf_text::{Conversation, MAX_BYTES_PER_TOKEN, Message, Tokenizer};
+use rlhf_workers::episodes::{Environment, EpisodeFailure, Request, StepResult};
 use serde_json::{Value as Json, json};
 
 use crate::batch::EnvTokens;
@@ -29,7 +29,7 @@ pub struct EpisodeStart {
 pub struct EpisodeConfig<'a> {
     pub starts: Vec<EpisodeStart>,
     pub group: usize,
-    pub tokens: &'a Tokens,
+    pub tokens: &'a Tokenizer,
 
     /// Whether the program reads the episodes' rewards.
     pub is_scored: bool,
@@ -41,12 +41,12 @@ pub struct EpisodeRunner<'a> {
     config: EpisodeConfig<'a>,
     model: &'a Config,
     /// The format of tool calls, if there are tools.
-    form: Option<Form>,
+    form: Option<CallFormat>,
     episodes: Vec<Episode>,
     waiting: Vec<Waiting>,
     observations: Vec<(usize, Observation)>,
     /// The first failure of each episode, with its location.
-    failures: Vec<Option<(String, Failed)>>,
+    failures: Vec<Option<(String, EpisodeFailure)>>,
 }
 
 /// The request that an episode has made last.
@@ -63,7 +63,7 @@ struct PendingTurn {
     tokens: Vec<u32>,
     finished: bool,
     room: Option<usize>,
-    attempts: Vec<Attempt>,
+    attempts: Vec<ParsedCall>,
 }
 
 impl<'a> EpisodeRunner<'a> {
@@ -76,7 +76,7 @@ impl<'a> EpisodeRunner<'a> {
         let mut form = None;
         if !env.tools.is_empty() {
             let may_be_factory = matches!(&env.tools[..], [only] if only["function"]["parameters"]["required"].is_null());
-            form = Some(config.tokens.call_form().map_err(|mut d| {
+            form = Some(config.tokens.call_format().map_err(|mut d| {
                 if let Some(help) = d.help.as_mut().filter(|_| may_be_factory) {
                     *help += "; a function that returns an environment needs `args: {}`";
                 }
@@ -84,7 +84,7 @@ impl<'a> EpisodeRunner<'a> {
             })?);
             for start in &mut config.starts {
                 let tools = [("tools".into(), json!(env.tools))];
-                start.chat = start.chat.clone().also_given(tools);
+                start.chat = start.chat.clone().add_variables(tools);
             }
         } else if env.declared.turns > Some(1) {
             config.tokens.check_reply(&Message::new("user", ""))?;
@@ -108,7 +108,7 @@ impl<'a> EpisodeRunner<'a> {
             arguments: start.arguments.clone(),
             seed: start.seed,
         };
-        self.env.ask(e, &request);
+        self.env.submit(e, &request);
     }
 
     pub(super) fn step(
@@ -146,7 +146,7 @@ impl<'a> EpisodeRunner<'a> {
             );
         }
         let calls = attempts.iter().flatten().cloned().collect();
-        self.env.ask(e, &Request::Turn { text, calls });
+        self.env.submit(e, &Request::Turn { text, calls });
         self.waiting[e] = Waiting::Turn(PendingTurn {
             tokens: tokens.to_vec(),
             finished,
@@ -157,9 +157,9 @@ impl<'a> EpisodeRunner<'a> {
 
     pub(super) fn observations(&mut self, load: EngineLoad) -> Result<Vec<(usize, Observation)>> {
         let waits = load == EngineLoad::Idle && self.observations.is_empty();
-        for (e, outcome) in self.env.news(if waits { IDLE } else { Duration::ZERO })? {
+        for (e, outcome) in self.env.poll(if waits { IDLE } else { Duration::ZERO })? {
             match (std::mem::take(&mut self.waiting[e]), outcome) {
-                (Waiting::Reset, Ok(outcome)) => self.open(e, outcome.said.concat())?,
+                (Waiting::Reset, Ok(outcome)) => self.open(e, outcome.observations.concat())?,
                 (Waiting::Turn(turn), Ok(outcome)) => self.reply(e, &turn, outcome)?,
                 (Waiting::Reward, Ok(outcome)) => {
                     self.add_reward(e, outcome.reward);
@@ -174,7 +174,7 @@ impl<'a> EpisodeRunner<'a> {
     /// The episodes, all of which have ended, and warnings about them.
     pub(super) fn finish(mut self) -> Result<(Vec<Episode>, Vec<Fault>)> {
         let failures: Vec<_> = self.failures.drain(..).flatten().collect();
-        let judged = self.env.judge(&failures, self.episodes.len())?;
+        let judged = self.env.check_failures(&failures, self.episodes.len())?;
         let mut warnings = Vec::from_iter(judged.map(|d| Fault::from(Box::new(d))));
         let others = self.env.warnings.drain(..);
         warnings.extend(others.map(|d| Fault::from(Box::new(d))));
@@ -259,10 +259,10 @@ impl<'a> EpisodeRunner<'a> {
         Ok(())
     }
 
-    fn reply(&mut self, e: usize, turn: &PendingTurn, outcome: Outcome) -> Result<()> {
+    fn reply(&mut self, e: usize, turn: &PendingTurn, outcome: StepResult) -> Result<()> {
         self.add_reward(e, outcome.reward);
-        let bytes: usize = outcome.said.iter().map(String::len).sum();
-        let messages = self.messages(turn, outcome.said);
+        let bytes: usize = outcome.observations.iter().map(String::len).sum();
+        let messages = self.messages(turn, outcome.observations);
         let next = match turn.room {
             _ if !turn.finished => Err(EpisodeEnd::Tokens),
             _ if outcome.done => Err(EpisodeEnd::Done),
@@ -282,7 +282,7 @@ impl<'a> EpisodeRunner<'a> {
             }
         };
         let episode = &mut self.episodes[e];
-        if next.is_ok() || (1..=DENSEST * self.model.positions).contains(&bytes) {
+        if next.is_ok() || (1..=MAX_BYTES_PER_TOKEN * self.model.positions).contains(&bytes) {
             episode.messages.extend(messages);
         }
         match next {
@@ -304,7 +304,7 @@ impl<'a> EpisodeRunner<'a> {
         if self.form.is_none() {
             return said.map(|text| Message::new("user", text)).collect();
         }
-        let result = |(number, attempt): (usize, &Attempt)| {
+        let result = |(number, attempt): (usize, &ParsedCall)| {
             let text = attempt
                 .as_ref()
                 .map_or_else(|why| error(why), |_| said.next().unwrap_or_default());
@@ -320,7 +320,7 @@ impl<'a> EpisodeRunner<'a> {
         room: usize,
         encode: impl Fn() -> rlhf_base::Result<Vec<u32>>,
     ) -> Result<Option<Vec<u32>>> {
-        if bytes > DENSEST * room {
+        if bytes > MAX_BYTES_PER_TOKEN * room {
             return Ok(None);
         }
         let (tokens, vocab) = match encode() {
@@ -351,15 +351,15 @@ impl<'a> EpisodeRunner<'a> {
             return self.close(e);
         }
         self.waiting[e] = Waiting::Reward;
-        self.env.ask(e, &Request::Reward);
+        self.env.submit(e, &Request::Reward);
     }
 
     fn close(&mut self, e: usize) {
-        self.env.leave(e);
+        self.env.release(e);
         self.observations.push((e, Observation::Over));
     }
 
-    fn fail(&mut self, e: usize, waiting: Waiting, failed: Failed) -> Result<()> {
+    fn fail(&mut self, e: usize, waiting: Waiting, failed: EpisodeFailure) -> Result<()> {
         let location = self.location(e);
         self.episodes[e].has_failed = true;
         self.failures[e].get_or_insert((location.clone(), failed.clone()));
@@ -368,9 +368,9 @@ impl<'a> EpisodeRunner<'a> {
             Waiting::Reset if !self.env.has_state => self.open(e, String::new()),
             Waiting::Turn(turn) if !self.env.has_state => {
                 let said = vec![error(failed.what()); turn.attempts.len()];
-                let outcome = Outcome {
-                    said,
-                    ..Outcome::default()
+                let outcome = StepResult {
+                    observations: said,
+                    ..StepResult::default()
                 };
                 self.reply(e, &turn, outcome)
             }

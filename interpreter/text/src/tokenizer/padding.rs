@@ -1,6 +1,6 @@
 //! Padding: the pad token of a batch, and the unused ids of a padded vocabulary.
 
-use super::Tokens;
+use super::Tokenizer;
 
 /// A pad token that ends no text, so that the last token before the padding is the text's own.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -11,11 +11,11 @@ pub struct Padding {
     pub text: String,
 }
 
-impl Tokens {
+impl Tokenizer {
     /// The pad token for a model that scores the last token: the checkpoint's own unless it is an EOS token; else another special
     /// token, preferably one named for padding or an unused one.
     pub fn padding(&self) -> Option<Padding> {
-        let special = self.tokenizer.get_added_tokens_decoder().into_iter();
+        let special = self.backend.get_added_tokens_decoder().into_iter();
         let special = special.filter(|(id, token)| token.special && !self.eos.contains(id));
         let rank = |id: u32, text: &str| {
             let name = text.to_lowercase();
@@ -47,7 +47,7 @@ impl Tokens {
             _ if name.starts_with(['Ġ', '▁']) => Some(1),
             _ => None,
         };
-        let names = self.tokenizer.get_vocab(false).into_iter();
+        let names = self.backend.get_vocab(false).into_iter();
         let ordinary = names.filter(|(_, id)| !self.eos.contains(id));
         let (_, id, name) = ordinary
             .filter_map(|(name, id)| Some((merit(&name)?, id, name)))
@@ -56,9 +56,9 @@ impl Tokens {
     }
 
     /// The ids below `rows` that have no token. Checkpoints pad their vocabulary to a round size, and such ids decode to nothing.
-    pub fn vacant(&self, rows: usize) -> Vec<u32> {
+    pub fn padding_ids(&self, rows: usize) -> Vec<u32> {
         let mut is_taken = vec![false; rows];
-        let named = self.tokenizer.get_vocab(true).into_values();
+        let named = self.backend.get_vocab(true).into_values();
         // An EOS id has a meaning even without a string.
         for id in named.chain(self.eos().iter().copied()) {
             if let Some(taken) = is_taken.get_mut(id as usize) {
@@ -79,10 +79,10 @@ mod tests {
     #[test]
     fn padding_has_no_tokens() {
         let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/tokenizer");
-        let tokens = Tokens::load(fixture.as_ref()).expect("a fixture");
+        let tokens = Tokenizer::load(fixture.as_ref()).expect("a fixture");
         let count = tokens.vocab();
-        assert!(tokens.vacant(count).is_empty());
+        assert!(tokens.padding_ids(count).is_empty());
         let padding: Vec<u32> = (count as u32..count as u32 + 5).collect();
-        assert_eq!(tokens.vacant(count + 5), padding);
+        assert_eq!(tokens.padding_ids(count + 5), padding);
     }
 }

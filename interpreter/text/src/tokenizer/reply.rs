@@ -4,11 +4,11 @@
 use rlhf_base::Result;
 use rlhf_lang::diag::Diagnostic;
 
-use super::ending::SENTINEL;
-use super::{Tokens, Turn};
+use super::eos::SENTINEL;
+use super::{Tokenizer, Turn};
 use crate::{Conversation, Message};
 
-impl Tokens {
+impl Tokenizer {
     /// The tokens after `written`, a sampled turn of the conversation `of`: its end, `messages`, and the generation prompt.
     ///
     /// D317 if the template rejects the messages.
@@ -48,7 +48,7 @@ impl Tokens {
 
     /// The text of token ids, including special tokens.
     pub(crate) fn decode_all(&self, ids: &[u32]) -> String {
-        self.tokenizer
+        self.backend
             .decode(ids, false)
             .unwrap_or_else(|_| self.decode(ids))
     }

@@ -4,7 +4,7 @@ use rlhf_base::Result;
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::display::number;
 
-use super::Tokens;
+use super::Tokenizer;
 use crate::Message;
 
 /// Chunk size in bytes; shorter texts are tokenized without counting.
@@ -14,12 +14,12 @@ const MESSAGES: usize = 128;
 /// Context length assumed until the model's is known.
 pub(super) const POSITIONS: usize = 1 << 20;
 /// Bytes per token beyond which a text is assumed not to fit the context.
-pub const DENSEST: usize = 32;
+pub const MAX_BYTES_PER_TOKEN: usize = 32;
 
-impl Tokens {
+impl Tokenizer {
     /// Sets the model's context length.
-    pub fn within(self, positions: usize) -> Tokens {
-        Tokens { positions, ..self }
+    pub fn with_context_length(self, positions: usize) -> Tokenizer {
+        Tokenizer { positions, ..self }
     }
 
     /// A prefix of `text` that certainly exceeds the context length, or all of a text that may fit.
@@ -29,11 +29,11 @@ impl Tokens {
             let end = (read..=read + CHUNK)
                 .rfind(|end| text.is_char_boundary(*end))
                 .unwrap_or(text.len());
-            let chunk = self.tokenizer.encode_fast(&text[read..end], false);
+            let chunk = self.backend.encode_fast(&text[read..end], false);
             // A chunk boundary may add a few tokens.
             count += chunk.map_or(0, |ids| ids.len().saturating_sub(16));
             read = end;
-            if count > self.positions || read > DENSEST * self.positions {
+            if count > self.positions || read > MAX_BYTES_PER_TOKEN * self.positions {
                 return &text[..read];
             }
         }
@@ -48,7 +48,7 @@ impl Tokens {
             let text = message.text();
             let said = text.rsplit("</think>").next().unwrap_or_default();
             count += 1 + self
-                .tokenizer
+                .backend
                 .encode_fast(self.bounded_text(said), false)
                 .map_or(0, |ids| ids.len());
             count > 2 * self.positions

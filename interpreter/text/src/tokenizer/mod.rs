@@ -1,8 +1,8 @@
 //! A model's tokenizer and chat template.
 
-mod answer;
 mod dropped_fields;
-pub(crate) mod ending;
+pub(crate) mod eos;
+mod example;
 mod length;
 mod loading;
 mod padding;
@@ -17,23 +17,22 @@ use std::path::Path;
 use rlhf_base::{Result, failure};
 use rlhf_lang::diag::Diagnostic;
 use serde_json::{Map, Value as Json};
-use tokenizers::Tokenizer;
 
 use crate::Conversation;
-use answer::TextStart;
-use ending::TurnFormat;
+use eos::TurnFormat;
+use example::TextStart;
 use loading::TokenizerFiles;
 use template::{Rendered, Template};
 
-pub use answer::{Answer, Said};
-pub use ending::Ending;
-pub use length::DENSEST;
+pub use eos::EndToken;
+pub use example::{EncodedExample, TextOrChatRef};
+pub use length::MAX_BYTES_PER_TOKEN;
 pub use padding::Padding;
 
 /// A checkpoint's tokenizer with its chat template.
 #[derive(Debug)]
-pub struct Tokens {
-    tokenizer: Tokenizer,
+pub struct Tokenizer {
+    backend: tokenizers::Tokenizer,
     pub(crate) eos: Vec<u32>,
     /// The EOS ids that the checkpoint's config lists.
     listed: Vec<u32>,
@@ -41,7 +40,7 @@ pub struct Tokens {
     pad: Option<u32>,
     template: Option<Template>,
     text_start: TextStart,
-    end_of_text: Option<Ending>,
+    end_of_text: Option<EndToken>,
     turn_format: TurnFormat,
     dropped_fields: dropped_fields::DroppedFieldCache,
     /// The context length of the model.
@@ -57,9 +56,9 @@ pub enum Turn {
     Closed,
 }
 
-impl Tokens {
+impl Tokenizer {
     /// Reads the tokenizer, the chat template and the EOS ids of a checkpoint's folder.
-    pub fn load(dir: &Path) -> Result<Tokens> {
+    pub fn load(dir: &Path) -> Result<Tokenizer> {
         let TokenizerFiles {
             tokenizer,
             special,
@@ -74,13 +73,13 @@ impl Tokens {
         let own = named("eos_token");
         let end = own.or(listed.first().copied()).and_then(|id| {
             let text = tokenizer.id_to_token(id)?;
-            Some(Ending { text, id })
+            Some(EndToken { text, id })
         });
-        let mut tokens = Tokens {
+        let mut tokens = Tokenizer {
             bos: named("bos_token"),
             pad: named("pad_token"),
             text_start: TextStart::of(&tokenizer),
-            tokenizer,
+            backend: tokenizer,
             eos: vec![],
             template,
             end_of_text: end,
@@ -103,8 +102,8 @@ impl Tokens {
 
     /// A `tokenizer.json` and its special tokens for an exported checkpoint, to be loaded as `PreTrainedTokenizerFast`. `None`
     /// unless transformers 4 and 5 would read the folder's own file differently.
-    pub fn common(dir: &Path) -> Result<Option<(String, Map<String, Json>)>> {
-        loading::common(dir)
+    pub fn portable_json(dir: &Path) -> Result<Option<(String, Map<String, Json>)>> {
+        loading::portable_json(dir)
     }
 
     /// Token ids of a text. `special` is `add_special_tokens`: it adds BOS and the like.
@@ -114,7 +113,7 @@ impl Tokens {
         rlhf_base::progress::advance();
         self.check_length(text)?;
         let encoding = self
-            .tokenizer
+            .backend
             .encode_fast(text, special)
             .map_err(|e| failure(format!("the tokenizer failed: {e}")))?;
         Ok(encoding.get_ids().to_vec())
@@ -122,10 +121,10 @@ impl Tokens {
 
     /// The text of token ids, without special tokens.
     pub fn decode(&self, ids: &[u32]) -> String {
-        self.tokenizer.decode(ids, true).unwrap_or_else(|_| {
+        self.backend.decode(ids, true).unwrap_or_else(|_| {
             // Falls back to the raw tokens if the decoder rejects the sequence.
             ids.iter()
-                .filter_map(|id| self.tokenizer.id_to_token(*id))
+                .filter_map(|id| self.backend.id_to_token(*id))
                 .collect()
         })
     }
@@ -142,12 +141,12 @@ impl Tokens {
 
     /// The text of an id, special tokens included.
     pub fn text_of(&self, id: u32) -> Option<String> {
-        self.tokenizer.id_to_token(id)
+        self.backend.id_to_token(id)
     }
 
     /// The texts of the special tokens, longest first.
     pub fn special(&self) -> Vec<String> {
-        let tokens = self.tokenizer.get_added_tokens_decoder();
+        let tokens = self.backend.get_added_tokens_decoder();
         let special = tokens.into_values().filter(|t| t.special);
         let mut texts: Vec<String> = special.map(|t| t.content).collect();
         texts.sort_by(|a, b| b.len().cmp(&a.len()).then(a.cmp(b)));
@@ -163,7 +162,7 @@ impl Tokens {
         }
     }
 
-    /// Applies the chat template. [`Tokens::chat`] tokenizes the result for [`Turn::Open`].
+    /// Applies the chat template. [`Tokenizer::chat`] tokenizes the result for [`Turn::Open`].
     ///
     /// D310 without a template.
     pub fn render(&self, chat: &Conversation, turn: Turn) -> Result<String> {
@@ -197,22 +196,22 @@ impl Tokens {
     }
 
     /// Whether every token of `writer` has the same id here. This tokenizer may have more.
-    pub fn reads_tokens_of(&self, writer: &Tokens) -> bool {
-        let own = self.tokenizer.get_vocab(true);
-        let theirs = writer.tokenizer.get_vocab(true);
+    pub fn reads_tokens_of(&self, writer: &Tokenizer) -> bool {
+        let own = self.backend.get_vocab(true);
+        let theirs = writer.backend.get_vocab(true);
         theirs.iter().all(|(token, id)| own.get(token) == Some(id))
     }
 
     /// The largest token id; ids need not be contiguous.
     pub fn last_id(&self) -> Option<u32> {
-        let own = (self.tokenizer.get_vocab_size(false) as u32).checked_sub(1);
-        let added = self.tokenizer.get_added_tokens_decoder();
+        let own = (self.backend.get_vocab_size(false) as u32).checked_sub(1);
+        let added = self.backend.get_added_tokens_decoder();
         own.max(added.into_keys().max())
     }
 
     /// The vocabulary size, including added tokens.
     pub fn vocab(&self) -> usize {
-        self.tokenizer.get_vocab_size(true)
+        self.backend.get_vocab_size(true)
     }
 }
 

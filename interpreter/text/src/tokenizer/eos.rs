@@ -1,6 +1,6 @@
 //! EOS tokens: the end of a plain response and of an assistant turn.
 
-use super::{Tokens, Turn};
+use super::{Tokenizer, Turn};
 use crate::{Conversation, Message};
 
 /// Sentinel content that occurs in no dataset and that no template changes.
@@ -8,7 +8,7 @@ pub(crate) const SENTINEL: &str = "qzjxmarkqzjx";
 
 /// The suffix of a response.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ending {
+pub struct EndToken {
     /// The suffix as text, ending with the EOS token.
     pub text: String,
     /// The id of the EOS token.
@@ -21,7 +21,7 @@ pub(crate) struct TurnFormat {
     /// Whitespace between the generation prompt and the content.
     pub gap: String,
     /// The suffix after the content.
-    pub end: Option<Ending>,
+    pub end: Option<EndToken>,
     /// Whether the template writes no end of turn, so that the next role's token serves as EOS, as in GLM.
     pub ends_by_role: bool,
 }
@@ -29,7 +29,7 @@ pub(crate) struct TurnFormat {
 impl TurnFormat {
     /// Probes the template. `stops` are the checkpoint's EOS ids: the first of them after the content ends a turn, else the last
     /// added token there, else the one that opens the next user message.
-    pub(crate) fn of(tokens: &Tokens, stops: &[u32]) -> TurnFormat {
+    pub(crate) fn of(tokens: &Tokenizer, stops: &[u32]) -> TurnFormat {
         let asked = Conversation::user("What is said?");
         let whole = asked.followed_by(&[Message::new("assistant", SENTINEL)]);
         let by_role = || tokens.opening_end(&whole, &Message::new("user", "And then?"), stops);
@@ -48,10 +48,10 @@ impl TurnFormat {
         };
         let known = stops.iter().filter_map(|id| found(*id)).min();
         let added = || {
-            let added = tokens.tokenizer.get_added_tokens_decoder();
+            let added = tokens.backend.get_added_tokens_decoder();
             added.into_keys().filter_map(found).max()
         };
-        let end = known.or_else(added).map(|(length, id)| Ending {
+        let end = known.or_else(added).map(|(length, id)| EndToken {
             text: after[..length].into(),
             id,
         });
@@ -64,14 +64,14 @@ impl TurnFormat {
     }
 }
 
-impl Tokens {
+impl Tokenizer {
     /// The token of `stops` with which the template opens the message `next` after an assistant turn.
     pub(crate) fn opening_end(
         &self,
         chat: &Conversation,
         next: &Message,
         stops: &[u32],
-    ) -> Option<Ending> {
+    ) -> Option<EndToken> {
         let answered = chat.with([
             Message::new("user", "What is said?"),
             Message::new("assistant", SENTINEL),
@@ -82,11 +82,11 @@ impl Tokens {
     }
 
     /// The token of `stops` that a text starts with, including the whitespace before it.
-    pub(crate) fn leading_end(&self, text: &str, stops: &[u32]) -> Option<Ending> {
+    pub(crate) fn leading_end(&self, text: &str, stops: &[u32]) -> Option<EndToken> {
         stops.iter().find_map(|&id| {
             let end = self.text_of(id).filter(|end| !end.is_empty())?;
             let rest = text.trim_start().strip_prefix(&end)?;
-            Some(Ending {
+            Some(EndToken {
                 text: text[..text.len() - rest.len()].into(),
                 id,
             })
@@ -99,19 +99,19 @@ impl Tokens {
         &self.eos
     }
 
-    /// The suffix of a chat response: the template's end of turn, else [`Tokens::end_of_text`].
-    pub fn end_of_turn(&self) -> Option<&Ending> {
+    /// The suffix of a chat response: the template's end of turn, else [`Tokenizer::end_of_text`].
+    pub fn end_of_turn(&self) -> Option<&EndToken> {
         self.turn_format.end.as_ref().or(self.end_of_text.as_ref())
     }
 
     /// The suffix of a plain-text response: the tokenizer's `eos_token`, else the checkpoint's first EOS id.
-    pub fn end_of_text(&self) -> Option<&Ending> {
+    pub fn end_of_text(&self) -> Option<&EndToken> {
         self.end_of_text.as_ref()
     }
 
     /// The template's end of turn if the checkpoint's config does not list it as EOS: other engines would not stop a model that was
     /// trained on chats.
-    pub fn unlisted_end(&self) -> Option<&Ending> {
+    pub fn unlisted_end(&self) -> Option<&EndToken> {
         let end = self.turn_format.end.as_ref()?;
         (!self.listed.contains(&end.id)).then_some(end)
     }

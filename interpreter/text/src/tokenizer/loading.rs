@@ -50,7 +50,7 @@ pub(super) fn read(dir: &Path) -> Result<TokenizerFiles> {
 /// A `tokenizer.json` that transformers 4 and 5 both read as the checkpoint is read here, given the class
 /// `PreTrainedTokenizerFast`. That class has no default special tokens, so they are returned too. `None` if both versions agree on
 /// the existing files.
-pub(super) fn common(dir: &Path) -> Result<Option<(String, Map<String, Json>)>> {
+pub(super) fn portable_json(dir: &Path) -> Result<Option<(String, Map<String, Json>)>> {
     let config = object(&dir.join("tokenizer_config.json"))?;
     let model = object(&dir.join("config.json"))?;
     let classes = [true, false].map(|four| Class::of(&config, &model, four));

@@ -6,9 +6,9 @@ use std::ops::Range;
 use rlhf_base::{Result, failure};
 use rlhf_lang::diag::Diagnostic;
 
-use super::ending::SENTINEL;
+use super::eos::SENTINEL;
 use super::template::Rendered;
-use super::{Answer, Tokens, Turn};
+use super::{EncodedExample, Tokenizer, Turn};
 use crate::{Conversation, Message, warning};
 
 /// A rendered conversation and the byte ranges that are trained on.
@@ -31,7 +31,7 @@ struct Dialogue {
 
 impl Dialogue {
     /// Renders the first `count` messages.
-    fn render_prefix(&self, tokens: &Tokens, count: usize, turn: Turn) -> Result<Cow<'_, str>> {
+    fn render_prefix(&self, tokens: &Tokenizer, count: usize, turn: Turn) -> Result<Cow<'_, str>> {
         if (count, turn) == (self.from, self.turn) {
             return Ok(self.prompt.as_str().into());
         }
@@ -43,13 +43,17 @@ impl Dialogue {
     }
 }
 
-impl Tokens {
+impl Tokenizer {
     /// Tokenizes `response` as the template renders it after `prompt`. Assistant tokens are those inside `{% generation %}` blocks;
     /// without such blocks, those from the generation prompt up to EOS.
     ///
     /// Some templates drop the reasoning of earlier turns. Then every turn is rendered as the model would generate it, and stays so
     /// in the context of later turns.
-    pub(super) fn turns(&self, prompt: &Conversation, response: &Conversation) -> Result<Answer> {
+    pub(super) fn turns(
+        &self,
+        prompt: &Conversation,
+        response: &Conversation,
+    ) -> Result<EncodedExample> {
         let Some(first) = response.messages.first() else {
             return Err(Box::new(no_answer(prompt)));
         };
@@ -66,7 +70,7 @@ impl Tokens {
         let mut before = self.render(&prompt, turn)?;
         let Rendered { text, generated } = self.render_marked(&dialogue, Turn::Closed)?;
         let from = prompt.messages.len();
-        let mut remarks = self.dropped_fields(&dialogue, from);
+        let mut warnings = self.dropped_fields(&dialogue, from);
         let dialogue = Dialogue {
             chat: dialogue,
             from,
@@ -79,14 +83,14 @@ impl Tokens {
                 .turn_prompt(&dialogue, from)?
                 .filter(|asked| before.len() > asked.len() && before.starts_with(asked));
             if let Some(asked) = shorter {
-                remarks.push(prompt_mismatch(&before[asked.len()..]));
+                warnings.push(prompt_mismatch(&before[asked.len()..]));
                 before = asked;
             }
         }
         let mut written = match self.render_whole(&dialogue, &before, generated)? {
             Some(written) => written,
             None => {
-                remarks.push(rewritten());
+                warnings.push(rewritten());
                 self.render_per_turn(&dialogue, &before)?
                     .ok_or_else(no_continuation)?
             }
@@ -103,12 +107,12 @@ impl Tokens {
             [one] => one.text().into(),
             _ => self.decode(&ids),
         };
-        Ok(Answer {
+        Ok(EncodedExample {
             prompt: self.encode(&before, false)?,
             assistant: offsets.iter().map(trained).collect(),
             response: ids,
             text,
-            remarks,
+            warnings,
         })
     }
 
@@ -163,7 +167,7 @@ impl Tokens {
                 if !there.is_some_and(|rest| rest.starts_with(&answer)) {
                     return Ok(None);
                 }
-                if message.is_learnt() {
+                if message.is_trained() {
                     found.push(asked.len()..asked.len() + answer.len());
                 }
             }
@@ -171,7 +175,7 @@ impl Tokens {
         };
         let trained = match generated.is_empty() {
             true => offsets()?,
-            false if answers(dialogue).all(|(_, message)| message.is_learnt()) => Some(generated),
+            false if answers(dialogue).all(|(_, message)| message.is_trained()) => Some(generated),
             false => offsets()?.map(|trained| {
                 let within = |mark: &Range<usize>| {
                     let overlaps = |l: &Range<usize>| l.start < mark.end && mark.start < l.end;
@@ -265,7 +269,7 @@ impl Tokens {
             if text.ends_with(&unused) {
                 text.truncate(text.len() - unused.len());
             }
-            if message.is_learnt() {
+            if message.is_trained() {
                 trained.push(text.len()..text.len() + answer.len());
             }
             text += &answer;

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use rlhf_lang::diag::Diagnostic;
 use serde_json::Value as Json;
 
-use super::{Tokens, Turn};
+use super::{Tokenizer, Turn};
 use crate::{Conversation, Message, warning};
 
 /// Fields of an assistant message.
@@ -21,7 +21,7 @@ const PARTS: [&str; 5] = [
 /// Cache from the fields that a message has to those that the template drops.
 pub(super) type DroppedFieldCache = Mutex<HashMap<Vec<&'static str>, Vec<&'static str>>>;
 
-impl Tokens {
+impl Tokenizer {
     /// D311 for each field that the template drops from the assistant messages from index `from` on, and for dropped tools. The
     /// template is probed once per set of fields.
     pub(super) fn dropped_fields(&self, whole: &Conversation, from: usize) -> Vec<Diagnostic> {
@@ -57,7 +57,7 @@ impl Tokens {
                 let others = others
                     .map(|(name, json)| (name.clone(), json.clone()))
                     .collect();
-                let bare = whole.clone().given(others);
+                let bare = whole.clone().with_variables(others);
                 let same =
                     self.render(&bare, Turn::Closed).ok() == self.render(whole, Turn::Closed).ok();
                 same.then_some("tools").into_iter().collect()

@@ -5,33 +5,33 @@ use std::ops::Range;
 use rlhf_base::{Result, failure};
 use rlhf_lang::diag::Diagnostic;
 
-use super::{Ending, Tokens, Turn};
+use super::{EndToken, Tokenizer, Turn};
 use crate::Conversation;
 
 /// A prompt or a response from the dataset.
 #[derive(Clone, Copy, Debug)]
-pub enum Said<'a> {
+pub enum TextOrChatRef<'a> {
     /// Plain text.
     Text(&'a str),
     /// Messages, rendered by the chat template.
     Chat(&'a Conversation),
 }
 
-impl<'a> From<&'a str> for Said<'a> {
-    fn from(text: &'a str) -> Said<'a> {
-        Said::Text(text)
+impl<'a> From<&'a str> for TextOrChatRef<'a> {
+    fn from(text: &'a str) -> TextOrChatRef<'a> {
+        TextOrChatRef::Text(text)
     }
 }
 
-impl<'a> From<&'a Conversation> for Said<'a> {
-    fn from(chat: &'a Conversation) -> Said<'a> {
-        Said::Chat(chat)
+impl<'a> From<&'a Conversation> for TextOrChatRef<'a> {
+    fn from(chat: &'a Conversation) -> TextOrChatRef<'a> {
+        TextOrChatRef::Chat(chat)
     }
 }
 
 /// A tokenized prompt with its response.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Answer {
+pub struct EncodedExample {
     /// The prompt's tokens, at least one.
     pub prompt: Vec<u32>,
     /// The response's tokens, including EOS; not truncated.
@@ -41,7 +41,7 @@ pub struct Answer {
     /// The response as text.
     pub text: String,
     /// Warnings about this example, without labels.
-    pub remarks: Vec<Diagnostic>,
+    pub warnings: Vec<Diagnostic>,
 }
 
 /// Token ids and their byte offsets in the text.
@@ -77,42 +77,51 @@ impl TextStart {
     }
 }
 
-impl Tokens {
+impl Tokenizer {
     /// Tokenizes a prompt; a chat ends with the generation prompt. Special tokens that the tokenizer appends are dropped, since the
     /// model continues there. Empty for an empty text if the tokenizer prepends nothing.
-    pub fn prompt(&self, prompt: Said) -> Result<Vec<u32>> {
+    pub fn prompt(&self, prompt: TextOrChatRef) -> Result<Vec<u32>> {
         match prompt {
-            Said::Text(text) => {
+            TextOrChatRef::Text(text) => {
                 Ok([&self.text_start.before[..], &self.encode(text, false)?].concat())
             }
-            Said::Chat(chat) => self.chat(chat),
+            TextOrChatRef::Chat(chat) => self.chat(chat),
         }
     }
 
-    /// Tokenizes a prompt as [`Tokens::prompt`] does, and the response as its continuation, without the prefix space that a
+    /// Tokenizes a prompt as [`Tokenizer::prompt`] does, and the response as its continuation, without the prefix space that a
     /// tokenizer may add to a text on its own.
     ///
     /// A text response gets the matching EOS token unless it ends with one. After an empty prompt, its first token becomes the
     /// prompt.
     ///
     /// Fails for messages that the template does not render after the prompt; D310 without a template.
-    pub fn answer(&self, prompt: Said, response: Said) -> Result<Answer> {
-        if let Said::Chat(chat) = prompt
+    pub fn encode_example(
+        &self,
+        prompt: TextOrChatRef,
+        response: TextOrChatRef,
+    ) -> Result<EncodedExample> {
+        if let TextOrChatRef::Chat(chat) = prompt
             && chat.sampled().is_some()
         {
-            let answer = self.answer(Said::Chat(&chat.with(chat.messages.clone())), response)?;
-            return Ok(Answer {
+            let answer = self.encode_example(
+                TextOrChatRef::Chat(&chat.with(chat.messages.clone())),
+                response,
+            )?;
+            return Ok(EncodedExample {
                 prompt: self.chat(chat)?,
                 ..answer
             });
         }
         let (before, text, ending, mut prompt_ids) = match (prompt, response) {
-            (Said::Chat(prompt), Said::Chat(response)) => return self.turns(prompt, response),
-            (Said::Text(_), Said::Chat(_)) => {
+            (TextOrChatRef::Chat(prompt), TextOrChatRef::Chat(response)) => {
+                return self.turns(prompt, response);
+            }
+            (TextOrChatRef::Text(_), TextOrChatRef::Chat(_)) => {
                 let message = "messages answer a chat, and this prompt is a text";
                 return Err(failure(message));
             }
-            (Said::Text(before), Said::Text(text)) => {
+            (TextOrChatRef::Text(before), TextOrChatRef::Text(text)) => {
                 let prompt_ids = self.prompt(prompt)?;
                 (
                     before.to_string(),
@@ -121,7 +130,7 @@ impl Tokens {
                     prompt_ids,
                 )
             }
-            (Said::Chat(prompt), Said::Text(text)) => {
+            (TextOrChatRef::Chat(prompt), TextOrChatRef::Text(text)) => {
                 let before = self.render(prompt, Turn::Open)?;
                 let text = format!("{}{text}", self.turn_format.gap);
                 let prompt_ids = self.encode(&before, false)?;
@@ -139,15 +148,15 @@ impl Tokens {
             ));
         }
         let said = match response {
-            Said::Text(text) => text,
-            Said::Chat(_) => "",
+            TextOrChatRef::Text(text) => text,
+            TextOrChatRef::Chat(_) => "",
         };
-        Ok(Answer {
+        Ok(EncodedExample {
             prompt: prompt_ids,
             assistant: vec![true; response_ids.len()],
             response: response_ids,
             text: said.into(),
-            remarks: vec![],
+            warnings: vec![],
         })
     }
 
@@ -156,7 +165,7 @@ impl Tokens {
         &self,
         before: &str,
         text: String,
-        ending: Option<&Ending>,
+        ending: Option<&EndToken>,
     ) -> Result<Vec<u32>> {
         let brought = text.trim_end();
         let ends = |id: &u32| {
@@ -166,7 +175,7 @@ impl Tokens {
         if self.eos().iter().any(ends) {
             return Ok(self.encode_after(before, brought)?.0);
         }
-        let Some(Ending { text: end, id }) = ending else {
+        let Some(EndToken { text: end, id }) = ending else {
             return Ok(self.encode_after(before, &text)?.0);
         };
         let ids = self.encode_after(before, &format!("{text}{end}"))?.0;
@@ -200,7 +209,7 @@ impl Tokens {
 
     /// The tokens of `text` after the tokens `first`, which end at byte `from`; `None` if it starts with others.
     fn rest(&self, first: &[u32], from: usize, text: &str) -> Result<Option<TokenSpans>> {
-        let encoding = self.tokenizer.encode(text, false);
+        let encoding = self.backend.encode(text, false);
         let encoding = encoding.map_err(|e| failure(format!("the tokenizer failed: {e}")))?;
         let Some(ids) = encoding.get_ids().strip_prefix(first) else {
             return Ok(None);

@@ -11,7 +11,7 @@ const MAX_PREFIX_BYTES: usize = 1 << 20;
 
 /// An error that stopped the reading of a file.
 #[derive(Clone, Debug)]
-pub struct Unreadable {
+pub struct ReadError {
     diagnostic: Box<Diagnostic>,
     excerpt: Option<Excerpt>,
 }
@@ -69,14 +69,14 @@ impl Excerpt {
     }
 }
 
-impl Unreadable {
+impl ReadError {
     /// D300 at the declaration.
     pub(crate) fn new(
         data: &Data,
         message: impl Into<String>,
         help: impl Into<String>,
-    ) -> Box<Unreadable> {
-        Unreadable::at(data, message, help, None)
+    ) -> Box<ReadError> {
+        ReadError::at(data, message, help, None)
     }
 
     /// D300 at a position in the file.
@@ -85,16 +85,16 @@ impl Unreadable {
         message: impl Into<String>,
         help: impl Into<String>,
         excerpt: Option<Excerpt>,
-    ) -> Box<Unreadable> {
+    ) -> Box<ReadError> {
         let d = Diagnostic::error("D300", data.path_span, message).help(help);
-        Box::new(Unreadable {
+        Box::new(ReadError {
             diagnostic: Box::new(d),
             excerpt,
         })
     }
 
     /// The diagnostic, pointing at the program, with the file's line in the help text.
-    pub fn told(self) -> Box<Diagnostic> {
+    pub fn into_diagnostic(self) -> Box<Diagnostic> {
         let mut d = self.diagnostic;
         if let Some(excerpt) = self.excerpt {
             let help = d.help.take().unwrap_or_default();
@@ -105,14 +105,14 @@ impl Unreadable {
 
     /// The diagnostic, pointing into the data file, whose start is added to `sources`; at the program if the line is too far down
     /// to show.
-    pub fn drawn(self, data: &Data, sources: &mut Sources) -> Box<Diagnostic> {
+    pub fn with_excerpt(self, data: &Data, sources: &mut Sources) -> Box<Diagnostic> {
         let Some(Excerpt {
             before: Some(before),
             line,
             at,
         }) = &self.excerpt
         else {
-            return self.told();
+            return self.into_diagnostic();
         };
         let width = line[*at..].chars().next().map_or(0, char::len_utf8);
         let lo = before.len() + at;

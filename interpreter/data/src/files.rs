@@ -11,7 +11,7 @@ use crate::huggingface::dataset_files;
 
 /// One file of a dataset.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Part {
+pub struct DataFile {
     /// The declaration with this file's format, and its path as messages show it.
     pub data: Data,
     /// The path on disk.
@@ -28,7 +28,7 @@ const MAX_CARD_BYTES: u64 = 16 << 20;
 /// program's folder, then the working directory.
 ///
 /// D300 if the path does not exist or is of the wrong kind.
-pub fn parts(data: &Data, folder: &Path) -> Result<Vec<Part>> {
+pub fn data_files(data: &Data, folder: &Path) -> Result<Vec<DataFile>> {
     if data.format != DataFormat::Hf {
         let path = match data.format {
             // `range` generates its rows, so its file is empty.
@@ -36,7 +36,7 @@ pub fn parts(data: &Data, folder: &Path) -> Result<Vec<Part>> {
             _ => locate(data, folder)?,
         };
         let data = data.clone();
-        return Ok(vec![Part { data, path }]);
+        return Ok(vec![DataFile { data, path }]);
     }
     let Some(root) = files::find(folder, &data.path) else {
         let message = format!("there is no directory `{}`", data.path);
@@ -58,7 +58,7 @@ pub fn parts(data: &Data, folder: &Path) -> Result<Vec<Part>> {
         .collect())
 }
 
-fn of_directory(data: &Data, root: &Path, name: &str) -> Part {
+fn of_directory(data: &Data, root: &Path, name: &str) -> DataFile {
     let path = root.join(name);
     let format = match dataset_files::format(name) {
         // On the Hub, a `.json` file may be JSON or JSON Lines.
@@ -66,7 +66,7 @@ fn of_directory(data: &Data, root: &Path, name: &str) -> Part {
         other => other,
     };
     let shown = Path::new(&data.path).join(name);
-    Part {
+    DataFile {
         data: Data {
             format,
             path: shown.display().to_string(),
