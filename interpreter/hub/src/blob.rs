@@ -1,7 +1,7 @@
 //! Resumable download of one file into the cache. The blob appears only when it is complete and verified.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{ErrorKind, Read, Seek, Write};
+use std::io::{BufReader, ErrorKind, Read, Seek, Write};
 use std::path::Path;
 use std::time::Duration;
 
@@ -116,24 +116,11 @@ struct PartialFile {
 impl PartialFile {
     fn open(path: &Path, bar: &dyn Progress) -> std::io::Result<PartialFile> {
         let mut options = OpenOptions::new();
-        let file = options.read(true).append(true).create(true).open(path)?;
-        let mut part = PartialFile {
-            file,
-            length: 0,
-            hash: Sha256::new(),
-        };
-        let mut buffer = vec![0; 1 << 18];
-        loop {
-            match part.file.read(&mut buffer)? {
-                0 => break,
-                n => {
-                    part.hash.update(&buffer[..n]);
-                    part.length += n as u64;
-                }
-            }
-        }
-        bar.skip(part.length);
-        Ok(part)
+        let mut file = options.read(true).append(true).create(true).open(path)?;
+        let mut hash = Sha256::new();
+        let length = std::io::copy(&mut BufReader::with_capacity(1 << 18, &mut file), &mut hash)?;
+        bar.skip(length);
+        Ok(PartialFile { file, length, hash })
     }
 
     fn empty(&mut self, bar: &dyn Progress) -> std::io::Result<()> {

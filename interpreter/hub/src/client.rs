@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use ureq::{Agent, AgentBuilder, Response};
-use url::{Origin, Url};
+use url::Url;
 
 use super::error::HubError;
 use super::progress::Observer;
@@ -128,13 +128,10 @@ impl<'s> Client<'s> {
 
     fn once(&self, kind: RequestKind, url: &Url) -> Result<Response, HubError> {
         let proxy = Proxy::of(url);
-        let limit = match kind {
-            RequestKind::Head | RequestKind::Text => self.settings.etag_timeout,
-            RequestKind::From(_) => self.settings.download_timeout,
-        };
-        let method = match kind {
-            RequestKind::Head => "HEAD",
-            RequestKind::Text | RequestKind::From(_) => "GET",
+        let (method, limit) = match kind {
+            RequestKind::Head => ("HEAD", self.settings.etag_timeout),
+            RequestKind::Text => ("GET", self.settings.etag_timeout),
+            RequestKind::From(_) => ("GET", self.settings.download_timeout),
         };
         let agent = self.agent(proxy.as_ref(), limit)?;
         // A compressed response would hide the file's size.
@@ -154,22 +151,17 @@ impl<'s> Client<'s> {
                 HubError::from_status(&answer, url, self.settings, self.name)
             }
             ureq::Error::Transport(error) => {
-                let failure = HubError::from_transport(&error, url, proxy.as_ref());
-                let is_retryable = failure.is_retryable && self.has_connected.get();
-                HubError {
-                    is_retryable,
-                    ..failure
-                }
+                let mut failure = HubError::from_transport(&error, url, proxy.as_ref());
+                failure.is_retryable &= self.has_connected.get();
+                failure
             }
         })
     }
 
     /// Whether a URL belongs to the hub, which alone gets the token.
     fn is_hub(&self, url: &Url) -> bool {
-        let own = Url::parse(&self.settings.endpoint).map(|hub| hub.origin());
-        let public = Url::parse("https://huggingface.co").map(|hub| hub.origin());
-        let is = |origin: Result<Origin, _>| origin.is_ok_and(|origin| origin == url.origin());
-        is(own) || is(public)
+        let is = |hub: &str| Url::parse(hub).is_ok_and(|hub| hub.origin() == url.origin());
+        is(&self.settings.endpoint) || is("https://huggingface.co")
     }
 
     fn agent(&self, proxy: Option<&Proxy>, limit: Duration) -> Result<Agent, HubError> {

@@ -43,10 +43,8 @@ pub fn dataset(
     let remote = match (Remote::open(&settings, &name, observer), usable) {
         (Ok(remote), _) => remote,
         (Err(failure), Some(there)) => {
-            let there = there.clone();
-            return Ok(remote::fall_back(
-                there, &failure, &settings, &name, observer,
-            ));
+            remote::report_fallback(&failure, &settings, &name, observer);
+            return Ok(there.folder.clone());
         }
         (Err(failure), None) => {
             // A missing split can be reported from the cached file list.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use rlhf_checkpoint::files;
+use rlhf_lang::graph::{Init, Model};
 
 /// Description of the weight files that a rank reads.
 const WEIGHTS: &str =
@@ -18,6 +19,16 @@ pub enum Parts {
     Shape,
     /// Configuration alone, for planning. A tokenizer is downloaded too if there is one, to count prompt tokens.
     Config,
+}
+
+impl Parts {
+    /// Returns the parts that a run reads of a model's checkpoint.
+    pub fn of(model: &Model) -> Parts {
+        match model.init {
+            Init::Checkpoint => Parts::All,
+            Init::Random => Parts::Shape,
+        }
+    }
 }
 
 /// Describes the required parts that are missing.
@@ -53,9 +64,8 @@ pub fn advice(dir: &Path) -> String {
     if let Some(model) = inside.iter().find(|d| missing(d, Parts::All).is_empty()) {
         return format!("there is one inside: `{}`", model.display());
     }
-    let names = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let names = names.map(|e| e.file_name().to_string_lossy().into_owned());
-    let names: Vec<String> = names.collect();
+    let names = inside.iter().filter_map(|path| path.file_name());
+    let names: Vec<String> = names.map(|name| name.to_string_lossy().into()).collect();
     let text = ["config.json", "tokenizer.json"];
     let weights = missing(dir, Parts::All)
         .into_iter()

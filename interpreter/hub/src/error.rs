@@ -63,9 +63,7 @@ impl HubError {
         url.set_query(None);
         let header = |name: &str| answer.header(name).map(plain).unwrap_or_default();
         let (code, text) = (header("X-Error-Code"), header("X-Error-Message"));
-        let Settings {
-            endpoint, token, ..
-        } = settings;
+        let (endpoint, token) = (&settings.endpoint, &settings.token);
         let (noun, page) = (name.noun(), format!("{endpoint}/{}", name.page()));
         let log_in = "log in with `hf auth login`, or set HF_TOKEN";
         let code = match (&*code, status) {

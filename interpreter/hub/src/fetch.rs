@@ -35,11 +35,7 @@ pub fn resolve(
     let there = cached_snapshot(settings, name);
     let has_parts = |there: &Snapshot| directory::missing(&there.folder, parts).is_empty();
     let is_done = |there: &&Snapshot| {
-        let is_listed = || {
-            there
-                .files()
-                .is_some_and(|files| lacking(&files, parts).is_none())
-        };
+        let is_listed = || there.files().is_some_and(|f| lacking(&f, parts).is_none());
         is_refused(&there.folder)
             || is_whole(there) && (has_parts(there) || weights == Weights::Skip && is_listed())
     };
@@ -50,11 +46,12 @@ pub fn resolve(
         Remote::open(settings, name, observer),
         there.filter(has_parts),
     ) {
-        (Ok(remote), _) => fetch(remote, parts, weights),
+        (Ok(remote), _) => fetch(remote, &name.id, parts, weights),
         // The cached files suffice. The fallback is reported later, when the weights are requested.
         (Err(_), Some(there)) if weights == Weights::Skip => Ok(there.folder),
         (Err(failure), Some(there)) => {
-            Ok(remote::fall_back(there, &failure, settings, name, observer))
+            remote::report_fallback(&failure, settings, name, observer);
+            Ok(there.folder)
         }
         (Err(failure), None) => Err(failure),
     }
@@ -63,17 +60,12 @@ pub fn resolve(
 /// Returns the first required file that a repository's list lacks.
 fn lacking(files: &[String], parts: Parts) -> Option<&'static str> {
     let has = |file: &str| files.iter().any(|f| f == file);
-    let needs = [
-        (CONFIG, !has(CONFIG)),
-        (
-            "tokenizer.json",
-            parts != Parts::Config && !has("tokenizer.json"),
-        ),
-        (WEIGHTS, parts == Parts::All && !has(WEIGHTS) && !has(INDEX)),
-    ];
-    needs
-        .into_iter()
-        .find_map(|(file, is_lacking)| is_lacking.then_some(file))
+    match parts {
+        _ if !has(CONFIG) => Some(CONFIG),
+        Parts::All | Parts::Shape if !has("tokenizer.json") => Some("tokenizer.json"),
+        Parts::All if !has(WEIGHTS) && !has(INDEX) => Some(WEIGHTS),
+        _ => None,
+    }
 }
 
 /// Whether all configuration and tokenizer files are cached: the chat template or the end-of-turn token may be in any of them.
@@ -92,15 +84,15 @@ fn texts(files: &[String]) -> Vec<&str> {
 }
 
 /// Downloads a checkpoint's missing files, and returns its directory.
-fn fetch(remote: Remote, parts: Parts, weights: Weights) -> Result<PathBuf, HubError> {
+fn fetch(remote: Remote, id: &str, parts: Parts, weights: Weights) -> Result<PathBuf, HubError> {
     let has = |file: &str| remote.files.iter().any(|f| f == file);
     let lacks = |what: &str| HubError {
         lacks_files: true,
-        ..HubError::permanent(format!("the hub has no {what} of it")).help(other(&remote))
+        ..HubError::permanent(format!("the hub has no {what} of it")).help(other(id, &remote.files))
     };
     if has(CONFIG) {
         remote.text(CONFIG)?;
-        if is_refused(remote.folder()) {
+        if is_refused(&remote.snapshot.folder) {
             return remote.keep();
         }
     }
@@ -129,14 +121,13 @@ fn fetch(remote: Remote, parts: Parts, weights: Weights) -> Result<PathBuf, HubE
 }
 
 /// Returns the help line for a repository in an unsupported format.
-fn other(remote: &Remote) -> String {
-    let id = remote.id();
-    if remote.files.iter().any(|file| file == ADAPTER_CONFIG) {
+fn other(id: &str, files: &[String]) -> String {
+    if files.iter().any(|file| file == ADAPTER_CONFIG) {
         format!(
             "it is an adapter: `hf download {id} --local-dir mine`, then `mine` can stand for it"
         )
     } else {
-        directory::other(&remote.files, &format!("\"{id}\""))
+        directory::other(files, &format!("\"{id}\""))
     }
 }
 

@@ -131,9 +131,7 @@ fn cached_snapshot(settings: &Settings, name: &RepoId) -> Option<Snapshot> {
 fn rebuilt() -> Option<PathBuf> {
     let root = PathBuf::from(std::env::var_os("RLHF_ROOT")?);
     let path = root.join(".cache/models/SmolLM2-135M-Instruct");
-    directory::missing(&path, Parts::All)
-        .is_empty()
-        .then_some(path)
+    has_parts(&path, Parts::All).then_some(path)
 }
 
 /// Whether a directory has these parts of a checkpoint.
@@ -202,11 +200,9 @@ fn resolve_base(
     let unusable = |why: Error| {
         let shown = path.display();
         let message = format!("the adapter `{shown}` cannot be used: {}", why.message);
-        let d = Diagnostic::error("", span, message);
-        Box::new(match why.help {
-            Some(help) => d.help(help),
-            None => d,
-        })
+        let mut d = Diagnostic::error("", span, message);
+        d.help = why.help;
+        Box::new(d)
     };
     let base = adapter::base(path).map_err(unusable)?;
     if adapter(&base, folder).is_some() {

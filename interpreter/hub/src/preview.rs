@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Graph, Init};
+use rlhf_lang::graph::Graph;
 use rlhf_lang::source::Span;
 
 use super::fetch::Weights;
@@ -41,10 +41,7 @@ impl HubModel {
             };
             let base = adapter(checkpoint, folder).and_then(|dir| adapter::base(&dir).ok());
             let id = base.unwrap_or_else(|| checkpoint.into());
-            let parts = match model.init {
-                Init::Checkpoint => Parts::All,
-                Init::Random => Parts::Shape,
-            };
+            let parts = Parts::of(model);
             match found.iter_mut().find(|known| known.id == id) {
                 Some(known) if parts == Parts::All => known.parts = parts,
                 None if is_id(&id, folder) => found.push(HubModel { id, span, parts }),

@@ -42,19 +42,11 @@ impl Proxy {
             let what = format!("{} names no proxy that can be used", self.variable);
             HubError::permanent(what).help("it is `http://host:port`, `http://name:password@host:port` or `socks5://host:port`")
         };
-        let (scheme, rest) = self
-            .address
-            .split_once("://")
-            .unwrap_or(("http", &self.address));
-        let rest = rest.trim_end_matches('/');
+        let (scheme, user, host) = self.parts();
         let scheme = match scheme {
             // ureq's SOCKS5 always resolves host names at the proxy.
             "socks5h" => "socks5",
             other => other,
-        };
-        let (user, host) = match rest.rsplit_once('@') {
-            Some((user, host)) => (Some(user), host),
-            None => (None, rest),
         };
         let user = user.map(|user| {
             let user = percent_decode_str(user).decode_utf8_lossy();
@@ -70,12 +62,15 @@ impl Proxy {
 
     /// Returns host and port, without credentials.
     pub fn host(&self) -> &str {
-        let rest = self
-            .address
-            .split_once("://")
-            .map_or(&*self.address, |(_, rest)| rest);
-        let rest = rest.rsplit_once('@').map_or(rest, |(_, host)| host);
-        rest.trim_end_matches('/')
+        self.parts().2
+    }
+
+    /// Splits the URL into scheme, credentials, and host with port.
+    fn parts(&self) -> (&str, Option<&str>, &str) {
+        let address = &*self.address;
+        let (scheme, rest) = address.split_once("://").unwrap_or(("http", address));
+        let (user, host) = rest.rsplit_once('@').unzip();
+        (scheme, user, host.unwrap_or(rest).trim_end_matches('/'))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::io::{BufReader, Read};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use rlhf_lang::display::number;
 use serde::Deserialize;
@@ -20,7 +20,8 @@ pub struct Remote<'s> {
     client: Client<'s>,
     repo: CachedRepo,
     commit: String,
-    snapshot: Snapshot,
+    /// The commit's place in the cache.
+    pub snapshot: Snapshot,
     /// Paths of all files in the revision.
     pub files: Vec<String>,
     /// File sizes in bytes; some mirrors omit them.
@@ -93,16 +94,6 @@ impl<'s> Remote<'s> {
         })
     }
 
-    /// Returns the repository id.
-    pub fn id(&self) -> &str {
-        &self.client.name.id
-    }
-
-    /// Returns the snapshot's folder in the cache.
-    pub fn folder(&self) -> &Path {
-        &self.snapshot.folder
-    }
-
     /// Downloads a small file into the cache and returns its text.
     pub fn text(&self, file: &str) -> Result<String, HubError> {
         self.fetch_file(file, &())?;
@@ -162,10 +153,8 @@ impl<'s> Remote<'s> {
         let url = self.client.address(&parts)?;
         let answer = self.client.send(RequestKind::Head, &url)?;
         let metadata = FileMetadata::of(&answer).ok_or_else(|| {
-            let what = format!(
-                "{} gives no ETag, as a hub does",
-                self.client.settings.endpoint
-            );
+            let endpoint = &self.client.settings.endpoint;
+            let what = format!("{endpoint} gives no ETag, as a hub does");
             HubError::permanent(what).help("HF_ENDPOINT names the hub or a mirror of it")
         })?;
         let (name, size) = (&self.client.name.id, metadata.size);
@@ -189,18 +178,11 @@ impl<'s> Remote<'s> {
     }
 }
 
-/// Falls back to the cached snapshot after the file list could not be fetched.
-pub fn fall_back(
-    there: Snapshot,
-    failure: &HubError,
-    settings: &Settings,
-    name: &RepoId,
-    observer: &dyn Observer,
-) -> PathBuf {
+/// Reports that the cached snapshot is used, since the file list could not be fetched.
+pub fn report_fallback(error: &HubError, settings: &Settings, name: &RepoId, to: &dyn Observer) {
     // A user who set offline mode needs no message.
     if settings.offline.is_none() {
-        let (what, id) = (&failure.what, &name.id);
-        observer.message(&format!("{what}: {id} is used as it is in the cache"));
+        let (what, id) = (&error.what, &name.id);
+        to.message(&format!("{what}: {id} is used as it is in the cache"));
     }
-    there.folder
 }

@@ -88,9 +88,10 @@ fn is_true(name: &str, variables: Variables) -> bool {
 }
 
 fn seconds(name: &str, variables: Variables) -> Duration {
-    let text = variables(name).and_then(|v| v.trim().parse().ok());
-    let text = text.filter(|seconds| *seconds > 0);
-    text.map_or(LIMIT, Duration::from_secs)
+    let seconds = variables(name).and_then(|v| v.trim().parse().ok());
+    seconds
+        .filter(|n| *n > 0)
+        .map_or(LIMIT, Duration::from_secs)
 }
 
 /// Reads the token from a variable, or else from the file of `hf auth login`.
@@ -121,9 +122,7 @@ fn expanded(text: &str, variables: Variables) -> PathBuf {
         }
         _ => text.to_string(),
     };
-    let Ok(names) = Regex::new(r"\$(?:\{([^}]*)\}|([A-Za-z0-9_]+))") else {
-        return text.into();
-    };
+    let names = Regex::new(r"\$(?:\{([^}]*)\}|([A-Za-z0-9_]+))").expect("a constant parses");
     let value = |found: &Captures| {
         let name = found.get(1).or_else(|| found.get(2));
         let value = name.and_then(|name| variables(name.as_str()));

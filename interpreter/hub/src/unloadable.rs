@@ -40,11 +40,9 @@ pub fn is_refused(dir: &Path) -> bool {
 
 /// Converts a checkpoint's read error to a diagnostic.
 pub fn diagnostic(error: Error, span: Span) -> Diagnostic {
-    let d = Diagnostic::error(CODE, span, error.message);
-    match error.help {
-        Some(help) => d.help(help),
-        None => d,
-    }
+    let mut d = Diagnostic::error(CODE, span, error.message);
+    d.help = error.help;
+    d
 }
 
 /// Returns the configuration's load error with its JSON, which is null if it does not parse.
