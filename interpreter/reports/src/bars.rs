@@ -115,28 +115,23 @@ impl Piece {
         let part = self.to - self.from;
         let named = first_fitting(part, self.name.chars().count());
         let short = first_fitting(part, self.short.chars().count());
-        let name = if named < PLOT_WIDTHS.len() {
-            format!(
-                "<text class=\"on{}\" x=\"7\" y=\"20\">{}</text>",
-                ["", " from1", " from2"][named],
-                escaped(&self.name)
-            )
-        } else {
-            String::new()
-        };
-        let instead = if short < named {
-            format!(
+        let from = ["", " from1", " from2"];
+        let mut labels = String::new();
+        if let Some(from) = from.get(named) {
+            let name = escaped(&self.name);
+            labels += &format!("<text class=\"on{from}\" x=\"7\" y=\"20\">{name}</text>");
+        }
+        if short < named {
+            labels += &format!(
                 "<text class=\"on{}{}\" x=\"50%\" y=\"20\" text-anchor=\"middle\">{}</text>",
-                ["", " from1", " from2"][short],
+                from[short],
                 ["", " to1", " to2", ""][named],
                 escaped(&self.short)
-            )
-        } else {
-            String::new()
-        };
+            );
+        }
         format!(
             "<svg x=\"{}\" y=\"{y}\" width=\"{}\" height=\"{BAR}\"><title>{}</title>\
-             <rect class=\"piece {}\" width=\"100%\" height=\"100%\" rx=\"3\"/>{name}{instead}</svg>\n",
+             <rect class=\"piece {}\" width=\"100%\" height=\"100%\" rx=\"3\"/>{labels}</svg>\n",
             percentage(self.from),
             percentage(part),
             escaped(&self.title),

@@ -5,7 +5,7 @@ use rlhf_lang::display::number::{duration, percent, range};
 use rlhf_plan::estimate::forecast::Activity;
 
 use crate::document;
-use crate::iteration::{Block, Iteration};
+use crate::iteration::Iteration;
 use crate::timeline::class;
 
 /// A column: its header, its CSS class, and its cell for a call.
@@ -85,7 +85,6 @@ struct CallTotals<'a> {
 impl<'a> CallTotals<'a> {
     fn of(iteration: &'a Iteration, name: &'a str) -> CallTotals<'a> {
         let blocks = || iteration.blocks.iter().filter(|b| b.name == name);
-        let seconds = |b: &Block| b.end - b.start;
         CallTotals {
             name,
             kind: blocks().next().and_then(|b| b.kind),
@@ -94,8 +93,8 @@ impl<'a> CallTotals<'a> {
                 blocks().map(|b| b.first).min().unwrap_or(0),
                 blocks().map(|b| b.first + b.count).max().unwrap_or(1),
             ),
-            seconds: blocks().map(seconds).sum(),
-            work: blocks().map(|b| seconds(b) * b.count as f64).sum(),
+            seconds: iteration.seconds_of(name),
+            work: blocks().map(|b| (b.end - b.start) * b.count as f64).sum(),
         }
     }
 

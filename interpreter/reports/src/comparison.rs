@@ -1,14 +1,13 @@
 //! The page that compares runs.
 
-use std::collections::BTreeSet;
-
 use rlhf_lang::display::markup::escaped;
 use rlhf_lang::display::number::duration;
 
 use crate::curve;
 use crate::document::{self, section};
+use crate::iteration::distinct;
 use crate::metrics::{Series, series};
-use crate::run::Run;
+use crate::run::{Run, iterations};
 use crate::summary::Summary;
 
 /// CSS classes that colour runs; further runs reuse them.
@@ -46,17 +45,8 @@ struct Metrics(Vec<(Vec<Series>, Vec<Series>)>);
 impl Metrics {
     /// The names of the metrics that lead in any run, and of the others.
     fn names(&self) -> (Vec<&str>, Vec<&str>) {
-        let leading = distinct(
-            self.0
-                .iter()
-                .flat_map(|run| &run.0)
-                .map(|s| s.name.as_str()),
-        );
-        let others = self
-            .0
-            .iter()
-            .flat_map(|run| &run.1)
-            .map(|s| s.name.as_str());
+        let leading = distinct(self.0.iter().flat_map(|run| &run.0).map(|s| &*s.name));
+        let others = self.0.iter().flat_map(|run| &run.1).map(|s| &*s.name);
         let others = distinct(others.filter(|name| !leading.contains(name)));
         (leading, others)
     }
@@ -70,11 +60,8 @@ impl Metrics {
 }
 
 fn differences(runs: &[Run]) -> String {
-    let names = distinct(
-        runs.iter()
-            .flat_map(|run| &run.settings)
-            .map(|(name, _)| name.as_str()),
-    );
+    let settings = runs.iter().flat_map(|run| &run.settings);
+    let names = distinct(settings.map(|(name, _)| name.as_str()));
     let rows = names.into_iter().map(|name| {
         let value = |run: &Run| Some(run.settings.iter().find(|(n, _)| n == name)?.1.clone());
         row(name, runs.iter().map(value))
@@ -94,12 +81,7 @@ fn differences(runs: &[Run]) -> String {
 }
 
 fn curves(runs: &[Run], metrics: &Metrics) -> String {
-    let iterations = || {
-        runs.iter()
-            .flat_map(|run| run.steps.iter().chain(&run.evals))
-            .map(|r| r.iteration)
-    };
-    let (Some(first), Some(last)) = (iterations().min(), iterations().max()) else {
+    let Some(iterations) = iterations(runs) else {
         return String::new();
     };
     let figures = |class: &str, names: Vec<&str>, left: f64| {
@@ -108,7 +90,7 @@ fn curves(runs: &[Run], metrics: &Metrics) -> String {
             let there: Vec<_> = coloured
                 .filter_map(|(colour, series)| Some((colour, series?)))
                 .collect();
-            curve::overlaid(name, &there, (first as f64, last as f64), left)
+            curve::overlaid(name, &there, iterations, left)
         });
         format!(
             "<div class=\"{class}\">\n{}</div>\n",
@@ -129,31 +111,12 @@ fn curves(runs: &[Run], metrics: &Metrics) -> String {
 }
 
 fn results(runs: &[Run], metrics: &Metrics) -> String {
-    let time = |run: &Run| {
-        Some(duration(
-            run.steps
-                .iter()
-                .chain(&run.evals)
-                .map(|r| r.total_seconds)
-                .sum(),
-        ))
-    };
-    let mut rows = vec![
-        row(
-            "iterations",
-            runs.iter().map(|run| Some(run.steps.len().to_string())),
-        ),
-        row("time", runs.iter().map(time)),
-    ];
+    let count = runs.iter().map(|run| Some(run.steps.len().to_string()));
+    let time = runs.iter().map(|run| Some(duration(run.seconds())));
+    let mut rows = vec![row("iterations", count), row("time", time)];
     let (leading, others) = metrics.names();
-    let changes = |name| {
-        row(
-            name,
-            metrics
-                .named(name)
-                .map(|series| Some(series?.summary().to_string())),
-        )
-    };
+    let summary = |series: Option<&Series>| Some(series?.summary().to_string());
+    let changes = |name| row(name, metrics.named(name).map(summary));
     rows.extend(leading.into_iter().chain(others).map(changes));
     section("Results", Summary::RULE, &table(runs, &rows))
 }
@@ -181,11 +144,6 @@ fn labels(runs: &[Run]) -> impl Iterator<Item = String> {
 
 fn colours() -> impl Iterator<Item = &'static str> {
     COLOURS.into_iter().cycle()
-}
-
-fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
-    let mut seen = BTreeSet::new();
-    names.filter(|name| seen.insert(*name)).collect()
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ pub fn panel(
     };
     format!(
         "{}<g transform=\"translate({:.1} {:.1})\">{}</g>",
-        axes(plot.values, plot.width, iterations, left),
+        axes(&plot, left),
         width * left / 100.0,
         height * TOP / 100.0,
         plot.curves(series, &[])
@@ -156,19 +156,15 @@ impl Plot {
              <svg role=\"img\" aria-label=\"{name}\">{}\
              <svg x=\"{left}%\" y=\"{TOP}%\" width=\"{}%\" height=\"{HEIGHT}%\" viewBox=\"0 0 1000 1000\" preserveAspectRatio=\"none\">\
              {content}</svg></svg></figure>\n",
-            axes(self.values, self.width, self.iterations, left),
+            axes(self, left),
             WHOLE - left,
             name = escaped(name),
         )
     }
 }
 
-fn axes(
-    (low, high): (f64, f64),
-    (start, end): (f64, f64),
-    (first, last): (f64, f64),
-    left: f64,
-) -> String {
+fn axes(plot: &Plot, left: f64) -> String {
+    let ((low, high), (start, end), (first, last)) = (plot.values, plot.width, plot.iterations);
     let values = scale::ticks(low, high).into_iter().map(|(tick, text)| {
         let y = TOP + (high - tick) / (high - low) * HEIGHT;
         format!(

@@ -42,6 +42,18 @@ pub struct Group {
     pub count: usize,
 }
 
+impl Block {
+    /// Whether it transfers weights.
+    pub fn is_move(&self) -> bool {
+        self.kind == Some(Activity::Move)
+    }
+
+    /// Whether it runs on any of `count` devices from `first` on.
+    pub fn touches(&self, first: usize, count: usize) -> bool {
+        self.first < first + count && first < self.first + self.count
+    }
+}
+
 impl Iteration {
     /// An iteration that takes `seconds`, or as long as its blocks do. Blocks without a time or a device are left out: a
     /// forecast may come from a file.
@@ -80,17 +92,18 @@ impl Iteration {
 
     /// Distinct names by start time. A call's index here is its number in every drawing.
     pub fn names(&self) -> Vec<&str> {
-        let mut seen = BTreeSet::new();
-        let names = self.blocks.iter().map(|b| b.name.as_str());
-        names.filter(|name| seen.insert(*name)).collect()
+        distinct(self.blocks.iter().map(|b| b.name.as_str()))
+    }
+
+    /// Total duration of the blocks of one name.
+    pub fn seconds_of(&self, name: &str) -> f64 {
+        let blocks = self.blocks.iter().filter(|b| b.name == name);
+        blocks.map(|b| b.end - b.start).sum()
     }
 
     /// Groups devices by their calls. Weight transfers split no group: they are short, and each involves other devices.
     pub fn groups(&self) -> Vec<Group> {
-        let calls = self
-            .blocks
-            .iter()
-            .filter(|b| b.kind != Some(Activity::Move));
+        let calls = self.blocks.iter().filter(|b| !b.is_move());
         let bounds: BTreeSet<usize> = calls
             .flat_map(|b| [b.first, b.first + b.count])
             .chain([0])
@@ -109,14 +122,9 @@ impl Iteration {
 
     /// The blocks of a group; transfers first, so that calls are drawn over them.
     pub fn blocks_of(&self, group: Group) -> Vec<&Block> {
-        let touches =
-            |b: &&Block| b.first < group.first + group.count && group.first < b.first + b.count;
-        let (mut blocks, calls): (Vec<&Block>, Vec<&Block>) = self
-            .blocks
-            .iter()
-            .filter(touches)
-            .partition(|b| b.kind == Some(Activity::Move));
-        blocks.extend(calls);
+        let touches = |b: &&Block| b.touches(group.first, group.count);
+        let mut blocks: Vec<&Block> = self.blocks.iter().filter(touches).collect();
+        blocks.sort_by_key(|b| !b.is_move());
         blocks
     }
 
@@ -137,6 +145,12 @@ impl Iteration {
         let busy: f64 = groups.map(|g| self.busy(g) * g.count as f64).sum();
         busy / self.devices as f64
     }
+}
+
+/// Drops repeated names, and keeps the order.
+pub fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+    let mut seen = BTreeSet::new();
+    names.filter(|name| seen.insert(*name)).collect()
 }
 
 impl From<&Forecast> for Iteration {

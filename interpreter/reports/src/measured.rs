@@ -3,8 +3,6 @@
 //! A run logs the duration of every call, not its start. Starts are derived from the forecast: a call's devices, and the calls
 //! before it.
 
-use std::collections::BTreeMap;
-
 use rlhf_plan::estimate::forecast::Activity;
 use rlhf_plan::job::Report;
 
@@ -67,26 +65,18 @@ pub fn median_iteration(run: &Run) -> Option<MedianIteration> {
 /// The calls of a forecast with measured durations. Each waits for its devices and for all calls that were forecast to end
 /// before its start: its inputs are among them.
 fn after(expected: &Iteration, measured: &Report) -> Vec<Block> {
-    let calls = &expected.blocks;
-    let mut whole: BTreeMap<&str, f64> = BTreeMap::new();
-    for call in calls {
-        *whole.entry(&call.name).or_default() += call.end - call.start;
-    }
     let mut placed: Vec<(&Block, Block)> = vec![];
-    for call in calls {
+    for call in &expected.blocks {
         let Some(seconds) = measured.seconds.get(&call.name) else {
             continue;
         };
         // A call that is expected several times has one measured sum.
-        let part = match whole[call.name.as_str()] {
+        let part = match expected.seconds_of(&call.name) {
             whole if whole > 0.0 => (call.end - call.start) / whole,
             _ => 1.0,
         };
-        let shares =
-            |b: &Block| b.first < call.first + call.count && call.first < b.first + b.count;
-        let before = placed
-            .iter()
-            .filter(|(was, _)| shares(was) || was.end <= call.start);
+        let is_before = |b: &Block| b.touches(call.first, call.count) || b.end <= call.start;
+        let before = placed.iter().filter(|(was, _)| is_before(was));
         let start = before.map(|(_, is)| is.end).fold(0.0, f64::max);
         let block = Block {
             start,

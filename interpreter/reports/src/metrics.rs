@@ -32,7 +32,7 @@ impl Series {
 /// The series of a run: the leading ones, and all others in the order of the program.
 pub fn series(run: &Run) -> (Vec<Series>, Vec<Series>) {
     let mut seen = BTreeSet::new();
-    let reports = run.steps.iter().chain(&run.evals);
+    let reports = run.reports();
     let names = reports.clone().flat_map(|r| r.metrics.keys());
     let names = names.filter(|name| seen.insert(name.as_str()) && is_shown(name, reports.clone()));
     let logged = names.map(|name| Series::logged(name, &run.steps, &run.evals));

@@ -4,7 +4,7 @@ use rlhf_lang::display::markup::escaped;
 
 use crate::curve;
 use crate::metrics::series;
-use crate::run::Run;
+use crate::run::{Run, iterations};
 
 const COLUMNS: usize = 3;
 /// Size of a panel with its caption, in pixels.
@@ -19,7 +19,7 @@ const STYLE: &str = "polyline,path{fill:none;stroke:#3b82d0;stroke-width:2;strok
 
 /// One panel per metric; none if nothing was logged.
 pub fn curves_svg(run: &Run) -> Option<String> {
-    let iterations = run.iterations()?;
+    let iterations = iterations([run])?;
     let (mut all, others) = series(run);
     all.extend(others);
     if all.is_empty() {

@@ -30,8 +30,9 @@ pub fn plan_page(page: &PlanPage) -> String {
         Basis::Estimated => "Estimated from the description of the devices; nothing has run.",
         Basis::Measured => "Forecast from times measured on such a device.",
     };
+    let about = format!("{} on {}", forecast.program, forecast.cluster);
     let body = [
-        document::head(&about(forecast), &sentence(forecast), source),
+        document::head(&about, &sentence(forecast), source),
         section(
             "Time line",
             "One iteration. Devices that do the same share a row.",
@@ -45,10 +46,6 @@ pub fn plan_page(page: &PlanPage) -> String {
     ];
     let title = format!("{}: {}", forecast.program, headline(forecast));
     document::document(&title, &body.concat())
-}
-
-fn about(forecast: &Forecast) -> String {
-    format!("{} on {}", forecast.program, forecast.cluster)
 }
 
 fn sentence(forecast: &Forecast) -> Vec<(String, &'static str)> {

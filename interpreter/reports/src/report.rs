@@ -8,7 +8,7 @@ use crate::iteration::Iteration;
 use crate::measured::{MedianIteration, median_iteration};
 use crate::metrics::{Series, series};
 use crate::responses::responses;
-use crate::run::Run;
+use crate::run::{Run, iterations};
 use crate::scores::scores;
 use crate::summary::Summary;
 use crate::{calls, curve, timeline};
@@ -19,18 +19,15 @@ const MARKS: usize = 40;
 /// Renders a run as a self-contained HTML page: curves, responses, and the measured timeline beside the forecast.
 pub fn report_page(run: &Run) -> String {
     let typical = median_iteration(run);
+    let forecast = run.forecast.as_ref();
     let body = [
         head(run, typical.as_ref()),
         curves(run),
         scores(&run.scores),
         responses(&run.samples),
         typical.as_ref().map_or_else(String::new, times),
-        run.forecast
-            .as_ref()
-            .map_or_else(String::new, document::memory),
-        run.forecast
-            .as_ref()
-            .map_or_else(String::new, document::place),
+        forecast.map_or_else(String::new, document::memory),
+        forecast.map_or_else(String::new, document::place),
         document::graph(&run.graph),
     ];
     document::document(&run.name, &body.concat())
@@ -56,13 +53,11 @@ fn head(run: &Run, typical: Option<&MedianIteration>) -> String {
         Some((memory, "expected"))
     });
     let time = typical.seconds;
-    let sentence: Vec<(String, &str)> = [
+    let mut sentence = vec![
         (duration(time), "per iteration"),
         (percent(iteration.busy_on_average()), "busy"),
-    ]
-    .into_iter()
-    .chain(memory)
-    .collect();
+    ];
+    sentence.extend(memory);
     let forecast = run.forecast.as_ref().map(|forecast| {
         let (off, word) = match time / forecast.seconds - 1.0 {
             off if off < 0.0 => (-off, "less"),
@@ -80,17 +75,11 @@ fn head(run: &Run, typical: Option<&MedianIteration>) -> String {
             percent(off)
         )
     });
-    let total: f64 = run
-        .steps
-        .iter()
-        .chain(&run.evals)
-        .map(|r| r.total_seconds)
-        .sum();
     let source = format!(
         "Measured: iteration {}, the median of {}; {} in all.{}{end}",
         typical.number,
         count(typical.of, "iteration"),
-        duration(total),
+        duration(run.seconds()),
         forecast.unwrap_or_default()
     );
     document::head(&run.name, &sentence, &source)
@@ -99,7 +88,7 @@ fn head(run: &Run, typical: Option<&MedianIteration>) -> String {
 /// The headline metrics, then all others, smaller.
 fn curves(run: &Run) -> String {
     let (leading, others) = series(run);
-    let Some(iterations) = run.iterations() else {
+    let Some(iterations) = iterations([run]) else {
         return String::new();
     };
     let marks: Vec<f64> = run.evals.iter().map(|r| r.iteration as f64).collect();

@@ -52,11 +52,21 @@ impl Run {
         }
     }
 
-    /// The first and the last iteration that has numbers.
-    pub(crate) fn iterations(&self) -> Option<(f64, f64)> {
-        let all = || self.steps.iter().chain(&self.evals).map(|r| r.iteration);
-        Some((all().min()? as f64, all().max()? as f64))
+    /// The reports of all iterations, then those of all evaluations.
+    pub(crate) fn reports(&self) -> impl Iterator<Item = &Report> + Clone {
+        self.steps.iter().chain(&self.evals)
     }
+
+    /// The time of all iterations and evaluations.
+    pub(crate) fn seconds(&self) -> f64 {
+        self.reports().map(|r| r.total_seconds).sum()
+    }
+}
+
+/// The first and the last iteration that has numbers in any of the runs.
+pub fn iterations<'a>(runs: impl IntoIterator<Item = &'a Run> + Copy) -> Option<(f64, f64)> {
+    let all = || runs.into_iter().flat_map(Run::reports).map(|r| r.iteration);
+    Some((all().min()? as f64, all().max()? as f64))
 }
 
 fn in_order(mut reports: Vec<Report>) -> Vec<Report> {

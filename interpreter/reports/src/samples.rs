@@ -82,60 +82,38 @@ impl Samples {
 
 impl FromIterator<Sample> for Samples {
     fn from_iter<I: IntoIterator<Item = Sample>>(samples: I) -> Samples {
-        samples
-            .into_iter()
-            .fold(Samples::default(), |kept, sample| {
-                let Samples {
-                    first,
-                    last,
-                    best,
-                    worst,
-                } = kept;
-                let is_first = first
-                    .first()
-                    .is_none_or(|f| f.iteration == sample.iteration);
-                Samples {
-                    best: ranked(best, &sample, |a, b| b.total_cmp(&a)),
-                    worst: ranked(worst, &sample, |a, b| a.total_cmp(&b)),
-                    first: if is_first {
-                        with(first, sample.clone())
-                    } else {
-                        first
-                    },
-                    last: if is_first { last } else { with(last, sample) },
-                }
-            })
+        let mut kept = Samples::default();
+        for sample in samples {
+            rank(&mut kept.best, &sample, |a, b| b.total_cmp(&a));
+            rank(&mut kept.worst, &sample, |a, b| a.total_cmp(&b));
+            let fits = |of: &[Sample]| of.first().is_none_or(|s| s.iteration == sample.iteration);
+            if fits(&kept.first) {
+                kept.first.push(sample);
+            } else if fits(&kept.last) {
+                kept.last.push(sample);
+            } else {
+                kept.last = vec![sample];
+            }
+        }
+        kept
     }
-}
-
-/// Appends a sample; one of another iteration replaces those kept.
-fn with(mut kept: Vec<Sample>, sample: Sample) -> Vec<Sample> {
-    if kept
-        .first()
-        .is_some_and(|k| k.iteration != sample.iteration)
-    {
-        kept.clear();
-    }
-    kept.push(sample);
-    kept
 }
 
 /// Inserts a sample into a top list by reward: one per prompt, and the latest of equals.
-fn ranked(mut kept: Vec<Sample>, sample: &Sample, order: fn(f64, f64) -> Ordering) -> Vec<Sample> {
+fn rank(kept: &mut Vec<Sample>, sample: &Sample, order: fn(f64, f64) -> Ordering) {
     let reward = |s: &Sample| s.reward.filter(|r| r.is_finite());
     let Some(new) = reward(sample) else {
-        return kept;
+        return;
     };
     let before = |k: &Sample| reward(k).is_some_and(|old| order(old, new) == Ordering::Less);
     let place = kept.iter().take_while(|k| before(k)).count();
     let same = |k: &Sample| k.row == sample.row && k.call == sample.call;
     if place == SHOWN || kept[..place].iter().any(same) {
-        return kept;
+        return;
     }
     kept.retain(|k| !same(k));
     kept.insert(place, sample.clone());
     kept.truncate(SHOWN);
-    kept
 }
 
 /// A response to each of the first prompts; more of them where there are few prompts.

@@ -54,16 +54,8 @@ pub fn scores(all: &[Score]) -> String {
         .into_iter()
         .zip(["", "", "", "n", "n", "n"])
         .collect();
-    let rows: Vec<Vec<String>> = all
-        .iter()
-        .map(|score| {
-            score
-                .cells()
-                .iter()
-                .map(|cell| escaped(cell).to_string())
-                .collect()
-        })
-        .collect();
+    let row = |score: &Score| score.cells().iter().map(|cell| escaped(cell)).collect();
+    let rows: Vec<Vec<String>> = all.iter().map(row).collect();
     section(
         "Benchmarks",
         "By lm-evaluation-harness, with standard errors.",

@@ -1,7 +1,7 @@
 //! The timeline of a plan for a terminal.
 
 use rlhf_lang::display::number::{duration, number, range};
-use rlhf_plan::estimate::forecast::{Activity, Forecast};
+use rlhf_plan::estimate::forecast::Forecast;
 
 use crate::iteration::{Block, Iteration};
 use crate::scale;
@@ -17,13 +17,8 @@ pub fn timeline(forecast: &Forecast, width: usize) -> String {
     let iteration = Iteration::from(forecast);
     let groups = iteration.groups();
     let labels: Vec<String> = groups.iter().map(|g| range(g.first, g.count)).collect();
-    let margin = labels
-        .iter()
-        .map(|l| l.chars().count())
-        .chain([HEAD.len()])
-        .max()
-        .unwrap_or(0)
-        + 2;
+    let lengths = labels.iter().map(|l| l.chars().count());
+    let margin = lengths.fold(HEAD.len(), usize::max) + 2;
     let plot = width.saturating_sub(margin).max(LEAST);
     let names = iteration.names();
     let drawn: Vec<TextRow> = groups
@@ -31,12 +26,8 @@ pub fn timeline(forecast: &Forecast, width: usize) -> String {
         .map(|group| draw(&iteration, &iteration.blocks_of(*group), &names, plot))
         .collect();
     let mut lines = vec![format!("{HEAD:margin$}{}", axis(iteration.seconds, plot))];
-    lines.extend(
-        labels
-            .iter()
-            .zip(&drawn)
-            .map(|(label, row)| format!("{label:margin$}{}", row.text)),
-    );
+    let rows = labels.iter().zip(&drawn);
+    lines.extend(rows.map(|(label, row)| format!("{label:margin$}{}", row.text)));
     lines.extend(key(&iteration, &names, &drawn, width.max(LEAST)));
     let lines = lines.iter().map(|line| format!("{}\n", line.trim_end()));
     lines.collect()
@@ -59,7 +50,7 @@ fn draw(iteration: &Iteration, blocks: &[&Block], names: &[&str], plot: usize) -
     for block in blocks {
         let (from, to) = (column(block.start), column(block.end));
         let number = names.iter().position(|n| *n == block.name).unwrap_or(0);
-        if block.kind == Some(Activity::Move) {
+        if block.is_move() {
             cells[from..to].fill('░');
         } else if from == to {
             left_out.push(number);
@@ -123,16 +114,11 @@ fn key(iteration: &Iteration, names: &[&str], drawn: &[TextRow], width: usize) -
         .clone()
         .filter(|n| any(n, |row| &row.numbered))
         .map(|n| {
-            let blocks = iteration.blocks.iter().filter(|b| b.name == names[n]);
-            let seconds: f64 = blocks.map(|b| b.end - b.start).sum();
+            let seconds = iteration.seconds_of(names[n]);
             format!("{} {} {}", n + 1, plain(names[n]), duration(seconds))
         })
         .collect();
-    if iteration
-        .blocks
-        .iter()
-        .any(|b| b.kind == Some(Activity::Move))
-    {
+    if iteration.blocks.iter().any(Block::is_move) {
         entries.push("░ weights move".into());
     }
     let left_out = all
@@ -167,6 +153,5 @@ fn wrapped(entries: &[String], width: usize) -> Vec<String> {
 
 /// Blanks control characters, so that a name cannot move the cursor or change colours.
 fn plain(name: &str) -> String {
-    let plain = |c: char| if c.is_control() { ' ' } else { c };
-    name.chars().map(plain).collect()
+    name.replace(char::is_control, " ")
 }

@@ -30,9 +30,8 @@ pub fn svg(forecast: &Forecast) -> String {
         .iter()
         .enumerate()
         .map(|(i, name)| {
-            let blocks = || iteration.blocks.iter().filter(|b| b.name == *name);
-            let seconds: f64 = blocks().map(|b| b.end - b.start).sum();
-            let class = blocks().next().map_or("other", |b| class(b.kind));
+            let first = iteration.blocks.iter().find(|b| b.name == *name);
+            let class = class(first.and_then(|b| b.kind));
             let x = MARGIN + i % COLUMNS * (plot / COLUMNS);
             let y = list + i / COLUMNS * LINE + 12;
             format!(
@@ -42,7 +41,7 @@ pub fn svg(forecast: &Forecast) -> String {
                 x + 16,
                 i + 1,
                 escaped(&shortened(name)),
-                duration(seconds)
+                duration(iteration.seconds_of(name))
             )
         })
         .collect();
