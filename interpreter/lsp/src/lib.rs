@@ -14,7 +14,7 @@ mod texts;
 
 use std::path::PathBuf;
 
-use lsp_server::{Connection, ProtocolError};
+use lsp_server::Connection;
 
 pub use server::run;
 
@@ -26,47 +26,13 @@ pub struct Options {
     pub checks_files: bool,
 }
 
-/// Error that ends a session.
-#[derive(Debug)]
-pub enum SessionError {
-    /// The editor violated the protocol.
-    Protocol(ProtocolError),
-    /// The pipe broke.
-    Pipe(std::io::Error),
-    /// A message could not be written or read as JSON.
-    Json(serde_json::Error),
-}
-
-impl std::fmt::Display for SessionError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            SessionError::Protocol(e) => write!(f, "the editor does not keep to the protocol: {e}"),
-            SessionError::Pipe(e) => write!(f, "the connection to the editor broke: {e}"),
-            SessionError::Json(e) => write!(f, "a message of the editor cannot be read: {e}"),
-        }
-    }
-}
-
-impl std::error::Error for SessionError {}
-
-impl From<ProtocolError> for SessionError {
-    fn from(e: ProtocolError) -> Self {
-        SessionError::Protocol(e)
-    }
-}
-
-impl From<serde_json::Error> for SessionError {
-    fn from(e: serde_json::Error) -> Self {
-        SessionError::Json(e)
-    }
-}
-
-/// Serves an editor over standard input and output until it shuts the server down.
-pub fn serve(options: &Options) -> Result<(), SessionError> {
+/// Serves an editor over standard input and output until it shuts the server down. The error says why the session broke off.
+pub fn serve(options: &Options) -> Result<(), String> {
     let (connection, threads) = Connection::stdio();
     let outcome = run(&connection, options);
     // The writing thread ends when its channel closes.
     drop(connection);
     outcome?;
-    threads.join().map_err(SessionError::Pipe)
+    let ended = threads.join();
+    ended.map_err(|e| format!("the connection to the editor broke: {e}"))
 }

@@ -22,17 +22,17 @@ pub fn uri_of(path: &Path) -> Option<Uri> {
 
 /// Removes `.` and `..` from a path, so that two spellings of it compare equal.
 pub fn normalize(path: &Path) -> PathBuf {
-    let mut normalize = PathBuf::new();
+    let mut normal = PathBuf::new();
     for part in path.components() {
         match part {
             Component::CurDir => {}
             Component::ParentDir => {
-                normalize.pop();
+                normal.pop();
             }
-            part => normalize.push(part),
+            part => normal.push(part),
         }
     }
-    normalize
+    normal
 }
 
 #[cfg(test)]

@@ -10,39 +10,23 @@ use rlhf_lang::source::{Sources, Span};
 use rlhf_lang::syntax::ast::{ItemKind, UsePath};
 
 use crate::convert::{Positions, severity};
-use crate::session::Session;
-use crate::texts::Text;
+use crate::session::View;
+use crate::{library, paths};
 
-impl Session<'_> {
-    /// Collects all diagnostics of a document.
-    pub fn diagnostics(&self, text: &Text) -> PublishDiagnosticsParams {
-        let mut diagnostics = vec![];
-        if let Some(document) = text.document() {
-            let compiled = document.compiled();
-            for d in &compiled.diagnostics {
-                diagnostics.push(self.diagnostic(text, document, &compiled.sources, d));
-            }
-            if let Some((sources, file_diagnostics)) = text.file_diagnostics() {
-                for d in file_diagnostics {
-                    diagnostics.push(self.diagnostic(text, document, sources, d));
-                }
-            }
+impl View<'_> {
+    /// Collects all diagnostics of the document.
+    pub fn diagnostics(&self) -> PublishDiagnosticsParams {
+        let (text, compiled) = (self.text, self.document.compiled());
+        let own = compiled.diagnostics.iter();
+        let mut all: Vec<_> = own.map(|d| self.diagnostic(&compiled.sources, d)).collect();
+        if let Some((sources, of_files)) = &text.file_diagnostics {
+            all.extend(of_files.iter().map(|d| self.diagnostic(sources, d)));
         }
-        PublishDiagnosticsParams {
-            uri: text.uri.clone(),
-            diagnostics,
-            version: Some(text.version),
-        }
+        PublishDiagnosticsParams::new(text.uri.clone(), all, Some(text.version))
     }
 
-    pub(crate) fn diagnostic(
-        &self,
-        text: &Text,
-        document: &Document,
-        sources: &Sources,
-        d: &diag::Diagnostic,
-    ) -> Diagnostic {
-        let positions = self.positions(document);
+    pub fn diagnostic(&self, sources: &Sources, d: &diag::Diagnostic) -> Diagnostic {
+        let (document, positions) = (self.document, self.positions);
         let own = document.compiled().file.id;
         let inside = d.span().filter(|s| s.file == own);
         // A problem of an imported file is shown where it is imported.
@@ -59,7 +43,7 @@ impl Session<'_> {
         let others = d.labels.iter().skip(usize::from(inside.is_some()));
         let related: Vec<DiagnosticRelatedInformation> = others
             .filter_map(|label| {
-                let location = self.location(text, document, sources, label.span)?;
+                let location = self.location(sources, label.span)?;
                 let message = if label.text.is_empty() {
                     d.message.clone()
                 } else {
@@ -89,28 +73,21 @@ impl Session<'_> {
     }
 
     /// Converts a span in any source of a compilation to a location.
-    pub(crate) fn location(
-        &self,
-        text: &Text,
-        document: &Document,
-        sources: &Sources,
-        span: Span,
-    ) -> Option<Location> {
+    pub fn location(&self, sources: &Sources, span: Span) -> Option<Location> {
         // A diagnostic may refer to a source that is not in `sources`.
         let (_, source) = sources.iter().find(|(id, _)| *id == span.file)?;
-        let uri = if span.file == document.compiled().file.id {
-            text.uri.clone()
+        let name = &source.name;
+        let uri = if span.file == self.document.compiled().file.id {
+            self.text.uri.clone()
+        } else if name.starts_with("std.") && !name.ends_with(".rlhf") {
+            // A standard library module is written to a file first.
+            paths::uri_of(&library::write(&self.options.library, name, &source.text).ok()?)?
         } else {
-            self.uri_of_source(text, source)?
+            paths::uri_of(&paths::normalize(&self.text.folder().join(name)))?
         };
-        let positions = Positions {
-            source,
-            encoding: self.encoding,
-        };
-        Some(Location {
-            uri,
-            range: positions.range(span),
-        })
+        let encoding = self.positions.encoding;
+        let range = Positions { source, encoding }.range(span);
+        Some(Location { uri, range })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use lsp_server::{Connection, ErrorCode, Message, Notification, Request, RequestId, Response};
+use lsp_server::{Connection, ErrorCode, Message, Notification, Request, Response};
 use lsp_types::notification::Notification as _;
 use lsp_types::request::Request as _;
 use lsp_types::{
@@ -19,15 +19,18 @@ use lsp_types::{
 use rlhf_lang::source::Encoding;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use crate::answer::Answer;
 use crate::session::{Session, encoding};
-use crate::{Options, SessionError, paths};
+use crate::{Options, paths};
 
 /// Serves one editor over a connection until it shuts the server down.
-pub fn run(connection: &Connection, options: &Options) -> Result<(), SessionError> {
-    let (id, params) = connection.initialize_start()?;
-    let params: InitializeParams = serde_json::from_value(params)?;
+pub fn run(connection: &Connection, options: &Options) -> Result<(), String> {
+    let violation = |e| format!("the editor does not keep to the protocol: {e}");
+    let (id, params) = connection.initialize_start().map_err(violation)?;
+    let params: InitializeParams = serde_json::from_value(params)
+        .map_err(|e| format!("a message of the editor cannot be read: {e}"))?;
     let encoding = encoding(&params);
     let result = InitializeResult {
         capabilities: capabilities(encoding),
@@ -36,46 +39,38 @@ pub fn run(connection: &Connection, options: &Options) -> Result<(), SessionErro
             version: Some(env!("CARGO_PKG_VERSION").into()),
         }),
     };
-    connection.initialize_finish(id, serde_json::to_value(result)?)?;
+    let finished = connection.initialize_finish(id, json!(result));
+    finished.map_err(violation)?;
     if can_watch(&params) {
-        send(connection, Message::Request(watch()?));
+        send(connection, watch());
     }
     let mut session = Session::new(options, encoding);
     loop {
         // Diagnostics wait until the editor pauses.
-        let message = if session.texts.is_unsent() {
-            match connection.receiver.try_recv() {
-                Ok(message) => message,
-                Err(_) => {
-                    publish(connection, &mut session)?;
-                    continue;
-                }
-            }
-        } else {
-            match connection.receiver.recv() {
-                Ok(message) => message,
-                // The editor disconnected without a shutdown.
-                Err(_) => return Ok(()),
-            }
+        if connection.receiver.is_empty() {
+            publish(connection, &mut session);
+        }
+        let Ok(message) = connection.receiver.recv() else {
+            // The editor disconnected without a shutdown.
+            return Ok(());
         };
         match message {
             Message::Request(request) => {
-                if connection.handle_shutdown(&request)? {
+                if connection.handle_shutdown(&request).map_err(violation)? {
                     return Ok(());
                 }
-                let response = guarded(request, &mut session);
-                send(connection, Message::Response(response));
+                send(connection, guarded(request, &mut session));
             }
             Message::Notification(n) if n.method == notification::Exit::METHOD => return Ok(()),
-            Message::Notification(n) => notified(connection, n, &mut session)?,
+            Message::Notification(n) => notified(connection, n, &mut session).unwrap_or_default(),
             Message::Response(_) => {}
         }
     }
 }
 
 /// Sends a message, unless the editor has disconnected.
-fn send(connection: &Connection, message: Message) {
-    let _ = connection.sender.send(message);
+fn send(connection: &Connection, message: impl Into<Message>) {
+    let _ = connection.sender.send(message.into());
 }
 
 fn capabilities(encoding: Encoding) -> ServerCapabilities {
@@ -123,7 +118,7 @@ fn can_watch(params: &InitializeParams) -> bool {
 }
 
 /// Builds the registration for notifications about `.rlhf` files that change on disk.
-fn watch() -> Result<Request, SessionError> {
+fn watch() -> Request {
     let options = DidChangeWatchedFilesRegistrationOptions {
         watchers: vec![FileSystemWatcher {
             glob_pattern: GlobPattern::String("**/*.rlhf".into()),
@@ -134,44 +129,27 @@ fn watch() -> Result<Request, SessionError> {
         registrations: vec![Registration {
             id: "libraries".into(),
             method: notification::DidChangeWatchedFiles::METHOD.into(),
-            register_options: Some(serde_json::to_value(options)?),
+            register_options: Some(json!(options)),
         }],
     };
-    Ok(Request {
-        id: RequestId::from("libraries".to_string()),
-        method: request::RegisterCapability::METHOD.into(),
-        params: serde_json::to_value(params)?,
-    })
+    let method = request::RegisterCapability::METHOD.into();
+    Request::new("libraries".to_string().into(), method, params)
 }
 
-fn publish(connection: &Connection, session: &mut Session) -> Result<(), SessionError> {
+fn publish(connection: &Connection, session: &mut Session) {
     for uri in session.texts.unsent() {
-        let compiled = catch_unwind(AssertUnwindSafe(|| session.texts.compiled(&uri).is_some()));
-        let text = match compiled {
-            Ok(true) => session.texts.get(&uri),
-            _ => None,
-        };
-        if let Some(text) = text {
-            let params = session.diagnostics(text);
-            tell::<notification::PublishDiagnostics>(connection, params)?;
+        // A panic in the compiler loses only this document's diagnostics.
+        if catch_unwind(AssertUnwindSafe(|| session.view(&uri).is_some())).is_ok()
+            && let Some(view) = session.view(&uri)
+        {
+            send_diagnostics(connection, view.diagnostics());
         }
     }
-    Ok(())
 }
 
-fn tell<N: lsp_types::notification::Notification>(
-    connection: &Connection,
-    params: N::Params,
-) -> Result<(), SessionError>
-where
-    N::Params: Serialize,
-{
-    let notification = Notification {
-        method: N::METHOD.into(),
-        params: serde_json::to_value(params)?,
-    };
-    send(connection, Message::Notification(notification));
-    Ok(())
+fn send_diagnostics(connection: &Connection, params: PublishDiagnosticsParams) {
+    let method = notification::PublishDiagnostics::METHOD.into();
+    send(connection, Notification::new(method, params));
 }
 
 /// Handles one request. A panic fails the request, not the session.
@@ -186,16 +164,16 @@ fn guarded(request: Request, session: &mut Session) -> Response {
 
 fn answer(request: Request, session: &mut Session) -> Response {
     match request.method.as_str() {
-        request::HoverRequest::METHOD => with(request, |p| session.hover(p)),
-        request::InlayHintRequest::METHOD => with(request, |p| session.hints(p)),
-        request::Completion::METHOD => with(request, |p| session.complete(p)),
-        request::GotoDefinition::METHOD => with(request, |p| session.definition(p)),
-        request::References::METHOD => with(request, |p| session.references(p)),
+        request::HoverRequest::METHOD => with(request, |p| Ok(session.hover(p))),
+        request::InlayHintRequest::METHOD => with(request, |p| Ok(session.hints(p))),
+        request::Completion::METHOD => with(request, |p| Ok(session.complete(p))),
+        request::GotoDefinition::METHOD => with(request, |p| Ok(session.definition(p))),
+        request::References::METHOD => with(request, |p| Ok(session.references(p))),
         request::PrepareRenameRequest::METHOD => with(request, |p| session.renamable(p)),
         request::Rename::METHOD => with(request, |p| session.rename(p)),
-        request::Formatting::METHOD => with(request, |p| session.format(p)),
-        request::DocumentSymbolRequest::METHOD => with(request, |p| session.symbols(p)),
-        request::CodeActionRequest::METHOD => with(request, |p| session.actions(p)),
+        request::Formatting::METHOD => with(request, |p| Ok(session.format(p))),
+        request::DocumentSymbolRequest::METHOD => with(request, |p| Ok(session.symbols(p))),
+        request::CodeActionRequest::METHOD => with(request, |p| Ok(session.actions(p))),
         unknown => {
             let message = format!("`{unknown}` is not answered by this server");
             Response::new_err(request.id, ErrorCode::MethodNotFound as i32, message)
@@ -221,56 +199,39 @@ fn with<P: DeserializeOwned, R: Serialize>(
     }
 }
 
-fn notified(
-    connection: &Connection,
-    n: Notification,
-    session: &mut Session,
-) -> Result<(), SessionError> {
+/// Handles a notification. `None` for a malformed one, which is ignored, since notifications have no response.
+fn notified(connection: &Connection, n: Notification, session: &mut Session) -> Option<()> {
+    let (texts, encoding) = (&mut session.texts, session.encoding);
     match n.method.as_str() {
         notification::DidOpenTextDocument::METHOD => {
-            if let Some(p) = read::<DidOpenTextDocumentParams>(n) {
-                let d = p.text_document;
-                session.texts.open(d.uri.clone(), d.version, d.text);
-                check_files(session, &d.uri);
-            }
+            let d = read::<DidOpenTextDocumentParams>(n)?.text_document;
+            texts.open(d.uri.clone(), d.version, d.text);
+            check_files(session, &d.uri);
         }
         notification::DidChangeTextDocument::METHOD => {
-            if let Some(p) = read::<DidChangeTextDocumentParams>(n) {
-                let (uri, version) = (p.text_document.uri, p.text_document.version);
-                let encoding = session.encoding;
-                session
-                    .texts
-                    .change(&uri, version, p.content_changes, encoding);
-            }
+            let p: DidChangeTextDocumentParams = read(n)?;
+            let d = p.text_document;
+            texts.change(&d.uri, d.version, p.content_changes, encoding);
         }
         notification::DidSaveTextDocument::METHOD => {
-            if let Some(p) = read::<DidSaveTextDocumentParams>(n) {
-                check_files(session, &p.text_document.uri);
-            }
+            let d = read::<DidSaveTextDocumentParams>(n)?.text_document;
+            check_files(session, &d.uri);
         }
         notification::DidCloseTextDocument::METHOD => {
-            if let Some(p) = read::<DidCloseTextDocumentParams>(n) {
-                let uri = p.text_document.uri;
-                session.texts.close(&uri);
-                let nothing = PublishDiagnosticsParams::new(uri, vec![], None);
-                tell::<notification::PublishDiagnostics>(connection, nothing)?;
-            }
+            let uri = read::<DidCloseTextDocumentParams>(n)?.text_document.uri;
+            texts.close(&uri);
+            send_diagnostics(connection, PublishDiagnosticsParams::new(uri, vec![], None));
         }
         notification::DidChangeWatchedFiles::METHOD => {
-            if let Some(p) = read::<DidChangeWatchedFilesParams>(n) {
-                for change in p.changes {
-                    session
-                        .texts
-                        .changed(paths::path_of(&change.uri).as_deref());
-                }
+            for change in read::<DidChangeWatchedFilesParams>(n)?.changes {
+                texts.changed(paths::path_of(&change.uri).as_deref());
             }
         }
         _ => {}
     }
-    Ok(())
+    Some(())
 }
 
-/// Parses a notification's parameters. A malformed one is ignored, since notifications have no response.
 fn read<P: DeserializeOwned>(n: Notification) -> Option<P> {
     serde_json::from_value(n.params).ok()
 }

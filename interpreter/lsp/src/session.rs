@@ -1,15 +1,13 @@
 //! Session state: the open documents and the position encoding.
 
-use std::path::Path;
-
 use lsp_types::{InitializeParams, PositionEncodingKind, Uri};
 use rlhf_driver::{CheckOptions, Checker};
 use rlhf_lang::ide::Document;
-use rlhf_lang::source::{Encoding, Source};
+use rlhf_lang::source::Encoding;
 
+use crate::Options;
 use crate::convert::Positions;
 use crate::texts::{Text, Texts};
-use crate::{Options, library, paths};
 
 /// The state of a session.
 pub struct Session<'a> {
@@ -18,6 +16,14 @@ pub struct Session<'a> {
     pub texts: Texts,
     /// Checker of the files that programs name, if [`Options::checks_files`].
     pub checker: Option<Checker>,
+}
+
+/// An open document with its compilation.
+pub struct View<'s> {
+    pub options: &'s Options,
+    pub text: &'s Text,
+    pub document: &'s Document,
+    pub positions: Positions<'s>,
 }
 
 impl<'a> Session<'a> {
@@ -34,23 +40,17 @@ impl<'a> Session<'a> {
         }
     }
 
-    pub fn positions<'d>(&self, document: &'d Document) -> Positions<'d> {
-        Positions {
-            source: document.source(),
-            encoding: self.encoding,
-        }
-    }
-
-    /// Returns the URI of a compilation's source: a file beside the program, or a standard library module, which is written to a
-    /// file first.
-    pub fn uri_of_source(&self, text: &Text, source: &Source) -> Option<Uri> {
-        let standard = source.name.starts_with("std.") && !source.name.ends_with(".rlhf");
-        if standard {
-            let path = library::write(&self.options.library, &source.name, &source.text);
-            return paths::uri_of(&path.ok()?);
-        }
-        let path = paths::normalize(&text.folder().join(Path::new(&source.name)));
-        paths::uri_of(&path)
+    /// Returns an open document, compiling it if necessary.
+    pub fn view(&mut self, uri: &Uri) -> Option<View<'_>> {
+        let text = self.texts.compiled(uri)?;
+        let document = text.document.as_ref()?;
+        let (source, encoding) = (document.source(), self.encoding);
+        Some(View {
+            options: self.options,
+            text,
+            document,
+            positions: Positions { source, encoding },
+        })
     }
 }
 
@@ -58,12 +58,8 @@ impl<'a> Session<'a> {
 pub fn encoding(params: &InitializeParams) -> Encoding {
     let general = params.capabilities.general.as_ref();
     let offered = general.and_then(|g| g.position_encodings.as_deref());
-    if offered
-        .unwrap_or_default()
-        .contains(&PositionEncodingKind::UTF8)
-    {
-        Encoding::Utf8
-    } else {
-        Encoding::Utf16
+    match offered {
+        Some(offered) if offered.contains(&PositionEncodingKind::UTF8) => Encoding::Utf8,
+        _ => Encoding::Utf16,
     }
 }

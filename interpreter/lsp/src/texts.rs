@@ -19,11 +19,11 @@ pub struct Text {
     /// Path of its file, if it has one.
     pub path: Option<PathBuf>,
     pub version: i32,
-    source: Source,
+    pub source: Source,
     /// Cached compilation; `None` after an edit of the text or of an import.
-    document: Option<Document>,
+    pub document: Option<Document>,
     /// Diagnostics of the file check at the last open or save; cleared by an edit.
-    file_diagnostics: Option<(Sources, Vec<Diagnostic>)>,
+    pub file_diagnostics: Option<(Sources, Vec<Diagnostic>)>,
     /// Whether its diagnostics need publishing.
     pub unsent: bool,
 }
@@ -33,20 +33,6 @@ impl Text {
     pub fn folder(&self) -> PathBuf {
         let parent = self.path.as_deref().and_then(Path::parent);
         parent.map_or(PathBuf::new(), Path::to_path_buf)
-    }
-
-    /// Returns the cached compilation.
-    pub fn document(&self) -> Option<&Document> {
-        self.document.as_ref()
-    }
-
-    /// Returns the diagnostics of the last file check.
-    pub fn file_diagnostics(&self) -> Option<&(Sources, Vec<Diagnostic>)> {
-        self.file_diagnostics.as_ref()
-    }
-
-    pub fn source(&self) -> &Source {
-        &self.source
     }
 
     fn stale(&mut self) {
@@ -125,11 +111,8 @@ impl Texts {
 
     /// Invalidates the documents that import a changed file.
     pub fn changed(&mut self, file: Option<&Path>) {
-        let Some(file) = file else {
-            return;
-        };
         for text in self.open.values_mut() {
-            if text.imports(file) {
+            if file.is_some_and(|file| text.imports(file)) {
                 text.stale();
             }
         }
@@ -143,10 +126,7 @@ impl Texts {
     pub fn compiled(&mut self, uri: &Uri) -> Option<&Text> {
         let text = self.open.get(uri.as_str())?;
         if text.document.is_none() {
-            let document = self.compile(text);
-            if let Some(text) = self.open.get_mut(uri.as_str()) {
-                text.document = Some(document);
-            }
+            self.open.get_mut(uri.as_str())?.document = Some(self.compile(text));
         }
         self.open.get(uri.as_str())
     }
@@ -176,16 +156,12 @@ impl Texts {
         let Some(text) = self.compiled(uri) else {
             return;
         };
-        let (Some(document), Some(_)) = (text.document(), &text.path) else {
+        let (Some(document), Some(_)) = (&text.document, &text.path) else {
             return;
         };
-        let (graph, mut sources) = (
-            &document.compiled().graph,
-            document.compiled().sources.clone(),
-        );
-        let found = graph
-            .as_ref()
-            .map(|graph| checker.check_files(graph, &text.folder(), &mut sources));
+        let mut sources = document.compiled().sources.clone();
+        let graph = document.compiled().graph.as_ref();
+        let found = graph.map(|graph| checker.check_files(graph, &text.folder(), &mut sources));
         if let Some(text) = self.open.get_mut(uri.as_str()) {
             text.file_diagnostics = found.map(|found| (sources, found));
             text.unsent = true;
@@ -201,10 +177,6 @@ impl Texts {
                 t.uri.clone()
             })
             .collect()
-    }
-
-    pub fn is_unsent(&self) -> bool {
-        self.open.values().any(|t| t.unsent)
     }
 }
 

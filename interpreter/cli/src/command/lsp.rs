@@ -7,22 +7,19 @@ use rlhf_lsp::Options;
 /// Runs the language server until the editor shuts it down.
 pub fn lsp() -> Result<u8> {
     // Without a cache directory, use a private temporary one: other users could plant files at a fixed path.
-    let temporary = disk::cache("std")
-        .is_none()
-        .then(tempfile::tempdir)
-        .transpose();
-    let temporary = temporary.map_err(Error::no_temp_dir)?;
+    let temporary;
+    let library = match disk::cache("std") {
+        Some(cache) => cache,
+        None => {
+            temporary = tempfile::tempdir().map_err(Error::no_temp_dir)?;
+            temporary.path().into()
+        }
+    };
     let options = Options {
-        library: disk::cache("std")
-            .or_else(|| Some(temporary.as_ref()?.path().into()))
-            .unwrap_or_default(),
+        library,
         checks_files: true,
     };
-    match rlhf_lsp::serve(&options) {
-        Ok(()) => Ok(0),
-        Err(failure) => Err(Error::failed(
-            failure.to_string(),
-            "`rlhf lsp` is started by an editor; `rlhf check FILE` prints the same problems",
-        )),
-    }
+    let help = "`rlhf lsp` is started by an editor; `rlhf check FILE` prints the same problems";
+    rlhf_lsp::serve(&options).map_err(|why| Error::failed(why, help))?;
+    Ok(0)
 }
