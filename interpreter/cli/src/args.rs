@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::builder::PossibleValuesParser;
-use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
+use clap::{ArgAction, Args, CommandFactory, Parser, Subcommand, ValueEnum};
 use rlhf_driver::PlacementOptions;
 use rlhf_driver::run::TRACKERS;
 use rlhf_plan::job;
@@ -18,6 +18,18 @@ pub struct Cli {
     /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
+}
+
+impl Cli {
+    /// Returns the definition of a nested subcommand, for its help.
+    pub fn subcommand(path: &[&str]) -> clap::Command {
+        let mut cli = Cli::command();
+        cli.build();
+        let found = path
+            .iter()
+            .try_fold(&cli, |c, name| c.find_subcommand(name));
+        found.expect("callers name their own subcommand").clone()
+    }
 }
 
 /// Subcommands.
@@ -410,14 +422,17 @@ pub enum Launch {
     /// Submit a batch job to SLURM
     Slurm(Slurm),
     /// Start a process on each machine of a Ray cluster, and wait for them
-    Ray(Ray),
+    Ray(ClusterRun),
     /// Print the manifest of a Kubernetes job
     Kubernetes(Kubernetes),
 }
 
-/// Resource flags common to all cluster types.
+/// Arguments common to all cluster types.
 #[derive(Debug, Args)]
-pub struct Machines {
+pub struct ClusterRun {
+    /// Arguments of `rlhf run`.
+    #[command(flatten)]
+    pub run: Run,
     /// Machines
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
     pub nodes: u16,
@@ -432,12 +447,9 @@ pub struct Machines {
 /// `rlhf launch slurm`
 #[derive(Debug, Args)]
 pub struct Slurm {
-    /// Arguments of `rlhf run`.
+    /// The run and its resources.
     #[command(flatten)]
-    pub run: Run,
-    /// Resources to request.
-    #[command(flatten)]
-    pub machines: Machines,
+    pub cluster: ClusterRun,
     /// Print the batch script instead of submitting it
     #[arg(long)]
     pub print: bool,
@@ -446,26 +458,12 @@ pub struct Slurm {
     pub options: Vec<String>,
 }
 
-/// `rlhf launch ray`
-#[derive(Debug, Args)]
-pub struct Ray {
-    /// Arguments of `rlhf run`.
-    #[command(flatten)]
-    pub run: Run,
-    /// Resources to request.
-    #[command(flatten)]
-    pub machines: Machines,
-}
-
 /// `rlhf launch kubernetes`
 #[derive(Debug, Args)]
 pub struct Kubernetes {
-    /// Arguments of `rlhf run`.
+    /// The run and its resources.
     #[command(flatten)]
-    pub run: Run,
-    /// Resources to request.
-    #[command(flatten)]
-    pub machines: Machines,
+    pub cluster: ClusterRun,
     /// The container's image; `rlhf` is on its PATH
     #[arg(long, value_name = "IMAGE", required_unless_present = "help")]
     pub image: Option<String>,

@@ -3,10 +3,8 @@
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::source::Sources;
 
-use crate::output;
-use crate::report::{self, Format};
+use crate::{output, report};
 
 /// Exit code after a panic.
 const BUG: u8 = 3;
@@ -18,35 +16,30 @@ pub fn guard(command: impl FnOnce() -> u8) -> u8 {
         if std::thread::current().name() == Some(rlhf_data::DECODER) {
             return;
         }
-        let line: Vec<String> = std::env::args().collect();
-        report::print(Format::Human, &Sources::default(), &[describe(info, &line)]);
-        if let Some(text) = backtrace() {
-            output::err(&text);
+        report::bare(describe(info));
+        if std::env::var_os("RUST_BACKTRACE").is_some_and(|v| v != "0") {
+            output::err(&format!("{}\n", std::backtrace::Backtrace::force_capture()));
         }
     }));
     // No state of the command is used after a panic.
     catch_unwind(AssertUnwindSafe(command)).unwrap_or(BUG)
 }
 
-fn describe(info: &PanicHookInfo, line: &[String]) -> Diagnostic {
+fn describe(info: &PanicHookInfo) -> Diagnostic {
     let place = info.location().map_or(String::new(), |l| format!(" ({l})"));
-    let said = info.payload();
-    let said = said.downcast_ref::<&str>().copied().map(String::from);
-    let said = said.or_else(|| info.payload().downcast_ref::<String>().cloned());
-    let said = said.unwrap_or_else(|| "no message".into());
-    let first = said.lines().next().unwrap_or_default();
+    let owned = info.payload().downcast_ref::<String>().map(String::as_str);
+    let said = owned.or(info.payload().downcast_ref::<&str>().copied());
+    let first = said
+        .unwrap_or("no message")
+        .lines()
+        .next()
+        .unwrap_or_default();
     Diagnostic::bare("", format!("bug in rlhf: {first}{place}")).help(format!(
         "a report needs three things: the version (rlhf {}), the command line (`{}`), and the program file \
          with the libraries it imports; RUST_BACKTRACE=1 adds where it happened",
         env!("RLHF_VERSION"),
-        line.join(" "),
+        Vec::from_iter(std::env::args()).join(" "),
     ))
-}
-
-fn backtrace() -> Option<String> {
-    std::env::var_os("RUST_BACKTRACE").filter(|v| v != "0")?;
-    let trace = std::backtrace::Backtrace::force_capture();
-    Some(format!("{trace}\n"))
 }
 
 #[cfg(test)]

@@ -19,7 +19,6 @@ use std::process::ExitCode;
 use clap::Parser;
 use rlhf_driver::ErrorKind;
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::source::Sources;
 use serde_json::json;
 
 use args::{Cli, Command};
@@ -37,50 +36,41 @@ fn main() -> ExitCode {
 
 fn command() -> u8 {
     let cli = Cli::parse();
-    let (format, outcome) = match &cli.command {
-        Command::Check(args) => (args.format, command::check::check(args)),
-        Command::Fmt(args) => (Format::Human, command::fmt::fmt(args)),
-        Command::Graph(args) => (Format::Human, command::graph::graph(args)),
-        Command::Plan(args) => (Format::Human, command::plan::plan(args)),
-        Command::Report(args) => (Format::Human, command::report::report(args)),
-        Command::Chat(args) => (Format::Human, command::chat::chat(args)),
-        Command::Benchmark(args) => (Format::Human, command::benchmark::benchmark(args)),
-        Command::Push(args) => (Format::Human, command::push::push(args)),
-        Command::Run(args) => (Format::Human, command::run::run(args)),
-        Command::Launch(args) => (Format::Human, command::launch::launch(args)),
-        Command::Profile(args) => (Format::Human, command::profile::profile(args)),
-        Command::Eval(args) => (args.format, command::eval::eval(args)),
-        Command::Explain(args) => (Format::Human, command::explain::explain(args)),
-        Command::Doc(args) => (Format::Human, command::doc::doc(args)),
-        Command::New(args) => (Format::Human, command::new::new(args)),
-        Command::Lsp => (Format::Human, command::lsp::lsp()),
+    let outcome = match &cli.command {
+        Command::Check(args) => command::check::check(args),
+        Command::Fmt(args) => command::fmt::fmt(args),
+        Command::Graph(args) => command::graph::graph(args),
+        Command::Plan(args) => command::plan::plan(args),
+        Command::Report(args) => command::report::report(args),
+        Command::Chat(args) => command::chat::chat(args),
+        Command::Benchmark(args) => command::benchmark::benchmark(args),
+        Command::Push(args) => command::push::push(args),
+        Command::Run(args) => command::run::run(args),
+        Command::Launch(args) => command::launch::launch(args),
+        Command::Profile(args) => command::profile::profile(args),
+        Command::Eval(args) => command::eval::eval(args),
+        Command::Explain(args) => command::explain::explain(args),
+        Command::Doc(args) => command::doc::doc(args),
+        Command::New(args) => command::new::new(args),
+        Command::Lsp => command::lsp::lsp(),
     };
     let code = outcome.unwrap_or_else(|error| {
         let (sources, diagnostics) = (&error.sources, &error.diagnostics);
-        report::print(format, sources, diagnostics);
         match &cli.command {
-            Command::Run(args) if args.json => {
-                for d in diagnostics {
-                    output::object(&report::event(sources, d));
-                }
-            }
-            Command::Plan(args) if args.json => {
-                output::object(&json!({ "diagnostics": report::objects(sources, diagnostics) }));
-            }
-            _ => {}
+            Command::Check(args) => report::print(args.format, sources, diagnostics),
+            Command::Eval(args) => report::print(args.format, sources, diagnostics),
+            Command::Run(args) => command::run::show(&error, args, None),
+            _ => report::print(Format::Human, sources, diagnostics),
+        }
+        if matches!(&cli.command, Command::Plan(args) if args.json) {
+            output::object(&json!({ "diagnostics": report::objects(sources, diagnostics) }));
         }
         if error.kind == ErrorKind::Usage { 2 } else { 1 }
     });
-    match output::failure() {
-        Some(error) => {
-            let incomplete = format!("standard output is incomplete: {error}");
-            report::print(
-                Format::Human,
-                &Sources::default(),
-                &[Diagnostic::bare("", incomplete)],
-            );
-            code.max(1)
-        }
-        None => code,
-    }
+    let Some(error) = output::failure() else {
+        return code;
+    };
+    let message = format!("standard output is incomplete: {error}");
+    report::bare(Diagnostic::bare("", message));
+    code.max(1)
 }

@@ -5,6 +5,8 @@ use std::path::Path;
 use rlhf_base::disk;
 use rlhf_driver::{Error, Result};
 
+const HELP: &str = "name a file in a folder that exists and can be written to";
+
 /// Refuses an unwritable path, and one that holds anything but an earlier output, such as a program that contains its plan.
 pub fn check_writable(
     path: Option<&Path>,
@@ -15,11 +17,10 @@ pub fn check_writable(
         return Ok(());
     };
     if !path.exists() {
-        let folder = path
-            .parent()
-            .filter(|folder| !folder.as_os_str().is_empty());
-        let tried = tempfile::tempfile_in(folder.unwrap_or(Path::new(".")));
-        return tried.map(drop).map_err(|e| unwritable(path, &e));
+        let tried = tempfile::tempfile_in(disk::parent(path));
+        return tried
+            .map(drop)
+            .map_err(|e| Error::unwritable(path, e, HELP));
     }
     if !path.is_file() && !path.is_dir() {
         // A pipe or a terminal.
@@ -28,7 +29,9 @@ pub fn check_writable(
     match std::fs::read_to_string(path) {
         Ok(text) if text.trim().is_empty() || is_ours(&text) => {
             let opened = std::fs::OpenOptions::new().append(true).open(path);
-            opened.map(drop).map_err(|e| unwritable(path, &e))
+            opened
+                .map(drop)
+                .map_err(|e| Error::unwritable(path, e, HELP))
         }
         _ => Err(Error::usage(
             format!("`{}` is there and is not {what}", path.display()),
@@ -47,21 +50,11 @@ pub fn write(path: &Path, text: &str) -> Result<()> {
     let is_stream = path
         .symlink_metadata()
         .is_ok_and(|facts| !facts.is_file() && !facts.is_symlink());
-    let written = if is_stream
-        || ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"]
-            .iter()
-            .any(|own| path.starts_with(own))
-    {
+    let streams = ["/dev/stdout", "/dev/stderr", "/dev/fd", "/proc"];
+    let written = if is_stream || streams.iter().any(|own| path.starts_with(own)) {
         std::fs::write(path, text)
     } else {
         disk::put(path, text.as_bytes())
     };
-    written.map_err(|e| unwritable(path, &e))
-}
-
-fn unwritable(path: &Path, error: &std::io::Error) -> Error {
-    Error::failed(
-        format!("`{}` cannot be written: {error}", path.display()),
-        "name a file in a folder that exists and can be written to",
-    )
+    written.map_err(|e| Error::unwritable(path, e, HELP))
 }

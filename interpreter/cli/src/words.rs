@@ -1,5 +1,7 @@
 //! Positional arguments: programs, and `name=value` for their params.
 
+use std::path::Path;
+
 use rlhf_driver::program::{Overrides, algorithms};
 use rlhf_driver::{Error, Program, Result};
 
@@ -53,6 +55,17 @@ pub fn program_name(words: &[String]) -> Result<(&str, Overrides)> {
             "params are set as `name=value`, without spaces",
         )),
     }
+}
+
+/// Returns a program's file; refuses a shipped program, which has none to `verb`.
+pub fn file<'p>(program: &'p Program, verb: &str) -> Result<&'p Path> {
+    let name = &program.stem;
+    program.file.as_deref().ok_or_else(|| {
+        Error::usage(
+            format!("`{name}` is a shipped program and has no file to {verb}"),
+            format!("copy it first: `rlhf new mine.rlhf --from {name}`"),
+        )
+    })
 }
 
 /// Returns the name most similar to `wanted`, if any is close.

@@ -1,5 +1,7 @@
 //! The library's error: diagnostics with the source texts that they point into.
 
+use std::path::Path;
+
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::source::Sources;
 
@@ -43,6 +45,12 @@ impl Error {
     /// Makes a failure with its help line.
     pub fn failed(message: impl Into<String>, help: impl Into<String>) -> Error {
         Diagnostic::bare("", message).help(help).into()
+    }
+
+    /// Makes the failure to write a file.
+    pub fn unwritable(path: &Path, error: std::io::Error, help: &str) -> Error {
+        let message = format!("`{}` cannot be written: {error}", path.display());
+        Error::failed(message, help)
     }
 
     /// Makes the failure to create a temporary directory.

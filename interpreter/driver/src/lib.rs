@@ -15,8 +15,6 @@
 mod check;
 mod error;
 #[doc(hidden)]
-pub mod eval;
-#[doc(hidden)]
 pub mod hardware;
 #[doc(hidden)]
 pub mod launch;

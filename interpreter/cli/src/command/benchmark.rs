@@ -3,8 +3,7 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use rlhf_base::disk;
-use rlhf_base::untrusted;
+use rlhf_base::{disk, untrusted};
 use rlhf_checkpoint::files;
 use rlhf_driver::run_dir::saved_model::SavedModel;
 use rlhf_driver::run_dir::{RunDir, model_card};
@@ -31,12 +30,8 @@ pub fn benchmark(args: &Benchmark) -> Result<u8> {
             "name the run, which has the merged model",
         ));
     }
-    let unwritable = |e| {
-        Error::failed(
-            format!("`{}` cannot be written: {e}", model.run.display()),
-            "the results are kept in the run's directory",
-        )
-    };
+    let help = "the results are kept in the run's directory";
+    let unwritable = |e| Error::unwritable(&model.run, e, help);
     let all = model.run.join("benchmarks");
     untrusted::folder(&all).map_err(unwritable)?;
     let out = tempfile::Builder::new()
@@ -56,11 +51,8 @@ pub fn benchmark(args: &Benchmark) -> Result<u8> {
             .any(|new| (&new.model, &new.task, new.shots) == (&old.model, &old.task, old.shots))
     });
     scores.extend(new);
-    disk::put(
-        &model.run.join(BENCHMARKS),
-        format!("{:#}\n", json!(scores)).as_bytes(),
-    )
-    .map_err(unwritable)?;
+    let text = format!("{:#}\n", json!(scores));
+    disk::put(&model.run.join(BENCHMARKS), text.as_bytes()).map_err(unwritable)?;
     model_card::write(&model, &model.folder()).map_err(unwritable)?;
     super::report::report(&Report {
         runs: vec![model.run],
@@ -74,23 +66,12 @@ fn rate(args: &Benchmark, model: &SavedModel, out: &Path) -> Result<()> {
         DeviceArg::Cpu => "cpu",
         DeviceArg::Cuda => "cuda",
     };
-    let mut command = Command::new(&python);
-    command.args([
-        "-c",
-        HARNESS,
-        "--model",
-        "hf",
-        "--tasks",
-        &args.tasks,
-        "--device",
-        device,
-    ]);
     // JSON allows commas in the path.
-    command.args([
-        "--model_args",
-        &json!({ "pretrained": model.folder().to_string_lossy() }).to_string(),
-    ]);
+    let model_args = json!({ "pretrained": model.folder().to_string_lossy() });
+    let mut command = Command::new(&python);
     command
+        .args(["-c", HARNESS, "--model", "hf", "--tasks", &args.tasks])
+        .args(["--device", device, "--model_args", &model_args.to_string()])
         .arg("--output_path")
         .arg(out)
         .args(&args.options)

@@ -9,19 +9,18 @@ use rlhf_driver::launch::SingleRank;
 use rlhf_driver::plan::dtypes;
 use rlhf_driver::{Error, Result};
 use rlhf_hub::{self as hub, Parts};
-use rlhf_lang::source::{Sources, Span};
+use rlhf_lang::source::Span;
 use rlhf_plan::job::{ChatJob, Event};
 use rlhf_text::Message;
 use serde_json::json;
 
 use crate::args::Chat;
-use crate::report::{self, Format};
-use crate::{output, progress};
+use crate::{output, progress, report};
 
 /// Chats until the input ends. The exit code is 1 if a message could not be answered.
 pub fn chat(args: &Chat) -> Result<u8> {
     let name = checkpoint(&args.model)?;
-    let mut rank = Rank::start(&job(args, &name)?)?;
+    let mut rank = start(&job(args, &name)?)?;
     let is_typed = std::io::stdin().is_terminal();
     if is_typed {
         output::err(&format!(
@@ -53,7 +52,7 @@ pub fn chat(args: &Chat) -> Result<u8> {
             Some("/clear") => messages.clone_from(&opening),
             Some(text) => {
                 messages.push(Message::new("user", text));
-                match rank.answer(&messages)? {
+                match answer(&mut rank, &messages)? {
                     Some(answer) => messages.push(Message::new("assistant", answer)),
                     None => {
                         messages.pop();
@@ -105,18 +104,13 @@ fn checkpoint(word: &str) -> Result<String> {
 
 fn job(args: &Chat, name: &str) -> Result<ChatJob> {
     let here = Path::new(".");
-    let dir = hub::resolve(
-        name,
-        Span::default(),
-        here,
-        Parts::All,
-        &progress::verbose(),
-    )
-    .map_err(|mut d| {
-        // There is no program to point into.
-        d.labels.clear();
-        d
-    })?;
+    let observer = progress::verbose();
+    let dir =
+        hub::resolve(name, Span::default(), here, Parts::All, &observer).map_err(|mut d| {
+            // There is no program to point into.
+            d.labels.clear();
+            d
+        })?;
     Ok(ChatJob {
         checkpoint: dir.display().to_string(),
         adapter: hub::adapter(name, here).map(|dir| dir.display().to_string()),
@@ -129,52 +123,45 @@ fn job(args: &Chat, name: &str) -> Result<ChatJob> {
     })
 }
 
-/// The rank process that holds the model.
-struct Rank(SingleRank);
-
-impl Rank {
-    /// Starts the rank and waits until the model is loaded.
-    fn start(job: &ChatJob) -> Result<Rank> {
-        let mut rank = Rank(SingleRank::start("chat", job, job.threads)?);
-        loop {
-            match rank.next()? {
-                Event::Ready { .. } => return Ok(rank),
-                Event::Diagnostic(d) => return Err(d.into()),
-                Event::Note { text } => output::err(&format!("{text}\n")),
-                _ => {}
-            }
+/// Starts the rank and waits until the model is loaded.
+fn start(job: &ChatJob) -> Result<SingleRank> {
+    let mut rank = SingleRank::start("chat", job, job.threads)?;
+    loop {
+        match next(&mut rank)? {
+            Event::Ready { .. } => return Ok(rank),
+            Event::Diagnostic(d) => return Err(d.into()),
+            Event::Note { text } => output::err(&format!("{text}\n")),
+            _ => {}
         }
     }
+}
 
-    /// Streams and returns the answer; `None` after printing the rank's error.
-    fn answer(&mut self, messages: &[Message]) -> Result<Option<String>> {
-        self.0.process.tell(&json!(messages).to_string());
-        let mut answer = String::new();
-        loop {
-            match self.next()? {
-                Event::Text { text } => {
-                    output::out(&text);
-                    answer += &text;
-                }
-                Event::Answered { finished } => {
-                    output::out("\n");
-                    if !finished {
-                        output::err(
-                            "(cut off by `--max-tokens` or by the model's last position)\n",
-                        );
-                    }
-                    return Ok(Some(answer));
-                }
-                Event::Diagnostic(d) => {
-                    report::print(Format::Human, &Sources::default(), &[d]);
-                    return Ok(None);
-                }
-                _ => {}
+/// Streams and returns the answer; `None` after printing the rank's error.
+fn answer(rank: &mut SingleRank, messages: &[Message]) -> Result<Option<String>> {
+    rank.process.tell(&json!(messages).to_string());
+    let mut answer = String::new();
+    loop {
+        match next(rank)? {
+            Event::Text { text } => {
+                output::out(&text);
+                answer += &text;
             }
+            Event::Answered { finished } => {
+                output::out("\n");
+                if !finished {
+                    output::err("(cut off by `--max-tokens` or by the model's last position)\n");
+                }
+                return Ok(Some(answer));
+            }
+            Event::Diagnostic(d) => {
+                report::bare(d);
+                return Ok(None);
+            }
+            _ => {}
         }
     }
+}
 
-    fn next(&mut self) -> Result<Event> {
-        Ok(self.0.next_event()?.expect("no stop handle was taken"))
-    }
+fn next(rank: &mut SingleRank) -> Result<Event> {
+    Ok(rank.next_event()?.expect("no stop handle was taken"))
 }

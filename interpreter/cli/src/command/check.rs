@@ -8,7 +8,7 @@ use rlhf_lang::display::number;
 
 use crate::args::{Check, Deny};
 use crate::report::{self, Format};
-use crate::watch::{self, Wake, Watch};
+use crate::watch::{Wake, Watch};
 use crate::{output, progress, terminal, words};
 
 /// Checks every file. The exit code is 2 if one is missing, else 1 if one has an error or a denied warning.
@@ -37,7 +37,7 @@ pub fn check(args: &Check) -> Result<u8> {
     if !args.watch {
         return Ok(show(args, &check_all(&mut checker, open()), None));
     }
-    open().try_for_each(|program| watch::watchable(&program?))?;
+    open().try_for_each(|program| words::file(&program?, "watch").map(drop))?;
     let mut watch = Watch::new()?;
     loop {
         let results = check_all(&mut checker, watch.open(&files, &params, None)?);
@@ -85,20 +85,15 @@ fn show(args: &Check, results: &[Result<Checked>], watched: Option<usize>) -> u8
                 continue;
             }
         };
-        let CheckReport {
-            sources,
-            diagnostics,
-            unchecked,
-            ..
-        } = &checked.report;
-        report::print(args.format, sources, diagnostics);
+        let diagnostics = &checked.report.diagnostics;
+        report::print(args.format, &checked.report.sources, diagnostics);
         let count = |level| diagnostics.iter().filter(|d| d.level == level).count();
         let (errors, warnings) = (count(Level::Error), count(Level::Warning));
         if errors > 0 || (args.deny == Some(Deny::Warnings) && warnings > 0) {
             code = code.max(1);
         }
         if args.format == Format::Human {
-            for line in unchecked {
+            for line in &checked.report.unchecked {
                 output::err(&format!("{line}\n"));
             }
             let last = i + 1 == results.len();
@@ -117,21 +112,10 @@ fn show(args: &Check, results: &[Result<Checked>], watched: Option<usize>) -> u8
 
 /// Applies the safe fixes to a program's file.
 fn fix(checker: &mut Checker, program: &Program) -> Result<()> {
-    let Some(path) = &program.file else {
-        let name = &program.stem;
-        return Err(Error::usage(
-            format!("`{name}` is a shipped program and has no file to mend"),
-            format!("copy it first: `rlhf new mine.rlhf --from {name}`"),
-        ));
-    };
+    let path = words::file(program, "mend")?;
     let (text, count) = checker.fix(program);
     if count > 0 {
-        disk::replace(path, &text).map_err(|e| {
-            Error::failed(
-                format!("`{}` cannot be written: {e}", path.display()),
-                "it is unchanged",
-            )
-        })?;
+        disk::replace(path, &text).map_err(|e| Error::unwritable(path, e, "it is unchanged"))?;
         let problems = number::count(count, "problem");
         output::err(&format!("{}: {problems} mended\n", program.name));
     }

@@ -2,9 +2,12 @@
 
 mod input;
 
-use rlhf_driver::eval::Evaluation;
+use rlhf_driver::launch::SingleRank;
 use rlhf_driver::{Error, Result};
+use rlhf_lang::compile::{Input, compile_expression};
 use rlhf_lang::graph::ValueId;
+use rlhf_plan::job::{EvalJob, Event};
+use serde_json::json;
 
 use crate::args::Eval;
 use crate::{output, signals};
@@ -12,37 +15,45 @@ use input::InputValue;
 
 /// Prints the value, or with `--grad` an object of the value and its gradients.
 pub fn eval(args: &Eval) -> Result<u8> {
-    let given: Vec<InputValue> = args
-        .lets
-        .iter()
-        .map(|text| InputValue::parse(text))
-        .collect::<Result<_>>()?;
-    let grad = args
-        .grad
-        .iter()
-        .map(|name| position(&given, name))
-        .collect::<Result<_>>()?;
-    let inputs = given.into_iter().map(|g| (g.input, g.value)).collect();
-    let evaluation = Evaluation::start(&args.expression, &args.uses, inputs, grad)?;
-    let handle = evaluation.stop_handle();
+    let given = args.lets.iter().map(|text| InputValue::parse(text));
+    let given = given.map(|g| g.map(|g| (g.input, g.value)));
+    let (types, inputs): (Vec<Input>, _) = given.collect::<Result<_>>()?;
+    let grad = args.grad.iter().map(|name| position(&types, name));
+    let grad = grad.collect::<Result<_>>()?;
+    let load = |path: &str| std::fs::read_to_string(path).ok();
+    let compiled = compile_expression(&args.expression, &args.uses, &types, &load)
+        .map_err(|(sources, diagnostics)| Error::from(diagnostics).with_sources(&sources))?;
+    let job = EvalJob {
+        graph: compiled.graph,
+        root: compiled.value,
+        inputs,
+        grad,
+    };
+    let mut rank = SingleRank::start("eval", &job, 1)?;
+    let handle = rank.stop_handle();
     signals::on_interrupt(move || handle.interrupt())?;
-    let value = evaluation.wait()?.inspect(output::object);
-    Ok(value.map_or(signals::INTERRUPTED, |_| 0))
+    let value = loop {
+        match rank.next_event()? {
+            Some(Event::Value { value, grad: None }) => break value,
+            Some(Event::Value { value, grad }) => break json!({ "value": value, "grad": grad }),
+            Some(Event::Diagnostic(d)) => {
+                return Err(Error::from(d).with_sources(&compiled.sources));
+            }
+            Some(_) => {}
+            None => return Ok(signals::INTERRUPTED),
+        }
+    };
+    output::object(&value);
+    Ok(0)
 }
 
-fn position(given: &[InputValue], name: &str) -> Result<ValueId> {
-    match given.iter().position(|g| g.input.name == name) {
-        Some(i) => Ok(ValueId(i as u32)),
-        None => {
-            let names: Vec<&str> = given.iter().map(|g| g.input.name.as_str()).collect();
-            Err(Error::usage(
-                format!("`--grad {name}` names no input"),
-                if names.is_empty() {
-                    "give it as `--let name=value`".into()
-                } else {
-                    format!("inputs: {}", names.join(", "))
-                },
-            ))
-        }
-    }
+fn position(inputs: &[Input], name: &str) -> Result<ValueId> {
+    let names: Vec<&str> = inputs.iter().map(|input| input.name.as_str()).collect();
+    let help = match names.iter().position(|n| *n == name) {
+        Some(i) => return Ok(ValueId(i as u32)),
+        None if names.is_empty() => "give it as `--let name=value`".into(),
+        None => format!("inputs: {}", names.join(", ")),
+    };
+    let message = format!("`--grad {name}` names no input");
+    Err(Error::usage(message, help))
 }

@@ -4,9 +4,8 @@ use std::io::Read;
 use std::path::Path;
 
 use rlhf_base::disk::replace;
-use rlhf_driver::Program;
-use rlhf_driver::{Error, Result};
-use rlhf_lang::diag::{Diagnostic, Level};
+use rlhf_driver::{Error, Program, Result};
+use rlhf_lang::diag::Level;
 use rlhf_lang::source::{Source, Sources};
 
 use crate::args::Fmt;
@@ -21,15 +20,13 @@ pub fn fmt(args: &Fmt) -> Result<u8> {
             failed |= !stream(args.check)?;
             continue;
         }
-        if !Path::new(file).is_file() {
-            // `open` reports a missing file; a shipped program has no file to rewrite.
-            Program::open(file)?;
+        let (path, program) = (Path::new(file), Program::open(file)?);
+        if !path.is_file() {
             return Err(Error::usage(
                 format!("`{file}` is a shipped program and has no file to rewrite"),
                 "formatting needs a file",
             ));
         }
-        let program = Program::open(file)?;
         let Some(text) = formatted(file, &program.text) else {
             failed = true;
             continue;
@@ -41,12 +38,7 @@ pub fn fmt(args: &Fmt) -> Result<u8> {
             output::out(&format!("{file} is not in the standard layout\n"));
             failed = true;
         } else {
-            replace(Path::new(file), &text).map_err(|e| {
-                Error::failed(
-                    format!("`{file}` cannot be written: {e}"),
-                    "it is unchanged",
-                )
-            })?;
+            replace(path, &text).map_err(|e| Error::unwritable(path, e, "it is unchanged"))?;
         }
     }
     Ok(u8::from(failed))
@@ -70,11 +62,8 @@ fn stream(check: bool) -> Result<bool> {
 /// Formats a text; `None` after printing its syntax errors.
 fn formatted(name: &str, text: &str) -> Option<String> {
     let result = rlhf_lang::fmt::format(text);
-    let errors: Vec<Diagnostic> = result
-        .diagnostics
-        .into_iter()
-        .filter(|d| d.level == Level::Error)
-        .collect();
+    let mut errors = result.diagnostics;
+    errors.retain(|d| d.level == Level::Error);
     if errors.is_empty() {
         return Some(result.text);
     }

@@ -4,19 +4,15 @@ mod lists;
 
 use std::path::Path;
 
-use rlhf_driver::Program;
-use rlhf_driver::plan::dtypes;
-use rlhf_driver::plan::placement;
-use rlhf_driver::{Error, Result};
+use rlhf_driver::plan::{dtypes, placement};
+use rlhf_driver::{Error, Program, Result};
 use rlhf_lang::diag::Level;
 use rlhf_lang::graph::{self, show};
 use rlhf_lang::source::Sources;
 use rlhf_plan::job::DeviceType;
 
 use crate::args::{Graph, Plan};
-use crate::outfile;
-use crate::output;
-use crate::{progress, words};
+use crate::{outfile, output, progress, words};
 
 /// Prints the graph; problems go to standard error.
 pub fn graph(args: &Graph) -> Result<u8> {
@@ -56,7 +52,7 @@ fn lists_of(
     mut graph: graph::Graph,
     mut sources: Sources,
 ) -> Result<String> {
-    let chosen = placement::choose(
+    let (chosen, mut found) = placement::choose(
         &args.plan.options(),
         DeviceType::Cpu,
         None,
@@ -65,18 +61,13 @@ fn lists_of(
         &mut sources,
         &progress::verbose(),
     )?;
-    let mut found = chosen.diagnostics;
     let shapes = placement::local(&graph, &program.folder);
-    if let Some(placement) = &chosen.placement {
+    if let Some(placement) = &chosen {
         found.extend(placement.check(&graph, &shapes));
     }
     found.retain(|d| d.level == Level::Error);
-    let placement = chosen.placement.filter(|_| found.is_empty());
+    let placement = chosen.filter(|_| found.is_empty());
     let placement = placement.ok_or_else(|| Error::from(found).with_sources(&sources))?;
-    Ok(lists::lists(
-        &graph,
-        &placement,
-        &shapes,
-        dtypes::on(DeviceType::Cpu),
-    ))
+    let dtype = dtypes::on(DeviceType::Cpu);
+    Ok(lists::lists(&graph, &placement, &shapes, dtype))
 }

@@ -1,6 +1,6 @@
 //! `rlhf new`: a copy of a shipped algorithm, to edit.
 
-use std::fs::OpenOptions;
+use std::fs::File;
 use std::io::{ErrorKind, Write};
 use std::path::{Component, Path, PathBuf};
 
@@ -41,7 +41,7 @@ pub fn new(args: &New) -> Result<u8> {
     known(from)?;
     let source = Program::open(from)?;
     let path = with_ending(Path::new(file));
-    write(&path, source.text.as_bytes()).map_err(|e| unwritten(&path, &e))?;
+    write(&path, source.text.as_bytes()).map_err(|e| unwritten(&path, e))?;
     output::out(&format!("{}  a copy of {}\n", path.display(), source.name));
     for line in companions(&source, &source.compile(), &disk::parent(&path))? {
         output::out(&format!("{line}\n"));
@@ -107,11 +107,10 @@ fn with_ending(path: &Path) -> PathBuf {
 
 /// Creates a file; never overwrites one.
 fn write(path: &Path, bytes: &[u8]) -> std::io::Result<()> {
-    let mut file = OpenOptions::new().write(true).create_new(true).open(path)?;
-    file.write_all(bytes)
+    File::create_new(path)?.write_all(bytes)
 }
 
-fn unwritten(path: &Path, error: &std::io::Error) -> Error {
+fn unwritten(path: &Path, error: std::io::Error) -> Error {
     let shown = path.display();
     match error.kind() {
         ErrorKind::AlreadyExists => Error::usage(
@@ -122,10 +121,7 @@ fn unwritten(path: &Path, error: &std::io::Error) -> Error {
             format!("`{shown}` cannot be written: its folder is not there"),
             "make the folder first, or name a file in another one",
         ),
-        _ => Error::failed(
-            format!("`{shown}` cannot be written: {error}"),
-            "name a file in another folder",
-        ),
+        _ => Error::unwritable(path, error, "name a file in another folder"),
     }
 }
 
@@ -162,7 +158,7 @@ fn companions(source: &Program, compiled: &Compiled, folder: &Path) -> Result<Ve
             Some((bytes, from)) => {
                 std::fs::create_dir_all(disk::parent(&to))
                     .and_then(|()| write(&to, &bytes))
-                    .map_err(|e| unwritten(&to, &e))?;
+                    .map_err(|e| unwritten(&to, e))?;
                 lines.push(format!("{}  a copy of {}", to.display(), from.display()));
             }
             None => lines.push(format!("{}  is expected, {content}", to.display())),

@@ -86,19 +86,19 @@ fn kept(line: &str, start: usize, marks: &[Range<usize>], width: usize) -> Vec<R
     }
     here.sort_by_key(|m| m.start);
     // Maximum length of a kept range; the ellipses beside it take one character each.
-    let local = (width / here.len()).saturating_sub(2).max(SHORTEST);
+    let limit = (width / here.len()).saturating_sub(2).max(SHORTEST);
     let mut parts: Vec<Range<usize>> = vec![];
     for mark in here {
         let length = line[mark.clone()].chars().count();
-        let part = if length >= local {
-            let from = backward(line, mark.start, local / 4);
-            from..forward(line, from, local).min(body)
+        let part = if length >= limit {
+            let from = backward(line, mark.start, limit / 4);
+            from..forward(line, from, limit).min(body)
         } else {
-            let before = (local - length) / 2;
+            let before = (limit - length) / 2;
             let from = backward(line, mark.start, before);
             // Width unused on one side goes to the other.
-            let part = from..forward(line, from, local).min(body);
-            backward(line, part.end, local).min(part.start)..part.end
+            let part = from..forward(line, from, limit).min(body);
+            backward(line, part.end, limit).min(part.start)..part.end
         };
         match parts.last_mut() {
             Some(last) if part.start <= last.end => last.end = last.end.max(part.end),

@@ -11,32 +11,24 @@ pub fn command(sources: &Sources, d: &Diagnostic) -> String {
         Level::Warning => "warning",
         Level::Hint => "notice",
     };
-    let mut properties: Vec<(&str, String)> = vec![];
-    if let Some(span) = d.span() {
+    let place = d.span().map_or(String::new(), |span| {
         let source = sources.get(span.file);
         let (line, column) = source.line_column(span.lo);
         let (end_line, end_column) = source.line_column(span.hi);
-        properties.push(("file", source.name.clone()));
-        properties.push(("line", line.to_string()));
-        properties.push(("col", column.to_string()));
-        properties.push(("endLine", end_line.to_string()));
-        properties.push(("endColumn", end_column.to_string()));
-    }
+        let file = property(&source.name);
+        format!("file={file},line={line},col={column},endLine={end_line},endColumn={end_column},")
+    });
     let title = match (d.code.as_str(), Rule::find(&d.code).map(Rule::name)) {
         ("", _) => "rlhf".into(),
         (code, Some(title)) => format!("{code} {title}"),
         (code, None) => code.into(),
     };
-    properties.push(("title", title));
-    let properties: Vec<String> = properties
-        .iter()
-        .map(|(name, value)| format!("{name}={}", property(value)))
-        .collect();
     let text = match &d.help {
         Some(help) => format!("{}\n{help}", d.message),
         None => d.message.clone(),
     };
-    format!("::{level} {}::{}\n", properties.join(","), message(&text))
+    let (title, text) = (property(&title), message(&text));
+    format!("::{level} {place}title={title}::{text}\n")
 }
 
 fn message(text: &str) -> String {

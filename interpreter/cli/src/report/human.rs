@@ -15,48 +15,30 @@ use crate::output::escape;
 /// Width of miette's gutter, without the line number.
 const GUTTER: usize = 6;
 
-/// Capabilities of the output stream.
-#[derive(Clone, Copy, Debug)]
-pub struct Style {
-    /// Whether to use ANSI colours.
-    pub colour: bool,
-    /// Width in columns.
-    pub width: usize,
-}
-
-impl Style {
-    /// Detects the style of standard error: colours only on a terminal and never with `NO_COLOR`.
-    pub fn of_stderr() -> Self {
-        let terminal = console::Term::stderr();
-        let quiet = std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty());
-        Style {
-            colour: terminal.is_term() && !quiet && console::colors_enabled_stderr(),
-            width: terminal
-                .size_checked()
-                .map_or(100, |(_, columns)| usize::from(columns).clamp(40, 140)),
-        }
-    }
-}
-
-/// Renders a diagnostic as lines of text, the last one empty.
-pub fn render(sources: &Sources, d: &Diagnostic, style: Style) -> String {
+/// Renders a diagnostic for standard error as lines of text, the last one empty. It has colours only on a terminal, and never
+/// with `NO_COLOR`.
+pub fn render(sources: &Sources, d: &Diagnostic) -> String {
+    let terminal = console::Term::stderr();
+    let is_plain = std::env::var_os("NO_COLOR").is_some_and(|v| !v.is_empty());
+    let size = terminal.size_checked();
+    let width = size.map_or(100, |(_, columns)| usize::from(columns).clamp(40, 140));
     let theme = GraphicalTheme {
         characters: ThemeCharacters::unicode(),
-        styles: if style.colour {
+        styles: if terminal.is_term() && !is_plain && console::colors_enabled_stderr() {
             ThemeStyles::ansi()
         } else {
             ThemeStyles::none()
         },
     };
     let drawer = GraphicalReportHandler::new_themed(theme)
-        .with_width(style.width)
+        .with_width(width)
         .with_links(false)
         // A path or a `name=value` that is wrapped in the middle cannot be copied.
         .with_word_separator(textwrap::WordSeparator::AsciiSpace)
         .with_word_splitter(textwrap::WordSplitter::NoHyphenation)
         .with_break_words(false);
     let mut text = String::new();
-    match drawer.render_report(&mut text, &MietteDiagnostic::new(sources, d, style.width)) {
+    match drawer.render_report(&mut text, &MietteDiagnostic::new(sources, d, width)) {
         Ok(()) => text,
         Err(_) => format!("{}: {}\n", super::level(d.level), escape(&d.message)),
     }
@@ -87,8 +69,14 @@ impl MietteDiagnostic {
         elsewhere.dedup();
         elsewhere.retain(|file| Some(*file) != first);
         let help = d.help.as_ref().or(d.fix.as_ref().map(|fix| &fix.title));
-        let styled = first.map(|file| marked(sources, file, &d.labels, width));
-        let (source, labels) = styled.unzip();
+        let excerpt = first.map(|file| marked(sources, file, &d.labels, width));
+        let (source, labels) = excerpt.unzip();
+        let related = |file: FileId| {
+            let mut other = Diagnostic::bare("", format!("and in {}", sources.get(file).name));
+            (other.level, other.labels) = (Level::Hint, d.labels.clone());
+            other.labels.retain(|label| label.span.file == file);
+            MietteDiagnostic::new(sources, &other, width)
+        };
         MietteDiagnostic {
             message: escape(&d.message).into(),
             code: Some(d.code.clone()).filter(|c| !c.is_empty()),
@@ -96,21 +84,7 @@ impl MietteDiagnostic {
             help: help.map(|help| escape(help).into()),
             source,
             labels: labels.unwrap_or_default(),
-            elsewhere: elsewhere
-                .into_iter()
-                .map(|file| {
-                    let (source, labels) = marked(sources, file, &d.labels, width);
-                    MietteDiagnostic {
-                        message: format!("and in {}", escape(&sources.get(file).name)),
-                        code: None,
-                        severity: Severity::Advice,
-                        help: None,
-                        source: Some(source),
-                        labels,
-                        elsewhere: vec![],
-                    }
-                })
-                .collect(),
+            elsewhere: elsewhere.into_iter().map(related).collect(),
         }
     }
 }

@@ -13,57 +13,44 @@
 
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::{Sources, Span};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-/// Grows when a field changes its meaning or goes away.
 const FORMAT_VERSION: u32 = 1;
 
-/// A diagnostic with 1-based lines and columns (in characters). The places of a diagnostic that blames
-/// no text are null.
+/// Converts a diagnostic to the object above.
 pub fn object(sources: &Sources, d: &Diagnostic) -> Value {
-    let mut object = Map::new();
-    object.insert("format_version".into(), FORMAT_VERSION.into());
-    object.insert("code".into(), d.code.clone().into());
-    object.insert("level".into(), super::level(d.level).into());
-    object.insert("message".into(), d.message.clone().into());
-    match d.span() {
-        Some(span) => place(sources, span, &mut object),
-        None => {
-            for key in ["file", "line", "column", "end_line", "end_column"] {
-                object.insert(key.into(), Value::Null);
-            }
-        }
-    }
-    object.insert("help".into(), json!(d.help));
-    let labels = d.labels.iter().map(|l| text(sources, l.span, &l.text));
-    object.insert("labels".into(), labels.collect());
+    let text = |span, text: &str| joined([place(sources, Some(span)), json!({ "text": text })]);
+    let labels: Value = d.labels.iter().map(|l| text(l.span, &l.text)).collect();
     let fix = d.fix.as_ref().map(|fix| {
-        let edits = fix.edits.iter().map(|(span, t)| text(sources, *span, t));
-        json!({ "title": fix.title, "edits": edits.collect::<Vec<_>>() })
+        let edits: Value = fix.edits.iter().map(|(span, t)| text(*span, t)).collect();
+        json!({ "title": fix.title, "edits": edits })
     });
-    object.insert("fix".into(), json!(fix));
-    Value::Object(object)
+    joined([
+        json!({ "format_version": FORMAT_VERSION, "code": d.code, "level": d.level, "message": d.message }),
+        place(sources, d.span()),
+        json!({ "help": d.help, "labels": labels, "fix": fix }),
+    ])
 }
 
-/// A list of diagnostics, each as [`object`] gives it.
+/// Converts diagnostics to a list of objects.
 pub fn objects(sources: &Sources, diagnostics: &[Diagnostic]) -> Value {
     diagnostics.iter().map(|d| object(sources, d)).collect()
 }
 
-fn text(sources: &Sources, span: Span, text: &str) -> Value {
-    let mut object = Map::new();
-    place(sources, span, &mut object);
-    object.insert("text".into(), text.into());
-    Value::Object(object)
+/// Converts a diagnostic to an event of `rlhf run --json`.
+pub fn event(sources: &Sources, d: &Diagnostic) -> Value {
+    joined([json!({ "event": "diagnostic" }), object(sources, d)])
 }
 
-fn place(sources: &Sources, span: Span, object: &mut Map<String, Value>) {
-    let source = sources.get(span.file);
-    let (line, column) = source.line_column(span.lo);
-    let (end_line, end_column) = source.line_column(span.hi);
-    object.insert("file".into(), source.name.clone().into());
-    object.insert("line".into(), line.into());
-    object.insert("column".into(), column.into());
-    object.insert("end_line".into(), end_line.into());
-    object.insert("end_column".into(), end_column.into());
+fn place(sources: &Sources, span: Option<Span>) -> Value {
+    let file = span.map(|span| &sources.get(span.file).name);
+    let (line, column) = span.map(|s| sources.get(s.file).line_column(s.lo)).unzip();
+    let (end_line, end_column) = span.map(|s| sources.get(s.file).line_column(s.hi)).unzip();
+    json!({ "file": file, "line": line, "column": column, "end_line": end_line, "end_column": end_column })
+}
+
+/// Concatenates the entries of objects.
+fn joined<const N: usize>(objects: [Value; N]) -> Value {
+    let entries = objects.iter().filter_map(Value::as_object).flatten();
+    entries.map(|(key, value)| (key, value.clone())).collect()
 }

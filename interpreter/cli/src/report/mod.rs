@@ -9,9 +9,7 @@ use clap::ValueEnum;
 use rlhf_lang::diag::{Diagnostic, Level};
 use rlhf_lang::source::Sources;
 
-pub use human::Style;
-use json::object;
-pub use json::objects;
+pub use json::{event, objects};
 
 use crate::output;
 
@@ -30,44 +28,19 @@ pub enum Format {
 
 /// Prints diagnostics in the order given.
 pub fn print(format: Format, sources: &Sources, diagnostics: &[Diagnostic]) {
-    match format {
-        Format::Human => {
-            let style = Style::of_stderr();
-            for d in diagnostics {
-                output::styled(&human::render(sources, d, style));
-            }
-        }
-        Format::Json => {
-            for d in diagnostics {
-                output::object(&object(sources, d));
-            }
-        }
-        Format::Concise => {
-            for d in diagnostics {
-                output::out(&concise(sources, d));
-            }
-        }
-        Format::Github => {
-            for d in diagnostics {
-                output::out(&github::command(sources, d));
-            }
+    for d in diagnostics {
+        match format {
+            Format::Human => output::styled(&human::render(sources, d)),
+            Format::Json => output::object(&json::object(sources, d)),
+            Format::Concise => output::out(&concise(sources, d)),
+            Format::Github => output::out(&github::command(sources, d)),
         }
     }
 }
 
-/// Converts a diagnostic to an event of `rlhf run --json`.
-pub fn event(sources: &Sources, d: &Diagnostic) -> serde_json::Value {
-    let mut event = serde_json::json!({ "event": "diagnostic" });
-    if let (Some(to), serde_json::Value::Object(from)) = (event.as_object_mut(), object(sources, d))
-    {
-        to.extend(from);
-    }
-    event
-}
-
-/// Renders a diagnostic for standard error.
-pub fn human(sources: &Sources, d: &Diagnostic) -> String {
-    human::render(sources, d, Style::of_stderr())
+/// Prints a diagnostic without source text to standard error.
+pub fn bare(d: Diagnostic) {
+    print(Format::Human, &Sources::default(), &[d]);
 }
 
 /// Returns the name of a level.

@@ -11,7 +11,7 @@ use rlhf_lang::display::number;
 
 use crate::output;
 use crate::progress::BARS;
-use crate::report;
+use crate::report::{self, Format};
 use table::Table;
 
 /// Output mode of a run.
@@ -90,7 +90,7 @@ impl Terminal {
             Event::Diagnostic {
                 diagnostic,
                 sources,
-            } => BARS.suspend(|| output::styled(&report::human(&sources, &diagnostic))),
+            } => BARS.suspend(|| report::print(Format::Human, &sources, &[*diagnostic])),
             Event::Launched { dir } => self.dir = Some(dir.display().to_string()),
             Event::Ready { iterations, done } => self.ready(iterations, done),
             Event::Progress { call, done, total } => {

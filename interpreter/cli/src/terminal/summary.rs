@@ -26,7 +26,7 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     }
     let mut rows = vec![];
     for name in names(&run.steps).filter(|name| table::is_own(name)) {
-        let summary = Summary::of(&name, &run.steps, &[]);
+        let summary = Summary::of(name, &run.steps, &[]);
         let row = match (summary.count, summary.windows) {
             (0 | 1, _) => summary.to_string(),
             (_, (first, last)) => format!("{summary}  (means: first {first} → last {last})"),
@@ -34,7 +34,7 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
         rows.push((name, row));
     }
     for name in names(&run.evals) {
-        let summary = Summary::of(&name, &[], &run.evals);
+        let summary = Summary::of(name, &[], &run.evals);
         let row = match summary.count {
             0 | 1 => format!("{summary}  (eval: only one)"),
             _ => format!("{summary}  (eval: first → last)"),
@@ -47,13 +47,10 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
             Some(saved) if saved < last => format!("  (of iteration {saved})"),
             _ => String::new(),
         };
-        rows.push(("checkpoint".into(), format!("{path}{of}")));
+        rows.push(("checkpoint", format!("{path}{of}")));
     }
     if run.checkpoints.is_empty() {
-        let metrics: Vec<String> = names(&run.steps).collect();
-        let trained = metrics
-            .iter()
-            .filter_map(|name| name.strip_suffix(".grad_norm"));
+        let trained = names(&run.steps).filter_map(|name| name.strip_suffix(".grad_norm"));
         // A resumed run has the checkpoints of its earlier launch until it saves again.
         let earlier =
             |model: &str| Some(dir.join(model)).filter(|p| p.join("config.json").exists());
@@ -62,7 +59,7 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
                 Some(path) => format!("{}  (of an earlier start)", path.display()),
                 None => "none was saved".into(),
             };
-            ("checkpoint".into(), said)
+            ("checkpoint", said)
         }));
     }
     for (what, file) in [
@@ -73,13 +70,12 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
     ] {
         let path = dir.join(file);
         if path.exists() {
-            rows.push((what.into(), path.display().to_string()));
+            rows.push((what, path.display().to_string()));
         }
     }
     if dir.join(RESUME).exists() {
         let dir = shell::quoted(&dir.display().to_string());
-        let command = format!("rlhf run --resume {dir}");
-        rows.push(("go on".into(), command));
+        rows.push(("go on", format!("rlhf run --resume {dir}")));
     }
     let width = rows.iter().map(|(n, _)| n.chars().count()).max();
     let width = width.unwrap_or(0);
@@ -88,8 +84,8 @@ pub fn lines(run: &RunSummary) -> Vec<String> {
 }
 
 /// Returns the names of the displayed metrics, in the order of the first report.
-pub fn names(reports: &[Report]) -> impl Iterator<Item = String> + use<> {
+fn names(reports: &[Report]) -> impl Iterator<Item = &str> {
     let all = reports.iter().take(1).flat_map(|r| r.metrics.keys());
-    let shown = all.filter(|name| is_shown(name, reports)).cloned();
-    Vec::from_iter(shown).into_iter()
+    all.map(String::as_str)
+        .filter(move |name| is_shown(name, reports))
 }

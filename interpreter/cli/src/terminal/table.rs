@@ -1,6 +1,5 @@
 //! The table of a run, with one row per iteration.
 
-use indexmap::IndexMap;
 use rlhf_lang::display::number;
 use rlhf_plan::job::{Report, is_shown};
 
@@ -25,12 +24,13 @@ impl Table {
             .metrics
             .keys()
             .filter(|name| is_own(name) && is_shown(name, [first]));
+        let trainings = first.seconds.keys().filter(|n| n.starts_with("train "));
         Table {
             metrics: own
                 .map(|name| (name.clone(), name.chars().count().max(NARROWEST)))
                 .collect(),
             count: iterations.to_string().len(),
-            calls: trained(&first.seconds),
+            calls: trainings.count(),
         }
     }
 
@@ -85,11 +85,7 @@ impl Table {
 /// Formats an evaluation on one line.
 pub fn evaluation(report: &Report) -> String {
     let mut line = format!("eval {}", report.iteration);
-    for (name, value) in report
-        .metrics
-        .iter()
-        .filter(|(name, _)| is_shown(name, [report]))
-    {
+    for (name, value) in report.metrics.iter().filter(|m| is_shown(m.0, [report])) {
         line += &format!("  {name} {}", number::metric(*value));
     }
     line + &format!("  ({})", number::duration(report.total_seconds))
@@ -98,11 +94,6 @@ pub fn evaluation(report: &Report) -> String {
 /// Whether the program logs a metric itself, rather than training adding it.
 pub fn is_own(name: &str) -> bool {
     !GENERIC.iter().any(|ending| name.ends_with(ending))
-}
-
-fn trained(seconds: &IndexMap<String, f64>) -> usize {
-    let names = seconds.keys();
-    names.filter(|name| name.starts_with("train ")).count()
 }
 
 #[cfg(test)]

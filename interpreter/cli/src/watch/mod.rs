@@ -172,12 +172,11 @@ impl Watch {
             let _ = self.watcher.unwatch(folder);
         }
         for folder in wanted.difference(&self.folders) {
-            let watched = self.watcher.watch(folder, RecursiveMode::NonRecursive);
-            match watched {
-                Ok(()) => {}
-                // The folder was just deleted: its parent's watch reports that.
-                Err(_) if !folder.is_dir() => {}
-                Err(error) => return Err(unwatchable(error)),
+            // If the folder was just deleted, its parent's watch reports that.
+            if let Err(error) = self.watcher.watch(folder, RecursiveMode::NonRecursive)
+                && folder.is_dir()
+            {
+                return Err(unwatchable(error));
             }
         }
         self.folders = wanted;
@@ -186,11 +185,7 @@ impl Watch {
 }
 
 fn is_read(kind: &EventKind) -> bool {
-    match kind {
-        EventKind::Access(AccessKind::Close(AccessMode::Write)) => false,
-        EventKind::Access(_) => true,
-        _ => false,
-    }
+    kind.is_access() && *kind != EventKind::Access(AccessKind::Close(AccessMode::Write))
 }
 
 fn canonical(path: &Path) -> Option<PathBuf> {
@@ -208,31 +203,8 @@ fn hash(path: &Path) -> std::io::Result<[u8; 32]> {
     let file = File::open(path)?;
     let mut hasher = Sha256::new();
     hasher.update(file.metadata()?.len().to_le_bytes());
-    let mut head = file.take(HASHED);
-    let mut buffer = vec![0; 1 << 16];
-    loop {
-        match head.read(&mut buffer)? {
-            0 => return Ok(hasher.finalize().into()),
-            n => hasher.update(&buffer[..n]),
-        }
-    }
-}
-
-/// Refuses a program without a file, since only a file can change.
-pub fn watchable(program: &Program) -> Result<()> {
-    match program.file {
-        Some(_) => Ok(()),
-        None => Err(Error::usage(
-            format!(
-                "`{}` is a shipped program and has no file to watch",
-                program.stem
-            ),
-            format!(
-                "copy it first: `rlhf new mine.rlhf --from {}`",
-                program.stem
-            ),
-        )),
-    }
+    std::io::copy(&mut file.take(HASHED), &mut hasher)?;
+    Ok(hasher.finalize().into())
 }
 
 fn unwatchable(error: notify::Error) -> Error {

@@ -7,7 +7,7 @@ use rlhf_base::files::{find, within};
 use rlhf_checkpoint::files;
 use rlhf_driver::Program;
 use rlhf_lang::compile::Compiled;
-use rlhf_lang::graph::{Data, DataFormat, ModelKind, RewardSource};
+use rlhf_lang::graph::{Data, DataFormat, RewardSource};
 use rlhf_workers::process::Code;
 
 /// Lists the program, its imports, data and reward scripts, and the tokenizers of local checkpoints. A relative path is resolved
@@ -45,12 +45,7 @@ pub fn reads(program: &Program, compiled: &Compiled) -> BTreeSet<PathBuf> {
         paths.insert(within(&program.folder, path));
         paths.insert(PathBuf::from(path));
     }
-    for model in &facts.models {
-        let (ModelKind::Causal { checkpoint, .. } | ModelKind::Scalar { checkpoint, .. }) =
-            &model.kind
-        else {
-            continue;
-        };
+    for checkpoint in facts.models.iter().filter_map(|m| m.kind.checkpoint()) {
         if let Some(directory) = find(&program.folder, checkpoint) {
             paths.extend(files::without_weights().map(|name| directory.join(name)));
         }

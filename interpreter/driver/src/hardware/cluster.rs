@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use rlhf_lang::graph;
 use rlhf_plan::estimate::cluster::{Cluster, DeviceSpec};
 use rlhf_plan::estimate::machine::{Machine, estimate};
-use rlhf_plan::job;
+use rlhf_plan::job::DeviceType;
 use serde::Deserialize;
 
 use crate::hardware::gpus::{self, Gpu};
-use crate::hardware::machine;
-use crate::hardware::profiles;
+use crate::hardware::{machine, profiles};
+use crate::launch::LauncherEnv;
 use crate::{Error, Result};
 
 /// Contents of a cluster file. The fields after `kind` override that kind's specification.
@@ -38,14 +38,14 @@ fn one() -> usize {
 /// Parses `2x8:h100-80g`, `cluster.toml`, `local` (this machine's cores) or `gpus` (its GPUs). The last two get `ranks` ranks.
 pub fn read(on: &str, ranks: usize) -> Result<Cluster> {
     match on {
-        "local" => return local(ranks, job::DeviceType::Cpu),
+        "local" => return local(ranks, DeviceType::Cpu),
         "gpus" if gpus::all().is_empty() => {
             return Err(Error::usage(
                 "`--on gpus`: `nvidia-smi` lists none on this machine",
                 "`--on 8:h100-80g` plans for devices that are elsewhere",
             ));
         }
-        "gpus" => return local(ranks, job::DeviceType::Cuda),
+        "gpus" => return local(ranks, DeviceType::Cuda),
         _ => {}
     }
     let cluster = if Path::new(on).extension().is_some_and(|e| e == "toml") {
@@ -79,16 +79,16 @@ pub fn named(plan: &graph::Cluster) -> Result<Option<Cluster>, &str> {
 
 /// Describes this machine, whose ranks share its cores and memory or have a GPU each: from its profile, or else estimated from
 /// its size. A forecast's basis records which.
-pub fn local(ranks: usize, device: job::DeviceType) -> Result<Cluster> {
+pub fn local(ranks: usize, device: DeviceType) -> Result<Cluster> {
     Ok(match device {
-        job::DeviceType::Cpu => {
+        DeviceType::Cpu => {
             let memory = machine::all_memory().unwrap_or(UNKNOWN);
             match measured(profiles::of_cores())? {
                 Some(profile) => profile.cluster(ranks, memory),
                 None => estimate(ranks, machine::all_cores(), memory),
             }
         }
-        job::DeviceType::Cuda => {
+        DeviceType::Cuda => {
             let gpus = gpus::all();
             let cluster = gpus_alike(ranks, &gpus);
             match measured(gpus.first().and_then(profiles::of_gpus))? {
@@ -99,14 +99,15 @@ pub fn local(ranks: usize, device: job::DeviceType) -> Result<Cluster> {
     })
 }
 
-/// Describes `machines` nodes like this one with `ranks` ranks in all. The cost model needs an even split; else it assumes one
-/// node.
-pub fn like_local(machines: usize, ranks: usize, device: job::DeviceType) -> Result<Cluster> {
-    let nodes = if ranks.is_multiple_of(machines) {
-        machines
-    } else {
-        1
-    };
+/// Describes the `launched` nodes as being like this one, with `ranks` ranks in all. The cost model needs an even split; else it
+/// assumes one node.
+pub fn like_local(
+    launched: Option<&LauncherEnv>,
+    ranks: usize,
+    device: DeviceType,
+) -> Result<Cluster> {
+    let machines = launched.map(|launched| launched.machines);
+    let nodes = machines.filter(|n| ranks.is_multiple_of(*n)).unwrap_or(1);
     Ok(Cluster {
         nodes,
         ..local(ranks / nodes, device)?
@@ -142,39 +143,20 @@ fn described(file: &str) -> Result<Cluster, String> {
     let own: Description = toml::from_str(&text).map_err(|e| e.to_string())?;
     let Description { nodes, devices, .. } = own;
     let mut cluster = Cluster::read(&format!("{nodes}x{devices}:{}", own.kind))?;
-    let device = &mut cluster.device;
-    let mut memory = device.memory as f64;
-    let numbers = [
-        ("tflops", own.tflops, 1e12, &mut device.flops),
-        ("memory_gb", own.memory_gb, 1e9, &mut memory),
-        (
-            "bandwidth_gb_s",
-            own.bandwidth_gb_s,
-            1e9,
-            &mut device.bandwidth,
-        ),
-        (
-            "inside_gb_s",
-            own.inside_gb_s,
-            1e9,
-            &mut device.inside.bandwidth,
-        ),
-        (
-            "between_gb_s",
-            own.between_gb_s,
-            1e9,
-            &mut device.between.bandwidth,
-        ),
-        ("host_gb_s", own.host_gb_s, 1e9, &mut device.host),
-    ];
-    for (name, said, unit, known) in numbers {
-        match said {
-            Some(number) if number > 0.0 && number.is_finite() => *known = number * unit,
-            Some(number) => return Err(format!("`{name} = {number}` is no size")),
-            None => {}
+    let in_units = |unit: f64| {
+        move |name: &str, given: Option<f64>, known: f64| match given {
+            Some(number) if number > 0.0 && number.is_finite() => Ok(number * unit),
+            Some(number) => Err(format!("`{name} = {number}` is no size")),
+            None => Ok(known),
         }
-    }
-    device.memory = memory as u64;
+    };
+    let (tera, giga, device) = (in_units(1e12), in_units(1e9), &mut cluster.device);
+    device.flops = tera("tflops", own.tflops, device.flops)?;
+    device.memory = giga("memory_gb", own.memory_gb, device.memory as f64)? as u64;
+    device.bandwidth = giga("bandwidth_gb_s", own.bandwidth_gb_s, device.bandwidth)?;
+    device.inside.bandwidth = giga("inside_gb_s", own.inside_gb_s, device.inside.bandwidth)?;
+    device.between.bandwidth = giga("between_gb_s", own.between_gb_s, device.between.bandwidth)?;
+    device.host = giga("host_gb_s", own.host_gb_s, device.host)?;
     device.name = own.name.unwrap_or(own.kind);
     Ok(cluster)
 }

@@ -3,17 +3,13 @@
 /// Returns the available bytes, if known: the smaller of the free memory and the cgroup's remaining limit.
 pub fn available_memory() -> Option<u64> {
     let free = kilobytes(&read("/proc/meminfo")?, "MemAvailable:")?;
-    Some(match group_memory() {
-        Some(limit) => free.min(limit),
-        None => free,
-    })
+    Some(free.min(group_memory().unwrap_or(u64::MAX)))
 }
 
 /// Returns the total memory in bytes, capped by the cgroup's limit, if known.
 pub fn all_memory() -> Option<u64> {
     let all = kilobytes(&read("/proc/meminfo")?, "MemTotal:")?;
-    let limit = read("/sys/fs/cgroup/memory.max").and_then(|text| text.trim().parse().ok());
-    Some(limit.map_or(all, |limit: u64| all.min(limit)))
+    Some(all.min(group_limit().unwrap_or(u64::MAX)))
 }
 
 /// Counts the cores that this process may use, as [`threads`] does.
@@ -48,14 +44,14 @@ pub fn instructions() -> Option<&'static str> {
 }
 
 /// Returns the threads per rank: one per physical core. This process's CPU affinity is divided among its `ranks`, and the cores
-/// among all ranks `on_node` them on this machine, since a launcher may or may not have pinned each process.
+/// among all `on_node` ranks of this machine, since a launcher may or may not have pinned each process.
 pub fn threads(ranks: usize, on_node: usize) -> usize {
     let allowed = std::thread::available_parallelism().map_or(1, usize::from);
-    let local = match read("/proc/cpuinfo").map(|text| cores(&text)) {
+    let each = match read("/proc/cpuinfo").map(|text| cores(&text)) {
         Some(cores) if cores > 0 => (allowed / ranks).min(cores / on_node),
         _ => allowed / on_node,
     };
-    local.max(1)
+    each.max(1)
 }
 
 fn read(path: &str) -> Option<String> {
@@ -69,14 +65,17 @@ fn kilobytes(text: &str, entry: &str) -> Option<u64> {
     Some(kilobytes * 1024)
 }
 
+fn group_limit() -> Option<u64> {
+    read("/sys/fs/cgroup/memory.max")?.trim().parse().ok()
+}
+
 fn group_memory() -> Option<u64> {
-    let limit: u64 = read("/sys/fs/cgroup/memory.max")?.trim().parse().ok()?;
     let used: u64 = read("/sys/fs/cgroup/memory.current")?.trim().parse().ok()?;
     // The page cache counts as used but is reclaimed on demand.
     let stat = read("/sys/fs/cgroup/memory.stat").unwrap_or_default();
     let cache = stat.lines().find_map(|l| l.strip_prefix("inactive_file "));
     let cache: u64 = cache.and_then(|c| c.trim().parse().ok()).unwrap_or(0);
-    Some(limit.saturating_sub(used.saturating_sub(cache)))
+    Some(group_limit()?.saturating_sub(used.saturating_sub(cache)))
 }
 
 fn cores(cpuinfo: &str) -> usize {

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_base::disk;
-use rlhf_base::disk::parent;
 use rlhf_plan::estimate::machine::{FORMAT_VERSION, Machine};
 
 use crate::hardware::gpus::Gpu;
@@ -22,15 +21,8 @@ pub fn of_gpus(first: &Gpu) -> Option<PathBuf> {
 }
 
 fn file(name: &str) -> Option<PathBuf> {
-    let plain = |c: char| {
-        if c.is_ascii_alphanumeric() {
-            c.to_ascii_lowercase()
-        } else {
-            '-'
-        }
-    };
-    let name: String = name.chars().map(plain).collect();
-    Some(disk::cache("profile")?.join(name + ".json"))
+    let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    Some(disk::cache("profile")?.join(name.to_ascii_lowercase() + ".json"))
 }
 
 /// Whether a text is a profile of any format version.
@@ -58,15 +50,9 @@ pub fn read(path: &Path) -> Result<Machine> {
 
 /// Writes a profile atomically.
 pub fn write(path: &Path, profile: &Machine) -> Result<()> {
-    let folder = parent(path);
     let written = || -> std::io::Result<()> {
-        std::fs::create_dir_all(&folder)?;
+        std::fs::create_dir_all(disk::parent(path))?;
         disk::put(path, &serde_json::to_vec(profile)?)
     };
-    written().map_err(|e| {
-        Error::failed(
-            format!("`{}` cannot be written: {e}", path.display()),
-            "name another file: `--output profile.json`",
-        )
-    })
+    written().map_err(|e| Error::unwritable(path, e, "name another file: `--output profile.json`"))
 }

@@ -119,15 +119,11 @@ impl LauncherEnv {
             return Ok(None);
         }
         if task >= tasks {
-            let LauncherVariables {
-                task: a, tasks: b, ..
-            } = launcher;
+            let (a, b) = (launcher.task, launcher.tasks);
             return Err(format!("{a}={task} is not below {b}={tasks}"));
         }
-        let on_node = match number(launcher.on_node)? {
-            Some(n) => n,
-            None => slurm_tasks_here(&variable).unwrap_or(1),
-        };
+        let on_node = number(launcher.on_node)?.or_else(|| slurm_tasks_here(&variable));
+        let on_node = on_node.unwrap_or(1);
         let told = ["RLHF_MACHINES", "GROUP_WORLD_SIZE", "SLURM_STEP_NUM_NODES"];
         let machines = told
             .into_iter()
@@ -153,14 +149,8 @@ fn name(parts: &[&str], variable: Variable) -> Option<String> {
     let first = variable(parts[0]).filter(|name| name != "none")?;
     let rest = parts[1..].iter().filter_map(|part| variable(part));
     let all: Vec<String> = std::iter::once(first).chain(rest).collect();
-    let plain = |c: char| {
-        if c.is_ascii_alphanumeric() || "._-".contains(c) {
-            c
-        } else {
-            '-'
-        }
-    };
-    Some(all.join(".").chars().map(plain).collect())
+    let is_special = |c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c);
+    Some(all.join(".").replace(is_special, "-"))
 }
 
 /// Returns the rendezvous address, at which rank 0 listens.

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use rlhf_lang::diag::Diagnostic;
 use rlhf_workers::python;
+
+use crate::{Error, Result};
 
 /// Version of libtorch that ranks are built for.
 pub const LIBTORCH: &str = "2.11";
@@ -19,7 +20,7 @@ const CUDA: &str = "RLHF_CUDA";
 
 /// Returns the folders to prepend to the library path: those of `LIBTORCH`, else of the torch in rlhf's own environment, else of
 /// the user's.
-pub fn find() -> Result<Vec<PathBuf>, Box<Diagnostic>> {
+pub fn find() -> Result<Vec<PathBuf>> {
     let torch = match std::env::var_os("LIBTORCH").filter(|v| !v.is_empty()) {
         Some(path) => named(path.into())?,
         None => installed()?,
@@ -30,34 +31,27 @@ pub fn find() -> Result<Vec<PathBuf>, Box<Diagnostic>> {
     folders.push(torch.join("lib"));
     // The wheel's CUDA libraries: libtorch_cpu needs libcudart even without a GPU. CUDA 13's share `nvidia/cu13`; CUDA 12's have
     // a folder each.
-    let packages = std::fs::read_dir(torch.with_file_name("nvidia"))
-        .into_iter()
-        .flatten()
-        .flatten();
+    let packages = std::fs::read_dir(torch.with_file_name("nvidia"));
+    let packages = packages.into_iter().flatten().flatten();
     let libraries = packages.map(|package| package.path().join("lib"));
-    folders.extend(
-        libraries
-            .filter(|path| path.is_dir())
-            .collect::<BTreeSet<_>>(),
-    );
+    folders.extend(BTreeSet::from_iter(libraries.filter(|path| path.is_dir())));
     Ok(folders)
 }
 
-fn named(torch: PathBuf) -> Result<PathBuf, Box<Diagnostic>> {
+fn named(torch: PathBuf) -> Result<PathBuf> {
     let wrong = match other_version(&torch) {
-        _ if !holds_libtorch(&torch.join("lib")) => format!("has no lib/{}", library()),
+        _ if !torch.join(library()).is_file() => format!("has no {}", library()),
         Some(version) => format!("is libtorch {version}"),
         None => return Ok(torch),
     };
     let help = format!(
         "it names the folder of libtorch {LIBTORCH}; unset it to use the one that was installed with rlhf"
     );
-    Err(Box::new(
-        Diagnostic::bare("", format!("LIBTORCH={} {wrong}", torch.display())).help(help),
-    ))
+    let message = format!("LIBTORCH={} {wrong}", torch.display());
+    Err(Error::failed(message, help))
 }
 
-fn installed() -> Result<PathBuf, Box<Diagnostic>> {
+fn installed() -> Result<PathBuf> {
     let pythons = python::own()
         .into_iter()
         .chain([python::of_user(), "python3".into()]);
@@ -72,10 +66,11 @@ fn installed() -> Result<PathBuf, Box<Diagnostic>> {
         ));
     }
     let message = other.unwrap_or_else(|| "libtorch is not found".into());
-    Err(Box::new(Diagnostic::bare("", message).help(format!(
+    let help = format!(
         "`pip install 'torch=={LIBTORCH}.*'` beside rlhf, or set LIBTORCH to the folder of libtorch {LIBTORCH}. \
          `uv tool install` gives rlhf a torch of its own and leaves yours alone; in a checkout `./rlhf` does"
-    ))))
+    );
+    Err(Error::failed(message, help))
 }
 
 /// Returns libtorch's version if ranks cannot load it. Wheels state it in `version.py`, archives in `build-version`.
@@ -99,17 +94,10 @@ fn torch_of(python: &str) -> Option<PathBuf> {
         .ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
     let path = PathBuf::from(text.lines().last()?);
-    holds_libtorch(&path.join("lib")).then_some(path)
+    path.join(library()).is_file().then_some(path)
 }
 
-fn holds_libtorch(folder: &Path) -> bool {
-    folder.join(library()).is_file()
-}
-
-fn library() -> &'static str {
-    if cfg!(target_os = "macos") {
-        "libtorch_cpu.dylib"
-    } else {
-        "libtorch_cpu.so"
-    }
+/// Path of the main library within torch's folder.
+fn library() -> String {
+    format!("lib/libtorch_cpu{}", std::env::consts::DLL_SUFFIX)
 }

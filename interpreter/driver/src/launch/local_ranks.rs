@@ -21,7 +21,7 @@ pub struct LocalRanks {
     /// World size.
     pub ranks: usize,
     /// Rendezvous address, `host:port`; unused with one rank.
-    meet: String,
+    pub meet: String,
 }
 
 impl LocalRanks {
@@ -34,15 +34,7 @@ impl LocalRanks {
                 count: ranks,
                 on_node: ranks,
                 ranks,
-                meet: match ranks {
-                    1 => String::new(),
-                    _ => free().map_err(|e| {
-                        Error::failed(
-                            format!("there is no port for the ranks to meet at: {e}"),
-                            "they need the loopback interface, 127.0.0.1",
-                        )
-                    })?,
-                },
+                meet: if ranks == 1 { String::new() } else { free()? },
             });
         };
         let ranks = ranks.unwrap_or(launched.tasks);
@@ -70,11 +62,6 @@ impl LocalRanks {
         self.first..self.first + self.count
     }
 
-    /// Returns the rendezvous address, `host:port`.
-    pub fn meet(&self) -> &str {
-        &self.meet
-    }
-
     /// Returns a rank's rendezvous arguments; `None` for a single rank.
     pub fn rank_args(&self, rank: usize) -> Option<RankArgs> {
         (self.ranks > 1).then(|| RankArgs {
@@ -87,19 +74,22 @@ impl LocalRanks {
 
 /// Finds a free loopback port for the rendezvous. It is below the ephemeral range, where an outgoing connection might take it
 /// before the ranks do.
-fn free() -> std::io::Result<String> {
+fn free() -> Result<String> {
     // Concurrent runs of one process must differ too: the port stays free until rank 0 binds it.
     static RUNS: AtomicU32 = AtomicU32::new(0);
     let first = std::process::id().wrapping_add(RUNS.fetch_add(997, Ordering::Relaxed));
     let ports = (0..20_000).map(|i| 10_000 + (first.wrapping_add(i) % 20_000) as u16);
-    let mut last = std::io::ErrorKind::AddrInUse.into();
+    let mut last = std::io::Error::from(std::io::ErrorKind::AddrInUse);
     for port in ports {
         match TcpListener::bind((Ipv4Addr::LOCALHOST, port)) {
-            Ok(listener) => return Ok(listener.local_addr()?.to_string()),
+            Ok(_) => return Ok(format!("{}:{port}", Ipv4Addr::LOCALHOST)),
             Err(error) => last = error,
         }
     }
-    Err(last)
+    Err(Error::failed(
+        format!("there is no port for the ranks to meet at: {last}"),
+        "they need the loopback interface, 127.0.0.1",
+    ))
 }
 
 #[cfg(test)]

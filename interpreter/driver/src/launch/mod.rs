@@ -13,8 +13,6 @@ mod single_rank;
 
 use std::path::{Path, PathBuf};
 
-use rlhf_lang::diag::Diagnostic;
-
 use crate::{Error, Result};
 pub use inbox::{Inbox, Message, StopHandle};
 pub use launcher_env::LauncherEnv;
@@ -22,7 +20,7 @@ pub use libtorch::LIBTORCH;
 pub use local_ranks::LocalRanks;
 pub use process::{RankExit, RankProcess};
 pub use process_groups::while_ranks_are_suspended;
-pub use ranks::{Cause, Ranks, Verb};
+pub use ranks::{Cause, Ranks};
 pub use single_rank::SingleRank;
 
 /// Paths needed to spawn ranks on this machine.
@@ -52,28 +50,19 @@ impl Launcher {
     }
 }
 
-fn rank() -> Result<PathBuf, Box<Diagnostic>> {
+fn rank() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("RLHF_RANK").map(PathBuf::from) {
-        return if path.is_file() {
-            Ok(path)
-        } else {
-            Err(Box::new(
-                Diagnostic::bare("", format!("RLHF_RANK names no file: {}", path.display()))
-                    .help("unset it to use the `rlhf-rank` beside `rlhf`"),
-            ))
-        };
+        let message = format!("RLHF_RANK names no file: {}", path.display());
+        let missing = || Error::failed(message, "unset it to use the `rlhf-rank` beside `rlhf`");
+        return path.is_file().then_some(path).ok_or_else(missing);
     }
     let name = format!("rlhf-rank{}", std::env::consts::EXE_SUFFIX);
-    let beside = std::env::current_exe()
-        .ok()
-        .and_then(|exe| exe.canonicalize().ok())
-        .and_then(|exe| Some(exe.parent()?.join(&name)));
-    match beside {
-        Some(path) if path.is_file() => Ok(path),
-        _ => Err(Box::new(
-            Diagnostic::bare("", "`rlhf-rank`, which trains, is not beside `rlhf`")
-                .help("`pip install PATH-TO-CHECKOUT` brings both, with libtorch; so does `./rlhf` in a checkout. `cargo install` \
-                 needs `--features rank`, and LIBTORCH set to the folder of torch 2.11. RLHF_RANK names one elsewhere"),
+    match std::env::current_exe().and_then(|exe| exe.canonicalize()) {
+        Ok(exe) if exe.with_file_name(&name).is_file() => Ok(exe.with_file_name(name)),
+        _ => Err(Error::failed(
+            "`rlhf-rank`, which trains, is not beside `rlhf`",
+            "`pip install PATH-TO-CHECKOUT` brings both, with libtorch; so does `./rlhf` in a checkout. `cargo install` \
+             needs `--features rank`, and LIBTORCH set to the folder of torch 2.11. RLHF_RANK names one elsewhere",
         )),
     }
 }

@@ -45,7 +45,8 @@ pub struct RankProcess {
     is_reaped: Arc<Mutex<bool>>,
     watcher: Option<JoinHandle<()>>,
     input: Option<ChildStdin>,
-    log: PathBuf,
+    /// Path of the rank's log.
+    pub log: PathBuf,
 }
 
 impl Launcher {
@@ -62,14 +63,12 @@ impl Launcher {
     ) -> std::io::Result<RankProcess> {
         let rank = rank_args.map_or(0, |rank_args| rank_args.rank);
         let errors = untrusted::append(log)?;
+        let users = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
         let mut child = Command::new(&self.rank)
             .args(words)
             .args(rank_args.into_iter().flat_map(RankArgs::words))
-            .env(LIBRARY_PATH, self.library_path())
-            .env(
-                USERS_LIBRARY_PATH,
-                std::env::var_os(LIBRARY_PATH).unwrap_or_default(),
-            )
+            .env(LIBRARY_PATH, self.library_path(&users))
+            .env(USERS_LIBRARY_PATH, users)
             .env("OMP_NUM_THREADS", threads.to_string())
             .envs(settings::of_rank(rank_args))
             // torchrun sets this when its own store is at the rendezvous address; ours is at another port.
@@ -96,25 +95,16 @@ impl Launcher {
         })
     }
 
-    fn library_path(&self) -> OsString {
-        let before = std::env::var_os(LIBRARY_PATH).unwrap_or_default();
-        let all = self
-            .libraries
-            .iter()
-            .cloned()
-            // To the linker an empty entry is the working directory.
-            .chain(std::env::split_paths(&before).filter(|path| !path.as_os_str().is_empty()));
+    fn library_path(&self, users: &OsStr) -> OsString {
+        // To the linker an empty entry is the working directory.
+        let before = std::env::split_paths(users).filter(|path| !path.as_os_str().is_empty());
+        let all = self.libraries.iter().cloned().chain(before);
         // Joining fails only for a folder with a colon in its name, which the linker could not search anyway.
-        std::env::join_paths(all).unwrap_or(before)
+        std::env::join_paths(all).unwrap_or(users.into())
     }
 }
 
 impl RankProcess {
-    /// Asks the rank to save and exit.
-    pub fn stop(&mut self) {
-        self.tell("stop");
-    }
-
     /// Writes a line to the rank's input.
     pub fn tell(&mut self, line: &str) {
         // Writing to a dead rank fails; its exit is noticed elsewhere.
@@ -130,18 +120,12 @@ impl RankProcess {
         }
     }
 
-    /// Returns the path of the rank's log.
-    pub fn log(&self) -> &Path {
-        &self.log
-    }
-
-    /// Reads the last lines of the rank's log.
-    pub fn log_tail(&self, lines: usize) -> Vec<String> {
+    /// Reads the last lines of the rank's log that are not blank.
+    pub fn log_tail(&self, lines: usize) -> String {
         let text = std::fs::read(&self.log).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         let all: Vec<&str> = text.lines().filter(|l| !l.trim().is_empty()).collect();
-        let from = all.len().saturating_sub(lines);
-        all[from..].iter().map(|l| l.to_string()).collect()
+        all[all.len().saturating_sub(lines)..].join("\n")
     }
 }
 
@@ -183,11 +167,9 @@ fn watch(
         let _ = kill_process_group(pid, Signal::KILL);
         let status = child.wait();
         *is_reaped = true;
-        match status {
-            Ok(status) => match status.signal() {
-                Some(signal) => RankExit::Signal(signal),
-                None => RankExit::Code(status.code().unwrap_or(1)),
-            },
+        match status.map(|status| (status.signal(), status.code())) {
+            Ok((Some(signal), _)) => RankExit::Signal(signal),
+            Ok((None, code)) => RankExit::Code(code.unwrap_or(1)),
             // Only a `wait` for any child could have taken the status.
             Err(_) => RankExit::Code(1),
         }
@@ -197,22 +179,14 @@ fn watch(
 }
 
 fn listen(rank: usize, output: impl BufRead, send: &Sender<Message>, log: &Path) {
-    for line in output.split(b'\n') {
-        let Ok(line) = line else { break };
-        if line.is_empty() {
-            continue;
-        }
-        match serde_json::from_slice(&line) {
-            Ok(event) => {
-                // The pipe is drained even without a receiver, so that the rank never blocks on it.
-                let _ = send.send(Message::Event(rank, Box::new(event)));
-            }
-            Err(_) => {
-                // A line that is no event was printed by a library, and goes to the log.
-                if let Ok(mut file) = untrusted::append(log) {
-                    let _ = file.write_all(&[line.as_slice(), b"\n"].concat());
-                }
-            }
+    let lines = output.split(b'\n').map_while(Result::ok);
+    for line in lines.filter(|line| !line.is_empty()) {
+        if let Ok(event) = serde_json::from_slice(&line) {
+            // The pipe is drained even without a receiver, so that the rank never blocks on it.
+            let _ = send.send(Message::Event(rank, Box::new(event)));
+        } else if let Ok(mut file) = untrusted::append(log) {
+            // A line that is no event was printed by a library, and goes to the log.
+            let _ = file.write_all(&[line.as_slice(), b"\n"].concat());
         }
     }
 }

@@ -9,24 +9,6 @@ use rlhf_plan::job::{Event, RANKS, rank_log};
 
 use super::{Inbox, Launcher, LocalRanks, RankExit, RankProcess};
 
-/// Subcommand of `rlhf-rank` for a group of ranks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
-    /// Trains a program.
-    Run,
-    /// Benchmarks the machine.
-    Profile,
-}
-
-impl Verb {
-    fn word(self) -> &'static str {
-        match self {
-            Verb::Run => "run",
-            Verb::Profile => "profile",
-        }
-    }
-}
-
 /// The local ranks of a run, addressed by global rank.
 #[derive(Debug)]
 pub struct Ranks {
@@ -80,10 +62,10 @@ pub enum Cause {
 }
 
 impl Launcher {
-    /// Spawns this process's ranks for a job. If one fails to spawn, those already started are killed.
+    /// Spawns `rlhf-rank VERB JOB` for each of this process's ranks. If one fails to spawn, those already started are killed.
     pub fn start_all(
         &self,
-        verb: Verb,
+        verb: &str,
         local: &LocalRanks,
         job: &Path,
         out: &Path,
@@ -93,15 +75,10 @@ impl Launcher {
         if local.ranks > 1 {
             untrusted::folder(&out.join(RANKS))?;
         }
+        let words = [OsStr::new(verb), job.as_os_str()];
         let start = |rank: usize| {
-            let words = [OsStr::new(verb.word()), job.as_os_str()];
-            let running = self.start(
-                local.rank_args(rank).as_ref(),
-                &words,
-                &out.join(rank_log(rank)),
-                threads,
-                inbox,
-            )?;
+            let (args, log) = (local.rank_args(rank), out.join(rank_log(rank)));
+            let running = self.start(args.as_ref(), &words, &log, threads, inbox)?;
             let state = RankState::default();
             Ok(Rank { running, state })
         };
@@ -116,7 +93,7 @@ impl Launcher {
 impl Ranks {
     /// Asks all ranks to save and exit.
     pub fn stop(&mut self) {
-        self.all.iter_mut().for_each(|rank| rank.running.stop());
+        self.all.iter_mut().for_each(|r| r.running.tell("stop"));
     }
 
     /// Kills the remaining ranks and their reward workers.
@@ -195,19 +172,11 @@ impl Ranks {
 
     /// Returns a rank's last known position: the name of its current call, if any, and a description.
     pub fn place(&self, rank: usize) -> (Option<&str>, String) {
-        match &self.all[rank - self.local.first].state {
-            RankState {
-                call: Some((call, iteration)),
-                ..
-            } => {
-                let words = format!("during `{call}` of iteration {iteration}");
-                (Some(call), words)
-            }
-            RankState {
-                iteration: Some(iteration),
-                ..
-            } => (None, format!("after iteration {iteration}")),
-            _ => (None, "before the first iteration".into()),
+        let state = &self.all[rank - self.local.first].state;
+        match (&state.call, state.iteration) {
+            (Some((call, n)), _) => (Some(call), format!("during `{call}` of iteration {n}")),
+            (None, Some(n)) => (None, format!("after iteration {n}")),
+            (None, None) => (None, "before the first iteration".into()),
         }
     }
 

@@ -28,13 +28,8 @@ impl SingleRank {
         let inbox = Inbox::default();
         let start = || {
             std::fs::write(&path, serde_json::to_vec(job)?)?;
-            launcher.start(
-                None,
-                &[OsStr::new(verb), path.as_os_str()],
-                &log,
-                threads,
-                &inbox,
-            )
+            let words = [OsStr::new(verb), path.as_os_str()];
+            launcher.start(None, &words, &log, threads, &inbox)
         };
         Ok(SingleRank {
             process: start().map_err(|e| launcher.start_error(&e))?,
@@ -55,7 +50,7 @@ impl SingleRank {
             Some(Message::Exited(_, exit)) => {
                 let d =
                     Diagnostic::bare("R402", format!("the rank ended without an answer ({exit})"));
-                Err(d.help(self.process.log_tail(8).join("\n")).into())
+                Err(d.help(self.process.log_tail(8)).into())
             }
             _ => Ok(None),
         }

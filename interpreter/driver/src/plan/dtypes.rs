@@ -30,9 +30,9 @@ pub fn planned(cluster: &Cluster) -> Dtype {
     }
 }
 
-/// Whether a plan file was generated for f32, which it then keeps on GPUs too. False for a hand-written plan.
-pub fn is_f32_plan(path: &Path) -> bool {
-    let Ok(text) = untrusted::read(path) else {
+/// Whether a plan file was generated for f32, which it then keeps on GPUs too. False for a hand-written plan, or none.
+pub fn is_f32_plan(path: Option<&Path>) -> bool {
+    let Some((path, Ok(text))) = path.map(|path| (path, untrusted::read(path))) else {
         return false;
     };
     match text.lines().find_map(|line| line.strip_prefix(PLAN_LINE)) {
@@ -51,11 +51,9 @@ pub fn plan_line(dtype: Dtype) -> String {
 
 /// Sets the dtype of the models that declare none, so that the planner uses it on any device.
 pub fn declare(graph: &mut Graph, dtype: Dtype) {
-    for model in graph
-        .models
-        .iter_mut()
-        .filter(|model| model.kind.checkpoint().is_some())
-    {
-        model.dtype.get_or_insert(dtype);
+    for model in &mut graph.models {
+        if model.kind.checkpoint().is_some() {
+            model.dtype.get_or_insert(dtype);
+        }
     }
 }

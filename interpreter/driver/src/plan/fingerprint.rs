@@ -3,21 +3,19 @@
 //! A comment line in the file has one digest per call, of its workload and its model. Without that line nothing is compared.
 
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Dtype, Graph, ModelKind, Scope};
+use rlhf_lang::graph::{Dtype, Graph, Scope};
 use rlhf_lang::source::Span;
 use rlhf_plan::estimate::work::{MeanLengths, PassLimits, Workload};
-use sha2::{Digest, Sha256};
+
+use crate::run_dir::manifest::sha256;
 
 /// Prefix of the fingerprint line.
 pub const LINE: &str = "// Made for ";
 
 /// Formats the fingerprint line of a program.
 pub fn line(graph: &Graph) -> String {
-    let digests = digests(graph);
-    let digests: Vec<String> = digests
-        .iter()
-        .map(|(n, digest)| format!("{n} {digest}"))
-        .collect();
+    let digests = digests(graph).into_iter();
+    let digests: Vec<String> = digests.map(|(n, digest)| format!("{n} {digest}")).collect();
     format!("{LINE}{}\n", digests.join(", "))
 }
 
@@ -71,21 +69,13 @@ fn digests(graph: &Graph) -> Vec<(String, String)> {
     };
     let digest = |id| {
         let model = workload.model(id).map(|id| {
-            let model = graph.model(id);
-            let origin = match model.kind {
-                ModelKind::Frozen(origin) => graph.model(origin),
-                _ => model,
-            };
-            (origin.kind.checkpoint(), workload.dtype(id), &model.lora)
+            let checkpoint = graph.head(id).checkpoint();
+            (checkpoint, workload.dtype(id), &graph.model(id).lora)
         });
         let text = format!("{:?} {model:?}", workload.of(id)?);
         // Omitting the default keeps the digests of plans from before `base` existed.
-        let digest = Sha256::digest(text.replace(", base: Full", ""));
-        let hex: String = digest[..4]
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
-        Some((graph.dag.node(id).name.clone(), hex))
+        let digest = sha256(&text.replace(", base: Full", ""));
+        Some((graph.dag.node(id).name.clone(), digest[..8].into()))
     };
     graph
         .order(Scope::Step)

@@ -97,34 +97,22 @@ fn search_or_estimate(
     sources: &mut Sources,
     diagnostics: &mut Vec<Diagnostic>,
 ) -> Result<Plan> {
-    let PlanOptions {
-        placement: requested,
-        observer,
-        ..
-    } = options;
+    let (requested, observer) = (&options.placement, &options.observer);
     requested.validate()?;
     let own = graph.place.clone();
     let mut given = None;
-    if !requested.is_auto() && (requested.layout.is_some() || requested.plan.is_some()) {
-        let chosen = placement::choose(
-            requested,
-            DeviceType::Cpu,
-            None,
-            program,
-            &mut graph,
-            sources,
-            observer,
-        )?;
-        let Some(placement) = chosen.placement else {
-            return Err(chosen.diagnostics.into());
-        };
-        diagnostics.extend(chosen.diagnostics);
-        given = Some(placement);
+    if requested.layout.is_some() || requested.file().is_some() {
+        let (placement, found) = placement::given(requested, None, program, &mut graph, sources)?;
+        if placement.is_none() {
+            return Err(found.into());
+        }
+        diagnostics.extend(found);
+        given = placement;
     }
     let ranks = given.as_ref().map(|p| p.ranks).or(requested.ranks);
     let cluster = target_cluster(options, &graph, ranks)?;
     let mut dtype = dtypes::planned(&cluster);
-    if dtype != Dtype::F32 && requested.plan.as_deref().is_some_and(dtypes::is_f32_plan) {
+    if dtype != Dtype::F32 && dtypes::is_f32_plan(requested.plan.as_deref()) {
         dtype = Dtype::F32;
         dtypes::declare(&mut graph, dtype);
         observer.message(

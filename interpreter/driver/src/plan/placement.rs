@@ -8,7 +8,7 @@ use rlhf_hub as hub;
 use rlhf_hub::progress::Observer;
 use rlhf_lang::compile::Request;
 use rlhf_lang::diag::{Diagnostic, Level};
-use rlhf_lang::graph::{Graph, ModelKind};
+use rlhf_lang::graph::Graph;
 use rlhf_lang::plan::compile_plan;
 use rlhf_lang::source::{Sources, Span};
 use rlhf_plan::estimate::advice;
@@ -73,16 +73,10 @@ impl PlacementOptions {
     }
 }
 
-/// Result of [`choose`].
-pub struct PlacementChoice {
-    /// Ranks and layout of every call; `None` if there is an error.
-    pub placement: Option<Placement>,
-    /// Diagnostics of the plan that need no model shapes.
-    pub diagnostics: Vec<Diagnostic>,
-}
+/// A placement, or `None` if there is an error, with the diagnostics of its plan that need no model shapes.
+pub type PlacementChoice = (Option<Placement>, Vec<Diagnostic>);
 
-/// Chooses a run's placement and stores its `place` item in the graph, so that later diagnostics can point at it. The text of a
-/// plan file is added to `sources`. Under an external launcher the default is one rank per `launched` process.
+/// Chooses a run's placement: by a search for `--plan auto`, else as [`given`] does.
 pub fn choose(
     options: &PlacementOptions,
     device: job::DeviceType,
@@ -93,26 +87,31 @@ pub fn choose(
     observer: &dyn Observer,
 ) -> Result<PlacementChoice> {
     let started = launched.map(|launched| launched.tasks);
+    if !options.is_auto() {
+        return given(options, started, program, graph, sources);
+    }
+    graph.place = None;
+    let ranks = options.ranks.or(started).unwrap_or(1);
+    let cluster = cluster::like_local(launched, ranks, device)?;
+    match workload::best(graph, &program.folder, &cluster, observer) {
+        Ok(placement) => Ok((Some(placement), vec![])),
+        Err(error) if error.kind == ErrorKind::Failed => Ok((None, error.diagnostics)),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the placement that the options or the program give, and stores its `place` item in the graph, so that later
+/// diagnostics can point at it. The text of a plan file is added to `sources`. Under an external launcher the default is one
+/// rank per `started` process.
+pub fn given(
+    options: &PlacementOptions,
+    started: Option<usize>,
+    program: &Program,
+    graph: &mut Graph,
+    sources: &mut Sources,
+) -> Result<PlacementChoice> {
     let mut diagnostics = vec![];
     let mut name = program.name.clone();
-    if options.is_auto() {
-        graph.place = None;
-        let ranks = options.ranks.or(started).unwrap_or(1);
-        let machines = launched.map_or(1, |launched| launched.machines);
-        let cluster = cluster::like_local(machines, ranks, device)?;
-        let placement = match workload::best(graph, &program.folder, &cluster, observer) {
-            Ok(placement) => Some(placement),
-            Err(error) if error.kind == ErrorKind::Failed => {
-                diagnostics = error.diagnostics;
-                None
-            }
-            Err(error) => return Err(error),
-        };
-        return Ok(PlacementChoice {
-            placement,
-            diagnostics,
-        });
-    }
     if let Some(file) = &options.plan {
         if !file.is_file() {
             let what = if file.is_dir() {
@@ -139,10 +138,7 @@ pub fn choose(
         *sources = planned.sources;
         diagnostics = planned.diagnostics;
         let Some(place) = planned.place else {
-            return Ok(PlacementChoice {
-                placement: None,
-                diagnostics,
-            });
+            return Ok((None, diagnostics));
         };
         diagnostics.extend(fingerprint::check(&plan.text, graph, place.span));
         graph.place = Some(place);
@@ -160,13 +156,7 @@ pub fn choose(
             check_ranks(ranks, place.cluster.devices(), &said)?;
             match Placement::of(graph, place) {
                 Ok(placement) => placement,
-                Err(wrong) => {
-                    diagnostics.extend(wrong);
-                    return Ok(PlacementChoice {
-                        placement: None,
-                        diagnostics,
-                    });
-                }
+                Err(wrong) => return Ok((None, [diagnostics, wrong].concat())),
             }
         }
         (None, None, ranks) => match ranks.or(started) {
@@ -175,11 +165,10 @@ pub fn choose(
         },
     };
     diagnostics.extend(placement.check(graph, &[]));
-    let failed = has_errors(&diagnostics);
-    Ok(PlacementChoice {
-        placement: Some(placement).filter(|_| !failed),
+    Ok((
+        Some(placement).filter(|_| !has_errors(&diagnostics)),
         diagnostics,
-    })
+    ))
 }
 
 /// Refuses a `--ranks` that differs from the plan's world size.
@@ -202,62 +191,54 @@ pub fn check(
     sources: &Sources,
     (on, scripts): (Option<&Cluster>, Scripts),
 ) -> Vec<Diagnostic> {
-    let placement = match (&graph.place, on) {
-        (Some(place), _) => Placement::of(graph, place),
-        (None, Some(cluster)) => {
-            let found = check_feasible(graph, folder, (cluster, scripts));
-            return rlhf_check::silence(found, sources);
-        }
-        (None, None) => return vec![],
-    };
-    let mut found = match placement {
-        Ok(placement) => {
-            let shapes = local(graph, folder);
-            let mut found = placement.check(graph, &shapes);
-            let sound = !has_errors(&found);
-            match on {
-                _ if !shapes.is_empty() => {
-                    let priced = check_cost(graph, folder, &shapes, &placement, (on, scripts));
-                    found.extend(priced.into_iter().filter(|_| sound));
+    let found = match (&graph.place, on) {
+        (Some(place), _) => {
+            let (span, planned) = (place.cluster.span, place.cluster.devices());
+            let named = cluster::named(&place.cluster);
+            let cluster = on.or(named.as_ref().ok().and_then(Option::as_ref));
+            let mut found = match Placement::of(graph, place) {
+                Ok(placement) => {
+                    let shapes = local(graph, folder);
+                    let mut found = placement.check(graph, &shapes);
+                    if shapes.is_empty() {
+                        found.extend(on.map(|on| unknown_shapes(graph, on)));
+                    } else if let Some(cluster) = cluster.filter(|c| c.ranks() == placement.ranks) {
+                        let cost = check_cost(graph, folder, &shapes, &placement, cluster, scripts);
+                        if !has_errors(&found) {
+                            found.extend(cost);
+                        }
+                    }
+                    found
                 }
-                Some(on) => found.push(unknown_shapes(graph, on)),
-                None => {}
-            }
+                Err(wrong) => wrong,
+            };
+            found.extend(match on {
+                None => named.err().map(|kind| unknown_device(kind, span)),
+                Some(on) if planned != on.ranks() => {
+                    let ranks = on.ranks();
+                    let message =
+                        format!("the plan is for {planned} devices, and {on} has {ranks}");
+                    let d = Diagnostic::warning("P206", span, message);
+                    Some(d.help("`rlhf plan` with the same `--on` finds one for them"))
+                }
+                Some(_) => None,
+            });
             found
         }
-        Err(wrong) => wrong,
+        (None, Some(cluster)) => check_feasible(graph, folder, cluster, scripts),
+        (None, None) => return vec![],
     };
-    found.extend(match (&graph.place, on) {
-        (Some(place), None) => {
-            let kind = cluster::named(&place.cluster).err();
-            kind.map(|kind| unknown_device(kind, place.cluster.span))
-        }
-        (Some(place), Some(on)) if place.cluster.devices() != on.ranks() => {
-            let planned = place.cluster.devices();
-            let message = format!(
-                "the plan is for {planned} devices, and {on} has {}",
-                on.ranks()
-            );
-            let d = Diagnostic::warning("P206", place.cluster.span, message);
-            Some(d.help("`rlhf plan` with the same `--on` finds one for them"))
-        }
-        _ => None,
-    });
     rlhf_check::silence(found, sources)
 }
 
 /// Reports problems that no plan can fix: the models do not fit, or the rewards are slow.
-fn check_feasible(
-    graph: &Graph,
-    folder: &Path,
-    (cluster, scripts): (&Cluster, Scripts),
-) -> Vec<Diagnostic> {
+fn check_feasible(graph: &Graph, folder: &Path, on: &Cluster, scripts: Scripts) -> Vec<Diagnostic> {
     let shapes = local(graph, folder);
     if shapes.is_empty() {
-        return vec![unknown_shapes(graph, cluster)];
+        return vec![unknown_shapes(graph, on)];
     }
-    let expected = DataProfile::of(graph, folder, scripts);
-    let calls = workload::calls(graph, &shapes, &expected, cluster);
+    let expected = DataProfile::of(graph, folder, None, scripts);
+    let calls = workload::calls(graph, &shapes, &expected, on);
     let mut found = workload::too_long(&calls);
     match advice::soon(&calls) {
         Ok(best) => found.extend(advice::rewards(&calls, &best)),
@@ -277,24 +258,17 @@ fn unknown_shapes(graph: &Graph, on: &Cluster) -> Diagnostic {
     d.help("its config.json is enough")
 }
 
-/// Reports the plan's memory and performance problems, if its devices are known.
+/// Reports the plan's memory and performance problems.
 fn check_cost(
     graph: &Graph,
     folder: &Path,
     shapes: &[ModelShape],
     placement: &Placement,
-    (on, scripts): (Option<&Cluster>, Scripts),
+    cluster: &Cluster,
+    scripts: Scripts,
 ) -> Vec<Diagnostic> {
-    let cluster = match (on, &graph.place) {
-        (Some(on), _) => Some(on.clone()),
-        (None, Some(place)) => cluster::named(&place.cluster).ok().flatten(),
-        (None, None) => None,
-    };
-    let Some(cluster) = cluster.filter(|c| c.ranks() == placement.ranks) else {
-        return vec![];
-    };
-    let expected = DataProfile::of(graph, folder, scripts);
-    let calls = workload::calls(graph, shapes, &expected, &cluster);
+    let expected = DataProfile::of(graph, folder, None, scripts);
+    let calls = workload::calls(graph, shapes, &expected, cluster);
     let mut found = workload::too_long(&calls);
     let forecast = Forecast::new(&calls, placement);
     found.extend(advice::check(&calls, placement, &forecast));
@@ -312,22 +286,11 @@ pub fn unknown_device(kind: &str, span: Span) -> Diagnostic {
 
 /// Returns the shapes of all models from local checkpoints; empty if one is missing.
 pub fn local(graph: &Graph, folder: &Path) -> Vec<ModelShape> {
-    let mut shapes: Vec<ModelShape> = vec![];
-    for model in &graph.models {
-        let shape = match &model.kind {
-            // A frozen model is declared after its origin.
-            ModelKind::Frozen(origin) => shapes.get(origin.0 as usize).copied(),
-            kind => kind.checkpoint().and_then(|c| {
-                let directory = hub::local_config(c, folder)?;
-                workload::declared(&directory, model, folder).ok()
-            }),
-        };
-        match shape {
-            Some(shape) => shapes.push(shape),
-            None => return vec![],
-        }
-    }
-    shapes
+    let shapes = workload::per_model(graph, |_, model, checkpoint, _| {
+        let directory = hub::local_config(checkpoint, folder).ok_or(())?;
+        workload::declared(&directory, model, folder).map_err(drop)
+    });
+    shapes.unwrap_or_default()
 }
 
 /// Reads the shapes of all models from their checkpoint directories.

@@ -1,6 +1,5 @@
 //! Inputs of the cost model: model shapes, sequence lengths and reward times.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 
 use rlhf_check::Scripts;
@@ -11,11 +10,9 @@ use rlhf_lang::graph::{AxisSize, Graph, Model, ModelKind};
 use rlhf_lang::source::Span;
 use rlhf_plan::estimate::cluster::Cluster;
 use rlhf_plan::estimate::cost::Costs;
-use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::search::{SearchBudget, search};
 use rlhf_plan::estimate::simulate::Calls;
 use rlhf_plan::estimate::work::{Batch, MeanLengths, PassLimits, Work, Workload};
-use rlhf_plan::kv_cache::CacheBudget;
 use rlhf_plan::placement::Placement;
 use rlhf_plan::shape::ModelShape;
 
@@ -25,45 +22,42 @@ use crate::{Error, Result};
 /// Prompt length in tokens if the data does not give one.
 const PROMPT: f64 = 128.0;
 
+/// Computes a value for each model from the earlier models' values and its checkpoint. A frozen model gets its origin's.
+pub fn per_model<T: Clone, E>(
+    graph: &Graph,
+    of: impl Fn(&[T], &Model, &str, Span) -> Result<T, E>,
+) -> Result<Vec<T>, E> {
+    let mut all: Vec<T> = vec![];
+    for model in &graph.models {
+        if let Some((checkpoint, span)) = model.kind.checkpoint_at() {
+            all.push(of(&all, model, checkpoint, span)?);
+        } else if let ModelKind::Frozen(origin) = model.kind {
+            // A frozen model is declared after its origin.
+            all.push(all[origin.0 as usize].clone());
+        }
+    }
+    Ok(all)
+}
+
 /// Returns the shapes of all models. Only each `config.json` is needed, and no weights are downloaded.
 pub fn shapes(graph: &Graph, folder: &Path, observer: &dyn Observer) -> Result<Vec<ModelShape>> {
-    let mut shapes: Vec<ModelShape> = vec![];
-    for model in &graph.models {
-        let shape = match &model.kind {
-            ModelKind::Causal { checkpoint, span }
-            | ModelKind::Scalar {
-                checkpoint, span, ..
-            } => {
-                let found = hub::resolve(checkpoint, *span, folder, Parts::Config, observer);
-                match found {
-                    Ok(directory) => declared(&directory, model, folder)?,
-                    // PPO is planned before its reward model is trained.
-                    Err(_) if checkpoint.starts_with("runs/") => {
-                        let (shape, like) = match shapes.first() {
-                            Some(first) => (*first, graph.models[0].name.as_str()),
-                            None => {
-                                let own = Parts::Config;
-                                let usual =
-                                    hub::resolve(hub::DEFAULT_MODEL, *span, folder, own, observer);
-                                let usual = usual?;
-                                (shape(&usual, *span)?, hub::DEFAULT_MODEL)
-                            }
-                        };
-                        observer.message(&format!(
-                            "`{checkpoint}` is not there yet: `{}` is planned as large as `{like}`",
-                            model.name
-                        ));
-                        shape
-                    }
-                    Err(d) => return Err(d.into()),
-                }
-            }
-            // A frozen model is declared after its origin.
-            ModelKind::Frozen(origin) => shapes[origin.0 as usize],
+    per_model(graph, |earlier: &[ModelShape], model, checkpoint, span| {
+        let resolve = |name| hub::resolve(name, span, folder, Parts::Config, observer);
+        let found = resolve(checkpoint);
+        if found.is_ok() || !checkpoint.starts_with("runs/") {
+            return declared(&found?, model, folder);
+        }
+        // PPO is planned before its reward model is trained.
+        let (shape, like) = match (earlier.first(), hub::DEFAULT_MODEL) {
+            (Some(first), _) => (*first, graph.models[0].name.as_str()),
+            (None, default) => (shape(&resolve(default)?, span)?, default),
         };
-        shapes.push(shape);
-    }
-    Ok(shapes)
+        observer.message(&format!(
+            "`{checkpoint}` is not there yet: `{}` is planned as large as `{like}`",
+            model.name
+        ));
+        Ok(shape)
+    })
 }
 
 /// Converts the option `no_scripts`.
@@ -85,9 +79,16 @@ pub struct DataProfile {
 }
 
 impl DataProfile {
-    /// Measures the first rows. Rewards without a cached timing are run if `scripts` allows.
-    pub fn of(graph: &Graph, folder: &Path, scripts: Scripts) -> DataProfile {
-        DataProfile::with_prompts(graph, folder, None, scripts)
+    /// Measures the first rows, unless the `prompt` length is given. Rewards without a cached timing run if `scripts` allows.
+    pub fn of(graph: &Graph, folder: &Path, prompt: Option<u32>, scripts: Scripts) -> DataProfile {
+        let measured = || rlhf_check::prompt_tokens(graph, folder);
+        DataProfile {
+            lengths: MeanLengths {
+                prompt: prompt.map(f64::from).or_else(measured).unwrap_or(PROMPT),
+                response: None,
+            },
+            rewards: rlhf_check::reward_seconds(graph, folder, scripts),
+        }
     }
 
     /// Measures like [`DataProfile::of`], but lengths in the options take precedence.
@@ -113,68 +114,9 @@ impl DataProfile {
             ));
         }
         let scripts = scripts(options.no_scripts);
-        let mut expected = DataProfile::with_prompts(graph, folder, options.prompt_tokens, scripts);
+        let mut expected = DataProfile::of(graph, folder, options.prompt_tokens, scripts);
         expected.lengths.response = options.response_tokens.map(f64::from);
         Ok(expected)
-    }
-
-    fn with_prompts(
-        graph: &Graph,
-        folder: &Path,
-        prompt: Option<u32>,
-        scripts: Scripts,
-    ) -> DataProfile {
-        let prompt = match prompt {
-            Some(said) => Some(f64::from(said)),
-            None => rlhf_check::prompt_tokens(graph, folder),
-        };
-        DataProfile {
-            lengths: MeanLengths {
-                prompt: prompt.unwrap_or(PROMPT),
-                response: None,
-            },
-            rewards: rlhf_check::reward_seconds(graph, folder, scripts),
-        }
-    }
-}
-
-/// The sizes that a run chooses from the free memory, and the forecast with them.
-pub struct Sizing {
-    pub forecast: Forecast,
-    /// Tokens of a micro-batch in training.
-    pub pass_tokens: usize,
-    /// Tokens above which a training pass uses activation checkpointing.
-    pub recompute_above: Option<usize>,
-    /// Capacity of the KV cache of each `generate` call, by node.
-    pub kv_caches: BTreeMap<u32, CacheBudget>,
-}
-
-/// Computes a placement's forecast and memory sizes for `free` bytes per device, if known. `pass_tokens` chooses the micro-batch
-/// size.
-pub fn sizing(
-    graph: &Graph,
-    shapes: &[ModelShape],
-    folder: &Path,
-    placement: &Placement,
-    (cluster, free): (&Cluster, Option<u64>),
-    pass_tokens: impl FnOnce(&Calls) -> usize,
-) -> Sizing {
-    // A run does not wait for its rewards to be timed.
-    let expected = DataProfile::of(graph, folder, Scripts::LeaveOut);
-    let mut available = cluster.clone();
-    available.device.memory = free.unwrap_or(cluster.device.memory);
-    let calls = calls(graph, shapes, &expected, &available);
-    let (mut costs, pass_tokens) = (calls.costs, pass_tokens(&calls));
-    costs.workload.limits.training = pass_tokens as f64;
-    let calls = Calls::new(costs);
-    Sizing {
-        forecast: Forecast {
-            device_memory: cluster.device.memory,
-            ..Forecast::new(&calls, placement)
-        },
-        pass_tokens,
-        recompute_above: free.map(|free| calls.recompute_above(placement, free)),
-        kv_caches: calls.memory_of(placement).caches,
     }
 }
 
@@ -186,7 +128,7 @@ pub fn best(
     observer: &dyn Observer,
 ) -> Result<Placement> {
     let shapes = shapes(graph, folder, observer)?;
-    let expected = DataProfile::of(graph, folder, Scripts::Run);
+    let expected = DataProfile::of(graph, folder, None, Scripts::Run);
     let calls = calls(graph, &shapes, &expected, cluster);
     let found = search(&calls, &[], &SearchBudget::default());
     // If nothing fits, the run's memory check reports that for the fallback placement.
@@ -238,11 +180,8 @@ pub fn calls<'g>(
 /// Returns a model's shape with the program's options applied. `dir` has its `config.json`.
 pub fn declared(dir: &Path, model: &Model, folder: &Path) -> Result<ModelShape> {
     let mut shape = shape(dir, model.span)?.declared(model);
-    let adapter = model
-        .kind
-        .checkpoint()
-        .and_then(|name| hub::adapter(name, folder));
-    shape.passes.starts_from_adapter = adapter.is_some();
+    let is_adapter = |name| hub::adapter(name, folder).is_some();
+    shape.passes.starts_from_adapter = model.kind.checkpoint().is_some_and(is_adapter);
     Ok(shape)
 }
 

@@ -20,7 +20,8 @@ const UPLOAD: &str = include_str!("upload.py");
 /// An existing repository that accepts the user's token.
 #[derive(Clone)]
 pub struct Repository {
-    name: String,
+    /// `OWNER/NAME`.
+    pub name: String,
     python: String,
 }
 
@@ -28,13 +29,6 @@ pub struct Repository {
 struct Snapshot {
     folder: TempDir,
     label: String,
-}
-
-/// Result of an upload.
-struct Receipt {
-    url: String,
-    /// Files of an earlier model that the commit has removed.
-    deleted: Vec<String>,
 }
 
 impl Repository {
@@ -62,9 +56,8 @@ impl Repository {
     fn send(&self, snapshot: io::Result<Snapshot>) -> Result<String, String> {
         let refused = |why: String| format!("the model was not pushed to `{}`: {why}", self.name);
         let Snapshot { folder, label } = snapshot.map_err(|e| refused(e.to_string()))?;
-        let Receipt { url, deleted } = self
-            .call(&[folder.path().as_os_str(), label.as_ref()])
-            .map_err(refused)?;
+        let upload = [folder.path().as_os_str(), label.as_ref()];
+        let (url, deleted) = self.call(&upload).map_err(refused)?;
         let mut line = format!("pushed {label} to {}", without_credentials(&url));
         if !deleted.is_empty() {
             line += &format!(" and deleted an earlier model's {}", deleted.join(", "));
@@ -72,30 +65,23 @@ impl Repository {
         Ok(line)
     }
 
-    fn call(&self, upload: &[&OsStr]) -> Result<Receipt, String> {
-        let mut command = Command::new(&self.python);
-        command
+    /// Runs the script. Returns the URL, and the files of an earlier model that the commit has removed.
+    fn call(&self, upload: &[&OsStr]) -> Result<(String, Vec<String>), String> {
+        let output = Command::new(&self.python)
             .args(["-c", UPLOAD, &self.name])
             .args(upload)
             .stdin(Stdio::null())
-            .stderr(Stdio::null());
-        let output = command
+            .stderr(Stdio::null())
             .output()
             .map_err(|e| format!("`{}` cannot be started: {e}", self.python))?;
         let text = String::from_utf8_lossy(&output.stdout);
         let said = text.lines().last().map(String::from);
         let said = said.unwrap_or_else(|| format!("the upload ended ({})", output.status));
-        if output.status.success() {
-            let deleted = text
-                .lines()
-                .filter_map(|line| line.strip_prefix("deleted "));
-            Ok(Receipt {
-                url: said,
-                deleted: deleted.map(String::from).collect(),
-            })
-        } else {
-            Err(said)
+        if !output.status.success() {
+            return Err(said);
         }
+        let deleted = text.lines().filter_map(|l| l.strip_prefix("deleted "));
+        Ok((said, deleted.map(String::from).collect()))
     }
 }
 

@@ -85,14 +85,10 @@ fn changes(program: &Program, seed: u64, manifest: &Manifest) -> Vec<String> {
         }
     }
     for param in compiled.graph.iter().flat_map(|graph| &graph.params) {
-        match manifest.params.get(&param.name) {
-            Some(before) if *before != param.value => changes.push(format!(
-                "`{}` was {} and is {}",
-                param.name,
-                program::given(before),
-                program::given(&param.value)
-            )),
-            _ => {}
+        let (name, now) = (&param.name, &param.value);
+        if let Some(before) = manifest.params.get(name).filter(|before| *before != now) {
+            let (before, now) = (program::given(before), program::given(now));
+            changes.push(format!("`{name}` was {before} and is {now}"));
         }
     }
     if seed != manifest.seed {

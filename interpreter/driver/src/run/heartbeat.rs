@@ -22,14 +22,6 @@ pub struct Heartbeat {
     allowed: Duration,
 }
 
-/// A stall that has reached a limit.
-pub enum Stall {
-    /// The warning that names the ranks.
-    Warning(Diagnostic),
-    /// The error that ends the run.
-    Timeout(Diagnostic),
-}
-
 impl Heartbeat {
     pub fn new(patience: Duration) -> Heartbeat {
         Heartbeat {
@@ -44,8 +36,9 @@ impl Heartbeat {
         (self.silence, self.allowed) = (Duration::ZERO, HEARTBEAT);
     }
 
-    /// Counts one [`HEARTBEAT`] without an event.
-    pub fn missed(&mut self, ranks: &Ranks, local: &LocalRanks) -> Option<Stall> {
+    /// Counts one [`HEARTBEAT`] without an event. At a limit it returns the warning that names the ranks, or the error that ends
+    /// the run.
+    pub fn missed(&mut self, ranks: &Ranks, local: &LocalRanks) -> Option<Diagnostic> {
         self.silence += HEARTBEAT;
         let limits = [
             self.patience,
@@ -67,14 +60,10 @@ impl Heartbeat {
             "`--patience` ends a run after {} s without progress; `--restarts N` then resumes it",
             self.patience.as_secs_f64()
         );
-        let error = Diagnostic::bare("R402", message).help(help);
-        Some(if reached == self.patience {
-            Stall::Timeout(error)
-        } else {
-            Stall::Warning(Diagnostic {
-                level: Level::Warning,
-                ..error
-            })
-        })
+        let mut stall = Diagnostic::bare("R402", message).help(help);
+        if reached != self.patience {
+            stall.level = Level::Warning;
+        }
+        Some(stall)
     }
 }

@@ -41,16 +41,11 @@ pub fn line(criterion: &Criterion) -> String {
 }
 
 fn criterion(word: &str, graph: &Graph) -> Result<Criterion> {
+    let is_loss = |part: &str| LOSSES.contains(&part);
     let criterion = match word.split_once(':') {
         Some(("max", name)) => Criterion::Max(name.into()),
         Some(("min", name)) => Criterion::Min(name.into()),
-        _ if word
-            .to_lowercase()
-            .split('_')
-            .any(|part| LOSSES.contains(&part)) =>
-        {
-            Criterion::Min(word.into())
-        }
+        _ if word.to_lowercase().split('_').any(is_loss) => Criterion::Min(word.into()),
         _ => Criterion::Max(word.into()),
     };
     let (Criterion::Max(name) | Criterion::Min(name)) = &criterion;

@@ -7,16 +7,17 @@ use rlhf_hub::progress::Observer;
 use rlhf_hub::{self as hub, Parts};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::display::number;
-use rlhf_lang::graph::{AxisSize, DataFormat, Dtype, Graph, Init, Model, ModelKind, NodeKind};
+use rlhf_lang::graph::{AxisSize, DataFormat, Dtype, Graph, Model, ModelKind, NodeKind};
 use rlhf_lang::source::Span;
 use rlhf_plan::estimate::forecast::Forecast;
 use rlhf_plan::estimate::memory::{self, Memory};
 use rlhf_plan::job::{DeviceType, Job};
 use rlhf_plan::shape::ModelShape;
 
+use super::validate::Validated;
 use crate::Result;
-use crate::hardware::gpus;
-use crate::hardware::machine;
+use crate::hardware::{gpus, machine};
+use crate::plan::workload;
 
 /// Resolves each model's checkpoint directory, in the graph's order; for an adapter, that of its base. A resumed run keeps its
 /// original directories, whatever the names resolve to now.
@@ -26,41 +27,21 @@ pub fn checkpoints(
     earlier: Option<&Job>,
     observer: &dyn Observer,
 ) -> Result<Vec<PathBuf>> {
-    let mut directories: Vec<PathBuf> = vec![];
-    for (index, model) in graph.models.iter().enumerate() {
-        let parts = match model.init {
-            Init::Checkpoint => Parts::All,
-            Init::Random => Parts::Shape,
-        };
-        let began = earlier.and_then(|job| job.checkpoints.get(index));
-        let began = began.map(PathBuf::from);
-        let kept = began.clone().filter(|dir| hub::has_parts(dir, parts));
-        let directory = match (&model.kind, kept) {
-            // A frozen model is declared after its origin.
-            (ModelKind::Frozen(origin), _) => directories[origin.0 as usize].clone(),
-            (_, Some(kept)) => kept,
-            (
-                ModelKind::Causal { checkpoint, span }
-                | ModelKind::Scalar {
-                    checkpoint, span, ..
-                },
-                None,
-            ) => {
-                let now = hub::resolve(checkpoint, *span, folder, parts, observer);
-                let now = now?;
-                if let Some(began) = began {
-                    let (began, now) = (began.display(), now.display());
-                    observer.message(&format!(
-                        "`{}` began with {began}, which is gone; it resumes with {now}",
-                        model.name
-                    ));
-                }
-                now
-            }
-        };
-        directories.push(directory);
-    }
-    Ok(directories)
+    workload::per_model(graph, |before, model, checkpoint, span| {
+        let parts = Parts::of(model);
+        let began = earlier.and_then(|job| job.checkpoints.get(before.len()));
+        if let Some(kept) = began.filter(|dir| hub::has_parts(Path::new(dir), parts)) {
+            return Ok(kept.into());
+        }
+        let now = hub::resolve(checkpoint, span, folder, parts, observer)?;
+        if let Some(began) = began {
+            let (name, now) = (&model.name, now.display());
+            observer.message(&format!(
+                "`{name}` began with {began}, which is gone; it resumes with {now}"
+            ));
+        }
+        Ok(now)
+    })
 }
 
 /// Resolves each model's PEFT adapter directory, in the graph's order. A resumed run keeps its original ones: if one is gone,
@@ -69,11 +50,8 @@ pub fn adapters(graph: &Graph, folder: &Path, earlier: Option<&Job>) -> Vec<Opti
     let adapter = |(index, model): (usize, &Model)| {
         let began = earlier.and_then(|job| job.adapters.get(index)?.as_ref().map(PathBuf::from));
         let named = || hub::adapter(model.kind.checkpoint()?, folder);
-        began
-            .clone()
-            .filter(|dir| dir.is_dir())
-            .or_else(named)
-            .or(began)
+        let kept = began.clone().filter(|dir| dir.is_dir());
+        kept.or_else(named).or(began)
     };
     graph.models.iter().enumerate().map(adapter).collect()
 }
@@ -88,48 +66,38 @@ pub fn datasets(graph: &mut Graph, folder: &Path, observer: &dyn Observer) -> Re
     Ok(())
 }
 
-/// Compute settings of the ranks.
-#[derive(Clone, Copy, Debug)]
-pub struct Compute {
-    /// Device type.
-    pub device: DeviceType,
-    /// Threads per rank.
-    pub threads: usize,
-    /// Default dtype of models.
-    pub dtype: Dtype,
-}
-
 /// Checks that the local ranks `here` fit in host or GPU memory, and formats the plan's status line.
 pub fn plan(
-    graph: &Graph,
+    run: &Validated,
     shapes: &[ModelShape],
     forecast: &Forecast,
     here: Range<usize>,
-    on: Compute,
+    threads: usize,
 ) -> Result<String> {
-    let (need, available) = match on.device {
+    let (graph, device) = (&run.graph, run.device);
+    let (need, available) = match device {
         DeviceType::Cpu => (needed(forecast, &here), machine::available_memory()),
         DeviceType::Cuda => {
             let each = here.map(|rank| needed(forecast, &(rank..rank + 1)));
             let count = each.len();
             let most = each.max_by_key(Memory::total).unwrap_or_default();
-            (most, free(on.device, count))
+            (most, free(device, count))
         }
     };
     if let Some(available) = available.filter(|a| need.total() > *a) {
         return Err(too_large(graph, &need, available).into());
     }
-    let threads = number::count(on.threads, "thread");
-    let mut line = match (on.device, forecast.nodes * forecast.devices) {
+    let threads = number::count(threads, "thread");
+    let mut line = match (device, forecast.nodes * forecast.devices) {
         (DeviceType::Cpu, 1) => format!("plan  one rank on cpu, {threads}"),
         (DeviceType::Cpu, n) => format!("plan  {n} ranks on cpu, {threads} each"),
         (DeviceType::Cuda, 1) => "plan  one rank on a GPU".to_string(),
         (DeviceType::Cuda, n) => format!("plan  {n} ranks, a GPU each"),
     };
-    if let (DeviceType::Cpu, Some(instructions)) = (on.device, machine::instructions()) {
+    if let (DeviceType::Cpu, Some(instructions)) = (device, machine::instructions()) {
         line += &format!(", {instructions}");
     }
-    line += &format!(" · {}", models(graph, shapes, on.dtype));
+    line += &format!(" · {}", models(graph, shapes, run.dtype));
     if let Some(rollout) = responses(graph) {
         line += &format!(" · {rollout}");
     }

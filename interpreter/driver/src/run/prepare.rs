@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use rlhf_base::disk;
+use rlhf_check::Scripts;
 use rlhf_lang::display::number;
 use rlhf_plan::estimate::forecast::{Basis, Forecast, PeakMemory};
 use rlhf_plan::estimate::simulate::Calls;
@@ -21,7 +22,8 @@ use super::{Request, RunOptions, RunSummary, continuation, keep, models, tracker
 use crate::error::has_errors;
 use crate::hardware::{cluster, machine};
 use crate::launch::{Launcher, LocalRanks};
-use crate::plan::{dtypes, placement, workload};
+use crate::plan::workload::{self, DataProfile};
+use crate::plan::{dtypes, placement};
 use crate::run_dir::create;
 use crate::run_dir::manifest::Manifest;
 use crate::run_dir::resume::StoredRun;
@@ -63,40 +65,28 @@ pub(super) fn prepare(
         Some(threads) => threads.into(),
         None => same.map_or(each, |earlier| earlier.job.threads),
     };
-    let dtype = validated.dtype;
     let shapes = placement::shapes(graph, &checkpoints, &program.folder)?;
     check_placement(&validated, &shapes, reporter)?;
     let ranks = local.ranks;
-    let cluster = cluster::like_local(
-        launched.map_or(1, |launched| launched.machines),
-        ranks,
-        *device,
-    )?;
+    let cluster = cluster::like_local(launched, ranks, *device)?;
     let free = models::free(*device, local.on_node);
-    let size = |calls: &Calls| match same.filter(|_| *device == DeviceType::Cpu) {
+    // A run does not wait for its rewards to be timed.
+    let data = DataProfile::of(graph, &program.folder, None, Scripts::LeaveOut);
+    let mut available = cluster.clone();
+    available.device.memory = free.unwrap_or(cluster.device.memory);
+    let calls = workload::calls(graph, &shapes, &data, &available);
+    let pass_tokens = match same.filter(|_| *device == DeviceType::Cpu) {
         Some(earlier) => earlier.job.pass_tokens,
         None => calls.pass_tokens(placement, free.unwrap_or(0)),
     };
-    let workload::Sizing {
-        forecast,
-        pass_tokens,
-        recompute_above,
-        kv_caches,
-    } = workload::sizing(
-        graph,
-        &shapes,
-        &program.folder,
-        placement,
-        (&cluster, free),
-        size,
-    );
-    let here = local.first..local.first + local.count;
-    let on = models::Compute {
-        device: *device,
-        threads,
-        dtype,
+    let mut costs = calls.costs;
+    costs.workload.limits.training = pass_tokens as f64;
+    let calls = Calls::new(costs);
+    let forecast = Forecast {
+        device_memory: cluster.device.memory,
+        ..Forecast::new(&calls, placement)
     };
-    let plan = models::plan(graph, &shapes, &forecast, here, on)?;
+    let plan = models::plan(&validated, &shapes, &forecast, local.here(), threads)?;
 
     let publisher = if first {
         Publisher::requested(options, graph)?
@@ -105,8 +95,11 @@ pub(super) fn prepare(
     };
     let out = directory(request, &validated)?;
     reporter.summary.dir.clone_from(&out);
-    let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.into());
-    let text = |path: PathBuf| path.display().to_string();
+    let absolute = |path: &PathBuf| {
+        let path = std::path::absolute(path).unwrap_or_else(|_| path.clone());
+        path.display().to_string()
+    };
+    let adapters = models::adapters(graph, &program.folder, stored);
     let counted: Vec<u64> = (0..ranks)
         .map(|rank| forecast.of(rank).map_or(0, PeakMemory::total))
         .collect();
@@ -119,28 +112,20 @@ pub(super) fn prepare(
         allows_other_weights: options.allow_other_weights,
         placement: placement.clone(),
         graph: resolved,
-        checkpoints: checkpoints
-            .iter()
-            .map(|path| text(absolute(path)))
-            .collect(),
-        adapters: models::adapters(graph, &program.folder, stored)
-            .into_iter()
-            .map(|path| Some(text(absolute(&path?))))
-            .collect(),
-        base: text(absolute(&program.folder)),
-        out: text(out.clone()),
+        checkpoints: checkpoints.iter().map(absolute).collect(),
+        adapters: adapters.iter().map(|a| a.as_ref().map(absolute)).collect(),
+        base: absolute(&program.folder),
+        out: out.display().to_string(),
         seed: stored.map_or(options.seed, |job| job.seed),
-        resume: earlier
-            .as_ref()
-            .map(|earlier| text(absolute(&earlier.dir.join(RESUME)))),
+        resume: earlier.as_ref().map(|run| absolute(&run.dir.join(RESUME))),
         iterations: options.iterations,
         device: *device,
         counted,
         pass_tokens,
-        recompute_above,
-        kv_caches,
+        recompute_above: free.map(|free| calls.recompute_above(placement, free)),
+        kv_caches: calls.memory_of(placement).caches,
         threads,
-        dtype,
+        dtype: validated.dtype,
         python: python::for_rewards(graph, &program.folder),
         patience: options.patience.map_or_else(job::patience, f64::from),
         exact: false,
@@ -152,13 +137,8 @@ pub(super) fn prepare(
     let (mut manifest, mut lock) = (None, None);
     let mut name = format!("{RANKS}/{}.json", local.first);
     if first {
-        let opened = open_records(
-            options,
-            &validated,
-            &job,
-            &checkpoints,
-            &mut reporter.summary,
-        );
+        let summary = &mut reporter.summary;
+        let opened = open_records(options, &validated, &job, &checkpoints, summary);
         manifest = Some(opened.map_err(|e| unwritable(&out, &e))?);
         // A resumed run was locked before it was read.
         lock = earlier.is_none().then(|| create::lock(&out)).transpose()?;
@@ -206,9 +186,7 @@ fn has_iterations_left(options: &RunOptions, earlier: Option<&StoredRun>) -> Res
 /// Returns the run directory: the resumed one, a new one, or the one that the first process creates.
 fn directory(request: &Request, validated: &Validated) -> Result<PathBuf> {
     let options = &request.options;
-    let Validated {
-        program, earlier, ..
-    } = validated;
+    let (program, earlier) = (&validated.program, &validated.earlier);
     let shared = request.launched.as_ref().and_then(|launched| {
         let job = launched.job.as_deref();
         create::shared(options.out.as_deref(), &program.stem, job)
@@ -262,12 +240,7 @@ fn announce(
     forecast: &Forecast,
     local: &LocalRanks,
 ) {
-    let Job {
-        graph,
-        keep,
-        python,
-        ..
-    } = job;
+    let (graph, python) = (&job.graph, &job.python);
     let ranks = local.ranks;
     if options.placement.is_auto() && forecast.basis == Basis::Estimated {
         reporter.note(
@@ -278,14 +251,13 @@ fn announce(
         reporter.note(job.placement.source(graph).trim_end());
     }
     reporter.note(format!("run   {}", job.out));
-    if let Some(criterion) = &keep.best {
+    if let Some(criterion) = &job.keep.best {
         reporter.note(keep::line(criterion));
     }
     if local.count < local.ranks {
         reporter.note(format!(
             "meet  {} of {ranks} ranks are here; the others come to {}",
-            local.count,
-            local.meet()
+            local.count, local.meet
         ));
     }
     if let Some(job) = stored.filter(|job| job.python != *python && !graph.rewards.is_empty()) {

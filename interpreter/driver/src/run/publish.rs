@@ -16,7 +16,6 @@ use crate::{Error, Result, shell};
 /// Uploader of a run's model to a hub repository.
 pub struct Publisher {
     repository: Repository,
-    to: String,
     model: String,
     uploads: Option<Uploads>,
 }
@@ -39,17 +38,13 @@ impl Publisher {
                 .push_every_save
                 .then(|| Uploads::start(repository.clone())),
             repository,
-            to: to.clone(),
             model: model.into(),
         }))
     }
 
     pub fn on_event(&self, event: &Event, reporter: &Reporter) {
         let Some(uploads) = &self.uploads else { return };
-        uploads
-            .messages
-            .try_iter()
-            .for_each(|line| reporter.notice(line));
+        reporter.notices(uploads.messages.try_iter());
         if let Event::Saved { iteration, path } = event
             && *iteration > 0
             && let Some(out) = Path::new(path).parent()
@@ -63,25 +58,22 @@ impl Publisher {
     pub fn wait(&mut self, reporter: &Reporter) {
         if let Some(uploads) = self.uploads.take() {
             reporter.notice("waiting for the upload of the last save");
-            uploads
-                .finish()
-                .iter()
-                .for_each(|line| reporter.notice(line));
+            reporter.notices(uploads.finish());
         }
     }
 
     /// Uploads the last save of a completed run. Reports and returns the error if that fails.
     pub fn push_last_save(self, reporter: &mut Reporter) -> Option<Diagnostic> {
-        let out = &reporter.summary.dir;
+        let (out, to) = (&reporter.summary.dir, &self.repository.name);
         let model = saved(out, &self.model, reporter.summary.saved_iteration);
-        reporter.notice(format!("pushing {} to {}", model.label(), self.to));
+        reporter.notice(format!("pushing {} to {to}", model.label()));
         let why = self
             .repository
             .push(&model)
             .map(|line| reporter.notice(line))
             .err()?;
         let out = shell::quoted(&out.display().to_string());
-        let help = format!("it is saved; `rlhf push {out} {}` tries again", self.to);
+        let help = format!("it is saved; `rlhf push {out} {to}` tries again");
         let error = Diagnostic::bare("", why).help(help);
         reporter.diagnostic(error.clone());
         Some(error)
@@ -92,11 +84,8 @@ impl Publisher {
 pub fn write_model_cards(reporter: &Reporter) {
     let summary = &reporter.summary;
     for folder in summary.checkpoints.iter().map(Path::new) {
-        let model = saved(
-            &summary.dir,
-            folder.file_name().unwrap_or_default(),
-            summary.saved_iteration,
-        );
+        let name = folder.file_name().unwrap_or_default();
+        let model = saved(&summary.dir, name, summary.saved_iteration);
         if let Err(error) = model_card::write(&model, &model.folder()) {
             reporter.notice(format!(
                 "the model card of {} cannot be written: {error}",

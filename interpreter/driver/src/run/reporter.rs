@@ -46,6 +46,10 @@ impl<'a> Reporter<'a> {
         self.send(Event::Notice(line.into()));
     }
 
+    pub fn notices(&self, lines: impl IntoIterator<Item = String>) {
+        lines.into_iter().for_each(|line| self.notice(line));
+    }
+
     /// Sends a notice that every process of the run has, from the first one only.
     pub fn notice_once(&self, line: impl Into<String>) {
         if self.request.is_first() {

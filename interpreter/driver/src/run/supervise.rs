@@ -13,12 +13,12 @@ use rlhf_plan::job::{CURVES, Event, Job};
 use rlhf_reports::{Run, curves_svg};
 
 use super::Status;
-use super::heartbeat::{HEARTBEAT, Heartbeat, Stall};
+use super::heartbeat::{HEARTBEAT, Heartbeat};
 use super::publish::{self, Publisher};
 use super::reporter::Reporter;
 use super::trackers::Trackers;
 use crate::Result;
-use crate::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks, Verb};
+use crate::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks};
 use crate::run_dir::manifest::{Manifest, RunOutcome};
 use crate::run_dir::resume;
 
@@ -60,7 +60,7 @@ impl Launch {
         reporter.send(super::Event::Launched { dir: out.into() });
         let started =
             self.launcher
-                .start_all(Verb::Run, local, &self.job_path, out, job.threads, inbox);
+                .start_all("run", local, &self.job_path, out, job.threads, inbox);
         let mut ranks = started.map_err(|e| self.launcher.start_error(&e))?;
         let trackers = Trackers::start(if local.first == 0 { &job.trackers } else { &[] }, job);
         let killed = self.relay(&mut ranks, &trackers, reporter, inbox);
@@ -154,10 +154,8 @@ impl Launch {
                 }
                 Some(Message::Interrupt) => killed = Some(Kill::Interrupt),
                 None => match heartbeat.missed(ranks, local) {
-                    Some(Stall::Warning(warning)) => reporter.diagnostic(warning),
-                    Some(Stall::Timeout(error)) => {
-                        killed = killed.or(Some(Kill::Stall(Box::new(error))))
-                    }
+                    Some(stall) if stall.level == Level::Warning => reporter.diagnostic(stall),
+                    Some(stall) => killed = killed.or(Some(Kill::Stall(Box::new(stall)))),
                     None => {}
                 },
             }
@@ -197,7 +195,7 @@ fn is_relayed(
 fn failure(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
     let (rank, cause) = match ranks.cause() {
         Some((rank, Cause::Reported(d))) if local.ranks > 1 && d.help.is_none() => {
-            let log = ranks.process(rank).log().display();
+            let log = ranks.process(rank).log.display();
             return d.help(format!("rank {rank} says so; its log is {log}"));
         }
         Some((_, Cause::Reported(d) | Cause::Lost(_, Some(d)))) => return d,
@@ -223,12 +221,10 @@ fn failure(job: &Job, local: &LocalRanks, ranks: &Ranks) -> Diagnostic {
         None => Diagnostic::bare("R402", message),
     };
     let process = ranks.process(rank);
-    let log = process.log().display();
-    let words = process.log_tail(12);
-    d.help(if words.is_empty() {
-        format!("nothing is in {log}")
-    } else {
-        format!("the end of {log}:\n{}", words.join("\n"))
+    let log = process.log.display();
+    d.help(match process.log_tail(12).as_str() {
+        "" => format!("nothing is in {log}"),
+        tail => format!("the end of {log}:\n{tail}"),
     })
 }
 

@@ -38,22 +38,19 @@ pub struct Validated {
 /// Validates a request. `None` if `--continue` finds nothing left to do.
 pub(super) fn validate(request: &Request, observer: &dyn Observer) -> Result<Option<Validated>> {
     let options = &request.options;
+    let begin = |program: &Program| check(request, program.clone(), None, observer).map(Some);
     let dir = match (&request.origin, &options.out) {
         (Origin::New(program), Some(out)) if options.continues => {
             if request.is_first() {
                 create::wait_for_release(out);
             }
             match continuation::decide(program, options, out)? {
-                Continuation::Begin => {
-                    return check(request, program.clone(), None, observer).map(Some);
-                }
+                Continuation::Begin => return begin(program),
                 Continuation::Resume => out,
                 Continuation::Done => return Ok(None),
             }
         }
-        (Origin::New(program), _) => {
-            return check(request, program.clone(), None, observer).map(Some);
-        }
+        (Origin::New(program), _) => return begin(program),
         (Origin::Resumed(dir), _) => dir,
     };
     resume::recover_state(dir);
@@ -78,14 +75,7 @@ fn check(
         .unwrap_or_default();
     let dtype = match stored {
         Some(job) => job.dtype,
-        None if options
-            .placement
-            .plan
-            .as_deref()
-            .is_some_and(dtypes::is_f32_plan) =>
-        {
-            Dtype::F32
-        }
+        None if dtypes::is_f32_plan(options.placement.plan.as_deref()) => Dtype::F32,
         None => dtypes::on(device),
     };
     let compiled = program.compile();
@@ -114,7 +104,7 @@ fn check(
             }
             _ => {
                 let launched = request.launched.as_ref();
-                let mut chosen = placement::choose(
+                let (chosen, mut found) = placement::choose(
                     &options.placement,
                     device,
                     launched,
@@ -124,12 +114,12 @@ fn check(
                     observer,
                 )?;
                 // `--plan auto` reads the checkpoints too, and would repeat their diagnostics.
-                chosen.diagnostics.retain(|d| {
+                found.retain(|d| {
                     d.code != rlhf_check::CHECKPOINT
                         || diagnostics.iter().all(|known| known.message != d.message)
                 });
-                diagnostics.extend(chosen.diagnostics);
-                chosen.placement
+                diagnostics.extend(found);
+                chosen
             }
         };
     }

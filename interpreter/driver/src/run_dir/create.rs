@@ -1,6 +1,6 @@
 //! Creation and locking of run directories.
 
-use std::fs::File;
+use std::fs::{File, create_dir_all};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -35,27 +35,22 @@ pub fn create(wanted: Option<&Path>, program: &str) -> Result<PathBuf> {
         )
     };
     if let Some(path) = wanted {
-        let entries = match std::fs::read_dir(path) {
-            Ok(entries) => entries,
-            Err(e) if e.kind() == ErrorKind::NotFound => {
-                std::fs::create_dir_all(path).map_err(|e| fail(path, e))?;
-                return Ok(path.into());
-            }
-            Err(e) => return Err(fail(path, e)),
+        let is_used = match std::fs::read_dir(path) {
+            Ok(entries) => Ok(entries.flatten().any(|entry| entry.file_name() != RANKS)),
+            Err(e) if e.kind() == ErrorKind::NotFound => create_dir_all(path).map(|()| false),
+            Err(e) => Err(e),
         };
-        let full = entries.flatten().any(|entry| entry.file_name() != RANKS);
-        return if !full {
-            Ok(path.into())
-        } else {
-            Err(Error::usage(
+        if is_used.map_err(|e| fail(path, e))? {
+            return Err(Error::usage(
                 format!("the run directory `{}` is not empty", path.display()),
                 "name another with `--out`, or omit `--out` for the next free one in `runs/`; `--continue` resumes the \
-             run that is there",
-            ))
-        };
+                 run that is there",
+            ));
+        }
+        return Ok(path.into());
     }
     let runs = Path::new("runs");
-    std::fs::create_dir_all(runs).map_err(|e| fail(runs, e))?;
+    create_dir_all(runs).map_err(|e| fail(runs, e))?;
     for n in last_number(runs, program) + 1.. {
         let path = runs.join(format!("{program}-{n}"));
         match std::fs::create_dir(&path) {

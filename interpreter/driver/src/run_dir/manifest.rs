@@ -258,8 +258,7 @@ impl Manifest {
 
 /// Returns the SHA-256 digest of a text, in hexadecimal.
 pub fn sha256(text: &str) -> String {
-    let digest = Sha256::digest(text);
-    digest.iter().map(|byte| format!("{byte:02x}")).collect()
+    format!("{:x}", Sha256::digest(text))
 }
 
 /// Formats the time in UTC, clamped to the epoch for a clock that was never set.

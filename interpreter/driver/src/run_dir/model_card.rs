@@ -1,11 +1,11 @@
 //! Hugging Face model card: the `README.md` beside a model's weights, with their provenance and metrics.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
 use regex::{Captures, Regex};
-use rlhf_base::disk;
-use rlhf_base::{files, untrusted};
+use rlhf_base::{disk, files, untrusted};
 use rlhf_hub::{RepoId, RepoKind};
 use rlhf_lang::graph::{DataFormat, Graph, ModelKind};
 use rlhf_plan::job::{Report, is_shown};
@@ -37,43 +37,23 @@ pub fn write(model: &SavedModel, folder: &Path) -> io::Result<()> {
     for reports in [&mut run.steps, &mut run.evals] {
         reports.retain(|report| model.iteration.is_none_or(|n| report.iteration <= n));
     }
-    let scores: Vec<Score> = dir
-        .scores()
-        .into_iter()
-        .filter(|score| score.model == model.label())
-        .collect();
-    let rows = |pairs: Vec<(String, String)>| pairs.into_iter().map(|(a, b)| vec![a, b]).collect();
-    let data = graph
-        .data
-        .iter()
-        .map(|data| (data.name.clone(), without_credentials(&data.path)));
+    let label = model.label();
+    let scores = dir.scores().into_iter().filter(|s| s.model == label);
+    let data = graph.data.iter();
+    let data = data.map(|data| vec![data.name.clone(), without_credentials(&data.path)]);
+    let settings = manifest.settings().into_iter().map(|(a, b)| vec![a, b]);
     let card = [
         metadata(model, &graph, &program.folder),
         format!(
             "# {}\n\nTrained with rlhf by the program below.\n",
-            code(&model.label())
+            code(&label)
         ),
-        table("Training", &summaries(&run.steps, &[])),
-        table("Evaluations", &summaries(&[], &run.evals)),
+        summaries("Training", &run.steps, &[]),
+        summaries("Evaluations", &[], &run.evals),
         format!("\n{}\n", Summary::RULE),
-        table(
-            "Benchmarks",
-            &Table(
-                Score::COLUMNS.map(String::from).into(),
-                scores.iter().map(Score::cells).collect(),
-            ),
-        ),
-        table(
-            "Data",
-            &Table(vec!["name".into(), "source".into()], rows(data.collect())),
-        ),
-        table(
-            "Settings",
-            &Table(
-                vec!["name".into(), "value".into()],
-                rows(manifest.settings()),
-            ),
-        ),
+        table("Benchmarks", &Score::COLUMNS, scores.map(|s| s.cells())),
+        table("Data", &["name", "source"], data),
+        table("Settings", &["name", "value"], settings),
         format!("\n## Program\n\n{}\n{MARK}", fenced(&program.text)),
     ];
     disk::put(&path, card.concat().as_bytes())
@@ -91,34 +71,18 @@ fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
         .zip(&graph.models)
         .find(|(_, m)| m.name == own)
         .map(|(id, _)| graph.head(rlhf_lang::graph::ModelId(id)));
-    let mut sets: Vec<String> = graph
-        .data
-        .iter()
-        .filter(|data| data.format == DataFormat::Hf)
-        .filter_map(|data| on_hub(&data.path, RepoKind::Dataset))
-        .collect();
-    sets.sort();
-    sets.dedup();
+    let sets = graph.data.iter().filter(|d| d.format == DataFormat::Hf);
+    let sets = BTreeSet::from_iter(sets.filter_map(|d| on_hub(&d.path, RepoKind::Dataset)));
+    let library = if own == name { "transformers" } else { "peft" };
+    let task = match kind {
+        Some(ModelKind::Scalar { .. }) => "text-classification",
+        _ => "text-generation",
+    };
+    let base = kind.and_then(|kind| on_hub(kind.checkpoint()?, RepoKind::Model));
     let entries = [
-        (
-            "library_name",
-            json!(if own == name { "transformers" } else { "peft" }),
-        ),
-        (
-            "pipeline_tag",
-            json!(if matches!(kind, Some(ModelKind::Scalar { .. })) {
-                "text-classification"
-            } else {
-                "text-generation"
-            }),
-        ),
-        (
-            "base_model",
-            json!(
-                kind.and_then(ModelKind::checkpoint)
-                    .and_then(|name| on_hub(name, RepoKind::Model))
-            ),
-        ),
+        ("library_name", json!(library)),
+        ("pipeline_tag", json!(task)),
+        ("base_model", json!(base)),
         ("datasets", json!((!sets.is_empty()).then_some(sets))),
         ("tags", json!(["rlhf"])),
     ];
@@ -130,11 +94,8 @@ fn metadata(model: &SavedModel, graph: &Graph, folder: &Path) -> String {
     format!("---\n{lines}---\n\n")
 }
 
-/// A Markdown table: header and rows.
-struct Table(Vec<String>, Vec<Vec<String>>);
-
 /// Tabulates the summary of each metric in `steps`, or else in `evals`.
-fn summaries(steps: &[Report], evals: &[Report]) -> Table {
+fn summaries(title: &str, steps: &[Report], evals: &[Report]) -> String {
     let reports = || steps.iter().chain(evals);
     let last = reports().next_back();
     let names = last.iter().flat_map(|report| report.metrics.keys());
@@ -142,38 +103,26 @@ fn summaries(steps: &[Report], evals: &[Report]) -> Table {
         .filter(|name| is_shown(name, reports()))
         .map(|name| vec![name.clone(), Summary::of(name, steps, evals).to_string()]);
     let head = format!("up to iteration {}", last.map_or(0, |r| r.iteration));
-    Table(vec!["metric".into(), head], rows.collect())
+    table(title, &["metric", &head], rows)
 }
 
-fn table(title: &str, Table(heads, rows): &Table) -> String {
-    if rows.is_empty() {
-        return String::new();
+/// Formats a section with a Markdown table; nothing without rows.
+fn table(title: &str, heads: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+    let cell = |text: &String| code(text).replace('|', "\\|");
+    let line =
+        |row: Vec<String>| format!("| {} |\n", Vec::from_iter(row.iter().map(cell)).join(" | "));
+    let body: String = rows.into_iter().map(line).collect();
+    if body.is_empty() {
+        return body;
     }
-    let line = |cells: Vec<String>| format!("| {} |\n", cells.join(" | "));
-    let body: String = rows
-        .iter()
-        .map(|row| {
-            line(
-                row.iter()
-                    .map(|cell| code(cell).replace('|', "\\|"))
-                    .collect(),
-            )
-        })
-        .collect();
-    format!(
-        "\n## {title}\n\n{}{}|\n{body}",
-        line(heads.clone()),
-        "|---".repeat(heads.len())
-    )
+    let (head, rule) = (heads.join(" | "), "|---".repeat(heads.len()));
+    format!("\n## {title}\n\n| {head} |\n{rule}|\n{body}")
 }
 
 /// Returns a fence longer than any run of backticks in a text.
 fn ticks(text: &str, least: usize) -> String {
-    "`".repeat(
-        text.split(|c| c != '`')
-            .map(|run| run.len() + 1)
-            .fold(least, usize::max),
-    )
+    let longer = text.split(|c| c != '`').map(|run| run.len() + 1);
+    "`".repeat(longer.fold(least, usize::max))
 }
 
 /// Formats text as inline code, on one line.
@@ -202,10 +151,7 @@ mod tests {
 
     #[test]
     fn text_cannot_leave_its_cell_or_its_block() {
-        let drawn = table(
-            "T",
-            &Table(vec!["a".into()], vec![vec!["x | `y`\n<b>".into()]]),
-        );
+        let drawn = table("T", &["a"], [vec!["x | `y`\n<b>".into()]]);
         assert!(drawn.ends_with("| `` x \\| `y` <b> `` |\n"), "{drawn}");
         assert_eq!(
             fenced("a = \"```\" + \"http://me:pw@host/x?key=1\"\n"),

@@ -3,8 +3,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use rlhf_base::disk;
-use rlhf_base::untrusted;
+use rlhf_base::{disk, untrusted};
 use rlhf_lang::graph::Graph;
 use rlhf_plan::job::{
     JOB, Job, LineStamp, MANIFEST, METRICS, MetricsLine, REPLACED, RESUME, Report, SAMPLES,
@@ -48,11 +47,8 @@ impl StoredRun {
             return Err(nothing_to_resume(&run.path));
         }
         let job: Job = run.json(Path::new(RESUME).join(JOB))?;
-        let State {
-            iteration,
-            evaluated,
-        } = run.json(Path::new(RESUME).join(STATE))?;
-        if iteration > u32::MAX as usize || job.threads > u16::MAX.into() {
+        let saved: State = run.json(Path::new(RESUME).join(STATE))?;
+        if saved.iteration > u32::MAX as usize || job.threads > u16::MAX.into() {
             return Err(unreadable(
                 &state,
                 "no run has that many iterations or threads",
@@ -62,8 +58,8 @@ impl StoredRun {
             program: manifest.program(run, &job)?,
             dir: run.path.clone(),
             job,
-            iteration,
-            evaluated,
+            iteration: saved.iteration,
+            evaluated: saved.evaluated,
         })
     }
 

@@ -42,19 +42,9 @@ impl InputValue {
         let mut elem = None;
         measure(&value, &axes, 0, &mut lengths, &mut elem)
             .map_err(|what| wrong(&format!("`{name}` {what}")))?;
-        let axes = axes
-            .iter()
-            .zip(&lengths)
-            .map(|(axis, length)| {
-                let same = match length {
-                    Some(Length::Same(n)) => Some(*n),
-                    Some(Length::Different) => None,
-                    // No list is this deep: every outer list is empty.
-                    None => Some(0),
-                };
-                (axis.to_string(), same)
-            })
-            .collect();
+        // An axis without a length has no list: every outer list is empty.
+        let lengths = lengths.into_iter().map(|length| length.unwrap_or(Some(0)));
+        let axes = axes.into_iter().map(String::from).zip(lengths).collect();
         Ok(InputValue {
             input: Input {
                 name: name.into(),
@@ -66,11 +56,8 @@ impl InputValue {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Length {
-    Same(usize),
-    Different,
-}
+/// Length of the lists on an axis; `None` if they differ.
+type Length = Option<usize>;
 
 fn read(value: &str, name: &str) -> Result<Value> {
     if let Some(path) = value.strip_prefix('@') {
@@ -119,23 +106,16 @@ fn measure(
             }
             Value::Object(_) => return Err("holds an object".into()),
         };
-        return match (*elem, found) {
-            (Some(a), Some(b)) if a != b => Err("mixes numbers, text and booleans".into()),
-            (None, Some(b)) => {
-                *elem = Some(b);
-                Ok(())
-            }
-            _ => Ok(()),
-        };
+        if found.is_some_and(|found| *elem.get_or_insert(found) != found) {
+            return Err("mixes numbers, text and booleans".into());
+        }
+        return Ok(());
     }
     let Value::Array(items) = value else {
         return Err(format!("has no list for its axis `{}`", axes[depth]));
     };
-    lengths[depth] = Some(match lengths[depth] {
-        None => Length::Same(items.len()),
-        Some(Length::Same(n)) if n == items.len() => Length::Same(n),
-        Some(_) => Length::Different,
-    });
+    let length = lengths[depth].get_or_insert(Some(items.len()));
+    length.take_if(|n| *n != items.len());
     items
         .iter()
         .try_for_each(|item| measure(item, axes, depth + 1, lengths, elem))

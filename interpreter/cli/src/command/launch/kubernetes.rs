@@ -27,19 +27,19 @@ const FAILURE_POLICY: &str = "  podFailurePolicy:
 const NAME: usize = 50;
 
 /// Prints the manifest. The program is in the image, so it is not checked here.
-pub fn launch(args: &Kubernetes, cluster_job: &ClusterJob) -> Result<u8> {
-    let environment = Environment::of(&args.run);
-    let volume = match cluster_job.directory {
+pub fn launch(args: &Kubernetes, job: &ClusterJob) -> Result<u8> {
+    let environment = Environment::of(&args.cluster.run);
+    let volume = match job.directory {
         Directory::Unsaved => args.volume.clone(),
         _ => Some(args.volume.clone().unwrap_or_default()),
     };
-    output::raw(&manifest(args, cluster_job, &environment, volume.as_ref()));
+    output::raw(&manifest(args, job, &environment, volume.as_ref()));
     if let Some(Volume { claim, path }) = &volume {
         output::err(&format!(
             "the pods wait for the PersistentVolumeClaim `{claim}`, which all of them write to (ReadWriteMany); \
              `--volume` names another\n"
         ));
-        if let Directory::New(dir) | Directory::Resumed(dir) = &cluster_job.directory
+        if let Directory::New(dir) | Directory::Resumed(dir) = &job.directory
             && !dir.starts_with(path)
         {
             output::err(&format!(
@@ -51,7 +51,7 @@ pub fn launch(args: &Kubernetes, cluster_job: &ClusterJob) -> Result<u8> {
         }
     }
     if !environment.secrets.is_empty() {
-        let (names, secret) = (environment.secrets.join("|"), name(&cluster_job.name));
+        let (names, secret) = (environment.secrets.join("|"), name(&job.name));
         output::err(&format!(
             "secrets are not in the manifest; this gives them to the pods:\n  \
              env | grep -E '^({names})=' | kubectl create secret generic {secret} --from-env-file=/dev/stdin\n"
@@ -62,7 +62,7 @@ pub fn launch(args: &Kubernetes, cluster_job: &ClusterJob) -> Result<u8> {
 
 fn manifest(
     args: &Kubernetes,
-    cluster_job: &ClusterJob,
+    job: &ClusterJob,
     environment: &Environment,
     volume: Option<&Volume>,
 ) -> String {
@@ -72,21 +72,19 @@ fn manifest(
             serde_json::json!(value)
         )
     });
-    let mut words = [&["rlhf".into()], &cluster_job.words[..]].concat();
+    let mut words = [&["rlhf".into()], &job.words[..]].concat();
     if let (Directory::PerJob | Directory::Unsaved, None, Some(volume)) =
-        (&cluster_job.directory, &args.run.out, volume)
+        (&job.directory, &args.cluster.run.out, volume)
     {
         // Kubernetes expands the variable.
-        let out = volume
-            .path
-            .join(format!("{}-job-$(RLHF_JOB)", cluster_job.name));
+        let out = volume.path.join(format!("{}-job-$(RLHF_JOB)", job.name));
         words.extend(["--out".into(), out.display().to_string()]);
     }
     // A pod is not told whether it replaces another.
-    if matches!(cluster_job.directory, Directory::New(_) | Directory::PerJob) {
+    if matches!(job.directory, Directory::New(_) | Directory::PerJob) {
         words.push("--continue".into());
     }
-    let policy = match cluster_job.directory {
+    let policy = match job.directory {
         Directory::Unsaved => "",
         _ => FAILURE_POLICY,
     };
@@ -97,16 +95,16 @@ fn manifest(
     let claim = volume.map(|Volume { claim, .. }| {
         format!("        - name: runs\n          persistentVolumeClaim:\n            claimName: \"{claim}\"")
     });
-    let gpus = args.machines.gpus.map(|gpus| {
+    let gpus = args.cluster.gpus.map(|gpus| {
         format!("          resources:\n            limits:\n              nvidia.com/gpu: {gpus}")
     });
     let values = [
-        ("name", name(&cluster_job.name)),
-        ("nodes", args.machines.nodes.to_string()),
+        ("name", name(&job.name)),
+        ("nodes", args.cluster.nodes.to_string()),
         ("settings", settings.collect::<Vec<_>>().join("\n")),
-        ("restarts", cluster_job.restarts.to_string()),
+        ("restarts", job.restarts.to_string()),
         ("policy", policy.into()),
-        ("notice", args.machines.notice.unwrap_or(NOTICE).to_string()),
+        ("notice", args.cluster.notice.unwrap_or(NOTICE).to_string()),
         ("mount", mount.unwrap_or_default()),
         ("claim", claim.unwrap_or_default()),
         ("gpus", gpus.unwrap_or_default()),
@@ -119,17 +117,9 @@ fn manifest(
 
 /// Makes a valid Kubernetes name: lower-case letters, digits and inner dashes, beginning with a letter.
 fn name(program: &str) -> String {
-    let letters = program.chars().map(|c| {
-        if c.is_ascii_alphanumeric() {
-            c.to_ascii_lowercase()
-        } else {
-            '-'
-        }
-    });
-    let name: String = format!("rlhf-{}", letters.collect::<String>())
-        .chars()
-        .take(NAME)
-        .collect();
+    let plain = program.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    let mut name = format!("rlhf-{}", plain.to_ascii_lowercase());
+    name.truncate(NAME);
     name.trim_end_matches('-').into()
 }
 

@@ -8,28 +8,25 @@ mod slurm;
 
 use std::path::{Path, PathBuf};
 
-use clap::CommandFactory;
 use rlhf_driver::plan::placement;
 use rlhf_driver::run_dir::resume::StoredRun;
-use rlhf_driver::{Error, Result};
-use rlhf_driver::{Program, RunDir};
-use rlhf_plan::job::DeviceType;
+use rlhf_driver::{Error, Program, Result, RunDir};
 
-use crate::args::{Cli, Launch, Machines, Plan, Run};
-use crate::command;
-use crate::output;
-use crate::words;
+use crate::args::{Cli, ClusterRun, Launch, Plan, Run};
+use crate::{command, output, words};
 
 /// Submits a program to a cluster.
 pub fn launch(args: &Launch) -> Result<u8> {
-    let words: Vec<String> = std::env::args().skip(3).collect();
-    let (name, run, machines) = match args {
-        Launch::Slurm(args) => ("slurm", &args.run, &args.machines),
-        Launch::Ray(args) => ("ray", &args.run, &args.machines),
-        Launch::Kubernetes(args) => ("kubernetes", &args.run, &args.machines),
+    let (name, cluster) = match args {
+        Launch::Slurm(args) => ("slurm", &args.cluster),
+        Launch::Ray(cluster) => ("ray", cluster),
+        Launch::Kubernetes(args) => ("kubernetes", &args.cluster),
     };
+    let run = &cluster.run;
     if run.help {
-        return help(name);
+        let help = Cli::subcommand(&["launch", name]).render_help();
+        output::out(&format!("{help}\n"));
+        return Ok(0);
     }
     if run.watch {
         return Err(Error::usage(
@@ -37,17 +34,20 @@ pub fn launch(args: &Launch) -> Result<u8> {
             "omit it; `rlhf check --watch` checks a program while you write it",
         ));
     }
+    let mut words: Vec<String> = std::env::args().skip(3).collect();
+    if let Launch::Slurm(args) = args
+        && !args.options.is_empty()
+    {
+        // The `--` before the options is dropped too.
+        words.truncate(words.len() - args.options.len() - 1);
+    }
+    let job = describe_job(cluster, &words)?;
     match args {
-        Launch::Slurm(args) => {
-            let own = match args.options.len() {
-                0 => &words[..],
-                // The `--` before the options is dropped too.
-                options => &words[..words.len() - options - 1],
-            };
-            slurm::launch(args, &describe_job(run, machines, own)?)
-        }
-        Launch::Ray(args) => ray::launch(args, &describe_job(run, machines, &words)?),
-        Launch::Kubernetes(args) => kubernetes::launch(args, &describe_job(run, machines, &words)?),
+        Launch::Kubernetes(args) => kubernetes::launch(args, &job),
+        // Errors in the program are printed before the job waits in a queue.
+        _ if !command::compile(&program(run)?).diagnostics.is_empty() => Ok(1),
+        Launch::Slurm(args) => slurm::launch(args, &job),
+        Launch::Ray(args) => ray::launch(args, &job),
     }
 }
 
@@ -97,13 +97,14 @@ const RESTARTS: u32 = 3;
 /// Flags of `launch` itself that take a value.
 const VALUED: [&str; 5] = ["--nodes", "--gpus", "--notice", "--image", "--volume"];
 
-fn describe_job(run: &Run, machines: &Machines, words: &[String]) -> Result<ClusterJob> {
+fn describe_job(cluster: &ClusterRun, words: &[String]) -> Result<ClusterJob> {
+    let run = &cluster.run;
     let file = match &run.resume {
         Some(dir) => dir.as_path(),
         None => Path::new(words::program_name(&run.words)?.0),
     };
-    let nodes = usize::from(machines.nodes);
-    let gpus = machines.gpus.map(|gpus| nodes * usize::from(gpus));
+    let nodes = usize::from(cluster.nodes);
+    let gpus = cluster.gpus.map(|gpus| nodes * usize::from(gpus));
     let ranks = match run.plan.ranks {
         Some(ranks) => Some(ranks),
         None => planned(run)?.or(gpus),
@@ -121,7 +122,7 @@ fn describe_job(run: &Run, machines: &Machines, words: &[String]) -> Result<Clus
     if let Some(ranks) = ranks.filter(|_| run.plan.ranks.is_none() && !has_plan) {
         all.extend(["--ranks".into(), ranks.to_string()]);
     }
-    if machines.gpus.is_some() && !all.iter().any(|word| word.starts_with("--device")) {
+    if cluster.gpus.is_some() && !all.iter().any(|word| word.starts_with("--device")) {
         all.extend(["--device".into(), "cuda".into()]);
     }
     let restarts = if run.no_save {
@@ -161,17 +162,9 @@ fn planned(run: &Run) -> Result<Option<usize>> {
         return Ok(None);
     };
     let mut sources = compiled.sources;
-    let chosen = placement::choose(
-        &options,
-        run.device.map_or(DeviceType::Cpu, DeviceType::from),
-        None,
-        &program,
-        &mut graph,
-        &mut sources,
-        &(),
-    )?;
+    let (chosen, _) = placement::given(&options, None, &program, &mut graph, &mut sources)?;
     let is_said = graph.place.is_some() || run.plan.layout.is_some();
-    Ok(chosen.placement.filter(|_| is_said).map(|p| p.ranks))
+    Ok(chosen.filter(|_| is_said).map(|p| p.ranks))
 }
 
 /// Filters the arguments that are passed on to `rlhf run`.
@@ -189,11 +182,6 @@ fn passed(words: &[String]) -> Vec<String> {
         }
     }
     kept
-}
-
-/// Whether the program compiles, checked before the job waits in a queue. Prints its errors.
-fn checked(run: &Run) -> Result<bool> {
-    Ok(command::compile(&program(run)?).diagnostics.is_empty())
 }
 
 /// Opens the program of a new or a resumed run.
@@ -229,18 +217,6 @@ fn fill(text: &str, values: &[(&str, String)]) -> String {
         }
     }
     all
-}
-
-fn help(cluster: &str) -> Result<u8> {
-    let mut cli = Cli::command();
-    cli.build();
-    let launch = cli.find_subcommand_mut("launch");
-    let command = launch.and_then(|launch| launch.find_subcommand_mut(cluster));
-    let Some(command) = command else {
-        return Ok(2);
-    };
-    output::out(&format!("{}\n", command.render_help()));
-    Ok(0)
 }
 
 #[cfg(test)]

@@ -9,16 +9,13 @@ use rlhf_workers::python;
 use serde_json::json;
 
 use super::environment::Environment;
-use super::{ClusterJob, Directory, NOTICE, checked, executable};
-use crate::args::Ray;
+use super::{ClusterJob, Directory, NOTICE, executable};
+use crate::args::ClusterRun;
 
 const DRIVER: &str = include_str!("ray.py");
 
 /// Replaces this process with the driver, which waits for the nodes.
-pub fn launch(args: &Ray, cluster_job: &ClusterJob) -> Result<u8> {
-    if !checked(&args.run)? {
-        return Ok(1);
-    }
+pub fn launch(args: &ClusterRun, cluster_job: &ClusterJob) -> Result<u8> {
     let mut words = [&[executable()?], &cluster_job.words[..]].concat();
     let random = RandomState::new().hash_one(std::process::id());
     let job = format!("ray-{:08x}", random >> 32);
@@ -40,12 +37,12 @@ pub fn launch(args: &Ray, cluster_job: &ClusterJob) -> Result<u8> {
         "job": job,
         "out": out,
         "restarts": cluster_job.restarts,
-        "notice": args.machines.notice.unwrap_or(NOTICE),
+        "notice": args.notice.unwrap_or(NOTICE),
         "environment": settings,
         "secrets": secrets,
-        "machines": args.machines.nodes,
+        "machines": args.nodes,
         "cpus": cluster_job.each,
-        "gpus": args.machines.gpus,
+        "gpus": args.gpus,
     });
     let python = python::with_package("ray");
     let error = Command::new(&python)

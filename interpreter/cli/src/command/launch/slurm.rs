@@ -9,7 +9,7 @@ use rlhf_driver::{Error, Result};
 use rlhf_plan::job::RESUME;
 
 use super::environment::Environment;
-use super::{ClusterJob, Directory, NOTICE, checked, executable, fill};
+use super::{ClusterJob, Directory, NOTICE, executable, fill};
 use crate::args::Slurm;
 use crate::output;
 
@@ -17,25 +17,20 @@ const SCRIPT: &str = include_str!("slurm.sh");
 const REQUEUE: &str = include_str!("slurm_requeue.sh");
 
 /// Prints the batch script or submits it.
-pub fn launch(args: &Slurm, cluster_job: &ClusterJob) -> Result<u8> {
-    if !checked(&args.run)? {
-        return Ok(1);
-    }
-    let script = script(args, cluster_job)?;
+pub fn launch(args: &Slurm, job: &ClusterJob) -> Result<u8> {
+    let script = script(args, job)?;
     if args.print {
         output::raw(&script);
         return Ok(0);
     }
-    let job = submit(&script)?;
-    output::out(&format!(
-        "submitted as job {job}; `scancel {job}` ends it\n"
-    ));
+    let id = submit(&script)?;
+    output::out(&format!("submitted as job {id}; `scancel {id}` ends it\n"));
     Ok(0)
 }
 
-fn script(args: &Slurm, cluster_job: &ClusterJob) -> Result<String> {
+fn script(args: &Slurm, job: &ClusterJob) -> Result<String> {
     // An #SBATCH line is a shell comment, so quoting cannot keep a newline from ending it.
-    let mut in_comments = std::iter::once(&cluster_job.name).chain(&args.options);
+    let mut in_comments = std::iter::once(&job.name).chain(&args.options);
     if let Some(word) = in_comments.find(|word| word.contains(char::is_control)) {
         return Err(Error::usage(
             format!("{word:?} has a control character, which cannot appear in a batch script"),
@@ -44,10 +39,10 @@ fn script(args: &Slurm, cluster_job: &ClusterJob) -> Result<String> {
     }
     let folder = std::env::current_dir()
         .map_err(|e| Error::failed(format!("no working directory: {e}"), "change to another"))?;
-    let words = std::iter::once(executable()?).chain(cluster_job.words.iter().cloned());
+    let words = std::iter::once(executable()?).chain(job.words.iter().cloned());
     let words: Vec<String> = words.map(|word| quoted(&word)).collect();
     // Secrets reach the job with the rest of the environment that sbatch passes on.
-    let environment = Environment::of(&args.run).settings;
+    let environment = Environment::of(&args.cluster.run).settings;
     let exports = environment
         .iter()
         .map(|(name, value)| format!("export {name}={}", quoted(value)));
@@ -60,13 +55,13 @@ fn script(args: &Slurm, cluster_job: &ClusterJob) -> Result<String> {
     } else {
         "#SBATCH --exclusive\n#SBATCH --mem=0"
     };
-    let gpus = args.machines.gpus;
+    let gpus = args.cluster.gpus;
     let gpus = gpus.map(|gpus| format!("#SBATCH --gpus-per-node={gpus}"));
     let srun = format!(
         "srun --kill-on-bad-exit=1 --cpu-bind=none {}",
         words.join(" ")
     );
-    let (requeue, start) = match requeuing(cluster_job, &srun) {
+    let (requeue, start) = match requeuing(job, &srun) {
         Some(start) => {
             let notice = notice(args);
             let options = format!(
@@ -77,8 +72,8 @@ fn script(args: &Slurm, cluster_job: &ClusterJob) -> Result<String> {
         None => (String::new(), format!("exec {srun}")),
     };
     let values = [
-        ("name", quoted(&cluster_job.name)),
-        ("nodes", args.machines.nodes.to_string()),
+        ("name", quoted(&job.name)),
+        ("nodes", args.cluster.nodes.to_string()),
         ("machine", machine.into()),
         ("gpus", gpus.unwrap_or_default()),
         ("requeue", requeue),
@@ -91,20 +86,20 @@ fn script(args: &Slurm, cluster_job: &ClusterJob) -> Result<String> {
 }
 
 /// Returns the end of a script that runs `srun` and requeues its job; `None` for a run that saves nothing.
-fn requeuing(cluster_job: &ClusterJob, srun: &str) -> Option<String> {
+fn requeuing(job: &ClusterJob, srun: &str) -> Option<String> {
     // The first start refuses a directory that another submission has filled.
     let continues = "${SLURM_RESTART_COUNT:+--continue}";
     let given = |dir: &Path| quoted(&dir.display().to_string());
-    let (out, command) = match &cluster_job.directory {
+    let (out, command) = match &job.directory {
         Directory::Unsaved => return None,
         Directory::Resumed(dir) => (given(dir), srun.into()),
         Directory::New(dir) => (given(dir), format!("{srun} {continues}")),
         Directory::PerJob => (
-            quoted(&format!("runs/{}-job-", cluster_job.name)) + "$SLURM_JOB_ID",
+            quoted(&format!("runs/{}-job-", job.name)) + "$SLURM_JOB_ID",
             format!("{srun} --out \"$out\" {continues}"),
         ),
     };
-    let signal = match cluster_job.restarts {
+    let signal = match job.restarts {
         0 => "-eq 130",
         _ => "-gt 128",
     };
@@ -120,7 +115,7 @@ fn requeuing(cluster_job: &ClusterJob, srun: &str) -> Option<String> {
 /// Seconds between SIGTERM and the time limit: by default at most a quarter of a short job.
 fn notice(args: &Slurm) -> u64 {
     let quarter = time_limit(&args.options).map_or(u64::MAX, |limit| limit / 4);
-    let given = args.machines.notice.map(u64::from);
+    let given = args.cluster.notice.map(u64::from);
     given.unwrap_or(quarter.min(NOTICE.into()))
 }
 

@@ -6,10 +6,8 @@ mod subjects;
 use std::path::Path;
 
 use indicatif::ProgressBar;
-use rlhf_driver::hardware::gpus;
-use rlhf_driver::hardware::machine;
-use rlhf_driver::hardware::profiles;
-use rlhf_driver::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks, Verb};
+use rlhf_driver::hardware::{gpus, machine, profiles};
+use rlhf_driver::launch::{Cause, Inbox, Launcher, LocalRanks, Message, Ranks};
 use rlhf_driver::plan::dtypes;
 use rlhf_driver::{Error, Result};
 use rlhf_lang::diag::Diagnostic;
@@ -18,9 +16,7 @@ use rlhf_plan::estimate::machine::{FORMAT_VERSION, Machine, Measurement};
 use rlhf_plan::job::{DeviceType, Event, JOB, ProfileJob};
 
 use crate::args::Profile;
-use crate::outfile;
-use crate::output;
-use crate::signals;
+use crate::{outfile, output, signals};
 
 /// Measures, writes the profile and prints its throughputs.
 pub fn profile(args: &Profile) -> Result<u8> {
@@ -116,7 +112,7 @@ fn measure(
         .and_then(|()| std::fs::write(&path, text))
         .map_err(failed)?;
     let mut ranks = launcher
-        .start_all(Verb::Profile, local, &path, out, job.threads, inbox)
+        .start_all("profile", local, &path, out, job.threads, inbox)
         .map_err(failed)?;
     let who = format!(
         "{}, {} each",
@@ -164,7 +160,7 @@ fn failure(ranks: &Ranks) -> Diagnostic {
         Some((rank, Cause::Lost(text, None))) => (rank, text),
         None => (0, "it measured nothing".into()),
     };
-    let words = ranks.process(rank).log_tail(8).join("\n");
+    let words = ranks.process(rank).log_tail(8);
     Diagnostic::bare("R402", format!("rank {rank} stopped measuring: {why}")).help(words)
 }
 

@@ -32,15 +32,10 @@ pub fn table(machine: &Machine, device: DeviceType) -> String {
             "ranks", "threads", "score", "train", "decode one", "decode many"
         );
         for shared in &machine.shared {
-            let speeds = Speeds::of(shared, &shape);
+            let [score, train, one, many] = speeds(shared, &shape);
             text += &format!(
-                "{:>7}{:>9}{:>9.0}{:>9.0}{:>12.0}{:>14.0}\n",
-                shared.ranks,
-                shared.threads,
-                speeds.score,
-                speeds.train,
-                speeds.alone,
-                speeds.together
+                "{:>7}{:>9}{score:>9.0}{train:>9.0}{one:>12.0}{many:>14.0}\n",
+                shared.ranks, shared.threads
             );
         }
     }
@@ -57,31 +52,19 @@ pub fn table(machine: &Machine, device: DeviceType) -> String {
     text
 }
 
-/// Tokens per second of a whole model.
-struct Speeds {
-    score: f64,
-    train: f64,
-    alone: f64,
-    together: f64,
-}
-
-impl Speeds {
-    fn of(shared: &Measurement, shape: &ModelShape) -> Speeds {
-        let own = |op: Op| {
-            let points = shared.profile.points.iter();
-            points.filter(move |p| p.op == op && p.shape == *shape)
-        };
-        let each = |point: Option<&Point>| point.map_or(f64::NAN, |p| p.seconds / p.size);
-        let most = |op| each(own(op).max_by(|a, b| a.size.total_cmp(&b.size)));
-        let least = |op| each(own(op).min_by(|a, b| a.size.total_cmp(&b.size)));
-        let layers = shape.layers as f64;
-        let score = layers * most(Op::Forward) + most(Op::Head);
-        let gradient = layers * most(Op::Backward) + most(Op::HeadBackward);
-        Speeds {
-            score: 1.0 / score,
-            train: 1.0 / (score + gradient),
-            alone: 1.0 / (layers * least(Op::Decode) + least(Op::Sample)),
-            together: 1.0 / (layers * most(Op::Decode) + most(Op::Sample)),
-        }
-    }
+/// Returns a whole model's tokens per second in scoring, training, and decoding of one and of many sequences.
+fn speeds(shared: &Measurement, shape: &ModelShape) -> [f64; 4] {
+    let own = |op: Op| {
+        let points = shared.profile.points.iter();
+        points.filter(move |p| p.op == op && p.shape == *shape)
+    };
+    let each = |point: Option<&Point>| point.map_or(f64::NAN, |p| p.seconds / p.size);
+    let most = |op| each(own(op).max_by(|a, b| a.size.total_cmp(&b.size)));
+    let least = |op| each(own(op).min_by(|a, b| a.size.total_cmp(&b.size)));
+    let layers = shape.layers as f64;
+    let score = layers * most(Op::Forward) + most(Op::Head);
+    let gradient = layers * most(Op::Backward) + most(Op::HeadBackward);
+    let one = layers * least(Op::Decode) + least(Op::Sample);
+    let many = layers * most(Op::Decode) + most(Op::Sample);
+    [score, score + gradient, one, many].map(f64::recip)
 }

@@ -1,10 +1,10 @@
 //! Selection of the models that `rlhf profile` measures.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rlhf_driver::{Error, Result};
 use rlhf_hub::{self as hub, Parts};
-use rlhf_lang::graph::{Dtype, Graph, ModelId, ModelKind};
+use rlhf_lang::graph::{Dtype, Graph, ModelId};
 use rlhf_plan::estimate::work;
 
 use crate::{progress, words};
@@ -25,30 +25,18 @@ pub fn models(words: &[String], scratch: &Path, usual: Dtype) -> Result<Vec<(Str
 }
 
 fn distinct(graph: &Graph, folder: &Path, usual: Dtype) -> Result<Vec<(String, Dtype)>> {
-    let mut found: Vec<(PathBuf, String, Dtype)> = vec![];
-    for (index, model) in graph.models.iter().enumerate() {
-        let origin = match model.kind {
-            ModelKind::Frozen(origin) => graph.model(origin),
-            _ => model,
-        };
-        let Some(checkpoint) = origin.kind.checkpoint() else {
+    let (mut found, mut seen, observer) = (vec![], vec![], progress::verbose());
+    for (id, model) in (0..).map(ModelId).zip(&graph.models) {
+        let Some(checkpoint) = graph.head(id).checkpoint() else {
             continue;
         };
-        let directory = hub::resolve(
-            checkpoint,
-            model.span,
-            folder,
-            Parts::Shape,
-            &progress::verbose(),
-        )?;
+        let directory = hub::resolve(checkpoint, model.span, folder, Parts::Shape, &observer)?;
         let shape = std::fs::read_to_string(directory.join("config.json")).unwrap_or_default();
-        let dtype = work::dtype(graph, ModelId(index as u32), usual);
-        if !found.iter().any(|(_, s, d)| (s, d) == (&shape, &dtype)) {
-            found.push((directory, shape, dtype));
+        let kind = (shape, work::dtype(graph, id, usual));
+        if !seen.contains(&kind) {
+            found.push((directory.display().to_string(), kind.1));
+            seen.push(kind);
         }
     }
-    let named = found.into_iter();
-    Ok(named
-        .map(|(directory, _, dtype)| (directory.display().to_string(), dtype))
-        .collect())
+    Ok(found)
 }

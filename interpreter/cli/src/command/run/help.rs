@@ -1,22 +1,15 @@
 //! `rlhf run FILE --help`: a program's own params are its flags.
 
-use clap::CommandFactory;
-use rlhf_driver::Result;
-use rlhf_driver::program;
 use rlhf_driver::shell::quoted;
+use rlhf_driver::{Result, program};
 use rlhf_lang::graph::{Const, Param};
 
 use crate::args::Cli;
-use crate::command;
-use crate::output;
+use crate::{command, output};
 
 /// Prints the params of the program, if one is named, and the flags of every run.
 pub fn print(words: &[String]) -> Result<u8> {
-    let mut cli = Cli::command();
-    cli.build();
-    let Some(run) = cli.find_subcommand_mut("run") else {
-        return Ok(2);
-    };
+    let mut run = Cli::subcommand(&["run"]);
     if words.is_empty() {
         output::out(&format!("{}\n", run.render_help()));
         return Ok(0);
@@ -27,12 +20,9 @@ pub fn print(words: &[String]) -> Result<u8> {
     if !compiled.file.doc.trim().is_empty() {
         text += &format!("{}\n\n", compiled.file.doc.trim());
     }
-    text += &format!(
-        "Usage: rlhf run {} [name=value]... [flags]\n",
-        words[0].as_str()
-    );
+    text += &format!("Usage: rlhf run {} [name=value]... [flags]\n", words[0]);
     text += &params(&compiled.params);
-    let flags = run.clone().help_template("{options}").render_help();
+    let flags = run.help_template("{options}").render_help();
     text += &format!("\nFlags:\n{}\n", flags.to_string().trim_end());
     output::out(&text);
     Ok(u8::from(!compiled.diagnostics.is_empty()))
@@ -42,29 +32,23 @@ fn params(params: &[Param]) -> String {
     if params.is_empty() {
         return String::new();
     }
-    let heads: Vec<(&str, String)> = params
-        .iter()
-        .map(|p| {
-            let range = p.range.as_ref().map(|r| format!(" in {r}"));
-            let default = match &p.default {
-                Some(default) => format!(" = {default}"),
-                None => "  (to be given)".into(),
-            };
-            let given = if p.overridden {
-                format!("  (given: {}={})", p.name, shell(&p.value))
-            } else {
-                String::new()
-            };
-            let head = format!("{}{}{default}{given}", p.ty, range.unwrap_or_default());
-            (p.name.as_str(), head)
-        })
-        .collect();
-    let width = heads.iter().map(|(name, _)| name.chars().count()).max();
+    let width = params.iter().map(|p| p.name.chars().count()).max();
     let width = width.unwrap_or(0);
     let mut text = "\nParams:\n".to_string();
-    for ((name, head), param) in heads.iter().zip(params) {
-        text += &format!("  {name:width$}  {head}\n");
-        for line in param.doc.trim().lines() {
+    for p in params {
+        text += &format!("  {:width$}  {}", p.name, p.ty);
+        if let Some(range) = &p.range {
+            text += &format!(" in {range}");
+        }
+        match &p.default {
+            Some(default) => text += &format!(" = {default}"),
+            None => text += "  (to be given)",
+        }
+        if p.overridden {
+            text += &format!("  (given: {}={})", p.name, shell(&p.value));
+        }
+        text += "\n";
+        for line in p.doc.trim().lines() {
             text += &format!("  {:width$}    {}\n", "", line.trim());
         }
     }

@@ -90,12 +90,8 @@ fn options(args: &Run, mode: Mode) -> RunOptions {
 
 /// Prints an error that was not an event already; with `--json` for scripts too. A `secondary` process of a multi-process run
 /// prints one line per error, such as a file that its machine lacks.
-fn show(error: &Error, args: &Run, secondary: Option<&LauncherEnv>) {
-    let Error {
-        diagnostics,
-        sources,
-        ..
-    } = error;
+pub fn show(error: &Error, args: &Run, secondary: Option<&LauncherEnv>) {
+    let (diagnostics, sources) = (&error.diagnostics, &error.sources);
     if error.kind == ErrorKind::Run {
         return;
     }

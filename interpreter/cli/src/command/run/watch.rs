@@ -7,13 +7,13 @@ use rlhf_lang::display::number;
 use super::show;
 use crate::args::Run;
 use crate::terminal::{Mode, Terminal};
-use crate::watch::{self, Wake, Watch};
+use crate::watch::{Wake, Watch};
 use crate::{output, words};
 
 /// Runs until interrupted. If the changed program passes its checks, the current run saves and stops, and the next one gets a
 /// new directory. Otherwise the current run continues.
 pub fn run(args: &Run, options: &RunOptions, mode: Mode) -> Result<u8> {
-    watch::watchable(&words::program(&args.words)?)?;
+    words::file(&words::program(&args.words)?, "watch")?;
     let mut watch = Watch::new()?;
     let mut next = validate(args, options, &mut watch)?;
     loop {

@@ -85,9 +85,7 @@ impl Trackers {
 
     /// Forwards the trackers' pending messages as notices.
     pub fn relay(&self, reporter: &Reporter) {
-        self.messages
-            .try_iter()
-            .for_each(|line| reporter.notice(line));
+        reporter.notices(self.messages.try_iter());
     }
 
     /// Marks the run as successful; otherwise trackers record it as failed.
