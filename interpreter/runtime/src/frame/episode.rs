@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::batch::EnvTokens;
 
-/// An episode, apart from the tokens that the model generated.
+/// An episode, apart from the tokens that the model generated. A resume state stores those of a `stale` rollout as JSON.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Episode {
     /// The text that `reset` returned, which ends the last message of the prompt.
@@ -13,6 +13,7 @@ pub struct Episode {
     /// The prompt's tokens, with the opening and the tools.
     pub prompt: Vec<u32>,
     /// The environment's reply before each turn but the first.
+    #[serde(rename = "told")]
     pub env_tokens: Vec<EnvTokens>,
     /// All messages after the prompt. The model has not read a final reply.
     pub messages: Vec<Message>,
@@ -56,5 +57,18 @@ impl Episode {
             let is_last = at + 1 == end;
             (turn, if is_last { self.rewards[turn] } else { 0.0 })
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_episode_of_a_resume_state_of_format_3_is_read() {
+        let stored = r#"{"opening":"","prompt":[1],"told":[{"before":2,"tokens":[3]}],"messages":[],
+            "rewards":[0.0,1.0],"reward":1.0,"end":"done","has_failed":false}"#;
+        let episode: Episode = serde_json::from_str(stored).unwrap();
+        assert_eq!(episode.env_tokens[0].tokens, [3]);
     }
 }
