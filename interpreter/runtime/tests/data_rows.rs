@@ -39,7 +39,10 @@ fn cells_are_taken_in_the_order_of_the_batch() {
     assert!(ints[0].is_nan());
     assert_eq!(ints[1..], [3.0, 3.0]);
     assert_eq!(of(1, &[1, 0]).numbers().unwrap(), [0.0, 1.0]);
-    assert_eq!(of(2, &[0]).chats().unwrap()[0].messages[0].text(), "hi");
+    let rlhf_runtime::value::Data::Chat(chats) = of(2, &[0]).data else {
+        panic!("the third column holds conversations");
+    };
+    assert_eq!(chats[0].messages[0].text(), "hi");
     assert!(values(&table, &[0], AxisId(0), &[2]).is_err());
     assert!(values(&table, &[3], AxisId(0), &[0]).is_err());
 }

@@ -5,7 +5,8 @@ mod expr_support;
 use expr_support::{B, Build, G, T};
 use rlhf_lang::graph::{Binary, Elem, ExprRef, Op, Reduce, TextOp, Unary, ValueId};
 use rlhf_runtime::eval::{EvalRequest, read, run};
-use rlhf_runtime::expr::{eval, first_non_finite, last_number, parse_number, require_finite};
+use rlhf_runtime::expr::{eval, first_non_finite, require_finite};
+use rlhf_text::numbers::{last_number, parse_number};
 use serde_json::{Value as Json, json};
 
 fn value(b: &Build, root: ExprRef, inputs: &[(&str, Json)]) -> Json {

@@ -39,7 +39,7 @@ fn arguments_are_broadcast_to_the_axes_of_the_result() {
         start: IMPORT_TIMEOUT,
     };
     let (b, g) = (AxisId(0), AxisId(1));
-    let mut shapes = Shapes::new();
+    let mut shapes = Shapes::default();
     shapes.set(b, 2);
     shapes.set(g, 2);
     let text = |t: &str| Some(t.into());

@@ -31,10 +31,7 @@ pub fn values(
             Column::Chat(v) => Data::Chat(v),
             Column::Json(v) => Data::Json(v),
         };
-        Ok(Value {
-            axes: vec![axis],
-            data,
-        })
+        Ok(Value::new(vec![axis], data))
     };
     cells.into_iter().map(value).collect()
 }

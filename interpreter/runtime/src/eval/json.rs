@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use rlhf_data::conversation;
-use rlhf_lang::graph::{AxisId, AxisSize, Elem, Graph, ValueId};
+use rlhf_lang::graph::{AxisId, AxisSize, Elem, Graph, Type, ValueId};
+use rlhf_text::row::Scalar;
 use serde_json::{Map, Number, Value as Json};
 
 use crate::expr::Env;
@@ -31,13 +32,7 @@ pub fn read(graph: &Graph, inputs: &[(ValueId, Json)]) -> Result<Env> {
     };
     for (id, json) in inputs {
         let input = graph.value(*id);
-        let value = value(
-            &input.name,
-            json,
-            input.ty.elem,
-            &input.ty.axes,
-            &env.shapes,
-        )?;
+        let value = value(&input.name, json, &input.ty, &env.shapes)?;
         env.values.insert(*id, value);
     }
     Ok(env)
@@ -152,13 +147,7 @@ impl AxisLengths<'_> {
     }
 
     fn shapes(&self) -> Shapes {
-        let mut shapes = Shapes::new();
-        for (i, axis) in self.graph.axes.iter().enumerate() {
-            let id = AxisId(i as u32);
-            if let (AxisSize::Fixed(n), None) = (axis.size, self.dense.get(&id)) {
-                shapes.set(id, n);
-            }
-        }
+        let mut shapes = Shapes::fixed(self.graph);
         for (axis, (n, _)) in &self.dense {
             shapes.set(*axis, *n);
         }
@@ -274,96 +263,42 @@ impl<'s> StorageIndex<'s> {
     }
 }
 
-fn value(name: &str, json: &Json, elem: Elem, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
-    let index = StorageIndex::new(axes, shapes)?;
-    let mut leaves = vec![None; numel(axes, shapes)?];
-    index.leaves(json, &mut Vec::new(), &mut leaves)?;
-    let of = |what: &'static str| {
-        move |slot: &Option<(&Json, Vec<usize>)>| match slot {
-            Some((json, at)) => Fault::new(format!(
-                "`{}` is {}; expected {what}",
-                path(name, at.iter().copied()),
-                describe(json)
-            )),
-            None => Fault::new(format!("`{name}` lacks elements")),
-        }
+fn value(name: &str, json: &Json, ty: &Type, shapes: &Shapes) -> Result<Value> {
+    let mut leaves = vec![None; numel(&ty.axes, shapes)?];
+    StorageIndex::new(&ty.axes, shapes)?.leaves(json, &mut Vec::new(), &mut leaves)?;
+    let expected = match ty.elem {
+        Elem::Float | Elem::Int => "a number",
+        Elem::Bool => "true or false",
+        Elem::Text => "text",
+        Elem::Chat => "a list of {role, content}",
+        other => other.name(),
     };
-    let json_of =
-        |slot: &Option<(&Json, Vec<usize>)>| slot.as_ref().map(|(json, _)| (*json).clone());
-    Ok(match elem {
-        Elem::Float | Elem::Int => {
-            let wrong = of("a number");
-            let numbers = leaves
-                .iter()
-                .map(|slot| match json_of(slot) {
-                    Some(Json::Null) => Ok(f64::NAN),
-                    Some(Json::Number(n)) => n.as_f64().ok_or_else(|| wrong(slot)),
-                    _ => Err(wrong(slot)),
-                })
-                .collect::<Result<Vec<_>>>()?;
-            Value::from_f64(axes.to_vec(), &numbers, shapes)?
-        }
-        Elem::Bool => {
-            let wrong = of("true or false");
-            let flags = leaves
-                .iter()
-                .map(|slot| {
-                    json_of(slot)
-                        .and_then(|j| j.as_bool())
-                        .ok_or_else(|| wrong(slot))
-                })
-                .collect::<Result<Vec<_>>>()?;
-            Value::from_bool(axes.to_vec(), &flags, shapes)?
-        }
-        Elem::Text => {
-            let wrong = of("text");
-            let texts = leaves
-                .iter()
-                .map(|slot| match json_of(slot) {
-                    Some(Json::Null) => Ok(None),
-                    Some(Json::String(s)) => Ok(Some(s.into())),
-                    _ => Err(wrong(slot)),
-                })
-                .collect::<Result<Vec<_>>>()?;
-            Value::from_text(axes.to_vec(), texts)
-        }
-        Elem::Chat => {
-            let wrong = of("a list of {role, content}");
-            let chats = leaves
-                .iter()
-                .map(|slot| {
-                    let chat = json_of(slot).map(|json| conversation(&json, &Map::new()));
-                    chat.and_then(|c| c.ok()).ok_or_else(|| wrong(slot))
-                })
-                .collect::<Result<Vec<_>>>()?;
-            Value {
-                axes: axes.to_vec(),
-                data: Data::Chat(chats),
-            }
-        }
-        Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json => {
-            let wrong = of(elem.name());
-            let fits = |json: &Json| match (elem, json.as_array()) {
-                (Elem::Json, _) => true,
-                (Elem::TextList, Some(items)) => items.iter().all(Json::is_string),
-                (Elem::IntList, Some(items)) => items.iter().all(Json::is_i64),
-                (_, items) => items.is_some_and(|items| items.iter().all(Json::is_number)),
-            };
-            let values = leaves
-                .iter()
-                .map(|slot| {
-                    json_of(slot)
-                        .filter(fits)
-                        .map(Arc::new)
-                        .ok_or_else(|| wrong(slot))
-                })
-                .collect::<Result<Vec<_>>>()?;
-            Value {
-                axes: axes.to_vec(),
-                data: Data::Json(values),
-            }
-        }
-    })
+    let mut scalars = vec![];
+    for leaf in leaves {
+        let (json, at) = leaf.ok_or_else(|| Fault::new(format!("`{name}` lacks elements")))?;
+        scalars.push(scalar(json, ty.elem).ok_or_else(|| {
+            let (place, found) = (path(name, at.into_iter()), describe(json));
+            Fault::new(format!("`{place}` is {found}; expected {expected}"))
+        })?);
+    }
+    Value::from_scalars(ty.axes.clone(), ty.elem, scalars, shapes)
+}
+
+/// Reads one element; none if it is not of type `elem`.
+fn scalar(json: &Json, elem: Elem) -> Option<Scalar> {
+    let fits = match (elem, json) {
+        (Elem::Float | Elem::Int, Json::Null) => return Some(Scalar::Num(f64::NAN)),
+        (Elem::Float | Elem::Int, _) => return json.as_f64().map(Scalar::Num),
+        (Elem::Bool, _) => return json.as_bool().map(Scalar::Bool),
+        (Elem::Text, Json::Null) => return Some(Scalar::Text(None)),
+        (Elem::Text, _) => return Some(Scalar::Text(Some(json.as_str()?.into()))),
+        (Elem::Chat, _) => return conversation(json, &Map::new()).ok().map(Scalar::Chat),
+        (Elem::TextList, _) => json.as_array()?.iter().all(Json::is_string),
+        (Elem::IntList, _) => json.as_array()?.iter().all(Json::is_i64),
+        (Elem::FloatList, _) => json.as_array()?.iter().all(Json::is_number),
+        (Elem::Json, _) => true,
+    };
+    fits.then(|| Scalar::Json(Arc::new(json.clone())))
 }
 
 fn path(name: &str, at: impl Iterator<Item = usize>) -> String {

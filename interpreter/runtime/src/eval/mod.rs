@@ -90,21 +90,14 @@ fn leaf(env: &mut Env, id: ValueId, graph: &Graph) -> Result<Tensor> {
 
 /// The value's gradient with respect to every leaf; 0 for a leaf it does not depend on.
 fn gradients_by(value: &Value, leaves: &[Tensor]) -> Result<Vec<Tensor>> {
-    let zero = |leaf: &Tensor| -> Result<Tensor> { Ok(leaf.f_zeros_like()?.f_detach()?) };
-    match &value.data {
-        Data::Num(t) if t.requires_grad() => {
-            let found = Tensor::f_run_backward(&[t], leaves, false, false)?;
-            let found = found.into_iter().zip(leaves);
-            found
-                .map(|(gradient, leaf)| {
-                    if gradient.defined() {
-                        Ok(gradient)
-                    } else {
-                        zero(leaf)
-                    }
-                })
-                .collect()
-        }
-        _ => leaves.iter().map(zero).collect(),
+    let mut found = match &value.data {
+        Data::Num(t) if t.requires_grad() => Tensor::f_run_backward(&[t], leaves, false, false)?,
+        _ => vec![],
     }
+    .into_iter();
+    let or_zero = |leaf: &Tensor| match found.next().filter(Tensor::defined) {
+        Some(gradient) => Ok(gradient),
+        None => Ok(leaf.f_zeros_like()?.f_detach()?),
+    };
+    leaves.iter().map(or_zero).collect()
 }

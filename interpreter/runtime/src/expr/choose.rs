@@ -12,8 +12,8 @@ use tch::{Kind, Tensor};
 use super::{Env, Evaluation, eval};
 use crate::fault::{Fault, Result};
 use crate::value::{
-    Data, Shapes, Value, align, align_tensor, arange, dims, ragged_of, storage, to_bools, to_f64s,
-    to_i64s, tokens_of_rows,
+    Data, Shapes, Value, align, align_tensor, arange, dims, flat_indices, ragged_of, storage,
+    to_bools, to_f64s, to_i64s, tokens_of_rows,
 };
 
 /// Gather indices along one axis.
@@ -75,11 +75,7 @@ pub fn responses(
             top_k(graph, (axis, into), &by, &env.shapes)?
         }
     };
-    let sizes = storage(of, &env.shapes)?;
-    let all = Value::num(
-        of.to_vec(),
-        &arange(sizes.iter().product::<i64>() as usize)?.f_reshape(&sizes)?,
-    );
+    let all = Value::num(of.to_vec(), &flat_indices(of, &env.shapes)?);
     let chosen = gather(graph, &all, &index, axes, &mut env.shapes)?;
     Ok(chosen.numbers()?.into_iter().map(|i| i as usize).collect())
 }
@@ -180,10 +176,7 @@ fn gather(
 ) -> Result<Value> {
     let Some(ragged) = ragged_of(&x.axes, shapes).map(|(_, ragged)| ragged.clone()) else {
         let positions = positions(&x.axes, index, axes, shapes)?;
-        return Ok(Value {
-            axes: axes.to_vec(),
-            data: x.data.take(&positions)?,
-        });
+        return Ok(Value::new(axes.to_vec(), x.data.take(&positions)?));
     };
     let own = dims(&x.axes, shapes);
     let (Some(tokens), true) = (
@@ -196,22 +189,10 @@ fn gather(
     let parents = graph.axis(tokens).parents.clone();
     let rows = to_i64s(&positions(&ragged.parents, index, &parents, shapes)?)?;
     let (offsets, indices) = tokens_of_rows(&ragged, &rows)?;
-    let sizes = storage(&x.axes, shapes)?;
-    let all = arange(sizes.iter().product::<i64>() as usize)?.f_reshape(&sizes)?;
-    let all = all.f_index_select(-1, &indices)?;
+    let all = flat_indices(&x.axes, shapes)?.f_index_select(-1, &indices)?;
+    let found = Value::new([&own[..], &parents, &[tokens]].concat(), x.data.take(&all)?);
     shapes.set_ragged(tokens, parents, offsets);
-    let found = Value {
-        axes: own.into_iter().chain(ragged_axes(graph, tokens)).collect(),
-        data: x.data.take(&all)?,
-    };
     align(&found, axes, shapes)
-}
-
-/// A ragged axis after its parents: the last axes of a value.
-fn ragged_axes(graph: &Graph, tokens: AxisId) -> Vec<AxisId> {
-    let mut axes = graph.axis(tokens).parents.clone();
-    axes.push(tokens);
-    axes
 }
 
 /// Flat indices into a value over `from`, one per element of the result over `axes`; no
@@ -223,23 +204,15 @@ fn positions(
     shapes: &Shapes,
 ) -> Result<Tensor> {
     let sizes = storage(from, shapes)?;
-    let mut total = Tensor::f_zeros(
-        storage(axes, shapes)?.as_slice(),
-        (Kind::Int64, tch::Device::Cpu),
-    )?;
+    let mut total = Tensor::f_zeros(storage(axes, shapes)?, (Kind::Int64, tch::Device::Cpu))?;
     let mut stride = 1;
     for (axis, size) in from.iter().zip(&sizes).rev() {
         let along = if *axis == index.axis {
-            let at = match &index.at.data {
-                Data::Num(t) => t.f_to_kind(Kind::Int64)?,
-                other => {
-                    return Err(Fault::new(format!(
-                        "an index is a number, not {}",
-                        other.kind()
-                    )));
-                }
+            let Data::Num(at) = &index.at.data else {
+                let kind = index.at.data.kind();
+                return Err(Fault::new(format!("an index is a number, not {kind}")));
             };
-            align_tensor(&at, &index.at.axes, axes, shapes)?
+            align_tensor(&at.f_to_kind(Kind::Int64)?, &index.at.axes, axes, shapes)?
         } else {
             align_tensor(&arange(*size as usize)?, &[*axis], axes, shapes)?
         };

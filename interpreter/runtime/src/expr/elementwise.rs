@@ -28,7 +28,7 @@ pub(super) fn apply(op: &Op, args: &[&Value], axes: &[AxisId], shapes: &Shapes) 
         let v = operand(i)?;
         align_tensor(v.flags()?, &v.axes, axes, shapes)
     };
-    let data = match op {
+    let mut data = match op {
         Op::Unary(Unary::Not) => Data::Bool(flags(0)?.f_logical_not()?),
         Op::Unary(op) => Data::Num(unary(*op, &tensor(0)?)?),
         Op::Binary(Binary::And) => Data::Bool(flags(0)?.f_logical_and(&flags(1)?)?),
@@ -53,15 +53,10 @@ pub(super) fn apply(op: &Op, args: &[&Value], axes: &[AxisId], shapes: &Shapes) 
         _ => return Err(Fault::new("not an element-wise operation")),
     };
     // The operands' axes together may be fewer than the result's, as for a constant.
-    let sizes = storage(axes, shapes)?;
-    Ok(Value {
-        axes: axes.to_vec(),
-        data: match data {
-            Data::Num(t) => Data::Num(t.f_expand(&sizes, false)?),
-            Data::Bool(t) => Data::Bool(t.f_expand(&sizes, false)?),
-            other => other,
-        },
-    })
+    if let Data::Num(t) | Data::Bool(t) = &mut data {
+        *t = t.f_expand(storage(axes, shapes)?, false)?;
+    }
+    Ok(Value::new(axes.to_vec(), data))
 }
 
 fn unary(op: Unary, x: &Tensor) -> Result<Tensor> {
@@ -156,10 +151,7 @@ fn select_items(
             )));
         }
     };
-    Ok(Value {
-        axes: axes.to_vec(),
-        data,
-    })
+    Ok(Value::new(axes.to_vec(), data))
 }
 
 fn choose<T: Clone>(condition: &[bool], yes: &[T], no: &[T]) -> Vec<T> {

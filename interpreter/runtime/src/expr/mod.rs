@@ -15,7 +15,7 @@ mod strings;
 mod vocabulary;
 mod weighted_terms;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::rc::Rc;
 
 use rlhf_lang::graph::{AxisId, ExprRef, Graph, Op, Reduce, StateId, Unary, ValueId};
@@ -27,7 +27,7 @@ use crate::value::{Data, Shapes, Value, align, restrict};
 pub use choose::responses;
 pub use demand::{Demand, demand};
 pub use finite::{NonFinite, first_non_finite, require_finite};
-pub use rlhf_text::numbers::{last_number, parse_number};
+use sequence::RowEnd;
 pub use vocabulary::{Distributions, VocabularyTape};
 pub use weighted_terms::WeightedTerms;
 
@@ -88,53 +88,50 @@ impl Env {
         Ok(())
     }
 
-    fn knows(&self, graph: &Graph, root: ExprRef) -> bool {
-        let mut open = vec![root];
-        while let Some(e) = open.pop() {
-            let expr = graph.expr(e);
-            if let Op::Value(value) = expr.op
-                && !self.values.contains_key(&value)
-            {
-                return false;
-            }
-            open.extend(&expr.args);
-        }
-        true
+    /// Whether all values that an expression reads have been computed.
+    pub(crate) fn knows(&self, graph: &Graph, root: ExprRef) -> bool {
+        values_read(graph, root).all(|value| self.values.contains_key(&value))
     }
+}
+
+/// An expression and all its subexpressions, operands first.
+pub(crate) fn subexpressions(graph: &Graph, root: ExprRef) -> BTreeSet<ExprRef> {
+    let (mut found, mut open) = (BTreeSet::new(), vec![root]);
+    while let Some(e) = open.pop() {
+        if found.insert(e) {
+            open.extend(&graph.expr(e).args);
+        }
+    }
+    found
+}
+
+/// The values that an expression reads.
+pub(crate) fn values_read(graph: &Graph, root: ExprRef) -> impl Iterator<Item = ValueId> {
+    let parts = subexpressions(graph, root).into_iter();
+    parts.filter_map(|e| match graph.expr(e).op {
+        Op::Value(value) => Some(value),
+        _ => None,
+    })
 }
 
 /// The value of one expression, over the axes of its type.
 pub fn eval(graph: &Graph, root: ExprRef, env: &Env) -> Result<Value> {
-    let mut values = eval_all(graph, &[root], env)?;
-    // One root in, one value out.
-    Ok(values.remove(0))
+    Ok(evaluated(graph, root, env)?.0)
 }
 
 /// Evaluates an expression whose value is stored, and adds the axes made by its selections to `env`.
 pub fn eval_kept(graph: &Graph, root: ExprRef, env: &mut Env) -> Result<Value> {
-    let (mut values, shapes) = evaluated(graph, &[root], env)?;
+    let (value, shapes) = evaluated(graph, root, env)?;
     env.shapes = shapes;
-    // One root in, one value out.
-    Ok(values.remove(0))
+    Ok(value)
 }
 
-/// The values of several expressions; shared subexpressions are computed once.
-pub fn eval_all(graph: &Graph, roots: &[ExprRef], env: &Env) -> Result<Vec<Value>> {
-    Ok(evaluated(graph, roots, env)?.0)
-}
-
-fn evaluated(graph: &Graph, roots: &[ExprRef], env: &Env) -> Result<(Vec<Value>, Shapes)> {
-    let mut evaluation = Evaluation::new(graph, env, roots, &HashMap::new());
+fn evaluated(graph: &Graph, root: ExprRef, env: &Env) -> Result<(Value, Shapes)> {
+    let mut evaluation = Evaluation::new(graph, env, &[root], &HashMap::new());
     evaluation.run()?;
-    let values = roots
-        .iter()
-        .map(|root| {
-            let expr = graph.expr(*root);
-            align(evaluation.value(*root), &expr.ty.axes, &evaluation.shapes)
-                .map_err(|f| f.at(expr.span))
-        })
-        .collect::<Result<Vec<_>>>()?;
-    Ok((values, evaluation.shapes))
+    let expr = graph.expr(root);
+    let value = align(evaluation.value(root), &expr.ty.axes, &evaluation.shapes);
+    Ok((value.map_err(|f| f.at(expr.span))?, evaluation.shapes))
 }
 
 struct Evaluation<'a> {
@@ -188,34 +185,30 @@ impl<'a> Evaluation<'a> {
     /// Operands precede their users, so one pass in order of index suffices.
     fn run(&mut self) -> Result<()> {
         for i in 0..self.memo.len() {
-            if self.needed[i] {
-                let e = ExprRef(i as u32);
-                self.live[i] = self.is_live(e);
-                let expr = self.graph.expr(e);
-                let value = match expr.op {
-                    Op::OverVocabulary(..) => self.over_vocabulary(e),
-                    // Expressions with the vocabulary axis are computed inside their reduction.
-                    Op::Vocabulary(_) => continue,
-                    _ if expr
-                        .args
-                        .iter()
-                        .any(|arg| self.memo[arg.0 as usize].is_none()) =>
-                    {
-                        continue;
-                    }
-                    Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => self.chosen(e),
-                    _ => self.one(e),
-                };
-                let mut value = value.map_err(|fault| fault.at(self.graph.expr(e).span))?;
-                if matches!(value.data, Data::Num(_)) && self.leaves.contains(&e) {
-                    let zeros = align(&value, &expr.ty.axes, &self.shapes)?
-                        .tensor()?
-                        .f_zeros_like()?;
-                    value = Value::num(expr.ty.axes.clone(), &zeros.set_requires_grad(true));
-                    self.live[i] = true;
-                }
-                self.memo[i] = Some(value);
+            if !self.needed[i] {
+                continue;
             }
+            let e = ExprRef(i as u32);
+            self.live[i] = self.is_live(e);
+            let is_absent = |arg: &ExprRef| self.memo[arg.0 as usize].is_none();
+            let expr = self.graph.expr(e);
+            let value = match expr.op {
+                Op::OverVocabulary(..) => self.over_vocabulary(e),
+                // Expressions with the vocabulary axis are computed inside their reduction.
+                Op::Vocabulary(_) => continue,
+                _ if expr.args.iter().any(is_absent) => continue,
+                Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => self.chosen(e),
+                _ => self.one(e),
+            };
+            let mut value = value.map_err(|fault| fault.at(self.graph.expr(e).span))?;
+            if matches!(value.data, Data::Num(_)) && self.leaves.contains(&e) {
+                let zeros = align(&value, &expr.ty.axes, &self.shapes)?
+                    .tensor()?
+                    .f_zeros_like()?;
+                value = Value::num(expr.ty.axes.clone(), &zeros.set_requires_grad(true));
+                self.live[i] = true;
+            }
+            self.memo[i] = Some(value);
         }
         Ok(())
     }
@@ -254,6 +247,7 @@ impl<'a> Evaluation<'a> {
             let e = expr.args.get(i).ok_or_else(|| missing_operand(i))?;
             Ok(self.value(*e))
         };
+        let args = || Vec::from_iter(expr.args.iter().map(|e| self.value(*e)));
         match &expr.op {
             Op::Number(x) => Ok(Value::scalar(*x)),
             Op::Bool(b) => Ok(Value::bool(vec![], &Tensor::from(*b))),
@@ -268,16 +262,12 @@ impl<'a> Evaluation<'a> {
             Op::Iteration => Ok(Value::scalar(self.env.iteration)),
             Op::Iterations => Ok(Value::scalar(self.env.iterations)),
             Op::Unary(_) | Op::Binary(_) | Op::Clamp => {
-                let args = (0..expr.args.len()).map(arg).collect::<Result<Vec<_>>>()?;
-                elementwise::apply(&expr.op, &args, axes, shapes)
+                elementwise::apply(&expr.op, &args(), axes, shapes)
             }
             Op::Select => self.select(e),
-            Op::Stop => match arg(0)? {
-                Value {
-                    axes,
-                    data: Data::Num(t),
-                } => Ok(Value::num(axes.clone(), &t.f_detach()?)),
-                other => Ok(other.clone()),
+            Op::Stop => match &arg(0)?.data {
+                Data::Num(t) => Ok(Value::num(arg(0)?.axes.clone(), &t.f_detach()?)),
+                _ => arg(0).cloned(),
             },
             Op::Reduce {
                 op,
@@ -288,25 +278,15 @@ impl<'a> Evaluation<'a> {
                 reduce::reduce(arg(0)?, *op, removed, (*biased, share), axes, shapes)
             }
             Op::Shift { axis, by } => sequence::shift(arg(0)?, arg(1)?, *axis, *by, axes, shapes),
-            Op::First(axis) => sequence::end(arg(0)?, *axis, sequence::RowEnd::First, axes, shapes),
-            Op::Last(axis) => sequence::end(arg(0)?, *axis, sequence::RowEnd::Last, axes, shapes),
+            Op::First(axis) => sequence::end(arg(0)?, *axis, RowEnd::First, axes, shapes),
+            Op::Last(axis) => sequence::end(arg(0)?, *axis, RowEnd::Last, axes, shapes),
             Op::AtLast(axis) => sequence::at_last(arg(0)?, *axis, axes, shapes),
-            Op::SuffixSum(axis) => sequence::running_sum(
-                arg(0)?,
-                arg(1)?,
-                *axis,
-                sequence::RowEnd::Last,
-                axes,
-                shapes,
-            ),
-            Op::PrefixSum(axis) => sequence::running_sum(
-                arg(0)?,
-                arg(1)?,
-                *axis,
-                sequence::RowEnd::First,
-                axes,
-                shapes,
-            ),
+            Op::SuffixSum(axis) => {
+                sequence::running_sum(arg(0)?, arg(1)?, *axis, RowEnd::Last, axes, shapes)
+            }
+            Op::PrefixSum(axis) => {
+                sequence::running_sum(arg(0)?, arg(1)?, *axis, RowEnd::First, axes, shapes)
+            }
             Op::Regroup(steps) => steps::regroup(arg(0)?, *steps, axes, shapes),
             Op::AtSteps => steps::at_tokens(arg(0)?, arg(1)?, shapes),
             Op::Len(axis) => sequence::len(*axis, axes, shapes),
@@ -323,10 +303,7 @@ impl<'a> Evaluation<'a> {
             Op::Pick(_) | Op::Top { .. } | Op::Restrict(_) => {
                 Err(Fault::new("a selection is evaluated by itself"))
             }
-            Op::OnText(op) => {
-                let args = (0..expr.args.len()).map(arg).collect::<Result<Vec<_>>>()?;
-                strings::apply(*op, expr, &args, self.graph, shapes)
-            }
+            Op::OnText(op) => strings::apply(*op, expr, &args(), self.graph, shapes),
         }
     }
 }

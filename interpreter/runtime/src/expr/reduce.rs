@@ -8,7 +8,7 @@ use tch::{Device, Kind, Tensor};
 
 use crate::fault::{Fault, Result};
 use crate::value::{
-    Data, Shapes, Value, align, arange, dims, ragged_of, storage, to_f64s, to_i64s,
+    Data, Shapes, Value, align, arange, dims, flat_indices, ragged_of, storage, to_f64s, to_i64s,
 };
 
 /// Reduces `value` along `removed`; the result is over `axes`. `share` is a quantile's q.
@@ -33,7 +33,7 @@ pub(super) fn reduce(
     };
     let fold = Fold::new(&x, &value.axes, removed, shapes)?;
     let x = &fold.x;
-    let data = match op {
+    let mut data = match op {
         Reduce::Sum | Reduce::Count => Data::Num(fold.sum(x)?),
         Reduce::Mean => Data::Num(fold.mean()?),
         Reduce::Var => Data::Num(fold.var(biased)?),
@@ -41,24 +41,14 @@ pub(super) fn reduce(
         Reduce::Max => Data::Num(fold.max(x)?),
         Reduce::Min => Data::Num(fold.max(&x.f_neg()?)?.f_neg()?),
         Reduce::Any => Data::Bool(fold.sum(x)?.f_gt(0.0)?),
-        Reduce::All => {
-            let met = fold.sum(x)?.f_eq_tensor(&fold.counts)?;
-            Data::Bool(met)
-        }
+        Reduce::All => Data::Bool(fold.sum(x)?.f_eq_tensor(&fold.counts)?),
         Reduce::Quantile => Data::Num(fold.quantile(share)?),
         Reduce::Argmax => Data::Num(fold.argmax()?),
     };
-    let sizes = storage(&fold.kept, shapes)?;
-    let reshape = |t: Tensor| t.f_reshape(&sizes);
-    let result = Value {
-        axes: fold.kept,
-        data: match data {
-            Data::Bool(t) => Data::Bool(reshape(t)?),
-            Data::Num(t) => Data::Num(reshape(t)?),
-            other => other,
-        },
-    };
-    align(&result, axes, shapes)
+    if let Data::Num(t) | Data::Bool(t) = &mut data {
+        *t = t.f_reshape(storage(&fold.kept, shapes)?)?;
+    }
+    align(&Value::new(fold.kept, data), axes, shapes)
 }
 
 /// The mask that `count` sums: 1 for true, for a value that is not none, and for a conversation.
@@ -95,6 +85,10 @@ struct Fold {
 impl Fold {
     fn new(x: &Tensor, axes: &[AxisId], removed: &[AxisId], shapes: &Shapes) -> Result<Fold> {
         let own = dims(axes, shapes);
+        let remaining = |axes: &[AxisId]| -> Vec<AxisId> {
+            let left = axes.iter().filter(|a| !removed.contains(a));
+            left.copied().collect()
+        };
         let sizes = storage(axes, shapes)?;
         // Counting gives flat tensors.
         let x = x.f_reshape(&sizes)?;
@@ -127,42 +121,27 @@ impl Fold {
             order.push(own.len() as i64);
             order.extend(reduced_dims);
             lead.push(tokens);
-            let kept = axes
-                .iter()
-                .filter(|a| !removed.contains(a))
-                .copied()
-                .collect();
+            let kept = remaining(axes);
             return whole(x.f_permute(&order)?, lead, product(&reduced), kept);
         }
         order.extend(reduced_dims);
         order.push(own.len() as i64);
         let copies = product(&reduced);
         let x = x.f_permute(&order)?;
-        let parents: Vec<AxisId> = ragged
-            .parents
-            .iter()
-            .filter(|a| !removed.contains(a))
-            .copied()
-            .collect();
+        let parents = remaining(&ragged.parents);
         if parents.is_empty() {
             return whole(x, lead, copies * tokens, kept_axes);
         }
         // Segment id of each row, then of each token.
-        let results = storage(&parents, shapes)?;
-        let count: i64 = results.iter().product();
-        let ids = Value::num(
-            parents.clone(),
-            &arange(count as usize)?.f_reshape(&results)?,
-        );
-        let of_row = align(&ids, &ragged.parents, shapes)?
-            .tensor()?
-            .f_to_kind(Kind::Int64)?
-            .f_reshape([-1i64].as_slice())?;
+        let ids = flat_indices(&parents, shapes)?;
+        let count = ids.numel() as i64;
+        let ids = align(&Value::num(parents.clone(), &ids), &ragged.parents, shapes)?;
+        let of_row = ids.tensor()?.f_to_kind(Kind::Int64)?.f_reshape(-1)?;
         let segments = of_row
             .f_index_select(0, &ragged.row_of()?)?
-            .f_repeat([copies].as_slice())?;
-        let ones = Tensor::f_ones([copies * tokens].as_slice(), (Kind::Double, Device::Cpu))?;
-        let counts = Tensor::f_zeros([count].as_slice(), (Kind::Double, Device::Cpu))?
+            .f_repeat(copies)?;
+        let ones = Tensor::f_ones(copies * tokens, (Kind::Double, Device::Cpu))?;
+        let counts = Tensor::f_zeros(count, (Kind::Double, Device::Cpu))?
             .f_index_add(0, &segments, &ones)?;
         kept_axes.extend(&parents);
         Ok(Fold {
@@ -184,7 +163,7 @@ impl Fold {
 
     fn sum(&self, x: &Tensor) -> Result<Tensor> {
         Ok(match &self.segments {
-            None => x.f_sum_dim_intlist([-1i64].as_slice(), false, Kind::Double)?,
+            None => x.f_sum_dim_intlist(-1, false, Kind::Double)?,
             Some(ids) => self.results(x, 0.0)?.f_index_add(-1, ids, x)?,
         })
     }
@@ -226,7 +205,7 @@ impl Fold {
             return if empty {
                 self.sum(x)
             } else {
-                Ok(x.f_amax([-1i64].as_slice(), false)?)
+                Ok(x.f_amax(-1, false)?)
             };
         };
         let best = self.largest(x, ids)?;
@@ -277,11 +256,8 @@ impl Fold {
             weights[sorted[at.floor() as usize]] += 1.0 - at.fract();
             weights[sorted[at.ceil() as usize]] += at.fract();
         }
-        self.sum(
-            &self
-                .x
-                .f_mul(&Tensor::f_from_slice(&weights)?.f_reshape(self.x.size())?)?,
-        )
+        let weights = Tensor::f_from_slice(&weights)?.f_reshape(self.x.size())?;
+        self.sum(&self.x.f_mul(&weights)?)
     }
 
     /// Index of the first maximum. None never wins; if all elements are none the index is 0.
@@ -295,12 +271,12 @@ impl Fold {
             return Err(Fault::new("`argmax` over no elements"));
         }
         let x = x.f_masked_fill(&x.f_isnan()?, f64::NEG_INFINITY)?;
-        let largest = x.f_eq_tensor(&x.f_amax([-1i64].as_slice(), true)?)?;
+        let largest = x.f_eq_tensor(&x.f_amax(-1, true)?)?;
         let positions = arange(n as usize)?.f_to_kind(Kind::Double)?;
         let beyond = Tensor::from(n as f64);
         Ok(positions
             .f_where_self(&largest, &beyond)?
-            .f_amin([-1i64].as_slice(), false)?)
+            .f_amin(-1, false)?)
     }
 }
 

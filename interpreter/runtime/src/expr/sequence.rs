@@ -6,7 +6,7 @@ use rlhf_lang::graph::AxisId;
 use tch::{Device, Kind, Tensor};
 
 use crate::fault::{Fault, Result};
-use crate::value::{Data, Ragged, Shapes, Value, align, arange, dims, ragged_of, storage, to_f64s};
+use crate::value::{Data, Ragged, Shapes, Value, align, arange, dims, ragged_of, to_f64s};
 
 /// One end of a row.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,12 +64,7 @@ impl PackedRows {
 
     /// Converts `[lead…, rows]` to a value over `axes`.
     fn per_row(&self, t: &Tensor, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
-        let sizes = storage(&self.row_axes, shapes)?;
-        align(
-            &Value::num(self.row_axes.clone(), &t.f_reshape(&sizes)?),
-            axes,
-            shapes,
-        )
+        align(&Value::reshaped(&self.row_axes, t, shapes)?, axes, shapes)
     }
 }
 

@@ -14,10 +14,7 @@ pub(super) fn regroup(x: &Value, steps: AxisId, axes: &[AxisId], shapes: &Shapes
     } else {
         align(x, &[&parents[..], &[steps]].concat(), shapes)?.data
     };
-    Ok(Value {
-        axes: axes.to_vec(),
-        data,
-    })
+    Ok(Value::new(axes.to_vec(), data))
 }
 
 /// Gathers `x` `[.., S]` at `step` `[.., T]`.
@@ -27,12 +24,8 @@ pub(super) fn at_tokens(x: &Value, step: &Value, shapes: &Shapes) -> Result<Valu
         .ok_or_else(unknown)?;
     let first: Vec<i64> = steps.offsets.iter().map(|at| *at as i64).collect();
     let first = Tensor::f_from_slice(&first)?.f_index_select(0, &tokens.row_of()?)?;
-    Ok(Value {
-        axes: step.axes.clone(),
-        data: x
-            .data
-            .take(&first.f_add(&step.tensor()?.f_to_kind(Kind::Int64)?)?)?,
-    })
+    let index = first.f_add(&step.tensor()?.f_to_kind(Kind::Int64)?)?;
+    Ok(Value::new(step.axes.clone(), x.data.take(&index)?))
 }
 
 fn unknown() -> Fault {

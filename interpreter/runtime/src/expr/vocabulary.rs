@@ -80,13 +80,9 @@ impl Env {
         id: ValueId,
         of: Distributions,
     ) -> Result<()> {
-        self.values.insert(
-            id,
-            Value::num(
-                graph.value(id).ty.axes.clone(),
-                &arange(of.states.size()[0] as usize)?,
-            ),
-        );
+        let (axes, rows) = (&graph.value(id).ty.axes, of.states.size()[0] as usize);
+        let value = Value::num(axes.clone(), &arange(rows)?);
+        self.values.insert(id, value);
         self.distributions.insert(id, Rc::new(of));
         Ok(())
     }
@@ -211,21 +207,14 @@ impl Evaluation<'_> {
             let expr = self.graph.expr(e);
             if let Some(value) = &self.memo[e.0 as usize] {
                 let value = align(value, axes, &self.shapes)?;
-                found.operands.insert(
-                    e,
-                    value
-                        .flags()
-                        .map(Tensor::shallow_clone)
-                        .or_else(|_| value.tensor())?,
-                );
+                let tensor = match value.data {
+                    Data::Bool(flags) => flags,
+                    _ => value.tensor()?,
+                };
+                found.operands.insert(e, tensor);
             } else if let (Op::Vocabulary(_), Some(of)) = (&expr.op, self.distributions(e)) {
-                found.sources.insert(
-                    e,
-                    (
-                        of.clone(),
-                        self.value(expr.args[0]).tensor()?.to_kind(Kind::Int64),
-                    ),
-                );
+                let rows = self.value(expr.args[0]).tensor()?.to_kind(Kind::Int64);
+                found.sources.insert(e, (of.clone(), rows));
             } else if found.parts.insert(e) {
                 open.extend(&expr.args);
             }
@@ -242,6 +231,11 @@ impl VocabularyReduction {
             .map(|(of, _)| of)
             .min_by_key(|of| of.head.size()[0])
             .expect("the vocabulary comes from a pass")
+    }
+
+    /// A pass's LM head without its padding rows.
+    fn unpadded(&self, head: &Tensor) -> Tensor {
+        head.narrow(0, 0, self.width())
     }
 
     fn width(&self) -> i64 {
@@ -267,54 +261,33 @@ impl VocabularyReduction {
     fn leaves(&self, start: i64, len: i64) -> BTreeMap<ExprRef, Tensor> {
         let (kind, device) = (self.shortest().states.kind(), self.shortest().head.device());
         let sources = self.sources.iter().map(|(e, (of, rows))| {
-            let logits = logits(
-                &of.hidden(&rows.narrow(0, start, len)),
-                &of.head.narrow(0, 0, self.width()),
-            );
-            (
-                *e,
-                logits.to_kind(kind).set_requires_grad(of.grad.is_some()),
-            )
+            let hidden = of.hidden(&rows.narrow(0, start, len));
+            let logits = logits(&hidden, &self.unpadded(&of.head)).to_kind(kind);
+            (*e, logits.set_requires_grad(of.grad.is_some()))
         });
         let operands = self.operands.iter().map(|(e, all)| {
             let own = all.detach().narrow(0, start, len).to_device(device);
-            (
-                *e,
-                if own.kind() == Kind::Bool {
-                    own
-                } else {
-                    own.to_kind(kind).set_requires_grad(all.requires_grad())
-                },
-            )
+            match own.kind() {
+                Kind::Bool => (*e, own),
+                _ => (*e, own.to_kind(kind).set_requires_grad(all.requires_grad())),
+            }
         });
         sources.chain(operands).collect()
     }
 
     /// The reduction of one chunk, `[len]`.
     fn of_chunk(&self, graph: &Graph, leaves: &BTreeMap<ExprRef, Tensor>) -> Result<Tensor> {
-        let wide = |tensor| Value {
-            axes: AXES.into(),
-            data: Data::Num(tensor),
-        };
-        let (mut values, mut shapes) = (BTreeMap::new(), Shapes::new());
+        let wide = |tensor| Value::new(AXES.into(), Data::Num(tensor));
+        let (mut values, mut shapes) = (BTreeMap::new(), Shapes::default());
         shapes.set(AXES[1], self.width() as usize);
         for (e, leaf) in leaves {
             shapes.set(AXES[0], leaf.size()[0] as usize);
-            let data = if leaf.kind() == Kind::Bool {
-                Data::Bool
-            } else {
-                Data::Num
+            let value = match (self.sources.get(e), leaf.kind()) {
+                (Some((of, _)), _) => wide(of.logp(leaf)),
+                (None, Kind::Bool) => Value::new(vec![AXES[0]], Data::Bool(leaf.shallow_clone())),
+                (None, _) => Value::new(vec![AXES[0]], Data::Num(leaf.shallow_clone())),
             };
-            values.insert(
-                *e,
-                match self.sources.get(e) {
-                    Some((of, _)) => wide(of.logp(leaf)),
-                    None => Value {
-                        axes: vec![AXES[0]],
-                        data: data(leaf.shallow_clone()),
-                    },
-                },
-            );
+            values.insert(*e, value);
         }
         for e in &self.parts {
             let expr = graph.expr(*e);
@@ -332,11 +305,8 @@ impl VocabularyReduction {
                 Op::Likeliest(axis) => {
                     let k = graph.most(axis).unwrap_or(1).min(self.width() as usize);
                     shapes.set(AXES[1], k);
-                    wide(args[0].tensor()?.gather(
-                        1,
-                        &args[1].tensor()?.topk(k as i64, 1, true, true).1,
-                        false,
-                    ))
+                    let (_, likeliest) = args[1].tensor()?.topk(k as i64, 1, true, true);
+                    wide(args[0].tensor()?.gather(1, &likeliest, false))
                 }
                 Op::Stop => wide(args[0].tensor()?.detach()),
                 _ => elementwise::apply(&expr.op, &args, &AXES, &shapes)?,
@@ -381,21 +351,13 @@ impl VocabularyReduction {
                 if let Some((of, rows)) = self.sources.get(e)
                     && let Some(d_states) = &of.grad
                 {
-                    let (rows, d_logits) =
-                        (rows.narrow(0, start, len), gradient.to_kind(of.head.kind()));
-                    let d_hidden = times(&d_logits, &of.head.narrow(0, 0, self.width()))
-                        .to_device(Device::Cpu);
-                    let _ = d_states.shallow_clone().index_add_(
-                        0,
-                        &rows,
-                        &d_hidden.to_kind(d_states.kind()),
-                    );
+                    let rows = rows.narrow(0, start, len);
+                    let d_logits = gradient.to_kind(of.head.kind());
+                    let d_hidden = times(&d_logits, &self.unpadded(&of.head));
+                    let d_hidden = d_hidden.to_device(Device::Cpu).to_kind(d_states.kind());
+                    let _ = d_states.shallow_clone().index_add_(0, &rows, &d_hidden);
                     if let Some(d_head) = d_head {
-                        linear_backward(
-                            &of.hidden(&rows),
-                            &d_logits,
-                            &mut d_head.narrow(0, 0, self.width()),
-                        );
+                        linear_backward(&of.hidden(&rows), &d_logits, &mut self.unpadded(d_head));
                     }
                 }
             }

@@ -49,18 +49,12 @@ impl WeightedTerms {
             }
             Ok((e, value))
         };
-        let weights = upper
-            .leaves
-            .iter()
-            .filter_map(|term| match upper.value(*term) {
-                Value {
-                    axes,
-                    data: Data::Num(leaf),
-                } if leaf.grad().defined() => {
-                    Some(stored(&Value::num(axes.clone(), &leaf.grad()), *term))
-                }
-                _ => None,
-            });
+        let weights = upper.leaves.iter().filter_map(|term| {
+            let Value { axes, data } = upper.value(*term);
+            let Data::Num(leaf) = data else { return None };
+            let grad = Some(leaf.grad()).filter(Tensor::defined)?;
+            Some(stored(&Value::num(axes.clone(), &grad), *term))
+        });
         let constants = terms.constants.iter().map(|e| stored(upper.value(*e), *e));
         Ok(WeightedTerms {
             weights: weights.collect::<Result<_>>()?,

@@ -4,8 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use rlhf_data::Table;
 use rlhf_lang::graph::{
-    AxisId, AxisSize, Const, DataId, ExprRef, Graph, Node, NodeKind, RowOrder, Scope, State,
-    StateId,
+    AxisId, Const, DataId, ExprRef, Graph, Node, NodeKind, RowOrder, Scope, State, StateId,
 };
 use tch::Tensor;
 
@@ -16,7 +15,7 @@ use crate::fault::{Fault, Result};
 use crate::frame::{BatchRows, Frame};
 use crate::save::{Cursors, Position};
 use crate::setup::Setup;
-use crate::value::{Data, Value};
+use crate::value::{Data, Shapes, Value};
 
 /// Rows on which a `where` condition is evaluated at a time.
 const BLOCK: usize = 1024;
@@ -59,16 +58,12 @@ impl<'a> Schedule<'a> {
     /// A frame over some rows, with nothing computed yet.
     pub fn frame(&self, iteration: usize, rows: BatchRows) -> Result<Frame> {
         let mut env = Env {
+            shapes: Shapes::fixed(self.setup.graph),
             iteration: iteration.max(1) as f64,
             iterations: self.setup.scheduled as f64,
             states: self.states_at(&rows)?,
             ..Env::default()
         };
-        for (index, axis) in self.setup.graph.axes.iter().enumerate() {
-            if let AxisSize::Fixed(n) = axis.size {
-                env.shapes.set(AxisId(index as u32), n);
-            }
-        }
         for (axis, rows) in &rows {
             env.shapes.set(*axis, rows.len());
         }
@@ -110,8 +105,7 @@ impl<'a> Schedule<'a> {
                     Tensor::f_from_slice(&rows.iter().map(|row| *row as i64).collect::<Vec<_>>())?;
                 let is_own = |id: &StateId| graph.states[id.0 as usize].per == Some(data);
                 for (id, all) in self.position.states.iter().filter(|(id, _)| is_own(id)) {
-                    let (axes, data) = (vec![axis], all.data.take(&rows)?);
-                    states.insert(*id, Value { axes, data });
+                    states.insert(*id, Value::new(vec![axis], all.data.take(&rows)?));
                 }
             }
         }

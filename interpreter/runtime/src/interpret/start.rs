@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::path::Path;
 
-use rlhf_lang::graph::{ExprRef, NodeKind, Op};
+use rlhf_lang::graph::{ExprRef, NodeKind};
 use rlhf_plan::job::Job;
 use rlhf_plan::program::RankProgram;
 use tch::Device;
@@ -12,6 +12,7 @@ use super::Rank;
 use super::gpu_usage::GpuUsage;
 use super::schedule::Schedule;
 use crate::device;
+use crate::expr::values_read;
 use crate::fault::Result;
 use crate::ranks::agreement::{self, MemorySizes};
 use crate::ranks::rendezvous::{Machines, Meeting};
@@ -139,17 +140,7 @@ fn table_of(setup: &Setup, root: ExprRef) -> Option<usize> {
             loaded.extend(columns.iter().map(|(_, value)| (*value, data.0 as usize)));
         }
     }
-    let mut found = None;
-    let mut open = vec![root];
-    while let Some(e) = open.pop() {
-        let expr = graph.expr(e);
-        if let Op::Value(value) = &expr.op {
-            let table = *loaded.get(value)?;
-            if *found.get_or_insert(table) != table {
-                return None;
-            }
-        }
-        open.extend(&expr.args);
-    }
-    found
+    let mut tables = values_read(graph, root).map(|value| loaded.get(&value).copied());
+    let first = tables.next()?;
+    first.filter(|_| tables.all(|table| table == first))
 }

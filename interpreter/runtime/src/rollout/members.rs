@@ -37,10 +37,7 @@ pub fn bind_rollout(
     for (member, id) in members {
         let axes = || graph.value(*id).ty.axes.clone();
         let numbers = |numbers: Vec<f64>| Value::from_f64(axes(), &numbers, shapes);
-        let chats = |chats| Value {
-            axes: axes(),
-            data: Data::Chat(chats),
-        };
+        let chats = |chats| Value::new(axes(), Data::Chat(chats));
         let episodes = sampled.episodes.iter();
         let by_token = episodes
             .clone()

@@ -139,7 +139,7 @@ impl Rewards<'_> {
             };
             let mesh = self.setup.job.placement.mesh(id);
             let is_own = mesh.is_none_or(|mesh| mesh.ranks().contains(&self.setup.rank));
-            if !is_own || !args.iter().all(|arg| is_there(graph, *arg, frame)) {
+            if !is_own || !args.iter().all(|arg| frame.env.knows(graph, *arg)) {
                 break;
             }
             ready.push(
@@ -355,16 +355,6 @@ fn prompt(graph: &Graph, rollout: RolloutId) -> Option<ExprRef> {
 
         _ => None,
     }
-}
-
-/// Whether everything that an expression reads has been computed.
-fn is_there(graph: &Graph, root: ExprRef, frame: &Frame) -> bool {
-    let expr = graph.expr(root);
-    let own = match expr.op {
-        Op::Value(value) => frame.env.values.contains_key(&value),
-        _ => true,
-    };
-    own && expr.args.iter().all(|arg| is_there(graph, *arg, frame))
 }
 
 /// The reward that a node calls, or the environment of its episodes.

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use rlhf_lang::graph::show::formula;
 use rlhf_lang::graph::{Binary, ExprRef, Graph, NodeKind, Op, Reduce, Scope, Train, ValueId};
 
-use crate::expr::{self, Env, NonFinite};
+use crate::expr::{self, Env, NonFinite, subexpressions, values_read};
 use crate::fault::Fault;
 
 /// R401 for a loss that is none or not finite. It names the first model output that is not finite, or else a count of zero by which
@@ -15,11 +15,8 @@ pub fn not_finite(graph: &Graph, train: &Train, env: &Env, loss: f64) -> Fault {
     let subject = format!("the loss of `train {name}` became {loss}");
     let span = graph.expr(train.loss).span;
     let live = train.forwards.iter().flat_map(|f| &f.outputs);
-    let live = live.map(|(_, value)| *value);
-    if let Some((value, found)) = live
-        .into_iter()
-        .find_map(|v| Some((v, first_non_finite(graph, env, v)?)))
-    {
+    let mut live = live.map(|(_, value)| *value);
+    if let Some((value, found)) = live.find_map(|v| Some((v, first_non_finite(graph, env, v)?))) {
         let of = &graph.value(value).name;
         let message = format!("{subject}: `{of}` is {} at {}", found.number, found.place);
         return Fault::code("R401", message).at(span).help(CAUSES);
@@ -64,18 +61,14 @@ fn zero_count_in(graph: &Graph, loss: ExprRef, env: &Env) -> Option<(ExprRef, St
         let op = &graph.expr(*e).op;
         matches!(op, Op::Reduce { op, .. } if matches!(op, Reduce::Std | Reduce::Var))
     };
-    let mut parts = subexpressions(graph, loss);
-    parts.sort_unstable_by_key(|e| e.0);
-    parts.into_iter().find_map(|e| {
+    subexpressions(graph, loss).into_iter().find_map(|e| {
         let expr = graph.expr(e);
         let (Op::Binary(Binary::Div), [numerator, denominator]) = (&expr.op, &expr.args[..]) else {
             return None;
         };
         let finite = non_finite(*numerator)?.is_none() && non_finite(*denominator)?.is_none();
         let found = non_finite(e)??;
-        let counts = !self::subexpressions(graph, *denominator)
-            .iter()
-            .any(is_spread);
+        let counts = !subexpressions(graph, *denominator).iter().any(is_spread);
         (finite && counts && found.number.is_nan()).then_some((*denominator, found.place))
     })
 }
@@ -91,14 +84,9 @@ fn none_in(graph: &Graph, loss: ExprRef, env: &Env) -> Option<(ValueId, NonFinit
     let (mut from, mut found) = (loss, None);
     // A value is computed from earlier ones, so this ends.
     loop {
-        let nones = values(graph, from).into_iter();
-        let next = nones.filter_map(|v| {
-            Some((
-                v,
-                first_non_finite(graph, env, v).filter(|n| n.number.is_nan())?,
-            ))
-        });
-        let Some((value, none)) = next.min_by_key(|(v, _)| v.0) else {
+        let none = |v| first_non_finite(graph, env, v).filter(|n| n.number.is_nan());
+        let nones = values_read(graph, from).filter_map(|v| Some((v, none(v)?)));
+        let Some((value, none)) = nones.min_by_key(|(v, _)| v.0) else {
             return found;
         };
         found = Some((value, none));
@@ -107,28 +95,4 @@ fn none_in(graph: &Graph, loss: ExprRef, env: &Env) -> Option<(ValueId, NonFinit
             None => return found,
         }
     }
-}
-
-/// The values that an expression reads.
-fn values(graph: &Graph, root: ExprRef) -> Vec<ValueId> {
-    let parts = subexpressions(graph, root).into_iter();
-    let read = parts.filter_map(|e| match graph.expr(e).op {
-        Op::Value(value) => Some(value),
-        _ => None,
-    });
-    read.collect()
-}
-
-/// An expression and all its subexpressions.
-fn subexpressions(graph: &Graph, root: ExprRef) -> Vec<ExprRef> {
-    let (mut found, mut open, mut seen) = (vec![], vec![root], vec![false; root.0 as usize + 1]);
-    while let Some(e) = open.pop() {
-        // Operands precede their users.
-        if std::mem::replace(&mut seen[e.0 as usize], true) {
-            continue;
-        }
-        found.push(e);
-        open.extend(&graph.expr(e).args);
-    }
-    found
 }

@@ -8,7 +8,7 @@ use crate::batch::TokenBatch;
 use crate::fault::Result;
 use crate::frame::{ResponseIndex, per_token};
 use crate::model::{LivePass, Model, Packed, RouterStats, ScalarPass, ScalarValues, ValuedStates};
-use crate::value::{Shapes, Value, storage};
+use crate::value::{Shapes, Value};
 
 /// The output tensors of a pass, each `[tokens]` or `[responses]`.
 #[derive(Debug, Default)]
@@ -87,9 +87,7 @@ impl Outputs {
 
 /// An output as a value over the axes that the program gives it. It stays in the autograd graph.
 pub fn value(graph: &Graph, id: ValueId, tensor: &Tensor, shapes: &Shapes) -> Result<Value> {
-    let axes = graph.value(id).ty.axes.clone();
-    let sizes = storage(&axes, shapes)?;
-    Ok(Value::num(axes, &tensor.f_reshape(sizes)?))
+    Value::reshaped(&graph.value(id).ty.axes, tensor, shapes)
 }
 
 /// The value that stands for a call's distributions, if it requests them.

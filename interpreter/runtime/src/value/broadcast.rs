@@ -47,6 +47,11 @@ pub fn numel(axes: &[AxisId], shapes: &Shapes) -> Result<usize> {
     Ok(storage(axes, shapes)?.iter().product::<i64>() as usize)
 }
 
+/// The index in storage order of each element of a value over `axes`: i64, in storage form.
+pub(crate) fn flat_indices(axes: &[AxisId], shapes: &Shapes) -> Result<Tensor> {
+    Ok(arange(numel(axes, shapes)?)?.f_reshape(storage(axes, shapes)?)?)
+}
+
 /// Broadcasts or permutes a value to `axes`, in full storage form.
 pub fn align(value: &Value, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
     let sizes = storage(axes, shapes)?;
@@ -58,16 +63,9 @@ pub fn align(value: &Value, axes: &[AxisId], shapes: &Shapes) -> Result<Value> {
         Data::Num(t) => Data::Num(full(t)?),
         Data::Bool(t) => Data::Bool(full(t)?),
         other if value.axes == axes => other.clone(),
-        other => {
-            let own = storage(&value.axes, shapes)?;
-            let index = arange(own.iter().product::<i64>() as usize)?.f_reshape(&own)?;
-            other.take(&full(&index)?)?
-        }
+        other => other.take(&full(&flat_indices(&value.axes, shapes)?)?)?,
     };
-    Ok(Value {
-        axes: axes.to_vec(),
-        data,
-    })
+    Ok(Value::new(axes.to_vec(), data))
 }
 
 /// Reshapes a tensor over `from` so that libtorch broadcasts it over `to`: missing axes have
@@ -128,11 +126,7 @@ fn place(t: &Tensor, from: &[AxisId], to: &[AxisId], tail: usize) -> Result<Tens
     let mut own = own.iter();
     let mut sizes = Vec::with_capacity(to.len() + tail);
     for axis in to {
-        let size = if find(axis).is_some() {
-            own.next()
-        } else {
-            None
-        };
+        let size = find(axis).and_then(|_| own.next());
         sizes.push(size.copied().unwrap_or(1));
     }
     sizes.extend(own);

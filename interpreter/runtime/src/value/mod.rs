@@ -17,7 +17,7 @@ use tch::{Kind, Tensor};
 use crate::fault::{Fault, Result};
 
 pub use broadcast::{align, numel, storage};
-pub(crate) use broadcast::{align_tensor, dims, ragged_of};
+pub(crate) use broadcast::{align_tensor, dims, flat_indices, ragged_of};
 pub use select::restrict;
 pub(crate) use select::tokens_of_rows;
 pub(crate) use shapes::arange;
@@ -28,7 +28,7 @@ pub use shapes::{Ragged, Shapes, Subset};
 /// Without a ragged axis, storage has one dimension per axis in the order of `axes`. With one (always
 /// the last), storage is flat: the axes it is not ragged over keep their dimensions, in order, and one
 /// last dimension holds every token of every row. [`storage`] gives the sizes.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Value {
     /// The axes, outermost first.
     pub axes: Vec<AxisId>,
@@ -64,66 +64,47 @@ impl Clone for Data {
     }
 }
 
-impl Clone for Value {
-    fn clone(&self) -> Self {
-        Value {
-            axes: self.axes.clone(),
-            data: self.data.clone(),
-        }
-    }
-}
-
 impl Value {
+    /// Elements in storage form over `axes`.
+    pub fn new(axes: Vec<AxisId>, data: Data) -> Value {
+        Value { axes, data }
+    }
+
     /// A number without axes.
     pub fn scalar(x: f64) -> Value {
-        Value {
-            axes: vec![],
-            data: Data::Num(Tensor::from(x)),
-        }
+        Value::new(vec![], Data::Num(Tensor::from(x)))
     }
 
     /// Numbers from a tensor of any float kind, in storage form. Gradient tracking is kept.
     pub fn num(axes: Vec<AxisId>, tensor: &Tensor) -> Value {
-        Value {
-            axes,
-            data: Data::Num(tensor.to_kind(Kind::Double)),
-        }
+        Value::new(axes, Data::Num(tensor.to_kind(Kind::Double)))
     }
 
     /// Booleans from a tensor in storage form.
     pub fn bool(axes: Vec<AxisId>, tensor: &Tensor) -> Value {
-        Value {
-            axes,
-            data: Data::Bool(tensor.to_kind(Kind::Bool)),
-        }
+        Value::new(axes, Data::Bool(tensor.to_kind(Kind::Bool)))
+    }
+
+    /// Numbers from a tensor of any shape, in storage order. Gradient tracking is kept.
+    pub(crate) fn reshaped(axes: &[AxisId], tensor: &Tensor, shapes: &Shapes) -> Result<Value> {
+        let sizes = storage(axes, shapes)?;
+        Ok(Value::num(axes.to_vec(), &tensor.f_reshape(sizes)?))
     }
 
     /// Numbers in storage order.
     pub fn from_f64(axes: Vec<AxisId>, numbers: &[f64], shapes: &Shapes) -> Result<Value> {
-        let sizes = storage(&axes, shapes)?;
-        let tensor = Tensor::f_from_slice(numbers)?.f_reshape(&sizes)?;
-        Ok(Value {
-            axes,
-            data: Data::Num(tensor),
-        })
+        Value::reshaped(&axes, &Tensor::f_from_slice(numbers)?, shapes)
     }
 
     /// Booleans in storage order.
     pub fn from_bool(axes: Vec<AxisId>, flags: &[bool], shapes: &Shapes) -> Result<Value> {
-        let sizes = storage(&axes, shapes)?;
-        let tensor = Tensor::f_from_slice(flags)?.f_reshape(&sizes)?;
-        Ok(Value {
-            axes,
-            data: Data::Bool(tensor),
-        })
+        let tensor = Tensor::f_from_slice(flags)?.f_reshape(storage(&axes, shapes)?)?;
+        Ok(Value::new(axes, Data::Bool(tensor)))
     }
 
     /// Texts in storage order.
     pub fn from_text(axes: Vec<AxisId>, texts: Vec<Option<Arc<str>>>) -> Value {
-        Value {
-            axes,
-            data: Data::Text(texts),
-        }
+        Value::new(axes, Data::Text(texts))
     }
 
     /// Elements in storage order; `elem` is their type.
@@ -170,10 +151,7 @@ impl Value {
         match &self.data {
             Data::Num(t) => Ok(t.shallow_clone()),
             Data::Bool(t) => Ok(t.f_to_kind(Kind::Double)?),
-            other => Err(Fault::new(format!(
-                "expected numbers, found {}",
-                other.kind()
-            ))),
+            other => Err(other.instead_of("numbers")),
         }
     }
 
@@ -181,10 +159,7 @@ impl Value {
     pub fn flags(&self) -> Result<&Tensor> {
         match &self.data {
             Data::Bool(t) => Ok(t),
-            other => Err(Fault::new(format!(
-                "expected booleans, found {}",
-                other.kind()
-            ))),
+            other => Err(other.instead_of("booleans")),
         }
     }
 
@@ -192,15 +167,7 @@ impl Value {
     pub fn texts(&self) -> Result<&[Option<Arc<str>>]> {
         match &self.data {
             Data::Text(texts) => Ok(texts),
-            other => Err(Fault::new(format!("expected text, found {}", other.kind()))),
-        }
-    }
-
-    /// The conversations.
-    pub fn chats(&self) -> Result<&[Conversation]> {
-        match &self.data {
-            Data::Chat(chats) => Ok(chats),
-            other => Err(Fault::new(format!("expected chat, found {}", other.kind()))),
+            other => Err(other.instead_of("text")),
         }
     }
 
@@ -230,6 +197,10 @@ impl Data {
         }
     }
 
+    fn instead_of(&self, expected: &str) -> Fault {
+        Fault::new(format!("expected {expected}, found {}", self.kind()))
+    }
+
     /// Gathers the elements at `index`, which holds positions in storage order; tensors take its shape.
     pub(crate) fn take(&self, index: &Tensor) -> Result<Data> {
         Ok(match self {
@@ -243,9 +214,7 @@ impl Data {
 }
 
 fn take_tensor(t: &Tensor, index: &Tensor) -> Result<Tensor> {
-    let flat = t
-        .f_reshape([-1i64].as_slice())?
-        .f_index_select(0, &index.f_reshape([-1i64].as_slice())?)?;
+    let flat = t.f_reshape(-1)?.f_index_select(0, &index.f_reshape(-1)?)?;
     Ok(flat.f_reshape(index.size())?)
 }
 
@@ -257,26 +226,13 @@ fn take_vec<T: Clone>(v: &[T], index: &Tensor) -> Result<Vec<T>> {
 }
 
 pub(crate) fn to_f64s(t: &Tensor) -> Result<Vec<f64>> {
-    let flat = t
-        .f_detach()?
-        .f_to_kind(Kind::Double)?
-        .f_contiguous()?
-        .f_reshape([-1i64].as_slice())?;
-    let mut out = vec![0.0; flat.numel()];
-    flat.f_copy_data(&mut out, flat.numel())?;
-    Ok(out)
+    Ok(t.f_detach()?.f_reshape(-1)?.try_into()?)
 }
 
 pub(crate) fn to_i64s(t: &Tensor) -> Result<Vec<i64>> {
-    let flat = t.f_contiguous()?.f_reshape([-1i64].as_slice())?;
-    let mut out = vec![0i64; flat.numel()];
-    flat.f_copy_data(&mut out, flat.numel())?;
-    Ok(out)
+    Ok(t.f_reshape(-1)?.try_into()?)
 }
 
 pub(crate) fn to_bools(t: &Tensor) -> Result<Vec<bool>> {
-    Ok(to_i64s(&t.f_to_kind(Kind::Int64)?)?
-        .into_iter()
-        .map(|x| x != 0)
-        .collect())
+    Ok(t.f_reshape(-1)?.try_into()?)
 }

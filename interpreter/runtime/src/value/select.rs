@@ -6,8 +6,7 @@ use std::hash::Hash;
 use rlhf_lang::graph::AxisId;
 use tch::Tensor;
 
-use super::broadcast::{dims, ragged_of};
-use super::shapes::arange;
+use super::broadcast::{dims, flat_indices, ragged_of};
 use super::{Data, Ragged, Shapes, Value, storage, to_i64s};
 use crate::fault::{Fault, Result};
 
@@ -28,11 +27,10 @@ pub fn restrict<K: Copy + Eq + Hash>(
     part.set(axis, rows.len());
     let mut indices = HashMap::new();
     for (own, positions) in &left {
-        if let Some(parent) = shapes.part(*own).map(|p| p.of) {
+        if let Some(subset) = shapes.part(*own) {
             // New position of each of the subset's rows along its parent axis.
-            let kept = shapes.part(*own).map_or(&[][..], |p| &p.kept);
-            let positions = positions.iter().map(|position| kept[*position]);
-            let kept = match left.get(&parent) {
+            let positions = positions.iter().map(|position| subset.kept[*position]);
+            let kept = match left.get(&subset.of) {
                 Some(above) => {
                     let place: HashMap<usize, usize> = above.iter().copied().zip(0..).collect();
                     positions
@@ -42,18 +40,15 @@ pub fn restrict<K: Copy + Eq + Hash>(
                 // The restricted axis is the subset itself.
                 None => positions.collect(),
             };
-            part.set_part(*own, parent, kept);
+            part.set_part(*own, subset.of, kept);
         }
         let index: Vec<i64> = positions.iter().map(|r| *r as i64).collect();
         indices.insert(*own, Tensor::f_from_slice(&index)?);
     }
     let mut tokens_of = HashMap::new();
     for (token_axis, ragged) in shapes.ragged_axes() {
-        let sliced = ragged.parents.iter().enumerate();
-        let sliced = sliced
-            .filter_map(|(at, p)| Some((at, indices.get(p)?)))
-            .next();
-        if let Some((at, index)) = sliced {
+        let mut parents = ragged.parents.iter().enumerate();
+        if let Some((at, index)) = parents.find_map(|(at, p)| Some((at, indices.get(p)?))) {
             let (offsets, tokens) = rows_of(ragged, at, index, shapes)?;
             part.set_ragged(token_axis, ragged.parents.clone(), offsets);
             tokens_of.insert(token_axis, tokens);
@@ -70,12 +65,8 @@ pub fn restrict<K: Copy + Eq + Hash>(
 pub(crate) fn tokens_of_rows(ragged: &Ragged, rows: &[i64]) -> Result<(Vec<usize>, Tensor)> {
     let mut offsets = vec![0];
     let mut tokens: Vec<i64> = Vec::new();
-    for row in rows {
-        let (lo, hi) = (
-            ragged.offsets[*row as usize],
-            ragged.offsets[*row as usize + 1],
-        );
-        tokens.extend(lo as i64..hi as i64);
+    for row in rows.iter().map(|row| *row as usize) {
+        tokens.extend(ragged.offsets[row] as i64..ragged.offsets[row + 1] as i64);
         offsets.push(tokens.len());
     }
     Ok((offsets, Tensor::f_from_slice(&tokens)?))
@@ -89,10 +80,8 @@ fn rows_of(
     shapes: &Shapes,
 ) -> Result<(Vec<usize>, Tensor)> {
     let sizes = storage(&ragged.parents, shapes)?;
-    let (outer, inner): (i64, i64) = (
-        sizes[..at].iter().product(),
-        sizes[at + 1..].iter().product(),
-    );
+    let outer: i64 = sizes[..at].iter().product();
+    let inner: i64 = sizes[at + 1..].iter().product();
     let index = to_i64s(index)?;
     let blocks = (0..outer).flat_map(|before| index.iter().map(move |i| (before, *i)));
     let firsts = blocks.map(|(before, i)| (before * sizes[at] + i) * inner);
@@ -122,10 +111,7 @@ fn one(
     let data = match &value.data {
         Data::Num(numbers) => Data::Num(kept(numbers)?),
         Data::Bool(flags) => Data::Bool(kept(flags)?),
-        other => other.take(&kept(&arange(sizes.iter().product::<i64>() as usize)?)?)?,
+        other => other.take(&kept(&flat_indices(&value.axes, shapes)?)?)?,
     };
-    Ok(Value {
-        axes: value.axes.clone(),
-        data,
-    })
+    Ok(Value::new(value.axes.clone(), data))
 }

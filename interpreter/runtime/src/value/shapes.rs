@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use rlhf_lang::graph::AxisId;
+use rlhf_lang::graph::{AxisId, AxisSize, Graph};
 use tch::{Device, Kind, Tensor};
 
 use crate::fault::{Fault, Result};
@@ -74,9 +74,15 @@ impl Ragged {
 }
 
 impl Shapes {
-    /// Shapes without any axis.
-    pub fn new() -> Self {
-        Self::default()
+    /// The axes whose lengths the program states.
+    pub fn fixed(graph: &Graph) -> Self {
+        let mut shapes = Self::default();
+        for (id, axis) in (0..).map(AxisId).zip(&graph.axes) {
+            if let AxisSize::Fixed(n) = axis.size {
+                shapes.set(id, n);
+            }
+        }
+        shapes
     }
 
     /// Sets the length of a dense axis.
