@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::layout::{Layout, Mesh, Offload};
 use crate::needs::scopes;
-use crate::placement::Placement;
+use crate::placement::{Placement, model};
 
 /// Index into [`RankProgram::copies`](crate::program::RankProgram::copies).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -58,13 +58,7 @@ impl Copies {
         let nodes: Vec<NodeId> = nodes.collect();
         for id in &nodes {
             let node = graph.dag.node(*id);
-            let (model, trains) = match &node.kind {
-                NodeKind::Generate { model, .. } => (*model, false),
-                NodeKind::Forward(forward) => (forward.model, false),
-                NodeKind::Train(train) => (train.model, true),
-                _ => continue,
-            };
-            let Some(mesh) = placement.mesh(*id) else {
+            let Some((model, mesh)) = model(&node.kind).zip(placement.mesh(*id)) else {
                 continue;
             };
             let mesh = Mesh {
@@ -78,7 +72,7 @@ impl Copies {
             copies.of.insert(id.0, copy);
             let target = &mut copies.all[copy.0 as usize].mesh;
             let offload = target.layout.offload;
-            if trains {
+            if matches!(node.kind, NodeKind::Train(_)) {
                 target.layout = mesh.layout;
                 copies.source.insert(model, copy);
             }

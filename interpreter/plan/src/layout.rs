@@ -50,10 +50,17 @@ pub enum Offload {
 impl Default for Layout {
     /// Everything on one device.
     fn default() -> Self {
+        Layout::of(1, 1, 1)
+    }
+}
+
+impl Layout {
+    /// A layout of these sizes, without any other setting.
+    pub fn of(dp: usize, tp: usize, pp: usize) -> Layout {
         Layout {
-            dp: 1,
-            tp: 1,
-            pp: 1,
+            dp,
+            tp,
+            pp,
             ep: 1,
             sp: false,
             zero: 0,
@@ -63,9 +70,7 @@ impl Default for Layout {
             offload: None,
         }
     }
-}
 
-impl Layout {
     /// Number of ranks.
     pub fn ranks(&self) -> usize {
         self.dp * self.tp * self.pp
@@ -151,15 +156,10 @@ impl FromStr for Layout {
             seen.push(setting);
             rest = after;
         }
-        match (
-            seen.is_empty(),
-            layout
-                .dp
-                .saturating_mul(layout.tp)
-                .saturating_mul(layout.pp),
-        ) {
-            (true, _) => Err(format!("a layout is expected; {EXAMPLE}")),
-            (_, ranks) if ranks > LARGEST => Err(format!("`{text}` takes {ranks} ranks")),
+        let ranks = layout.dp.saturating_mul(layout.tp);
+        match ranks.saturating_mul(layout.pp) {
+            _ if seen.is_empty() => Err(format!("a layout is expected; {EXAMPLE}")),
+            ranks if ranks > LARGEST => Err(format!("`{text}` takes {ranks} ranks")),
             _ => Ok(layout),
         }
     }
@@ -296,9 +296,7 @@ impl Mesh {
         pp.map(|pp| self.rank(Coordinates { pp, ..coords }))
             .collect()
     }
-}
 
-impl Mesh {
     /// The shard of a model that the rank at these coordinates holds.
     pub fn shard(&self, at: Coordinates) -> ModelShard {
         let shard = |index, count| ShardIndex { index, count };

@@ -110,6 +110,11 @@ impl RankProgram {
         self.step.iter().rposition(is_shared).map_or(0, |i| i + 1)
     }
 
+    /// The instructions of the step and of all evaluations.
+    pub fn instructions(&self) -> impl Iterator<Item = &Instruction> {
+        self.step.iter().chain(self.evals.iter().flatten())
+    }
+
     /// A copy. Ids come only from this program.
     pub fn copy(&self, id: CopyId) -> &WeightCopy {
         &self.copies[id.0 as usize]

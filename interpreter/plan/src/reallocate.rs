@@ -94,15 +94,10 @@ pub struct Gap {
 
 impl fmt::Display for Gap {
     fn fmt(&self, f: &mut fmt::Formatter) -> fmt::Result {
-        let Gap {
-            rank,
-            matrix,
-            rows,
-            columns,
-        } = self;
         write!(
             f,
-            "rank {rank} needs rows {rows:?} and columns {columns:?} of matrix {matrix}, which no rank has"
+            "rank {} needs rows {:?} and columns {:?} of matrix {}, which no rank has",
+            self.rank, self.rows, self.columns, self.matrix
         )
     }
 }
@@ -110,7 +105,8 @@ impl fmt::Display for Gap {
 impl std::error::Error for Gap {}
 
 impl Piece {
-    fn size(&self) -> u64 {
+    /// Number of elements.
+    pub fn size(&self) -> u64 {
         area(&self.rows, &self.columns)
     }
 }
@@ -368,38 +364,32 @@ fn least<'s>(
 /// Coalesces pieces that are adjacent in both buffers.
 fn joined(mut pieces: Vec<Piece>) -> Vec<Piece> {
     pieces.sort_by_key(|p| (p.matrix, p.rows.start, p.columns.start));
-    let mut pieces = merged(pieces, |a, b| {
+    let is_alike = |a: &Piece, b: &Piece| {
+        (a.matrix, a.from_pitch, a.to_pitch) == (b.matrix, b.from_pitch, b.to_pitch)
+    };
+    // `dedup_by` passes a piece and then its predecessor, which stays.
+    pieces.dedup_by(|b, a| {
         let width = a.columns.end - a.columns.start;
-        let beside = a.rows == b.rows && a.columns.end == b.columns.start;
-        (beside && (a.from_at + width, a.to_at + width) == (b.from_at, b.to_at)).then(|| {
+        let beside = is_alike(a, b) && a.rows == b.rows && a.columns.end == b.columns.start;
+        let joins = beside && (a.from_at + width, a.to_at + width) == (b.from_at, b.to_at);
+        if joins {
             a.columns.end = b.columns.end;
-        })
+        }
+        joins
     });
     pieces.sort_by_key(|p| (p.matrix, p.columns.start, p.rows.start));
-    let mut pieces = merged(pieces, |a, b| {
+    pieces.dedup_by(|b, a| {
         let height = a.rows.end - a.rows.start;
-        let below = a.columns == b.columns && a.rows.end == b.rows.start;
-        let next = (
-            a.from_at + height * a.from_pitch,
-            a.to_at + height * a.to_pitch,
-        );
-        (below && next == (b.from_at, b.to_at)).then(|| a.rows.end = b.rows.end)
+        let joins = is_alike(a, b)
+            && a.columns == b.columns
+            && a.rows.end == b.rows.start
+            && a.from_at + height * a.from_pitch == b.from_at
+            && a.to_at + height * a.to_pitch == b.to_at;
+        if joins {
+            a.rows.end = b.rows.end;
+        }
+        joins
     });
     pieces.sort_by_key(|p| (p.matrix, p.rows.start, p.columns.start));
     pieces
-}
-
-/// Merges each piece into its predecessor where `join` succeeds.
-fn merged(pieces: Vec<Piece>, join: impl Fn(&mut Piece, &Piece) -> Option<()>) -> Vec<Piece> {
-    let mut merged: Vec<Piece> = Vec::with_capacity(pieces.len());
-    for piece in pieces {
-        let last = merged.last_mut().filter(|last| {
-            (last.matrix, last.from_pitch, last.to_pitch)
-                == (piece.matrix, piece.from_pitch, piece.to_pitch)
-        });
-        if last.and_then(|last| join(last, &piece)).is_none() {
-            merged.push(piece);
-        }
-    }
-    merged
 }

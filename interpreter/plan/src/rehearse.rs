@@ -264,11 +264,10 @@ impl<'a> DryRun<'a> {
         }
         let copies = match instruction {
             Instruction::Call(id) => {
-                let program = &self.programs[0];
-                [
-                    program.copy_of.get(&id.0).copied(),
-                    program.toward.get(&id.0).copied(),
-                ]
+                let RankProgram {
+                    copy_of, toward, ..
+                } = &self.programs[0];
+                [copy_of, toward].map(|copies| copies.get(&id.0).copied())
             }
             Instruction::Reallocate { from, to } => [Some(from), Some(to)],
             _ => [None, None],
@@ -410,7 +409,7 @@ impl<'a> DryRun<'a> {
     }
 
     fn fault(&self, ranks: Vec<usize>, message: String, at: &[Instruction]) -> Mismatch {
-        let mut spans = at.iter().filter_map(|i| self.span(*i));
+        let mut spans = at.iter().map(|i| self.subject(*i));
         let mut d = match spans.next() {
             Some((span, what)) => Diagnostic::error("", span, message).here(what),
             None => Diagnostic::bare("", message),
@@ -427,36 +426,30 @@ impl<'a> DryRun<'a> {
         }
     }
 
-    fn span(&self, instruction: Instruction) -> Option<(Span, String)> {
+    /// The call or the model that an instruction is about: its span, and its name in backticks.
+    fn subject(&self, instruction: Instruction) -> (Span, String) {
         match instruction {
             Instruction::Call(node)
             | Instruction::Send { node, .. }
-            | Instruction::Receive { node, .. } => Some((
-                self.graph.dag.node(node).span,
-                format!("`{}`", self.name(node)),
-            )),
+            | Instruction::Receive { node, .. } => {
+                let node = self.graph.dag.node(node);
+                (node.span, format!("`{}`", node.name))
+            }
             Instruction::Reallocate { to: copy, .. }
             | Instruction::Offload(copy)
             | Instruction::Reload(copy) => {
                 let model = self.graph.model(self.programs[0].copy(copy).model);
-                Some((model.span, format!("`{}`", model.name)))
+                (model.span, format!("`{}`", model.name))
             }
         }
     }
 
     /// Names an instruction for a message.
     fn place(&self, instruction: Instruction) -> String {
+        let (_, name) = self.subject(instruction);
         match instruction {
-            Instruction::Reallocate { to, .. } => {
-                let model = self.model(self.programs[0].copy(to).model);
-                format!("the reallocation of `{model}`")
-            }
-            Instruction::Call(node)
-            | Instruction::Send { node, .. }
-            | Instruction::Receive { node, .. } => format!("`{}`", self.name(node)),
-            Instruction::Offload(copy) | Instruction::Reload(copy) => {
-                format!("`{}`", self.model(self.programs[0].copy(copy).model))
-            }
+            Instruction::Reallocate { .. } => format!("the reallocation of {name}"),
+            _ => name,
         }
     }
 

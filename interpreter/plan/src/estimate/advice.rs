@@ -1,7 +1,5 @@
 //! Diagnostics of a plan on its cluster: out of memory, idle devices, slow resharding, offloading and rewards.
 
-use std::ops::Range;
-
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::display::number::{self, duration};
 use rlhf_lang::graph::{Dtype, Graph, Model, Node, NodeKind};
@@ -16,7 +14,7 @@ use crate::estimate::work::Work;
 use crate::layout::{Layout, Mesh, Offload};
 use crate::placement::Placement;
 
-/// Plans that [`quick_search`] tries.
+/// Plans that [`soon`] tries.
 const TRIED: usize = 2_000;
 
 /// Thresholds, as fractions of an iteration: idle devices, a reward, one resharding, and reloading offloaded state.
@@ -117,14 +115,6 @@ impl<'a> Advice<'a> {
             .unwrap_or_default()
     }
 
-    fn mesh(&self, name: &str) -> Option<(usize, Mesh)> {
-        let all = self.calls.all().iter();
-        let at = all
-            .clone()
-            .position(|c| self.graph.dag.node(c.node).name == name)?;
-        Some((at, *self.placement.mesh(self.calls.all()[at].node)?))
-    }
-
     /// P201 and P211: the fullest device, if it is too full.
     fn full(&self) -> Vec<Diagnostic> {
         let memory = self.forecast.device_memory;
@@ -139,7 +129,7 @@ impl<'a> Advice<'a> {
                 let message = format!(
                     "`{name}` needs {} on {}, which {} {}",
                     number::bytes(held.total()),
-                    devices(&(held.first..held.first + held.count)),
+                    devices(held),
                     if held.count == 1 { "has" } else { "have" },
                     number::bytes(memory)
                 );
@@ -205,50 +195,39 @@ impl<'a> Advice<'a> {
         (!lines.is_empty()).then_some(name)
     }
 
-    /// Settings with which a call would fit.
+    /// Settings with which a `train` call would fit.
     fn smaller(&self, name: &str) -> Option<String> {
-        let (at, mesh) = self.mesh(name)?;
+        let is_named = |call: &&Call| self.graph.dag.node(call.node).name == name;
+        let call = self.calls.all().iter().find(is_named)?;
+        let mesh = *self.placement.mesh(call.node).filter(|_| call.trains())?;
         let own = mesh.layout;
         let recompute = Layout {
             recompute: true,
             ..own
         };
-        let replicas = own.dp > 1;
-        let ways = match self.calls.all()[at].work {
-            Work::Train(..) => {
-                let mut ways = vec![
-                    ("`recompute: true`", recompute),
-                    (
-                        "`micro: 1`",
-                        Layout {
-                            micro: Some(1),
-                            ..own
-                        },
-                    ),
-                ];
-                if replicas && own.zero < 1 {
-                    ways.push(("`zero: 1`", Layout { zero: 1, ..own }));
-                }
-                if replicas {
-                    let all = Layout {
-                        zero: 3,
-                        ..recompute
-                    };
-                    ways.push(("`zero: 3, recompute: true`", all));
-                }
-                let away = Layout {
-                    offload: Some(Offload::Optimizer),
-                    ..recompute
-                };
-                ways.push(("`offload: optimizer, recompute: true`", away));
-                ways
-            }
-            _ => vec![],
+        let micro = Layout {
+            micro: Some(1),
+            ..own
         };
-        ways.into_iter().find_map(|(way, layout)| {
+        let zero = Layout { zero: 1, ..own };
+        let sharded = Layout {
+            zero: 3,
+            ..recompute
+        };
+        let offloaded = Layout {
+            offload: Some(Offload::Optimizer),
+            ..recompute
+        };
+        let ways = [
+            Some(("`recompute: true`", recompute)),
+            Some(("`micro: 1`", micro)),
+            (own.dp > 1 && own.zero < 1).then_some(("`zero: 1`", zero)),
+            (own.dp > 1).then_some(("`zero: 3, recompute: true`", sharded)),
+            Some(("`offload: optimizer, recompute: true`", offloaded)),
+        ];
+        ways.into_iter().flatten().find_map(|(way, layout)| {
             let mut changed = self.placement.clone();
-            let node = self.calls.all()[at].node;
-            changed.calls.insert(node.0, Mesh { layout, ..mesh });
+            changed.calls.insert(call.node.0, Mesh { layout, ..mesh });
             let forecast = Forecast::new(self.calls, &changed);
             let peak = forecast.peak()?.total();
             let fits = peak <= forecast.device_memory;
@@ -281,7 +260,7 @@ impl<'a> Advice<'a> {
         let part = 100.0 * (1.0 - busy(held.first) / self.forecast.seconds);
         let message = format!(
             "{} {} idle {part:.0} % of an iteration",
-            devices(&(held.first..held.first + held.count)),
+            devices(held),
             if held.count == 1 { "is" } else { "are" }
         );
         let span = self.graph.place.as_ref().map(|p| p.cluster.span);
@@ -292,12 +271,9 @@ impl<'a> Advice<'a> {
     /// P209: slow weight resharding.
     fn moving(&self) -> Vec<Diagnostic> {
         let all = self.forecast.seconds;
-        let moves = self
-            .forecast
-            .spans
-            .iter()
-            .filter(|s| s.kind == Activity::Move);
-        let slow = moves.filter(|s| s.end - s.start > MOVING * all);
+        let spans = self.forecast.spans.iter();
+        let (moves, calls): (Vec<_>, Vec<_>) = spans.partition(|s| s.kind == Activity::Move);
+        let slow = moves.iter().filter(|s| s.end - s.start > MOVING * all);
         slow.map(|span| {
             let message = format!(
                 "moving `{}` takes {} of {}",
@@ -306,12 +282,7 @@ impl<'a> Advice<'a> {
                 duration(all)
             );
             // The call that needs the weights follows on the same devices.
-            let calls = self
-                .forecast
-                .spans
-                .iter()
-                .filter(|s| s.kind != Activity::Move);
-            let mut calls = calls.filter(|s| s.first == span.first);
+            let mut calls = calls.iter().filter(|s| s.first == span.first);
             let first = calls.clone().next();
             // Stale weights are for the next iteration.
             let at = calls.find(|s| s.start >= span.end).or(first);
@@ -326,12 +297,10 @@ impl<'a> Advice<'a> {
     fn reloading(&self) -> Vec<Diagnostic> {
         let mut found = vec![];
         for (i, call) in self.calls.all().iter().enumerate() {
-            let Some(mesh) = self.placement.mesh(call.node) else {
+            let mesh = self.placement.mesh(call.node);
+            let Some(mesh) = mesh.filter(|mesh| mesh.layout.offload.is_some()) else {
                 continue;
             };
-            if mesh.layout.offload.is_none() {
-                continue;
-            }
             let mut here = *mesh;
             here.layout.offload = None;
             let lost = self.calls.call(i, mesh) - self.calls.call(i, &here);
@@ -405,9 +374,9 @@ fn rate(number: f64) -> String {
 }
 
 /// `gpu 3`, `gpus 0 to 7`
-fn devices(range: &Range<usize>) -> String {
-    match range.len() {
-        1 => format!("gpu {}", range.start),
-        _ => format!("gpus {} to {}", range.start, range.end - 1),
+fn devices(held: &PeakMemory) -> String {
+    match held.count {
+        1 => format!("gpu {}", held.first),
+        count => format!("gpus {} to {}", held.first, held.first + count - 1),
     }
 }

@@ -4,8 +4,6 @@
 //! else is memory-bound. Communication is added, not overlapped. A device's profile corrects the times of a layer, a head and
 //! the optimizer.
 
-use std::ops::Range;
-
 use rlhf_lang::graph::{Dtype, ModelId};
 
 use crate::estimate::cluster::{Basis, Cluster, Link};
@@ -112,10 +110,7 @@ impl CallCost<'_> {
     }
 
     fn element_size(&self) -> f64 {
-        match self.dtype {
-            Dtype::F32 => 4.0,
-            Dtype::Bf16 => 2.0,
-        }
+        super::memory::element_size(self.dtype) as f64
     }
 
     /// Achieved FLOP/s in the model's dtype.
@@ -195,24 +190,23 @@ impl CallCost<'_> {
         }
     }
 
-    /// The ranks of the first tensor-parallel group.
-    fn tensor(&self) -> Range<usize> {
-        self.mesh.first..self.mesh.first + self.layout().tp
+    /// The slowest link among the first `ranks` of the mesh, which is ordered tp (innermost), dp, pp.
+    fn link(&self, ranks: usize) -> Link {
+        let first = self.mesh.first;
+        self.costs.cluster.link(&(first..first + ranks))
     }
 
-    fn replicas(&self) -> Range<usize> {
-        self.mesh.first..self.mesh.first + self.layout().tp * self.layout().dp
-    }
-
-    fn link(&self, ranks: &Range<usize>) -> Link {
-        self.costs.cluster.link(ranks)
+    /// Seconds of an all-reduce among the data-parallel replicas.
+    fn among_replicas(&self, bytes: f64) -> f64 {
+        let Layout { dp, tp, .. } = *self.layout();
+        all_reduce(bytes, dp as f64, self.link(tp * dp))
     }
 
     /// Seconds of a layer's operation, with its two tensor-parallel all-reduces.
     fn layer(&self, op: Op, pass: PassWork) -> f64 {
         let device = &self.costs.cluster.device;
         let bytes = pass.tokens * self.shape.hidden as f64 * self.element_size();
-        let all_reduces = 2.0 * all_reduce(bytes, self.tp(), self.link(&self.tensor()));
+        let all_reduces = 2.0 * all_reduce(bytes, self.tp(), self.link(self.layout().tp));
         let seconds = self.corrected(op, pass, self.tp()) + all_reduces;
         let host = match (self.layout().tp, &device.profile) {
             // Measured times include the launch overhead.
@@ -228,7 +222,7 @@ impl CallCost<'_> {
         if self.layout().pp == 1 {
             return 0.0;
         }
-        let link = self.link(&self.mesh.ranks());
+        let link = self.link(self.layout().ranks());
         let shared = if self.layout().sp { self.tp() } else { 1.0 };
         let bytes = tokens * self.shape.hidden as f64 * self.element_size() / shared;
         link.latency + bytes / link.bandwidth
@@ -317,21 +311,12 @@ impl CallCost<'_> {
             seconds += limits.extra_forwards * extra;
         }
         let held = self.shape.parameters() as f64 / (self.tp() * layout.pp as f64);
-        let dp = layout.dp as f64;
+        let ranks = layout.ranks();
         let (updated, gradient_sync) = match self.adapters {
-            Some(all) => (
-                all,
-                all_reduce(
-                    4.0 * all,
-                    layout.ranks() as f64,
-                    self.link(&self.mesh.ranks()),
-                ),
-            ),
+            Some(all) => (all, all_reduce(4.0 * all, ranks as f64, self.link(ranks))),
             // With ZeRO a reduce-scatter and an all-gather of the weights cost as much as the all-reduce.
-            None => (
-                if layout.zero > 0 { held / dp } else { held },
-                all_reduce(4.0 * held, dp, self.link(&self.replicas())),
-            ),
+            None if layout.zero > 0 => (held / layout.dp as f64, self.among_replicas(4.0 * held)),
+            None => (held, self.among_replicas(4.0 * held)),
         };
         let optimizer = PassWork {
             tokens: updated,
@@ -352,7 +337,7 @@ impl CallCost<'_> {
             return 0.0;
         }
         let held = self.shape.parameters() as f64 * self.element_size() / (tp * pp) as f64;
-        times * all_reduce(held, dp as f64, self.link(&self.replicas())) / 2.0
+        times * self.among_replicas(held) / 2.0
     }
 }
 

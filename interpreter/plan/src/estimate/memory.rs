@@ -5,6 +5,7 @@
 
 use rlhf_lang::graph::{Base, Dtype, Lora, ModelId, ModelKind, Moments};
 
+use crate::copies::storage_layout;
 use crate::estimate::work::{Batch, Head, Work, Workload};
 use crate::layout::Layout;
 use crate::micro_batch::Budget;
@@ -80,7 +81,7 @@ pub(crate) fn static_memory(
     let shape = &workload.shapes[id.0 as usize];
     let declared = graph.model(id);
     let dtype = workload.dtype(id);
-    let layout = &crate::copies::storage_layout(graph, id, *layout);
+    let layout = &storage_layout(graph, id, *layout);
     let count = share(parameters(graph.head(id), shape), shape, layout);
     let trained = match (role, &declared.optim) {
         (Role::Ema, _) => Trained::Ema,
@@ -194,6 +195,11 @@ fn tables(shape: &ModelShape) -> u64 {
     table.saturating_mul(if shape.tied { 1 } else { 2 })
 }
 
+/// Elements of a token's queries, and of its keys.
+fn projections(shape: &ModelShape) -> [u64; 2] {
+    [shape.heads, shape.kv_heads].map(|heads| heads.saturating_mul(shape.head_dim))
+}
+
 /// Bytes that the passes of a call need beside the weights, in a layout. An activation has `width` bytes.
 pub(crate) fn activation_bytes(
     workload: &Workload,
@@ -203,20 +209,14 @@ pub(crate) fn activation_bytes(
     width: u64,
 ) -> u64 {
     let (shape, limits) = (&workload.shapes[model.0 as usize], &workload.limits);
-    let (batch, head, kind, budget) = match work {
+    let (batch, head, kind) = match work {
         Work::Reward(_) | Work::Generate(_) => return 0,
-        Work::Score(batch, head) => (
-            batch,
-            head,
-            PassKind::Scoring,
-            limits.of_scoring(&batch, layout),
-        ),
-        Work::Train(batch, head, _) => (
-            batch,
-            head,
-            PassKind::Training,
-            limits.of_training(shape, layout),
-        ),
+        Work::Score(batch, head) => (batch, head, PassKind::Scoring),
+        Work::Train(batch, head, _) => (batch, head, PassKind::Training),
+    };
+    let budget = match kind {
+        PassKind::Scoring => limits.of_scoring(&batch, layout),
+        PassKind::Training => limits.of_training(shape, layout),
     };
     let tokens = largest_pass(&batch.own(layout.dp), budget, layout.pp);
     pass(shape, tokens, head, kind, layout, width)
@@ -232,9 +232,9 @@ fn largest_pass(batch: &Batch, budget: Budget, stages: usize) -> u64 {
     }
 }
 
-/// Bytes of a weight.
-fn weight_width(workload: &Workload, model: ModelId) -> u64 {
-    match workload.dtype(model) {
+/// Bytes of an element.
+pub(super) fn element_size(dtype: Dtype) -> u64 {
+    match dtype {
         Dtype::F32 => F32,
         Dtype::Bf16 => 2,
     }
@@ -246,10 +246,8 @@ fn in_flight(workload: &Workload, model: ModelId, kind: PassKind, layout: &Layou
     let shape = &workload.shapes[model.0 as usize];
     let layer = (shape.parameters().saturating_sub(tables(shape)) / shape.layers.max(1))
         .div_ceil(layout.tp as u64);
-    let (zero, weight) = (
-        crate::copies::storage_layout(workload.graph, model, *layout).zero,
-        weight_width(workload, model),
-    );
+    let zero = storage_layout(workload.graph, model, *layout).zero;
+    let weight = element_size(workload.dtype(model));
     let weights = if zero == 3 { 2 * weight } else { 0 };
     let gradients = match (kind, zero) {
         _ if has_frozen_base(workload, model) => 0,
@@ -263,11 +261,10 @@ fn in_flight(workload: &Workload, model: ModelId, kind: PassKind, layout: &Layou
 /// Bytes of the weights that stay all-gathered under ZeRO-3 while a replica decodes.
 pub(super) fn gathered(workload: &Workload, model: ModelId, layout: &Layout) -> u64 {
     let shape = &workload.shapes[model.0 as usize];
-    let is_sharded =
-        layout.dp > 1 && crate::copies::storage_layout(workload.graph, model, *layout).zero == 3;
+    let is_sharded = layout.dp > 1 && storage_layout(workload.graph, model, *layout).zero == 3;
     product(&[
         is_sharded.into(),
-        weight_width(workload, model),
+        element_size(workload.dtype(model)),
         share(shape.parameters(), shape, layout),
     ])
 }
@@ -286,10 +283,7 @@ pub(super) fn prefill(shape: &ModelShape, tokens: u64, layout: &Layout, width: u
 
 /// LoRA parameters of a model: rank · (in + out) for each adapted layer. A target name of another family counts as every layer.
 pub(crate) fn adapters(shape: &ModelShape, lora: &Lora) -> u64 {
-    let (queries, keys) = (
-        shape.heads.saturating_mul(shape.head_dim),
-        shape.kv_heads.saturating_mul(shape.head_dim),
-    );
+    let [queries, keys] = projections(shape);
     // Each expert has adapters of its own.
     let mlps = shape.experts.max(1);
     let hidden = shape.hidden;
@@ -344,33 +338,18 @@ enum PassKind {
 
 /// Memory of `parameters` weights, with their gradients and optimizer state.
 fn resident(parameters: u64, dtype: Dtype, trained: Trained) -> Memory {
-    let (weight, master) = match dtype {
-        Dtype::F32 => (F32, 0),
-        // The optimizer and an EMA both need f32 master weights.
-        Dtype::Bf16 => (2, F32),
-    };
-
-    let weights = parameters.saturating_mul(weight);
-    let gradient = parameters.saturating_mul(F32);
-    let (weights, gradients, optimizer) = match trained {
-        Trained::Not => (weights, 0, 0),
-        Trained::Ema => (weights, 0, parameters.saturating_mul(master)),
-        Trained::By(moments) => {
-            let each = match moments {
-                Moments::Full => F32,
-                Moments::Bytes => 1,
-            };
-            (
-                weights,
-                gradient,
-                parameters.saturating_mul(2 * each + master),
-            )
-        }
+    // The optimizer and an EMA both need f32 master weights.
+    let master = if dtype == Dtype::F32 { 0 } else { F32 };
+    let (gradient, optimizer) = match trained {
+        Trained::Not => (0, 0),
+        Trained::Ema => (0, master),
+        Trained::By(Moments::Full) => (F32, 2 * F32 + master),
+        Trained::By(Moments::Bytes) => (F32, 2 + master),
     };
     Memory {
-        weights,
-        gradients,
-        optimizer,
+        weights: parameters.saturating_mul(element_size(dtype)),
+        gradients: parameters.saturating_mul(gradient),
+        optimizer: parameters.saturating_mul(optimizer),
         activations: 0,
     }
 }
@@ -408,36 +387,27 @@ fn pass(
 
 /// Bytes per token of the temporary tensors in one layer: of its mixer or its MLP, whichever has more.
 fn transient(shape: &ModelShape, kind: PassKind, layout: &Layout, width: u64) -> u64 {
-    let (queries, keys) = (
-        product(&[shape.heads, shape.head_dim]),
-        product(&[shape.kv_heads, shape.head_dim]),
-    );
+    let [queries, keys] = projections(shape);
     // Every expert of a token gets a copy of it, and the outputs are weighted in f32.
     let copies = product(&[shape.passes.chosen_experts, shape.hidden]);
     let delta = product(&[shape.mixers.map_or(0, |mixers| mixers.transient), F32]);
-    let sum = |adapter_shard: &[[u64; 2]]| {
-        adapter_shard
-            .iter()
-            .map(|term| product(term))
-            .fold(0, u64::saturating_add)
-    };
     let tp = layout.tp as u64;
     let (attention, mlp, experts, delta) = match kind {
         PassKind::Scoring => (
-            sum(&[[queries, width], [keys, 5 * width]]),
-            sum(&[[shape.intermediate, width]]),
-            sum(&[[copies, 3 * width + F32]]),
+            product(&[queries, width]).saturating_add(product(&[keys, 5 * width])),
+            product(&[shape.intermediate, width]),
+            product(&[copies, 3 * width + F32]),
             delta / 2,
         ),
         // FlashAttention sums the gradient of the queries in f32, and has those of keys and values per query head.
         PassKind::Training => (
-            sum(&[[queries, 6 * width + F32], [keys, 8 * width]]),
-            sum(&[[shape.intermediate, 4 * width]]),
-            sum(&[[copies, 4 * width]]),
+            product(&[queries, 6 * width + F32]).saturating_add(product(&[keys, 8 * width])),
+            product(&[shape.intermediate, 4 * width]),
+            product(&[copies, 4 * width]),
             delta,
         ),
     };
-    let residual = sum(&[[shape.hidden, 4 * width]]);
+    let residual = product(&[shape.hidden, 4 * width]);
     let largest = attention
         .max(delta)
         .div_ceil(tp)

@@ -80,8 +80,7 @@ impl Profile {
             (Some(low), Some(high)) => {
                 low.1 + (high.1 - low.1) * (at - low.0) / (high.0 - low.0).max(1e-9)
             }
-            (Some(end), None) => end.1,
-            (None, Some(end)) => end.1,
+            (Some(end), None) | (None, Some(&end)) => end.1,
             (None, None) => return None,
         };
         Some(factor.exp())

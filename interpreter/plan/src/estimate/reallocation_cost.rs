@@ -72,23 +72,14 @@ fn area(mesh: &Mesh, coords: Coordinates) -> f64 {
 
 /// The fraction of a model that two ranks' shards have in common.
 fn both(a: &Mesh, own: Coordinates, b: &Mesh, other: Coordinates) -> f64 {
-    let layers = overlap(
-        &interval(own.pp, a.layout.pp),
-        &interval(other.pp, b.layout.pp),
-    );
-    let slices = overlap(
-        &interval(own.tp, a.layout.tp),
-        &interval(other.tp, b.layout.tp),
-    );
-    layers * slices
+    let overlap = |a: Range<f64>, b: Range<f64>| (a.end.min(b.end) - a.start.max(b.start)).max(0.0);
+    let (a, b) = (a.layout, b.layout);
+    overlap(interval(own.pp, a.pp), interval(other.pp, b.pp))
+        * overlap(interval(own.tp, a.tp), interval(other.tp, b.tp))
 }
 
 fn interval(index: usize, parts: usize) -> Range<f64> {
     index as f64 / parts as f64..(index + 1) as f64 / parts as f64
-}
-
-fn overlap(a: &Range<f64>, b: &Range<f64>) -> f64 {
-    (a.end.min(b.end) - a.start.max(b.start)).max(0.0)
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ mod occupancy;
 
 use std::ops::Range;
 
-use rlhf_lang::graph::{Dtype, ModelId, NodeId, NodeKind, Scope};
+use rlhf_lang::graph::{ModelId, NodeId, NodeKind, Scope};
 
 use crate::copies::samples_late;
 use crate::estimate::cost::Costs;
@@ -56,6 +56,13 @@ impl Call {
     /// Whether it changes its model.
     pub fn trains(&self) -> bool {
         matches!(self.work, Work::Train(..))
+    }
+
+    fn role(&self) -> Role {
+        match self.work {
+            Work::Train(..) => Role::Trained,
+            _ => Role::Read,
+        }
     }
 }
 
@@ -249,10 +256,7 @@ impl<'w> Calls<'w> {
 
     fn bytes(&self, model: ModelId) -> f64 {
         let workload = &self.costs.workload;
-        let width = match workload.dtype(model) {
-            Dtype::F32 => 4.0,
-            Dtype::Bf16 => 2.0,
-        };
+        let width = memory::element_size(workload.dtype(model)) as f64;
         workload.shapes[model.0 as usize].parameters() as f64 * width
     }
 
@@ -264,7 +268,7 @@ impl<'w> Calls<'w> {
         if self.costs.cluster.device.is_host() {
             return 0.0;
         }
-        let memory = self.held(model, mesh, self.role(call));
+        let memory = self.held(model, mesh, call.role());
         let bytes = match (offload, call.trains()) {
             (Offload::Host, false) => memory.weights,
             (Offload::Host, true) => memory.weights + 2 * memory.optimizer,
@@ -273,14 +277,6 @@ impl<'w> Calls<'w> {
             (Offload::Optimizer, false) => 0,
         };
         bytes as f64 / self.costs.cluster.device.host
-    }
-
-    fn role(&self, call: &Call) -> Role {
-        if call.trains() {
-            Role::Trained
-        } else {
-            Role::Read
-        }
     }
 
     fn held(&self, model: ModelId, mesh: &Mesh, role: Role) -> Memory {

@@ -249,13 +249,11 @@ impl Workload<'_> {
             .forwards
             .iter()
             .map(|forward| workload.batch(forward.rollout));
+        let longest = |of: fn(Batch) -> f64| batches.clone().map(of).fold(0.0, f64::max);
         let group = Batch {
             group: batches.clone().map(|batch| batch.group).sum(),
-            prompt: batches
-                .clone()
-                .map(|batch| batch.prompt)
-                .fold(0.0, f64::max),
-            response: batches.map(|batch| batch.response).fold(0.0, f64::max),
+            prompt: longest(|batch| batch.prompt),
+            response: longest(|batch| batch.response),
             ..batch
         };
         Some(Work::Train(group, head, updates))
@@ -287,30 +285,20 @@ impl Workload<'_> {
         let updates = (all.prompts / rows.max(1.0)).ceil() * train.epochs as f64;
         let outputs = train.forwards.iter().flat_map(|f| &f.outputs);
         let head = head(outputs.map(|(output, _)| *output));
-        Work::Train(
-            Batch {
-                prompts: rows,
-                ..all
-            },
-            head,
-            updates,
-        )
+        all.prompts = rows;
+        Work::Train(all, head, updates)
     }
 
     fn batch(&self, rollout: RolloutId) -> Batch {
         let graph = self.graph;
-        let least = graph
-            .dag
-            .order()
-            .find_map(|id| match &graph.dag.node(id).kind {
-                NodeKind::Generate {
-                    rollout: made,
-                    sampling,
-                    ..
-                } if *made == rollout => Some(sampling.min_tokens as f64),
-                _ => None,
-            });
-        let least = least.unwrap_or(0.0);
+        let least = match graph.maker(rollout) {
+            Some(NodeKind::Generate {
+                rollout: made,
+                sampling,
+                ..
+            }) if *made == rollout => sampling.min_tokens as f64,
+            _ => 0.0,
+        };
         // A prompt that continues a rollout holds all of it. A reply is taken to be as long as a prompt of the data,
         // and all replies no longer than the limit of a response.
         let earlier = graph
@@ -356,12 +344,8 @@ pub fn dtype(graph: &Graph, model: ModelId, otherwise: Dtype) -> Dtype {
 }
 
 fn head(mut outputs: impl Iterator<Item = ForwardOutput>) -> Head {
-    if outputs.any(|o| {
-        matches!(
-            o,
-            ForwardOutput::Logp | ForwardOutput::Entropy | ForwardOutput::Distribution
-        )
-    }) {
+    use ForwardOutput::{Distribution, Entropy, Logp};
+    if outputs.any(|output| matches!(output, Logp | Entropy | Distribution)) {
         Head::Vocabulary
     } else {
         Head::Scalar

@@ -81,19 +81,17 @@ impl<'g> PlacedCall<'g> {
     fn heads(&self, model: &str, shape: &ModelShape) -> Option<Diagnostic> {
         let tp = self.layout.tp as u64;
         let (heads, kv_heads) = (shape.heads, shape.kv_heads.max(1));
-        let cannot = |what: &str, legal: String| {
+        let cannot = |what: &str| {
+            let legal = divisors(heads, |d| shape.shares_heads(d));
             let message = format!("`tp: {tp}` cannot split {what} of `{model}`");
             let d = Diagnostic::error("P202", self.at("tp"), message);
             d.help(format!("{legal} can; `pp` splits a model further"))
         };
         if !heads.is_multiple_of(tp) {
-            let legal = divisors(heads, |d| shape.shares_heads(d));
-            return Some(cannot(&format!("the {heads} attention heads"), legal));
+            return Some(cannot(&format!("the {heads} attention heads")));
         }
         if !shares(kv_heads, tp) {
-            let legal = divisors(heads, |d| shape.shares_heads(d));
-            let what = format!("the {kv_heads} key and value heads");
-            return Some(cannot(&what, legal));
+            return Some(cannot(&format!("the {kv_heads} key and value heads")));
         }
         if let Some(mixers) = shape
             .mixers
@@ -103,7 +101,7 @@ impl<'g> PlacedCall<'g> {
                 0 => "the norms over all heads".to_string(),
                 _ => format!("the {} key heads of the gated delta layers", mixers.parts),
             };
-            return Some(cannot(&what, divisors(heads, |d| shape.shares_heads(d))));
+            return Some(cannot(&what));
         }
         (tp > kv_heads).then(|| {
             let copies = tp / kv_heads;

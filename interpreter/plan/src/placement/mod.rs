@@ -89,17 +89,13 @@ pub(crate) fn model(kind: &NodeKind) -> Option<ModelId> {
 
 /// A call's mesh, with only the settings that apply to its kind.
 pub(crate) fn mesh(kind: &NodeKind, first: usize, layout: Layout) -> Mesh {
-    let Layout { dp, tp, pp, ep, .. } = layout;
     let sharding = Layout {
-        dp,
-        tp,
-        pp,
-        ep,
-        sp: layout.sp && tp > 1,
+        ep: layout.ep,
+        sp: layout.sp && layout.tp > 1,
         // Without gradients and optimizer state only ZeRO-3 shards anything.
         zero: if layout.zero == 3 { 3 } else { 0 },
         offload: layout.offload.filter(|o| *o == Offload::Host),
-        ..Layout::default()
+        ..Layout::of(layout.dp, layout.tp, layout.pp)
     };
     let layout = match kind {
         NodeKind::Generate { .. } => Layout {

@@ -109,11 +109,7 @@ fn widest(graph: &Graph, kind: &NodeKind, ranks: usize) -> Mesh {
     };
     let divides = |dp: &usize| rows.is_none_or(|rows| rows.is_multiple_of(*dp));
     let dp = (1..=ranks).rev().find(divides).unwrap_or(1);
-    let layout = Layout {
-        dp,
-        ..Layout::default()
-    };
-    mesh(kind, 0, layout)
+    mesh(kind, 0, Layout::of(dp, 1, 1))
 }
 
 fn layout(placed: &Placed) -> Layout {

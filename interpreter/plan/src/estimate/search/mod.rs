@@ -83,44 +83,18 @@ pub fn search(
 /// One layout for all calls on all devices, wherever every call can have it.
 fn symmetric(prices: &Prices) -> Vec<(Layout, Vec<Mesh>)> {
     let ranks = prices.calls.costs.cluster.ranks();
-    let sharding = |mesh: &Mesh| {
-        let Layout { dp, tp, pp, .. } = mesh.layout;
-        (dp, tp, pp)
-    };
-    let of_models: Vec<&Vec<Mesh>> = prices
-        .options
-        .iter()
-        .zip(prices.calls.all())
-        .filter(|(_, call)| call.model.is_some())
-        .map(|(options, _)| options)
-        .collect();
-    let first = of_models
-        .first()
-        .into_iter()
-        .flat_map(|options| options.iter());
-    let everywhere = first.filter(|mesh| mesh.layout.ranks() == ranks);
+    let sharding = |mesh: &Mesh| Layout::of(mesh.layout.dp, mesh.layout.tp, mesh.layout.pp);
+    let calls = prices.options.iter().zip(prices.calls.all());
+    let first = calls.clone().find(|(_, call)| call.model.is_some());
+    let layouts = first.into_iter().flat_map(|(of, _)| of).map(sharding);
     let mut found = vec![];
-    for wanted in everywhere {
-        let own = |options: &Vec<Mesh>| {
-            let mut alike = options.iter();
-            alike
-                .find(|m| m.first == 0 && sharding(m) == sharding(wanted))
-                .copied()
-        };
-        let all = prices.options.iter().zip(prices.calls.all());
-        let meshes: Option<Vec<Mesh>> = all
-            .map(|(options, call)| match call.model {
-                Some(_) => own(options),
-                None => options.first().copied(),
-            })
-            .collect();
-        let Layout { dp, tp, pp, .. } = wanted.layout;
-        let layout = Layout {
-            dp,
-            tp,
-            pp,
-            ..Layout::default()
-        };
+    for layout in layouts.filter(|layout| layout.ranks() == ranks) {
+        let is_wanted = |mesh: &&Mesh| mesh.first == 0 && sharding(mesh) == layout;
+        let meshes = calls.clone().map(|(options, call)| match call.model {
+            Some(_) => options.iter().find(is_wanted).copied(),
+            None => options.first().copied(),
+        });
+        let meshes: Option<Vec<Mesh>> = meshes.collect();
         found.extend(meshes.map(|meshes| (layout, meshes)));
     }
     found
@@ -192,20 +166,13 @@ fn runners_up(
         .into_iter()
         .filter(|(_, price)| price.seconds > best.seconds * (1.0 + ALIKE))
         .map(|(plan, price)| {
-            if !price.fits() {
-                RunnerUp {
-                    plan,
-                    seconds: None,
-                    why: "it does not fit into memory".into(),
-                }
-            } else {
+            let (seconds, why) = if price.fits() {
                 let own = Forecast::new(calls, &placement(calls, &price.meshes));
-                RunnerUp {
-                    plan,
-                    seconds: Some(own.seconds),
-                    why: slower(&own, best),
-                }
-            }
+                (Some(own.seconds), slower(&own, best))
+            } else {
+                (None, "it does not fit into memory".into())
+            };
+            RunnerUp { plan, seconds, why }
         })
         .collect()
 }

@@ -178,21 +178,14 @@ impl<'c> Prices<'c> {
 
 impl Times for Prices<'_> {
     fn call(&self, call: usize, mesh: &Mesh) -> f64 {
-        if let Some(known) = self.seconds.borrow().get(&(call, *mesh)) {
-            return *known;
-        }
-        let seconds = self.calls.call(call, mesh);
-        self.seconds.borrow_mut().insert((call, *mesh), seconds);
-        seconds
+        let mut known = self.seconds.borrow_mut();
+        let entry = known.entry((call, *mesh));
+        *entry.or_insert_with(|| self.calls.call(call, mesh))
     }
 
     fn reshard(&self, model: ModelId, from: &Mesh, to: &Mesh) -> f64 {
-        let key = (model, *from, *to);
-        if let Some(known) = self.moving.borrow().get(&key) {
-            return *known;
-        }
-        let seconds = self.calls.reshard(model, from, to);
-        self.moving.borrow_mut().insert(key, seconds);
-        seconds
+        let mut known = self.moving.borrow_mut();
+        let entry = known.entry((model, *from, *to));
+        *entry.or_insert_with(|| self.calls.reshard(model, from, to))
     }
 }

@@ -43,13 +43,10 @@ pub fn options(calls: &Calls, call: &Call) -> Vec<Mesh> {
                     continue;
                 }
                 let layout = Layout {
-                    dp,
-                    tp,
-                    pp,
                     sp: tp > 1 && !matches!(call.work, Work::Generate(_)),
                     // Every rank updates all adapters.
                     zero: u8::from(call.trains() && dp > 1 && !adapted),
-                    ..Layout::default()
+                    ..Layout::of(dp, tp, pp)
                 };
                 let first = devices.start;
                 let mesh = Mesh { first, layout };

@@ -85,12 +85,7 @@ pub(super) fn evals(costs: &Costs, step: &[Call]) -> Vec<Eval> {
         } else {
             1
         };
-        let layout = Layout {
-            dp: cluster.ranks() / tp / pp,
-            tp,
-            pp,
-            ..Layout::default()
-        };
+        let layout = Layout::of(cluster.ranks() / tp / pp, tp, pp);
         Some(Eval {
             call: Call {
                 node: id,
@@ -243,10 +238,8 @@ impl Calls<'_> {
     /// Bytes per activation element. A CPU computes in f32 whatever the weights' dtype.
     pub(crate) fn width(&self, call: &Call) -> u64 {
         let dtype = call.model.map(|model| self.costs.workload.dtype(model));
-        match dtype.filter(|_| !self.costs.cluster.device.is_host()) {
-            Some(Dtype::Bf16) => 2,
-            _ => 4,
-        }
+        let dtype = dtype.filter(|_| !self.costs.cluster.device.is_host());
+        memory::element_size(dtype.unwrap_or(Dtype::F32))
     }
 
     /// Divides a copy's memory into the resident and the offloaded part.
@@ -295,7 +288,7 @@ impl Calls<'_> {
             let Some(model) = call.model else {
                 continue;
             };
-            let role = self.role(call);
+            let role = call.role();
             match copies.iter_mut().find(|c| c.serves(call, mesh)) {
                 Some(known) if call.trains() => {
                     (known.role, known.mesh) = (role, **mesh);
