@@ -1,11 +1,12 @@
 //! Times generation: prefill, decode steps and sampling.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use rlhf_plan::estimate::profile::{Op, Point};
 use tch::Device;
 
-use super::timing::{Clock, Stopwatch};
+use super::timing::Stopwatch;
 use super::{FEW, MORE, Subject, layer};
 use crate::fault::Result;
 use crate::generate::{
@@ -30,15 +31,8 @@ pub fn measure(subject: &Subject, stopwatch: &Stopwatch) -> Result<Vec<Point>> {
     let more = subject.model(MORE, HeadKind::Language)?;
     let mut points = vec![];
     for prompts in PROMPTS {
-        let prefill = |model: &Model| {
-            stopwatch.least(|| {
-                let (done, seconds) = stopwatch
-                    .clock
-                    .time(|| steps(model, &stopwatch.clock, prompts, 1, 1));
-                done.map(|_| [seconds])
-            })
-        };
-        let seconds = layer(prefill(&few)?[0], prefill(&more)?[0]);
+        let prefill = |model: &Model| stopwatch.least_of(|| steps(model, prompts, 1, 1));
+        let seconds = layer(prefill(&few)?, prefill(&more)?);
         let tokens = (prompts * PROMPT) as f64;
         points.push(subject.point(Op::Prefill, tokens, PROMPT as f64 / 2.0, seconds));
     }
@@ -51,8 +45,7 @@ pub fn measure(subject: &Subject, stopwatch: &Stopwatch) -> Result<Vec<Point>> {
         };
         let step = |model: &Model| {
             stopwatch.least(|| {
-                let mut seconds =
-                    steps(model, &stopwatch.clock, together / group, group, taken + 1)?;
+                let mut seconds = steps(model, together / group, group, taken + 1)?;
                 seconds.sort_by(f64::total_cmp);
                 Ok([seconds[seconds.len() / 2]])
             })
@@ -68,13 +61,7 @@ pub fn measure(subject: &Subject, stopwatch: &Stopwatch) -> Result<Vec<Point>> {
 }
 
 /// Samples responses of so many tokens; seconds of every step but the first.
-fn steps(
-    model: &Model,
-    clock: &Clock,
-    prompts: usize,
-    group: usize,
-    tokens: usize,
-) -> Result<Vec<f64>> {
+fn steps(model: &Model, prompts: usize, group: usize, tokens: usize) -> Result<Vec<f64>> {
     let prompt: Arc<[u32]> = (0..PROMPT).map(|i| (i % 7) as u32).collect();
     let sampling = Sampling {
         max_tokens: tokens,
@@ -101,9 +88,10 @@ fn steps(
         decode: &|_| String::new(),
     };
     // A GPU takes several steps between two polls.
-    let mut marks = vec![];
+    let (start, mut marks) = (Instant::now(), vec![]);
     generate(model, ending, &request, &mut |progress| {
-        marks.push((clock.now(), progress.tokens / progress.rows));
+        let now = start.elapsed().as_secs_f64();
+        marks.push((now, progress.tokens / progress.rows));
         true
     })?;
     let step = |pair: &[(f64, usize)]| (pair[1].0 - pair[0].0) / (pair[1].1 - pair[0].1) as f64;

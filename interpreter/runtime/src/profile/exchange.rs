@@ -20,14 +20,7 @@ pub fn link(stopwatch: &Stopwatch, device: Device) -> Result<Option<Link>> {
     }
     let seconds = |count: i64| -> Result<f64> {
         let numbers = Tensor::zeros([count], (Kind::Float, device));
-        let [seconds] = stopwatch.least(|| {
-            let (done, seconds) = stopwatch
-                .clock
-                .time(|| stopwatch.ranks.all_reduce(&numbers, Combine::Sum));
-            done?;
-            Ok([seconds])
-        })?;
-        Ok(seconds)
+        stopwatch.least_of(|| Ok(stopwatch.ranks.all_reduce(&numbers, Combine::Sum)?))
     };
     let (small, large) = (seconds(SMALL)?, seconds(LARGE)?);
     let bytes = 4.0 * (LARGE - SMALL) as f64;

@@ -23,7 +23,7 @@ use crate::device;
 use crate::device::peak_memory;
 use crate::events::emit;
 use crate::fault::{Fault, Result};
-use crate::model::{Config, Dtype, HeadKind, Model};
+use crate::model::{Config, HeadKind, Model};
 use crate::ranks::rendezvous::{Meeting, Waits, meet};
 use timing::Stopwatch;
 
@@ -57,7 +57,7 @@ pub fn run(job: &ProfileJob, rank_args: Option<&RankArgs>) -> Result<()> {
             [("passes", passes::measure), ("decoding", decoding::measure)];
         for (name, measure) in steps {
             if world.rank() == 0 {
-                let text = format!("{name} in {}", subject.name());
+                let text = format!("{name} in {}", dtype.name());
                 emit(Event::Note { text });
             }
             points.extend(measure(&subject, &stopwatch)?);
@@ -100,19 +100,11 @@ impl Subject {
         })
     }
 
-    fn name(&self) -> &'static str {
-        self.dtype.name()
-    }
-
     /// A model of this architecture with so many layers and random weights.
     fn model(&self, layers: usize, head: HeadKind) -> Result<Model> {
         let mut config = self.config.with_layers(layers);
         config.head = head;
-        let dtype = match self.dtype {
-            graph::Dtype::F32 => Dtype::F32,
-            graph::Dtype::Bf16 => Dtype::Bf16,
-        };
-        Model::noise(&config, dtype, self.device)
+        Model::noise(&config, self.dtype.into(), self.device)
     }
 
     /// A measurement of an op on `size` tokens, rows or parameters.

@@ -16,12 +16,11 @@ const LONG: f64 = 0.3;
 /// Repetitions at most.
 const MOST: usize = 25;
 
-/// Repeats a measurement in lockstep on all ranks.
+/// Repeats a measurement in lockstep on all ranks. Wall time includes what other processes take, so the minimum counts.
 pub struct Stopwatch {
     /// The group of all ranks.
     pub ranks: Arc<dyn Group>,
-    /// This rank's clock.
-    pub clock: Clock,
+    device: Device,
 }
 
 impl Stopwatch {
@@ -29,7 +28,7 @@ impl Stopwatch {
         let all: Vec<usize> = (0..world.size()).collect();
         Ok(Stopwatch {
             ranks: world.group(&all)?,
-            clock: Clock::start(device),
+            device,
         })
     }
 
@@ -61,36 +60,22 @@ impl Stopwatch {
         self.ranks.all_reduce(&numbers, Combine::Max)?;
         Ok(std::array::from_fn(|i| numbers.double_value(&[i as i64])))
     }
-}
 
-/// A wall clock. It includes the time that other processes take, so measurements are repeated and the minimum counts.
-///
-/// It synchronizes with a GPU, whose work is asynchronous.
-pub struct Clock {
-    since: Instant,
-    device: Device,
-}
-
-impl Clock {
-    /// Starts a clock for work on a device.
-    pub fn start(device: Device) -> Clock {
-        Clock {
-            since: Instant::now(),
-            device,
-        }
-    }
-
-    /// Seconds since the start.
-    pub fn now(&self) -> f64 {
-        self.since.elapsed().as_secs_f64()
-    }
-
-    /// The result of some work, and the seconds that it takes.
+    /// The result of some work, and the seconds that it takes. Synchronizes with a GPU, whose work is asynchronous.
     pub fn time<T>(&self, work: impl FnOnce() -> T) -> (T, f64) {
-        let start = self.now();
+        let start = Instant::now();
         let result = work();
         // A GPU that fails says so when its results are read.
         let _ = device::settle(self.device);
-        (result, self.now() - start)
+        (result, start.elapsed().as_secs_f64())
+    }
+
+    /// The [`Stopwatch::least`] seconds of work that has one part.
+    pub fn least_of<T>(&self, mut work: impl FnMut() -> Result<T>) -> Result<f64> {
+        let [seconds] = self.least(|| {
+            let (done, seconds) = self.time(&mut work);
+            done.map(|_| [seconds])
+        })?;
+        Ok(seconds)
     }
 }
