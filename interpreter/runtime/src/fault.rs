@@ -27,11 +27,7 @@ impl Fault {
 
     /// A failure with a code, such as `R401`.
     pub fn code(code: &str, message: impl Into<String>) -> Self {
-        Fault {
-            diagnostic: Box::new(Diagnostic::bare(code, message)),
-            lost: None,
-            is_given_up: false,
-        }
+        Box::new(Diagnostic::bare(code, message)).into()
     }
 
     /// The cancellation of a call, because the run ends before its iteration.

@@ -37,7 +37,7 @@ impl Rank<'_> {
             } else {
                 self.comm.synchronize()?
             }
-            self.trainer.end_call();
+            self.trainer.changes.end_call();
             tch::no_grad(|| frame.env.settle(&job.graph))
         })
         .map_err(|f| self.with_memory_forecast(&node.name, f).at(node.span))?;

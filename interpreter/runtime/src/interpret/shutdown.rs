@@ -38,7 +38,7 @@ impl Rank<'_> {
             self.comm.messages().leave();
             // On a GPU an update may have read a collective that failed.
             if self.setup.device != Device::Cpu && is_consequence(fault) {
-                self.trainer.distrust_call();
+                self.trainer.changes.distrust_call();
             }
         }
         let orphaned = fault
@@ -98,7 +98,7 @@ impl Rank<'_> {
         is_early: bool,
         failure: Option<&Fault>,
     ) -> RankStatus {
-        let (stop, changes) = (self.watchdog.stop(), self.trainer.changes());
+        let (stop, changes) = (self.watchdog.stop(), &self.trainer.changes);
         let changed = self.setup.changed_models().into_iter();
         let held = changed.filter(|(_, copy)| self.copies.get(*copy).is_ok());
         let iterations = open.iter().map(|open| open.frame.iteration);

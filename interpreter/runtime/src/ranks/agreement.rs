@@ -42,29 +42,26 @@ pub fn check_same_job(job: &Job, resumed: &impl Serialize, world: &dyn World) ->
     let Some(first) = different.first() else {
         return Ok(());
     };
-    let (what, here) = match settings[*first].0 {
-        "params" => {
-            // All have as many: their names are the same.
-            let own = differing(&*ranks, &values)?;
-            let param = own.first().and_then(|i| params.get(*i));
-            match param {
-                Some(p) => (format!("`{}`", p.name), format!(" {}", value(&p.value))),
-                None => ("params".into(), String::new()),
-            }
+    let mut what = settings[*first].0.to_string();
+    let mut help = match what.as_str() {
+        STATE => {
+            "every machine needs the run directory: put it on a shared file system, or copy it"
         }
-        what => (what.into(), String::new()),
-    };
+        _ => "each is started with the same command line, and with the same files",
+    }
+    .to_string();
+    // All have as many params: their names are the same.
+    if what == "params"
+        && let Some(index) = differing(&*ranks, &values)?.first()
+    {
+        let (name, here) = (&params[*index].name, value(&params[*index].value));
+        what = format!("`{name}`");
+        help = format!("here it is {here}; each is started with the same command line");
+    }
     Err(Fault::new(format!(
         "the processes of this run do not have the same {what}"
     ))
-    .help(match here.as_str() {
-        "" if what == STATE => {
-            "every machine needs the run directory: put it on a shared file system, or copy it"
-                .into()
-        }
-        "" => "each is started with the same command line, and with the same files".into(),
-        here => format!("here it is{here}; each is started with the same command line"),
-    }))
+    .help(help))
 }
 
 /// Sizes that follow from free memory. That differs between machines, so all ranks take the minimum.

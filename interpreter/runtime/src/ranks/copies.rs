@@ -155,15 +155,10 @@ impl<'a> WeightCopies<'a> {
         alike.find_map(|(_, local)| Some(&local.as_ref()?.model))
     }
 
-    /// The copy that an EMA update moves towards.
-    fn toward(&self, node: NodeId) -> Result<CopyId> {
-        let found = self.setup.program.toward.get(&node.0).copied();
-        found.ok_or_else(|| Fault::new("an average without a model to follow"))
-    }
-
     /// Runs the EMA update of a node.
     pub fn update_ema(&mut self, node: NodeId, rate: f64) -> Result<()> {
-        let (moved, toward) = (self.id(node)?, self.toward(node)?);
+        let (moved, toward) = (self.id(node)?, self.setup.program.toward.get(&node.0));
+        let toward = *toward.ok_or_else(|| Fault::new("an average without a model to follow"))?;
         let average = self.get_mut(moved)?.average.take();
         let mut average =
             average.ok_or_else(|| Fault::new("an average without a model that moves"))?;
@@ -216,8 +211,7 @@ impl<'a> WeightCopies<'a> {
         let whole = self.setup.program.copy(id).mesh.layout.offload == Some(Offload::Host);
         let follows =
             |i: &Instruction| matches!(i, Instruction::Reallocate { to, .. } if *to == id);
-        let lists = std::iter::once(&self.setup.program.step).chain(&self.setup.program.evals);
-        let follows = lists.flatten().any(follows);
+        let follows = self.setup.program.instructions().any(follows);
         let local = self.get_mut(id)?;
         let changed = follows || local.optimizer.is_some() || local.average.is_some();
         if let Some(optimizer) = &mut local.optimizer {
@@ -332,13 +326,11 @@ impl<'a> WeightCopies<'a> {
         for part in self.parts.iter().flatten() {
             part.groups.warm_up(self.setup.device)?;
         }
-        let lists = std::iter::once(&self.setup.program.step).chain(&self.setup.program.evals);
-        let moves = lists.flatten().filter_map(|instruction| match instruction {
-            Instruction::Reallocate { from, to } => Some((*from, *to)),
-            _ => None,
-        });
-        for (from, to) in moves.collect::<Vec<_>>() {
-            let on = self.setup.device;
+        let (program, on) = (&self.setup.program, self.setup.device);
+        for instruction in program.instructions() {
+            let Instruction::Reallocate { from, to } = *instruction else {
+                continue;
+            };
             let buffer = self.buffer(from, to);
             let plan = self.plan((from, ReshardTarget::Copy(to), buffer))?;
             plan.warm_up(Topic::Weights(to), on, messages)?;

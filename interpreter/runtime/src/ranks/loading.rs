@@ -12,7 +12,7 @@ use super::messages::Messages;
 use crate::events;
 use crate::fault::{Fault, Result};
 use crate::model::{self, AdamW, Checkpoint, Ema, HeadKind, Model, ModelPart, WeightInit};
-use crate::setup::{Setup, adapter, continuation};
+use crate::setup::{Setup, adapter, continuation, origin};
 
 /// A model's own dtype, else its origin's, else the run's.
 pub(super) fn model_dtype(job: &Job, id: ModelId) -> model::Dtype {
@@ -162,10 +162,7 @@ impl WeightCopies<'_> {
     /// The copy among those `loaded` from which another is resharded, so that the checkpoint is read once. All ranks find the same.
     fn donor(&self, id: CopyId, loaded: &[CopyId]) -> Option<CopyId> {
         let graph = self.setup.graph;
-        let origin = |model: ModelId| match graph.model(model).kind {
-            ModelKind::Frozen(origin) => origin,
-            _ => model,
-        };
+        let origin = |model| origin(graph, model);
         let (copy, dtype) = (self.setup.program.copy(id), self.dtype(id));
         let (root, declared) = (origin(copy.model), graph.model(origin(copy.model)));
         let is_read = declared.init == Init::Checkpoint
@@ -184,13 +181,13 @@ impl WeightCopies<'_> {
             has_base && !self.is_restored(model) && self.dtype(**other) == dtype
         };
         let mut donors = loaded.iter().filter(holds_base);
-        let lies_alike = |other: &CopyId| {
+        let is_sharded_alike = |other: &CopyId| {
             self.setup.program.copy(*other).model == root
                 && self.setup.program.copy(*other).mesh.shards_like(&copy.mesh)
         };
         // Then `load` takes or shares the weights that are on this rank.
         let is_here =
-            (copy.model != root || declared.lora.is_some()) && donors.clone().any(lies_alike);
+            (copy.model != root || declared.lora.is_some()) && donors.clone().any(is_sharded_alike);
         donors.next().copied().filter(|_| !is_here)
     }
 
@@ -200,15 +197,14 @@ impl WeightCopies<'_> {
         let copy = *self.setup.program.copy(id);
         let dtype = self.dtype(id);
         let declared = graph.model(copy.model);
+        let base_of = |id, dtype| base.map_or_else(|| read_model(self.setup, id, dtype, part), Ok);
         let ModelKind::Frozen(origin) = declared.kind else {
             let Some(lora) = declared.lora.as_ref().filter(|_| graph.changes(copy.model)) else {
-                let base =
-                    base.map_or_else(|| read_model(self.setup, copy.model, dtype, part), Ok)?;
-                return self.with_first_adapters(copy.model, base);
+                return self.with_first_adapters(copy.model, base_of(copy.model, dtype)?);
             };
             let mut model = match self.sharded_like(copy.model, &copy.mesh) {
                 Some(other) => other.anchor(dtype).with_groups(&part.groups),
-                None => base.map_or_else(|| read_model(self.setup, copy.model, dtype, part), Ok)?,
+                None => base_of(copy.model, dtype)?,
             };
             let init = WeightInit {
                 seed: self.setup.job.seed,
@@ -237,17 +233,7 @@ impl WeightCopies<'_> {
             Some(first) => self.with_first_adapters(origin, here(first.anchor(dtype))?),
             // The origin is sharded differently, or has the weights of the resume state.
             None => {
-                let read = base.map_or_else(
-                    || {
-                        read_model(
-                            self.setup,
-                            origin,
-                            model_dtype(self.setup.job, origin),
-                            part,
-                        )
-                    },
-                    Ok,
-                )?;
+                let read = base_of(origin, model_dtype(self.setup.job, origin))?;
                 let read = self.with_first_adapters(origin, read)?;
                 let serves =
                     read.dtype() == dtype && (read.is_plain() || !graph.changes(copy.model));

@@ -45,8 +45,7 @@ impl StartingRewards {
     /// Starts a pool for every reward that the rank's instructions call.
     pub fn new(job: &Job, program: &RankProgram) -> StartingRewards {
         let is_called = |reward: RewardId| {
-            let lists = std::iter::once(&program.step).chain(&program.evals);
-            lists.flatten().any(|instruction| {
+            program.instructions().any(|instruction| {
                 matches!(instruction, Instruction::Call(id)
                     if matches!(job.graph.dag.node(*id).kind, NodeKind::Reward { reward: own, .. } if own == reward))
             })
@@ -291,7 +290,7 @@ fn scored_responses(
     let declared = graph.rollout(rollout);
     let own = [Some(declared.rows), declared.over, declared.group];
     let own: Vec<AxisId> = own.into_iter().flatten().collect();
-    // The calls may be result for a part of the rows.
+    // The calls may be made for a part of the rows.
     let along = own.iter().map(|own| {
         let mut places = axes.iter().map(|axis| shapes.positions(*axis, *own).ok());
         let at = places.position(|places| places.is_some())?;
@@ -382,11 +381,11 @@ fn name(graph: &Graph, id: NodeId) -> String {
 
 /// Logs the share of a rollout's episodes that had a failure, if it has an environment.
 pub fn report_failed_episodes(graph: &Graph, sampled: &Rollout, frame: &mut Frame) {
-    let plays = |id: &NodeId| {
+    let has_episodes = |id: &NodeId| {
         let kind = &graph.dag.node(*id).kind;
         kind.rollout() == Some(sampled.id) && external(kind).is_some()
     };
-    if let Some(id) = graph.dag.order().find(plays) {
+    if let Some(id) = graph.dag.order().find(has_episodes) {
         let failed = sampled.episodes.iter().filter(|e| e.has_failed).count();
         let share = failed as f64 / sampled.episodes.len().max(1) as f64;
         frame

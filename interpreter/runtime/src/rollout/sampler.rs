@@ -6,7 +6,9 @@ use super::engines::Engines;
 use super::episode::{Episodes, with_environment};
 use crate::fault::{Fault, Result};
 use crate::frame::Episode;
-use crate::generate::{self, Generated, GenerationProgress, GenerationRequest, TokenizerInfo};
+use crate::generate::{
+    self, Environment, Generated, GenerationProgress, GenerationRequest, TokenizerInfo,
+};
 use crate::model::{Model, ProcessGroups};
 use crate::ranks::{Messages, WeightCopies, broadcast_json};
 use crate::setup::Setup;
@@ -77,23 +79,12 @@ impl Sampler for LocalSampler<'_> {
         // ZeRO-3 shards are all-gathered once for the whole call.
         let gathered = self.model.is_sharded().then(|| self.model.gathered());
         let model = gathered.as_ref().unwrap_or(self.model);
-        let SampleCall {
-            request,
-            ending,
-            episodes,
-            poll,
-        } = call;
-        with_environment(
-            episodes,
-            &model.config,
-            self.groups(),
-            |environment| match environment {
-                None => generate::generate(model, ending, request, poll),
-                Some(environment) => {
-                    generate::generate_episodes(model, ending, request, environment, poll)
-                }
-            },
-        )
+        let (request, ending, poll) = (call.request, call.ending, call.poll);
+        let sample = |environment: Option<&mut dyn Environment>| match environment {
+            None => generate::generate(model, ending, request, poll),
+            Some(env) => generate::generate_episodes(model, ending, request, env, poll),
+        };
+        with_environment(call.episodes, &model.config, self.groups(), sample)
     }
 }
 
@@ -140,16 +131,11 @@ impl Sampler for RemoteSampler<'_> {
     }
 
     fn sample(&mut self, call: SampleCall) -> Result<Sampled> {
-        let SampleCall {
-            request,
-            ending,
-            episodes,
-            poll,
-        } = call;
+        let (request, ending, poll) = (call.request, call.ending, call.poll);
         let (mesh, mut own) = (&*self.shard.groups.all, Sampled::default());
         if mesh.place() == 0 {
             let model = self.gathered.as_ref().unwrap_or(self.shard);
-            own = with_environment(episodes, &model.config, &self.alone, |environment| {
+            own = with_environment(call.episodes, &model.config, &self.alone, |environment| {
                 let Some(probe) = request.prompts.first() else {
                     return Ok(Generated::default());
                 };

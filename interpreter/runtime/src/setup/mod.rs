@@ -234,12 +234,16 @@ fn tokenizers(job: &Job, configs: &[Config]) -> Result<Vec<Arc<Tokenizer>>> {
 /// The folder of a model's tokenizer and chat template: that of its adapter, if that has its own.
 pub fn text_folder(job: &Job, model: ModelId) -> &Path {
     // A frozen model has the tokenizer of its origin.
-    let origin = match job.graph.model(model).kind {
+    let adapter = adapter(job, origin(&job.graph, model));
+    files::text_folder(Path::new(&job.checkpoints[model.0 as usize]), adapter)
+}
+
+/// The model that a frozen one is a copy of; any other model itself.
+pub fn origin(graph: &Graph, model: ModelId) -> ModelId {
+    match graph.model(model).kind {
         ModelKind::Frozen(origin) => origin,
         _ => model,
-    };
-    let dir = Path::new(&job.checkpoints[model.0 as usize]);
-    files::text_folder(dir, adapter(job, origin))
+    }
 }
 
 /// The directory of the PEFT adapter that a model's checkpoint is, if it is one.

@@ -42,7 +42,7 @@ pub fn measure(
         rollouts,
         needed,
     };
-    let is_single = passes.iter().all(MergedForward::is_single);
+    let is_single = passes.iter().all(|pass| pass.split.is_single());
     if !is_single && loss.is_separable(&passes) {
         return loss.by_micro_batch(&mut passes, model);
     }
@@ -86,7 +86,7 @@ impl Loss<'_> {
             _ if self.reads_vocabulary() => false,
             (Coupling::Response, _) => true,
             (Coupling::Row, [only]) => {
-                only.has_whole_groups() && (0..self.needed.len()).all(has_prompt_per_row)
+                only.split.has_whole_groups && (0..self.needed.len()).all(has_prompt_per_row)
             }
             _ => false,
         }

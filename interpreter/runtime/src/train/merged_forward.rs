@@ -23,7 +23,7 @@ pub struct MergedForward<'a> {
     forward: &'a Forward,
     branches: Vec<MergedCall>,
     /// This replica's share of the merged batch.
-    split: ReplicaBatch,
+    pub split: ReplicaBatch,
     open: Option<SavedPass>,
     /// The outputs of the micro-batches that were differentiated on their own.
     accumulated: Vec<Outputs>,
@@ -109,7 +109,7 @@ fn total_routing(passes: &[MergedForward], model: &Model) -> Option<RouterStats>
     model.config.balance()?;
     let routing = model.config.routing.as_ref()?;
     if let [only] = passes
-        && only.is_single()
+        && only.split.is_single()
         && model.groups.is_alone()
     {
         return None;
@@ -118,12 +118,12 @@ fn total_routing(passes: &[MergedForward], model: &Model) -> Option<RouterStats>
     for pass in passes {
         for MicroBatch { rows, span, .. } in pass.split.micro_batches() {
             let _range = nvtx::range("scoring pass");
-            match span {
-                Some(_) => outputs::count_routing(model, rows, pass.forward, &mut router_stats),
-                None => {
-                    outputs::count_routing(model, rows, pass.forward, &mut RouterStats::default())
-                }
-            }
+            // The tokens of a filler do not count.
+            let stats = match span {
+                Some(_) => &mut router_stats,
+                None => &mut RouterStats::default(),
+            };
+            outputs::count_routing(model, rows, pass.forward, stats);
         }
     }
     Some(router_stats.joined(&model.groups, routing.experts))
@@ -190,16 +190,6 @@ impl<'a> MergedForward<'a> {
         })
     }
 
-    /// Whether one micro-batch holds it all.
-    pub fn is_single(&self) -> bool {
-        self.split.is_single()
-    }
-
-    /// See [`ReplicaBatch::has_whole_groups`].
-    pub fn has_whole_groups(&self) -> bool {
-        self.split.has_whole_groups
-    }
-
     /// The outputs, after [`backward`] with [`GradSource::Own`].
     pub fn accumulated(&self, model: &Model) -> Result<ForwardOutputs> {
         self.by_branch(all_replicas(
@@ -219,16 +209,11 @@ impl<'a> MergedForward<'a> {
     /// it.
     pub fn open(&mut self, model: &Model) -> Result<ForwardOutputs> {
         let mut parts = vec![];
-        if let Some(MicroBatch {
-            rows,
-            span,
-            repeated,
-        }) = self.split.micro_batches().first()
-        {
-            let saved = self
-                .open
-                .insert(SavedPass::forward(model, rows, *repeated, self.forward));
-            parts.extend(span.is_some().then(|| saved.outputs(model, self.forward)));
+        if let Some(batch) = self.split.micro_batches().first() {
+            let saved = SavedPass::forward(model, batch, self.forward);
+            let outputs = || saved.outputs(model, self.forward);
+            parts.extend(batch.span.is_some().then(outputs));
+            self.open = Some(saved);
         }
         self.by_branch(all_replicas(&self.split, model, self.forward, &parts)?)
     }
@@ -267,14 +252,10 @@ impl<'a> MergedForward<'a> {
         let mut router_stats = RouterStats::default();
         for action in order {
             let (PipelineAction::Forward(i) | PipelineAction::Backward(i)) = action;
-            let MicroBatch {
-                rows,
-                span,
-                repeated,
-            } = &batches[i];
+            let MicroBatch { rows, span, .. } = &batches[i];
             let saved = in_flight[i]
                 .take()
-                .unwrap_or_else(|| SavedPass::forward(model, rows, *repeated, self.forward));
+                .unwrap_or_else(|| SavedPass::forward(model, &batches[i], self.forward));
             if action == PipelineAction::Forward(i) {
                 in_flight[i] = Some(saved);
                 continue;

@@ -54,7 +54,8 @@ pub(crate) struct Trainer<'a> {
     micro_tokens: usize,
     /// Tokens above which a pass recomputes its activations.
     recompute_above: usize,
-    changes: ModelChanges,
+    /// The record of the changes so far. Only this module adds to it.
+    pub changes: ModelChanges,
     /// The iteration of each update that was skipped because it was not finite, by model.
     skipped: BTreeMap<String, Vec<usize>>,
     /// Consecutive iterations that had no gradient.
@@ -78,21 +79,6 @@ impl<'a> Trainer<'a> {
             skipped,
             zero_grad_streak: 0,
         }
-    }
-
-    /// The record of the changes so far.
-    pub fn changes(&self) -> &ModelChanges {
-        &self.changes
-    }
-
-    /// See [`ModelChanges::end_call`].
-    pub fn end_call(&mut self) {
-        self.changes.end_call();
-    }
-
-    /// See [`ModelChanges::distrust_call`].
-    pub fn distrust_call(&mut self) {
-        self.changes.distrust_call();
     }
 
     /// The iterations of the skipped updates, by model.

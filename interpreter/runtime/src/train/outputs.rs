@@ -4,6 +4,7 @@ use rlhf_kernels::cuda::nvtx;
 use rlhf_lang::graph::{Forward, ForwardOutput, Graph, ValueId};
 use tch::{Device, Tensor};
 
+use super::micro_batches::MicroBatch;
 use crate::batch::TokenBatch;
 use crate::fault::Result;
 use crate::frame::{ResponseIndex, per_token};
@@ -31,10 +32,7 @@ impl Outputs {
 
     /// The outputs of some responses.
     pub fn select(&self, index: &ResponseIndex) -> Result<Outputs> {
-        let part = |(output, tensor): &(ForwardOutput, Tensor)| {
-            Ok((*output, index.gather(*output, tensor)?))
-        };
-        Ok(Outputs(self.0.iter().map(part).collect::<Result<_>>()?))
+        self.map(|output, tensor| index.gather(output, tensor))
     }
 
     /// Maps each output's tensor.
@@ -163,13 +161,9 @@ pub enum SavedPass {
 }
 
 impl SavedPass {
-    /// Runs the forward pass. For `repeated`, see [`Packed::repeated`].
-    pub fn forward(
-        model: &Model,
-        rows: &TokenBatch,
-        repeated: usize,
-        forward: &Forward,
-    ) -> SavedPass {
+    /// Runs the forward pass.
+    pub fn forward(model: &Model, batch: &MicroBatch, forward: &Forward) -> SavedPass {
+        let (rows, repeated) = (&batch.rows, batch.repeated);
         let _range = nvtx::range("forward pass");
         let marked = |packed| Packed { repeated, ..packed };
         match RequestedHead::of(forward) {

@@ -135,7 +135,7 @@ impl ReshardPlan {
 
 /// Packs pieces of a buffer into a contiguous tensor on a device.
 fn packed(source: &Tensor, pieces: &[Piece], on: Device) -> Result<Tensor> {
-    let count = pieces.iter().map(elements).sum::<i64>();
+    let count = pieces.iter().map(Piece::size).sum::<u64>() as i64;
     let mut packed = Tensor::empty([count], (source.kind(), source.device()));
     tiles::pack(source, &sources(pieces), &mut packed).map_err(Fault::new)?;
     Ok(packed.to_device(on))
@@ -143,10 +143,6 @@ fn packed(source: &Tensor, pieces: &[Piece], on: Device) -> Result<Tensor> {
 
 fn missing() -> Fault {
     Fault::new("a rank is asked for weights that it does not have")
-}
-
-fn elements(piece: &Piece) -> i64 {
-    ((piece.rows.end - piece.rows.start) * (piece.columns.end - piece.columns.start)) as i64
 }
 
 /// Elements of a bucket: while one is in flight, the next is packed and the last unpacked. GPUs need large ones, since the latency

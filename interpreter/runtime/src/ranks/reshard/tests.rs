@@ -99,7 +99,8 @@ fn every_pair(world: Arc<dyn World>) {
                     .expect("it arrives");
                 let transfers = plan.0.rounds.iter().flatten();
                 let mine = transfers.filter(|t| t.from == rank && t.to != rank);
-                let bytes = mine.map(|t| HEADER + 4 * t.pieces.iter().map(elements).sum::<i64>());
+                let bytes = mine
+                    .map(|t| HEADER + 4 * t.pieces.iter().map(|p| p.size() as i64).sum::<i64>());
                 assert_eq!(recorded.bytes_sent() - before, bytes.sum::<i64>() as u64);
             }
             if let (Some(there), Some(own)) = (&there, &own[j]) {

@@ -92,25 +92,19 @@ pub fn with_environment(
     groups: &ProcessGroups,
     sample: impl FnOnce(Option<&mut dyn Environment>) -> Result<Generated>,
 ) -> Result<Sampled> {
-    let Some(Episodes {
-        workers,
-        config,
-        max_episodes,
-    }) = episodes
-    else {
+    let Some(episodes) = episodes else {
         return Ok(Sampled {
             generated: sample(None)?,
             ..Sampled::default()
         });
     };
     let is_first = groups.tensor.place() == 0 && groups.stages.place() == 0;
-    let runner = workers
-        .filter(|_| is_first)
-        .map(|workers| EpisodeRunner::new(workers, config, model));
+    let workers = episodes.workers.filter(|_| is_first);
+    let runner = workers.map(|workers| EpisodeRunner::new(workers, episodes.config, model));
     let mut environment = ReplicaEnvironment {
         runner: runner.transpose()?,
         groups,
-        max_episodes,
+        max_episodes: episodes.max_episodes,
     };
     let generated = sample(Some(&mut environment))?;
     let (episodes, warnings) = environment.finish()?;
