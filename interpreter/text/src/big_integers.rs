@@ -9,6 +9,8 @@ use std::sync::LazyLock;
 use regex::{Captures, Regex};
 use serde_json::{Value as Json, json};
 
+use crate::pattern;
+
 const KEY: &str = "\0digits";
 /// Python's limit on the digits of an integer literal.
 const MAX_DIGITS: usize = 4300;
@@ -49,6 +51,11 @@ pub fn wrap(text: &str) -> Cow<'_, str> {
     })
 }
 
+/// Parses JSON, keeping its big integers.
+pub fn from_json(text: &str) -> serde_json::Result<Json> {
+    serde_json::from_str(&wrap(text))
+}
+
 /// Turns the wrapper objects of compact JSON back into numbers. No string can match: quotes within strings are escaped.
 pub fn unwrap(text: &str) -> Cow<'_, str> {
     static WRAPPED: LazyLock<Regex> =
@@ -57,10 +64,6 @@ pub fn unwrap(text: &str) -> Cow<'_, str> {
         return text.into();
     }
     WRAPPED.replace_all(text, "$1")
-}
-
-fn pattern(text: &str) -> Regex {
-    Regex::new(text).expect("the pattern is constant")
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize, Serializer};
-use serde_json::{Map, Value as Json, json};
+use serde_json::{Map, Value as Json};
 
 /// A chat message with all keys from the dataset, in their order. `role` is a string: `system`, `user`, `assistant`, or any other
 /// that the template knows. A null value counts as a missing key.
@@ -15,10 +15,10 @@ pub struct Message(Map<String, Json>);
 impl Message {
     /// A message with a role and text content.
     pub fn new(role: impl Into<String>, content: impl Into<String>) -> Message {
-        let (role, content): (String, String) = (role.into(), content.into());
-        let parts = [("role", json!(role)), ("content", json!(content))];
-        let parts = parts.into_iter();
-        Message(parts.map(|(key, part)| (key.into(), part)).collect())
+        let parts = [("role", role.into()), ("content", content.into())];
+        Message(Map::from_iter(
+            parts.map(|(key, text)| (key.into(), Json::String(text))),
+        ))
     }
 
     /// A message from its keys, which must include `role`.
@@ -59,11 +59,8 @@ impl Message {
 
     /// Whether this is an assistant message that counts in the loss: `"weight": 0` marks one as context only.
     pub fn is_trained(&self) -> bool {
-        let weight = self.get("weight").map(|weight| match weight {
-            Json::Bool(learnt) => f64::from(u8::from(*learnt)),
-            other => other.as_f64().unwrap_or(1.0),
-        });
-        self.role() == "assistant" && weight != Some(0.0)
+        let is_zero = |weight: &Json| *weight == false || weight.as_f64() == Some(0.0);
+        self.role() == "assistant" && !self.get("weight").is_some_and(is_zero)
     }
 }
 

@@ -6,18 +6,24 @@ pub mod big_integers;
 mod conversation;
 mod jinja;
 pub mod numbers;
-pub mod prefix;
+mod prefix;
 pub mod python_literal;
 pub mod row;
 mod tokenizer;
 pub mod tool_calls;
 
+use regex::Regex;
 use rlhf_lang::diag::{Diagnostic, Level};
 
 pub use conversation::{Conversation, Message};
 pub use tokenizer::{
     EncodedExample, EndToken, MAX_BYTES_PER_TOKEN, Padding, TextOrChatRef, Tokenizer, Turn,
 };
+
+/// Compiles a regular expression that is a constant of the source.
+pub fn pattern(text: &str) -> Regex {
+    Regex::new(text).expect("the pattern is constant")
+}
 
 /// A warning without a label.
 fn warning(code: &str, message: impl Into<String>, help: &str) -> Diagnostic {

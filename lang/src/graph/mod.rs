@@ -518,7 +518,8 @@ impl Graph {
         })
     }
 
-    fn kinds(&self) -> impl Iterator<Item = &NodeKind> {
+    /// The kinds of all nodes, inputs before their uses.
+    pub fn kinds(&self) -> impl Iterator<Item = &NodeKind> {
         self.dag.order().map(|id| &self.dag.node(id).kind)
     }
 

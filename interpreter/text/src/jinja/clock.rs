@@ -14,21 +14,16 @@ pub(crate) fn now(format: &str) -> String {
 
 /// Python's `datetime.strftime` for a naive time. Unknown codes stay as they are.
 fn at(time: NaiveDateTime, format: &str) -> String {
-    static CODE: LazyLock<Regex> =
-        LazyLock::new(|| Regex::new("%[-_0]?.").expect("a valid pattern"));
+    static CODE: LazyLock<Regex> = LazyLock::new(|| crate::pattern("%[-_0]?."));
     let write = |found: &regex::Captures| {
         let code = &found[0];
-        match code {
-            "%z" | "%Z" => return String::new(),
-            "%f" => return time.format("%6f").to_string(),
-            _ => {}
-        }
         let mut out = String::new();
-        let known = StrftimeItems::new(code).all(|item| item != Item::Error);
-        if known && write!(out, "{}", time.format(code)).is_ok() {
-            out
-        } else {
-            code.to_string()
+        let is_known = StrftimeItems::new(code).all(|item| item != Item::Error);
+        match code {
+            "%z" | "%Z" => String::new(),
+            "%f" => time.format("%6f").to_string(),
+            _ if is_known && write!(out, "{}", time.format(code)).is_ok() => out,
+            _ => code.to_string(),
         }
     };
     CODE.replace_all(format, write).into_owned()

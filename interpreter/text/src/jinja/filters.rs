@@ -17,34 +17,20 @@ pub(super) fn add(environment: &mut Environment) {
     let escape_once = |v: &Value| if v.is_safe() { v.clone() } else { escape(v) };
     environment.add_filter("e", escape_once);
     environment.add_filter("escape", escape_once);
-    environment.add_filter("first", |v: &Value| {
-        JinjaResult::Ok(v.try_iter()?.next().unwrap_or_default())
-    });
+    environment.add_filter("first", first);
     environment.add_filter("float", float);
     environment.add_filter("forceescape", escape);
     environment.add_filter("indent", indent);
     environment.add_filter("int", int);
     environment.add_filter("items", items);
     environment.add_filter("join", join);
-    environment.add_filter("last", |v: &Value| {
-        JinjaResult::Ok(v.try_iter()?.last().unwrap_or_default())
-    });
+    environment.add_filter("last", last);
     environment.add_filter("length", length);
     environment.add_filter("max", |state: &State, v: Value, by: Kwargs| {
-        JinjaResult::Ok(
-            filters::sort(state, v, by)?
-                .try_iter()?
-                .last()
-                .unwrap_or_default(),
-        )
+        last(&filters::sort(state, v, by)?)
     });
     environment.add_filter("min", |state: &State, v: Value, by: Kwargs| {
-        JinjaResult::Ok(
-            filters::sort(state, v, by)?
-                .try_iter()?
-                .next()
-                .unwrap_or_default(),
-        )
+        first(&filters::sort(state, v, by)?)
     });
     environment.add_filter("replace", replace);
     environment.add_filter("round", round);
@@ -80,6 +66,14 @@ fn number(value: &Value) -> Option<f64> {
         ValueKind::Bool => Some(f64::from(u8::from(value.is_true()))),
         _ => f64::try_from(value.clone()).ok(),
     }
+}
+
+fn first(value: &Value) -> JinjaResult<Value> {
+    Ok(value.try_iter()?.next().unwrap_or_default())
+}
+
+fn last(value: &Value) -> JinjaResult<Value> {
+    Ok(value.try_iter()?.last().unwrap_or_default())
 }
 
 fn length(value: &Value) -> JinjaResult<usize> {
@@ -128,12 +122,8 @@ fn int(
                 _ => &*text,
             };
             let whole = i64::from_str_radix(digits, base.clamp(2, 36)).ok();
-            whole.or_else(|| {
-                text.parse::<f64>()
-                    .ok()
-                    .filter(|x| x.is_finite())
-                    .map(|x| x as i64)
-            })
+            let real = || text.parse::<f64>().ok().filter(|x| x.is_finite());
+            whole.or_else(|| real().map(|x| x as i64))
         }
     };
     Ok(whole.map_or(default, Value::from))
@@ -315,7 +305,7 @@ fn truncate(
 }
 
 fn words(text: &str) -> usize {
-    static WORD: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\w+").expect("a valid pattern"));
+    static WORD: LazyLock<Regex> = LazyLock::new(|| crate::pattern(r"\w+"));
     WORD.find_iter(text).count()
 }
 

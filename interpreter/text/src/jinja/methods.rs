@@ -106,24 +106,21 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> JinjaResult<Value> {
         "endswith" | "startswith" => {
             let (part, start, stop): (&Value, Option<i64>, Option<i64>) = from_args(args)?;
             let (_, within) = between(s, start, stop);
-            let fits = |part: &Value| {
+            let parts = match part.as_str() {
+                Some(_) => vec![part.clone()],
+                None => part.try_iter()?.collect(),
+            };
+            let mut fits = false;
+            for part in &parts {
                 let part = part
                     .as_str()
                     .ok_or_else(|| invalid(format!("{method} takes texts")))?;
-                JinjaResult::Ok(match method {
+                fits |= match method {
                     "endswith" => within.ends_with(part),
                     _ => within.starts_with(part),
-                })
-            };
-            match part.as_str() {
-                Some(_) => fits(part)?.into(),
-                None => {
-                    let each = part.try_iter()?.map(|part| fits(&part));
-                    each.collect::<JinjaResult<Vec<bool>>>()?
-                        .contains(&true)
-                        .into()
-                }
+                };
             }
+            fits.into()
         }
         "isalnum" => return all(char::is_alphanumeric),
         "isalpha" => return all(char::is_alphabetic),
@@ -167,23 +164,13 @@ fn text_method(s: &str, method: &str, args: &[Value]) -> JinjaResult<Value> {
             let maxsplit = maxsplit.or(by_name.get("maxsplit")?).unwrap_or(-1);
             by_name.assert_all_used()?;
             let maxsplit = usize::try_from(maxsplit).unwrap_or(usize::MAX);
-            let parts = split(
-                s,
-                sep.as_ref().map(text).as_deref(),
-                maxsplit,
-                method == "rsplit",
-            )?;
-            parts
-                .into_iter()
-                .map(Value::from)
-                .collect::<Vec<_>>()
-                .into()
+            let sep = sep.as_ref().map(text);
+            Value::from_iter(split(s, sep.as_deref(), maxsplit, method == "rsplit")?)
         }
         "splitlines" => {
             let (keep, by_name): (Option<bool>, Kwargs) = from_args(args)?;
             let keep = keep.or(by_name.get("keepends")?).unwrap_or(false);
-            let lines = lines(s, keep).into_iter();
-            lines.map(Value::from).collect::<Vec<_>>().into()
+            Value::from_iter(lines(s, keep))
         }
         "swapcase" => {
             no_args()?;

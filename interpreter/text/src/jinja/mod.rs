@@ -45,10 +45,8 @@ pub(crate) fn environment() -> Environment<'static> {
 
 /// Rewrites a template's source for [`environment`]: `x[::-1]` becomes a method call, since minijinja panics on an empty `x`.
 pub(crate) fn rewritten(source: &str) -> String {
-    static TAG: LazyLock<Regex> =
-        LazyLock::new(|| Regex::new(r"(?s)\{[{%].*?[%}]\}").expect("a valid pattern"));
-    static BACKWARDS: LazyLock<Regex> =
-        LazyLock::new(|| Regex::new(r"\[\s*::\s*-\s*1\s*\]").expect("a valid pattern"));
+    static TAG: LazyLock<Regex> = LazyLock::new(|| crate::pattern(r"(?s)\{[{%].*?[%}]\}"));
+    static BACKWARDS: LazyLock<Regex> = LazyLock::new(|| crate::pattern(r"\[\s*::\s*-\s*1\s*\]"));
     let method = format!(".{}()", methods::REVERSED);
     let rewrite = |tag: &Captures| BACKWARDS.replace_all(&tag[0], &method).into_owned();
     limits::with_counting(&TAG.replace_all(source, rewrite))

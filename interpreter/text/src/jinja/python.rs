@@ -23,20 +23,19 @@ fn repr(value: &Value) -> String {
         // The rendering fails as a whole.
         return String::new();
     }
-    let object = value.as_object();
     match value.kind() {
         ValueKind::Undefined => "Undefined".to_string(),
         ValueKind::String => quoted(value.as_str().unwrap_or_default()),
         ValueKind::Number => number(value),
         ValueKind::Seq | ValueKind::Iterable => list(value.try_iter().into_iter().flatten()),
-        ValueKind::Map => dict(
-            object
-                .and_then(|o| o.try_iter_pairs())
-                .into_iter()
-                .flatten(),
-        ),
+        ValueKind::Map => dict(pairs(value)),
         _ => value.to_string(),
     }
+}
+
+fn pairs(map: &Value) -> impl Iterator<Item = (Value, Value)> {
+    let pairs = map.as_object().and_then(|o| o.try_iter_pairs());
+    pairs.into_iter().flatten()
 }
 
 /// `between.join(items)`
@@ -67,8 +66,7 @@ pub(super) fn dict(entries: impl Iterator<Item = (Value, Value)>) -> String {
 /// `repr` of a string: single quotes, unless it contains those and no double quotes.
 fn quoted(text: &str) -> String {
     // Characters for which Python's `str.isprintable` is false.
-    static HIDDEN: LazyLock<Regex> =
-        LazyLock::new(|| Regex::new(r"[\p{C}\p{Z}&&[^ ]]").expect("a valid pattern"));
+    static HIDDEN: LazyLock<Regex> = LazyLock::new(|| crate::pattern(r"[\p{C}\p{Z}&&[^ ]]"));
     let quote = if text.contains('\'') && !text.contains('"') {
         '"'
     } else {
@@ -154,8 +152,7 @@ impl JsonOptions {
                 })?;
             }
             ValueKind::Map => {
-                let pairs = value.as_object().and_then(|o| o.try_iter_pairs());
-                let mut pairs: Vec<(Value, Value)> = pairs.into_iter().flatten().collect();
+                let mut pairs = Vec::from_iter(pairs(value));
                 if self.sorted {
                     pairs.sort_by(|a, b| a.0.cmp(&b.0));
                 }

@@ -84,20 +84,18 @@ impl<'g> RowCompiler<'g> {
     /// Indexes the columns and the bindings of a graph.
     pub fn new(graph: &'g Graph) -> RowCompiler<'g> {
         let (mut columns, mut bindings) = (HashMap::new(), HashMap::new());
-        for id in graph.dag.order() {
-            match &graph.dag.node(id).kind {
+        for kind in graph.kinds() {
+            match kind {
                 NodeKind::Load {
                     data,
                     columns: loaded,
                     filter,
                     ..
                 } => {
-                    let (data, declared) = (data.0 as usize, &graph.data[data.0 as usize].columns);
-                    columns.extend(
-                        loaded
-                            .iter()
-                            .map(|(c, v)| (*v, (&declared[*c], data, *filter))),
-                    );
+                    let data = data.0 as usize;
+                    for (column, value) in loaded {
+                        columns.insert(*value, (&graph.data[data].columns[*column], data, *filter));
+                    }
                 }
                 NodeKind::Map { expr, value } => bindings.extend([(*value, *expr)]),
                 _ => {}
@@ -148,9 +146,8 @@ impl<'g> RowCompiler<'g> {
                     | Op::Clamp
                     | Op::OnText(_)
             );
-            let mut operands = alias
-                .into_iter()
-                .chain(expr.args.iter().filter(|_| is_elementwise));
+            let args = if is_elementwise { &expr.args[..] } else { &[] };
+            let mut operands = alias.into_iter().chain(args);
             if let Some(operand) = operands.find(|operand| !done.contains_key(operand)) {
                 stack.push(*operand);
                 continue;
@@ -159,8 +156,7 @@ impl<'g> RowCompiler<'g> {
             if let Some(alias) = alias {
                 done.insert(e, done[alias]);
             } else if !done.contains_key(&e) {
-                let args = expr.args.iter().filter(|_| is_elementwise);
-                let args: Vec<usize> = args.map(|arg| done[arg]).collect();
+                let args: Vec<usize> = args.iter().map(|arg| done[arg]).collect();
                 let pieces = args.iter().map(|arg| out.nodes[*arg].pieces);
                 let pieces = match expr.op {
                     Op::OnText(TextOp::Concat) => pieces.sum(),
@@ -193,12 +189,7 @@ impl<'g> RowCompiler<'g> {
 impl RowExpr {
     /// The first operand that only a run has, if any. The filter does not count.
     pub fn unknown(&self) -> Option<ExprRef> {
-        self.nodes[..=self.root]
-            .iter()
-            .find_map(|node| match node.kind {
-                Kind::Unknown(e) => Some(e),
-                _ => None,
-            })
+        self.nodes[..=self.root].iter().find_map(Node::unknown)
     }
 
     /// The expression, if a row determines it.
@@ -208,10 +199,7 @@ impl RowExpr {
 
     /// Whether a row determines the value and the filter.
     pub fn is_exact(&self) -> bool {
-        !self
-            .nodes
-            .iter()
-            .any(|node| matches!(node.kind, Kind::Unknown(_)))
+        self.nodes.iter().all(|node| node.unknown().is_none())
     }
 
     /// The index of the data set that it reads, if any.
@@ -320,6 +308,13 @@ impl RowExpr {
 }
 
 impl Node {
+    fn unknown(&self) -> Option<ExprRef> {
+        match self.kind {
+            Kind::Unknown(e) => Some(e),
+            _ => None,
+        }
+    }
+
     fn column(&self) -> Option<(&str, &str)> {
         match &self.kind {
             Kind::Column { name, source } => Some((name, source)),

@@ -80,7 +80,8 @@ pub fn text_op(
         (TextOp::EndsWith, ..) => Bool(both.is_some_and(|(a, b)| a.ends_with(b))),
         (TextOp::Matches, ..) => Bool(a.is_some() && regex?.is_match(a?)),
         (TextOp::Extract, ..) => {
-            let groups = a.zip(Some(regex?)).and_then(|(a, regex)| regex.captures(a));
+            let regex = regex?;
+            let groups = a.and_then(|a| regex.captures(a));
             let found = groups.and_then(|groups| groups.get(usize::from(groups.len() > 1)));
             text(found.map(|found| found.as_str()))
         }

@@ -26,16 +26,16 @@ impl Tokenizer {
     /// template is probed once per set of fields.
     pub(super) fn dropped_fields(&self, whole: &Conversation, from: usize) -> Vec<Diagnostic> {
         let mut found = vec![];
-        for (i, message) in whole.messages.iter().enumerate().skip(from) {
-            let has = parts(message);
-            if message.role() == "assistant" && self.drops_reasoning(whole, i) {
-                let number = i + 1;
+        let messages = whole.messages.iter().enumerate().skip(from);
+        for (i, message) in messages.filter(|(_, message)| message.role() == "assistant") {
+            let (has, number) = (parts(message), i + 1);
+            if self.drops_reasoning(whole, i) {
                 found.push(dropped_warning(format!(
                     "the thoughts in message {number} are not in what the template writes"
                 )));
             }
             // Every template renders plain content.
-            if message.role() != "assistant" || matches!(has[..], [] | ["content"]) {
+            if matches!(has[..], [] | ["content"]) {
                 continue;
             }
             let lost = self.cached(&has, || self.lost(whole, i, &has));
@@ -45,7 +45,6 @@ impl Tokenizer {
                 ""
             };
             found.extend(lost.iter().map(|part| {
-                let number = i + 1;
                 dropped_warning(format!(
                     "`{part}` of message {number} is not in what the template writes{trained}"
                 ))

@@ -113,7 +113,7 @@ impl Tokenizer {
                 ..answer
             });
         }
-        let (before, text, ending, mut prompt_ids) = match (prompt, response) {
+        let (before, said, gap, ending) = match (prompt, response) {
             (TextOrChatRef::Chat(prompt), TextOrChatRef::Chat(response)) => {
                 return self.turns(prompt, response);
             }
@@ -122,22 +122,18 @@ impl Tokenizer {
                 return Err(failure(message));
             }
             (TextOrChatRef::Text(before), TextOrChatRef::Text(text)) => {
-                let prompt_ids = self.prompt(prompt)?;
-                (
-                    before.to_string(),
-                    text.to_string(),
-                    self.end_of_text(),
-                    prompt_ids,
-                )
+                (before.into(), text, "", self.end_of_text())
             }
             (TextOrChatRef::Chat(prompt), TextOrChatRef::Text(text)) => {
                 let before = self.render(prompt, Turn::Open)?;
-                let text = format!("{}{text}", self.turn_format.gap);
-                let prompt_ids = self.encode(&before, false)?;
-                (before, text, self.end_of_turn(), prompt_ids)
+                (before, text, &*self.turn_format.gap, self.end_of_turn())
             }
         };
-        let mut response_ids = self.encode_with_eos(&before, text, ending)?;
+        let mut prompt_ids = match prompt {
+            TextOrChatRef::Text(_) => self.prompt(prompt)?,
+            TextOrChatRef::Chat(_) => self.encode(&before, false)?,
+        };
+        let mut response_ids = self.encode_with_eos(&before, format!("{gap}{said}"), ending)?;
         if prompt_ids.is_empty() && response_ids.len() > 1 {
             prompt_ids.push(response_ids.remove(0));
         }
@@ -147,10 +143,6 @@ impl Tokenizer {
                     .help("a model needs at least one token to continue from"),
             ));
         }
-        let said = match response {
-            TextOrChatRef::Text(text) => text,
-            TextOrChatRef::Chat(_) => "",
-        };
         Ok(EncodedExample {
             prompt: prompt_ids,
             assistant: vec![true; response_ids.len()],

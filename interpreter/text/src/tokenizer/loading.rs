@@ -36,9 +36,8 @@ const NAMES: [&str; 7] = [
 pub(super) fn read(dir: &Path) -> Result<TokenizerFiles> {
     let config = object(&dir.join("tokenizer_config.json"))?;
     let model = object(&dir.join("config.json"))?;
-    let mut tokenizer = file(dir)?;
     let class = Class::of(&config, &model, wrote_four(&model));
-    let special = class.read(dir, &mut tokenizer, &config)?;
+    let (mut tokenizer, special) = class.read(dir, &config)?;
     add_tokens(dir, &mut tokenizer, &config, &special)?;
     Ok(TokenizerFiles {
         tokenizer,
@@ -58,8 +57,7 @@ pub(super) fn portable_json(dir: &Path) -> Result<Option<(String, Map<String, Js
         return Ok(None);
     }
     let parts = classes.map(|class| -> Result<Json> {
-        let mut tokenizer = file(dir)?;
-        class.read(dir, &mut tokenizer, &config)?;
+        let (tokenizer, _) = class.read(dir, &config)?;
         let around = tokenizer.get_post_processor();
         Ok(json!([
             tokenizer.get_normalizer(),
@@ -125,14 +123,17 @@ enum TokenizerClass {
 
 impl Class {
     fn of(config: &Map<String, Json>, model: &Map<String, Json>, four: bool) -> Class {
-        let text =
-            |json: Option<&Json>| json.and_then(Json::as_str).unwrap_or_default().to_string();
-        let family = text(model.get("model_type"));
+        let family = model.get("model_type").and_then(Json::as_str);
         let named = config
             .get("tokenizer_class")
             .filter(|class| !class.is_null());
-        let named = text(named.or(model.get("tokenizer_class")));
-        let kind = match (named.trim_end_matches("Fast"), &*family) {
+        let named = named
+            .or(model.get("tokenizer_class"))
+            .and_then(Json::as_str);
+        let kind = match (
+            named.unwrap_or("").trim_end_matches("Fast"),
+            family.unwrap_or(""),
+        ) {
             // transformers 5 ignores the declared class for these families.
             ("LlamaTokenizer", "mistral" | "mistral3" | "ministral3" | "mixtral" | "phi3")
                 if !four =>
@@ -165,16 +166,16 @@ impl Class {
         )
     }
 
-    /// Adapts the tokenizer of `tokenizer.json` to this class, and returns the special tokens.
+    /// Reads `tokenizer.json` as this class does, with the special tokens.
     fn read(
         self,
         dir: &Path,
-        tokenizer: &mut Tokenizer,
         config: &Map<String, Json>,
-    ) -> Result<Map<String, Json>> {
-        let special = special_tokens(dir, config, self, tokenizer)?;
-        self.adapt(tokenizer, config, &special)?;
-        Ok(special)
+    ) -> Result<(Tokenizer, Map<String, Json>)> {
+        let mut tokenizer = file(dir)?;
+        let special = special_tokens(dir, config, self, &tokenizer)?;
+        self.adapt(&mut tokenizer, config, &special)?;
+        Ok((tokenizer, special))
     }
 
     /// The class's default special tokens.

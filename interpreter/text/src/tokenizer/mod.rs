@@ -65,10 +65,10 @@ impl Tokenizer {
             config,
         } = loading::read(dir)?;
         let listed = eos_ids(dir)?;
-        let template = match template::source(dir, &config)? {
-            None => None,
-            Some(source) => Some(Template::new(source, &special)?),
-        };
+        let source = template::source(dir, &config)?;
+        let template = source
+            .map(|source| Template::new(source, &special))
+            .transpose()?;
         let named = |key: &str| tokenizer.token_to_id(special.get(key)?.as_str()?);
         let own = named("eos_token");
         let end = own.or(listed.first().copied()).and_then(|id| {
@@ -170,19 +170,13 @@ impl Tokenizer {
     }
 
     fn render_marked(&self, chat: &Conversation, turn: Turn) -> Result<Rendered> {
-        match &self.template {
-            Some(template) => template.render(chat, turn),
-            None => Err(Box::new(
-                Diagnostic::bare(
-                    "D310",
-                    "`chat(…)` needs a chat template and this checkpoint has none",
-                )
-                .help(
-                    "use an instruction-tuned checkpoint, put a chat_template.jinja beside its \
-                     weights, or pass the text itself as the prompt",
-                ),
-            )),
-        }
+        let Some(template) = &self.template else {
+            let message = "`chat(…)` needs a chat template and this checkpoint has none";
+            let help = "use an instruction-tuned checkpoint, put a chat_template.jinja beside its \
+                        weights, or pass the text itself as the prompt";
+            return Err(Box::new(Diagnostic::bare("D310", message).help(help)));
+        };
+        template.render(chat, turn)
     }
 
     /// The chat template's source.
@@ -215,36 +209,33 @@ impl Tokenizer {
     }
 }
 
+/// The text of a file; `None` if it is missing.
+fn read_text(path: &Path) -> Result<Option<String>> {
+    let text = path.is_file().then(|| std::fs::read_to_string(path));
+    text.transpose()
+        .map_err(|e| failure(format!("`{}` cannot be read: {e}", path.display())))
+}
+
 /// Reads a JSON object from a file; empty if the file is missing.
 fn object(path: &Path) -> Result<Map<String, Json>> {
-    if !path.is_file() {
-        return Ok(Map::new());
-    }
-    let text = std::fs::read_to_string(path)
-        .map_err(|e| failure(format!("`{}` cannot be read: {e}", path.display())))?;
-    serde_json::from_str(&text)
+    serde_json::from_str(read_text(path)?.as_deref().unwrap_or("{}"))
         .map_err(|e| failure(format!("`{}` is not a JSON object: {e}", path.display())))
 }
 
 /// The EOS ids in a checkpoint's config files.
 fn eos_ids(dir: &Path) -> Result<Vec<u32>> {
-    let named = |file: &str| -> Result<Vec<u32>> {
+    for file in ["generation_config.json", "config.json"] {
         let config = object(&dir.join(file))?;
         let own = config.get("eos_token_id").filter(|ids| !ids.is_null());
-        Ok(
-            match own.or_else(|| config.get("text_config")?.get("eos_token_id")) {
-                Some(Json::Array(ids)) => ids.iter().filter_map(id).collect(),
-                Some(one) => id(one).into_iter().collect(),
-                None => vec![],
-            },
-        )
-    };
-    let ids = named("generation_config.json")?;
-    if ids.is_empty() {
-        named("config.json")
-    } else {
-        Ok(ids)
+        let ids = match own.or_else(|| config.get("text_config")?.get("eos_token_id")) {
+            Some(Json::Array(ids)) => ids.iter().filter_map(id).collect(),
+            one => Vec::from_iter(one.and_then(id)),
+        };
+        if !ids.is_empty() {
+            return Ok(ids);
+        }
     }
+    Ok(vec![])
 }
 
 fn id(json: &Json) -> Option<u32> {

@@ -1,5 +1,7 @@
 //! Padding: the pad token of a batch, and the unused ids of a padded vocabulary.
 
+use std::collections::HashSet;
+
 use super::Tokenizer;
 
 /// A pad token that ends no text, so that the last token before the padding is the text's own.
@@ -57,18 +59,10 @@ impl Tokenizer {
 
     /// The ids below `rows` that have no token. Checkpoints pad their vocabulary to a round size, and such ids decode to nothing.
     pub fn padding_ids(&self, rows: usize) -> Vec<u32> {
-        let mut is_taken = vec![false; rows];
         let named = self.backend.get_vocab(true).into_values();
         // An EOS id has a meaning even without a string.
-        for id in named.chain(self.eos().iter().copied()) {
-            if let Some(taken) = is_taken.get_mut(id as usize) {
-                *taken = true;
-            }
-        }
-        let ids = is_taken.iter().enumerate();
-        ids.filter(|(_, taken)| !**taken)
-            .map(|(id, _)| id as u32)
-            .collect()
+        let taken: HashSet<u32> = named.chain(self.eos().iter().copied()).collect();
+        (0..rows as u32).filter(|id| !taken.contains(id)).collect()
     }
 }
 

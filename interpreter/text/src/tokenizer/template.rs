@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use minijinja::value::Value;
 use minijinja::{Environment, Error, ErrorKind};
-use regex::Regex;
 use rlhf_base::{Result, failure};
 use serde_json::{Map, Value as Json, json};
 
@@ -57,12 +56,7 @@ pub(super) struct Source {
 /// Finds the templates as `AutoTokenizer` does: in `chat_template.jinja` and `additional_chat_templates/`, else in the tokenizer's
 /// configuration. In a list of named templates, `default` is the one for conversations.
 pub(super) fn source(dir: &Path, config: &Map<String, Json>) -> Result<Option<Source>> {
-    let written = |name: &str| {
-        let file = dir.join(name);
-        let bad = |e| failure(format!("`{}` cannot be read: {e}", file.display()));
-        let text = file.is_file().then(|| std::fs::read_to_string(&file));
-        text.transpose().map_err(bad)
-    };
+    let written = |name: &str| super::read_text(&dir.join(name));
     if let Some(text) = written("chat_template.jinja")? {
         let with_tools = written("additional_chat_templates/tool_use.jinja")?;
         return Ok(Some(Source { text, with_tools }));
@@ -224,7 +218,7 @@ const GENERATION_FILTER: &str = "said_by_the_assistant";
 
 /// Rewrites `{% generation %}`, an extension of `transformers` that marks assistant text, to a filter block.
 fn with_blocks(source: &str) -> String {
-    let marks = Regex::new(r"\{%([-+]?)\s*(end)?generation\s*([-+]?)%\}").expect("a valid pattern");
+    let marks = crate::pattern(r"\{%([-+]?)\s*(end)?generation\s*([-+]?)%\}");
     marks
         .replace_all(source, |found: &regex::Captures| {
             let block = match found.get(2) {

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
+use indexmap::IndexSet;
 use rlhf_base::{Result, failure};
 use rlhf_lang::diag::Diagnostic;
 
@@ -240,13 +241,8 @@ impl Tokenizer {
     fn eos_offset(&self, text: &str) -> usize {
         let ends = self.eos().iter().filter_map(|id| self.text_of(*id));
         let ends = ends.filter(|end| !end.is_empty());
-        let own = |end: &str| {
-            if self.turn_format.ends_by_role {
-                0
-            } else {
-                end.len()
-            }
-        };
+        let by_role = self.turn_format.ends_by_role;
+        let own = |end: &str| if by_role { 0 } else { end.len() };
         let ends = ends.filter_map(|end| Some(text.find(&end)? + own(&end)));
         ends.min().unwrap_or(text.len())
     }
@@ -345,13 +341,8 @@ fn answers(dialogue: &Dialogue) -> impl Iterator<Item = (usize, &Message)> {
 
 /// The error for a response without messages.
 fn no_answer(prompt: &Conversation) -> Diagnostic {
-    let mut roles: Vec<String> = vec![];
-    for message in prompt.messages.iter() {
-        let role = format!("`{}`", message.role());
-        if !roles.contains(&role) {
-            roles.push(role);
-        }
-    }
+    let roles = prompt.messages.iter().map(|m| format!("`{}`", m.role()));
+    let roles = Vec::from_iter(roles.collect::<IndexSet<_>>());
     let message = if roles.is_empty() {
         "the response has no messages".into()
     } else {

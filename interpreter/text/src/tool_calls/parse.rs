@@ -21,7 +21,7 @@ const PYTHON_TAG: &str = "<|python_tag|>";
 /// Every tag that has a meaning in some format.
 static TAGS: LazyLock<Regex> = LazyLock::new(|| {
     let tags = r"</?(seed:)?think>|\[/?THINK\]|<(seed:)?tool_call>|<function=|<function_calls>|\[TOOL_CALLS\]|<\|python_tag\|>";
-    Regex::new(tags).expect("the pattern is constant")
+    crate::pattern(tags)
 });
 
 /// A parse result; the error is the bare reason.
@@ -164,11 +164,12 @@ impl<'t> Parser<'t, '_> {
 
     /// Runs `read` and returns whether it succeeded; an error is recorded for the model.
     fn attempt(&mut self, read: fn(&mut Self) -> Parsed<()>) -> bool {
-        let why = read(self).err();
-        let failed = why.is_some();
-        self.attempts
-            .extend(why.map(|why| Err(format!("The tool call does not parse: {why}."))));
-        !failed
+        let Err(why) = read(self) else {
+            return true;
+        };
+        let error = format!("The tool call does not parse: {why}.");
+        self.attempts.push(Err(error));
+        false
     }
 
     /// Parses calls up to the closing tag, the next opening tag, or the end. Anything else there is an error.
@@ -190,7 +191,7 @@ impl<'t> Parser<'t, '_> {
             .map_err(|e| e.to_string())?;
         let text;
         (text, self.rest) = self.rest.split_at(values.byte_offset());
-        serde_json::from_str(&big_integers::wrap(text)).map_err(|e| e.to_string())
+        big_integers::from_json(text).map_err(|e| e.to_string())
     }
 
     /// Whether the text starts with a call, valid or malformed, rather than with an answer in JSON.
@@ -247,7 +248,7 @@ impl<'t> Parser<'t, '_> {
         // OpenAI's API encodes the object as a string, and some models do too.
         let unquoted = arguments
             .as_str()
-            .and_then(|text| serde_json::from_str(&big_integers::wrap(text)).ok());
+            .and_then(|text| big_integers::from_json(text).ok());
         let arguments = match unquoted.unwrap_or(arguments) {
             Json::Object(fields) => Vec::from_iter(fields),
             Json::Null => vec![],

@@ -173,7 +173,7 @@ fn of_text(text: &str, schema: &Json) -> Option<Json> {
     if let Some(entry) = listed.find(|entry| as_text::text(entry).as_deref() == Some(text)) {
         return Some(entry.clone());
     }
-    let json = || serde_json::from_str::<Json>(&big_integers::wrap(word)).ok();
+    let json = || big_integers::from_json(word).ok();
     let literal = || json().or_else(|| python_literal::literal(word));
     let real = || word.parse().ok().and_then(Number::from_f64);
     alternatives(schema)
