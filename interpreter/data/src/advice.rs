@@ -4,12 +4,11 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 use rlhf_lang::graph::{Column, Elem};
+use rlhf_text::pattern;
 use serde_json::Value as Json;
 
-use crate::{coerce, path};
-
-/// Longest text that a help text quotes, in characters.
-const MAX_SHOWN: usize = 24;
+use crate::cell::MAX_SHOWN;
+use crate::{coerce, conversation, path};
 
 /// Help text for a mismatched cell of a column.
 pub(crate) fn of(column: &Column, cell: &Json) -> String {
@@ -18,7 +17,7 @@ pub(crate) fn of(column: &Column, cell: &Json) -> String {
         (Elem::Chat, Json::String(_)) => format!(
             "declare `{name}: text` and write `chat({name})`: the text becomes the user's message"
         ),
-        (Elem::Chat, _) => "a chat is a list of {\"role\": \"user\", \"content\": \"…\"}".into(),
+        (Elem::Chat, _) => conversation::FORM.into(),
         (Elem::Text, Json::Array(items)) if !items.is_empty() && items.iter().all(is_message) => {
             format!("a list of messages is declared `{name}: chat`")
         }
@@ -110,8 +109,4 @@ fn number(name: &str, text: &str) -> String {
             quoted(text)
         ),
     }
-}
-
-fn pattern(text: &str) -> Regex {
-    Regex::new(text).expect("the pattern is constant")
 }

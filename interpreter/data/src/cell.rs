@@ -5,50 +5,48 @@ use std::sync::Arc;
 use rlhf_base::Result;
 use rlhf_base::files::alike;
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Column as Declared, Data, Elem};
+use rlhf_lang::graph::{Column, Data, Elem};
 use rlhf_text::row::{Cells, Scalar};
 use serde_json::{Map, Value as Json};
 
-use crate::conversation::{ChatError, conversation};
-use crate::table::Column;
+use crate::conversation::{CellError, conversation};
 use crate::{Row, advice, coerce, describe, path};
 
 /// Column names that a message lists at most.
 const MAX_LISTED: usize = 8;
 /// Longest text that a message quotes, in characters.
-const MAX_SHOWN: usize = 24;
+pub(crate) const MAX_SHOWN: usize = 24;
 /// Integers below 2^53 are exact in f64.
 const EXACT: f64 = 9_007_199_254_740_992.0;
 
 /// Checks a row's cell of a column: D301 if it is missing, D302 if it has the wrong type.
-pub fn problem(data: &Data, column: &Declared, row: &Row) -> Option<Diagnostic> {
+pub fn problem(data: &Data, column: &Column, row: &Row) -> Option<Diagnostic> {
     match row.object.get(&column.source) {
         None => Some(missing(data, column, row)),
-        Some(_) => mismatch(data, column, row),
+        Some(_) => read(data, column, row).err().map(|d| *d),
     }
 }
 
-/// D302 for a cell of the wrong type. A missing cell counts as none.
-pub(crate) fn mismatch(data: &Data, column: &Declared, row: &Row) -> Option<Diagnostic> {
-    let put = put(data, column, row, &mut empty(column.elem));
-    put.err().map(|d| *d)
-}
-
-/// Appends a row's cell of a column to `cells`.
-pub(crate) fn put(data: &Data, column: &Declared, row: &Row, cells: &mut Column) -> Result<()> {
+/// A row's cell of a column; D302 if it has the wrong type. A missing cell counts as none.
+pub(crate) fn read(data: &Data, column: &Column, row: &Row) -> Result<Scalar> {
     let cell = row.object.get(&column.source).unwrap_or(&Json::Null);
-    let cast = coerce::cast(column.elem, cell, &|| None);
-    push(
-        cells,
-        column.elem,
-        cast.as_ref().unwrap_or(cell),
-        &row.object,
-    )
-    .map_err(|mismatch| Box::new(mistyped(data, column, row, cell, mismatch)))
+    scalar(column.elem, cell, &row.object).map_err(|odd| {
+        let (source, elem) = (&column.source, column.elem.name());
+        let (problem, help) = match odd {
+            CellError::Kind => {
+                let problem = format!("`{source}` {}, the program declares `{elem}`", shown(cell));
+                (problem, advice::of(column, cell))
+            }
+            CellError::Item(problem) => (problem, advice::of(column, cell)),
+            CellError::Part(problem, help) => (problem, help),
+        };
+        let message = format!("{} of `{}`: {problem}", row.place(), row.file(&data.path));
+        Box::new(Diagnostic::error("D302", column.span, message).help(help))
+    })
 }
 
 /// D301 for a column that no row has; `row` is the first row.
-pub(crate) fn missing(data: &Data, column: &Declared, row: &Row) -> Diagnostic {
+pub(crate) fn missing(data: &Data, column: &Column, row: &Row) -> Diagnostic {
     let names = path::names(&row.object);
     let message = format!(
         "`{}` has no column `{}` ({} has {})",
@@ -102,45 +100,6 @@ fn list<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
     }
 }
 
-/// A mismatch between a cell and its declared type.
-enum Mismatch {
-    /// The cell has another JSON type.
-    Kind,
-    /// A list item has the wrong type: the message.
-    Part(String),
-    /// A conversation is malformed: the message and the help text.
-    Message(String, String),
-}
-
-impl From<ChatError> for Mismatch {
-    fn from(odd: ChatError) -> Mismatch {
-        match odd {
-            ChatError::Kind => Mismatch::Kind,
-            ChatError::Part(problem, help) => Mismatch::Message(problem, help),
-        }
-    }
-}
-
-fn mistyped(
-    data: &Data,
-    column: &Declared,
-    row: &Row,
-    cell: &Json,
-    mismatch: Mismatch,
-) -> Diagnostic {
-    let (source, elem) = (&column.source, column.elem.name());
-    let (problem, help) = match mismatch {
-        Mismatch::Kind => {
-            let problem = format!("`{source}` {}, the program declares `{elem}`", shown(cell));
-            (problem, advice::of(column, cell))
-        }
-        Mismatch::Part(problem) => (problem, advice::of(column, cell)),
-        Mismatch::Message(problem, help) => (problem, help),
-    };
-    let message = format!("{} of `{}`: {problem}", row.place(), row.file(&data.path));
-    Diagnostic::error("D302", column.span, message).help(help)
-}
-
 /// Describes a cell, with its value if that is short.
 fn shown(cell: &Json) -> String {
     match cell {
@@ -154,48 +113,35 @@ fn shown(cell: &Json) -> String {
     }
 }
 
-/// An empty column of a type.
-pub(crate) fn empty(elem: Elem) -> Column {
-    match elem {
-        Elem::Float => Column::Float(vec![]),
-        Elem::Int => Column::Int(vec![]),
-        Elem::Bool => Column::Bool(vec![]),
-        Elem::Text => Column::Text(vec![]),
-        Elem::Chat => Column::Chat(vec![]),
-        Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json => Column::Json(vec![]),
-    }
-}
-
-fn push(
-    column: &mut Column,
+/// Casts a cell of `row` to a type.
+fn scalar(
     elem: Elem,
     cell: &Json,
     row: &Map<String, Json>,
-) -> std::result::Result<(), Mismatch> {
-    match (column, cell) {
-        (Column::Float(v) | Column::Int(v), Json::Null) => v.push(f64::NAN),
-        (Column::Float(v), Json::Number(n)) => v.push(n.as_f64().unwrap_or(f64::NAN)),
-        (Column::Int(v), Json::Number(n)) => match n.as_f64() {
-            Some(x) if x.fract() == 0.0 && x.abs() < EXACT => v.push(x),
-            _ => return Err(Mismatch::Kind),
-        },
-        (Column::Bool(v), Json::Bool(b)) => v.push(*b),
-        (Column::Text(v), Json::Null) => v.push(None),
-        (Column::Text(v), Json::String(s)) => v.push(Some(s.as_str().into())),
-        (Column::Chat(v), cell) => v.push(conversation(cell, row)?),
-        (Column::Json(v), cell) => {
-            if elem != Elem::Json {
-                check_items(elem, cell.as_array().ok_or(Mismatch::Kind)?)?;
-            }
-            v.push(Arc::new(cell.clone()));
+) -> std::result::Result<Scalar, CellError> {
+    let cast = coerce::cast(elem, cell, &|| None);
+    Ok(match (elem, cast.as_ref().unwrap_or(cell)) {
+        (Elem::Float | Elem::Int, Json::Null) => Scalar::Num(f64::NAN),
+        (Elem::Float, Json::Number(n)) => Scalar::Num(n.as_f64().unwrap_or(f64::NAN)),
+        (Elem::Int, Json::Number(n)) => {
+            let whole = n.as_f64().filter(|x| x.fract() == 0.0 && x.abs() < EXACT);
+            Scalar::Num(whole.ok_or(CellError::Kind)?)
         }
-        _ => return Err(Mismatch::Kind),
-    }
-    Ok(())
+        (Elem::Bool, Json::Bool(b)) => Scalar::Bool(*b),
+        (Elem::Text, Json::Null) => Scalar::Text(None),
+        (Elem::Text, Json::String(text)) => Scalar::Text(Some(text.as_str().into())),
+        (Elem::Chat, cell) => Scalar::Chat(conversation(cell, row)?),
+        (Elem::Json, cell) => Scalar::Json(Arc::new(cell.clone())),
+        (Elem::TextList | Elem::IntList | Elem::FloatList, cell @ Json::Array(items)) => {
+            check_items(elem, items)?;
+            Scalar::Json(Arc::new(cell.clone()))
+        }
+        _ => return Err(CellError::Kind),
+    })
 }
 
 /// Checks the items of a list against its type. A number may be none.
-fn check_items(list: Elem, items: &[Json]) -> std::result::Result<(), Mismatch> {
+fn check_items(list: Elem, items: &[Json]) -> std::result::Result<(), CellError> {
     let (wanted, fits): (_, fn(&Json) -> bool) = match list {
         Elem::TextList => ("text", Json::is_string),
         Elem::IntList => ("a whole number", |item| {
@@ -210,7 +156,7 @@ fn check_items(list: Elem, items: &[Json]) -> std::result::Result<(), Mismatch> 
                 i + 1,
                 describe(&items[i])
             );
-            Err(Mismatch::Part(problem))
+            Err(CellError::Item(problem))
         }
         None => Ok(()),
     }
@@ -218,21 +164,6 @@ fn check_items(list: Elem, items: &[Json]) -> std::result::Result<(), Mismatch> 
 
 impl Cells for Row {
     fn cell(&self, source: &str, elem: Elem) -> Option<Scalar> {
-        let (cell, mut column) = (self.object.get(source)?, empty(elem));
-        let cast = coerce::cast(elem, cell, &|| None);
-        push(
-            &mut column,
-            elem,
-            cast.as_ref().unwrap_or(cell),
-            &self.object,
-        )
-        .ok()?;
-        match column {
-            Column::Float(mut v) | Column::Int(mut v) => v.pop().map(Scalar::Num),
-            Column::Bool(mut v) => v.pop().map(Scalar::Bool),
-            Column::Text(mut v) => v.pop().map(Scalar::Text),
-            Column::Chat(mut v) => v.pop().map(Scalar::Chat),
-            Column::Json(mut v) => v.pop().map(Scalar::Json),
-        }
+        scalar(elem, self.object.get(source)?, &self.object).ok()
     }
 }

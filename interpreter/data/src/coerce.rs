@@ -114,15 +114,13 @@ fn list_item(list: Elem, item: &Json) -> Option<Json> {
 fn unpacked(cell: &str) -> Option<Json> {
     match cell.trim() {
         "" => Some(Json::Null),
-        text => serde_json::from_str(&big_integers::wrap(text))
-            .ok()
-            .or_else(|| {
-                // A word, or digits with a leading zero, stay text.
-                let is_literal = text.starts_with(['[', '{']) || ["True", "False"].contains(&text);
-                python_literal::literal(text)
-                    .filter(|_| is_literal)
-                    .or_else(|| python_literal::array_of_numbers(text))
-            }),
+        text => big_integers::from_json(text).ok().or_else(|| {
+            // A word, or digits with a leading zero, stay text.
+            let is_literal = text.starts_with(['[', '{']) || ["True", "False"].contains(&text);
+            python_literal::literal(text)
+                .filter(|_| is_literal)
+                .or_else(|| python_literal::array_of_numbers(text))
+        }),
     }
 }
 

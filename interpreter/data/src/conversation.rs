@@ -23,35 +23,37 @@ pub(crate) fn implicit_columns(data: &Data) -> &'static [&'static str] {
     }
 }
 
-/// The reason why a cell is not a conversation.
+/// A mismatch between a cell and its declared type.
 #[derive(Clone, Debug, PartialEq)]
-pub enum ChatError {
+pub enum CellError {
     /// The cell has another JSON type.
     Kind,
-    /// The conversation is malformed: the message and the help text.
+    /// A list item has the wrong type: the message.
+    Item(String),
+    /// A conversation is malformed: the message and the help text.
     Part(String, String),
 }
 
-fn malformed(problem: impl Into<String>, help: impl Into<String>) -> ChatError {
-    ChatError::Part(problem.into(), help.into())
+fn malformed(problem: impl Into<String>, help: impl Into<String>) -> CellError {
+    CellError::Part(problem.into(), help.into())
 }
 
-const FORM: &str = "a chat is a list of {\"role\": \"user\", \"content\": \"…\"}";
+pub(crate) const FORM: &str = "a chat is a list of {\"role\": \"user\", \"content\": \"…\"}";
 
 const NOTHING: &str = "a message that says nothing has the content \"\"; or leave out such rows";
 
 /// Parses a cell as a conversation, with the chat template variables of its `row`.
-pub fn conversation(cell: &Json, row: &Map<String, Json>) -> Result<Conversation, ChatError> {
+pub fn conversation(cell: &Json, row: &Map<String, Json>) -> Result<Conversation, CellError> {
     let messages = match &*parsed(cell)? {
         Json::Array(items) => items.iter().enumerate().map(message).collect(),
         one @ Json::Object(keys) if role_key(keys).is_some() => message((0, one)).map(|m| vec![m]),
-        _ => Err(ChatError::Kind),
+        _ => Err(CellError::Kind),
     };
     Ok(Conversation::new(messages?).with_variables(variables(row)?))
 }
 
 /// The cell itself, or the value that its text encodes.
-fn parsed(cell: &Json) -> Result<Cow<'_, Json>, ChatError> {
+fn parsed(cell: &Json) -> Result<Cow<'_, Json>, CellError> {
     let Json::String(text) = cell else {
         return Ok(Cow::Borrowed(cell));
     };
@@ -62,13 +64,13 @@ fn parsed(cell: &Json) -> Result<Cow<'_, Json>, ChatError> {
             "`json.dumps(messages)` writes such a cell; pandas' `to_json(path, orient=\"records\", \
              lines=True)` writes the whole table, to be read by `jsonl(…)`",
         )),
-        None => Err(ChatError::Kind),
+        None => Err(CellError::Kind),
     }
 }
 
 /// Parses a list or an object from JSON or a Python literal.
 pub(crate) fn parse_container(text: &str) -> Option<Json> {
-    let found = serde_json::from_str(&big_integers::wrap(text))
+    let found = big_integers::from_json(text)
         .ok()
         .or_else(|| python_literal::literal(text))
         .or_else(|| python_literal::array_of_numbers(text));
@@ -81,7 +83,7 @@ fn role_key(keys: &Map<String, Json>) -> Option<&'static str> {
     ["role", "from"].into_iter().find(there)
 }
 
-fn message((index, item): (usize, &Json)) -> Result<Message, ChatError> {
+fn message((index, item): (usize, &Json)) -> Result<Message, CellError> {
     let number = index + 1;
     let Json::Object(keys) = item else {
         let problem = format!("message {number} is {}, not an object", describe(item));
@@ -102,21 +104,21 @@ fn message((index, item): (usize, &Json)) -> Result<Message, ChatError> {
         );
         return Err(malformed(problem, FORM));
     };
-    let problem =
+    let content_key =
         if keys.get("content").is_some_and(|c| !c.is_null()) || !keys.contains_key("value") {
             "content"
         } else {
             "value"
         };
-    let content = keys.get(problem).filter(|content| !content.is_null());
+    let content = keys.get(content_key).filter(|content| !content.is_null());
     if let Some(content) = content {
-        check_content(content, problem, number)?;
+        check_content(content, content_key, number)?;
     }
     let mut made = Map::new();
     for (key, part) in keys {
         match key.as_str() {
             key if key == from => made.insert("role".into(), json!(named(role))),
-            key if key == problem => made.insert("content".into(), part.clone()),
+            key if key == content_key => made.insert("content".into(), part.clone()),
             _ => made.insert(key.clone(), part.clone()),
         };
     }
@@ -127,11 +129,11 @@ fn message((index, item): (usize, &Json)) -> Result<Message, ChatError> {
     let tells = |(key, part): (&String, &Json)| key != "role" && key != "weight" && !part.is_null();
     match made.iter().any(tells) {
         true => Ok(Message::of(made)),
-        false if keys.contains_key(problem) => {
-            let problem = format!("`{problem}` of message {number} is null");
+        false if keys.contains_key(content_key) => {
+            let problem = format!("`{content_key}` of message {number} is null");
             Err(malformed(problem, NOTHING))
         }
-        false => Err(lacks(problem, NOTHING)),
+        false => Err(lacks(content_key, NOTHING)),
     }
 }
 
@@ -159,7 +161,7 @@ fn calls(content: &Json) -> Option<Json> {
 }
 
 /// Rejects content that is neither text nor a list of text parts.
-fn check_content(content: &Json, key: &str, number: usize) -> Result<(), ChatError> {
+fn check_content(content: &Json, key: &str, number: usize) -> Result<(), CellError> {
     let parts = match content {
         Json::String(_) => return Ok(()),
         Json::Array(parts) => parts,
@@ -188,7 +190,7 @@ fn check_content(content: &Json, key: &str, number: usize) -> Result<(), ChatErr
 }
 
 /// A row's chat template variables: `tools`, and the entries of `chat_template_kwargs`.
-fn variables(row: &Map<String, Json>) -> Result<Map<String, Json>, ChatError> {
+fn variables(row: &Map<String, Json>) -> Result<Map<String, Json>, CellError> {
     let mut found = Map::new();
     let column = |name: &str| match row.get(name) {
         Some(Json::String(text)) if text.trim().is_empty() => Json::Null,

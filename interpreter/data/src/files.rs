@@ -4,9 +4,9 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use rlhf_base::{Result, files};
-use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Data, DataFormat};
 
+use crate::data_error;
 use crate::huggingface::dataset_files;
 
 /// One file of a dataset.
@@ -38,24 +38,26 @@ pub fn data_files(data: &Data, folder: &Path) -> Result<Vec<DataFile>> {
         let data = data.clone();
         return Ok(vec![DataFile { data, path }]);
     }
-    let Some(root) = files::find(folder, &data.path) else {
-        let message = format!("there is no directory `{}`", data.path);
-        return Err(error(data, message, files::elsewhere(folder, &data.path)));
-    };
+    let root = find(data, folder, "directory")?;
     if !root.is_dir() {
         let message = format!("`{}` is a file, and `hf` reads a directory", data.path);
         let format = DataFormat::of_path(&data.path).unwrap_or(DataFormat::Jsonl);
-        return Err(error(
-            data,
-            message,
-            format!("`{format}(\"{}\")` reads it", data.path),
-        ));
+        let help = format!("`{format}(\"{}\")` reads it", data.path);
+        return Err(data_error(data, message, help));
     }
     let names = dataset_files::select(data, &names(&root), &|name| card(&root, name))?;
     Ok(names
         .iter()
         .map(|name| of_directory(data, &root, name))
         .collect())
+}
+
+/// Resolves the declared path; `kind` names what is missing.
+fn find(data: &Data, folder: &Path, kind: &str) -> Result<PathBuf> {
+    files::find(folder, &data.path).ok_or_else(|| {
+        let message = format!("there is no {kind} `{}`", data.path);
+        data_error(data, message, files::elsewhere(folder, &data.path))
+    })
 }
 
 fn of_directory(data: &Data, root: &Path, name: &str) -> DataFile {
@@ -115,10 +117,7 @@ pub fn card(root: &Path, name: &str) -> Option<String> {
 ///
 /// D300 if it is missing, a folder or a device.
 fn locate(data: &Data, folder: &Path) -> Result<PathBuf> {
-    let Some(path) = files::find(folder, &data.path) else {
-        let message = format!("there is no file `{}`", data.path);
-        return Err(error(data, message, files::elsewhere(folder, &data.path)));
-    };
+    let path = find(data, folder, "file")?;
     if path.is_dir() {
         let message = format!("`{}` is a folder, not a file", data.path);
         let inside = std::fs::read_dir(&path).into_iter().flatten().flatten();
@@ -134,17 +133,13 @@ fn locate(data: &Data, folder: &Path) -> Result<PathBuf> {
             }
             None => "a data set is one file".into(),
         };
-        return Err(error(data, message, help));
+        return Err(data_error(data, message, help));
     }
     // A pipe or a device may never end.
     if !path.is_file() {
         let message = format!("`{}` is not a regular file", data.path);
         let help = "a data set is a file on a disk, not a pipe or a device";
-        return Err(error(data, message, help.into()));
+        return Err(data_error(data, message, help));
     }
     Ok(path)
-}
-
-fn error(data: &Data, message: String, help: String) -> Box<Diagnostic> {
-    Box::new(Diagnostic::error("D300", data.path_span, message).help(help))
 }

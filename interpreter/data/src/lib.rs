@@ -41,7 +41,7 @@ use missing_columns::SeenColumns;
 use table::IndexBuilder;
 
 pub use cell::problem;
-pub use conversation::{ChatError, conversation};
+pub use conversation::{CellError, conversation};
 pub use files::{DataFile, card, data_files};
 pub use formats::parquet::DECODER;
 pub use read_error::{Excerpt, ReadError};
@@ -52,7 +52,7 @@ pub use table::{Column, Table};
 pub const HEAD: usize = 256;
 
 /// Columns that Python rewards get without a declaration, as in verl.
-pub const FOR_REWARDS: [&str; 2] = ["data_source", "extra_info"];
+const FOR_REWARDS: [&str; 2] = ["data_source", "extra_info"];
 
 /// Further rows that are searched for a column that the head lacks.
 const MAX_LOOKAHEAD: usize = 64 * HEAD;
@@ -104,12 +104,21 @@ pub struct Row {
 }
 
 impl Row {
+    fn new(number: usize, line: Option<usize>, object: Map<String, Json>) -> Row {
+        Row {
+            number,
+            line,
+            file: None,
+            object,
+        }
+    }
+
     /// The row's position for messages: `row 2 (line 3)`.
     pub fn place(&self) -> String {
         place(self.number, self.line)
     }
 
-    /// The row's cells in the columns [`FOR_REWARDS`].
+    /// The row's cells that Python rewards get without a declaration.
     pub fn for_rewards(&self) -> Map<String, Json> {
         let cell = |name| Some((String::from(name), self.object.get(name)?.clone()));
         FOR_REWARDS.into_iter().filter_map(cell).collect()
@@ -168,16 +177,25 @@ pub fn read_files(
         });
     };
     let mut kept = RowBuffer::new(&first.data, extent);
-    let mut complete = true;
+    let complete = feed_parts(parts, extent, &mut kept, |kept| &mut kept.file)?;
+    Ok(kept.rows(complete))
+}
+
+/// Feeds the files in order, as [`feed`] does. With several, the sink's field `file` is set to the name of each.
+fn feed_parts<S: Sink + Send>(
+    parts: &[DataFile],
+    extent: Extent,
+    sink: &mut S,
+    file: fn(&mut S) -> &mut Option<Arc<str>>,
+) -> std::result::Result<bool, Box<(Data, ReadError)>> {
     for part in parts {
-        kept.file = (parts.len() > 1).then(|| part.data.path.as_str().into());
-        let read = feed(&part.data, &part.path, extent, &mut kept);
-        complete &= read.map_err(|u| Box::new((part.data.clone(), *u)))?;
-        if !complete {
-            break;
+        *file(sink) = (parts.len() > 1).then(|| part.data.path.as_str().into());
+        let read = feed(&part.data, &part.path, extent, sink);
+        if !read.map_err(|u| Box::new((part.data.clone(), *u)))? {
+            return Ok(false);
         }
     }
-    Ok(kept.rows(complete))
+    Ok(true)
 }
 
 /// Feeds a file's rows to `sink` until it is full. Returns whether the file was read to its end.
@@ -250,9 +268,8 @@ impl Sink for RowBuffer<'_> {
 
     fn take(&mut self, mut row: Row, _: Option<(u64, &str)>) {
         row.file = self.file.clone();
-        self.budget = self
-            .budget
-            .saturating_sub(row.object.values().map(stream::size).sum::<usize>() as u64);
+        let bytes: usize = row.object.values().map(stream::size).sum();
+        self.budget = self.budget.saturating_sub(bytes as u64);
         self.seen.record(self.data, &row);
         if self.rows.len() == self.limit {
             self.lookahead += 1
@@ -275,7 +292,10 @@ pub fn load(data: &Data, folder: &Path, scratch: &Path) -> Result<Table> {
         feed(&part.data, &part.path, Extent::All, &mut rows).map_err(|u| u.into_diagnostic())?;
         opened.push(rows.finish()?);
     }
-    let table = Table::new(data, opened);
+    let table = Table {
+        data: data.clone(),
+        parts: opened,
+    };
     let wrong = match table.rows() {
         0 => Some(no_rows(data)),
         _ => seen.problem(data),
@@ -290,6 +310,11 @@ fn for_rewards(data: &Data) -> &'static [&'static str] {
     } else {
         &[]
     }
+}
+
+/// D300 at the declaration.
+fn data_error(data: &Data, message: impl Into<String>, help: impl Into<String>) -> Box<Diagnostic> {
+    Box::new(Diagnostic::error("D300", data.path_span, message).help(help))
 }
 
 /// D314: a file without rows.

@@ -31,7 +31,7 @@ impl SeenColumns {
             if row.object.contains_key(&column.source) {
                 *seen = true;
             } else if self.gap.is_none() {
-                self.gap = cell::mismatch(data, column, row);
+                self.gap = cell::read(data, column, row).err().map(|d| *d);
             }
         }
         if !self.all() && self.first.is_none() {
@@ -56,13 +56,8 @@ impl SeenColumns {
 
     /// Inserts null for the cells that a row lacks and others have.
     pub(crate) fn fill(&self, data: &Data, row: &mut Row) {
-        for (_, column) in self
-            .columns
-            .iter()
-            .zip(&data.columns)
-            .filter(|(seen, _)| **seen)
-        {
-            if !row.object.contains_key(&column.source) {
+        for (seen, column) in self.columns.iter().zip(&data.columns) {
+            if *seen && !row.object.contains_key(&column.source) {
                 row.object.insert(column.source.clone(), Json::Null);
             }
         }

@@ -49,6 +49,14 @@ fn inside<'a>(cell: &'a Json, path: &str, elem: Elem) -> Option<Cow<'a, Json>> {
     }
 }
 
+/// The rest of a path that starts with the field `name`; empty if the path is that field.
+pub(crate) fn below<'p>(path: &'p str, name: &str) -> Option<&'p str> {
+    match path.strip_prefix(name)? {
+        "" => Some(""),
+        rest => rest.strip_prefix('.'),
+    }
+}
+
 /// The paths of a row's cells, with objects flattened.
 pub(crate) fn names(object: &Map<String, Json>) -> Vec<String> {
     let mut names = vec![];

@@ -86,9 +86,8 @@ impl ReadError {
         help: impl Into<String>,
         excerpt: Option<Excerpt>,
     ) -> Box<ReadError> {
-        let d = Diagnostic::error("D300", data.path_span, message).help(help);
         Box::new(ReadError {
-            diagnostic: Box::new(d),
+            diagnostic: crate::data_error(data, message, help),
             excerpt,
         })
     }

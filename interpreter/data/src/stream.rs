@@ -8,7 +8,7 @@ use rlhf_lang::graph::Data;
 use serde_json::Value as Json;
 
 use crate::missing_columns::SeenColumns;
-use crate::{DataFile, Extent, ReadError, Row, Sink, feed};
+use crate::{DataFile, Extent, ReadError, Row, Sink, feed_parts};
 
 /// Maximum rows of a batch.
 const ROWS: usize = 2048;
@@ -37,15 +37,7 @@ pub fn stream(
                 file: None,
                 sender: Some(sender),
             };
-            let mut complete = true;
-            for part in parts {
-                sink.file = (parts.len() > 1).then(|| part.data.path.as_str().into());
-                let read = feed(&part.data, &part.path, extent, &mut sink);
-                complete &= read.map_err(|u| Box::new((part.data.clone(), *u)))?;
-                if !complete {
-                    break;
-                }
-            }
+            let complete = feed_parts(parts, extent, &mut sink, |sink| &mut sink.file)?;
             sink.send();
             Ok(complete && sink.sender.is_some())
         });

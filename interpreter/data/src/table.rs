@@ -8,14 +8,15 @@ use std::sync::Arc;
 
 use rlhf_base::Result;
 use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::Data;
+use rlhf_lang::graph::{Data, Elem};
 use rlhf_text::Conversation;
+use rlhf_text::row::Scalar;
 use serde_json::{Map, Value as Json};
 
 use crate::conversation::implicit_columns;
 use crate::formats::object;
 use crate::missing_columns::SeenColumns;
-use crate::{Row, Sink, cell, for_rewards};
+use crate::{Row, Sink, cell, data_error, for_rewards};
 
 /// Cells of one column.
 #[derive(Clone, Debug, PartialEq)]
@@ -34,12 +35,36 @@ pub enum Column {
     Json(Vec<Arc<Json>>),
 }
 
+impl Column {
+    fn empty(elem: Elem) -> Column {
+        match elem {
+            Elem::Float => Column::Float(vec![]),
+            Elem::Int => Column::Int(vec![]),
+            Elem::Bool => Column::Bool(vec![]),
+            Elem::Text => Column::Text(vec![]),
+            Elem::Chat => Column::Chat(vec![]),
+            Elem::TextList | Elem::IntList | Elem::FloatList | Elem::Json => Column::Json(vec![]),
+        }
+    }
+
+    fn push(&mut self, cell: Scalar) {
+        match (self, cell) {
+            (Column::Float(v) | Column::Int(v), Scalar::Num(x)) => v.push(x),
+            (Column::Bool(v), Scalar::Bool(b)) => v.push(b),
+            (Column::Text(v), Scalar::Text(text)) => v.push(text),
+            (Column::Chat(v), Scalar::Chat(chat)) => v.push(chat),
+            (Column::Json(v), Scalar::Json(json)) => v.push(json),
+            _ => unreachable!("a column and its cells are made from one declared type"),
+        }
+    }
+}
+
 /// An indexed dataset. Rows stay on disk as one JSON object each: in place for JSON Lines, otherwise in an unnamed scratch file
 /// that disappears with the process. The index takes 16 bytes per row.
 #[derive(Debug)]
 pub struct Table {
-    data: Data,
-    parts: Vec<FileIndex>,
+    pub(crate) data: Data,
+    pub(crate) parts: Vec<FileIndex>,
 }
 
 /// The row index of one file.
@@ -63,14 +88,6 @@ struct RowOffset {
 }
 
 impl Table {
-    /// Concatenates the files' rows; `data` is the declaration.
-    pub(crate) fn new(data: &Data, parts: Vec<FileIndex>) -> Table {
-        Table {
-            data: data.clone(),
-            parts,
-        }
-    }
-
     /// The number of rows; at least 1.
     pub fn rows(&self) -> usize {
         self.parts.iter().map(|part| part.offsets.len()).sum()
@@ -104,12 +121,12 @@ impl Table {
             .iter()
             .filter_map(|c| self.data.columns.get(*c))
             .collect();
-        let mut cells: Vec<Column> = declared.iter().map(|c| cell::empty(c.elem)).collect();
+        let mut cells: Vec<Column> = declared.iter().map(|c| Column::empty(c.elem)).collect();
         for row in rows {
             let (part, number) = self.part(*row)?;
             let row = part.row(number)?;
             for (column, cells) in declared.iter().zip(&mut cells) {
-                cell::put(&part.data, column, &row, cells)?;
+                cells.push(cell::read(&part.data, column, &row)?);
             }
         }
         Ok(cells)
@@ -146,23 +163,13 @@ impl FileIndex {
         let read = self.file.read_exact_at(&mut bytes, place.at);
         let same = read.is_ok() && crc32fast::hash(&bytes) == place.checksum;
         let text = std::str::from_utf8(&bytes).ok().filter(|_| same);
-        let object = match text.map(|text| object::read(&self.data, text)) {
-            Some(Ok(Json::Object(object))) => Some(object),
-            _ => None,
-        };
-        let object = object.ok_or_else(|| {
-            let number = index + 1;
-            let path = &self.data.path;
-            let message = format!("`{path}` changed while it is read: row {number} is another one");
-            Diagnostic::error("D300", self.data.path_span, message)
-                .help("a run reads its rows where they are; copy a file that others still write to")
-        })?;
-        Ok(Row {
-            number: index + 1,
-            line: None,
-            file: None,
-            object,
-        })
+        if let Some(Ok(Json::Object(object))) = text.map(|text| object::read(&self.data, text)) {
+            return Ok(Row::new(index + 1, None, object));
+        }
+        let (path, number) = (&self.data.path, index + 1);
+        let message = format!("`{path}` changed while it is read: row {number} is another one");
+        let help = "a run reads its rows where they are; copy a file that others still write to";
+        Err(data_error(&self.data, message, help))
     }
 }
 
@@ -172,15 +179,10 @@ pub(crate) struct IndexBuilder<'a> {
     source: File,
     offsets: Vec<RowOffset>,
     checksum: crc32fast::Hasher,
-    scratch: Option<Scratch>,
+    scratch: Option<BufWriter<File>>,
     folder: &'a Path,
     seen: &'a mut SeenColumns,
     fault: Option<Box<Diagnostic>>,
-}
-
-struct Scratch {
-    file: BufWriter<File>,
-    at: u64,
 }
 
 impl<'a> IndexBuilder<'a> {
@@ -211,7 +213,7 @@ impl<'a> IndexBuilder<'a> {
         self.offsets.shrink_to_fit();
         let file = match self.scratch {
             None => self.source,
-            Some(scratch) => match scratch.file.into_inner() {
+            Some(scratch) => match scratch.into_inner() {
                 Ok(file) => file,
                 Err(e) => return Err(unwritten(self.data, self.folder, e.error())),
             },
@@ -237,16 +239,18 @@ impl<'a> IndexBuilder<'a> {
         if cells.len() > count {
             bytes = serde_json::to_vec(&cells).map_err(|e| failed(e.into()))?;
         }
-        if self.scratch.is_none() {
-            let file = tempfile::tempfile_in(self.folder).map_err(failed)?;
-            let file = BufWriter::new(file);
-            self.scratch = Some(Scratch { file, at: 0 });
-        }
-        if let Some(scratch) = &mut self.scratch {
-            scratch.file.write_all(&bytes).map_err(failed)?;
-            self.offsets.push(RowOffset::of(scratch.at, &bytes));
-            scratch.at += bytes.len() as u64;
-        }
+        let scratch = match &mut self.scratch {
+            Some(scratch) => scratch,
+            none => none.insert(BufWriter::new(
+                tempfile::tempfile_in(self.folder).map_err(failed)?,
+            )),
+        };
+        scratch.write_all(&bytes).map_err(failed)?;
+        let at = self
+            .offsets
+            .last()
+            .map_or(0, |row| row.at + u64::from(row.length));
+        self.offsets.push(RowOffset::of(at, &bytes));
         Ok(())
     }
 }
@@ -261,9 +265,8 @@ impl Sink for IndexBuilder<'_> {
         self.seen.record(self.data, &row);
         let columns = self.data.columns.iter();
         let mut cells = columns.filter(|c| row.object.contains_key(&c.source));
-        let problem = cells.find_map(|c| cell::mismatch(self.data, c, &row));
-        if let Some(problem) = problem {
-            self.fault = Some(Box::new(problem));
+        self.fault = cells.find_map(|c| cell::read(self.data, c, &row).err());
+        if self.fault.is_some() {
             return;
         }
         let kept = match line {
@@ -300,5 +303,5 @@ fn unwritten(data: &Data, folder: &Path, error: &std::io::Error) -> Box<Diagnost
         "a `{}` file is unpacked into one; a jsonl file needs none",
         data.format
     );
-    Box::new(Diagnostic::error("D300", data.path_span, message).help(help))
+    data_error(data, message, help)
 }

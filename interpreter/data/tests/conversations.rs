@@ -1,17 +1,17 @@
 //! The formats of conversations in `chat` columns.
 
-use rlhf_data::{ChatError, conversation};
+use rlhf_data::{CellError, conversation};
 use rlhf_text::{Conversation, Message};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-fn read(cell: Value) -> Result<Conversation, ChatError> {
+fn read(cell: Value) -> Result<Conversation, CellError> {
     conversation(&cell, &Map::new())
 }
 
 fn said(cell: Value) -> (String, String) {
     match read(cell) {
-        Err(ChatError::Part(said, way_out)) => (said, way_out),
+        Err(CellError::Part(said, way_out)) => (said, way_out),
         other => panic!("{other:?}"),
     }
 }
@@ -77,7 +77,7 @@ fn a_list_that_is_written_in_a_text_is_read() {
         assert_eq!(read(json!(messages.to_string())).unwrap(), expected);
         assert_eq!(read(json!(text)), Ok(expected), "{text}");
     }
-    assert_eq!(read(json!("What is [1, 2]?")), Err(ChatError::Kind));
+    assert_eq!(read(json!("What is [1, 2]?")), Err(CellError::Kind));
     let (said, way_out) = said(json!("[{'role': 'user', 'content': 'Hi'}, ...]"));
     assert!(said.contains("neither as JSON nor as Python"), "{said}");
     assert!(way_out.contains("json.dumps"), "{way_out}");
@@ -113,7 +113,7 @@ fn a_row_gives_the_template_its_tools_and_variables() {
         &json!([]),
         json!({"tools": "a hammer"}).as_object().unwrap(),
     );
-    assert!(matches!(odd, Err(ChatError::Part(said, _)) if said.starts_with("`tools` is text")));
+    assert!(matches!(odd, Err(CellError::Part(said, _)) if said.starts_with("`tools` is text")));
 }
 
 #[test]

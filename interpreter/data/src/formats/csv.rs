@@ -4,6 +4,7 @@ use std::io::{Cursor, Read};
 use std::path::Path;
 
 use csv::{ErrorKind, ReaderBuilder, StringRecord};
+use rlhf_lang::display::number;
 use rlhf_lang::graph::{Data, Elem};
 use serde_json::{Map, Value as Json};
 
@@ -75,13 +76,7 @@ pub(crate) fn read(
         count += 1;
         let mut object = object(data, &dialect, names, &cells);
         coerce::fit(data, &mut object, None);
-        let row = Row {
-            number: count,
-            line,
-            file: None,
-            object,
-        };
-        sink.take(row, None);
+        sink.take(Row::new(count, line, object), None);
     };
     if count == 0 && !complete {
         Err(jsonl::no_whole_row(data))
@@ -126,10 +121,7 @@ fn object(data: &Data, dialect: &Dialect, names: &[String], cells: &[&str]) -> M
 }
 
 fn uneven(data: &Data, line: usize, found: usize, named: usize) -> Box<ReadError> {
-    let cells = match found {
-        1 => "1 cell".into(),
-        n => format!("{n} cells"),
-    };
+    let cells = number::count(found, "cell");
     let message = format!(
         "line {line} of `{}` has {cells}, and the line with the column names has {named}",
         data.path

@@ -18,7 +18,7 @@ pub(crate) const SNIFFED_BYTES: u64 = 1 << 16;
 const SNIFFED_ROWS: usize = 32;
 
 /// The dialect of a CSV file.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Dialect {
     /// The cell separator.
     pub separator: u8,
@@ -36,33 +36,29 @@ impl Dialect {
     /// Sniffs the start of a file. If no declared name is found, the separator that gives most columns wins.
     pub(crate) fn of(data: &Data, start: &[u8]) -> Dialect {
         let escaped = escaped(start);
-        let mut best: Option<((usize, usize), Dialect)> = None;
+        let mut best = None;
+        let mut dialect = Dialect {
+            separator: b',',
+            escaped,
+            ..Dialect::default()
+        };
         for separator in SEPARATORS {
             let records = records(start, separator, escaped);
             let Some((above, score)) = names(data, &records) else {
                 continue;
             };
-            if best.as_ref().is_none_or(|(found, _)| score > *found) {
-                let dialect = Dialect {
+            if Some(score) > best {
+                best = Some(score);
+                dialect = Dialect {
                     separator,
                     above,
                     spaced: spaced(&records[above]),
                     escaped,
                     numbered: numbered(&records[above..]),
                 };
-                best = Some((score, dialect));
             }
         }
-        best.map_or(
-            Dialect {
-                separator: b',',
-                above: 0,
-                spaced: false,
-                escaped,
-                numbered: false,
-            },
-            |(_, dialect)| dialect,
-        )
+        dialect
     }
 
     /// Converts a decimal comma, common with other separators, to a point. A comma before three digits may be a thousands
@@ -148,19 +144,11 @@ fn escaped(start: &[u8]) -> bool {
 
 /// Whether rows start with an index column without a header, as R writes it.
 fn numbered(records: &[ByteRecord]) -> bool {
-    let (Some(names), rows) = (records.first(), records.get(1..).unwrap_or_default()) else {
+    let Some((names, rows)) = records.split_first() else {
         return false;
     };
-    let number = |record: &ByteRecord| {
-        std::str::from_utf8(record.get(0)?)
-            .ok()?
-            .parse::<usize>()
-            .ok()
-    };
-    let counts = |pair: &[ByteRecord]| match (number(&pair[0]), number(&pair[1])) {
-        (Some(a), Some(b)) => b == a + 1,
-        _ => false,
-    };
+    let number = |row: &ByteRecord| str::from_utf8(row.get(0)?).ok()?.parse::<usize>().ok();
+    let counts = |pair: &[ByteRecord]| matches!((number(&pair[0]), number(&pair[1])), (Some(a), Some(b)) if b == a + 1);
     rows.len() > 1
         && rows.iter().all(|row| row.len() == names.len() + 1)
         && rows.windows(2).all(counts)

@@ -31,8 +31,9 @@ pub(crate) fn open(path: &Path) -> Result<Input> {
     let mut file = File::open(path)?;
     let start = start(&mut file)?;
     file.rewind()?;
-    let packed = [GZIP, BZIP2, XZ, ZSTD, ZIP].into_iter();
-    let packed = packed.into_iter().find(|magic| start.starts_with(magic));
+    let packed = [GZIP, BZIP2, XZ, ZSTD, ZIP]
+        .into_iter()
+        .find(|magic| start.starts_with(magic));
     let mut bytes: Box<dyn Read> = match packed {
         Some(GZIP) => Box::new(MultiGzDecoder::new(file)),
         Some(BZIP2) => Box::new(MultiBzDecoder::new(file)),
@@ -85,20 +86,19 @@ fn utf16(start: &[u8]) -> Option<&'static Encoding> {
 fn archived(file: File) -> Result<Box<dyn Read>> {
     let unfit = |why: String| Error::new(ErrorKind::Unsupported, why);
     let mut archive = ZipArchive::new(file).map_err(|e| Error::new(ErrorKind::InvalidData, e))?;
-    let names: Vec<String> = archive.file_names().map(String::from).collect();
-    let is_file = |name: &&String| !name.ends_with('/') && !name.starts_with("__MACOSX/");
-    let files: Vec<&String> = names.iter().filter(is_file).collect();
-    let [name] = files[..] else {
-        return Err(unfit(match files[..] {
-            [] => "it is an archive without a file".into(),
-            [first, second, ..] => format!(
-                "it is an archive of {} files, such as `{first}` and `{second}`",
-                files.len()
-            ),
-            [_] => unreachable!("one file is taken above"),
-        }));
+    let is_file = |name: &str| !name.ends_with('/') && !name.starts_with("__MACOSX/");
+    let names = archive.file_names().enumerate();
+    let files = Vec::from_iter(names.filter(|(_, name)| is_file(name)));
+    let index = match files[..] {
+        [] => return Err(unfit("it is an archive without a file".into())),
+        [(index, _)] => index,
+        [(_, first), (_, second), ..] => {
+            let count = files.len();
+            return Err(unfit(format!(
+                "it is an archive of {count} files, such as `{first}` and `{second}`"
+            )));
+        }
     };
-    let index = names.iter().position(|n| n == name).unwrap_or_default();
     let packed = archive.by_index_raw(index)?;
     let (at, size, method) = (
         packed.data_start(),

@@ -21,7 +21,7 @@ use serde_json::Value as Json;
 use super::raw_json::{self, Entries, SyntaxError};
 use super::{input, jsonl, object};
 use crate::read_error::{Excerpt, FilePrefix, ReadError, json_hint};
-use crate::{Extent, MAX_ROW_BYTES, Row, Sink, describe};
+use crate::{Extent, MAX_ROW_BYTES, Row, Sink, describe, path};
 
 const LIST: &str = "a list of objects, such as [{\"question\": \"2 + 3 =\", \"answer\": \"5\"}]";
 
@@ -87,8 +87,7 @@ pub(crate) fn read(
         }
         Err(e) => {
             let (good, rest) = bytes.split_at(e.valid_up_to());
-            let line = good.iter().filter(|b| **b == b'\n').count() + 1;
-            let start = good.iter().rposition(|b| *b == b'\n').map_or(0, |i| i + 1);
+            let (line, start) = last_line(good);
             return Err(jsonl::not_utf8(data, line, rest, good.len() - start));
         }
     };
@@ -165,13 +164,7 @@ impl RowReader<'_> {
             }
         };
         self.count = number;
-        let row = Row {
-            number,
-            line: None,
-            file: None,
-            object,
-        };
-        self.sink.take(row, None);
+        self.sink.take(Row::new(number, None, object), None);
         Ok(())
     }
 
@@ -271,13 +264,13 @@ fn layout<'a>(data: &Data, text: &'a str) -> Result<Layout<'a>, SyntaxError> {
     if !declared.is_empty() && declared.iter().all(column) && (all('{') || all('[')) {
         return Ok(Layout::Rows(columns(&fields)?));
     }
-    let holds = |source: &str, name: &String| {
-        let rest = source.strip_prefix(name.as_str());
-        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
-    };
     let named = |fields: &IndexMap<String, &str>| {
         let mut sources = data.columns.iter().map(|c| c.source.as_str());
-        sources.any(|source| fields.keys().any(|name| holds(source, name)))
+        sources.any(|source| {
+            fields
+                .keys()
+                .any(|name| path::below(source, name).is_some())
+        })
     };
     if named(&fields) {
         return Ok(Layout::Row);
@@ -333,15 +326,17 @@ fn joined<'a>(cells: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     format!("{{{}}}", cells.collect::<Vec<_>>().join(", "))
 }
 
+/// The number of a text's last line, and the byte at which it starts.
+fn last_line(text: &[u8]) -> (usize, usize) {
+    let number = text.iter().filter(|b| **b == b'\n').count() + 1;
+    let start = text.iter().rposition(|b| *b == b'\n').map_or(0, |i| i + 1);
+    (number, start)
+}
+
 fn malformed(data: &Data, text: &str, broken: &SyntaxError) -> Box<ReadError> {
     let (at, reason) = (broken.at.min(text.len()), &broken.reason);
-    let before = &text.as_bytes()[..at];
-    let start = before
-        .iter()
-        .rposition(|b| *b == b'\n')
-        .map_or(0, |i| i + 1);
+    let (line, start) = last_line(&text.as_bytes()[..at]);
     let end = text[start..].find('\n').map_or(text.len(), |i| start + i);
-    let line = before.iter().filter(|b| **b == b'\n').count() + 1;
     let message = format!(
         "line {line} of `{}` is not JSON: {reason} at column {}",
         data.path,

@@ -6,6 +6,7 @@ use std::path::Path;
 use rlhf_lang::graph::{Data, DataFormat};
 use serde_json::Value as Json;
 
+use super::raw_json::SyntaxError;
 use super::{input, object};
 use crate::read_error::{Excerpt, FilePrefix, ReadError, json_hint};
 use crate::{MAX_ROW_BYTES, Row, Sink, describe};
@@ -52,13 +53,10 @@ pub(crate) fn read(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool
                 Err(error) => return Err(malformed(data, number, &before, line, &error)),
             };
             count += 1;
-            let row = Row {
-                number: count,
-                line: Some(number),
-                file: None,
-                object,
-            };
-            sink.take(row, plain.then_some((start, line)));
+            sink.take(
+                Row::new(count, Some(number), object),
+                plain.then_some((start, line)),
+            );
         }
         before.push(line);
     }
@@ -66,30 +64,20 @@ pub(crate) fn read(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool
 }
 
 fn too_long(data: &Data, number: usize) -> Box<ReadError> {
-    let message = format!(
-        "line {number} of `{}` is longer than {}",
-        data.path,
-        megabytes()
-    );
+    let (path, limit) = (&data.path, MAX_ROW_BYTES >> 20);
+    let message = format!("line {number} of `{path}` is longer than {limit} MB");
     ReadError::new(data, message, EXAMPLE)
 }
 
 /// D300 for a first row that exceeds the byte limit.
 pub(crate) fn no_whole_row(data: &Data) -> Box<ReadError> {
-    let message = format!(
-        "the first row of `{}` is longer than {}",
-        data.path,
-        megabytes()
-    );
+    let (path, limit) = (&data.path, MAX_ROW_BYTES >> 20);
+    let message = format!("the first row of `{path}` is longer than {limit} MB");
     let help = match data.format {
         DataFormat::Csv => "a quote that is not closed takes what follows it into its cell",
         _ => "a data set is a list of objects: [{…}, {…}]",
     };
     ReadError::new(data, message, help)
-}
-
-fn megabytes() -> String {
-    format!("{} MB", MAX_ROW_BYTES >> 20)
 }
 
 /// D300 for a file that exists but cannot be read.
@@ -120,14 +108,8 @@ pub(crate) fn not_utf8(data: &Data, line: usize, rest: &[u8], column: usize) -> 
     // The extension may name another format.
     let format =
         DataFormat::of_path(&data.path).filter(|f| *f != data.format && *f != DataFormat::Jsonl);
-    if let Some(format) = format {
-        return ReadError::new(
-            data,
-            message,
-            format!("`{format}(\"{}\")` reads it", data.path),
-        );
-    }
-    ReadError::new(data, message, OTHER_ENCODING)
+    let help = format.map(|format| format!("`{format}(\"{}\")` reads it", data.path));
+    ReadError::new(data, message, help.unwrap_or(OTHER_ENCODING.into()))
 }
 
 fn not_an_object(
@@ -153,8 +135,7 @@ fn malformed(
     error: &serde_json::Error,
 ) -> Box<ReadError> {
     // serde_json counts lines within the row; the message needs the file's line.
-    let reason = error.to_string();
-    let reason = reason.split(" at line ").next().unwrap_or(&reason);
+    let reason = SyntaxError::of(error, line, 0).reason;
     let message = format!(
         "line {number} of `{}` is not a JSON object: {reason} at column {}",
         data.path,
@@ -162,6 +143,6 @@ fn malformed(
     );
     let at = error.column().saturating_sub(1);
     let rest = line.get(at..).unwrap_or_default();
-    let help = json_hint(reason, rest.trim_start()).unwrap_or(EXAMPLE);
+    let help = json_hint(&reason, rest.trim_start()).unwrap_or(EXAMPLE);
     ReadError::at(data, message, help, Excerpt::new(before, line, at))
 }

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 use rlhf_lang::graph::Data;
-use rlhf_text::big_integers;
+use rlhf_text::{big_integers, pattern};
 use serde_json::Value as Json;
 
 use crate::coerce;
@@ -39,10 +39,8 @@ pub(crate) fn read(data: &Data, text: &str) -> serde_json::Result<Json> {
 /// a space before it.
 pub(crate) fn without_non_finite(text: &str) -> Cow<'_, str> {
     /// Strings are matched too, so that their contents stay unchanged.
-    static WORDS: LazyLock<Regex> = LazyLock::new(|| {
-        let pattern = r#"(?s)"(?:[^"\\]|\\.)*"| ?\bNaN\b|-?\bInfinity\b"#;
-        Regex::new(pattern).expect("the pattern is constant")
-    });
+    static WORDS: LazyLock<Regex> =
+        LazyLock::new(|| pattern(r#"(?s)"(?:[^"\\]|\\.)*"| ?\bNaN\b|-?\bInfinity\b"#));
     if !text.contains("NaN") && !text.contains("Infinity") {
         return Cow::Borrowed(text);
     }

@@ -12,12 +12,12 @@ use parquet::record::reader::RowIter;
 use parquet::schema::types::{SchemaDescriptor, Type, TypePtr};
 use rlhf_lang::graph::{Data, Elem};
 use rlhf_text::big_integers;
-use serde_json::{Map, Number, Value as Json};
+use serde_json::{Map, Value as Json};
 
 use super::jsonl;
 use crate::conversation::implicit_columns;
 use crate::read_error::ReadError;
-use crate::{Row, Sink, coerce, for_rewards};
+use crate::{Row, Sink, coerce, for_rewards, path};
 
 const HELP: &str = "`pyarrow.parquet.read_table(path)` tells whether the file is whole";
 
@@ -77,43 +77,28 @@ fn decode(data: &Data, path: &Path, sink: &mut dyn Sink) -> Result<bool, Box<Rea
         coerce::fit(data, &mut object, None);
         // A field of a null struct is null.
         for path in &there {
-            if !object.contains_key(*path) {
-                object.insert((*path).into(), Json::Null);
-            }
+            object.entry(*path).or_insert(Json::Null);
         }
-        let row = Row {
-            number: count,
-            line: None,
-            file: None,
-            object,
-        };
-        sink.take(row, None);
+        sink.take(Row::new(count, None, object), None);
         sink.full()
     };
     if wanted.is_empty() {
         let rows = reader.metadata().file_metadata().num_rows();
-        for _ in 0..rows {
-            if take(Map::new()) {
-                return Ok(false);
-            }
-        }
-        return Ok(true);
+        return Ok(!(0..rows).any(|_| take(Map::new())));
     }
     let projection = Type::group_type_builder(schema.name()).with_fields(wanted);
     let projection = projection.build().map_err(|e| failed(data, &e))?;
     let mut rows = RowIter::from_file(Some(projection), &reader).map_err(|e| failed(data, &e))?;
-    loop {
-        match rows.next() {
-            None => return Ok(true),
-            Some(Err(error)) => return Err(failed(data, &error)),
-            Some(Ok(row)) => {
-                let cells = row.into_columns().into_iter();
-                if take(cells.map(|(name, cell)| (name, json(&cell))).collect()) {
-                    return Ok(rows.next().is_none());
-                }
-            }
+    while let Some(row) = rows.next() {
+        let cells = row
+            .map_err(|e| failed(data, &e))?
+            .into_columns()
+            .into_iter();
+        if take(cells.map(|(name, cell)| (name, json(&cell))).collect()) {
+            return Ok(rows.next().is_none());
         }
     }
+    Ok(true)
 }
 
 /// Paths of the fields with Parquet's JSON type, which `datasets` decodes. One that is read as text stays encoded.
@@ -137,13 +122,12 @@ fn decode_json(cell: &mut Json, path: &[String]) {
             items.iter_mut().for_each(|item| decode_json(item, rest));
         }
         (Json::Object(fields), [name, rest @ ..]) => {
-            fields
-                .get_mut(name)
-                .into_iter()
-                .for_each(|field| decode_json(field, rest));
+            if let Some(field) = fields.get_mut(name) {
+                decode_json(field, rest);
+            }
         }
         (cell, []) => {
-            let parse = |text| serde_json::from_str(&big_integers::wrap(text)).ok();
+            let parse = |text| big_integers::from_json(text).ok();
             if let Some(parsed) = cell.as_str().and_then(parse) {
                 *cell = parsed;
             }
@@ -156,7 +140,9 @@ fn decode_json(cell: &mut Json, path: &[String]) {
 fn needed(fields: &[TypePtr], paths: &[&str]) -> Result<Vec<TypePtr>, ParquetError> {
     let mut needed = vec![];
     for field in fields {
-        let below = paths.iter().filter_map(|path| rest(field, path));
+        let below = paths
+            .iter()
+            .filter_map(|path| path::below(path, field.name()));
         let below: Vec<&str> = below.collect();
         if below.is_empty() {
             continue;
@@ -176,22 +162,15 @@ fn needed(fields: &[TypePtr], paths: &[&str]) -> Result<Vec<TypePtr>, ParquetErr
     Ok(needed)
 }
 
-/// Strips a field's name from the start of a path.
-fn rest<'p>(field: &TypePtr, path: &'p str) -> Option<&'p str> {
-    let rest = path.strip_prefix(field.name())?;
-    match rest {
-        "" => Some(rest),
-        _ => rest.strip_prefix('.'),
-    }
-}
-
 /// Whether a path may lead to a field. The schema knows neither the lengths of lists nor the contents of strings.
 fn reaches(fields: &[TypePtr], path: &str) -> bool {
-    fields.iter().any(|field| match rest(field, path) {
-        None => false,
-        Some("") => true,
-        Some(rest) => !is_struct(field) || reaches(field.get_fields(), rest),
-    })
+    fields
+        .iter()
+        .any(|field| match path::below(path, field.name()) {
+            None => false,
+            Some("") => true,
+            Some(rest) => !is_struct(field) || reaches(field.get_fields(), rest),
+        })
 }
 
 fn is_struct(field: &TypePtr) -> bool {
@@ -240,15 +219,15 @@ fn json(field: &Field) -> Json {
         Field::UShort(n) => Json::from(*n),
         Field::UInt(n) => Json::from(*n),
         Field::ULong(n) => Json::from(*n),
-        Field::Float16(n) => real(f64::from(*n)),
-        Field::Float(n) => real(f64::from(*n)),
-        Field::Double(n) => real(*n),
+        Field::Float16(n) => Json::from(f64::from(*n)),
+        Field::Float(n) => Json::from(f64::from(*n)),
+        Field::Double(n) => Json::from(*n),
         // A string keeps all digits.
         Field::Decimal(_) => Json::String(field.to_string()),
         Field::Str(s) => Json::String(s.clone()),
         Field::Bytes(bytes) => match std::str::from_utf8(bytes.data()) {
             Ok(text) => Json::String(text.into()),
-            Err(_) => Json::Array(bytes.data().iter().map(|b| Json::from(*b)).collect()),
+            Err(_) => Json::from(bytes.data()),
         },
         Field::Date(_)
         | Field::TimeMillis(_)
@@ -257,11 +236,7 @@ fn json(field: &Field) -> Json {
         | Field::TimestampMicros(_) => Json::String(field.to_string()),
         Field::Group(row) => {
             let cells = row.get_column_iter();
-            Json::Object(
-                cells
-                    .map(|(name, cell)| (name.clone(), json(cell)))
-                    .collect(),
-            )
+            cells.map(|(name, cell)| (name, json(cell))).collect()
         }
         Field::ListInternal(list) => list.elements().iter().map(json).collect(),
         Field::MapInternal(map) => {
@@ -274,8 +249,4 @@ fn json(field: &Field) -> Json {
             Json::Object(entries.collect())
         }
     }
-}
-
-fn real(x: f64) -> Json {
-    Number::from_f64(x).map_or(Json::Null, Json::Number)
 }

@@ -16,13 +16,7 @@ pub(crate) fn read(data: &Data, sink: &mut dyn Sink) -> bool {
             .columns
             .iter()
             .map(|c| (c.source.clone(), number.into()));
-        let row = Row {
-            number: index + 1,
-            line: None,
-            file: None,
-            object: cells.collect(),
-        };
-        sink.take(row, None);
+        sink.take(Row::new(index + 1, None, cells.collect()), None);
     }
     true
 }

@@ -40,12 +40,11 @@ pub(crate) fn configurations(
             let read = declared.iter().map(|one| configuration(one));
             let read = read.collect::<Result<_, _>>();
             let mut all: Vec<Configuration> = read.map_err(|e| format!("{name}: {e}"))?;
-            let described = described(&yaml);
             if !all.iter().any(|c| c.default) {
-                let described = all
-                    .iter_mut()
-                    .filter(|c| Some(&c.name) == described.as_ref());
-                described.for_each(|c| c.default = true);
+                let described = described(&yaml);
+                for c in &mut all {
+                    c.default = Some(&c.name) == described.as_ref();
+                }
             }
             return Ok(all);
         }

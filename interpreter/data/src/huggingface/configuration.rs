@@ -48,14 +48,8 @@ pub(crate) fn choose<'n>(
         Some(name) => declared.iter().find(|c| c.name == *name),
         None => default_config(id, &declared)?,
     };
-    let files: Vec<File> = match (chosen, &data.config) {
-        (
-            Some(Configuration {
-                folder: Some(folder),
-                ..
-            }),
-            _,
-        ) => files.into_iter().filter_map(|f| f.inside(folder)).collect(),
+    let files: Vec<File> = match (chosen.map(|c| &c.folder), &data.config) {
+        (Some(Some(folder)), _) => files.into_iter().filter_map(|f| f.inside(folder)).collect(),
         (None, Some(name)) => match files.iter().filter_map(|f| f.below(name)).collect() {
             // `datasets` calls the whole dataset `default` if its card names no configuration.
             none if Vec::is_empty(&none) && declared.is_empty() && name == "default" => files,
@@ -94,22 +88,15 @@ fn default_config<'c>(
     id: &str,
     declared: &'c [Configuration],
 ) -> Result<Option<&'c Configuration>, SelectError> {
-    let defaults = declared.iter().filter(|c| c.default);
-    let defaults: Vec<&Configuration> = match declared {
-        [] => return Ok(None),
-        [one] => vec![one],
-        _ => defaults.collect(),
-    };
-    match defaults[..] {
-        [one] => Ok(Some(one)),
-        _ => {
-            let all = declared.iter().map(|c| c.name.as_str()).collect();
+    let defaults = Vec::from_iter(declared.iter().filter(|c| c.default));
+    match (declared, &defaults[..]) {
+        ([], _) => Ok(None),
+        ([one], _) | (_, &[one]) => Ok(Some(one)),
+        ([first, ..], _) => {
+            let all = quoted(&declared.iter().map(|c| c.name.as_str()).collect());
             Err((
-                format!(
-                    "`{id}` has the configurations {}, and none is named",
-                    quoted(&all)
-                ),
-                format!("as in `hf(\"{id}\", config: \"{}\")`", declared[0].name),
+                format!("`{id}` has the configurations {all}, and none is named"),
+                format!("as in `hf(\"{id}\", config: \"{}\")`", first.name),
             ))
         }
     }
@@ -172,11 +159,7 @@ impl ConfigFiles<'_> {
         let names: BTreeSet<&str> = self.splits.iter().map(|s| s.name.as_str()).collect();
         let called = |name: &str| self.splits.iter().find(|s| s.name == name).cloned();
         let Some(asked) = &data.split else {
-            let only = self
-                .splits
-                .first()
-                .filter(|_| self.splits.len() == 1)
-                .cloned();
+            let only = (self.splits.len() == 1).then(|| self.splits[0].clone());
             return called("train").or(only).ok_or_else(|| {
                 let first = names.first().unwrap_or(&"train");
                 (

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use rlhf_base::Result;
-use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Data, DataFormat};
 
 use super::configuration::{self, File};
@@ -47,9 +46,7 @@ pub fn select(
     names: &[String],
     text: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Vec<String>> {
-    files(data, names, text).map_err(|(message, help)| {
-        Box::new(Diagnostic::error("D300", data.path_span, message).help(help))
-    })
+    files(data, names, text).map_err(|(message, help)| crate::data_error(data, message, help))
 }
 
 fn files(
@@ -86,7 +83,7 @@ fn in_order<'n>(split: &Split, files: &[File<'n>]) -> Vec<File<'n>> {
 /// The files of the most frequent format.
 fn one_format<'n>(id: &str, files: &[File<'n>]) -> std::result::Result<Vec<File<'n>>, SelectError> {
     let about = |f: &File| METADATA_FILES.contains(&f.path.rsplit('/').next().unwrap_or_default());
-    let own = files.iter().filter(|f| !about(f)).count() > 0;
+    let own = !files.iter().all(about);
     let counted = || files.iter().filter(|f| !own || !about(f));
     let count = |ending: &str| {
         counted()

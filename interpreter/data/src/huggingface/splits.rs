@@ -75,16 +75,11 @@ fn sharded(paths: &[&str]) -> Vec<Split> {
         .filter(|name| !name.contains('/'))
         .filter_map(Shard::of);
     let names: BTreeSet<&str> = shards.filter_map(|s| s.split()).collect();
-    let usual = KEYWORDS.iter().map(|(name, _)| *name);
-    let others = names
-        .iter()
-        .copied()
-        .filter(|n| !usual.clone().any(|u| u == *n));
-    let names = usual
-        .clone()
-        .filter(|name| names.contains(name))
-        .chain(others);
+    let mut names = Vec::from_iter(names);
+    let rank = |name: &str| KEYWORDS.iter().position(|(usual, _)| *usual == name);
+    names.sort_by_key(|name| rank(name).unwrap_or(KEYWORDS.len()));
     names
+        .into_iter()
         .map(|name| split(name, [shards_of(&format!("data/{name}-"))]))
         .collect()
 }
@@ -138,16 +133,11 @@ impl<'n> Shard<'n> {
         let (head, tail) = path.rsplit_once("-of-")?;
         let (before, index) = head.split_at_checked(head.len().checked_sub(5)?)?;
         let (count, after) = tail.split_at_checked(5)?;
-        let number = |digits: &str| {
-            digits
-                .bytes()
-                .all(|b| b.is_ascii_digit())
-                .then(|| digits.parse().ok())
-        };
+        let number = |digits: &str| digits.parse().ok().filter(|_| !digits.starts_with('+'));
         Some(Shard {
             before,
-            index: number(index)??,
-            count: number(count)??,
+            index: number(index)?,
+            count: number(count)?,
             after,
         })
     }
