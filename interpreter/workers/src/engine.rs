@@ -10,8 +10,9 @@ use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::{Engine, EngineKind};
 use serde_json::{Value as Json, json};
 
+use crate::failure::Failure;
 use crate::service::outage::{Cause, Outage, sleep_until};
-use crate::service::{MissingKey, RequestError, Service, ServiceConfig};
+use crate::service::{MissingKey, Service};
 
 /// Attempts of a request that times out, is interrupted or gets a server error.
 const TRIES: u32 = 3;
@@ -53,23 +54,14 @@ pub struct SampledResponse {
 impl Server {
     /// Creates the client without sending a request.
     pub fn new(declared: &Engine) -> Result<Server> {
-        let access = ServiceConfig {
-            url: &declared.url,
-            token: declared.token.as_ref(),
-            headers: &[],
-            timeout: Some(declared.timeout),
-        };
-        let service = Service::new(&access).map_err(|MissingKey(name)| {
-            let d = Diagnostic::error(
-                "R408",
-                declared.span,
-                format!("the environment variable `{name}` holds no token"),
-            );
-            Box::new(d.help(format!(
-                "`export {name}=…` before the run; a token is one word"
-            )))
+        let (span, timeout) = (declared.span, Some(declared.timeout));
+        let service = Service::new(&declared.url, declared.token.as_ref(), &[], timeout);
+        let service = service.map_err(|MissingKey(name)| {
+            let message = format!("the environment variable `{name}` holds no token");
+            let help = format!("`export {name}=…` before the run; a token is one word");
+            Box::new(Diagnostic::error("R408", span, message).help(help))
         })?;
-        let outage = Outage::new("R408", declared.span, "the engine".into(), access.timeout);
+        let outage = Outage::new("R408", span, "the engine".into(), timeout);
         Ok(Server {
             declared: declared.clone(),
             service,
@@ -183,11 +175,11 @@ impl Server {
     /// Waits out an outage, and retries a request after a transient failure.
     fn retried<T>(
         &self,
-        request: impl Fn() -> std::result::Result<T, RequestError>,
-    ) -> std::result::Result<T, RequestError> {
+        request: impl Fn() -> std::result::Result<T, Failure>,
+    ) -> std::result::Result<T, Failure> {
         let mut tries = 0;
         loop {
-            let mut refused = match request().inspect(|_| self.outage.end()) {
+            let refused = match request().inspect(|_| self.outage.end()) {
                 Err(refused) if !is_given_up() && !is_stopping() => refused,
                 result => return result,
             };
@@ -201,13 +193,7 @@ impl Server {
                 Cause::Transient => Err(format!("{} ({TRIES} times)", refused.what)),
                 _ => return Err(refused),
             };
-            match next {
-                Ok(time) => sleep_until(time),
-                Err(what) => {
-                    refused.what = what;
-                    return Err(refused);
-                }
-            }
+            sleep_until(next.map_err(|what| Failure { what, ..refused })?);
         }
     }
 
@@ -237,7 +223,7 @@ impl Server {
         Some(SampledResponse { tokens, logp })
     }
 
-    fn refusal(&self, refused: RequestError) -> Box<Diagnostic> {
+    fn refusal(&self, refused: Failure) -> Box<Diagnostic> {
         let help = match (refused.status, self.declared.kind) {
             (Some(401 | 403), _) => "`token: \"NAME\"` names the environment variable with its key",
             (Some(404), EngineKind::Vllm) => {

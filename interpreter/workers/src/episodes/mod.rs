@@ -13,15 +13,15 @@ use rlhf_base::progress::{PULSE, advance, is_given_up, is_stopping};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::graph::Reward;
 use rlhf_text::tool_calls::ToolCall;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
+use crate::failure::Failure;
 use crate::failure_counts::FailureCounts;
-use crate::reward::results::Failure;
 use crate::reward::{Python, interrupted, outage};
 use crate::service::outage::Outage;
 use replay::{Action, EpisodeLog, Slot};
-use supervisor::{Supervisor, WorkerReply};
+use supervisor::Supervisor;
 
 /// A request of an episode. The first is `Reset`, and only one is in flight at a time.
 #[derive(Debug, Serialize)]
@@ -36,7 +36,8 @@ pub enum Request {
 }
 
 /// An environment's result for a request.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
 pub struct StepResult {
     /// One observation, or one per tool call.
     pub observations: Vec<String>,
@@ -99,22 +100,13 @@ impl Environment {
         base: &Path,
         python: &Python,
     ) -> Result<Environment> {
-        let (
-            supervisor,
-            WorkerReply {
-                tools,
-                schemas,
-                has_state,
-                warnings,
-                ..
-            },
-        ) = Supervisor::start(declared, rewards, base, python)?;
+        let (supervisor, reply) = Supervisor::start(declared, rewards, base, python)?;
         Ok(Environment {
             declared: declared.clone(),
-            tools,
-            schemas,
-            has_state,
-            warnings: warnings.into_iter().map(|w| w.about(declared)).collect(),
+            tools: reply.tools,
+            schemas: reply.schemas,
+            has_state: reply.has_state,
+            warnings: reply.warnings.iter().map(|w| w.about(declared)).collect(),
             supervisor,
             restart: (rewards, base.into(), python.clone()),
             slots: vec![],
@@ -187,17 +179,11 @@ impl Environment {
                 Ok(None) if left.is_zero() => return Ok(results),
                 Ok(None) => {}
                 Ok(Some(answer)) => {
-                    let warnings = answer.warnings.into_iter();
+                    let warnings = answer.warnings.iter();
                     self.warnings
                         .extend(warnings.map(|w| w.about(&self.declared)));
-                    let outcome = StepResult {
-                        observations: answer.observations,
-                        reward: answer.reward,
-                        done: answer.done,
-                        truncated: answer.truncated,
-                    };
-                    results
-                        .extend(self.on_reply(answer.slot, answer.error.map_or(Ok(outcome), Err))?);
+                    let result = answer.error.map_or(Ok(answer.outcome), Err);
+                    results.extend(self.on_reply(answer.slot, result)?);
                 }
                 Err(failure) => {
                     for slot in self.in_flight.clone() {

@@ -10,7 +10,7 @@ use rlhf_base::Result;
 use serde_json::Value as Json;
 
 use super::StepResult;
-use crate::reward::results::Failure;
+use crate::failure::Failure;
 use crate::reward::retry::TRIES;
 use crate::service::outage::{Cause, Outage};
 

@@ -1,9 +1,7 @@
 //! Client of `supervisor.py`, the Python process that manages an environment's workers.
 
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
@@ -14,12 +12,12 @@ use rlhf_lang::graph::{Reward, RewardSource};
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 
-use super::RewardUse;
+use super::{RewardUse, StepResult};
+use crate::failure::Failure;
 use crate::process::Code;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
 use crate::process::json_lines::JsonChannel;
 use crate::process::log::{Log, Tail};
-use crate::reward::results::Failure;
 use crate::reward::worker::{FAILURES, USER_CODE};
 use crate::reward::{IMPORT_TIMEOUT, Python};
 use crate::service::outage::Cause;
@@ -51,10 +49,8 @@ pub(super) struct WorkerReply {
     pub closes: bool,
     pub schemas: Vec<Json>,
     pub warnings: Vec<Warning>,
-    pub observations: Vec<String>,
-    pub reward: f64,
-    pub done: bool,
-    pub truncated: bool,
+    #[serde(flatten)]
+    pub outcome: StepResult,
 }
 
 /// A warning about an environment; `message` continues a sentence that begins with its name.
@@ -66,9 +62,9 @@ pub(super) struct Warning {
 }
 
 impl Warning {
-    pub(super) fn about(self, env: &Reward) -> Diagnostic {
+    pub(super) fn about(&self, env: &Reward) -> Diagnostic {
         let message = format!("`{}` {}", env.name, self.message);
-        Diagnostic::warning(&self.code, env.span, message).help(self.help)
+        Diagnostic::warning(&self.code, env.span, message).help(&self.help)
     }
 }
 
@@ -142,40 +138,27 @@ impl Supervisor {
             &supervisor.answers,
             Instant::now().checked_add(python.start),
         );
-        match supervisor.read(handshake) {
-            Ok(Some(WorkerReply {
-                error: Some(failure),
-                ..
-            }))
-            | Err(failure) => Err(start_error(failure)),
-            Ok(Some(answer)) => {
-                supervisor.closes = answer.closes;
-                Ok((supervisor, answer))
-            }
-            Ok(None) => Err(start_error(Failure::plain(format!(
-                "no answer within {} s",
-                python.start.as_secs()
-            )))),
+        let Some(answer) = supervisor.read(handshake).map_err(start_error)? else {
+            let what = format!("no answer within {} s", python.start.as_secs());
+            return Err(start_error(Failure::plain(what)));
+        };
+        if let Some(failure) = answer.error {
+            return Err(start_error(failure));
         }
+        supervisor.closes = answer.closes;
+        Ok((supervisor, answer))
     }
 
     fn spawn(env: &Reward, target: &Json, python: &Python) -> std::io::Result<Supervisor> {
-        let (own, theirs) = UnixStream::pair()?;
-        let (printed, out) = std::io::pipe()?;
-        let process = GuardedProcess::start(
-            Command::new(&python.executable)
-                .args(["-u", "-c", include_str!("boot.py")])
-                .args([json!(MODULES).to_string(), target.to_string()])
-                // The iteration order of a set of strings must be reproducible too.
-                .env(
-                    "PYTHONHASHSEED",
-                    std::env::var_os("PYTHONHASHSEED").unwrap_or("0".into()),
-                )
-                .stdin(Stdio::from(OwnedFd::from(theirs)))
-                .stdout(out.try_clone()?)
-                .stderr(out),
-            &env.secrets,
-        )?;
+        // The iteration order of a set of strings must be reproducible too.
+        let seed = std::env::var_os("PYTHONHASHSEED").unwrap_or("0".into());
+        let mut command = Command::new(&python.executable);
+        command
+            .args(["-u", "-c", include_str!("boot.py")])
+            .args([json!(MODULES).to_string(), target.to_string()])
+            .env("PYTHONHASHSEED", seed);
+        let log = Log::open(python.log.as_deref());
+        let (process, own, tail) = GuardedProcess::connect(command, &env.secrets, log)?;
         let (mut reader, (sender, answers)) = (JsonChannel::new(own.try_clone()?), channel());
         std::thread::spawn(move || {
             let mut answers =
@@ -188,7 +171,7 @@ impl Supervisor {
             channel: JsonChannel::new(own),
             answers,
             process,
-            tail: Tail::follow(printed, Log::open(python.log.as_deref())),
+            tail,
             closes: false,
         })
     }

@@ -12,11 +12,12 @@ use rlhf_text::as_text;
 use serde_json::{Value as Json, json};
 
 use super::verdict;
+use crate::failure::Failure;
 use crate::reward::cache::{ReplyCache, key};
-use crate::reward::results::{CallResults, Failure};
+use crate::reward::results::CallResults;
 use crate::reward::{http, outcome};
+use crate::service::Service;
 use crate::service::outage::Cause;
-use crate::service::{RequestError, Service};
 
 /// Attempts of a prompt that times out or gets a server error while the judge answers others.
 pub(crate) const TRIES: u32 = 5;
@@ -24,8 +25,7 @@ const WORKERS: usize = 8;
 /// Size limit of a reply in bytes, including its reasoning.
 const MAX_REPLY_BYTES: u64 = 1 << 22;
 
-static PLACEHOLDER: LazyLock<Regex> =
-    LazyLock::new(|| Regex::new(r"\{(\w+)\}").expect("it is written here"));
+static PLACEHOLDER: LazyLock<Regex> = LazyLock::new(|| rlhf_text::pattern(r"\{(\w+)\}"));
 
 /// Client of one judge.
 pub(crate) struct JudgeClient {
@@ -79,11 +79,7 @@ impl JudgeClient {
                 ))),
                 _ => Ok(value),
             },
-            None => Err(refused
-                .get(key)
-                .cloned()
-                .map(Failure::from)
-                .unwrap_or_default()),
+            None => Err(refused.get(key).cloned().unwrap_or_default()),
         };
         Ok(CallResults::of(
             0,
@@ -92,7 +88,7 @@ impl JudgeClient {
     }
 
     /// Health probe: sends the prompt with `ok` for every argument, so no response can make it fail.
-    pub(crate) fn probe(&self, reward: &Reward) -> Result<(), RequestError> {
+    pub(crate) fn probe(&self, reward: &Reward) -> Result<(), Failure> {
         let body = self.request(reward, &vec![json!("ok"); reward.params.len()]);
         self.ask(reward.result, &body).map(drop)
     }
@@ -103,37 +99,35 @@ impl JudgeClient {
         cache: &ReplyCache,
         reward: &Reward,
         open: &[(&String, &Json)],
-    ) -> HashMap<String, RequestError> {
-        let (next, given_up) = (AtomicUsize::new(0), OnceLock::<RequestError>::new());
+    ) -> HashMap<String, Failure> {
+        let (next, given_up) = (AtomicUsize::new(0), OnceLock::<Failure>::new());
         let work = || {
             let mut refusals = vec![];
             while let Some((key, body)) = open.get(next.fetch_add(1, Ordering::Relaxed)) {
-                let refused = match given_up
-                    .get()
-                    .map_or_else(|| Ok(self.ask(reward.result, body)), Err)
-                {
-                    Ok(Ok((value, answer))) => {
+                if let Some(earlier) = given_up.get() {
+                    refusals.push(((*key).clone(), earlier.clone()));
+                    continue;
+                }
+                let mut refused = match self.ask(reward.result, body) {
+                    Ok((value, answer)) => {
                         cache.write(json!({ "key": key, "value": value, "prompt": body["messages"][0]["content"], "answer": answer }));
                         cache.remember(key, value);
                         continue;
                     }
-                    Ok(Err(mut refused)) => {
-                        let is_unclear = refused.cause == Cause::Transient && !is_given_up();
-                        if is_unclear && (given_up.get().is_some() || self.probe(reward).is_err()) {
-                            refused.cause = Cause::Unavailable;
-                        }
-                        let is_lost = match refused.cause {
-                            Cause::Unavailable => true,
-                            Cause::Transient => false,
-                            _ => reward.otherwise.is_none() || advice(&refused).is_some(),
-                        };
-                        if is_lost || is_given_up() {
-                            given_up.get_or_init(|| refused.clone());
-                        }
-                        refused
-                    }
-                    Err(earlier) => earlier.clone(),
+                    Err(refused) => refused,
                 };
+                let is_unclear = refused.cause == Cause::Transient && !is_given_up();
+                if is_unclear && (given_up.get().is_some() || self.probe(reward).is_err()) {
+                    refused.cause = Cause::Unavailable;
+                }
+                let is_lost = match refused.cause {
+                    Cause::Unavailable => true,
+                    Cause::Transient => false,
+                    _ => reward.otherwise.is_none() || advice(&refused).is_some(),
+                };
+                if is_lost || is_given_up() {
+                    given_up.get_or_init(|| refused.clone());
+                }
                 refusals.push(((*key).clone(), refused));
             }
             refusals
@@ -151,16 +145,14 @@ impl JudgeClient {
     fn request(&self, reward: &Reward, call: &[Json]) -> Json {
         // A single pass, so that braces in a response stay text.
         let prompt = PLACEHOLDER.replace_all(&self.judge.prompt, |found: &Captures| {
-            let at = reward.params.iter().position(|(name, _)| *name == found[1]);
-            at.map_or_else(
-                || found[0].into(),
-                |at| match reward.params[at].1 {
-                    Elem::IntList | Elem::FloatList | Elem::Json => {
-                        as_text::text(&call[at]).unwrap_or_default()
-                    }
-                    _ => written(&call[at]),
-                },
-            )
+            let mut arguments = reward.params.iter().zip(call);
+            match arguments.find(|((name, _), _)| *name == found[1]) {
+                None => found[0].into(),
+                Some(((_, Elem::IntList | Elem::FloatList | Elem::Json), value)) => {
+                    as_text::text(value).unwrap_or_default()
+                }
+                Some((_, value)) => written(value),
+            }
         });
         let mut body = json!({ "model": self.judge.model, "messages": [{ "role": "user", "content": prompt }] });
         if let Some(temperature) = self.judge.temperature {
@@ -170,7 +162,7 @@ impl JudgeClient {
     }
 
     /// Returns the verdict, or under `unread` why there is none, and the judge's text.
-    fn ask(&self, result: Elem, body: &Json) -> Result<(Json, String), RequestError> {
+    fn ask(&self, result: Elem, body: &Json) -> Result<(Json, String), Failure> {
         let service = &self.service;
         let answer = service.ask(body, MAX_REPLY_BYTES)?;
         let choice = &answer["choices"][0];
@@ -193,7 +185,7 @@ impl JudgeClient {
 }
 
 /// Help text for an HTTP error that every request would get.
-fn advice(refused: &RequestError) -> Option<&'static str> {
+fn advice(refused: &Failure) -> Option<&'static str> {
     match refused.status? {
         402 => Some("its account has no credit left; add some, then resume the run"),
         401 => Some(

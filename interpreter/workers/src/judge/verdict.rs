@@ -108,7 +108,7 @@ fn is_lookalike(found: &Captures, answer: &str) -> bool {
 }
 
 fn regex(pattern: &str) -> Regex {
-    Regex::new(&format!("(?i){pattern}")).expect("it is written here")
+    rlhf_text::pattern(&format!("(?i){pattern}"))
 }
 
 /// Removes quotations that contain a result: they are the response's words, not the judge's.

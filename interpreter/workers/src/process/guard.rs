@@ -1,5 +1,7 @@
 //! Child processes whose whole process tree is killed with them.
 
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
@@ -8,6 +10,7 @@ use rlhf_base::progress::given_up_at;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 
 use super::environment;
+use super::log::{Log, Tail};
 
 /// Source of `guard.py`, which precedes the guarded Python code.
 pub(crate) const GUARD: &str = include_str!("guard.py");
@@ -33,6 +36,20 @@ impl GuardedProcess {
     ) -> std::io::Result<GuardedProcess> {
         environment::prepare(command, secrets);
         command.process_group(0).spawn().map(GuardedProcess)
+    }
+
+    /// Starts the command with the peer of the returned socket as its stdin; its output goes to `log` and the tail.
+    pub(crate) fn connect(
+        mut command: Command,
+        secrets: &[String],
+        log: Log,
+    ) -> std::io::Result<(GuardedProcess, UnixStream, Tail)> {
+        let (own, theirs) = UnixStream::pair()?;
+        let (printed, out) = std::io::pipe()?;
+        command.stdin(OwnedFd::from(theirs));
+        command.stdout(out.try_clone()?).stderr(out);
+        let process = GuardedProcess::start(&mut command, secrets)?;
+        Ok((process, own, Tail::follow(printed, log)))
     }
 
     /// The process, for its pipes.

@@ -7,6 +7,8 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::lock;
+
 /// Bytes after which the log is truncated: a reward that prints may do so a million times.
 const MAX_LOG_BYTES: u64 = 64 << 20;
 
@@ -55,7 +57,7 @@ impl Tail {
             let mut buffer = vec![0; 1 << 16];
             while let Ok(n @ 1..) = pipe.read(&mut buffer) {
                 log.write(&buffer[..n]);
-                let mut kept = kept.lock().unwrap_or_else(|e| e.into_inner());
+                let mut kept = lock(&kept);
                 kept.extend_from_slice(&buffer[..n]);
                 let old = kept.len().saturating_sub(TAIL);
                 kept.drain(..old);
@@ -69,7 +71,7 @@ impl Tail {
     /// The last output of a process that has exited.
     pub(crate) fn text(&self) -> String {
         let _ = self.done.recv_timeout(DRAIN_TIMEOUT);
-        let bytes = self.bytes.lock().unwrap_or_else(|e| e.into_inner());
+        let bytes = lock(&self.bytes);
         String::from_utf8_lossy(&bytes).trim().to_string()
     }
 }

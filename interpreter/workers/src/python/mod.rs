@@ -5,18 +5,19 @@ use std::env;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::SystemTime;
 
 use rlhf_base::disk;
 use rlhf_lang::graph::{Graph, RewardSource};
 
+use crate::lock;
 use crate::process::Code;
 
 const MISSING: &str = include_str!("missing.py");
 
 /// Modules that rewards may import from the packages that `setup/complete` installs.
-const WHOLE_SET: &str = "torch transformers tokenizers safetensors numpy huggingface_hub sympy mpmath networkx jinja2 regex \
+const INSTALLABLE: &str = "torch transformers tokenizers safetensors numpy huggingface_hub sympy mpmath networkx jinja2 regex \
                          yaml tqdm httpx filelock fsspec packaging typing_extensions markupsafe rich typer";
 
 /// The user's Python: `RLHF_PYTHON`, else that of the active environment, else `python3`.
@@ -68,7 +69,7 @@ pub fn for_rewards(graph: &Graph, folder: &Path) -> String {
         let modified = path.metadata().and_then(|m| m.modified()).ok();
         (path, modified)
     });
-    let mut chosen = CHOSEN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut chosen = lock(&CHOSEN);
     let python = chosen
         .entry(stamped.collect())
         .or_insert_with_key(|scripts| {
@@ -102,7 +103,7 @@ fn choose(needs: &[OsString]) -> String {
     };
     let (to_install, left): (BTreeSet<String>, _) = own_lacks
         .into_iter()
-        .partition(|name| can_complete && WHOLE_SET.split(' ').any(|known| known == name));
+        .partition(|name| can_complete && INSTALLABLE.split(' ').any(|known| known == name));
     // A module that both lack may be optional, or on a path that the script adds itself.
     let is_better = left.is_subset(&lacks) && left != lacks;
     if is_better && (to_install.is_empty() || complete_checkout(&to_install)) {

@@ -4,12 +4,14 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use rlhf_base::untrusted;
 use serde::Deserialize;
 use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
+
+use crate::lock;
 
 /// Maximum bytes of a line that are read at a time.
 const MAX_LINE_BYTES: u64 = 1 << 26;
@@ -74,19 +76,12 @@ impl ReplyCache {
     }
 
     pub(crate) fn get(&self, key: &str) -> Option<Json> {
-        self.entries
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(key)
-            .cloned()
+        lock(&self.entries).get(key).cloned()
     }
 
     /// Caches a result in memory.
     pub(crate) fn remember(&self, key: &str, value: Json) {
-        self.entries
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(key.into(), value);
+        lock(&self.entries).insert(key.into(), value);
     }
 
     /// Appends an entry for resumed runs. They read its `key` and `value`; the other fields are for people.
@@ -94,7 +89,7 @@ impl ReplyCache {
         if let Some(file) = &self.file {
             let line = format!("{line}\n");
             // On a full disk a resumed run repeats the request, which is better than failing this run.
-            let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut file = lock(file);
             if let Ok(length) = file.metadata().map(|file| file.len())
                 && file.write_all(line.as_bytes()).is_err()
             {

@@ -10,12 +10,14 @@ use rlhf_base::Result;
 use rlhf_base::files::{elsewhere, find};
 use rlhf_base::progress::receive;
 use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::display::number;
 use rlhf_lang::graph::{Elem, Reward};
 use rlhf_lang::source::Span;
 use serde_json::Value as Json;
 
-use super::results::{CallResult, CallResults, Failure};
+use super::results::{CallResult, CallResults};
 use super::{Python, brief, limit, object, outcome};
+use crate::failure::Failure;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
 use crate::process::log::{Log, Tail};
 use crate::service::outage::Cause;
@@ -58,24 +60,19 @@ impl RewardCommand {
             let help = "words as a shell splits them; every quote is closed";
             return Err(fail(message, help.into()));
         };
-        let path = match first.contains('/') {
-            false if !on_path(first) => {
-                let beside = if base.join(first).is_file() {
-                    format!("the file beside the program is `./{first}`")
-                } else {
-                    "a name without `/` is looked for in the folders of PATH".into()
-                };
-                return Err(fail(format!("there is no program `{first}`"), beside));
-            }
-            false => PathBuf::from(first),
-            true => find(base, first)
-                .and_then(|p| p.canonicalize().ok())
-                .ok_or_else(|| {
-                    fail(
-                        format!("there is no program `{first}`"),
-                        elsewhere(base, first),
-                    )
-                })?,
+        let missing = |help| fail(format!("there is no program `{first}`"), help);
+        let path = if first.contains('/') {
+            let path = find(base, first).and_then(|p| p.canonicalize().ok());
+            path.ok_or_else(|| missing(elsewhere(base, first)))?
+        } else if on_path(first) {
+            PathBuf::from(first)
+        } else if base.join(first).is_file() {
+            return Err(missing(format!(
+                "the file beside the program is `./{first}`"
+            )));
+        } else {
+            let help = "a name without `/` is looked for in the folders of PATH";
+            return Err(missing(help.into()));
         };
         // An argument that names a file in the program's folder refers to it, whatever the working directory.
         let argument = |word: &String| {
@@ -133,10 +130,9 @@ impl RewardCommand {
         let result = |i: usize| match answers.get(i).filter(|_| !ran.asks_again()) {
             Some(line) => answer(reward, line),
             None => {
-                let count = answers.len();
-                let lines = if count == 1 { "line" } else { "lines" };
+                let lines = number::count(answers.len(), "line");
                 let (how, calls) = (describe_exit(ran.status), calls.len());
-                let what = format!("the program {how} after {count} {lines} for {calls} calls");
+                let what = format!("the program {how} after {lines} for {calls} calls");
                 Err(Failure {
                     trace: ran.err.clone(),
                     ..Failure::new(ran.cause(), what)
@@ -252,18 +248,14 @@ fn answer(reward: &Reward, line: &str) -> std::result::Result<CallResult, Failur
     let word = line.trim();
     let value = match word {
         "" | "none" | "None" | "nan" | "NaN" => Json::Null,
-        _ => match serde_json::from_str(word) {
-            Ok(value) => value,
-            Err(_) => {
-                let said = brief(&format!("{word:?}"));
-                let wanted = if reward.result == Elem::Text {
-                    "a JSON string"
-                } else {
-                    "a number"
-                };
-                return Err(Failure::plain(format!("wrote {said}, not {wanted}")));
-            }
-        },
+        _ => serde_json::from_str(word).map_err(|_| {
+            let said = brief(&format!("{word:?}"));
+            let wanted = match reward.result {
+                Elem::Text => "a JSON string",
+                _ => "a number",
+            };
+            Failure::plain(format!("wrote {said}, not {wanted}"))
+        })?,
     };
     outcome(reward, &value)
 }

@@ -5,10 +5,11 @@ use rlhf_lang::graph::Reward;
 use serde_json::{Value as Json, json};
 
 use super::cache::{ReplyCache, key};
-use super::results::{CallResults, Failure};
+use super::results::CallResults;
 use super::{TrainerState, object, outcome};
+use crate::failure::Failure;
 use crate::service::outage::Cause;
-use crate::service::{MissingKey, RequestError, Service, ServiceConfig};
+use crate::service::{MissingKey, Service};
 
 /// Keys under which a reply object holds its list.
 const NAMES: [&str; 2] = ["scores", "rewards"];
@@ -16,15 +17,21 @@ const NAMES: [&str; 2] = ["scores", "rewards"];
 const MAX_REPLY_BYTES: u64 = 1 << 16;
 
 /// Creates the client; D312 if a variable with an API key is not set.
-pub(crate) fn connect(reward: &Reward, access: &ServiceConfig) -> rlhf_base::Result<Service> {
-    Service::new(access).map_err(|MissingKey(name)| {
-        let message = format!(
-            "the environment variable `{name}` holds no token for `{}`",
-            reward.name
-        );
-        let help = format!("`export {name}=…` before the run; a token is one word");
-        Box::new(Diagnostic::error("D312", reward.span, message).help(help))
-    })
+pub(crate) fn connect(
+    reward: &Reward,
+    url: &str,
+    headers: &[(String, String)],
+) -> rlhf_base::Result<Service> {
+    Service::new(url, reward.secrets.first(), headers, reward.timeout).map_err(
+        |MissingKey(name)| {
+            let message = format!(
+                "the environment variable `{name}` holds no token for `{}`",
+                reward.name
+            );
+            let help = format!("`export {name}=…` before the run; a token is one word");
+            Box::new(Diagnostic::error("D312", reward.span, message).help(help))
+        },
+    )
 }
 
 /// R403 for an HTTP error that every request would get.
@@ -56,11 +63,11 @@ pub(crate) fn score(
     };
     match values {
         Ok(values) => CallResults::of(0, values.iter().map(|v| outcome(reward, v))),
-        Err(refused) => CallResults::failed(0, calls.len(), &Failure::from(refused)),
+        Err(refused) => CallResults::failed(0, calls.len(), &refused),
     }
 }
 
-fn ask(service: &Service, body: &Json, calls: usize) -> Result<Vec<Json>, RequestError> {
+fn ask(service: &Service, body: &Json, calls: usize) -> Result<Vec<Json>, Failure> {
     let answer = service.ask(body, MAX_REPLY_BYTES * (1 + calls as u64))?;
     let list = match answer {
         Json::Object(mut object) => NAMES.iter().find_map(|name| object.remove(*name)),
@@ -76,7 +83,7 @@ fn ask(service: &Service, body: &Json, calls: usize) -> Result<Vec<Json>, Reques
         Some(Json::Array(values)) if values.len() == calls => {
             Ok(values.into_iter().map(redact).collect())
         }
-        Some(Json::Array(values)) => Err(RequestError::new(
+        Some(Json::Array(values)) => Err(Failure::new(
             Cause::Call,
             format!(
                 "{} gave {} numbers for {calls} calls",

@@ -11,7 +11,7 @@ mod run_context;
 pub(crate) mod worker;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use rlhf_base::files::alike;
@@ -23,12 +23,16 @@ use rlhf_lang::source::Span;
 use rlhf_text::row::Scalar;
 use serde_json::{Map, Value as Json, json};
 
+use crate::failure::Failure;
 use crate::failure_counts::FailureCounts;
 use crate::judge;
+use crate::lock;
+use crate::process::Code;
+use crate::process::log::Log;
+use crate::service::Service;
 use crate::service::outage::Outage;
-use crate::service::{Service, ServiceConfig};
 use cache::ReplyCache;
-use results::{CallResult, Failure};
+use results::CallResult;
 
 pub use results::RewardLogs;
 pub use run_context::{ContextField, RunContext, TrainerState};
@@ -66,7 +70,7 @@ pub struct Pool {
 }
 
 enum Source {
-    Python(python::Workers),
+    Python(Box<python::Workers>),
     Command(command::RewardCommand),
     Http(Service),
     Grade(judge::JudgeClient),
@@ -94,8 +98,20 @@ impl Pool {
     /// D312 when there is no such file, function or program, or the file cannot be imported.
     pub fn start(reward: &Reward, base: &Path, python: &Python) -> Result<Pool> {
         let source = match &reward.source {
-            RewardSource::Python { .. } => {
-                Source::Python(python::Workers::start(reward, base, python)?)
+            RewardSource::Python {
+                file,
+                function,
+                span,
+            } => {
+                let code = Code::require(base, file, *span)?;
+                let target = worker::Target {
+                    python: python.clone(),
+                    code: code.target(base, (file, function), &reward.options),
+                    function: (file.clone(), function.clone(), *span),
+                    reward: reward.clone(),
+                    log: Log::open(python.log.as_deref()),
+                };
+                Source::Python(python::Workers::start(target)?.into())
             }
             RewardSource::Command { command, span } => {
                 Source::Command(command::RewardCommand::find(command, *span, base, python)?)
@@ -106,13 +122,7 @@ impl Pool {
                 judge,
                 ..
             } => {
-                let access = ServiceConfig {
-                    url,
-                    headers,
-                    token: reward.secrets.first(),
-                    timeout: reward.timeout,
-                };
-                let service = http::connect(reward, &access)?;
+                let service = http::connect(reward, url, headers)?;
                 match judge {
                     None => Source::Http(service),
                     Some(judge) => Source::Grade(judge::JudgeClient::new(&service, judge)?),
@@ -191,19 +201,16 @@ impl Pool {
         }
         let mut values = vec![otherwise.and_then(Const::number).unwrap_or(0.0); calls.len()];
         let (mut failures, mut left) = (vec![], 0);
-        let results = answers.iter().flat_map(|a| {
-            a.results
-                .iter()
-                .enumerate()
-                .map(|(i, result)| (a.at + i, result))
-        });
+        let results = answers.iter().flat_map(|a| (a.at..).zip(&a.results));
         for (i, result) in results {
             match result {
                 CallResult::Text(text) => texts[i].clone_from(text),
                 CallResult::Value(x) => values[i] = *x,
                 CallResult::None if self.is_lenient => (values[i], left) = (f64::NAN, left + 1),
                 CallResult::None if otherwise.is_some() => left += 1,
-                CallResult::None => failures.push((place(i), none(&self.reward))),
+                CallResult::None => {
+                    failures.push((place(i), wrong_type(&self.reward, &Json::Null)))
+                }
                 CallResult::Error(failure) => failures.push((place(i), failure.clone())),
             }
         }
@@ -228,7 +235,7 @@ impl Pool {
         if is_given_up() || is_stopping() && !failures.is_empty() {
             return Err(interrupted(&self.reward));
         }
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = lock(&self.counts);
         counts.add(calls, calls - failures.len() - left, failures.len());
         let all = counts
             .without_success()
@@ -296,12 +303,10 @@ impl Pool {
             "`{name}` failed on {failed} of {calls} responses (first on {at}: {}); `otherwise: {value}` used",
             first.summary()
         );
-        let mut warning = Diagnostic::warning("R403", self.reward.span, message);
-        let trace = first.trace();
-        if !trace.is_empty() {
-            warning = warning.help(trace);
+        Diagnostic {
+            help: Some(first.trace()).filter(|trace| !trace.is_empty()),
+            ..Diagnostic::warning("R403", self.reward.span, message)
         }
-        warning
     }
 }
 
@@ -330,16 +335,17 @@ pub(crate) fn outcome(reward: &Reward, value: &Json) -> std::result::Result<Call
         (Elem::Float, Json::Bool(b)) => Some(f64::from(*b)),
         _ => None,
     };
-    found
-        .filter(|x| x.is_finite())
-        .map(CallResult::Value)
-        .ok_or_else(|| {
-            let shown = match value {
-                Json::Null => "none".to_string(),
-                other => brief(&other.to_string()),
-            };
-            Failure::plain(format!("returned {shown}, not {}", reward.result.name()))
-        })
+    let found = found.filter(|x| x.is_finite()).map(CallResult::Value);
+    found.ok_or_else(|| wrong_type(reward, value))
+}
+
+/// The failure for a result that does not have the declared type.
+fn wrong_type(reward: &Reward, value: &Json) -> Failure {
+    let shown = match value {
+        Json::Null => "none".to_string(),
+        other => brief(&other.to_string()),
+    };
+    Failure::plain(format!("returned {shown}, not {}", reward.result.name()))
 }
 
 /// Truncates a text to 60 characters.
@@ -355,11 +361,6 @@ fn object(reward: &Reward, call: &[Json]) -> Json {
     let named = reward.params.iter().zip(call);
     let named: Map<String, Json> = named.map(|((n, _), v)| (n.clone(), v.clone())).collect();
     Json::Object(named)
-}
-
-/// The failure for a result of none without `otherwise`.
-fn none(reward: &Reward) -> Failure {
-    Failure::plain(format!("returned none, not {}", reward.result.name()))
 }
 
 /// The timeout of a call.

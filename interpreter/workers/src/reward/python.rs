@@ -1,23 +1,19 @@
 //! Rewards in Python: a pool of worker processes that share the calls.
 
-use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use rlhf_base::progress::is_given_up;
 use rlhf_base::{Result, failure};
-use rlhf_lang::diag::Diagnostic;
-use rlhf_lang::graph::{Reward, RewardSource};
-use rlhf_lang::source::Span;
+use rlhf_lang::graph::Reward;
 use serde_json::Value as Json;
 
+use super::limit;
 use super::results::{CallResult, CallResults};
 use super::run_context::RunContext;
-use super::worker::{CallStyle, StartError, Target, Worker};
-use super::{Python, limit, no_function};
-use crate::process::Code;
-use crate::process::log::Log;
+use super::worker::{CallStyle, Target, Worker};
+use crate::lock;
 use crate::service::outage::Cause;
 
 /// Polling interval of a worker slot that is not worth starting yet.
@@ -26,8 +22,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Worker processes for one reward.
 pub(super) struct Workers {
     target: Target,
-    /// The file, the function's name and its span in the program.
-    function: (String, String, Span),
     slots: Vec<Mutex<Option<Worker>>>,
     style: CallStyle,
     asks: Vec<String>,
@@ -49,46 +43,25 @@ struct WorkQueue<'c> {
 impl Workers {
     /// Starts one worker, which imports the user's file. The others (`workers:`, by default at most 4 and one per core) start on
     /// demand, once calls have taken as long as an import.
-    pub(super) fn start(reward: &Reward, base: &Path, python: &Python) -> Result<Workers> {
-        let RewardSource::Python {
-            file,
-            function,
-            span,
-        } = &reward.source
-        else {
-            return Err(failure("this reward is not in Python"));
-        };
-        let code = Code::require(base, file, *span)?;
-        let target = Target {
-            python: python.executable.clone(),
-            code: code.target(base, (file, function), &reward.options),
-            params: reward.params.iter().map(|(name, _)| name.clone()).collect(),
-            result: reward.result.name(),
-            secrets: reward.secrets.clone(),
-            log: Log::open(python.log.as_deref()),
-            start: python.start,
-        };
-        let mut workers = Workers {
-            target,
-            function: (file.clone(), function.clone(), *span),
-            slots: vec![],
-            style: CallStyle::Each,
-            asks: vec![],
-            import: Duration::ZERO,
-            waited: AtomicU64::new(0),
-        };
+    pub(super) fn start(target: Target) -> Result<Workers> {
         let start = Instant::now();
-        let first = workers.worker()?;
-        workers.import = start.elapsed();
-        (workers.style, workers.asks) = (first.style, first.asks.clone());
+        let first = Worker::start(&target)?;
+        let (import, style, asks) = (start.elapsed(), first.style, first.asks.clone());
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let count = match workers.style {
-            CallStyle::Each => reward.workers.unwrap_or(cores.min(4)).max(1),
+        let count = match style {
+            CallStyle::Each => target.reward.workers.unwrap_or(cores.min(4)).max(1),
             CallStyle::Batch | CallStyle::Concurrent => 1,
         };
-        workers.slots.push(Mutex::new(Some(first)));
-        workers.slots.resize_with(count, || Mutex::new(None));
-        Ok(workers)
+        let mut slots = vec![Mutex::new(Some(first))];
+        slots.resize_with(count, Mutex::default);
+        Ok(Workers {
+            target,
+            slots,
+            style,
+            asks,
+            import,
+            waited: AtomicU64::new(0),
+        })
     }
 
     /// Whether the function takes this argument of the run context.
@@ -104,9 +77,9 @@ impl Workers {
     /// Starts all workers that are not running yet.
     pub(super) fn start_all(&self) -> Result<()> {
         let start = |slot: &Mutex<Option<Worker>>| -> Result<()> {
-            let mut slot = slot.lock().unwrap_or_else(|e| e.into_inner());
+            let mut slot = lock(slot);
             if slot.is_none() {
-                *slot = Some(self.worker()?);
+                *slot = Some(Worker::start(&self.target)?);
             }
             Ok(())
         };
@@ -166,12 +139,12 @@ impl Workers {
         calls: &[Vec<Json>],
         context: &RunContext,
     ) -> Result<Vec<CallResults>> {
-        let mut slot = self.slots[0].lock().unwrap_or_else(|e| e.into_inner());
+        let mut slot = lock(&self.slots[0]);
         let mut worker = match slot.take() {
             Some(worker) => worker,
-            None => self.worker()?,
+            None => Worker::start(&self.target)?,
         };
-        let given = context.of(0..calls.len());
+        let given = &context.select(&Vec::from_iter(0..calls.len()));
         let answers = worker.ask(calls, given, limit(reward), reward.workers);
         if worker.alive() {
             *slot = Some(worker);
@@ -181,7 +154,7 @@ impl Workers {
 
     /// One worker's loop over the queue.
     fn share(&self, reward: &Reward, index: usize, shared: &WorkQueue) -> Result<Vec<CallResults>> {
-        let mut slot = self.slots[index].lock().unwrap_or_else(|e| e.into_inner());
+        let mut slot = lock(&self.slots[index]);
         let mut share = Vec::new();
         let left = || {
             let next = shared.next.load(Ordering::Relaxed);
@@ -194,8 +167,7 @@ impl Workers {
                     std::thread::sleep(POLL_INTERVAL);
                     continue;
                 }
-                None => self
-                    .worker()
+                None => Worker::start(&self.target)
                     .inspect_err(|_| shared.stop.store(true, Ordering::Relaxed))?,
             };
             let i = shared.next.fetch_add(1, Ordering::Relaxed);
@@ -203,7 +175,7 @@ impl Workers {
                 *slot = Some(worker);
                 break;
             };
-            let mut answers = worker.ask(call, shared.context.of(i..i + 1), limit(reward), None);
+            let mut answers = worker.ask(call, &shared.context.select(&[i]), limit(reward), None);
             let failure = answers
                 .iter()
                 .flat_map(|a| &a.results)
@@ -224,37 +196,6 @@ impl Workers {
     fn is_worth_starting(&self, index: usize, shared: &WorkQueue) -> bool {
         let before = Duration::from_micros(self.waited.load(Ordering::Relaxed));
         before + shared.start.elapsed() >= self.import * index as u32
-    }
-
-    fn worker(&self) -> Result<Worker> {
-        Worker::start(&self.target).map_err(|start_error| self.start_error(start_error))
-    }
-
-    fn start_error(&self, start_error: StartError) -> Box<Diagnostic> {
-        let (file, function, span) = &self.function;
-        Box::new(match start_error {
-            StartError::NoPython(e) => {
-                let python = self.target.python.display();
-                let message = format!("`{python}` cannot be started: {e}");
-                Diagnostic::error("", *span, message)
-                    .help("rewards written in Python need a Python 3")
-            }
-            StartError::Import(failure) => {
-                let message = format!("`{file}` cannot be imported: {}", failure.summary());
-                Diagnostic::error("D312", *span, message).help(failure.trace())
-            }
-            StartError::Missing(names) => {
-                let names = names.iter().map(String::as_str);
-                no_function(file, function, names, *span)
-            }
-            StartError::Arguments(what) => {
-                let message = format!("`{function}` of `{file}` takes {what}");
-                let declared = self.target.params.join(", ");
-                Diagnostic::error("D312", *span, message).help(format!(
-                    "the reward declares ({declared}); an argument reaches such a function by its name"
-                ))
-            }
-        })
     }
 }
 

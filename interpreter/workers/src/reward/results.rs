@@ -1,68 +1,11 @@
 //! Results of reward calls, and the metrics and columns that a reward logs.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
-use crate::service::RequestError;
-use crate::service::outage::Cause;
-
-/// The failure of a call.
-#[derive(Clone, Debug, Default, Deserialize)]
-pub(crate) struct Failure {
-    /// The line of the user's file.
-    pub line: Option<u64>,
-    /// A short description: `ZeroDivisionError: division by zero`.
-    pub what: String,
-    /// The traceback, or the last output of a process that died; may be empty.
-    pub trace: String,
-    #[serde(default)]
-    pub cause: Cause,
-    /// The pause that a service's `Retry-After` asks for.
-    #[serde(skip)]
-    pub retry_after: Duration,
-}
-
-impl From<RequestError> for Failure {
-    fn from(refused: RequestError) -> Failure {
-        Failure {
-            retry_after: refused.retry_after,
-            ..Failure::new(refused.cause, refused.what)
-        }
-    }
-}
-
-impl Failure {
-    /// A failure without a traceback.
-    pub(crate) fn new(cause: Cause, what: String) -> Failure {
-        Failure {
-            what,
-            cause,
-            ..Failure::default()
-        }
-    }
-
-    /// A failure for a return value that is not a score.
-    pub(crate) fn plain(what: String) -> Failure {
-        Failure::new(Cause::Result, what)
-    }
-
-    /// `line 12, ZeroDivisionError: division by zero`
-    pub(crate) fn summary(&self) -> String {
-        match self.line {
-            Some(line) => format!("line {line}, {}", self.what),
-            None => self.what.clone(),
-        }
-    }
-
-    /// The last lines of the traceback.
-    pub(crate) fn trace(&self) -> String {
-        let lines: Vec<&str> = self.trace.trim_end().lines().collect();
-        lines[lines.len().saturating_sub(8)..].join("\n")
-    }
-}
+use crate::failure::Failure;
 
 /// The result of one call.
 #[derive(Clone, Debug, Deserialize)]

@@ -3,7 +3,6 @@
 //! A probe decides an ambiguous failure: a call that succeeded before is repeated. If that fails too, the reward is unavailable and
 //! the run waits.
 
-use std::sync::PoisonError;
 use std::time::Instant;
 
 use rlhf_base::Result;
@@ -11,9 +10,11 @@ use rlhf_base::progress::{is_given_up, is_stopping};
 use serde_json::Value as Json;
 
 use super::cache::ReplyCache;
-use super::results::{CallResult, CallResults, Failure};
+use super::results::{CallResult, CallResults};
 use super::{Pool, RunContext, Source, http, interrupted};
+use crate::failure::Failure;
 use crate::judge;
+use crate::lock;
 use crate::service::outage::{Cause, sleep_until};
 
 /// Attempts of a call that fails with [`Cause::Transient`] while the probe succeeds.
@@ -194,7 +195,7 @@ impl Pool {
             [CallResult::Text(_)] => Some((0.0, answer.at)),
             _ => None,
         };
-        let mut probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut probe = lock(&self.probe);
         let is_whole = answers.iter().all(is_settled);
         let (score, chosen): (f64, Vec<usize>) = match &self.source {
             Source::Grade(_) => return,
@@ -224,20 +225,16 @@ impl Pool {
     }
 
     fn has_probe(&self) -> bool {
-        let probe = self.probe.lock().unwrap_or_else(PoisonError::into_inner);
+        let probe = lock(&self.probe);
         probe.is_some() || matches!(self.source, Source::Grade(_))
     }
 
     /// Runs the probe and returns its failure, if any; `None` if there is no probe yet.
     fn run_probe(&self) -> Result<Option<Option<Failure>>> {
         if let Source::Grade(grader) = &self.source {
-            return Ok(Some(grader.probe(&self.reward).err().map(Failure::from)));
+            return Ok(Some(grader.probe(&self.reward).err()));
         }
-        let probe = self
-            .probe
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let probe = lock(&self.probe).clone();
         let Some(Probe { calls, context, .. }) = probe else {
             return Ok(None);
         };

@@ -1,13 +1,12 @@
 //! Arguments that a reward function can request by name, in addition to those that the program declares.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use serde::Serialize;
 use serde_json::{Map, Value as Json};
 
 /// The run's context for a batch of calls.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct RunContext {
     /// Token ids of each call's response; empty if no response is scored.
     pub completion_ids: Vec<Vec<u32>>,
@@ -58,16 +57,6 @@ impl ContextField {
     }
 }
 
-/// A borrowed context for a range of calls.
-#[derive(Serialize)]
-pub(crate) struct ContextSlice<'s> {
-    completion_ids: &'s [Vec<u32>],
-    prompts: &'s [Json],
-    data_source: &'s str,
-    rows: &'s [Arc<Map<String, Json>>],
-    trainer_state: &'s TrainerState,
-}
-
 impl RunContext {
     /// The context of a subset of the calls.
     pub(super) fn select(&self, calls: &[usize]) -> RunContext {
@@ -80,16 +69,6 @@ impl RunContext {
             rows: some(&self.rows, calls),
             data_source: self.data_source.clone(),
             trainer_state: self.trainer_state.clone(),
-        }
-    }
-
-    pub(super) fn of(&self, calls: Range<usize>) -> ContextSlice<'_> {
-        ContextSlice {
-            completion_ids: self.completion_ids.get(calls.clone()).unwrap_or_default(),
-            rows: self.rows.get(calls.clone()).unwrap_or_default(),
-            prompts: self.prompts.get(calls).unwrap_or_default(),
-            data_source: &self.data_source,
-            trainer_state: &self.trainer_state,
         }
     }
 }

@@ -1,16 +1,17 @@
 //! One child process that runs the user's function.
 
-use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
+use rlhf_lang::diag::Diagnostic;
+use rlhf_lang::graph::Reward;
+use rlhf_lang::source::Span;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
-use super::results::{CallResults, Failure};
-use super::run_context::ContextSlice;
+use super::results::CallResults;
+use super::{Python, RunContext, no_function};
+use crate::failure::Failure;
 use crate::process::guard::{GUARD, GuardedProcess, describe_exit};
 use crate::process::json_lines::{ChannelError, JsonChannel};
 use crate::process::log::{Log, Tail};
@@ -33,19 +34,14 @@ const EXIT_GRACE: Duration = Duration::from_secs(1);
 /// The launch configuration of a worker.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
-    pub python: PathBuf,
+    pub python: Python,
     /// The file, the function and its options, as `user_code.py` reads them.
     pub code: Json,
-    /// Names of the declared parameters.
-    pub params: Vec<String>,
-    /// The declared result type.
-    pub result: &'static str,
-    /// Secret environment variables that the worker may see.
-    pub secrets: Vec<String>,
+    /// The file, the function's name and its span in the program.
+    pub function: (String, String, Span),
+    pub reward: Reward,
     /// The log for the user's output.
     pub log: Log,
-    /// The import timeout.
-    pub start: Duration,
 }
 
 /// The way a function is called.
@@ -60,26 +56,16 @@ pub(crate) enum CallStyle {
     Concurrent,
 }
 
-/// The failure of a worker's start.
-pub(crate) enum StartError {
-    /// Python could not be started.
-    NoPython(std::io::Error),
-    /// Importing the file failed.
-    Import(Failure),
-    /// The function does not exist: the names of those that do.
-    Missing(Vec<String>),
-    /// The function requires an argument that the program does not declare: its description.
-    Arguments(String),
-}
-
 /// A worker's first message.
 #[derive(Deserialize)]
 struct Handshake {
     ready: Option<CallStyle>,
     #[serde(default)]
     asks: Vec<String>,
+    /// An argument that the function requires and the program does not declare.
     wants: Option<String>,
     error: Option<Failure>,
+    /// The functions that exist, if the named one does not.
     missing: Option<Vec<String>>,
 }
 
@@ -88,7 +74,7 @@ struct Handshake {
 struct WorkerRequest<'r> {
     id: u64,
     calls: &'r [Vec<Json>],
-    run: ContextSlice<'r>,
+    run: &'r RunContext,
     limit: Option<f64>,
     concurrency: usize,
 }
@@ -117,61 +103,67 @@ pub(crate) struct Worker {
 
 impl Worker {
     /// Starts the process and waits until the user's file is imported.
-    pub(crate) fn start(target: &Target) -> Result<Worker, StartError> {
-        let (own, theirs) = UnixStream::pair().map_err(StartError::NoPython)?;
-        let (printed, out) = std::io::pipe().map_err(StartError::NoPython)?;
-        let err = out.try_clone().map_err(StartError::NoPython)?;
-        let process = GuardedProcess::start(
-            Command::new(&target.python)
-                .args([
-                    "-u",
-                    "-c",
-                    &[GUARD, FAILURES, USER_CODE, CALLING, DRIVER].concat(),
-                ])
-                .arg(std::process::id().to_string())
-                .args([&target.code.to_string(), target.result])
-                .args(&target.params)
-                .stdin(Stdio::from(OwnedFd::from(theirs)))
-                .stdout(Stdio::from(out))
-                .stderr(Stdio::from(err)),
-            &target.secrets,
-        );
+    pub(crate) fn start(target: &Target) -> rlhf_base::Result<Worker> {
+        let ((file, function, span), reward) = (&target.function, &target.reward);
+        let error = |code, message: String, help: &str| {
+            Box::new(Diagnostic::error(code, *span, message).help(help))
+        };
+        let params: Vec<&str> = reward.params.iter().map(|(name, _)| &**name).collect();
+        let python = &target.python.executable;
+        let mut command = Command::new(python);
+        command
+            .args([
+                "-u",
+                "-c",
+                &[GUARD, FAILURES, USER_CODE, CALLING, DRIVER].concat(),
+            ])
+            .arg(std::process::id().to_string())
+            .args([&target.code.to_string(), reward.result.name()])
+            .args(&params);
+        let started = GuardedProcess::connect(command, &reward.secrets, target.log.clone());
+        let (process, socket, tail) = started.map_err(|e| {
+            let message = format!("`{}` cannot be started: {e}", python.display());
+            error("", message, "rewards written in Python need a Python 3")
+        })?;
         let mut worker = Worker {
-            channel: JsonChannel::new(own),
-            process: process.map_err(StartError::NoPython)?,
-            tail: Tail::follow(printed, target.log.clone()),
+            channel: JsonChannel::new(socket),
+            process,
+            tail,
             asked: 0,
             style: CallStyle::Each,
             asks: vec![],
         };
-        let limit = Some(target.start);
-        let handshake = worker.receive(until(limit), limit);
-        let handshake: Handshake = handshake.map_err(StartError::Import)?;
-        match handshake {
-            Handshake {
-                error: Some(failure),
-                ..
-            } => Err(StartError::Import(failure)),
-            Handshake {
-                missing: Some(names),
-                ..
-            } => Err(StartError::Missing(names)),
-            Handshake {
-                wants: Some(what), ..
-            } => Err(StartError::Arguments(what)),
-            Handshake { ready, asks, .. } => {
-                worker.style = ready.unwrap_or(CallStyle::Each);
-                worker.asks = asks;
-                Ok(worker)
-            }
+        let not_imported = |failure: Failure| {
+            let message = format!("`{file}` cannot be imported: {}", failure.summary());
+            error("D312", message, &failure.trace())
+        };
+        let limit = Some(target.python.start);
+        let handshake: Handshake = worker.receive(until(limit), limit).map_err(not_imported)?;
+        if let Some(failure) = handshake.error {
+            return Err(not_imported(failure));
         }
+        if let Some(names) = &handshake.missing {
+            let names = names.iter().map(String::as_str);
+            return Err(Box::new(no_function(file, function, names, *span)));
+        }
+        if let Some(what) = handshake.wants {
+            let message = format!("`{function}` of `{file}` takes {what}");
+            let help = format!(
+                "the reward declares ({}); an argument reaches such a function by its name",
+                params.join(", ")
+            );
+            return Err(error("D312", message, &help));
+        }
+        worker.style = handshake.ready.unwrap_or(CallStyle::Each);
+        worker.asks = handshake.asks;
+        Ok(worker)
     }
 
     /// Runs the calls, each within `limit`. After a failure the process may be gone: check [`Worker::alive`].
     pub(crate) fn ask(
         &mut self,
         calls: &[Vec<Json>],
-        run: ContextSlice,
+        run: &RunContext,
         limit: Option<Duration>,
         concurrency: Option<usize>,
     ) -> Vec<CallResults> {

@@ -11,6 +11,7 @@ use rlhf_lang::graph::header_variables;
 use serde_json::Value as Json;
 use url::Url;
 
+use crate::failure::Failure;
 use crate::process::environment::without_credentials;
 use outage::Cause;
 
@@ -20,17 +21,6 @@ const GRACE: Duration = Duration::from_secs(1);
 const QUOTED: usize = 160;
 /// Bytes of an error reply that are read.
 const REFUSAL: u64 = 1 << 16;
-
-/// The connection settings of a service.
-pub(crate) struct ServiceConfig<'a> {
-    pub url: &'a str,
-    /// The environment variable with the bearer token.
-    pub token: Option<&'a String>,
-    /// Extra headers; `$NAME` in a value is an environment variable.
-    pub headers: &'a [(String, String)],
-    /// Timeout of one request in seconds.
-    pub timeout: Option<f64>,
-}
 
 /// An HTTP client that POSTs JSON.
 #[derive(Clone)]
@@ -43,27 +33,21 @@ pub(crate) struct Service {
     limit: Option<Duration>,
 }
 
-/// A failed request.
-#[derive(Clone, Debug)]
-pub(crate) struct RequestError {
-    /// A sentence that begins with the URL.
-    pub what: String,
-    pub status: Option<u16>,
-    pub cause: Cause,
-    /// The pause that `Retry-After` asks for, else zero.
-    pub retry_after: Duration,
-}
-
 /// The name of an environment variable that holds no valid key.
 pub(crate) struct MissingKey(pub String);
 
 impl Service {
-    pub fn new(access: &ServiceConfig) -> Result<Service, MissingKey> {
-        let bearer = access
-            .token
-            .map(|name| ("Authorization".to_string(), format!("Bearer ${name}")));
-        let (mut headers, mut keys) = (vec![], keys_of(access.url));
-        for (name, template) in access.headers.iter().chain(&bearer) {
+    /// `token` is the environment variable with the bearer token, and `$NAME` in the value of an `extra` header is one too.
+    /// `timeout` is that of one request, in seconds.
+    pub fn new(
+        url: &str,
+        token: Option<&String>,
+        extra: &[(String, String)],
+        timeout: Option<f64>,
+    ) -> Result<Service, MissingKey> {
+        let bearer = token.map(|name| ("Authorization".to_string(), format!("Bearer ${name}")));
+        let (mut headers, mut keys) = (vec![], keys_of(url));
+        for (name, template) in extra.iter().chain(&bearer) {
             let (mut value, mut copied) = (String::new(), 0);
             for (place, variable) in header_variables(template) {
                 let key = std::env::var(variable)
@@ -79,20 +63,18 @@ impl Service {
             }
             headers.push((name.clone(), value + &template[copied..]));
         }
-        let limit = access
-            .timeout
-            .and_then(|s| Duration::try_from_secs_f64(s).ok());
+        let limit = timeout.and_then(|s| Duration::try_from_secs_f64(s).ok());
         let mut builder = ureq::AgentBuilder::new();
         if let Some(limit) = limit {
             builder = builder.timeout(limit);
         }
         // A redirect drops `Authorization`, but would send any other header to another host.
-        if !access.headers.is_empty() {
+        if !extra.is_empty() {
             builder = builder.redirects(0);
         }
         Ok(Service {
             agent: builder.build(),
-            url: access.url.into(),
+            url: url.into(),
             headers,
             keys,
             limit,
@@ -118,13 +100,13 @@ impl Service {
     }
 
     /// POSTs `body` and parses the reply, which must be shorter than `longest` bytes.
-    pub fn ask(&self, body: &Json, longest: u64) -> Result<Json, RequestError> {
+    pub fn ask(&self, body: &Json, longest: u64) -> Result<Json, Failure> {
         let text = self.post_with_timeout(body, longest)?;
         serde_json::from_slice(&text).map_err(|e| {
             let start = self.quoted(&String::from_utf8_lossy(&text));
             if e.is_eof() {
                 let what = format!("the answer of {} broke off after `{start}`", self.shown());
-                RequestError::new(Cause::Transient, what)
+                Failure::new(Cause::Transient, what)
             } else {
                 self.bad_reply(&format!("no JSON: `{start}`"))
             }
@@ -132,13 +114,13 @@ impl Service {
     }
 
     /// POSTs `body` and checks only the status.
-    pub fn tell(&self, body: &Json) -> Result<(), RequestError> {
+    pub fn tell(&self, body: &Json) -> Result<(), Failure> {
         self.post_with_timeout(body, REFUSAL).map(drop)
     }
 
     /// The error for an unusable reply.
-    pub fn bad_reply(&self, with: &str) -> RequestError {
-        RequestError::new(
+    pub fn bad_reply(&self, with: &str) -> Failure {
+        Failure::new(
             Cause::Call,
             format!("{} answered with {with}", self.shown()),
         )
@@ -164,7 +146,7 @@ impl Service {
     }
 
     /// Runs one request in a thread, so that the timeout holds whatever hangs.
-    fn post_with_timeout(&self, body: &Json, longest: u64) -> Result<Vec<u8>, RequestError> {
+    fn post_with_timeout(&self, body: &Json, longest: u64) -> Result<Vec<u8>, Failure> {
         let service = self.clone();
         let body = rlhf_text::big_integers::unwrap(&body.to_string()).to_string();
         let (send, answer) = channel();
@@ -176,7 +158,7 @@ impl Service {
         receive(&answer, until).unwrap_or_else(|_| Err(self.timeout_error()))
     }
 
-    fn post(&self, body: &str, longest: u64) -> Result<Vec<u8>, RequestError> {
+    fn post(&self, body: &str, longest: u64) -> Result<Vec<u8>, Failure> {
         let request = self
             .agent
             .post(&self.url)
@@ -202,7 +184,7 @@ impl Service {
                     ureq::ErrorKind::Dns | ureq::ErrorKind::ConnectionFailed => Cause::Unavailable,
                     _ => Cause::Transient,
                 };
-                return Err(RequestError::new(
+                return Err(Failure::new(
                     cause,
                     format!("{} did not answer: {}", self.shown(), self.quoted(&reason)),
                 ));
@@ -211,7 +193,7 @@ impl Service {
         let mut text = vec![];
         match answer.into_reader().take(longest).read_to_end(&mut text) {
             Err(e) if e.kind() == ErrorKind::TimedOut => Err(self.timeout_error()),
-            Err(e) => Err(RequestError::new(
+            Err(e) => Err(Failure::new(
                 Cause::Transient,
                 format!("the answer of {} broke off: {e}", self.shown()),
             )),
@@ -220,7 +202,7 @@ impl Service {
         }
     }
 
-    fn refusal(&self, answer: ureq::Response) -> RequestError {
+    fn refusal(&self, answer: ureq::Response) -> Failure {
         let status = answer.status();
         let retry_after = answer.header("Retry-After").and_then(retry_after);
         let mut text = vec![];
@@ -237,7 +219,7 @@ impl Service {
             .iter()
             .any(|key| object["error"][key] == "insufficient_quota");
         let meant = if has_no_credit { 402 } else { status };
-        RequestError {
+        Failure {
             status: Some(meant),
             cause: match meant {
                 429 | 503 => Cause::Unavailable,
@@ -249,22 +231,11 @@ impl Service {
         }
     }
 
-    fn timeout_error(&self) -> RequestError {
-        RequestError::new(
+    fn timeout_error(&self) -> Failure {
+        Failure::new(
             Cause::Transient,
             format!("{} did not answer in time", self.shown()),
         )
-    }
-}
-
-impl RequestError {
-    pub fn new(cause: Cause, what: String) -> RequestError {
-        RequestError {
-            what,
-            status: None,
-            cause,
-            retry_after: Duration::ZERO,
-        }
     }
 }
 

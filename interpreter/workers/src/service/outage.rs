@@ -1,13 +1,15 @@
 //! Waiting for a judge, sandbox or server that is unavailable: backoff shared by all callers, warnings, and a time limit.
 
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use rlhf_base::progress::{self, PULSE};
 use rlhf_lang::diag::Diagnostic;
 use rlhf_lang::source::Span;
 use serde::Deserialize;
+
+use crate::lock;
 
 /// The first backoff pause; it doubles up to the maximum.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
@@ -69,7 +71,7 @@ impl Outage {
 
     /// Records a success, which resets the time limit and the backoff.
     pub fn end(&self) {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         (state.since, state.pauses) = (None, 0);
     }
 
@@ -89,7 +91,7 @@ impl Outage {
         what: &str,
         retry_after: Duration,
     ) -> Result<Instant, String> {
-        let (mut state, now) = (self.state(), Instant::now());
+        let (mut state, now) = (lock(&self.state), Instant::now());
         let lasted = now - *state.since.get_or_insert(began);
         let limit = self.limit.as_secs_f64();
         if retry_after > self.limit.max(MINUTE) {
@@ -118,10 +120,6 @@ impl Outage {
         let message = format!("{} is unavailable: {what}", self.subject);
         let help = "`otherwise` does not stand in for an outage; resume the run when it is back. `timeout:` is how long a run waits";
         Box::new(Diagnostic::error(self.code, self.span, message).help(help))
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

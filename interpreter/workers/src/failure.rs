@@ -1,0 +1,56 @@
+//! The failure of a call, an episode or an HTTP request.
+
+use std::time::Duration;
+
+use serde::Deserialize;
+
+use crate::service::outage::Cause;
+
+/// The failure of a call.
+#[derive(Clone, Debug, Default, Deserialize)]
+pub(crate) struct Failure {
+    /// The line of the user's file.
+    pub line: Option<u64>,
+    /// A short description: `ZeroDivisionError: division by zero`. That of a request is a sentence that begins with the URL.
+    pub what: String,
+    /// The traceback, or the last output of a process that died; may be empty.
+    pub trace: String,
+    #[serde(default)]
+    pub cause: Cause,
+    /// The HTTP status, if a service has refused the request.
+    #[serde(skip)]
+    pub status: Option<u16>,
+    /// The pause that a service's `Retry-After` asks for, else zero.
+    #[serde(skip)]
+    pub retry_after: Duration,
+}
+
+impl Failure {
+    /// A failure without a traceback.
+    pub(crate) fn new(cause: Cause, what: String) -> Failure {
+        Failure {
+            what,
+            cause,
+            ..Failure::default()
+        }
+    }
+
+    /// A failure for a return value that is not a score.
+    pub(crate) fn plain(what: String) -> Failure {
+        Failure::new(Cause::Result, what)
+    }
+
+    /// `line 12, ZeroDivisionError: division by zero`
+    pub(crate) fn summary(&self) -> String {
+        match self.line {
+            Some(line) => format!("line {line}, {}", self.what),
+            None => self.what.clone(),
+        }
+    }
+
+    /// The last lines of the traceback.
+    pub(crate) fn trace(&self) -> String {
+        let lines: Vec<&str> = self.trace.trim_end().lines().collect();
+        lines[lines.len().saturating_sub(8)..].join("\n")
+    }
+}
